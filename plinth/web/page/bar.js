@@ -14,7 +14,14 @@ import { quiet } from './ui/widgets.js';
 export function bar(session) {
   const { overview } = store;
   const isMenuOpen = chosen('menu', false);
-  const toggle = { id: 'menu-toggle', key: 'menu', class: 'plain', 'aria-label': 'Menu', 'aria-controls': 'menu', 'aria-expanded': String(isMenuOpen) };
+  const toggle = {
+    id: 'menu-toggle',
+    key: 'menu',
+    class: 'plain',
+    'aria-label': 'Menu',
+    'aria-controls': 'menu',
+    'aria-expanded': String(isMenuOpen),
+  };
   const moment = overview && h('span', { class: 'moment quiet' }, ` · updated ${clock(store.updatedAt)}`);
   const user = session.view_only ? `${session.user} (view-only)` : session.user;
 
@@ -23,7 +30,19 @@ export function bar(session) {
     h('a', { class: 'brand', href: '#/dashboard' }, h('img', { src: 'icon.svg', alt: '', width: 26, height: 26 }), 'Plinth'),
     h('span', { class: 'whose' }, overview?.cluster && h('b', {}, overview.cluster.name), ' ', quiet(`on ${session.machine}`), moment),
     themeButton(),
-    h('button', { id: 'account', key: 'user', class: 'plain', title: 'Change your password', 'aria-label': `${user}: change password`, onclick: changeOwnPassword }, icon('users'), h('span', {}, user)),
+    h(
+      'button',
+      {
+        id: 'account',
+        key: 'user',
+        class: 'plain',
+        title: 'Change your password',
+        'aria-label': `${user}: change password`,
+        onclick: changeOwnPassword,
+      },
+      icon('users'),
+      h('span', {}, user),
+    ),
     h('button', { id: 'logout', key: 'out', class: 'plain', title: 'Log out', 'aria-label': 'Log out', onclick: logOut }, icon('logout')),
   ];
 }

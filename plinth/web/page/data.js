@@ -70,7 +70,8 @@ function ratesBetween(before, now, seconds) {
     const nanoseconds = reads.nanoseconds + writes.nanoseconds - old.reads.nanoseconds - old.writes.nanoseconds;
 
     // A counter that has decreased was reset.
-    if (ops >= 0 && bytes >= old.bytes) rates.set(name, { ops: ops / seconds, bytes: (bytes - old.bytes) / seconds, busy: nanoseconds / 1e9 / seconds });
+    if (ops >= 0 && bytes >= old.bytes)
+      rates.set(name, { ops: ops / seconds, bytes: (bytes - old.bytes) / seconds, busy: nanoseconds / 1e9 / seconds });
   }
 
   return rates;
@@ -85,7 +86,9 @@ export function currentRates(pool) {
     const before = previous;
     previous = { activity: await request('GET', path`pools/${pool}/activity`), at: performance.now() };
 
-    return before?.activity.node === previous.activity.node ? ratesBetween(before.activity, previous.activity, (previous.at - before.at) / 1000) : undefined;
+    return before?.activity.node === previous.activity.node
+      ? ratesBetween(before.activity, previous.activity, (previous.at - before.at) / 1000)
+      : undefined;
   };
 
   const { data, error } = loadWith(`rates ${pool}`, send, ACTIVITY_INTERVAL_MS);

@@ -5,7 +5,13 @@
 export const UNKNOWN = '–';
 const SIZE_UNITS = 'BKMGTP';
 /** @type {[string, number][]} */
-const TIME_UNITS = [['week', 604800], ['day', 86400], ['hour', 3600], ['minute', 60], ['second', 1]];
+const TIME_UNITS = [
+  ['week', 604800],
+  ['day', 86400],
+  ['hour', 3600],
+  ['minute', 60],
+  ['second', 1],
+];
 
 /** @type {(value: unknown) => value is number} */
 const isKnown = (value) => Number.isFinite(value);

@@ -24,7 +24,12 @@ function pageOrError() {
 /** @param {Page} page */
 function pageView({ title, parent, badge, description, tools, body }) {
   const heading = h('div', { class: 'title' }, parent && h('a', { href: parent[1] }, parent[0]), h('h1', {}, title), badge);
-  const header = h('header', { class: 'page-head' }, h('div', {}, heading, description && h('p', { class: 'quiet' }, description)), h('div', { class: 'tools' }, tools));
+  const header = h(
+    'header',
+    { class: 'page-head' },
+    h('div', {}, heading, description && h('p', { class: 'quiet' }, description)),
+    h('div', { class: 'tools' }, tools),
+  );
 
   return h('div', { key: location.hash, class: 'stack' }, header, body);
 }

@@ -37,29 +37,46 @@ import { button, card } from './ui/widgets.js';
 /** @type {[string, Entry[]][]} */
 const GROUPS = [
   ['', [{ name: 'dashboard', title: 'Dashboard', page: dashboardPage }]],
-  ['Storage', [
-    { name: 'pools', title: 'Pools', page: (pool) => (pool ? poolPage(pool) : poolsPage()) },
-    { name: 'volumes', title: 'Volumes', page: (pool, volume) => (volume ? volumePage(pool, volume) : volumesPage()), needsPool: true },
-    { name: 'hosts', title: 'Hosts', page: hostsPage, needsPool: true },
-    { name: 'disks', title: 'Disks', page: disksPage },
-  ]],
-  ['Protection', [
-    { name: 'snapshots', title: 'Snapshots', page: snapshotsPage, needsPool: true },
-    { name: 'schedules', title: 'Schedules', page: schedulesPage, needsPool: true },
-    { name: 'mirrors', title: 'Mirrors', page: mirrorsPage, needsPool: true },
-    { name: 'scrubs', title: 'Scrubs', page: scrubsPage, needsPool: true },
-  ]],
-  ['Activity', [
-    { name: 'alerts', title: 'Alerts', page: alertsPage },
-    { name: 'jobs', title: 'Jobs', page: jobsPage },
-    { name: 'audit', title: 'Audit log', page: auditPage, isAllowed: isAdmin },
-  ]],
-  ['System', [
-    { name: 'cluster', title: 'Cluster', page: clusterPage },
-    { name: 'configuration', title: 'Configuration', page: configurationPage, isAllowed: () => isSuperuser() && Boolean(store.overview?.cluster) },
-    { name: 'users', title: 'Users', page: usersPage, isAllowed: isSuperuser },
-    { name: 'tokens', title: 'API tokens', page: tokensPage, isAllowed: isAdmin, needsPool: true },
-  ]],
+  [
+    'Storage',
+    [
+      { name: 'pools', title: 'Pools', page: (pool) => (pool ? poolPage(pool) : poolsPage()) },
+      { name: 'volumes', title: 'Volumes', page: (pool, volume) => (volume ? volumePage(pool, volume) : volumesPage()), needsPool: true },
+      { name: 'hosts', title: 'Hosts', page: hostsPage, needsPool: true },
+      { name: 'disks', title: 'Disks', page: disksPage },
+    ],
+  ],
+  [
+    'Protection',
+    [
+      { name: 'snapshots', title: 'Snapshots', page: snapshotsPage, needsPool: true },
+      { name: 'schedules', title: 'Schedules', page: schedulesPage, needsPool: true },
+      { name: 'mirrors', title: 'Mirrors', page: mirrorsPage, needsPool: true },
+      { name: 'scrubs', title: 'Scrubs', page: scrubsPage, needsPool: true },
+    ],
+  ],
+  [
+    'Activity',
+    [
+      { name: 'alerts', title: 'Alerts', page: alertsPage },
+      { name: 'jobs', title: 'Jobs', page: jobsPage },
+      { name: 'audit', title: 'Audit log', page: auditPage, isAllowed: isAdmin },
+    ],
+  ],
+  [
+    'System',
+    [
+      { name: 'cluster', title: 'Cluster', page: clusterPage },
+      {
+        name: 'configuration',
+        title: 'Configuration',
+        page: configurationPage,
+        isAllowed: () => isSuperuser() && Boolean(store.overview?.cluster),
+      },
+      { name: 'users', title: 'Users', page: usersPage, isAllowed: isSuperuser },
+      { name: 'tokens', title: 'API tokens', page: tokensPage, isAllowed: isAdmin, needsPool: true },
+    ],
+  ],
 ];
 
 /** @type {(title: string, ...content: Child[]) => Page} */
@@ -77,7 +94,8 @@ export function currentPage() {
   if (pageName() === 'setup' && isSuperuser()) return wizardPage(parts[0]);
 
   const entry = GROUPS.flatMap(([, entries]) => entries).find(({ name }) => name === pageName());
-  if (!entry || entry.isAllowed?.() === false) return notice('Page not available', 'This page does not exist, or your role does not permit it.');
+  if (!entry || entry.isAllowed?.() === false)
+    return notice('Page not available', 'This page does not exist, or your role does not permit it.');
 
   if (entry.needsPool && loadPools().data?.length === 0) {
     return notice(entry.title, h('p', {}, 'There is no pool yet.'), isSuperuser() && button('Create a pool', () => go('setup'), 'primary'));
@@ -90,7 +108,9 @@ export function leadToSetup() {
   const { overview } = store;
   if (route().length > 0 || !overview || !isSuperuser()) return;
 
-  const isUnused = loadPools().data?.length === 0 && [overview.services, overview.targets, overview.replicas, overview.file_systems].every((list) => list.length === 0);
+  const isUnused =
+    loadPools().data?.length === 0 &&
+    [overview.services, overview.targets, overview.replicas, overview.file_systems].every((list) => list.length === 0);
   if (isUnused) location.replace(href('setup'));
 }
 
@@ -108,8 +128,11 @@ export function menu() {
   const onclick = () => choose('menu', false);
 
   return GROUPS.map(([group, entries]) => {
-    const links = entries.filter(({ isAllowed }) => isAllowed?.() !== false).map(({ name, title }) =>
-      h('a', { key: name, href: href(name), 'aria-current': name === current && 'page', onclick }, icon(name), title, counter(name)));
+    const links = entries
+      .filter(({ isAllowed }) => isAllowed?.() !== false)
+      .map(({ name, title }) =>
+        h('a', { key: name, href: href(name), 'aria-current': name === current && 'page', onclick }, icon(name), title, counter(name)),
+      );
     return h('div', { key: group }, group && h('p', {}, group), links);
   });
 }

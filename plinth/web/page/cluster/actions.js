@@ -40,7 +40,10 @@ class ActionDialog {
     Object.assign(this, { requestId, choice, plan: null, error: '', isSent: false, job: null });
     changed();
 
-    const reply = await request('POST', 'plan', this.choices[choice]).then((plan) => ({ plan }), ({ message }) => ({ error: message }));
+    const reply = await request('POST', 'plan', this.choices[choice]).then(
+      (plan) => ({ plan }),
+      ({ message }) => ({ error: message }),
+    );
     if (this.requestId === requestId) Object.assign(this, reply);
     changed();
   }
@@ -93,7 +96,8 @@ class ActionDialog {
   resultView({ title }) {
     const job = store.overview?.jobs.find(({ id }) => id === this.job?.id) ?? this.job;
     const isRunning = !job || job.state === 'running';
-    const staleNote = isRunning && isStale() && note('unknown', `${store.session?.machine} is not responding, so the result of this action is unknown.`);
+    const staleNote =
+      isRunning && isStale() && note('unknown', `${store.session?.machine} is not responding, so the result of this action is unknown.`);
     const hint = isRunning && h('p', {}, quiet('The action continues if you close this dialog.'));
 
     return { title, body: [job && outcome(job), staleNote || hint], wide: job?.result.includes('\n') };
@@ -103,7 +107,11 @@ class ActionDialog {
 /** @param {Api.Plan} plan */
 const steps = (plan) => [
   h('h3', {}, 'What will happen'),
-  h('ol', { class: 'steps' }, plan.steps.map((step) => h('li', {}, step))),
+  h(
+    'ol',
+    { class: 'steps' },
+    plan.steps.map((step) => h('li', {}, step)),
+  ),
   plan.warnings.map((warning) => note('warn', warning)),
   inShell(plan.command),
 ];

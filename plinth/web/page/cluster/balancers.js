@@ -21,7 +21,8 @@ function servers(directors) {
   const views = directors.flatMap(({ machine, servers: all }) => all.map((server) => ({ ...server, machine })));
   return [...grouped(views, ({ address }) => address)].map(([address, reports]) => {
     const downFor = reports.filter(({ up }) => !up).map(({ machine }) => machine);
-    const [level, label] = downFor.length === 0 ? ['ok', 'up'] : downFor.length === reports.length ? ['bad', 'down'] : ['warn', 'partly down'];
+    const [level, label] =
+      downFor.length === 0 ? ['ok', 'up'] : downFor.length === reports.length ? ['bad', 'down'] : ['warn', 'partly down'];
     const weight = Math.max(...reports.map((server) => server.weight));
     return { address, level, label, downFor, weight, connections: connections(reports) };
   });

@@ -23,7 +23,10 @@ const KINDS = {
       { name: 'passwd', label: 'Password', type: 'password' },
     ],
   },
-  node_fencing: { title: 'Fence methods', children: ['Methods, in the order in which they are tried', 'fence\n  method name=power\n    device name=apc port=1'] },
+  node_fencing: {
+    title: 'Fence methods',
+    children: ['Methods, in the order in which they are tried', 'fence\n  method name=power\n    device name=apc port=1'],
+  },
   failover_domain: {
     title: 'Failover domains',
     noun: 'failover domain',
@@ -37,7 +40,10 @@ const KINDS = {
   service: {
     title: 'Services',
     noun: 'service',
-    settings: [{ name: 'domain', label: 'Failover domain' }, { name: 'recovery', label: 'Recovery', placeholder: 'restart, relocate or disable' }],
+    settings: [
+      { name: 'domain', label: 'Failover domain' },
+      { name: 'recovery', label: 'Recovery', placeholder: 'restart, relocate or disable' },
+    ],
     children: ['Resources', 'ip address=10.0.0.80\n  script name=httpd file=/etc/init.d/httpd'],
   },
 };
@@ -45,11 +51,17 @@ const KINDS = {
 const isOn = (value = '') => /^(1|yes|true|on)$/i.test(value);
 
 /** @param {string[][]} attributes */
-const attributeText = (attributes) => attributes.map(([name, value]) => `${name}=${/^[^\s"]+$/.test(value) ? value : JSON.stringify(value)}`).join(' ');
+const attributeText = (attributes) =>
+  attributes.map(([name, value]) => `${name}=${/^[^\s"]+$/.test(value) ? value : JSON.stringify(value)}`).join(' ');
 
 /** @type {(elements: Api.ConfElement[], indent?: string) => string} */
 const treeText = (elements, indent = '') =>
-  elements.map(({ tag, attributes, children }) => `${`${indent}${tag} ${attributeText(attributes)}`.trimEnd()}\n${treeText(children, `${indent}  `)}`).join('');
+  elements
+    .map(
+      ({ tag, attributes, children }) =>
+        `${`${indent}${tag} ${attributeText(attributes)}`.trimEnd()}\n${treeText(children, `${indent}  `)}`,
+    )
+    .join('');
 
 /** @type {(text: string) => string[][]} */
 function parseAttributes(text) {
@@ -104,7 +116,10 @@ function edit({ version, objects }, object, name) {
       return value ? [key, value] : null;
     });
 
-    const content = { attributes: [...present(known), ...parseAttributes(values.text('others'))], children: parseTree(values.text('children')) };
+    const content = {
+      attributes: [...present(known), ...parseAttributes(values.text('others'))],
+      children: parseTree(values.text('children')),
+    };
     return planned(title, { kind: 'configure', version, object, name: name ?? values.text('name'), content });
   };
 
@@ -115,7 +130,8 @@ function edit({ version, objects }, object, name) {
 function objectCard(conf, object) {
   const { title, noun, children } = KINDS[object];
   /** @param {{name: string}} row */
-  const remove = ({ name }) => openDialog(actionDialog(`Delete ${name}`, { kind: 'configure', version: conf.version, object, name, content: null }));
+  const remove = ({ name }) =>
+    openDialog(actionDialog(`Delete ${name}`, { kind: 'configure', version: conf.version, object, name, content: null }));
 
   const table = dataTable({
     noun: title.toLowerCase(),
@@ -124,7 +140,11 @@ function objectCard(conf, object) {
     columns: [
       { title: 'Name', value: (row) => row.name },
       noun && { title: 'Settings', value: (row) => attributeText(row.attributes) },
-      children && { title: 'Contents', value: (row) => treeText(row.children), cell: (row) => row.children.length > 0 && printed(treeText(row.children)) },
+      children && {
+        title: 'Contents',
+        value: (row) => treeText(row.children),
+        cell: (row) => row.children.length > 0 && printed(treeText(row.children)),
+      },
     ],
     actions: [{ label: 'Edit', one: (row) => edit(conf, object, row.name) }, noun && { label: 'Delete', one: remove, danger: true }],
     empty: 'None.',

@@ -15,7 +15,15 @@ const columns = [
   ['Node', ({ machine }) => machine],
   ['State', (disk) => state(disk, `${disk.device} on ${disk.machine}`, STATE_LABELS[disk.level] ?? disk.level), 'bare'],
   ['Device', ({ device }) => device],
-  ['Paths', ({ paths }) => h('ul', {}, paths.map((path) => h('li', {}, `${path.portal} `, quiet(path.state))))],
+  [
+    'Paths',
+    ({ paths }) =>
+      h(
+        'ul',
+        {},
+        paths.map((path) => h('li', {}, `${path.portal} `, quiet(path.state))),
+      ),
+  ],
 ];
 
 /** Groups disks by target and LUN, because each node has its own device name for them. @param {Api.ImportedDisk[]} all */

@@ -8,7 +8,8 @@ import { levelOf, mark } from '../ui/marks.js';
 import { code, note, printed, quiet } from '../ui/widgets.js';
 
 /** @type {(command: string, node?: string) => Child} */
-export const inShell = (command, node) => command && h('p', { class: 'shell' }, quiet(node ? `In a shell on ${node}: ` : 'In a shell: '), code(command));
+export const inShell = (command, node) =>
+  command && h('p', { class: 'shell' }, quiet(node ? `In a shell on ${node}: ` : 'In a shell: '), code(command));
 
 /** @param {Api.Topic} topic */
 function explain(topic) {
@@ -16,7 +17,8 @@ function explain(topic) {
   let body = () => quiet(`Querying ${topic.machine}…`);
   const load = async () => {
     body = await request('POST', 'explain', topic).then(
-      ({ text, command, machine }) => () => [printed(text), inShell(command, machine)],
+      ({ text, command, machine }) =>
+        () => [printed(text), inShell(command, machine)],
       (failure) => () => note('bad', `Cannot get an explanation from ${topic.machine}: ${failure.message}`),
     );
     changed();

@@ -19,8 +19,16 @@ const columns = (name) => [
 
 /** @param {Api.FileSystem} fileSystem */
 function one({ name, size_bytes, free_bytes, journals, mounts }) {
-  const facts = [bytes(size_bytes), Number.isFinite(free_bytes) && `${bytes(free_bytes)} free`, plural(journals, 'journal'), plural(mounts.length, 'mount')];
-  return item({ name, facts }, table(`Mounts of ${name}`, columns(name), mounts, ({ machine, path }) => `${machine} ${path}`));
+  const facts = [
+    bytes(size_bytes),
+    Number.isFinite(free_bytes) && `${bytes(free_bytes)} free`,
+    plural(journals, 'journal'),
+    plural(mounts.length, 'mount'),
+  ];
+  return item(
+    { name, facts },
+    table(`Mounts of ${name}`, columns(name), mounts, ({ machine, path }) => `${machine} ${path}`),
+  );
 }
 
 /** @type {Section} */
@@ -28,5 +36,8 @@ export const fileSystems = {
   id: 'file-systems',
   title: 'File systems',
   entries: (overview) => overview.file_systems,
-  draw: ({ file_systems: all }) => [paged({ name: 'file systems', what: 'file systems', size: 6 }, all, (shown) => shown.map(one)), graphs('file_system')],
+  draw: ({ file_systems: all }) => [
+    paged({ name: 'file systems', what: 'file systems', size: 6 }, all, (shown) => shown.map(one)),
+    graphs('file_system'),
+  ],
 };

@@ -7,7 +7,11 @@ import { h } from '../ui/dom.js';
 import { charts } from '../ui/graphs.js';
 import { fold, note, select } from '../ui/widgets.js';
 
-const RANGES = [['120', '2 minutes'], ['600', '10 minutes'], ['3600', 'hour']];
+const RANGES = [
+  ['120', '2 minutes'],
+  ['600', '10 minutes'],
+  ['3600', 'hour'],
+];
 
 /** @param {Api.Series} series */
 const nameOf = (series) => `${series.name} on ${series.machine}`;
@@ -35,7 +39,12 @@ export function graphs(kind, expanded = false) {
   const content = () => {
     const series = all.find((one) => nameOf(one) === chosen(`series ${kind}`, '')) ?? busiest(all);
     const seconds = chosen('range', RANGES[0][0]);
-    const which = select('Show', all.map((one) => [nameOf(one), nameOf(one)]), nameOf(series), (name) => choose(`series ${kind}`, name));
+    const which = select(
+      'Show',
+      all.map((one) => [nameOf(one), nameOf(one)]),
+      nameOf(series),
+      (name) => choose(`series ${kind}`, name),
+    );
     const when = select('Last', RANGES, seconds, (range) => choose('range', range));
 
     return [h('div', { class: 'pickers' }, which, when), failure, charts(series, nameOf(series), data.at_ms, Number(seconds))];

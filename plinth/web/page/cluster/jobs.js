@@ -14,7 +14,12 @@ const LEVELS = { done: 'ok', failed: 'bad' };
 
 /** @param {Api.ActionResult} job */
 export const outcome = (job) => [
-  h('p', { class: 'outcome' }, status(LEVELS[job.state], job.state), quiet(` · requested by ${job.user}, ${day(job.at_ms)} ${clock(job.at_ms)}`)),
+  h(
+    'p',
+    { class: 'outcome' },
+    status(LEVELS[job.state], job.state),
+    quiet(` · requested by ${job.user}, ${day(job.at_ms)} ${clock(job.at_ms)}`),
+  ),
   job.result && (job.result.trim().includes('\n') ? printed(job.result) : h('p', {}, job.result)),
 ];
 
@@ -23,7 +28,13 @@ function line(job) {
   const now = () => store.overview?.jobs.find(({ id }) => id === job.id) ?? job;
   const onclick = () => openDialog(() => ({ title: job.title, body: outcome(now()), wide: true }));
   const title = h('button', { class: 'link', 'aria-haspopup': 'dialog', onclick }, job.title);
-  return h('li', { key: job.id }, h('time', {}, clock(job.at_ms)), mark(LEVELS[job.state]), h('span', {}, title, ' ', quiet(`· ${job.state}, ${job.user}`)));
+  return h(
+    'li',
+    { key: job.id },
+    h('time', {}, clock(job.at_ms)),
+    mark(LEVELS[job.state]),
+    h('span', {}, title, ' ', quiet(`· ${job.state}, ${job.user}`)),
+  );
 }
 
 /** @type {Section} */

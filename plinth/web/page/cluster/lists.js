@@ -29,7 +29,8 @@ export function table(label, columns, rows, keyOf) {
   const head = shown.map(({ title, kind }) => h('th', { key: title, scope: 'col', class: kind }, h('span', {}, title)));
   const body = rows.map((row, number) => {
     const cells = shown.map(({ title, kind, cells: all }, index) =>
-      h(index ? 'td' : 'th', { key: title, scope: !index && 'row', class: kind, 'data-title': title }, all[number]));
+      h(index ? 'td' : 'th', { key: title, scope: !index && 'row', class: kind, 'data-title': title }, all[number]),
+    );
     return h('tr', { key: keyOf(row) }, cells);
   });
 
@@ -69,7 +70,10 @@ export function paged({ name, what, size = 16, inOrder = false }, entries, draw)
 
   const search = h('input', { type: 'search', value: filter, placeholder: 'Filter', 'aria-label': `Filter ${what}`, oninput });
   const range = shown.length ? `${count(page * size + 1)}–${count(page * size + shown.length)} of ${count(found.length)}` : 'No matches';
-  return [h('div', { class: 'pager', key: name }, search, quiet(range), pageButton('Previous', page - 1), pageButton('Next', page + 1)), draw(shown)];
+  return [
+    h('div', { class: 'pager', key: name }, search, quiet(range), pageButton('Previous', page - 1), pageButton('Next', page + 1)),
+    draw(shown),
+  ];
 }
 
 /** Groups entries by key, preserving their order. @type {<T>(entries: T[], keyOf: (entry: T) => string) => Map<string, T[]>} */

@@ -12,7 +12,14 @@ const PARTIES_MAX = 4;
 function parties(all) {
   /** @param {Api.LockClient} client */
   const party = ({ machine, command, pid, mode, seconds, lost }) =>
-    h('li', {}, `${machine} `, quiet(command ? `${command} (${pid}) ` : ''), `${mode}, ${duration(seconds)}`, lost && tag('failed, not fenced yet', 'bad'));
+    h(
+      'li',
+      {},
+      `${machine} `,
+      quiet(command ? `${command} (${pid}) ` : ''),
+      `${mode}, ${duration(seconds)}`,
+      lost && tag('failed, not fenced yet', 'bad'),
+    );
   const more = all.length > PARTIES_MAX && h('li', {}, quiet(`and ${all.length - PARTIES_MAX} more`));
   return all.length ? h('ul', {}, all.slice(0, PARTIES_MAX).map(party), more) : quiet('none');
 }
@@ -36,5 +43,6 @@ export const locks = {
   shown: ({ cluster, lock_waits }) => Boolean(cluster) || lock_waits.length > 0,
   summary: ({ lock_waits: waits }) => (waits.length ? `${plural(waits.length, 'lock')} with waiters` : 'no waiters'),
   draw: ({ lock_waits: waits }) =>
-    waits.length > 0 && paged({ name: 'locks', what: 'locks', size: 10 }, waits, (shown) => table('Locks with waiters', columns, shown, nameOf)),
+    waits.length > 0 &&
+    paged({ name: 'locks', what: 'locks', size: 10 }, waits, (shown) => table('Locks with waiters', columns, shown, nameOf)),
 };

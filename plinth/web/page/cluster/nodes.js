@@ -16,16 +16,36 @@ const ms = (value) => latency(value / 1000);
 /** @param {Api.Cluster} cluster */
 function quorum(cluster) {
   const { votes, expected_votes, quorum_votes, quorate, may_lose, arbiter, budget } = cluster;
-  const phases = Object.entries({ detect: budget.detect_ms, agree: budget.agree_ms, delay: budget.delay_ms, fence: budget.fence_ms ?? 0 }).filter(([, time]) => time);
+  const phases = Object.entries({
+    detect: budget.detect_ms,
+    agree: budget.agree_ms,
+    delay: budget.delay_ms,
+    fence: budget.fence_ms ?? 0,
+  }).filter(([, time]) => time);
   const total = ms(phases.reduce((sum, [, time]) => sum + time, 0));
-  const spare = may_lose !== null ? [plural(may_lose, 'node'), 'at the same time'] : [plural(Math.max(0, votes - quorum_votes), 'vote'), 'before quorum is lost'];
+  const spare =
+    may_lose !== null
+      ? [plural(may_lose, 'node'), 'at the same time']
+      : [plural(Math.max(0, votes - quorum_votes), 'vote'), 'before quorum is lost'];
   return h(
     'dl',
     { class: 'tiles' },
-    tile('Quorum', state(cluster, 'Quorum', quorate ? 'quorate' : 'not quorate'), `${votes} of ${expected_votes} votes, ${quorum_votes} needed`),
+    tile(
+      'Quorum',
+      state(cluster, 'Quorum', quorate ? 'quorate' : 'not quorate'),
+      `${votes} of ${expected_votes} votes, ${quorum_votes} needed`,
+    ),
     quorate && tile('Can still lose', spare[0], spare[1]),
-    tile('Failover budget', budget.fence_ms === null ? `${total} + fence` : total, phases.map(([name, time]) => `${name} ${ms(time)}`.replaceAll(' ', '\u00a0')).join(', ')),
-    arbiter && tile('Tie-breaker', status(arbiter.level, arbiter.level === 'ok' ? 'online' : 'offline'), [h('span', { class: 'device', title: arbiter.device }, arbiter.device), arbiter.state]),
+    tile(
+      'Failover budget',
+      budget.fence_ms === null ? `${total} + fence` : total,
+      phases.map(([name, time]) => `${name} ${ms(time)}`.replaceAll(' ', '\u00a0')).join(', '),
+    ),
+    arbiter &&
+      tile('Tie-breaker', status(arbiter.level, arbiter.level === 'ok' ? 'online' : 'offline'), [
+        h('span', { class: 'device', title: arbiter.device }, arbiter.device),
+        arbiter.state,
+      ]),
   );
 }
 
@@ -39,7 +59,11 @@ function drain({ role, name, drained, state: membership }) {
 /** @type {(here: string) => PlainColumn<Api.Machine>[]} */
 const columns = (here) => [
   ['Node', ({ name, role }) => [name, role === 'storage' && tag('storage'), name === here && tag('this node')]],
-  ['State', (machine) => [state(machine, machine.name, STATES[machine.state] ?? machine.state), machine.drained && tag('drained', 'warn')], 'bare'],
+  [
+    'State',
+    (machine) => [state(machine, machine.name, STATES[machine.state] ?? machine.state), machine.drained && tag('drained', 'warn')],
+    'bare',
+  ],
   ['Address', ({ addresses }) => addresses.join(', '), 'whole'],
   ['Votes', ({ votes }) => votes, 'number'],
   ['Round trip', ({ round_trip_us }) => round_trip_us !== null && latency(round_trip_us / 1e6), 'number'],
@@ -70,7 +94,10 @@ export const nodes = {
     return cluster ? `${members.length} of ${plural(voters.length, 'node')} in the cluster` : 'not in a cluster';
   },
   tools: ({ cluster }) =>
-    cluster && [quiet(`view ${cluster.generation}, cluster.conf ${cluster.config_version}`), actionButton('Fence drill', 'Fence drill', { kind: 'drill' })],
+    cluster && [
+      quiet(`view ${cluster.generation}, cluster.conf ${cluster.config_version}`),
+      actionButton('Fence drill', 'Fence drill', { kind: 'drill' }),
+    ],
   draw: ({ machines: all, cluster, machine }) => [
     cluster && quorum(cluster),
     paged({ name: 'nodes', what: 'nodes', size: 20 }, all, (shown) => table('Nodes', columns(machine), shown, ({ name }) => name)),

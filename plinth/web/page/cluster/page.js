@@ -47,10 +47,19 @@ function sections(overview) {
   /** @param {Section[]} all */
   const shown = (all) => all.filter((section) => section.shown?.(overview) ?? section.entries?.(overview).length !== 0);
   /** @param {Section[]} all */
-  const column = (all) => h('div', { class: 'stack' }, shown(all).map((section) => sectionCard(section, overview)));
+  const column = (all) =>
+    h(
+      'div',
+      { class: 'stack' },
+      shown(all).map((section) => sectionCard(section, overview)),
+    );
 
   return [
-    h('nav', { id: 'contents', 'aria-label': 'Sections' }, shown([...SECTIONS, timeline]).map((section) => shortcut(section, overview))),
+    h(
+      'nav',
+      { id: 'contents', 'aria-label': 'Sections' },
+      shown([...SECTIONS, timeline]).map((section) => shortcut(section, overview)),
+    ),
     h('div', { class: 'with-side wide' }, column(SECTIONS), column(SIDE)),
   ];
 }

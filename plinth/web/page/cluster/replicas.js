@@ -33,7 +33,10 @@ function one(replica) {
   const verifier = sides.find(({ connection }) => connection === 'Connected') ?? sides[0];
   const buttons = verifier && actionButton('Verify', `Verify ${resource}`, { kind: 'verify', machine: verifier.machine, resource });
   const head = { name, facts: [bytes(size_bytes), progress(replica, name)], buttons };
-  return item(head, table(`Replicas of ${name}`, columns(name), sides, ({ machine }) => machine));
+  return item(
+    head,
+    table(`Replicas of ${name}`, columns(name), sides, ({ machine }) => machine),
+  );
 }
 
 /** @type {Section} */
@@ -42,5 +45,8 @@ export const replicas = {
   title: 'Replicas',
   entries: (overview) => overview.replicas,
   summary: (overview) => plural(overview.replicas.length, 'device'),
-  draw: (overview) => [paged({ name: 'replicas', what: 'replicas', size: 6 }, overview.replicas, (shown) => shown.map(one)), graphs('replica')],
+  draw: (overview) => [
+    paged({ name: 'replicas', what: 'replicas', size: 6 }, overview.replicas, (shown) => shown.map(one)),
+    graphs('replica'),
+  ],
 };

@@ -13,9 +13,14 @@ const destinations = ({ places, owners }) =>
 /** @param {Api.Service} service */
 function placementTable(service) {
   /** @param {Api.Service['places'][number]} placement */
-  const eligibility = ({ node, allowed, next }) => (service.owners.includes(node) ? 'running here' : next ? 'yes, next' : allowed ? 'yes' : quiet('no'));
+  const eligibility = ({ node, allowed, next }) =>
+    service.owners.includes(node) ? 'running here' : next ? 'yes, next' : allowed ? 'yes' : quiet('no');
   /** @type {PlainColumn<Api.Service['places'][number]>[]} */
-  const columns = [['Node', ({ node }) => node], ['Eligible', eligibility, 'whole'], ['Reason', ({ why }) => why, 'bare rest']];
+  const columns = [
+    ['Node', ({ node }) => node],
+    ['Eligible', eligibility, 'whole'],
+    ['Reason', ({ why }) => why, 'bare rest'],
+  ];
   return table(`Placement of ${service.name}`, columns, service.places, ({ node }) => node);
 }
 
@@ -36,7 +41,11 @@ function one(service, now) {
     buttons: actionButton('Move', `Move ${name}`, ...moves),
   };
   const label = candidates.length ? `Can move to ${names(candidates.map(({ node }) => node))}` : 'Cannot move to another node';
-  return item(head, failures.map((failure) => note('warn', failure)), fold(`places ${name}`, label, () => placementTable(service)));
+  return item(
+    head,
+    failures.map((failure) => note('warn', failure)),
+    fold(`places ${name}`, label, () => placementTable(service)),
+  );
 }
 
 /** @type {Section} */
@@ -45,5 +54,6 @@ export const services = {
   title: 'Services',
   entries: (overview) => overview.services,
   summary: ({ services: all }) => `${all.filter((service) => service.state === 'started').length} of ${all.length} started`,
-  draw: ({ services: all, at_ms }) => paged({ name: 'services', what: 'services', size: 10 }, all, (shown) => shown.map((service) => one(service, at_ms))),
+  draw: ({ services: all, at_ms }) =>
+    paged({ name: 'services', what: 'services', size: 10 }, all, (shown) => shown.map((service) => one(service, at_ms))),
 };

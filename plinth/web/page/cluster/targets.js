@@ -34,13 +34,19 @@ function one(target, _index, all) {
   const key = `${name} on ${machine}`;
   /** @type {<Row extends object>(what: string, columns: PlainColumn<Row>[], rows: Row[], keyOf: (row: Row) => number) => Child} */
   const list = (what, columns, rows, keyOf) => {
-    const content = () => paged({ name: `${what} ${key}`, what: `${what}s of ${name}` }, rows, (shown) => table(`${what}s of ${key}`, columns, shown, keyOf));
+    const content = () =>
+      paged({ name: `${what} ${key}`, what: `${what}s of ${name}` }, rows, (shown) => table(`${what}s of ${key}`, columns, shown, keyOf));
     return rows.length > 0 && fold(`${what} ${key}`, plural(rows.length, what), content, all.length === 1 || target.level !== 'ok');
   };
   const label = target.level === 'ok' ? 'ready' : 'LUN offline';
   return item(
     { key, name, state: state(target, key, label), facts: [`on ${machine}`, portals.join(', '), sessions.length === 0 && 'no sessions'] },
-    list('LUN', unitColumns, units.map((unit) => ({ ...unit, level: unit.online ? 'ok' : 'bad' })), ({ lun }) => lun),
+    list(
+      'LUN',
+      unitColumns,
+      units.map((unit) => ({ ...unit, level: unit.online ? 'ok' : 'bad' })),
+      ({ lun }) => lun,
+    ),
     list('session', sessionColumns, withNodes(sessions), ({ id }) => id),
   );
 }
@@ -50,6 +56,13 @@ export const targets = {
   id: 'targets',
   title: 'Targets',
   entries: (overview) => overview.targets,
-  summary: ({ targets: all }) => plural(all.reduce((sum, target) => sum + target.sessions.length, 0), 'session'),
-  draw: ({ targets: all }) => [graphs('target', true), paged({ name: 'targets', what: 'targets', size: 8 }, all, (shown) => shown.map(one))],
+  summary: ({ targets: all }) =>
+    plural(
+      all.reduce((sum, target) => sum + target.sessions.length, 0),
+      'session',
+    ),
+  draw: ({ targets: all }) => [
+    graphs('target', true),
+    paged({ name: 'targets', what: 'targets', size: 8 }, all, (shown) => shown.map(one)),
+  ],
 };

@@ -12,7 +12,10 @@ const verdictLevel = () => (store.overview && !isStale() ? store.overview.level 
 
 /** Merges identical problems from several nodes. @param {Api.Problem[]} problems */
 const distinct = (problems) =>
-  [...grouped(problems, ({ text }) => text).values()].map((same) => ({ ...same[0], machines: [...new Set(same.flatMap(({ machines }) => machines))] }));
+  [...grouped(problems, ({ text }) => text).values()].map((same) => ({
+    ...same[0],
+    machines: [...new Set(same.flatMap(({ machines }) => machines))],
+  }));
 
 /** @param {Api.Overview} overview */
 function summarize({ level, problems: all }) {
@@ -37,7 +40,8 @@ function problem({ level, text, machines, explain }) {
 
 export function verdict() {
   const { overview } = store;
-  const detail = overview && (isStale() ? `Last known state: ${summarize(overview).toLowerCase()}.` : 'Click any state below for an explanation.');
+  const detail =
+    overview && (isStale() ? `Last known state: ${summarize(overview).toLowerCase()}.` : 'Click any state below for an explanation.');
   /** @param {Api.Problem[]} shown */
   const list = (shown) => h('ul', { class: 'problems' }, shown.map(problem));
   return h(

@@ -31,7 +31,8 @@ function one(group) {
   ];
   /** @param {typeof group.volumes} shown */
   const list = (shown) => table(`Volumes of ${name}`, columns, shown, (volume) => volume.name);
-  const volumes = group.volumes.length > 0 && paged({ name: `volumes ${key}`, what: `volumes of ${name}`, size: 10, inOrder: true }, group.volumes, list);
+  const volumes =
+    group.volumes.length > 0 && paged({ name: `volumes ${key}`, what: `volumes of ${name}`, size: 10, inOrder: true }, group.volumes, list);
   return item({ key, name, state: state(group, name, label), facts }, volumes);
 }
 

@@ -18,14 +18,16 @@ import { findingList } from './jobs.js';
 function remedy({ kind, pool }) {
   const poolPage = pool ? href('pools', pool) : href('pools');
 
-  return {
-    disk_failed: ['Replace the disk', href('disks')],
-    disk_syncing: ['Show progress', href('disks')],
-    pool_full: ['Add capacity', poolPage],
-    corruption: ['Show scrubs', href('scrubs')],
-    mirror: ['Show mirrors', href('mirrors')],
-    pool: ['Show the pool', poolPage],
-  }[kind] ?? ['Show the cluster', href('cluster')];
+  return (
+    {
+      disk_failed: ['Replace the disk', href('disks')],
+      disk_syncing: ['Show progress', href('disks')],
+      pool_full: ['Add capacity', poolPage],
+      corruption: ['Show scrubs', href('scrubs')],
+      mirror: ['Show mirrors', href('mirrors')],
+      pool: ['Show the pool', poolPage],
+    }[kind] ?? ['Show the cluster', href('cluster')]
+  );
 }
 
 /** An entry of a list of class `tasks`. @type {(level: string, text: Child, action: Child, key: string) => Child} */
@@ -34,10 +36,16 @@ export const task = (level, text, action, key) => h('li', { key }, mark(level), 
 /** @type {(alert: Api.Alert, detail?: Child) => Child} */
 export function alertTask(alert, detail) {
   const [label, address] = remedy(alert);
-  const text = [h('p', {}, alert.text, alert.nodes.length > 0 && quiet(` (${names(alert.nodes)})`)), detail];
+  const where = alert.pool ? `pool ${alert.pool}` : alert.nodes.join(', ');
+  const text = [h('p', {}, alert.text, where && quiet(` (${where})`)), detail];
 
   // Strip numbers from the key, so that an alert keeps its element while its counters change.
-  return task(alert.level, text, address !== location.hash && h('a', { class: 'button', href: address }, label), alert.text.replace(/\b\d[\d.]*/g, ''));
+  return task(
+    alert.level,
+    text,
+    address !== location.hash && h('a', { class: 'button', href: address }, label),
+    alert.text.replace(/\b\d[\d.]*/g, ''),
+  );
 }
 
 /** @param {Api.Health} health */
@@ -46,33 +54,36 @@ function alertList({ alerts }) {
   return items.length > 0 ? h('ul', { class: 'tasks' }, items) : empty('No alerts.');
 }
 
-const addWebhook = () => openForm({
-  title: 'Add a webhook',
-  action: 'Add',
-  intro: 'Every node posts its alerts to this URL.',
-  fields: () => [{ name: 'url', label: 'URL', type: 'url', required: true, placeholder: 'https://chat.example.com/hooks/…' }],
-  submit: (values) => request('POST', 'alert-destinations', { url: values.text('url') }),
-});
+const addWebhook = () =>
+  openForm({
+    title: 'Add a webhook',
+    action: 'Add',
+    intro: 'Every node posts its alerts to this URL.',
+    fields: () => [{ name: 'url', label: 'URL', type: 'url', required: true, placeholder: 'https://chat.example.com/hooks/…' }],
+    submit: (values) => request('POST', 'alert-destinations', { url: values.text('url') }),
+  });
 
-const sendTest = () => openForm({
-  title: 'Send a test alert',
-  action: 'Send',
-  intro: 'Every node sends a test alert to each destination.',
-  async submit() {
-    /** @type {{sent: string[], failures: string[]}} */
-    const { sent, failures } = await request('POST', 'alert-destinations/test', {});
-    return () => ({ title: 'Test alert', body: [failures.map((text) => note('bad', text)), sent.map((text) => note('ok', text))] });
-  },
-});
+const sendTest = () =>
+  openForm({
+    title: 'Send a test alert',
+    action: 'Send',
+    intro: 'Every node sends a test alert to each destination.',
+    async submit() {
+      /** @type {{sent: string[], failures: string[]}} */
+      const { sent, failures } = await request('POST', 'alert-destinations/test', {});
+      return () => ({ title: 'Test alert', body: [failures.map((text) => note('bad', text)), sent.map((text) => note('ok', text))] });
+    },
+  });
 
 /** @param {Api.AlertDestinations['items']} rows */
-const remove = (rows) => confirmDeletion({
-  noun: 'destination',
-  rows,
-  nameOf: ({ name }) => name,
-  warning: 'A deleted destination gets no more alerts.',
-  remove: ({ id }) => request('DELETE', path`alert-destinations/${id}`),
-});
+const remove = (rows) =>
+  confirmDeletion({
+    noun: 'destination',
+    rows,
+    nameOf: ({ name }) => name,
+    warning: 'A deleted destination gets no more alerts.',
+    remove: ({ id }) => request('DELETE', path`alert-destinations/${id}`),
+  });
 
 function destinationsCard() {
   /** @type {Loaded<Api.AlertDestinations>} */
@@ -102,7 +113,10 @@ function destinationsCard() {
 function checksDialog() {
   /** @type {Loaded<{nodes: string[], findings: Api.Finding[]}>} */
   const report = load('doctor', 30000);
-  const body = whenLoaded(report, ({ nodes, findings }) => findingList(findings) || note('ok', `All checks have passed on ${names(nodes)}.`));
+  const body = whenLoaded(
+    report,
+    ({ nodes, findings }) => findingList(findings) || note('ok', `All checks have passed on ${names(nodes)}.`),
+  );
 
   return { title: 'Checks of the nodes and networks', body, wide: true };
 }

@@ -21,25 +21,34 @@ function clusterEntries() {
   /** @type {Loaded<{events: Api.TimelineEvent[]}>} */
   const timeline = load('events');
 
-  return mapLoaded(timeline, ({ events }) => events.filter(({ user }) => user).map(({ at_ms, machine, user, text }) => (
-    { key: `${machine} ${at_ms} ${text}`, time: at_ms / 1000, scope: `node ${machine}`, caller: `user ${user}`, action: text }
-  )));
+  return mapLoaded(timeline, ({ events }) =>
+    events
+      .filter(({ user }) => user)
+      .map(({ at_ms, machine, user, text }) => ({
+        key: `${machine} ${at_ms} ${text}`,
+        time: at_ms / 1000,
+        scope: `node ${machine}`,
+        caller: `user ${user}`,
+        action: text,
+      })),
+  );
 }
 
 /** @param {Entry[]} rows */
-const table = (rows) => dataTable({
-  noun: 'changes',
-  rows,
-  keyOf: ({ key }) => key,
-  order: { title: 'Time', descending: true },
-  columns: [
-    { title: 'Change', value: ({ action }) => sentence(action) },
-    { title: 'Time', value: ({ time }) => dateTime(time) },
-    { title: 'Who', value: ({ caller }) => caller },
-    { title: 'Where', value: ({ scope }) => scope, secondary: true },
-  ],
-  empty: 'No changes yet.',
-});
+const table = (rows) =>
+  dataTable({
+    noun: 'changes',
+    rows,
+    keyOf: ({ key }) => key,
+    order: { title: 'Time', descending: true },
+    columns: [
+      { title: 'Change', value: ({ action }) => sentence(action) },
+      { title: 'Time', value: ({ time }) => dateTime(time) },
+      { title: 'Who', value: ({ caller }) => caller },
+      { title: 'Where', value: ({ scope }) => scope, secondary: true },
+    ],
+    empty: 'No changes yet.',
+  });
 
 /** @returns {Page} */
 export function auditPage() {

@@ -29,7 +29,8 @@ function judge({ level, alerts, pools, pending }) {
   const having = (protection) => pools.filter((pool) => pool.protection === protection).map(({ name }) => name);
   const problems = plural(alerts.length, 'problem');
 
-  if (having('offline').length > 0) return { level: 'bad', headline: 'Data is unavailable', detail: `No node serves ${names(having('offline'))}.` };
+  if (having('offline').length > 0)
+    return { level: 'bad', headline: 'Data is unavailable', detail: `No node serves ${names(having('offline'))}.` };
   if (having('degraded').length > 0) {
     const detail = `The volumes of ${names(having('degraded'))} are available, but another failure could take them offline.`;
     return { level: level === 'bad' ? 'bad' : 'warn', headline: 'Redundancy is reduced', detail };
@@ -37,11 +38,17 @@ function judge({ level, alerts, pools, pending }) {
   if (level !== 'ok') return { level, headline: `${problems} ${alerts.length === 1 ? 'needs' : 'need'} attention` };
   if (pending.length > 0) return { level: 'unknown', headline: 'Checking…', detail: `Waiting for ${names(pending)}.` };
   if (having('single').length > 0) {
-    return { level: 'info', headline: 'No problems, but no redundancy', detail: `Plinth keeps only one copy of ${names(having('single'))}, on one node.` };
+    return {
+      level: 'info',
+      headline: 'No problems, but no redundancy',
+      detail: `Plinth keeps only one copy of ${names(having('single'))}, on one node.`,
+    };
   }
 
   const isRedundant = pools.length > 0 && having('redundant').length === pools.length;
-  return isRedundant ? { level, headline: 'Your data is safe', detail: 'Every pool has two copies in sync, on separate nodes.' } : { level, headline: 'No problems' };
+  return isRedundant
+    ? { level, headline: 'Your data is safe', detail: 'Every pool has two copies in sync, on separate nodes.' }
+    : { level, headline: 'No problems' };
 }
 
 /** The overall state. Old data never counts as healthy. @returns {Verdict} */
@@ -49,7 +56,11 @@ export function verdict() {
   const { data, error } = loadHealth();
   if (!error && !isStale()) return data ? judge(data) : { level: 'unknown', headline: 'Loading…' };
 
-  return { level: 'unknown', headline: 'The current state is unknown', detail: data ? `Last known state: ${judge(data).headline}.` : error?.message };
+  return {
+    level: 'unknown',
+    headline: 'The current state is unknown',
+    detail: data ? `Last known state: ${judge(data).headline}.` : error?.message,
+  };
 }
 
 function banner() {
@@ -75,11 +86,27 @@ function poolProtection({ name, node, usage }) {
   const lines = [
     protectionState(name),
     integrity && scrubState(integrity),
-    usage && schedules && status(schedules.length > 0 ? 'ok' : 'info', `${plural(usage.snapshots, 'snapshot')}, ${schedules.length > 0 ? plural(schedules.length, 'schedule') : 'no schedule'}`),
-    mirrors && mirrors.length > 0 && (late ? status('warn', `${plural(late, 'mirror')} with a problem`) : status('ok', plural(mirrors.length, 'mirror'))),
+    usage &&
+      schedules &&
+      status(
+        schedules.length > 0 ? 'ok' : 'info',
+        `${plural(usage.snapshots, 'snapshot')}, ${schedules.length > 0 ? plural(schedules.length, 'schedule') : 'no schedule'}`,
+      ),
+    mirrors &&
+      mirrors.length > 0 &&
+      (late ? status('warn', `${plural(late, 'mirror')} with a problem`) : status('ok', plural(mirrors.length, 'mirror'))),
   ];
   const head = h('h3', {}, link(name, 'pools', name), node && quiet(`on ${node}`));
-  return h('div', { class: 'pool', key: name }, head, h('ul', {}, present(lines).map((line) => h('li', {}, line))));
+  return h(
+    'div',
+    { class: 'pool', key: name },
+    head,
+    h(
+      'ul',
+      {},
+      present(lines).map((line) => h('li', {}, line)),
+    ),
+  );
 }
 
 /** @param {Api.Pool} pool */
@@ -103,14 +130,25 @@ function performanceCard(pools) {
   const isKnown = readings.length > 0 && readings.every(({ rates }) => rates);
   const volumes = readings.flatMap(({ pool, rates }) => [...(rates ?? [])].map(([name, one]) => ({ pool, name, ...one })));
 
-  const busiest = volumes.filter(({ ops }) => ops > 0).sort((a, b) => b.ops - a.ops).slice(0, BUSIEST_SHOWN);
+  const busiest = volumes
+    .filter(({ ops }) => ops > 0)
+    .sort((a, b) => b.ops - a.ops)
+    .slice(0, BUSIEST_SHOWN);
   const lines = busiest.map((one) =>
-    h('li', { key: `${one.pool}/${one.name}` }, link(one.name, 'volumes', one.pool, one.name), quiet(`${count(one.ops)} IOPS · ${byteRate(one.bytes)}`)));
+    h(
+      'li',
+      { key: `${one.pool}/${one.name}` },
+      link(one.name, 'volumes', one.pool, one.name),
+      quiet(`${count(one.ops)} IOPS · ${byteRate(one.bytes)}`),
+    ),
+  );
 
   return card(
     { id: 'performance', title: 'Performance', summary: 'now' },
     h('dl', { class: 'tiles' }, speedTiles(isKnown ? volumes : undefined)),
-    lines.length > 0 ? h('ul', { class: 'busiest', 'aria-label': 'Busiest volumes' }, lines) : isKnown && empty('No volume is reading or writing.'),
+    lines.length > 0
+      ? h('ul', { class: 'busiest', 'aria-label': 'Busiest volumes' }, lines)
+      : isKnown && empty('No volume is reading or writing.'),
   );
 }
 
@@ -122,11 +160,14 @@ function suggestion(pools) {
 
   if (pools.length === 0) {
     const text = 'There is no pool yet. A pool turns disks into volumes for your hosts.';
-    return isSuperuser() ? suggest(text, 'Create a pool', () => go('setup')) : task('info', `${text} Only a superuser can create one.`, null, 'pool');
+    return isSuperuser()
+      ? suggest(text, 'Create a pool', () => go('setup'))
+      : task('info', `${text} Only a superuser can create one.`, null, 'pool');
   }
   if (!isAdmin() || usages.length < pools.length) return null;
   if (usages.every(({ hosts }) => hosts === 0)) return suggest('Add the first host that will use the storage.', 'New host', newHost);
-  if (usages.every(({ volumes }) => volumes === 0)) return suggest('Create the first volume, and map it to a host.', 'New volume', newVolume);
+  if (usages.every(({ volumes }) => volumes === 0))
+    return suggest('Create the first volume, and map it to a host.', 'New volume', newVolume);
 
   if (preference('schedule-hint') === 'dismissed' || acrossPools(loadSchedules).data?.length !== 0) return null;
 
@@ -141,7 +182,14 @@ function tasksCard(pools) {
 
   const items = present([
     ...alerts.slice(0, ALERTS_SHOWN).map((alert) => alertTask(alert)),
-    ...jobs.map((job) => task('info', [h('p', {}, job.title), progressView(job)], button('Details', () => openDialog(jobDialog(job))), job.id)),
+    ...jobs.map((job) =>
+      task(
+        'info',
+        [h('p', {}, job.title), progressView(job)],
+        button('Details', () => openDialog(jobDialog(job))),
+        job.id,
+      ),
+    ),
     alerts.length === 0 && jobs.length === 0 && suggestion(pools),
   ]);
 
@@ -152,7 +200,14 @@ function tasksCard(pools) {
 /** @param {Api.Pool[]} pools */
 function poolCards(pools) {
   const { name } = pools.find((pool) => pool.name === chosen('history pool', '')) ?? pools[0];
-  const picker = pools.length > 1 && select('Pool', pools.map((pool) => [pool.name, pool.name]), name, (pool) => choose('history pool', pool));
+  const picker =
+    pools.length > 1 &&
+    select(
+      'Pool',
+      pools.map((pool) => [pool.name, pool.name]),
+      name,
+      (pool) => choose('history pool', pool),
+    );
 
   return [
     h(
@@ -174,7 +229,9 @@ function clusterCard() {
   const counts = Object.entries({ service: services, target: targets, replica: replicas, 'file system': file_systems });
   const parts = counts.filter(([, list]) => list.length > 0).map(([noun, list]) => plural(list.length, noun));
 
-  return parts.length > 0 && card({ id: 'other', title: 'Cluster', tools: link('Show the cluster', 'cluster') }, empty(`${parts.join(', ')}.`));
+  return (
+    parts.length > 0 && card({ id: 'other', title: 'Cluster', tools: link('Show the cluster', 'cluster') }, empty(`${parts.join(', ')}.`))
+  );
 }
 
 /** @returns {Page} */

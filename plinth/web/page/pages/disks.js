@@ -11,14 +11,29 @@ import { previewAndRun } from './jobs.js';
 import { DISK_STATES, atLeastOne, disksField, overwriteField } from './pickers.js';
 
 /** @type {Record<string, string[]>} */
-const STATES = { ok: ['ok', 'healthy'], outdated: ['warn', 'outdated'], failed: ['bad', 'failed'], unknown: ['unknown', 'node disconnected'] };
+const STATES = {
+  ok: ['ok', 'healthy'],
+  outdated: ['warn', 'outdated'],
+  failed: ['bad', 'failed'],
+  unknown: ['unknown', 'node disconnected'],
+};
 
 /** A node with its disks. Until they are known, the error says why. @type {(name: string) => Api.ClusterNode} */
 export function nodeNamed(name) {
   const { data, error } = loadNodes();
   const reason = data ? `${name} is not a node of this cluster.` : (error?.message ?? 'Loading…');
 
-  return data?.items.find((node) => node.name === name) ?? { name, local: false, member: false, error: reason, disks: [], networks: [], findings: [] };
+  return (
+    data?.items.find((node) => node.name === name) ?? {
+      name,
+      local: false,
+      member: false,
+      error: reason,
+      disks: [],
+      networks: [],
+      findings: [],
+    }
+  );
 }
 
 /** @param {Api.PoolDisk} disk */
@@ -31,7 +46,12 @@ function replace({ pool, node, index, path: oldPath }) {
     intro: `The pool ${pool} stays in use while its data is copied to the new disk.`,
     fields: (values) => [disksField('disk', nodeNamed(node), 'radios'), overwriteField(values, { disk: nodeNamed(node) })],
     submit(values) {
-      const body = { disk: atLeastOne(values, 'disk', 'disk')[0], index, overwrite: values.flag('overwrite'), ...(isReplicated && { node }) };
+      const body = {
+        disk: atLeastOne(values, 'disk', 'disk')[0],
+        index,
+        overwrite: values.flag('overwrite'),
+        ...(isReplicated && { node }),
+      };
       return previewAndRun({ path: path`pools/${pool}/replace-disk`, body }, 'Replace');
     },
   });
@@ -46,29 +66,31 @@ function diskState({ state, ratio, path: diskPath }) {
 }
 
 /** @param {Api.PoolDisk[]} rows */
-export const poolDiskTable = (rows) => dataTable({
-  noun: 'pool disks',
-  rows,
-  keyOf: ({ pool, node, index }) => `disk ${index} of ${pool} on ${node}`,
-  order: { title: 'Node', descending: false },
-  columns: [
-    { title: 'Disk', value: (disk) => disk.path },
-    { title: 'Node', value: ({ node }) => node },
-    { title: 'Pool', value: ({ pool }) => pool, cell: ({ pool }) => link(pool, 'pools', pool), secondary: true },
-    { title: 'Size', value: (disk) => disk.size_bytes, cell: (disk) => bytes(disk.size_bytes), numeric: true, secondary: true },
-    { title: 'State', value: ({ state }) => state, cell: diskState },
-  ],
-  actions: [isSuperuser() && { label: 'Replace', one: replace }],
-  empty: 'No disk belongs to a pool.',
-});
+export const poolDiskTable = (rows) =>
+  dataTable({
+    noun: 'pool disks',
+    rows,
+    keyOf: ({ pool, node, index }) => `disk ${index} of ${pool} on ${node}`,
+    order: { title: 'Node', descending: false },
+    columns: [
+      { title: 'Disk', value: (disk) => disk.path },
+      { title: 'Node', value: ({ node }) => node },
+      { title: 'Pool', value: ({ pool }) => pool, cell: ({ pool }) => link(pool, 'pools', pool), secondary: true },
+      { title: 'Size', value: (disk) => disk.size_bytes, cell: (disk) => bytes(disk.size_bytes), numeric: true, secondary: true },
+      { title: 'State', value: ({ state }) => state, cell: diskState },
+    ],
+    actions: [isSuperuser() && { label: 'Replace', one: replace }],
+    empty: 'No disk belongs to a pool.',
+  });
 
 /** @param {Api.NodeDisk & {node: string}} disk */
-const forget = ({ node, id }) => openForm({
-  title: `Forget ${id} on ${node}`,
-  action: 'Forget',
-  warning: 'The node stops waiting for this disk. Do this only if the disk is gone for good.',
-  submit: () => request('POST', path`nodes/${node}/forget-disk`, { disk: id }),
-});
+const forget = ({ node, id }) =>
+  openForm({
+    title: `Forget ${id} on ${node}`,
+    action: 'Forget',
+    warning: 'The node stops waiting for this disk. Do this only if the disk is gone for good.',
+    submit: () => request('POST', path`nodes/${node}/forget-disk`, { disk: id }),
+  });
 
 /** @param {Api.Nodes} nodes */
 function nodeDiskTable({ items }) {
@@ -87,7 +109,9 @@ function nodeDiskTable({ items }) {
       { title: 'Serial number', value: ({ serial }) => serial, secondary: true },
       { title: 'Use', value: ({ state, uses }) => [DISK_STATES[state] ?? state, ...uses].join(' · ') },
     ],
-    actions: [rows.some(({ state }) => state === 'missing') && { label: 'Forget', one: forget, applies: ({ state }) => state === 'missing' }],
+    actions: [
+      rows.some(({ state }) => state === 'missing') && { label: 'Forget', one: forget, applies: ({ state }) => state === 'missing' },
+    ],
     empty: 'No disks were found.',
   });
   return [items.map(({ name, error }) => error && note('warn', `Cannot list the disks of ${name}: ${error}`)), table];
@@ -96,7 +120,9 @@ function nodeDiskTable({ items }) {
 /** @returns {Page} */
 export const disksPage = () => ({
   title: 'Disks',
-  description: isSuperuser() ? 'To replace a disk, install the new one, and select the old one below.' : 'Only a superuser can replace a disk.',
+  description: isSuperuser()
+    ? 'To replace a disk, install the new one, and select the old one below.'
+    : 'Only a superuser can replace a disk.',
   body: [
     card({ id: 'pool-disks', title: 'Disks in pools' }, whenLoaded(acrossPools(loadDisks), poolDiskTable)),
     isSuperuser() && card({ id: 'node-disks', title: 'All disks of the nodes' }, whenLoaded(loadNodes(), nodeDiskTable)),

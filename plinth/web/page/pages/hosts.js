@@ -14,7 +14,8 @@ import { button, card, copyable, note, quiet, status, whenLoaded } from '../ui/w
 const RELEASE_LUNS_MAX = 1000;
 
 /** @param {Api.AccessChange} reply */
-export const unreachedNote = ({ unreached = [] }) => unreached.length > 0 && note('warn', `The change has not reached: ${unreached.join('; ')}`);
+export const unreachedNote = ({ unreached = [] }) =>
+  unreached.length > 0 && note('warn', `The change has not reached: ${unreached.join('; ')}`);
 
 /** @param {Api.Host} host */
 const hostPath = ({ name }) => path`hosts/${name}`;
@@ -29,7 +30,13 @@ const identityFields = (host) => [
     placeholder: 'iqn.2001-04.com.example:web1',
     hint: 'On Linux, the name is in /etc/iscsi/initiatorname.iscsi. Separate several with spaces.',
   },
-  { name: 'groups', label: 'Groups', value: host?.groups.join(' '), placeholder: 'none', hint: 'A host also sees the volumes that are mapped to its groups.' },
+  {
+    name: 'groups',
+    label: 'Groups',
+    value: host?.groups.join(' '),
+    placeholder: 'none',
+    hint: 'A host also sees the volumes that are mapped to its groups.',
+  },
 ];
 
 /** Shows a generated secret, and the nodes that the change has not reached. @param {Api.AccessChange} reply */
@@ -39,104 +46,156 @@ function resultDialog(reply) {
 
   return () => ({
     title: `Host ${name}`,
-    body: [unreachedNote(reply), secret && [note('warn', 'Store the secret now. It is not shown again.'), copyable('CHAP user', name), copyable('CHAP secret', secret)]],
+    body: [
+      unreachedNote(reply),
+      secret && [
+        note('warn', 'Store the secret now. It is not shown again.'),
+        copyable('CHAP user', name),
+        copyable('CHAP secret', secret),
+      ],
+    ],
   });
 }
 
-export const newHost = () => openForm({
-  title: 'New host',
-  action: 'Create',
-  fields: () => [
-    nameField(),
-    ...identityFields(),
-    { name: 'chap', label: 'Require CHAP with a generated secret', type: 'checkbox', value: true, hint: 'Without CHAP, any machine that claims the initiator name can log in.' },
-  ],
-  submit(values) {
-    const host = { name: values.text('name'), initiators: values.words('initiators'), groups: values.words('groups'), chap: values.flag('chap') };
-    return request('POST', 'hosts', host).then(resultDialog);
-  },
-});
+export const newHost = () =>
+  openForm({
+    title: 'New host',
+    action: 'Create',
+    fields: () => [
+      nameField(),
+      ...identityFields(),
+      {
+        name: 'chap',
+        label: 'Require CHAP with a generated secret',
+        type: 'checkbox',
+        value: true,
+        hint: 'Without CHAP, any machine that claims the initiator name can log in.',
+      },
+    ],
+    submit(values) {
+      const host = {
+        name: values.text('name'),
+        initiators: values.words('initiators'),
+        groups: values.words('groups'),
+        chap: values.flag('chap'),
+      };
+      return request('POST', 'hosts', host).then(resultDialog);
+    },
+  });
 
 /** @param {Api.Host} host */
-const edit = (host) => openForm({
-  title: `Edit ${host.name}`,
-  action: 'Save',
-  fields: () => identityFields(host),
-  submit(values) {
-    /** @param {'initiators' | 'groups'} kind */
-    const changes = (kind) => ({
-      [`add_${kind}`]: values.words(kind).filter((word) => !host[kind].includes(word)),
-      [`remove_${kind}`]: host[kind].filter((word) => !values.words(kind).includes(word)),
-    });
+const edit = (host) =>
+  openForm({
+    title: `Edit ${host.name}`,
+    action: 'Save',
+    fields: () => identityFields(host),
+    submit(values) {
+      /** @param {'initiators' | 'groups'} kind */
+      const changes = (kind) => ({
+        [`add_${kind}`]: values.words(kind).filter((word) => !host[kind].includes(word)),
+        [`remove_${kind}`]: host[kind].filter((word) => !values.words(kind).includes(word)),
+      });
 
-    return request('PATCH', hostPath(host), { ...changes('initiators'), ...changes('groups') }).then(resultDialog);
-  },
-});
-
-/** @param {Api.Host} host */
-const newSecret = (host) => openForm({
-  title: `New secret for ${host.name}`,
-  action: 'Generate',
-  warning: 'Existing sessions continue, but cannot recover from a failover until they use the new secret.',
-  submit: () => request('PATCH', hostPath(host), { chap: true }).then(resultDialog),
-});
+      return request('PATCH', hostPath(host), { ...changes('initiators'), ...changes('groups') }).then(resultDialog);
+    },
+  });
 
 /** @param {Api.Host} host */
-const disconnect = (host) => openForm({
-  title: `Disconnect ${host.name}`,
-  action: 'Disconnect',
-  danger: true,
-  warning: 'This ends the sessions of the host. It can log in again if it has the current secret.',
-  submit: () => request('DELETE', `${hostPath(host)}/sessions`),
-});
+const newSecret = (host) =>
+  openForm({
+    title: `New secret for ${host.name}`,
+    action: 'Generate',
+    warning: 'Existing sessions continue, but cannot recover from a failover until they use the new secret.',
+    submit: () => request('PATCH', hostPath(host), { chap: true }).then(resultDialog),
+  });
+
+/** @param {Api.Host} host */
+const disconnect = (host) =>
+  openForm({
+    title: `Disconnect ${host.name}`,
+    action: 'Disconnect',
+    danger: true,
+    warning: 'This ends the sessions of the host. It can log in again if it has the current secret.',
+    submit: () => request('DELETE', `${hostPath(host)}/sessions`),
+  });
 
 /** @param {Api.Host[]} rows */
-const remove = (rows) => confirmDeletion({
-  noun: 'host',
-  rows,
-  nameOf: ({ name }) => name,
-  warning: 'Deleting a host ends its sessions.',
-  async remove(host) {
-    const { unreached = [] } = await request('DELETE', hostPath(host));
-    if (unreached.length > 0) throw new Error(`the host may still exist on: ${unreached.join('; ')}`);
-  },
-});
+const remove = (rows) =>
+  confirmDeletion({
+    noun: 'host',
+    rows,
+    nameOf: ({ name }) => name,
+    warning: 'Deleting a host ends its sessions.',
+    async remove(host) {
+      const { unreached = [] } = await request('DELETE', hostPath(host));
+      if (unreached.length > 0) throw new Error(`the host may still exist on: ${unreached.join('; ')}`);
+    },
+  });
 
 /** @param {Api.Host[]} rows */
-const hostTable = (rows) => dataTable({
-  noun: 'hosts',
-  rows,
-  keyOf: ({ name }) => name,
-  columns: [
-    { title: 'Host', value: ({ name }) => name },
-    { title: 'State', value: ({ connected }) => Number(connected), cell: ({ connected }) => (connected ? status('ok', 'connected') : quiet('not connected')) },
-    { title: 'Initiators', value: ({ initiators }) => names(initiators), secondary: true },
-    { title: 'Groups', value: ({ groups }) => names(groups), secondary: true },
-    { title: 'CHAP', value: ({ chap }) => Number(chap), cell: ({ chap }) => (chap ? 'required' : status('warn', 'off')), secondary: true },
-    { title: 'Volumes', value: ({ volumes }) => volumes.length, numeric: true },
-  ],
-  actions: isAdmin() ? [
-    { label: 'Edit', one: edit },
-    { label: 'New secret', one: newSecret },
-    { label: 'Disconnect', one: disconnect, applies: ({ connected }) => connected },
-    { label: 'Delete', many: remove, danger: true },
-  ] : [],
-  empty: 'No hosts yet.',
-});
+const hostTable = (rows) =>
+  dataTable({
+    noun: 'hosts',
+    rows,
+    keyOf: ({ name }) => name,
+    columns: [
+      { title: 'Host', value: ({ name }) => name },
+      {
+        title: 'State',
+        value: ({ connected }) => Number(connected),
+        cell: ({ connected }) => (connected ? status('ok', 'connected') : quiet('not connected')),
+      },
+      { title: 'Initiators', value: ({ initiators }) => names(initiators), secondary: true },
+      { title: 'Groups', value: ({ groups }) => names(groups), secondary: true },
+      {
+        title: 'CHAP',
+        value: ({ chap }) => Number(chap),
+        cell: ({ chap }) => (chap ? 'required' : status('warn', 'off')),
+        secondary: true,
+      },
+      { title: 'Volumes', value: ({ volumes }) => volumes.length, numeric: true },
+    ],
+    actions: isAdmin()
+      ? [
+          { label: 'Edit', one: edit },
+          { label: 'New secret', one: newSecret },
+          { label: 'Disconnect', one: disconnect, applies: ({ connected }) => connected },
+          { label: 'Delete', many: remove, danger: true },
+        ]
+      : [],
+    empty: 'No hosts yet.',
+  });
 
 /** @param {Api.StaleLuns[]} rows */
-const release = (rows) => openForm({
-  title: 'Release stale LUNs',
-  action: 'Release',
-  danger: true,
-  warning: 'Other volumes can then get these numbers. If a host still has a device for one, a forgotten mount would overwrite that volume.',
-  fields: () => [{ name: 'removed', label: `The devices are removed on ${names(rows.map((row) => row.host ?? row.initiator))}`, type: 'checkbox', required: true }],
-  submit: forEachRow(rows, ({ initiator }) => initiator, async ({ pool, initiator, luns, sequence }) => {
-    for (let first = 0; first < luns.length; first += RELEASE_LUNS_MAX) {
-      await request('POST', path`pools/${pool}/stale-luns/release`, { initiator, luns: luns.slice(first, first + RELEASE_LUNS_MAX), sequence });
-    }
-  }),
-});
+const release = (rows) =>
+  openForm({
+    title: 'Release stale LUNs',
+    action: 'Release',
+    danger: true,
+    warning:
+      'Other volumes can then get these numbers. If a host still has a device for one, a forgotten mount would overwrite that volume.',
+    fields: () => [
+      {
+        name: 'removed',
+        label: `The devices are removed on ${names(rows.map((row) => row.host ?? row.initiator))}`,
+        type: 'checkbox',
+        required: true,
+      },
+    ],
+    submit: forEachRow(
+      rows,
+      ({ initiator }) => initiator,
+      async ({ pool, initiator, luns, sequence }) => {
+        for (let first = 0; first < luns.length; first += RELEASE_LUNS_MAX) {
+          await request('POST', path`pools/${pool}/stale-luns/release`, {
+            initiator,
+            luns: luns.slice(first, first + RELEASE_LUNS_MAX),
+            sequence,
+          });
+        }
+      },
+    ),
+  });
 
 function staleLunsCard() {
   /** @type {Api.StaleLuns[]} */
@@ -154,7 +213,10 @@ function staleLunsCard() {
     actions: [isAdmin() && { label: 'Release', many: release }],
     empty: 'None.',
   });
-  return rows.length > 0 && card({ id: 'stale-luns', title: 'Stale LUNs', summary: 'Hosts may still have devices for these unmapped volumes.' }, table);
+  return (
+    rows.length > 0 &&
+    card({ id: 'stale-luns', title: 'Stale LUNs', summary: 'Hosts may still have devices for these unmapped volumes.' }, table)
+  );
 }
 
 /** @returns {Page} */

@@ -31,13 +31,24 @@ export const hasFailedCheck = ({ findings }) => findings.some(({ severity }) => 
 /** The findings of `plinth doctor`, each with its fix. @param {Api.Finding[]} findings */
 export function findingList(findings) {
   const items = findings.map(({ severity, node, problem, fix }) =>
-    h('li', {}, mark(FINDING_LEVELS[severity]), h('div', {}, h('p', {}, node && h('b', {}, `${node}: `), problem), fix && h('p', { class: 'quiet' }, sentence(fix)))));
+    h(
+      'li',
+      {},
+      mark(FINDING_LEVELS[severity]),
+      h('div', {}, h('p', {}, node && h('b', {}, `${node}: `), problem), fix && h('p', { class: 'quiet' }, sentence(fix))),
+    ),
+  );
 
   return items.length > 0 && h('ul', { class: 'findings' }, items);
 }
 
 /** @param {Api.Job} job */
-const stepList = ({ steps }) => h('ol', { class: 'steps' }, steps.map(({ node, text }) => h('li', {}, sentence(text), node && quiet(` · ${node}`))));
+const stepList = ({ steps }) =>
+  h(
+    'ol',
+    { class: 'steps' },
+    steps.map(({ node, text }) => h('li', {}, sentence(text), node && quiet(` · ${node}`))),
+  );
 
 /** What a dry run has found. @param {Api.Job} job */
 export const previewView = (job) => [
@@ -69,7 +80,12 @@ export function followJob(started) {
     job.warnings.map((text) => note('warn', sentence(text))),
     job.state === 'failed' && findingList(job.findings),
     stepList(job),
-    h('p', { class: 'quiet' }, `Started ${dateTime(job.started)} on ${job.node} by ${job.caller}.`, job.state === 'running' && ' It continues if you leave.'),
+    h(
+      'p',
+      { class: 'quiet' },
+      `Started ${dateTime(job.started)} on ${job.node} by ${job.caller}.`,
+      job.state === 'running' && ' It continues if you leave.',
+    ),
   ];
   return { job, view };
 }
@@ -117,7 +133,13 @@ export function jobsPage() {
         { title: 'Job', value: (job) => job.title, cell: (job) => button(job.title, () => openDialog(jobDialog(job)), 'link') },
         { title: 'State', value: (job) => job.state, cell: progressView },
         { title: 'Started', value: (job) => dateTime(job.started), secondary: true },
-        { title: 'Duration', value: (job) => job.finished && job.finished - job.started, cell: (job) => duration(job.finished && job.finished - job.started), numeric: true, secondary: true },
+        {
+          title: 'Duration',
+          value: (job) => job.finished && job.finished - job.started,
+          cell: (job) => duration(job.finished && job.finished - job.started),
+          numeric: true,
+          secondary: true,
+        },
         { title: 'Node', value: (job) => job.node, secondary: true },
         { title: 'Started by', value: (job) => job.caller, secondary: true },
       ],

@@ -17,7 +17,13 @@ import { fullName } from './volume-forms.js';
 
 const INTERVALS = [60, 300, 900, 3600, 14400, 86400];
 /** @type {Record<string, string>} */
-const ROLES = { source: 'sends', destination: 'receives', promoted: 'promoted', failing_back: 'failing back', handing_back: 'handing back' };
+const ROLES = {
+  source: 'sends',
+  destination: 'receives',
+  promoted: 'promoted',
+  failing_back: 'failing back',
+  handing_back: 'handing back',
+};
 
 /** @param {{pool: string, name: string}} mirror */
 const mirrorPath = ({ pool, name }) => path`pools/${pool}/mirrors/${name}`;
@@ -58,17 +64,23 @@ const senderSettings = (values) => ({
 });
 
 /** @type {(pool?: string, volume?: string) => void} */
-export const newMirror = (pool, volume) => openForm({
-  title: 'Mirror to another site',
-  action: 'Start mirroring',
-  intro: 'First select Receive a mirror in the web UI of the other site. It shows the destination and the key.',
-  fields: (values) => [nameField(volume), !pool && poolField(), volumesField(pool ?? chosenPool(values), volume ? [volume] : []), ...senderFields()],
-  async submit(values) {
-    const mirror = { pool: pool ?? values.text('pool'), name: values.text('name') };
-    await checkIsNew(mirror);
-    await request('PUT', mirrorPath(mirror), { volumes: atLeastOne(values, 'volumes', 'volume'), ...senderSettings(values) });
-  },
-});
+export const newMirror = (pool, volume) =>
+  openForm({
+    title: 'Mirror to another site',
+    action: 'Start mirroring',
+    intro: 'First select Receive a mirror in the web UI of the other site. It shows the destination and the key.',
+    fields: (values) => [
+      nameField(volume),
+      !pool && poolField(),
+      volumesField(pool ?? chosenPool(values), volume ? [volume] : []),
+      ...senderFields(),
+    ],
+    async submit(values) {
+      const mirror = { pool: pool ?? values.text('pool'), name: values.text('name') };
+      await checkIsNew(mirror);
+      await request('PUT', mirrorPath(mirror), { volumes: atLeastOne(values, 'volumes', 'volume'), ...senderSettings(values) });
+    },
+  });
 
 /** @type {(mirror?: Api.Mirror) => Field[]} */
 const retentionFields = (mirror) => [
@@ -77,20 +89,22 @@ const retentionFields = (mirror) => [
 ];
 
 /** @type {(reply: {key: string, mirror: Api.Mirror}) => () => DialogContent} */
-const keyDialog = ({ key, mirror }) => () => {
-  const portal = loadPools().data?.find(({ name }) => name === mirror.pool)?.portals[0];
-  const [, listenHost, port] = /^(.*):(\d+)$/.exec(mirror.address) ?? [];
-  const host = ['0.0.0.0', '[::]', '*', ''].includes(listenHost ?? '') ? (portal?.replace(/:\d+$/, '') ?? location.hostname) : listenHost;
+const keyDialog =
+  ({ key, mirror }) =>
+  () => {
+    const portal = loadPools().data?.find(({ name }) => name === mirror.pool)?.portals[0];
+    const [, listenHost, port] = /^(.*):(\d+)$/.exec(mirror.address) ?? [];
+    const host = ['0.0.0.0', '[::]', '*', ''].includes(listenHost ?? '') ? (portal?.replace(/:\d+$/, '') ?? location.hostname) : listenHost;
 
-  return {
-    title: `Ready to receive ${mirror.name}`,
-    body: [
-      'At the source, select Mirror to another site, and enter these values.',
-      copyable('Destination', `plinth://${host}${port ? `:${port}` : ''}/${mirror.pool}`),
-      copyable('Key', key),
-    ],
+    return {
+      title: `Ready to receive ${mirror.name}`,
+      body: [
+        'At the source, select Mirror to another site, and enter these values.',
+        copyable('Destination', `plinth://${host}${port ? `:${port}` : ''}/${mirror.pool}`),
+        copyable('Key', key),
+      ],
+    };
   };
-};
 
 /** @type {(mirror: {pool: string, name: string}, values: Values, more: object) => Promise<unknown>} */
 function accept(mirror, values, more) {
@@ -98,88 +112,117 @@ function accept(mirror, values, more) {
   return confirmIfAsked(`Edit ${mirror.name}`, (query) => request('POST', `${mirrorPath(mirror)}/accept${query}`, body).then(keyDialog));
 }
 
-const receiveMirror = () => openForm({
-  title: 'Receive a mirror',
-  action: 'Create key',
-  fields: () => [nameField(), poolField(), ...retentionFields(), { name: 'prefix', label: 'Prefix for the volume names', placeholder: 'none' }],
-  async submit(values) {
-    const mirror = { pool: values.text('pool'), name: values.text('name') };
-    await checkIsNew(mirror);
-
-    return accept(mirror, values, { prefix: values.text('prefix') || undefined });
-  },
-});
-
-/** @param {Api.Mirror} mirror */
-const editSender = (mirror) => openForm({
-  title: `Edit ${mirror.name}`,
-  action: 'Save',
-  fields: () => senderFields(mirror),
-  submit: (values) => request('PUT', mirrorPath(mirror), { volumes: mirror.volumes, ...senderSettings(values) }),
-});
-
-/** @param {Api.Mirror} mirror */
-const editReceiver = (mirror) => openForm({
-  title: `Edit ${mirror.name}`,
-  action: 'Save and show key',
-  fields: () => [...retentionFields(mirror), { name: 'new_key', label: 'Replace the key', type: 'checkbox', hint: 'The source is refused until it has the new key.' }],
-  submit: (values) => accept(mirror, values, { new_key: values.flag('new_key') }),
-});
-
-/** @param {Api.Mirror} mirror */
-const sync = (mirror) => openForm({
-  title: `Copy ${mirror.name} now`,
-  action: 'Start',
-  fields: () => [{
-    name: 'mode',
-    label: 'Transfer',
-    type: 'radios',
-    value: 'resume',
-    choices: [
-      { value: 'resume', label: 'Send the changes' },
-      { value: 'verify', label: 'Also verify', detail: 'Compares the whole copy with its source, and resends what differs.' },
-      { value: 'restart', label: 'Start again', detail: 'Abandons an interrupted copy.' },
+const receiveMirror = () =>
+  openForm({
+    title: 'Receive a mirror',
+    action: 'Create key',
+    fields: () => [
+      nameField(),
+      poolField(),
+      ...retentionFields(),
+      { name: 'prefix', label: 'Prefix for the volume names', placeholder: 'none' },
     ],
-  }],
-  submit: (values) => request('POST', `${mirrorPath(mirror)}/sync`, { mode: values.text('mode') }).then(jobDialog),
-});
+    async submit(values) {
+      const mirror = { pool: values.text('pool'), name: values.text('name') };
+      await checkIsNew(mirror);
+
+      return accept(mirror, values, { prefix: values.text('prefix') || undefined });
+    },
+  });
 
 /** @param {Api.Mirror} mirror */
-const test = (mirror) => openForm({
-  title: `Test ${mirror.name}`,
-  action: 'Create clones',
-  intro: 'This makes writable clones of the latest copy, while the mirror continues. Delete them afterwards like any volume.',
-  fields: () => [hostsField()],
-  submit: (values) => request('POST', `${mirrorPath(mirror)}/test`, { hosts: values.list('hosts') }).then(() => go('volumes')),
-});
+const editSender = (mirror) =>
+  openForm({
+    title: `Edit ${mirror.name}`,
+    action: 'Save',
+    fields: () => senderFields(mirror),
+    submit: (values) => request('PUT', mirrorPath(mirror), { volumes: mirror.volumes, ...senderSettings(values) }),
+  });
 
 /** @param {Api.Mirror} mirror */
-const promote = (mirror) => openForm({
-  title: `Promote ${mirror.name}`,
-  action: 'Promote',
-  warning: 'This site stops receiving, and its volumes become writable. Stop the hosts at the other site first: their later writes are not merged.',
-  fields: () => [hostsField(), mirror.role === 'handing_back' && { name: 'force', label: 'The other site is powered off or destroyed', type: 'checkbox', required: true }],
-  submit: (values) => confirmIfAsked(`Promote ${mirror.name}`, (query) =>
-    request('POST', `${mirrorPath(mirror)}/promote${query}`, { hosts: values.list('hosts'), force: values.flag('force') })),
-});
+const editReceiver = (mirror) =>
+  openForm({
+    title: `Edit ${mirror.name}`,
+    action: 'Save and show key',
+    fields: () => [
+      ...retentionFields(mirror),
+      { name: 'new_key', label: 'Replace the key', type: 'checkbox', hint: 'The source is refused until it has the new key.' },
+    ],
+    submit: (values) => accept(mirror, values, { new_key: values.flag('new_key') }),
+  });
 
 /** @param {Api.Mirror} mirror */
-const failBack = (mirror) => openForm({
-  title: `Fail back ${mirror.name}`,
-  action: 'Fail back',
-  danger: true,
-  warning: `The promoted copy replaces the contents of ${names(mirror.volumes)} here. The current contents remain as a snapshot. Unmap the volumes at both sites first.`,
-  submit: () => request('POST', `${mirrorPath(mirror)}/failback?confirm=true`, {}).then(jobDialog),
-});
+const sync = (mirror) =>
+  openForm({
+    title: `Copy ${mirror.name} now`,
+    action: 'Start',
+    fields: () => [
+      {
+        name: 'mode',
+        label: 'Transfer',
+        type: 'radios',
+        value: 'resume',
+        choices: [
+          { value: 'resume', label: 'Send the changes' },
+          { value: 'verify', label: 'Also verify', detail: 'Compares the whole copy with its source, and resends what differs.' },
+          { value: 'restart', label: 'Start again', detail: 'Abandons an interrupted copy.' },
+        ],
+      },
+    ],
+    submit: (values) => request('POST', `${mirrorPath(mirror)}/sync`, { mode: values.text('mode') }).then(jobDialog),
+  });
 
 /** @param {Api.Mirror} mirror */
-const remove = (mirror) => openForm({
-  title: `Delete mirror ${fullName(mirror)}`,
-  action: 'Delete',
-  danger: true,
-  warning: 'No more copies are made. The volumes and the copies at the destination remain.',
-  submit: () => confirmIfAsked(`Delete mirror ${fullName(mirror)}`, (query) => request('DELETE', mirrorPath(mirror) + query)),
-});
+const test = (mirror) =>
+  openForm({
+    title: `Test ${mirror.name}`,
+    action: 'Create clones',
+    intro: 'This makes writable clones of the latest copy, while the mirror continues. Delete them afterwards like any volume.',
+    fields: () => [hostsField()],
+    submit: (values) => request('POST', `${mirrorPath(mirror)}/test`, { hosts: values.list('hosts') }).then(() => go('volumes')),
+  });
+
+/** @param {Api.Mirror} mirror */
+const promote = (mirror) =>
+  openForm({
+    title: `Promote ${mirror.name}`,
+    action: 'Promote',
+    warning:
+      'This site stops receiving, and its volumes become writable. Stop the hosts at the other site first: their later writes are not merged.',
+    fields: () => [
+      hostsField(),
+      mirror.role === 'handing_back' && {
+        name: 'force',
+        label: 'The other site is powered off or destroyed',
+        type: 'checkbox',
+        required: true,
+      },
+    ],
+    submit: (values) =>
+      confirmIfAsked(`Promote ${mirror.name}`, (query) =>
+        request('POST', `${mirrorPath(mirror)}/promote${query}`, { hosts: values.list('hosts'), force: values.flag('force') }),
+      ),
+  });
+
+/** @param {Api.Mirror} mirror */
+const failBack = (mirror) =>
+  openForm({
+    title: `Fail back ${mirror.name}`,
+    action: 'Fail back',
+    danger: true,
+    warning: `The promoted copy replaces the contents of ${names(mirror.volumes)} here. The current contents remain as a snapshot. Unmap the volumes at both sites first.`,
+    submit: () => request('POST', `${mirrorPath(mirror)}/failback?confirm=true`, {}).then(jobDialog),
+  });
+
+/** @param {Api.Mirror} mirror */
+const remove = (mirror) =>
+  openForm({
+    title: `Delete mirror ${fullName(mirror)}`,
+    action: 'Delete',
+    danger: true,
+    warning: 'No more copies are made. The volumes and the copies at the destination remain.',
+    submit: () => confirmIfAsked(`Delete mirror ${fullName(mirror)}`, (query) => request('DELETE', mirrorPath(mirror) + query)),
+  });
 
 /** @param {Api.Mirror[]} rows */
 const table = (rows) => [
@@ -196,14 +239,16 @@ const table = (rows) => [
       { title: 'Address', value: ({ address }) => address, secondary: true },
       { title: 'Volumes', value: ({ volumes }) => names(volumes), secondary: true },
     ],
-    actions: isAdmin() ? [
-      { label: 'Copy now', one: sync, applies: ({ role }) => role === 'source' },
-      { label: 'Edit', one: (row) => (isSender(row) ? editSender(row) : editReceiver(row)) },
-      { label: 'Test', one: test, applies: ({ role }) => role === 'destination' },
-      { label: 'Promote', one: promote, applies: ({ role }) => role !== 'source' && role !== 'promoted' },
-      { label: 'Fail back', one: failBack, applies: isSender },
-      { label: 'Delete', one: remove, danger: true },
-    ] : [],
+    actions: isAdmin()
+      ? [
+          { label: 'Copy now', one: sync, applies: ({ role }) => role === 'source' },
+          { label: 'Edit', one: (row) => (isSender(row) ? editSender(row) : editReceiver(row)) },
+          { label: 'Test', one: test, applies: ({ role }) => role === 'destination' },
+          { label: 'Promote', one: promote, applies: ({ role }) => role !== 'source' && role !== 'promoted' },
+          { label: 'Fail back', one: failBack, applies: isSender },
+          { label: 'Delete', one: remove, danger: true },
+        ]
+      : [],
     empty: 'No mirrors yet. Start at the destination, with Receive a mirror.',
   }),
 ];

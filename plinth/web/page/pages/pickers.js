@@ -8,11 +8,21 @@ import { choicesOf } from '../ui/fields.js';
 /** @typedef {import('../ui/fields.js').Values} Values */
 
 /** @type {Record<string, string>} */
-export const DISK_STATES = { free: 'empty', has_data: 'contains data', in_use: 'in use', too_small: 'too small', unreadable: 'unreadable', missing: 'missing' };
+export const DISK_STATES = {
+  free: 'empty',
+  has_data: 'contains data',
+  in_use: 'in use',
+  too_small: 'too small',
+  unreadable: 'unreadable',
+  missing: 'missing',
+};
 
 /** @returns {Field} */
 export function poolField() {
-  const choices = onlinePools().map(({ name, usage }) => ({ value: name, label: `${name} (${bytes(usage && usage.size_bytes - usage.used_bytes)} free)` }));
+  const choices = onlinePools().map(({ name, usage }) => ({
+    value: name,
+    label: `${name} (${bytes(usage && usage.size_bytes - usage.used_bytes)} free)`,
+  }));
   return { name: 'pool', label: 'Pool', type: 'select', required: true, choices };
 }
 
@@ -44,7 +54,9 @@ export function hostsField(label = 'Map to') {
 
   const choices = [
     ...choicesOf(groups.sort(byName)).map((choice) => ({ ...choice, detail: 'group' })),
-    ...hosts.toSorted((a, b) => byName(a.name, b.name)).map(({ name, initiators }) => ({ value: name, label: name, detail: initiators[0] })),
+    ...hosts
+      .toSorted((a, b) => byName(a.name, b.name))
+      .map(({ name, initiators }) => ({ value: name, label: name, detail: initiators[0] })),
   ];
   const empty = data ? 'There are no hosts yet. Add one on the Hosts page.' : (error?.message ?? 'Loading…');
   return { name: 'hosts', label, type: 'checkboxes', choices, empty };
@@ -57,7 +69,9 @@ const isUsable = ({ state }) => state === 'free' || state === 'has_data';
 export function disksField(name, node, type, value) {
   const disks = node.disks.toSorted((a, b) => Number(isUsable(b)) - Number(isUsable(a)) || byName(a.path, b.path));
   const choices = disks.map((disk) => {
-    const detail = present([bytes(disk.size_bytes), disk.model, disk.serial, DISK_STATES[disk.state] ?? disk.state, ...disk.uses]).join(' · ');
+    const detail = present([bytes(disk.size_bytes), disk.model, disk.serial, DISK_STATES[disk.state] ?? disk.state, ...disk.uses]).join(
+      ' · ',
+    );
     return { value: disk.id, label: disk.path, detail, disabled: !isUsable(disk) };
   });
 

@@ -16,7 +16,9 @@ const run = (pool, operation, action, body) => previewAndRun({ path: path`pools/
 
 /** The nodes that can serve a pool. @param {Api.Pool} pool */
 function nodesOf({ name, shared }) {
-  const all = shared ? store.overview?.machines.filter(({ role }) => role === 'node').map((node) => node.name) : loadDisks(name).data?.map(({ node }) => node);
+  const all = shared
+    ? store.overview?.machines.filter(({ role }) => role === 'node').map((node) => node.name)
+    : loadDisks(name).data?.map(({ node }) => node);
   return [...new Set(all)];
 }
 
@@ -29,53 +31,75 @@ export function addDisks(pool) {
   openForm({
     title: `Add disks to ${pool.name}`,
     action: 'Review',
-    intro: peer ? 'Select the same number of disks on both nodes.' : 'More disks add space, but no redundancy: if one fails, the pool is lost.',
+    intro: peer
+      ? 'Select the same number of disks on both nodes.'
+      : 'More disks add space, but no redundancy: if one fails, the pool is lost.',
     fields: (values) => [
       disksField('disks', nodeNamed(here), 'checkboxes'),
       peer && disksField('peer_disks', nodeNamed(peer), 'checkboxes'),
       overwriteField(values, { disks: nodeNamed(here), peer_disks: peer ? nodeNamed(peer) : undefined }),
     ],
-    submit: (values) => run(pool.name, 'add-disk', 'Add disks', {
-      disks: atLeastOne(values, 'disks', 'disk'),
-      peer_disks: peer && atLeastOne(values, 'peer_disks', `disk on ${peer}`),
-      overwrite: values.flag('overwrite'),
-    }),
+    submit: (values) =>
+      run(pool.name, 'add-disk', 'Add disks', {
+        disks: atLeastOne(values, 'disks', 'disk'),
+        peer_disks: peer && atLeastOne(values, 'peer_disks', `disk on ${peer}`),
+        overwrite: values.flag('overwrite'),
+      }),
   });
 }
 
 /** @param {Api.Pool} pool */
-export const grow = ({ name }) => openForm({
-  title: `Grow ${name}`,
-  action: 'Review',
-  intro: 'After you have enlarged its disks, this makes the pool use the new space.',
-  submit: () => run(name, 'grow', 'Grow'),
-});
+export const grow = ({ name }) =>
+  openForm({
+    title: `Grow ${name}`,
+    action: 'Review',
+    intro: 'After you have enlarged its disks, this makes the pool use the new space.',
+    submit: () => run(name, 'grow', 'Grow'),
+  });
 
 /** @param {Api.Pool} pool */
-export const move = (pool) => openForm({
-  title: `Move ${pool.name}`,
-  action: 'Review',
-  intro: 'I/O pauses until the hosts have reconnected, which takes a few seconds.',
-  fields: () => [{ name: 'node', label: 'To node', type: 'select', required: true, choices: choicesOf(nodesOf(pool).filter((node) => node !== pool.node)) }],
-  submit: (values) => run(pool.name, 'move', 'Move', { node: values.text('node') }),
-});
+export const move = (pool) =>
+  openForm({
+    title: `Move ${pool.name}`,
+    action: 'Review',
+    intro: 'I/O pauses until the hosts have reconnected, which takes a few seconds.',
+    fields: () => [
+      {
+        name: 'node',
+        label: 'To node',
+        type: 'select',
+        required: true,
+        choices: choicesOf(nodesOf(pool).filter((node) => node !== pool.node)),
+      },
+    ],
+    submit: (values) => run(pool.name, 'move', 'Move', { node: values.text('node') }),
+  });
 
 /** @param {Api.Pool} pool */
-export const addAddress = ({ name }) => openForm({
-  title: `Add an address to ${name}`,
-  action: 'Review',
-  intro: 'An address in a second network gives the hosts a second path. They reconnect, as after a move.',
-  fields: () => [{ name: 'address', label: 'Floating address', required: true, placeholder: '10.0.1.50/24' }],
-  submit: (values) => run(name, 'add-address', 'Add', { address: values.text('address') }),
-});
+export const addAddress = ({ name }) =>
+  openForm({
+    title: `Add an address to ${name}`,
+    action: 'Review',
+    intro: 'An address in a second network gives the hosts a second path. They reconnect, as after a move.',
+    fields: () => [{ name: 'address', label: 'Floating address', required: true, placeholder: '10.0.1.50/24' }],
+    submit: (values) => run(name, 'add-address', 'Add', { address: values.text('address') }),
+  });
 
 /** @param {Api.Pool} pool */
-export const removeAddress = ({ name, portals }) => openForm({
-  title: `Remove an address of ${name}`,
-  action: 'Review',
-  fields: () => [{ name: 'address', label: 'Floating address', type: 'select', choices: choicesOf(portals.map((portal) => portal.replace(/:\d+$|[[\]]/g, ''))) }],
-  submit: (values) => run(name, 'remove-address', 'Remove', { address: values.text('address') }),
-});
+export const removeAddress = ({ name, portals }) =>
+  openForm({
+    title: `Remove an address of ${name}`,
+    action: 'Review',
+    fields: () => [
+      {
+        name: 'address',
+        label: 'Floating address',
+        type: 'select',
+        choices: choicesOf(portals.map((portal) => portal.replace(/:\d+$|[[\]]/g, ''))),
+      },
+    ],
+    submit: (values) => run(name, 'remove-address', 'Remove', { address: values.text('address') }),
+  });
 
 /** @param {Api.Pool} pool */
 export function replaceNode(pool) {
@@ -86,54 +110,76 @@ export function replaceNode(pool) {
     action: 'Review',
     intro: `Reinstall ${peer} with the same name and address first. It then gets a new copy of ${pool.name}.`,
     fields: (values) => [disksField('disks', nodeNamed(peer), 'checkboxes'), overwriteField(values, { disks: nodeNamed(peer) })],
-    submit: (values) => run(pool.name, 'replace-node', 'Set up', { node: peer, disks: atLeastOne(values, 'disks', 'disk'), overwrite: values.flag('overwrite') }),
+    submit: (values) =>
+      run(pool.name, 'replace-node', 'Set up', {
+        node: peer,
+        disks: atLeastOne(values, 'disks', 'disk'),
+        overwrite: values.flag('overwrite'),
+      }),
   });
 }
 
 /** @param {Api.Pool} pool */
-export const upgrade = ({ name }) => openForm({
-  title: `Upgrade ${name}`,
-  action: 'Review',
-  warning: 'Earlier releases cannot open the pool afterwards.',
-  submit: () => run(name, 'upgrade', 'Upgrade'),
-});
+export const upgrade = ({ name }) =>
+  openForm({
+    title: `Upgrade ${name}`,
+    action: 'Review',
+    warning: 'Earlier releases cannot open the pool afterwards.',
+    submit: () => run(name, 'upgrade', 'Upgrade'),
+  });
 
 /** @param {Api.Pool} pool */
-export const exportPool = ({ name }) => openForm({
-  title: `Export ${name}`,
-  action: 'Export',
-  danger: true,
-  warning: 'The hosts lose all volumes of the pool until you import it again. Its disks stay intact.',
-  fields: () => [confirmationField(name)],
-  async submit() {
-    const job = await request('POST', path`pools/${name}/export?confirm=true`, {});
-    go('pools');
+export const exportPool = ({ name }) =>
+  openForm({
+    title: `Export ${name}`,
+    action: 'Export',
+    danger: true,
+    warning: 'The hosts lose all volumes of the pool until you import it again. Its disks stay intact.',
+    fields: () => [confirmationField(name)],
+    async submit() {
+      const job = await request('POST', path`pools/${name}/export?confirm=true`, {});
+      go('pools');
 
-    return jobDialog(job);
-  },
-});
+      return jobDialog(job);
+    },
+  });
 
 /** @param {Api.Pool} pool */
-export const deletePool = ({ name }) => openForm({
-  title: `Delete pool ${name}`,
-  action: 'Review',
-  danger: true,
-  warning: 'This erases the pool with its hosts and tokens. Delete its volumes first.',
-  fields: () => [confirmationField(name)],
-  submit: () => previewAndRun({ method: 'DELETE', path: path`pools/${name}` }, 'Delete').then(() => go('pools')),
-});
+export const deletePool = ({ name }) =>
+  openForm({
+    title: `Delete pool ${name}`,
+    action: 'Review',
+    danger: true,
+    warning: 'This erases the pool with its hosts and tokens. Delete its volumes first.',
+    fields: () => [confirmationField(name)],
+    submit: () => previewAndRun({ method: 'DELETE', path: path`pools/${name}` }, 'Delete').then(() => go('pools')),
+  });
 
-export const importPool = () => openForm({
-  title: 'Import a pool',
-  action: 'Review',
-  intro: 'This serves a pool that is on unused disks of this node, after an export or a reinstallation.',
-  fields() {
-    /** @type {Loaded<{name: string, disk: string}[]>} */
-    const { data, error } = load('importable-pools', 30000);
-    const disksOf = (name = '') => data?.filter((found) => found.name === name).map(({ disk }) => disk).join(', ');
-    const choices = [...new Set(data?.map(({ name }) => name))].map((name) => ({ value: name, label: name, detail: disksOf(name) }));
+export const importPool = () =>
+  openForm({
+    title: 'Import a pool',
+    action: 'Review',
+    intro: 'This serves a pool that is on unused disks of this node, after an export or a reinstallation.',
+    fields() {
+      /** @type {Loaded<{name: string, disk: string}[]>} */
+      const { data, error } = load('importable-pools', 30000);
+      const disksOf = (name = '') =>
+        data
+          ?.filter((found) => found.name === name)
+          .map(({ disk }) => disk)
+          .join(', ');
+      const choices = [...new Set(data?.map(({ name }) => name))].map((name) => ({ value: name, label: name, detail: disksOf(name) }));
 
-    return [{ name: 'pool', label: 'Pools found', type: 'radios', required: true, choices, empty: data ? 'No unused disk holds a pool.' : (error?.message ?? 'Searching…') }];
-  },
-  submit: (values) => run(atLeastOne(values, 'pool', 'pool')[0], 'import', 'Import'),
-});
+      return [
+        {
+          name: 'pool',
+          label: 'Pools found',
+          type: 'radios',
+          required: true,
+          choices,
+          empty: data ? 'No unused disk holds a pool.' : (error?.message ?? 'Searching…'),
+        },
+      ];
+    },
+    submit: (values) => run(atLeastOne(values, 'pool', 'pool')[0], 'import', 'Import'),
+  });

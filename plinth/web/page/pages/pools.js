@@ -46,24 +46,25 @@ export function capacityMeter(pool, { used_bytes, size_bytes }, text) {
 }
 
 /** @param {Api.Pool[]} rows */
-const table = (rows) => dataTable({
-  noun: 'pools',
-  rows,
-  keyOf: ({ name }) => name,
-  columns: [
-    { title: 'Pool', value: ({ name }) => name, cell: ({ name }) => link(name, 'pools', name) },
-    { title: 'State', value: ({ state }) => state, cell: poolState },
-    { title: 'Protection', value: ({ replicated }) => Number(replicated), cell: ({ name }) => protectionState(name), secondary: true },
-    {
-      title: 'Used',
-      value: ({ usage }) => usage && usage.used_bytes / usage.size_bytes,
-      cell: ({ name, usage }) => usage && capacityMeter(name, usage, `${bytes(usage.used_bytes)} of ${bytes(usage.size_bytes)}`),
-    },
-    { title: 'Volumes', value: ({ usage }) => usage?.volumes, numeric: true, secondary: true },
-    { title: 'Served by', value: ({ node }) => node, secondary: true },
-  ],
-  empty: isSuperuser() ? 'No pools yet.' : 'No pools yet. Only a superuser can create one.',
-});
+const table = (rows) =>
+  dataTable({
+    noun: 'pools',
+    rows,
+    keyOf: ({ name }) => name,
+    columns: [
+      { title: 'Pool', value: ({ name }) => name, cell: ({ name }) => link(name, 'pools', name) },
+      { title: 'State', value: ({ state }) => state, cell: poolState },
+      { title: 'Protection', value: ({ replicated }) => Number(replicated), cell: ({ name }) => protectionState(name), secondary: true },
+      {
+        title: 'Used',
+        value: ({ usage }) => usage && usage.used_bytes / usage.size_bytes,
+        cell: ({ name, usage }) => usage && capacityMeter(name, usage, `${bytes(usage.used_bytes)} of ${bytes(usage.size_bytes)}`),
+      },
+      { title: 'Volumes', value: ({ usage }) => usage?.volumes, numeric: true, secondary: true },
+      { title: 'Served by', value: ({ node }) => node, secondary: true },
+    ],
+    empty: isSuperuser() ? 'No pools yet.' : 'No pools yet. Only a superuser can create one.',
+  });
 
 /** @returns {Page} */
 export const poolsPage = () => ({
@@ -90,16 +91,19 @@ function summary(pool, usage) {
 function detailsCard({ name, node, portals, target, usage }) {
   const integrity = usage && loadIntegrity(name).data;
 
-  return card({ id: 'details', title: 'Details' }, properties([
-    ['Protection', protectionState(name)],
-    integrity && ['Integrity', scrubState(integrity)],
-    ['Served by', node ?? quiet('no node')],
-    ['Portals', names(portals)],
-    ['Target', code(target)],
-    usage && ['Snapshots', count(usage.snapshots)],
-    usage && ['Reserved', bytes(usage.reserved_bytes)],
-    usage && ['Metadata', `${bytes(usage.metadata_used_bytes)} of ${bytes(usage.metadata_bytes)} used`],
-  ]));
+  return card(
+    { id: 'details', title: 'Details' },
+    properties([
+      ['Protection', protectionState(name)],
+      integrity && ['Integrity', scrubState(integrity)],
+      ['Served by', node ?? quiet('no node')],
+      ['Portals', names(portals)],
+      ['Target', code(target)],
+      usage && ['Snapshots', count(usage.snapshots)],
+      usage && ['Reserved', bytes(usage.reserved_bytes)],
+      usage && ['Metadata', `${bytes(usage.metadata_used_bytes)} of ${bytes(usage.metadata_bytes)} used`],
+    ]),
+  );
 }
 
 /** @param {Api.Pool} pool */
@@ -118,7 +122,13 @@ function maintenanceCard(pool) {
   ];
 
   const items = present(operations).map(([label, text, open]) =>
-    h('li', { key: label }, h('div', {}, text), button(label, () => open(pool), open === forms.deletePool ? 'danger' : undefined)));
+    h(
+      'li',
+      { key: label },
+      h('div', {}, text),
+      button(label, () => open(pool), open === forms.deletePool ? 'danger' : undefined),
+    ),
+  );
   return card({ id: 'maintenance', title: 'Maintenance' }, h('ul', { class: 'tasks' }, items));
 }
 
@@ -130,7 +140,15 @@ function poolBody(pool) {
   const disks = card({ id: 'pool-disks', title: 'Disks', tools }, whenLoaded(loadDisks(name), poolDiskTable));
 
   return [
-    alerts.length > 0 && card({ id: 'alert-list', title: 'Alerts' }, h('ul', { class: 'tasks' }, alerts.map((alert) => alertTask(alert)))),
+    alerts.length > 0 &&
+      card(
+        { id: 'alert-list', title: 'Alerts' },
+        h(
+          'ul',
+          { class: 'tasks' },
+          alerts.map((alert) => alertTask(alert)),
+        ),
+      ),
     usage && summary(name, usage),
     historyCard('pool', name),
     h('div', { class: 'with-side' }, h('div', { class: 'stack' }, disks, isSuperuser() && maintenanceCard(pool)), detailsCard(pool)),
@@ -141,5 +159,10 @@ function poolBody(pool) {
 export function poolPage(name) {
   /** @type {Loaded<Api.Pool>} */
   const loaded = load(path`pools/${name}`);
-  return { title: name, parent: ['Pools', href('pools')], badge: loaded.data && poolState(loaded.data), body: whenLoaded(loaded, poolBody) };
+  return {
+    title: name,
+    parent: ['Pools', href('pools')],
+    badge: loaded.data && poolState(loaded.data),
+    body: whenLoaded(loaded, poolBody),
+  };
 }

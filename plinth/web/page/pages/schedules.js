@@ -14,51 +14,71 @@ import { fullName } from './volume-forms.js';
 const INTERVALS = [300, 900, 1800, 3600, 14400, 43200, 86400, 604800];
 
 /** Edits a schedule, or without a name, creates one. @param {Partial<Api.Schedule>} schedule */
-export const editSchedule = ({ pool, name, volumes, every_seconds = 3600, keep = 24 }) => openForm({
-  title: name ? `Edit ${name}` : 'New schedule',
-  action: 'Save',
-  fields: (values) => [
-    !name && nameField(),
-    !pool && poolField(),
-    volumesField(pool ?? chosenPool(values), volumes),
-    intervalField('every', 'Interval', INTERVALS, every_seconds),
-    { name: 'keep', label: 'Snapshots to keep', type: 'number', required: true, value: keep, attributes: { min: 1 }, hint: 'Each run deletes the older ones of this schedule.' },
-  ],
-  async submit(values) {
-    const list = path`pools/${pool ?? values.text('pool')}/schedules`;
-    const exists = !name && (await requestList(list)).some((other) => other.name === values.text('name'));
-    if (exists) throw new Error(`schedule ${values.text('name')} already exists`);
+export const editSchedule = ({ pool, name, volumes, every_seconds = 3600, keep = 24 }) =>
+  openForm({
+    title: name ? `Edit ${name}` : 'New schedule',
+    action: 'Save',
+    fields: (values) => [
+      !name && nameField(),
+      !pool && poolField(),
+      volumesField(pool ?? chosenPool(values), volumes),
+      intervalField('every', 'Interval', INTERVALS, every_seconds),
+      {
+        name: 'keep',
+        label: 'Snapshots to keep',
+        type: 'number',
+        required: true,
+        value: keep,
+        attributes: { min: 1 },
+        hint: 'Each run deletes the older ones of this schedule.',
+      },
+    ],
+    async submit(values) {
+      const list = path`pools/${pool ?? values.text('pool')}/schedules`;
+      const exists = !name && (await requestList(list)).some((other) => other.name === values.text('name'));
+      if (exists) throw new Error(`schedule ${values.text('name')} already exists`);
 
-    const settings = { volumes: atLeastOne(values, 'volumes', 'volume'), every_seconds: values.number('every'), keep: values.number('keep') };
-    await request('PUT', list + path`/${name ?? values.text('name')}`, settings);
-  },
-});
+      const settings = {
+        volumes: atLeastOne(values, 'volumes', 'volume'),
+        every_seconds: values.number('every'),
+        keep: values.number('keep'),
+      };
+      await request('PUT', list + path`/${name ?? values.text('name')}`, settings);
+    },
+  });
 
 /** @param {Api.Schedule[]} rows */
-const remove = (rows) => confirmDeletion({
-  noun: 'schedule',
-  rows,
-  nameOf: fullName,
-  warning: 'No more snapshots are taken. The existing ones remain.',
-  remove: ({ pool, name }) => request('DELETE', path`pools/${pool}/schedules/${name}`),
-});
+const remove = (rows) =>
+  confirmDeletion({
+    noun: 'schedule',
+    rows,
+    nameOf: fullName,
+    warning: 'No more snapshots are taken. The existing ones remain.',
+    remove: ({ pool, name }) => request('DELETE', path`pools/${pool}/schedules/${name}`),
+  });
 
 /** @param {Api.Schedule[]} rows */
-const table = (rows) => dataTable({
-  noun: 'schedules',
-  rows,
-  keyOf: fullName,
-  columns: [
-    { title: 'Schedule', value: ({ name }) => name },
-    { title: 'Pool', value: ({ pool }) => pool, secondary: true },
-    { title: 'Interval', value: (row) => row.every_seconds, cell: (row) => every(row.every_seconds) },
-    { title: 'Keeps', value: ({ keep }) => keep, numeric: true, secondary: true },
-    { title: 'Next run', value: (row) => dateTime(row.next_run), secondary: true },
-    { title: 'Volumes', value: ({ volumes }) => names(volumes) },
-  ],
-  actions: isAdmin() ? [{ label: 'Edit', one: editSchedule }, { label: 'Delete', many: remove, danger: true }] : [],
-  empty: 'No schedules yet.',
-});
+const table = (rows) =>
+  dataTable({
+    noun: 'schedules',
+    rows,
+    keyOf: fullName,
+    columns: [
+      { title: 'Schedule', value: ({ name }) => name },
+      { title: 'Pool', value: ({ pool }) => pool, secondary: true },
+      { title: 'Interval', value: (row) => row.every_seconds, cell: (row) => every(row.every_seconds) },
+      { title: 'Keeps', value: ({ keep }) => keep, numeric: true, secondary: true },
+      { title: 'Next run', value: (row) => dateTime(row.next_run), secondary: true },
+      { title: 'Volumes', value: ({ volumes }) => names(volumes) },
+    ],
+    actions: isAdmin()
+      ? [
+          { label: 'Edit', one: editSchedule },
+          { label: 'Delete', many: remove, danger: true },
+        ]
+      : [],
+    empty: 'No schedules yet.',
+  });
 
 /** @returns {Page} */
 export const schedulesPage = () => ({

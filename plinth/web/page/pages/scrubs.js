@@ -14,12 +14,13 @@ import { jobDialog } from './jobs.js';
 const DAY = 86400;
 
 /** @param {string} pool */
-const scrub = (pool) => openForm({
-  title: `Scrub ${pool}`,
-  action: 'Start',
-  intro: 'The pool stays in use, but is slower until the scrub has finished. A scrub cannot be stopped.',
-  submit: () => request('POST', path`pools/${pool}/scrub`, {}).then(jobDialog),
-});
+const scrub = (pool) =>
+  openForm({
+    title: `Scrub ${pool}`,
+    action: 'Start',
+    intro: 'The pool stays in use, but is slower until the scrub has finished. A scrub cannot be stopped.',
+    submit: () => request('POST', path`pools/${pool}/scrub`, {}).then(jobDialog),
+  });
 
 /** @type {(pool: string, integrity: Api.Integrity) => void} */
 function editSettings(pool, { enabled, scrub_every_seconds: seconds }) {
@@ -41,13 +42,15 @@ function editSettings(pool, { enabled, scrub_every_seconds: seconds }) {
 }
 
 /** @param {string} pool */
-const acceptDamage = (pool) => openForm({
-  title: `Accept the damage in ${pool}`,
-  action: 'Accept',
-  danger: true,
-  warning: 'Hosts then read the damaged data without an error. If you can, restore the affected volumes instead.',
-  submit: () => confirmIfAsked(`Accept the damage in ${pool}`, (query) => request('POST', path`pools/${pool}/integrity/accept` + query, {})),
-});
+const acceptDamage = (pool) =>
+  openForm({
+    title: `Accept the damage in ${pool}`,
+    action: 'Accept',
+    danger: true,
+    warning: 'Hosts then read the damaged data without an error. If you can, restore the affected volumes instead.',
+    submit: () =>
+      confirmIfAsked(`Accept the damage in ${pool}`, (query) => request('POST', path`pools/${pool}/integrity/accept` + query, {})),
+  });
 
 /** @param {Api.Integrity} integrity */
 export function scrubState({ enabled, scrubbing, ratio, last_scrub, damaged_bytes }) {
@@ -59,17 +62,23 @@ export function scrubState({ enabled, scrubbing, ratio, last_scrub, damaged_byte
 }
 
 /** @type {(pool: string, rows: Api.Integrity['affected']) => Child} */
-const damageTable = (pool, rows) => rows.length > 0 && dataTable({
-  noun: `damaged ranges of ${pool}`,
-  rows,
-  keyOf: ({ volume, offset }) => `${volume} ${offset}`,
-  columns: [
-    { title: 'Damaged', value: ({ volume }) => volume, cell: ({ volume }) => (volume ? link(volume, 'volumes', pool, volume.split('@')[0]) : 'pool metadata') },
-    { title: 'Offset', value: ({ offset }) => offset, cell: ({ offset }) => count(offset), numeric: true },
-    { title: 'Length', value: (row) => row.bytes, cell: (row) => bytes(row.bytes), numeric: true },
-  ],
-  empty: 'None.',
-});
+const damageTable = (pool, rows) =>
+  rows.length > 0 &&
+  dataTable({
+    noun: `damaged ranges of ${pool}`,
+    rows,
+    keyOf: ({ volume, offset }) => `${volume} ${offset}`,
+    columns: [
+      {
+        title: 'Damaged',
+        value: ({ volume }) => volume,
+        cell: ({ volume }) => (volume ? link(volume, 'volumes', pool, volume.split('@')[0]) : 'pool metadata'),
+      },
+      { title: 'Offset', value: ({ offset }) => offset, cell: ({ offset }) => count(offset), numeric: true },
+      { title: 'Length', value: (row) => row.bytes, cell: (row) => bytes(row.bytes), numeric: true },
+    ],
+    empty: 'None.',
+  });
 
 /** @type {(pool: string, integrity: Api.Integrity) => Child} */
 function details(pool, integrity) {
@@ -78,13 +87,23 @@ function details(pool, integrity) {
 
   const progress = scrubbing && meter(ratio ?? 0, `Scrub of ${pool}`, percent(ratio));
   const tiles = [
-    progress ? tile('Scrubbing', progress, seconds_left !== null && `${duration(seconds_left)} left`) : tile('Last scrub', last_scrub ? ago(last_scrub) : 'Never'),
+    progress
+      ? tile('Scrubbing', progress, seconds_left !== null && `${duration(seconds_left)} left`)
+      : tile('Last scrub', last_scrub ? ago(last_scrub) : 'Never'),
     tile('Schedule', scrub_every_seconds ? sentence(every(scrub_every_seconds)) : 'None'),
     tile('Repaired blocks', count(repaired_blocks)),
-    tile('Damaged data', damaged_bytes > 0 ? status('bad', bytes(damaged_bytes)) : 'None', !integrity.complete && 'not all copies have reported'),
+    tile(
+      'Damaged data',
+      damaged_bytes > 0 ? status('bad', bytes(damaged_bytes)) : 'None',
+      !integrity.complete && 'not all copies have reported',
+    ),
   ];
 
-  return [h('dl', { class: 'tiles' }, tiles), integrity.problems.map((problem) => note('warn', sentence(problem))), damageTable(pool, integrity.affected)];
+  return [
+    h('dl', { class: 'tiles' }, tiles),
+    integrity.problems.map((problem) => note('warn', sentence(problem))),
+    damageTable(pool, integrity.affected),
+  ];
 }
 
 /** @param {Api.Pool} pool */
@@ -92,12 +111,16 @@ function poolCard({ name }) {
   const loaded = loadIntegrity(name);
   const { data } = loaded;
 
-  const tools = data && isAdmin() && [
-    data.damaged_bytes > 0 && button('Accept the damage', () => acceptDamage(name), 'danger'),
-    button('Settings', () => editSettings(name, data)),
-    data.enabled && button('Scrub now', () => scrub(name)),
-  ];
-  return card({ id: `scrub-${name}`, title: name, tools }, whenLoaded(loaded, (integrity) => details(name, integrity)));
+  const tools = data &&
+    isAdmin() && [
+      data.damaged_bytes > 0 && button('Accept the damage', () => acceptDamage(name), 'danger'),
+      button('Settings', () => editSettings(name, data)),
+      data.enabled && button('Scrub now', () => scrub(name)),
+    ];
+  return card(
+    { id: `scrub-${name}`, title: name, tools },
+    whenLoaded(loaded, (integrity) => details(name, integrity)),
+  );
 }
 
 /** @returns {Page} */

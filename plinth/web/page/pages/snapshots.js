@@ -58,7 +58,10 @@ async function rollBack({ pool, volume, name }, keepsCurrent, restoresSize) {
   if (keepsCurrent) await create(pool, backup.name, [volume]);
 
   try {
-    await request('POST', `${volumePath({ pool, name: volume })}/rollback`, { snapshot: name, ...(restoresSize && { restore_size: true }) });
+    await request('POST', `${volumePath({ pool, name: volume })}/rollback`, {
+      snapshot: name,
+      ...(restoresSize && { restore_size: true }),
+    });
   } catch (error) {
     // Only a refusal proves that the volume is unchanged. After any other failure, the backup may be the only copy.
     if (keepsCurrent && Failure.of(error).status === 409) await request('DELETE', snapshotPath(backup));
@@ -67,52 +70,65 @@ async function rollBack({ pool, volume, name }, keepsCurrent, restoresSize) {
 }
 
 /** @param {Api.Snapshot} snapshot */
-const restore = (snapshot) => openForm({
-  title: `Restore ${nameOf(snapshot)}`,
-  action: 'Restore',
-  danger: true,
-  warning: `This rolls ${snapshot.volume} back to ${dateTime(snapshot.created)}. Unmount the volume on every host first, and then log the hosts out or unmap it.`,
-  fields: () => [
-    { name: 'backup', label: 'Keep the current contents as a snapshot', type: 'checkbox', value: true, hint: 'Otherwise, everything written since then is lost.' },
-    { name: 'size', label: `Also restore its size of ${bytes(snapshot.size_bytes)}`, type: 'checkbox' },
-  ],
-  async submit(values) {
-    await rollBack(snapshot, values.flag('backup'), values.flag('size'));
-    return () => ({ title: `Restored ${nameOf(snapshot)}`, body: `${snapshot.volume} now has its contents of ${dateTime(snapshot.created)}.` });
-  },
-});
+const restore = (snapshot) =>
+  openForm({
+    title: `Restore ${nameOf(snapshot)}`,
+    action: 'Restore',
+    danger: true,
+    warning: `This rolls ${snapshot.volume} back to ${dateTime(snapshot.created)}. Unmount the volume on every host first, and then log the hosts out or unmap it.`,
+    fields: () => [
+      {
+        name: 'backup',
+        label: 'Keep the current contents as a snapshot',
+        type: 'checkbox',
+        value: true,
+        hint: 'Otherwise, everything written since then is lost.',
+      },
+      { name: 'size', label: `Also restore its size of ${bytes(snapshot.size_bytes)}`, type: 'checkbox' },
+    ],
+    async submit(values) {
+      await rollBack(snapshot, values.flag('backup'), values.flag('size'));
+      return () => ({
+        title: `Restored ${nameOf(snapshot)}`,
+        body: `${snapshot.volume} now has its contents of ${dateTime(snapshot.created)}.`,
+      });
+    },
+  });
 
 /** @param {Api.Snapshot} snapshot */
 const hostsOf = ({ mappings = [] }) => mappings.map(({ host }) => host);
 
 /** @param {Api.Snapshot} snapshot */
-const map = (snapshot) => openForm({
-  title: `Map ${nameOf(snapshot)}`,
-  action: 'Map',
-  intro: 'The hosts see the snapshot as a read-only disk, from which they can copy single files.',
-  fields: () => [hostsField('Hosts and groups')],
-  async submit(values) {
-    for (const host of atLeastOne(values, 'hosts', 'host')) await request('PUT', snapshotPath(snapshot) + path`/mappings/${host}`, {});
-  },
-});
+const map = (snapshot) =>
+  openForm({
+    title: `Map ${nameOf(snapshot)}`,
+    action: 'Map',
+    intro: 'The hosts see the snapshot as a read-only disk, from which they can copy single files.',
+    fields: () => [hostsField('Hosts and groups')],
+    async submit(values) {
+      for (const host of atLeastOne(values, 'hosts', 'host')) await request('PUT', snapshotPath(snapshot) + path`/mappings/${host}`, {});
+    },
+  });
 
 /** @param {Api.Snapshot} snapshot */
-const unmap = (snapshot) => openForm({
-  title: `Unmap ${nameOf(snapshot)}`,
-  action: 'Unmap',
-  danger: true,
-  warning: `Access ends immediately for ${names(hostsOf(snapshot))}. Unmount the snapshot there first.`,
-  submit: forEachRow(hostsOf(snapshot), String, (host) => request('DELETE', snapshotPath(snapshot) + path`/mappings/${host}`)),
-});
+const unmap = (snapshot) =>
+  openForm({
+    title: `Unmap ${nameOf(snapshot)}`,
+    action: 'Unmap',
+    danger: true,
+    warning: `Access ends immediately for ${names(hostsOf(snapshot))}. Unmount the snapshot there first.`,
+    submit: forEachRow(hostsOf(snapshot), String, (host) => request('DELETE', snapshotPath(snapshot) + path`/mappings/${host}`)),
+  });
 
 /** @param {Api.Snapshot[]} rows */
-const remove = (rows) => confirmDeletion({
-  noun: 'snapshot',
-  rows,
-  nameOf,
-  warning: 'A deleted snapshot cannot be restored. Its volume and its clones are not affected.',
-  remove: (snapshot) => request('DELETE', snapshotPath(snapshot)),
-});
+const remove = (rows) =>
+  confirmDeletion({
+    noun: 'snapshot',
+    rows,
+    nameOf,
+    warning: 'A deleted snapshot cannot be restored. Its volume and its clones are not affected.',
+    remove: (snapshot) => request('DELETE', snapshotPath(snapshot)),
+  });
 
 /** @type {(rows: Api.Snapshot[], scope: 'one volume' | 'all') => Child} */
 export function snapshotTable(rows, scope) {
@@ -125,18 +141,34 @@ export function snapshotTable(rows, scope) {
     order: { title: 'Created', descending: true },
     columns: [
       { title: 'Snapshot', value: ({ name }) => name, cell: ({ name, schedule }) => [name, schedule && tag('scheduled')] },
-      scope === 'all' && { title: 'Volume', value: ({ pool, volume }) => `${pool}/${volume}`, cell: ({ pool, volume }) => link(`${pool}/${volume}`, 'volumes', pool, volume) },
+      scope === 'all' && {
+        title: 'Volume',
+        value: ({ pool, volume }) => `${pool}/${volume}`,
+        cell: ({ pool, volume }) => link(`${pool}/${volume}`, 'volumes', pool, volume),
+      },
       { title: 'Created', value: ({ created }) => dateTime(created), secondary: scope === 'all' },
-      { title: 'Unshared data', value: (row) => row.exclusive_bytes, cell: (row) => bytes(row.exclusive_bytes), numeric: true, secondary: true },
-      hasMappings && { title: 'Mapped to', value: (row) => row.mappings?.map(({ host, lun }) => `${host} (LUN ${lun})`).join(', '), secondary: true },
+      {
+        title: 'Unshared data',
+        value: (row) => row.exclusive_bytes,
+        cell: (row) => bytes(row.exclusive_bytes),
+        numeric: true,
+        secondary: true,
+      },
+      hasMappings && {
+        title: 'Mapped to',
+        value: (row) => row.mappings?.map(({ host, lun }) => `${host} (LUN ${lun})`).join(', '),
+        secondary: true,
+      },
     ],
-    actions: isAdmin() ? [
-      { label: 'Restore', one: restore },
-      { label: 'Clone', one: (row) => cloneVolume(row.pool, nameOf(row)) },
-      { label: 'Map', one: map },
-      hasMappings && { label: 'Unmap', one: unmap, applies: (row) => hostsOf(row).length > 0 },
-      { label: 'Delete', many: remove, danger: true },
-    ] : [],
+    actions: isAdmin()
+      ? [
+          { label: 'Restore', one: restore },
+          { label: 'Clone', one: (row) => cloneVolume(row.pool, nameOf(row)) },
+          { label: 'Map', one: map },
+          hasMappings && { label: 'Unmap', one: unmap, applies: (row) => hostsOf(row).length > 0 },
+          { label: 'Delete', many: remove, danger: true },
+        ]
+      : [],
     empty: 'No snapshots yet.',
   });
 }
@@ -146,5 +178,11 @@ export const snapshotsPage = () => ({
   title: 'Snapshots',
   description: 'A snapshot shares the disks of its pool, so it is not a backup.',
   tools: isAdmin() && button('New snapshot', newSnapshot, 'primary'),
-  body: card({ id: 'snapshot-list' }, whenLoaded(acrossPools((pool) => loadList(path`pools/${pool}/snapshots`)), (rows) => snapshotTable(rows, 'all'))),
+  body: card(
+    { id: 'snapshot-list' },
+    whenLoaded(
+      acrossPools((pool) => loadList(path`pools/${pool}/snapshots`)),
+      (rows) => snapshotTable(rows, 'all'),
+    ),
+  ),
 });

@@ -18,40 +18,58 @@ const ROLES = [
   { value: 'operator', label: 'Operator', detail: 'Also changes volumes, mappings and snapshots.' },
   { value: 'admin', label: 'Admin', detail: 'Also changes hosts and tokens.' },
 ];
-const LIFETIMES = [{ value: '', label: 'Never' }, ...[1, 7, 30, 90, 365].map((days) => ({ value: String(days), label: days === 1 ? 'In a day' : `In ${days} days` }))];
+const LIFETIMES = [
+  { value: '', label: 'Never' },
+  ...[1, 7, 30, 90, 365].map((days) => ({ value: String(days), label: days === 1 ? 'In a day' : `In ${days} days` })),
+];
 
-const newToken = () => openForm({
-  title: 'New API token',
-  action: 'Create',
-  fields: () => [
-    nameField(),
-    { name: 'role', label: 'Role', type: 'radios', value: 'operator', choices: ROLES },
-    { name: 'pool', label: 'Pool', type: 'select', choices: [{ value: '', label: 'All pools' }, ...choicesOf(onlinePools().map(({ name }) => name))] },
-    { name: 'prefix', label: 'Name prefix', placeholder: 'none', hint: 'Limits the token to the volumes and hosts whose names start with it.' },
-    { name: 'days', label: 'Expires', type: 'select', choices: LIFETIMES },
-  ],
-  async submit(values) {
-    const days = values.number('days');
-    const expires = days > 0 ? Math.round(Date.now() / 1000) + days * 86400 : undefined;
-    const token = { name: values.text('name'), role: values.text('role'), prefix: values.text('prefix') || undefined, expires };
+const newToken = () =>
+  openForm({
+    title: 'New API token',
+    action: 'Create',
+    fields: () => [
+      nameField(),
+      { name: 'role', label: 'Role', type: 'radios', value: 'operator', choices: ROLES },
+      {
+        name: 'pool',
+        label: 'Pool',
+        type: 'select',
+        choices: [{ value: '', label: 'All pools' }, ...choicesOf(onlinePools().map(({ name }) => name))],
+      },
+      {
+        name: 'prefix',
+        label: 'Name prefix',
+        placeholder: 'none',
+        hint: 'Limits the token to the volumes and hosts whose names start with it.',
+      },
+      { name: 'days', label: 'Expires', type: 'select', choices: LIFETIMES },
+    ],
+    async submit(values) {
+      const days = values.number('days');
+      const expires = days > 0 ? Math.round(Date.now() / 1000) + days * 86400 : undefined;
+      const token = { name: values.text('name'), role: values.text('role'), prefix: values.text('prefix') || undefined, expires };
 
-    /** @type {Api.AccessChange} */
-    const reply = await request('POST', values.text('pool') ? path`tokens?pool=${values.text('pool')}` : 'tokens', token);
-    if (!reply.secret) throw new Error(`token ${token.name} already exists`);
+      /** @type {Api.AccessChange} */
+      const reply = await request('POST', values.text('pool') ? path`tokens?pool=${values.text('pool')}` : 'tokens', token);
+      if (!reply.secret) throw new Error(`token ${token.name} already exists`);
 
-    const { secret } = reply;
-    return () => ({ title: `Token ${token.name}`, body: [unreachedNote(reply), note('warn', 'Store the token now. It is not shown again.'), copyable('Token', secret)] });
-  },
-});
+      const { secret } = reply;
+      return () => ({
+        title: `Token ${token.name}`,
+        body: [unreachedNote(reply), note('warn', 'Store the token now. It is not shown again.'), copyable('Token', secret)],
+      });
+    },
+  });
 
 /** @param {Api.Token[]} rows */
-const remove = (rows) => confirmDeletion({
-  noun: 'token',
-  rows,
-  nameOf: ({ name }) => name,
-  warning: 'Programs that use a deleted token lose their access immediately.',
-  remove: ({ name }) => request('DELETE', path`tokens/${name}`),
-});
+const remove = (rows) =>
+  confirmDeletion({
+    noun: 'token',
+    rows,
+    nameOf: ({ name }) => name,
+    warning: 'Programs that use a deleted token lose their access immediately.',
+    remove: ({ name }) => request('DELETE', path`tokens/${name}`),
+  });
 
 /** @param {Api.Token} token */
 function expiry({ expires }) {
@@ -60,27 +78,31 @@ function expiry({ expires }) {
 }
 
 /** @param {Api.Token[]} rows */
-const table = (rows) => dataTable({
-  noun: 'tokens',
-  rows,
-  keyOf: ({ name }) => name,
-  columns: [
-    { title: 'Token', value: ({ name }) => name },
-    { title: 'Role', value: ({ role, superuser }) => (superuser ? 'superuser' : role) },
-    { title: 'Pools', value: ({ pools, cluster_wide }) => (cluster_wide ? 'all' : names(pools)), secondary: true },
-    { title: 'Name prefix', value: ({ prefix }) => prefix, secondary: true },
-    { title: 'Expires', value: ({ expires }) => expires ?? Number.MAX_VALUE, cell: expiry },
-  ],
-  actions: [{ label: 'Delete', many: remove, danger: true }],
-  empty: 'No tokens yet.',
-});
+const table = (rows) =>
+  dataTable({
+    noun: 'tokens',
+    rows,
+    keyOf: ({ name }) => name,
+    columns: [
+      { title: 'Token', value: ({ name }) => name },
+      { title: 'Role', value: ({ role, superuser }) => (superuser ? 'superuser' : role) },
+      { title: 'Pools', value: ({ pools, cluster_wide }) => (cluster_wide ? 'all' : names(pools)), secondary: true },
+      { title: 'Name prefix', value: ({ prefix }) => prefix, secondary: true },
+      { title: 'Expires', value: ({ expires }) => expires ?? Number.MAX_VALUE, cell: expiry },
+    ],
+    actions: [{ label: 'Delete', many: remove, danger: true }],
+    empty: 'No tokens yet.',
+  });
 
 function authorityCard() {
   /** @type {Loaded<{fingerprint: string, in_use: boolean}>} */
   const { data } = load('ca', 60000);
   const download = h('a', { href: 'api/v1/ca.crt', download: 'plinth-ca.crt' }, 'Download the certificate');
 
-  return data?.in_use && card({ id: 'authority', title: 'Certificate authority', tools: download }, properties([['SHA-256', code(data.fingerprint)]]));
+  return (
+    data?.in_use &&
+    card({ id: 'authority', title: 'Certificate authority', tools: download }, properties([['SHA-256', code(data.fingerprint)]]))
+  );
 }
 
 /** @returns {Page} */

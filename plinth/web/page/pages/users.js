@@ -20,7 +20,14 @@ const roleField = (value) => ({ name: 'role', label: 'Role', type: 'radios', val
 
 /** @type {(label: string, required: boolean) => Field[]} */
 const passwordFields = (label, required) => [
-  { name: 'password', label, type: 'password', required, placeholder: required ? 'at least 8 characters' : 'unchanged', attributes: { minlength: 8, autocomplete: 'new-password' } },
+  {
+    name: 'password',
+    label,
+    type: 'password',
+    required,
+    placeholder: required ? 'at least 8 characters' : 'unchanged',
+    attributes: { minlength: 8, autocomplete: 'new-password' },
+  },
   { name: 'repeated', label: 'Repeat the password', type: 'password', required, attributes: { autocomplete: 'new-password' } },
 ];
 
@@ -32,59 +39,70 @@ function newPassword(values) {
 
 /** @param {{pending_nodes: string[]}} reply */
 const pendingDialog = ({ pending_nodes: nodes }) =>
-  nodes.length > 0 && (() => ({ title: 'The change is saved', body: note('warn', `It reaches ${names(nodes)} only after a reconnection.`) }));
+  nodes.length > 0 &&
+  (() => ({ title: 'The change is saved', body: note('warn', `It reaches ${names(nodes)} only after a reconnection.`) }));
 
-const newUser = () => openForm({
-  title: 'New user',
-  action: 'Create',
-  fields: () => [{ name: 'name', label: 'Name', required: true }, ...passwordFields('Password', true), roleField('admin')],
-  submit: (values) => request('POST', 'users', { name: values.text('name'), password: newPassword(values), role: values.text('role') }).then(pendingDialog),
-});
-
-/** @param {Api.User} user */
-const edit = ({ name, role }) => openForm({
-  title: `Edit ${name}`,
-  action: 'Save',
-  intro: 'A change ends the sessions of the user.',
-  fields: () => [roleField(role), ...passwordFields('New password', false)],
-  submit: (values) => request('PATCH', path`users/${name}`, { role: values.text('role'), password: newPassword(values) || undefined }).then(pendingDialog),
-});
+const newUser = () =>
+  openForm({
+    title: 'New user',
+    action: 'Create',
+    fields: () => [{ name: 'name', label: 'Name', required: true }, ...passwordFields('Password', true), roleField('admin')],
+    submit: (values) =>
+      request('POST', 'users', { name: values.text('name'), password: newPassword(values), role: values.text('role') }).then(pendingDialog),
+  });
 
 /** @param {Api.User} user */
-const remove = ({ name }) => openForm({
-  title: `Delete user ${name}`,
-  action: 'Delete',
-  danger: true,
-  warning: 'This ends the sessions of the user.',
-  submit: () => request('DELETE', path`users/${name}`).then(pendingDialog),
-});
+const edit = ({ name, role }) =>
+  openForm({
+    title: `Edit ${name}`,
+    action: 'Save',
+    intro: 'A change ends the sessions of the user.',
+    fields: () => [roleField(role), ...passwordFields('New password', false)],
+    submit: (values) =>
+      request('PATCH', path`users/${name}`, { role: values.text('role'), password: newPassword(values) || undefined }).then(pendingDialog),
+  });
 
-export const changeOwnPassword = () => openForm({
-  title: 'Change your password',
-  action: 'Save',
-  intro: 'This ends your other sessions.',
-  fields: () => [
-    { name: 'current', label: 'Current password', type: 'password', required: true, attributes: { autocomplete: 'current-password' } },
-    ...passwordFields('New password', true),
-  ],
-  submit: (values) => changePassword(values.raw('current'), newPassword(values)),
-});
+/** @param {Api.User} user */
+const remove = ({ name }) =>
+  openForm({
+    title: `Delete user ${name}`,
+    action: 'Delete',
+    danger: true,
+    warning: 'This ends the sessions of the user.',
+    submit: () => request('DELETE', path`users/${name}`).then(pendingDialog),
+  });
+
+export const changeOwnPassword = () =>
+  openForm({
+    title: 'Change your password',
+    action: 'Save',
+    intro: 'This ends your other sessions.',
+    fields: () => [
+      { name: 'current', label: 'Current password', type: 'password', required: true, attributes: { autocomplete: 'current-password' } },
+      ...passwordFields('New password', true),
+    ],
+    submit: (values) => changePassword(values.raw('current'), newPassword(values)),
+  });
 
 /** @param {Api.User} user */
 const isOther = ({ name }) => name !== store.session?.user;
 
 /** @param {{users: Api.User[]}} reply */
-const table = ({ users }) => dataTable({
-  noun: 'users',
-  rows: users,
-  keyOf: ({ name }) => name,
-  columns: [
-    { title: 'User', value: ({ name }) => name, cell: (user) => [user.name, !isOther(user) && tag('you')] },
-    { title: 'Role', value: ({ role }) => role },
-  ],
-  actions: [{ label: 'Edit', one: edit, applies: isOther }, { label: 'Delete', one: remove, applies: isOther, danger: true }],
-  empty: 'No users.',
-});
+const table = ({ users }) =>
+  dataTable({
+    noun: 'users',
+    rows: users,
+    keyOf: ({ name }) => name,
+    columns: [
+      { title: 'User', value: ({ name }) => name, cell: (user) => [user.name, !isOther(user) && tag('you')] },
+      { title: 'Role', value: ({ role }) => role },
+    ],
+    actions: [
+      { label: 'Edit', one: edit, applies: isOther },
+      { label: 'Delete', one: remove, applies: isOther, danger: true },
+    ],
+    empty: 'No users.',
+  });
 
 /** @returns {Page} */
 export const usersPage = () => ({

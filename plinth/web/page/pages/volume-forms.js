@@ -14,7 +14,12 @@ import { atLeastOne, hostsField, poolField } from './pickers.js';
 const SYSTEMS = { linux: 'Linux', windows: 'Windows', esxi: 'ESXi', proxmox: 'Proxmox VE' };
 
 /** @type {Field} */
-const RESERVE_FIELD = { name: 'reserved', label: 'Reserve its full size', type: 'checkbox', hint: 'Other volumes cannot take the space that it still needs.' };
+const RESERVE_FIELD = {
+  name: 'reserved',
+  label: 'Reserve its full size',
+  type: 'checkbox',
+  hint: 'Other volumes cannot take the space that it still needs.',
+};
 
 /** @param {{pool: string, name: string}} volume */
 export const volumePath = ({ pool, name }) => path`pools/${pool}/volumes/${name}`;
@@ -46,101 +51,141 @@ async function create(pool, body) {
   go('volumes', pool, volume.name);
 }
 
-export const newVolume = () => openForm({
-  title: 'New volume',
-  action: 'Create',
-  fields: () => [
-    nameField(),
-    { name: 'size', label: 'Size', required: true, placeholder: '100 GiB', hint: 'It takes space only as hosts write to it, and can grow later.' },
-    poolField(),
-    hostsField(),
-    RESERVE_FIELD,
-  ],
-  submit: (values) =>
-    create(values.text('pool'), { name: values.text('name'), size_bytes: values.size('size'), hosts: values.list('hosts'), reserved: values.flag('reserved') }),
-});
+export const newVolume = () =>
+  openForm({
+    title: 'New volume',
+    action: 'Create',
+    fields: () => [
+      nameField(),
+      {
+        name: 'size',
+        label: 'Size',
+        required: true,
+        placeholder: '100 GiB',
+        hint: 'It takes space only as hosts write to it, and can grow later.',
+      },
+      poolField(),
+      hostsField(),
+      RESERVE_FIELD,
+    ],
+    submit: (values) =>
+      create(values.text('pool'), {
+        name: values.text('name'),
+        size_bytes: values.size('size'),
+        hosts: values.list('hosts'),
+        reserved: values.flag('reserved'),
+      }),
+  });
 
 /** @type {(pool: string, source: string) => void} */
-export const cloneVolume = (pool, source) => openForm({
-  title: `Clone ${source}`,
-  action: 'Clone',
-  intro: 'A clone is a writable copy. It is ready immediately, and takes space only for what changes.',
-  fields: () => [nameField('', 'Name of the clone'), hostsField()],
-  submit: (values) => create(pool, { name: values.text('name'), source, hosts: values.list('hosts') }),
-});
+export const cloneVolume = (pool, source) =>
+  openForm({
+    title: `Clone ${source}`,
+    action: 'Clone',
+    intro: 'A clone is a writable copy. It is ready immediately, and takes space only for what changes.',
+    fields: () => [nameField('', 'Name of the clone'), hostsField()],
+    submit: (values) => create(pool, { name: values.text('name'), source, hosts: values.list('hosts') }),
+  });
 
 /** @param {Api.Volume} volume */
-export const editVolume = (volume) => openForm({
-  title: `Edit ${volume.name}`,
-  action: 'Save',
-  fields: () => [
-    { name: 'size', label: 'Size', required: true, value: exactSize(volume.size_bytes), hint: 'A volume can grow while it is in use. It cannot shrink.' },
-    { name: 'iops', label: 'IOPS limit', type: 'number', value: volume.limits.iops || '', placeholder: 'none', attributes: { min: 0 } },
-    { name: 'rate', label: 'Throughput limit per second', value: exactSize(volume.limits.bytes_per_second), placeholder: 'none' },
-    { ...RESERVE_FIELD, value: volume.reserved },
-  ],
-  submit: (values) => request('PATCH', volumePath(volume), {
-    size_bytes: values.size('size'),
-    iops: values.number('iops'),
-    bytes_per_second: values.size('rate'),
-    ...(values.flag('reserved') !== volume.reserved && { reserved: values.flag('reserved') }),
-  }),
-});
+export const editVolume = (volume) =>
+  openForm({
+    title: `Edit ${volume.name}`,
+    action: 'Save',
+    fields: () => [
+      {
+        name: 'size',
+        label: 'Size',
+        required: true,
+        value: exactSize(volume.size_bytes),
+        hint: 'A volume can grow while it is in use. It cannot shrink.',
+      },
+      { name: 'iops', label: 'IOPS limit', type: 'number', value: volume.limits.iops || '', placeholder: 'none', attributes: { min: 0 } },
+      { name: 'rate', label: 'Throughput limit per second', value: exactSize(volume.limits.bytes_per_second), placeholder: 'none' },
+      { ...RESERVE_FIELD, value: volume.reserved },
+    ],
+    submit: (values) =>
+      request('PATCH', volumePath(volume), {
+        size_bytes: values.size('size'),
+        iops: values.number('iops'),
+        bytes_per_second: values.size('rate'),
+        ...(values.flag('reserved') !== volume.reserved && { reserved: values.flag('reserved') }),
+      }),
+  });
 
 /** @param {Api.Volume} volume */
-export const renameVolume = (volume) => openForm({
-  title: `Rename ${volume.name}`,
-  action: 'Rename',
-  intro: 'Hosts keep their access. Proxmox VE and Kubernetes find their volumes by name, so do not rename those.',
-  fields: () => [nameField(volume.name)],
-  async submit(values) {
-    await request('POST', `${volumePath(volume)}/rename`, { name: values.text('name'), wwn: volume.wwn });
-    go('volumes', volume.pool, values.text('name'));
-  },
-});
+export const renameVolume = (volume) =>
+  openForm({
+    title: `Rename ${volume.name}`,
+    action: 'Rename',
+    intro: 'Hosts keep their access. Proxmox VE and Kubernetes find their volumes by name, so do not rename those.',
+    fields: () => [nameField(volume.name)],
+    async submit(values) {
+      await request('POST', `${volumePath(volume)}/rename`, { name: values.text('name'), wwn: volume.wwn });
+      go('volumes', volume.pool, values.text('name'));
+    },
+  });
 
 /** @param {Api.Volume} volume */
 export const labelLines = ({ labels = {} }) => Object.entries(labels).map(([key, value]) => `${key}=${value}`);
 
 /** @param {Api.Volume} volume */
-export const editLabels = (volume) => openForm({
-  title: `Labels of ${volume.name}`,
-  action: 'Save',
-  fields: () => [{ name: 'labels', label: 'One KEY=VALUE on each line', type: 'textarea', value: labelLines(volume).join('\n'), placeholder: 'owner=ann' }],
-  submit(values) {
-    /** @type {Map<string, string | null>} */
-    const labels = new Map(Object.keys(volume.labels ?? {}).map((key) => [key, null]));
-    for (const line of values.text('labels').split(/\s*\n\s*/).filter(Boolean)) {
-      const [key, ...value] = line.split('=');
-      if (value.length === 0) throw new Error(`invalid label "${line}": expected KEY=VALUE`);
-      labels.set(key.trim(), value.join('=').trim());
-    }
+export const editLabels = (volume) =>
+  openForm({
+    title: `Labels of ${volume.name}`,
+    action: 'Save',
+    fields: () => [
+      {
+        name: 'labels',
+        label: 'One KEY=VALUE on each line',
+        type: 'textarea',
+        value: labelLines(volume).join('\n'),
+        placeholder: 'owner=ann',
+      },
+    ],
+    submit(values) {
+      /** @type {Map<string, string | null>} */
+      const labels = new Map(Object.keys(volume.labels ?? {}).map((key) => [key, null]));
+      for (const line of values
+        .text('labels')
+        .split(/\s*\n\s*/)
+        .filter(Boolean)) {
+        const [key, ...value] = line.split('=');
+        if (value.length === 0) throw new Error(`invalid label "${line}": expected KEY=VALUE`);
+        labels.set(key.trim(), value.join('=').trim());
+      }
 
-    return request('PATCH', volumePath(volume), { labels: Object.fromEntries(labels) });
-  },
-});
+      return request('PATCH', volumePath(volume), { labels: Object.fromEntries(labels) });
+    },
+  });
 
 /** @param {Api.Volume[]} volumes */
-export const mapVolumes = (volumes) => openForm({
-  title: `Map ${volumes.length === 1 ? volumes[0].name : plural(volumes.length, 'volume')}`,
-  action: 'Map',
-  intro: 'Mount a volume on only one host at a time, unless it has a cluster file system.',
-  fields: () => [hostsField('Hosts and groups'), { name: 'read_only', label: 'Read-only', type: 'checkbox' }],
-  submit: forEachRow(volumes, fullName, async (volume, values) => {
-    for (const host of atLeastOne(values, 'hosts', 'host')) {
-      await request('PUT', volumePath(volume) + path`/mappings/${host}`, { read_only: values.flag('read_only') });
-    }
-  }),
-});
+export const mapVolumes = (volumes) =>
+  openForm({
+    title: `Map ${volumes.length === 1 ? volumes[0].name : plural(volumes.length, 'volume')}`,
+    action: 'Map',
+    intro: 'Mount a volume on only one host at a time, unless it has a cluster file system.',
+    fields: () => [hostsField('Hosts and groups'), { name: 'read_only', label: 'Read-only', type: 'checkbox' }],
+    submit: forEachRow(volumes, fullName, async (volume, values) => {
+      for (const host of atLeastOne(values, 'hosts', 'host')) {
+        await request('PUT', volumePath(volume) + path`/mappings/${host}`, { read_only: values.flag('read_only') });
+      }
+    }),
+  });
 
 /** @type {(volume: Api.Volume, mappings: Api.Mapping[]) => void} */
-export const unmapVolume = (volume, mappings) => openForm({
-  title: `Unmap ${volume.name}`,
-  action: 'Unmap',
-  danger: true,
-  warning: `Access ends immediately for ${names(mappings.map(({ host }) => host))}. Unmount the volume there first.`,
-  submit: forEachRow(mappings, ({ host }) => host, ({ host }) => request('DELETE', volumePath(volume) + path`/mappings/${host}`)),
-});
+export const unmapVolume = (volume, mappings) =>
+  openForm({
+    title: `Unmap ${volume.name}`,
+    action: 'Unmap',
+    danger: true,
+    warning: `Access ends immediately for ${names(mappings.map(({ host }) => host))}. Unmount the volume there first.`,
+    submit: forEachRow(
+      mappings,
+      ({ host }) => host,
+      ({ host }) => request('DELETE', volumePath(volume) + path`/mappings/${host}`),
+    ),
+  });
 
 /** @param {Api.Volume[]} volumes */
 export function deleteVolumes(volumes) {

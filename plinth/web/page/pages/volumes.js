@@ -26,34 +26,46 @@ function accessState({ mappings, connected }) {
 }
 
 /** @param {Api.Volume[]} volumes */
-const volumeTable = (volumes) => dataTable({
-  noun: 'volumes',
-  rows: volumes,
-  keyOf: forms.fullName,
-  columns: [
-    { title: 'Volume', value: ({ name }) => name, cell: ({ pool, name }) => link(name, 'volumes', pool, name) },
-    { title: 'Pool', value: ({ pool }) => pool, secondary: true },
-    { title: 'Size', value: (volume) => volume.size_bytes, cell: (volume) => bytes(volume.size_bytes), numeric: true },
-    {
-      title: 'Used',
-      value: (volume) => volume.used_bytes,
-      cell: ({ name, used_bytes, size_bytes }) => meter(used_bytes / size_bytes, `Usage of ${name}`, bytes(used_bytes)),
-      secondary: true,
-    },
-    { title: 'Snapshots', value: ({ snapshots }) => snapshots, numeric: true, secondary: true },
-    { title: 'Hosts', value: (volume) => names(hostNames(volume)) },
-    { title: 'State', value: ({ mappings, connected }) => Math.sign(mappings.length) + Math.sign(connected.length), cell: accessState, secondary: true },
-    volumes.some((volume) => forms.labelLines(volume).length > 0) && { title: 'Labels', value: (volume) => forms.labelLines(volume).join(', '), secondary: true },
-  ],
-  actions: isAdmin() ? [
-    { label: 'Map', many: forms.mapVolumes },
-    { label: 'Snapshot', many: takeSnapshots },
-    { label: 'Clone', one: ({ pool, name }) => forms.cloneVolume(pool, name) },
-    { label: 'Edit', one: forms.editVolume },
-    { label: 'Delete', many: forms.deleteVolumes, danger: true },
-  ] : [],
-  empty: 'No volumes yet. A volume is a disk that your hosts use over iSCSI.',
-});
+const volumeTable = (volumes) =>
+  dataTable({
+    noun: 'volumes',
+    rows: volumes,
+    keyOf: forms.fullName,
+    columns: [
+      { title: 'Volume', value: ({ name }) => name, cell: ({ pool, name }) => link(name, 'volumes', pool, name) },
+      { title: 'Pool', value: ({ pool }) => pool, secondary: true },
+      { title: 'Size', value: (volume) => volume.size_bytes, cell: (volume) => bytes(volume.size_bytes), numeric: true },
+      {
+        title: 'Used',
+        value: (volume) => volume.used_bytes,
+        cell: ({ name, used_bytes, size_bytes }) => meter(used_bytes / size_bytes, `Usage of ${name}`, bytes(used_bytes)),
+        secondary: true,
+      },
+      { title: 'Snapshots', value: ({ snapshots }) => snapshots, numeric: true, secondary: true },
+      { title: 'Hosts', value: (volume) => names(hostNames(volume)) },
+      {
+        title: 'State',
+        value: ({ mappings, connected }) => Math.sign(mappings.length) + Math.sign(connected.length),
+        cell: accessState,
+        secondary: true,
+      },
+      volumes.some((volume) => forms.labelLines(volume).length > 0) && {
+        title: 'Labels',
+        value: (volume) => forms.labelLines(volume).join(', '),
+        secondary: true,
+      },
+    ],
+    actions: isAdmin()
+      ? [
+          { label: 'Map', many: forms.mapVolumes },
+          { label: 'Snapshot', many: takeSnapshots },
+          { label: 'Clone', one: ({ pool, name }) => forms.cloneVolume(pool, name) },
+          { label: 'Edit', one: forms.editVolume },
+          { label: 'Delete', many: forms.deleteVolumes, danger: true },
+        ]
+      : [],
+    empty: 'No volumes yet. A volume is a disk that your hosts use over iSCSI.',
+  });
 
 /** @returns {Page} */
 export const volumesPage = () => ({
@@ -81,7 +93,11 @@ function hostsCard(volume) {
     rows: volume.mappings,
     keyOf: ({ host }) => host,
     columns: [
-      { title: 'Host', value: ({ host }) => host, cell: ({ host, group }) => [host, group && tag('group'), volume.connected.includes(host) && tag('connected', 'ok')] },
+      {
+        title: 'Host',
+        value: ({ host }) => host,
+        cell: ({ host, group }) => [host, group && tag('group'), volume.connected.includes(host) && tag('connected', 'ok')],
+      },
       { title: 'LUN', value: ({ lun }) => lun ?? volume.lun, numeric: true },
       { title: 'Access', value: ({ read_only }) => (read_only ? 'read-only' : 'read-write') },
       { title: 'CHAP', value: ({ chap }) => (chap ? 'required' : 'off'), secondary: true },
@@ -100,16 +116,28 @@ function hostsCard(volume) {
 /** @param {Api.Volume} volume */
 function protectionCard({ pool, name }) {
   const schedules = whenLoaded(loadSchedules(pool), (all) => {
-    const lines = all.filter(({ volumes }) => volumes.includes(name)).map((one) => h('p', {}, link(one.name, 'schedules'), `: ${every(one.every_seconds)}, keeps ${one.keep}`));
-    return lines.length > 0 ? lines : [quiet('None. '), isAdmin() && button('Add a schedule', () => editSchedule({ pool, volumes: [name] }), 'link')];
+    const lines = all
+      .filter(({ volumes }) => volumes.includes(name))
+      .map((one) => h('p', {}, link(one.name, 'schedules'), `: ${every(one.every_seconds)}, keeps ${one.keep}`));
+    return lines.length > 0
+      ? lines
+      : [quiet('None. '), isAdmin() && button('Add a schedule', () => editSchedule({ pool, volumes: [name] }), 'link')];
   });
 
   const mirrors = whenLoaded(loadMirrors(pool), (all) => {
-    const lines = all.filter(({ volumes }) => volumes.includes(name)).map((one) => h('p', {}, mirrorState(one), ' ', link(one.address, 'mirrors')));
+    const lines = all
+      .filter(({ volumes }) => volumes.includes(name))
+      .map((one) => h('p', {}, mirrorState(one), ' ', link(one.address, 'mirrors')));
     return lines.length > 0 ? lines : [quiet('None. '), isAdmin() && button('Mirror to another site', () => newMirror(pool, name), 'link')];
   });
 
-  return card({ id: 'protection', title: 'Protection' }, properties([['Schedules', schedules], ['Mirror', mirrors]]));
+  return card(
+    { id: 'protection', title: 'Protection' },
+    properties([
+      ['Schedules', schedules],
+      ['Mirror', mirrors],
+    ]),
+  );
 }
 
 /** @param {Api.Volume} volume */
@@ -118,17 +146,23 @@ function detailsCard(volume) {
   const limits = present([iops > 0 && `${count(iops)} IOPS`, bytes_per_second > 0 && byteRate(bytes_per_second)]).join(', ');
   const labels = forms.labelLines(volume).map((line) => h('p', {}, line));
 
-  return card({ id: 'details', title: 'Details' }, properties([
-    ['Pool', link(volume.pool, 'pools', volume.pool)],
-    ['Created', dateTime(volume.created)],
-    volume.source && ['Cloned from', volume.source],
-    ['Unshared data', bytes(volume.exclusive_bytes)],
-    ['Limits', limits || quiet('None')],
-    ['Labels', [labels.length > 0 ? labels : quiet('None. '), isAdmin() && button('Edit labels', () => forms.editLabels(volume), 'link')]],
-    ['Portals', names(volume.portals)],
-    ['Target', code(volume.target)],
-    ['WWN', code(volume.wwn)],
-  ]));
+  return card(
+    { id: 'details', title: 'Details' },
+    properties([
+      ['Pool', link(volume.pool, 'pools', volume.pool)],
+      ['Created', dateTime(volume.created)],
+      volume.source && ['Cloned from', volume.source],
+      ['Unshared data', bytes(volume.exclusive_bytes)],
+      ['Limits', limits || quiet('None')],
+      [
+        'Labels',
+        [labels.length > 0 ? labels : quiet('None. '), isAdmin() && button('Edit labels', () => forms.editLabels(volume), 'link')],
+      ],
+      ['Portals', names(volume.portals)],
+      ['Target', code(volume.target)],
+      ['WWN', code(volume.wwn)],
+    ]),
+  );
 }
 
 /** @param {Api.Volume} volume */
@@ -137,7 +171,10 @@ function snapshotsCard(volume) {
   const snapshots = loadList(path`pools/${volume.pool}/snapshots?volume=${volume.name}`);
   const tools = isAdmin() && button('Take snapshot', () => takeSnapshots([volume]));
 
-  return card({ id: 'snapshot-list', title: 'Snapshots', tools }, whenLoaded(snapshots, (rows) => snapshotTable(rows, 'one volume')));
+  return card(
+    { id: 'snapshot-list', title: 'Snapshots', tools },
+    whenLoaded(snapshots, (rows) => snapshotTable(rows, 'one volume')),
+  );
 }
 
 /** @type {(pool: string, name: string) => Page} */
@@ -150,12 +187,13 @@ export function volumePage(pool, name) {
     title: name,
     parent: ['Volumes', href('volumes')],
     badge: data && accessState(data),
-    tools: data && isAdmin() && [
-      button('Edit', () => forms.editVolume(data)),
-      button('Rename', () => forms.renameVolume(data)),
-      button('Clone', () => forms.cloneVolume(pool, name)),
-      button('Delete', () => forms.deleteVolumes([data]), 'danger'),
-    ],
+    tools: data &&
+      isAdmin() && [
+        button('Edit', () => forms.editVolume(data)),
+        button('Rename', () => forms.renameVolume(data)),
+        button('Clone', () => forms.cloneVolume(pool, name)),
+        button('Delete', () => forms.deleteVolumes([data]), 'danger'),
+      ],
     body: whenLoaded(loaded, (volume) => [
       summary(volume),
       historyCard('volume', forms.fullName(volume)),

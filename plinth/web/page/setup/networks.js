@@ -23,4 +23,5 @@ export function contains(network, address) {
 }
 
 /** The networks of `node` in which `peer`, if there is one, also has an address. @type {(node: Api.ClusterNode, peer?: Api.ClusterNode) => Api.Network[]} */
-export const sharedNetworks = (node, peer) => node.networks.filter((network) => !peer || peer.networks.some(({ address }) => contains(network, address)));
+export const sharedNetworks = (node, peer) =>
+  node.networks.filter((network) => !peer || peer.networks.some(({ address }) => contains(network, address)));

@@ -56,7 +56,12 @@ export class Draft {
   }
 
   get steps() {
-    return present([!this.existing && layoutStep, this.layout === 'replicated' && nodesStep, disksStep, this.layout !== 'single' && networkStep]);
+    return present([
+      !this.existing && layoutStep,
+      this.layout === 'replicated' && nodesStep,
+      disksStep,
+      this.layout !== 'single' && networkStep,
+    ]);
   }
 
   /** @returns {import('../pages/jobs.js').Procedure} */
@@ -65,13 +70,18 @@ export class Draft {
     const replication = replica && { peer: replica.name, peer_disks: this.peerDisks, witness: this.witness || undefined };
     const failover = this.layout === 'single' ? undefined : { addresses: this.addresses, ...replication };
 
-    return this.existing ? { path: path`pools/${name}/add-peer`, body: { failover, overwrite } } : { path: 'pools', body: { name, disks, overwrite, failover } };
+    return this.existing
+      ? { path: path`pools/${name}/add-peer`, body: { failover, overwrite } }
+      : { path: 'pools', body: { name, disks, overwrite, failover } };
   }
 
   /** @returns {Sparse<[string, Child]>} */
   get summary() {
     /** @type {(node: Api.ClusterNode, ids: string[]) => [string, Child]} */
-    const diskRow = (node, ids) => [`Disks on ${node.name}`, names(node.disks.filter(({ id }) => ids.includes(id)).map((disk) => disk.path))];
+    const diskRow = (node, ids) => [
+      `Disks on ${node.name}`,
+      names(node.disks.filter(({ id }) => ids.includes(id)).map((disk) => disk.path)),
+    ];
 
     return [
       ['Pool', this.name],
@@ -95,9 +105,17 @@ const layoutStep = {
       type: 'radios',
       value: 'replicated',
       choices: present([
-        { value: 'replicated', label: 'Two nodes (recommended)', detail: 'Each node has a copy. The pool survives the loss of a disk or a node.' },
+        {
+          value: 'replicated',
+          label: 'Two nodes (recommended)',
+          detail: 'Each node has a copy. The pool survives the loss of a disk or a node.',
+        },
         { value: 'single', label: `Only ${local.name}`, detail: 'One copy and no failover. You can add a second node later.' },
-        local.member && { value: 'shared', label: 'A shared disk', detail: 'All nodes reach the same disk, and any of them can serve it. This needs fencing.' },
+        local.member && {
+          value: 'shared',
+          label: 'A shared disk',
+          detail: 'All nodes reach the same disk, and any of them can serve it. This needs fencing.',
+        },
       ]),
     },
   ],
@@ -136,7 +154,10 @@ const nodesStep = {
   fields({ nodes, local }, values) {
     const members = nodes.items.slice(1).map(({ name, error }) => ({ value: name, label: name, detail: error ?? 'cluster member' }));
     const candidates = local.member ? members : nodes.suggestions.map((name) => ({ value: name, label: name }));
-    const witnesses = [...candidates.filter(({ value }) => value !== values.text('peer')), { value: NONE, label: 'No witness', detail: 'The review shows what this means for failover.' }];
+    const witnesses = [
+      ...candidates.filter(({ value }) => value !== values.text('peer')),
+      { value: NONE, label: 'No witness', detail: 'The review shows what this means for failover.' },
+    ];
     const hint = 'A third node decides which copy continues if the two lose contact. It stores no data.';
 
     return [
@@ -154,7 +175,9 @@ const nodesStep = {
 const disksStep = {
   title: 'Disks',
   intro: ({ local, replica }) => [
-    replica ? 'Both nodes need the same number of disks. They are paired in the order of the lists.' : 'Several disks add space, but no redundancy.',
+    replica
+      ? 'Both nodes need the same number of disks. They are paired in the order of the lists.'
+      : 'Several disks add space, but no redundancy.',
     findingList([...local.findings, ...(replica?.findings ?? [])]),
   ],
   fields: ({ local, replica, existing }, values) => [
@@ -168,7 +191,8 @@ const disksStep = {
     draft.peerDisks = replica ? atLeastOne(values, 'peer_disks', `disk on ${replica.name}`) : [];
     draft.overwrite = values.flag('overwrite');
 
-    if (replica && !existing && draft.disks.length !== draft.peerDisks.length) throw new Error('select the same number of disks on both nodes');
+    if (replica && !existing && draft.disks.length !== draft.peerDisks.length)
+      throw new Error('select the same number of disks on both nodes');
   },
 };
 
@@ -181,21 +205,36 @@ const networkStep = {
   intro: () => 'Hosts connect to a floating address, which moves with the pool. Select two networks for multipath.',
   fields({ local, replica }, values) {
     const networks = sharedNetworks(local, replica);
-    const choices = networks.map((network) => ({ value: subnetOf(network), label: network.interface, detail: `${subnetOf(network)} · MTU ${network.mtu}` }));
+    const choices = networks.map((network) => ({
+      value: subnetOf(network),
+      label: network.interface,
+      detail: `${subnetOf(network)} · MTU ${network.mtu}`,
+    }));
 
-    const addresses = networks.filter((network) => values.list('networks').includes(subnetOf(network))).map((network) => (
-      { name: `address ${subnetOf(network)}`, label: `Floating address on ${network.interface}`, required: true, hint: `An unused address in the subnet of ${subnetOf(network)}.` }
-    ));
-    return [{ name: 'networks', label: 'Storage networks', type: 'checkboxes', choices, empty: 'The nodes have no network in common.' }, ...addresses];
+    const addresses = networks
+      .filter((network) => values.list('networks').includes(subnetOf(network)))
+      .map((network) => ({
+        name: `address ${subnetOf(network)}`,
+        label: `Floating address on ${network.interface}`,
+        required: true,
+        hint: `An unused address in the subnet of ${subnetOf(network)}.`,
+      }));
+    return [
+      { name: 'networks', label: 'Storage networks', type: 'checkboxes', choices, empty: 'The nodes have no network in common.' },
+      ...addresses,
+    ];
   },
   save(draft, values) {
     const chosen = atLeastOne(values, 'networks', 'network');
 
-    draft.addresses = draft.local.networks.filter((network) => chosen.includes(subnetOf(network))).map((network) => {
-      const [address] = values.text(`address ${subnetOf(network)}`).split('/');
-      if (!contains(network, address)) throw new Error(`invalid address "${address}": expected one in the subnet of ${subnetOf(network)}`);
+    draft.addresses = draft.local.networks
+      .filter((network) => chosen.includes(subnetOf(network)))
+      .map((network) => {
+        const [address] = values.text(`address ${subnetOf(network)}`).split('/');
+        if (!contains(network, address))
+          throw new Error(`invalid address "${address}": expected one in the subnet of ${subnetOf(network)}`);
 
-      return `${address}/${network.prefix}`;
-    });
+        return `${address}/${network.prefix}`;
+      });
   },
 };

@@ -78,7 +78,13 @@ class Wizard {
 
     return [
       this.failure && h('div', { role: 'alert' }, note('bad', this.failure)),
-      h('div', { class: 'buttons' }, this.position > 0 && button('Back', back), this.isBusy && h('span', { class: 'meter' }, h('span', { class: 'spinner' }), 'Checking…'), buttons),
+      h(
+        'div',
+        { class: 'buttons' },
+        this.position > 0 && button('Back', back),
+        this.isBusy && h('span', { class: 'meter' }, h('span', { class: 'spinner' }), 'Checking…'),
+        buttons,
+      ),
     ];
   }
 
@@ -104,9 +110,17 @@ class Wizard {
       this.attempt(() => this.advance(step, valuesOf(event)));
     };
 
-    const fields = present(step.fields(this.draft, values ?? new Values())).map(restore).map(drawField);
+    const fields = present(step.fields(this.draft, values ?? new Values()))
+      .map(restore)
+      .map(drawField);
     const next = h('button', { id: 'next', key: 'next', class: 'primary', 'aria-disabled': this.isBusy && 'true' }, 'Next');
-    return h('form', { key: step.title, class: 'fields', oninput, onsubmit }, h('div', { class: 'intro' }, step.intro(this.draft)), fields, this.footer(next));
+    return h(
+      'form',
+      { key: step.title, class: 'fields', oninput, onsubmit },
+      h('div', { class: 'intro' }, step.intro(this.draft)),
+      fields,
+      this.footer(next),
+    );
   }
 
   reviewView() {
@@ -122,7 +136,10 @@ class Wizard {
       'div',
       { key: 'review', class: 'fields' },
       properties(draft.summary),
-      preview && [isReady && preview.findings.length === 0 && note('ok', 'All checks of the nodes and networks have passed.'), previewView(preview)],
+      preview && [
+        isReady && preview.findings.length === 0 && note('ok', 'All checks of the nodes and networks have passed.'),
+        previewView(preview),
+      ],
       canIgnore && drawField({ ...IGNORE_CHECKS_FIELD, value: this.ignoresChecks, attributes: { onchange, disabled: this.isBusy } }),
       this.footer(
         button('Check again', () => this.attempt(() => this.check())),
@@ -135,25 +152,44 @@ class Wizard {
   progressView(started) {
     const { job, view } = followJob(started);
     const isDone = job.state === 'done';
-    const result = this.draft.existing ? 'The pool can fail over once its data has been copied.' : 'The pool is ready. Next, add a host and give it a volume.';
+    const result = this.draft.existing
+      ? 'The pool can fail over once its data has been copied.'
+      : 'The pool is ready. Next, add a host and give it a volume.';
 
     return h(
       'div',
       { key: 'progress', class: 'fields', 'aria-live': 'polite' },
       isDone && note('ok', result),
       view,
-      isDone ? h('div', { class: 'buttons' }, button('Go to the dashboard', () => go('dashboard'), 'primary')) : job.state !== 'running' && this.footer(),
+      isDone
+        ? h(
+            'div',
+            { class: 'buttons' },
+            button('Go to the dashboard', () => go('dashboard'), 'primary'),
+          )
+        : job.state !== 'running' && this.footer(),
     );
   }
 
   view() {
     const { steps } = this.draft;
     const titles = [...steps.map(({ title }) => title), 'Review', 'Finish'];
-    const items = titles.map((title, index) => h('li', { key: title, class: index < this.position && 'passed', 'aria-current': index === this.position && 'step' }, h('span', {}, title)));
+    const items = titles.map((title, index) =>
+      h(
+        'li',
+        { key: title, class: index < this.position && 'passed', 'aria-current': index === this.position && 'step' },
+        h('span', {}, title),
+      ),
+    );
 
     const step = steps.at(this.position);
     const body = this.job ? this.progressView(this.job) : step ? this.questionView(step) : this.reviewView();
-    return card({ id: 'wizard' }, h('ol', { class: 'stepper' }, items), h('h2', { id: 'step-title', tabindex: -1 }, titles[this.position]), body);
+    return card(
+      { id: 'wizard' },
+      h('ol', { class: 'stepper' }, items),
+      h('h2', { id: 'step-title', tabindex: -1 }, titles[this.position]),
+      body,
+    );
   }
 }
 

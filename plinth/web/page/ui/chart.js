@@ -50,15 +50,20 @@ function timeAxis({ from, to }) {
   for (let time = Math.ceil((from - zoneOffset) / step) * step + zoneOffset; time <= to; time += step) {
     const part = (time - from) / (to - from);
     const x = `${(part * 100).toFixed(1)}%`;
-    const text = step >= DAY_MS ? new Date(time + DAY_MS / 2).toLocaleDateString('en-US', { month: 'short', day: 'numeric' }) : clock(time, false);
-    labels.push(svg('line', { x1: x, x2: x, y1: 0, y2: 4 }), svg('text', { x, y: 16, 'text-anchor': part > 0.94 ? 'end' : 'middle' }, text));
+    const text =
+      step >= DAY_MS ? new Date(time + DAY_MS / 2).toLocaleDateString('en-US', { month: 'short', day: 'numeric' }) : clock(time, false);
+    labels.push(
+      svg('line', { x1: x, x2: x, y1: 0, y2: 4 }),
+      svg('text', { x, y: 16, 'text-anchor': part > 0.94 ? 'end' : 'middle' }, text),
+    );
   }
 
   return svg('svg', { class: 'times', 'aria-hidden': 'true' }, labels);
 }
 
 /** @type {(points: Api.Point[], time: number) => number} */
-const nearest = (points, time) => points.reduce((best, [at], index) => (Math.abs(at - time) < Math.abs(points[best][0] - time) ? index : best), 0);
+const nearest = (points, time) =>
+  points.reduce((best, [at], index) => (Math.abs(at - time) < Math.abs(points[best][0] - time) ? index : best), 0);
 
 /** Returns the attributes that make the plot a slider over its points. @type {(name: string, points: Api.Point[], at: number, period: Period) => Attributes} */
 function cursor(name, points, at, { from, to }) {
@@ -120,14 +125,24 @@ export function chart({ name, unit, lines, points, period }) {
   const aria = { 'aria-label': `${unit.title} of ${name}`, 'aria-valuetext': `${moment}: ${values.flat().join(' ')}` };
   const plot = svg(
     'svg',
-    { class: 'plot', viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', ...aria, ...cursor(`cursor ${name}`, points, at, period) },
+    {
+      class: 'plot',
+      viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
+      preserveAspectRatio: 'none',
+      ...aria,
+      ...cursor(`cursor ${name}`, points, at, period),
+    },
     svg('path', { class: 'grid', d: [0, HEIGHT / 2, HEIGHT].map((height) => `M0 ${height}H${WIDTH}`).join('') }),
     shapes,
     cursorTime !== null && svg('path', { class: 'cursor', d: `M${x(time)} 0V${HEIGHT}` }),
   );
 
   const legend = values.map(([label, value], index) => {
-    const sample = svg('svg', { class: `sample series${index}`, viewBox: '0 0 18 8', 'aria-hidden': 'true' }, svg('path', { class: 'line', d: 'M1 4h16' }));
+    const sample = svg(
+      'svg',
+      { class: `sample series${index}`, viewBox: '0 0 18 8', 'aria-hidden': 'true' },
+      svg('path', { class: 'line', d: 'M1 4h16' }),
+    );
     return h('li', {}, sample, `${label} `, h('b', {}, value));
   });
 
@@ -135,7 +150,11 @@ export function chart({ name, unit, lines, points, period }) {
     'figure',
     { class: 'chart', key: unit.title },
     h('figcaption', {}, unit.title, h('span', { class: 'quiet' }, moment)),
-    h('div', { class: 'scale', 'aria-hidden': 'true' }, [top, top / 2, 0].map((value) => h('span', {}, value ? unit.format(value) : '0'))),
+    h(
+      'div',
+      { class: 'scale', 'aria-hidden': 'true' },
+      [top, top / 2, 0].map((value) => h('span', {}, value ? unit.format(value) : '0')),
+    ),
     plot,
     timeAxis(period),
     h('ul', { class: 'legend' }, legend),

@@ -43,7 +43,9 @@ export class Values {
 
   /** @param {string} name */
   words(name) {
-    return this.text(name).split(/[\s,]+/).filter(Boolean);
+    return this.text(name)
+      .split(/[\s,]+/)
+      .filter(Boolean);
   }
 }
 
@@ -85,7 +87,9 @@ function choiceList({ name, label, type, hint, value, choices = [], empty, requi
 /** @param {Field} field */
 function control({ name, type, value, choices = [], required, placeholder, attributes }) {
   if (type === 'select') {
-    const options = choices.map((one) => h('option', { key: one.value, value: one.value, selected: one.value === value, disabled: one.disabled }, one.label));
+    const options = choices.map((one) =>
+      h('option', { key: one.value, value: one.value, selected: one.value === value, disabled: one.disabled }, one.label),
+    );
     return h('select', { name, required }, options);
   }
 

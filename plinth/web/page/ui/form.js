@@ -56,7 +56,11 @@ export function openForm({ title, action, intro, warning, danger, fields = () =>
       h('form', { id: 'form', class: 'fields', onsubmit, oninput }, present(fields(values)).map(drawField)),
       failure && h('div', { id: 'failure' }, note('bad', failure)),
     ],
-    buttons: h('button', { id: 'submit', key: 'submit', class: danger ? 'danger primary' : 'primary', form: 'form', 'aria-disabled': isBusy && 'true' }, action),
+    buttons: h(
+      'button',
+      { id: 'submit', key: 'submit', class: danger ? 'danger primary' : 'primary', form: 'form', 'aria-disabled': isBusy && 'true' },
+      action,
+    ),
   }));
 
   const first = byId('form').querySelector('[name]:enabled');
@@ -109,7 +113,8 @@ export function forEachRow(rows, nameOf, change) {
       }
     }
 
-    if (failures.length > 0) throw new Error([`${failures.length} of ${rows.length} failed, and the others succeeded.`, ...failures].join('\n'));
+    if (failures.length > 0)
+      throw new Error([`${failures.length} of ${rows.length} failed, and the others succeeded.`, ...failures].join('\n'));
   };
 }
 

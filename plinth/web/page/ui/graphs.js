@@ -16,7 +16,11 @@ const UNITS = [
   { suffix: '_space', title: 'Capacity', format: bytes, base: 1024, least: 1024 },
 ];
 
-const RANGES = [['3600', 'Hour'], ['86400', 'Day'], ['604800', 'Week']];
+const RANGES = [
+  ['3600', 'Hour'],
+  ['86400', 'Day'],
+  ['604800', 'Week'],
+];
 const HISTORY_INTERVAL_MS = 30000;
 
 /** @type {(series: Api.Series, name: string, now: number, seconds: number) => Child} */

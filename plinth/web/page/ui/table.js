@@ -54,14 +54,20 @@ class TableView {
     const words = this.filter.toLowerCase().split(/\s+/).filter(Boolean);
     /** @param {Row} row */
     const isMatch = (row) => {
-      const text = this.columns.map((column) => column.value(row)).filter((value) => typeof value === 'string').join(' ').toLowerCase();
+      const text = this.columns
+        .map((column) => column.value(row))
+        .filter((value) => typeof value === 'string')
+        .join(' ')
+        .toLowerCase();
       return words.every((word) => text.includes(word));
     };
 
     const { rows, keyOf } = this.table;
     const { value } = this.columns.find(({ title }) => title === this.order.title) ?? this.columns[0];
     const sign = this.order.descending ? -1 : 1;
-    return (words.length > 0 ? rows.filter(isMatch) : rows).toSorted((a, b) => sign * (compare(value(a), value(b)) || byName(keyOf(a), keyOf(b))));
+    return (words.length > 0 ? rows.filter(isMatch) : rows).toSorted(
+      (a, b) => sign * (compare(value(a), value(b)) || byName(keyOf(a), keyOf(b))),
+    );
   }
 
   /** @type {(rows: Row[], isSelected: boolean) => void} */
@@ -87,7 +93,11 @@ class TableView {
     const isEnabled = (many ? rows.length > 0 : rows.length === 1) && rows.every(applies) && !isStale();
     const onclick = () => isEnabled && (many ? many(rows) : one?.(rows[0]));
 
-    return h('button', { key: label, class: danger && 'danger', 'data-action': label, 'aria-disabled': !isEnabled && 'true', onclick }, label);
+    return h(
+      'button',
+      { key: label, class: danger && 'danger', 'data-action': label, 'aria-disabled': !isEnabled && 'true', onclick },
+      label,
+    );
   }
 
   toolbar() {
@@ -100,10 +110,22 @@ class TableView {
     };
 
     const hasFilter = rows.length >= FILTER_ROWS_MIN || this.filter !== '';
-    const filter = hasFilter && h('input', { type: 'search', value: this.filter, placeholder: 'Filter', 'aria-label': `Filter ${noun}`, oninput });
-    const summary = h('span', { class: 'quiet', role: 'status' }, this.selected.length > 0 ? `${count(this.selected.length)} selected` : 'Select a row');
+    const filter =
+      hasFilter && h('input', { type: 'search', value: this.filter, placeholder: 'Filter', 'aria-label': `Filter ${noun}`, oninput });
+    const summary = h(
+      'span',
+      { class: 'quiet', role: 'status' },
+      this.selected.length > 0 ? `${count(this.selected.length)} selected` : 'Select a row',
+    );
     const attributes = { class: 'row-actions', role: 'group', 'aria-label': `Actions on the selected ${noun}` };
-    const actions = this.actions.length > 0 && h('div', attributes, this.actions.map((action) => this.#actionButton(action)), summary);
+    const actions =
+      this.actions.length > 0 &&
+      h(
+        'div',
+        attributes,
+        this.actions.map((action) => this.#actionButton(action)),
+        summary,
+      );
 
     return (filter || actions) && h('div', { class: 'toolbar' }, actions, filter);
   }
@@ -120,10 +142,19 @@ class TableView {
       const onclick = () => this.#choose('order', { title, descending: isSorted ? !this.order.descending : Boolean(column.numeric) });
       const direction = isSorted && (this.order.descending ? 'descending' : 'ascending');
 
-      return h('th', { key: title, scope: 'col', class: this.#classOf(column), 'aria-sort': direction }, h('button', { 'data-sort': title, onclick }, title));
+      return h(
+        'th',
+        { key: title, scope: 'col', class: this.#classOf(column), 'aria-sort': direction },
+        h('button', { 'data-sort': title, onclick }, title),
+      );
     });
 
-    return h('tr', {}, this.actions.length > 0 && h('td', { class: 'select' }, this.#checkbox('Select all on this page', this.visible)), cells);
+    return h(
+      'tr',
+      {},
+      this.actions.length > 0 && h('td', { class: 'select' }, this.#checkbox('Select all on this page', this.visible)),
+      cells,
+    );
   }
 
   /** @param {Row} row */
@@ -151,7 +182,11 @@ class TableView {
     /** @type {(text: string, page: number) => HTMLElement} */
     const turn = (text, page) => {
       const exists = page >= 0 && page <= this.lastPage;
-      return h('button', { key: text, 'data-action': text, 'aria-disabled': !exists && 'true', onclick: () => exists && this.#choose('page', page) }, text);
+      return h(
+        'button',
+        { key: text, 'data-action': text, 'aria-disabled': !exists && 'true', onclick: () => exists && this.#choose('page', page) },
+        text,
+      );
     };
 
     const first = this.page * PAGE_SIZE;
@@ -165,7 +200,11 @@ export function dataTable(table) {
   const view = new TableView(table);
   if (table.rows.length === 0) return h('div', { class: 'blank' }, table.empty);
 
-  const body = h('tbody', {}, view.visible.map((row) => view.row(row)));
+  const body = h(
+    'tbody',
+    {},
+    view.visible.map((row) => view.row(row)),
+  );
   return [
     view.toolbar(),
     h('table', { class: 'data', 'aria-label': sentence(table.noun) }, h('thead', {}, view.head()), body),

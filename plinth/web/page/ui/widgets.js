@@ -31,7 +31,8 @@ export const empty = (...text) => h('p', { class: 'empty' }, text);
 export const printed = (text) => h('pre', { tabindex: 0 }, text.trimEnd());
 
 /** @type {(text: string, onclick: () => unknown, style?: 'primary' | 'danger' | 'link') => HTMLElement} */
-export const button = (text, onclick, style) => h('button', { key: text, type: 'button', class: style, 'data-action': text, onclick }, text);
+export const button = (text, onclick, style) =>
+  h('button', { key: text, type: 'button', class: style, 'data-action': text, onclick }, text);
 
 /** @type {(ratio: number, label: string, text: Child, level?: string) => HTMLElement} */
 export function meter(ratio, label, text, level) {
@@ -47,7 +48,9 @@ export function select(label, options, value, onchange) {
 
 /** A row of buttons, of which one is pressed. @type {typeof select} */
 export function segments(label, options, value, onchange) {
-  const items = options.map(([key, text]) => h('button', { key, type: 'button', 'aria-pressed': String(key === value), onclick: () => onchange(key) }, text));
+  const items = options.map(([key, text]) =>
+    h('button', { key, type: 'button', 'aria-pressed': String(key === value), onclick: () => onchange(key) }, text),
+  );
   return h('div', { class: 'segments', role: 'group', 'aria-label': label }, items);
 }
 
@@ -73,7 +76,11 @@ export function card({ id, title, summary, tools }, ...body) {
 
 /** A list of names and values. @param {Sparse<[string, Child]>} entries */
 export const properties = (entries) =>
-  h('dl', { class: 'properties' }, present(entries).map(([name, value]) => h('div', { key: name }, h('dt', {}, name), h('dd', {}, value))));
+  h(
+    'dl',
+    { class: 'properties' },
+    present(entries).map(([name, value]) => h('div', { key: name }, h('dt', {}, name), h('dd', {}, value))),
+  );
 
 /** A large figure, for a list of class `tiles`. @type {(title: string, value: Child, detail?: Child) => HTMLElement} */
 export const tile = (title, value, detail) =>
