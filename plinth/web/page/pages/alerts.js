@@ -70,7 +70,7 @@ const sendTest = () =>
     intro: 'Every node sends a test alert to each destination.',
     async submit() {
       /** @type {{sent: string[], failures: string[]}} */
-      const { sent, failures } = await request('POST', 'alert-destinations/test', {});
+      const { sent, failures } = await request('POST', 'test-alert', {});
       return () => ({ title: 'Test alert', body: [failures.map((text) => note('bad', text)), sent.map((text) => note('ok', text))] });
     },
   });

@@ -22,10 +22,23 @@ import { contains, sharedNetworks } from './networks.js';
 const OTHER = '(other)';
 const NONE = '(none)';
 
+/** @type {Field} */
+const TOKEN_FIELD = {
+  name: 'token',
+  label: 'Declare a silent node dead after',
+  type: 'select',
+  choices: [
+    { value: '500', label: '0.5 seconds: dedicated hardware' },
+    { value: '3000', label: '3 seconds: virtual machines' },
+    { value: '10000', label: '10 seconds: heavily loaded nodes' },
+  ],
+};
+
 /** A pool to create, or an existing pool that gets a peer. */
 export class Draft {
   layout = 'replicated';
   witness = '';
+  tokenMs = 0;
   overwrite = false;
   /** @type {Api.ClusterNode | undefined} */
   peer;
@@ -67,8 +80,10 @@ export class Draft {
   /** @returns {import('../pages/jobs.js').Procedure} */
   get procedure() {
     const { name, disks, overwrite, replica } = this;
-    const replication = replica && { peer: replica.name, peer_disks: this.peerDisks, witness: this.witness || undefined };
-    const failover = this.layout === 'single' ? undefined : { addresses: this.addresses, ...replication };
+    const copies = replica
+      ? { peer: replica.name, peer_disks: this.peerDisks, witness: this.witness || undefined, token_ms: this.tokenMs || undefined }
+      : { shared: true };
+    const failover = this.layout === 'single' ? undefined : { addresses: this.addresses, ...copies };
 
     return this.existing
       ? { path: path`pools/${name}/add-peer`, body: { failover, overwrite } }
@@ -163,10 +178,12 @@ const nodesStep = {
     return [
       ...nodeFields({ name: 'peer', label: 'Node for the second copy', choices: candidates }, values),
       ...(local.member ? [] : nodeFields({ name: 'witness', label: 'Witness', choices: witnesses, hint }, values)),
+      !local.member && TOKEN_FIELD,
     ];
   },
   async save(draft, values) {
     draft.witness = nodeAnswer(values, 'witness');
+    draft.tokenMs = values.number('token');
     [draft.peer] = await Promise.all([inspect(nodeAnswer(values, 'peer')), draft.witness && inspect(draft.witness)]);
   },
 };

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 
-use super::browser::{DESKTOP, PHONE};
+use super::browser::{DESKTOP, END, PHONE};
 use super::fixture::WebUiFixture;
 
 const NODE: &str = "web1";
@@ -46,6 +46,8 @@ pub fn wizard_creates_pool(fixture: &WebUiFixture) -> Result<()> {
     next("Nodes")?;
     browser.choose("peer", PEER)?;
     browser.choose("witness", WITNESS)?;
+    browser.tab_to("[name=token]")?;
+    browser.press_keys([END])?;
 
     next("Disks")?;
     browser.toggle(&format!("[name=disks][value='{DISKS}/first']"))?;
