@@ -11,7 +11,7 @@ import { h } from '../ui/dom.js';
 import { confirmDeletion, openForm } from '../ui/form.js';
 import { mark } from '../ui/marks.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, empty, note, quiet, whenLoaded } from '../ui/widgets.js';
+import { button, card, empty, note, quiet, whenLoaded, withCode } from '../ui/widgets.js';
 import { findingList } from './jobs.js';
 
 /** The page on which each kind of alert is resolved, as a label and an address. @type {(alert: Api.Alert) => string[]} */
@@ -37,7 +37,7 @@ export const task = (level, text, action, key) => h('li', { key }, mark(level), 
 export function alertTask(alert, detail) {
   const [label, address] = remedy(alert);
   const where = alert.pool ? `pool ${alert.pool}` : alert.nodes.join(', ');
-  const text = [h('p', {}, alert.text, where && quiet(` (${where})`)), detail];
+  const text = [h('p', {}, withCode(alert.text), where && quiet(` (${where})`)), detail];
 
   // Strip numbers from the key, so that an alert keeps its element while its counters change.
   return task(
@@ -50,7 +50,7 @@ export function alertTask(alert, detail) {
 
 /** @param {Api.Health} health */
 function alertList({ alerts }) {
-  const items = alerts.map((alert) => alertTask(alert, alert.advice && h('p', { class: 'quiet' }, sentence(alert.advice))));
+  const items = alerts.map((alert) => alertTask(alert, alert.advice && h('p', { class: 'quiet' }, withCode(sentence(alert.advice)))));
   return items.length > 0 ? h('ul', { class: 'tasks' }, items) : empty('No alerts.');
 }
 

@@ -180,8 +180,12 @@ function tasksCard(pools) {
   const alerts = loadHealth().data?.alerts ?? [];
   const jobs = loadJobs().data?.items.filter(({ state }) => state === 'running') ?? [];
 
+  // The nodes also warn of the symptoms of a pool's problem, but only the pool's alert leads to the remedy.
+  const hasPoolAlert = alerts.some(({ pool }) => pool);
+  const shown = alerts.filter(({ pool, level }) => !hasPoolAlert || pool || level === 'bad').slice(0, ALERTS_SHOWN);
+
   const items = present([
-    ...alerts.slice(0, ALERTS_SHOWN).map((alert) => alertTask(alert)),
+    ...shown.map((alert) => alertTask(alert)),
     ...jobs.map((job) =>
       task(
         'info',
@@ -193,7 +197,7 @@ function tasksCard(pools) {
     alerts.length === 0 && jobs.length === 0 && suggestion(pools),
   ]);
 
-  const tools = alerts.length > ALERTS_SHOWN && link(`All ${alerts.length} alerts`, 'alerts');
+  const tools = alerts.length > shown.length && link(`All ${alerts.length} alerts`, 'alerts');
   return items.length > 0 && card({ id: 'tasks', title: 'To do', tools }, h('ul', { class: 'tasks' }, items));
 }
 

@@ -2,16 +2,18 @@
 
 import { path, request } from '../api.js';
 import { loadJobs } from '../data.js';
-import { dateTime, duration, names, percent, sentence } from '../format.js';
+import { dateTime, duration, names, percent, plural, sentence } from '../format.js';
 import { load } from '../poll.js';
 import { openDialog } from '../ui/dialog.js';
 import { h } from '../ui/dom.js';
 import { openForm } from '../ui/form.js';
 import { mark } from '../ui/marks.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, meter, note, quiet, status, whenLoaded } from '../ui/widgets.js';
+import { button, card, fold, meter, note, quiet, status, whenLoaded, withCode } from '../ui/widgets.js';
 
 /** @typedef {{method?: 'POST' | 'DELETE', path: string, body?: object}} Procedure */
+
+const STEPS_UNFOLDED_MAX = 8;
 
 /** @type {Record<string, string>} */
 const JOB_LEVELS = { running: 'info', done: 'ok', failed: 'bad', interrupted: 'warn' };
@@ -35,7 +37,7 @@ export function findingList(findings) {
       'li',
       {},
       mark(FINDING_LEVELS[severity]),
-      h('div', {}, h('p', {}, node && h('b', {}, `${node}: `), problem), fix && h('p', { class: 'quiet' }, sentence(fix))),
+      h('div', {}, h('p', {}, node && h('b', {}, `${node}: `), problem), fix && h('p', { class: 'quiet' }, withCode(sentence(fix)))),
     ),
   );
 
@@ -43,12 +45,12 @@ export function findingList(findings) {
 }
 
 /** @param {Api.Job} job */
-const stepList = ({ steps }) =>
-  h(
-    'ol',
-    { class: 'steps' },
-    steps.map(({ node, text }) => h('li', {}, sentence(text), node && quiet(` · ${node}`))),
-  );
+function stepList({ steps }) {
+  const items = steps.map(({ node, text }) => h('li', {}, sentence(text), node && quiet(` · ${node}`)));
+  const list = h('ol', { class: 'steps' }, items);
+
+  return steps.length > STEPS_UNFOLDED_MAX ? fold('steps', plural(steps.length, 'step'), () => list) : list;
+}
 
 /** What a dry run has found. @param {Api.Job} job */
 export const previewView = (job) => [

@@ -21,6 +21,7 @@ const RANGES = [
   ['86400', 'Day'],
   ['604800', 'Week'],
 ];
+const HISTORY_SECONDS_MIN = 180;
 const HISTORY_INTERVAL_MS = 30000;
 
 /** @type {(series: Api.Series, name: string, now: number, seconds: number) => Child} */
@@ -47,7 +48,11 @@ export function historyCard(kind, name, picker) {
 
   /** @type {Loaded<Api.History>} */
   const history = load(path`history?kind=${kind}&name=${name}&seconds=${seconds}`, HISTORY_INTERVAL_MS);
-  const body = whenLoaded(history, ({ series, at_ms }) => charts(series[0], name, at_ms, Number(seconds)));
+  const body = whenLoaded(history, ({ series: [series], at_ms }) => {
+    // A short history is stretched over the whole chart.
+    const age = (at_ms - (series.points[0]?.[0] ?? at_ms)) / 1000;
+    return charts(series, name, at_ms, Math.min(Number(seconds), Math.max(HISTORY_SECONDS_MIN, Math.ceil(age))));
+  });
 
   return card({ id: 'history', title: 'History', tools: [picker, range] }, body);
 }

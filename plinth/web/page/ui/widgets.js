@@ -12,6 +12,9 @@ export const quiet = (...text) => h('span', { class: 'quiet' }, text);
 /** @param {string} text */
 export const code = (text) => h('code', {}, text);
 
+/** Shows the parts of a message between backticks as code. @param {string} text */
+export const withCode = (text) => text.split('`').map((part, index) => (index % 2 === 1 ? code(part) : part));
+
 /** @type {(text: string, level?: string) => HTMLElement} */
 export const tag = (text, level) => h('span', { class: `tag ${level ?? ''}` }, text);
 
