@@ -25,6 +25,9 @@ function scheduleRedraw() {
   });
 }
 
+/** @param {Loaded<unknown>} result */
+const fingerprint = ({ data, error }) => JSON.stringify([data instanceof Map ? [...data] : data, error?.message]);
+
 /** Repeats one request, and has at most one in flight. */
 class Poller {
   /** @type {Loaded<any>} */
@@ -64,6 +67,7 @@ class Poller {
     }
 
     const startedAt = performance.now();
+    const before = fingerprint(this.result);
     this.#state = 'running';
     try {
       this.result = { data: await this.send() };
@@ -75,7 +79,7 @@ class Poller {
     const backoffMs = this.result.error ? 0 : Math.min(BACKOFF_MS_MAX, IDLE_FACTOR * (performance.now() - startedAt));
     this.#timer = setTimeout(() => this.#poll(), this.#isOutdated() ? 0 : Math.max(this.intervalMs, backoffMs));
     this.#state = 'idle';
-    scheduleRedraw();
+    if (fingerprint(this.result) !== before) scheduleRedraw();
   }
 }
 
