@@ -67,7 +67,7 @@ pub fn sections(fixture: &WebUiFixture) -> Result<()> {
         "#replicas tr",
         &["web2 Connected Primary / Primary UpToDate / UpToDate /dev/drbd0"],
     )?;
-    browser.wait_for_text("#volumes .head", &["data complete clustered, on 3 hosts 2 disks"])?;
+    browser.wait_for_text("#volumes .head", &["data complete clustered, on 3 nodes 2 disks"])?;
     browser.wait_for_text("#volumes tr", &["www linear 512 MiB web1, web2, web3"])?;
     browser.wait_for_text(
         "#file-systems .item",
@@ -75,7 +75,7 @@ pub fn sections(fixture: &WebUiFixture) -> Result<()> {
     )?;
     browser.wait_for_text("#file-systems .item", &["demo:mirror", "2 journals 2 mounts"])?;
     browser.wait_for_text("#locks", &["no waiters"])?;
-    browser.wait_for_text("#disks .item", &["LUN 2 1 GiB", "Reachable from 3 of 3 hosts"])?;
+    browser.wait_for_text("#disks .item", &["LUN 2 1 GiB", "Reachable from 3 of 3 nodes"])?;
     browser.wait_for_text("#targets tr", &["LUN 2 online 1 GiB /srv/luns/1-data.img"])?;
     for node in 1..=NODES {
         let line = fixture.run_on_host(
