@@ -134,7 +134,10 @@ impl PoolDisk {
     }
 
     fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
-        let options = FileOptions { direct: kind == PoolKind::Shared, ..FileOptions::default() };
+        let is_shared = kind == PoolKind::Shared;
+        let options = FileOptions { direct: is_shared, sole_writer: !is_shared, ..FileOptions::default() };
+        let options = options.matching_disk_cache(Path::new(path));
+
         let file = open_with_any_sectors(path, &options).map_err(|error| match error {
             // A daemon that was killed keeps its files open for a moment.
             FileError::InUse { .. } => ErrorKind::Unavailable.error(error),

@@ -33,12 +33,14 @@ pub fn open(
     access: DiskAccess,
     timeout: Duration,
 ) -> Result<FileDevice, FileError> {
-    let mut options = FileOptions {
+    let options = FileOptions {
         direct: !path.is_file(),
         read_only: access != DiskAccess::Write,
         exclusive: access != DiskAccess::Inspect,
+        sole_writer: access == DiskAccess::Write,
         ..FileOptions::default()
     };
+    let mut options = options.matching_disk_cache(path);
 
     let region = location.region().filter(|_| options.exclusive);
     let deadline = Instant::now() + timeout;

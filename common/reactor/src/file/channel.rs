@@ -57,7 +57,9 @@ impl Channel for FileChannel {
         if let Err(e) = check(&request, &shared.geometry(), shared.features) {
             return ring.completions().push(request, Err(e));
         }
-        if request.len == 0 && request.op != Op::Flush {
+
+        let is_empty = if request.op == Op::Flush { shared.is_flushed() } else { request.len == 0 };
+        if is_empty {
             return ring.completions().push(request, Ok(()));
         }
 
@@ -91,7 +93,12 @@ impl Channel for FileChannel {
     }
 
     fn write_now(&self, offset: u64, data: &[u8]) -> bool {
-        fast_path::write(&self.file.shared, offset, data)
+        let is_written = fast_path::write(&self.file.shared, offset, data);
+        if is_written {
+            self.file.shared.record_result(Op::Write { fua: false }, true);
+        }
+
+        is_written
     }
 }
 
@@ -208,10 +215,10 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
                 monitor.record_failure(monitor.error_count(), error);
             }
 
-            ring.completions().push(op.request, Err(error));
+            finish(ring, shared, op.request, Err(error));
         }
         // The file was truncated, so nothing can be transferred at this offset.
-        0 => ring.completions().push(op.request, Err(IoError::at(IoErrorKind::Medium, at))),
+        0 => finish(ring, shared, op.request, Err(IoError::at(IoErrorKind::Medium, at))),
         n => {
             op.done += n as u64;
             if op.done < op.request.len {
@@ -220,9 +227,14 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
 
             let FileOp { mut request, done, bounce, .. } = *op;
             copy_from_bounce(&mut request, bounce.as_ref(), done as usize);
-            ring.completions().push(request, Ok(()));
+            finish(ring, shared, request, Ok(()));
         }
     }
+}
+
+fn finish(ring: &Ring, file: &FileShared, request: Request, result: Result<(), IoError>) {
+    file.record_result(request.op, result.is_ok());
+    ring.completions().push(request, result);
 }
 
 /// Copies the first `done` bytes of a read from the bounce buffer to the request's buffers.

@@ -48,7 +48,7 @@ impl FileJob {
 
         let result = match self.op {
             Op::Read | Op::Write { .. } => self.transfer(),
-            Op::Flush => self.fdatasync().map_err(|e| self.error(e)),
+            Op::Flush => self.flush(),
             Op::Discard => self.discard(),
             Op::WriteZeroes { unmap } => self.zero(unmap),
             Op::Map => query_extents(self.fd(), self.offset, self.len).map(|found| extents = found),
@@ -63,7 +63,19 @@ impl FileJob {
         }
 
         let result = if needs_sync { result.and_then(|()| self.sync_zeroes(errors_before)) } else { result };
+        self.file.record_result(self.op, result.is_ok());
+
         OffloadResult { key: self.key, bufs: self.bufs, extents, result }
+    }
+
+    fn flush(&self) -> Result<(), IoError> {
+        let started = self.file.changes.as_ref().map(|changes| (changes, changes.begin_flush()));
+        self.fdatasync().map_err(|e| self.error(e))?;
+
+        if let Some((changes, coverage)) = started {
+            changes.end_flush(coverage);
+        }
+        Ok(())
     }
 
     /// Whether the operation needs an explicit sync. It does if it zeroes a range of a device that has no volatile cache, because
@@ -396,6 +408,38 @@ mod tests {
         user.write(0, &[1; 3 * 4096], false).unwrap();
         user.apply(Op::Discard, 4096, 4096).unwrap();
         assert_eq!(user.read(0, 3 * 4096).unwrap()[..], [[1_u8; 4096], [0; 4096], [1; 4096]].concat());
+    }
+
+    #[test]
+    fn sole_writer_skips_only_flushes_that_cover_no_change() {
+        for sole_writer in [false, true] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            file.as_file().set_len(1 << 20).unwrap();
+
+            let options = FileOptions { sole_writer, ..FileOptions::default() };
+            let device = Arc::new(FileDevice::open(file.path(), options).unwrap());
+            let user = BlockingDevice::open(device.clone() as _).unwrap();
+            let flush_syncs = || {
+                device.0.fdatasync_calls.store(0, Ordering::Relaxed);
+                user.flush().unwrap();
+                device.0.fdatasync_calls.load(Ordering::Relaxed) == 1
+            };
+
+            assert!(flush_syncs(), "the previous user may have written");
+            assert_eq!(flush_syncs(), !sole_writer);
+
+            user.write(0, &[1; 4096], true).unwrap();
+            user.read(0, 4096).unwrap();
+            assert_eq!(flush_syncs(), !sole_writer);
+
+            user.write(0, &[1; 4096], false).unwrap();
+            assert!(flush_syncs());
+
+            for op in [Op::WriteZeroes { unmap: false }, Op::Discard] {
+                user.apply(op, 0, 4096).unwrap();
+                assert!(flush_syncs(), "{op:?}");
+            }
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Durability: a flush is fdatasync, and a FUA write uses RWF_DSYNC. If either fails, the kernel drops the dirty pages that it
 //! could not write, and forgets the error. This device remembers it (see [`block::WriteLossTracker`]).
 
+mod changes;
 pub(crate) mod channel;
 mod disk;
 mod fast_path;
@@ -19,7 +20,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,6 +34,7 @@ use block::{
 use rustix::fs::FlockOperation;
 
 use crate::Ring;
+use changes::ChangeCounter;
 use channel::FileChannel;
 use disk::DiskRef;
 use properties::{IoPaths, QueueLimits};
@@ -52,6 +54,8 @@ pub struct FileOptions {
     pub exclusive: bool,
     /// Large reads may return pages of the page cache instead of a copy (see [`block::PageLoan`]).
     pub zero_copy: bool,
+    /// Nothing else writes to the disk, not even another host, so a flush that covers no change is skipped.
+    pub sole_writer: bool,
 }
 
 impl Default for FileOptions {
@@ -63,7 +67,19 @@ impl Default for FileOptions {
             block_bytes: 512,
             exclusive: true,
             zero_copy: false,
+            sole_writer: false,
         }
+    }
+}
+
+impl FileOptions {
+    /// If `path` is a block device without a volatile cache, bypasses the page cache too, so that no write needs a flush. That stays
+    /// safe if the cache is turned on later, because the kernel then sends each write with FUA.
+    #[must_use]
+    pub fn matching_disk_cache(self, path: &Path) -> FileOptions {
+        let lacks_cache = std::fs::metadata(path).is_ok_and(|meta| properties::is_write_through(&meta));
+
+        FileOptions { direct: self.direct || lacks_cache, sync: self.sync || lacks_cache, ..self }
     }
 }
 
@@ -131,6 +147,8 @@ pub(crate) struct FileShared {
     discard_granularity: u32,
     size: AtomicU64,
     pub disk: DiskRef,
+    /// Set for a sole writer.
+    changes: Option<ChangeCounter>,
     /// See [`FileDevice::set_zeroing_by_discard`].
     pub zeroes_by_discard: AtomicBool,
     /// Set if only a region of the disk is locked.
@@ -221,7 +239,7 @@ impl FileDevice {
 
         let region = region.map(|bytes| region::acquire(&file, path, &options, bytes)).transpose()?;
         let mut limits =
-            if is_block_device { QueueLimits::of_device(meta.rdev()) } else { QueueLimits::of_file(&meta) };
+            if is_block_device { QueueLimits::of_device(&meta) } else { QueueLimits::of_file(&meta) };
 
         if options.direct {
             limits.logical = limits.logical.max(direct_alignment(&file));
@@ -246,8 +264,11 @@ impl FileDevice {
         };
 
         let size = size_of(file.as_fd()).map_err(fail)?;
-        let io_paths =
-            if options.direct { IoPaths::direct(&meta) } else { IoPaths::of(&file, &meta).map_err(fail)? };
+        let io_paths = if options.direct {
+            IoPaths::direct(&file, &meta)
+        } else {
+            IoPaths::of(&file, &meta).map_err(fail)?
+        };
         let disk =
             if options.read_only { DiskRef::read_only() } else { DiskRef::of(&file, path).map_err(fail)? };
 
@@ -262,6 +283,7 @@ impl FileDevice {
             is_block_device,
             io_paths,
             queue: Arc::default(),
+            changes: options.sole_writer.then(ChangeCounter::default),
             options,
             features,
             disk,
@@ -389,6 +411,21 @@ impl FileShared {
             Op::Write { .. } => self.io_paths.writes,
             Op::Flush | Op::Discard | Op::WriteZeroes { .. } | Op::Map => IoPath::Workers,
         }
+    }
+
+    /// Records the end of an operation, before its request completes.
+    pub fn record_result(&self, op: Op, is_ok: bool) {
+        let is_durable = is_ok && matches!(op, Op::Write { fua } if fua || self.options.sync);
+        let is_change = matches!(op, Op::Write { .. } | Op::WriteZeroes { .. } | Op::Discard);
+
+        if let Some(changes) = self.changes.as_ref().filter(|_| is_change && !is_durable) {
+            changes.record_change();
+        }
+    }
+
+    /// Whether a flush would cover no change.
+    pub fn is_flushed(&self) -> bool {
+        self.changes.as_ref().is_some_and(ChangeCounter::is_flushed)
     }
 
     pub fn is_zero_copy(&self) -> bool {

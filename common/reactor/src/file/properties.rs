@@ -20,8 +20,10 @@ pub(super) struct IoPaths {
 
 impl IoPaths {
     /// Selects the paths for O_DIRECT.
-    pub fn direct(meta: &Metadata) -> IoPaths {
-        let io_path = if is_userspace_backed(device(meta)) { IoPath::Workers } else { IoPath::Ring };
+    pub fn direct(file: &File, meta: &Metadata) -> IoPaths {
+        let lower = loop_backing_device(file, meta).unwrap_or(device(meta));
+        let io_path = if is_userspace_backed(lower) { IoPath::Workers } else { IoPath::Ring };
+
         IoPaths { reads: io_path, writes: io_path, splices: false }
     }
 
@@ -67,6 +69,43 @@ impl IoPaths {
 /// Returns the number of the block device itself, or of the device that contains the file.
 fn device(meta: &Metadata) -> u64 {
     if meta.file_type().is_block_device() { meta.rdev() } else { meta.dev() }
+}
+
+/// If `file` is a loop device whose backing file is on a block device, returns that device's number.
+fn loop_backing_device(file: &File, meta: &Metadata) -> Option<u64> {
+    const LOOP_GET_STATUS64: libc::Ioctl = 0x4c05;
+    /// The size of `struct loop_info64`, which begins with `lo_device`, `lo_inode` and `lo_rdevice`.
+    const LOOP_INFO_WORDS: usize = 29;
+
+    // The ioctl asks the backing file system for attributes. This daemon serves those whose file is the root.
+    let backing_file = block_attribute(meta, "loop/backing_file")?;
+    if backing_file == "/" {
+        return None;
+    }
+
+    let mut info = [0_u64; LOOP_INFO_WORDS];
+    // SAFETY: the kernel writes one `struct loop_info64`, which has the size of `info`.
+    let status = unsafe { libc::ioctl(file.as_raw_fd(), LOOP_GET_STATUS64, info.as_mut_ptr()) };
+    let [file_system, _, block_device, ..] = info;
+    let lower = if block_device == 0 { file_system } else { block_device };
+
+    // FUSE and network file systems have the major number 0.
+    (status == 0 && rustix::fs::major(lower) != 0).then_some(lower)
+}
+
+/// Reads a sysfs attribute of a block device. A partition uses that of its disk, one level up.
+fn block_attribute(meta: &Metadata, name: &str) -> Option<String> {
+    let number = meta.file_type().is_block_device().then(|| meta.rdev())?;
+    let major = rustix::fs::major(number);
+    let minor = rustix::fs::minor(number);
+    let read = |up: &str| std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{up}{name}")).ok();
+
+    read("").or_else(|| read("../")).map(|text| text.trim().to_owned())
+}
+
+/// Whether this is a block device to which the kernel sends no flushes.
+pub(super) fn is_write_through(meta: &Metadata) -> bool {
+    block_attribute(meta, "queue/write_cache").is_some_and(|mode| mode == "write through")
 }
 
 /// _IO('f', 18)
@@ -121,16 +160,8 @@ impl QueueLimits {
         QueueLimits { logical: 512, physical: 512, optimal: 0, discard_granularity: block, rotational: false }
     }
 
-    pub fn of_device(rdev: u64) -> QueueLimits {
-        let major = rustix::fs::major(rdev);
-        let minor = rustix::fs::minor(rdev);
-        let number = |name: &str| -> Option<u32> {
-            // A partition has no queue directory. It uses its disk's queue directory, one level up.
-            ["", "../"].iter().find_map(|up| {
-                let path = format!("/sys/dev/block/{major}:{minor}/{up}queue/{name}");
-                std::fs::read_to_string(path).ok()?.trim().parse().ok()
-            })
-        };
+    pub fn of_device(meta: &Metadata) -> QueueLimits {
+        let number = |name: &str| block_attribute(meta, &format!("queue/{name}"))?.parse::<u32>().ok();
 
         let max = number("discard_max_bytes").unwrap_or(0);
         let logical = number("logical_block_size").unwrap_or(512);

@@ -118,6 +118,7 @@ impl QuorumDevice {
             block_bytes,
             exclusive,
             zero_copy: false,
+            sole_writer: false,
         };
 
         let (device, sector) = match FileDevice::open(path, options(DEFAULT_SECTOR_BYTES)) {

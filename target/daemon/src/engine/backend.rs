@@ -252,6 +252,7 @@ impl EngineBackend {
             block_bytes: spec.block_size,
             exclusive: !allow_in_use,
             zero_copy: spec.lun_bsopts().any(|option| option == ZERO_COPY),
+            sole_writer: false,
         };
 
         let opened = FileDevice::open_at_startup(Path::new(path), &options, self.started).or_else(|e| {
