@@ -144,6 +144,9 @@ pub(crate) struct Superblock {
 /// Why a pool's metadata cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolOpenError {
+    /// The metadata has no space for the mappings in the write log.
+    #[error("its metadata is too full to replay the write log")]
+    ReplayNeedsSpace,
     /// The metadata is corrupt.
     #[error("{0}")]
     Corrupt(#[from] PoolCorruption),

@@ -113,7 +113,7 @@ pub(crate) enum LogMode {
     /// Commits keep the records valid.
     Replaying,
     /// Each commit ends an epoch.
-    Open(LogState),
+    Open(Box<LogState>),
 }
 
 pub(crate) struct PoolState {

@@ -201,6 +201,8 @@ struct Load {
     unflushed: AtomicU32,
     unflushed_tick: AtomicU64,
     last_busy: AtomicU64,
+    /// The error of a flush that no host asked for. The volume's next flush reports it.
+    flush_error: Mutex<Option<IoError>>,
 }
 
 /// A volume whose requests follow a [`Scheduler`].
@@ -368,8 +370,10 @@ impl Channel for FairChannel {
 
 impl CompletionHandler for FairChannel {
     fn complete(&self, token: u64, request: Request) {
-        // The device remembers lost writes, so the error of the channel's own flush also reaches the next flush of a host.
         if token == OWN_FLUSH {
+            if let Err(error) = request.result {
+                *lock(&self.load.flush_error) = Some(error);
+            }
             self.is_flushing.set(false);
 
             // Other volumes may use up the limit again and again, so this write does not check it.
@@ -388,7 +392,8 @@ impl CompletionHandler for FairChannel {
         }
 
         self.submit_waiting();
-        let result = request.result;
+        let earlier_error = (request.op == Op::Flush).then(|| lock(&self.load.flush_error).take()).flatten();
+        let result = earlier_error.map_or(request.result, Err);
         request.complete(result);
     }
 }
@@ -558,6 +563,42 @@ mod tests {
             "{latencies:?}"
         );
         neighbors.finish();
+    }
+
+    #[test]
+    fn error_of_an_added_flush_reaches_the_volumes_next_flush() {
+        #[derive(Default)]
+        struct Results(RefCell<Vec<bool>>);
+
+        impl CompletionHandler for Results {
+            fn complete(&self, _: u64, request: Request) {
+                self.0.borrow_mut().push(request.result.is_ok());
+            }
+        }
+
+        let mut neighbors = Neighbors { busy_depth: 1, ..Neighbors::new() };
+        neighbors.scheduler.unflushed_limit.tighten(0);
+        neighbors.step();
+        while neighbors.disk.in_flight().first().is_none_or(|request| request.op != Op::Flush) {
+            neighbors.busy_depth = 2;
+            neighbors.step();
+        }
+
+        neighbors.disk.fail_request_now(neighbors.disk.in_flight()[0].id, block::IoErrorKind::Gone.into());
+        neighbors.context.completions.run();
+        neighbors.busy_depth = 0;
+
+        let results = Rc::new(Results::default());
+        for _ in 0..2 {
+            let mut flush = Request::flush();
+            flush.push_frame(Rc::clone(&results) as _, 0);
+            neighbors.busy.submit(flush);
+
+            while !neighbors.disk.in_flight().is_empty() {
+                neighbors.step();
+            }
+        }
+        assert_eq!(*results.0.borrow(), [false, true]);
     }
 
     #[test]

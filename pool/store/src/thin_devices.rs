@@ -66,6 +66,9 @@ fn open_error(error: PoolOpenError) -> PoolError {
         PoolOpenError::Io(error @ IoError { kind: IoErrorKind::Fenced | IoErrorKind::Frozen, .. }) => {
             io_error(error)
         }
+        PoolOpenError::ReplayNeedsSpace => ErrorKind::Storage.error(format!(
+            "cannot open the thin pool: {error}; `plinth pool check --salvage` copies the volumes with their logged writes"
+        )),
         other => ErrorKind::Storage.error(format!("cannot open the thin pool: {other}")),
     }
 }

@@ -23,8 +23,8 @@
 //! 6. Replay leaves committed blocks alone, because overwrites may have followed their records.
 //! 7. Replay maps a whole block only if it matches its checksum.
 //! 8. A FUA write's record is written with FUA. So is its data, unless replay can rebuild that.
-//! 9. A batch vouches only for batches whose writes had succeeded before a completed flush. Recovery reports damage to those as a loss.
-//!    Later damage looks like an unflushed write.
+//! 9. A batch vouches only for batches whose writes had succeeded with FUA or before a completed flush. Recovery reports damage to those
+//!    as a loss. Later damage looks like an unflushed write.
 
 mod format;
 #[cfg(feature = "fuzzing")]
@@ -54,6 +54,7 @@ pub(crate) enum Mutation {
     SkipRecordFua,
     SkipDataFua,
     VouchForUnsettled,
+    VouchForVolatile,
 }
 
 #[cfg(test)]

@@ -62,7 +62,12 @@ impl Pool {
             pool.grow(io).map_err(open_error)?;
         }
 
-        let replay = pool.replay(log.device.geometry().size_bytes, log.io, io).map_err(open_error)?;
+        let replay = pool.replay(log.device.geometry().size_bytes, log.io, io);
+        let replay = replay.map_err(|error| match error {
+            PoolMessageError::ReadOnly(ReadOnlyCause::Full) => PoolOpenError::ReplayNeedsSpace,
+            other => open_error(other),
+        })?;
+
         if is_writable {
             pool.start_log(log.device, log.first_epoch, io)?;
         }
@@ -88,7 +93,7 @@ impl Pool {
 
         let mut state = self.write();
         debug_assert!(!matches!(state.log, LogMode::Open(_)), "a pool has one log");
-        state.log = LogMode::Open(LogState::new(half_bytes(log_bytes), first_epoch));
+        state.log = LogMode::Open(Box::new(LogState::new(half_bytes(log_bytes), first_epoch)));
         state.blocks.superblock.log_epoch = Some(first_epoch);
         drop(state);
 
@@ -169,18 +174,13 @@ impl Pool {
         let map = |pool: &Pool| {
             pool.write().update_metadata(|update| {
                 // These mappings have fitted before, but in another order they may need a few more blocks.
-                update.reserved -= update.reserved / 4;
+                update.reserved /= 2;
                 update.map(volume, block, data)
             })
         };
 
-        match self.until_done(io, map) {
-            Ok(volume_exists) => replay.mapped_blocks += u64::from(volume_exists),
-            // The pool must open, because only then can it get more space.
-            Err(PoolMessageError::ReadOnly(ReadOnlyCause::Full)) => replay.lost.push((volume, block)),
-            Err(error) => return Err(error),
-        }
-
+        // If even the reserve is too small, the pool stays closed. Opening it would retire the records.
+        replay.mapped_blocks += u64::from(self.until_done(io, map)?);
         Ok(())
     }
 }

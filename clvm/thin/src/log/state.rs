@@ -1,6 +1,6 @@
 //! The log's part of the state that all threads share: its free space, and the mappings that depend on it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
 use super::Mutation;
@@ -26,6 +26,8 @@ pub(crate) struct LogState {
     mapped_bytes: u64,
     /// The open epoch's batches with writes that have not succeeded: by offset, the number of those writes.
     unsettled: BTreeMap<u64, usize>,
+    /// The offsets of its batches with a write that has succeeded without FUA, and has not been flushed.
+    volatile: BTreeSet<u64>,
     /// The open epoch's batches before this offset are on stable storage, and so are their whole blocks.
     durable_end: u64,
     /// The number of batches in flight, by half.
@@ -50,6 +52,7 @@ impl LogState {
             used_bytes: 0,
             mapped_bytes: 0,
             unsettled: BTreeMap::new(),
+            volatile: BTreeSet::new(),
             durable_end: half_of(epoch) as u64 * half_bytes,
             batches_in_flight: [0; 2],
             current: HashMap::new(),
@@ -111,7 +114,7 @@ impl LogState {
     }
 
     /// Records that a write of this batch has succeeded.
-    pub fn settle(&mut self, slot: Slot) {
+    pub fn settle(&mut self, slot: Slot, is_fua: bool) {
         let Some(writes) = self.unsettled.get_mut(&slot.offset).filter(|_| slot.epoch == self.epoch) else {
             return;
         };
@@ -120,6 +123,19 @@ impl LogState {
         if *writes == 0 {
             self.unsettled.remove(&slot.offset);
         }
+        if !is_fua && !Mutation::VouchForVolatile.is_active() {
+            self.volatile.insert(slot.offset);
+        }
+
+        self.pass_durable_batches();
+    }
+
+    /// Moves `durable_end` past the batches whose writes have all succeeded with FUA.
+    fn pass_durable_batches(&mut self) {
+        let first_not_durable = self.unsettled.keys().take(1).chain(self.volatile.first()).min().copied();
+        let end = first_not_durable.unwrap_or(self.half_start() + self.used_bytes);
+
+        self.durable_end = self.durable_end.max(end);
     }
 
     /// Up to where a flush that begins now makes the log durable, unless that is no news.
@@ -134,6 +150,8 @@ impl LogState {
     pub fn flushed(&mut self, end: Slot) {
         if end.epoch == self.epoch {
             self.durable_end = self.durable_end.max(end.offset);
+            self.volatile = self.volatile.split_off(&end.offset);
+            self.pass_durable_batches();
         }
     }
 
@@ -198,6 +216,7 @@ impl LogState {
         self.used_bytes = 0;
         self.mapped_bytes = 0;
         self.unsettled.clear();
+        self.volatile.clear();
         self.durable_end = self.half_start();
 
         self.epoch

@@ -116,6 +116,20 @@ impl ChannelState {
         self.log.is_some() && matches!(self.op(part.split), Op::Write { .. }) && part.len <= PATCH_BYTES_MAX
     }
 
+    fn checksum_of(&self, part: RequestPart) -> u32 {
+        let mut contiguous = None;
+        let mut scattered: Option<DataChecksum> = None;
+
+        // An incremental checksum allocates, and most parts lie in one buffer.
+        self.read_part(part, |bytes| match bytes.len() as u64 {
+            0 => {}
+            len if len == part.len => contiguous = Some(DataChecksum::of(bytes)),
+            _ => scattered.get_or_insert_default().append(bytes),
+        });
+
+        contiguous.unwrap_or_else(|| scattered.unwrap_or_default().finish())
+    }
+
     fn begin_logged_write(
         &self,
         part: RequestPart,
@@ -124,8 +138,6 @@ impl ChannelState {
         phase: usize,
     ) -> usize {
         let chunk = self.pool.chunk_bytes;
-        let mut checksum = DataChecksum::default();
-        self.read_part(part, |bytes| checksum.append(bytes));
 
         // The casts are safe, because a block is at most 1 GiB.
         let record = Record {
@@ -135,7 +147,7 @@ impl ChannelState {
             contents,
             offset: (part.at % chunk) as u32,
             len: if contents == Contents::Whole { 0 } else { part.len as u32 },
-            checksum: checksum.finish(),
+            checksum: self.checksum_of(part),
         };
         let is_fua = self.op(part.split) == Op::Write { fua: true };
         let write = LoggedWrite {
@@ -410,8 +422,9 @@ impl ChannelState {
     /// Maps a new block whose data and record have been written.
     pub fn map_logged_block(&self, key: usize) -> StepResult<()> {
         let writes = self.writer().writes.borrow();
-        let LoggedWrite { destination: Destination::NewBlock(mapping), record, slot: Some(slot), .. } =
-            &writes[key]
+        let LoggedWrite {
+            destination: Destination::NewBlock(mapping), record, slot: Some(slot), is_fua, ..
+        } = &writes[key]
         else {
             unreachable!("only a new block with a record is mapped")
         };
@@ -421,7 +434,7 @@ impl ChannelState {
         if !is_retired {
             state.map_logged(mapping)?;
             state.log_mut().insert(record);
-            state.log_mut().settle(*slot);
+            state.log_mut().settle(*slot, *is_fua);
         }
         drop((state, writes));
 
@@ -434,7 +447,8 @@ impl ChannelState {
     }
 
     pub fn finish_logged_write(&self, key: usize, result: Result<(), IoError>) {
-        let LoggedWrite { part, destination, slot, .. } = self.writer().writes.borrow_mut().remove(key);
+        let LoggedWrite { part, destination, slot, is_fua, .. } =
+            self.writer().writes.borrow_mut().remove(key);
 
         match destination {
             Destination::InPlace(bytes) => {
@@ -442,7 +456,7 @@ impl ChannelState {
                 state.log_mut().end_overwrite(&bytes);
 
                 if let Some(slot) = slot.filter(|_| result.is_ok()) {
-                    state.log_mut().settle(slot);
+                    state.log_mut().settle(slot, is_fua);
                 }
             }
             Destination::NewBlock(mapping) if result.is_err() => self.pool.write().release_logged(&mapping),

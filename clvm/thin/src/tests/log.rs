@@ -372,10 +372,19 @@ fn unreadable_blocks_are_reported_and_do_not_keep_the_pool_closed() {
 #[test]
 fn damage_to_flushed_writes_is_reported() {
     // The header or the patch of a small write, and the data of a whole block.
-    for (len, blocks_before, lost) in [(4096, 1, vec![]), (4096, 0, vec![(1, 0)]), (CHUNK, 0, vec![(1, 0)])] {
+    let damages = [(4096, 1, vec![]), (4096, 0, vec![(1, 0)]), (CHUNK, 0, vec![(1, 0)])];
+
+    for ((len, blocks_before, lost), uses_fua) in
+        [false, true].into_iter().flat_map(|uses_fua| damages.clone().map(|damage| (damage, uses_fua)))
+    {
         let mut scenario = Scenario::new();
-        for request in [write(0, 1, len), Request::flush(), write(CHUNK, 2, 4096), Request::flush()] {
-            scenario.run(request);
+        for request in [write(0, 1, len), write(CHUNK, 2, 4096)] {
+            if uses_fua {
+                scenario.run(fua(request));
+            } else {
+                scenario.run(request);
+                scenario.run(Request::flush());
+            }
         }
 
         let replay = scenario.restart(|host| {
@@ -408,6 +417,16 @@ fn write_that_overlaps_a_flush_is_not_reported_as_damaged() {
         assert_eq!(scenario.completed(), 2);
 
         assert_eq!(scenario.lose_power().lost, [], "wrong data");
+    });
+}
+
+#[test]
+fn unflushed_write_is_not_reported_as_damaged() {
+    check_rule(Mutation::VouchForVolatile, |scenario| {
+        scenario.run(write(0, 1, CHUNK));
+        scenario.run(fua(write(CHUNK, 2, CHUNK)));
+
+        assert!(!scenario.lose_power().has_lost_batch, "wrong data");
     });
 }
 
