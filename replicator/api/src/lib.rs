@@ -145,6 +145,9 @@ pub struct VolumeStatus {
     #[serde(default)]
     #[serde(rename = "is_uncompared")]
     pub is_unverified: bool,
+    /// Neither node's disk has a volatile write cache.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_disk_caches: bool,
     /// If the backing disk is stalled, the age of its oldest request.
     #[serde(default)]
     pub disk_stalled_seconds: Option<u64>,

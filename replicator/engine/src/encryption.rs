@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use base::Mono;
 use ha_stream::{
-    Cipher, EstablishedStream, HandshakeParams, HandshakeStep, NodeIdentity, Opener, Sealer,
-    SecureStreamError, StreamHandshake, is_encrypted,
+    Cipher, EstablishedStream, HandshakeParams, HandshakeStep, NodeIdentity, Opener, SecureStreamError,
+    StreamHandshake, is_encrypted,
 };
 use reactor::SystemEntropy;
 use replicator_peer::handshake::{ReconnectDecision, SocketId};
@@ -20,6 +20,7 @@ use crate::cluster::{ClusterError, EncryptionMode};
 use crate::connection::ConnectionStage;
 use crate::disconnect_cause::DisconnectCause;
 use crate::engine::ReplicationEngine;
+use crate::sealing::SendCipher;
 use crate::sockets::{INCOMING_SOCKETS_MAX, PeerSocket, SocketPurpose};
 
 /// Delay before the first encrypted attempt with a peer that could not encrypt before.
@@ -52,7 +53,7 @@ impl AuthHandshake {
 
 /// The encryption state of an authenticated connection.
 pub(crate) struct SocketCipher {
-    pub sealer: Sealer,
+    pub sealer: SendCipher,
     pub opener: Opener,
     pub cipher: Cipher,
     pub peer: NodeIdentity,
@@ -331,7 +332,8 @@ impl ReplicationEngine {
         let EstablishedStream { peer, cipher, sealer, opener } = stream;
         if let Some(socket) = self.socket(conn) {
             socket.usage = SocketPurpose::Handshaking;
-            socket.cipher = Some(Box::new(SocketCipher { sealer, opener, cipher, peer }));
+            socket.cipher =
+                Some(Box::new(SocketCipher { sealer: SendCipher::new(sealer), opener, cipher, peer }));
         }
 
         if !self.is_handshake_active(key) {

@@ -297,6 +297,16 @@ impl PacketWriter {
         self.waiting.pop_front()
     }
 
+    /// The size of the next batch; 0 if the queue is empty.
+    pub fn next_batch_bytes(&self) -> usize {
+        self.waiting.front().map_or(0, |batch| batch.total)
+    }
+
+    /// Undoes [`PacketWriter::next_batch`].
+    pub fn put_back(&mut self, batch: TxBatch) {
+        self.waiting.push_front(batch);
+    }
+
     /// Recycles a batch that has been sent.
     pub fn sent(&mut self, mut batch: TxBatch) {
         if self.spare_batches.is_empty() {

@@ -85,6 +85,7 @@ mod resource;
 mod resync_after;
 mod revocation;
 mod rollback_detection;
+mod sealing;
 mod sector_emulation;
 pub mod show;
 mod sockets;

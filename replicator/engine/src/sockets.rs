@@ -18,6 +18,7 @@ use crate::encryption::{AuthHandshake, SocketCipher};
 use crate::engine::ReplicationEngine;
 use crate::framing::{PacketReader, PacketWriter};
 use crate::paths;
+use crate::sealing::SealResult;
 
 /// Maximum number of pending incoming connections. The peer opens two connections per attempt, and two more may be left over from an
 /// abandoned attempt.
@@ -429,21 +430,51 @@ impl ReplicationEngine {
     pub fn transmit(&mut self, conn: SocketId) {
         let token = self.token(conn);
         let Some(index) = self.socket_index(conn) else { return };
-        let Some(socket) = self.sockets.get_mut(index).filter(|s| !s.is_sending) else { return };
-        match socket.writer.next_batch() {
-            Some(mut batch) => {
-                if let Some(encryption) = &mut socket.cipher
-                    && encryption.sealer.seal(&mut batch).is_err()
-                {
-                    let resource = socket.resource;
-                    return self.on_socket_closed(resource, conn);
-                }
 
+        self.offload_sealing(conn);
+        let Some(socket) = self.sockets.get_mut(index).filter(|s| !s.is_sending) else { return };
+        let next = match &mut socket.cipher {
+            Some(encryption) => encryption.sealer.next_batch(&mut socket.writer),
+            None => Ok(socket.writer.next_batch()),
+        };
+        let is_sealing = socket.cipher.as_ref().is_some_and(|encryption| !encryption.sealer.is_idle());
+
+        match next {
+            Ok(Some(batch)) => {
                 socket.is_sending = true;
                 self.ring.send(&socket.handle, token, batch);
+                self.offload_sealing(conn);
             }
-            None if socket.close_after_send => self.close(conn),
-            None => {}
+            Ok(None) if socket.close_after_send && !is_sealing => self.close(conn),
+            Ok(None) => {}
+            Err(_) => {
+                let resource = socket.resource;
+                self.on_socket_closed(resource, conn);
+            }
+        }
+    }
+
+    fn offload_sealing(&mut self, conn: SocketId) {
+        let Some(index) = self.socket_index(conn) else { return };
+        let PeerSocket { cipher: Some(encryption), writer, .. } = &mut self.sockets[index] else { return };
+
+        encryption.sealer.offload(writer, self.ring.pool(), || {
+            let me = self.me.clone();
+            move |result| me.post_unbounded(move |engine| engine.on_sealed(conn, result))
+        });
+    }
+
+    fn on_sealed(&mut self, conn: SocketId, result: SealResult) {
+        let Some(index) = self.socket_index(conn) else { return };
+        let socket = &mut self.sockets[index];
+        let resource = socket.resource;
+
+        if let (Ok(job), Some(encryption)) = (result, &mut socket.cipher) {
+            encryption.sealer.on_sealed(job, self.ring.pool());
+            self.unsent.push(conn);
+        } else {
+            self.refresh_now();
+            self.on_socket_closed(resource, conn);
         }
     }
 

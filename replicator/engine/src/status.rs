@@ -77,6 +77,7 @@ impl ReplicationEngine {
                 state,
                 size_bytes,
                 is_unverified,
+                lacks_disk_caches: resource.state_machine.lacks_disk_caches(number),
                 out_of_sync_bytes: left.map(|blocks| blocks * 4096),
                 is_resuming_primary: resource.state_machine.awaits_peer_to_repromote(number),
                 stopped_by: resource.state_machine.violation(number).map(|violation| violation.to_string()),
@@ -183,6 +184,7 @@ impl EngineVolume {
             suspensions: self.suspensions.view(),
             integrity: self.integrity_status(),
             is_unverified: false,
+            lacks_disk_caches: false,
             disk_stalled_seconds: self.disk.as_ref().and_then(|disk| disk.progress.stalled_seconds()),
             stopped_by: None,
         }

@@ -94,6 +94,7 @@ fn resource(state: ConnectionState) -> ResourceStatus {
         is_resuming_primary: false,
         suspensions: Vec::new(),
         is_unverified: false,
+        lacks_disk_caches: false,
         disk_stalled_seconds: None,
         stopped_by: None,
     };

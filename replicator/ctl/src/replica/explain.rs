@@ -378,6 +378,7 @@ pub(crate) mod tests {
             is_resuming_primary: false,
             suspensions: Vec::new(),
             is_unverified: false,
+            lacks_disk_caches: false,
             disk_stalled_seconds: None,
             stopped_by: None,
         };

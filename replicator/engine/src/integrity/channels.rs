@@ -10,6 +10,7 @@ use checksums::{Access, ChecksumDevice, PeerCopy};
 use reactor::FileDevice;
 use scrub::{Scrubber, Settings};
 
+use super::disk_thread::OffloadingChannel;
 use crate::backing::BackingDisk;
 
 /// The kinds of access that the state machine uses.
@@ -120,7 +121,12 @@ impl DiskChecksums {
         if let Some(open) = &open {
             open.device.set_other_writers(true);
             for access in ACCESSES {
-                let channel = open.device.with_access(access).open(context)?;
+                let device = open.device.with_access(access);
+                let mut channel = device.open(context)?;
+                if access == Access::Normal {
+                    channel = Rc::new(OffloadingChannel::new(device, channel, context));
+                }
+
                 channels.insert(
                     access,
                     (AbortableChannel::new(Rc::clone(&channel), context.completions.clone()), channel),

@@ -6,6 +6,7 @@
 mod channels;
 mod clones;
 mod control;
+mod disk_thread;
 mod owner;
 mod queries;
 mod rebuild;

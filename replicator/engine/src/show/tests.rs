@@ -30,6 +30,7 @@ fn volume(number: u16, state: ReplicaState) -> VolumeStatus {
         progress: None,
         suspensions: Vec::new(),
         is_unverified: false,
+        lacks_disk_caches: false,
         disk_stalled_seconds: None,
         stopped_by: None,
         is_resuming_primary: false,

@@ -236,3 +236,52 @@ fn data_corrupted_in_transit_is_never_written_to_disk() {
     b.stop();
     proxies.into_iter().for_each(CorruptingProxy::stop);
 }
+
+fn has_thread(name: &str) -> bool {
+    let mut threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+
+    threads.any(|thread| {
+        std::fs::read_to_string(thread.path().join("comm")).is_ok_and(|comm| comm.trim() == name)
+    })
+}
+
+#[test]
+fn large_writes_on_other_threads_mix_with_small_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let mock_clusters = mock_clusters();
+    let [a, b] = [0, 1].map(|n| TestNode::start_in(dir.path(), n, mock_clusters[n as usize].clone()));
+    let [one, two] = ports();
+
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    wait_until_encrypted([&a, &b]);
+    a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::Primary { force: true });
+    b.wait_for("the initial sync", synced);
+
+    for node in [&a, &b] {
+        node.replicator.set_checksum_dir(dir.path().join(format!("checksums-{}", node.minor)));
+        node.replicator.integrity(node.minor, scrub::IntegrityAction::Enable(None)).unwrap();
+    }
+
+    std::thread::scope(|scope| {
+        for writer in 0..4_u64 {
+            let a = &a;
+            scope.spawn(move || {
+                let device = a.open();
+                for round in 1..=8 {
+                    device.write(writer << 20, &vec![round; 1 << 20], false).unwrap();
+                    device.write(writer << 20, &[round + 100; 4096], false).unwrap();
+                }
+            });
+        }
+    });
+
+    let expected = [vec![108; 4096], vec![8; (1 << 20) - 4096]].concat().repeat(4);
+    assert!(a.open().read(0, 4 << 20).unwrap()[..] == expected, "the checksums must match");
+    assert!(b.bytes(0, 4 << 20) == expected);
+    assert!(has_thread("replica-seal") && has_thread("replica-disk"));
+
+    a.stop();
+    b.stop();
+}

@@ -6,6 +6,7 @@ mod admin_leftovers;
 mod attach_timeouts;
 mod auto_promote;
 mod backing_disks;
+mod disk_caches;
 mod disk_changes;
 mod divergence_snapshots;
 mod dual_primary;

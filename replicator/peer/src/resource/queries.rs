@@ -42,6 +42,14 @@ impl ReplicatedResource {
         self.volumes.get(&volume).is_some_and(|volume| volume.shared.disk.is_uncompared())
     }
 
+    /// Whether both nodes are known to have a disk without a volatile cache.
+    pub fn lacks_disk_caches(&self, volume: u16) -> bool {
+        self.volumes.get(&volume).is_some_and(|volume| {
+            let shared = &volume.shared;
+            shared.disk.is_attached() && !shared.disk.has_volatile_cache() && shared.size.peer_lacks_cache()
+        })
+    }
+
     /// The number of blocks that a verify has yet to compare; `None` if no verify is running.
     pub fn unverified(&self, volume: u16) -> Option<u64> {
         self.volumes.get(&volume)?.parts.verify.unverified()

@@ -15,6 +15,7 @@ pub struct KnownSizes {
     limit: u64,
     /// The capacity of the peer's disk.
     peer: u64,
+    peer_lacks_cache: bool,
     device: u64,
     /// The size of the existing data on either node. A limit never goes below it.
     data: u64,
@@ -83,6 +84,10 @@ impl KnownSizes {
         self.peer
     }
 
+    pub fn peer_lacks_cache(&self) -> bool {
+        self.peer_lacks_cache
+    }
+
     /// Whether the new space is assumed to be identical on both nodes.
     pub fn is_growth_clean(&self) -> bool {
         self.is_clean
@@ -131,6 +136,7 @@ impl KnownSizes {
         // A peer that has not grown yet reports only its current size, and will follow the node that has data.
         let peer_will_grow = in_handshake && has_data && peer_device > 0 && peer_device < self.device;
         self.peer = if peer_will_grow { self.device } else { sizes.disk.get() };
+        self.peer_lacks_cache = sizes.flags.has(SizesFlags::NO_VOLATILE_CACHE);
         self.data = self.data.max(peer_device);
         self.is_clean |= sizes.flags.has(SizesFlags::NO_RESYNC);
 

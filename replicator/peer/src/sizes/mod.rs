@@ -48,6 +48,11 @@ impl DeviceSize {
         self.sector.bytes()
     }
 
+    /// Whether the peer has reported a disk without a volatile cache.
+    pub fn peer_lacks_cache(&self) -> bool {
+        self.known.peer_lacks_cache()
+    }
+
     pub fn contains(&self, extent: Extent) -> bool {
         extent.end().get() <= self.sectors()
     }
@@ -96,6 +101,7 @@ pub fn send(cx: &mut Context<'_>) {
 
     let known = cx.size.known;
     let current = if has_data || !cx.peer().data_sizes { known.device() } else { 0 };
+    let lacks_cache = cx.disk.is_attached() && !cx.disk.has_volatile_cache();
     let sector = |number| Sector::new(number).unwrap_or_default();
 
     cx.send(DataPacket::Sizes(Sizes {
@@ -106,6 +112,7 @@ pub fn send(cx: &mut Context<'_>) {
         queue_order: 0,
         flags: SizesFlags::NONE
             .with(SizesFlags::NO_RESYNC, known.is_growth_clean())
+            .with(SizesFlags::NO_VOLATILE_CACHE, lacks_cache && cx.peer().data_sizes)
             .with(SizesFlags::ANY_SECTOR_SIZE, cx.peer().data_sizes),
         limits: QueueLimits {
             physical_block: cx.geometry().physical_block_bytes,

@@ -73,6 +73,8 @@ flags! {
         FORCED = 1;
         /// The added space is assumed to be identical on both nodes.
         NO_RESYNC = 2;
+        /// The sender's disk has no volatile cache. This is only a hint. Only sent to Plinth.
+        NO_VOLATILE_CACHE = 0x2000;
         /// The sender accepts requests for 512-byte sectors, whatever its disk's sector size. Only sent to Plinth.
         ANY_SECTOR_SIZE = 0x4000;
     }
