@@ -124,7 +124,7 @@ impl DiskChecksums {
                 let device = open.device.with_access(access);
                 let mut channel = device.open(context)?;
                 if access == Access::Normal {
-                    channel = Rc::new(OffloadingChannel::new(device, channel, context));
+                    channel = OffloadingChannel::new(device, channel, context);
                 }
 
                 channels.insert(
