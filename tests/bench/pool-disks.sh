@@ -104,6 +104,7 @@ replay() {
     volume_size=1G create_sparse_pool 16G
     iscsi write $lun "$work/data" >/dev/null
     time_takeover "during writes after a snapshot" write_after_snapshot
+    echo "chunks replayed:" "$(on san2 cat /var/log/syslog | grep -oP 'replayed the write log.*chunks=\K[0-9]+' | xargs)"
 }
 
 chunks() {

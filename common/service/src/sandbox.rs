@@ -3,12 +3,12 @@
 //! The child is the daemon's own executable, so both ends always speak the same protocol. Its standard input is a socket to the daemon,
 //! and its standard output is the listener. It exits when the daemon does.
 
-use std::io;
+use std::io::{self, BufRead, BufReader, Read};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command};
+use std::process::{Child, ChildStderr, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,9 @@ const NOBODY: u32 = 65534;
 /// How long the child of a daemon that was just killed may keep its port.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Longer lines of a child's standard error are split.
+const LINE_BYTES_MAX: u64 = 4096;
 
 static HAS_COMMANDS: AtomicBool = AtomicBool::new(false);
 
@@ -78,8 +81,17 @@ impl Sandboxed {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("plinth").arg(self.command).env_clear().current_dir("/").process_group(0);
 
-        let child = command.stdin(OwnedFd::from(other)).stdout(OwnedFd::from(listener)).spawn()?;
-        Ok((SandboxGuard(Some(child)), own))
+        // With the daemon's standard error, the child would keep the terminal or pipe of a daemon that has detached.
+        command.stdin(OwnedFd::from(other)).stdout(OwnedFd::from(listener)).stderr(Stdio::piped());
+        let mut child = command.spawn()?;
+        let errors = child.stderr.take();
+        let guard = SandboxGuard(Some(child));
+
+        let name = self.command;
+        if let Some(errors) = errors {
+            task::detach("sandbox-log", move || log_errors(name, errors))?;
+        }
+        Ok((guard, own))
     }
 
     /// The child's entry point. Returns its exit code.
@@ -109,6 +121,17 @@ impl Sandboxed {
                 .inspect_err(|e| crate::logging::print_stderr(&format!("plinth {}: {e}", self.command)))
                 .is_err(),
         )
+    }
+}
+
+fn log_errors(command: &str, errors: ChildStderr) {
+    let mut errors = BufReader::new(errors);
+    let mut line = Vec::new();
+
+    while errors.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|bytes| bytes > 0) {
+        let text = base::text::escape_unprintable(String::from_utf8_lossy(&line).trim_end()).to_string();
+        tracing::warn!(command, "{text}");
+        line.clear();
     }
 }
 

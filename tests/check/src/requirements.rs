@@ -8,12 +8,15 @@ use crate::command::{command, output, run, search_path};
 /// The programs that the quick level runs, each with its Debian package. Interop and e2e cases install any others themselves.
 const PROGRAMS: &[(&str, &str)] = &[
     ("c++", "g++"),
+    ("curl", "curl"),
+    ("dpkg-deb", "dpkg"),
     ("ethtool", "ethtool"),
     ("fio", "fio"),
     ("fsck.gfs2", "gfs2-utils"),
     ("fusermount3", "fuse3"),
     ("ip", "iproute2"),
     ("iscsi-ls", "libiscsi-bin"),
+    ("json_xs", "libjson-xs-perl"),
     ("kill", "procps"),
     ("losetup", "mount"),
     ("mkfs.ext4", "e2fsprogs"),

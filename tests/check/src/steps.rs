@@ -59,6 +59,12 @@ pub const STEPS: &[Step] = &[
         run: shellcheck,
     },
     Step {
+        name: "other-lints",
+        description: "the linters and type checkers of the web UI, the Proxmox VE plugin and the Helm chart",
+        levels: INTEGRATION_AND_ALL,
+        run: other_lints,
+    },
+    Step {
         name: "build",
         description: "compile the tests",
         levels: &[Level::Quick, Level::Integration, Level::All],
@@ -115,7 +121,7 @@ pub const STEPS: &[Step] = &[
     },
     Step {
         name: "packages",
-        description: "the release build as .deb and .rpm",
+        description: "the release build as .deb and .rpm, and the Proxmox VE plugin",
         levels: ALL_ONLY,
         run: packages,
     },
@@ -242,6 +248,22 @@ fn shellcheck() -> Result<String> {
     Ok(String::new())
 }
 
+fn other_lints() -> Result<String> {
+    requirements::install(&[
+        ("json_xs", "libjson-xs-perl"),
+        ("npm", "npm"),
+        ("perlcritic", "libperl-critic-perl"),
+        ("perltidy", "perltidy"),
+        ("python3", "python3-venv"),
+        ("shellcheck", "shellcheck"),
+    ])?;
+
+    for script in ["plinth/web/lint", "packaging/proxmox/lint", "packaging/kubernetes/lint"] {
+        run(&mut command(script))?;
+    }
+    Ok(String::new())
+}
+
 fn hosts() -> Result<String> {
     if !requirements::is_root()? {
         return Err("these tests boot containers: run this as root".into());
@@ -271,7 +293,7 @@ fn simulator() -> Result<String> {
 
 fn packages() -> Result<String> {
     requirements::install(&[("rpmbuild", "rpm"), ("objcopy", "binutils")])?;
-    cargo("deb --format deb,rpm")
+    cargo("deb --format deb,rpm,proxmox")
 }
 
 fn deny() -> Result<String> {
