@@ -24,7 +24,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: lint, command: cargo test-integration format lint shellcheck }
+          - { name: lint, command: cargo test-integration format lint shellcheck other-lints }
           - { name: quick, command: cargo test-quick }
           - { name: integration, command: cargo test-integration build long-tests suites hosts }
           - { name: static checks, command: cargo test-all product deny doc }
@@ -45,6 +45,12 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest,cargo-deny
+      - if: matrix.name == 'lint'
+        uses: azure/setup-helm@v4
+        with:
+          version: v4.2.0
+      - if: matrix.name == 'lint'
+        run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: ${{ matrix.command }}
       - if: always()
         uses: actions/upload-artifact@v4

@@ -281,6 +281,10 @@ impl Frontend for TargetFrontend {
         Ok(initiators.iter().map(|name| base::text::folded(name).collect()).collect())
     }
 
+    fn disks_have_cache(&self) -> bool {
+        !self.replica_lacks_caches()
+    }
+
     fn expects_reconnects(&self) -> bool {
         self.reconnects_until.is_some_and(|until| Instant::now() < until)
     }

@@ -64,6 +64,11 @@ impl DiskSet {
         self.members.borrow().len()
     }
 
+    /// Whether a disk reports a volatile cache. A replica always does.
+    pub(crate) fn has_cache(&self) -> bool {
+        self.members.borrow().iter().any(|member| member.device.features().volatile_cache)
+    }
+
     pub(crate) fn member(&self, index: usize) -> Option<MemberDisk> {
         self.members.borrow().get(index).cloned()
     }

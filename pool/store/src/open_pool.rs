@@ -54,7 +54,7 @@ pub trait Frontend {
     fn sessions(&self) -> PoolResult<BTreeSet<String>>;
     /// Whether the target has opened so recently that hosts may still be reconnecting.
     fn expects_reconnects(&self) -> bool;
-    /// Whether the pool's disks have a volatile cache. If not, new volumes report no write cache.
+    /// False if the disks below a replica have no volatile cache. New volumes then report no write cache.
     fn disks_have_cache(&self) -> bool {
         true
     }
@@ -218,7 +218,7 @@ impl OpenPool {
             now,
             sequence,
             has_format_2: self.has_format_2(),
-            disks_have_cache: frontend.disks_have_cache(),
+            disks_have_cache: self.io.has_cache() && frontend.disks_have_cache(),
             entropy: frontend.entropy(),
             unused_device: &mut || self.thin.unused_id(),
         };

@@ -254,7 +254,6 @@ fn other_lints() -> Result<String> {
         ("npm", "npm"),
         ("perlcritic", "libperl-critic-perl"),
         ("perltidy", "perltidy"),
-        ("python3", "python3-venv"),
         ("shellcheck", "shellcheck"),
     ])?;
 

@@ -3,6 +3,7 @@
 mod checksums;
 mod mirrors;
 mod platforms;
+mod write_cache;
 
 use std::collections::BTreeMap;
 use std::process::{Output, Stdio};

@@ -36,6 +36,11 @@ impl TargetFrontend {
         disk_states(&*self.host, &self.pool)
     }
 
+    /// Whether the pool is replicated, and no disk of either node has a volatile cache.
+    pub(super) fn replica_lacks_caches(&self) -> bool {
+        self.replica().is_some_and(|resource| resource.volumes.iter().all(|volume| volume.lacks_disk_caches))
+    }
+
     /// Describes a pair's loss of redundancy.
     fn pair_problem(&self, volume: &VolumeStatus, is_only_pair: bool) -> Option<String> {
         let name = &self.pool.name;
