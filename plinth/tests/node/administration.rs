@@ -208,6 +208,30 @@ fn each_login_and_token_gets_only_its_access() {
 }
 
 #[test]
+fn token_that_a_pool_has_revoked_cannot_administer_it() {
+    let site = Site::with_pool();
+    site.rig.run(&["pool", "create", "other", "--disk", &site.rig.image("other", 64)]);
+    let token = |name: &str, options: &[&str]| {
+        let created = site.rig.json(&[&["token", "create", name, "--role", "admin"], options].concat());
+        site.api.with("Authorization", &format!("Bearer {}", created["secret"].as_str().unwrap()))
+    };
+    let statuses = |client: &Browser| {
+        ["tank", "other"].map(|pool| {
+            client.send(&format!("PUT /api/v1/pools/{pool}/integrity"), r#"{"enabled": true}"#).status
+        })
+    };
+
+    let revoked = token("revoked", &[]);
+    site.rig.run(&["token", "delete", "revoked", "--pool", "tank"]);
+    assert_eq!(statuses(&revoked), [401, 200]);
+
+    // Repeating the command extends a token to the other pool, but gives it no further rights.
+    let planted = token("planted", &["--pool", "tank"]);
+    site.rig.run(&["token", "create", "planted", "--role", "admin"]);
+    assert_eq!(statuses(&planted), [403, 403]);
+}
+
+#[test]
 fn scrub_reports_damage_until_it_is_accepted() {
     let site = Site::with_pool();
     let pattern = [0x5a; 4096];

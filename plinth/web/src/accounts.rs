@@ -205,10 +205,11 @@ async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, header
     (cookie(&app, &headers).set(None), distribute(&app).await.map(|reply| json(&reply))).into_response()
 }
 
-/// Changes a user, and records that in the log and the timeline.
+/// Changes the user `name`, ends the user's sessions, and records that in the log and the timeline.
 async fn change_user(
     app: &AppState,
     caller: &AuthenticatedUser,
+    name: &str,
     description: String,
     change: impl FnOnce(&Root) -> Result<()> + Send + 'static,
 ) -> Result<api::Distribution, ApiError> {
@@ -217,10 +218,14 @@ async fn change_user(
         match error.downcast_ref() {
             Some(UserError::InvalidName | UserError::InvalidPassword) => ApiError::Invalid(message),
             Some(UserError::Unknown(_)) => ApiError::NotFound(message),
-            Some(UserError::Exists(_) | UserError::Limit) => ApiError::Refused(message),
+            Some(UserError::Exists(_) | UserError::Changed(_) | UserError::Limit) => {
+                ApiError::Refused(message)
+            }
             None => ApiError::Unavailable(message),
         }
     })?;
+
+    lock(&app.sync.sessions.table).log_out_user(name, now_ms());
 
     tracing::info!(user = %caller.name, action = %description, "web UI action");
     let entry = event(EventKind::Action, HealthLevel::Ok, description);
@@ -237,11 +242,13 @@ async fn change_password(
 ) -> RouteResult {
     let PasswordChange { current_password, password } = body(request_body).await?;
     let user = check_password(&app, from, &caller.name, current_password).await?;
-    user.ok_or(ApiError::Forbidden("the current password is incorrect"))?;
+    let verified = user.ok_or(ApiError::Forbidden("the current password is incorrect"))?;
 
-    let (name, new_password) = (caller.name.clone(), password.clone());
-    let change = move |root: &Root| users::update(root, &name, Some(&new_password), None);
-    change_user(&app, &caller, format!("Change the password of {}", caller.name), change).await?;
+    let name = caller.name.clone();
+    let new_password = password.clone();
+    let change = move |root: &Root| users::change_own_password(root, &name, &verified, &new_password);
+    change_user(&app, &caller, &caller.name, format!("Change the password of {}", caller.name), change)
+        .await?;
 
     // Check the new password, because a superuser may have reset it in the meantime.
     let name = caller.name.clone();
@@ -268,8 +275,9 @@ async fn create_user(
     let NewUser { name, password, role } = body(request_body).await?;
 
     let description = format!("Create user {name} with the role {}", role.name());
-    let change = move |root: &Root| users::create(root, &name, &password, role);
-    Ok(json(&change_user(&app, &caller, description, change).await?))
+    let user = name.clone();
+    let change = move |root: &Root| users::create(root, &user, &password, role);
+    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
 }
 
 /// Superusers cannot change themselves, so at least one remains, and a stolen session cannot change its own password.
@@ -298,8 +306,9 @@ async fn update_user(
         (Some(_), Some(role)) => format!("Give {name} a new password and the role {}", role.name()),
     };
 
-    let change = move |root: &Root| users::update(root, &name, password.as_deref(), role);
-    Ok(json(&change_user(&app, &caller, description, change).await?))
+    let user = name.clone();
+    let change = move |root: &Root| users::update(root, &user, password.as_deref(), role);
+    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
 }
 
 async fn delete_user(
@@ -309,5 +318,6 @@ async fn delete_user(
 ) -> RouteResult {
     require_other_user(&caller, &name)?;
     let description = format!("Delete user {name}");
-    Ok(json(&change_user(&app, &caller, description, move |root| users::remove(root, &name)).await?))
+    let user = name.clone();
+    Ok(json(&change_user(&app, &caller, &name, description, move |root| users::remove(root, &user)).await?))
 }

@@ -120,6 +120,14 @@ impl SessionTable {
         self.prune(now_ms);
     }
 
+    /// Ends a user's sessions for good, even if the user's record later returns to its present state.
+    pub fn log_out_user(&mut self, user: &str, now_ms: u64) {
+        for record in self.sessions.values_mut().filter(|record| record.user == user) {
+            record.is_logged_out = true;
+        }
+        self.prune(now_ms);
+    }
+
     /// Adds another node's table.
     pub fn merge(&mut self, other: SessionTable, now_ms: u64) {
         for (id, offered) in other.sessions {
@@ -214,6 +222,17 @@ mod tests {
 
     fn log_in(table: &mut SessionTable, name: &str, now_ms: u64) -> String {
         table.create(name, User::new(String::new(), Role::Admin), now_ms).unwrap().token
+    }
+
+    #[test]
+    fn change_to_a_user_ends_only_that_users_sessions_on_all_nodes() {
+        let mut table = SessionTable::default();
+        let [ann, bob] = ["ann", "bob"].map(|name| log_in(&mut table, name, START_MS));
+        let stale = table.clone();
+
+        table.log_out_user("ann", START_MS);
+        table.merge(stale, START_MS);
+        assert!(table.find(&ann, START_MS).is_none() && table.find(&bob, START_MS).is_some());
     }
 
     #[test]

@@ -39,6 +39,8 @@ pub(crate) enum UserError {
     Exists(String),
     #[error("unknown user {0:?}; list the users with `plinth web users`")]
     Unknown(String),
+    #[error("user {0:?} was changed meanwhile; log in again")]
+    Changed(String),
     #[error("cannot add a user: the limit of {USERS_MAX} users has been reached")]
     Limit,
 }
@@ -300,6 +302,16 @@ pub(crate) fn update(root: &Root, name: &str, password: Option<&str>, role: Opti
     })
 }
 
+/// Changes a user's password, unless the record is no longer the one against which the old password was `verified`.
+pub(crate) fn change_own_password(root: &Root, name: &str, verified: &User, password: &str) -> Result<()> {
+    let hash = new_hash(password)?;
+
+    change(root, name, UserLocation::Default, |old| match old {
+        Some(old) if old.hash == verified.hash => Ok(Some(User::new(hash, old.role()))),
+        _ => Err(UserError::Changed(name.to_owned())),
+    })
+}
+
 /// Removes a user.
 pub fn remove(root: &Root, name: &str) -> Result<()> {
     change(root, name, UserLocation::Default, |old| match old {
@@ -342,6 +354,18 @@ mod tests {
 
         assert_eq!(one, other);
         one.users.iter().map(|(name, user)| format!("{name} {}", user.hash)).collect()
+    }
+
+    #[test]
+    fn own_password_change_does_not_overwrite_a_reset() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        set(&root, "ann", "stolen password", None).unwrap();
+        let verified = admit(&root, "ann", "stolen password").unwrap().unwrap();
+
+        update(&root, "ann", Some("reset password"), None).unwrap();
+        assert!(change_own_password(&root, "ann", &verified, "another password").is_err());
+        assert!(admit(&root, "ann", "reset password").unwrap().is_some());
     }
 
     #[test]

@@ -135,6 +135,11 @@ impl PoolClient {
         for pool in remote {
             match impatient.send(&pool, command.clone()) {
                 Ok(outcome) => changed |= outcome.changed,
+                Err(error) if error.kind == ErrorKind::Login => {
+                    unreached.push(format!(
+                        "pool {pool} (it does not accept your token; use another one, or name a pool)"
+                    ));
+                }
                 Err(error) => unreached.push(format!("pool {pool} ({error})")),
             }
         }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use pool_catalog::api::{AccessEdit, Credential, Edit, Identity, NewToken, Outcome, TokenView, typed};
+use pool_catalog::api::{
+    AccessEdit, AccessRecords, Credential, Edit, Identity, NewToken, Outcome, TokenView, typed,
+};
 use pool_catalog::{ErrorKind, PoolResult, Secret, Token, TokenScope};
 
 use crate::access::{random_text, token_digest};
@@ -92,11 +94,18 @@ impl PoolClient {
             }
         };
 
+        // The admin of a single pool may have created an existing token, so repeating the request never makes one cluster-wide.
+        let was_cluster_wide = |records: &AccessRecords| {
+            records.token_scopes.get(&name).is_some_and(|scope| scope.is_cluster_wide)
+        };
+        let may_be_cluster_wide =
+            pool.is_none() && (secret.is_some() || all.iter().any(|(_, records)| was_cluster_wide(records)));
+
         // A pool of format 1 takes a token without limits, but cannot record that it is cluster-wide.
         let mut cluster_wide = false;
         let mut edits = Vec::new();
         for (target, records) in &all {
-            let is_cluster_wide = pool.is_none() && (records.accepts_cluster_tokens || superuser);
+            let is_cluster_wide = may_be_cluster_wide && (records.accepts_cluster_tokens || superuser);
             let scope =
                 TokenScope { is_cluster_wide, is_superuser: superuser, prefix: prefix.clone(), expires };
 

@@ -1,6 +1,6 @@
 //! Who may use the operations that no single pool can authorize.
 
-use pool_catalog::api::{Caller, Credential, Identity};
+use pool_catalog::api::{Caller, Credential, Identity, typed};
 use pool_catalog::{ErrorKind, PoolError, PoolResult, Role};
 use pool_client::PoolClient;
 
@@ -39,11 +39,11 @@ pub struct Requester {
 }
 
 impl Requester {
-    /// Checks that the requester has the access `required`, and returns a caller that all pools accept.
-    pub fn authorize(&self, client: &PoolClient, required: Access) -> PoolResult<Caller> {
+    /// Checks that the requester has the access `required`, also to `pool`, and returns a caller that all pools accept.
+    pub fn authorize(&self, client: &PoolClient, required: Access, pool: Option<&str>) -> PoolResult<Caller> {
         let (name, access) = match self.session {
             Some(access) => (self.caller.name.clone(), access),
-            None => token_access(client)?,
+            None => token_access(client, pool)?,
         };
 
         match required.holders() {
@@ -56,7 +56,14 @@ impl Requester {
 }
 
 /// A token's name and access.
-fn token_access(client: &PoolClient) -> PoolResult<(String, Access)> {
+fn token_access(client: &PoolClient, pool: Option<&str>) -> PoolResult<(String, Access)> {
+    // A pool that is offline or does not exist cannot tell, and may need this request for its repair.
+    if let Some(Err(error)) = pool.map(|pool| client.without_retries().send(pool, typed::Identity))
+        && error.kind == ErrorKind::Login
+    {
+        return Err(error);
+    }
+
     // The caller is not authenticated yet, so the error must not name a pool.
     let anonymize = |error: PoolError| match error.kind {
         ErrorKind::Login => error,

@@ -117,19 +117,19 @@ impl PendingCall {
     /// Returns the caller that the pools see.
     fn authorize(&self) -> CallResult<Caller> {
         let client = self.client(self.requester.caller.clone());
+        let pool = self.path.iter().find(|(name, _)| name == "pool").map(|(_, pool)| pool.as_str());
         if self.endpoint.access > Access::Pool {
-            return Ok(self.requester.authorize(&client, self.endpoint.access)?);
+            return Ok(self.requester.authorize(&client, self.endpoint.access, pool)?);
         }
 
         // Each pool checks the token too, but even the names of the pools are not public.
         if self.requester.session.is_none() {
-            let pool = self.path.iter().find(|(name, _)| name == "pool").map(|(_, pool)| pool.as_str());
             client.authenticate(pool)?;
         }
 
         // A pool cannot tell an admin's login from root, so it would let any admin create a superuser's token.
         if self.body.get("superuser").is_some_and(|value| *value == true) {
-            self.requester.authorize(&client, Access::Superuser)?;
+            self.requester.authorize(&client, Access::Superuser, None)?;
         }
         Ok(self.requester.caller.clone())
     }
