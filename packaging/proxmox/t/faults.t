@@ -156,6 +156,15 @@ subtest 'a guest that restarts elsewhere fences its offline node, but only with 
     is_deeply $cluster->hosts_of($name), ['pve-b'];
 };
 
+subtest 'a node that was removed from the cluster loses the disk of a restarted guest' => sub {
+    my ($name) = active_disk(120);
+    local $PVE::Cluster::NODE_OF_GUEST{120} = 'b';
+    local $PVE::Cluster::IS_REMOVED{a} = 1;
+
+    $cluster->call(b => activate_volume => $name);
+    is_deeply $cluster->hosts_of($name), ['pve-b'];
+};
+
 subtest 'a node that has crashed removes its old mappings, and keeps the new ones' => sub {
     my ($old) = active_disk(107);
     $kernel->reboot;

@@ -24,8 +24,11 @@ sub check_unused_elsewhere ($pool, $disk) {
     my %node_of = _other_nodes($pool, $disk);
     my $guest_node = _guest_node($disk);
 
+    # A node that is online may be about to reconnect after a failover.
+    my $is_online = _is_online($guest_node);
+
     die "disk $disk->{name} is active on node $guest_node, which has its guest; stop the guest, or use that node\n"
-        if any { $node_of{$_} eq $guest_node && $disk->{mappings}{$_}{is_connected} } keys %node_of;
+        if any { $node_of{$_} eq $guest_node && ($is_online || $disk->{mappings}{$_}{is_connected}) } keys %node_of;
     return;
 }
 
@@ -42,13 +45,17 @@ sub fence_offline_nodes ($pool, $disk) {
     my %node_of = _other_nodes($pool, $disk);
     return if !%node_of || _guest_node($disk) ne this_node() || !PVE::Cluster::check_cfs_quorum(1);
 
-    my $members = PVE::Cluster::get_members() // {};
-    for my $host (sort keys %node_of) {
-        my $member = $members->{ $node_of{$host} };
-        $pool->unmap_from($disk->{name}, $host) if $member && !$member->{online};
-    }
+    # Without a list of members, this node is not in a cluster and knows nothing about others.
+    return if !%{ PVE::Cluster::get_members() // {} };
 
+    $pool->unmap_from($disk->{name}, $_) for grep { !_is_online($node_of{$_}) } sort keys %node_of;
     return;
+}
+
+# A node that has been removed from the cluster is not online, although it may still run.
+sub _is_online ($node) {
+    my $member = (PVE::Cluster::get_members() // {})->{$node};
+    return $member && $member->{online};
 }
 
 # Returns pairs of a host that has the disk and its node. An administrator's mappings to other machines are left out.

@@ -5,10 +5,11 @@ use v5.36;
 
 our %NODE_OF_GUEST;
 our %IS_OFFLINE;
+our %IS_REMOVED;
 our $IS_QUORATE = 1;
 
 sub get_nodelist () {
-    return [qw(a b)];
+    return [grep { !$IS_REMOVED{$_} } qw(a b)];
 }
 
 sub get_members () {
