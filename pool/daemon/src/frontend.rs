@@ -43,7 +43,7 @@ pub(crate) struct TargetFrontend {
     slots: BTreeSet<u64>,
     /// The hosts that the target has.
     hosts: BTreeMap<String, Host>,
-    /// Set if volumes were mapped when the target opened.
+    /// Set if hosts may have had devices when the target opened.
     reconnects_until: Option<Instant>,
     entropy: SystemEntropy,
 }
@@ -101,13 +101,14 @@ impl TargetFrontend {
         self.engine.serve(&self.pool.target, operation).map_err(refused)
     }
 
-    /// Starts accepting logins.
-    pub fn open(&mut self) -> PoolResult {
+    /// Starts accepting logins. With `has_bindings`, hosts may have devices even if no volume is mapped.
+    pub fn open(&mut self, has_bindings: bool) -> PoolResult {
         if self.pool.kind.is_clustered() {
             agents::before_open(&*self.host, &self.pool.target);
         }
 
-        self.reconnects_until = (!self.luns.is_empty()).then(|| Instant::now() + RECONNECT_PERIOD);
+        self.reconnects_until =
+            (has_bindings || !self.luns.is_empty()).then(|| Instant::now() + RECONNECT_PERIOD);
         self.serve(&ServiceTargetOp::Open)
     }
 

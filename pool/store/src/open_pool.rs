@@ -212,7 +212,13 @@ impl OpenPool {
         let now = frontend.now();
         let sequence = self.journal.sequence().saturating_add(1);
         let needs_sessions = matches!(edit, Edit::Rollback(_) | Edit::Transfer(TransferEdit::Commit(..)));
-        let sessions = if needs_sessions { frontend.sessions()? } else { BTreeSet::new() };
+        let mut sessions = if needs_sessions { frontend.sessions()? } else { BTreeSet::new() };
+
+        // Unlike a rollback, a transfer does not wait for the hosts that may be reconnecting, so it invalidates their devices too.
+        if needs_sessions && matches!(edit, Edit::Transfer(_)) && frontend.expects_reconnects() {
+            sessions.extend(self.catalog.bindings.keys().cloned());
+        }
+
         let context = PlanContext {
             sessions: &sessions,
             now,
