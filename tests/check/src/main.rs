@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(names(&["quick"]), ["build", "tests", "doctests"]);
         assert_eq!(
             names(&["integration"]),
-            ["format", "lint", "shellcheck", "build", "long-tests", "suites", "hosts"]
+            ["format", "lint", "shellcheck", "other-lints", "build", "long-tests", "suites", "hosts"]
         );
         assert_eq!(names(&["integration", "suites"]), ["suites"]);
     }
