@@ -88,6 +88,11 @@ subtest "only the guest's own node can block a deletion or a rollback" => sub {
     local $PVE::Cluster::NODE_OF_GUEST{103} = 'a';
 
     $cluster->call(b => activate_volume => $name);
+
+    # Node a is online, so it may be reconnecting after a failover.
+    like $cluster->error_of(b => free_image => $name), qr/active on node a/;
+
+    local $PVE::Cluster::IS_OFFLINE{a} = 1;
     $cluster->set_connected('pve-a');
     like $cluster->error_of(b => free_image => $name), qr/active on node a/;
     like $cluster->error_of(b => volume_snapshot_rollback => $name, 'before'), qr/active on node a/;

@@ -358,8 +358,8 @@ mod tests {
 
     #[test]
     fn own_password_change_does_not_overwrite_a_reset() {
-        let directory = tempfile::tempdir().unwrap();
-        let root = Root::new(directory.path());
+        let directory = ::new();
+        let root = directory.root().clone();
         set(&root, "ann", "stolen password", None).unwrap();
         let verified = admit(&root, "ann", "stolen password").unwrap().unwrap();
 
