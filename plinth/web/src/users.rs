@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn own_password_change_does_not_overwrite_a_reset() {
-        let directory = ::new();
+        let directory = world::TestDir::new();
         let root = directory.root().clone();
         set(&root, "ann", "stolen password", None).unwrap();
         let verified = admit(&root, "ann", "stolen password").unwrap().unwrap();
