@@ -12,6 +12,9 @@
 //!   applies its patches in order. What had reached the new data block does not matter.
 //! - A *whole block* is written only once. Its record holds a checksum, and replay maps the block only if that matches.
 //!
+//! Logging every write instead would make each one durable, but it writes and sends overwrites twice. With a full log, that more than halves
+//! their rate at depth 1, and gains little except for a write that is flushed.
+//!
 //! Each transaction has an *epoch*, and fills one half of the log. The superblock names the first epoch that it does not cover.
 //!
 //! Ordering rules, each of which tests/log.rs breaks with a [`Mutation`]:
