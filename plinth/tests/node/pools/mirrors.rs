@@ -40,8 +40,10 @@ fn mirror_is_tested_promoted_and_failed_back() {
     assert!(remote.write("b", 2, 4));
     remote.run("volume unmap tank/db --host b");
     assert_eq!(source.run("mirror failback tank/db --yes")["role"], "source");
-    source.run("volume map tank/db --host b");
-    assert_eq!(source.read("b", 1), Some(4));
+
+    // Soon after a restart, the host may be reconnecting with a stale device, so it can get another LUN.
+    let lun = source.run("volume map tank/db --host b")["lun"].as_u64().unwrap();
+    assert_eq!(source.read("b", lun), Some(4));
     remote.refuses("volume map tank/db --host b", "mirror");
     assert!(!(source.rig.log() + &remote.rig.log()).contains("plinth-mirror-1-"));
 }
