@@ -10,7 +10,7 @@ use super::{Pool, words};
 
 impl Pool {
     /// Waits for the pool, which the daemon opens in the background.
-    pub(super) fn wait_until_online(&self) {
+    fn wait_until_online(&self) {
         wait_for_value("the pool", || self.run("status")["more"]["Pools"].is_array().then_some(()));
     }
 

@@ -69,12 +69,20 @@ impl Pool {
     }
 
     fn read(&self, host: &str, lun: u64) -> Option<u8> {
-        self.iscsi(host, lun, "read", "--length 4096").stdout.first().copied()
+        let output = self.iscsi(host, lun, "read", "--length 4096");
+        if !output.status.success() {
+            println!("{host} cannot read LUN {lun}: {}", text(&output));
+        }
+
+        output.stdout.first().copied()
     }
 
     fn crash(&mut self) {
         self.rig.stop_with_signal("KILL");
         self.rig.start(&[]);
+
+        // Unlike the pool's commands, a single login does not wait for the pool to open.
+        self.run("volume list tank");
     }
 }
 

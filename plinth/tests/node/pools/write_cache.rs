@@ -47,7 +47,6 @@ fn volume_keeps_reporting_no_cache_after_its_disk_gets_one_needs_root_needs_lose
 
     disk.set_cache("write back");
     pool.crash();
-    pool.wait_until_online();
     assert_eq!(pool.read("b", 1), Some(7));
     assert_eq!(pool.run("volume show tank/first")["write_cache"], false);
     assert_eq!(pool.run("volume create tank/second --size 8M")["write_cache"], true);
