@@ -90,7 +90,9 @@ fn subsystems_start_when_their_config_appears() {
 #[test]
 fn daemon_forks_to_the_background_once_ready() {
     let rig = Rig::new();
-    let started = rig.command(&["plinthd"]).stderr(std::process::Stdio::null()).output().unwrap();
+
+    // This returns only if neither the daemon nor its HTTP process keeps the pipes open.
+    let started = rig.command(&["plinthd", "--web", "0"]).output().unwrap();
     assert!(started.status.success(), "{}", text(&started));
 
     // The daemon must be ready when the command returns, so do not wait.
