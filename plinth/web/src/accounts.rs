@@ -45,7 +45,7 @@ fn cookie(app: &AppState, headers: &HeaderMap) -> SessionCookie {
 
 /// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
 fn user_store_error(error: impl std::fmt::Display) -> ApiError {
-    tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's user file; nobody can log in");
+    tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's user file; all logins fail");
     ApiError::Unavailable("cannot read the user file; see the daemon's log for the reason".into())
 }
 

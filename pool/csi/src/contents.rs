@@ -30,7 +30,7 @@ impl FileSystemKind {
     }
 }
 
-/// Each method opens the device anew, because the kernel drops its cache at the last close.
+/// Each method reopens the device, because the kernel drops its cache at the last close.
 pub struct VolumeContents<'a> {
     pub device: &'a str,
     pub wwn: &'a str,
