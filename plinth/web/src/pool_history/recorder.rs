@@ -132,12 +132,14 @@ pub fn start(cache: Arc<StatusCache>) -> io::Result<Worker> {
 /// Fetches the frames of a pool that `node` has and this node lacks.
 async fn fetch(cache: &Arc<StatusCache>, peers: &Peers, node: &str, pool: &str) -> Result<()> {
     loop {
-        let (worker_cache, name) = (Arc::clone(cache), pool.to_owned());
+        let worker_cache = Arc::clone(cache);
+        let name = pool.to_owned();
         let request = run_blocking(move || Ok(FrameRequest::new(&worker_cache.pool_history, name)?)).await?;
         let batch: FrameBatch =
             timeout(FETCH_TIMEOUT, peers.request_node(node, &SyncRequest::Frames(request))).await??;
 
-        let (worker_cache, name) = (Arc::clone(cache), pool.to_owned());
+        let worker_cache = Arc::clone(cache);
+        let name = pool.to_owned();
         let has_more = batch.has_more;
         let has_progressed =
             run_blocking(move || Ok(worker_cache.pool_history.import(&name, batch)?)).await?;

@@ -33,7 +33,7 @@ impl DiskThread {
         device: &Arc<dyn BlockDevice>,
         context: &ChannelContext,
     ) -> io::Result<Rc<dyn Channel>> {
-        // A relay would report a failure to open the device as an error of each write.
+        // A relay would report a failure to open the device as an error of each write. A timeout only means that the thread is slow.
         let probed = Arc::clone(device);
         let opened =
             reactor.call(OPEN_TIMEOUT, move |thread| probed.open(&thread.ring().channel_context()).map(drop));
