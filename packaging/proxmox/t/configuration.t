@@ -27,6 +27,9 @@ sub set_initiator ($node, $name) {
 
 subtest 'a new storage is shared, and only root can read its token' => sub {
     ok $config->{shared};
+    is_deeply \@PVE::Storage::Plugin::SHARED_STORAGE, ['plinth'];
+    like error_of_update({ shared => 0 }), qr/always shared/;
+
     is read_file($token_file), $cluster->token;
     is sprintf('%o', (stat $token_file)[2]), '100600';
 };
@@ -39,9 +42,14 @@ subtest 'invalid settings are refused' => sub {
     like error_of_add(shared => 0), qr/always shared/;
 };
 
-subtest 'a second storage for the same disks is refused' => sub {
+subtest 'a second storage for the same disks is refused, under any URL' => sub {
+    my $other_url = $cluster->pool->url =~ s/127.0.0.1/localhost/r;
     local $PVE::Storage::CONFIGS{first} = { %$config, type => 'plinth' };
+    write_file($token_file =~ s/san[.]pw/first.pw/r, $cluster->token);
+
     like error_of_add(), qr/storage first already uses/;
+    like error_of_add('plinth-api' => $other_url), qr/storage first already uses/;
+    like error_of_update({ 'plinth-api' => $other_url }), qr/storage first already uses/;
 };
 
 subtest 'a token that does not work does not replace the old one' => sub {
@@ -55,10 +63,16 @@ subtest "another cluster's prefix is refused" => sub {
     $cluster->pool->run(qw(host create pve-c --initiator iqn.2001-04.com.example:c));
     like error_of_add(), qr/host pve-c .* not a node of this cluster/;
     $cluster->pool->run(qw(host delete pve-c --yes));
+};
 
-    set_initiator(a => 'other');
-    like error_of_add(), qr/host pve-a .* not a node of this cluster/;
-    set_initiator(a => 'a');
+subtest "a node with the name of another machine is refused, and told what to do if it was reinstalled" => sub {
+    for my $name (qw(other a)) {
+        set_initiator(a => $name);
+        my ($advice) = error_of_add() =~ /another plinth-prefix.* reinstalled, run `plinth (.*)`/;
+
+        $cluster->pool->run(split q{ }, $advice);
+        is error_of_add(), q{};
+    }
 };
 
 subtest "a cloned node cannot act as its original, and a reinstalled node gets its host back" => sub {

@@ -83,6 +83,17 @@ subtest 'a disk that is open or unflushed keeps its device and its data' => sub 
     $cluster->call(a => free_image => $name);
 };
 
+subtest 'a disk whose writes have failed, as in a full pool, can be rolled back and deleted' => sub {
+    my ($name) = active_disk(102);
+    $kernel->set_flush_fails(1);
+
+    is $cluster->error_of(a => volume_snapshot_rollback => $name, 'before'), q{};
+    $cluster->call(a => activate_volume => $name);
+    is $cluster->error_of(a => free_image => $name), q{};
+
+    $kernel->set_flush_fails(0);
+};
+
 subtest "only the guest's own node can block a deletion or a rollback" => sub {
     my ($name) = active_disk(103);
     local $PVE::Cluster::NODE_OF_GUEST{103} = 'a';
@@ -161,6 +172,22 @@ subtest 'a guest that restarts elsewhere fences its offline node, but only with 
     is_deeply $cluster->hosts_of($name), ['pve-b'];
 };
 
+subtest 'a long task does not take a disk from a node that has rejoined and runs its guest' => sub {
+    my ($name) = active_disk(121);
+
+    for my $call (['activate_volume'], [volume_snapshot_rollback => 'before']) {
+        my ($method, @rest) = @$call;
+        local $PVE::Cluster::NODE_OF_GUEST{121} = 'b';
+        local $PVE::Cluster::IS_OFFLINE{a} = 1;
+        PVE::Cluster::cfs_update();
+
+        local $PVE::Cluster::NODE_OF_GUEST{121} = 'a';
+        local $PVE::Cluster::IS_OFFLINE{a} = 0;
+        $cluster->error_of(b => $method, $name, @rest);
+        is_deeply $cluster->hosts_of($name), [qw(pve-a pve-b)], $method;
+    }
+};
+
 subtest 'a node that was removed from the cluster loses the disk of a restarted guest' => sub {
     my ($name) = active_disk(120);
     local $PVE::Cluster::NODE_OF_GUEST{120} = 'b';
@@ -179,6 +206,19 @@ subtest 'a node that has crashed removes its old mappings, and keeps the new one
     is_deeply [map { $cluster->hosts_of($_) } $old, $new], [[], ['pve-a']];
     is_deeply $cluster->stale_luns, [];
     is $kernel->path_count, 2;
+};
+
+subtest 'an activation that times out names the slow step, and maintenance undoes it' => sub {
+    my $name = $cluster->call(a => alloc_image => 122, 'raw', undef, 1024);
+    my $path_count = $kernel->path_count;
+
+    $kernel->set_udev_is_stalled(1);
+    like $cluster->error_of(a => activate_volume => $name), qr/udev has not finished/;
+    $kernel->set_udev_is_stalled(0);
+
+    $cluster->maintain('a');
+    is $kernel->path_count, $path_count;
+    is_deeply $cluster->hosts_of($name), [];
 };
 
 subtest 'a disk grows while a path is down, and gets that path back' => sub {

@@ -44,6 +44,11 @@ sub set_flush_fails ($self, $fails) {
     return;
 }
 
+sub set_udev_is_stalled ($self, $is_stalled) {
+    $self->{udev_is_stalled} = $is_stalled;
+    return;
+}
+
 sub set_session_up ($self, $number, $is_up) {
     write_file("$self->{root}/sys/class/iscsi_session/session$number/state", $is_up ? 'LOGGED_IN' : 'FAILED');
     return;
@@ -176,7 +181,7 @@ sub _create_map ($self, $wwid) {
     write_file("$self->{root}/sys/block/$node/dm/name", "$wwid\n");
     write_file("$self->{root}/dev/$node", q{});
     make_path("$self->{root}/dev/disk/by-id");
-    symlink "../../$node", "$self->{root}/dev/disk/by-id/dm-uuid-mpath-$wwid";
+    symlink "../../$node", "$self->{root}/dev/disk/by-id/dm-uuid-mpath-$wwid" if !$self->{udev_is_stalled};
 
     return $self->_set_map_size($wwid);
 }

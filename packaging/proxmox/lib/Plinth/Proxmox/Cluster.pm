@@ -21,6 +21,8 @@ sub all_nodes () {
 #
 # Proxmox VE leaves disks active that it no longer uses, and so does a crash. Only the guest's own node can be using one.
 sub check_unused_elsewhere ($pool, $disk) {
+    _refresh();
+
     my %node_of = _other_nodes($pool, $disk);
     my $guest_node = _guest_node($disk);
 
@@ -43,12 +45,21 @@ sub evict_other_nodes ($pool, $disk) {
 # send its queued writes after the guest has restarted here. The source of a live migration is online, and keeps the disk.
 sub fence_offline_nodes ($pool, $disk) {
     my %node_of = _other_nodes($pool, $disk);
-    return if !%node_of || _guest_node($disk) ne this_node() || !PVE::Cluster::check_cfs_quorum(1);
+    return if !%node_of;
+
+    _refresh();
+    return if _guest_node($disk) ne this_node() || !PVE::Cluster::check_cfs_quorum(1);
 
     # Without a list of members, this node is not in a cluster and knows nothing about others.
     return if !%{ PVE::Cluster::get_members() // {} };
 
     $pool->unmap_from($disk->{name}, $_) for grep { !_is_online($node_of{$_}) } sort keys %node_of;
+    return;
+}
+
+# A process caches the members and the guests' nodes, and a task can run for hours. Dies if they are unknown.
+sub _refresh () {
+    PVE::Cluster::cfs_update(1);
     return;
 }
 

@@ -57,15 +57,17 @@ sub attach ($self, $lun, $size) {
         return 0;
     };
 
-    if (!wait_for($ATTACH_TIMEOUT, $is_ready)) {
-        die
-            "LUN $lun with the WWN $self->{wwn} did not appear within $ATTACH_TIMEOUT s; see `iscsiadm -m session -P 1`\n"
-            if !$self->paths;
-        die
-            "multipathd created no device for $self->{wwid} within $ATTACH_TIMEOUT s; check the blacklist in multipath.conf\n";
-    }
+    wait_for($ATTACH_TIMEOUT, $is_ready)
+        or die "LUN $lun with the WWN $self->{wwn} is not ready after $ATTACH_TIMEOUT s: " . $self->_diagnosis . "\n";
 
     return $self->grow($size);
+}
+
+# Says which step of an attachment has not finished.
+sub _diagnosis ($self) {
+    return 'the kernel has found no path; see `iscsiadm -m session -P 1`' if !$self->paths;
+    return 'multipathd has created no device; check the blacklist in multipath.conf' if !$self->_map;
+    return 'udev has not finished setting up its device; check the load of this node, and try again';
 }
 
 sub _is_usable ($self) {

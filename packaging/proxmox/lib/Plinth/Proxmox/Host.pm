@@ -38,11 +38,15 @@ sub check_prefix_is_free ($pool, $node, @all_nodes) {
     my %is_own = map { ("$prefix$_" => 1, $_ => 1) } @all_nodes;
 
     for my $host (grep { $_->{name} =~ /\A\Q$prefix\E/ } _hosts($pool)) {
-        my $is_namesake = $host->{name} eq "$prefix$node" && !_has_initiator($host, _initiator());
-        next if $is_own{ $host->{name} } && !$is_namesake;
-
         die "host $host->{name} in the pool is not a node of this cluster; "
-            . "choose another plinth-prefix, or delete that host if its node no longer exists\n";
+            . "choose another plinth-prefix, or delete that host if its node no longer exists\n"
+            if !$is_own{ $host->{name} };
+        next if $host->{name} ne "$prefix$node" || _has_initiator($host, _initiator());
+
+        my @options = ('--add-initiator', _initiator(), map { ('--remove-initiator', $_) } @{ $host->{initiators} });
+        die "host $host->{name} in the pool has another initiator name than this node. "
+            . "If it belongs to another cluster, choose another plinth-prefix. "
+            . "If this node was reinstalled, run `plinth host update $host->{name} @options`\n";
     }
 
     return;

@@ -60,13 +60,15 @@ sub activate ($self, $name, $is_read_only) {
 }
 
 # Does nothing if the disk is not active. Dies if it is in use, or if its writes cannot be flushed.
-sub deactivate ($self, $name) {
+#
+# With `is_obsolete`, it does not flush. Otherwise, writes that failed in a full pool would keep you from freeing space.
+sub deactivate ($self, $name, %options) {
     my $disk = $self->{pool}->find($name);
 
     if ($disk && $self->_mapping($disk)) {
         my $device = $self->_device($disk->{wwn});
         $device->is_idle or die "cannot deactivate $name: it is in use on this node\n";
-        $device->flush if !$self->_mapping($disk)->{is_read_only};
+        $device->flush if !$options{is_obsolete} && !$self->_mapping($disk)->{is_read_only};
 
         $device->remove;
         $self->{links}->remove_all_to($disk->{wwn});

@@ -3,8 +3,6 @@ package Plinth::Proxmox::Settings;
 
 use v5.36;
 
-use List::Util qw(any);
-
 use Plinth::Proxmox::Files qw(read_file remove_file system_path write_file);
 use Plinth::Proxmox::Names qw(checked);
 
@@ -51,11 +49,6 @@ sub portals ($self) { return @{ $self->{portals} } }
 
 # The start of the names of this cluster's volumes and hosts.
 sub prefix ($self) { return "$self->{prefix}-" }
-
-sub has_same_disks ($self, $other) {
-    my %is_own_url = map { $_ => 1 } $self->urls;
-    return $self->pool eq $other->pool && $self->prefix eq $other->prefix && any { $is_own_url{$_} } $other->urls;
-}
 
 sub token ($self) {
     $self->{token} //= read_file($self->_token_file)

@@ -46,8 +46,8 @@ sub activate ($self, $name) {
     return $self->_on_this_node(activate => $name, $is_read_only);
 }
 
-sub deactivate ($self, $name) {
-    return $self->_on_this_node(deactivate => $name);
+sub deactivate ($self, $name, %options) {
+    return $self->_on_this_node(deactivate => $name, %options);
 }
 
 sub resize ($self, $name, $bytes) {
@@ -58,7 +58,7 @@ sub resize ($self, $name, $bytes) {
 
 sub delete_volume ($self, $name) {
     my $volume = $self->{pool}->find($name) // return $self->deactivate($name);
-    $self->_deactivate_everywhere($_) for $volume, grep { %{ $_->{mappings} } } $self->{pool}->snapshots($name);
+    $self->_deactivate_everywhere($_, is_obsolete => 1) for $volume, $self->_mapped_snapshots($name);
 
     return $self->{pool}->delete_volume($volume);
 }
@@ -68,7 +68,7 @@ sub rename_volume ($self, $name, $new_name) {
     die "disk $new_name already exists on storage ${\ $self->{settings}->storage}\n" if $self->{pool}->find($new_name);
 
     # The links have the old name, and a template must become read-only.
-    $self->_deactivate_everywhere($_) for $volume, grep { %{ $_->{mappings} } } $self->{pool}->snapshots($name);
+    $self->_deactivate_everywhere($_) for $volume, $self->_mapped_snapshots($name);
     return $self->{pool}->rename_volume($volume, $new_name);
 }
 
@@ -87,7 +87,7 @@ sub delete_snapshot ($self, $name) {
 }
 
 sub roll_back ($self, $name, $snapshot) {
-    $self->_deactivate_everywhere($self->{pool}->get($name));
+    $self->_deactivate_everywhere($self->{pool}->get($name), is_obsolete => 1);
     return $self->{pool}->roll_back($name, $snapshot);
 }
 
@@ -115,9 +115,13 @@ sub _path ($self, $name) {
     return Plinth::Proxmox::Links->new($self->{settings})->path($name);
 }
 
-sub _deactivate_everywhere ($self, $disk) {
+sub _mapped_snapshots ($self, $name) {
+    return grep { %{ $_->{mappings} } } $self->{pool}->snapshots($name);
+}
+
+sub _deactivate_everywhere ($self, $disk, %options) {
     Plinth::Proxmox::Cluster::check_unused_elsewhere($self->{pool}, $disk);
-    $self->deactivate($disk->{name});
+    $self->deactivate($disk->{name}, %options);
     return Plinth::Proxmox::Cluster::evict_other_nodes($self->{pool}, $disk);
 }
 

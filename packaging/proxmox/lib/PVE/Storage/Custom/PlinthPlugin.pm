@@ -31,6 +31,9 @@ my %FEATURES = (
     snapshot => [qw(clone copy)],
 );
 
+# Proxmox VE then treats the storage as shared even if storage.cfg does not say so.
+push @PVE::Storage::Plugin::SHARED_STORAGE, type();
+
 sub _settings ($id, $config) {
     return Plinth::Proxmox::Settings->new($id, $config);
 }
@@ -88,9 +91,9 @@ sub on_add_hook ($class, $id, $config, %sensitive) {
     $config->{shared} = 1;
 
     my $settings = _settings($id, $config);
-    _check_no_alias($settings);
-
     $settings->use_token($sensitive{password});
+
+    _check_no_alias($settings);
     Plinth::Proxmox::Storage->new($settings, timeout => $SETUP_REQUEST_TIMEOUT)->check_setup(1);
     $settings->store_token;
     return;
@@ -103,16 +106,19 @@ sub on_update_hook ($class, $id, $changes, %sensitive) {
 }
 
 sub on_update_hook_full ($class, $id, $config, $changes, $deleted, $sensitive, @) {
-    my %updated = (%$config, %$changes);
-    delete @updated{ @{ $deleted // [] } };
-    _check_shared({ shared => 0, %updated });
+    _check_shared($changes);
 
     # Other changes, such as disabling the storage, must work while the pool is down.
     my $has_token = exists $sensitive->{password};
     return if !$has_token && !any { /\Aplinth-/ } keys %$changes, @{ $deleted // [] };
 
+    my %updated = (%$config, %$changes);
+    delete @updated{ @{ $deleted // [] } };
+
     my $settings = _settings($id, \%updated);
     $settings->use_token($sensitive->{password}) if $has_token;
+
+    _check_no_alias($settings) if exists $changes->{'plinth-api'};
     Plinth::Proxmox::Storage->new($settings, timeout => $SETUP_REQUEST_TIMEOUT)->check_setup(0);
     $settings->store_token if $has_token;
     return;
@@ -128,11 +134,18 @@ sub _check_no_alias ($settings) {
     my $configs = PVE::Storage::config()->{ids};
 
     for my $id (grep { $_ ne $settings->storage && $configs->{$_}{type} eq type() } sort keys %$configs) {
-        die "storage $id already uses this pool and prefix\n"
-            if $settings->has_same_disks(_settings($id, $configs->{$id}));
+        my $other = _settings($id, $configs->{$id});
+        next if $other->pool ne $settings->pool || $other->prefix ne $settings->prefix;
+
+        die "storage $id already uses this pool and prefix\n" if _target_name($other) eq _target_name($settings);
     }
 
     return;
+}
+
+# This identifies a pool, which can have many URLs, and the same name as a pool of another SAN.
+sub _target_name ($settings) {
+    return Plinth::Proxmox::Storage->new($settings, timeout => $SETUP_REQUEST_TIMEOUT)->pool->describe->{target};
 }
 
 sub _check_shared ($config) {

@@ -5,6 +5,8 @@ use v5.36;
 
 use List::Util qw(first);
 
+our @SHARED_STORAGE;
+
 sub find_free_diskname ($class, $id, $config, $guest, @) {
     my %is_taken =
         map { $_->{volid} =~ /-disk-([0-9]+)\z/ ? ($1 => 1) : () } @{ $class->list_images($id, $config, $guest) };
