@@ -70,7 +70,7 @@ spec:
             - --ca-file=/api/ca.crt
             - --health-port=9808
             - --topology
-          env: [{name: URLS, valueFrom: {secretKeyRef: {name: plinth-api, key: urls}}}]
+          env: [{name: URLS, valueFrom: {secretKeyRef: {name: "plinth-api", key: urls}}}]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           startupProbe: {httpGet: {path: /healthz, port: 9808}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 60}
           livenessProbe: {httpGet: {path: /healthz, port: 9808}, periodSeconds: 20, timeoutSeconds: 10, failureThreshold: 5}
@@ -145,4 +145,4 @@ spec:
           livenessProbe: {httpGet: {path: /healthz/leader-election, port: 9813}, periodSeconds: 20, timeoutSeconds: 10, failureThreshold: 5}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts: [{name: socket, mountPath: /csi}]
-      volumes: [{name: socket, emptyDir: {}}, {name: api, secret: {secretName: plinth-api}}]
+      volumes: [{name: socket, emptyDir: {}}, {name: api, secret: {secretName: "plinth-api"}}]

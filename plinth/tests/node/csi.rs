@@ -352,3 +352,23 @@ fn node_releases_only_its_own_stale_luns() {
     });
     assert_eq!(stale[0]["host"], "worker10");
 }
+
+#[test]
+fn shared_volume_does_not_return_under_a_stale_lun() {
+    let driver = Driver::start();
+    let shared = capability(true, READ_WRITE_MANY);
+    let id = driver.create("v", shared.clone(), None).unwrap();
+    driver.attach(&id, NODE, shared.clone()).unwrap();
+
+    // This node runs no driver, so it releases nothing.
+    let other = "worker2/iqn.2001-04.com.example:worker2";
+    let mut luns = std::collections::BTreeSet::new();
+    for _ in 0..3 {
+        let context = driver.attach(&id, other, shared.clone()).unwrap();
+        let address: serde_json::Value = context["iscsi.v1"].parse().unwrap();
+        assert!(luns.insert(address["lun"].as_u64().unwrap()), "{address}");
+
+        assert_eq!(driver.attach(&id, other, shared.clone()), Ok(context));
+        driver.detach(&id, other);
+    }
+}

@@ -4,8 +4,11 @@
 //! that only reads a cloned file system therefore gets a *replay copy*: a writable clone of its own, which it mounts read-only. The volume
 //! itself is mapped for as long as that copy exists, so the rules for writers and for deletion apply as usual.
 
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
 use pool_catalog::Limits;
-use pool_catalog::api::{MapOptions, NewVolume, VolumeView};
+use pool_catalog::api::{MapOptions, NewVolume, PoolView, VolumeView};
 use pool_client::rest::Method;
 use tonic::Status;
 
@@ -17,6 +20,10 @@ use crate::ids::{self, CHAP_SECRET, VolumeId};
 use crate::messages::{ControllerPublish, ControllerUnpublish, Empty, Published};
 use crate::rest::found;
 
+/// Several times the interval at which a node with multipath releases LUNs.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 impl Controller {
     pub fn publish(&self, request: ControllerPublish) -> CsiResult<Published> {
         let ControllerPublish { volume_id, node_id, volume_capability, readonly, secrets } = request;
@@ -25,7 +32,7 @@ impl Controller {
         let id = VolumeId::volume(&volume_id)?;
         let read_only = readonly || access.is_read_only;
 
-        let mappings = self.api.get::<VolumeView>(&id.api_path())?.mappings;
+        let VolumeView { mappings, lun: last_lun, .. } = self.api.get(&id.api_path())?;
         if mappings.iter().any(|mapping| mapping.host == node.0 && mapping.read_only != read_only) {
             return Err(Status::already_exists(format!(
                 "{id} is already mapped to {} with another access mode",
@@ -33,7 +40,14 @@ impl Controller {
             )));
         }
 
+        // A volume that was never mapped has no LUN.
         let (host, _) = node;
+        let is_new_mapping = mappings.iter().all(|mapping| mapping.host != host);
+        let may_have_old_device = is_new_mapping && last_lun != 0;
+        if self.nodes_use_multipath && may_have_old_device {
+            self.await_release(&id.pool, node)?;
+        }
+
         let chap = self.register_host(&id.pool, node, secrets.get(CHAP_SECRET).map(String::as_str))?;
 
         // A file system that one node writes is inconsistent for all others.
@@ -42,11 +56,17 @@ impl Controller {
 
         // A copy that has outlived its mapping is out of date.
         let is_reader = read_only && access.mount.is_some();
-        if is_reader && mappings.iter().all(|mapping| mapping.host != host) {
+        if is_reader && is_new_mapping {
             self.delete_replay_copy(&id, host)?;
         }
 
-        let mut volume = self.map(&id, host, read_only, exclusive)?;
+        // The pool gives only an exclusive mapping a new LUN by itself.
+        let mut options = MapOptions { read_only, exclusive, lun: None };
+        if may_have_old_device && !exclusive {
+            options.lun = self.replace_stale_lun(&id.pool, node, last_lun)?;
+        }
+
+        let mut volume = self.map(&id, host, &options)?;
         if is_reader && volume.source.is_some() {
             volume = self.map_replay_copy(&id, host, volume.limits)?;
         }
@@ -61,10 +81,54 @@ impl Controller {
         Ok(Published { publish_context: address.to_context() })
     }
 
+    fn stale_luns(&self, pool: &str, initiator: &str) -> CsiResult<BTreeSet<u16>> {
+        Ok(self.api.stale_luns(pool, initiator)?.map(|stale| stale.luns).unwrap_or_default())
+    }
+
+    /// Chooses another LUN if `lun` would revive a node's old disk. In a pool of format 1, all mappings of a volume share one LUN.
+    fn replace_stale_lun(
+        &self,
+        pool: &str,
+        (host, initiator): (&str, &str),
+        lun: u16,
+    ) -> CsiResult<Option<u16>> {
+        let mut taken = self.stale_luns(pool, initiator)?;
+        if !taken.contains(&lun) || self.api.get::<PoolView>(&format!("pools/{pool}"))?.format < Some(2) {
+            return Ok(None);
+        }
+
+        for volume in self.api.list::<VolumeView>(&format!("pools/{pool}/volumes"), "")? {
+            let own = volume.mappings.iter().filter(|mapping| mapping.host == host);
+            taken.extend(own.map(|mapping| mapping.lun.unwrap_or(volume.lun)));
+        }
+
+        Ok((1..u16::MAX).find(|lun| !taken.contains(lun)))
+    }
+
+    /// Waits until a node has released the LUNs that are stale now. The API does not say which of them were this volume's.
+    ///
+    /// multipathd adds any disk with the volume's WWN to its old map. A mere rescan would then deliver the writes of an outdated mount.
+    fn await_release(&self, pool: &str, (host, initiator): (&str, &str)) -> CsiResult<()> {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let mut awaited = self.stale_luns(pool, initiator)?;
+
+        while let Some(lun) = awaited.first() {
+            if Instant::now() >= deadline {
+                return Err(Status::failed_precondition(format!(
+                    "node {host} has not released LUN {lun} of pool {pool}, so it may still have a device from an earlier \
+                     attachment; see the log of the driver on that node"
+                )));
+            }
+
+            std::thread::sleep(RELEASE_POLL_INTERVAL);
+            awaited = &awaited & &self.stale_luns(pool, initiator)?;
+        }
+        Ok(())
+    }
+
     /// In the reply, `lun` is this host's.
-    fn map(&self, id: &VolumeId, host: &str, read_only: bool, exclusive: bool) -> CsiResult<VolumeView> {
-        let options = MapOptions { read_only, exclusive, ..MapOptions::default() };
-        self.api.send(&Method::PUT, &id.mapping_path(host), &options)
+    fn map(&self, id: &VolumeId, host: &str, options: &MapOptions) -> CsiResult<VolumeView> {
+        self.api.send(&Method::PUT, &id.mapping_path(host), options)
     }
 
     fn map_replay_copy(&self, id: &VolumeId, host: &str, limits: Limits) -> CsiResult<VolumeView> {
@@ -75,7 +139,7 @@ impl Controller {
             self.api.send::<VolumeView>(&Method::POST, &format!("pools/{}/volumes", id.pool), &new)?;
         }
 
-        self.map(&copy, host, false, true)
+        self.map(&copy, host, &MapOptions { exclusive: true, ..MapOptions::default() })
     }
 
     fn delete_replay_copy(&self, id: &VolumeId, host: &str) -> CsiResult<()> {

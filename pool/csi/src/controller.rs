@@ -24,6 +24,7 @@ const XFS_BYTES_MIN: u64 = 300 << 20;
 pub struct Controller {
     pub api: Arc<PoolApi>,
     pub chap_key_file: Option<PathBuf>,
+    pub nodes_use_multipath: bool,
 }
 
 /// Rejects parameters other than `known` and those that Kubernetes adds.

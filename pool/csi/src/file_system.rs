@@ -18,6 +18,23 @@ const E2FSCK_REPAIRED_MAX: i32 = 3;
 const PROBE_ATTRIBUTE: &str = "trusted.plinth.probe";
 const REPAIR_ADVICE: &str = "take a snapshot, and repair the volume by hand or restore an earlier one";
 
+fn wrong_type(fs_type: &str) -> Status {
+    Status::failed_precondition(format!(
+        "the volume contains a file system other than {fs_type}; correct the PersistentVolume's fsType"
+    ))
+}
+
+/// Checks that a volume has the file system that a read-only mount expects.
+pub fn expect_type(contents: &VolumeContents<'_>, fs_type: &str) -> CsiResult<()> {
+    match contents.file_system().map_err(file_error(contents.device))? {
+        Some(found) if found == FileSystemKind::named(fs_type) => Ok(()),
+        Some(_) => Err(wrong_type(fs_type)),
+        None => Err(Status::failed_precondition(
+            "the volume has no file system, and cannot be formatted because it is read-only",
+        )),
+    }
+}
+
 /// Makes a volume ready for a writable mount: formats it if it is blank, and otherwise checks its file system.
 pub fn prepare(
     contents: &VolumeContents<'_>,
@@ -29,9 +46,7 @@ pub fn prepare(
     let is_interrupted = contents.has_marker().map_err(&io_error)?;
 
     match contents.file_system().map_err(&io_error)? {
-        Some(found) if found != kind => Err(Status::failed_precondition(format!(
-            "the volume contains a file system other than {fs_type}; correct the PersistentVolume's fsType"
-        ))),
+        Some(found) if found != kind => Err(wrong_type(fs_type)),
         // Release 0.3 ignores the marker and may have stored data since, so a complete file system is never formatted again.
         Some(_) if is_interrupted => finish_format(contents, kind),
         Some(FileSystemKind::Ext) => check(&["e2fsck", "-p", contents.device], E2FSCK_REPAIRED_MAX),

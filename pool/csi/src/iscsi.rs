@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -13,7 +14,7 @@ use crate::address::{LunAddress, LunId};
 use crate::login::Logins;
 use crate::messages::StringMap;
 use crate::mounts::Mount;
-use crate::multipath::{Multipath, find_map};
+use crate::multipath::{Multipath, find_map, map_wwn};
 use crate::programs::{HostCommand, wait_for};
 use crate::sysfs::{Disk, KernelSession};
 
@@ -30,7 +31,9 @@ fn may_be_stale(disk: &Disk) -> bool {
 pub struct Initiator {
     root: Root,
     pub logins: Logins,
-    multipath: Multipath,
+    pub multipath: Multipath,
+    /// Held shared while a request removes devices, and exclusively while maintenance adds or removes any. Mounts, unmounts and checks run without it.
+    pub devices: RwLock<()>,
     /// Whether newly staged volumes use all portals. Earlier ones may have been staged with the other setting.
     pub uses_multipath: bool,
 }
@@ -41,6 +44,7 @@ impl Initiator {
             root: root.clone(),
             logins: Logins::new(iscsiadm, uses_multipath),
             multipath: Multipath { host },
+            devices: RwLock::default(),
             uses_multipath,
         }
     }
@@ -88,14 +92,11 @@ impl Initiator {
 
     /// Adds the paths of sessions that were down when a volume was staged.
     pub fn scan_missing_paths(&self, target: &str) -> CsiResult<()> {
+        let _devices = self.devices.write().unwrap_or_else(PoisonError::into_inner);
         let disks = Disk::of_target(target)?;
         let mut luns = BTreeSet::new();
         for (lun, disk) in &disks {
-            if disk
-                .holders()?
-                .iter()
-                .any(|holder| holder.mapper_uuid().is_some_and(|uuid| uuid.starts_with("mpath-")))
-            {
+            if disk.holders()?.iter().any(|holder| map_wwn(holder).is_some()) {
                 luns.insert(*lun);
             }
         }
@@ -114,7 +115,7 @@ impl Initiator {
     /// Finds a disk by its links. After a volume has moved to another LUN, its WWN leads to the old disk until that one is idle.
     fn linked_disk(&self, id: &LunId) -> Option<Disk> {
         let by_id = || Disk::at(&self.root.join(format!("/dev/disk/by-id/wwn-0x{}", id.wwn))).ok();
-        let disk = by_id()?;
+        let disk = by_id().filter(|disk| disk.mapper_uuid().is_none())?;
         let suffix = format!("-lun-{}", id.lun);
         let entries = fs::read_dir(self.root.join("/dev/disk/by-path")).into_iter().flatten().flatten();
         let mut links = Vec::from_iter(entries.map(|entry| entry.path()));
@@ -129,7 +130,7 @@ impl Initiator {
     }
 
     /// Finds a volume's disk. For the kernel's disks, udev's links are not used, because they can outlive a mapping.
-    pub fn find(&self, id: &LunId) -> CsiResult<Option<Disk>> {
+    fn find(&self, id: &LunId) -> CsiResult<Option<Disk>> {
         let disk = match find_map(&id.wwn)? {
             Some(map) if self.is_disk_of(&map, id)? => Some(map),
             _ => Disk::of_lun(id)?.pop(),
@@ -148,11 +149,18 @@ impl Initiator {
         Ok(paths.iter().all(|path| path.is_lun(id)))
     }
 
+    /// Whether a disk belongs to an earlier mapping of the volume. Plinth's initiator does not reveal the WWN of such a disk.
+    pub fn is_outdated(&self, disk: &Disk, id: &LunId) -> CsiResult<bool> {
+        let has_wwn = disk.has_wwn(&id.wwn) || map_wwn(disk).as_ref() == Some(&id.wwn);
+        Ok(!self.is_disk_of(disk, id)? && (has_wwn || may_be_stale(disk)))
+    }
+
     pub fn attach(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<Disk> {
         self.logins.log_in(address, secrets)?;
         let needs_map = self.uses_multipath && !self.kernel_sessions(&address.target)?.is_empty();
         let mut awaited = format!("LUN {} of {}", address.id.lun, address.target);
         if needs_map {
+            let _devices = self.devices.read().unwrap_or_else(PoisonError::into_inner);
             self.multipath.prepare(&address.id)?;
             awaited += " as a multipath device; check that multipathd runs, and has no blacklist for it";
         }
@@ -187,6 +195,7 @@ impl Initiator {
 
     /// Removes the kernel's devices for a LUN, unless the volume is also staged elsewhere.
     pub fn detach(&self, id: &LunId) -> CsiResult<()> {
+        let _devices = self.devices.read().unwrap_or_else(PoisonError::into_inner);
         let paths = Disk::of_lun(id)?;
         let map = find_map(&id.wwn)?;
         for disk in paths.iter().chain(&map) {

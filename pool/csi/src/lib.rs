@@ -87,11 +87,12 @@ struct Arguments {
     /// The whole command for the host's iscsiadm, from open-iscsi or Plinth [default: iscsiadm, through --host-exec]
     #[arg(long, value_name = "COMMAND", requires = "node")]
     iscsiadm: Option<String>,
-    /// Log in to all addresses of a pool. With the kernel's initiator, the host must run multipathd
-    #[arg(long, requires = "node")]
+    /// Log in to all addresses of a pool. Give it to the controller and to all nodes. With the kernel's initiator, each host must run multipathd
+    #[arg(long, requires = "api")]
     multipath: bool,
-    /// How often this node releases the LUNs of detached volumes, and restores missing paths. It needs --api for that
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, requires_all = ["node", "api"], value_parser = clap::value_parser!(u64).range(1..))]
+    /// How often this node releases the LUNs of detached volumes, for which it needs --api. With --multipath, the default is 5
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, default_value_if("multipath", "true", "5"))]
+    #[arg(requires_all = ["node", "api"], value_parser = clap::value_parser!(u64).range(1..))]
     release_interval: u64,
 }
 
@@ -125,8 +126,11 @@ fn run(arguments: &Arguments, root: &base::Root) -> anyhow::Result<()> {
 
     let driver = Arc::new(server::Driver {
         node: arguments.node_service(root, api.clone())?,
-        controller: api
-            .map(|api| controller::Controller { api, chap_key_file: arguments.chap_key_file.clone() }),
+        controller: api.map(|api| controller::Controller {
+            api,
+            chap_key_file: arguments.chap_key_file.clone(),
+            nodes_use_multipath: arguments.multipath,
+        }),
         has_topology: arguments.topology,
     });
 

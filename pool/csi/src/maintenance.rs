@@ -1,15 +1,23 @@
 //! A node's periodic work: it restores missing paths, and lets the pools reuse the LUNs for which it no longer has a disk.
+//!
+//! A release also confirms that no multipath map of a detached volume can be revived. The controller waits for that.
 
+use std::collections::BTreeSet;
+use std::sync::PoisonError;
 use std::time::Duration;
 
-use pool_catalog::api::{HostView, Outcome, PoolState, PoolView, StaleLuns};
+use pool_catalog::api::{HostView, Outcome, PoolState, PoolView, VolumeView};
 use pool_client::rest::Method;
 
 use crate::CsiResult;
 use crate::ids;
+use crate::mounts::Mount;
+use crate::multipath::{is_fenced, map_wwn};
 use crate::node::NodeService;
 use crate::rest::{PoolApi, found};
 use crate::sysfs::Disk;
+
+const RESTORE_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct Maintenance<'a> {
     pub node: &'a NodeService,
@@ -20,15 +28,29 @@ fn warn(what: &str) -> impl Fn(tonic::Status) {
     move |status| tracing::warn!(error = status.message(), "{what}")
 }
 
+fn is_in_use(disk: &Disk) -> CsiResult<bool> {
+    Ok(Mount::of_disk(disk)?.is_some() || !disk.holders()?.is_empty())
+}
+
 impl Maintenance<'_> {
-    pub fn run(&self, interval: Duration) -> ! {
+    /// Paths have their own thread, because a login to a failed portal takes its whole timeout.
+    pub fn run(&self, release_interval: Duration) -> ! {
+        std::thread::scope(|scope| {
+            if self.node.initiator.uses_multipath {
+                scope.spawn(|| {
+                    self.repeat(RESTORE_INTERVAL, Self::restore_paths, "cannot restore missing paths")
+                });
+            }
+
+            self.repeat(release_interval, Self::release, "cannot release stale LUNs")
+        })
+    }
+
+    fn repeat(&self, interval: Duration, task: fn(&Self, &PoolView) -> CsiResult<()>, failure: &str) -> ! {
         loop {
             let pools = self.api.list::<PoolView>("pools", "").map_err(warn("cannot list the pools"));
             for pool in pools.iter().flatten().filter(|pool| pool.state != PoolState::Offline) {
-                self.release(pool).unwrap_or_else(warn("cannot release stale LUNs"));
-                if self.node.initiator.uses_multipath {
-                    self.restore_paths(pool).unwrap_or_else(warn("cannot restore missing paths"));
-                }
+                task(self, pool).unwrap_or_else(warn(failure));
             }
 
             std::thread::sleep(interval);
@@ -41,7 +63,9 @@ impl Maintenance<'_> {
         let sessions = initiator.kernel_sessions(&pool.target)?.len();
 
         // Without a mapping, the node must stay logged out, so that its secret can change.
-        if sessions < pool.portals.len() && self.has_volumes(pool)? {
+        if sessions < pool.portals.len()
+            && self.host(pool)?.is_some_and(|host| host.connected && !host.volumes.is_empty())
+        {
             for portal in &pool.portals {
                 initiator
                     .logins
@@ -50,44 +74,94 @@ impl Maintenance<'_> {
             }
         }
 
-        let Ok(_guard) = self.node.staging.try_write() else { return Ok(()) };
         initiator.scan_missing_paths(&pool.target)
     }
 
-    fn has_volumes(&self, pool: &PoolView) -> CsiResult<bool> {
+    fn host(&self, pool: &PoolView) -> CsiResult<Option<HostView>> {
         let (name, _) = ids::node(&self.node.id)?;
-        let host = found(self.api.get::<HostView>(&format!("hosts/{name}?pool={}", pool.name)))?;
-        Ok(host.is_some_and(|host| host.connected && !host.volumes.is_empty()))
+        found(self.api.get(&format!("hosts/{name}?pool={}", pool.name)))
     }
 
-    fn stale_luns(&self, path: &str) -> CsiResult<Option<StaleLuns>> {
-        let initiator = &self.node.initiator_name;
-        Ok(self
-            .api
-            .list::<StaleLuns>(path, initiator)?
-            .into_iter()
-            .find(|stale| stale.initiator == *initiator))
-    }
-
+    /// The pool ignores the release of a LUN that it has mapped again since the query.
     fn release(&self, pool: &PoolView) -> CsiResult<()> {
-        let path = format!("pools/{}/stale-luns", pool.name);
-        if self.stale_luns(&path)?.is_none() {
+        let Some(mut stale) = self.api.stale_luns(&pool.name, &self.node.initiator_name)? else {
             return Ok(());
+        };
+
+        self.fence_maps(pool, &stale.luns)?;
+        self.remove_devices(&pool.target, &mut stale.luns)?;
+
+        let path = format!("pools/{}/stale-luns/release", pool.name);
+        stale
+            .releases()
+            .iter()
+            .try_for_each(|release| self.api.send::<Outcome>(&Method::POST, &path, release).map(drop))
+    }
+
+    /// Fences the maps of detached volumes. It waits for no request, because a request may be waiting for their I/O.
+    fn fence_maps(&self, pool: &PoolView, stale: &BTreeSet<u16>) -> CsiResult<()> {
+        let initiator = &self.node.initiator;
+        let mut stale_disks = Disk::of_target(&pool.target)?;
+        stale_disks.retain(|(lun, _)| stale.contains(lun));
+
+        for map in &Disk::all()? {
+            let Some(wwn) = map_wwn(map) else { continue };
+            let paths = map.paths()?;
+
+            // After a logout, a map has no path that would reveal its LUN.
+            let is_detached = stale_disks.iter().any(|(_, disk)| paths.contains(disk))
+                || paths.is_empty() && !is_fenced(map) && self.is_unmapped(pool, &wwn)?;
+
+            if is_detached {
+                tracing::warn!(device = map.path(), wwn, "failing all I/O to a volume that was detached");
+                let _devices = initiator.devices.write().unwrap_or_else(PoisonError::into_inner);
+                initiator.multipath.fence(&wwn)?;
+            }
         }
+        Ok(())
+    }
 
-        // A volume may be mapped again at any time, so nothing may be staged between the query and the release.
-        let Ok(_guard) = self.node.staging.try_write() else { return Ok(()) };
-        let Some(mut stale) = self.stale_luns(&path)? else { return Ok(()) };
+    /// Whether the pool has a volume with this WWN, and this node does not see it.
+    fn is_unmapped(&self, pool: &PoolView, wwn: &str) -> CsiResult<bool> {
+        let volumes = self.api.list::<VolumeView>(&format!("pools/{}/volumes", pool.name), "")?;
+        let Some(volume) = volumes.iter().find(|volume| volume.wwn == wwn) else { return Ok(false) };
 
-        // Removing a leftover disk would free its device number, to which a container's device file may still refer.
-        for (lun, disk) in Disk::of_target(&pool.target)? {
-            if stale.luns.remove(&lun) {
-                tracing::warn!(device = disk.path(), lun, "a detached volume still has a disk");
+        let name = format!("{}/{}", pool.name, volume.name);
+        Ok(self.host(pool)?.is_none_or(|host| !host.volumes.contains(&name)))
+    }
+
+    /// Removes the unused devices of stale LUNs, and retains in `luns` only those that may be reused.
+    ///
+    /// A device that is in use must stay, because another volume would get the device number that a container or a request refers to.
+    fn remove_devices(&self, target: &str, luns: &mut BTreeSet<u16>) -> CsiResult<()> {
+        let initiator = &self.node.initiator;
+        let mut guards = Vec::new();
+        luns.retain(|lun| self.node.lock_lun(target, *lun).map(|guard| guards.push(guard)).is_ok());
+
+        let _devices = initiator.devices.write().unwrap_or_else(PoisonError::into_inner);
+        let mut disks = Disk::of_target(target)?;
+        disks.retain(|(lun, _)| luns.contains(lun));
+
+        for (lun, disk) in &disks {
+            if is_in_use(disk)? {
+                tracing::warn!(device = disk.path(), lun, "a detached volume's disk is still in use");
+                luns.remove(lun);
+            } else {
+                disk.remove()?;
             }
         }
 
-        stale.releases().iter().try_for_each(|release| {
-            self.api.send::<Outcome>(&Method::POST, &format!("{path}/release"), release).map(drop)
-        })
+        for map in Disk::all()?.iter().filter(|disk| is_fenced(disk)) {
+            let Some(wwn) = map_wwn(map) else { continue };
+            if let Ok(_guard) = self.node.lock_wwn(&wwn)
+                && !is_in_use(map)?
+            {
+                initiator
+                    .multipath
+                    .remove(&wwn)
+                    .unwrap_or_else(warn("cannot remove a detached volume's map"));
+            }
+        }
+        Ok(())
     }
 }

@@ -12,19 +12,31 @@ use crate::sysfs::Disk;
 const EXIT_FAILURE: i32 = 1;
 
 /// `scsi_id` puts 3 before an NAA identifier.
+const WWID_PREFIX: &str = "3";
+const FENCED_NAME_PREFIX: &str = "plinth-detached-";
+
 fn wwid(wwn: &str) -> String {
-    format!("3{wwn}")
+    format!("{WWID_PREFIX}{wwn}")
+}
+
+/// The WWN of the LUNs that a disk combines, if it is a map.
+pub fn map_wwn(disk: &Disk) -> Option<String> {
+    Some(disk.mapper_uuid()?.strip_prefix("mpath-")?.strip_prefix(WWID_PREFIX)?.to_owned())
 }
 
 pub fn find_map(wwn: &str) -> CsiResult<Option<Disk>> {
-    let uuid = format!("mpath-{}", wwid(wwn));
-    Ok(Disk::all()?.into_iter().find(|disk| disk.mapper_uuid().as_ref() == Some(&uuid)))
+    Ok(Disk::all()?.into_iter().find(|disk| map_wwn(disk).as_deref() == Some(wwn)))
+}
+
+/// See [`Multipath::fence`].
+pub fn is_fenced(disk: &Disk) -> bool {
+    disk.mapper_name().is_ok_and(|name| name.starts_with(FENCED_NAME_PREFIX))
 }
 
 fn check_unmounted(disk: &Disk) -> CsiResult<()> {
     let Some(mount) = Mount::of_disk(disk)? else { return Ok(()) };
     Err(Status::failed_precondition(format!(
-        "{} from an earlier attachment of the volume is still mounted at {}; unmount it, or reboot the node",
+        "{} from an earlier attachment of the volume is still mounted at {}; delete all pods that use it on this node",
         disk.path(),
         mount.entry.at.display()
     )))
@@ -82,9 +94,24 @@ impl Multipath {
         self.host.run(&["multipathd", "resize", "map", &map.mapper_name()?])
     }
 
+    /// Makes a map fail all I/O for good, including what it has queued. It keeps its device number, to which a container may still refer.
+    pub fn fence(&self, wwn: &str) -> CsiResult<()> {
+        let Some(map) = find_map(wwn)? else { return Ok(()) };
+        let name = map.mapper_name()?;
+        self.host.run(&["dmsetup", "wipe_table", "--noflush", "--nolockfs", &name])?;
+
+        // multipathd reloads a map by its name, and ignores one that has no multipath table.
+        self.host.run(&["dmsetup", "rename", &name, &format!("{FENCED_NAME_PREFIX}{wwn}")])
+    }
+
+    /// Both commands retry, because udev opens the device briefly after an unmount.
     fn flush(&self, map: &Disk) -> CsiResult<()> {
-        // udev opens the device briefly after an unmount.
-        self.host.run(&["multipath", "-R", "5", "-f", &map.mapper_name()?])
+        let name = map.mapper_name()?;
+        if is_fenced(map) {
+            self.host.run(&["dmsetup", "remove", "--retry", &name])
+        } else {
+            self.host.run(&["multipath", "-R", "5", "-f", &name])
+        }
     }
 
     /// Removes a volume's map, if it has one.

@@ -1,11 +1,11 @@
 //! The node service. Staging mounts a volume's file system or device file once, and publishing binds that mount to a pod's path.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
 use base::lock;
-use pool_catalog::api::VolumeView;
+use pool_catalog::api::{PoolView, VolumeView};
 use tonic::Status;
 
 use crate::CsiResult;
@@ -15,7 +15,9 @@ use crate::contents::VolumeContents;
 use crate::file_system::{self, FileSystemFault};
 use crate::ids::{self, VolumeId, required};
 use crate::iscsi::Initiator;
-use crate::messages::{Empty, Expanded, NodeExpand, NodePublish, NodeStage, VolumePath, VolumeStats};
+use crate::messages::{
+    Empty, Expanded, NodeExpand, NodePublish, NodeStage, StringMap, VolumePath, VolumeStats,
+};
 use crate::mounts::{self, Mount};
 use crate::rest::PoolApi;
 use crate::staging::StagingDirectory;
@@ -25,15 +27,13 @@ use crate::volume_stats::volume_stats;
 pub struct NodeService {
     pub id: String,
     pub initiator_name: String,
-    /// Held shared while a volume is staged or unstaged, and exclusively during maintenance.
-    pub staging: RwLock<()>,
     pub initiator: Initiator,
     api: Option<Arc<PoolApi>>,
-    /// The volumes and paths with a request in progress. Kubernetes repeats a request that takes too long.
+    /// The volumes, paths, LUNs and WWNs with a request in progress. Kubernetes repeats a request that takes too long.
     busy: Mutex<BTreeSet<String>>,
 }
 
-struct RequestGuard<'a>(&'a NodeService, String);
+pub struct RequestGuard<'a>(&'a NodeService, String);
 
 impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
@@ -78,7 +78,6 @@ impl NodeService {
         Ok(NodeService {
             id: format!("{host}/{initiator_name}"),
             initiator_name,
-            staging: RwLock::default(),
             initiator,
             api,
             busy: Mutex::default(),
@@ -94,6 +93,19 @@ impl NodeService {
 
     fn lock_volume(&self, id: &str) -> CsiResult<RequestGuard<'_>> {
         self.lock_request(required("the volume ID", id)?)
+    }
+
+    pub fn lock_lun(&self, target: &str, lun: u16) -> CsiResult<RequestGuard<'_>> {
+        self.lock_request(&format!("LUN {lun} of {target}"))
+    }
+
+    pub fn lock_wwn(&self, wwn: &str) -> CsiResult<RequestGuard<'_>> {
+        self.lock_request(&format!("WWN {wwn}"))
+    }
+
+    /// Keeps maintenance from removing a disk or releasing its LUN before the disk is mounted.
+    fn lock_devices(&self, LunAddress { target, id, .. }: &LunAddress) -> CsiResult<[RequestGuard<'_>; 2]> {
+        Ok([self.lock_lun(target, id.lun)?, self.lock_wwn(&id.wwn)?])
     }
 
     /// Whether the pool confirms that a volume occupies no space, which saves reading all of it.
@@ -113,6 +125,22 @@ impl NodeService {
         }
     }
 
+    /// In a full pool, mkfs and e2fsck fail as if the volume were damaged.
+    fn with_pool_problems(&self, volume: &StagedVolume<'_>, status: Status) -> Status {
+        let Some(api) = &self.api else { return status };
+        match VolumeId::volume(volume.id).and_then(|id| api.get::<PoolView>(&format!("pools/{}", id.pool))) {
+            Ok(PoolView { name, problems, .. }) if !problems.is_empty() => Status::new(
+                status.code(),
+                format!(
+                    "pool {name} has a problem ({}), which may have caused this: {}",
+                    problems.join("; "),
+                    status.message()
+                ),
+            ),
+            _ => status,
+        }
+    }
+
     /// Whether `mount` is this volume in the requested mode.
     fn is_mount_of(&self, mount: &Mount, volume: &StagedVolume<'_>) -> CsiResult<bool> {
         Ok(mount.is_file_system() == volume.access.mount.is_some()
@@ -125,9 +153,12 @@ impl NodeService {
         let Some(options) = &access.mount else { return mounts::bind(&device, &directory.device_file()) };
 
         let read_only = address.read_only || access.is_read_only;
-        if !read_only {
-            let contents = VolumeContents { device: &device, wwn: &address.id.wwn };
-            file_system::prepare(&contents, &options.fs_type, || self.is_unallocated(volume))?;
+        let contents = VolumeContents { device: &device, wwn: &address.id.wwn };
+        if read_only {
+            file_system::expect_type(&contents, &options.fs_type)?;
+        } else {
+            file_system::prepare(&contents, &options.fs_type, || self.is_unallocated(volume))
+                .map_err(|status| self.with_pool_problems(volume, status))?;
         }
 
         file_system::mount(&device, directory.path, options, read_only)?;
@@ -153,6 +184,27 @@ impl NodeService {
         Ok(())
     }
 
+    /// Removes what a forced detach has left. kubelet does not unstage a volume that returns before it has noticed the detach.
+    fn tear_down_outdated(&self, volume: &StagedVolume<'_>) -> CsiResult<()> {
+        let StagedVolume { directory, address, .. } = volume;
+        let Some(mount) = directory.mount()? else { return Ok(()) };
+        if let Ok(disk) = mount.disk()
+            && !self.initiator.is_outdated(&disk, &address.id)?
+        {
+            return Ok(());
+        }
+
+        if let Some(published) = mount.published_copy()? {
+            return Err(Status::failed_precondition(format!(
+                "a disk from an earlier attachment of the volume is still mounted at {}; delete that pod",
+                published.entry.at.display()
+            )));
+        }
+
+        self.tear_down(directory)?;
+        directory.add_record(&address.id)
+    }
+
     pub fn stage(&self, request: &NodeStage) -> CsiResult {
         let _guard = self.lock_volume(&request.volume_id)?;
         let volume = StagedVolume {
@@ -162,7 +214,8 @@ impl NodeService {
             address: LunAddress::from_context(&request.publish_context)?,
         };
         let directory = &volume.directory;
-        let _staging = self.staging.read().unwrap_or_else(PoisonError::into_inner);
+        let _devices = self.lock_devices(&volume.address)?;
+        self.tear_down_outdated(&volume)?;
 
         if let Some(mount) = directory.mount()? {
             if !self.is_mount_of(&mount, &volume)? {
@@ -195,7 +248,6 @@ impl NodeService {
     pub fn unstage(&self, VolumePath { volume_id, path }: &VolumePath) -> CsiResult {
         let _guard = self.lock_volume(volume_id)?;
         let directory = staging_directory(path)?;
-        let _staging = self.staging.read().unwrap_or_else(PoisonError::into_inner);
 
         if let Some(staged) = directory.mount()?
             && let Some(published) = staged.published_copy()?
@@ -209,11 +261,14 @@ impl NodeService {
         self.tear_down(&directory).map(|()| Empty {})
     }
 
-    /// Checks and mounts a file system again if it has a fault. kubelet does not restage a volume for a pod that replaces another.
+    /// Mounts a volume again if its mount is outdated or has a fault. kubelet does not restage a volume for a pod that replaces another.
     fn recover(&self, volume: &StagedVolume<'_>) -> CsiResult<()> {
         let StagedVolume { directory, address, .. } = volume;
+        let _devices = self.lock_devices(address)?;
+        self.tear_down_outdated(volume)?;
+
         if let Some(mount) = directory.mount()? {
-            if !self.is_mount_of(&mount, volume)? {
+            if !mount.is_file_system() || !self.is_mount_of(&mount, volume)? {
                 return Ok(());
             }
 
@@ -231,10 +286,8 @@ impl NodeService {
         }
 
         // If the mount fails, the record makes the next request try again.
-        if directory.records()?.contains(&address.id)
-            && let Some(disk) = self.initiator.find(&address.id)?
-        {
-            self.mount(volume, &disk)?;
+        if directory.records()?.contains(&address.id) {
+            self.mount(volume, &self.initiator.attach(address, &StringMap::new())?)?;
         }
         Ok(())
     }
@@ -258,7 +311,7 @@ impl NodeService {
         }
 
         let published = Mount::at(target)?;
-        if published.is_none() && !is_block {
+        if published.is_none() {
             self.recover(&volume)?;
         }
 

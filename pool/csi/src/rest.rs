@@ -1,5 +1,6 @@
 //! The REST API, with its errors as gRPC statuses.
 
+use pool_catalog::api::StaleLuns;
 use pool_catalog::{ErrorKind, PoolError};
 use pool_client::rest::{Method, RestClient};
 use serde::Serialize;
@@ -49,5 +50,10 @@ impl PoolApi {
 
     pub fn list<T: DeserializeOwned>(&self, path: &str, search: &str) -> CsiResult<Vec<T>> {
         self.0.list(path, search).map_err(status)
+    }
+
+    pub fn stale_luns(&self, pool: &str, initiator: &str) -> CsiResult<Option<StaleLuns>> {
+        let matches = self.list::<StaleLuns>(&format!("pools/{pool}/stale-luns"), initiator)?;
+        Ok(matches.into_iter().find(|stale| stale.initiator == initiator))
     }
 }

@@ -6,6 +6,7 @@ use crate::CsiResult;
 use crate::file_system::FileSystemFault;
 use crate::messages::{VolumeCondition, VolumeStats, VolumeUsage};
 use crate::mounts::Mount;
+use crate::multipath::is_fenced;
 use crate::programs::file_error;
 use crate::sysfs::Disk;
 
@@ -15,8 +16,8 @@ const UNIT_INODES: i32 = 2;
 pub fn volume_stats(mount: &Mount) -> CsiResult<VolumeStats> {
     // kubelet ignores a reply without any usage.
     let size_only = |total| vec![VolumeUsage { total, unit: UNIT_BYTES, ..VolumeUsage::default() }];
-    let Ok(disk) = mount.disk() else {
-        let condition = VolumeCondition::of(&["the volume's disk has been removed from this node".into()]);
+    let Some(disk) = mount.disk().ok().filter(|disk| !is_fenced(disk)) else {
+        let condition = VolumeCondition::of(&["the volume has been detached from this node".into()]);
         return Ok(VolumeStats { usage: size_only(0), condition: Some(condition) });
     };
 

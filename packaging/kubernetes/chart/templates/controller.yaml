@@ -68,10 +68,13 @@ spec:
             {{- if .Values.perNodeChap }}
             - --chap-key-file=/api/chap-key
             {{- end }}
+            {{- if .Values.multipath }}
+            - --multipath
+            {{- end }}
             {{- if .Values.capacity }}
             - --topology
             {{- end }}
-          env: [{name: URLS, valueFrom: {secretKeyRef: {name: {{ .Values.secrets.controller }}, key: urls}}}]
+          env: [{name: URLS, valueFrom: {secretKeyRef: {name: {{ .Values.secrets.controller | quote }}, key: urls}}}]
           resources: {{ toJson .Values.controller.resources }}
           {{- include "plinth.probes" (dict "path" "/healthz" "port" 9808) | nindent 10 }}
           {{- include "plinth.unprivileged" . | nindent 10 }}
@@ -87,4 +90,4 @@ spec:
         {{- if .Values.healthMonitor }}
         {{- include "plinth.sidecar" (dict "values" .Values "name" "health-monitor" "port" 9813) | nindent 8 }}
         {{- end }}
-      volumes: [{name: socket, emptyDir: {}}, {name: api, secret: {secretName: {{ .Values.secrets.controller }}}}]
+      volumes: [{name: socket, emptyDir: {}}, {name: api, secret: {secretName: {{ .Values.secrets.controller | quote }}}}]

@@ -191,6 +191,36 @@ fn aborted_mount_is_reported_and_replaced_once_its_pods_have_gone_needs_root() {
 }
 
 #[test]
+fn outdated_mount_is_replaced_once_its_pods_have_gone_needs_root() {
+    let driver = Driver::start();
+    let id = new_volume(&driver, "v");
+    let mut volume = Attached::new(&driver, &id, READ_WRITE_ONCE);
+    volume.stage(&driver).unwrap();
+    let path = volume.publish(&driver, "old", false).unwrap();
+    sh(&format!("echo synced >{path}/file; sync -f {path}"));
+
+    driver.detach(&id, NODE);
+    volume.stage.publish_context = driver.attach(&id, NODE, capability(false, READ_WRITE_ONCE)).unwrap();
+    assert_eq!(volume.publish(&driver, "new", false), Err(FAILED_PRECONDITION));
+
+    volume.unpublish(&driver, "old");
+    let path = volume.publish(&driver, "new", false).unwrap();
+    sh(&format!("grep synced {path}/file; dd if={path}/file of={path}/copy conv=fsync"));
+
+    volume.unpublish(&driver, "new");
+    volume.detach(&driver);
+}
+
+#[test]
+fn blank_read_only_volume_is_refused_needs_root() {
+    let driver = Driver::start();
+    let volume = Attached::new(&driver, &new_volume(&driver, "v"), READ_ONLY_MANY);
+
+    assert_eq!(volume.stage(&driver), Err(FAILED_PRECONDITION));
+    volume.detach(&driver);
+}
+
+#[test]
 fn snapshot_of_a_mounted_file_system_is_readable_as_read_only_many_needs_root() {
     let driver = Driver::start();
     let id = new_volume(&driver, "v");
