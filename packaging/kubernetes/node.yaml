@@ -28,7 +28,7 @@ spec:
             - --topology
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: URLS, valueFrom: {secretKeyRef: {name: plinth-node-api, key: urls}}}
+            - {name: URLS, valueFrom: {secretKeyRef: {name: "plinth-node-api", key: urls}}}
           resources: {"requests":{"cpu":"10m","memory":"64Mi"}}
           startupProbe: {httpGet: {path: /healthz, port: 9808}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 60}
           livenessProbe: {httpGet: {path: /healthz, port: 9808}, periodSeconds: 20, timeoutSeconds: 10, failureThreshold: 5}
@@ -58,7 +58,7 @@ spec:
         - {name: dev, hostPath: {path: /dev, type: Directory}}
         - {name: sys, hostPath: {path: /sys, type: Directory}}
         - {name: iscsi, hostPath: {path: /etc/iscsi, type: Directory}}
-        - {name: api, secret: {secretName: plinth-node-api}}
+        - {name: api, secret: {secretName: "plinth-node-api"}}
 ---
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver

@@ -3,7 +3,7 @@
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
-  name: plinth
+  name: "plinth"
 provisioner: csi.plinth.dev
 allowVolumeExpansion: true
 reclaimPolicy: Delete
@@ -12,7 +12,7 @@ mountOptions: ["discard"]
 parameters:
   pool: "tank"
   csi.storage.k8s.io/fstype: ext4
-  csi.storage.k8s.io/controller-publish-secret-name: plinth-chap
+  csi.storage.k8s.io/controller-publish-secret-name: "plinth-chap"
   csi.storage.k8s.io/controller-publish-secret-namespace: "plinth"
-  csi.storage.k8s.io/node-stage-secret-name: plinth-chap
+  csi.storage.k8s.io/node-stage-secret-name: "plinth-chap"
   csi.storage.k8s.io/node-stage-secret-namespace: "plinth"

@@ -38,7 +38,7 @@ spec:
             {{- end }}
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: URLS, valueFrom: {secretKeyRef: {name: {{ .Values.secrets.node }}, key: urls}}}
+            - {name: URLS, valueFrom: {secretKeyRef: {name: {{ .Values.secrets.node | quote }}, key: urls}}}
           resources: {{ toJson .Values.node.resources }}
           {{- include "plinth.probes" (dict "path" "/healthz" "port" 9808) | nindent 10 }}
           securityContext: {privileged: true}
@@ -66,4 +66,4 @@ spec:
         - {name: dev, hostPath: {path: /dev, type: Directory}}
         - {name: sys, hostPath: {path: /sys, type: Directory}}
         - {name: iscsi, hostPath: {path: /etc/iscsi, type: Directory}}
-        - {name: api, secret: {secretName: {{ .Values.secrets.node }}}}
+        - {name: api, secret: {secretName: {{ .Values.secrets.node | quote }}}}

@@ -3,7 +3,7 @@
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
-  name: {{ .name }}
+  name: {{ .name | quote }}
   {{- if .isDefault }}
   annotations: {storageclass.kubernetes.io/is-default-class: "true"}
   {{- end }}
@@ -18,8 +18,8 @@ parameters:
   {{ $name }}: {{ int64 $limit | quote }}
   {{- end }}
   csi.storage.k8s.io/fstype: {{ .fsType | default "ext4" }}
-  csi.storage.k8s.io/controller-publish-secret-name: {{ $.Values.secrets.chap }}
+  csi.storage.k8s.io/controller-publish-secret-name: {{ $.Values.secrets.chap | quote }}
   csi.storage.k8s.io/controller-publish-secret-namespace: {{ $.Release.Namespace | quote }}
-  csi.storage.k8s.io/node-stage-secret-name: {{ $.Values.secrets.chap }}
+  csi.storage.k8s.io/node-stage-secret-name: {{ $.Values.secrets.chap | quote }}
   csi.storage.k8s.io/node-stage-secret-namespace: {{ $.Release.Namespace | quote }}
 {{- end }}
