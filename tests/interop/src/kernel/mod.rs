@@ -5,6 +5,7 @@
 //! `tests/interop/guest`.
 
 mod cpio;
+mod csi;
 pub mod guest;
 pub mod image;
 pub mod lio;
@@ -46,5 +47,6 @@ pub fn register(suite: &mut Suite<'_>, target: Implementation) {
         add("qemu_watchdog_resets_a_frozen_node", scenarios::ScenarioEnv::watchdog);
         add("qemu_kernel_data_path_survives_restarts_of_both_sides", scenarios::ScenarioEnv::data_path);
         round.add("qemu_ublk_devices_survive_daemon_crashes", scenarios::ublk).timeout(LONG_TIMEOUT);
+        round.add("qemu_csi_multipath_survives_outages_and_forced_detaches", csi::run).timeout(LONG_TIMEOUT);
     }
 }
