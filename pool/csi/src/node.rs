@@ -125,7 +125,7 @@ impl NodeService {
         }
     }
 
-    /// In a full pool, mkfs and e2fsck fail as if the volume were damaged.
+    /// In a full pool, mkfs, e2fsck and mount fail as if the volume were damaged.
     fn with_pool_problems(&self, volume: &StagedVolume<'_>, status: Status) -> Status {
         let Some(api) = &self.api else { return status };
         match VolumeId::volume(volume.id).and_then(|id| api.get::<PoolView>(&format!("pools/{}", id.pool))) {
@@ -154,14 +154,15 @@ impl NodeService {
 
         let read_only = address.read_only || access.is_read_only;
         let contents = VolumeContents { device: &device, wwn: &address.id.wwn };
-        if read_only {
-            file_system::expect_type(&contents, &options.fs_type)?;
+        let prepared = if read_only {
+            file_system::expect_type(&contents, &options.fs_type)
         } else {
             file_system::prepare(&contents, &options.fs_type, || self.is_unallocated(volume))
-                .map_err(|status| self.with_pool_problems(volume, status))?;
-        }
+        };
 
-        file_system::mount(&device, directory.path, options, read_only)?;
+        prepared
+            .and_then(|()| file_system::mount(&device, directory.path, options, read_only))
+            .map_err(|status| self.with_pool_problems(volume, status))?;
         grow_if_writable(directory)
     }
 
