@@ -378,6 +378,9 @@ fn invalid_setup_is_rejected_before_any_step() {
     let mut foreign = SimulatedHosts::with([EMPTY; 2]);
     foreign.0[0].files.insert(DRBD_CONF.into(), "global { }".into());
 
+    let mut old_witness = SimulatedHosts::with([EMPTY; 2]);
+    old_witness.0[2].keys.insert("/etc/cluster/keys/san".into(), vec![1; 32]);
+
     let created = SimulatedHosts::after([EMPTY; 2], "");
     for (hosts, more, expected) in [
         (&fresh, "--name a/b", "--name"),
@@ -389,6 +392,7 @@ fn invalid_setup_is_rejected_before_any_step() {
         (&fresh, "--iqn iqn.a\"b", "--iqn"),
         (&address_taken, "", "10.0.0.2 already has the address"),
         (&foreign, "", "must contain the line"),
+        (&old_witness, "--witness san1", "stop plinthd there, and delete /etc/cluster/keys/san"),
         (&created, "--address 10.0.0.6", "different addresses"),
         (&created, "--peer-disk /dev/sdc", "other hosts or disks"),
         (&created, "--witness san1", "does not use this witness or quorum disk"),

@@ -4,7 +4,7 @@ use ha_admin::files::Installation;
 use ha_admin::new_cluster::{ClusterSpec, NodeSpec, Tiebreaker};
 use ha_conf::ClusterConf;
 use ha_engine::KEY_PATH;
-use ha_engine::witness::KEYS_DIR;
+use ha_engine::witness::{KEYS_DIR, STATE_DIR};
 
 use super::planner::{Node, Planner};
 use crate::facts::{CLUSTER_CONF, EMPTY_TARGETS_CONF, TARGETS_CONF, fingerprint_or_key};
@@ -164,7 +164,8 @@ impl Planner<'_> {
         match facts.keys.get(&path) {
             Some(known) if *known == fingerprint_or_key(key.to_vec(), false) => {}
             Some(_) => bail!(
-                "{} is already the witness for another cluster named {cluster} ({path}); choose a different name",
+                "{} is already the witness for another cluster named {cluster}. If that cluster no longer exists, stop plinthd there, and \
+                 delete {path} and that cluster's files in {STATE_DIR}. Otherwise, use another witness",
                 host.name
             ),
             None => {
