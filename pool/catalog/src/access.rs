@@ -72,9 +72,15 @@ impl Planner<'_> {
         if let Some(prefix) = &scope.prefix {
             names::check("prefix", prefix)?;
         }
-        if scope.is_superuser && (token.role != Role::Admin || !scope.is_unrestricted()) {
-            return Err(ErrorKind::Invalid
-                .error("a superuser token needs the role admin, and cannot be limited to a pool or prefix"));
+        if scope.is_superuser && (token.role != Role::Admin || scope.prefix.is_some()) {
+            return Err(
+                ErrorKind::Invalid.error("a superuser token needs the role admin, and cannot have a prefix")
+            );
+        }
+        if scope.is_superuser && !scope.is_cluster_wide {
+            return Err(ErrorKind::Refused.error(format!(
+                "token {name} cannot be a superuser, because it is limited to a pool; create a new token for the whole cluster"
+            )));
         }
 
         let old_scope = catalog.token_scopes.get(name).cloned().unwrap_or_default();
@@ -92,7 +98,10 @@ impl Planner<'_> {
             }
         } else {
             if scope.expires.is_some_and(|expires| expires <= self.context.now) {
-                return Err(ErrorKind::Invalid.error(format!("token {name} would expire in the past")));
+                return Err(ErrorKind::Refused.error(format!(
+                    "token {name} would already have expired; the pool's clock is at Unix time {}",
+                    self.context.now
+                )));
             }
 
             check_limit(catalog.tokens.len() + 1, SCHEDULES_MAX, "tokens")?;

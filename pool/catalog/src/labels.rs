@@ -8,11 +8,11 @@ use crate::{ErrorKind, PoolResult, Volume};
 
 const LABELS_MAX: usize = 16;
 /// Enough for the name of a Kubernetes object.
-const VALUE_BYTES_MAX: usize = 253;
+const VALUE_CHARS_MAX: usize = 253;
 /// With this limit, the labels of all volumes fill at most half of the catalog.
 const TOTAL_BYTES_MAX: usize = 1024;
 
-fn check_key(key: &str) -> PoolResult {
+pub(crate) fn check_key(key: &str) -> PoolResult {
     if is_word(key, NAME_BYTES_MAX, "._/-") {
         return Ok(());
     }
@@ -26,9 +26,9 @@ pub(crate) fn check(labels: &BTreeMap<String, String>) -> PoolResult {
     for (key, value) in labels {
         check_key(key)?;
 
-        if value.len() > VALUE_BYTES_MAX || base::text::escape_unprintable(value) != *value {
+        if value.chars().count() > VALUE_CHARS_MAX || base::text::escape_unprintable(value) != *value {
             return Err(ErrorKind::Invalid.error(format!(
-                "invalid value of label {key}: expected up to {VALUE_BYTES_MAX} bytes of printable text"
+                "invalid value of label {key}: expected up to {VALUE_CHARS_MAX} printable characters"
             )));
         }
     }

@@ -57,5 +57,9 @@ pub const AUDIT_ENTRIES_MAX: usize = 1000;
 pub const SIZE_STEP_BYTES: u64 = 1 << 20;
 /// The maximum size of a volume.
 pub const VOLUME_BYTES_MAX: u64 = 1 << 50;
+/// The longest interval of a schedule or mirror.
+pub const INTERVAL_SECONDS_MAX: u64 = 366 * 86_400;
+/// Starts a tag that the volume group of every pool has.
+pub const BLOCK_SIZE_TAG: &str = "plinth.block_size=";
 /// The highest LUN that Windows can use.
 pub const PORTABLE_LUN_MAX: u16 = 254;

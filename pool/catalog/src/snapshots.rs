@@ -8,13 +8,16 @@ use crate::api::{NewSnapshot, ScheduleSettings, SnapshotName};
 use crate::error::check_limit;
 use crate::transaction::Planner;
 use crate::{
-    Change, ErrorKind, PoolResult, SCHEDULES_MAX, SNAPSHOT_GROUP_MAX, SNAPSHOTS_MAX, Schedule, Snapshot,
-    Volume, names,
+    Change, ErrorKind, INTERVAL_SECONDS_MAX, PoolResult, SCHEDULES_MAX, SNAPSHOT_GROUP_MAX, SNAPSHOTS_MAX,
+    Schedule, Snapshot, Volume, names,
 };
 
 /// Leaves space for the time in the names of a schedule's snapshots.
 const SCHEDULE_NAME_BYTES_MAX: usize = 40;
-pub(crate) const INTERVAL_SECONDS_MAX: u64 = 366 * 86_400;
+
+pub(crate) fn check_schedule_name(name: &str) -> PoolResult {
+    names::check_with_limit("schedule", name, SCHEDULE_NAME_BYTES_MAX)
+}
 
 impl Schedule {
     /// When the next run is due.
@@ -132,7 +135,7 @@ impl Planner<'_> {
 
     pub fn set_schedule(&mut self, name: &str, settings: &ScheduleSettings) -> PoolResult {
         let &ScheduleSettings { every_seconds, keep, .. } = settings;
-        names::check_with_limit("schedule", name, SCHEDULE_NAME_BYTES_MAX)?;
+        check_schedule_name(name)?;
         if !(1..=INTERVAL_SECONDS_MAX).contains(&every_seconds) {
             return Err(ErrorKind::Invalid
                 .error(format!("invalid interval of {every_seconds} s: expected 1 s to 366 days")));

@@ -158,6 +158,7 @@ impl Planner<'_> {
         }
 
         for (key, value) in update.labels.clone() {
+            labels::check_key(&key)?;
             match value {
                 Some(value) => volume.extras.labels.insert(key, value),
                 None => volume.extras.labels.remove(&key),

@@ -126,6 +126,6 @@ pub enum MirrorTask {
     Sync(MirrorSync),
     Test(MirrorTest),
     Promote(MirrorPromotion),
-    Failback(MirrorFailback),
+    Failback(MirrorLink),
     Delete,
 }

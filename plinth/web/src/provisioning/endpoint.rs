@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::access::Access;
+use super::integers;
 use crate::routes::AppState;
 
 /// Why a call has failed.
@@ -145,7 +146,8 @@ impl Endpoint {
         R: Serialize + JsonSchema + 'static,
         E: Into<CallError> + 'static,
     {
-        let handler = Box::new(move |call: &Call, body| {
+        let handler = Box::new(move |call: &Call, mut body| {
+            integers::normalize(&mut body);
             let body = serde_json::from_value(body)
                 .map_err(|e| ErrorKind::Invalid.error(format!("invalid request body: {e}")))?;
             let reply = handler(call, body).map_err(Into::into)?;

@@ -96,12 +96,15 @@ impl Call {
 
     /// Runs a short task on the pool in the path.
     pub fn run_on_pool<R: DeserializeOwned>(&self, task: PoolTask) -> CallResult<R> {
+        task.check()?;
         self.run(TaskAction::Pool(self.existing_pool()?, task))
     }
 
     /// Starts a job, or performs its dry run. The title is `verb` and the object's name.
     pub fn start(&self, verb: &str, pool: String, task: PoolTask) -> CallResult<Job> {
         names::check_pool(&pool)?;
+        task.check()?;
+
         let title = match self.optional("mirror") {
             Some(mirror) => format!("{verb} mirror {pool}/{mirror}"),
             None => format!("{verb} pool {pool}"),
@@ -118,7 +121,6 @@ impl Call {
 
     /// Like [`Self::start`], for a procedure.
     pub fn start_procedure(&self, verb: &str, pool: String, procedure: PoolProcedure) -> CallResult<Job> {
-        procedure.check()?;
         self.start(verb, pool, PoolTask::Procedure(Box::new(procedure)))
     }
 }

@@ -6,6 +6,7 @@ mod administration;
 mod endpoint;
 mod health;
 mod helper;
+mod integers;
 mod jobs;
 mod openapi;
 mod table;

@@ -1,15 +1,17 @@
 //! Generates the OpenAPI document.
 
 use pool_catalog::PoolError;
-use pool_catalog::api::PAGE_ITEMS_MAX;
+use pool_catalog::api::{PAGE_ITEMS_MAX, patterns};
 use pool_catalog::names::NAME_PATTERN;
 use pool_client::procedures::Failure;
 use schemars::Schema;
 use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
 use serde_json::{Value, json};
 
 use super::access::Access;
-use super::endpoint::{Endpoint, Parameter, ParameterKind};
+use super::endpoint::{Endpoint, Method, Parameter, ParameterKind};
+use super::integers;
 use crate::api::PREFIX;
 
 const ERRORS: [(&str, &str); 7] = [
@@ -33,9 +35,18 @@ fn parameter_schema(kind: ParameterKind) -> Value {
     }
 }
 
+fn path_schema(method: Method, name: &str) -> Value {
+    match (method, name) {
+        (_, "pool") => json!({ "type": "string", "pattern": patterns::POOL, "not": { "const": "all" } }),
+        // Deleting a schedule with a longer name succeeds, because it does not exist.
+        (Method::Put, "schedule") => json!({ "type": "string", "pattern": patterns::SCHEDULE }),
+        _ => parameter_schema(ParameterKind::Name),
+    }
+}
+
 fn parameters(endpoint: &Endpoint) -> Vec<Value> {
     let names = endpoint.path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
-    let path = names.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": parameter_schema(ParameterKind::Name) }));
+    let path = names.map(|name| json!({ "name": name, "in": "path", "required": true, "schema": path_schema(endpoint.method, name) }));
     let query = |&Parameter { name, kind, description }| json!({ "name": name, "in": "query", "description": description, "schema": parameter_schema(kind) });
     path.chain(endpoint.parameters.iter().map(query)).collect()
 }
@@ -64,6 +75,7 @@ fn throttled() -> Value {
 pub fn document(endpoints: &[Endpoint]) -> Value {
     let mut generator = SchemaSettings::draft2020_12()
         .with(|s| s.definitions_path = "/components/schemas".into())
+        .with_transform(RecursiveTransform(integers::add_maximum))
         .into_generator();
     let content = |schema: Schema| json!({ "application/json": { "schema": schema } });
     let mut paths = json!({});

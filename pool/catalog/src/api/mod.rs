@@ -1,6 +1,7 @@
 //! The requests and replies that the commands, the REST API and the nodes exchange as JSON.
 
 mod audit;
+pub mod patterns;
 mod requests;
 pub mod typed;
 mod views;

@@ -7,9 +7,10 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::patterns;
 use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
-use crate::{Host, Limits, Role, Secret, Token, TokenScope};
+use crate::{Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, VOLUME_BYTES_MAX};
 
 /// The maximum and default number of items on a page.
 pub const PAGE_ITEMS_MAX: u32 = 1000;
@@ -315,11 +316,16 @@ pub struct AccessRecords {
 /// A volume to create. It needs a size, a source or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("anyOf" = [
+    { "required": ["size_bytes"], "properties": { "size_bytes": { "type": "integer" } } },
+    { "required": ["source"], "properties": { "source": { "type": "string" } } },
+]))]
 pub struct NewVolume {
     /// Its name.
     #[schemars(pattern(NAME_PATTERN))]
     pub name: String,
-    /// Its size, which is rounded up to whole MiB.
+    /// Its size, which is rounded up to whole MiB. A clone cannot be smaller than its source.
+    #[schemars(range(min = 1, max = VOLUME_BYTES_MAX))]
     pub size_bytes: Option<u64>,
     /// What to clone, as `VOLUME` or `VOLUME@SNAPSHOT`.
     pub source: Option<String>,
@@ -334,6 +340,8 @@ pub struct NewVolume {
     pub reserved: bool,
     /// Its labels. A clone does not inherit any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("propertyNames" = { "pattern": patterns::LABEL_KEY }))]
+    #[schemars(extend("additionalProperties" = { "type": "string", "pattern": patterns::LABEL_VALUE }))]
     pub labels: BTreeMap<String, String>,
     /// Whether it reports a write cache. By default, it does if the pool's disks have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -348,6 +356,7 @@ pub struct NewVolume {
 #[serde(deny_unknown_fields)]
 pub struct VolumeUpdate {
     /// The new size. A volume cannot shrink.
+    #[schemars(range(min = 1, max = VOLUME_BYTES_MAX))]
     pub size_bytes: Option<u64>,
     /// The limit on reads and writes per second, or 0 for none.
     pub iops: Option<u64>,
@@ -358,6 +367,8 @@ pub struct VolumeUpdate {
     pub reserved: Option<bool>,
     /// Labels to set. Null removes a label.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("propertyNames" = { "pattern": patterns::LABEL_KEY }))]
+    #[schemars(extend("additionalProperties" = { "type": ["string", "null"], "pattern": patterns::LABEL_VALUE }))]
     pub labels: BTreeMap<String, Option<String>>,
     /// Whether it reports a write cache. This can change only while it is not mapped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -402,6 +413,7 @@ pub struct MapOptions {
 #[serde(deny_unknown_fields)]
 pub struct LunRelease {
     /// The initiator's iSCSI name.
+    #[schemars(pattern(patterns::ISCSI_NAME))]
     pub initiator: String,
     /// The LUNs. Those that are not stale are unaffected.
     #[schemars(with = "Vec<u16>")]
@@ -418,6 +430,7 @@ pub struct NewSnapshot {
     #[schemars(pattern(NAME_PATTERN))]
     pub name: String,
     /// The volumes.
+    #[schemars(length(min = 1))]
     pub volumes: Vec<String>,
 }
 
@@ -426,9 +439,10 @@ pub struct NewSnapshot {
 #[serde(deny_unknown_fields)]
 pub struct ScheduleSettings {
     /// The volumes, whose snapshots are taken at one instant.
+    #[schemars(length(min = 1))]
     pub volumes: Vec<String>,
     /// The interval.
-    #[schemars(range(min = 1))]
+    #[schemars(range(min = 1, max = INTERVAL_SECONDS_MAX))]
     pub every_seconds: u64,
     /// How many snapshots of each volume are retained.
     #[schemars(range(min = 1))]
@@ -443,38 +457,53 @@ pub struct NewHost {
     #[schemars(pattern(NAME_PATTERN))]
     pub name: String,
     /// Its iSCSI names.
+    #[schemars(length(min = 1), inner(pattern(patterns::ISCSI_NAME)))]
     pub initiators: Vec<String>,
     /// Its groups.
     #[serde(default)]
+    #[schemars(inner(pattern(NAME_PATTERN)))]
     pub groups: Vec<String>,
     /// Require CHAP with a generated secret.
     #[serde(default)]
     pub chap: bool,
     /// Require CHAP with this secret.
+    #[schemars(with = "Option<String>", pattern(patterns::CHAP_SECRET))]
     pub secret: Option<Secret>,
 }
 
 /// Changes to a host. Omitted fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[schemars(extend("anyOf" = [
+    { "properties": { "secret": { "type": "null" } } },
+    { "properties": { "chap": { "enum": [true, null] } } },
+]))]
 pub struct HostUpdate {
     /// iSCSI names to add.
+    #[schemars(inner(pattern(patterns::ISCSI_NAME)))]
     pub add_initiators: Vec<String>,
-    /// iSCSI names to remove. Their sessions end.
+    /// iSCSI names to remove. Their sessions end. The host must keep at least one.
+    #[schemars(inner(pattern(patterns::ISCSI_NAME)))]
     pub remove_initiators: Vec<String>,
     /// Groups to join.
+    #[schemars(inner(pattern(NAME_PATTERN)))]
     pub add_groups: Vec<String>,
     /// Groups to leave.
     pub remove_groups: Vec<String>,
     /// True generates a new secret, and false turns CHAP off. Existing sessions continue.
     pub chap: Option<bool>,
     /// The new secret, instead of a generated one.
+    #[schemars(with = "Option<String>", pattern(patterns::CHAP_SECRET))]
     pub secret: Option<Secret>,
 }
 
 /// An API token to create.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("anyOf" = [
+    { "properties": { "superuser": { "const": false } } },
+    { "properties": { "role": { "const": "admin" }, "prefix": { "type": "null" } } },
+]))]
 pub struct NewToken {
     /// Its name.
     #[schemars(pattern(NAME_PATTERN))]

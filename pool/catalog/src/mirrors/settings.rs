@@ -8,14 +8,11 @@ use std::str::FromStr;
 use base::Entropy;
 use serde::{Deserialize, Serialize};
 
-use crate::snapshots::INTERVAL_SECONDS_MAX;
-use crate::{ErrorKind, PoolError, PoolResult, Secret, names};
+use crate::{ErrorKind, INTERVAL_SECONDS_MAX, PoolError, PoolResult, Secret, names};
 
 /// The TCP port on which a destination listens.
 pub const DEFAULT_PORT: u16 = 5408;
 const KEY_PREFIX: &str = "plinth-mirror-1-";
-/// A batch must arrive before the receiver times out.
-const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 const HISTORY_MAX: u64 = 1000;
 
 /// Generates a key.
@@ -118,6 +115,31 @@ fn check_range(what: &str, value: u64, range: RangeInclusive<u64>) -> PoolResult
     Err(ErrorKind::Invalid.error(format!("invalid {what}: expected {min} to {max}, but found {value}")))
 }
 
+impl OutgoingSettings {
+    /// The limits on network traffic, other than none. A batch must arrive before the receiver times out.
+    pub const BYTES_PER_SECOND: RangeInclusive<u64> = 16 << 10..=1 << 40;
+    /// The highest target age.
+    pub const MAX_AGE_SECONDS_MAX: u64 = 3 * INTERVAL_SECONDS_MAX;
+
+    /// Checks the interval between copies.
+    pub fn check_interval(seconds: u64) -> PoolResult {
+        check_range("seconds between copies", seconds, 1..=INTERVAL_SECONDS_MAX)
+    }
+
+    /// Checks the limit on network traffic.
+    pub fn check_bandwidth(bytes_per_second: u64) -> PoolResult {
+        match bytes_per_second {
+            0 => Ok(()),
+            limit => check_range("bytes per second", limit, Self::BYTES_PER_SECOND),
+        }
+    }
+
+    /// Checks the target age of a mirror whose interval is valid.
+    pub fn check_max_age(seconds: u64, every_seconds: u64) -> PoolResult {
+        check_range("target age in seconds", seconds, every_seconds + 1..=Self::MAX_AGE_SECONDS_MAX)
+    }
+}
+
 impl MirrorSettings {
     /// Checks the settings, and returns the target age if they determine it.
     pub(super) fn check(&self) -> PoolResult<Option<u64>> {
@@ -129,15 +151,11 @@ impl MirrorSettings {
                 bytes_per_second,
             }) => {
                 url.to_string().parse::<MirrorUrl>()?;
-                check_range("seconds between copies", *every_seconds, 1..=INTERVAL_SECONDS_MAX)?;
-
-                if *bytes_per_second != 0 {
-                    check_range("bytes per second", *bytes_per_second, BYTES_PER_SECOND_MIN..=1 << 40)?;
-                }
+                OutgoingSettings::check_interval(*every_seconds)?;
+                OutgoingSettings::check_bandwidth(*bytes_per_second)?;
 
                 let max_age = max_age_seconds.unwrap_or((3 * every_seconds).max(60));
-                check_range("target age in seconds", max_age, every_seconds + 1..=3 * INTERVAL_SECONDS_MAX)
-                    .map(|()| Some(max_age))
+                OutgoingSettings::check_max_age(max_age, *every_seconds).map(|()| Some(max_age))
             }
             MirrorSettings::Incoming(IncomingSettings { listen, prefix, keep, keep_every_seconds }) => {
                 check_range("port", listen.port().into(), 1..=u16::MAX.into())?;

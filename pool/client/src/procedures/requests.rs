@@ -2,20 +2,25 @@
 
 use std::net::SocketAddr;
 
+use pool_catalog::api::patterns;
+use pool_catalog::mirrors::{MirrorUrl, OutgoingSettings, key_bytes};
 use pool_catalog::names::NAME_PATTERN;
-use pool_catalog::{ErrorKind, PoolResult, Secret, names};
+use pool_catalog::{ErrorKind, INTERVAL_SECONDS_MAX, PoolResult, Secret, names};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::PoolProcedure;
+use super::{MirrorTask, PoolProcedure, PoolTask};
 use crate::operations::{DISKS_MAX, LATEST_FORMAT};
+
+/// What cluster.conf accepts.
+const TOKEN_MS_MAX: u32 = i32::MAX as u32;
 
 /// A new pool.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewPool {
     /// Its name.
-    #[schemars(pattern("^[a-z][a-z0-9-]{0,14}$"))]
+    #[schemars(pattern(patterns::POOL), extend("not" = { "const": "all" }))]
     pub name: String,
     /// Its disks on the node that receives the request.
     #[schemars(length(min = 1, max = DISKS_MAX))]
@@ -24,6 +29,7 @@ pub struct NewPool {
     #[serde(default)]
     pub overwrite: bool,
     /// The name of its iSCSI target, instead of a generated one.
+    #[schemars(pattern(patterns::ISCSI_NAME))]
     pub iqn: Option<String>,
     /// The format of its disks, instead of the latest one that its nodes read.
     #[schemars(range(min = 1, max = LATEST_FORMAT))]
@@ -35,6 +41,29 @@ pub struct NewPool {
 /// Where a pool fails over to. It needs either `peer` and `peer_disks`, or `shared`.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("oneOf" = [
+    {
+        "title": "Replicated",
+        "required": ["peer", "peer_disks"],
+        "properties": { "peer": { "type": "string" }, "peer_disks": { "minItems": 1 }, "shared": { "const": false } },
+        "anyOf": [
+            { "properties": { "witness": { "type": "null" } } },
+            { "properties": { "quorum_disk": { "type": "null" } } },
+        ],
+    },
+    {
+        "title": "Shared",
+        "required": ["shared"],
+        "properties": {
+            "shared": { "const": true },
+            "peer": { "type": "null" },
+            "peer_disks": { "maxItems": 0 },
+            "witness": { "type": "null" },
+            "quorum_disk": { "type": "null" },
+            "token_ms": { "type": "null" },
+        },
+    },
+]))]
 pub struct Failover {
     /// The floating addresses for initiators, as IP or IP/PREFIX. No host may have them yet.
     #[schemars(length(min = 1))]
@@ -54,7 +83,7 @@ pub struct Failover {
     /// The node on which a new pool starts if both are available.
     pub prefer: Option<String>,
     /// Milliseconds of silence after which a node of a new cluster is declared dead. The default is 500.
-    #[schemars(range(max = u32::MAX))]
+    #[schemars(range(min = 1, max = TOKEN_MS_MAX))]
     pub token_ms: Option<u32>,
 }
 
@@ -63,6 +92,7 @@ pub struct Failover {
 #[serde(deny_unknown_fields)]
 pub struct NewPeer {
     /// The peer and the floating addresses.
+    #[schemars(extend("required" = ["peer"], "properties" = { "peer": { "type": "string" } }))]
     pub failover: Failover,
     /// Destroy existing data on the peer's disks.
     #[serde(default)]
@@ -145,10 +175,11 @@ pub struct OldAddress {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoolImport {
-    /// Its disks. By default, the kernel's unused disks are examined.
+    /// Its disks. By default, all unused disks that the node lists are examined.
     #[serde(default)]
     pub disks: Vec<String>,
     /// The name of its iSCSI target, instead of its previous one.
+    #[schemars(pattern(patterns::ISCSI_NAME))]
     pub iqn: Option<String>,
     /// Import one copy of a replicated pool, whose other node will never serve it again.
     #[serde(default)]
@@ -166,11 +197,14 @@ pub struct MissingDisk {
 /// The settings of a pool's checksums.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("anyOf" = [
+    { "properties": { "enabled": { "const": true } } },
+    { "properties": { "scrub_every_seconds": { "type": "null" } } },
+]))]
 pub struct IntegritySettings {
     /// False deletes the checksums.
     pub enabled: bool,
     /// With `enabled`: the time between scrubs, or 0 for never. By default, it stays as it is.
-    #[schemars(range(max = u32::MAX))]
     pub scrub_every_seconds: Option<u32>,
 }
 
@@ -182,11 +216,13 @@ pub struct MirrorDestination {
     #[schemars(range(min = 1, max = 1000))]
     pub keep: Option<u32>,
     /// The minimum time between the retained copies; initially an hour.
-    #[schemars(range(min = 1))]
+    #[schemars(range(min = 1, max = INTERVAL_SECONDS_MAX))]
     pub keep_every_seconds: Option<u64>,
     /// What to put before the names of the volumes.
+    #[schemars(pattern(patterns::MIRROR_PREFIX))]
     pub prefix: Option<String>,
     /// IP:PORT; initially port 5408 of all addresses.
+    #[schemars(pattern(patterns::socket_address()))]
     pub listen: Option<SocketAddr>,
     /// Replace the key. The old one stops working immediately.
     #[serde(default)]
@@ -200,33 +236,30 @@ pub struct MirrorSource {
     /// The volumes, which are copied as one consistent group.
     #[schemars(length(min = 1), inner(pattern(NAME_PATTERN)))]
     pub volumes: Vec<String>,
-    /// The destination, as `plinth://HOST[:PORT]/POOL`. A new mirror needs it.
-    pub url: Option<String>,
-    /// The key that the destination has returned. A new mirror needs it.
-    pub key: Option<Secret>,
-    /// The interval between copies; initially 5 minutes.
-    #[schemars(range(min = 1))]
-    pub every_seconds: Option<u64>,
-    /// The age from which the last copy is a problem; initially three intervals, and at least a minute.
-    pub max_age_seconds: Option<u64>,
-    /// The limit on network traffic, or 0 for none.
-    pub bytes_per_second: Option<u64>,
+    /// Where and how they are copied.
+    #[serde(flatten)]
+    pub link: MirrorLink,
 }
 
-/// The settings for a failback. Omitted ones keep their values.
+/// How a mirror's source reaches the other site. Omitted settings keep their values.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct MirrorFailback {
-    /// The other site, if it has moved or this pool is new.
+pub struct MirrorLink {
+    /// The other site, as `plinth://HOST[:PORT]/POOL`. It is needed unless this pool has the mirror.
+    #[schemars(pattern(patterns::mirror_url()), extend("not" = { "type": "string", "pattern": "/all/*$" }))]
     pub url: Option<String>,
-    /// The mirror's key, if it has changed or this pool is new.
+    /// The key that the destination has returned. It is needed unless this pool has the mirror.
+    #[schemars(with = "Option<String>", pattern(patterns::MIRROR_KEY))]
     pub key: Option<Secret>,
-    /// The interval between copies afterwards.
-    #[schemars(range(min = 1))]
+    /// The interval between copies; initially 5 minutes.
+    #[schemars(range(min = 1, max = INTERVAL_SECONDS_MAX))]
     pub every_seconds: Option<u64>,
-    /// The age from which the last copy is a problem.
+    /// The age from which the last copy is a problem. It must exceed the interval; initially it is three intervals, and at least a minute.
+    #[schemars(range(min = 2, max = OutgoingSettings::MAX_AGE_SECONDS_MAX))]
     pub max_age_seconds: Option<u64>,
     /// The limit on network traffic, or 0 for none.
+    #[schemars(range(max = *OutgoingSettings::BYTES_PER_SECOND.end()))]
+    #[schemars(extend("anyOf" = [{ "const": 0 }, { "minimum": OutgoingSettings::BYTES_PER_SECOND.start() }]))]
     pub bytes_per_second: Option<u64>,
 }
 
@@ -260,6 +293,7 @@ pub struct MirrorTest {
     #[serde(default)]
     pub hosts: Vec<String>,
     /// What to append to the names of the volumes. The default is `-test`.
+    #[schemars(pattern("^[A-Za-z0-9._-]{1,62}$"))]
     pub suffix: Option<String>,
 }
 
@@ -280,7 +314,11 @@ pub struct MirrorPromotion {
 #[serde(deny_unknown_fields)]
 pub struct NewWebhook {
     /// Its http or https URL. No reply contains more of it than the host.
-    #[schemars(with = "String", pattern("^https?://[A-Za-z0-9\\[][!-~]*$"), length(max = 2048))]
+    #[schemars(
+        with = "String",
+        pattern(r#"^https?://([!"$-.0->@-~]*@)?[!"$-.0->A-~]+([/?#][!-~]*)?$"#),
+        length(max = 2048)
+    )]
     pub url: Secret,
 }
 
@@ -300,6 +338,10 @@ impl Failover {
             self.witness.is_none() || self.quorum_disk.is_none(),
             "expected a witness or a quorum disk, but not both",
         )?;
+        require(
+            self.token_ms.is_none_or(|ms| (1..=TOKEN_MS_MAX).contains(&ms)),
+            &format!("invalid token_ms: expected 1 to {TOKEN_MS_MAX}"),
+        )?;
 
         if !self.shared {
             return require(!self.peer_disks.is_empty(), "a peer needs peer_disks");
@@ -314,9 +356,43 @@ impl Failover {
     }
 }
 
-impl PoolProcedure {
-    /// Checks what the command's parser would check.
+impl MirrorLink {
+    /// Parses `url`.
+    pub fn parse_url(&self) -> PoolResult<Option<MirrorUrl>> {
+        self.url.as_deref().map(str::parse).transpose()
+    }
+
+    fn check(&self) -> PoolResult {
+        self.parse_url()?;
+        self.key.as_ref().map(key_bytes).transpose()?;
+        self.every_seconds.map_or(Ok(()), OutgoingSettings::check_interval)?;
+        self.max_age_seconds.map_or(Ok(()), |seconds| OutgoingSettings::check_max_age(seconds, 1))?;
+        self.bytes_per_second.map_or(Ok(()), OutgoingSettings::check_bandwidth)
+    }
+}
+
+impl PoolTask {
+    /// Checks what the request's schema states, so that no job starts with a malformed value.
     pub fn check(&self) -> PoolResult {
+        match self {
+            PoolTask::Procedure(procedure) => procedure.check(),
+            PoolTask::Import(PoolImport { iqn: Some(iqn), .. }) => names::check_target(iqn),
+            PoolTask::Mirror(_, MirrorTask::Create(MirrorSource { volumes, link })) => {
+                require(!volumes.is_empty(), "expected at least one volume")?;
+                link.check()
+            }
+            PoolTask::Mirror(_, MirrorTask::Failback(link)) => link.check(),
+            PoolTask::Mirror(_, MirrorTask::Test(MirrorTest { suffix: Some(suffix), .. })) => require(
+                !suffix.is_empty() && names::check("volume", &format!("v{suffix}")).is_ok(),
+                &format!("invalid suffix {suffix:?}: expected 1 to 62 letters, digits and ._-"),
+            ),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl PoolProcedure {
+    fn check(&self) -> PoolResult {
         match self {
             PoolProcedure::Create(NewPool { disks, iqn, format, failover, .. }) => {
                 check_disk_count(disks)?;

@@ -3,22 +3,51 @@
 use anyhow::{Result, bail};
 use pool_catalog::api::SyncMode;
 use pool_catalog::mirrors::{MirrorRole, MirrorUrl};
-use pool_catalog::{ErrorKind, names};
+use pool_catalog::{ErrorKind, PoolError, names};
 use pool_client::procedures::{
-    AcceptedMirror, MirrorDestination, MirrorFailback, MirrorPromotion, MirrorSource, MirrorSync,
-    MirrorSyncMode, MirrorTask, MirrorTest,
+    AcceptedMirror, MirrorDestination, MirrorLink, MirrorPromotion, MirrorSource, MirrorSync, MirrorSyncMode,
+    MirrorTask, MirrorTest,
 };
 use tool::size::Size;
 
 use super::Site;
 use super::arguments::{IncomingOptions, OutgoingOptions, TEST_SUFFIX};
 use crate::operands::ObjectPath;
-use crate::session::Session;
+use crate::session::{self, Session};
+
+fn outgoing_options(
+    site: &Site<'_, '_, '_>,
+    link: MirrorLink,
+) -> Result<(Option<MirrorUrl>, OutgoingOptions)> {
+    let url = link.parse_url()?;
+    if (url.is_none() || link.key.is_none()) && site.record()?.is_none() {
+        bail!(ErrorKind::NotFound.error(format!(
+            "mirror {} does not exist, and a new one needs url and key; accepting it at the other site returns the key",
+            site.1
+        )));
+    }
+
+    let options = OutgoingOptions {
+        key_file: None,
+        key: link.key,
+        every: link.every_seconds,
+        max_age: link.max_age_seconds,
+        bandwidth: link.bytes_per_second.map(Size),
+    };
+    Ok((url, options))
+}
+
+/// The daemon has checked each value of the request, so one that is invalid now conflicts with the mirror's other settings or names.
+fn as_conflict(error: anyhow::Error) -> anyhow::Error {
+    match session::classify(&error) {
+        PoolError { kind: ErrorKind::Invalid, message } => ErrorKind::Refused.error(message).into(),
+        _ => error,
+    }
+}
 
 pub fn run_task(session: &mut Session<'_, '_>, pool: String, name: String, task: MirrorTask) -> Result<()> {
     names::check("mirror", &name)?;
     let mut site = Site(session, ObjectPath { pool, name });
-    let parse = |url: Option<String>| url.as_deref().map(str::parse::<MirrorUrl>).transpose();
 
     match task {
         MirrorTask::Accept(MirrorDestination { keep, keep_every_seconds, prefix, listen, new_key }) => {
@@ -28,22 +57,9 @@ pub fn run_task(session: &mut Session<'_, '_>, pool: String, name: String, task:
             let accepted = AcceptedMirror { key, mirror: site.view()? };
             Ok(site.0.t.json(&accepted)?)
         }
-        MirrorTask::Create(MirrorSource {
-            volumes,
-            url,
-            key,
-            every_seconds,
-            max_age_seconds,
-            bytes_per_second,
-        }) => {
-            let options = OutgoingOptions {
-                key_file: None,
-                key,
-                every: every_seconds,
-                max_age: max_age_seconds,
-                bandwidth: bytes_per_second.map(Size),
-            };
-            site.create(volumes, parse(url)?, &options)
+        MirrorTask::Create(MirrorSource { volumes, link }) => {
+            let (url, options) = outgoing_options(&site, link)?;
+            site.create(volumes, url, &options).map_err(as_conflict)
         }
         MirrorTask::Sync(MirrorSync { mode }) => {
             site.sync(match mode {
@@ -54,25 +70,13 @@ pub fn run_task(session: &mut Session<'_, '_>, pool: String, name: String, task:
             site.show()
         }
         MirrorTask::Test(MirrorTest { hosts, suffix }) => {
-            site.test(&hosts, suffix.as_deref().unwrap_or(TEST_SUFFIX))
+            site.test(&hosts, suffix.as_deref().unwrap_or(TEST_SUFFIX)).map_err(as_conflict)
         }
         MirrorTask::Promote(MirrorPromotion { hosts, force }) => site.promote(&hosts, force),
-        MirrorTask::Failback(MirrorFailback {
-            url,
-            key,
-            every_seconds,
-            max_age_seconds,
-            bytes_per_second,
-        }) => {
-            let options = OutgoingOptions {
-                key_file: None,
-                key,
-                every: every_seconds,
-                max_age: max_age_seconds,
-                bandwidth: bytes_per_second.map(Size),
-            };
+        MirrorTask::Failback(link) => {
+            let (url, options) = outgoing_options(&site, link)?;
 
-            if site.fail_back(parse(url)?, &options)? == MirrorRole::FailingBack {
+            if site.fail_back(url, &options).map_err(as_conflict)? == MirrorRole::FailingBack {
                 bail!(ErrorKind::InUse.error(format!("{}, and fail back again", super::STILL_MAPPED)));
             }
             site.show()
