@@ -18,9 +18,12 @@ pub fn read(cache: &StatusCache) -> Result<Vec<IdentifiedGroup>> {
 }
 
 fn group(summary: GroupSummary) -> IdentifiedGroup {
+    // A pool reports its own disks. A node that sees only a part of its group typically still has a disk that was replaced.
+    let is_pool = summary.tags.iter().any(|tag| tag.starts_with(pool_catalog::BLOCK_SIZE_TAG));
+
     let group = VolumeGroup {
         name: summary.name,
-        level: if summary.missing_pvs.is_empty() { HealthLevel::Ok } else { HealthLevel::Bad },
+        level: if summary.missing_pvs.is_empty() || is_pool { HealthLevel::Ok } else { HealthLevel::Bad },
         clustered: summary.locking.is_some(),
         size_bytes: summary.size_bytes,
         free_bytes: summary.free_bytes,
@@ -35,4 +38,30 @@ fn group(summary: GroupSummary) -> IdentifiedGroup {
 
 fn volume(VolumeSummary { name, layout, size_bytes, .. }: VolumeSummary) -> Volume {
     Volume { name, layout, size_bytes, ..Volume::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_disk_of_a_pool_is_not_a_problem() {
+        let level = |tag: &str| {
+            let summary = GroupSummary {
+                name: "tank".into(),
+                uuid: "uuid".into(),
+                locking: None,
+                system_id: None,
+                tags: vec![tag.into()],
+                size_bytes: 0,
+                free_bytes: 0,
+                pv_count: 2,
+                missing_pvs: vec!["other".into()],
+                volumes: Vec::new(),
+            };
+            group(summary).group.level
+        };
+
+        assert_eq!(["plinth.block_size=65536", "backup"].map(level), [HealthLevel::Ok, HealthLevel::Bad]);
+    }
 }

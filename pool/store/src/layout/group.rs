@@ -17,12 +17,11 @@ use clvm_metadata::text::LocalTime;
 use clvm_metadata::vg::{CreationInfo, Flags, Segment, SegmentKind, Thin};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
 use clvm_volume::mapping::{self, AreaStart, MappedSegment, MappingTarget};
-use pool_catalog::{Catalog, ErrorKind, PoolResult};
+use pool_catalog::{BLOCK_SIZE_TAG, Catalog, ErrorKind, PoolResult};
 
 use super::planning::{derive_group, plan_group, plan_growth, plan_pv};
 use super::{
-    AUTHOR, BLOCK_SIZE_TAG, CATALOG_LV, CLUSTERED_TAG, DATA_LV, EXTENT_BYTES, METADATA_LV, NewPool, POOL_LV,
-    erase, lvm_error,
+    AUTHOR, CATALOG_LV, CLUSTERED_TAG, DATA_LV, EXTENT_BYTES, METADATA_LV, NewPool, POOL_LV, erase, lvm_error,
 };
 use crate::disk::{BLOCK_BYTES, DiskIo, io_error, patch, read_range};
 use crate::disk_set::disk_base;

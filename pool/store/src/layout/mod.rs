@@ -37,7 +37,6 @@ const CLAIM_PREFIX: &str = "PLINTH POOL CLAIM 1 ";
 /// In the first sector of a single-machine pool, this precedes the stamp of its checksum file.
 const STAMP_PREFIX: &[u8] = b"PLINTH CHECKSUMS 1 ";
 const CLUSTERED_TAG: &str = "plinth.clustered";
-const BLOCK_SIZE_TAG: &str = "plinth.block_size=";
 const AUTHOR: &str = "plinth";
 
 /// What a disk holds.

@@ -13,11 +13,10 @@ use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::resize::{ExtendLv, extend};
 use clvm_volume::thin::{CreatePool, PoolLayout, create_pool_with};
 use clvm_volume::{ChangeContext, ChangeResult, SizeSpec};
-use pool_catalog::PoolResult;
+use pool_catalog::{BLOCK_SIZE_TAG, PoolResult};
 
 use super::{
-    AUTHOR, BLOCK_SIZE_TAG, CATALOG_LV, CLUSTERED_TAG, DATA_LV, EXTENT_BYTES, METADATA_LV, NewPool, POOL_LV,
-    lvm_error,
+    AUTHOR, CATALOG_LV, CLUSTERED_TAG, DATA_LV, EXTENT_BYTES, METADATA_LV, NewPool, POOL_LV, lvm_error,
 };
 use crate::disk::BLOCK_BYTES;
 use crate::disk_set::{disk_base, split};
