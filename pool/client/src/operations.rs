@@ -24,6 +24,8 @@ control::operations! {
     Transfer = "pool.transfer": (String, TransferSession, TransferRequest) => PoolResult<(TransferSession, TransferReply)>;
     /// Formats a shared disk, and returns the UUID of the new pool.
     FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
+    /// Fails if [`FormatShared`] would, and changes nothing.
+    CheckShared = "pool.check_shared": SharedDisk => PoolResult<()>;
     /// Examines these disks, or all of this host's, and describes the pools on them.
     FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Returns the usage of the pools that this node serves, without waiting for them.

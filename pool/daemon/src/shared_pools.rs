@@ -1,6 +1,8 @@
 //! Pools on a disk that several nodes can reach. Unlike a replica, such a disk accepts writes from any node, so only fencing prevents
 //! two writers.
 
+use std::rc::Rc;
+
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::SharedDisk;
@@ -55,11 +57,11 @@ impl PoolManager {
         }
     }
 
-    /// Claims or formats a shared disk, and returns the pool's UUID.
-    pub(crate) fn format_shared(
+    /// Opens a shared disk, and checks that the pool may use it.
+    pub(crate) fn check_shared(
         &self,
-        SharedDisk { pool, path, overwrite, adopt, format }: &SharedDisk,
-    ) -> PoolResult<String> {
+        SharedDisk { pool, path, overwrite, adopt, .. }: &SharedDisk,
+    ) -> PoolResult<Rc<PoolDisk>> {
         let host = self.host()?;
         check_fencing(&host.cluster_conf().unwrap_or_default(), path)?;
         let disk = PoolDisk::open_shared(&*host, path)?;
@@ -70,8 +72,6 @@ impl PoolManager {
                     return Err(ErrorKind::Refused
                         .error(format!("pool {pool} has several disks, but a shared pool has one")));
                 }
-
-                return Ok(uuid);
             }
             _ if adopt.is_some() => {
                 return Err(ErrorKind::Refused.error(format!("{path} holds no pool {pool} with that UUID")));
@@ -90,10 +90,21 @@ impl PoolManager {
                 );
             }
         }
+
+        Ok(disk)
+    }
+
+    /// Claims or formats a shared disk, and returns the pool's UUID.
+    pub(crate) fn format_shared(&self, request: &SharedDisk) -> PoolResult<String> {
+        let disk = self.check_shared(request)?;
+        if let Some(uuid) = &request.adopt {
+            return Ok(uuid.clone());
+        }
+
         let uuid = layout::claim(&*disk, &mut SystemEntropy)?;
         layout::erase(&*disk, disk.tail())?;
-        if let Some(format) = format {
-            disk.format(pool, &uuid, *format, 0)?;
+        if let Some(format) = request.format {
+            disk.format(&request.pool, &uuid, format, 0)?;
         }
 
         Ok(uuid)

@@ -5,7 +5,7 @@ use ha_conf::draft::{Draft, Element};
 use ha_setup::doctor::{self, Role, Topology};
 use ha_setup::networks::floating_addresses;
 use ha_setup::service::{ServiceSpec, first_diagnostic, update_step};
-use pool_client::operations::{FormatShared, LocalDisk, PoolKind, SharedDisk};
+use pool_client::operations::{CheckShared, FormatShared, LocalDisk, PoolKind, SharedDisk};
 
 use crate::creation::Replication;
 use crate::setup::{PoolSetup, pool_resource};
@@ -87,6 +87,10 @@ impl PoolSetup {
             adopt,
             format: self.format,
         };
+        if self.is_dry_run() {
+            self.client.call::<CheckShared>(&request)??;
+        }
+
         let uuid = self.runner.perform(&format!("check {path}, and format or adopt it"), || {
             Ok(self.client.call::<FormatShared>(&request)??)
         })?;
