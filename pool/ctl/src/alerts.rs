@@ -66,6 +66,25 @@ impl HostRequest for AlertRequest {
     }
 }
 
+/// Gives this node's webhooks to a new or reinstalled peer that has no destinations, so that it can report the loss of this node.
+pub fn copy_webhooks(t: &Terminal<'_>, prompts: Prompts, peer: &str) -> Result<()> {
+    let hosts = Hosts { root: t.root.clone(), ssh: Ssh::new(t, None, prompts) };
+    let webhook = |destination| match destination {
+        Ok(Destination::Webhook(url)) => Some(Secret(url)),
+        _ => None,
+    };
+    let urls = Vec::from_iter(destinations::read(&t.root).into_iter().filter_map(webhook));
+
+    if !urls.is_empty()
+        && hosts.call::<AlertDestinations>(peer, &AlertRequest::ListAlertDestinations)?.items.is_empty()
+    {
+        for url in urls {
+            hosts.call::<()>(peer, &AlertRequest::AddAlertWebhook(url))?;
+        }
+    }
+    Ok(())
+}
+
 /// The nodes of this host's cluster.
 pub struct AlertNodes {
     hosts: Hosts,
