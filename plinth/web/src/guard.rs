@@ -114,7 +114,7 @@ pub fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(), ApiError> {
+fn check(headers: &HeaderMap, is_encrypted: bool) -> Result<(), ApiError> {
     let host = text(headers, "host").unwrap_or_default();
     let (name, _) =
         ha_conf::server(host).ok_or_else(|| ApiError::Invalid("missing or invalid Host header".into()))?;
@@ -135,19 +135,23 @@ fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(),
         return Err(ApiError::Forbidden("cross-origin requests are not allowed"));
     }
 
-    // A form cannot send this content type, and another site's script needs a preflight request to do so.
-    let kind = text(headers, "content-type").and_then(|kind| kind.split(';').next());
-    if method == Method::POST
+    Ok(())
+}
+
+/// A form cannot send JSON's content type, and another site's script needs a preflight request to do so.
+pub async fn require_json(request: Request) -> Result<Request, ApiError> {
+    let kind = text(request.headers(), "content-type").and_then(|kind| kind.split(';').next());
+    if request.method() == Method::POST
         && !kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
     {
         return Err(ApiError::Invalid("the content type must be application/json".into()));
     }
 
-    Ok(())
+    Ok(request)
 }
 
 pub async fn security_middleware(State(is_encrypted): State<bool>, request: Request, next: Next) -> Response {
-    let mut response = match check(request.method(), request.headers(), is_encrypted) {
+    let mut response = match check(request.headers(), is_encrypted) {
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),
     };
@@ -205,7 +209,7 @@ pub fn fuzz(input: &[u8]) {
         );
     }
 
-    if check(&Method::POST, &headers, false).is_ok() {
+    if check(&headers, false).is_ok() {
         assert!(
             text(&headers, "origin").is_none_or(|origin| origin.to_ascii_lowercase().starts_with("http://"))
         );

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{Uri, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
@@ -70,7 +70,10 @@ pub fn router(app: Arc<AppState>) -> Router {
         .route("/plan", post(plan))
         .route("/confirm", post(confirm))
         .merge(accounts::router())
-        .merge(crate::provisioning::router());
+        .merge(crate::provisioning::router())
+        .route_layer(middleware::map_request(guard::require_json))
+        // This comes last, so that a wrong method is reported instead of its content type.
+        .method_not_allowed_fallback(async || StatusCode::METHOD_NOT_ALLOWED);
 
     let guard =
         middleware::from_fn_with_state(is_encrypted(app.cache.options.address), guard::security_middleware);

@@ -62,6 +62,7 @@ fn cross_origin_requests_and_invalid_bodies_are_rejected() {
         assert_eq!(ann.with(header, value).post("explain", &topic).status, status, "{header}: {value}");
     }
 
+    assert_eq!(ann.with("Content-Type", "text/plain").post("overview", &topic).status, 405);
     assert_eq!(ann.post("explain", &json!({ "kind": "secrets" })).status, 400);
     assert_eq!(ann.post("session", &json!({ "user": "ann", "password": "x".repeat(9000) })).status, 413);
 
