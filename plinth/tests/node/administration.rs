@@ -13,6 +13,8 @@ use testkit::wait::wait_for_value;
 use crate::browser::{Browser, HttpResponse, PASSWORD, find};
 use crate::rig::{Rig, tool};
 
+const MIRROR: &str = "pools/tank/mirrors/db";
+
 struct Site {
     rig: Rig,
     /// A superuser's login.
@@ -90,6 +92,18 @@ impl Site {
         find(&self.api.get("nodes").json()["items"][0]["disks"], "id", id)["state"].clone()
     }
 
+    /// Creates the volume `db`, mirrors it, and returns the key.
+    fn mirror_to(&self, remote: &Site) -> Value {
+        let address = format!("127.0.0.1:{}", reserve_port());
+        self.rig.run(&["volume", "create", "tank/db", "--size", "1G"]);
+
+        let key =
+            remote.send(&format!("POST {MIRROR}/accept"), &json!({ "listen": address })).json()["key"].take();
+        let settings = json!({ "volumes": ["db"], "url": format!("plinth://{address}/tank"), "key": key });
+        assert_eq!(self.send(&format!("PUT {MIRROR}"), &settings).json()["role"], "source");
+        key
+    }
+
     /// Starts a job that waits for ssh, and returns it with its process ID.
     fn blocked_job(&self) -> (Value, String) {
         let failover = json!({ "peer": "peer.invalid", "peer_disks": ["/none"], "addresses": ["192.0.2.1"] });
@@ -139,7 +153,7 @@ fn pool_is_created_changed_and_deleted_with_listed_disks_only() {
 
     site.succeed("POST pools/tank/export?confirm=true", &json!({}));
     assert_eq!(find(&site.api.get("importable-pools").json(), "disk", &used)["name"], "tank");
-    site.succeed("POST pools/tank/import?confirm=true", &json!({ "disks": [used, second] }));
+    site.succeed("POST pools/tank/import?confirm=true", &json!({}));
 
     let unconfirmed = site.job("DELETE pools/tank", &json!({}));
     assert_eq!(unconfirmed["error"]["question"], "Delete pool tank, with its hosts and tokens?");
@@ -274,37 +288,80 @@ fn scrub_reports_damage_until_it_is_accepted() {
 #[test]
 fn mirror_is_created_promoted_failed_back_and_deleted() {
     let [source, remote] = [Site::with_pool(), Site::with_pool()];
-    let address = format!("127.0.0.1:{}", reserve_port());
-    let mirror = "pools/tank/mirrors/db";
-    source.rig.run(&["volume", "create", "tank/db", "--size", "1G"]);
     remote.rig.run(&["host", "create", "b", "--initiator", "iqn.2001-04.com.example:b"]);
 
-    let key =
-        remote.send(&format!("POST {mirror}/accept"), &json!({ "listen": address })).json()["key"].take();
-    let settings = json!({ "volumes": ["db"], "url": format!("plinth://{address}/tank"), "key": key });
-    assert_eq!(source.send(&format!("PUT {mirror}"), &settings).json()["role"], "source");
-    assert!(source.succeed(&format!("POST {mirror}/sync"), &json!({}))["last_copy"].is_string());
-    assert_eq!(remote.send(&format!("POST {mirror}/test"), &json!({})).json()[0]["name"], "db-test");
+    let key = source.mirror_to(&remote);
+    assert!(source.succeed(&format!("POST {MIRROR}/sync"), &json!({}))["last_copy"].is_string());
+    assert_eq!(remote.send(&format!("POST {MIRROR}/test"), &json!({})).json()[0]["name"], "db-test");
 
     let hosts = json!({ "hosts": ["b"] });
-    assert_eq!(remote.send(&format!("POST {mirror}/promote"), &hosts).status, 409);
+    assert_eq!(remote.send(&format!("POST {MIRROR}/promote"), &hosts).status, 409);
     assert_eq!(
-        remote.send(&format!("POST {mirror}/promote?confirm=true"), &hosts).json()["role"],
+        remote.send(&format!("POST {MIRROR}/promote?confirm=true"), &hosts).json()["role"],
         "promoted"
     );
 
-    let failback = format!("POST {mirror}/failback?confirm=true");
+    let failback = format!("POST {MIRROR}/failback?confirm=true");
     assert_eq!(source.job(&failback, &json!({ "key": key }))["error"]["kind"], "in_use");
     remote.rig.run(&["volume", "unmap", "tank/db", "--host", "b"]);
     assert_eq!(source.succeed(&failback, &json!({}))["role"], "source");
 
-    assert_eq!(source.send(&format!("DELETE {mirror}"), &json!({})).status, 409);
-    assert_eq!(source.send(&format!("DELETE {mirror}?confirm=true"), &json!({})).json()["changed"], true);
-    assert_eq!(source.api.get(mirror).status, 404);
+    assert_eq!(source.send(&format!("DELETE {MIRROR}"), &json!({})).status, 409);
+    assert_eq!(source.send(&format!("DELETE {MIRROR}?confirm=true"), &json!({})).json()["changed"], true);
+    assert_eq!(source.api.get(MIRROR).status, 404);
 
     let records =
         [source.rig.log(), remote.rig.log(), source.api.get("jobs").body, source.api.get("events").body];
     assert!(!records.concat().contains(key.as_str().unwrap()));
+}
+
+#[test]
+fn job_continues_after_the_daemon_has_restarted() {
+    let [mut source, mut remote] = [Site::with_pool(), Site::with_pool()];
+    source.mirror_to(&remote);
+
+    remote.rig.stop_with_signal("KILL");
+    let job = source.send(&format!("POST {MIRROR}/sync"), &json!({})).json();
+    source.api.until(&format!("jobs/{}", job["id"].as_str().unwrap()), |job| job["progress"].is_object());
+
+    source.rig.stop_with_signal("KILL");
+    remote.api = start(&mut remote.rig);
+    source.api = start(&mut source.rig);
+
+    let job = source.finish(&job);
+    assert_eq!(job["state"], "done", "{job}");
+}
+
+#[test]
+fn malformed_value_is_invalid_and_one_that_depends_on_the_state_is_not() {
+    let [site, remote] = [Site::with_pool(), Site::with_pool()];
+    site.mirror_to(&remote);
+    let update = format!("PUT {MIRROR}");
+    let failback = format!("POST {MIRROR}/failback");
+    let failover =
+        json!({ "peer": "peer.invalid", "peer_disks": ["/none"], "addresses": ["192.0.2.1"], "token_ms": 0 });
+
+    for (request, body, status) in [
+        ("PATCH pools/tank/volumes/db", json!({ "iops": 1e3 }), 200),
+        ("PATCH pools/tank/volumes/db", json!({ "iops": 1.5 }), 400),
+        ("PATCH pools/tank/volumes/db", json!({ "iops": 2e19 }), 400),
+        ("PATCH pools/tank/volumes/db", json!({ "labels": { "a b": null } }), 400),
+        ("POST pools/tank/import", json!({ "iqn": "tank" }), 400),
+        ("POST pools/tank/add-peer", json!({ "failover": failover }), 400),
+        ("POST tokens", json!({ "name": "a", "role": "admin", "expires": 1 }), 409),
+        ("POST tokens", json!({ "name": "a", "role": "viewer", "superuser": true }), 400),
+        ("POST tokens?pool=tank", json!({ "name": "a", "role": "admin", "superuser": true }), 409),
+        ("PUT pools/tank/mirrors/new", json!({ "volumes": ["db"] }), 404),
+        (&update, json!({ "volumes": ["db"], "every": 60 }), 400),
+        (&update, json!({ "volumes": ["db"], "bytes_per_second": 1 }), 400),
+        (&update, json!({ "volumes": ["db"], "max_age_seconds": 60 }), 409),
+        (&update, json!({ "volumes": ["db"], "max_age_seconds": 60, "every_seconds": 20 }), 200),
+        (&failback, json!({ "every_seconds": 0 }), 400),
+        (&failback, json!({ "volumes": ["db"] }), 400),
+    ] {
+        let response = site.send(request, &body);
+        assert_eq!(response.status, status, "{request} {body}: {}", response.body);
+    }
 }
 
 #[test]

@@ -34,6 +34,8 @@ use routes::{PoolRoutes, object_path};
 
 /// How long a command is repeated while its pool is unavailable. This covers a failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a job waits for a daemon that restarts, and for its pools.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A connection to the pools, on behalf of one caller.
@@ -41,6 +43,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct PoolClient {
     transport: Transport,
     retry_timeout: Duration,
+    /// Whether the retries also cover a daemon that is down.
+    waits_for_daemon: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -87,12 +91,20 @@ pub fn unknown_pool(name: &str) -> PoolError {
 impl PoolClient {
     /// Creates a client for the daemon of `root`.
     pub fn new(root: &Root, caller: Caller) -> PoolClient {
-        PoolClient { transport: Transport::Daemon(root.clone(), caller), retry_timeout: FAILOVER_TIMEOUT }
+        PoolClient {
+            transport: Transport::Daemon(root.clone(), caller),
+            retry_timeout: FAILOVER_TIMEOUT,
+            waits_for_daemon: false,
+        }
     }
 
     /// Creates a client for the REST API.
     pub fn remote(api: RestClient) -> PoolClient {
-        PoolClient { transport: Transport::Rest(Arc::new(api)), retry_timeout: Duration::ZERO }
+        PoolClient {
+            transport: Transport::Rest(Arc::new(api)),
+            retry_timeout: Duration::ZERO,
+            waits_for_daemon: false,
+        }
     }
 
     /// Whether requests go to the REST API.
@@ -106,12 +118,29 @@ impl PoolClient {
         PoolClient { retry_timeout: Duration::ZERO, ..self.clone() }
     }
 
+    /// Returns a client that repeats its requests while the daemon restarts. They must be safe to repeat, as the steps of a job are.
+    #[must_use]
+    pub fn across_restarts(self) -> PoolClient {
+        PoolClient { retry_timeout: RESTART_TIMEOUT, waits_for_daemon: true, ..self }
+    }
+
     /// Sends an operation to the local daemon. This checks no credentials.
     pub fn call<O: Operation>(&self, request: &O::Request) -> PoolResult<O::Reply> {
         let Transport::Daemon(root, _) = &self.transport else { return Err(requires_storage_node()) };
-        ControlClient::connect(root)
-            .and_then(|mut daemon| daemon.request::<O>(request, COMMAND_TIMEOUT * 2))
-            .map_err(call_error)
+        let deadline = Instant::now() + self.retry_timeout;
+
+        loop {
+            match ControlClient::connect(root)
+                .and_then(|mut daemon| daemon.request::<O>(request, COMMAND_TIMEOUT * 2))
+            {
+                Err(CallError::NoDaemon { .. } | CallError::Broken { .. })
+                    if self.waits_for_daemon && Instant::now() < deadline =>
+                {
+                    std::thread::sleep(RETRY_DELAY)
+                }
+                reply => return reply.map_err(call_error),
+            }
+        }
     }
 
     /// The pools of this node and of its cluster. This checks no credentials.

@@ -30,7 +30,11 @@ pub(crate) fn pair_disks(paths: &[String], peer_paths: &[String]) -> Result<Vec<
     ensure!(paths.len() <= DISKS_MAX, invalid(format!("too many disks: the limit is {DISKS_MAX}")));
     ensure!(
         peer_paths.len() == paths.len(),
-        invalid(format!("expected --peer-disk {} times, once for each disk", paths.len()))
+        invalid(format!(
+            "expected one disk of the peer for each of {}, but got {}",
+            paths.join(", "),
+            peer_paths.len()
+        ))
     );
 
     for index in 0..paths.len() {

@@ -69,7 +69,8 @@ impl PoolSetup {
         let count = local.disks.len();
         ensure!(
             disks.is_empty() || disks.len() == count,
-            "expected --disk {count} times, once for each of the pool's disks"
+            "expected as many disks of {node} as the pool has, which is {count}, but got {}",
+            disks.len()
         );
         for volume in 0..count {
             ensure!(

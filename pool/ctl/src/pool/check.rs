@@ -134,7 +134,7 @@ impl PoolCommands<'_, '_, '_> {
             Some(pool) if matches!(pool.kind, PoolKind::Local | PoolKind::Released) => {
                 pool_daemon::present_disks(&self.session.t.root, &pool)
             }
-            _ => self.find_members(name)?.into_iter().map(|found| found.disk).collect(),
+            _ => self.find_members(name, &[])?.into_iter().map(|found| found.disk).collect(),
         };
         ensure!(
             !paths.is_empty(),

@@ -59,8 +59,9 @@ impl PoolCommands<'_, '_, '_> {
 
         // The daemon has authorized the caller.
         let caller = Caller { name: job.caller.clone(), credential: Credential::Role(Role::Admin) };
-        let client = PoolClient::new(&self.session.t.root, caller);
         let prints_record = job_file.is_none();
+        let client = PoolClient::new(&self.session.t.root, caller);
+        let client = if prints_record { client } else { client.across_restarts() };
         let recorder = Arc::new(Recorder::new(job, job_file));
 
         let mut output = Vec::new();
@@ -134,7 +135,7 @@ impl PoolCommands<'_, '_, '_> {
             }
             PoolTask::Import(import) => {
                 self.check_listed(&pool.name, &Host::local(), &import.disks)?;
-                self.import(super::import::ImportArguments::of(pool, import)?)
+                self.import(super::import::ImportArguments::of(pool, import, self.disks_with_data()?))
             }
             PoolTask::Export => self.export(&pool.name),
             PoolTask::ListDisks => self.reply(&self.setup(&pool).disk_states()?),
@@ -206,12 +207,18 @@ impl PoolCommands<'_, '_, '_> {
         Ok(Outcome { changed })
     }
 
-    fn importable_pools(&self) -> Result<Vec<FoundPool>> {
+    /// This node's unused disks that are not empty.
+    fn disks_with_data(&self) -> Result<Vec<String>> {
         let disks = self.hosts().disks(&Host::local())?;
-        let unused =
-            disks.into_iter().filter(|disk| disk.state == NodeDiskState::HasData).map(|disk| disk.id);
+        Ok(disks
+            .into_iter()
+            .filter(|disk| disk.state == NodeDiskState::HasData)
+            .map(|disk| disk.id)
+            .collect())
+    }
 
-        match Vec::from_iter(unused).as_slice() {
+    fn importable_pools(&self) -> Result<Vec<FoundPool>> {
+        match self.disks_with_data()?.as_slice() {
             [] => Ok(Vec::new()),
             paths => self.find_pools(paths),
         }

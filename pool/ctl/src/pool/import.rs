@@ -26,6 +26,9 @@ pub struct ImportArguments {
     force: bool,
     #[command(flatten)]
     run: RunOptions,
+    /// The disks to search if `disk` is empty, instead of the kernel's.
+    #[arg(skip)]
+    candidates: Vec<String>,
 }
 
 impl ImportArguments {
@@ -33,10 +36,9 @@ impl ImportArguments {
     pub fn of(
         Pool { name, run }: Pool,
         PoolImport { disks, iqn, force }: PoolImport,
-    ) -> Result<ImportArguments> {
-        let iqn = iqn.as_deref().map(target_name).transpose()?;
-
-        Ok(ImportArguments { name: Some(name), disk: disks, iqn, force, run })
+        candidates: Vec<String>,
+    ) -> ImportArguments {
+        ImportArguments { name: Some(name), disk: disks, iqn, force, run, candidates }
     }
 }
 
@@ -71,9 +73,9 @@ impl PoolCommands<'_, '_, '_> {
         Ok(self.session.client.call::<FindPools>(&paths)??)
     }
 
-    /// The unused disks of a pool, without the stale ones that another disk has replaced.
-    pub(super) fn find_members(&self, name: &str) -> Result<Vec<FoundPool>> {
-        let mut found = self.find_pools(&[])?;
+    /// The unused disks of a pool, without the stale ones that another disk has replaced. Without `candidates`, it searches the kernel's disks.
+    pub(super) fn find_members(&self, name: &str, candidates: &[String]) -> Result<Vec<FoundPool>> {
+        let mut found = self.find_pools(candidates)?;
         found.retain(|pool| pool.name == name);
 
         let current = Vec::from_iter(
@@ -88,8 +90,8 @@ impl PoolCommands<'_, '_, '_> {
         Ok(found)
     }
 
-    fn find_disks(&self, name: &str) -> Result<Vec<String>> {
-        let found = self.find_members(name)?;
+    fn find_disks(&self, name: &str, candidates: &[String]) -> Result<Vec<String>> {
+        let found = self.find_members(name, candidates)?;
 
         let Some(first) = found.first() else {
             bail!("no unused disk holds pool {name}; see `plinth pool import`, or name a file with --disk");
@@ -113,7 +115,7 @@ impl PoolCommands<'_, '_, '_> {
 
     pub(super) fn import(
         &mut self,
-        ImportArguments { name, disk, iqn, force, run }: ImportArguments,
+        ImportArguments { name, disk, iqn, force, run, candidates }: ImportArguments,
     ) -> Result<()> {
         let Some(name) = name else {
             let row = |pool: &FoundPool| {
@@ -137,7 +139,7 @@ impl PoolCommands<'_, '_, '_> {
         if run.dry_run || disk.is_empty() {
             self.check_name_is_free(&name, disk.first().map(String::as_str), iqn.as_deref())?;
         }
-        let disk = if disk.is_empty() { self.find_disks(&name)? } else { disk };
+        let disk = if disk.is_empty() { self.find_disks(&name, &candidates)? } else { disk };
 
         // The import reports why a disk cannot be examined.
         for found in force.then(|| self.find_pools(&disk)).into_iter().flatten().flatten() {
