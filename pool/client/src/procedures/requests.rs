@@ -6,7 +6,7 @@ use pool_catalog::api::patterns;
 use pool_catalog::mirrors::{MirrorUrl, OutgoingSettings, key_bytes};
 use pool_catalog::names::NAME_PATTERN;
 use pool_catalog::{ErrorKind, INTERVAL_SECONDS_MAX, PoolResult, Secret, names};
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use super::{MirrorTask, PoolProcedure, PoolTask};
@@ -92,11 +92,20 @@ pub struct Failover {
 #[serde(deny_unknown_fields)]
 pub struct NewPeer {
     /// The peer and the floating addresses.
-    #[schemars(extend("required" = ["peer"], "properties" = { "peer": { "type": "string" } }))]
+    #[schemars(schema_with = "failover_to_peer")]
     pub failover: Failover,
     /// Destroy existing data on the peer's disks.
     #[serde(default)]
     pub overwrite: bool,
+}
+
+fn failover_to_peer(generator: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "allOf": [
+            generator.subschema_for::<Failover>(),
+            { "required": ["peer"], "properties": { "peer": { "type": "string" } } },
+        ],
+    })
 }
 
 /// Further disks for a pool.
