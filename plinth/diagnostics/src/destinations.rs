@@ -20,6 +20,8 @@ const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 300;
 const URL_BYTES_MAX: usize = 2048;
 const ID_BYTES: usize = 8;
+/// The part of an ID that errors and the web UI show, because several webhooks can have the same host.
+const SHORT_ID_DIGITS: usize = 4;
 
 /// A line of the file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -165,7 +167,8 @@ impl Destination {
             Err(error) => error.to_string(),
         };
 
-        bail!("cannot send an alert to {self}: {}", base::text::escape_unprintable(reason.trim()))
+        let id = &self.id()[..SHORT_ID_DIGITS];
+        bail!("cannot send an alert to {self} (ID {id}): {}", base::text::escape_unprintable(reason.trim()))
     }
 }
 
