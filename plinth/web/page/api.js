@@ -52,7 +52,8 @@ export async function request(method, target, body) {
     response = await fetch(PREFIX + target, { method, headers, body: body && JSON.stringify(body), cache: 'no-store', signal });
     text = await response.text();
   } catch (error) {
-    throw new Failure(0, error instanceof TypeError ? 'connection failed' : `no response within ${timeoutMs / 1000} s`);
+    const cause = error instanceof TypeError ? 'connection failed' : `no response within ${timeoutMs / 1000} s`;
+    throw new Failure(0, method === 'GET' || target === 'session' ? cause : `${cause}, so the result is unknown`);
   }
 
   if (response.status === 401 && target !== 'session') {

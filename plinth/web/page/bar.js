@@ -3,6 +3,7 @@
 import { clock, duration } from './format.js';
 import { logOut } from './login.js';
 import { changeOwnPassword } from './pages/users.js';
+import { webUiUrl } from './route.js';
 import { ageMs, choose, chosen, isStale, store } from './store.js';
 import { h } from './ui/dom.js';
 import { icon } from './ui/icons.js';
@@ -47,26 +48,14 @@ export function bar(session) {
   ];
 }
 
-/** @param {{hostname: string}} url */
-const isNumeric = ({ hostname }) => /^\[|^[\d.]+$/.test(hostname);
-
-/** The URL of another node's web UI. That node supplies it, so only HTTP and HTTPS URLs are accepted. @param {Api.Machine} node */
-function webUiUrl({ page, addresses: [address] }) {
-  if (!page || !/^https?:\/\//.test(page) || !URL.canParse(page)) return null;
-
-  // A user who connected by IP address may be unable to resolve the cluster's host names.
-  const url = new URL(page);
-  if (address && isNumeric(location) && !isNumeric(url)) url.hostname = address.includes(':') ? `[${address}]` : address;
-
-  return url.href;
-}
-
 /** @param {Api.Session} session */
 export function staleWarning(session) {
   if (!isStale()) return null;
 
   const { overview, failure } = store;
-  const others = (overview?.machines ?? []).filter((other) => other.name !== session.machine && !other.silent && webUiUrl(other));
+  // A witness does not share the users of the nodes.
+  const nodes = overview?.machines.filter(({ role }) => role === 'node') ?? [];
+  const others = nodes.filter((other) => other.name !== session.machine && !other.silent && webUiUrl(other));
   const links = others.map((other) => [' ', h('a', { key: other.name, href: webUiUrl(other), rel: 'noreferrer' }, other.name)]);
 
   const age = overview ? `The data shown is from ${clock(store.updatedAt)}, ${duration(ageMs() / 1000)} ago.` : '';

@@ -80,8 +80,8 @@ export const dateTime = (seconds) => (isKnown(seconds) ? `${day(seconds * 1000)}
 /** @param {number} seconds A time in Unix seconds. */
 export const ago = (seconds) => `${duration(Date.now() / 1000 - seconds)} ago`;
 
-/** @param {string} text */
-export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+/** Capitalizes the first word, unless it looks like a name, such as `san1:`. @param {string} text */
+export const sentence = (text) => text.replace(/^[a-z](?=[a-z'-]*([ ,]|$))/, (letter) => letter.toUpperCase());
 
 /** Compares names in natural order: node2 sorts before node10. */
 export const byName = new Intl.Collator('en', { numeric: true }).compare;

@@ -10,7 +10,11 @@ import { note } from './ui/widgets.js';
 
 const userInput = /** @type {HTMLInputElement} */ (byId('user'));
 const passwordInput = /** @type {HTMLInputElement} */ (byId('password'));
+/** All tabs share the session's cookie, so a tab that replaces it tells the others. */
+const tabs = new BroadcastChannel('session');
 let isSubmitting = false;
+
+export const announceSession = () => tabs.postMessage(null);
 
 /** @param {Api.Session} session */
 function startSession(session) {
@@ -47,10 +51,12 @@ async function submit(event) {
 
   isSubmitting = true;
   byId('refusal').textContent = '';
-  await logIn(userInput.value.trim(), passwordInput.value).then(startSession, (failure) => {
-    passwordInput.value = '';
-    showLogin(describe(failure));
-  });
+  await logIn(userInput.value.trim(), passwordInput.value)
+    .then(startSession)
+    .then(announceSession, (failure) => {
+      passwordInput.value = '';
+      showLogin(describe(failure));
+    });
   isSubmitting = false;
 }
 
@@ -65,6 +71,19 @@ export async function logOut() {
   }
 }
 
+/** Continues with the session of another tab. @param {Api.Session} session */
+function adoptSession(session) {
+  if (store.session?.user === session.user) {
+    Object.assign(store.session, session);
+  } else {
+    closeDialog();
+    startSession(session);
+  }
+}
+
+/** @param {Failure} failure */
+const askForLogin = (failure) => showLogin(failure.status === 401 ? '' : describe(failure));
+
 /** Resumes the browser's session, or shows the login form. */
 export function begin() {
   byId('login').addEventListener('submit', submit);
@@ -72,5 +91,7 @@ export function begin() {
     if (store.session) showLogin('Your session has ended. Log in again.');
   });
 
-  resumeSession().then(startSession, (failure) => showLogin(failure.status === 401 ? '' : describe(failure)));
+  tabs.addEventListener('message', () => resumeSession().then(adoptSession, askForLogin));
+
+  resumeSession().then(startSession, askForLogin);
 }

@@ -32,7 +32,7 @@ const fingerprint = ({ data, error }) => JSON.stringify([data instanceof Map ? [
 class Poller {
   /** @type {Loaded<any>} */
   result = {};
-  lastUsed = drawCount;
+  lastUsed = -Infinity;
   #timer = 0;
   /** @type {'idle' | 'running' | 'outdated'} */
   #state = 'idle';
@@ -89,10 +89,13 @@ export function loadWith(key, send, intervalMs = DEFAULT_INTERVAL_MS) {
   if (!poller) {
     poller = new Poller(key, send, intervalMs);
     pollers.set(key, poller);
-    poller.refresh();
   }
 
+  // A result that no page has shown lately may predate a change.
+  const wasUnused = poller.lastUsed < drawCount - 1;
   poller.lastUsed = drawCount;
+  if (wasUnused) poller.refresh();
+
   return poller.result;
 }
 
@@ -104,6 +107,11 @@ export const loadList = (path, intervalMs) => loadWith(`all ${path}`, () => requ
 
 export function refresh() {
   for (const poller of pollers.values()) poller.refresh();
+}
+
+/** A request to a node that has died ends only with its timeout, so new pollers take over. They start with the next redraw. */
+function abandonRequests() {
+  for (const [key, { send, intervalMs, result }] of pollers) pollers.set(key, Object.assign(new Poller(key, send, intervalMs), { result }));
 }
 
 let statusTimer = 0;
@@ -123,6 +131,7 @@ export async function pollStatus() {
     Object.assign(store, { overview, failure: null });
 
     // After a failover, another node answers at the same address.
+    if (session.machine !== overview.machine) abandonRequests();
     session.machine = overview.machine;
   } catch (error) {
     if (store.session !== session) return;

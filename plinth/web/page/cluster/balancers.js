@@ -5,7 +5,7 @@ import { worst, worstFirst } from '../ui/marks.js';
 import { fold, status } from '../ui/widgets.js';
 import { state } from './explain.js';
 import { graphs } from './graphs.js';
-import { grouped, item, paged, table } from './lists.js';
+import { item, paged, table } from './lists.js';
 
 /** @param {{connections: number}[]} list */
 const connections = (list) => list.reduce((sum, server) => sum + server.connections, 0);
@@ -19,7 +19,7 @@ function stateOf(director, subject) {
 /** @param {Api.Balancer[]} directors */
 function servers(directors) {
   const views = directors.flatMap(({ machine, servers: all }) => all.map((server) => ({ ...server, machine })));
-  return [...grouped(views, ({ address }) => address)].map(([address, reports]) => {
+  return [...Map.groupBy(views, ({ address }) => address)].map(([address, reports]) => {
     const downFor = reports.filter(({ up }) => !up).map(({ machine }) => machine);
     const [level, label] =
       downFor.length === 0 ? ['ok', 'up'] : downFor.length === reports.length ? ['bad', 'down'] : ['warn', 'partly down'];
@@ -60,7 +60,8 @@ function one({ name, directors }) {
 }
 
 /** @param {Api.Balancer[]} all */
-const virtual = (all) => [...grouped(all, ({ name }) => name)].map(([name, directors]) => ({ name, directors, level: worst(directors) }));
+const virtual = (all) =>
+  [...Map.groupBy(all, ({ name }) => name)].map(([name, directors]) => ({ name, directors, level: worst(directors) }));
 
 /** @type {Section} */
 export const balancers = {

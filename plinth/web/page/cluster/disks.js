@@ -5,7 +5,7 @@ import { h } from '../ui/dom.js';
 import { worst } from '../ui/marks.js';
 import { fold, quiet } from '../ui/widgets.js';
 import { state } from './explain.js';
-import { grouped, item, paged, table } from './lists.js';
+import { item, paged, table } from './lists.js';
 
 /** @type {Record<string, string>} */
 const STATE_LABELS = { ok: 'reachable', warn: 'degraded', bad: 'unreachable' };
@@ -30,7 +30,7 @@ const columns = [
 function units(all) {
   /** @param {Api.ImportedDisk} disk */
   const origin = ({ paths: [path], device }) => (path ? `${path.target}, LUN ${path.lun}` : device);
-  return [...grouped(all, origin)].map(([name, users]) => ({ name, users, level: worst(users) }));
+  return [...Map.groupBy(all, origin)].map(([name, users]) => ({ name, users, level: worst(users) }));
 }
 
 /** @param {ReturnType<typeof units>[number]} unit */

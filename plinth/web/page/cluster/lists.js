@@ -75,15 +75,3 @@ export function paged({ name, what, size = 16, inOrder = false }, entries, draw)
     draw(shown),
   ];
 }
-
-/** Groups entries by key, preserving their order. @type {<T>(entries: T[], keyOf: (entry: T) => string) => Map<string, T[]>} */
-export function grouped(entries, keyOf) {
-  const groups = new Map();
-  for (const entry of entries) {
-    const key = keyOf(entry);
-    if (!groups.has(key)) groups.set(key, []);
-    groups.get(key).push(entry);
-  }
-
-  return groups;
-}

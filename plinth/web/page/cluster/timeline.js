@@ -6,7 +6,7 @@ import { choose, chosen } from '../store.js';
 import { h } from '../ui/dom.js';
 import { mark } from '../ui/marks.js';
 import { quiet, select, whenLoaded } from '../ui/widgets.js';
-import { grouped, paged } from './lists.js';
+import { paged } from './lists.js';
 
 /** @typedef {Api.TimelineEvent & {machines: string[]}} MergedEvent */
 
@@ -52,7 +52,7 @@ function line({ at_ms, level, text, machine, machines, user }) {
 
 /** @param {MergedEvent[]} events */
 const days = (events) =>
-  [...grouped(events, ({ at_ms }) => day(at_ms))].map(([date, dayEvents]) => [
+  [...Map.groupBy(events, ({ at_ms }) => day(at_ms))].map(([date, dayEvents]) => [
     h('h3', { class: 'day', key: date }, date),
     h('ol', { class: 'events', key: date }, dayEvents.map(line)),
   ]);

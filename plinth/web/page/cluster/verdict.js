@@ -4,15 +4,16 @@ import { names, plural } from '../format.js';
 import { isStale, store } from '../store.js';
 import { h } from '../ui/dom.js';
 import { levelOf, mark } from '../ui/marks.js';
+import { message } from '../ui/message.js';
 import { quiet } from '../ui/widgets.js';
 import { why } from './explain.js';
-import { grouped, paged } from './lists.js';
+import { paged } from './lists.js';
 
 const verdictLevel = () => (store.overview && !isStale() ? store.overview.level : 'unknown');
 
 /** Merges identical problems from several nodes. @param {Api.Problem[]} problems */
 const distinct = (problems) =>
-  [...grouped(problems, ({ text }) => text).values()].map((same) => ({
+  [...Map.groupBy(problems, ({ text }) => text).values()].map((same) => ({
     ...same[0],
     machines: [...new Set(same.flatMap(({ machines }) => machines))],
   }));
@@ -33,7 +34,7 @@ function headline() {
 
 /** @param {Api.Problem} problem */
 function problem({ level, text, machines, explain }) {
-  const content = [text, ' ', machines.length > 0 && [quiet(`(${names(machines)})`), ' '], explain && why(explain, text)];
+  const content = [message(text), ' ', machines.length > 0 && [quiet(`(${names(machines)})`), ' '], explain && why(explain, text)];
   // Strip numbers from the key, so that a problem keeps its element while its counters change.
   return h('li', { key: text.replace(/\b\d[\d.]*/g, '') }, mark(level), h('span', {}, content));
 }

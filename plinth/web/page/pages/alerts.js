@@ -5,17 +5,18 @@ import { loadHealth } from '../data.js';
 import { names, sentence } from '../format.js';
 import { load } from '../poll.js';
 import { href } from '../route.js';
-import { isAdmin, isSuperuser } from '../store.js';
+import { isAdmin, isSuperuser, store } from '../store.js';
 import { openDialog } from '../ui/dialog.js';
-import { h } from '../ui/dom.js';
+import { h, present } from '../ui/dom.js';
 import { confirmDeletion, openForm } from '../ui/form.js';
 import { mark } from '../ui/marks.js';
+import { linksToPage, message } from '../ui/message.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, empty, note, quiet, whenLoaded, withCode } from '../ui/widgets.js';
+import { button, card, empty, note, whenLoaded } from '../ui/widgets.js';
 import { findingList } from './jobs.js';
 
-/** The page on which each kind of alert is resolved, as a label and an address. @type {(alert: Api.Alert) => string[]} */
-function remedy({ kind, pool }) {
+/** The page on which each kind of alert is resolved, as a label and an address. Other advice has its own links. @param {Api.Alert} alert */
+function remedy({ kind, pool, advice }) {
   const poolPage = pool ? href('pools', pool) : href('pools');
 
   return (
@@ -26,33 +27,42 @@ function remedy({ kind, pool }) {
       corruption: ['Show scrubs', href('scrubs')],
       mirror: ['Show mirrors', href('mirrors')],
       pool: ['Show the pool', poolPage],
-    }[kind] ?? ['Show the cluster', href('cluster')]
+    }[kind] ?? (advice && linksToPage(advice) ? [] : ['Show the cluster', href('cluster')])
   );
 }
 
 /** An entry of a list of class `tasks`. @type {(level: string, text: Child, action: Child, key: string) => Child} */
 export const task = (level, text, action, key) => h('li', { key }, mark(level), h('div', {}, text), action);
 
-/** @type {(alert: Api.Alert, detail?: Child) => Child} */
-export function alertTask(alert, detail) {
+/** What to do, as one step for each problem. @param {Api.Alert} alert */
+function stepsOf({ kind, pool, advice }) {
+  const replacePeer = `start the other node, and check its network. If it is lost, reinstall it, and run \`plinth pool replace-node ${pool}\``;
+  return present([kind === 'peer_disconnected' && replacePeer, ...new Set(advice?.split('\n'))]);
+}
+
+/** @param {Api.Alert} alert */
+export function alertTask(alert) {
   const [label, address] = remedy(alert);
-  const where = alert.pool ? `pool ${alert.pool}` : alert.nodes.join(', ');
-  const text = [h('p', {}, withCode(alert.text), where && quiet(` (${where})`)), detail];
+  const subject = alert.pool ? `Pool ${alert.pool}` : alert.nodes.join(', ');
+  const steps = stepsOf(alert).map((step) => h('p', { class: 'quiet' }, message(sentence(step))));
+  const text = [h('p', {}, subject && h('b', {}, `${subject}: `), message(alert.text)), steps];
 
   // Strip numbers from the key, so that an alert keeps its element while its counters change.
   return task(
     alert.level,
     text,
-    address !== location.hash && h('a', { class: 'button', href: address }, label),
+    address && address !== location.hash && h('a', { class: 'button', href: address }, label),
     alert.text.replace(/\b\d[\d.]*/g, ''),
   );
 }
 
 /** @param {Api.Health} health */
 function alertList({ alerts }) {
-  const items = alerts.map((alert) => alertTask(alert, alert.advice && h('p', { class: 'quiet' }, withCode(sentence(alert.advice)))));
-  return items.length > 0 ? h('ul', { class: 'tasks' }, items) : empty('No alerts.');
+  return alerts.length > 0 ? h('ul', { class: 'tasks' }, alerts.map(alertTask)) : empty('No alerts.');
 }
+
+/** Errors name a destination by this part of its ID, because several can have the same host. @param {string} id */
+const shortId = (id) => id.slice(0, 4);
 
 const addWebhook = () =>
   openForm({
@@ -71,7 +81,10 @@ const sendTest = () =>
     async submit() {
       /** @type {{sent: string[], failures: string[]}} */
       const { sent, failures } = await request('POST', 'test-alert', {});
-      return () => ({ title: 'Test alert', body: [failures.map((text) => note('bad', text)), sent.map((text) => note('ok', text))] });
+      return () => ({
+        title: 'Test alert',
+        body: [failures.map((text) => note('bad', text)), sent.map((text) => note('ok', `Sent by ${text}`))],
+      });
     },
   });
 
@@ -80,10 +93,17 @@ const remove = (rows) =>
   confirmDeletion({
     noun: 'destination',
     rows,
-    nameOf: ({ name }) => name,
+    nameOf: ({ id, name }) => `${name} (ID ${shortId(id)})`,
     warning: 'A deleted destination gets no more alerts.',
     remove: ({ id }) => request('DELETE', path`alert-destinations/${id}`),
   });
+
+/** A node that has joined later lacks the destinations of the others. @param {Api.AlertDestinations['items'][number]} destination */
+function missingNodesNote({ kind, name, nodes }) {
+  const missing =
+    store.overview?.machines.filter((node) => node.role === 'node' && !nodes.includes(node.name)).map((node) => node.name) ?? [];
+  return kind === 'webhook' && missing.length > 0 && note('warn', `${name} gets no alerts from ${names(missing)}. Add that webhook again.`);
+}
 
 function destinationsCard() {
   /** @type {Loaded<Api.AlertDestinations>} */
@@ -91,12 +111,14 @@ function destinationsCard() {
 
   const body = whenLoaded(destinations, ({ items, problems }) => [
     problems.map((problem) => note('warn', problem)),
+    problems.length === 0 && items.map(missingNodesNote),
     dataTable({
       noun: 'destinations',
       rows: items,
       keyOf: ({ id }) => id,
       columns: [
         { title: 'Destination', value: ({ name }) => name },
+        { title: 'ID', value: ({ id }) => shortId(id) },
         { title: 'Type', value: ({ kind }) => kind },
         { title: 'Nodes', value: ({ nodes }) => names(nodes), secondary: true },
       ],

@@ -27,10 +27,16 @@ const BUSIEST_SHOWN = 3;
 function judge({ level, alerts, pools, pending }) {
   /** @param {string} protection */
   const having = (protection) => pools.filter((pool) => pool.protection === protection).map(({ name }) => name);
+  /** @param {string} kind */
+  const failing = (kind) => alerts.filter((alert) => alert.kind === kind && alert.level === 'bad').map(({ pool }) => pool ?? '');
   const problems = plural(alerts.length, 'problem');
 
   if (having('offline').length > 0)
     return { level: 'bad', headline: 'Data is unavailable', detail: `No node serves ${names(having('offline'))}.` };
+  if (failing('corruption').length > 0)
+    return { level: 'bad', headline: 'Data is damaged', detail: `Some blocks of ${names(failing('corruption'))} are corrupt.` };
+  if (failing('pool_full').length > 0)
+    return { level: 'bad', headline: 'Out of space', detail: `Writes to ${names(failing('pool_full'))} fail if they need new space.` };
   if (having('degraded').length > 0) {
     const detail = `The volumes of ${names(having('degraded'))} are available, but another failure could take them offline.`;
     return { level: level === 'bad' ? 'bad' : 'warn', headline: 'Redundancy is reduced', detail };
@@ -180,12 +186,12 @@ function tasksCard(pools) {
   const alerts = loadHealth().data?.alerts ?? [];
   const jobs = loadJobs().data?.items.filter(({ state }) => state === 'running') ?? [];
 
-  // The nodes also warn of the symptoms of a pool's problem, but only the pool's alert leads to the remedy.
-  const hasPoolAlert = alerts.some(({ pool }) => pool);
-  const shown = alerts.filter(({ pool, level }) => !hasPoolAlert || pool || level === 'bad').slice(0, ALERTS_SHOWN);
+  // The nodes also warn of the symptoms of a disk's problem, but only the pool's alert leads to the remedy.
+  const hasDiskAlert = alerts.some(({ kind }) => kind === 'disk_failed' || kind === 'disk_syncing');
+  const shown = alerts.filter(({ pool, level }) => !hasDiskAlert || pool || level === 'bad').slice(0, ALERTS_SHOWN);
 
   const items = present([
-    ...shown.map((alert) => alertTask(alert)),
+    ...shown.map(alertTask),
     ...jobs.map((job) =>
       task(
         'info',

@@ -8,7 +8,7 @@ import { openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { card, link, meter, note, status, whenLoaded } from '../ui/widgets.js';
 import { previewAndRun } from './jobs.js';
-import { DISK_STATES, atLeastOne, disksField, overwriteField } from './pickers.js';
+import { DISK_STATES, atLeastOne, disksField, isSameDisk, offering, overwriteField } from './pickers.js';
 
 /** @type {Record<string, string[]>} */
 const STATES = {
@@ -36,15 +36,20 @@ export function nodeNamed(name) {
   );
 }
 
-/** @param {Api.PoolDisk} disk */
-function replace({ pool, node, index, path: oldPath }) {
+/** @param {Api.PoolDisk} old */
+function replace(old) {
+  const { pool, node, index, path: oldPath } = old;
   const isReplicated = loadPools().data?.find(({ name }) => name === pool)?.replicated;
 
   openForm({
     title: `Replace ${oldPath} on ${node}`,
     action: 'Review',
     intro: `The pool ${pool} stays in use while its data is copied to the new disk.`,
-    fields: (values) => [disksField('disk', nodeNamed(node), 'radios'), overwriteField(values, { disk: nodeNamed(node) })],
+    fields(values) {
+      // A disk that works again can replace itself.
+      const candidates = offering(nodeNamed(node), 'has_data', (disk) => old.state === 'failed' && isSameDisk(disk, old));
+      return [disksField('disk', candidates, 'radios'), overwriteField(values, { disk: candidates })];
+    },
     submit(values) {
       const body = {
         disk: atLeastOne(values, 'disk', 'disk')[0],
@@ -76,6 +81,7 @@ export const poolDiskTable = (rows) =>
       { title: 'Disk', value: (disk) => disk.path },
       { title: 'Node', value: ({ node }) => node },
       { title: 'Pool', value: ({ pool }) => pool, cell: ({ pool }) => link(pool, 'pools', pool), secondary: true },
+      { title: 'Number', value: ({ index }) => index, numeric: true, secondary: true },
       { title: 'Size', value: (disk) => disk.size_bytes, cell: (disk) => bytes(disk.size_bytes), numeric: true, secondary: true },
       { title: 'State', value: ({ state }) => state, cell: diskState },
     ],

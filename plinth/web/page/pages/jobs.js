@@ -3,13 +3,16 @@
 import { path, request } from '../api.js';
 import { loadJobs } from '../data.js';
 import { dateTime, duration, names, percent, plural, sentence } from '../format.js';
-import { load } from '../poll.js';
+import { loadWith, refresh } from '../poll.js';
+import { href, webUiUrl } from '../route.js';
+import { isStale, store } from '../store.js';
 import { openDialog } from '../ui/dialog.js';
 import { h } from '../ui/dom.js';
 import { openForm } from '../ui/form.js';
 import { mark } from '../ui/marks.js';
+import { message } from '../ui/message.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, fold, meter, note, quiet, status, whenLoaded, withCode } from '../ui/widgets.js';
+import { button, card, fold, meter, note, quiet, status, whenLoaded } from '../ui/widgets.js';
 
 /** @typedef {{method?: 'POST' | 'DELETE', path: string, body?: object}} Procedure */
 
@@ -37,7 +40,7 @@ export function findingList(findings) {
       'li',
       {},
       mark(FINDING_LEVELS[severity]),
-      h('div', {}, h('p', {}, node && h('b', {}, `${node}: `), problem), fix && h('p', { class: 'quiet' }, withCode(sentence(fix)))),
+      h('div', {}, h('p', {}, node && h('b', {}, `${node}: `), problem), fix && h('p', { class: 'quiet' }, message(sentence(fix)))),
     ),
   );
 
@@ -69,16 +72,33 @@ export function progressView({ state, title, progress }) {
   return h('span', { class: 'meter' }, h('span', { class: 'spinner' }), h('span', {}, text));
 }
 
+/** Returns the request for a job's state. When the job ends, all other data is refreshed. @param {Api.Job} job */
+const jobPoll = (job) => async () => {
+  if (job.state !== 'running') return job;
+
+  job = await request('GET', path`jobs/${job.id}`);
+  if (job.state !== 'running') refresh();
+  return job;
+};
+
+/** A job may remove the floating address that the browser uses. @param {Api.Job} job */
+function lostContactNote(job) {
+  const node = store.overview?.machines.find(({ name }) => name === job.node);
+  const url = node && webUiUrl(node);
+  const hint = url && [' If the job has removed this address, continue at ', h('a', { href: url + href('jobs') }, job.node), '.'];
+
+  return note('unknown', "There is no reply, so the job's current state is unknown. Retrying.", hint);
+}
+
 /** Follows a job until it ends. A node that fails over may not reply for a while. @param {Api.Job} started */
 export function followJob(started) {
   /** @type {Loaded<Api.Job>} */
-  const { data: job = started, error } = started.state === 'running' ? load(path`jobs/${started.id}`, 1000) : {};
+  const { data: job = started, error } = started.state === 'running' ? loadWith(`job ${started.id}`, jobPoll(started), 1000) : {};
 
   const view = [
     h('p', { class: 'outcome' }, progressView(job)),
-    error && job.state === 'running' && note('unknown', `The job's current state is unknown: ${error.message}. Retrying.`),
+    job.state === 'running' && (Boolean(error) || isStale()) && lostContactNote(job),
     job.error && note('bad', sentence(job.error.message)),
-    job.state === 'interrupted' && note('warn', 'The job was interrupted. Repeat the action to resume it.'),
     job.warnings.map((text) => note('warn', sentence(text))),
     job.state === 'failed' && findingList(job.findings),
     stepList(job),

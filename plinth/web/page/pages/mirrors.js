@@ -5,6 +5,7 @@ import { acrossPools, loadMirrors, loadPools } from '../data.js';
 import { duration, every, exactSize, names, percent, sentence } from '../format.js';
 import { go } from '../route.js';
 import { isAdmin } from '../store.js';
+import { h } from '../ui/dom.js';
 import { intervalField, nameField } from '../ui/fields.js';
 import { confirmIfAsked, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
@@ -40,6 +41,10 @@ export function mirrorState({ name, transfer, problem, error, last_copy, age_sec
   const ratio = transfer.position / transfer.size_bytes;
   return meter(ratio, `Transfer of ${name}`, `copying ${percent(ratio)}`);
 }
+
+/** The other site, or the address at which this one listens. @param {Api.Mirror} mirror */
+export const mirrorAddress = (mirror) =>
+  isSender(mirror) ? mirror.address : `listens on ${mirror.address.replace(/^(\[::\]|0\.0\.0\.0):/, 'port ')}`;
 
 /** The API also changes an existing mirror through the request that creates one. @param {{pool: string, name: string}} mirror */
 async function checkIsNew({ pool, name }) {
@@ -136,7 +141,10 @@ const editSender = (mirror) =>
     title: `Edit ${mirror.name}`,
     action: 'Save',
     fields: () => senderFields(mirror),
-    submit: (values) => request('PUT', mirrorPath(mirror), { volumes: mirror.volumes, ...senderSettings(values) }),
+    submit(values) {
+      const body = { volumes: mirror.volumes, ...senderSettings(values) };
+      return confirmIfAsked(`Edit ${mirror.name}`, (query) => request('PUT', mirrorPath(mirror) + query, body));
+    },
   });
 
 /** @param {Api.Mirror} mirror */
@@ -178,8 +186,11 @@ const test = (mirror) =>
     title: `Test ${mirror.name}`,
     action: 'Create clones',
     intro: 'This makes writable clones of the latest copy, while the mirror continues. Delete them afterwards like any volume.',
-    fields: () => [hostsField()],
-    submit: (values) => request('POST', `${mirrorPath(mirror)}/test`, { hosts: values.list('hosts') }).then(() => go('volumes')),
+    fields: () => [{ name: 'suffix', label: 'Suffix for the names of the clones', value: '-test', required: true }, hostsField()],
+    async submit(values) {
+      await request('POST', `${mirrorPath(mirror)}/test`, { suffix: values.text('suffix'), hosts: values.list('hosts') });
+      go('volumes');
+    },
   });
 
 /** @param {Api.Mirror} mirror */
@@ -214,6 +225,24 @@ const failBack = (mirror) =>
     submit: () => request('POST', `${mirrorPath(mirror)}/failback?confirm=true`, {}).then(jobDialog),
   });
 
+/** Fails back into a pool that has no record of the mirror, because the original one was lost. */
+const recover = () =>
+  openForm({
+    title: 'Recover from a mirror',
+    action: 'Fetch the volumes',
+    intro: [
+      h('p', {}, 'This fetches the volumes of a lost pool from its mirror, and then mirrors them again.'),
+      h('p', {}, 'At the other site, first promote the mirror, and unmap its volumes. Edit shows the destination and the key there.'),
+    ],
+    fields: () => [nameField(), poolField(), ...senderFields()],
+    async submit(values) {
+      const mirror = { pool: values.text('pool'), name: values.text('name') };
+      await checkIsNew(mirror);
+
+      return request('POST', `${mirrorPath(mirror)}/failback`, senderSettings(values)).then(jobDialog);
+    },
+  });
+
 /** @param {Api.Mirror} mirror */
 const remove = (mirror) =>
   openForm({
@@ -236,7 +265,7 @@ const table = (rows) => [
       { title: 'This site', value: ({ role }) => ROLES[role] ?? role },
       { title: 'Last copy', value: (row) => row.age_seconds, cell: mirrorState },
       { title: 'Interval', value: (row) => row.every_seconds, cell: (row) => isSender(row) && every(row.every_seconds), secondary: true },
-      { title: 'Address', value: ({ address }) => address, secondary: true },
+      { title: 'Address', value: mirrorAddress, secondary: true },
       { title: 'Volumes', value: ({ volumes }) => names(volumes), secondary: true },
     ],
     actions: isAdmin()
@@ -257,6 +286,10 @@ const table = (rows) => [
 export const mirrorsPage = () => ({
   title: 'Mirrors',
   description: 'A mirror keeps copies of volumes in a pool at another site.',
-  tools: isAdmin() && [button('Receive a mirror', receiveMirror), button('Mirror to another site', () => newMirror(), 'primary')],
+  tools: isAdmin() && [
+    button('Recover', recover),
+    button('Receive a mirror', receiveMirror),
+    button('Mirror to another site', () => newMirror(), 'primary'),
+  ],
   body: card({ id: 'mirror-list' }, whenLoaded(acrossPools(loadMirrors), table)),
 });

@@ -1,7 +1,7 @@
 // Form fields that list what exists: pools, volumes, hosts and disks.
 
 import { loadHosts, loadVolumes, onlinePools } from '../data.js';
-import { byName, bytes } from '../format.js';
+import { byName, bytes, plural } from '../format.js';
 import { present } from '../ui/dom.js';
 import { choicesOf } from '../ui/fields.js';
 
@@ -12,6 +12,7 @@ export const DISK_STATES = {
   free: 'empty',
   has_data: 'contains data',
   in_use: 'in use',
+  prepared: 'prepared by an earlier attempt',
   too_small: 'too small',
   unreadable: 'unreadable',
   missing: 'missing',
@@ -63,10 +64,19 @@ export function hostsField(label = 'Map to') {
 }
 
 /** @param {Api.NodeDisk} disk */
-const isUsable = ({ state }) => state === 'free' || state === 'has_data';
+const isUsable = ({ state }) => ['free', 'has_data', 'prepared'].includes(state);
 
-/** Lists the usable disks first, and says why the others are not. @type {(name: string, node: Api.ClusterNode, type: string, value?: string[]) => Field} */
-export function disksField(name, node, type, value) {
+/** Gives some disks that are in use another state, so that they can be selected. @type {(node: Api.ClusterNode, state: string, applies: (disk: Api.NodeDisk) => boolean) => Api.ClusterNode} */
+export const offering = (node, state, applies) => ({
+  ...node,
+  disks: node.disks.map((disk) => (disk.state === 'in_use' && applies(disk) ? { ...disk, state } : disk)),
+});
+
+/** @type {(disk: Api.NodeDisk, member: Api.PoolDisk) => boolean} */
+export const isSameDisk = ({ id, path }, member) => member.path === id || member.path === path;
+
+/** Lists the usable disks first, and says why the others are not. @type {(name: string, node: Api.ClusterNode, type: string) => Field} */
+export function disksField(name, node, type) {
   const disks = node.disks.toSorted((a, b) => Number(isUsable(b)) - Number(isUsable(a)) || byName(a.path, b.path));
   const choices = disks.map((disk) => {
     const detail = present([bytes(disk.size_bytes), disk.model, disk.serial, DISK_STATES[disk.state] ?? disk.state, ...disk.uses]).join(
@@ -76,7 +86,22 @@ export function disksField(name, node, type, value) {
   });
 
   const label = `${type === 'radios' ? 'New disk' : 'Disks'} on ${node.name}`;
-  return { name, label, type, value, required: true, choices, empty: node.error ?? 'This node has no disks.' };
+  return { name, label, type, required: true, choices, empty: node.error ?? 'This node has no disks.' };
+}
+
+/** @type {(node: Api.ClusterNode, id: string) => number} */
+export const diskSize = (node, id) => node.disks.find((disk) => disk.id === id)?.size_bytes ?? 0;
+
+/**
+ * Orders the disks `ids` of `peer` like the other node's `sizes`, because a pair holds only as much as its smaller disk.
+ * @type {(sizes: number[], peer: Api.ClusterNode, ids: string[]) => string[]}
+ */
+export function pairBySize(sizes, peer, ids) {
+  if (ids.length !== sizes.length) throw new Error(`select ${plural(sizes.length, 'disk')} on ${peer.name}, as on the other node`);
+
+  const sortedIds = ids.toSorted((a, b) => diskSize(peer, a) - diskSize(peer, b));
+  const sortedIndexes = [...sizes.keys()].sort((a, b) => sizes[a] - sizes[b]);
+  return sizes.map((_, index) => sortedIds[sortedIndexes.indexOf(index)]);
 }
 
 /**

@@ -2,6 +2,7 @@
 
 import { path, request } from '../api.js';
 import { loadDisks } from '../data.js';
+import { names } from '../format.js';
 import { load } from '../poll.js';
 import { go } from '../route.js';
 import { store } from '../store.js';
@@ -9,7 +10,7 @@ import { choicesOf } from '../ui/fields.js';
 import { confirmationField, openForm } from '../ui/form.js';
 import { nodeNamed } from './disks.js';
 import { jobDialog, previewAndRun } from './jobs.js';
-import { atLeastOne, disksField, overwriteField } from './pickers.js';
+import { atLeastOne, diskSize, disksField, isSameDisk, offering, overwriteField, pairBySize } from './pickers.js';
 
 /** @type {(pool: string, operation: string, action: string, body?: object) => Promise<void>} */
 const run = (pool, operation, action, body) => previewAndRun({ path: path`pools/${pool}/${operation}`, body }, action);
@@ -27,24 +28,32 @@ export function addDisks(pool) {
   // The daemon takes `disks` from the node that receives the request.
   const here = store.session?.machine ?? '';
   const peer = pool.replicated ? nodesOf(pool).find((node) => node !== here) : undefined;
+  const unfinished = loadDisks(pool.name).data?.filter(({ index }) => pool.usage && index >= pool.disks.length) ?? [];
+  /** @param {string} node */
+  const candidatesOn = (node) =>
+    offering(nodeNamed(node), 'prepared', (disk) => unfinished.some((one) => one.node === node && isSameDisk(disk, one)));
 
   openForm({
     title: `Add disks to ${pool.name}`,
     action: 'Review',
     intro: peer
-      ? 'Select the same number of disks on both nodes.'
+      ? 'Select the same number of disks on both nodes. They are paired by size.'
       : 'More disks add space, but no redundancy: if one fails, the pool is lost.',
     fields: (values) => [
-      disksField('disks', nodeNamed(here), 'checkboxes'),
-      peer && disksField('peer_disks', nodeNamed(peer), 'checkboxes'),
+      disksField('disks', candidatesOn(here), 'checkboxes'),
+      peer && disksField('peer_disks', candidatesOn(peer), 'checkboxes'),
       overwriteField(values, { disks: nodeNamed(here), peer_disks: peer ? nodeNamed(peer) : undefined }),
     ],
-    submit: (values) =>
-      run(pool.name, 'add-disk', 'Add disks', {
-        disks: atLeastOne(values, 'disks', 'disk'),
-        peer_disks: peer && atLeastOne(values, 'peer_disks', `disk on ${peer}`),
+    submit(values) {
+      const disks = atLeastOne(values, 'disks', `disk on ${here}`);
+      const sizes = disks.map((id) => diskSize(nodeNamed(here), id));
+
+      return run(pool.name, 'add-disk', 'Add disks', {
+        disks,
+        peer_disks: peer && pairBySize(sizes, nodeNamed(peer), values.list('peer_disks')),
         overwrite: values.flag('overwrite'),
-      }),
+      });
+    },
   });
 }
 
@@ -97,23 +106,37 @@ export const removeAddress = ({ name, portals }) =>
         type: 'select',
         choices: choicesOf(portals.map((portal) => portal.replace(/:\d+$|[[\]]/g, ''))),
       },
+      {
+        name: 'network',
+        label: 'Also stop using its network between the nodes',
+        type: 'checkbox',
+        hint: 'Do this before you disconnect that network for good.',
+      },
     ],
-    submit: (values) => run(name, 'remove-address', 'Remove', { address: values.text('address') }),
+    submit: (values) => run(name, 'remove-address', 'Remove', { address: values.text('address'), network: values.flag('network') }),
   });
 
 /** @param {Api.Pool} pool */
 export function replaceNode(pool) {
   const peer = nodesOf(pool).find((node) => node !== store.session?.machine) ?? '';
+  const sizes = pool.disks.map(({ size_bytes }) => size_bytes);
 
   openForm({
     title: `Set up ${peer} again`,
     action: 'Review',
     intro: `Reinstall ${peer} with the same name and address first. It then gets a new copy of ${pool.name}.`,
-    fields: (values) => [disksField('disks', nodeNamed(peer), 'checkboxes'), overwriteField(values, { disks: nodeNamed(peer) })],
+    fields: (values) => [
+      disksField(
+        'disks',
+        offering(nodeNamed(peer), 'prepared', (disk) => disk.pool === pool.name),
+        'checkboxes',
+      ),
+      overwriteField(values, { disks: nodeNamed(peer) }),
+    ],
     submit: (values) =>
       run(pool.name, 'replace-node', 'Set up', {
         node: peer,
-        disks: atLeastOne(values, 'disks', 'disk'),
+        disks: pairBySize(sizes, nodeNamed(peer), values.list('disks')),
         overwrite: values.flag('overwrite'),
       }),
   });
@@ -155,31 +178,64 @@ export const deletePool = ({ name }) =>
     submit: () => previewAndRun({ method: 'DELETE', path: path`pools/${name}` }, 'Delete').then(() => go('pools')),
   });
 
-export const importPool = () =>
+/** @type {Record<string, string>} */
+const COPY_STATES = {
+  shared: 'shared disk of a cluster',
+  newest: 'newer of two copies',
+  maybe_stale: 'one of two copies, and possibly the older one',
+  stale: 'stale copy, which lacks later writes',
+  incomplete: 'incomplete copy',
+};
+
+/** The disks of each pool by its UUID, without the stale ones that another disk has replaced. @param {Api.ImportableDisk[]} found */
+function disksByPool(found) {
+  /** @param {Api.ImportableDisk} old */
+  const isReplaced = (old) =>
+    old.copy === 'stale' && found.some(({ uuid, index, copy }) => uuid === old.uuid && index === old.index && copy !== 'stale');
+
+  return Map.groupBy(
+    found.filter((disk) => !isReplaced(disk)),
+    ({ uuid }) => uuid,
+  );
+}
+
+export function importPool() {
+  /** @type {Map<string, Api.ImportableDisk[]>} */
+  let pools = new Map();
+
   openForm({
     title: 'Import a pool',
     action: 'Review',
     intro: 'This serves a pool that is on unused disks of this node, after an export or a reinstallation.',
-    fields() {
-      /** @type {Loaded<{name: string, disk: string}[]>} */
+    fields(values) {
       const { data, error } = load('importable-pools', 30000);
-      const disksOf = (name = '') =>
-        data
-          ?.filter((found) => found.name === name)
-          .map(({ disk }) => disk)
-          .join(', ');
-      const choices = [...new Set(data?.map(({ name }) => name))].map((name) => ({ value: name, label: name, detail: disksOf(name) }));
+      pools = disksByPool(data ?? []);
+
+      const choices = [...pools].map(([uuid, disks]) => ({
+        value: uuid,
+        label: disks[0].name,
+        detail: names(disks.map(({ disk, copy }) => (copy === 'only' ? disk : `${disk} (${COPY_STATES[copy] ?? copy})`))),
+      }));
+      const empty = data ? 'No unused disk holds a pool.' : (error?.message ?? 'Searching…');
+      const hasOtherCopy = pools.get(values.text('pool'))?.some(({ copy }) => copy !== 'only');
 
       return [
-        {
-          name: 'pool',
-          label: 'Pools found',
-          type: 'radios',
+        { name: 'pool', label: 'Pools found', type: 'radios', required: true, choices, empty },
+        hasOtherCopy && {
+          name: 'force',
+          label: 'The other copy of this pool will never be used again',
+          type: 'checkbox',
           required: true,
-          choices,
-          empty: data ? 'No unused disk holds a pool.' : (error?.message ?? 'Searching…'),
+          hint: 'Writes that have reached only the other copy are lost.',
+          attributes: { key: values.text('pool') },
         },
       ];
     },
-    submit: (values) => run(atLeastOne(values, 'pool', 'pool')[0], 'import', 'Import'),
+    submit(values) {
+      const disks = pools.get(values.text('pool'));
+      if (!disks) throw new Error('select a pool');
+
+      return run(disks[0].name, 'import', 'Import', { disks: disks.map(({ disk }) => disk), force: values.flag('force') });
+    },
   });
+}

@@ -136,19 +136,11 @@ function maintenanceCard(pool) {
 function poolBody(pool) {
   const { name, usage } = pool;
   const alerts = loadHealth().data?.alerts.filter((alert) => alert.pool === name) ?? [];
-  const tools = isSuperuser() && [button('Grow', () => forms.grow(pool)), button('Add disks', () => forms.addDisks(pool))];
+  const tools = isSuperuser() && [button('Grow', () => forms.grow(pool)), !pool.shared && button('Add disks', () => forms.addDisks(pool))];
   const disks = card({ id: 'pool-disks', title: 'Disks', tools }, whenLoaded(loadDisks(name), poolDiskTable));
 
   return [
-    alerts.length > 0 &&
-      card(
-        { id: 'alert-list', title: 'Alerts' },
-        h(
-          'ul',
-          { class: 'tasks' },
-          alerts.map((alert) => alertTask(alert)),
-        ),
-      ),
+    alerts.length > 0 && card({ id: 'alert-list', title: 'Alerts' }, h('ul', { class: 'tasks' }, alerts.map(alertTask))),
     usage && summary(name, usage),
     historyCard('pool', name),
     h('div', { class: 'with-side' }, h('div', { class: 'stack' }, disks, isSuperuser() && maintenanceCard(pool)), detailsCard(pool)),

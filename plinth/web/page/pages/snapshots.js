@@ -28,6 +28,7 @@ async function create(pool, name, volumes) {
 
 /** @param {Api.Volume[]} volumes */
 export function takeSnapshots(volumes) {
+  const field = nameField(timestamp());
   const pools = [...new Set(volumes.map(({ pool }) => pool))];
   /** @param {string} pool */
   const namesIn = (pool) => volumes.filter((volume) => volume.pool === pool).map(({ name }) => name);
@@ -36,7 +37,7 @@ export function takeSnapshots(volumes) {
     title: `Snapshot ${volumes.length === 1 ? volumes[0].name : plural(volumes.length, 'volume')}`,
     action: 'Take snapshot',
     intro: volumes.length > 1 && 'The volumes of one pool are captured at the same instant.',
-    fields: () => [nameField(timestamp())],
+    fields: () => [field],
     submit: forEachRow(pools, String, (pool, values) => create(pool, values.text('name'), namesIn(pool))),
   });
 }

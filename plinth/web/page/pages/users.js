@@ -2,6 +2,7 @@
 
 import { changePassword, path, request } from '../api.js';
 import { names } from '../format.js';
+import { announceSession } from '../login.js';
 import { load } from '../poll.js';
 import { store } from '../store.js';
 import { openForm } from '../ui/form.js';
@@ -81,7 +82,7 @@ export const changeOwnPassword = () =>
       { name: 'current', label: 'Current password', type: 'password', required: true, attributes: { autocomplete: 'current-password' } },
       ...passwordFields('New password', true),
     ],
-    submit: (values) => changePassword(values.raw('current'), newPassword(values)),
+    submit: (values) => changePassword(values.raw('current'), newPassword(values)).then(announceSession),
   });
 
 /** @param {Api.User} user */

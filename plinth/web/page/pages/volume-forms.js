@@ -3,7 +3,7 @@
 import { path, request } from '../api.js';
 import { exactSize, names, plural } from '../format.js';
 import { load } from '../poll.js';
-import { go } from '../route.js';
+import { go, href } from '../route.js';
 import { choose, chosen } from '../store.js';
 import { nameField } from '../ui/fields.js';
 import { confirmDeletion, confirmationField, forEachRow, openForm } from '../ui/form.js';
@@ -87,6 +87,9 @@ export const cloneVolume = (pool, source) =>
     submit: (values) => create(pool, { name: values.text('name'), source, hosts: values.list('hosts') }),
   });
 
+/** A form omits unchanged fields, so that it does not undo what others have changed meanwhile. @type {<T>(value: T, old: T) => T | undefined} */
+const ifChanged = (value, old) => (value === old ? undefined : value);
+
 /** @param {Api.Volume} volume */
 export const editVolume = (volume) =>
   openForm({
@@ -106,10 +109,10 @@ export const editVolume = (volume) =>
     ],
     submit: (values) =>
       request('PATCH', volumePath(volume), {
-        size_bytes: values.size('size'),
-        iops: values.number('iops'),
-        bytes_per_second: values.size('rate'),
-        ...(values.flag('reserved') !== volume.reserved && { reserved: values.flag('reserved') }),
+        size_bytes: ifChanged(values.size('size'), volume.size_bytes),
+        iops: ifChanged(values.number('iops'), volume.limits.iops),
+        bytes_per_second: ifChanged(values.size('rate'), volume.limits.bytes_per_second),
+        reserved: ifChanged(values.flag('reserved'), volume.reserved),
       }),
   });
 
@@ -155,7 +158,8 @@ export const editLabels = (volume) =>
         labels.set(key.trim(), value.join('=').trim());
       }
 
-      return request('PATCH', volumePath(volume), { labels: Object.fromEntries(labels) });
+      const changes = [...labels].filter(([key, value]) => value !== volume.labels?.[key]);
+      return request('PATCH', volumePath(volume), { labels: Object.fromEntries(changes) });
     },
   });
 
@@ -199,8 +203,8 @@ export function deleteVolumes(volumes) {
     warning: `This destroys all data of ${isOne ? 'the volume' : 'these volumes'}${snapshots > 0 ? `, and ${plural(snapshots, 'snapshot')}` : ''}. It cannot be undone.`,
     fields: () => [confirmationField(isOne ? volumes[0].name : 'delete')],
     async remove(volume) {
-      await request('DELETE', `${volumePath(volume)}?snapshots=${volume.snapshots > 0}`);
-      go('volumes');
+      await request('DELETE', volumePath(volume) + path`?snapshots=${String(volume.snapshots > 0)}&wwn=${volume.wwn}`);
+      if (location.hash === href('volumes', volume.pool, volume.name)) go('volumes');
     },
   });
 }

@@ -11,7 +11,7 @@ import { h, present } from '../ui/dom.js';
 import { historyCard, speedTiles } from '../ui/graphs.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, code, link, meter, properties, quiet, status, tag, tile, whenLoaded } from '../ui/widgets.js';
-import { mirrorState, newMirror } from './mirrors.js';
+import { mirrorAddress, mirrorState, newMirror } from './mirrors.js';
 import { editSchedule } from './schedules.js';
 import { snapshotTable, takeSnapshots } from './snapshots.js';
 import * as forms from './volume-forms.js';
@@ -52,6 +52,7 @@ const volumeTable = (volumes) =>
       volumes.some((volume) => forms.labelLines(volume).length > 0) && {
         title: 'Labels',
         value: (volume) => forms.labelLines(volume).join(', '),
+        cell: (volume) => h('span', { class: 'clipped' }, forms.labelLines(volume).join(', ')),
         secondary: true,
       },
     ],
@@ -127,7 +128,7 @@ function protectionCard({ pool, name }) {
   const mirrors = whenLoaded(loadMirrors(pool), (all) => {
     const lines = all
       .filter(({ volumes }) => volumes.includes(name))
-      .map((one) => h('p', {}, mirrorState(one), ' ', link(one.address, 'mirrors')));
+      .map((one) => h('p', {}, mirrorState(one), ' ', link(mirrorAddress(one), 'mirrors')));
     return lines.length > 0 ? lines : [quiet('None. '), isAdmin() && button('Mirror to another site', () => newMirror(pool, name), 'link')];
   });
 

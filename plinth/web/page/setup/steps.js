@@ -1,9 +1,9 @@
 // The questions of the pool wizard. Each step lists its fields, and stores the answers in a draft.
 
-import { path, request } from '../api.js';
-import { names } from '../format.js';
+import { path, request, requestList } from '../api.js';
+import { bytes, names } from '../format.js';
 import { findingList } from '../pages/jobs.js';
-import { atLeastOne, disksField, overwriteField } from '../pages/pickers.js';
+import { atLeastOne, diskSize, disksField, offering, overwriteField, pairBySize } from '../pages/pickers.js';
 import { present } from '../ui/dom.js';
 import { nameField } from '../ui/fields.js';
 import { contains, sharedNetworks } from './networks.js';
@@ -51,12 +51,12 @@ export class Draft {
 
   /**
    * @param {Api.Nodes} nodes
-   * @param {string} [existing]
+   * @param {Api.Pool} [existing]
    */
   constructor(nodes, existing) {
     this.nodes = nodes;
     this.existing = existing;
-    this.name = existing ?? '';
+    this.name = existing?.name ?? '';
   }
 
   get local() {
@@ -113,7 +113,11 @@ const layoutStep = {
   title: 'Pool',
   intro: () => 'A pool turns disks into volumes for your hosts. Nothing is changed until you confirm the last step.',
   fields: ({ local }) => [
-    nameField('tank'),
+    {
+      ...nameField('tank'),
+      hint: 'Up to 15 lowercase letters, digits and dashes, starting with a letter.',
+      attributes: { pattern: '[a-z][a-z0-9\\-]{0,14}' },
+    },
     {
       name: 'layout',
       label: 'Protection',
@@ -134,7 +138,13 @@ const layoutStep = {
       ]),
     },
   ],
-  save: (draft, values) => Object.assign(draft, { name: values.text('name'), layout: values.text('layout') }),
+  async save(draft, values) {
+    Object.assign(draft, { name: values.text('name'), layout: values.text('layout') });
+
+    // A pool whose creation was interrupted is not online yet.
+    const pools = await requestList('pools');
+    if (pools.some(({ name, usage }) => name === draft.name && usage)) throw new Error(`pool ${draft.name} already exists`);
+  },
 };
 
 /** A list of nodes, and a field for one that is not listed. @type {(field: Field & {choices: Choice[]}, values: Values) => Sparse<Field>} */
@@ -191,25 +201,28 @@ const nodesStep = {
 /** @type {Step} */
 const disksStep = {
   title: 'Disks',
-  intro: ({ local, replica }) => [
-    replica
-      ? 'Both nodes need the same number of disks. They are paired in the order of the lists.'
-      : 'Several disks add space, but no redundancy.',
+  intro: ({ local, replica, existing }) => [
+    replica ? 'Both nodes need the same number of disks. They are paired by size.' : 'Several disks add space, but no redundancy.',
+    existing && ` The disks on ${local.name} have ${existing.disks.map(({ size_bytes }) => bytes(size_bytes)).join(', ')}.`,
     findingList([...local.findings, ...(replica?.findings ?? [])]),
   ],
-  fields: ({ local, replica, existing }, values) => [
-    !existing && disksField('disks', local, 'checkboxes'),
-    replica && disksField('peer_disks', replica, 'checkboxes'),
-    overwriteField(values, { disks: local, peer_disks: replica }),
-  ],
+  fields({ name, local, replica, existing }, values) {
+    /** @param {Api.ClusterNode} node */
+    const candidatesOn = (node) => offering(node, 'prepared', ({ pool }) => pool === name);
+
+    return [
+      !existing && disksField('disks', candidatesOn(local), 'checkboxes'),
+      replica && disksField('peer_disks', candidatesOn(replica), 'checkboxes'),
+      overwriteField(values, { disks: local, peer_disks: replica }),
+    ];
+  },
   save(draft, values) {
     const { local, replica, existing } = draft;
     draft.disks = existing ? [] : atLeastOne(values, 'disks', `disk on ${local.name}`);
-    draft.peerDisks = replica ? atLeastOne(values, 'peer_disks', `disk on ${replica.name}`) : [];
     draft.overwrite = values.flag('overwrite');
 
-    if (replica && !existing && draft.disks.length !== draft.peerDisks.length)
-      throw new Error('select the same number of disks on both nodes');
+    const sizes = existing?.disks.map(({ size_bytes }) => size_bytes) ?? draft.disks.map((id) => diskSize(local, id));
+    draft.peerDisks = replica ? pairBySize(sizes, replica, values.list('peer_disks')) : [];
   },
 };
 

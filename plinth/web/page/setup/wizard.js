@@ -1,10 +1,10 @@
 // The wizard that creates a pool, or gives one a second node.
 
-import { Failure } from '../api.js';
+import { Failure, path } from '../api.js';
 import { loadNodes } from '../data.js';
 import { sentence } from '../format.js';
 import { IGNORE_CHECKS_FIELD, followJob, hasFailedCheck, previewView, send } from '../pages/jobs.js';
-import { refresh } from '../poll.js';
+import { load, refresh } from '../poll.js';
 import { go, href } from '../route.js';
 import { PAGE_CHOICES, changed, remembered } from '../store.js';
 import { h, present } from '../ui/dom.js';
@@ -110,9 +110,7 @@ class Wizard {
       this.attempt(() => this.advance(step, valuesOf(event)));
     };
 
-    const fields = present(step.fields(this.draft, values ?? new Values()))
-      .map(restore)
-      .map(drawField);
+    const fields = present(step.fields(this.draft, values ?? new Values())).map((field) => drawField(restore(field), values));
     const next = h('button', { id: 'next', key: 'next', class: 'primary', 'aria-disabled': this.isBusy && 'true' }, 'Next');
     return h(
       'form',
@@ -193,9 +191,9 @@ class Wizard {
   }
 }
 
-/** @type {(existing?: string) => Page} */
-export function wizardPage(existing) {
-  const body = whenLoaded(loadNodes(), (nodes) => {
+/** @type {(existing?: Api.Pool) => Child} */
+const wizardView = (existing) =>
+  whenLoaded(loadNodes(), (nodes) => {
     const wizard = remembered(`${PAGE_CHOICES}wizard`, () => new Wizard(new Draft(nodes, existing)));
 
     // Show disks that were installed meanwhile, but keep the reviewed summary as it is.
@@ -203,5 +201,8 @@ export function wizardPage(existing) {
     return wizard.view();
   });
 
+/** @type {(existing?: string) => Page} */
+export function wizardPage(existing) {
+  const body = existing ? whenLoaded(load(path`pools/${existing}`), wizardView) : wizardView();
   return { title: existing ? `Add a second node to ${existing}` : 'Create a pool', parent: ['Pools', href('pools')], body };
 }

@@ -157,6 +157,14 @@ declare namespace Api {
     ratio: number | null;
   }
 
+  interface ImportableDisk {
+    name: string;
+    uuid: string;
+    disk: string;
+    index: number;
+    copy: string;
+  }
+
   interface Integrity {
     enabled: boolean;
     scrub_every_seconds: number;
@@ -186,6 +194,7 @@ declare namespace Api {
     model: string | null;
     serial: string | null;
     state: string;
+    pool: string | null;
     uses: string[];
   }
 

@@ -1,8 +1,11 @@
 // The fields of forms, and their values.
 
-import { every, parseSize, sentence } from '../format.js';
+import { count, every, parseSize, sentence } from '../format.js';
 import { h } from './dom.js';
 import { quiet } from './widgets.js';
+
+/** A longer list of choices shows only this many, and has a filter. */
+const CHOICES_MAX = 25;
 
 /** What the user has entered into a form. */
 export class Values {
@@ -69,19 +72,35 @@ export function intervalField(name, label, offered, value) {
   return { name, label, type: 'select', value: String(value), choices };
 }
 
-/** @param {Field} field */
-function choiceList({ name, label, type, hint, value, choices = [], empty, required }) {
+/** @type {(name: string, summary: string) => HTMLElement} */
+function choiceFilter(name, summary) {
+  /** Enter would submit the form. @param {KeyboardEvent} event */
+  const onkeydown = (event) => event.key === 'Enter' && event.preventDefault();
+  const input = h('input', { type: 'search', name: `${name}_filter`, placeholder: 'Filter', 'aria-label': 'Filter', onkeydown });
+
+  return h('div', { class: 'filter' }, input, quiet(summary));
+}
+
+/** @type {(field: Field, values: Values) => HTMLElement} */
+function choiceList({ name, label, type, hint, value, choices = [], empty, required }, values) {
   const isRadio = type === 'radios';
   const checked = [value].flat();
 
-  const items = choices.map((choice) => {
+  // The filter never hides a checked choice.
+  const text = values.text(`${name}_filter`).toLowerCase();
+  const matches = choices.filter((choice) => choice.label.toLowerCase().includes(text)).slice(0, CHOICES_MAX);
+  const kept = new Set([...checked, ...values.list(name), ...matches.map((choice) => choice.value)]);
+  const shown = choices.filter((choice) => kept.has(choice.value));
+
+  const items = shown.map((choice) => {
     const state = { checked: checked.includes(choice.value), disabled: choice.disabled, required: isRadio && required };
     const input = h('input', { type: isRadio ? 'radio' : 'checkbox', name, value: choice.value, ...state });
     return h('label', { key: choice.value }, input, h('span', {}, h('b', {}, choice.label), choice.detail && quiet(choice.detail)));
   });
 
-  const list = h('div', { class: 'choices' }, items.length > 0 ? items : h('p', { class: 'empty' }, empty ?? 'None.'));
-  return h('fieldset', { key: name }, h('legend', {}, label), list, hint && quiet(hint));
+  const list = h('div', { class: 'choices' }, choices.length > 0 ? items : h('p', { class: 'empty' }, empty ?? 'None.'));
+  const filter = choices.length > CHOICES_MAX && choiceFilter(name, `Showing ${count(shown.length)} of ${count(choices.length)}`);
+  return h('fieldset', { key: name }, h('legend', {}, label), filter, list, hint && quiet(hint));
 }
 
 /** @param {Field} field */
@@ -99,10 +118,10 @@ function control({ name, type, value, choices = [], required, placeholder, attri
   return h('input', { type, ...common, ...(type === 'checkbox' ? { checked: value } : { value }) });
 }
 
-/** @param {Field} field */
-export function drawField(field) {
+/** @type {(field: Field, values?: Values) => HTMLElement} */
+export function drawField(field, values = new Values()) {
   const { name, label, type, hint } = field;
-  if (type === 'radios' || type === 'checkboxes') return choiceList(field);
+  if (type === 'radios' || type === 'checkboxes') return choiceList(field, values);
   if (type === 'checkbox') return h('label', { key: name, class: 'box' }, control(field), h('span', {}, label, hint && quiet(hint)));
 
   return h('label', { key: name, class: 'line' }, h('b', {}, label), control(field), hint && quiet(hint));

@@ -53,12 +53,17 @@ export function openForm({ title, action, intro, warning, danger, fields = () =>
     body: [
       intro && h('div', { class: 'intro' }, intro),
       warning && note('warn', warning),
-      h('form', { id: 'form', class: 'fields', onsubmit, oninput }, present(fields(values)).map(drawField)),
+      h(
+        'form',
+        { id: 'form', class: 'fields', onsubmit, oninput },
+        present(fields(values)).map((field) => drawField(field, values)),
+      ),
       failure && h('div', { id: 'failure' }, note('bad', failure)),
     ],
     buttons: h(
       'button',
       { id: 'submit', key: 'submit', class: danger ? 'danger primary' : 'primary', form: 'form', 'aria-disabled': isBusy && 'true' },
+      isBusy && h('span', { class: 'spinner' }),
       action,
     ),
   }));
@@ -134,7 +139,7 @@ export function confirmDeletion({ noun, rows, nameOf, warning, fields, remove })
     title: rows.length === 1 ? `Delete ${noun} ${nameOf(rows[0])}` : `Delete ${plural(rows.length, noun)}`,
     action: 'Delete',
     danger: true,
-    intro: rows.length > 1 && rows.map(nameOf).join(', '),
+    intro: rows.length > 1 && h('p', { class: 'name-list', tabindex: 0 }, rows.map(nameOf).join(', ')),
     warning,
     fields,
     submit: forEachRow(rows, nameOf, remove),

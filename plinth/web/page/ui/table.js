@@ -3,11 +3,13 @@
 import { byName, count, sentence } from '../format.js';
 import { PAGE_CHOICES, choose, chosen, isStale } from '../store.js';
 import { h, present, valueOf } from './dom.js';
-import { quiet } from './widgets.js';
+import { button, quiet } from './widgets.js';
 
 const PAGE_SIZE = 25;
 /** A shorter table has no filter. */
 const FILTER_ROWS_MIN = 5;
+/** Only such a word is broken to make a table fit. */
+const LONG_WORD = /\S{11}/;
 
 /** Unknown values sort first. @type {(a: string | number | null | undefined, b: string | number | null | undefined) => number} */
 function compare(a, b) {
@@ -117,6 +119,9 @@ class TableView {
       { class: 'quiet', role: 'status' },
       this.selected.length > 0 ? `${count(this.selected.length)} selected` : 'Select a row',
     );
+    const selectsMore = this.selected.length > 1 && this.selected.length < this.matches.length && this.lastPage > 0;
+    const selectAll = selectsMore && button(`Select all ${count(this.matches.length)}`, () => this.#select(this.matches, true), 'link');
+    const selectNone = this.selected.length > 1 && button('Select none', () => this.#choose('selection', new Set()), 'link');
     const attributes = { class: 'row-actions', role: 'group', 'aria-label': `Actions on the selected ${noun}` };
     const actions =
       this.actions.length > 0 &&
@@ -125,6 +130,8 @@ class TableView {
         attributes,
         this.actions.map((action) => this.#actionButton(action)),
         summary,
+        selectAll,
+        selectNone,
       );
 
     return (filter || actions) && h('div', { class: 'toolbar' }, actions, filter);
@@ -164,7 +171,8 @@ class TableView {
     const isSelected = this.keys.has(key);
 
     const cells = this.columns.map((column, index) => {
-      const attributes = { key: column.title, scope: index === 0 && 'row', class: this.#classOf(column) };
+      const classes = present([this.#classOf(column), !LONG_WORD.test(String(column.value(row))) && 'unbroken']).join(' ');
+      const attributes = { key: column.title, scope: index === 0 && 'row', class: classes };
       return h(index === 0 ? 'th' : 'td', attributes, (column.cell ?? column.value)(row));
     });
 

@@ -5,15 +5,13 @@ import { href } from '../route.js';
 import { choose, chosen, isStale } from '../store.js';
 import { h, present, valueOf } from './dom.js';
 import { levelOf, mark } from './marks.js';
+import { message } from './message.js';
 
 /** @param {Child[]} text */
 export const quiet = (...text) => h('span', { class: 'quiet' }, text);
 
 /** @param {string} text */
 export const code = (text) => h('code', {}, text);
-
-/** Shows the parts of a message between backticks as code. @param {string} text */
-export const withCode = (text) => text.split('`').map((part, index) => (index % 2 === 1 ? code(part) : part));
 
 /** @type {(text: string, level?: string) => HTMLElement} */
 export const tag = (text, level) => h('span', { class: `tag ${level ?? ''}` }, text);
@@ -25,7 +23,10 @@ export const link = (text, ...parts) => h('a', { href: href(...parts) }, text);
 export const status = (level, text) => h('span', { class: `status ${levelOf(level)}` }, mark(level), h('span', {}, text));
 
 /** @type {(level: string, ...text: Child[]) => HTMLElement} */
-export const note = (level, ...text) => h('p', { class: `note ${levelOf(level)}` }, mark(level), h('span', {}, text));
+export function note(level, ...text) {
+  const parts = text.map((part) => (typeof part === 'string' ? message(part) : part));
+  return h('p', { class: `note ${levelOf(level)}` }, mark(level), h('span', {}, parts));
+}
 
 /** @param {Child[]} text */
 export const empty = (...text) => h('p', { class: 'empty' }, text);

@@ -24,6 +24,10 @@ for (const element of document.querySelectorAll('main img:not([src="icon.svg"]),
   report(element, 'a name was interpreted as markup');
 }
 
+for (const element of visible(':is(.note, .tasks, .findings) code')) {
+  if (/^plinth (pool|volume|snapshot|host|mirror) /.test(element.innerText)) report(element, 'a routine task ends in a command');
+}
+
 // WCAG 2.2, 1.4.3. A canvas converts any colour notation to RGB.
 const canvas = new OffscreenCanvas(1, 1).getContext('2d', { willReadFrequently: true });
 const luminances = new Map();

@@ -68,12 +68,26 @@ impl WebUiFixture {
         self.browser.press_keys(password.chars().chain([ENTER]))
     }
 
-    /// Opens a host's cluster page as the demo's user, and waits until it reports a healthy cluster.
-    pub fn open_and_log_in(&self, host: &str) -> Result<()> {
-        if self.open(host)? {
+    pub fn log_in_if_asked(&self) -> Result<()> {
+        if self.shows_login_form()? {
             self.log_in(&self.status.user, &self.status.password)?;
         }
+        Ok(())
+    }
 
+    pub fn open_and_log_in_if_asked(&self, host: &str) -> Result<()> {
+        self.open(host)?;
+        self.log_in_if_asked()
+    }
+
+    /// The web UI at the address that moves between the nodes.
+    pub fn floating_page(&self) -> String {
+        format!("https://{}:8443/", self.status.address)
+    }
+
+    /// Opens a host's cluster page as the demo's user, and waits until it reports a healthy cluster.
+    pub fn open_and_log_in(&self, host: &str) -> Result<()> {
+        self.open_and_log_in_if_asked(host)?;
         self.go_to("cluster")?;
         self.wait_until_healthy()
     }
@@ -139,6 +153,7 @@ impl WebUiFixture {
         let mut requests = self.browser.requests()?;
         ensure!(!requests.is_empty(), "no request was recorded");
 
+        requests.retain(|url| !url.starts_with(&self.floating_page()));
         requests.retain(|url| !self.status.hosts.iter().any(|host| url.starts_with(&host.page)));
         ensure!(requests.is_empty(), "the page requested foreign URLs: {requests:#?}");
         Ok(())

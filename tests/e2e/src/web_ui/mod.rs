@@ -4,6 +4,7 @@ mod actions;
 mod browser;
 mod configuration;
 mod fixture;
+mod life_cycle;
 mod node_failures;
 mod storage;
 mod views;
@@ -43,8 +44,18 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("restored snapshot", storage::snapshot_is_restored),
     ("replaced disk", storage::disk_is_replaced),
     ("tables", storage::tables_sort_and_select),
+    ("concurrent changes", storage::forms_keep_concurrent_changes),
     ("tokens and users", storage::tokens_and_users),
     ("all pages", storage::all_pages_fit_a_phone),
+];
+
+/// These steps also build on each other.
+const LIFE_CYCLE_STEPS: &[UiStep] = &[
+    ("pool on one node", life_cycle::pool_gets_disks_and_is_imported),
+    ("mirror", life_cycle::lost_volume_is_recovered_from_mirror),
+    ("corruption", life_cycle::damage_is_found_and_accepted),
+    ("webhook", life_cycle::failing_webhook_is_identified),
+    ("second node", life_cycle::second_node_takes_over),
 ];
 
 /// Registers the cases.
@@ -62,6 +73,11 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry
         .add("e2e::web::chromium_builds_and_maintains_a_pool", |scratch| {
             run(scratch, &["2", "--bare"], STORAGE_STEPS)
+        })
+        .timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::web::chromium_recovers_and_replicates_a_local_pool", |scratch| {
+            run(scratch, &["2", "--bare"], LIFE_CYCLE_STEPS)
         })
         .timeout(LONG_TIMEOUT);
 }

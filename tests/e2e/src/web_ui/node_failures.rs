@@ -61,9 +61,7 @@ pub fn serving_node_dies(fixture: &WebUiFixture) -> Result<()> {
     let other = browser.wait_for_text("#stale a", &["web"])?;
     browser.press("#stale a")?;
     browser.wait_for_count("#stale a", 0)?;
-    if fixture.shows_login_form()? {
-        fixture.log_in(&fixture.status.user, &fixture.status.password)?;
-    }
+    fixture.log_in_if_asked()?;
     browser.wait_for_text("#bar", &[&format!("demo on {other}")])?;
     browser.wait_for_text("#tasks li", &["web3 was fenced"])?;
     fixture.demo.verb("start web3").success()?;

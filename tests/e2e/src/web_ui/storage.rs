@@ -5,15 +5,15 @@ use anyhow::{Context, Result, ensure};
 use super::browser::{DESKTOP, END, PHONE};
 use super::fixture::WebUiFixture;
 
-const NODE: &str = "web1";
-const PEER: &str = "web2";
-const WITNESS: &str = "san1";
-const DISKS: &str = "/var/lib/plinth/disks";
-const INITIATOR: &str = "iqn.2001-04.com.example:app";
+pub const NODE: &str = "web1";
+pub const PEER: &str = "web2";
+pub const WITNESS: &str = "san1";
+pub const DISKS: &str = "/var/lib/plinth/disks";
+pub const INITIATOR: &str = "iqn.2001-04.com.example:app";
 const VOLUME_NAMES: &str = "#volume-list tbody th";
 
 /// Does what precedes the first login: it installs disks, sets up ssh, starts the daemons and creates a user.
-fn install(fixture: &WebUiFixture) -> Result<()> {
+pub fn install(fixture: &WebUiFixture) -> Result<()> {
     for host in [NODE, PEER, WITNESS] {
         let script = format!(
             "mkdir -p {DISKS}; truncate -s 512M {DISKS}/first {DISKS}/spare
@@ -23,10 +23,13 @@ fn install(fixture: &WebUiFixture) -> Result<()> {
         fixture.run_on_host(host, &script)?;
     }
 
+    create_user(fixture, NODE)
+}
+
+pub fn create_user(fixture: &WebUiFixture, host: &str) -> Result<()> {
     let status = &fixture.status;
-    let create_user =
-        format!("echo {} | plinth web passwd {} --superuser --stdin", status.password, status.user);
-    fixture.run_on_host(NODE, &create_user).map(drop)
+    let script = format!("echo {} | plinth web passwd {} --superuser --stdin", status.password, status.user);
+    fixture.run_on_host(host, &script).map(drop)
 }
 
 pub fn wizard_creates_pool(fixture: &WebUiFixture) -> Result<()> {
@@ -151,6 +154,7 @@ pub fn disk_is_replaced(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("#pool-disks tr", &[PEER, "failed"])?;
     fixture.select_row("disk 0 of tank on web2")?;
     fixture.press_button("#pool-disks", "Replace")?;
+    browser.wait_for_count(&format!("[name=disk][value='{DISKS}/first']:enabled"), 1)?;
     browser.choose("disk", &format!("{DISKS}/spare"))?;
     fixture.submit(&[])?;
     browser.wait_for_text("dialog", &["What will happen"])?;
@@ -184,6 +188,10 @@ pub fn tables_sort_and_select(fixture: &WebUiFixture) -> Result<()> {
     fixture.press_button("#volume-list", "Next")?;
     browser.wait_for_text("#volume-list .pager", &["26–31 of 31"])?;
     fixture.press_button("#volume-list", "Previous")?;
+    browser.toggle("[aria-label='Select all on this page']")?;
+    fixture.press_button("#volume-list", "Select all 31")?;
+    browser.wait_for_text("#volume-list .row-actions", &["31 selected"])?;
+    fixture.press_button("#volume-list", "Select none")?;
     browser.press("[data-sort=Size]")?;
     starts_with(["db", "vm30", "vm29"])?;
 
@@ -200,6 +208,34 @@ pub fn tables_sort_and_select(fixture: &WebUiFixture) -> Result<()> {
 
     fixture.go_to("audit")?;
     browser.wait_for_text("#audit-list tr", &["Delete volume vm30", "user admin"]).map(drop)
+}
+
+pub fn forms_keep_concurrent_changes(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    fixture.go_to("schedules")?;
+    fixture.select_row("tank/hourly")?;
+    fixture.press_button("#schedule-list", "Edit")?;
+    browser.fill("#form [name=volumes_filter]", "vm29")?;
+    browser.wait_for_text("#form", &["Showing 2 of 29"])?;
+    browser.toggle("#form [name=volumes][value=vm29]")?;
+    fixture.submit(&[])?;
+    browser.wait_for_text("#schedule-list tr", &["db, vm29"])?;
+
+    fixture.go_to("volumes")?;
+    browser.press("#volume-list a[href='#/volumes/tank/vm1']")?;
+    fixture.press_button(".page-head", "Edit")?;
+    fixture.run_on_host(NODE, "plinth volume limit tank/vm1 --iops 700")?;
+    fixture.submit(&[("size", "9 MiB")])?;
+    browser.wait_for_text("#main", &["Size 9 MiB", "700 IOPS"])?;
+
+    fixture.press_button(".page-head", "Delete")?;
+    fixture.run_on_host(
+        NODE,
+        "plinth volume delete tank/vm1 --yes && plinth volume create tank/vm1 --size 1M",
+    )?;
+    fixture.submit(&[("confirmation", "vm1")])?;
+    browser.wait_for_count("dialog", 0)?;
+    fixture.run_on_host(NODE, "plinth volume show tank/vm1").map(drop)
 }
 
 pub fn tokens_and_users(fixture: &WebUiFixture) -> Result<()> {

@@ -1,0 +1,86 @@
+// Displays the daemon's messages. They name commands, so each command that the web UI can replace becomes a link to its page.
+
+import { href } from '../route.js';
+import { closeDialog } from './dialog.js';
+import { h } from './dom.js';
+
+/** The words after `plinth`, the page, and the button on it. The first match applies, and one without a page stays a command. */
+const EQUIVALENTS = [
+  ['pool add-disk', 'Pools', 'Add disks'],
+  ['pool add-peer', 'Pools', 'Add a second node'],
+  ['pool address add', 'Pools', 'Add an address'],
+  ['pool audit', 'Audit log'],
+  ['pool delete', 'Pools', 'Delete'],
+  ['pool export', 'Pools', 'Export'],
+  ['pool grow', 'Pools', 'Grow'],
+  ['pool import', 'Pools', 'Import'],
+  ['pool integrity accept', 'Scrubs', 'Accept the damage'],
+  ['pool integrity status', 'Scrubs'],
+  ['pool integrity', 'Scrubs', 'Settings'],
+  ['pool list', 'Pools'],
+  ['pool move', 'Pools', 'Move'],
+  ['pool replace-disk', 'Disks', 'Replace'],
+  ['pool replace-node', 'Pools', 'Replace the peer'],
+  ['pool scrub', 'Scrubs', 'Scrub now'],
+  ['pool show', 'Pools'],
+  ['pool upgrade', 'Pools', 'Upgrade'],
+  ['volume delete', 'Volumes', 'Delete'],
+  ['volume list', 'Volumes'],
+  ['volume reserve', 'Volumes', 'Edit'],
+  ['volume unmap', 'Volumes', 'Unmap'],
+  ['snapshot list', 'Snapshots'],
+  ['snapshot unmap', 'Snapshots', 'Unmap'],
+  ['host create', 'Hosts', 'New host'],
+  ['host list', 'Hosts'],
+  ['host release-luns', 'Hosts', 'Release'],
+  ['host stale-luns', 'Hosts', 'Stale LUNs'],
+  ['host update', 'Hosts', 'Edit'],
+  ['mirror accept', 'Mirrors', 'Receive a mirror'],
+  ['mirror delete', 'Mirrors', 'Delete'],
+  ['mirror failback', 'Mirrors', 'Fail back'],
+  ['mirror list', 'Mirrors'],
+  ['mirror promote', 'Mirrors', 'Promote'],
+  ['mirror show', 'Mirrors'],
+  ['mirror sync', 'Mirrors', 'Copy now'],
+  ['mirror test', 'Mirrors', 'Test'],
+  ['token create', 'API tokens', 'New token'],
+  ['disk forget', 'Disks', 'Forget'],
+  ['disk list', 'Disks'],
+  ['replica explain', 'Cluster', 'Replicas'],
+  ['replica status', 'Cluster', 'Replicas'],
+  ['service explain', 'Cluster', 'Services'],
+  ['doctor --local'],
+  ['doctor', 'Alerts', 'Check the nodes'],
+  ['test-alert', 'Alerts', 'Send a test'],
+];
+
+/** @type {Record<string, string>} */
+const PAGE_NAMES = { 'Audit log': 'audit', 'API tokens': 'tokens' };
+
+/** @param {string} command */
+function equivalent(command) {
+  const [words, page, button] = EQUIVALENTS.find(([start]) => `${command} `.startsWith(`plinth ${start} `)) ?? [];
+  if (!words || !page) return null;
+
+  const [pool] = page === 'Pools' ? (/^[a-z][a-z0-9-]*/.exec(command.slice(`plinth ${words} `.length)) ?? []) : [];
+  const address = pool ? href('pools', pool) : href(PAGE_NAMES[page] ?? page.toLowerCase());
+  return h(
+    'a',
+    { class: 'equivalent', href: address, title: command, onclick: closeDialog },
+    [page, pool, button].filter(Boolean).join(' › '),
+  );
+}
+
+/** @param {string} text */
+export const linksToPage = (text) => text.split('`').some(equivalent);
+
+/** Shows the parts of a message between backticks as links or as code. @type {(text: string) => Child} */
+export function message(text) {
+  const parts = text.split('`');
+  const links = parts.map((part, index) => index % 2 === 1 && equivalent(part));
+
+  return parts.map((part, index) => {
+    if (index % 2 === 1) return links[index] || h('code', {}, part);
+    return links[index + 1] ? part.replace(/\brun $/, 'use ').replace(/\bRun $/, 'Use ') : part;
+  });
+}
