@@ -235,7 +235,7 @@ impl PoolClient {
             return Err(unknown_host(name));
         }
 
-        Ok(AccessOutcome { changed: true, unreached: revocation.unreached })
+        Ok(AccessOutcome { changed: true, unreached: revocation.unreached() })
     }
 
     /// Deletes a host.

@@ -23,15 +23,22 @@ pub(crate) struct Revocation {
     pub changed: bool,
     /// What failed in the pools that must reply.
     pub failures: Vec<PoolError>,
-    pub unreached: Vec<String>,
+    /// Describes each unreplicated pool of another node in which it is not in effect.
+    pub missed_pools: Vec<String>,
+    /// Describes each node that has not replied, and is not known to have such a pool.
+    pub unreached_nodes: Vec<String>,
 }
 
 impl Revocation {
+    pub fn unreached(&self) -> Vec<String> {
+        [&self.missed_pools[..], &self.unreached_nodes].concat()
+    }
+
     /// Fails if a pool that must reply has not.
     pub fn check(&self) -> PoolResult {
         let Some(last) = self.failures.last() else { return Ok(()) };
         let messages = self.failures.iter().map(|error| error.message.clone());
-        let others = self.unreached.iter().map(|what| format!("also not reached: {what}"));
+        let others = self.unreached().into_iter().map(|what| format!("also not reached: {what}"));
 
         Err(last.kind.error(Vec::from_iter(messages.chain(others)).join("; ")))
     }
@@ -53,7 +60,7 @@ impl PoolClient {
 
                 Ok(RemotePools { pools: Vec::new(), unreached: unreached.into_iter().collect() })
             }
-            reply => reply,
+            reply => reply?,
         }
     }
 
@@ -131,16 +138,17 @@ impl PoolClient {
             }
         }
 
-        let RemotePools { pools: remote, mut unreached } = self.remote_pools(pool)?;
+        let RemotePools { pools: remote, unreached: unreached_nodes } = self.remote_pools(pool)?;
+        let mut missed_pools = Vec::new();
         for pool in remote {
             match impatient.send(&pool, command.clone()) {
                 Ok(outcome) => changed |= outcome.changed,
                 Err(error) if error.kind == ErrorKind::Login => {
-                    unreached.push(format!(
+                    missed_pools.push(format!(
                         "pool {pool} (it does not accept your token; use another one, or name a pool)"
                     ));
                 }
-                Err(error) => unreached.push(format!("pool {pool} ({error})")),
+                Err(error) => missed_pools.push(format!("pool {pool} ({error})")),
             }
         }
 
@@ -158,6 +166,6 @@ impl PoolClient {
             }
         }
 
-        Ok(Revocation { changed, failures, unreached })
+        Ok(Revocation { changed, failures, missed_pools, unreached_nodes })
     }
 }

@@ -79,14 +79,15 @@ impl PoolClient {
             return Ok(());
         }
 
-        // A revocation may have passed this pool before the copy was made.
-        let current = shared_tokens(&self.inheritance_sources(pool)?);
+        // A revocation may have passed this pool before the copy was made. If that cannot be checked, no copy remains.
+        let sources = self.inheritance_sources(pool);
+        let current = sources.as_deref().map(shared_tokens).unwrap_or_default();
         for (name, token) in copied {
             if current.get(&name).is_none_or(|(valid, _)| *valid != token) {
                 self.edit(pool, Edit::Access(AccessEdit::DeleteToken(name)))?;
             }
         }
 
-        Ok(())
+        sources.map(drop)
     }
 }

@@ -15,7 +15,7 @@ control::operations! {
     /// Lists the pools of this node and of its cluster.
     ListPools = "pool.list": () => PoolResult<Vec<PoolDefinition>>;
     /// Asks the other nodes of the cluster for their unreplicated pools.
-    ListRemotePools = "pool.list_remote": () => RemotePools;
+    ListRemotePools = "pool.list_remote": () => PoolResult<RemotePools>;
     /// Sends a command to the node that serves a pool.
     SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
     /// Creates or removes a pool on one of this node's disks.
@@ -35,9 +35,9 @@ control::operations! {
 /// The unreplicated pools of other nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RemotePools {
-    /// The pools, as `POOL@NODE`. A [`PoolRequest`] can use that name.
+    /// The pools, as `POOL@NODE`. A [`PoolRequest`] can use that name, and fails if the node is down.
     pub pools: Vec<String>,
-    /// Describes each node whose pools are unknown.
+    /// Describes each node that has not replied, and is not known to have such a pool.
     pub unreached: Vec<String>,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pool_catalog::api::{
-    AccessEdit, AccessRecords, Credential, Edit, Identity, NewToken, Outcome, TokenView, typed,
+    AccessEdit, AccessOutcome, AccessRecords, Credential, Edit, Identity, NewToken, TokenView, typed,
 };
 use pool_catalog::{ErrorKind, PoolResult, Secret, Token, TokenScope};
 
@@ -118,8 +118,8 @@ impl PoolClient {
         Ok(TokenView { name, role, pools, cluster_wide, superuser, prefix, expires, unreached, secret })
     }
 
-    /// Revokes a token in every pool that can be reached, and fails if that is not all of them.
-    pub fn delete_token(&self, pool: Option<&str>, name: &str) -> PoolResult<Outcome> {
+    /// Revokes a token in every pool that can be reached, and fails if it knows of another one.
+    pub fn delete_token(&self, pool: Option<&str>, name: &str) -> PoolResult<AccessOutcome> {
         if let Transport::Rest(api) = &self.transport {
             return api.delete(&scoped(&object_path("token", name)?, pool));
         }
@@ -134,13 +134,13 @@ impl PoolClient {
         }
 
         revocation.check()?;
-        if !revocation.unreached.is_empty() {
+        if !revocation.missed_pools.is_empty() {
             return Err(ErrorKind::Unavailable.error(format!(
-                "token {name} is revoked in the pools that replied, but unreplicated pools may still accept it; not reached: {}; repeat the request later, or on that node",
-                revocation.unreached.join(", ")
+                "token {name} is revoked in the pools that replied, but not in {}; repeat the request later, or on that node",
+                revocation.missed_pools.join(", ")
             )));
         }
 
-        Ok(Outcome { changed: revocation.changed })
+        Ok(AccessOutcome { changed: revocation.changed, unreached: revocation.unreached_nodes })
     }
 }

@@ -167,7 +167,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         Command::ReleaseLuns { name, scope } => return release_luns(session, scope.pool.as_deref(), &name),
         Command::Disconnect(host) => {
             let outcome = client.disconnect_host(host.pool(), &host.name)?;
-            warn_of_unreached(session, &outcome.unreached);
+            session.warn_of_unreached(&outcome.unreached);
 
             return session.show(&outcome, |_| format!("Ended all sessions of host {}.", host.name));
         }
@@ -177,29 +177,12 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             }
 
             let outcome = client.delete_host(host.pool(), &host.name)?;
-            warn_of_unreached(session, &outcome.unreached);
-
-            let name = host.name.escape_debug();
-            return session.show(&outcome, |outcome| {
-                if outcome.changed {
-                    format!("Deleted host {name}.")
-                } else {
-                    format!("There is no host {name}.")
-                }
-            });
+            return session.deleted_in_pools(&outcome, &format!("host {}", host.name.escape_debug()));
         }
     };
 
-    warn_of_unreached(session, &host.unreached);
+    session.warn_of_unreached(&host.unreached);
     session.show(&host, describe)
-}
-
-pub fn warn_of_unreached(session: &mut Session<'_, '_>, unreached: &[String]) {
-    for what in unreached {
-        session.warn(&format!(
-            "cannot reach {what}; if you have unreplicated pools there, repeat the command later"
-        ));
-    }
 }
 
 fn list(session: &mut Session<'_, '_>, pool: Option<&str>) -> Result<()> {

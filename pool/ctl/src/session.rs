@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::{Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use ha_admin::ssh::Prompts;
-use pool_catalog::api::{Edit, Outcome, Page, PageRequest, typed};
+use pool_catalog::api::{AccessOutcome, Edit, Outcome, Page, PageRequest, typed};
 use pool_catalog::{ErrorKind, PoolError};
 use pool_client::PoolClient;
 use pool_client::procedures::Failure;
@@ -214,10 +214,25 @@ impl<'a, 't> Session<'a, 't> {
 
     /// Reports the deletion of `object`.
     pub fn deleted(&mut self, outcome: &Outcome, object: &str) -> Result<()> {
-        self.show(outcome, |outcome| {
-            if outcome.changed { format!("Deleted {object}.") } else { format!("There is no {object}.") }
-        })
+        self.show(outcome, |outcome| describe_deletion(outcome.changed, object))
     }
+
+    pub fn deleted_in_pools(&mut self, outcome: &AccessOutcome, object: &str) -> Result<()> {
+        self.warn_of_unreached(&outcome.unreached);
+        self.show(outcome, |outcome| describe_deletion(outcome.changed, object))
+    }
+
+    pub fn warn_of_unreached(&mut self, unreached: &[String]) {
+        for what in unreached {
+            self.warn(&format!(
+                "cannot reach {what}; if you have unreplicated pools there, repeat the command later"
+            ));
+        }
+    }
+}
+
+fn describe_deletion(existed: bool, object: &str) -> String {
+    if existed { format!("Deleted {object}.") } else { format!("There is no {object}.") }
 }
 
 /// Formats labeled values, and omits the empty ones.

@@ -8,7 +8,7 @@ use pool_catalog::Role;
 use pool_catalog::api::{NewToken, TokenView};
 use tool::{Terminal, time};
 
-use crate::host::{Scope, Selection, warn_of_unreached};
+use crate::host::{Scope, Selection};
 use crate::session::{self, Session, fields, joined};
 
 /// Manage the bearer tokens of the REST API, which `plinthd --web` serves
@@ -64,7 +64,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                 NewToken { name: token.name.clone(), role, prefix, expires, superuser },
             )?;
 
-            warn_of_unreached(session, &created.unreached);
+            session.warn_of_unreached(&created.unreached);
             session.show(&created, |token| {
                 let [name, role, pools, prefix, expires] = cells(token);
                 let secret = token.secret.as_ref().map_or("unchanged", |secret| &secret.0).to_owned();
@@ -84,9 +84,9 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             ["TOKEN", "ROLE", "POOLS", "PREFIX", "EXPIRES"],
             cells,
         ),
-        Command::Delete(token) => session.deleted(
-            &client.delete_token(token.pool(), &token.name)?,
-            &format!("token {}", token.name.escape_debug()),
-        ),
+        Command::Delete(token) => {
+            let outcome = client.delete_token(token.pool(), &token.name)?;
+            session.deleted_in_pools(&outcome, &format!("token {}", token.name.escape_debug()))
+        }
     }
 }

@@ -133,6 +133,8 @@ impl PoolManager {
     fn write_local(&self, pools: &LocalPools) -> PoolResult {
         state::write(&self.host()?.root().join(FILE), pools, 0o644)
             .map_err(|e| ErrorKind::Storage.error(e))?;
+
+        self.router.announce(self);
         self.announce_targets(pools)
     }
 

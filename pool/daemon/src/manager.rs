@@ -226,6 +226,14 @@ impl RouterHost for PoolManager {
     fn destination(&self, address: &str) -> Option<Destination> {
         self.resolve(address)
     }
+
+    fn announcement(&self) -> PoolResult<Value> {
+        self.describe_own_pools()
+    }
+
+    fn on_announcement(&self, announcement: Value) -> PoolResult {
+        self.record_pools(announcement)
+    }
 }
 
 /// Checks that two pools can exist side by side.

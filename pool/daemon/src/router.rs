@@ -1,5 +1,7 @@
 //! Forwards commands to the node that serves a pool. A request goes to all members of a cluster group. The serving node replies, and
 //! the others decline, so no node needs to know where a pool is.
+//!
+//! An announcement is sent as a request for a pool without a name, which release 0.3 merely declines.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -9,8 +11,8 @@ use std::time::Duration;
 use base::{Entropy, NodeId, lock};
 use ha_engine::Group;
 use ha_node::group::{GroupEvent, GroupSendError, MESSAGE_BYTES_MAX};
-use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::LATEST_FORMAT;
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
+use pool_client::operations::{LATEST_FORMAT, split_remote};
 use reactor::SystemEntropy;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -25,6 +27,10 @@ pub(crate) trait RouterHost: Send + Sync + 'static {
     fn daemon(&self) -> Option<Arc<dyn PoolHost>>;
     /// `None` if another node is addressed.
     fn destination(&self, address: &str) -> Option<Destination>;
+    /// What the other members must know about this node.
+    fn announcement(&self) -> PoolResult<Value>;
+    /// Receives a member's announcement, including this node's own.
+    fn on_announcement(&self, announcement: Value) -> PoolResult;
 }
 
 /// Where a request for this node goes.
@@ -91,7 +97,11 @@ struct RouterState {
 }
 
 #[derive(Default)]
-pub(crate) struct Router(Mutex<RouterState>);
+pub(crate) struct Router {
+    state: Mutex<RouterState>,
+    /// Held from composing an announcement until it is sent, so that an older one cannot overtake a newer one.
+    announcing: Mutex<()>,
+}
 
 fn send(group: &Group, id: u64, body: Body) -> PoolResult {
     let bytes = serde_json::to_vec(&Message { version: VERSION, id, body, format: Some(LATEST_FORMAT) })
@@ -99,6 +109,13 @@ fn send(group: &Group, id: u64, body: Body) -> PoolResult {
     group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
         GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),
         _ => ErrorKind::Unavailable.error(format!("cannot reach the cluster: {error}")),
+    })
+}
+
+fn unserved(address: &str) -> PoolError {
+    ErrorKind::Unavailable.error(match split_remote(address) {
+        Some((_, node)) => format!("node {node} is down or cut off"),
+        None => format!("no node serves pool {address}; see `plinth service explain {address}`"),
     })
 }
 
@@ -118,7 +135,7 @@ fn send_reply(group: &Group, id: u64, reply: &PoolResult<Value>) -> PoolResult {
 impl Router {
     /// Keeps this node in the group from now on.
     pub fn start(&self, manager: &Weak<impl RouterHost>) -> PoolResult {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let manager = manager.clone();
 
         if !state.is_started {
@@ -134,7 +151,7 @@ impl Router {
         let (reply, replies) = sync_channel(1);
         let body = Body::Request { pool: pool.to_owned(), request };
 
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let group = state.group.clone().ok_or_else(|| {
             ErrorKind::Unavailable.error(format!(
                 "cannot reach pool {pool}: this node has no quorum; see `plinth cluster explain`"
@@ -152,20 +169,31 @@ impl Router {
         drop(state);
 
         let result = send(&group, id, body).and_then(|()| wait_for_reply(pool, &replies));
-        lock(&self.0).pending.remove(&id);
+        lock(&self.state).pending.remove(&id);
         result
+    }
+
+    /// Sends the host's announcement. If this node is not an active member, it does that when it becomes one.
+    pub fn announce(&self, host: &impl RouterHost) {
+        let _guard = lock(&self.announcing);
+        let Some(group) = lock(&self.state).group.clone() else { return };
+        let body = host.announcement().map(|request| Body::Request { pool: String::new(), request });
+
+        if let Err(error) = body.and_then(|body| send(&group, 0, body)) {
+            tracing::warn!(%error, "cannot tell the other nodes about this node's pools");
+        }
     }
 
     /// The latest pool format that all of these nodes read. It is unknown if one of them does not reply.
     pub fn readable_format(&self, nodes: &[NodeId]) -> Option<u32> {
         for _ in 0..FORMAT_ATTEMPTS {
-            let state = lock(&self.0);
+            let state = lock(&self.state);
             let known: Option<Vec<&u32>> = nodes.iter().map(|node| state.formats.get(node)).collect();
             if let Some(formats) = known {
                 return formats.into_iter().copied().min();
             }
 
-            // Each member declines a request for a pool without a name. After an error, the next attempt sends it again.
+            // Each member declines this. After an error, the next attempt sends it again.
             let group = state.group.clone();
             drop(state);
             if let Some(group) = group {
@@ -178,7 +206,7 @@ impl Router {
     }
 
     fn on_reply(&self, from: NodeId, id: u64, part: Option<(String, bool)>) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let Some(pending) = state.pending.get_mut(&id) else { return };
         if !pending.candidates.contains(&from) {
             return;
@@ -201,8 +229,7 @@ impl Router {
                 return;
             }
 
-            Err(ErrorKind::Unavailable
-                .error(format!("no node serves pool {0}; see `plinth service explain {0}`", pending.pool)))
+            Err(unserved(&pending.pool))
         };
 
         // The caller may have timed out.
@@ -212,7 +239,7 @@ impl Router {
 
     /// Applies a membership change, and fails the pending requests, whose replies may never arrive.
     fn reset(&self, change: impl FnOnce(&mut RouterState)) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         change(&mut state);
         state.pending.clear();
         state.formats.clear();
@@ -232,8 +259,12 @@ fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
             GroupEvent::Message { from, bytes } => on_message(&*manager, &group, from, &bytes),
             GroupEvent::Members(members) => {
                 manager.router().reset(|state| state.members = members.all.into_iter().collect());
+                manager.router().announce(&*manager);
             }
-            GroupEvent::Active { .. } => lock(&manager.router().0).group = Some(Arc::clone(&group)),
+            GroupEvent::Active { .. } => {
+                lock(&manager.router().state).group = Some(Arc::clone(&group));
+                manager.router().announce(&*manager);
+            }
             GroupEvent::Suspended | GroupEvent::Ended { .. } => {
                 manager.router().reset(|state| state.group = None);
             }
@@ -253,9 +284,15 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
     let Ok(Message { version: VERSION, id, body, format }) = serde_json::from_slice(bytes) else {
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };
-    lock(&manager.router().0).formats.insert(from, format.unwrap_or(1));
+    lock(&manager.router().state).formats.insert(from, format.unwrap_or(1));
 
     let (pool, request) = match body {
+        Body::Request { pool, request } if pool.is_empty() && !request.is_null() => {
+            if let Err(error) = manager.on_announcement(request) {
+                tracing::warn!(%error, %from, "cannot record another node's pools");
+            }
+            return;
+        }
         Body::Request { pool, request } => (pool, request),
         Body::Decline => return manager.router().on_reply(from, id, None),
         Body::Reply { text, is_last } => return manager.router().on_reply(from, id, Some((text, is_last))),

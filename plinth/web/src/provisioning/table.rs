@@ -254,6 +254,6 @@ fn access() -> Vec<Endpoint> {
         Endpoint::new(Delete, "/tokens/{token}", "delete_token", |call, ()| {
             call.client.delete_token(call.optional("pool"), &call.get("token"))
         })
-.describe("Revokes a token in every pool of every node. The request fails if it cannot reach all of them."),
+.describe("Revokes a token in every pool of every node. The request fails if it cannot reach one of them. `unreached` lists the nodes that did not reply, and are not known to have an unreplicated pool."),
     ]
 }

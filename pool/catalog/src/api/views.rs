@@ -17,7 +17,7 @@ pub struct Outcome {
     pub changed: bool,
 }
 
-/// The result of a change to a host in all pools.
+/// The result of a change to a host or token in all pools.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AccessOutcome {
     /// False if the change was already in effect.
