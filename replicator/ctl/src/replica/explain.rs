@@ -2,6 +2,7 @@
 
 use replicator_engine::api::{DisconnectKind, LastPeerState, ResourceStatus, SuspensionStatus, VolumeStatus};
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, Role};
+use scrub::DiskContents;
 use tool::time;
 
 /// Explains a resource: first its connection, then each device.
@@ -49,9 +50,14 @@ pub fn explain(r: &ResourceStatus) -> Vec<String> {
     sentences
 }
 
-/// Explains the devices whose initial sync was skipped.
+fn holds_pool(v: &VolumeStatus) -> bool {
+    let settings = v.integrity.as_ref().and_then(|integrity| integrity.settings);
+    settings.is_some_and(|settings| settings.contents != DiskContents::Opaque)
+}
+
+/// Explains the devices whose initial sync was skipped. A pool needs none, because it never reads what it has not written.
 fn explain_skipped_sync(r: &ResourceStatus) -> impl Iterator<Item = String> {
-    r.volumes.iter().filter(|v| v.is_unverified).map(|v| {
+    r.volumes.iter().filter(|v| v.is_unverified && !holds_pool(v)).map(|v| {
         format!(
             "{}: The disks were assumed to be identical without a comparison (new-current-uuid --clear-bitmap). Wherever they differ, \
              the nodes read different data. Run `drbdadm verify {}/{}` to compare them; this requires `verify-alg` in drbd.conf.",
