@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::FileExt;
 
+use testkit::loop_device::LoopDevice;
 use testkit::wait::wait_for_value;
 
 use crate::rig::{Rig, mount_point, text, tool, unmount};
@@ -82,26 +83,18 @@ fn idle_volume_attached_by_mapper_name_releases_moved_pv_needs_root() {
     assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
-/// Detaches a loop device when the test ends.
-struct LoopDevice(String);
-
-impl Drop for LoopDevice {
-    fn drop(&mut self) {
-        tool("losetup", &["--detach", &self.0]);
-    }
-}
-
 #[test]
 fn reads_from_a_block_device_see_what_another_host_wrote_needs_root_needs_losetup() {
     const FIRST_EXTENT: u64 = 1 << 20;
 
     let mut rig = Rig::new();
     let image = rig.image("lun", 32);
-    let losetup =
-        testkit::command::TestCommand::new("losetup").args(["--find", "--show", &image]).success().unwrap();
-    let disk = LoopDevice(losetup.stdout.trim().to_owned());
+    let disk = LoopDevice::attach(&image, &[]).unwrap();
 
-    rig.write("/etc/lvm/lvm.conf", &format!("devices {{ filter = [\"a|^{}$|\", \"r|.*|\"] }}\n", disk.0));
+    rig.write(
+        "/etc/lvm/lvm.conf",
+        &format!("devices {{ filter = [\"a|^{}$|\", \"r|.*|\"] }}\n", disk.path()),
+    );
     rig.start(&["--engines", "target"]);
 
     let check = |name: &str, offset: u64| {
@@ -122,14 +115,14 @@ fn reads_from_a_block_device_see_what_another_host_wrote_needs_root_needs_losetu
         rig.run(&["detach", name]);
     };
 
-    rig.run(&["vgcreate", "vgx", &disk.0]);
+    rig.run(&["vgcreate", "vgx", disk.path()]);
     rig.run(&["lvcreate", "-n", "data", "-L", "4M", "vgx"]);
     check("/dev/vgx/data", 0);
     rig.run(&["vgchange", "-an", "vgx"]);
 
-    let is_free = || rig.try_run(&["attach", &disk.0]).status.success();
+    let is_free = || rig.try_run(&["attach", disk.path()]).status.success();
     wait_for_value("the PV is closed", || is_free().then_some(()));
-    check(&disk.0, FIRST_EXTENT);
+    check(disk.path(), FIRST_EXTENT);
     assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 

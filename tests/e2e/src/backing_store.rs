@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use interop::target::{Lun, Target, TargetOptions, sparse_file};
 use rustix::fs::{Advice, fadvise};
 use testkit::command::TestCommand;
+use testkit::loop_device::LoopDevice;
 
 use crate::CaseRegistry;
 use crate::net::{TARGET, portal};
@@ -37,33 +38,6 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     );
 
     registry.add_on_two_hosts("e2e::target::attaches_file_on_attached_device", self_backed_lun);
-}
-
-/// A loop device and its original request size limit. Dropping the device restores the limit, because other tests reuse the device.
-struct LoopDevice(PathBuf, String);
-
-impl LoopDevice {
-    fn on(file: &Path) -> Result<Self> {
-        let losetup = TestCommand::new("losetup").args(["-f", "--show"]).arg(file).success()?;
-        let mut device = LoopDevice(PathBuf::from(losetup.stdout.trim()), String::new());
-        device.1 = std::fs::read_to_string(device.limit_file())?;
-        Ok(device)
-    }
-
-    fn limit_file(&self) -> PathBuf {
-        Path::new("/sys/block").join(self.0.file_name().unwrap_or_default()).join("queue/max_sectors_kb")
-    }
-}
-
-impl Drop for LoopDevice {
-    fn drop(&mut self) {
-        let restored = std::fs::write(self.limit_file(), &self.1);
-        if let Err(error) =
-            TestCommand::new("losetup").arg("-d").arg(&self.0).success().and_then(|_| Ok(restored?))
-        {
-            eprintln!("cannot detach {}: {error:#}", self.0.display());
-        }
-    }
 }
 
 /// A file system that can be frozen to block all writes, like a hung disk. It is thawed and unmounted on drop.
@@ -114,11 +88,11 @@ fn overcommitted_disk(
     let file = small.at().join("disk");
     sparse_file(&file, 64 * MIB as u64)?;
 
-    let device = LoopDevice::on(&file)?;
+    let mut device = LoopDevice::attach(&file, &[])?;
 
     // A loop device reports success for a write that only partly fits. Limit requests to one page, so that each either fits completely
     // or fails.
-    std::fs::write(device.limit_file(), "4")?;
+    device.set_queue_attribute("max_sectors_kb", "4")?;
     Ok((device, file, small))
 }
 
@@ -130,7 +104,7 @@ fn login(env: &TargetEnv, number: u32, luns: u8) -> Result<RawInitiator> {
 
 fn full_disk_keeps_acknowledged_writes(env: &TargetEnv) -> Result<()> {
     let (device, file, _small) = overcommitted_disk(env, "full-for-many", 12)?;
-    let _target = env.target_on("full-for-many", &[portal(TARGET)], &device.0, "")?;
+    let _target = env.target_on("full-for-many", &[portal(TARGET)], device.path().as_ref(), "")?;
     let mut clients = (0..8).map(|n| login(env, 400 + n, 1)).collect::<Result<Vec<_>>>()?;
     let backing_file = File::open(&file)?;
     let block = vec![0x5a; 128 << 10];
@@ -168,7 +142,7 @@ fn full_disk_keeps_acknowledged_writes(env: &TargetEnv) -> Result<()> {
 
 fn flush_fails_until_lost_writes_are_repeated(env: &TargetEnv) -> Result<()> {
     let (device, file, small) = overcommitted_disk(env, "full-below", 8)?;
-    let mut target = env.target_on("full-below", &[portal(TARGET)], &device.0, "")?;
+    let mut target = env.target_on("full-below", &[portal(TARGET)], device.path().as_ref(), "")?;
     let mut client = login(env, 410, 1)?;
     let data = vec![0x5a; MIB];
     let write_all = |client: &mut RawInitiator| -> Result<()> {
@@ -209,17 +183,17 @@ fn hung_backing_store(env: &TargetEnv) -> Result<()> {
     sparse_file(&image, 96 * MIB as u64)?;
     // Unlike tmpfs, ext4 needs the threads that perform blocking writes and flushes.
     sparse_file(&healthy_image, 32 * MIB as u64)?;
-    let healthy_device = LoopDevice::on(&healthy_image)?;
-    let healthy_fs = FreezableFs::mount(&healthy_device.0, &dir.join("healthy"))?;
+    let healthy_device = LoopDevice::attach(&healthy_image, &[])?;
+    let healthy_fs = FreezableFs::mount(healthy_device.path().as_ref(), &dir.join("healthy"))?;
     let healthy = healthy_fs.at.join("plain");
     sparse_file(&healthy, 16 * MIB as u64)?;
-    let below = LoopDevice::on(&image)?;
-    let mut freezer = FreezableFs::mount(&below.0, &dir.join("freezer"))?;
+    let below = LoopDevice::attach(&image, &[])?;
+    let mut freezer = FreezableFs::mount(below.path().as_ref(), &dir.join("freezer"))?;
     let plain = freezer.at.join("plain");
     let backing = freezer.at.join("backing");
     sparse_file(&plain, 16 * MIB as u64)?;
     sparse_file(&backing, 16 * MIB as u64)?;
-    let device = LoopDevice::on(&backing)?;
+    let device = LoopDevice::attach(&backing, &[])?;
     let options = TargetOptions {
         portals: vec![portal(TARGET)],
         persist: false,
@@ -228,7 +202,7 @@ fn hung_backing_store(env: &TargetEnv) -> Result<()> {
     };
     let mut target = Target::start(&env.programs, &dir, options)?;
     target.add_target(1, IQN)?;
-    for (number, path) in [(1, plain), (2, device.0.clone()), (3, healthy)] {
+    for (number, path) in [(1, plain), (2, device.path().into()), (3, healthy)] {
         target.add_lun(1, &Lun { number, path, ..Lun::default() })?;
     }
     let mut stuck = login(env, 420, 2)?;

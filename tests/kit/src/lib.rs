@@ -4,6 +4,7 @@
 
 pub mod command;
 pub mod interrupt;
+pub mod loop_device;
 pub mod netns;
 pub mod ports;
 pub mod suite;

@@ -11,6 +11,7 @@ use replicator_conf::MetaDisk;
 use replicator_conf::options::{DiskOptions, Fencing, OnIoError};
 use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
 use testkit::command::TestCommand;
+use testkit::loop_device::LoopDevice;
 use testkit::wait::wait_for;
 
 use super::node::create;
@@ -263,25 +264,6 @@ impl state::Stored for EarlierRecord {
     const VERSION: u32 = 1;
 }
 
-/// A loop device.
-struct TestLoopDevice(String);
-
-impl TestLoopDevice {
-    fn on(image: &Path) -> TestLoopDevice {
-        let made = TestCommand::new("losetup")
-            .args(["--find", "--show", "--sector-size", "4096"])
-            .arg(image)
-            .success();
-        TestLoopDevice(made.unwrap().stdout.trim().to_owned())
-    }
-}
-
-impl Drop for TestLoopDevice {
-    fn drop(&mut self) {
-        let _ = TestCommand::new("losetup").args(["--detach", &self.0]).output();
-    }
-}
-
 #[test]
 fn block_device_is_used_directly_and_stays_thin_needs_root_needs_losetup() {
     // A loop device on tmpfs can discard, but has no WRITE ZEROES: like a thin volume.
@@ -290,11 +272,11 @@ fn block_device_is_used_directly_and_stays_thin_needs_root_needs_losetup() {
     let image = memory.path().join("image");
     create(&image);
 
-    let disk = TestLoopDevice::on(&image);
-    let _ = TestCommand::new("blkdiscard").args(["--zeroout", "--length", "4096", &disk.0]).output();
+    let disk = LoopDevice::attach(&image, &["--sector-size", "4096"]).unwrap();
+    let _ = TestCommand::new("blkdiscard").args(["--zeroout", "--length", "4096", disk.path()]).output();
     let a = TestNode::start(directory.path(), 0);
-    let b =
-        TestNode::without_resources(directory.path(), 1).attached_to(disk.0.clone(), DiskOptions::default());
+    let b = TestNode::without_resources(directory.path(), 1)
+        .attached_to(disk.path().to_owned(), DiskOptions::default());
 
     join(&a, &b);
     let image = std::fs::File::options().read(true).write(true).open(image).unwrap();

@@ -1,36 +1,19 @@
 //! Disks with and without a volatile write cache.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use replicator_conf::options::DiskOptions;
 use replicator_conf::request::DeviceAction;
-use testkit::command::TestCommand;
+use testkit::loop_device::LoopDevice;
 
 use super::node::{TestNode, create, ports, synced};
 
-struct LoopDisk(String);
+fn disk_with_cache(image: &Path, mode: &str) -> LoopDevice {
+    create(image);
 
-impl LoopDisk {
-    fn new(image: &Path, cache_mode: &str) -> LoopDisk {
-        create(image);
-        let losetup = TestCommand::new("losetup").args(["--find", "--show", image.to_str().unwrap()]);
-        let disk = LoopDisk(losetup.success().unwrap().stdout.trim().to_owned());
-
-        std::fs::write(disk.cache_attribute(), cache_mode).unwrap();
-        disk
-    }
-
-    fn cache_attribute(&self) -> PathBuf {
-        Path::new("/sys/block").join(self.0.trim_start_matches("/dev/")).join("queue/write_cache")
-    }
-}
-
-impl Drop for LoopDisk {
-    fn drop(&mut self) {
-        // The setting would outlive the attachment.
-        std::fs::write(self.cache_attribute(), "write back").unwrap();
-        TestCommand::new("losetup").args(["--detach", &self.0]).success().unwrap();
-    }
+    let mut disk = LoopDevice::attach(image, &[]).unwrap();
+    disk.set_queue_attribute("write_cache", mode).unwrap();
+    disk
 }
 
 #[test]
@@ -38,10 +21,10 @@ fn replica_lacks_a_cache_only_if_both_disks_do_needs_root_needs_losetup() {
     for peer_mode in ["write through", "write back"] {
         let dir = tempfile::tempdir().unwrap();
         let disks = [("a", "write through"), ("b", peer_mode)]
-            .map(|(name, mode)| LoopDisk::new(&dir.path().join(name), mode));
+            .map(|(name, mode)| disk_with_cache(&dir.path().join(name), mode));
         let [a, b] = [0, 1].map(|minor| {
             TestNode::without_resources(dir.path(), minor)
-                .attached_to(disks[minor as usize].0.clone(), DiskOptions::default())
+                .attached_to(disks[minor as usize].path().to_owned(), DiskOptions::default())
         });
         let lacks_caches = |node: &TestNode| node.replicator.view().unwrap()[0].volumes[0].lacks_disk_caches;
         assert!(!lacks_caches(&a), "the peer's disk is unknown");

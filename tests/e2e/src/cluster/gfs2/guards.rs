@@ -9,6 +9,7 @@ use interop::node::Node;
 use interop::target::sparse_file;
 use serde_json::{Value, json};
 use testkit::command::TestCommand;
+use testkit::loop_device::LoopDevice;
 
 use super::fixture::{Gfs2Cluster, MIB, assert_errno, assert_refused, open, wait_until};
 use super::sys::SharedMapping;
@@ -17,27 +18,9 @@ use crate::cluster::fixture::WAIT_TIMEOUT;
 
 const NOLOCK_OPTION: &str = "lockproto=lock_nolock";
 
-/// A loop device that is detached on drop.
-struct LoopDevice(String);
-
-impl LoopDevice {
-    fn of(file: &Path, options: &str) -> Result<LoopDevice> {
-        let output = TestCommand::new("losetup").args([options, "--show"]).arg(file).success()?;
-        Ok(LoopDevice(output.stdout.trim().to_owned()))
-    }
-}
-
-impl Drop for LoopDevice {
-    fn drop(&mut self) {
-        if let Err(e) = TestCommand::new("losetup").args(["-d", &self.0]).success() {
-            eprintln!("{e:#}");
-        }
-    }
-}
-
 fn double_mount(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
-    let device = LoopDevice::of(&gfs2.image.0, "-f")?;
-    gfs2.ok(1, &format!("mount.gfs2 -o {NOLOCK_OPTION} {}", device.0))?;
+    let device = LoopDevice::attach(&gfs2.image.0, &[])?;
+    gfs2.ok(1, &format!("mount.gfs2 -o {NOLOCK_OPTION} {}", device.path()))?;
 
     for (options, expected) in
         [(NOLOCK_OPTION, "in use by another process"), ("rw", "already mounted, or in use")]
@@ -65,10 +48,10 @@ fn double_mount(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 fn read_only_device(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
-    let device = LoopDevice::of(&gfs2.image.0, "-rf")?;
-    assert_refused(&gfs2.run(1, &format!("mount.gfs2 -o {NOLOCK_OPTION} {}", device.0))?, "read-only")?;
+    let device = LoopDevice::attach(&gfs2.image.0, &["--read-only"])?;
+    assert_refused(&gfs2.run(1, &format!("mount.gfs2 -o {NOLOCK_OPTION} {}", device.path()))?, "read-only")?;
 
-    gfs2.ok(1, &format!("mount.gfs2 -o ro,{NOLOCK_OPTION} {}", device.0))?;
+    gfs2.ok(1, &format!("mount.gfs2 -o ro,{NOLOCK_OPTION} {}", device.path()))?;
     ensure!(fs::read(gfs2.at(1).join("kept"))? == b"kept", "the file's contents changed");
     assert_errno("a write", fs::write(gfs2.at(1).join("more"), ""), libc::EROFS)?;
     gfs2.unmount(&[1])
@@ -118,9 +101,12 @@ fn copies_and_tools(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     gfs2.on(2).ok(&format!("tunegfs2 -o locktable=mycluster:copy {copy}"))?;
 
     // The loop device hides node 1's mount from the local checks, as if the mount were on another host.
-    let device = LoopDevice::of(&gfs2.image.0, "-f")?;
+    let device = LoopDevice::attach(&gfs2.image.0, &[])?;
     for tool in ["fsck.gfs2 -y", "mkfs.gfs2 -O -p lock_nolock -J 8", "tunegfs2 -L a:b"] {
-        assert_refused(&gfs2.on(2).run(&format!("{tool} {}", device.0))?, "node 1 has the device mounted")?;
+        assert_refused(
+            &gfs2.on(2).run(&format!("{tool} {}", device.path()))?,
+            "node 1 has the device mounted",
+        )?;
     }
 
     let other_table = format!("mount.gfs2 -o locktable=mycluster:other {}", gfs2.device);
