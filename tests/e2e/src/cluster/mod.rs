@@ -175,6 +175,7 @@ const CASES: &[Case] = &[
 const UPGRADES: &[Case] = &[
     ("e2e::upgrade::rolling_upgrade_under_load", 3, upgrade::rolling_upgrade),
     ("e2e::upgrade::mixed_releases_fence_each_other", 3, upgrade::mixed_releases),
+    guides::POOL_UPGRADE,
 ];
 
 /// The timeout of cases that first build an old release or a guest image.

@@ -78,6 +78,14 @@ impl<'a> GuideHosts<'a> {
         self.simulation.ok(host, "systemctl default").map(drop)
     }
 
+    /// Hides the host's program behind that of `--release`.
+    pub fn use_earlier_release(&self, host: Host) -> Result<()> {
+        let revision = self.simulation.env.options.release.as_deref().context("--release is required")?;
+        fs::copy(interop::release::binary(revision)?, self.simulation.file(host, "/srv/earlier-plinth")?)?;
+
+        self.simulation.ok(host, "mount --bind /srv/earlier-plinth /usr/bin/plinth").map(drop)
+    }
+
     /// Runs `command` in root's home directory. It stops at the first failure.
     pub fn run(&self, host: Host, command: &str) -> Result<Output> {
         let script = format!("export HOME=/root; cd; [ ! -e .profile ] || . ./.profile; set -e\n{command}");

@@ -33,6 +33,11 @@ pub const CASES: &[Case] = cases![
     "site_loss" on 4 nodes,
 ];
 
+/// A rolling upgrade of a pool, from the release in `--release`.
+pub const POOL_UPGRADE: Case = ("e2e::upgrade::pool_serves_and_fails_over_between_releases", 2, |env| {
+    runner::run(env, "pool_releases.txt", 2)
+});
+
 /// Regression tests that need the guides' hosts. CI runs these.
 pub const REGRESSIONS: &[Case] = &[
     ("e2e::replica_service::fenced_replica_gets_no_block_device", 2, |env| {

@@ -69,6 +69,7 @@ fn run_step(hosts: &GuideHosts<'_>, host: Host, step: &Step) -> Result<String> {
         ("crash", _) => hosts.simulation.power_off(host)?,
         ("power on", _) => hosts.power_on(host)?,
         ("reboot", _) => hosts.simulation.shut_down(host).and_then(|()| hosts.power_on(host))?,
+        ("earlier release", _) => hosts.use_earlier_release(host)?,
         (_, Some(what)) => {
             let (directory, packages) = what.split_once(" of ").unwrap_or(("/", what));
             hosts.install(host, directory, packages)?;

@@ -9,6 +9,7 @@
 //! | `HOSTS# watch COMMAND` | Repeats the command until it succeeds with the expected output. |
 //! | `HOSTS# (install PACKAGES)` | Copies the files of Debian packages to the host. `(install DIR of PACKAGES)` copies one directory. |
 //! | `HOSTS# (crash)`, `(power on)`, `(reboot)` | Cuts the host's power, boots it, or shuts it down and boots it. |
+//! | `HOSTS# (earlier release)` | Mounts the program of `--release` over /usr/bin/plinth, until it is unmounted or the host boots. |
 //! | `(include FILE)` | The steps of another file. |
 
 use anyhow::{Context, Result, bail};
