@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use base::lock;
@@ -18,7 +18,7 @@ use crate::DiskIdentity;
 
 /// The page size, which is the granularity of the kernel's cache of a disk.
 const PAGE_BYTES: u64 = 4096;
-/// How many seconds a helper process keeps a hung device open, so that this process can exit.
+/// For how many seconds at most a helper process keeps a hung device open, so that this process can exit.
 const HUNG_DEVICE_HOLD_SECS: &str = "30";
 
 /// A device with blocking reads and writes.
@@ -203,12 +203,20 @@ impl Device for FileDevice {
         let Some(Ok(file)) = reader.map(|file| file.try_clone()) else { return };
 
         if self.is_block() {
-            let mut holder = Command::new("sleep");
-            holder.arg(HUNG_DEVICE_HOLD_SECS).stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
             // If this fails, the exit blocks for as long as the device hangs.
-            drop(holder.current_dir("/").process_group(0).spawn());
+            drop(hold_until_exit(file, std::process::id()));
         }
     }
+}
+
+/// Starts a process that keeps `file` open until process `pid` has exited. Any longer, and it would block a logout or a deactivation
+/// after the device has recovered.
+fn hold_until_exit(file: File, pid: u32) -> io::Result<Child> {
+    let mut holder = Command::new("timeout");
+    holder.args([HUNG_DEVICE_HOLD_SECS, "tail", "-f", "-s", "0.1", &format!("--pid={pid}"), "/dev/null"]);
+    holder.stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
+
+    holder.current_dir("/").process_group(0).spawn()
 }
 
 /// Whether the kernel itself uses a device: for a file system, as swap, or under another device. This is never true of a file.
@@ -256,6 +264,16 @@ mod tests {
         assert!(device.write(8000, &[1; 512]).is_err());
         assert!(device.read(8000, &mut bytes).is_err());
         assert!(open(test_dir.dir()).is_err());
+    }
+
+    #[test]
+    fn holder_of_a_hung_device_ends_with_the_command() {
+        let mut command = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let mut holder = hold_until_exit(File::open("/dev/zero").unwrap(), command.id()).unwrap();
+        assert_eq!(holder.try_wait().unwrap(), None);
+
+        command.wait().unwrap();
+        assert!(holder.wait().unwrap().success(), "it has run into its timeout");
     }
 
     #[test]
