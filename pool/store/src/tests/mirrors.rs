@@ -340,6 +340,24 @@ fn only_changed_blocks_are_sent_from_a_tree_with_many_leaves() {
 }
 
 #[test]
+fn failback_just_after_a_start_invalidates_the_devices_of_absent_hosts() {
+    for expects_reconnects in [false, true] {
+        let mut own = Simulation::new(0, None);
+        own.sites[0].set_mapped(true).unwrap();
+        own.replicate().unwrap();
+
+        own.sites[1].edit_mirror(MirrorEdit::ForcePromote);
+        own.sites[1].set_mapped(true).unwrap();
+        own.administer();
+        own.sites[0].node.target.expects_reconnects = expects_reconnects;
+        own.replicate().unwrap();
+
+        let binding = own.sites[0].pool.catalog.bindings["iqn.a"][&1];
+        assert_eq!(binding.volume.is_none(), expects_reconnects);
+    }
+}
+
+#[test]
 fn chained_mirror_reports_the_age_of_the_received_copy() {
     let mut own = Simulation::new(0, None);
     own.replicate().unwrap();
