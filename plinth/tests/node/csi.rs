@@ -55,10 +55,14 @@ impl Drop for Driver {
 
 impl Driver {
     fn start() -> Driver {
+        Driver::with_format("2")
+    }
+
+    fn with_format(format: &str) -> Driver {
         let mut rig = Rig::new();
         rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2001-04.com.example:worker1\n");
         rig.start(&["--web", "0"]);
-        rig.run(&["pool", "create", "tank", "--disk", &rig.image("disk", 512)]);
+        rig.run(&["pool", "create", "tank", "--disk", &rig.image("disk", 512), "--format", format]);
 
         rig.write(
             "/token",
@@ -370,5 +374,20 @@ fn shared_volume_does_not_return_under_a_stale_lun() {
 
         assert_eq!(driver.attach(&id, other, shared.clone()), Ok(context));
         driver.detach(&id, other);
+    }
+}
+
+#[test]
+fn shared_volume_of_format_1_returns_only_after_the_release_of_its_lun() {
+    let driver = Driver::with_format("1");
+    let shared = capability(true, READ_WRITE_MANY);
+    let id = driver.create("v", shared.clone(), None).unwrap();
+
+    let without_driver = "worker2/iqn.2001-04.com.example:worker2";
+    for (node, expected) in [(NODE, Ok(())), (without_driver, Err(FAILED_PRECONDITION))] {
+        driver.attach(&id, node, shared.clone()).unwrap();
+        driver.detach(&id, node);
+
+        assert_eq!(driver.attach(&id, node, shared.clone()).map(drop), expected);
     }
 }

@@ -45,7 +45,8 @@ impl Controller {
         let is_new_mapping = mappings.iter().all(|mapping| mapping.host != host);
         let may_have_old_device = is_new_mapping && last_lun != 0;
         if self.nodes_use_multipath && may_have_old_device {
-            self.await_release(&id.pool, node)?;
+            // multipathd adds any disk with the volume's WWN to its old map, and the API does not say which LUNs were this volume's.
+            self.await_release(&id.pool, node, self.stale_luns(&id.pool, node.1)?)?;
         }
 
         let chap = self.register_host(&id.pool, node, secrets.get(CHAP_SECRET).map(String::as_str))?;
@@ -63,7 +64,7 @@ impl Controller {
         // The pool gives only an exclusive mapping a new LUN by itself.
         let mut options = MapOptions { read_only, exclusive, lun: None };
         if may_have_old_device && !exclusive {
-            options.lun = self.replace_stale_lun(&id.pool, node, last_lun)?;
+            options.lun = self.avoid_stale_lun(&id.pool, node, last_lun, read_only)?;
         }
 
         let mut volume = self.map(&id, host, &options)?;
@@ -85,15 +86,24 @@ impl Controller {
         Ok(self.api.stale_luns(pool, initiator)?.map(|stale| stale.luns).unwrap_or_default())
     }
 
-    /// Chooses another LUN if `lun` would revive a node's old disk. In a pool of format 1, all mappings of a volume share one LUN.
-    fn replace_stale_lun(
+    /// Chooses another LUN if `lun` would revive a node's old disk.
+    fn avoid_stale_lun(
         &self,
         pool: &str,
         (host, initiator): (&str, &str),
         lun: u16,
+        read_only: bool,
     ) -> CsiResult<Option<u16>> {
         let mut taken = self.stale_luns(pool, initiator)?;
-        if !taken.contains(&lun) || self.api.get::<PoolView>(&format!("pools/{pool}"))?.format < Some(2) {
+        if !taken.contains(&lun) {
+            return Ok(None);
+        }
+
+        // In format 1, all mappings of a volume share one LUN, so a writer must wait until the old disk is gone.
+        if self.api.get::<PoolView>(&format!("pools/{pool}"))?.format < Some(2) {
+            if !read_only {
+                self.await_release(pool, (host, initiator), [lun].into())?;
+            }
             return Ok(None);
         }
 
@@ -105,12 +115,14 @@ impl Controller {
         Ok((1..u16::MAX).find(|lun| !taken.contains(lun)))
     }
 
-    /// Waits until a node has released the LUNs that are stale now. The API does not say which of them were this volume's.
-    ///
-    /// multipathd adds any disk with the volume's WWN to its old map. A mere rescan would then deliver the writes of an outdated mount.
-    fn await_release(&self, pool: &str, (host, initiator): (&str, &str)) -> CsiResult<()> {
+    /// Waits until a node has released these stale LUNs. Their old devices could otherwise deliver the writes of an outdated mount.
+    fn await_release(
+        &self,
+        pool: &str,
+        (host, initiator): (&str, &str),
+        mut awaited: BTreeSet<u16>,
+    ) -> CsiResult<()> {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
-        let mut awaited = self.stale_luns(pool, initiator)?;
 
         while let Some(lun) = awaited.first() {
             if Instant::now() >= deadline {
