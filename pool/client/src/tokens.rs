@@ -17,6 +17,8 @@ const TOKEN_CHARS: usize = 43;
 
 impl PoolClient {
     /// Finds out who the caller is. A token is unrestricted if any pool knows it as such.
+    ///
+    /// An unreplicated pool may have missed a revocation. If there are clustered pools, one of them must therefore know the token too.
     pub fn identify(&self) -> PoolResult<Identity> {
         let Transport::Daemon(_, caller) = &self.transport else { return Err(requires_storage_node()) };
         if let Credential::Role(role) = caller.credential {
@@ -28,12 +30,17 @@ impl PoolClient {
             });
         }
 
-        let mut restricted = None;
+        let pools = self.definitions()?;
+        let mut is_confirmed = pools.iter().all(|pool| !pool.kind.is_clustered());
+        let mut known: Option<Identity> = None;
         let mut unavailable = None;
-        for pool in self.scope(None)? {
-            match self.without_retries().send(&pool, typed::Identity) {
-                Ok(identity) if identity.is_unrestricted => return Ok(identity),
-                Ok(identity) => restricted = Some(identity),
+
+        for pool in pools {
+            match self.without_retries().send(&pool.name, typed::Identity) {
+                Ok(identity) => {
+                    is_confirmed |= pool.kind.is_clustered();
+                    known = known.filter(|earlier| earlier.is_unrestricted).or(Some(identity));
+                }
                 Err(error) if error.kind == ErrorKind::Login => {}
                 Err(error) => {
                     unavailable =
@@ -42,8 +49,14 @@ impl PoolClient {
             }
         }
 
-        let unknown = || ErrorKind::Login.error("the token is invalid, has expired, or was revoked");
-        restricted.ok_or_else(|| unavailable.unwrap_or_else(unknown))
+        match (known, unavailable) {
+            (Some(identity), _) if is_confirmed || !identity.is_unrestricted => Ok(identity),
+            (_, Some(error)) => Err(error),
+            (Some(identity), None) => {
+                Ok(Identity { is_unrestricted: false, is_superuser: false, ..identity })
+            }
+            (None, None) => Err(ErrorKind::Login.error("the token is invalid, has expired, or was revoked")),
+        }
     }
 
     /// Lists the tokens.
