@@ -136,7 +136,7 @@ impl PoolClient {
                 Err(CallError::NoDaemon { .. } | CallError::Broken { .. })
                     if self.waits_for_daemon && Instant::now() < deadline =>
                 {
-                    std::thread::sleep(RETRY_DELAY)
+                    std::thread::sleep(RETRY_DELAY);
                 }
                 reply => return reply.map_err(call_error),
             }
