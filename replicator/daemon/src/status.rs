@@ -33,6 +33,10 @@ pub fn problem(resource: &ResourceStatus) -> String {
         format!("is diskless on this node: once the disk works, run `drbdadm attach {operand}`")
     } else if resource.connection_state() == ConnectionState::StandAlone {
         format!("is not connected: unless it has a split brain, run `drbdadm connect {name}`")
+    } else if let Some(connection) =
+        resource.connection.as_ref().filter(|connection| connection.state != ConnectionState::Connected)
+    {
+        format!("is not connected to its peer at {}: check that node and the network", connection.peer)
     } else {
         return format!(
             "{name} is out of sync or not connected; run `plinth replica explain {name}` for details"
