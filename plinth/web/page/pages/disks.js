@@ -6,7 +6,7 @@ import { bytes, percent } from '../format.js';
 import { isSuperuser } from '../store.js';
 import { openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
-import { card, link, meter, note, status, whenLoaded } from '../ui/widgets.js';
+import { card, link, meter, note, properties, status, whenLoaded } from '../ui/widgets.js';
 import { previewAndRun } from './jobs.js';
 import { DISK_STATES, atLeastOne, disksField, isSameDisk, offering, overwriteField } from './pickers.js';
 
@@ -57,7 +57,13 @@ function replace(old) {
         overwrite: values.flag('overwrite'),
         ...(isReplicated && { node }),
       };
-      return previewAndRun({ path: path`pools/${pool}/replace-disk`, body }, 'Replace');
+      const summary = properties([
+        ['Node', node],
+        ['Old disk', oldPath],
+        ['New disk', nodeNamed(node).disks.find(({ id }) => id === body.disk)?.path ?? body.disk],
+      ]);
+
+      return previewAndRun({ path: path`pools/${pool}/replace-disk`, body }, 'Replace', summary);
     },
   });
 }

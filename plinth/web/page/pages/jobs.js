@@ -33,16 +33,16 @@ export const send = ({ method = 'POST', path: target, body = {} }, query, ignore
 /** @param {Api.Job} job */
 export const hasFailedCheck = ({ findings }) => findings.some(({ severity }) => severity === 'error');
 
-/** The findings of `plinth doctor`, each with its fix. @param {Api.Finding[]} findings */
+/** The findings of `plinth doctor`, each with its fix. Identical findings of several nodes are merged. @param {Api.Finding[]} findings */
 export function findingList(findings) {
-  const items = findings.map(({ severity, node, problem, fix }) =>
-    h(
-      'li',
-      {},
-      mark(FINDING_LEVELS[severity]),
-      h('div', {}, h('p', {}, node && h('b', {}, `${node}: `), problem), fix && h('p', { class: 'quiet' }, message(sentence(fix)))),
-    ),
-  );
+  const groups = Map.groupBy(findings, ({ severity, problem, fix }) => JSON.stringify([severity, problem, fix]));
+  const items = [...groups.values()].map((same) => {
+    const [{ severity, problem, fix }] = same;
+    const nodes = same.flatMap(({ node }) => node || []);
+    const heading = h('p', {}, nodes.length > 0 && h('b', {}, `${nodes.join(', ')}: `), problem);
+
+    return h('li', {}, mark(FINDING_LEVELS[severity]), h('div', {}, heading, fix && h('p', { class: 'quiet' }, message(sentence(fix)))));
+  });
 
   return items.length > 0 && h('ul', { class: 'findings' }, items);
 }
@@ -117,9 +117,9 @@ export const jobDialog = (job) => () => ({ title: job.title, body: followJob(job
 
 /**
  * For a form's `submit`. Previews a procedure, and runs it once the user has confirmed. If it is refused, the form stays open with its input.
- * @type {(procedure: Procedure, action: string) => Promise<void>}
+ * @type {(procedure: Procedure, action: string, summary?: Child) => Promise<void>}
  */
-export async function previewAndRun(procedure, action) {
+export async function previewAndRun(procedure, action, summary) {
   const preview = await send(procedure, 'dry_run=true');
   if (preview.error && !hasFailedCheck(preview)) throw new Error(preview.error.message);
 
@@ -127,7 +127,7 @@ export async function previewAndRun(procedure, action) {
     title: `${preview.title}?`,
     action,
     danger: preview.questions.length > 0,
-    intro: previewView(preview),
+    intro: () => [summary, previewView(preview)],
     fields: () => [hasFailedCheck(preview) && { ...IGNORE_CHECKS_FIELD, required: true }],
     async submit() {
       if (!preview.error) return jobDialog(await send(procedure, 'confirm=true'));
@@ -137,7 +137,7 @@ export async function previewAndRun(procedure, action) {
       if (complete.error) throw new Error(complete.error.message);
 
       const submit = () => send(procedure, 'confirm=true', true).then(jobDialog);
-      return openForm({ title: `${complete.title}?`, action, danger: true, intro: previewView(complete), submit });
+      return openForm({ title: `${complete.title}?`, action, danger: true, intro: () => [summary, previewView(complete)], submit });
     },
   });
 }

@@ -23,15 +23,25 @@ function nodesOf({ name, shared }) {
   return [...new Set(all)];
 }
 
+/**
+ * Offers the disk that an interrupted attempt has reserved on a node. The other node may not know of it yet.
+ * @type {(node: Api.ClusterNode, pool: Api.Pool) => Api.ClusterNode}
+ */
+function offeringUnfinished(node, { name, usage, disks }) {
+  const reserved = node.disks.filter(({ pool }) => pool === name);
+  const members = loadDisks(name).data?.filter((member) => member.node === node.name && member.index < disks.length);
+  if (!usage || !members || reserved.length <= disks.length) return node;
+
+  return offering(node, 'prepared', (disk) => reserved.includes(disk) && !members.some((member) => isSameDisk(disk, member)));
+}
+
 /** @param {Api.Pool} pool */
 export function addDisks(pool) {
   // The daemon takes `disks` from the node that receives the request.
   const here = store.session?.machine ?? '';
   const peer = pool.replicated ? nodesOf(pool).find((node) => node !== here) : undefined;
-  const unfinished = loadDisks(pool.name).data?.filter(({ index }) => pool.usage && index >= pool.disks.length) ?? [];
   /** @param {string} node */
-  const candidatesOn = (node) =>
-    offering(nodeNamed(node), 'prepared', (disk) => unfinished.some((one) => one.node === node && isSameDisk(disk, one)));
+  const candidatesOn = (node) => offeringUnfinished(nodeNamed(node), pool);
 
   openForm({
     title: `Add disks to ${pool.name}`,

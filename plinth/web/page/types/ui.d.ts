@@ -51,7 +51,8 @@ interface Form {
   title: string;
   /** The text of the submit button. */
   action: string;
-  intro?: Child;
+  /** A function is called on every redraw. */
+  intro?: Child | (() => Child);
   warning?: Child;
   danger?: boolean;
   /** Called on every redraw, so the fields can depend on each other and on loaded data. */

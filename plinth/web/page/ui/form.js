@@ -51,7 +51,7 @@ export function openForm({ title, action, intro, warning, danger, fields = () =>
     title,
     dismiss: isBusy ? 'Close' : 'Cancel',
     body: [
-      intro && h('div', { class: 'intro' }, intro),
+      intro && h('div', { class: 'intro' }, typeof intro === 'function' ? intro() : intro),
       warning && note('warn', warning),
       h(
         'form',
