@@ -229,7 +229,7 @@ impl Site<'_, '_, '_> {
         if has_url || old.as_ref().is_some_and(|old| old.key != key) {
             let copies = other_site(&settings, &key)?.1;
             if copies.is_empty() && old.as_ref().is_some_and(|old| old.key != key) {
-                self.0.confirm(&format!("Mirror {} exists, and a second one needs --name. Replace its destination with an empty one?", self.1))?;
+                self.0.confirm(&format!("Mirror {} exists, and a second one needs another name. Replace its destination with an empty one?", self.1))?;
             }
 
             ensure!(

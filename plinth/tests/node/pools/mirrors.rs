@@ -1,6 +1,7 @@
 //! Tests mirrors between two daemons, and backups.
 
 use testkit::ports::reserve_port;
+use testkit::wait::wait_for;
 
 use super::Pool;
 
@@ -46,6 +47,27 @@ fn mirror_is_tested_promoted_and_failed_back() {
     assert_eq!(source.read("b", lun), Some(4));
     remote.refuses("volume map tank/db --host b", "mirror");
     assert!(!(source.rig.log() + &remote.rig.log()).contains("plinth-mirror-1-"));
+}
+
+#[test]
+fn new_destination_gets_a_copy_before_the_next_interval() {
+    let [source, remote] = [Pool::new(&[]), Pool::new(&[])];
+    let port = reserve_port();
+    source.run("volume create tank/db --size 8M");
+
+    for name in ["first", "second"] {
+        let accepted =
+            remote.run(&format!("mirror accept tank/{name} --listen 127.0.0.1:{port} --prefix {name}-"));
+        let key = source.rig.root.write_file("/key", accepted["key"].as_str().unwrap());
+        let to = format!("--to plinth://127.0.0.1:{port}/tank --key-file {}", key.display());
+
+        source.run(&format!("mirror create tank/db {to} --every 1d --yes"));
+        wait_for("the copy", || {
+            [source.run("mirror show tank/db"), remote.run(&format!("mirror show tank/{name}"))]
+                .iter()
+                .all(|mirror| !mirror["last_copy"].is_null() && mirror["transfer"].is_null())
+        });
+    }
 }
 
 #[test]

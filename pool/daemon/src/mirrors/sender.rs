@@ -75,6 +75,8 @@ pub(super) struct Sender {
     last_transfer: Option<TransferView>,
     /// The failback has compared the whole volumes, so its last transfer need not keep them offline for that.
     has_verified: bool,
+    /// The key or URL has changed since the last transfer, so the other site may lack the last copy.
+    has_new_destination: bool,
 }
 
 fn transfer(
@@ -159,6 +161,9 @@ impl Sender {
 
         // The transfer that ends a failback changes the role itself.
         let old = self.config.replace(config.clone());
+        self.has_new_destination |=
+            old.as_ref().is_some_and(|old| old.key != config.key || old.settings.url != settings.url);
+
         if old.is_some_and(|old| {
             old != config && old != RunConfig { role: MirrorRole::FailingBack, ..config.clone() }
         }) {
@@ -170,6 +175,7 @@ impl Sender {
             Some((_, retry_at)) => Instant::now() >= *retry_at,
             None => {
                 !waiting.is_empty()
+                    || self.has_new_destination
                     || mirror.pending.is_some()
                     || mirror
                         .base
@@ -223,7 +229,10 @@ impl Sender {
 
         let previous = self.failure.take();
         match result {
-            Ok(_) => self.last_transfer = Some(std::mem::take(&mut self.interrupted)),
+            Ok(_) => {
+                self.last_transfer = Some(std::mem::take(&mut self.interrupted));
+                self.has_new_destination = false;
+            }
             Err(error) => {
                 if previous.is_none_or(|(previous, _)| previous != error) {
                     tracing::warn!(mirror = %name, %error, "the mirror's transfer has failed; retrying");
