@@ -1,5 +1,7 @@
 //! Requests to a pool. An older release must refuse what it does not understand, so a new option needs either a new variant, or a field
 //! that is omitted by default in a type with `deny_unknown_fields`.
+//!
+//! Rules across fields use `if` and `then`, because `anyOf` would change the types in clients that were generated for release 0.3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -316,10 +318,8 @@ pub struct AccessRecords {
 /// A volume to create. It needs a size, a source or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(extend("anyOf" = [
-    { "required": ["size_bytes"], "properties": { "size_bytes": { "type": "integer" } } },
-    { "required": ["source"], "properties": { "source": { "type": "string" } } },
-]))]
+#[schemars(extend("if" = { "properties": { "source": { "type": "null" } } }))]
+#[schemars(extend("then" = { "required": ["size_bytes"], "properties": { "size_bytes": { "type": "integer" } } }))]
 pub struct NewVolume {
     /// Its name.
     #[schemars(pattern(NAME_PATTERN))]
@@ -474,10 +474,8 @@ pub struct NewHost {
 /// Changes to a host. Omitted fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-#[schemars(extend("anyOf" = [
-    { "properties": { "secret": { "type": "null" } } },
-    { "properties": { "chap": { "enum": [true, null] } } },
-]))]
+#[schemars(extend("if" = { "required": ["chap"], "properties": { "chap": { "const": false } } }))]
+#[schemars(extend("then" = { "properties": { "secret": { "type": "null" } } }))]
 pub struct HostUpdate {
     /// iSCSI names to add.
     #[schemars(inner(pattern(patterns::ISCSI_NAME)))]
@@ -500,10 +498,8 @@ pub struct HostUpdate {
 /// An API token to create.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(extend("anyOf" = [
-    { "properties": { "superuser": { "const": false } } },
-    { "properties": { "role": { "const": "admin" }, "prefix": { "type": "null" } } },
-]))]
+#[schemars(extend("if" = { "required": ["superuser"], "properties": { "superuser": { "const": true } } }))]
+#[schemars(extend("then" = { "properties": { "role": { "const": "admin" }, "prefix": { "type": "null" } } }))]
 pub struct NewToken {
     /// Its name.
     #[schemars(pattern(NAME_PATTERN))]
