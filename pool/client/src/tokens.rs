@@ -17,8 +17,6 @@ const TOKEN_CHARS: usize = 43;
 
 impl PoolClient {
     /// Finds out who the caller is. A token is unrestricted if any pool knows it as such.
-    ///
-    /// An unreplicated pool may have missed a revocation. If there are clustered pools, one of them must therefore know the token too.
     pub fn identify(&self) -> PoolResult<Identity> {
         let Transport::Daemon(_, caller) = &self.transport else { return Err(requires_storage_node()) };
         if let Credential::Role(role) = caller.credential {
@@ -30,17 +28,12 @@ impl PoolClient {
             });
         }
 
-        let pools = self.definitions()?;
-        let mut is_confirmed = pools.iter().all(|pool| !pool.kind.is_clustered());
-        let mut known: Option<Identity> = None;
+        let mut restricted = None;
         let mut unavailable = None;
-
-        for pool in pools {
-            match self.without_retries().send(&pool.name, typed::Identity) {
-                Ok(identity) => {
-                    is_confirmed |= pool.kind.is_clustered();
-                    known = known.filter(|earlier| earlier.is_unrestricted).or(Some(identity));
-                }
+        for pool in self.scope(None)? {
+            match self.without_retries().send(&pool, typed::Identity) {
+                Ok(identity) if identity.is_unrestricted => return Ok(identity),
+                Ok(identity) => restricted = Some(identity),
                 Err(error) if error.kind == ErrorKind::Login => {}
                 Err(error) => {
                     unavailable =
@@ -49,14 +42,22 @@ impl PoolClient {
             }
         }
 
-        match (known, unavailable) {
-            (Some(identity), _) if is_confirmed || !identity.is_unrestricted => Ok(identity),
-            (_, Some(error)) => Err(error),
-            (Some(identity), None) => {
-                Ok(Identity { is_unrestricted: false, is_superuser: false, ..identity })
+        let unknown = || ErrorKind::Login.error("the token is invalid, has expired, or was revoked");
+        restricted.ok_or_else(|| unavailable.unwrap_or_else(unknown))
+    }
+
+    /// Checks that a clustered pool accepts the caller, if there is such a pool. An unreplicated one may have missed a revocation.
+    pub fn confirm_token(&self) -> PoolResult {
+        let mut failures = Vec::new();
+        for pool in self.definitions()?.iter().filter(|pool| pool.kind.is_clustered()) {
+            match self.without_retries().send(&pool.name, typed::Identity) {
+                Ok(_) => return Ok(()),
+                Err(error) => failures.push(error),
             }
-            (None, None) => Err(ErrorKind::Login.error("the token is invalid, has expired, or was revoked")),
         }
+
+        // A pool that is offline might accept it.
+        failures.into_iter().min_by_key(|error| error.kind == ErrorKind::Login).map_or(Ok(()), Err)
     }
 
     /// Lists the tokens.

@@ -43,7 +43,7 @@ impl Requester {
     pub fn authorize(&self, client: &PoolClient, required: Access, pool: Option<&str>) -> PoolResult<Caller> {
         let (name, access) = match self.session {
             Some(access) => (self.caller.name.clone(), access),
-            None => token_access(client, pool)?,
+            None => token_access(client, required, pool)?,
         };
 
         match required.holders() {
@@ -56,7 +56,7 @@ impl Requester {
 }
 
 /// A token's name and access.
-fn token_access(client: &PoolClient, pool: Option<&str>) -> PoolResult<(String, Access)> {
+fn token_access(client: &PoolClient, required: Access, pool: Option<&str>) -> PoolResult<(String, Access)> {
     // A pool that is offline or does not exist cannot tell, and may need this request for its repair.
     if let Some(Err(error)) = pool.map(|pool| client.without_retries().send(pool, typed::Identity))
         && error.kind == ErrorKind::Login
@@ -77,6 +77,11 @@ fn token_access(client: &PoolClient, pool: Option<&str>) -> PoolResult<(String, 
         Role::Admin => Access::Admin,
         _ => Access::Viewer,
     };
+
+    // Reading is exempt, so that a token can follow the job that creates the first clustered pool.
+    if required > Access::Viewer && access >= required {
+        client.confirm_token().map_err(anonymize)?;
+    }
 
     Ok((name, access))
 }
