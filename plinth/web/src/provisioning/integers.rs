@@ -37,3 +37,15 @@ pub fn add_maximum(schema: &mut Schema) {
 
     schema.ensure_object().entry("maximum").or_insert(maximum.into());
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_whole_number_with_a_fraction_is_read_exactly() {
+        let mut value: Value = serde_json::from_str("[2251799813685247.0, 1.5]").unwrap();
+        normalize(&mut value);
+        assert_eq!(value, serde_json::json!([2_251_799_813_685_247_u64, 1.5]));
+    }
+}
