@@ -5,7 +5,7 @@ plinth:
     # Two free addresses in the nodes' subnet.
     plinth_site_address: 192.0.2.80
     plinth_site_source: 192.0.2.81
-    # plinth_package: /path/to/plinth_0.4.0-1_amd64.deb
+    # plinth_package: /path/to/plinth_0.5.0-1_amd64.deb
     # plinth_web_password: "{{ vault_plinth_web_password }}"
   children:
     plinth_storage:

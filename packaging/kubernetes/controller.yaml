@@ -62,7 +62,7 @@ spec:
       securityContext: {runAsUser: 65534, runAsGroup: 65534, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: driver
-          image: plinth-csi:0.4.0
+          image: plinth-csi:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             - --api=$(URLS)

@@ -4,4 +4,4 @@ namespace: plinth
 resources: [controller.yaml, node.yaml, storage-class.yaml]
 images:
   # Set this to where you have pushed the image.
-  - {name: plinth-csi, newName: registry.example.com/plinth-csi, newTag: 0.4.0}
+  - {name: plinth-csi, newName: registry.example.com/plinth-csi, newTag: 0.5.0}

@@ -16,7 +16,7 @@ spec:
       hostPID: true
       containers:
         - name: driver
-          image: plinth-csi:0.4.0
+          image: plinth-csi:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             - --node=$(NODE)
