@@ -1,5 +1,5 @@
 //! Basics for all crates: time and randomness as arguments, identifiers, limits, the configuration root, command-line switches,
-//! spelling suggestions, untrusted text, the format of persisted values, byte and hex helpers, globs, a checksum,
+//! spelling suggestions, untrusted text, printed commands, the format of persisted values, byte and hex helpers, globs, a checksum,
 //! percentages, sorting, locks and the latency histogram. Nothing here reads a clock, a file or the environment.
 
 mod boolean;
@@ -16,6 +16,7 @@ mod lock;
 pub mod percent;
 pub mod random;
 pub mod root;
+pub mod shell;
 mod sort;
 mod spelling;
 pub mod stored;
@@ -30,6 +31,7 @@ pub use lock::lock;
 pub use percent::basis_points;
 pub use random::Entropy;
 pub use root::Root;
+pub use shell::ShellCommand;
 pub use sort::SharedSort;
 pub use spelling::nearest;
 pub use time::Mono;
