@@ -1,6 +1,6 @@
 //! Basics for all crates: time and randomness as arguments, identifiers, limits, the configuration root, command-line switches,
-//! spelling suggestions, untrusted text, printed commands, the format of persisted values, byte and hex helpers, globs, a checksum,
-//! percentages, sorting, locks and the latency histogram. Nothing here reads a clock, a file or the environment.
+//! spelling suggestions, untrusted text, printed commands, URL passwords, the format of persisted values, byte and hex helpers,
+//! globs, a checksum, percentages, sorting, locks and the latency histogram. Nothing here reads a clock, a file or the environment.
 
 mod boolean;
 pub mod bytes;
@@ -22,6 +22,7 @@ mod spelling;
 pub mod stored;
 pub mod text;
 pub mod time;
+pub mod url;
 
 pub use boolean::parse_bool;
 pub use cluster::{Epoch, Incarnation, NODES_MAX, NodeId, ViewId};

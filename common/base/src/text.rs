@@ -1,6 +1,13 @@
-//! Compares untrusted names, escapes untrusted text for terminals and line-based scripts, and formats OS errors.
+//! Decodes configuration files, compares untrusted names, escapes untrusted text for terminals and line-based scripts,
+//! and formats OS errors.
 
 use std::borrow::Cow;
+
+/// Decodes a configuration file as editors save it: drops a byte order mark, turns CR LF and CR into LF, and replaces invalid UTF-8.
+pub fn file_text(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
+}
 
 /// Returns `text` case-folded (RFC 3722 3.1).
 pub fn folded(text: &str) -> impl Iterator<Item = char> + '_ {
@@ -65,6 +72,13 @@ mod tests {
             assert_eq!(String::from_utf8(printed).unwrap(), word);
         }
         assert_eq!(escape_for_shell("/srv/disk1.img"), "/srv/disk1.img");
+    }
+
+    #[test]
+    fn every_line_end_gives_the_same_text() {
+        for saved in ["a\n\nb\n", "a\r\n\r\nb\r\n", "a\r\rb\r", "\u{feff}a\r\n\nb\r"] {
+            assert_eq!(file_text(saved.as_bytes()), "a\n\nb\n");
+        }
     }
 
     #[test]
