@@ -55,6 +55,7 @@ fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
     let session = |session: SessionView| TargetSession {
         id: session.sid,
         initiator: session.initiator,
+        cluster: session.cluster,
         addresses: session.connections.iter().map(|connection| connection.address.to_string()).collect(),
     };
 

@@ -173,6 +173,8 @@ data! {
         pub fingerprint: String,
         /// False if the node presents the administrator's certificate, or uses no TLS.
         pub in_use: bool,
+        /// True if the CA was created by release 0.4, and is valid for any name.
+        pub unrestricted: bool,
     }
 
     pub struct Error {
@@ -442,6 +444,8 @@ data! {
     pub struct TargetSession {
         pub id: u64,
         pub initiator: String,
+        /// The cluster to which the initiator says that it belongs.
+        pub cluster: Option<String>,
         pub addresses: Vec<String>,
     }
 

@@ -143,6 +143,10 @@ fn authority(replace: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), E
         t.print_stderr("warning: this node does not use the CA, because it has /etc/plinth/web.crt or listens only on loopback\n");
     }
 
+    if authority.unrestricted {
+        t.print_stderr("warning: this CA was created by release 0.4 and is valid for any site; run `plinth web ca --replace` for one that is valid only for this cluster\n");
+    }
+
     if as_json {
         return Ok(t.json(&authority)?);
     }

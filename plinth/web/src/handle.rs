@@ -42,7 +42,7 @@ impl WebHandle {
 
         WebEndpoint {
             url: self.cache.url(&self.cache.host),
-            fingerprint: self.sync.certificates.node_fingerprint(),
+            fingerprint: self.sync.certificates.node_fingerprint(&self.cache.host),
             floating: self.sync.certificates.floating_fingerprints().into_iter().map(floating).collect(),
         }
     }

@@ -16,7 +16,6 @@ use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use crate::api::TopicKind;
 use crate::cluster_sync::ClusterSync;
 use crate::peer_channel::{PeerChannel, PeerRefusal, PeerRequest, ReportReply, SyncRequest};
 use crate::report::HostReport;
@@ -38,13 +37,11 @@ const OVERLAP_MS: u64 = 1000;
 
 /// The requester's relationship to this host.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Requester {
+pub enum Requester<'a> {
     /// This host itself, or a node of its cluster.
     Member,
-    /// A cluster that this host serves, while the host is not in a cluster itself.
-    Client,
-    /// A cluster that this host serves in addition to its own. The requester learns nothing about the host's own cluster.
-    Guest,
+    /// The named cluster, which this host serves. It learns only about its own sessions and their targets.
+    Client(&'a str),
 }
 
 /// The cluster keys, and the name of this host's own cluster.
@@ -153,11 +150,8 @@ async fn serve_connection(
             bail!("the peer's key for cluster {cluster} is no longer valid");
         }
 
-        let requester = match &keyring.1 {
-            Some(own_cluster) if *own_cluster == cluster => Requester::Member,
-            Some(_) => Requester::Guest,
-            None => Requester::Client,
-        };
+        let is_member = keyring.1.as_ref() == Some(&cluster);
+        let requester = if is_member { Requester::Member } else { Requester::Client(&cluster) };
 
         let reply = match (SyncRequest::deserialize(&request), PeerRequest::deserialize(&request)) {
             (Ok(request), _) if requester == Requester::Member => {
@@ -195,7 +189,7 @@ async fn handle_sync_request(
 
 pub async fn handle_request(
     cache: &Arc<StatusCache>,
-    requester: Requester,
+    requester: Requester<'_>,
     request: PeerRequest,
 ) -> Result<Value> {
     cache.register_viewer(ViewerPresence::Remote);
@@ -206,7 +200,7 @@ pub async fn handle_request(
         PeerRequest::Report { host_name, clock_ms, mark } => {
             value(build_report(cache, requester, &host_name, clock_ms, mark))
         }
-        PeerRequest::Explain(topic) if requester != Requester::Guest || topic.kind == TopicKind::Target => {
+        PeerRequest::Explain(topic) if requester == Requester::Member => {
             value(explain::run(cache, topic).await?)
         }
         PeerRequest::Verify(resource) if requester == Requester::Member => {
@@ -225,7 +219,7 @@ pub async fn handle_request(
 
 fn build_report(
     cache: &StatusCache,
-    requester: Requester,
+    requester: Requester<'_>,
     host_name: &str,
     last_ms: Option<u64>,
     mark: Option<u64>,
@@ -236,9 +230,10 @@ fn build_report(
     let mut traces = lock(&cache.history).since(from_ms);
     let mut report = HostReport::of(cache, host_name);
 
-    if requester == Requester::Guest {
-        report = report.redact_for_guests();
-        traces.retain(|series| series.kind == history::TARGET);
+    if let Requester::Client(cluster) = requester {
+        report = report.for_client(cluster);
+        let is_shown = |name: &str| report.targets.iter().any(|target| target.name == name);
+        traces.retain(|series| series.kind == history::TARGET && is_shown(&series.name));
 
         for all in events.iter_mut() {
             all.retain(|event| event.kind == EventKind::Daemon.name());

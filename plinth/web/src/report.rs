@@ -90,10 +90,32 @@ impl HostReport {
         }
     }
 
-    /// Reduces the report to what a node reveals to a cluster that it serves but does not belong to.
-    pub fn redact_for_guests(self) -> HostReport {
-        let HostReport { instance, version, uptime_s, engines, is_behind, targets, .. } = self;
-        HostReport { instance, version, uptime_s, engines, is_behind, targets, ..HostReport::default() }
+    /// Reduces the report to what this host reveals to a cluster that it serves but does not belong to.
+    pub fn for_client(self, cluster: &str) -> HostReport {
+        let HostReport {
+            instance, page, version, uptime_s, engines, is_behind, mut targets, degraded, ..
+        } = self;
+
+        targets.retain_mut(|target| {
+            target.sessions.retain(|session| session.cluster.as_deref() == Some(cluster));
+            !target.sessions.is_empty()
+        });
+
+        // A problem can name another cluster's target or disk.
+        let summary = "this server has a problem; run `plinth status` on it";
+        let degraded = degraded.first().map(|_| summary.to_owned()).into_iter().collect();
+
+        HostReport {
+            instance,
+            page,
+            version,
+            uptime_s,
+            engines,
+            degraded,
+            is_behind,
+            targets,
+            ..HostReport::default()
+        }
     }
 
     /// Whether the report contains this topic. Only names that pass this check reach a command.
@@ -114,5 +136,42 @@ impl HostReport {
         // Host and lock topics are always accepted, because their commands take no name. Also, a lock wait has often ended by the time
         // its explanation is requested.
         matches!(requested.kind, TopicKind::Host | TopicKind::Locks) || all.any(|known| known == requested)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::TargetSession;
+
+    #[test]
+    fn client_cluster_sees_only_its_own_sessions_and_their_targets() {
+        let target = |name: &str, clusters: &[Option<&str>]| {
+            let session = |cluster: &Option<&str>| TargetSession {
+                cluster: cluster.map(str::to_owned),
+                ..TargetSession::default()
+            };
+            Target {
+                name: name.into(),
+                sessions: clusters.iter().map(session).collect(),
+                ..Target::default()
+            }
+        };
+        let report = HostReport {
+            node: Some("rival1".into()),
+            degraded: vec!["rival-ledger is offline".into()],
+            targets: vec![
+                target("shared", &[Some("own"), Some("rival"), None]),
+                target("rival-ledger", &[Some("rival")]),
+                target("rival-idle", &[]),
+            ],
+            ..HostReport::default()
+        };
+
+        let shown = report.for_client("own");
+
+        assert_eq!(shown.targets, [target("shared", &[Some("own")])]);
+        assert_eq!(shown.degraded.len(), 1);
+        assert!(!serde_json::to_string(&shown).unwrap().contains("rival"));
     }
 }

@@ -1,16 +1,24 @@
 //! The certificates that the HTTP process presents.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio_rustls::TlsAcceptor;
+
+#[allow(deprecated, reason = "it lacks post-quantum key exchange, and the other provider needs cmake")]
+fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
 
 /// A certificate chain and its private key, in PEM.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -28,32 +36,21 @@ impl KeyedChain {
         };
 
         let chain = KeyedChain { certificates: read(certificate)?, key: read(key)? };
-        chain.acceptor().with_context(|| {
+        chain.certified_key().with_context(|| {
             format!("cannot use certificate {} with key {}", certificate.display(), key.display())
         })?;
 
         Ok(chain)
     }
 
-    fn acceptor(&self) -> Result<TlsAcceptor> {
-        #[allow(
-            deprecated,
-            reason = "it lacks post-quantum key exchange, and the other provider needs cmake"
-        )]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-
+    fn certified_key(&self) -> Result<Arc<CertifiedKey>> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.certificates.as_bytes()).collect();
         let chain = chain.map_err(|e| anyhow!("{e}; expected a PEM certificate"))?;
         anyhow::ensure!(!chain.is_empty(), "no PEM certificate found");
 
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes())
             .map_err(|e| anyhow!("{e}; expected a PEM private key without a passphrase"))?;
-        let config = rustls::ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(chain, key)?;
-
-        Ok(Arc::new(config).into())
+        Ok(Arc::new(CertifiedKey::from_der(chain, key, &provider())?))
     }
 }
 
@@ -64,28 +61,71 @@ pub fn fingerprint(pem: &str) -> Option<String> {
     Some(octets.join(":"))
 }
 
-/// The certificate for each of the server's addresses.
+/// The certificate for each of the server's names and addresses.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TlsIdentity {
-    /// For the addresses that are not in `floating`.
-    pub node: KeyedChain,
-    pub floating: BTreeMap<IpAddr, KeyedChain>,
+    pub default: KeyedChain,
+    /// The first chain that lists a name is presented for it.
+    pub named: Vec<(BTreeSet<String>, KeyedChain)>,
+}
+
+impl TlsIdentity {
+    pub fn chain_for(&self, name: &str) -> &KeyedChain {
+        self.named.iter().find(|(names, _)| names.contains(name)).map_or(&self.default, |(_, chain)| chain)
+    }
+}
+
+/// Selects the certificate for the name that the client asks for. Clients do not send addresses (RFC 6066 3).
+#[derive(Debug)]
+struct CertificateSelector {
+    by_name: Arc<BTreeMap<String, Arc<CertifiedKey>>>,
+    /// For the connection's local address.
+    otherwise: Arc<CertifiedKey>,
+}
+
+impl ResolvesServerCert for CertificateSelector {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let named = hello.server_name().and_then(|name| self.by_name.get(&name.to_ascii_lowercase()));
+        Some(Arc::clone(named.unwrap_or(&self.otherwise)))
+    }
 }
 
 /// A [`TlsIdentity`] that is ready for handshakes.
 pub struct TlsAcceptors {
-    node: TlsAcceptor,
-    floating: BTreeMap<IpAddr, TlsAcceptor>,
+    default: TlsAcceptor,
+    by_address: BTreeMap<IpAddr, TlsAcceptor>,
 }
 
 impl TlsAcceptors {
     pub fn new(identity: &TlsIdentity) -> Result<TlsAcceptors> {
-        let floating = identity.floating.iter().map(|(address, chain)| Ok((*address, chain.acceptor()?)));
-        Ok(TlsAcceptors { node: identity.node.acceptor()?, floating: floating.collect::<Result<_>>()? })
+        let mut by_name = BTreeMap::new();
+        for (names, chain) in identity.named.iter().rev() {
+            let key = chain.certified_key()?;
+            by_name.extend(names.iter().map(|name| (name.to_ascii_lowercase(), Arc::clone(&key))));
+        }
+
+        let by_name = Arc::new(by_name);
+        let acceptor = |otherwise: Arc<CertifiedKey>| {
+            let config = rustls::ServerConfig::builder_with_provider(Arc::new(provider()))
+                .with_safe_default_protocol_versions()?
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(CertificateSelector {
+                    by_name: Arc::clone(&by_name),
+                    otherwise,
+                }));
+            anyhow::Ok(TlsAcceptor::from(Arc::new(config)))
+        };
+
+        let addresses = by_name.iter().filter_map(|(name, key)| Some((name.parse::<IpAddr>().ok()?, key)));
+        let by_address = addresses.map(|(address, key)| Ok((address, acceptor(Arc::clone(key))?)));
+        Ok(TlsAcceptors {
+            default: acceptor(identity.default.certified_key()?)?,
+            by_address: by_address.collect::<Result<_>>()?,
+        })
     }
 
     /// The acceptor for a connection to this local address.
     pub fn for_address(&self, local: IpAddr) -> TlsAcceptor {
-        self.floating.get(&local.to_canonical()).unwrap_or(&self.node).clone()
+        self.by_address.get(&local.to_canonical()).unwrap_or(&self.default).clone()
     }
 }

@@ -322,6 +322,8 @@ pub struct SessionView {
     pub initiator: String,
     /// The initiator's alias.
     pub alias: Option<String>,
+    /// The initiator's cluster, if it has declared one.
+    pub cluster: Option<String>,
     /// The connections, sorted by CID.
     pub connections: Vec<ConnectionView>,
     /// The negotiated keys and values, as `--mode session --op show` prints them.

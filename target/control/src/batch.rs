@@ -470,7 +470,14 @@ mod tests {
                 }];
 
                 let initiator = "iqn.i".to_owned();
-                let view = SessionView { sid: 1, initiator, alias: None, connections, negotiated: vec![] };
+                let view = SessionView {
+                    sid: 1,
+                    initiator,
+                    alias: None,
+                    cluster: None,
+                    connections,
+                    negotiated: vec![],
+                };
                 d.backend.sessions.insert(1, vec![view.clone()]);
                 d.backend.sessions.insert(2, vec![view]);
 

@@ -53,6 +53,7 @@ impl TestDaemon {
                 sid,
                 initiator: "iqn.i".to_owned(),
                 alias: None,
+                cluster: None,
                 connections: vec![connection],
                 negotiated: Vec::new(),
             },

@@ -3,6 +3,9 @@
 //! Each host creates a root before it knows its cluster, and clients may trust that root already. The nodes therefore merge their
 //! roots instead of choosing one. The oldest root signs the server certificates, and each further root cross-signs the previous
 //! one, so a client that trusts any of them accepts every node. The chain is linear because OpenSSL tries only one path.
+//!
+//! A root is valid only for the cluster's [`Scope`]. If the cluster gets a new name, each root signs itself again with a wider scope.
+//! Its key and subject stay the same, so a client with the earlier certificate still accepts the earlier names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,6 +19,7 @@ use rcgen::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::scope::Scope;
 use crate::tls::KeyedChain;
 use crate::token;
 
@@ -34,7 +38,17 @@ pub struct RootCertificate {
     created_s: u64,
     /// The common name, which is unique.
     name: String,
-    pub pem: KeyedChain,
+    /// The key, and its first certificate.
+    pem: KeyedChain,
+}
+
+/// A root's latest certificate.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct ScopedCertificate {
+    /// How often the root has signed itself again.
+    revision: u64,
+    scope: Scope,
+    pem: String,
 }
 
 fn parameters(common_name: &str, subject_names: Vec<String>) -> Result<CertificateParams> {
@@ -52,14 +66,21 @@ fn root_parameters(name: &str) -> Result<CertificateParams> {
     let mut parameters = parameters(name, Vec::new())?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     Ok(parameters)
 }
 
+fn sign_root(name: &str, key: &KeyPair, scope: &Scope) -> Result<String> {
+    let mut parameters = root_parameters(name)?;
+    parameters.name_constraints = Some(scope.constraints());
+    Ok(parameters.self_signed(key)?.pem())
+}
+
 impl RootCertificate {
-    fn generate(now_s: u64) -> Result<RootCertificate> {
+    fn generate(scope: &Scope, now_s: u64) -> Result<RootCertificate> {
         let name = format!("Plinth CA {}", &token()?[..16]);
         let key = KeyPair::generate()?;
-        let certificates = root_parameters(&name)?.self_signed(&key)?.pem();
+        let certificates = sign_root(&name, &key, scope)?;
 
         Ok(RootCertificate {
             created_s: now_s,
@@ -95,6 +116,9 @@ impl ServerCertificate {
 pub struct Authority {
     /// Oldest first.
     roots: Vec<RootCertificate>,
+    /// By the root's name. The roots of release 0.4 have no scope.
+    #[serde(default)]
+    scoped: BTreeMap<String, ScopedCertificate>,
     /// The names of the replaced roots, so that a node that was down cannot bring them back.
     retired: BTreeSet<String>,
     /// All nodes present the same bytes at a floating address, because a browser remembers a user's exception for one chain.
@@ -102,8 +126,21 @@ pub struct Authority {
 }
 
 impl Authority {
-    pub fn roots(&self) -> &[RootCertificate] {
-        &self.roots
+    /// The roots' latest certificates and their keys, oldest first.
+    pub fn roots(&self) -> impl DoubleEndedIterator<Item = KeyedChain> {
+        self.roots.iter().map(|root| {
+            let latest = self.scoped.get(&root.name).map_or(&root.pem.certificates, |scoped| &scoped.pem);
+            KeyedChain { certificates: latest.clone(), key: root.pem.key.clone() }
+        })
+    }
+
+    /// Whether a root is valid for any name.
+    pub fn is_unrestricted(&self) -> bool {
+        self.roots.iter().any(|root| !self.scoped.contains_key(&root.name))
+    }
+
+    pub fn covers(&self, name: &str) -> bool {
+        self.scoped.values().all(|scoped| scoped.scope.covers(name))
     }
 
     pub fn floating(&self) -> &BTreeMap<IpAddr, ServerCertificate> {
@@ -114,10 +151,13 @@ impl Authority {
         self.roots.iter().map(|root| root.name.clone()).collect()
     }
 
+    pub fn has_issued(&self, certificate: &ServerCertificate) -> bool {
+        self.roots.iter().any(|root| certificate.roots.first() == Some(&root.name))
+    }
+
     /// Whether the clients of at least one root accept the certificate, and it is not due for renewal.
     pub fn is_usable(&self, certificate: &ServerCertificate, now_s: u64) -> bool {
-        certificate.is_fresh(now_s)
-            && self.roots.iter().any(|root| certificate.roots.first() == Some(&root.name))
+        certificate.is_fresh(now_s) && self.has_issued(certificate)
     }
 
     /// Whether the clients of all roots accept the certificate, and it is not due for renewal.
@@ -128,6 +168,7 @@ impl Authority {
     /// Retires all roots. [`Authority::renew`] creates the next one.
     pub fn retire_roots(&mut self) {
         self.retired.extend(self.roots.drain(..).map(|root| root.name));
+        self.scoped.clear();
     }
 
     /// Adds another node's state. The order of merges does not affect the result.
@@ -139,6 +180,13 @@ impl Authority {
         self.roots.dedup();
         self.roots.truncate(ROOTS_MAX);
 
+        for (name, offered) in other.scoped {
+            if self.scoped.get(&name).is_none_or(|own| offered > *own) {
+                self.scoped.insert(name, offered);
+            }
+        }
+        self.scoped.retain(|name, _| self.roots.iter().any(|root| root.name == *name));
+
         for (address, offered) in other.floating {
             let own = self.floating.get(&address).filter(|own| self.is_current(own, now_s));
             if self.is_current(&offered, now_s) && own.is_none_or(|own| offered < *own) {
@@ -147,11 +195,35 @@ impl Authority {
         }
     }
 
-    /// Creates a root if there is none, and leaves exactly one current certificate for each of these floating addresses.
-    pub fn renew(&mut self, addresses: &BTreeSet<IpAddr>, now_s: u64) -> Result<()> {
-        if self.roots.is_empty() {
-            self.roots.push(RootCertificate::generate(now_s)?);
+    /// Makes every root valid for `needed`, and for the names of the other roots.
+    fn widen(&mut self, needed: &Scope) -> Result<()> {
+        let mut all = needed.clone();
+        self.scoped.values().for_each(|scoped| all.extend(&scoped.scope));
+
+        for root in &self.roots {
+            let Some(scoped) = self.scoped.get_mut(&root.name) else { continue };
+            let mut scope = scoped.scope.clone();
+            scope.extend(&all);
+
+            if !scoped.scope.includes(&scope) {
+                let pem = sign_root(&root.name, &KeyPair::from_pem(&root.pem.key)?, &scope)?;
+                *scoped = ScopedCertificate { revision: scoped.revision + 1, scope, pem };
+            }
         }
+        Ok(())
+    }
+
+    /// Creates a root if there is none, and leaves exactly one current certificate for each of these floating addresses, which
+    /// must be in `scope`.
+    pub fn renew(&mut self, scope: &Scope, addresses: &BTreeSet<IpAddr>, now_s: u64) -> Result<()> {
+        if self.roots.is_empty() {
+            let root = RootCertificate::generate(scope, now_s)?;
+            let pem = root.pem.certificates.clone();
+            self.scoped
+                .insert(root.name.clone(), ScopedCertificate { revision: 0, scope: scope.clone(), pem });
+            self.roots.push(root);
+        }
+        self.widen(scope)?;
 
         self.floating.retain(|address, _| addresses.contains(address));
         for address in addresses {
@@ -167,7 +239,7 @@ impl Authority {
 
     /// Issues a certificate for `names`. `label` appears in its subject.
     pub fn issue(&self, label: &str, names: BTreeSet<String>, now_s: u64) -> Result<ServerCertificate> {
-        let (first, last) = self.roots.first().zip(self.roots.last()).context("the CA has no root")?;
+        let (first, last) = self.roots.first().zip(self.roots().next_back()).context("the CA has no root")?;
         let date = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
 
         let mut server = parameters(&format!("Plinth at {label}"), names.iter().cloned().collect())?;
@@ -184,7 +256,7 @@ impl Authority {
             certificates +=
                 &root_parameters(&subject.name)?.signed_by(&subject_key, &signer.issuer()?)?.pem();
         }
-        certificates += &last.pem.certificates;
+        certificates += &last.certificates;
 
         let pem = KeyedChain { certificates, key: key.serialize_pem() };
         Ok(ServerCertificate { issued_s: now_s, roots: self.root_names(), names, pem })
@@ -215,32 +287,83 @@ mod tests {
     const NOW_S: u64 = 1_800_000_000;
     const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 50));
 
+    fn scope() -> Scope {
+        let mut scope = Scope::default();
+        scope.add_interface(ADDRESS, 24);
+        scope.add_name("storage");
+        scope
+    }
+
     fn created(now_s: u64) -> Authority {
         let mut authority = Authority::default();
-        authority.renew(&[ADDRESS].into(), now_s).unwrap();
+        authority.renew(&scope(), &[ADDRESS].into(), now_s).unwrap();
         authority
     }
 
     fn pull(into: &mut Authority, from: &Authority, now_s: u64) {
         into.merge(from.clone(), now_s);
-        into.renew(&[ADDRESS].into(), now_s).unwrap();
+        into.renew(&scope(), &[ADDRESS].into(), now_s).unwrap();
     }
 
     /// Whether a client that trusts the first root of `trusted` accepts the floating address of `server`.
     fn accepts(trusted: &Authority, server: &Authority, now_s: u64) -> bool {
+        verifies(trusted, &server.floating[&ADDRESS], now_s)
+    }
+
+    fn verifies(trusted: &Authority, certificate: &ServerCertificate, now_s: u64) -> bool {
+        let root = trusted.roots().next().unwrap().certificates;
         let mut store = rustls::RootCertStore::empty();
-        store
-            .add(CertificateDer::from_pem_slice(trusted.roots[0].pem.certificates.as_bytes()).unwrap())
-            .unwrap();
+        store.add(CertificateDer::from_pem_slice(root.as_bytes()).unwrap()).unwrap();
 
         #[allow(deprecated, reason = "the server uses the same provider")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(store.into(), provider).build().unwrap();
 
-        let pem = server.floating[&ADDRESS].pem.certificates.as_bytes();
+        let pem = certificate.pem.certificates.as_bytes();
         let chain: Vec<_> = CertificateDer::pem_slice_iter(pem).map(Result::unwrap).collect();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s));
-        verifier.verify_server_cert(&chain[0], &chain[1..], &ADDRESS.into(), &[], now).is_ok()
+        let name = certificate.names.first().unwrap().as_str().try_into().unwrap();
+        verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], now).is_ok()
+    }
+
+    fn accepts_name(trusted: &Authority, signer: &Authority, name: &str) -> bool {
+        verifies(trusted, &signer.issue(name, [name.to_owned()].into(), NOW_S).unwrap(), NOW_S)
+    }
+
+    #[test]
+    fn key_cannot_sign_for_foreign_sites() {
+        let authority = created(NOW_S);
+
+        for own in ["storage", "localhost", "192.0.2.51"] {
+            assert!(accepts_name(&authority, &authority, own), "{own}");
+        }
+        for foreign in ["bank.example.org", "bank.storage", "198.51.100.1", "2001:db8::1"] {
+            assert!(!accepts_name(&authority, &authority, foreign), "{foreign}");
+        }
+    }
+
+    #[test]
+    fn earlier_root_certificate_stays_valid_for_the_earlier_names() {
+        let earlier = created(NOW_S);
+        let [mut one, mut other] = ["san1", "san2"].map(|name| {
+            let mut needed = scope();
+            needed.add_name(name);
+            let mut authority = earlier.clone();
+            authority.renew(&needed, &[ADDRESS].into(), NOW_S).unwrap();
+            (authority, needed)
+        });
+
+        for _ in 0..2 {
+            one.0.merge(other.0.clone(), NOW_S);
+            one.0.renew(&one.1, &[ADDRESS].into(), NOW_S).unwrap();
+            std::mem::swap(&mut one, &mut other);
+        }
+        pull(&mut one.0, &other.0, NOW_S);
+
+        let merged = one.0;
+        assert!(merged == other.0);
+        assert!(accepts_name(&merged, &merged, "san1") && accepts_name(&merged, &merged, "san2"));
+        assert!(accepts_name(&earlier, &merged, "storage") && !accepts_name(&earlier, &merged, "san1"));
     }
 
     #[test]
@@ -278,7 +401,7 @@ mod tests {
     #[test]
     fn certificate_from_a_wrong_clock_is_replaced() {
         let mut authority = created(NOW_S + 5000 * DAY_S);
-        authority.renew(&[ADDRESS].into(), NOW_S).unwrap();
+        authority.renew(&scope(), &[ADDRESS].into(), NOW_S).unwrap();
         assert!(accepts(&authority, &authority, NOW_S));
     }
 
@@ -287,7 +410,7 @@ mod tests {
         let old = created(NOW_S);
         let mut new = old.clone();
         new.retire_roots();
-        new.renew(&[ADDRESS].into(), NOW_S + 1).unwrap();
+        new.renew(&scope(), &[ADDRESS].into(), NOW_S + 1).unwrap();
 
         let mut returning = old.clone();
         pull(&mut new, &returning, NOW_S + 2);

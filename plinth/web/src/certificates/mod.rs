@@ -6,14 +6,17 @@
 
 mod authority;
 mod names;
+mod scope;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 
 use anyhow::{Context as _, Result};
+use base::stored::UpgradeError;
 use base::{Root, lock};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use crate::status_cache::{StatusCache, ViewerPresence, host_name};
@@ -21,7 +24,7 @@ use crate::tls::{KeyedChain, TlsIdentity, fingerprint};
 use crate::{STATE_DIR, api, is_encrypted, now_ms};
 pub use authority::Authority;
 use authority::ServerCertificate;
-use names::ClusterNames;
+use names::{ClusterNames, NeededNames};
 
 const INSTALLED_CERTIFICATE: &str = "/etc/plinth/web.crt";
 const INSTALLED_KEY: &str = "/etc/plinth/web.key";
@@ -37,13 +40,61 @@ struct StoredCertificates {
     /// The cluster with which `authority` was last shared.
     cluster: Option<String>,
     authority: Authority,
-    node: Option<ServerCertificate>,
+    /// Names that the node gets later have their own certificate, because a client rejects a whole certificate if one name is not
+    /// in the scope of its root.
+    node: Vec<ServerCertificate>,
     /// The self-signed certificates that other nodes present.
     self_signed_by_node: BTreeMap<String, String>,
 }
 
 impl state::Stored for StoredCertificates {
-    const VERSION: u32 = 1;
+    const VERSION: u32 = 2;
+
+    fn next(version: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
+        if version != 1 {
+            return Err(UpgradeError::UnknownVersion(version));
+        }
+
+        let node = fields.remove("node").filter(|certificate| !certificate.is_null());
+        fields.insert("node".into(), node.into_iter().collect());
+        Ok(fields)
+    }
+}
+
+impl StoredCertificates {
+    /// Returns certificates for all of `names`. Names that share a certificate stay together.
+    fn node_certificates(
+        &self,
+        cache: &StatusCache,
+        mut names: BTreeSet<String>,
+        now_s: u64,
+    ) -> Result<Vec<ServerCertificate>> {
+        let authority = &self.authority;
+        let mut certificates = Vec::new();
+
+        // A new certificate disconnects a browser whose user has accepted the old one, for example while it creates a cluster.
+        let is_watched = cache.viewer_presence() == ViewerPresence::Local;
+        for certificate in self.node.iter().filter(|certificate| authority.has_issued(certificate)) {
+            let shared = &names & &certificate.names;
+            names = &names - &shared;
+            if shared.is_empty() {
+                continue;
+            }
+
+            let can_stay = authority.is_current(certificate, now_s)
+                || is_watched && authority.is_usable(certificate, now_s);
+            certificates.push(if can_stay {
+                certificate.clone()
+            } else {
+                authority.issue(&cache.host, shared, now_s)?
+            });
+        }
+
+        if !names.is_empty() {
+            certificates.push(authority.issue(&cache.host, names, now_s)?);
+        }
+        Ok(certificates)
+    }
 }
 
 /// The certificate that takes precedence over the CA's.
@@ -190,47 +241,28 @@ impl Certificates {
         }
 
         change(&mut next);
-        next.authority.renew(&names.floating, now_s)?;
-        next.node = is_encrypted(self.address)
-            .then(|| self.node_certificate(cache, &next, names, now_s))
-            .transpose()?;
+        let needed = NeededNames::read(&cache.host, self.address.ip(), &names)
+            .context("cannot list this node's addresses")?;
+        next.authority.renew(&needed.scope, &names.floating, now_s)?;
+
+        let floating = names.floating.iter().map(IpAddr::to_string);
+        let uncovered = needed.own.iter().cloned().chain(floating).find(|name| !next.authority.covers(name));
+        let own_names = if is_encrypted(self.address) { needed.own } else { BTreeSet::new() };
+        next.node = next.node_certificates(cache, own_names, now_s)?;
 
         state.current = next;
-        let problem =
-            self.save(&mut state).err().map(|error| format!("cannot store the certificates: {error:#}"));
+        let problem = match self.save(&mut state) {
+            Ok(()) => uncovered.map(|name| {
+                format!("the CA has too many names to add {name}; run `plinth web ca --replace`")
+            }),
+            Err(error) => Some(format!("cannot store the certificates: {error:#}")),
+        };
         cache.set_problem("authority", problem);
 
         let identity = state.identity();
         self.identity
             .send_if_modified(|published| std::mem::replace(published, identity.clone()) != identity);
         Ok(())
-    }
-
-    fn node_certificate(
-        &self,
-        cache: &StatusCache,
-        stored: &StoredCertificates,
-        cluster: ClusterNames,
-        now_s: u64,
-    ) -> Result<ServerCertificate> {
-        let addresses = names::own_addresses(self.address.ip(), &cluster.floating)
-            .context("cannot list this node's addresses")?;
-        let host_names = [cache.host.clone(), "localhost".into()].into_iter().chain(cluster.node);
-        let needed: BTreeSet<String> =
-            names::valid(host_names.chain(addresses.iter().map(IpAddr::to_string)));
-
-        // A new certificate disconnects a browser whose user has accepted the old one, for example while it creates a cluster.
-        let is_watched = cache.viewer_presence() == ViewerPresence::Local;
-        let can_stay = |certificate: &&ServerCertificate| {
-            let is_complete =
-                stored.authority.is_current(certificate, now_s) && certificate.names.is_superset(&needed);
-            is_complete || is_watched && stored.authority.is_usable(certificate, now_s)
-        };
-
-        match stored.node.as_ref().filter(can_stay) {
-            Some(certificate) => Ok(certificate.clone()),
-            None => stored.authority.issue(&cache.host, needed, now_s),
-        }
     }
 
     fn save(&self, state: &mut CertificateState) -> Result<()> {
@@ -240,9 +272,9 @@ impl Certificates {
             state.saved = state.current.clone();
         }
 
-        let root = state.current.authority.roots().first();
+        let root = state.current.authority.roots().next();
         let Some(root) = root.filter(|_| state.is_authority_in_use()) else { return Ok(()) };
-        let copy = format!("{ROOT_HEADER}{}{}", root.pem.certificates, root.pem.key);
+        let copy = format!("{ROOT_HEADER}{}{}", root.certificates, root.key);
         let path = directory.join(PEM_FILE);
         let is_outdated = match std::fs::read_to_string(&path) {
             Ok(text) => text.starts_with(ROOT_HEADER) && text != copy,
@@ -265,7 +297,7 @@ impl Certificates {
     /// What clients must trust.
     pub fn trust_anchors(&self) -> api::CertificateAuthority {
         let state = lock(&self.state);
-        let roots = state.current.authority.roots().iter().map(|root| root.pem.certificates.clone());
+        let roots = state.current.authority.roots().map(|root| root.certificates);
         let others = state.current.self_signed_by_node.values().cloned();
         let pem: String = roots.chain(state.preferred.self_signed_certificate()).chain(others).collect();
 
@@ -273,12 +305,15 @@ impl Certificates {
             fingerprint: fingerprint(&pem).unwrap_or_default(),
             pem,
             in_use: state.is_authority_in_use(),
+            unrestricted: state.current.authority.is_unrestricted(),
         }
     }
 
-    /// The fingerprint of the certificate at the node's own addresses.
-    pub fn node_fingerprint(&self) -> Option<String> {
-        fingerprint(&self.identity.borrow().as_ref()?.node.certificates)
+    /// The fingerprint of the certificate for the node's host name, or for the only address at which it listens.
+    pub fn node_fingerprint(&self, host: &str) -> Option<String> {
+        let ip = self.address.ip();
+        let name = if ip.is_unspecified() { host.to_owned() } else { ip.to_string() };
+        fingerprint(&self.identity.borrow().as_ref()?.chain_for(&name).certificates)
     }
 
     /// The floating addresses at which the server can be reached, each with the fingerprint of its certificate.
@@ -292,8 +327,7 @@ impl Certificates {
         addresses
             .filter(|address| address.is_ipv4() || self.address.is_ipv6())
             .filter_map(|address| {
-                let chain = identity.floating.get(&address).unwrap_or(&identity.node);
-                Some((address, fingerprint(&chain.certificates)?))
+                Some((address, fingerprint(&identity.chain_for(&address.to_string()).certificates)?))
             })
             .collect()
     }
@@ -301,22 +335,22 @@ impl Certificates {
 
 impl CertificateState {
     fn is_authority_in_use(&self) -> bool {
-        self.current.node.is_some() && !matches!(self.preferred, Override::Installed(_))
+        !self.current.node.is_empty() && !matches!(self.preferred, Override::Installed(_))
     }
 
     fn identity(&self) -> Option<TlsIdentity> {
-        let node = match &self.preferred {
-            Override::Installed(chain) => {
-                return Some(TlsIdentity { node: chain.clone(), floating: BTreeMap::new() });
-            }
-            Override::SelfSigned(chain) => chain,
-            Override::None => &self.current.node.as_ref()?.pem,
-        };
+        let floating = self.current.authority.floating().values();
+        let named = |certificate: &ServerCertificate| (certificate.names.clone(), certificate.pem.clone());
 
-        let floating = self.current.authority.floating().iter();
-        Some(TlsIdentity {
-            node: node.clone(),
-            floating: floating.map(|(address, certificate)| (*address, certificate.pem.clone())).collect(),
+        Some(match &self.preferred {
+            Override::Installed(chain) => TlsIdentity { default: chain.clone(), named: Vec::new() },
+            Override::SelfSigned(chain) => {
+                TlsIdentity { default: chain.clone(), named: floating.map(named).collect() }
+            }
+            Override::None => TlsIdentity {
+                default: self.current.node.first()?.pem.clone(),
+                named: floating.chain(&self.current.node).map(named).collect(),
+            },
         })
     }
 }

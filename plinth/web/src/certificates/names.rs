@@ -9,6 +9,8 @@ use ha_conf::rm::Resource;
 use interfaces::RtnetlinkSocket;
 use rustls::pki_types::ServerName;
 
+use super::scope::Scope;
+
 const FLOATING_ADDRESSES_MAX: usize = 256;
 const INTERFACE_ADDRESSES_MAX: usize = 64;
 
@@ -18,6 +20,8 @@ pub struct ClusterNames {
     pub cluster: Option<String>,
     /// This node's names.
     pub node: Vec<String>,
+    /// The names of all nodes.
+    pub nodes: Vec<String>,
     pub floating: BTreeSet<IpAddr>,
 }
 
@@ -44,25 +48,47 @@ impl ClusterNames {
 
         Some(ClusterNames {
             node: conf.node_of_host(node).iter().flat_map(|node| node.hosts()).cloned().collect(),
+            nodes: conf.nodes.iter().flat_map(|node| node.hosts()).cloned().collect(),
             floating: resources.iter().filter_map(floating_address).take(FLOATING_ADDRESSES_MAX).collect(),
             cluster: Some(conf.name),
         })
     }
 }
 
-/// The addresses at which a server on `listen_address` can be reached, without the link-local and the floating ones.
-pub fn own_addresses(listen_address: IpAddr, floating: &BTreeSet<IpAddr>) -> io::Result<Vec<IpAddr>> {
-    if !listen_address.is_unspecified() {
-        return Ok(vec![listen_address]);
+/// The names for which this node needs certificates.
+pub struct NeededNames {
+    /// Its host names, and the addresses at which it listens, without the link-local and the floating ones.
+    pub own: BTreeSet<String>,
+    /// The CA must cover these names too, and those of the other nodes.
+    pub scope: Scope,
+}
+
+impl NeededNames {
+    pub fn read(host: &str, listen_address: IpAddr, cluster: &ClusterNames) -> io::Result<NeededNames> {
+        let is_link_local = |ip: IpAddr| match ip {
+            IpAddr::V4(ip) => ip.is_link_local(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
+        };
+        let mut interfaces = RtnetlinkSocket::open()?.addresses()?;
+        interfaces.retain(|address| !is_link_local(address.ip) && !cluster.floating.contains(&address.ip));
+        interfaces.truncate(INTERFACE_ADDRESSES_MAX);
+
+        let addresses: Vec<IpAddr> = if listen_address.is_unspecified() {
+            let all = interfaces.iter().map(|address| address.ip);
+            all.filter(|ip| ip.is_ipv4() || listen_address.is_ipv6()).collect()
+        } else {
+            vec![listen_address]
+        };
+        let host_names = [host.to_owned(), "localhost".into()].into_iter().chain(cluster.node.clone());
+        let own = valid(host_names.chain(addresses.iter().map(IpAddr::to_string)));
+
+        let mut scope = Scope::default();
+        interfaces.iter().for_each(|address| scope.add_interface(address.ip, address.prefix));
+        let shared = cluster.nodes.iter().cloned().chain(cluster.floating.iter().map(IpAddr::to_string));
+        own.iter().chain(&valid(shared)).for_each(|name| scope.add_name(name));
+
+        Ok(NeededNames { own, scope })
     }
-
-    let is_reachable = |ip: &IpAddr| match ip {
-        IpAddr::V4(ip) => !ip.is_link_local(),
-        IpAddr::V6(ip) => listen_address.is_ipv6() && !ip.is_unicast_link_local(),
-    };
-
-    let all = RtnetlinkSocket::open()?.addresses()?.into_iter().map(|address| address.ip);
-    Ok(all.filter(|ip| is_reachable(ip) && !floating.contains(ip)).take(INTERFACE_ADDRESSES_MAX).collect())
 }
 
 /// Drops the names that a certificate cannot contain.

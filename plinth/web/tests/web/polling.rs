@@ -122,7 +122,7 @@ fn status_exchange_requires_the_key_and_tolerates_silent_hosts() {
     });
     assert_eq!(wrong_key.node.request_count("status"), 0);
     let explain = |name: &str| ann.post("explain", &json!({ "kind": "machine", "machine": name }));
-    assert_eq!(explain("127.0.18.2").json()["text"], "status\n");
+    assert!(explain("127.0.18.2").body.contains("not a node of your cluster"));
     assert_eq!(explain("127.0.18.3").status, 503);
     assert!(explain("127.0.18.4").body.contains("not a node of your cluster"));
     // After the key is removed, even a peer that is already connected receives no more status.

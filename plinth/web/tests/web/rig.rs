@@ -49,7 +49,7 @@ impl ControlHandler for MockNode {
         match op {
             "status" => Ok(json!({ "uptime_s": 7, "engines": [], "sessions": [], "degraded": [] })),
             ListTargets::NAME => Ok(json!([{
-                "target": { "name": "iqn.t", "sessions": [{ "id": 1, "initiator": "iqn.i" }] },
+                "target": { "name": "iqn.t", "sessions": [{ "id": 1, "initiator": "iqn.i", "cluster": "own" }] },
                 "bytes": [count << 20, 0], "commands": [count, 0], "nanoseconds": [count * 250_000, 0],
             }])),
             _ => Err(Failure::new(Failure::UNKNOWN_OP, op)),

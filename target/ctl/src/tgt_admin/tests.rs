@@ -131,6 +131,7 @@ impl TestDaemon {
             sid: 1,
             initiator: "iqn.i".into(),
             alias: None,
+            cluster: None,
             connections,
             negotiated: Vec::new(),
         };

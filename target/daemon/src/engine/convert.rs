@@ -210,6 +210,7 @@ pub(super) fn session_view(info: &SessionInfo) -> SessionView {
         sid: u64::from(info.tsih),
         initiator: info.key.initiator.to_string(),
         alias: info.initiator_alias.as_deref().map(|alias| escape_unprintable(alias).into_owned()),
+        cluster: info.incarnation.as_ref().map(|incarnation| incarnation.cluster.clone()),
         connections,
         negotiated: negotiated(info),
     }
