@@ -169,6 +169,12 @@ pub fn stage_files(repository: &Path, program: &Path, dir: &Path) -> Result<(Sta
 
     // Make the permissions independent of the umask.
     output(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(&tree.0))?;
+
+    // `cp` gives the copies in /etc the same mode, and guides put CHAP passwords there.
+    let with_secrets = ["iscsi/iscsid.conf", "tgt/targets.conf"];
+    output(
+        Command::new("chmod").arg("600").args(with_secrets).current_dir(tree.0.join("usr/share/plinth/etc")),
+    )?;
     Ok((tree, tools))
 }
 

@@ -95,6 +95,7 @@ hosts_boot() {
 package_installs() {
     for_each_host on apt-get install -y ./plinth.deb
     expect 3 inactive on san1 systemctl is-active plinthd.socket plinthd plinth-tgtd
+    expect 0 600 on san1 stat -c %a /usr/share/plinth/etc/iscsi/iscsid.conf
 }
 
 firewall_definitions_agree() {

@@ -219,7 +219,7 @@ lvmconf --enable-cluster",
 }
 
 pub fn daemon_script() -> String {
-    let daemon = format!("plinthd --web 0.0.0.0:{WEB_UI_PORT} --metrics 0.0.0.0:{METRICS_PORT}");
+    let daemon = format!("plinthd --web 0.0.0.0:{WEB_UI_PORT} --metrics 127.0.0.1:{METRICS_PORT}");
     format!(
         "printf '%s\\n' '@PASSWORD@' | plinth web passwd {USER} --superuser --stdin
 [ -s {RC_LOCAL} ] || echo '#!/bin/sh' > {RC_LOCAL}

@@ -63,6 +63,7 @@ pub struct DemoHostInfo {
     #[serde(rename = "cut")]
     pub is_unplugged: bool,
     pub page: String,
+    /// Reachable only from the demo host itself.
     pub metrics: SocketAddr,
 }
 

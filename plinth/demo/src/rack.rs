@@ -1,5 +1,6 @@
 //! Manages the demo hosts, their power and their connections to the switch.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
@@ -28,7 +29,7 @@ impl Rack {
         let new_host = |(name, last_octet)| {
             let address = switch.subnet.address(last_octet);
             let (page, metrics) =
-                (format!("https://{address}:{WEB_UI_PORT}/"), (address, METRICS_PORT).into());
+                (format!("https://{address}:{WEB_UI_PORT}/"), (Ipv4Addr::LOCALHOST, METRICS_PORT).into());
             (DemoHostInfo { name, address, pid: None, is_unplugged: false, page, metrics }, None)
         };
 

@@ -103,7 +103,8 @@ fn two(scratch: &Path) -> Result<()> {
     ensure!(status.user == "admin" && status.password.len() == 16, "{status:?}");
 
     for host in &status.hosts {
-        let metrics = demo.user_host.get(&format!("http://{}/metrics", host.metrics))?;
+        let metrics =
+            demo.on(&host.name, &format!("curl -fsS http://{}/metrics", host.metrics)).success()?.stdout;
         ensure!(metrics.contains("plinth_degraded"), "the metrics of {}: {metrics}", host.name);
         let page = demo.user_host.command("curl").args(["-fsSk", &host.page]).success()?.stdout;
         ensure!(page.contains("<html"), "the web UI of {}: {page}", host.name);

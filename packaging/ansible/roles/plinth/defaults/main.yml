@@ -6,7 +6,7 @@ plinth_address: "{{ ansible_host }}"
 plinth_hosts_file: true
 
 # The daemon's options. Changing them does not restart the daemon; run `plinth restart`.
-plinth_options: --metrics 0.0.0.0:9260 --web 0.0.0.0:8443
+plinth_options: --metrics 127.0.0.1:9260 --web 0.0.0.0:8443
 plinth_web_user: "{{ plinth_page_user }}"
 # At least eight characters. If empty, no web UI user is created. An existing user's password is not changed.
 plinth_web_password: "{{ plinth_page_password }}"

@@ -10,7 +10,7 @@
 
 # Once the file exists, the cluster manages it: it stores its services there, and sends it to nodes that have an older version.
 - name: Create cluster.conf if it is missing
-  ansible.builtin.template: {src: cluster.conf.j2, dest: /etc/cluster/cluster.conf, mode: "644", force: false}
+  ansible.builtin.template: {src: cluster.conf.j2, dest: /etc/cluster/cluster.conf, mode: "640", force: false}
 
 - name: Read cluster.conf
   ansible.builtin.command: cat /etc/cluster/cluster.conf
