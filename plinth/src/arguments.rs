@@ -11,14 +11,7 @@ pub fn parse<T: clap::Parser>(arguments: &[OsString]) -> Result<T, i32> {
     let parsed = matches.and_then(|mut matches| T::from_arg_matches_mut(&mut matches));
 
     parsed.map_err(|e| {
-        let printed = e.print();
-        match e.use_stderr() {
-            // Ignore a failure to print the message; the exit code still reports the error.
-            true => 2,
-            false => {
-                let _ = tool::output::record_print_error(printed);
-                0
-            }
-        }
+        tool::output::print_usage(&e);
+        e.exit_code()
     })
 }

@@ -71,8 +71,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let parsed = match Arguments::try_parse_from(arguments) {
         Ok(parsed) => parsed,
         Err(e) => {
-            // Ignore a failure to print the message; the exit code still reports the error.
-            let _ = tool::output::record_print_error(e.print());
+            tool::output::print_usage(&e);
             return if e.use_stderr() { 1 } else { 0 };
         }
     };

@@ -166,6 +166,7 @@ pub fn read(path: &Path) -> io::Result<(VolumeGroup, CreationInfo)> {
 pub fn read_repairing_times(path: &Path) -> io::Result<(VolumeGroup, CreationInfo, bool)> {
     let mut text = String::new();
     File::open(path)?.take(2 * TEXT_BYTES_MAX).read_to_string(&mut text)?;
+    text = base::text::file_text(text.as_bytes());
 
     let overflows = |line: &str| {
         let value = line

@@ -239,8 +239,7 @@ impl DevicesFile {
         }
 
         let mut file = DevicesFile::empty(path);
-        for line in
-            String::from_utf8_lossy(&bytes).lines().map(str::trim).filter(|line| !line.starts_with('#'))
+        for line in base::text::file_text(&bytes).lines().map(str::trim).filter(|line| !line.starts_with('#'))
         {
             if let Some(version) = line.strip_prefix("VERSION=") {
                 file.counter =

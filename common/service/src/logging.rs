@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::url::without_passwords;
 use rustix::event::{PollFd, PollFlags, poll};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
@@ -101,6 +102,7 @@ pub fn flush() {
 /// Prints `text` on standard error, after any lines logged there. In a foreground daemon, a stalled reader blocks this call for no
 /// longer than the timeout of [`flush`].
 pub fn print_stderr(text: &str) {
+    let text = without_passwords(text);
     match LOG_QUEUE.get() {
         Some(queue) if IN_FOREGROUND.load(Ordering::Acquire) => queue.push(format!("{text}\n").into_bytes()),
         // If the message cannot be written, the exit code is enough.
@@ -231,7 +233,7 @@ impl Write for EventBuffer<'_> {
 
 impl Drop for EventBuffer<'_> {
     fn drop(&mut self) {
-        self.0.push(indented(&self.1));
+        self.0.push(indented(without_passwords(&String::from_utf8_lossy(&self.1)).as_bytes()));
     }
 }
 

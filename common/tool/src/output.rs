@@ -40,9 +40,18 @@ pub fn print(text: fmt::Arguments<'_>) {
     let _ = CheckedStdout.write_fmt(text);
 }
 
-/// Prints to standard error. Write errors are ignored, because they cannot be reported anywhere.
+/// Prints to standard error, and masks the passwords of URLs. Write errors are ignored, because they cannot be reported anywhere.
 pub fn print_stderr(text: fmt::Arguments<'_>) {
-    let _ = io::stderr().write_fmt(text);
+    let _ = io::stderr().write_all(base::url::without_passwords(&text.to_string()).as_bytes());
+}
+
+/// Prints the help that the user asked for, or a usage error.
+pub fn print_usage(error: &clap::Error) {
+    if error.use_stderr() {
+        print_stderr(format_args!("{error}"));
+    } else {
+        let _ = record_print_error(error.print());
+    }
 }
 
 /// Whether the reader of standard output has closed the pipe.

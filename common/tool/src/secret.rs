@@ -2,10 +2,8 @@
 
 use std::sync::LazyLock;
 
+use base::url::{MASK, without_passwords};
 use regex_lite::Regex;
-
-/// The text that replaces a secret.
-const MASK: &str = "********";
 
 /// Each rule keeps its first capture group, and masks the rest of the match.
 static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
@@ -22,9 +20,9 @@ static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     rules.iter().map(|rule| Regex::new(rule).expect("the rules are constant")).collect()
 });
 
-/// Masks the passwords of targets.conf, drbd.conf and cluster.conf in `text`, even in commented-out lines.
+/// Masks the passwords of URLs, targets.conf, drbd.conf and cluster.conf in `text`, even in commented-out lines.
 pub fn hidden(text: &str) -> String {
-    RULES
-        .iter()
-        .fold(text.to_owned(), |text, rule| rule.replace_all(&text, format!("${{1}}{MASK}")).into_owned())
+    RULES.iter().fold(without_passwords(text).into_owned(), |text, rule| {
+        rule.replace_all(&text, format!("${{1}}{MASK}")).into_owned()
+    })
 }

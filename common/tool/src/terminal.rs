@@ -96,10 +96,10 @@ impl Terminal<'_> {
         let _ = self.out.write_all(text.as_bytes());
     }
 
-    /// Prints to standard error, after flushing standard output.
+    /// Prints to standard error, after flushing standard output. Masks the passwords of URLs.
     pub fn print_stderr(&mut self, text: &str) {
         let _ = self.out.flush();
-        let _ = self.err.write_all(text.as_bytes());
+        let _ = self.err.write_all(base::url::without_passwords(text).as_bytes());
     }
 
     /// Prints `value` as indented JSON.

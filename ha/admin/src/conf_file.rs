@@ -93,7 +93,9 @@ pub fn install(path: &Path, text: &str) -> Result<(), ConfFileError> {
 /// Whether another cluster manager's file exists, and has more than comments. An unreadable file counts, so that its error is reported.
 pub fn has_settings(path: &Path) -> bool {
     match read(path) {
-        Ok(text) => text.lines().map(str::trim).any(|line| !line.is_empty() && !line.starts_with('#')),
+        Ok(text) => {
+            text.split(['\r', '\n']).map(str::trim).any(|line| !line.is_empty() && !line.starts_with('#'))
+        }
         Err(_) => path.exists(),
     }
 }

@@ -56,7 +56,7 @@ impl LoginOptions {
 
         let in_file = self.password_file.as_ref().map(|path| {
             let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-            anyhow::Ok(text.lines().next().unwrap_or_default().to_owned())
+            anyhow::Ok(base::text::file_text(text.as_bytes()).lines().next().unwrap_or_default().to_owned())
         });
 
         let secret =

@@ -98,7 +98,7 @@ pub fn run(arguments: Arguments, diagnose: ReactorDiagnosis) -> i32 {
         // The process that was reading the LUN's data has closed the pipe.
         Err(_) if tool::output::is_stdout_closed() => EXIT_SIGPIPE,
         Err(e) => {
-            eprintln!("plinth iscsi {name}: {e:#}");
+            tool::output::print_stderr(format_args!("plinth iscsi {name}: {e:#}\n"));
             1
         }
     }

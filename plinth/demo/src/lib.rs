@@ -50,7 +50,7 @@ pub fn main(argv: &[OsString], daemon: single_host::Daemon) -> i32 {
     let arguments = match Arguments::try_parse_from(argv).and_then(Arguments::checked) {
         Ok(arguments) => arguments,
         Err(e) => {
-            let _ = tool::output::record_print_error(e.print());
+            tool::output::print_usage(&e);
             return e.exit_code();
         }
     };

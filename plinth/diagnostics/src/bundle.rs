@@ -15,6 +15,8 @@ use ha_conf::draft::Draft;
 use service::program::Program;
 use tool::{Progress, Terminal};
 
+use crate::redact;
+
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const OUTPUT_BYTES_MAX: usize = 32 << 20;
 const CLUSTER_CONF: &str = "/etc/cluster/cluster.conf";
@@ -91,8 +93,13 @@ fn configuration(root: &Root, path: &str) -> Result<String> {
     }
 
     // A backslash could continue a line with a password.
-    let text = tool::secret::hidden(&text.replace("\\\r\n", "").replace("\\\n", ""));
-    Ok(text.lines().flat_map(|line| [line.split('#').next().unwrap_or_default(), "\n"]).collect())
+    let text = base::text::file_text(text.as_bytes()).replace("\\\n", "");
+    Ok(match path {
+        "/etc/default/plinth" => redact::environment_file(&text),
+        _ if path.starts_with("/etc/drbd.") => redact::drbd_conf(&text),
+        _ if path.starts_with("/etc/tgt/") => redact::targets_conf(&text),
+        _ => redact::plain_file(&text),
+    })
 }
 
 fn write_archive(root: &Root, file: File, name: &str, progress: &Progress) -> Result<()> {
@@ -127,7 +134,7 @@ fn write_archive(root: &Root, file: File, name: &str, progress: &Progress) -> Re
 
     progress.of(COMMANDS.len() as u64);
     for (done, (title, line)) in (1..).zip(COMMANDS) {
-        add(&format!("/{title}.txt"), &tool::secret::hidden(&command_output(root, line)))?;
+        add(&format!("/{title}.txt"), &redact::output(&command_output(root, line)))?;
         progress.at(done);
     }
 

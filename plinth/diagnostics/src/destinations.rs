@@ -47,12 +47,12 @@ impl fmt::Display for Destination {
 /// Reads the file. An invalid line does not affect the others.
 pub fn read(root: &Root) -> Vec<Result<Destination>> {
     let text = match std::fs::read(root.join(FILE)) {
-        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Ok(bytes) => base::text::file_text(&bytes),
         Err(e) if e.kind() == ErrorKind::NotFound => return Vec::new(),
         Err(e) => return vec![Err(anyhow!("cannot read {FILE}: {e}"))],
     };
 
-    let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
+    let lines = (1..).zip(text.lines().map(str::trim));
     let parse = |(index, (number, line)): (usize, (u32, &str))| match line.split_once("://") {
         _ if index == DESTINATIONS_MAX => {
             bail!("{FILE}:{number}: too many destinations; the limit is {DESTINATIONS_MAX}")
@@ -101,7 +101,7 @@ fn edit(root: &Root, change: impl FnOnce(&mut Vec<String>) -> Result<()>) -> Res
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         text => text.with_context(|| format!("cannot read {FILE}"))?,
     };
-    let mut lines = Vec::from_iter(text.lines().map(str::to_owned));
+    let mut lines = Vec::from_iter(base::text::file_text(text.as_bytes()).lines().map(str::to_owned));
     let count = lines.len();
     change(&mut lines)?;
 

@@ -5,6 +5,7 @@
 pub mod alerts;
 pub mod bundle;
 pub mod destinations;
+mod redact;
 
 use tool::{ExitError, Terminal};
 

@@ -130,7 +130,7 @@ pub struct InputFile {
 impl InputFile {
     pub fn of(path: &Path, bytes: &[u8]) -> Result<InputFile> {
         let whole = decoded(bytes);
-        let text = whole.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
+        let text = base::text::file_text(whole.as_bytes());
         let name = path.display().to_string();
 
         if text.trim().is_empty() {

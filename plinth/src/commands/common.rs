@@ -65,7 +65,7 @@ pub fn command<T: Parser>(name: &str, arguments: &[OsString], body: impl FnOnce(
 
     let Err(e) = body(parsed) else { return 0 };
     let call_error = e.downcast_ref::<CallError>();
-    eprintln!("plinth {name}: {e:#}");
+    tool::output::print_stderr(format_args!("plinth {name}: {e:#}\n"));
 
     call_error.map_or(1, ExitError::exit_code_for)
 }

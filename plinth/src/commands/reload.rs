@@ -37,7 +37,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
             print_json(&json!({ "finished": is_finished, "errors": errors }))?;
         }
         for line in errors.iter().flat_map(|error| error.lines()) {
-            eprintln!("{}", escape_unprintable(line));
+            tool::output::print_stderr(format_args!("{}\n", escape_unprintable(line)));
         }
 
         ensure!(errors.is_empty(), "fix these errors and reload again; the other files were applied");

@@ -166,3 +166,22 @@ fn demo_serves_its_volume_and_the_plain_disk_again_after_a_restart() {
         assert_eq!(rig.stop_with_signal("TERM"), Some(0));
     }
 }
+
+#[test]
+fn errors_do_not_repeat_the_password_of_a_url() {
+    let mut rig = Rig::new();
+    rig.start(&[]);
+
+    for command in [
+        "volume list --api https://ann:hunter2@127.0.0.1:1",
+        "volume list --api http://ann:hunter2@127.0.0.1:1 --json",
+        "remote add nbd://ann:hunter2@127.0.0.1:1/a",
+        "iscsi info iscsi://ann%hunter2@127.0.0.1:port/iqn.a/1",
+        "attach --backend iscsi://ann%hunter2@127.0.0.1/iqn.a/1",
+    ] {
+        let output = rig.try_run(&Vec::from_iter(command.split(' ')));
+
+        assert!(!output.status.success(), "{command}");
+        assert!(!format!("{output:?}").contains("hunter2"), "{output:?}");
+    }
+}

@@ -29,6 +29,10 @@ pub fn base_url(text: &str) -> Result<String, &'static str> {
             || uri.scheme_str() == Some("http") && uri.host().is_some_and(is_loopback)
     };
 
+    if text.contains('@') {
+        return Err("the API does not accept a user and password in the URL; use a token");
+    }
+
     text.parse()
         .is_ok_and(|uri: Uri| !text.contains(['#', '?']) && is_private(uri))
         .then(|| text.trim_end_matches('/').trim_end_matches("/api/v1").to_owned())

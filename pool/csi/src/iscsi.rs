@@ -56,12 +56,8 @@ impl Initiator {
             )
         };
 
-        let text = fs::read_to_string(self.root.join(NAME_FILE)).with_context(advice)?;
-        let name = text
-            .trim_start_matches('\u{feff}')
-            .lines()
-            .rev()
-            .find_map(|line| line.trim().strip_prefix("InitiatorName="));
+        let text = base::text::file_text(&fs::read(self.root.join(NAME_FILE)).with_context(advice)?);
+        let name = text.lines().rev().find_map(|line| line.trim().strip_prefix("InitiatorName="));
 
         Ok(name.with_context(advice)?.trim().to_ascii_lowercase())
     }

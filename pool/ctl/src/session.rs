@@ -89,7 +89,8 @@ pub fn run<C: Subcommand>(
     });
 
     let result = result.map_err(|error| {
-        let error = classify(&error);
+        let mut error = classify(&error);
+        error.message = base::url::without_passwords(&error.message).into_owned();
 
         if json {
             t.print(&format!("{:#}\n", serde_json::json!({ "error": error })));

@@ -94,7 +94,13 @@ fn read_source(path: &Path) -> Result<SourceFile, ExitError> {
 fn text(file: impl Read) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+
+    // Shorter line ends must not bring a truncated file below the limit.
+    Ok(if bytes.len() > FILE_BYTES_MAX {
+        String::from_utf8_lossy(&bytes).into_owned()
+    } else {
+        base::text::file_text(&bytes)
+    })
 }
 
 /// Resolves an `include` in the file `from`.

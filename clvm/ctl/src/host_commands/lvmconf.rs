@@ -49,7 +49,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let new = with_locking_type(&old.iter().copied().map(char::from).collect::<String>(), locking_type);
     let new: Vec<u8> = new.map_err(|e| failed(&e))?.chars().map(|byte| byte as u8).collect();
     let mut conf = LvmConf::default();
-    conf.add(&path.to_string_lossy(), &String::from_utf8_lossy(&new)).map_err(|e| failed(&e))?;
+    conf.add(&path.to_string_lossy(), &base::text::file_text(&new)).map_err(|e| failed(&e))?;
 
     if conf.text(LOCKING_TYPE_SETTING) != locking_type.to_string() {
         return Err(failed(&format!("set locking_type = {locking_type} in its global section manually")));
@@ -71,7 +71,7 @@ fn check_local_override(path: &Path, locking_type: u8) -> anyhow::Result<()> {
 
     let mut conf = LvmConf::default();
     let name = path.display();
-    conf.add(&name.to_string(), &String::from_utf8_lossy(&text))?;
+    conf.add(&name.to_string(), &base::text::file_text(&text))?;
 
     let configured = conf.text(LOCKING_TYPE_SETTING);
     if conf.set().iter().any(|(setting, _)| setting == LOCKING_TYPE_SETTING)
@@ -101,8 +101,8 @@ fn replace_file(path: &Path, bytes: &[u8], old_metadata: Option<&Metadata>) -> i
 }
 
 fn with_locking_type(text: &str, locking_type: u8) -> Result<String, regex_lite::Error> {
-    let setting = Regex::new(r#"(?m)^([^#\n]*\blocking_type\s*=\s*)"?\d+"?"#)?;
-    let section = Regex::new(r"(?m)^[^#\n]*\bglobal\s*\{")?;
+    let setting = Regex::new(r#"(?mR)^([^#\r\n]*\blocking_type\s*=\s*)"?\d+"?"#)?;
+    let section = Regex::new(r"(?mR)^[^#\r\n]*\bglobal\s*\{")?;
     let newline = if text.contains("\r\n") { "\r\n" } else { "\n" };
     Ok(if setting.is_match(text) {
         setting.replace_all(text, format!("${{1}}{locking_type}")).into_owned()

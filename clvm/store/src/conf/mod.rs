@@ -107,7 +107,7 @@ impl LvmConf {
         };
 
         // Comments may be in any encoding.
-        self.add(&path.to_string_lossy(), &String::from_utf8_lossy(&text))
+        self.add(&path.to_string_lossy(), &base::text::file_text(&text))
     }
 
     /// Adds the settings in a text, overriding the existing ones.

@@ -139,7 +139,7 @@ pub fn read(root: &Root) -> Result<Option<FileSelection>> {
         ));
     }
     match std::fs::read(root.join(CONFIG_PATH)) {
-        Ok(bytes) => FileSelection::parse(&String::from_utf8_lossy(&bytes)).map(Some),
+        Ok(bytes) => FileSelection::parse(&base::text::file_text(&bytes)).map(Some),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => refuse(format!("cannot read {CONFIG_PATH}: {error}")),
     }

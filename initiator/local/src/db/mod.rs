@@ -244,10 +244,7 @@ fn read(path: &Path) -> Result<Option<String>, DbError> {
         return Err(DbError::system("read", path)(source));
     }
 
-    let text = String::from_utf8_lossy(&bytes).into_owned();
-
-    // Accept the line endings of any operating system.
-    Ok(Some(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text }))
+    Ok(Some(base::text::file_text(&bytes)))
 }
 
 /// Returns the sorted names in a directory, without hidden ones. A missing directory counts as empty.

@@ -177,11 +177,12 @@ impl CommandBatch<'_, '_> {
                 _ => {}
             }
 
-            let line = String::from_utf8_lossy(&line);
-            let words = line.split_ascii_whitespace().take_while(|word| !word.starts_with('#'));
-            let words: Vec<&str> = words.filter(|word| *word != "ipvsadm").collect();
-            if !words.is_empty() {
-                self.run_line(&words, true)?;
+            for line in base::text::file_text(&line).lines() {
+                let words = line.split_ascii_whitespace().take_while(|word| !word.starts_with('#'));
+                let words: Vec<&str> = words.filter(|word| *word != "ipvsadm").collect();
+                if !words.is_empty() {
+                    self.run_line(&words, true)?;
+                }
             }
         }
     }

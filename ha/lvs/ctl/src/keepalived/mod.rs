@@ -80,8 +80,7 @@ pub fn keepalived(arguments: &[OsString]) -> i32 {
     let args = match KeepalivedArgs::try_parse_from(arguments) {
         Ok(args) => args,
         Err(e) => {
-            // Ignore a failure to print the message; the exit code still reports the error.
-            let _ = tool::output::record_print_error(e.print());
+            tool::output::print_usage(&e);
             return if e.use_stderr() { EXIT_FAILURE } else { 0 };
         }
     };
