@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use base::shell_command;
+
 const USAGE: &str = "Usage: plinth links DIR
 
 Creates a link in DIR for each compatible command, and creates DIR if it does not exist. If DIR is in the PATH, it also
@@ -82,8 +84,9 @@ fn create_links(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
         if let Some(stock_tool) = plinth_link.and_then(|_| find_pacemaker_tool(name, &search_path)) {
             eprintln!(
-                "plinth links: not shadowing Pacemaker's {}; run `plinth {name}` to use Plinth's version",
-                stock_tool.display()
+                "plinth links: not shadowing Pacemaker's {}; run `{}` to use Plinth's version",
+                stock_tool.display(),
+                shell_command!("plinth {}", name)
             );
             continue;
         }

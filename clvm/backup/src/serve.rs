@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use base::Root;
 use base::bytes::is_zero;
+use base::{Root, shell_command};
 use block::{BlockDevice, IoError, IoErrorKind, Op};
 use clvm_engine::backup_restore::{BackupCoordinator, RestoreCoordinator, VolumeAdmin, VolumeChange};
 use clvm_engine::{VolumeEngine, VolumeError};
@@ -207,8 +207,8 @@ fn receive(
 
     if device.features().read_only {
         return Err(VolumeError::new(format!(
-            "the volume is read-only; run `lvchange -prw {}` to make it writable",
-            request.name
+            "the volume is read-only; run `{}` to make it writable",
+            shell_command!("lvchange -prw {}", request.name)
         )));
     }
 

@@ -1,5 +1,6 @@
 //! Activation and deactivation of LVs. The node daemon creates and removes their devices.
 
+use base::shell_command;
 use clvm_engine::api::{self, ActivateRequest, ClusterActivation, DeactivateRequest};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
@@ -305,8 +306,9 @@ pub fn activate_as(
 
 fn namesake_error(group: &VolumeGroup) -> CommandError {
     CommandError::failed(format!(
-        "Another VG named {} has active volumes. Deactivate them, or rename this VG with `vgrename {} NAME`.",
-        group.name, group.uuid
+        "Another VG named {} has active volumes. Deactivate them, or rename this VG with `{}`.",
+        group.name,
+        shell_command!("vgrename {} NAME", group.uuid)
     ))
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use attach::Attachment;
-use base::Root;
+use base::{Root, shell_command};
 use clvm_engine::api::{self, ActiveVolume};
 use clvm_store::discovery::{self, PvCandidate, UnderlyingDevices};
 use clvm_store::filter::DeviceFilter;
@@ -215,8 +215,12 @@ impl CommandSession<'_, '_> {
             ));
         }
 
-        let reason =
-            |name: &str| format!("device is not in devices file; add it with `lvmdevices --adddev {name}`");
+        let reason = |name: &str| {
+            format!(
+                "device is not in devices file; add it with `{}`",
+                shell_command!("lvmdevices --adddev {}", name)
+            )
+        };
         skipped.extend(scan.unlisted.iter().map(|name| (name.clone(), reason(name))));
         self.warn_undersized_devices(&scan);
 

@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use clvm_engine::api;
 use clvm_metadata::assemble::AssembledGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
@@ -208,7 +209,8 @@ impl CommandSession<'_, '_> {
             if let Err(e) = tool::request::<LeaveLockspace>(&self.t.root, &query, tool::LONG_REQUEST_TIMEOUT)
             {
                 self.warn(&format!(
-                    "WARNING: Cannot leave the lockspace: {e}. Run `dlm_tool leave {lockspace}`."
+                    "WARNING: Cannot leave the lockspace: {e}. Run `{}`.",
+                    shell_command!("dlm_tool leave {}", lockspace)
                 ));
             }
         }

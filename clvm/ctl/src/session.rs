@@ -460,7 +460,7 @@ impl<'s, 't> CommandSession<'s, 't> {
         for pv in returned {
             let name = &group.name;
             let device = &pv.device;
-            self.warn(&format!("WARNING: VG {name} was changed while PV {device} was missing. If its data is intact, run: vgextend --restoremissing {name} {device}"));
+            self.warn(&format!("WARNING: VG {name} was changed while PV {device} was missing. If its data is intact, run: {}", base::shell_command!("vgextend --restoremissing {} {}", name, device)));
         }
 
         for pv in missing.iter() {

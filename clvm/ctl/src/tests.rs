@@ -260,10 +260,10 @@ fn disk_and_metadata_backup_problems_are_reported() {
     let expected = "has size of 98304 sectors which is smaller than corresponding PV size of 131072 sectors. Was device resized?";
     assert!(host.run_with_input("vgs", "").2.contains(&format!("/disks/0 {expected}")));
 
-    // The archive directory cannot be created, and an editor has added a byte order mark to lvm.conf.
+    // The archive directory cannot be created, and an editor has added a byte order mark to lvm.conf and ends lines in CR.
     let host = TestHost::new(1);
     let conf = host.test_dir.text("/etc/lvm/lvm.conf");
-    host.test_dir.write_file("/etc/lvm/lvm.conf", format!("\u{feff}{conf}"));
+    host.test_dir.write_file("/etc/lvm/lvm.conf", format!("\u{feff}# Edited\r{}", conf.replace('\n', "\r")));
     host.test_dir.write_file("/etc/lvm/archive", "a file");
     host.run_ok("vgcreate vg %0");
     assert!(host.run_with_input("lvcreate -an -l1 -n data vg", "").2.contains("archive failed"));

@@ -1,5 +1,6 @@
 //! The volumes' part of `plinth status`.
 
+use base::shell_command;
 use block::Registry;
 use clvm_engine::VolumeEngine;
 use clvm_engine::api::ActiveVolume;
@@ -48,7 +49,8 @@ impl VolumeStatus {
         let cancelled_line = |name: String| {
             let message = format!(
                 "{name}: its deferred merge was cancelled, because a failover could have rolled it back while it was in use; stop its \
-                 users and run `lvconvert --merge` again, or run `lvchange --refresh {name}` to keep its contents"
+                 users and run `lvconvert --merge` again, or run `{}` to keep its contents",
+                shell_command!("lvchange --refresh {}", name)
             );
             (name, message)
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::lock;
+use base::{lock, shell_command};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::ScanResult;
 use clvm_store::commit::{CommitError, MetadataChange, check, commit_group};
@@ -62,9 +62,10 @@ impl VolumeEngine {
                 let name = &group.vg.name;
                 return Err(VolumeError::new(format!(
                     "VG {name}: active volumes use PV {uuid} on the disk that was opened as {}, but {} is another disk with that UUID. \
-                     If it is a copy, disconnect it. If it is the same disk after a reconnect, run `vgchange --refresh {name}`.",
+                     If it is a copy, disconnect it. If it is the same disk after a reconnect, run `{}`.",
                     pv.name,
-                    found.name()
+                    found.name(),
+                    shell_command!("vgchange --refresh {}", name)
                 )));
             }
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use clvm_metadata::label::{LABEL_SECTORS_MAX, Label};
 use clvm_metadata::{SECTOR_BYTES, Uuid};
 use health::{FailureScope, InFlight, Probe, ProbeSubject};
@@ -102,7 +103,8 @@ impl WatchedPv {
             scope: FailureScope::Report,
             stall_timeout: PV_TIMEOUT,
             remedy: format!(
-                "check the disk and the path to it; `lvs -o +devices {group}` shows the volumes on it"
+                "check the disk and the path to it; `{}` shows the volumes on it",
+                shell_command!("lvs -o +devices {}", group)
             ),
         })
         .about(health::StorageId::Device(pv.name.clone()));
@@ -121,7 +123,8 @@ impl WatchedPv {
 
         let body = move || {
             let in_flight = probe.track_request();
-            let remedy = format!("reconnect the disk, then run `vgchange --refresh {group}`");
+            let remedy =
+                format!("reconnect the disk, then run `{}`", shell_command!("vgchange --refresh {}", group));
             probe.set_failure(check(uuid, &pv).err().map(|fault| format!("{fault}; {remedy}")));
             drop(in_flight);
             is_checking.store(false, Ordering::Release);

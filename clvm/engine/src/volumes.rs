@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use base::{Root, lock};
+use base::{Root, lock, shell_command};
 use block::{BlockDevice, Registry};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::device_mapper::{self, DeviceMapperLvs};
@@ -377,8 +377,9 @@ impl VolumeEngine {
 
         tracing::warn!("{refused}");
         Err(VolumeError::new(format!(
-            "Cannot refresh VG {0} from a copy of its PVs. To switch to the copy, run `vgchange -an {0}` first.",
-            vg.name
+            "Cannot refresh VG {} from a copy of its PVs. To switch to the copy, run `{}` first.",
+            vg.name,
+            shell_command!("vgchange -an {}", vg.name)
         )))
     }
 

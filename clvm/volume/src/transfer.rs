@@ -1,5 +1,6 @@
 //! `vgsplit` and `vgmerge`: moves PVs, with the LVs on them, from one VG to another.
 
+use base::shell_command;
 use clvm_metadata::vg::{Flags, Segment, SegmentArea, SegmentKind, SegmentSupport};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use thiserror::Error;
@@ -28,8 +29,7 @@ pub enum TransferError {
     DuplicateLv(String, String, String),
     /// The VG is used by several nodes.
     #[error(
-        "Volume group {0} is shared. Deactivate it on all nodes, and run `vgchange --locktype none {0}` or `vgchange -cn {0}` first."
-    )]
+        "Volume group {0} is shared. Deactivate it on all nodes, and run `{command}` or `{alternative}` first.", command = shell_command!("vgchange --locktype none {}", .0), alternative = shell_command!("vgchange -cn {}", .0))]
     Shared(String),
     /// A pvmove has not finished.
     #[error(

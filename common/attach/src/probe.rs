@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use base::shell_command;
 use base::text::escape_unprintable;
 use block::{
     BlockDevice, Channel, ChannelContext, CompletionHandler, Features, Geometry, IoError, IoErrorKind, Op,
@@ -65,19 +66,20 @@ impl BlockDevice for ProbedDevice {
             scope: FailureScope::Device(self.name.clone()),
             stall_timeout: STALL_TIMEOUT,
             remedy: format!(
-                "repair the underlying storage, or fail its users' requests with `plinth detach --force {}`",
-                base::text::escape_for_shell(&name)
+                "repair the underlying storage, or fail its users' requests with `{}`",
+                shell_command!("plinth detach --force {}", self.name)
             ),
         };
 
-        let quoted = base::text::escape_for_shell(&name);
         let storage = health::StorageId::Device(self.name.clone());
         let report = FenceReport {
             probe: Probe::new(ProbeSubject { scope: FailureScope::Report, ..subject.clone() })
                 .about(storage.clone()),
             failure: format!(
-                "it is fenced and rejects writes; once its storage works again, unmount it and run `plinth detach --force {quoted}` and \
-                 `plinth attach {quoted}`"
+                "it is fenced and rejects writes; once its storage works again, unmount it and run `{}` and \
+                 `{}`",
+                shell_command!("plinth detach --force {}", self.name),
+                shell_command!("plinth attach {}", self.name)
             ),
             is_fenced: Cell::new(false),
         };

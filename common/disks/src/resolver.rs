@@ -1,7 +1,7 @@
 //! Decides which disk a configured path stands for.
 use std::path::Path;
 
-use base::Root;
+use base::{Root, shell_command};
 use state::StateError;
 
 use crate::bindings::{Binding, Bindings, DiskUser};
@@ -20,8 +20,7 @@ pub enum ResolveError {
     Bindings(StateError),
     /// The disk is not present.
     #[error(
-        "the disk that {user} knows as {path} ({identity}) is missing; see `plinth disk list`. If you have replaced it, run `plinth disk forget {path}`"
-    )]
+        "the disk that {user} knows as {path} ({identity}) is missing; see `plinth disk list`. If you have replaced it, run `{command}`", command = shell_command!("plinth disk forget {}", .path))]
     Missing {
         /// The user.
         user: DiskUser,
@@ -32,8 +31,7 @@ pub enum ResolveError {
     },
     /// A new LUN's path can mean either the disk that has that name, or the one that had it.
     #[error(
-        "{path} is ambiguous: {user} knew another disk ({identity}) by that name; use the right disk's name in /dev/disk/by-id (see `plinth disk list`), or run `plinth disk forget {path}`"
-    )]
+        "{path} is ambiguous: {user} knew another disk ({identity}) by that name; use the right disk's name in /dev/disk/by-id (see `plinth disk list`), or run `{command}`", command = shell_command!("plinth disk forget {}", .path))]
     Renamed {
         /// The LUN that has used the path.
         user: DiskUser,
@@ -44,9 +42,7 @@ pub enum ResolveError {
     },
     /// A disk without a serial number may have taken another one's name.
     #[error(
-        "{path} has no serial number, and by its contents, {} the disk of {user}; restore the order of the disks, or correct the configured paths. If it is the right disk, run `plinth disk forget --force {path}`",
-        other.as_ref().map_or("it is not".to_owned(), |other| format!("{other} may be"))
-    )]
+        "{path} has no serial number, and by its contents, {} the disk of {user}; restore the order of the disks, or correct the configured paths. If it is the right disk, run `{command}`", other.as_ref().map_or("it is not".to_owned(), |other| format!("{other} may be")), command = shell_command!("plinth disk forget --force {}", .path))]
     Swapped {
         /// The LUN.
         user: DiskUser,

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use base::{Mono, lock};
+use base::{Mono, lock, shell_command};
 use gfs2_node::{FileId, NodeError};
 use health::{FailureScope, Probe, ProbeSubject};
 
@@ -205,7 +205,8 @@ impl WritebackMonitor {
         let inode = file.block();
         let text = format!(
             "changes to inode {inode} through a shared mapping were lost: {error}; find the file with \
-             `find MOUNTPOINT -xdev -inum {inode}`, check `df` and `gfs2_quota list`, and write it again"
+             `{}`, check `df` and `gfs2_quota list`, and write it again",
+            shell_command!("find MOUNTPOINT -xdev -inum {}", inode)
         );
 
         tracing::error!("{mount}: {text}");

@@ -113,7 +113,8 @@ pub fn run(root: &Root, path: &Path, arguments: &[&str]) -> Result {
 
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let text = output.first(OUTPUT_BYTES_MAX);
-    refuse(format!("`{name} {}` failed ({}): {}", arguments.join(" "), output.status, text.trim()))
+    let command = base::ShellCommand::from_words([name]).args(arguments);
+    refuse(format!("`{command}` failed ({}): {}", output.status, text.trim()))
 }
 
 /// Starts the daemon unless it is running. Returns whether it was started.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base::shell_command;
 use base::text::{escape_unprintable, same_name};
 use control::CallError;
 use ha_conf::rm::Role;
@@ -423,6 +424,9 @@ fn reasons(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
 
     let name = &service.name;
     let state = service.state.as_str();
-    let hint = format!("{name} is {state}; run `plinth service explain {name}` for the reason");
+    let hint = format!(
+        "{name} is {state}; run `{}` for the reason",
+        shell_command!("plinth service explain {}", name)
+    );
     failures.map(mon::failure).chain(snapshot.notices()).chain([hint]).collect()
 }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use base::Root;
+use base::{Root, shell_command};
 use sha2::{Digest, Sha256};
 use tool::getopt::OptionSpec;
 use tool::{ParsedArgs, Terminal};
@@ -42,9 +42,7 @@ pub fn adopt(root: &Root, warnings: &mut Vec<String>, join: impl FnOnce() -> Res
     if conf.exists() {
         if changed(&conf) < changed(&source) {
             warnings.push(format!(
-                "{CONF_PATH} has no effect, because {} exists; change the cluster with pcs, or stop it and run `plinth import {CONF_PATH}` on each node",
-                ha_engine::CONF_PATH
-            ));
+                "{CONF_PATH} has no effect, because {} exists; change the cluster with pcs, or stop it and run `{}` on each node", ha_engine::CONF_PATH, shell_command!("plinth import {}", CONF_PATH)));
         }
         return join();
     }

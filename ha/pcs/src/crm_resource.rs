@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base::shell_command;
 use ha_conf::draft::{Draft, Element, is_clone};
 use ha_conf::rm::{Role, duration_ms, is_default};
 use tool::getopt::{LongOption, OptionSpec};
@@ -379,8 +380,7 @@ fn move_or_ban(session: &mut Session, request: &Request) -> Result {
         if !request.args.has('Q') {
             attempt.report.warn(format!(
                 "the constraint '{constraint}' keeps {id} off {node}, even if no other node is left; remove it with \
-                 `crm_resource --clear -r {id}`"
-            ));
+                 `{}`", shell_command!("crm_resource --clear -r {}", id)));
         }
         Ok(())
     })

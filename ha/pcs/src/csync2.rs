@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use base::SharedSort;
+use base::{SharedSort, shell_command};
 use serde::de::DeserializeOwned;
 use tool::getopt::{LongOption, OptionSpec};
 use tool::{ParsedArgs, Terminal};
@@ -158,7 +158,8 @@ impl<'a> FileSync<'a> {
             self.progress.push(format!("Skipping {name}: {peer} has a newer version; run `csync2 -x` there"));
         } else {
             return refuse(format!(
-                "{source} and {peer} have conflicting versions; on the node with the right one, run `csync2 -f {name}` and `csync2 -x`"
+                "{source} and {peer} have conflicting versions; on the node with the right one, run `{}` and `csync2 -x`",
+                shell_command!("csync2 -f {}", name)
             ));
         }
 

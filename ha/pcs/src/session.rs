@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use control::{CallError, Failure};
 use ha_admin::conf_file::{CONFIG_PATH, lock, read, replace_with_backup};
 use ha_engine::operations::{ConfigureCluster, GetClusterStatus, NOT_JOINED, NOT_NEWER};
@@ -187,8 +188,9 @@ impl<'a, 't> Session<'a, 't> {
 
             if !path.exists() {
                 return refuse(format!(
-                    "{0} does not exist; create it with `pcs cluster cib {0}`",
-                    path.display()
+                    "{} does not exist; create it with `{}`",
+                    path.display(),
+                    shell_command!("pcs cluster cib {}", path.display())
                 ));
             }
 

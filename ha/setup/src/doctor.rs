@@ -2,6 +2,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result};
+use base::shell_command;
 use ha_admin::ssh::SshError;
 use ha_conf::ClusterConf;
 
@@ -218,7 +219,10 @@ impl Report {
                 Some(SshError::Unreachable { host, reason }) => Severity::Error.finding(
                     "ssh",
                     format!("root cannot log in: {reason}"),
-                    format!("check that the host is up, and run `ssh-copy-id root@{host}`"),
+                    format!(
+                        "check that the host is up, and run `{}`",
+                        shell_command!("ssh-copy-id root@{}", host)
+                    ),
                 ),
                 _ => Severity::Error.finding(
                     "host",
@@ -357,7 +361,14 @@ impl Report {
             ProbeFailure::Unreachable(reason) => severity.finding(
                 "ports",
                 format!("{from} cannot reach {endpoint}: {reason}"),
-                format!("check the link, and open the firewall with `ufw allow {profile}` or `firewall-cmd --permanent --add-service={profile} && firewall-cmd --reload`"),
+                format!(
+                    "check the link, and open the firewall with `{}` or `{}`",
+                    shell_command!("ufw allow {}", profile),
+                    shell_command!(
+                        "firewall-cmd --permanent --add-service={} && firewall-cmd --reload",
+                        profile
+                    )
+                ),
             ),
             ProbeFailure::LargePacketsLost(mtu) => Severity::Warning.finding(
                 "mtu",

@@ -7,7 +7,7 @@ use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 
 use anyhow::anyhow;
-use base::Root;
+use base::{Root, shell_command};
 use control::CallError;
 use disks::{Bindings, Disk, DiskIdentity};
 use ha_admin::{daemon, units};
@@ -354,7 +354,7 @@ fn gather_disk_facts(
     let facts =
         if request.is_served { size() } else { examine_disk(current, host.replica.filter(|_| is_own)) };
     let facts = facts.map_err(|e| match e.kind() {
-        io::ErrorKind::NotFound if current.starts_with("/dev/") => anyhow!("{current} does not exist; see `plinth disk list`. If it is a logical volume or an iSCSI disk, attach it first: `plinth provide --attach {current}`"),
+        io::ErrorKind::NotFound if current.starts_with("/dev/") => anyhow!("{current} does not exist; see `plinth disk list`. If it is a logical volume or an iSCSI disk, attach it first: `{}`", shell_command!("plinth provide --attach {}", current)),
         _ => anyhow!("{current}: {e}{}", disks::describe_holders(current)),
     })?;
 
@@ -539,9 +539,12 @@ fn attached_device_path(root: &Root, name: &str) -> anyhow::Result<Option<String
 
     let found = all.into_iter().find(|d| d.name == name || d.aliases.iter().any(|known| known == name));
     let Some(device) = found else { return Ok(None) };
-    let path = device
-        .attached
-        .ok_or_else(|| anyhow!("{name} is not attached as a block device; run `plinth attach {name}`"))?;
+    let path = device.attached.ok_or_else(|| {
+        anyhow!(
+            "{name} is not attached as a block device; run `{}`",
+            shell_command!("plinth attach {}", name)
+        )
+    })?;
 
     Ok(Some(path.to_string_lossy().into_owned()))
 }

@@ -3,6 +3,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::{Result, bail, ensure};
+use base::shell_command;
 use clap::{Parser, Subcommand};
 use ha_admin::ssh::Prompts;
 use ha_conf::draft::Element;
@@ -113,8 +114,12 @@ impl Workload for InitOptions {
             self.initiator.is_empty()
                 || values(resources, "allowed_initiators")
                     == self.initiator.iter().map(String::as_str).collect(),
-            "service {name} already exists with different access rules or none; change them with `pcs resource update {name}-target allowed_initiators='{}'`",
-            self.initiator.join(" ")
+            "service {name} already exists with different access rules or none; change them with `{}`",
+            shell_command!(
+                "pcs resource update {}-target allowed_initiators={}",
+                name,
+                self.initiator.join(" ")
+            )
         );
 
         Ok(())
@@ -184,9 +189,14 @@ impl InitOptions {
         let first = self.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
 
         let usage = format!(
-            "The target is {}. {access}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\nFailover works \
+            "The target is {}. {access}:\n    {}\nFailover works \
              only after the initial sync has finished; see `plinth replica status`.",
-            service.iqn()
+            service.iqn(),
+            shell_command!(
+                "iscsiadm -m discovery -t st -p {} && iscsiadm -m node -T {} --login",
+                first,
+                service.iqn()
+            )
         );
         std::iter::once(usage).chain(planned.fencing_warning()).collect()
     }

@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
-use base::Root;
 use base::root::ROOT_VARIABLE;
+use base::{Root, ShellCommand, shell_command};
 use ha_admin::ssh::{RemoteCommand, Ssh};
 use ha_admin::{daemon, files};
 use pool_client::operations::{DiskAction, DiskRequest};
@@ -59,14 +59,21 @@ impl StepAction {
     /// The equivalent shell command, with passwords masked. `None` for a step that only waits.
     pub fn text(&self) -> Option<String> {
         match self {
-            StepAction::Write { path, text, .. } => {
-                Some(format!("cat > {path} <<'END'\n{}END", tool::secret::hidden(text)))
+            StepAction::Write { path, text, .. } => Some(format!(
+                "{}\n{}END",
+                shell_command!("cat > {} <<'END'", path),
+                tool::secret::hidden(text)
+            )),
+            StepAction::Key { path, .. } => Some(
+                shell_command!("install -D -m 600 KEY {}    # the same 32 random bytes on every host", path)
+                    .into(),
+            ),
+            StepAction::Run { args, input } if input.is_empty() => {
+                Some(ShellCommand::from_words(args).into())
             }
-            StepAction::Key { path, .. } => {
-                Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes on every host"))
+            StepAction::Run { args, input } => {
+                Some(shell_command!("echo {} |", input.trim()).args(args).into())
             }
-            StepAction::Run { args, input } if input.is_empty() => Some(args.join(" ")),
-            StepAction::Run { args, input } => Some(format!("echo {} | {}", input.trim(), args.join(" "))),
             StepAction::WaitForEngines(_) | StepAction::WaitForService(_) => None,
         }
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use base::Root;
+use base::{Root, shell_command};
 use disks::{Bindings, DiskUser};
 use ha_admin::{daemon, names, units};
 use interfaces::RtnetlinkSocket;
@@ -163,7 +163,7 @@ fn check_kernel(findings: &mut Vec<Finding>) {
             findings.push(Severity::Note.finding(
                 "kernel",
                 format!("{feature} need {device}"),
-                format!("if you use them, run `modprobe {module}`"),
+                format!("if you use them, run `{}`", shell_command!("modprobe {}", module)),
             ));
         }
     }
@@ -198,7 +198,10 @@ fn check_conflicts(root: &Root, running: &[String], wanted: &[String], findings:
         findings.push(severity.finding(
             "conflicts",
             problem,
-            format!("once nothing depends on it, run `systemctl disable --now {unit}`"),
+            format!(
+                "once nothing depends on it, run `{}`",
+                shell_command!("systemctl disable --now {}", unit)
+            ),
         ));
     }
 }
@@ -249,7 +252,10 @@ fn check_disks(root: &Root, findings: &mut Vec<Finding>) -> Result<()> {
             findings.push(Severity::Warning.finding(
                 "disks",
                 problem,
-                format!("reconnect or replace it; if it is obsolete, run `plinth disk forget {path}`"),
+                format!(
+                    "reconnect or replace it; if it is obsolete, run `{}`",
+                    shell_command!("plinth disk forget {}", path)
+                ),
             ));
         }
     }

@@ -2,7 +2,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use base::Root;
+use base::{Root, shell_command};
 use control::CallError;
 use ha_engine::operations::GetClusterStatus;
 use ha_manager::api::{self, ServiceState};
@@ -51,11 +51,14 @@ fn check_service_running(root: &Root, service: &str) -> Result<(), NotReady> {
     let state = status.services.iter().find(|s| s.name == service).map(|s| s.state);
     let last_failure =
         status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));
-    let not_running = || anyhow!("{service} is not running; see `plinth service explain {service}`");
+    let not_running = || {
+        anyhow!("{service} is not running; see `{}`", shell_command!("plinth service explain {}", service))
+    };
 
     match last_failure.filter(|_| status.settled) {
         _ if !status.settled => Err(NotReady::Pending(anyhow!(
-            "{service} is still in transition; see `plinth service explain {service}`"
+            "{service} is still in transition; see `{}`",
+            shell_command!("plinth service explain {}", service)
         ))),
         Some(f) if !status.instances.iter().any(|instance| instance.resource == f.resource) => {
             Err(NotReady::Failed(anyhow!(
@@ -95,7 +98,8 @@ pub fn for_peer(root: &Root, name: &str) -> anyhow::Result<()> {
             return Ok(());
         }
         Err(NotReady::Pending(anyhow!(
-            "replica {name} has not connected; run `plinth doctor` and `plinth replica explain {name}`"
+            "replica {name} has not connected; run `plinth doctor` and `{}`",
+            shell_command!("plinth replica explain {}", name)
         )))
     })
 }

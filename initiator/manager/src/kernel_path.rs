@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use attach::usage::DeviceUsage;
-use base::{Root, lock};
+use base::{Root, lock, shell_command};
 use initiator_engine::Initiator;
 use initiator_engine::api::{InitiatorError, InitiatorErrorKind, Sid};
 use initiator_engine::kernel::{self, Adoption, KernelInitiator, Notice, ScsiDevice, SysfsSession};
@@ -174,8 +174,10 @@ impl KernelPath {
             let offline = session.luns.iter().filter(|lun| lun.state == "offline");
             problems.extend(offline.map(|lun| {
                 format!(
-                    "LUN {} of session {1} is offline; run `iscsiadm -m session -r {1} --rescan`",
-                    lun.lun, session.sid
+                    "LUN {} of session {} is offline; run `{}`",
+                    lun.lun,
+                    session.sid,
+                    shell_command!("iscsiadm -m session -r {} --rescan", session.sid)
                 )
             }));
         }
@@ -208,9 +210,10 @@ impl KernelPath {
             self.user_space.sessions()?.iter().find(|other| is_same_target(&other.connect.target))
         {
             return Err(busy(format!(
-                "session {0} reaches {target} in user space, and a second block device could corrupt its disks; \
-                 first run `iscsiadm -m session -r {0} --logout`",
-                other.sid
+                "session {} reaches {target} in user space, and a second block device could corrupt its disks; \
+                 first run `{}`",
+                other.sid,
+                shell_command!("iscsiadm -m session -r {} --logout", other.sid)
             )));
         }
 

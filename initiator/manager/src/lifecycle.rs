@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use base::{NodeIncarnation, Root, lock};
+use base::{NodeIncarnation, Root, lock, shell_command};
 use control::{ControlRequest, Done, Failure, Operation};
 use initiator_engine::Initiator as Engine;
 use initiator_engine::api::{DiskView, SessionView};
@@ -250,8 +250,7 @@ impl RunningInitiator {
         for target in own.iter().filter(|target| kernel.has(target)) {
             problems.push(format!(
                 "Plinth and open-iscsi are both logged in to {target}, so each disk can have two block devices, and mounting both \
-                 corrupts it; log out of one, for example with `plinth iscsiadm -m node -T {target} --logout`"
-            ));
+                 corrupts it; log out of one, for example with `{}`", shell_command!("plinth iscsiadm -m node -T {} --logout", target)));
         }
 
         let yielded = lock(&self.yielded_targets).clone();
@@ -261,8 +260,7 @@ impl RunningInitiator {
             {
                 problems.push(format!(
                     "no session to {target}: automatic logins are left to open-iscsi while it is enabled; to use Plinth's \
-                     initiator, run `systemctl disable {unit}` and `plinth reload`"
-                ));
+                     initiator, run `{}` and `plinth reload`", shell_command!("systemctl disable {}", unit)));
             }
         }
 

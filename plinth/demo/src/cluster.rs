@@ -278,7 +278,7 @@ impl ControlHandler for Demo {
     }
 }
 
-fn welcome_message(overview: &Overview, demo: &str, elapsed: Duration) -> String {
+fn welcome_message(overview: &Overview, demo: &base::ShellCommand, elapsed: Duration) -> String {
     let (subject, examples): (_, &[_]) = match overview.bare {
         true => {
             ("The hosts are", &[("on web1", "open a shell on web1"), ("status", "show the hosts' addresses")])

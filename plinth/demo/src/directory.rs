@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use base::text::escape_for_shell;
+use base::{ShellCommand, shell_command};
 use service::lock::{self, LockError};
 
 /// The lock file that the demo process holds. Its presence also shows that a demo owns the directory, so the contents are safe to
@@ -38,14 +38,13 @@ impl DemoDir {
     }
 
     /// The start of a command line for the demo in this directory, such as `plinth demo --dir DIR`.
-    pub fn command(&self) -> String {
+    pub fn command(&self) -> ShellCommand {
         let program = std::env::args().next().unwrap_or_else(|| "plinth".into());
-        let dir = match self.dir == Path::new(quickstart::DIR) {
-            true => String::new(),
-            false => format!(" --dir {}", escape_for_shell(&self.dir.to_string_lossy())),
-        };
+        if self.dir == Path::new(quickstart::DIR) {
+            return shell_command!("{} demo", program);
+        }
 
-        format!("{} demo{dir}", escape_for_shell(&program))
+        shell_command!("{} demo --dir {}", program, self.dir.display())
     }
 
     pub fn dir(&self) -> &Path {

@@ -46,7 +46,7 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
 }
 
 /// The commands that show a failover.
-pub fn tour(overview: &Overview, demo: &str) -> String {
+pub fn tour(overview: &Overview, demo: &base::ShellCommand) -> String {
     let iscsi = format!("{} iscsi", quickstart::quoted_current_exe());
     let address = overview.address;
     format!(

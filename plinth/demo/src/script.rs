@@ -67,7 +67,7 @@ fn script(params: ClusterParams) -> String {
 
     for Step { title, on, action } in plan::steps(params) {
         let on = on.join(" ");
-        script += &format!("\necho {}\n", base::text::escape_for_shell(&format!("== {title}")));
+        script += &format!("\n{}\n", base::shell_command!("echo {}", format!("== {title}")));
         script += &match action {
             StepAction::Commands(text) => {
                 // The local shell expands only the settings. Everything else is escaped for the remote shell.

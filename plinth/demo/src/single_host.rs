@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use base::Root;
-use base::text::escape_for_shell;
+use base::shell_command;
 use control::ControlClient;
 use quickstart::{DemoTarget, TargetOptions};
 use serde_json::Value;
@@ -54,10 +54,10 @@ fn provision(target: &DemoTarget) -> Result<()> {
     say!(
         "\nThe pool tank is ready.\n\n  web UI   {}   user {USER}, password {password}\n  \
          volume   iscsi://{portal}/{POOL_TARGET}/1, for the initiator {INITIATOR}\n\n\
-         Manage it:     PLINTH_ROOT={} {program} volume list\n\
+         Manage it:     {} {program} volume list\n\
          With failover: {program} demo --pool   # as root\n{}",
         web["url"].as_str().unwrap_or_default(),
-        escape_for_shell(&target.dir.to_string_lossy()),
+        shell_command!("PLINTH_ROOT={}", target.dir.display()),
         target.welcome_message(&format!("A whole SAN:   {program} demo --cluster   # as root"))
     );
     Ok(())

@@ -1,6 +1,7 @@
 //! Checks a DRBD setup. Plinth reads drbd.conf and 8.4 metadata unchanged, so the import only verifies that they are usable. It
 //! never writes to disks.
 
+use base::shell_command;
 use control::{Done, GetStatus};
 use replicator_conf::options::{OptionSection, ignored_reason};
 use replicator_conf::{
@@ -218,12 +219,10 @@ fn check_metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, 
     match Superblock::decode(&block, location, bytes) {
         Err(SuperblockError::Version09) => plan.note_not_imported(format!(
             "{label}: the metadata is in DRBD 9 format (v09), but Plinth reads v08. With the resource down, back it up with dump-md first, \
-             using the stock drbdadm. Then run `plinth drbdadm convert-md {resource}`"
-        )),
+             using the stock drbdadm. Then run `{}`", shell_command!("plinth drbdadm convert-md {}", resource))),
         Err(SuperblockError::Magic(_)) => plan.note_not_imported(format!(
-            "{label}: no metadata found. If the disk has grown, run `drbdadm check-resize {resource}` to locate it; if the disk is new, \
-             run `drbdadm create-md {resource}`"
-        )),
+            "{label}: no metadata found. If the disk has grown, run `{}` to locate it; if the disk is new, \
+             run `{}`", shell_command!("drbdadm check-resize {}", resource), shell_command!("drbdadm create-md {}", resource))),
         Err(e) => plan.note_not_imported(format!("{label}: {e}")),
         Ok((superblock, _)) if in_kernel => {
             plan.note_imported(format!("{label}: metadata v08, generation {:016X}", superblock.current));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, bail};
-use base::Root;
+use base::{Root, shell_command};
 use regex_lite::Regex;
 use serde::Serialize;
 use tool::Terminal;
@@ -268,10 +268,8 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
 
     match first(&[TARGETS_CONF]) {
         Some(path) if running.is_none() && root.join(INSTANCE_ID_FILE).exists() => plan.note_changed(format!(
-            "{0} is left unchanged because Plinth has already served this host's targets. If initiators know the targets from tgt, run \
-             `plinth import {0}`",
-            path.display()
-        )),
+            "{} is left unchanged because Plinth has already served this host's targets. If initiators know the targets from tgt, run \
+             `{}`", path.display(), shell_command!("plinth import {}", path.display()))),
         path => found.extend(path.map(|path| (path, InputKind::TargetsConf))),
     }
 

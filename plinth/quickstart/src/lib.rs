@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use base::text::escape_for_shell;
+use base::shell_command;
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
 /// The file name of the disk, in the example and in the demo's directory.
@@ -42,7 +42,8 @@ pub fn directory(option: Option<PathBuf>) -> PathBuf {
 
 /// The running program, quoted for a shell.
 pub fn quoted_current_exe() -> String {
-    std::env::current_exe().map_or_else(|_| "plinth".into(), |path| escape_for_shell(&path.to_string_lossy()))
+    std::env::current_exe()
+        .map_or_else(|_| "plinth".into(), |path| shell_command!("{}", path.display()).into())
 }
 
 /// Creates the disk if necessary, and returns its size in MiB.
@@ -117,7 +118,7 @@ impl DemoTarget {
     /// Says how to connect. `next_steps` has the lines that name the larger demos.
     pub fn welcome_message(&self, next_steps: &str) -> String {
         let DemoTarget { dir, portal, disk, mib, .. } = self;
-        let root = format!("PLINTH_ROOT={}", escape_for_shell(&dir.to_string_lossy()));
+        let root = shell_command!("PLINTH_ROOT={}", dir.display());
         let program = quoted_current_exe();
         format!(
             "\nAn iSCSI target is ready.\n\n  portal   {portal}\n  target   {TARGET}\n  LUN 1    {} ({mib} MiB)\n\n\

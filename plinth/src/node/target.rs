@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use base::{Root, lock};
+use base::{Root, lock, shell_command};
 use prometheus_client::encoding::DescriptorEncoder;
 use service::ShutdownReceiver;
 use target_daemon::Admission;
@@ -149,8 +149,7 @@ impl Subsystem for Target {
         problems.missing.extend(status.target.iter().flat_map(|t| &t.failed_portals).map(|portal| {
             format!(
                 "the target cannot listen on {portal}: another program is using the port (see `ss -ltnp`), or this host does not have \
-                 the address; fix that, or run `tgtadm --mode portal --op delete --param portal={portal}`"
-            )
+                 the address; fix that, or run `{}`", shell_command!("tgtadm --mode portal --op delete --param portal={}", portal))
         }));
         let targets = status.target.iter().flat_map(|t| &t.targets);
         let units = targets.flat_map(|t| t.units.iter().map(move |u| (t, u)));

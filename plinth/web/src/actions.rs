@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
+use base::shell_command;
 use control::Operation;
 use ha_cluster_api::{GetClusterStatus, RunFenceDrill};
 use ha_conf::draft::Draft;
@@ -15,7 +16,6 @@ use ha_services_api::{Administer, GetConfiguration, GetOutline, Preview, WaitUnt
 use replicator_wire::ConnectionState;
 
 use crate::api::{Action, Event, HealthLevel, Job, JobState, Overview, Plan};
-use crate::explain::shell_quoted;
 use crate::facts::HostRole;
 use crate::guard::ApiError;
 use crate::peer_channel::PeerRequest;
@@ -90,10 +90,6 @@ fn command(action: &Action) -> Vec<String> {
     words.into_iter().map(str::to_owned).collect()
 }
 
-fn borrowed(words: &[String]) -> Vec<&str> {
-    words.iter().map(String::as_str).collect()
-}
-
 /// Plans `action` against the current state, without changing anything.
 pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
     app.peers.register_viewer().await;
@@ -114,7 +110,7 @@ pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
             (Action::Undrain { node }, _) => plan_drain(&cache, &overview, node, false),
         };
 
-        Ok(Plan { command: shell_quoted(&borrowed(&command(&action))), ..plan? })
+        Ok(Plan { command: base::ShellCommand::from_words(command(&action)).into(), ..plan? })
     };
 
     run_blocking(work).await.map_err(|error| ApiError::Refused(format!("{error:#}")))
@@ -328,7 +324,7 @@ fn move_service(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
     if service.state == ServiceState::Started && service.owners.iter().any(|owner| owner == to) {
         Ok(text)
     } else {
-        bail!("{text} See `plinth service explain {name}`.")
+        bail!("{text} See `{}`.", shell_command!("plinth service explain {}", name))
     }
 }
 
@@ -390,7 +386,10 @@ async fn verify(app: &AppState, host: &str, resource: &str) -> Result<String> {
             Ok(Some(0)) => return Ok("The verify has finished. No blocks are out of sync.".into()),
             Ok(Some(bytes)) => {
                 let size = tool::size::text(bytes);
-                bail!("{size} out of sync; run `plinth replica explain {resource}` for the next steps.");
+                bail!(
+                    "{size} out of sync; run `{}` for the next steps.",
+                    shell_command!("plinth replica explain {}", resource)
+                );
             }
             Err(ApiError::Unavailable(_)) if missed_polls < MISSED_POLLS_MAX => missed_polls += 1,
             Err(error) => {

@@ -31,11 +31,6 @@ fn command(ExplainTopic { kind, name, .. }: &ExplainTopic) -> (Vec<&str>, &'stat
     }
 }
 
-/// Formats a command with shell quoting.
-pub fn shell_quoted(argv: &[&str]) -> String {
-    argv.iter().map(|word| base::text::escape_for_shell(word)).collect::<Vec<_>>().join(" ")
-}
-
 /// Extracts one target's section from tgtadm's output, without the CHAP user names.
 fn filter_by_target(output: &str, name: &str) -> String {
     let is_heading = |line: &str| line.starts_with("Target ");
@@ -85,7 +80,11 @@ pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explan
         };
 
         let text = output.chars().take(TEXT_CHARS_MAX).collect();
-        Ok(Explanation { machine: topic.host.clone(), command: shell_quoted(&argv), text })
+        Ok(Explanation {
+            machine: topic.host.clone(),
+            command: base::ShellCommand::from_words(&argv).into(),
+            text,
+        })
     })
     .await
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use base::SharedSort;
+use base::{SharedSort, shell_command};
 use gfs2_api::MountState;
 
 use crate::api::{ExplainTopic, HealthLevel, Machine, Mount, Overview, Problem, TopicKind};
@@ -275,7 +275,8 @@ fn collect_problems(overview: &Overview) -> Vec<Problem> {
             let path = &mount.path;
             let free = tool::size::text(free);
             let text = format!(
-                "{path} is nearly full, with {free} free: delete files, or extend its device and run `gfs2_grow {path}`"
+                "{path} is nearly full, with {free} free: delete files, or extend its device and run `{}`",
+                shell_command!("gfs2_grow {}", path)
             );
 
             add_problem(HealthLevel::Warn, Some(&mount.machine), &mount.explain, text);

@@ -150,7 +150,8 @@ impl StatusCache {
             output_bytes_max: OUTPUT_BYTES_MAX as u64,
         };
 
-        let output = program.run().map_err(|e| anyhow!("`{}`: {e}", command.join(" ")))?;
+        let output =
+            program.run().map_err(|e| anyhow!("`{}`: {e}", base::ShellCommand::from_words(command)))?;
         Ok((output.status.success(), output.first(OUTPUT_BYTES_MAX)))
     }
 

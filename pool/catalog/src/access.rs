@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use base::shell_command;
+
 use crate::api::{AccessEdit, HostUpdate};
 use crate::error::check_limit;
 use crate::mappings::check_single_lun;
@@ -54,7 +56,8 @@ impl Planner<'_> {
                 if !hosts.contains_key(name) && !self.catalog.members(name).is_empty() =>
             {
                 return Err(ErrorKind::Refused.error(format!(
-                    "{name} is a group; remove its members with `plinth host update HOST --remove-group {name}`"
+                    "{name} is a group; remove its members with `{}`",
+                    shell_command!("plinth host update HOST --remove-group {}", name)
                 )));
             }
             AccessEdit::DeleteHost(name) => self.put_host(name, None)?,

@@ -8,6 +8,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::limits::LUNS_PER_TARGET_MAX;
+use base::shell_command;
 
 use crate::api::LunRelease;
 use crate::transaction::Planner;
@@ -86,8 +87,7 @@ impl Planner<'_> {
                     let owner = owner.map_or("a volume that was deleted or rolled back", |(name, _)| name);
                     return Err(ErrorKind::InUse.error(format!(
                         "{host} cannot get volume {name} as LUN {lun}, because it may still have a device for {owner} under that \
-                         number; once it has lost access and removed the device, run `plinth host release-luns {host}`"
-                    )));
+                         number; once it has lost access and removed the device, run `{}`", shell_command!("plinth host release-luns {}", host))));
                 }
                 Some(_) if !stale.contains(&lun) => {}
                 _ => {

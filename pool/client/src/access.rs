@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::shell_command;
 use pool_catalog::api::{AccessEdit, AccessOutcome, Edit, HostUpdate, HostView, NewHost, Outcome, typed};
 use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret};
 use sha2::{Digest, Sha256};
@@ -133,7 +134,10 @@ impl PoolClient {
                 if *expected != host {
                     let setting =
                         if expected.secret == host.secret { "initiators or groups" } else { "CHAP secrets" };
-                    conflicts.push(format!("host {name} has different {setting} in pools {other} and {pool}; set them with `plinth host update {name}`"));
+                    conflicts.push(format!(
+                        "host {name} has different {setting} in pools {other} and {pool}; set them with `{}`",
+                        shell_command!("plinth host update {}", name)
+                    ));
                 }
             }
         }

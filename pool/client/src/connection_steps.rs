@@ -16,7 +16,7 @@ pub fn connection_steps(volume: &VolumeView) -> Vec<ConnectionSteps> {
 
     let if_chap =
         |text: String| if volume.mappings.iter().any(|mapping| mapping.chap) { text } else { String::new() };
-    let node = format!("iscsiadm -m node -T {target} -p {portal}");
+    let node = base::shell_command!("iscsiadm -m node -T {} -p {}", target, portal);
     let set = |name: &str, value: &str| format!("{node} -o update -n node.{name} -v {value}\n");
     let login = [
         format!("{node} -o new\n"),

@@ -16,7 +16,7 @@ mod tokens;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base::Root;
+use base::{Root, shell_command};
 use control::{CallError, ControlClient, Failure, Operation};
 use pool_catalog::api::{
     Caller, Command, Edit, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView, VolumeRename, typed,
@@ -184,7 +184,8 @@ impl PoolClient {
                         && matches!(&request.command, Command::Edit(edit) if edit.may_fail_when_repeated()) =>
                 {
                     return Err(ErrorKind::Unavailable.error(format!(
-                        "{error}; `plinth pool audit {pool}` shows whether an earlier attempt took effect"
+                        "{error}; `{}` shows whether an earlier attempt took effect",
+                        shell_command!("plinth pool audit {}", pool)
                     )));
                 }
                 reply => return decode(reply?),

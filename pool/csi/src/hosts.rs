@@ -1,5 +1,6 @@
 //! The hosts that the controller creates for nodes, and their CHAP secrets.
 
+use base::shell_command;
 use pool_catalog::Secret;
 use pool_catalog::api::{HostUpdate, HostView, NewHost};
 use pool_client::rest::Method;
@@ -55,7 +56,8 @@ impl Controller {
         };
 
         Err(Status::failed_precondition(format!(
-            "host {name} {problem}; change it with `plinth host update {name}`"
+            "host {name} {problem}; change it with `{}`",
+            shell_command!("plinth host update {}", name)
         )))
     }
 

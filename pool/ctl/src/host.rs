@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{BufRead, Read};
 
 use anyhow::{Context as _, Result};
+use base::shell_command;
 use clap::{ArgGroup, Args, Subcommand};
 use pool_catalog::api::{Edit, HostUpdate, HostView, NewHost, Outcome, StaleLuns, typed};
 use pool_catalog::{ErrorKind, Secret, names};
@@ -248,9 +249,13 @@ fn release_luns(session: &mut Session<'_, '_>, pool: Option<&str>, name: &str) -
 fn describe(host: &HostView) -> String {
     let (secret, note) = match &host.secret {
         Some(Secret(secret)) => (secret.clone(), "\nStore the secret now. It is not shown again."),
-        None if host.chap => {
-            (format!("hidden; `plinth host update {} --chap` generates a new one", host.name), "")
-        }
+        None if host.chap => (
+            format!(
+                "hidden; `{}` generates a new one",
+                shell_command!("plinth host update {} --chap", host.name)
+            ),
+            "",
+        ),
         None => (
             String::new(),
             "\nThis host does not use CHAP, so any machine that claims its initiator name can log in.",

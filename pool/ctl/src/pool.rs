@@ -9,6 +9,7 @@ mod procedures;
 mod remote;
 
 use anyhow::{Result, ensure};
+use base::shell_command;
 use clap::{Args, Subcommand};
 use pool_catalog::api::{DiskView, Outcome, PoolState, PoolView, typed};
 use pool_catalog::{AuditEntry, ErrorKind, PoolResult};
@@ -143,7 +144,8 @@ impl PoolCommands<'_, '_, '_> {
         if let Some(pool) = &definition {
             ensure!(
                 !pool.kind.is_clustered(),
-                "pool {name} is a cluster service; stop it with `pcs resource disable {name}`"
+                "pool {name} is a cluster service; stop it with `{}`",
+                shell_command!("pcs resource disable {}", name)
             );
             self.session.confirm(&format!("Stop serving pool {name}, and disconnect its hosts?"))?;
         }

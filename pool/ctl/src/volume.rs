@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::Result;
+use base::shell_command;
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use pool_catalog::api::{
@@ -373,7 +374,10 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
     ]);
 
     if volume.mappings.is_empty() {
-        text += &format!("\nNo host sees this volume. Map it with `plinth volume map {name} --host HOST`.");
+        text += &format!(
+            "\nNo host sees this volume. Map it with `{}`.",
+            shell_command!("plinth volume map {} --host HOST", name)
+        );
     } else if let Some(steps) =
         connection_steps(&volume).iter().find(|steps| Some(steps.system.as_str()) == system)
     {

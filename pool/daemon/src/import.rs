@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::shell_command;
 use pool_catalog::{ErrorKind, PoolResult, names};
 use pool_client::operations::{CopyState, FoundPool, PoolDefinition};
 use pool_store::layout::{self, DiskContents};
@@ -147,7 +148,9 @@ fn check_copies(
     for ((path, _), state) in disks.iter().zip(&states) {
         let advice = match state {
             CopyState::Only => continue,
-            CopyState::Shared => format!("serve it with `plinth pool create --shared --adopt {uuid}`"),
+            CopyState::Shared => {
+                format!("serve it with `{}`", shell_command!("plinth pool create --shared --adopt {}", uuid))
+            }
             CopyState::Incomplete => "import the other node's disk".to_owned(),
             CopyState::Stale if states.iter().any(|other| other != state) => {
                 "import the other node's disk".to_owned()

@@ -1,6 +1,7 @@
 //! Administration of the checksums of pools on one host.
 use std::time::Duration;
 
+use base::shell_command;
 use pool_catalog::api::Command;
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{COMMAND_TIMEOUT, PoolKind};
@@ -31,15 +32,15 @@ impl PoolManager {
             && files.records_damage().map_err(|e| ErrorKind::Storage.error(e))?
         {
             return Err(ErrorKind::Refused.error(format!(
-                "pool {name} is offline and has corrupt blocks, which would count as good data on another host; to allow that, run `plinth pool integrity disable {name}` first"
-            )));
+                "pool {name} is offline and has corrupt blocks, which would count as good data on another host; to allow that, run `{}` first", shell_command!("plinth pool integrity disable {}", name))));
         }
 
         if status.is_some_and(|status| {
             !status.damaged.is_empty() && status.local.is_none_or(|disk| !disk.is_on_disk)
         }) {
             return Err(ErrorKind::Refused.error(format!(
-                "pool {name} has corrupt blocks, which would count as good data on another host; see `plinth pool integrity status {name}`"
+                "pool {name} has corrupt blocks, which would count as good data on another host; see `{}`",
+                shell_command!("plinth pool integrity status {}", name)
             )));
         }
 

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use base::shell_command;
 use pool_catalog::api::{Command, DiskChange, Outcome, PoolDetails, Query};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{DISKS_MAX, NewDisk, PoolKind};
@@ -35,8 +36,10 @@ impl PoolManager {
 
         let details: PoolDetails = self.send_own(name, Command::Query(Query::Pool))?;
         if details.format == Some(1) {
-            return Err(ErrorKind::Refused
-                .error(format!("pool {name} has format 1; run `plinth pool upgrade {name}` first")));
+            return Err(ErrorKind::Refused.error(format!(
+                "pool {name} has format 1; run `{}` first",
+                shell_command!("plinth pool upgrade {}", name)
+            )));
         }
 
         Ok(details)

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use base::shell_command;
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{LATEST_FORMAT, PoolKind};
 use pool_store::layout::{self, DiskContents};
@@ -37,8 +38,9 @@ fn configured_path(host: &dyn PoolHost, config: &PoolConfig, index: usize) -> Po
     }
     if pool.kind != PoolKind::Replicated {
         return Err(ErrorKind::Storage.error(format!(
-            "this host does not know disk {index} of the pool; run `plinth pool export {0}` and `plinth pool import {0}`",
-            pool.name
+            "this host does not know disk {index} of the pool; run `{}` and `{}`",
+            shell_command!("plinth pool export {}", pool.name),
+            shell_command!("plinth pool import {}", pool.name)
         )));
     }
 

@@ -8,7 +8,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use base::{Entropy, NodeId, lock};
+use base::{Entropy, NodeId, lock, shell_command};
 use ha_engine::Group;
 use ha_node::group::{GroupEvent, GroupSendError, MESSAGE_BYTES_MAX};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
@@ -115,7 +115,10 @@ fn send(group: &Group, id: u64, body: Body) -> PoolResult {
 fn unserved(address: &str) -> PoolError {
     ErrorKind::Unavailable.error(match split_remote(address) {
         Some((_, node)) => format!("node {node} is down or cut off"),
-        None => format!("no node serves pool {address}; see `plinth service explain {address}`"),
+        None => format!(
+            "no node serves pool {address}; see `{}`",
+            shell_command!("plinth service explain {}", address)
+        ),
     })
 }
 

@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use base::shell_command;
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::SharedDisk;
@@ -50,8 +51,10 @@ impl PoolManager {
             Ok(DiskContents::Pool { name, is_clustered: true, .. })
                 if self.clustered_pools().iter().any(|pool| pool.name == name) =>
             {
-                Err(ErrorKind::InUse
-                    .error(format!("the disk belongs to pool {name}; run `plinth pool delete {name}` first")))
+                Err(ErrorKind::InUse.error(format!(
+                    "the disk belongs to pool {name}; run `{}` first",
+                    shell_command!("plinth pool delete {}", name)
+                )))
             }
             _ => Ok(()),
         }
@@ -81,8 +84,7 @@ impl PoolManager {
             DiskContents::Empty if disk.is_tail_empty()? => {}
             DiskContents::Pool { name, uuid, .. } => {
                 return Err(ErrorKind::Refused.error(format!(
-                    "{path} holds pool {name}; if no other cluster or host uses it, add `--adopt {uuid}` to serve it, or --overwrite to destroy it"
-                )));
+                    "{path} holds pool {name}; if no other cluster or host uses it, add `{}` to serve it, or --overwrite to destroy it", shell_command!("--adopt {}", uuid))));
             }
             _ => {
                 return Err(

@@ -1,5 +1,6 @@
 //! Creates and imports pools, and gives them peers.
 use anyhow::{Context as _, Result, bail, ensure};
+use base::shell_command;
 use ha_setup::doctor::{self, Role, Topology};
 use ha_setup::facts::FactsRequest;
 use ha_setup::replicated::{LocalData, ReplicatedSpec};
@@ -254,7 +255,10 @@ impl PoolSetup {
             ),
             Err(error) => format!("cannot copy the hosts of the other pools: {error}"),
         };
-        self.warn(format!("{problem}; add hosts with `plinth host create --pool {name}`"));
+        self.warn(format!(
+            "{problem}; add hosts with `{}`",
+            shell_command!("plinth host create --pool {}", name)
+        ));
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! Deletes pools.
 use anyhow::{Result, ensure};
+use base::shell_command;
 use ha_manager::api::WaitRequest;
 use ha_runner::operations::WaitUntilSettled;
 use ha_setup::resource_file;
@@ -72,8 +73,9 @@ impl PoolSetup {
                 self.wait_for_replica(&node, 0, |facts| facts.replica.is_none() && !facts.is_diskless)?;
             ensure!(
                 is_down,
-                "the replica is still up on {}; run `drbdadm down {name}` there, and try again",
-                node.host.name
+                "the replica is still up on {}; run `{}` there, and try again",
+                node.host.name,
+                shell_command!("drbdadm down {}", name)
             );
             if !self.facts(&node, 0, None)?.files.contains_key(&path) {
                 continue;

@@ -4,8 +4,8 @@
 //! can start and fail over wherever the procedure is interrupted.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use base::Entropy;
 use base::random::SeededRandom;
+use base::{Entropy, shell_command};
 use ha_setup::facts::{DiskUsage, FactsRequest, HostFacts};
 use ha_setup::replicated::check_disk_path;
 use ha_setup::resource_file::{self, ResourceFile};
@@ -61,9 +61,7 @@ fn blank_generation(pool_uuid: &str, volume: usize) -> u64 {
 impl PoolSetup {
     pub(crate) fn warn_of_no_redundancy(&mut self) {
         self.warn(format!(
-            "several disks on one host add no redundancy: if any of them fails, pool {0} is lost; for a second copy, see `plinth pool add-peer {0}`",
-            self.name
-        ));
+            "several disks on one host add no redundancy: if any of them fails, pool {} is lost; for a second copy, see `{}`", self.name, shell_command!("plinth pool add-peer {}", self.name)));
     }
 
     fn check_new_disk(
@@ -140,12 +138,17 @@ impl PoolSetup {
         let kind = self.definition()?.kind;
         ensure!(
             kind != PoolKind::Shared,
-            "a shared pool has one disk; enlarge it, and run `plinth pool grow {name}`"
+            "a shared pool has one disk; enlarge it, and run `{}`",
+            shell_command!("plinth pool grow {}", name)
         );
 
         let details = self.client.send(&name, typed::Pool)?;
         let count = details.disks.len();
-        ensure!(details.format > Some(1), "pool {name} has format 1; run `plinth pool upgrade {name}` first");
+        ensure!(
+            details.format > Some(1),
+            "pool {name} has format 1; run `{}` first",
+            shell_command!("plinth pool upgrade {}", name)
+        );
 
         let member = match kind {
             PoolKind::Replicated => {
@@ -228,9 +231,9 @@ impl PoolSetup {
             let is_current = self.facts(node, volume, None)?.replica == Some(DiskState::UpToDate);
             ensure!(
                 is_current,
-                "disk {volume} is not up to date on {}; see `plinth pool show {}`",
+                "disk {volume} is not up to date on {}; see `{}`",
                 node.host.name,
-                self.name
+                shell_command!("plinth pool show {}", self.name)
             );
         }
 

@@ -2,6 +2,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use base::shell_command;
 use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
 use ha_manager::api::AdminRequest;
 use ha_runner::operations::{Administer, GetStatus};
@@ -28,8 +29,9 @@ impl PoolSetup {
             let facts = self.facts(node, volume, Some(&node.disks[volume]))?;
             ensure!(
                 facts.replica == Some(DiskState::UpToDate),
-                "the copy on {} is not up to date; see `plinth replica explain {name}`",
-                node.host.name
+                "the copy on {} is not up to date; see `{}`",
+                node.host.name,
+                shell_command!("plinth replica explain {}", name)
             );
 
             capacity = capacity.min(facts.disk.capacity());
@@ -43,7 +45,8 @@ impl PoolSetup {
         for node in &nodes {
             ensure!(
                 self.wait_for_replica(node, volume, |facts| is_complete(facts.replica_bytes))?,
-                "the replica has not grown; see `plinth replica explain {name}`"
+                "the replica has not grown; see `{}`",
+                shell_command!("plinth replica explain {}", name)
             );
         }
         Ok(())
@@ -103,7 +106,11 @@ impl PoolSetup {
         while !self.is_running_on(&node)? {
             if Instant::now() >= *deadline.get_or_insert(Instant::now() + PROMOTION_SCORE_DELAY) {
                 let reason = refusal.unwrap_or_else(|| anyhow!("the pool did not move to {node}"));
-                bail!("{reason}; see `plinth pool show {name}` and `plinth service explain {name}`");
+                bail!(
+                    "{reason}; see `{}` and `{}`",
+                    shell_command!("plinth pool show {}", name),
+                    shell_command!("plinth service explain {}", name)
+                );
             }
 
             match self.runner.perform(&format!("move the pool to {node}"), || {

@@ -1,6 +1,7 @@
 //! Replaces a pool's disks and nodes.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use base::shell_command;
 use ha_setup::facts::{DiskUsage, FactsRequest};
 use ha_setup::replicated::{ReplicatedSpec, check_disk_path};
 use ha_setup::service::{ServiceSpec, replica_clone};
@@ -75,7 +76,8 @@ impl PoolSetup {
         for volume in 0..count {
             ensure!(
                 self.facts(&local, volume, None)?.replica == Some(DiskState::UpToDate),
-                "this node's copy is not up to date; see `plinth replica explain {name}`"
+                "this node's copy is not up to date; see `{}`",
+                shell_command!("plinth replica explain {}", name)
             );
         }
 
@@ -102,8 +104,9 @@ impl PoolSetup {
 
     fn ambiguous_disk(&self) -> String {
         format!(
-            "pool {0} has several disks; name the one to replace with --old, and see `plinth pool show {0}`",
-            self.name
+            "pool {} has several disks; name the one to replace with --old, and see `{}`",
+            self.name,
+            shell_command!("plinth pool show {}", self.name)
         )
     }
 
@@ -237,8 +240,9 @@ impl PoolSetup {
         );
         ensure!(
             other.replica == Some(DiskState::UpToDate),
-            "the copy on {} is not up to date, so the data would be lost; see `plinth replica explain {name}`",
-            source.host.name
+            "the copy on {} is not up to date, so the data would be lost; see `{}`",
+            source.host.name,
+            shell_command!("plinth replica explain {}", name)
         );
         ensure!(
             new.capacity() >= other.replica_bytes,

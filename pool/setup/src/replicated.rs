@@ -3,6 +3,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use base::shell_command;
 use ha_admin::names::resolve;
 use ha_agents::AddressLocality;
 use ha_conf::draft::Element;
@@ -140,8 +141,9 @@ impl PoolSetup {
     pub(crate) fn complete(&mut self, spec: &ReplicatedSpec) -> Result<()> {
         ensure!(
             !self.is_being_deleted(),
-            "pool {0} is partly deleted; run `plinth pool delete {0}` again first",
-            self.name
+            "pool {} is partly deleted; run `{}` again first",
+            self.name,
+            shell_command!("plinth pool delete {}", self.name)
         );
         let workload = self.workload(spec)?;
         let planned = replicated::prepare(&mut self.runner, spec, &workload)?;

@@ -1,6 +1,6 @@
 //! Adds and grows a pool's disks.
 
-use base::Entropy;
+use base::{Entropy, shell_command};
 use checksums::LABEL_OFFSETS;
 use clvm_metadata::Uuid;
 use pool_catalog::{ErrorKind, PoolResult};
@@ -72,8 +72,10 @@ impl OpenPool {
         self.check()?;
         let name = self.layout.name();
         let Some(labels) = &self.layout.labels else {
-            return Err(ErrorKind::Refused
-                .error(format!("pool {name} has format 1; run `plinth pool upgrade {name}` first")));
+            return Err(ErrorKind::Refused.error(format!(
+                "pool {name} has format 1; run `{}` first",
+                shell_command!("plinth pool upgrade {}", name)
+            )));
         };
 
         let sector_bytes = disk.device.geometry().logical_block_bytes;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use base::shell_command;
 use base::text::escape_unprintable;
 use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::{
@@ -45,7 +46,8 @@ impl OpenPool {
             [("data", status.data, false), ("metadata", status.metadata, is_metadata_full)]
         {
             let advice = format!(
-                "delete snapshots or volumes, add a disk, or enlarge one and run `plinth pool grow {name}`"
+                "delete snapshots or volumes, add a disk, or enlarge one and run `{}`",
+                shell_command!("plinth pool grow {}", name)
             );
             if is_full || used >= total {
                 problems
@@ -57,7 +59,7 @@ impl OpenPool {
 
         let reserved = self.reserved_chunks();
         if reserved > 0 && status.data.0 < status.data.1 && status.data.0 + reserved >= status.data.1 {
-            problems.push(format!("all of its free space is reserved, so other volumes cannot get new space; see `plinth volume reserve` and `plinth pool grow {name}`"));
+            problems.push(format!("all of its free space is reserved, so other volumes cannot get new space; see `plinth volume reserve` and `{}`", shell_command!("plinth pool grow {}", name)));
         }
 
         if self.thin.replay.has_lost_batch {
@@ -76,11 +78,12 @@ impl OpenPool {
                 .map(|(name, error)| format!("schedule {name} takes no snapshots: {error}")),
         );
 
-        problems.extend(
-            catalog
-                .is_retired
-                .then(|| format!("its deletion was interrupted; run `plinth pool delete {name}` again")),
-        );
+        problems.extend(catalog.is_retired.then(|| {
+            format!(
+                "its deletion was interrupted; run `{}` again",
+                shell_command!("plinth pool delete {}", name)
+            )
+        }));
 
         let usage = PoolUsage {
             size_bytes: status.data.1 * self.thin.chunk_bytes,

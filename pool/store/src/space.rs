@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::shell_command;
 use clvm_thin::Reservation;
 use pool_catalog::{Change, ErrorKind, PoolResult, Transaction, Volume};
 
@@ -190,8 +191,8 @@ impl OpenPool {
 
         if !names.is_empty() && self.layout.labels.is_none() {
             return Err(ErrorKind::Refused.error(format!(
-                "reservations need format 2; run `plinth pool upgrade {}` first",
-                self.layout.name()
+                "reservations need format 2; run `{}` first",
+                shell_command!("plinth pool upgrade {}", self.layout.name())
             )));
         }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use clap::{Args, Subcommand};
 use scrub::{DiskStatus, IntegrityAction, IntegrityStatus};
 use tool::{Progress, size, time};
@@ -212,7 +213,11 @@ impl IntegrityJob {
         }
 
         if !status.damaged.is_empty() {
-            lines.push(format!("Remedy:     {}overwrite the aligned 64 KiB around the damage, or run `plinth {kind} integrity accept {}`", if lacks_disk(status) { "reconnect the peer; if that does not help, " } else { "" }, self.name));
+            lines.push(format!(
+                "Remedy:     {}overwrite the aligned 64 KiB around the damage, or run `{}`",
+                if lacks_disk(status) { "reconnect the peer; if that does not help, " } else { "" },
+                shell_command!("plinth {} integrity accept {}", kind, self.name)
+            ));
         }
 
         lines.join("\n") + "\n"

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use control::{ControlRequest, Failure, Operation};
 use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
 use replicator_engine::api::{
@@ -342,7 +343,7 @@ fn delete_divergence_snapshot(host: &dyn ReplicaHost, id: u32) -> Result<(), Fai
         if host.is_attached(name) {
             return Err(Failure::new(
                 Failure::BUSY,
-                format!("{name} is attached; run `plinth detach {name}` first"),
+                format!("{name} is attached; run `{}` first", shell_command!("plinth detach {}", name)),
             ));
         }
 

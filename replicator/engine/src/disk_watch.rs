@@ -11,7 +11,7 @@ use std::rc::Weak as LocalWeak;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use base::{Mono, lock};
+use base::{Mono, lock, shell_command};
 use block::Channel;
 use health::{FailureScope, Probe, ProbeSubject};
 use replicator_conf::options::{DiskOptions, OnIoError};
@@ -76,9 +76,11 @@ impl DiskProgress {
             scope: FailureScope::Device(format!("/dev/drbd{minor}")),
             stall_timeout: DISK_WATCH_INTERVAL * STALL_ROUNDS as u32,
             remedy: format!(
-                "check the disk and its connection; run `plinth replica explain {resource}` to see how to continue without it"
+                "check the disk and its connection; run `{}` to see how to continue without it",
+                shell_command!("plinth replica explain {}", resource)
             ),
-        }).about(health::StorageId::Device(path.to_owned()));
+        })
+        .about(health::StorageId::Device(path.to_owned()));
         DiskProgress {
             probe,
             rounds_waited: 0,
@@ -279,8 +281,7 @@ impl OpenPath {
 
             probe.set_failure(Some(format!(
                 "the path no longer refers to the attached disk, so the next attach will not find this data; restore the path, or run \
-                 `drbdadm detach minor-{minor}` while the peer is up to date and attach another disk"
-            )));
+                 `{}` while the peer is up to date and attach another disk", shell_command!("drbdadm detach minor-{}", minor))));
 
             *problem = Some(probe.about(health::StorageId::Device(path.clone())));
         }

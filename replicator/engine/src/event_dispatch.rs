@@ -1,6 +1,7 @@
 //! Dispatches state machine events to the log, handlers, listeners and waiting callers. Log messages use DRBD's wording, because
 //! people grep for it.
 
+use base::shell_command;
 use block::BlockDevice as _;
 use replicator_peer::VolumeEvent;
 use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
@@ -74,7 +75,7 @@ impl ReplicationEngine {
             VolumeEvent::BeforeResync => self.before_resync(key, number, minor),
             VolumeEvent::FencePeer => self.fence_peer(key, minor),
             VolumeEvent::InitialSyncSkipped => tracing::warn!(
-                resource = %resource.name, minor, compare_with = %format_args!("`drbdadm verify {}`", resource.name),
+                resource = %resource.name, minor, compare_with = %format_args!("`{}`", shell_command!("drbdadm verify {}", resource.name)),
                 "both disks were declared identical (new-current-uuid --clear-bitmap) without being copied or compared"
             ),
             other => self.handle_data_event(key, number, minor, &other),

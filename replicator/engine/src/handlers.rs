@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base::shell_command;
 use replicator_conf::options::Fencing;
 use replicator_wire::{ConnectionState, DiskState};
 
@@ -205,7 +206,7 @@ impl ReplicationEngine {
                     engine.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 }
                 FencePeerResult::Unknown => tracing::warn!(
-                    resource = %resource.name, recovery = %format_args!("`drbdadm primary --force {}`", resource.name),
+                    resource = %resource.name, recovery = %format_args!("`{}`", shell_command!("drbdadm primary --force {}", resource.name)),
                     "the peer is unreachable and may have newer data; if it will not return, force this node to use its own data"
                 ),
                 FencePeerResult::PeerIsPrimary => {

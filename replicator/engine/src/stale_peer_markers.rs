@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use replicator_wire::{DiskState, ReplicaState};
 
 use crate::engine::ReplicationEngine;
@@ -104,7 +105,10 @@ impl StalePeerMarkers {
         let error = self.failure()?;
         let directory = self.directory.display();
         let waiting = String::from_iter(self.unsaved.keys().map(|minor| {
-            format!("; /dev/drbd{minor} waits for that, or for `drbdadm resume-io minor-{minor}`")
+            format!(
+                "; /dev/drbd{minor} waits for that, or for `{}`",
+                shell_command!("drbdadm resume-io minor-{}", minor)
+            )
         }));
 
         Some(format!(
@@ -159,9 +163,8 @@ impl ReplicationEngine {
         let state = self.state_of_minor(minor)?;
         ((state.disk, state.peer_disk) == (DiskState::Diskless, DiskState::UpToDate)).then(|| {
             format!(
-                "the missing disk of /dev/drbd{minor} has newer data than the peer; run `drbdadm attach minor-{minor}`, or give up that \
-                 data with `drbdadm primary --force minor-{minor}`"
-            )
+                "the missing disk of /dev/drbd{minor} has newer data than the peer; run `{}`, or give up that \
+                 data with `{}`", shell_command!("drbdadm attach minor-{}", minor), shell_command!("drbdadm primary --force minor-{}", minor))
         })
     }
 

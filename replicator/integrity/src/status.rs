@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use base::shell_command;
 use serde::{Deserialize, Serialize};
 
 use crate::Settings;
@@ -111,7 +112,7 @@ impl IntegrityStatus {
             .max()
             .filter(|bytes| *bytes > 0)
         {
-            problems.push(format!("the two disks differ within {} KiB, and their checksums cannot decide which is right; to keep the primary's data, run `plinth replica scrub {name} --wait` and `plinth replica integrity accept {name}` on the secondary", bytes >> 10));
+            problems.push(format!("the two disks differ within {} KiB, and their checksums cannot decide which is right; to keep the primary's data, run `{}` and `{}` on the secondary", bytes >> 10, shell_command!("plinth replica scrub {} --wait", name), shell_command!("plinth replica integrity accept {}", name)));
         }
 
         let local = if kind == "pool" { "the serving node" } else { "this node" };
@@ -120,24 +121,22 @@ impl IntegrityStatus {
         {
             if let Some(error) = error.as_ref().or_else(|| disk.as_ref()?.error.as_ref()) {
                 problems.push(format!(
-                    "its checksums do not work on {place}: {error}; then run `plinth {kind} integrity enable {name}`, or `disable` to do without them"
-                ));
+                    "its checksums do not work on {place}: {error}; then run `{}`, or `disable` to do without them", shell_command!("plinth {} integrity enable {}", kind, name)));
             }
 
             let Some(disk) = disk else { continue };
             if disk.damaged_bytes > 0 {
                 problems.push(format!(
-                    "{} KiB on {place} are corrupt and have not been repaired; `plinth {kind} integrity status {name}` lists them",
-                    disk.damaged_bytes >> 10
+                    "{} KiB on {place} are corrupt and have not been repaired; `{}` lists them",
+                    disk.damaged_bytes >> 10,
+                    shell_command!("plinth {} integrity status {}", kind, name)
                 ));
             }
 
             if disk.recent_bad_blocks >= FAILING_BLOCKS {
                 let subject = disk.worst_disk.map_or("the disk".to_owned(), |index| format!("disk {index}"));
                 problems.push(format!(
-                    "{subject} on {place} has had {} bad blocks and may be failing; replace it, or clear this warning with a `plinth {kind} scrub {name}` that finds no more",
-                    disk.recent_bad_blocks
-                ));
+                    "{subject} on {place} has had {} bad blocks and may be failing; replace it, or clear this warning with a `{}` that finds no more", disk.recent_bad_blocks, shell_command!("plinth {} scrub {}", kind, name)));
             }
         }
         problems

@@ -203,6 +203,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn comment_ends_at_a_carriage_return() {
+        assert_eq!(text(&b"# r0\rresource r0 {\r}\r"[..]).unwrap(), "# r0\nresource r0 {\n}\n");
+    }
+
+    #[test]
+    fn oversized_file_stays_oversized() {
+        assert!(text("\r\n".repeat(FILE_BYTES_MAX).as_bytes()).unwrap().len() > FILE_BYTES_MAX);
+    }
+
+    #[test]
     fn local_addresses_are_parsed_from_proc_net() {
         let trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- 10.0.0.7\n        \
                     /32 host LOCAL\n     |-- 10.0.0.255\n        /32 link BROADCAST\n";

@@ -1,5 +1,6 @@
 //! `lvconvert`: selects the conversion, and adds, removes and repairs raid images.
 
+use base::shell_command;
 use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_volume::convert::{
@@ -129,7 +130,8 @@ fn change_raid_images(
 
     if new >= old && convert::has_placeholder(group, lv) {
         return Err(CommandError::failed(format!(
-            "Can't change number of mirrors of degraded {path}. Run lvconvert --repair {path} first."
+            "Can't change number of mirrors of degraded {path}. Run {} first.",
+            base::shell_command!("lvconvert --repair {}", path)
         )));
     }
 
@@ -326,7 +328,8 @@ fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if replaced == 0 {
         if let Some(problem) = inventory.states.active(lv).and_then(|active| active.problem.as_ref()) {
             return Err(CommandError::failed(format!(
-                "Cannot repair {path}: {problem}, but no PV is missing. Replace the failed image with lvconvert --replace PV {path}."
+                "Cannot repair {path}: {problem}, but no PV is missing. Replace the failed image with `{}`.",
+                shell_command!("lvconvert --replace PV {}", path)
             )));
         }
 

@@ -1,5 +1,6 @@
 //! Thin volumes with an external origin: `lvcreate -s ORIGIN --thinpool POOL` and `lvconvert --thin`.
 
+use base::shell_command;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::SegmentKind;
 use clvm_volume::external_origin::{self, name_of};
@@ -40,8 +41,9 @@ pub fn check_new_origin(
     let lv = external_origin::check(group, origin)?;
     if inventory.states.is_active(group, lv) && !external_origin::is_origin(group, origin) {
         return Err(CommandError::failed(format!(
-            "Cannot use active LV {0}/{origin} for the external origin. Run `lvchange -an {0}/{origin}` first.",
-            group.name
+            "Cannot use active LV {}/{origin} for the external origin. Run `{}` first.",
+            group.name,
+            shell_command!("lvchange -an {}/{}", group.name, origin)
         )));
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use clvm_engine::api::ProblemKind;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::SegmentKind;
@@ -166,7 +167,8 @@ fn check_not_awaiting_daemon(
     }
 
     Err(CommandError::failed(format!(
-        "Cannot merge {vg}/{snapshot}: {vg}/{name} was active when the node daemon stopped, and its users may be waiting for it. Start plinthd first, or run `lvchange -an {vg}/{name}` if it has no users."
+        "Cannot merge {vg}/{snapshot}: {vg}/{name} was active when the node daemon stopped, and its users may be waiting for it. Start plinthd first, or run `{}` if it has no users.",
+        shell_command!("lvchange -an {}/{}", vg, name)
     )))
 }
 

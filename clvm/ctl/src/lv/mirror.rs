@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use base::SharedSort;
 use base::percent::HUNDRED_PERCENT;
+use base::{SharedSort, shell_command};
 use clvm_engine::api::{ActiveVolume, ClusterActivation};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
@@ -364,7 +364,9 @@ pub(super) fn repair(
     if lost.is_empty() {
         if let Some(problem) = inventory.states.active(lv).and_then(|active| active.problem.as_ref()) {
             return Err(CommandError::failed(format!(
-                "Cannot repair {path}: {problem}, but no PV is missing. Use lvconvert -m-1 {path} PV, or lvconvert --corelog {path}."
+                "Cannot repair {path}: {problem}, but no PV is missing. Use `{}`, or `{}`.",
+                shell_command!("lvconvert -m-1 {} PV", path),
+                shell_command!("lvconvert --corelog {}", path)
             )));
         }
 

@@ -5,6 +5,7 @@
 
 use std::io;
 
+use base::shell_command;
 use clvm_map::mirror::{LOG_BYTES_MAX, RaidError, count_dirty_regions, is_image_recovering};
 use clvm_metadata::vg::{Flags, Raid, RaidLeg, SegmentKind};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, VolumeGroup};
@@ -63,8 +64,11 @@ pub fn check(
     ));
 
     let salvage = match MirrorParts::of(group, lv) {
-        Some(_) => format!("with `lvconvert -ff -m0 {path}`"),
-        None => format!("by deactivating {path} and running `lvchange -ay {path}_rimage_N`"),
+        Some(_) => format!("with `{}`", shell_command!("lvconvert -ff -m0 {}", path)),
+        None => format!(
+            "by deactivating {path} and running `{}`",
+            shell_command!("lvchange -ay {}_rimage_N", path)
+        ),
     };
 
     error.lines.push(format!(

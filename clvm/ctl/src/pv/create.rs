@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use base::shell_command;
 use clvm_metadata::Uuid;
 use clvm_metadata::label::{LABEL_SECTORS_MAX, Label, LabelError, PvLayout};
 use clvm_store::signatures::{self, Signature};
@@ -221,8 +222,9 @@ fn check_inactive(inventory: &Inventory, device_index: usize) -> CommandResult {
     let name = inventory.scan.devices[device_index].name();
     if group.is_pool_owned() {
         return Err(CommandError::failed(format!(
-            "Cannot use {name}: it belongs to a storage pool. Run `plinth pool delete {}`, or `wipefs -a {name}` if that pool is gone.",
-            group.name
+            "Cannot use {name}: it belongs to a storage pool. Run `{}`, or `{}` if that pool is gone.",
+            shell_command!("plinth pool delete {}", group.name),
+            shell_command!("wipefs -a {}", name)
         )));
     }
 
@@ -235,14 +237,17 @@ fn check_inactive(inventory: &Inventory, device_index: usize) -> CommandResult {
     let Some(lv) = lvs_on_pv().find(|lv| inventory.states.active(lv).is_some()) else {
         let Some(lv) = lvs_on_pv().next().filter(|_| group.is_shared()) else { return Ok(()) };
         return Err(CommandError::failed(format!(
-            "Cannot use {name}: {vg}/{} may be active on another node. Run `vgremove {vg}`, or `wipefs -a {name}` if that cluster is gone.",
-            lv.name
+            "Cannot use {name}: {vg}/{} may be active on another node. Run `{}`, or `{}` if that cluster is gone.",
+            lv.name,
+            shell_command!("vgremove {}", vg),
+            shell_command!("wipefs -a {}", name)
         )));
     };
 
     Err(CommandError::failed(format!(
-        "Cannot use {name}: {vg}/{} is active on it. Run `vgchange -an {vg}` first.",
-        lv.name
+        "Cannot use {name}: {vg}/{} is active on it. Run `{}` first.",
+        lv.name,
+        shell_command!("vgchange -an {}", vg)
     )))
 }
 
@@ -266,7 +271,8 @@ fn check_unchanged(inventory: &Inventory, device_index: usize) -> CommandResult 
     }
 
     Err(CommandError::failed(format!(
-        "Cannot use {name}: another command has changed it. Check `pvs {name}`, and try again."
+        "Cannot use {name}: another command has changed it. Check `{}`, and try again.",
+        shell_command!("pvs {}", name)
     )))
 }
 

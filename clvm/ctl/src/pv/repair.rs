@@ -6,6 +6,7 @@
 use std::io;
 use std::ops::Range;
 
+use base::shell_command;
 use clvm_metadata::area::AreaHeader;
 use clvm_metadata::commit::{CommitPhase, CommitTarget, MetadataCommit, text_for};
 use clvm_metadata::label::{Area, Label, LabelExtension, METADATA_BYTES_MIN};
@@ -177,7 +178,7 @@ impl<'a> PvRepair<'a> {
                 "VG {vg} is shared, and other nodes may be using it. Use pvcreate --restorefile and vgcfgrestore"
             )
         } else if states.groups().contains(vg) || versions().any(has_active_lvs) {
-            format!("VG {vg} has active volumes. Run `vgchange -an {vg}` first")
+            format!("VG {vg} has active volumes. Run `{}` first", shell_command!("vgchange -an {}", vg))
         } else if Transfer::of(self.group).is_some() {
             "the file holds an intermediate state of vgsplit or vgmerge. Use an earlier or a later version"
                 .to_owned()

@@ -1,5 +1,6 @@
 //! `vgcreate` and `vgextend`
 
+use base::shell_command;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::Flags;
 use clvm_store::autoactivation;
@@ -201,7 +202,10 @@ fn check_orphan(inventory: &Inventory, name: &str, index: usize) -> CommandResul
         }
         (Some(owner), None) if owner == UNKNOWN_GROUP => vec![
             pvcreate::missing_metadata_message(name),
-            format!("Connect the other disks of that VG. If it no longer exists, run `pvremove -ff {name}`."),
+            format!(
+                "Connect the other disks of that VG. If it no longer exists, run `{}`.",
+                shell_command!("pvremove -ff {}", name)
+            ),
         ],
         (Some(owner), None) => vec![
             format!("Physical volume '{name}' is already in volume group '{owner}'"),

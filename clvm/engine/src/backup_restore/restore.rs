@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use base::shell_command;
 use block::BlockDevice;
 use clvm_cluster::BackupStep;
 use clvm_metadata::VolumeGroup;
@@ -52,8 +53,8 @@ impl<'a> RestoreCoordinator<'a> {
         let size = extents * u64::from(vg.extent_size) * 512;
         if size < bytes {
             return Err(VolumeError::new(format!(
-                "{group}/{name} ({size} bytes) is too small for the image ({bytes} bytes); extend it with `lvextend -L {bytes}b \
-                 {group}/{name}`"
+                "{group}/{name} ({size} bytes) is too small for the image ({bytes} bytes); extend it with `{}`",
+                shell_command!("lvextend -L {}b {}/{}", bytes, group, name)
             )));
         }
 

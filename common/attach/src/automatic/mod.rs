@@ -22,7 +22,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
-use base::lock;
+use base::{lock, shell_command};
 use block::BlockDevice;
 
 use crate::{AttachError, AttachOptions, Attachment, AttachmentError, AttachmentManager};
@@ -356,11 +356,14 @@ fn describe_missing(names: &[&str], reason: &str, can_be_attached: bool) -> Stri
     let (listed, others) = names.split_at(names.len().min(NAMES_LISTED_MAX));
     let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     let (verb, operand) = match names {
-        [name] => ("has", base::text::escape_for_shell(name)),
+        [name] => ("has", name.to_string()),
         _ => ("have", "NAME".to_owned()),
     };
 
-    let advice =
-        if can_be_attached { format!("; `plinth attach {operand}` creates one") } else { String::new() };
+    let advice = if can_be_attached {
+        format!("; `{}` creates one", shell_command!("plinth attach {}", operand))
+    } else {
+        String::new()
+    };
     format!("{}{others} {verb} no block device: {reason}{advice}", listed.join(", "))
 }

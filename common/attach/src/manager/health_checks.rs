@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Weak;
 use std::time::Duration;
 
+use base::shell_command;
 use base::text::escape_unprintable;
 use health::{FailureScope, Probe, ProbeSubject};
 use task::Worker;
@@ -38,7 +39,8 @@ pub fn device_lost_probe(attachment: &Attachment) -> Probe {
     let path = attachment.path.display();
     let name = escape_unprintable(&attachment.name);
     let failure = format!(
-        "its users get I/O errors until the device returns; run `plinth detach --force {path}` to remove the block device"
+        "its users get I/O errors until the device returns; run `{}` to remove the block device",
+        shell_command!("plinth detach --force {}", path)
     );
 
     failed_probe(format!("{path} has lost {name}"), &attachment.name, failure)
@@ -48,8 +50,8 @@ fn file_replaced_probe(path: &str) -> Probe {
     let name = escape_unprintable(path);
     let failure = format!(
         "it was deleted or replaced after it was attached; copy the data that you need from its block device, then run \
-         `plinth detach {}`",
-        base::text::escape_for_shell(&name)
+         `{}`",
+        shell_command!("plinth detach {}", path)
     );
 
     failed_probe(format!("the attached file {name}"), path, failure)

@@ -15,7 +15,7 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use base::{Root, lock};
+use base::{Root, lock, shell_command};
 use block::{BlockDevice, Registry};
 use control::Failure;
 use health::Probe;
@@ -45,7 +45,7 @@ pub enum AttachmentError {
     #[error(transparent)]
     Kernel(#[from] AttachError),
     /// The device is already attached with different options.
-    #[error("{name} is already attached {difference}, as {path}; run `plinth detach {path}` first", path = path.display())]
+    #[error("{name} is already attached {difference}, as {path}; run `{command}` first", path = path.display(), command = shell_command!("plinth detach {}", path.display()))]
     OptionsDiffer {
         /// The device's name.
         name: String,

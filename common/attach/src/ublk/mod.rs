@@ -17,8 +17,8 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use base::lock;
 use base::text::escape_unprintable;
+use base::{lock, shell_command};
 use block::{BlockDevice, Features};
 use health::{FailureScope, Probe, ProbeSubject};
 use reactor::{HandlerRef, ReactorThread};
@@ -314,10 +314,11 @@ fn report_resize_failure(name: &str, index: u32, size_bytes: u64, error: &io::Er
     let path = block_path(index);
     let printable = escape_unprintable(name);
     let path = path.display();
-    let quoted = base::text::escape_for_shell(&printable);
     let failure = format!(
-        "cannot resize {path} to {size_bytes} bytes: {reason}; unmount it, then run `plinth detach {path}` and \
-         `plinth attach {quoted} --backend ublk`"
+        "cannot resize {path} to {size_bytes} bytes: {reason}; unmount it, then run `{}` and \
+         `{}`",
+        shell_command!("plinth detach {}", path),
+        shell_command!("plinth attach {} --backend ublk", name)
     );
 
     tracing::error!(device = %name, "{failure}");

@@ -1,5 +1,6 @@
 //! gfs2_grow and gfs2_jadd.
 
+use base::shell_command;
 use gfs2_fs::api::AdminCommand;
 use tool::getopt::OptionSpec;
 use tool::{ExitError, ParsedArgs, Progress, Terminal};
@@ -147,8 +148,11 @@ fn add_journals(parsed: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result
     // Allow for the journal's indirect blocks and the node's other files.
     let needed = count * (mib + mib / 32 + 2);
     if free < needed {
-        let remedy =
-            format!("extend {}, then run `gfs2_grow {}`", mount.options.device, mount_point.at.display());
+        let remedy = format!(
+            "extend {}, then run `{}`",
+            mount.options.device,
+            shell_command!("gfs2_grow {}", mount_point.at.display())
+        );
         return Err(
             format!("not enough space: {needed} MB are needed and {free} MB are free; {remedy}").into()
         );

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
+use base::shell_command;
 use base::text::escape_unprintable;
 use control::ControlClient;
 use gfs2_fs::api::{self, DeviceNumber, MountProgress, MountRequest};
@@ -92,9 +93,7 @@ fn existing_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPo
 fn record_mount(parsed: &ParsedArgs, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
     if let Err(e) = utab::update_entry(&t.root, path, Some(source)) {
         t.print_stderr(&format!(
-            "mount.gfs2: warning: cannot update /run/mount/utab: {e}; `umount {}` may return before all data is written\n",
-            path.display()
-        ));
+            "mount.gfs2: warning: cannot update /run/mount/utab: {e}; `{}` may return before all data is written\n", shell_command!("umount {}", path.display())));
     }
     if parsed.has('v') {
         t.print(&format!("mount.gfs2: {} mounted on {}.\n", escape_unprintable(device), path.display()));

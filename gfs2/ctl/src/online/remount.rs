@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use base::shell_command;
 use gfs2_fs::api::{AccessTimes, AdminCommand, MountRequest, MountStatus};
 use rustix::mount::{MountAttrFlags as Attributes, MountFlags, MountPropagationFlags, UnmountFlags};
 use tool::{ExitError, Terminal};
@@ -17,7 +18,9 @@ fn apply(
 ) -> Result<(MountRequest, ParsedMountOptions), ExitError> {
     let at = mount_point.at.display();
     if let Some(reason) = mount.withdraw_reason {
-        return Err(format!("{at} is withdrawn: {reason}; run `umount {at}` first").into());
+        return Err(
+            format!("{at} is withdrawn: {reason}; run `{}` first", shell_command!("umount {}", at)).into()
+        );
     }
 
     let old = MountRequest { jid: mount.jid, ..mount.options };
@@ -114,7 +117,11 @@ pub fn bind(text: &str, existing: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>
     let (old, new) = apply(text, existing, existing.status(t)?)?;
     let at = existing.at.display();
     if old.ro && !old.spectator && !new.request.ro {
-        return Err(format!("already mounted read-only at {at}; run `mount -o remount,rw {at}` first").into());
+        return Err(format!(
+            "already mounted read-only at {at}; run `{}` first",
+            shell_command!("mount -o remount,rw {}", at)
+        )
+        .into());
     }
 
     if new.request.quota != old.quota || access_times(&new.request) != access_times(&old) {
@@ -147,9 +154,12 @@ pub fn bind(text: &str, existing: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>
     if result.is_err()
         && let Err(e) = rustix::mount::unmount(path, UnmountFlags::DETACH)
     {
-        return Err(
-            format!("{0} is mounted with the wrong flags: {e}; run `umount {0}`", path.display()).into()
-        );
+        return Err(format!(
+            "{} is mounted with the wrong flags: {e}; run `{}`",
+            path.display(),
+            shell_command!("umount {}", path.display())
+        )
+        .into());
     }
 
     result

@@ -1,5 +1,6 @@
 //! `plinth gfs2 status`: shows the GFS2 mounts of this node.
 
+use base::shell_command;
 use base::text::escape_unprintable;
 use gfs2_fs::api::{self, MountState, MountStatus};
 use tool::getopt::{JSON, LongOption, OptionSpec};
@@ -20,11 +21,15 @@ fn explain(mount: &MountStatus) -> Option<String> {
     let path = &mount.options.path;
     Some(match mount.mount_state()? {
         MountState::Withdrawn => format!(
-            "{}; all requests fail on this node, while other nodes continue; run `umount {path}` and mount it again",
-            mount.withdraw_reason.as_ref()?
+            "{}; all requests fail on this node, while other nodes continue; run `{}` and mount it again",
+            mount.withdraw_reason.as_ref()?,
+            shell_command!("umount {}", path)
         ),
         MountState::Frozen => {
-            format!("writes block on all nodes until you run `gfs2_tool unfreeze {path}` on this node")
+            format!(
+                "writes block on all nodes until you run `{}` on this node",
+                shell_command!("gfs2_tool unfreeze {}", path)
+            )
         }
         MountState::Mounting => "acquiring a journal and replaying unowned journals".into(),
         MountState::Unmounting => "flushing cached changes to the device".into(),

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use base::shell_command;
 use gfs2_fs::api::{self, AdminCommand, AdminRequest};
 use rustix::mount::UnmountFlags;
 use tool::{ExitError, ParsedArgs, Terminal};
@@ -82,8 +83,9 @@ fn unmount(parsed: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), Ex
     unmounted.map_err(|e| match (e, &status) {
         (rustix::io::Errno::BUSY, Some(mount)) if mount.open_files > 0 => {
             format!(
-                "{at}: target is busy: {} files are open; `fuser -vm {at}` lists the processes.",
-                mount.open_files
+                "{at}: target is busy: {} files are open; `{}` lists the processes.",
+                mount.open_files,
+                shell_command!("fuser -vm {}", at)
             )
         }
         (rustix::io::Errno::BUSY, _) => format!("{at}: target is busy."),

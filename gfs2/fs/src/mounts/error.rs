@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use base::shell_command;
 use control::Failure;
 use gfs2_core::MountError;
 use gfs2_ondisk::SUPERBLOCK_OFFSET;
@@ -59,9 +60,7 @@ pub enum MountSetupError {
     )]
     NoLockManager(Failure),
     #[error(
-        "the file system belongs to cluster {cluster:?}, but this node is in cluster {local_cluster:?}; change that with `tunegfs2 -o \
-         locktable={local_cluster}:{name}`"
-    )]
+        "the file system belongs to cluster {cluster:?}, but this node is in cluster {local_cluster:?}; change that with `{command}`", command = shell_command!("tunegfs2 -o locktable={}:{}", .local_cluster, .name))]
     ForeignCluster { cluster: String, local_cluster: String, name: String },
     #[error("lockspace {0}: {1}")]
     Lockspace(String, LockManagerError),

@@ -4,8 +4,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use base::Root;
 use base::text::escape_unprintable;
+use base::{Root, shell_command};
 use health::{FailureScope, Probe, ProbeSubject};
 use service::mounts::MountEntry;
 
@@ -46,13 +46,17 @@ impl MountProbes {
             disk: probe(
                 format!("the device {device} of the GFS2 at {path}"),
                 scope(),
-                format!("repair the device (`plinth devices`), or force the unmount with `umount -f {path}`"),
+                format!(
+                    "repair the device (`plinth devices`), or force the unmount with `{}`",
+                    shell_command!("umount -f {}", options.path)
+                ),
             ),
             glocks: probe(
                 format!("the lock manager of the GFS2 at {path}"),
                 FailureScope::Report,
                 format!(
-                    "run `gfs2_tool lockdump {path}` and `plinth dlm explain` to see who holds the glock"
+                    "run `{}` and `plinth dlm explain` to see who holds the glock",
+                    shell_command!("gfs2_tool lockdump {}", options.path)
                 ),
             ),
         }
@@ -65,9 +69,11 @@ pub fn subject(options: &MountRequest) -> String {
 }
 
 fn remount_advice(device: &str, path: &str) -> String {
-    let device = escape_unprintable(device);
-    let path = escape_unprintable(path);
-    format!("run `umount {path}`, then `mount -t gfs2 {device} {path}` with the same options")
+    format!(
+        "run `{}`, then `{}` with the same options",
+        shell_command!("umount {}", path),
+        shell_command!("mount -t gfs2 {} {}", device, path)
+    )
 }
 
 /// The failure of a withdrawn mount.

@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use ha_conf::fence_agent::{FenceAction, FenceAgentMetadata, FenceOutcome, input, outcome, sanitize};
 use ha_conf::{AGENT_DIRS, AgentProbe, Diagnostic, FenceKind, Parameters, SCSI_AGENT, agent_name};
 use ha_node::{DeviceAction, FenceRun};
@@ -45,8 +46,7 @@ pub enum AgentProgramError {
     /// The victim must be powered off, but the agent only cuts it off from storage.
     #[error(
         "{agent} only cuts {victim} off, so that node may still be running; make sure that it is powered off, then run \
-         `fence_ack_manual {victim}`"
-    )]
+         `{command}`", command = shell_command!("fence_ack_manual {}", .victim))]
     NoPowerControl {
         /// The agent's name.
         agent: String,

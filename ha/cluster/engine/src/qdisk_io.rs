@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;
 
-use base::Root;
+use base::{Root, shell_command};
 use block::Registry;
 use ha_conf::Quorumd;
 use ha_conf::qdisk::{BlockError, Header, Layout};
@@ -60,7 +60,7 @@ pub(super) enum QdiskIoError {
     NotConfigured,
     #[error("cannot read {0}: {1}; check the path to it with `iscsiadm -m session -P 1` or `dmesg`")]
     Unreadable(DiskLocation, QuorumDeviceError),
-    #[error("{0} is not a quorum disk: {1}; format it with `mkqdisk -c {0} -l LABEL`")]
+    #[error("{0} is not a quorum disk: {1}; format it with `{command}`", command = shell_command!("mkqdisk -c {} -l LABEL", .0))]
     NotFormatted(DiskLocation, BlockError),
     #[error(
         "{location} was formatted for a different sector size than the {sector} bytes that it has on this node"

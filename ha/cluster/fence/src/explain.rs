@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::{Epoch, Mono, NodeId, NodeIncarnation};
+use base::{Epoch, Mono, NodeId, NodeIncarnation, shell_command};
 use ha_conf::fence_agent::sanitize;
 
 use crate::job::{DelayReason, JobStage};
@@ -258,7 +258,10 @@ impl Fence {
                 lines.push(format!(
                     "{name} has not been seen yet; it has {delay} s to join (post_join_delay)."
                 ));
-                lines.push(format!("If it is powered off, run `fence_ack_manual {name}` to skip the wait."));
+                lines.push(format!(
+                    "If it is powered off, run `{}` to skip the wait.",
+                    shell_command!("fence_ack_manual {}", name)
+                ));
             }
             None => lines.push(format!("{name} is not a member and does not need to be fenced.")),
         }

@@ -107,6 +107,6 @@ pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
 pub fn warn_if_key_exposed(key: &Path) {
     if std::fs::metadata(key).is_ok_and(|m| m.permissions().mode() & 0o077 != 0) {
         let path = key.display();
-        tracing::warn!(%path, remedy = %format_args!("chmod 600 {path}"), "the cluster key is accessible to users other than its owner");
+        tracing::warn!(%path, remedy = %base::shell_command!("chmod 600 {}", path), "the cluster key is accessible to users other than its owner");
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use base::{NodeId, Root, lock};
+use base::{NodeId, Root, lock, shell_command};
 use control::Failure;
 use ha_engine::operations::{JOINED, NOT_JOINED, REFUSED};
 use ha_engine::{DaemonServices, Engine, EventWatcher, Group, SetupError};
@@ -170,10 +170,8 @@ impl ClusterMember {
                     .node(victim.node)
                     .map_or_else(|| victim.node.to_string(), |node| node.name.clone());
                 format!(
-                    "locks and failovers are blocked until {name} is fenced ({}). Run `fence_ack_manual {name}` only if you are sure \
-                     that it is off",
-                    victim.state
-                )
+                    "locks and failovers are blocked until {name} is fenced ({}). Run `{}` only if you are sure \
+                     that it is off", victim.state, shell_command!("fence_ack_manual {}", name))
             }));
 
             let is_disk = node.conf().quorumd.as_ref().is_some_and(|quorumd| quorumd.witness.is_none());

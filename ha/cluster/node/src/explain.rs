@@ -1,7 +1,7 @@
 //! Implements `cluster.explain`: why there is or is not quorum, why a node was or was not fenced, and what its failure would
 //! mean.
 
-use base::NodeId;
+use base::{NodeId, shell_command};
 
 use crate::{Cx, MemberStanding, Node};
 
@@ -146,8 +146,8 @@ fn explain_fence_methods(node: &Node, id: NodeId) -> Option<String> {
     let methods: Vec<String> = entry.methods.iter().map(devices).collect();
     Some(if methods.is_empty() {
         format!(
-            "It has no fence method, so takeover of its resources would wait until you run `fence_ack_manual {}`.",
-            entry.name
+            "It has no fence method, so takeover of its resources would wait until you run `{}`.",
+            shell_command!("fence_ack_manual {}", entry.name)
         )
     } else {
         format!(

@@ -1,6 +1,6 @@
 //! Why a handshake failed or a stream ended, worded for the logs of both ends.
 
-use base::NodeIncarnation;
+use base::{NodeIncarnation, shell_command};
 
 /// A handshake or stream failure.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -8,16 +8,13 @@ pub enum SecureStreamError {
     /// The peer speaks unencrypted DRBD.
     #[error(
         "{0} uses unencrypted DRBD, but connections between nodes of this cluster are encrypted: {0} needs the cluster key \
-         (/etc/cluster/key) and a cluster.conf that lists both nodes. If it cannot encrypt yet, run `touch /etc/cluster/{0}.plain` on \
-         this node to allow plaintext until it can"
-    )]
+         (/etc/cluster/key) and a cluster.conf that lists both nodes. If it cannot encrypt yet, run `{command}` on \
+         this node to allow plaintext until it can", command = shell_command!("touch /etc/cluster/{}.plain", .0))]
     PeerUnencrypted(String),
     /// The peer closed the connection instead of replying.
     #[error(
         "{0} closes every encrypted connection without replying, like a DRBD peer that does not support encryption: it needs \
-         `plinthd`, the cluster key (/etc/cluster/key) and a cluster.conf that lists both nodes. If it cannot encrypt yet, run `touch \
-         /etc/cluster/{0}.plain` on this node to allow plaintext until it can"
-    )]
+         `plinthd`, the cluster key (/etc/cluster/key) and a cluster.conf that lists both nodes. If it cannot encrypt yet, run `{command}` on this node to allow plaintext until it can", command = shell_command!("touch /etc/cluster/{}.plain", .0))]
     ClosedWithoutReply(String),
     /// The first bytes match no supported protocol.
     #[error("unknown protocol: the connection started with {0:02x?}, which is neither Plinth nor DRBD")]

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::Root;
 use base::text::escape_unprintable;
+use base::{Root, shell_command};
 use control::CallError;
 use ha_conf::rm::{Location, Rm, Role, Score};
 use ha_manager::api::{ManagerStatus, NodeStatus, ServiceState, ServiceStatus};
@@ -135,7 +135,8 @@ impl ServiceSnapshot {
                 format!("{subject} is kept {relation} {node} by {constraint} until {}", time::ctime(end))
             }
             None => format!(
-                "{subject} is kept {relation} {node} by {constraint}, which a move created; run `pcs resource clear {name}` to remove it"
+                "{subject} is kept {relation} {node} by {constraint}, which a move created; run `{}` to remove it",
+                shell_command!("pcs resource clear {}", name)
             ),
         }
     }

@@ -4,6 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use base::shell_command;
 use lvs_api::NamespaceError;
 use lvs_director::{DrainedServer, ServiceConfigError};
 use lvs_model::vrrp::VrrpConfigError;
@@ -41,8 +42,7 @@ pub enum ConfigError {
     UnknownFile(String),
     /// The file belongs to a `keepalived` process.
     #[error(
-        "{path} was loaded by keepalived (pid {pid}); run `systemctl stop keepalived` or `kill {pid}` to unload it"
-    )]
+        "{path} was loaded by keepalived (pid {pid}); run `systemctl stop keepalived` or `{command}` to unload it", command = shell_command!("kill {}", .pid))]
     LoadedByKeepalived {
         /// The file.
         path: String,
@@ -51,13 +51,11 @@ pub enum ConfigError {
     },
     /// A `keepalived` process wants to load a file that the director loads permanently.
     #[error(
-        "{0} was already loaded with `plinth lvs use`; run `plinth lvs forget {0}` to manage it with keepalived instead"
-    )]
+        "{0} was already loaded with `plinth lvs use`; run `{command}` to manage it with keepalived instead", command = shell_command!("plinth lvs forget {}", .0))]
     AlreadyLinked(String),
     /// The file's `net_namespace` is not the daemon's.
     #[error(
-        "{path}: net_namespace is {name}, but plinthd runs in another network namespace; start it with `ip netns exec {name}`"
-    )]
+        "{path}: net_namespace is {name}, but plinthd runs in another network namespace; start it with `{command}`", command = shell_command!("ip netns exec {}", .name))]
     OtherNamespace {
         /// The file.
         path: String,
@@ -173,7 +171,7 @@ pub enum DrainError {
         "cannot drain {server}: the limit of {max} drained servers is reached; undrain another one first"
     )]
     TooManyDrained { server: DrainedServer, max: usize },
-    #[error("all ports of {0} are drained: run `plinth lvs undrain {0}` to undrain them")]
+    #[error("all ports of {0} are drained: run `{command}` to undrain them", command = shell_command!("plinth lvs undrain {}", .0))]
     AllPortsDrained(DrainedServer),
     #[error("{0} is not drained")]
     NotDrained(DrainedServer),

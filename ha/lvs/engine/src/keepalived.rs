@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use base::{Root, lock};
+use base::{Root, lock, shell_command};
 use lvs_model::desired::KeepalivedOptions;
 use serde::{Deserialize, Serialize};
 use state::{StateError, Stored};
@@ -167,8 +167,10 @@ impl Engine {
 pub fn report_stock_keepalived(status: &mut DirectorStatus) {
     let Some((pid, program)) = processes::find_stock_keepalived() else { return };
     let running = format!("a stock keepalived is running ({}, pid {pid})", program.display());
-    let stop =
-        format!("run `systemctl disable --now keepalived`, or `kill {pid}` if systemd did not start it");
+    let stop = format!(
+        "run `systemctl disable --now keepalived`, or `{}` if systemd did not start it",
+        shell_command!("kill {}", pid)
+    );
 
     if status.loaded.files.is_empty() && status.services.is_empty() {
         status.warnings.push(format!("{running}; before you use Plinth's load balancer or VRRP, {stop}"));

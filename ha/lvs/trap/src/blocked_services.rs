@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use base::shell_command;
 use lvs_model::{Family, Protocol, ServiceKey};
 
 use crate::nft::Nft;
@@ -144,7 +145,10 @@ pub fn accept_command(service: ServiceKey, chain: &str) -> Option<String> {
         [family, table @ ("filter" | "mangle" | "security"), "INPUT"] if family == ip => {
             Some(format!("{ip}tables -t {table} -I INPUT {iptables} -j ACCEPT"))
         }
-        _ => Some(format!("nft insert rule {chain} {nft} accept")),
+        _ => {
+            let words = chain.splitn(3, ' ').chain(nft.split(' '));
+            Some(shell_command!("nft insert rule").args(words).arg("accept").into())
+        }
     }
 }
 
@@ -169,7 +173,7 @@ impl BlockedService {
                 )
             }
             (BlockingStage::Routing, ServiceKey::Port { address, .. }) if !is_local(address.ip()) => {
-                format!("its address is not local: run `ip address add {} dev lo`", address.ip())
+                format!("its address is not local: run `{}`", shell_command!("ip address add {} dev lo", address.ip()))
             }
             (BlockingStage::Routing, _) => "routing drops them: add a route back to the clients, and if it uses \
                 another interface, run `sysctl net.ipv4.conf.all.rp_filter=2`"

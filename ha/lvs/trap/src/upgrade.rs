@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use base::shell_command;
 use lvs_model::ServiceKey;
 
 use crate::blocked_services::accept_command;
@@ -21,10 +22,10 @@ pub fn obstacles(services: &[ServiceKey], vrrp_addresses: &[IpAddr]) -> io::Resu
             ServiceKey::Port { address, .. } if is_local(address.ip()) => {}
             ServiceKey::Port { address, .. } => found.push(format!(
                 "{service} would get no new connections, because its address is not local: unless this director is a standby, \
-                 run `ip address add {} dev lo`", address.ip())),
+                 run `{}`", shell_command!("ip address add {} dev lo", address.ip()))),
             ServiceKey::Mark { mark, .. } => found.push(format!(
                 "{service} would get only packets that routing delivers to this host: if their destination is not local, run \
-                 `ip route add local default dev lo table 100 && ip rule add fwmark {mark} lookup 100` (`ip -6` for IPv6)")),
+                 `{}` (`ip -6` for IPv6)", shell_command!("ip route add local default dev lo table 100 && ip rule add fwmark {} lookup 100", mark))),
         }
 
         for chain in &chains {

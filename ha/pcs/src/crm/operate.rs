@@ -1,6 +1,6 @@
 //! The `resource`, `node` and `ra` levels of `crm`.
 
-use base::SharedSort;
+use base::{SharedSort, shell_command};
 use ha_ctl::mon::{self, MonitorLayout};
 use ha_manager::api::{AttributeChange, AttributeRequest};
 
@@ -114,7 +114,10 @@ fn parse_move_request<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Resul
 
 fn report_move_constraint(attempt: &mut CommandAttempt, action: &str, id: &str, node: &str) {
     attempt.report.add_message(format!("{action} constraint created for {id} to {node}"));
-    attempt.report.add_message(format!("Use `crm resource clear {id}` to remove this constraint"));
+    attempt.report.add_message(format!(
+        "Use `{}` to remove this constraint",
+        shell_command!("crm resource clear {}", id)
+    ));
 }
 
 pub fn pin(attempt: &mut CommandAttempt, args: &[String]) -> Result {

@@ -1,6 +1,6 @@
 //! Groups and clones.
 
-use base::SharedSort;
+use base::{SharedSort, shell_command};
 use ha_conf::draft::{Element, GroupPosition, is_clone, nested_resources};
 use serde_json::{Map, json};
 
@@ -101,7 +101,8 @@ pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
 
     if members.len() == before && attempt.conf.enclosing_clone(group).is_some() {
         return refuse(format!(
-            "Cannot remove all resources from a cloned group; run `pcs resource unclone {group}` first"
+            "Cannot remove all resources from a cloned group; run `{}` first",
+            shell_command!("pcs resource unclone {}", group)
         ));
     }
 

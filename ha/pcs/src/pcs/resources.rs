@@ -1,6 +1,6 @@
 //! Enables, disables, moves and deletes resources.
 
-use base::SharedSort;
+use base::{SharedSort, shell_command};
 use ha_conf::draft::nested_resources;
 
 use super::command_line::PcsCommandLine;
@@ -146,8 +146,9 @@ fn check_no_partial_pool(attempt: &CommandAttempt, args: &[String]) -> Result {
         let has_replica = attempt.conf.resource(&format!("{}-disk-clone", group.id())).is_some();
         if (loses_portal || deleted.contains(&true)) && deleted[..2] != [true, has_replica] {
             return refuse(format!(
-                "cannot delete a resource that pool {0} owns; use `plinth pool delete {0}`",
-                group.id()
+                "cannot delete a resource that pool {} owns; use `{}`",
+                group.id(),
+                shell_command!("plinth pool delete {}", group.id())
             ));
         }
     }

@@ -43,6 +43,6 @@ pub fn unsupported_command_message(words: &[String]) -> Option<String> {
             .zip(given)
             .all(|(aliases, word)| aliases.split('|').any(|alias| alias == word));
 
-        fits.then(|| format!("`pcs {}` is not supported: {advice}", given.join(" ")))
+        fits.then(|| format!("`{}` is not supported: {advice}", base::shell_command!("pcs").args(given)))
     })
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use base::Root;
+use base::{Root, shell_command};
 use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
@@ -130,8 +130,9 @@ impl SystemdUnit<'_> {
         if state.is_active() {
             let is_enabled = is_probe(self.call) && state.get("UnitFileState").starts_with("enabled");
             let reason = format!(
-                "{0} is also enabled in systemd, which starts it at boot; run `systemctl disable {0}`",
-                self.name
+                "{} is also enabled in systemd, which starts it at boot; run `{}`",
+                self.name,
+                shell_command!("systemctl disable {}", self.name)
             );
 
             return Ok(AgentOutcome::because(OcfCode::Ok, if is_enabled { &reason } else { "" }));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use base::NodeId;
+use base::{NodeId, shell_command};
 use ha_conf::rm::{Role, Score, Service};
 use ha_services::{Candidate, Instance, MoveTarget, NodePresence, PlannerState, explain, plan};
 
@@ -269,8 +269,9 @@ impl RequestValidator<'_> {
 
             if service.tree.is_none() && self.owners(service, &state) == *owners {
                 let message = format!(
-                    "cannot move {name}: its scores would move it back immediately (see `plinth service explain {name}`); ban it from \
-                     its current node, or increase its stickiness"
+                    "cannot move {name}: its scores would move it back immediately (see `{}`); ban it from \
+                     its current node, or increase its stickiness",
+                    shell_command!("plinth service explain {}", name)
                 );
                 return refuse(AdminRefusal::Impossible, message);
             }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::NodeId;
+use base::{NodeId, shell_command};
 use ha_conf::rm::{LINKS_DOWN_ATTRIBUTE_PREFIX, OnFail, Operation, Role, Service};
 use ha_services::{Ban, PlannerState};
 
@@ -122,9 +122,12 @@ impl StatusBuilder<'_> {
             let advice = match on_fail {
                 OnFail::Ignore => return None,
                 _ if operation == Operation::Stop || on_fail == OnFail::Block => {
-                    format!("fix the cause, then run `pcs resource cleanup {name}`")
+                    format!("fix the cause, then run `{}`", shell_command!("pcs resource cleanup {}", name))
                 }
-                _ => format!("`plinth service explain {name}` shows how it will be recovered"),
+                _ => format!(
+                    "`{}` shows how it will be recovered",
+                    shell_command!("plinth service explain {}", name)
+                ),
             };
 
             let failure = self.last_failure([&resource.name].into_iter(), Some(instance.node))?;
@@ -148,9 +151,10 @@ impl StatusBuilder<'_> {
             self.last_failure(rm.resources[suspects].iter().map(|one| &one.name), host.map(|host| host.id));
 
         Some(format!(
-            "service {name} cannot run on {}: {}; fix the cause, then run `pcs resource cleanup {name}`",
+            "service {name} cannot run on {}: {}; fix the cause, then run `{}`",
             host.map_or("any node", |host| &host.name),
             failure.as_deref().unwrap_or("it has failed"),
+            shell_command!("pcs resource cleanup {}", name)
         ))
     }
 
@@ -183,6 +187,9 @@ impl StatusBuilder<'_> {
                 None => return None,
             };
 
-        Some(format!("service {name} {problem}: `plinth service explain {name}` shows why"))
+        Some(format!(
+            "service {name} {problem}: `{}` shows why",
+            shell_command!("plinth service explain {}", name)
+        ))
     }
 }

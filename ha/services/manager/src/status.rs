@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::{NodeId, SharedSort};
+use base::{NodeId, SharedSort, shell_command};
 use ha_conf::rm::{Operation, PROMOTION_ATTRIBUTE_PREFIX, Service};
 use ha_services::{Action, Instance, NodePresence, disabled_by_failures};
 
@@ -285,16 +285,13 @@ impl StatusBuilder<'_> {
         for NodeStatus { id, name, state } in nodes {
             let is_fenced = self.snapshot.plan.steps.iter().any(|step| step.action == Action::Fence(*id));
             all.extend(match state {
-                NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (see `plinth cluster explain {name}`)")),
+                NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (see `{}`)", shell_command!("plinth cluster explain {}", name))),
                 _ if is_fenced => Some(format!("a resource has failed on {name}: nothing starts until that node is fenced")),
                 NodeState::Pending => Some(format!("nothing starts or stops until {name} has reported its running resources")),
                 NodeState::Detached if replicated.absent.get(id) == Some(&Absence::Detached { are_services_known: false }) => Some(format!(
-                    "{name} may have left with services running: nothing starts until it rejoins or you run `plinth service release {name}`"
-                )),
+                    "{name} may have left with services running: nothing starts until it rejoins or you run `{}`", shell_command!("plinth service release {}", name))),
                 NodeState::Detached => Some(format!(
-                    "{name} left with services running, and they are not monitored; if it is powered off, run `plinth service release \
-                     {name}`"
-                )),
+                    "{name} left with services running, and they are not monitored; if it is powered off, run `{}`", shell_command!("plinth service release {}", name))),
                 _ => None,
             });
         }
@@ -311,7 +308,10 @@ impl StatusBuilder<'_> {
 
         let frozen = replicated.settings.frozen.iter();
         all.extend(frozen.map(|name| {
-            format!("{name} is frozen: it is neither monitored nor failed over until you run `clusvcadm -U {name}`")
+            format!(
+                "{name} is frozen: it is neither monitored nor failed over until you run `{}`",
+                shell_command!("clusvcadm -U {}", name)
+            )
         }));
 
         all.extend(

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use base::shell_command;
 use ha_conf::rm::{Rm, Role, Score, Service};
 use serde::{Deserialize, Serialize};
 
@@ -282,7 +283,10 @@ impl ExplainContext<'_> {
             if nodes(&next[primary.resources.start], c.with_role, |_| true) == 0 {
                 let name = &primary.name;
                 let state = if c.with_role == Role::Promoted { "is not promoted" } else { "does not run" };
-                notes.push(format!("{name} {state} on any node: `plinth service explain {name}` shows why"));
+                notes.push(format!(
+                    "{name} {state} on any node: `{}` shows why",
+                    shell_command!("plinth service explain {}", name)
+                ));
             }
         }
 

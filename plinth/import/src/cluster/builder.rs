@@ -2,6 +2,7 @@
 //! affecting the others.
 
 use anyhow::{Error, Result, anyhow, bail};
+use base::shell_command;
 use ha_conf::draft::{Draft, Element, is_resource};
 
 use crate::HostInfo;
@@ -172,7 +173,8 @@ impl<'a> ClusterConfBuilder<'a> {
         if let Some(resource) = self.draft.resource_mut(&top).ok().filter(|resource| is_resource(resource)) {
             resource.set("target-role", "Stopped");
             self.plan.note_not_imported(format!(
-                "{top} is STOPPED as a result; once it can run without what is missing, run `pcs resource enable {top}`"
+                "{top} is STOPPED as a result; once it can run without what is missing, run `{}`",
+                shell_command!("pcs resource enable {}", top)
             ));
         }
     }

@@ -12,6 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Error, Result, bail};
+use base::shell_command;
 use target_control::config::{ConfigFileSource, LoadedConfig, load};
 use target_ctl::texts::SystemFiles;
 
@@ -160,12 +161,15 @@ fn report_problems(label: &str, path: &str, bytes: Option<u64>, host_info: &Host
     match (std::fs::metadata(path), bytes) {
         (Err(e), _) => plan.add_todo(format!("{label} requires {path}, which is not accessible: {e}")),
         (Ok(file), Some(bytes)) if file.is_file() && file.len() < bytes => plan.add_todo(format!(
-            "{label} had {bytes} bytes, but would shrink to the {} bytes of its file: run `truncate -s {bytes} {}`",
+            "{label} had {bytes} bytes, but would shrink to the {} bytes of its file: run `{}`",
             file.len(),
-            base::text::escape_for_shell(path)
+            shell_command!("truncate -s {} {}", bytes, path)
         )),
         (Ok(file), Some(bytes)) if file.is_file() && file.len() > bytes => {
-            plan.note_changed(format!("{label} had {bytes} bytes, and grows to the {} bytes of its file", file.len()));
+            plan.note_changed(format!(
+                "{label} had {bytes} bytes, and grows to the {} bytes of its file",
+                file.len()
+            ));
         }
         _ => {}
     }

@@ -126,7 +126,7 @@ pub(super) fn convert(
 /// discovery to everyone.
 fn unknown_discovery_password(user: &str) -> Error {
     anyhow!(
-        "discovery requires CHAP, but tgtd does not reveal the password: add `incomingdiscoveryuser {user} PASSWORD` to targets.conf"
+        "discovery requires CHAP, but tgtd does not reveal the password: add \"incomingdiscoveryuser {user} PASSWORD\" to targets.conf"
     )
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use base::shell_command;
 use clvm_engine::ReplicatedDevice;
 use control::{ControlRequest, Failure};
 use prometheus_client::encoding::DescriptorEncoder;
@@ -66,9 +67,12 @@ pub fn replicated_devices(context: &NodeContext) -> Vec<ReplicatedDevice> {
                     .to_owned(),
             )
         } else if config.is_primary(minor) {
-            config
-                .is_suspended(minor)
-                .then(|| format!("its I/O is suspended; run `drbdadm resume-io minor-{minor}` to resume it"))
+            config.is_suspended(minor).then(|| {
+                format!(
+                    "its I/O is suspended; run `{}` to resume it",
+                    shell_command!("drbdadm resume-io minor-{}", minor)
+                )
+            })
         } else {
             Some("it is in the secondary role and cannot be read on this node".to_owned())
         };

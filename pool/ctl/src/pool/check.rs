@@ -5,6 +5,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
+use base::shell_command;
 use pool_catalog::api::Damage;
 use pool_catalog::{ErrorKind, PoolError, PoolResult, names};
 use pool_client::operations::PoolKind;
@@ -119,7 +120,8 @@ fn describe(name: &str, Report { check, images, .. }: &Report) -> String {
     lines.push(match () {
         () if check.is_clean() => "No damage was found.".to_owned(),
         () if is_repairable => format!(
-            "No data is lost. To repair the copies, start the pool, and run `plinth pool scrub {name}`."
+            "No data is lost. To repair the copies, start the pool, and run `{}`.",
+            shell_command!("plinth pool scrub {}", name)
         ),
         () if images.is_empty() => "To save what is intact, add --salvage DIR.".to_owned(),
         () => "The images have zeroes in place of the lost parts.".to_owned(),

@@ -1,6 +1,7 @@
 //! `plinth pool integrity` and `plinth pool scrub`.
 
 use anyhow::{Result, ensure};
+use base::shell_command;
 use pool_catalog::PoolResult;
 use pool_catalog::api::{Damage, typed};
 use pool_client::operations::{DiskAction, PoolKind};
@@ -54,7 +55,8 @@ impl PoolCommands<'_, '_, '_> {
                     .iter()
                     .chain(&peer)
                     .all(|disk| disk.damaged_bytes == 0 && disk.scrub_remaining_bytes == 0),
-                "pool {name} has corrupt blocks, or cannot be scrubbed; see `plinth pool integrity status {name}`"
+                "pool {name} has corrupt blocks, or cannot be scrubbed; see `{}`",
+                shell_command!("plinth pool integrity status {}", name)
             );
         }
 
@@ -73,7 +75,8 @@ impl PoolCommands<'_, '_, '_> {
 
         ensure!(
             self.locate_damage(name, &status)?.0.is_empty(),
-            "this copy of pool {name} has corrupt blocks, which the other disk may have intact; omit --overwrite, and see `plinth pool integrity status {name}`"
+            "this copy of pool {name} has corrupt blocks, which the other disk may have intact; omit --overwrite, and see `{}`",
+            shell_command!("plinth pool integrity status {}", name)
         );
         Ok(())
     }
@@ -88,7 +91,8 @@ impl PoolCommands<'_, '_, '_> {
                 || status.settings.is_none_or(|settings| !settings.enabled);
             ensure!(
                 is_complete && disks.iter().all(|disk| disk.error.is_none()),
-                "the pool has the new format, but a disk cannot store its checksums yet; see `plinth pool integrity status {name}`"
+                "the pool has the new format, but a disk cannot store its checksums yet; see `{}`",
+                shell_command!("plinth pool integrity status {}", name)
             );
 
             let Some(slowest) =

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::shell_command;
 use ha_agents::AddressLocality;
 use pool_catalog::api::{PoolDetails, Timing, VolumeActivity};
 use pool_catalog::{ErrorKind, PoolResult};
@@ -46,14 +47,13 @@ impl TargetFrontend {
         let name = &self.pool.name;
         let number = volume.number;
         let no_disk = |node| {
-            let (disk, old) = if is_only_pair {
-                ("the disk".to_owned(), String::new())
+            let (disk, options) = if is_only_pair {
+                ("the disk".to_owned(), shell_command!("--disk DEV"))
             } else {
-                (format!("disk {number}"), format!(" --old {number}"))
+                (format!("disk {number}"), shell_command!("--old {} --disk DEV", number))
             };
-            format!(
-                "{disk} of the {node} node has failed or is detached; run `plinth pool replace-disk {name}{old} --disk DEV` on that node"
-            )
+            let command = shell_command!("plinth pool replace-disk {}", name).append(&options);
+            format!("{disk} of the {node} node has failed or is detached; run `{command}` on that node")
         };
 
         match (volume.state.disk, volume.state.peer_disk, volume.state.connection) {
@@ -113,7 +113,10 @@ impl TargetFrontend {
         let missing = addresses
             .filter(|ip| AddressLocality::of(*ip).is_ok_and(|locality| locality != AddressLocality::Local));
         missing.map(|ip| {
-            format!("hosts cannot reach it at {ip}; see `plinth service explain {}`", self.pool.name)
+            format!(
+                "hosts cannot reach it at {ip}; see `{}`",
+                shell_command!("plinth service explain {}", self.pool.name)
+            )
         })
     }
 

@@ -6,6 +6,7 @@ mod sender;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use base::shell_command;
 use pool_catalog::api::{MirrorView, SyncRequest};
 use pool_catalog::mirrors::{MirrorRole, MirrorSettings};
 use pool_catalog::{Catalog, ErrorKind, PoolResult};
@@ -83,14 +84,17 @@ fn problem(
         }
         (MirrorRole::Promoted, _) => None,
         (MirrorRole::HandingBack, _) => Some(format!(
-            "mirror {name} is handing its volumes back; finish that with `plinth mirror failback` at the other site, or, if that site is lost, run `plinth mirror promote {pool}/{name} --force`"
+            "mirror {name} is handing its volumes back; finish that with `plinth mirror failback` at the other site, or, if that site is lost, run `{}`",
+            shell_command!("plinth mirror promote {}/{} --force", pool, name)
         )),
         _ if age_seconds > max_age_seconds => Some(format!(
-            "mirror {name} has no complete copy from the last {}; see `plinth mirror show {pool}/{name}` at both sites",
-            interval_text(*max_age_seconds)
+            "mirror {name} has no complete copy from the last {}; see `{}` at both sites",
+            interval_text(*max_age_seconds),
+            shell_command!("plinth mirror show {}/{}", pool, name)
         )),
         (MirrorRole::FailingBack, _) => Some(format!(
-            "mirror {name} is failing back; finish that with `plinth mirror failback {pool}/{name}`"
+            "mirror {name} is failing back; finish that with `{}`",
+            shell_command!("plinth mirror failback {}/{}", pool, name)
         )),
         _ => None,
     }

@@ -104,9 +104,11 @@ impl ServedPool {
 
     pub(super) fn replacement_problem(&self) -> Option<String> {
         let Replacement { index, new, progress, .. } = self.replacement.as_ref()?;
-        let command = format!(
+        let command = base::shell_command!(
             "plinth pool replace-disk {} --old {} --disk {}",
-            self.name, self.members.0[*index].path, new.path
+            self.name,
+            self.members.0[*index].path,
+            new.path
         );
 
         Some(match progress {

@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, ToSocketAddrs};
 
-use base::Root;
+use base::{Root, shell_command};
 use ha_conf::{ClusterConf, ClusterNode};
 use replicator_conf::options::{Fencing, OptionSection};
 use replicator_conf::{Configuration, HostSection, ResourceSection, Setting, VolumeSection};
@@ -78,16 +78,19 @@ fn check_third_vote(root: &Root, resource: &ResourceSection) -> Result<(), Quoru
 
 /// The steps that give a resource its quorum.
 fn witness_instructions(resource: &ResourceSection) -> String {
-    let hosts = resource.hosts.iter().map(display_name).collect::<Vec<_>>().join(" ");
     let name = &resource.name;
     let witness = resource.diskless_hosts.first().map_or("THIRD_HOST", String::as_str);
+    let hosts = resource.hosts.iter().map(display_name);
+    let init = shell_command!("plinth cluster init CLUSTER").args(hosts).args(["--witness", witness]);
+
     format!(
         "Plinth takes quorum from a cluster of both hosts with a witness. To set it up:\n  \
-         1. Run `plinth cluster init CLUSTER {hosts} --witness {witness}` on one host. If the cluster exists, run\n     \
-         `pcs quorum device add model net host={witness}` instead.\n  \
+         1. Run `{init}` on one host. If the cluster exists, run\n     \
+         `{}` instead.\n  \
          2. Copy /etc/cluster/cluster.conf and /etc/cluster/key to the other host, and the key to /etc/cluster/keys/CLUSTER on {witness}.\n  \
          3. Restart plinthd on all three hosts. For automatic failover, also configure fencing.\n\
-         Resource {name} cannot start until its cluster has a witness, or you set `quorum off;`"
+         Resource {name} cannot start until its cluster has a witness, or you set `quorum off;`",
+        shell_command!("pcs quorum device add model net host={}", witness)
     )
 }
 

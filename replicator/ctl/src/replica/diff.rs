@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Read;
 
 use anyhow::{anyhow, bail};
+use base::shell_command;
 use replicator_engine::api::{DeviceRange, DiffRequest, DivergedWrites, op};
 use serde::Serialize;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, Table, Terminal, size};
@@ -90,13 +91,14 @@ pub(super) fn run(
 
     let other = read_list(peer_list_path, t)?;
     let pairs = local.iter().map(|local| {
-        let is_same_volume = |other: &&DivergedWrites| (&other.resource, other.volume) == (&local.resource, local.volume);
+        let is_same_volume =
+            |other: &&DivergedWrites| (&other.resource, other.volume) == (&local.resource, local.volume);
         let name = format!("{}/{}", local.resource, local.volume);
         let other = other.iter().find(is_same_volume);
         let other = other.ok_or_else(|| {
             format!(
-                "{peer_list_path} has no list for {name}; it must be the output of `plinth replica diff --json {}` on the other node",
-                local.resource
+                "{peer_list_path} has no list for {name}; it must be the output of `{}` on the other node",
+                shell_command!("plinth replica diff --json {}", local.resource)
             )
         })?;
 
@@ -166,8 +168,8 @@ fn compare(local: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Vol
     // Two nodes never start the same generation, so a list with this node's new generation must be its own.
     if has_diverged(local) && local.generation == other.generation {
         bail!(
-            "this list is from this node itself; run `plinth replica diff --json {}` on the other node",
-            local.resource
+            "this list is from this node itself; run `{}` on the other node",
+            shell_command!("plinth replica diff --json {}", local.resource)
         );
     }
 
@@ -247,9 +249,10 @@ fn format_local_writes(written: &DivergedWrites) -> String {
     let resource = &written.resource;
     let _ = writeln!(
         out,
-        "{table}{}To compare with the other node's writes, run `plinth replica diff --json {resource}` there, and then `plinth replica \
-         diff {resource} --with FILE` here.",
-        truncation_notice(written.listed_to, written.size_bytes)
+        "{table}{}To compare with the other node's writes, run `{}` there, and then `{}` here.",
+        truncation_notice(written.listed_to, written.size_bytes),
+        shell_command!("plinth replica diff --json {}", resource),
+        shell_command!("plinth replica diff {} --with FILE", resource)
     );
 
     out

@@ -1,5 +1,6 @@
 //! Explains in sentences why a device is in its state and what to do about it.
 
+use base::shell_command;
 use replicator_engine::api::{DisconnectKind, LastPeerState, ResourceStatus, SuspensionStatus, VolumeStatus};
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, Role};
 use scrub::DiskContents;
@@ -9,7 +10,10 @@ use tool::time;
 pub fn explain(r: &ResourceStatus) -> Vec<String> {
     let name = &r.name;
     if r.volumes.is_empty() {
-        return vec![format!("{name} has no devices. Run `drbdadm up {name}` to create those in drbd.conf.")];
+        return vec![format!(
+            "{name} has no devices. Run `{}` to create those in drbd.conf.",
+            shell_command!("drbdadm up {}", name)
+        )];
     }
 
     if r.is_healthy() {
@@ -60,9 +64,7 @@ fn explain_skipped_sync(r: &ResourceStatus) -> impl Iterator<Item = String> {
     r.volumes.iter().filter(|v| v.is_unverified && !holds_pool(v)).map(|v| {
         format!(
             "{}: The disks were assumed to be identical without a comparison (new-current-uuid --clear-bitmap). Wherever they differ, \
-             the nodes read different data. Run `drbdadm verify {}/{}` to compare them; this requires `verify-alg` in drbd.conf.",
-            v.device, r.name, v.number
-        )
+             the nodes read different data. Run `{}` to compare them; this requires `verify-alg` in drbd.conf.", v.device, shell_command!("drbdadm verify {}/{}", r.name, v.number))
     })
 }
 
@@ -105,7 +107,10 @@ fn disconnect_kind_from_previous_release(text: &str) -> DisconnectKind {
 fn explain_connection(r: &ResourceStatus) -> String {
     let name = &r.name;
     let Some(c) = &r.connection else {
-        return format!("{name} has no connection configured. Run `drbdadm connect {name}` to connect it.");
+        return format!(
+            "{name} has no connection configured. Run `{}` to connect it.",
+            shell_command!("drbdadm connect {}", name)
+        );
     };
 
     let reason = c.last_error.as_deref().map(|reason| reason.trim_end_matches(['.', '!']));
@@ -116,15 +121,20 @@ fn explain_connection(r: &ResourceStatus) -> String {
     match c.state {
         Conn::StandAlone if matches!(kind, Some(DisconnectKind::Inconclusive | DisconnectKind::Other)) => {
             format!(
-                "{name} has stopped trying to connect to its peer.{reason} After you fix the cause, run `drbdadm connect {name}` on this node."
+                "{name} has stopped trying to connect to its peer.{reason} After you fix the cause, run `{}` on this node.",
+                shell_command!("drbdadm connect {}", name)
             )
         }
         Conn::StandAlone => format!(
-            "{name} has stopped trying to connect to its peer.{reason} After you fix the cause, run `drbdadm connect {name}` on this \
-             node. If both nodes accepted writes while disconnected (split brain), run `plinth replica diff {name}` on each node to \
-             list its changes. On the node whose changes you want to discard, run `drbdadm secondary {name}` and `drbdadm connect \
-             --discard-my-data {name}`; on the other node, run `drbdadm connect {name}`. The discarded data remains readable on its \
-             node; see `plinth replica snapshots`."
+            "{name} has stopped trying to connect to its peer.{reason} After you fix the cause, run `{}` on this \
+             node. If both nodes accepted writes while disconnected (split brain), run `{}` on each node to \
+             list its changes. On the node whose changes you want to discard, run `{}` and `{}`; on the other node, run `{}`. The discarded data remains readable on its \
+             node; see `plinth replica snapshots`.",
+            shell_command!("drbdadm connect {}", name),
+            shell_command!("plinth replica diff {}", name),
+            shell_command!("drbdadm secondary {}", name),
+            shell_command!("drbdadm connect --discard-my-data {}", name),
+            shell_command!("drbdadm connect {}", name)
         ),
         // The reason is conclusive: it comes from the peer's reply or from the cluster's configuration files.
         state
@@ -138,9 +148,11 @@ fn explain_connection(r: &ResourceStatus) -> String {
             )
         }
         state if state < Conn::Connected => format!(
-            "{name} is waiting for its peer at {}; this node listens at {}.{reason} Check that the peer is up (`drbdadm up {name}` on the \
+            "{name} is waiting for its peer at {}; this node listens at {}.{reason} Check that the peer is up (`{}` on the \
              peer) and that the network allows both ports.",
-            c.peer, c.local
+            c.peer,
+            c.local,
+            shell_command!("drbdadm up {}", name)
         ),
         _ => format!("{name} is connected to {}.", c.peer),
     }
@@ -181,13 +193,11 @@ fn explain_device(r: &ResourceStatus, v: &VolumeStatus) -> Vec<String> {
         sentences.push(match source {
             Some(source) => format!(
                 "{summary} Either copy may be the corrupt one, so first check which is correct; the log lists the sectors. If {source} \
-                 has the correct data, run `drbdadm disconnect {name}` and `drbdadm connect {name}` to overwrite the other side. If \
-                 not, promote the other node before you run these commands."
-            ),
+                 has the correct data, run `{}` and `{}` to overwrite the other side. If \
+                 not, promote the other node before you run these commands.", shell_command!("drbdadm disconnect {}", name), shell_command!("drbdadm connect {}", name)),
             None => format!(
-                "{summary} Plinth cannot tell which side is correct. On the node with the wrong data, run `drbdadm invalidate {name}` to \
-                 resync all data from its peer."
-            ),
+                "{summary} Plinth cannot tell which side is correct. On the node with the wrong data, run `{}` to \
+                 resync all data from its peer.", shell_command!("drbdadm invalidate {}", name)),
         });
     }
 
@@ -201,8 +211,8 @@ fn explain_suspension(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
         return Some(format!(
             "I/O is suspended until the peer has been fenced. In a Plinth cluster, the cluster confirms this (see `plinth cluster \
              explain`). Otherwise, it is up to the `fence-peer` handler, which has not succeeded yet; see the log for its messages. If \
-             you are sure that the peer is powered off, run `drbdadm resume-io {}` to resume I/O.",
-            r.name
+             you are sure that the peer is powered off, run `{}` to resume I/O.",
+            shell_command!("drbdadm resume-io {}", r.name)
         ));
     }
 
@@ -214,18 +224,19 @@ fn explain_suspension(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     if v.is_resuming_primary && s.connection < Conn::Connected {
         return Some(format!(
             "I/O is suspended because this node was primary before its daemon restarted, and the unreachable peer may have taken over \
-             since then. If you are sure that it has not, run `drbdadm primary {}` to resume I/O.",
-            r.name
+             since then. If you are sure that it has not, run `{}` to resume I/O.",
+            shell_command!("drbdadm primary {}", r.name)
         ));
     }
 
     if v.is_resuming_primary && s.disk == Disk::Diskless {
         return Some(format!(
             "I/O is suspended because this node was primary before its daemon restarted, and without its disk it cannot tell whether the \
-             peer has written since then. Run `drbdadm attach {0}` when the disk is available. To continue without it, run \
-             `drbdadm primary {0}`; existing mounts then get I/O errors, and you must mount the device again. If the peer's data is older, \
+             peer has written since then. Run `{}` when the disk is available. To continue without it, run \
+             `{}`; existing mounts then get I/O errors, and you must mount the device again. If the peer's data is older, \
              that needs `--force`, and gives up the newer data.",
-            r.name
+            shell_command!("drbdadm attach {}", r.name),
+            shell_command!("drbdadm primary {}", r.name)
         ));
     }
 
@@ -242,8 +253,9 @@ fn explain_suspension(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let each = if callers.len() > 1 { " It resumes when each of these callers has resumed it." } else { "" };
     s.suspended.then(|| {
         format!(
-            "I/O was suspended (suspend-io) by {}.{each} Run `drbdadm resume-io minor-{minor}` to resume it.",
-            if callers.is_empty() { "an unknown caller".to_owned() } else { callers.join(", and ") }
+            "I/O was suspended (suspend-io) by {}.{each} Run `{}` to resume it.",
+            if callers.is_empty() { "an unknown caller".to_owned() } else { callers.join(", and ") },
+            shell_command!("drbdadm resume-io minor-{}", minor)
         )
     })
 }
@@ -255,11 +267,13 @@ fn explain_stalled_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> 
 
     let advice = if v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::UpToDate {
         format!(
-            "It will be detached after `disk-timeout` (30 s by default). To detach it now, run `drbdadm detach --force {name}`."
+            "It will be detached after `disk-timeout` (30 s by default). To detach it now, run `{}`.",
+            shell_command!("drbdadm detach --force {}", name)
         )
     } else {
         format!(
-            "No other copy is up to date, so I/O waits for this disk. To fail the I/O instead, run `drbdadm detach --force {name}`."
+            "No other copy is up to date, so I/O waits for this disk. To fail the I/O instead, run `{}`.",
+            shell_command!("drbdadm detach --force {}", name)
         )
     };
 
@@ -268,7 +282,10 @@ fn explain_stalled_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> 
 
 fn explain_peer_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     (v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::Diskless).then(|| {
-        format!("The peer is diskless. Once its disk works, run `drbdadm attach {}` on the peer.", r.name)
+        format!(
+            "The peer is diskless. Once its disk works, run `{}` on the peer.",
+            shell_command!("drbdadm attach {}", r.name)
+        )
     })
 }
 
@@ -278,35 +295,29 @@ fn explain_local_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     Some(match v.state.disk {
         Disk::UpToDate => return None,
         Disk::Diskless if v.state.peer_disk == Disk::UpToDate => format!(
-            "This node is diskless and uses the peer's disk. If the local disk failed and works again, run `drbdadm attach {name}`. If \
-             you replaced it or rolled it back, run `drbdadm create-md {name}` first."
-        ),
-        Disk::Diskless => format!("This node is diskless. Run `drbdadm attach {name}` to attach its disk."),
+            "This node is diskless and uses the peer's disk. If the local disk failed and works again, run `{}`. If \
+             you replaced it or rolled it back, run `{}` first.", shell_command!("drbdadm attach {}", name), shell_command!("drbdadm create-md {}", name)),
+        Disk::Diskless => format!("This node is diskless. Run `{}` to attach its disk.", shell_command!("drbdadm attach {}", name)),
         Disk::Failed => "The local disk has failed and is being detached.".to_owned(),
         Disk::Attaching | Disk::Negotiating => "The local disk is being attached.".to_owned(),
         Disk::Inconsistent if v.state.peer_disk == Disk::Inconsistent => format!(
-            "Neither disk has consistent data yet. On the node whose data you want to keep, run `drbdadm primary --force {name}`; this \
-             overwrites the other node's disk. If both disks are empty, run `drbdadm new-current-uuid --clear-bitmap {name}/{}` to \
-             skip the initial sync.",
-            v.number
-        ),
+            "Neither disk has consistent data yet. On the node whose data you want to keep, run `{}`; this \
+             overwrites the other node's disk. If both disks are empty, run `{}` to \
+             skip the initial sync.", shell_command!("drbdadm primary --force {}", name), shell_command!("drbdadm new-current-uuid --clear-bitmap {}/{}", name, v.number)),
         Disk::Inconsistent if is_disconnected && v.out_of_sync_bytes == Some(0) => format!(
             "The local disk has no data yet and will be synced from the peer. To use this node as the source of the initial sync \
-             instead, run `drbdadm primary --force {name}`."
-        ),
+             instead, run `{}`.", shell_command!("drbdadm primary --force {}", name)),
         Disk::Inconsistent if is_disconnected => {
             "The local disk has a mix of old and new data, because a resync from the peer was interrupted. The resync resumes when the \
              peer reconnects.".to_owned()
         }
         Disk::Inconsistent if v.state.peer_disk == Disk::Diskless => format!(
-            "No usable data is available, because the resync's source has lost its disk. Run `drbdadm attach {name}` on the peer."
-        ),
+            "No usable data is available, because the resync's source has lost its disk. Run `{}` on the peer.", shell_command!("drbdadm attach {}", name)),
         Disk::Inconsistent => "The local disk receives its data from the peer.".to_owned(),
         Disk::Outdated => {
             format!(
                 "The peer has newer data, and this node cannot become primary until it has been resynced. Bring the peer back. If the \
-                 peer's data is permanently lost, run `drbdadm primary --force {name}` to continue with this node's older data."
-            )
+                 peer's data is permanently lost, run `{}` to continue with this node's older data.", shell_command!("drbdadm primary --force {}", name))
         }
         Disk::Consistent => {
             let peer = match v.last_peer_state {
@@ -315,9 +326,8 @@ fn explain_local_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
             };
             format!(
                 "The local data is consistent, and {peer}; this is verified when the nodes connect. If the peer is down and will not \
-                 return, run `drbdadm primary --force {name}` to continue with this node's data, without any writes that only the peer \
-                 has."
-            )
+                 return, run `{}` to continue with this node's data, without any writes that only the peer \
+                 has.", shell_command!("drbdadm primary --force {}", name))
         }
         Disk::DUnknown => return None,
     })

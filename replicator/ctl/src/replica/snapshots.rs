@@ -1,6 +1,7 @@
 //! `plinth replica snapshots`: divergence snapshots, which retain data that was discarded after a split brain.
 
 use attach::api::{Attach, AttachRequest};
+use base::shell_command;
 use clap::Subcommand;
 use control::{ControlClient, Operation};
 use replicator_engine::api::{DivergenceSnapshot, DivergenceSnapshots, DropSnapshotRequest, op};
@@ -66,8 +67,7 @@ fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
                 "cannot read snapshot {id}: {reason}, but {resource} now has a different disk, or new metadata on the same disk: {other}"
             ),
             None => format!(
-                "cannot read snapshot {id} yet: {reason}, which has not been attached since the daemon started; run `drbdadm up {resource}`"
-            ),
+                "cannot read snapshot {id} yet: {reason}, which has not been attached since the daemon started; run `{}`", shell_command!("drbdadm up {}", resource)),
         }
         .into());
     }
@@ -134,15 +134,14 @@ pub(super) fn explain(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<St
         .map(|v| {
             let missing = if v.is_complete { String::new() } else { format!(" It is incomplete: {}.", state(v)) };
             let id = v.id;
-            let drop_hint = format!("`plinth replica snapshots drop {}` to delete it", v.id);
+            let drop_hint = format!("`{}` to delete it", shell_command!("plinth replica snapshots drop {}", v.id));
 
             let advice = match v {
                 v if v.other_disk.is_some() => format!("It cannot be read without its disk; run {drop_hint}."),
-                v if v.is_copy_stopped => format!("Run `plinth replica snapshots attach {id}` to read what remains, or {drop_hint}."),
+                v if v.is_copy_stopped => format!("Run `{}` to read what remains, or {drop_hint}.", shell_command!("plinth replica snapshots attach {}", id)),
                 _ => format!(
-                    "Run `plinth replica snapshots attach {id}` to read it, or {drop_hint}. Until you delete it, the first write to each part of \
-                     the disk is slower."
-                ),
+                    "Run `{}` to read it, or {drop_hint}. Until you delete it, the first write to each part of \
+                     the disk is slower.", shell_command!("plinth replica snapshots attach {}", id)),
             };
 
             format!(

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use base::shell_command;
 use replicator_engine::api::{ResourceStatus, SyncProgress, VolumeStatus};
 use replicator_wire::ConnectionState as Conn;
 use tool::{Table, size, time};
@@ -64,7 +65,12 @@ pub(super) fn table(all: &[ResourceStatus]) -> String {
 fn format_suspensions(r: &ResourceStatus, v: &VolumeStatus) -> String {
     let mut out = String::new();
     if v.state.suspended_fencing || v.state.suspended_no_data {
-        let _ = writeln!(out, "{}: I/O is suspended; see `plinth replica explain {}`", v.device, r.name);
+        let _ = writeln!(
+            out,
+            "{}: I/O is suspended; see `{}`",
+            v.device,
+            shell_command!("plinth replica explain {}", r.name)
+        );
     }
 
     for suspension in &v.suspensions {

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use base::shell_command;
 use block::IoError;
 use reactor::{FileError, ReactorCallError};
 use replicator_snapshot::StoreHeaderError;
@@ -17,7 +18,7 @@ pub enum DivergenceError {
     #[error("this node stores no divergence snapshots")]
     NoCatalog,
     /// The resource does not exist.
-    #[error("resource {0} does not exist on this node; run `drbdadm up {0}` to create it")]
+    #[error("resource {0} does not exist on this node; run `{command}` to create it", command = shell_command!("drbdadm up {}", .0))]
     NoResource(String),
     /// The volume does not exist.
     #[error("{resource} has no such volume; its volumes are: {}", .volumes.iter().map(u16::to_string).collect::<Vec<_>>().join(", "))]
@@ -29,8 +30,7 @@ pub enum DivergenceError {
     },
     /// The volume is diskless.
     #[error(
-        "cannot read the bitmap of {resource}/{volume}: it is diskless on this node; run `drbdadm attach {resource}`"
-    )]
+        "cannot read the bitmap of {resource}/{volume}: it is diskless on this node; run `{command}`", command = shell_command!("drbdadm attach {}", .resource))]
     NoBitmap {
         /// The resource.
         resource: String,
@@ -45,8 +45,7 @@ pub enum DivergenceError {
     NoSnapshot(u32),
     /// An older snapshot depends on the one to delete.
     #[error(
-        "cannot delete divergence snapshot {id}: the older snapshot {older} depends on it; run `plinth replica snapshots drop {older}` first"
-    )]
+        "cannot delete divergence snapshot {id}: the older snapshot {older} depends on it; run `{command}` first", command = shell_command!("plinth replica snapshots drop {}", .older))]
     NeededByOlder {
         /// The snapshot to delete.
         id: u32,

@@ -13,6 +13,7 @@ mod queries;
 use std::sync::Arc;
 use std::time::Instant;
 
+use base::shell_command;
 use block::{IoError, IoErrorKind};
 use reactor::HandlerRef;
 use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainResolution, SyncDecision};
@@ -63,8 +64,11 @@ impl ReplicationEngine {
 
         if decision.verdict == Err(ConnectRefusal::SplitBrain) {
             let recovery = format!(
-                "`plinth replica diff {name}` lists this node's writes. Run `drbdadm secondary {name}` and `drbdadm connect \
-                 --discard-my-data {name}` on the node whose data you discard, and `drbdadm connect {name}` on the other node"
+                "`{}` lists this node's writes. Run `{}` and `{}` on the node whose data you discard, and `{}` on the other node",
+                shell_command!("plinth replica diff {}", name),
+                shell_command!("drbdadm secondary {}", name),
+                shell_command!("drbdadm connect --discard-my-data {}", name),
+                shell_command!("drbdadm connect {}", name)
             );
             tracing::error!(
                 resource = %name, minor, recovery = %recovery,
@@ -243,7 +247,8 @@ impl DiskChannels {
         let Some(snapshot) = catalog.attached(minor, &self.path, uuid) else { return Ok(()) };
         self.start_copy_on_write(minor, &snapshot, catalog, engine).map_err(|e| {
             let id = snapshot.header.origin.id;
-            let remedy = format!("to discard it, run `plinth replica snapshots drop {id}`");
+            let remedy =
+                format!("to discard it, run `{}`", shell_command!("plinth replica snapshots drop {}", id));
             RequestRefusal::new(
                 error_code::OPEN_DISK,
                 format!("{}: cannot open its divergence snapshot {id}: {e}; {remedy}", self.path),

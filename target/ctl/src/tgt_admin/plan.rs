@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{anyhow, bail};
+use base::shell_command;
 use target_control::backend::{Portal, Secret};
 use target_control::config::{AccountConf, LocatedValue, TargetConf, TargetsConf};
 use target_control::dry_run::DryRunBackend;
@@ -323,8 +324,7 @@ impl Planner<'_> {
         in_use.then(|| match action {
             "updated" => format!(
                 "Target with tid {tid} ({name}) is in use, it won't be updated: the update would remove one of its LUNs or the target \
-                 itself. Use `tgt-admin --update {name} --force` to update it anyway."
-            ),
+                 itself. Use `{}` to update it anyway.", shell_command!("tgt-admin --update {} --force", name)),
             _ => format!("Target with tid {tid} ({name}) is in use, it won't be {action}."),
         })
     }

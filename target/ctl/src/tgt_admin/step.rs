@@ -1,7 +1,6 @@
 //! The steps of a plan. Each is a management request and the equivalent tgtadm command line.
 
-use std::borrow::Cow;
-
+use base::shell_command;
 use target_control::backend::Secret;
 use target_control::config::SourceLocation;
 use target_control::mgmt::{MgmtRequest, Mode, Op, TID_ALL};
@@ -78,7 +77,8 @@ impl StepBuilder {
     }
 
     pub fn new_target(&self, tid: i32, name: &str) -> PlanStep {
-        let arguments = format!("--lld iscsi --op new --mode target --tid {tid} -T {name}");
+        let arguments =
+            shell_command!("--lld iscsi --op new --mode target --tid {} -T {}", tid, name).to_string();
         self.on_target(&arguments, Mode::Target, Op::New, tid, &format!("targetname={name}"))
     }
 
@@ -94,13 +94,18 @@ impl StepBuilder {
     }
 
     pub fn target_parameter(&self, tid: i32, name: &str, value: &str) -> PlanStep {
-        let arguments =
-            format!("--lld iscsi --mode target --op update --tid {tid} --name {name} --value {value}");
+        let arguments = shell_command!(
+            "--lld iscsi --mode target --op update --tid {} --name {} --value {}",
+            tid,
+            name,
+            value
+        )
+        .to_string();
         self.on_target(&arguments, Mode::Target, Op::Update, tid, &format!("{name}={value}"))
     }
 
     pub fn target_state(&self, tid: i32, name: Option<&str>, state: &str) -> PlanStep {
-        let name = name.map_or(String::new(), |n| format!(" --name=\"{n}\""));
+        let name = name.map_or(String::new(), |n| format!(" --name={}", double_quoted(n)));
         let arguments = format!("--op update --mode target --tid={tid}{name} -n state -v {state}");
         self.on_target(&arguments, Mode::Target, Op::Update, tid, &format!("state={state}"))
     }
@@ -109,32 +114,36 @@ impl StepBuilder {
     pub fn rule(&self, bind: bool, by_name: bool, tid: i32, rule: &str) -> PlanStep {
         let (op, code) = if bind { ("bind", Op::Bind) } else { ("unbind", Op::Unbind) };
         let (option, key) = if by_name { ("-Q", "initiator-name") } else { ("-I", "initiator-address") };
-        let arguments = format!("--lld iscsi --op {op} --mode target --tid {tid} {option} {rule}");
+        let arguments =
+            shell_command!("--lld iscsi --op {} --mode target --tid {} {} {}", op, tid, option, rule)
+                .to_string();
         self.on_target(&arguments, Mode::Target, code, tid, &format!("{key}={rule}"))
     }
 
     pub fn new_account(&self, user: &str, password: &Secret) -> PlanStep {
         let arguments =
-            format!("--lld iscsi --mode account --op new --user={user} --password={}", password.0);
+            shell_command!("--lld iscsi --mode account --op new --user={} --password={}", user, password.0)
+                .to_string();
         self.step(&arguments, Mode::Account, Op::New, &format!("user={user},password={}", password.0))
     }
 
     pub fn delete_account(&self, user: &str) -> PlanStep {
-        let arguments = format!("--lld iscsi --mode account --op delete --user={user}");
+        let arguments = shell_command!("--lld iscsi --mode account --op delete --user={}", user).to_string();
         self.step(&arguments, Mode::Account, Op::Delete, &format!("user={user}"))
     }
 
     /// Binds or unbinds an account. If `tid` is `None`, the binding is for discovery.
     pub fn account(&self, bind: bool, tid: Option<i32>, user: &str, outgoing: bool) -> PlanStep {
         let (op, code) = if bind { ("bind", Op::Bind) } else { ("unbind", Op::Unbind) };
+        let option = shell_command!("--user={}", user);
         let arguments = match tid {
             Some(tid) => {
                 let outgoing = if outgoing { " --outgoing" } else { "" };
-                format!("--lld iscsi --mode account --op {op} --tid={tid} --user={user}{outgoing}")
+                format!("--lld iscsi --mode account --op {op} --tid={tid} {option}{outgoing}")
             }
             None => {
                 let outgoing = if outgoing { " --outgoing" } else { "" };
-                format!("--mode account --op {op} --user={user} {outgoing}")
+                format!("--mode account --op {op} {option} {outgoing}")
             }
         };
 
@@ -147,7 +156,7 @@ impl StepBuilder {
     }
 
     pub fn system(&self, name: &str, value: &str) -> PlanStep {
-        let arguments = format!("--op update --mode sys --name {name} -v {value}");
+        let arguments = shell_command!("--op update --mode sys --name {} -v {}", name, value).to_string();
         self.step(&arguments, Mode::System, Op::Update, &format!("{name}={value}"))
     }
 
@@ -160,12 +169,12 @@ impl StepBuilder {
     pub fn new_lun(&self, tid: i32, lun: u64, options: &LunOptions<'_>) -> PlanStep {
         let LunOptions { path, device_type, bs_type, bsopts, bsoflags, block_size } = options;
         let option = |name: &str, value: &Option<&str>| match value {
-            Some(v) if v.contains(';') => format!("--{name} \"{}\"", escape_for_shell(v)),
-            Some(v) => format!("--{name} {v}"),
+            Some(v) if v.contains(';') => format!("--{name} {}", double_quoted(v)),
+            Some(v) => shell_command!("--{} {}", name, v).into(),
             None => String::new(),
         };
 
-        let medium = path.map_or(String::new(), |p| format!(" -b \"{}\"", escape_for_shell(p)));
+        let medium = path.map_or(String::new(), |p| format!(" -b {}", double_quoted(p)));
         let arguments = format!(
             "--lld iscsi --op new --mode logicalunit --tid {tid} --lun {lun}{medium} {} {} {} {} {}",
             option("device-type", device_type),
@@ -214,12 +223,12 @@ impl StepBuilder {
     }
 
     pub fn lun_parameter(&self, tid: i32, lun: u64, name: &str, value: &str) -> PlanStep {
-        self.update_lun(tid, lun, &format!("{name}=\"{value}\""), &format!("{name}={value}"))
+        self.update_lun(tid, lun, &format!("{name}={}", double_quoted(value)), &format!("{name}={value}"))
     }
 
     /// Sets several parameters in one step, as `params` lists them.
     pub fn lun_parameters(&self, tid: i32, lun: u64, text: &str) -> PlanStep {
-        self.update_lun(tid, lun, &format!("\"{text}\""), text)
+        self.update_lun(tid, lun, &double_quoted(text), text)
     }
 
     /// tgt-admin's way to switch the write cache off.
@@ -229,12 +238,12 @@ impl StepBuilder {
     }
 }
 
-/// Escapes a path for use between double quotes.
-fn escape_for_shell(path: &str) -> Cow<'_, str> {
-    if !path.contains('"') {
-        return path.into();
+/// Quotes a word as tgt-admin does, unless a shell would interpret it between double quotes.
+fn double_quoted(word: &str) -> String {
+    if word.contains(|c| "\"\\$`!".contains(c) || base::text::is_nonprinting(c)) {
+        return shell_command!("{}", word).into();
     }
-    path.replace('\\', "\\\\").replace('"', "\\\"").into()
+    format!("\"{word}\"")
 }
 
 /// The options for creating a LUN.

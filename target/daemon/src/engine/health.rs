@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use base::Mono;
+use base::{Mono, shell_command};
 use block::{IoError, IoErrorKind};
 use health::{FailureScope, Probe, ProbeSubject};
 use target_control::backend::LunHandle;
@@ -48,9 +48,7 @@ impl Stalls {
             && !unit.lu.is_clustered()
         {
             self.fenced.entry(unit.handle).or_insert_with(|| probe(unit)).set_failure(Some(format!(
-                "it is fenced and refuses writes; once its storage works, export it again (`tgt-admin --update {} --force` if it is in targets.conf)",
-                unit.target
-            )));
+                "it is fenced and refuses writes; once its storage works, export it again (`{}` if it is in targets.conf)", shell_command!("tgt-admin --update {} --force", unit.target))));
         } else if !self.fenced.is_empty() {
             self.fenced.remove(&unit.handle);
         }

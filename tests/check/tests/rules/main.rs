@@ -4,6 +4,7 @@
 mod file_lengths;
 mod imports;
 mod layers;
+mod printed_commands;
 mod sources;
 mod test_layout;
 
@@ -101,6 +102,20 @@ fn product_contains_no_test_code() -> Result<()> {
         violations.extend(
             entry_points.map(|s| format!("{}: fuzz code without the feature fuzzing", s.display_path())),
         );
+    }
+
+    assert_none(&violations);
+    Ok(())
+}
+
+#[test]
+fn printed_commands_are_quoted() -> Result<()> {
+    let metadata = metadata()?;
+    let product = metadata.workspace_packages().into_iter().filter(|p| p.metadata["plinth"]["layer"] != "T");
+    let mut violations = Vec::new();
+
+    for package in product {
+        violations.extend(sources_of(&metadata, package)?.iter().flat_map(printed_commands::check));
     }
 
     assert_none(&violations);

@@ -1,6 +1,6 @@
 //! The node's part in changing cluster.conf at run time ([`crate::configuration`]).
 
-use base::NodeId;
+use base::{NodeId, shell_command};
 use ha_conf::ClusterConf;
 use ha_quorum::QuorumInput;
 
@@ -157,8 +157,8 @@ impl Node {
         if let Some(victim) = self.fence.victims(fence_cx(cx)).iter().find(|v| is_removed(&&v.node)) {
             let name = self.name(victim.node);
             return Some(format!(
-                "the new configuration removes {name}, which is not fenced yet; confirm that it is powered off with `fence_ack_manual \
-                 {name}`"
+                "the new configuration removes {name}, which is not fenced yet; confirm that it is powered off with `{}`",
+                shell_command!("fence_ack_manual {}", name)
             ));
         }
 

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use base::shell_command;
 use lvs_engine::api::{
     ClientExplanation, DataPathKind, DirectorStatus, LoadedFilesSummary, RealServerState, ServerReport,
     ServiceReport,
@@ -58,8 +59,7 @@ fn admission_notes(status: &DirectorStatus) -> Vec<String> {
     let absent = absent.first().map(|first| {
         let more = if absent.len() > 1 { format!(" and {} more", absent.len() - 1) } else { String::new() };
         format!(
-            "no new connections for {first}{more}: the address is not local; unless this host is a standby, run `ip address add {first} dev lo`"
-        )
+            "no new connections for {first}{more}: the address is not local; unless this host is a standby, run `{}`", shell_command!("ip address add {} dev lo", first))
     });
 
     let blocked = status

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use base::NodeId;
+use base::{NodeId, shell_command};
 use ha_conf::rm::{Operation, Service};
 use ha_services::StopReason;
 
@@ -133,8 +133,9 @@ impl Manager {
 
         let line = format!(
             "these services keep running because some of their resources are unmanaged, frozen or cannot be stopped: {services}. \
-             Either restart the daemon and make them managed again, or stop them manually and run `plinth service release {node}` on \
-             another node"
+             Either restart the daemon and make them managed again, or stop them manually and run `{}` on \
+             another node",
+            shell_command!("plinth service release {}", node)
         );
 
         self.log_line(Level::Warning, line);

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::shell_command;
 use clvm_helper::{Activate, ActivationMode, Volumes};
 use control::Failure;
 use ha_conf::rm::{Operation, Score};
@@ -221,7 +222,8 @@ impl ReplicaAgent<'_> {
             ServiceFencing::Off if has_peer => {
                 return Err(error(format!(
                     "{name} has two primaries without fencing, because they connected before cluster.conf named them; \
-                     run `drbdadm down {name}` on both nodes"
+                     run `{}` on both nodes",
+                    shell_command!("drbdadm down {}", name)
                 )));
             }
             ServiceFencing::Off => return Ok(false),
@@ -399,7 +401,8 @@ impl ReplicaAgent<'_> {
             {
                 let state = old.state.disk;
                 return Err(error(format!(
-                    "{name} is {state} on this node, and the peer may have newer data; see `plinth replica explain {name}`"
+                    "{name} is {state} on this node, and the peer may have newer data; see `{}`",
+                    shell_command!("plinth replica explain {}", name)
                 )));
             } else if r.peer_role() == Role::Primary && self.replica.primaries_max() == 1 {
                 // A dead peer appears as primary until the cluster reports its failure to the replicator. That report arrives together
