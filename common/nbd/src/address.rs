@@ -30,6 +30,9 @@ pub enum AddressError {
     /// TLS is not supported.
     #[error("NBD over TLS is not supported; {SYNTAX_HINT}")]
     Tls,
+    /// The URL has a user name, and perhaps a password.
+    #[error("NBD has no users or passwords; {SYNTAX_HINT}")]
+    Credentials,
     /// The export's name is too long.
     #[error("the export name is longer than {EXPORT_BYTES_MAX} bytes")]
     ExportTooLong,
@@ -84,6 +87,12 @@ impl FromStr for ExportAddress {
 
     fn from_str(uri: &str) -> Result<ExportAddress, AddressError> {
         let (scheme, rest) = uri.split_once("://").ok_or(AddressError::Syntax)?;
+
+        // The other errors quote a part of the URL, which could be the password.
+        if base::url::without_passwords(uri) != uri {
+            return Err(AddressError::Credentials);
+        }
+
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, export) = rest.split_once('/').unwrap_or((rest, ""));
         let mut socket = None;

@@ -289,7 +289,7 @@ fn repeated_init_reports_the_existing_initiator_acl() {
             is_open(&hosts, "--initiator iqn.b")
                 .unwrap_err()
                 .to_string()
-                .contains("allowed_initiators='iqn.b'")
+                .contains("allowed_initiators=iqn.b`")
         );
     }
 }

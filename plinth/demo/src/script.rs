@@ -30,7 +30,7 @@ fn script_header(params: ClusterParams, settings: &SiteSettings) -> String {
 
     format!(
         r#"#!/bin/sh
-# Sets up a SAN on the hosts {}, as `plinth demo --cluster {}` does.
+# Sets up a SAN on the hosts {}, as plinth demo --cluster {} does.
 #
 # The hosts must have these names, resolve each other's names, and share one network. Plinth and nftables must be installed on each, and
 # plinthd must not be running yet. The script overwrites their cluster.conf, targets.conf, drbd.conf and keepalived.conf.

@@ -188,17 +188,15 @@ fn check_overview(san: &San, ann: &Browser) {
     san.rigs[0].run(&["drbdadm", "--", "--clear-bitmap", "new-current-uuid", "r0"]);
     let overview = ann.until("overview", |overview| {
         let is_complete = overview["cluster"]["votes"] == 3
-            && overview["targets"][0].is_object()
+            && overview["machines"][2]["version"].is_string()
             && sides(overview, "UpToDate");
         is_complete
             && overview["level"] == "ok"
             && find(&overview["services"][0]["places"], "node", B)["allowed"] == true
     });
 
-    assert_eq!(
-        (&overview["cluster"]["may_lose"], &overview["targets"][0]["machine"]),
-        (&json!(1), &json!(SAN))
-    );
+    assert_eq!(overview["cluster"]["may_lose"], 1);
+    assert_eq!(overview["targets"], json!([]), "the cluster has no session to the storage host's target");
     assert_eq!(
         (&overview["machines"][2]["role"], &overview["machines"][1]["state"]),
         (&json!("storage"), &json!("member"))
@@ -207,11 +205,15 @@ fn check_overview(san: &San, ann: &Browser) {
     let mut commands = Vec::new();
     explain_all(ann, &overview, &mut commands);
 
+    let storage = san.login(2);
+    let overview = storage.until("overview", |overview| overview["targets"][0].is_object());
+    explain_all(&storage, &overview, &mut commands);
+
     for command in [
         format!("{A}: plinth cluster explain {B}"),
         format!("{A}: plinth service explain service:www"),
         format!("{B}: plinth replica explain r0"),
-        format!("{SAN}: tgtadm --mode target --op show"),
+        format!("{}: tgtadm --mode target --op show", overview["machine"].as_str().unwrap()),
     ] {
         assert!(commands.contains(&command), "no {command} in {commands:?}");
     }
@@ -272,7 +274,7 @@ fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
     let mut san = San::new();
     let ann = san.login(0);
     check_overview(&san, &ann);
-    check_graphs(&san, &ann);
+    check_graphs(&san, &san.login(2));
     check_actions(&san, &ann);
 
     let hold = |rig: &Rig| {

@@ -50,6 +50,16 @@ fn filter_by_target(output: &str, name: &str) -> String {
     std::iter::once(heading).chain(section).flat_map(|line| [line, "\n"]).collect()
 }
 
+/// The reply to a cluster that this host only serves. A command's output could name other clusters.
+pub fn referral(topic: &ExplainTopic) -> Explanation {
+    Explanation {
+        machine: topic.host.clone(),
+        command: base::ShellCommand::from_words(command(topic).0).into(),
+        text: "This server is not a node of your cluster. Run the command on it, or use its own web UI."
+            .into(),
+    }
+}
+
 pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explanation> {
     if topic.name.starts_with('-') || !HostReport::of(cache, &topic.host).has(&topic) {
         bail!("{} has no object of this kind named {:?}", topic.host, topic.name);

@@ -203,6 +203,7 @@ pub async fn handle_request(
         PeerRequest::Explain(topic) if requester == Requester::Member => {
             value(explain::run(cache, topic).await?)
         }
+        PeerRequest::Explain(topic) => value(explain::referral(&topic)),
         PeerRequest::Verify(resource) if requester == Requester::Member => {
             value(run_blocking(move || start_verify(&worker_cache, &resource)).await?)
         }

@@ -11,7 +11,7 @@ pub fn check(source: &SourceFile) -> Vec<String> {
     let text = source.text_without_tests().replace("\\\n", "");
     let is_unquoted = |span: &&str| {
         let is_command = span.starts_with(|c: char| c.is_ascii_lowercase() || c == '-') && span.contains(' ');
-        is_command && span.replace("{{", "").contains('{') && !span.contains('"')
+        is_command && span.replace("{{", "").contains('{') && span.contains('}') && !span.contains('"')
     };
 
     text.lines()

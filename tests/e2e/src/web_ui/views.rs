@@ -101,6 +101,7 @@ fn explanations(fixture: &WebUiFixture) -> Result<()> {
         ("file-systems", "plinth gfs2"),
         ("volumes", "vgdisplay"),
         ("replicas", "plinth replica explain r0"),
+        ("targets", "tgtadm"),
         ("services", "plinth service explain"),
         ("nodes", "plinth cluster explain"),
     ] {
