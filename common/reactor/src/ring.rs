@@ -164,7 +164,14 @@ pub struct Ring {
 impl Ring {
     /// Creates a ring for the calling thread. Fails if the kernel lacks or forbids io_uring.
     pub fn new() -> io::Result<Rc<Ring>> {
-        let ring = Rc::new(RefCell::new(build()?));
+        let ring = build()?;
+
+        // Waits need timeouts (Linux 5.11), and blocking operations must run with the daemon's own files and signals (5.12).
+        if !ring.params().is_feature_ext_arg() || !ring.params().is_feature_native_workers() {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "this kernel's io_uring is too old"));
+        }
+
+        let ring = Rc::new(RefCell::new(ring));
         let table_size = file_table_size();
         let free = match ring.borrow().submitter().register_files_sparse(table_size) {
             Ok(()) => (0..table_size).rev().collect(),
@@ -270,7 +277,7 @@ impl Ring {
             .build()
             .flags(flags);
 
-        self.push(entry, Slot::Accept { token, _handle: Rc::clone(handle) });
+        self.push(entry, Slot::Accept { token, handle: Rc::clone(handle) });
     }
 
     /// Connects a socket to `address`.
@@ -278,7 +285,7 @@ impl Ring {
         let address = Box::new(SocketAddress::new(address));
         let (fd, flags) = target(handle);
         let entry = opcode::Connect::new(fd, address.as_ptr(), address.len()).build().flags(flags);
-        self.push(entry, Slot::Connect { token, _address: address, _handle: Rc::clone(handle) });
+        self.push(entry, Slot::Connect { token, _address: address, handle: Rc::clone(handle) });
     }
 
     /// Reports [`Event::Ready`] once when `handle` becomes readable. This is for files that are then read with plain non-blocking
@@ -286,18 +293,23 @@ impl Ring {
     pub fn ready(&self, handle: &Rc<Handle>, token: u64) {
         let (fd, flags) = target(handle);
         let entry = opcode::PollAdd::new(fd, libc::POLLIN as u32).build().flags(flags);
-        self.push(entry, Slot::Poll { token, _handle: Rc::clone(handle) });
+        self.push(entry, Slot::Poll { token, handle: Rc::clone(handle) });
     }
 
     /// Cancels all operations on a file as soon as the kernel can. Each completes with an error or with its partial result.
     pub fn cancel(&self, handle: &Rc<Handle>) {
-        let all = match handle.slot() {
-            Some(slot) => types::CancelBuilder::fd(types::Fixed(slot)),
-            None => types::CancelBuilder::fd(types::Fd(handle.raw())),
-        };
+        self.cancel_matching(|slot| slot.uses(handle));
+    }
 
-        let slot = Slot::Cancel { _handle: Some(Rc::clone(handle)) };
-        self.push(opcode::AsyncCancel2::new(all.all()).build(), slot);
+    /// Cancels operations one by one, because Linux 5.15 cannot select them by file. A key that is reused cannot be hit, because
+    /// the kernel sees the cancellation before the key's next operation.
+    fn cancel_matching(&self, matches: impl Fn(&Slot) -> bool) {
+        let keys =
+            Vec::from_iter(self.slots.borrow().iter().filter(|(_, slot)| matches(slot)).map(|(key, _)| key));
+
+        for key in keys {
+            self.push(opcode::AsyncCancel::new(key as u64).build(), Slot::Cancel);
+        }
     }
 
     /// Receives the available data into the buffers of `batch`, in order. The buffers must not be empty, or the result looks like
@@ -308,7 +320,7 @@ impl Ring {
             let at = batch.staging.as_mut_ptr();
             let len = batch.staging.len() as u32;
             let entry = opcode::Recv::new(fd, at, len).build().flags(flags);
-            self.push(entry, Slot::Receive { token, batch, message: None, _handle: Rc::clone(handle) });
+            self.push(entry, Slot::Receive { token, batch, message: None, handle: Rc::clone(handle) });
             return;
         };
 
@@ -318,7 +330,7 @@ impl Ring {
 
         let header: *mut libc::msghdr = &raw mut message.header;
         let entry = opcode::RecvMsg::new(fd, header).build().flags(flags);
-        self.push(entry, Slot::Receive { token, batch, message: Some(message), _handle: Rc::clone(handle) });
+        self.push(entry, Slot::Receive { token, batch, message: Some(message), handle: Rc::clone(handle) });
     }
 
     /// Sends `batch` in one message.
@@ -334,7 +346,7 @@ impl Ring {
         let header: *const libc::msghdr = &raw const message.header;
         let (fd, flags) = target(handle);
         let entry = opcode::SendMsg::new(fd, header).flags(libc::MSG_NOSIGNAL as u32).build().flags(flags);
-        self.push(entry, Slot::Send { token, batch, message, _handle: Rc::clone(handle) });
+        self.push(entry, Slot::Send { token, batch, message, handle: Rc::clone(handle) });
         self.has_unsubmitted_send.set(true);
     }
 
@@ -344,7 +356,7 @@ impl Ring {
             Ok(0) => {
                 let (fd, flags) = target(handle);
                 let entry = opcode::PollAdd::new(fd, libc::POLLOUT as u32).build().flags(flags);
-                self.push(entry, Slot::Writable { token, batch, _handle: Rc::clone(handle) });
+                self.push(entry, Slot::Writable { token, batch, handle: Rc::clone(handle) });
             }
             result => self.events.borrow_mut().push_back(Event::Sent { token, batch, result }),
         }
@@ -594,22 +606,22 @@ impl Ring {
         let result = entry.result();
 
         match slot {
-            Slot::Accept { token, _handle } => {
+            Slot::Accept { token, .. } => {
                 // SAFETY: a non-negative result of an accept is a new descriptor that nobody else owns.
                 let result = check(result).map(|fd| unsafe { OwnedFd::from_raw_fd(fd) });
                 self.events.borrow_mut().push_back(Event::Accepted { token, result });
             }
-            Slot::Receive { token, batch, message, _handle } => {
+            Slot::Receive { token, batch, message, .. } => {
                 self.recycle(message);
                 let result = check(result).map(|n| n as usize);
                 self.events.borrow_mut().push_back(Event::Received { token, batch, result });
             }
-            Slot::Send { token, batch, message, _handle } => {
+            Slot::Send { token, batch, message, .. } => {
                 self.recycle(Some(message));
                 let result = check(result).map(|n| n as usize);
                 self.events.borrow_mut().push_back(Event::Sent { token, batch, result });
             }
-            Slot::Writable { token, batch, _handle } => {
+            Slot::Writable { token, batch, .. } => {
                 let result = check(result).and_then(|events| match events as i16 & libc::POLLOUT {
                     // Once the peer has shut down its side, every poll returns regardless of its mask, so retrying would spin.
                     0 => Err(io::ErrorKind::ConnectionAborted.into()),
@@ -630,7 +642,7 @@ impl Ring {
                 self.context.notifications.dispatch();
                 self.events.borrow_mut().push_back(Event::Woken);
             }
-            Slot::Cancel { .. } => {}
+            Slot::Cancel => {}
         }
     }
 
@@ -705,16 +717,13 @@ impl Ring {
 impl Drop for Ring {
     /// Cancels all operations and waits for them, so that the kernel cannot write to freed memory.
     fn drop(&mut self) {
-        self.flush_overflow();
-        self.push(
-            opcode::AsyncCancel2::new(types::CancelBuilder::any()).build(),
-            Slot::Cancel { _handle: None },
-        );
+        self.cancel_matching(|slot| !matches!(slot, Slot::Cancel));
 
         let mut last = self.slots.borrow().len();
         let mut waits_without_progress = 0;
 
         while !self.slots.borrow().is_empty() {
+            self.flush_overflow();
             let _ = self.submit(1, Some(Duration::from_millis(100)));
             loop {
                 let Some(entry) = self.ring.borrow_mut().completion().next() else { break };

@@ -86,42 +86,55 @@ pub(crate) struct FileOp {
 pub(crate) enum Slot {
     Accept {
         token: u64,
-        _handle: Rc<Handle>,
+        handle: Rc<Handle>,
     },
     Receive {
         token: u64,
         batch: RxBatch,
         message: Option<Box<Message>>,
-        _handle: Rc<Handle>,
+        handle: Rc<Handle>,
     },
     Send {
         token: u64,
         batch: TxBatch,
         message: Box<Message>,
-        _handle: Rc<Handle>,
+        handle: Rc<Handle>,
     },
     /// A zero-copy batch that is waiting for space in the socket's buffer.
     Writable {
         token: u64,
         batch: TxBatch,
-        _handle: Rc<Handle>,
+        handle: Rc<Handle>,
     },
     Connect {
         token: u64,
         _address: Box<SocketAddress>,
-        _handle: Rc<Handle>,
+        handle: Rc<Handle>,
     },
     Poll {
         token: u64,
-        _handle: Rc<Handle>,
+        handle: Rc<Handle>,
     },
     File(Box<FileOp>),
     /// The read of the wake-up counter.
     Wake {
         _counter: Box<[u8; 8]>,
     },
-    /// A cancellation: of one file's operations, or of everything while the ring is dropped.
-    Cancel {
-        _handle: Option<Rc<Handle>>,
-    },
+    /// The cancellation of another operation.
+    Cancel,
+}
+
+impl Slot {
+    /// Whether this is an operation on `wanted` that ends with an event.
+    pub fn uses(&self, wanted: &Rc<Handle>) -> bool {
+        match self {
+            Slot::Accept { handle, .. }
+            | Slot::Receive { handle, .. }
+            | Slot::Send { handle, .. }
+            | Slot::Writable { handle, .. }
+            | Slot::Connect { handle, .. }
+            | Slot::Poll { handle, .. } => Rc::ptr_eq(handle, wanted),
+            Slot::File(_) | Slot::Wake { .. } | Slot::Cancel => false,
+        }
+    }
 }
