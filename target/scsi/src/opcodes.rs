@@ -103,11 +103,11 @@ impl CommandEntry {
         }
     }
 
-    /// Whether the command changes the LUN for other nexuses without changing its data: mode parameters, registrations, port
+    /// Whether the command changes the LUN for other nexuses without changing its data: mode parameters, reservations, port
     /// states, or loading and ejecting.
     pub(crate) fn changes_shared_settings(&self, cdb: &[u8]) -> bool {
         match self.opcode {
-            0x15 | 0x55 | 0x5f | 0xa4 => true,
+            0x15 | 0x16 | 0x55 | 0x56 | 0x5f | 0xa4 => true,
             // LOEJ
             0x1b => u8_at(cdb, 4) & 0x02 != 0,
             _ => false,

@@ -349,7 +349,17 @@ impl CopyJob {
 
     fn write_to(&mut self, call: &CommandContext<'_>, offset: u64, bufs: Bufs) -> Result<TaskStep, Sense> {
         let destination = &self.current()?.destination;
-        let op = IoOp::Write { offset, bufs, fua: destination.write_through() };
+        let fua = destination.write_through();
+
+        // Unallocated space reads as zeros, and its copy must not be allocated either.
+        let is_hole =
+            !fua && bufs.iter().all(|buf| base::bytes::is_zero(buf)) && destination.lock().config.thin;
+        let op = if is_hole {
+            IoOp::WriteZeroes { offset, len: crate::read_write::total(&bufs), unmap: true }
+        } else {
+            IoOp::Write { offset, bufs, fua }
+        };
+
         let on = unless_own_unit(call.attached, destination);
         self.phase = CopyPhase::Write;
 

@@ -439,3 +439,16 @@ fn copy_counts_as_write_by_its_host_for_zero_copy_reads() {
     let can_borrow = |at: &ItNexusLun| rig.unit.lending().can_lend_to(at.attached.host);
     assert!(can_borrow(&copier) && !can_borrow(&reader));
 }
+
+#[test]
+fn copy_of_zeros_stays_thin() {
+    let rig = Rig::sized(LuConfig { naa: naa(1), thin: true, ..LuConfig::default() }, 8 << 20);
+    let mut at = rig.attach(1);
+    fill(&rig, 4 << 20, &noise(1 << 20));
+    rig.take_log();
+
+    copy(&rig, &mut at, &list(1, 2, &[cscd(1, 512)], &[blocks(0, 0, 2048, 0, 8192)])).expect_good();
+
+    assert!(rig.take_log().iter().all(|op| !op.starts_with("write ")));
+    assert_eq!(rig.peek(4 << 20, 1 << 20), vec![0; 1 << 20]);
+}

@@ -233,3 +233,17 @@ fn fast_path_does_not_overtake_another_nexus_or_write_for_a_silent_one() {
     drop(stalled);
     assert!(try_write(&two) && read(&two, &immediate_channel(), false).is_some());
 }
+
+#[test]
+fn read_only_host_cannot_reserve_the_lun() {
+    let rig = Rig::with_defaults();
+    let (mut writer, mut reader) = (rig.attach(1), rig.attach(2));
+    rig.unit.set_nexus_write_protect(NexusId(2), true);
+    rig.run(&mut reader, &[0; 6], b"", 0);
+
+    for reserve in [&[0x16, 0, 0, 0, 0, 0][..], &[0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0]] {
+        rig.run(&mut reader, reserve, b"", 0).expect_sense(7, 0x2700);
+    }
+
+    task_writes(&rig, &mut writer);
+}
