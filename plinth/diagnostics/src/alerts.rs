@@ -52,7 +52,7 @@ fn difference<'a>(all: &'a [String], other: &[String]) -> Vec<&'a String> {
     all.iter().filter(is_new).collect()
 }
 
-fn alert(event: &str, problems: &[String], raised: &[&String], cleared: &[&String]) -> String {
+fn alert(event: &str, problems: &[String], raised: &[&String], cleared: &[&String]) -> serde_json::Value {
     let host = crate::host_name();
     let status = if problems.is_empty() { "healthy" } else { "degraded" };
     let mut text = if event == "test" {
@@ -72,7 +72,6 @@ fn alert(event: &str, problems: &[String], raised: &[&String], cleared: &[&Strin
         "version": VERSION, "event": event, "time": tool::time::now(), "host": host, "text": text,
         "problems": problems, "raised": raised, "cleared": cleared,
     })
-    .to_string()
 }
 
 #[derive(Default)]

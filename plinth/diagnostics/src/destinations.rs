@@ -144,10 +144,13 @@ impl Destination {
         line_id(line)
     }
 
-    pub(crate) fn send(&self, json: &str) -> Result<()> {
+    pub(crate) fn send(&self, alert: &serde_json::Value) -> Result<()> {
         let (path, arguments, input): (&str, &[&str], _) = match self {
-            Destination::Webhook(url) => (crate::PROGRAM, &[POST_COMMAND], format!("{url}\n{json}")),
-            Destination::Script(path) => (path, &[], format!("{json}\n")),
+            Destination::Webhook(url) => {
+                let body = crate::chat::body(&self.to_string(), url, alert);
+                (crate::PROGRAM, &[POST_COMMAND], format!("{url}\n{body}"))
+            }
+            Destination::Script(path) => (path, &[], format!("{alert}\n")),
         };
 
         let program = Program {

@@ -4,6 +4,7 @@
 
 pub mod alerts;
 pub mod bundle;
+mod chat;
 pub mod destinations;
 mod redact;
 
