@@ -106,7 +106,7 @@ removing() {
 
 removed() {
     # The daemon generates these files from /etc/plinth/disks, to keep udev and multipathd off its backing disks.
-    rm -f /etc/udev/rules.d/61-plinth-disks.rules /etc/multipath/conf.d/plinth.conf
+    rm -f /etc/udev/rules.d/61-plinth-disks.rules /etc/multipath/conf.d/plinth-disks.conf
     ! with_systemd || systemctl daemon-reload
 }
 

@@ -183,7 +183,7 @@ failed_start_is_retried_beyond_the_default_limit() {
 }
 
 purge_stops_retries_and_deletes_generated_files() {
-    local rules=/etc/udev/rules.d/61-plinth-disks.rules blacklist=/etc/multipath/conf.d/plinth.conf
+    local rules=/etc/udev/rules.d/61-plinth-disks.rules blacklist=/etc/multipath/conf.d/plinth-disks.conf
     start_with_missing_address san3
     on san3 "mkdir -p ${rules%/*} ${blacklist%/*} /etc/plinth; touch $rules $blacklist /etc/plinth/disks"
     on san3 apt-get remove -y plinth

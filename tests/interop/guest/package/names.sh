@@ -117,7 +117,7 @@ dpkg --force-depends --no-triggers --unpack $stock/{lvm2,gfs2-utils}_*.deb
 echo "a long secret" | plinth web passwd admin --stdin
 state=/var/lib/plinth
 mkdir -p $state/{cluster,web,kept/1,reservations,witness} /etc/plinth/lvs /etc/cluster /etc/udev/rules.d /etc/multipath/conf.d
-made="$state/cluster/state $state/web/certificate $state/tgtd.0.json /etc/plinth/disks /etc/udev/rules.d/61-plinth-disks.rules /etc/multipath/conf.d/plinth.conf"
+made="$state/cluster/state $state/web/certificate $state/tgtd.0.json /etc/plinth/disks /etc/udev/rules.d/61-plinth-disks.rules /etc/multipath/conf.d/plinth-disks.conf"
 stays="$state/kept/1/data $state/reservations/unit $state/instance-id $state/gate.0.json $state/witness/pair $state/mine.img /etc/plinth/web.crt /etc/cluster/key /etc/mine.conf"
 touch $made $stays
 ln -s /etc/mine.conf /etc/plinth/lvs/
