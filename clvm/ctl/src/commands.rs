@@ -63,7 +63,7 @@ commands! {
     "lvchange", "Change attributes of logical volumes, activate or deactivate them", "VG/LV/Tag ..." 0,
         "contiguous permission readahead setactivationskip zero persistent addtag deltag alloc compression deduplication detachprofile \
          metadataprofile setautoactivation errorwhenfull discards cachemode cachepolicy cachesettings minrecoveryrate maxrecoveryrate \
-         vdosettings writebehind writemostly activate poll monitor resync syncaction rebuild partial ignoreactivationskip activationmode \
+         vdosettings writebehind writemostly activate available poll monitor resync syncaction rebuild partial ignoreactivationskip activationmode \
          ignorelockingfailure sysinit readonly refresh minor major autobackup force ignoremonitoring noudevsync reportformat",
         lv::change::run;
     "lvconvert", "Change the layout of logical volumes, repair them, or merge snapshots",
@@ -79,7 +79,7 @@ commands! {
         "type size extents stripes stripesize mirrors regionsize mirrorlog corelog minrecoveryrate maxrecoveryrate raidintegrity \
          raidintegritymode raidintegrityblocksize snapshot chunksize virtualsize thin thinpool discards errorwhenfull poolmetadatasize \
          poolmetadataspare cache cachemode cachepolicy cachesettings cachemetadataformat cachepool name vdo vdopool compression \
-         deduplication vdosettings cachevol cachedevice cachesize activate autobackup contiguous persistent major setactivationskip \
+         deduplication vdosettings cachevol cachedevice cachesize activate available autobackup contiguous persistent major setactivationskip \
          ignoreactivationskip permission readahead wipesignatures zero addtag alloc setautoactivation ignoremonitoring metadataprofile \
          minor monitor nosync noudevsync reportformat",
         lv::create::run;
@@ -122,7 +122,7 @@ commands! {
     "vgchange", "Change attributes of volume groups, activate or deactivate their volumes", "[VG/Tag ...]" 0,
         "logicalvolume maxphysicalvolumes uuid- physicalextentsize resizeable addtag deltag alloc metadatacopies pvmetadatacopies vgmetadatacopies \
          detachprofile metadataprofile setautoactivation autobackup force poll ignoremonitoring noudevsync reportformat monitor sysinit \
-         ignorelockingfailure activate ignoreactivationskip partial activationmode readonly autoactivation refresh systemid lockstart \
+         ignorelockingfailure activate available ignoreactivationskip partial activationmode readonly autoactivation refresh systemid lockstart \
          lockstop locktype clustered majoritypvs",
         vg::change::run;
     "vgck", "Check the consistency of volume groups", "[VG ...]" 0, "force reportformat updatemetadata", vg::check;

@@ -356,7 +356,12 @@ impl NodeService {
 
         if mount.is_file_system() {
             // The pod's mount may be read-only.
-            file_system::grow(&Mount::at(&request.staging_path)?.unwrap_or(mount))?;
+            let staged = Mount::at(&request.staging_path)?;
+
+            // If the claim itself is read-only, its file system grows when it is next staged for writing.
+            if !staged.as_ref().is_some_and(|staged| staged.is_read_only) {
+                file_system::grow(&staged.unwrap_or(mount))?;
+            }
         }
 
         Ok(Expanded { capacity_bytes, ..Expanded::default() })

@@ -17,8 +17,8 @@ pub struct LvmCommand {
 }
 
 /// Options that all commands have.
-pub const COMMON_OPTIONS: &str = "commandprofile config debug devices devicesfile driverloaded help journal lockopt longhelp nohints nolocking \
-                          profile quiet select test units verbose version yes";
+pub const COMMON_OPTIONS: &str = "commandprofile config debug devices devicesfile driverloaded help ignoreskippedcluster journal lockopt longhelp \
+                          nohints nolocking profile quiet select test units verbose version yes";
 
 impl LvmCommand {
     /// Whether the command has a single form, which is then shown after a syntax error.

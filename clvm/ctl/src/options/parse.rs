@@ -202,7 +202,7 @@ pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Opti
     Some(parsed_args)
 }
 
-/// Returns the option that `--profile` or `--metadatacopies` stands for in this command, or else `key`.
+/// Returns the option that an alias such as `--profile` stands for in this command, or else `key`.
 fn resolve_alias(command: &LvmCommand, key: &'static str, value: &str) -> &'static str {
     match (key, command.name) {
         ("profile", "lvchange" | "lvconvert" | "lvcreate" | "vgchange" | "vgcreate") => "metadataprofile",
@@ -211,6 +211,7 @@ fn resolve_alias(command: &LvmCommand, key: &'static str, value: &str) -> &'stat
         ("metadatacopies", "vgcreate") if value.parse::<u32>().is_ok_and(|copies| copies > 2) => {
             "vgmetadatacopies"
         }
+        ("available", _) => "activate",
         ("profile", _) => "commandprofile",
         _ => key,
     }

@@ -73,6 +73,7 @@ options! {
     "atversion" ' ' Text, Unsupported("settings cannot be filtered this way; name the sections that you want");
     "autoactivation" ' ' Text, Only(&["event"], "the only kind of autoactivation");
     "autobackup" 'A' YesNo, Read("Whether to back up the metadata after the change");
+    "available" ' ' Activation, Read("The same as --activate");
     "background" 'b' NoArgument, Advisory("Return immediately; the node daemon continues the operation");
     "basevgname" 'n' Text, Read("Name of the imported VG; a number is appended if the name is taken");
     "binary" ' ' NoArgument, Read("Show yes/no fields as 1 and 0");
@@ -133,6 +134,7 @@ options! {
     "ignorelocal" ' ' NoArgument, Unsupported("settings cannot be filtered this way; name the sections that you want");
     "ignorelockingfailure" ' ' NoArgument, Ignored("a locking failure is still reported, and nothing is changed");
     "ignoremonitoring" ' ' NoArgument, Ignored("there is no dmeventd; activation/monitoring controls automatic extension");
+    "ignoreskippedcluster" ' ' NoArgument, Ignored("lvm2 ignores it too");
     "ignoreunsupported" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
     "import" 'i' NoArgument, Read("Also import the VG if it is exported");
     "importdevices" ' ' NoArgument, Read("Add the devices to the devices file");

@@ -279,6 +279,8 @@ fn command_lines_of_ansible_ganeti_and_the_resource_agents_are_accepted() {
         "vgchange -aay --sysinit --ignorelockingfailure --poll n --noudevsync",
         "vgchange -aln --partial vg",
         "vgchange --monitor n",
+        "lvchange --autobackup n --available n vg/plain",
+        "vgs --noheadings --ignoreskippedcluster",
         "vgchange --lockstart --lockopt auto",
         "vgreduce --removemissing --mirrorsonly --force vg",
         "vgreduce --force vg %3",

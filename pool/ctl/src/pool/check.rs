@@ -1,13 +1,14 @@
 //! `plinth pool check`.
 
 use std::fs::{DirBuilder, File};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use base::shell_command;
 use pool_catalog::api::Damage;
-use pool_catalog::{ErrorKind, PoolError, PoolResult, names};
+use pool_catalog::{PoolResult, names};
 use pool_client::operations::PoolKind;
 use pool_store::{CheckReport, Salvage};
 use serde::Serialize;
@@ -37,27 +38,39 @@ pub struct CheckArguments {
 struct Images {
     directory: Option<PathBuf>,
     wanted: Vec<String>,
-    paths: Vec<PathBuf>,
-    current: Option<File>,
+    /// The volumes and snapshots that were selected, whether or not their images could be written.
+    selected: Vec<String>,
+    saved: Vec<PathBuf>,
+    /// An image that cannot be written must not keep the others from being saved.
+    failures: Vec<String>,
+    current: Option<(PathBuf, File)>,
     progress: Progress,
 }
 
 impl Images {
-    fn error(&self, error: &std::io::Error) -> PoolError {
-        ErrorKind::Storage.error(format!(
-            "cannot write {}: {error}",
-            self.paths.last().cloned().unwrap_or_default().display()
-        ))
+    fn new(directory: Option<PathBuf>, wanted: Vec<String>, progress: Progress) -> Images {
+        let (selected, saved, failures) = Default::default();
+        Images { directory, wanted, selected, saved, failures, current: None, progress }
     }
 
-    fn finish_image(&mut self) -> PoolResult {
-        self.current.take().map_or(Ok(()), |file| file.sync_all()).map_err(|error| self.error(&error))
+    /// Applies `change` to the current image. If that fails, the image is deleted, so that nobody takes it for a whole volume.
+    fn update_image(&mut self, change: impl FnOnce(&File) -> io::Result<()>) {
+        let Some((path, file)) = self.current.take() else { return };
+        let Err(error) = change(&file) else { return self.current = Some((path, file)) };
+
+        let remains = if std::fs::remove_file(&path).is_ok() { "" } else { "; the file is incomplete" };
+        self.failures.push(format!("cannot write {}: {error}{remains}", path.display()));
+    }
+
+    fn finish_image(&mut self) {
+        self.update_image(File::sync_all);
+        self.saved.extend(self.current.take().map(|(path, _)| path));
     }
 }
 
 impl Salvage for Images {
     fn begin(&mut self, name: &str, size_bytes: Option<u64>) -> PoolResult<bool> {
-        self.finish_image()?;
+        self.finish_image();
         let is_wanted = if self.wanted.is_empty() {
             !name.contains('@')
         } else {
@@ -68,19 +81,19 @@ impl Salvage for Images {
         // The name comes from the disk.
         name.trim_start_matches('_').split('@').try_for_each(|part| names::check("volume", part))?;
         let path = directory.join(format!("{name}.img"));
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-        self.paths.push(path);
+        self.selected.push(name.to_owned());
 
-        let file = file.and_then(|file| file.set_len(size_bytes.unwrap_or(0)).map(|()| file));
-        self.current = Some(file.map_err(|error| self.error(&error))?);
-        Ok(true)
+        match File::options().write(true).create_new(true).mode(0o600).open(&path) {
+            Ok(file) => self.current = Some((path, file)),
+            Err(error) => self.failures.push(format!("cannot create {}: {error}", path.display())),
+        }
+        self.update_image(|file| file.set_len(size_bytes.unwrap_or(0)));
+        Ok(self.current.is_some())
     }
 
     fn write(&mut self, offset: u64, data: &[u8]) -> PoolResult {
-        self.current
-            .as_ref()
-            .map_or(Ok(()), |file| file.write_all_at(data, offset))
-            .map_err(|error| self.error(&error))
+        self.update_image(|file| file.write_all_at(data, offset));
+        Ok(())
     }
 
     fn progress(&mut self, bytes: u64) {
@@ -167,18 +180,16 @@ impl PoolCommands<'_, '_, '_> {
         }
 
         let progress = Progress::bytes(None, self.session.json);
-        let mut images =
-            Images { directory: salvage, wanted: volume, paths: Vec::new(), current: None, progress };
+        let mut images = Images::new(salvage, volume, progress);
         let check = pool.check(&mut images)?;
-        images.finish_image()?;
+        images.finish_image();
         images.progress.done();
 
-        for name in images
-            .wanted
-            .iter()
-            .filter(|name| !images.paths.iter().any(|path| path.file_stem() == Some(name.as_ref())))
+        let missing = images.wanted.iter().filter(|name| !images.selected.contains(name));
+        for problem in
+            missing.map(|name| format!("the pool has no volume or snapshot {name}")).chain(images.failures)
         {
-            self.session.warn(&format!("the pool has no volume or snapshot {name}"));
+            self.session.warn(&problem);
             self.session.exit_code = 1;
         }
         if !check.is_clean() {
@@ -186,6 +197,25 @@ impl PoolCommands<'_, '_, '_> {
         }
 
         self.session
-            .show(&Report { check, unverified, images: images.paths }, |report| describe(&name, report))
+            .show(&Report { check, unverified, images: images.saved }, |report| describe(&name, report))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_that_cannot_be_written_leaves_the_others() {
+        let dir = world::TestDir::new();
+        let mut images = Images::new(Some(dir.path("/")), Vec::new(), Progress::bytes(None, true));
+
+        assert!(!images.begin("archive", Some(u64::MAX)).unwrap());
+        assert!(images.begin("db", Some(4)).unwrap());
+        images.write(0, b"data").unwrap();
+        images.finish_image();
+
+        assert_eq!(std::fs::read(&images.saved[0]).unwrap(), b"data");
+        assert!(images.failures[0].contains("archive.img") && !dir.path("/archive.img").exists());
     }
 }
