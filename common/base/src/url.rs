@@ -9,18 +9,18 @@ pub const MASK: &str = "********";
 /// Masks the password in every URL of `text`: `user:password@`, libiscsi's `user%password@`, and query parameters such as
 /// `target_password=`. The URLs need not be valid, because most messages are about those that are not.
 pub fn without_passwords(text: &str) -> Cow<'_, str> {
-    if !text.contains("://") {
+    if !text.contains(":/") {
         return Cow::Borrowed(text);
     }
 
     let mut masked = String::with_capacity(text.len());
     for word in text.split_inclusive(char::is_whitespace) {
-        let Some((scheme, rest)) = word.split_once("://") else {
+        let Some((scheme, rest)) = split_scheme(word) else {
             masked.push_str(word);
             continue;
         };
 
-        masked.extend([scheme, "://"]);
+        masked.push_str(scheme);
         let location = match password_range(rest) {
             Some(password) => {
                 masked.extend([&rest[..password.start], MASK]);
@@ -32,6 +32,18 @@ pub fn without_passwords(text: &str) -> Cow<'_, str> {
     }
 
     Cow::Owned(masked)
+}
+
+/// The password in a whole argument, which may contain spaces or lack the scheme.
+pub fn password(argument: &str) -> Option<&str> {
+    let rest = split_scheme(argument).map_or(argument, |(_, rest)| rest);
+    Some(&rest[password_range(rest)?]).filter(|password| !password.is_empty())
+}
+
+/// Splits after `://`, or after `:/`, which is what remains of it if the URL was taken for a path.
+fn split_scheme(word: &str) -> Option<(&str, &str)> {
+    let rest = word.split_once(":/")?.1;
+    Some(word.split_at(word.len() - rest.strip_prefix('/').unwrap_or(rest).len()))
 }
 
 /// Locates the password in what follows `://`. It ends at the last `@`, because people do not escape `@` and `/` in passwords.
@@ -75,6 +87,7 @@ mod tests {
                 "cannot reach https://ann:********@san1:8443/api: refused",
             ),
             ("'iscsi://ann%p@ss/w@san1/iqn.2026-01.x:y/1'", "'iscsi://ann%********@san1/iqn.2026-01.x:y/1'"),
+            ("/root/iscsi:/ann%pw@san1: not found", "/root/iscsi:/ann%********@san1: not found"),
             ("nbd://:pw@a and nbd://b:pw@c\n", "nbd://:********@a and nbd://b:********@c\n"),
             (
                 "\"iscsi://san1/t/1?target_user=b&target_password=pw\": bad",
@@ -84,6 +97,13 @@ mod tests {
             assert_eq!(without_passwords(text), expected);
             assert_eq!(without_passwords(expected), expected);
         }
+    }
+
+    #[test]
+    fn password_of_an_argument_may_have_spaces() {
+        assert_eq!(password("iscsi://ann%a b@san1/t/1"), Some("a b"));
+        assert_eq!(password("ann:pw@san1:8443"), Some("pw"));
+        assert_eq!(password("tank/db@monday"), None);
     }
 
     #[test]

@@ -40,9 +40,25 @@ pub fn print(text: fmt::Arguments<'_>) {
     let _ = CheckedStdout.write_fmt(text);
 }
 
+/// Masks the passwords of URLs. Those on the command line are known, so they are masked even if they contain spaces.
+pub fn without_passwords(text: &str) -> String {
+    let arguments = std::env::args_os().filter_map(|argument| argument.into_string().ok());
+
+    arguments.fold(base::url::without_passwords(text).into_owned(), |text, argument| {
+        let value = argument
+            .split_once('=')
+            .filter(|_| argument.starts_with("--"))
+            .map_or(&*argument, |(_, value)| value);
+        match base::url::password(value) {
+            Some(password) => text.replace(&format!("{password}@"), &format!("{}@", base::url::MASK)),
+            None => text,
+        }
+    })
+}
+
 /// Prints to standard error, and masks the passwords of URLs. Write errors are ignored, because they cannot be reported anywhere.
 pub fn print_stderr(text: fmt::Arguments<'_>) {
-    let _ = io::stderr().write_all(base::url::without_passwords(&text.to_string()).as_bytes());
+    let _ = io::stderr().write_all(without_passwords(&text.to_string()).as_bytes());
 }
 
 /// Prints the help that the user asked for, or a usage error.

@@ -99,7 +99,7 @@ impl Terminal<'_> {
     /// Prints to standard error, after flushing standard output. Masks the passwords of URLs.
     pub fn print_stderr(&mut self, text: &str) {
         let _ = self.out.flush();
-        let _ = self.err.write_all(base::url::without_passwords(text).as_bytes());
+        let _ = self.err.write_all(crate::output::without_passwords(text).as_bytes());
     }
 
     /// Prints `value` as indented JSON.

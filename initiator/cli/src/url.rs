@@ -93,6 +93,10 @@ impl FromStr for Url {
             return url_error("the target's name is missing");
         }
 
+        if lun.contains('?') {
+            return url_error("parameters after the LUN are not supported");
+        }
+
         let Ok(lun) = lun.parse() else { return url_error(format!("the LUN {lun:?} is not a number")) };
         let (user, password) = match login.map(|l| l.split_once('%').unwrap_or((l, ""))) {
             Some(("", _)) => return url_error("the user before the @ is missing"),

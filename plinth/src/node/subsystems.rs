@@ -316,6 +316,11 @@ impl Subsystems {
 
         status.add_probe_problems(&health::verdict());
         status.degraded.extend(self.context.state::<diagnostics::alerts::AlertFailures>().list());
+
+        // Problems quote configuration files, and reach alerts and view-only users.
+        for problem in &mut status.degraded {
+            *problem = base::url::without_passwords(problem).into_owned();
+        }
         status
     }
 

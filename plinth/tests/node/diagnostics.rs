@@ -177,6 +177,9 @@ fn errors_do_not_repeat_the_password_of_a_url() {
         "volume list --api http://ann:hunter2@127.0.0.1:1 --json",
         "remote add nbd://ann:hunter2@127.0.0.1:1/a",
         "iscsi info iscsi://ann%hunter2@127.0.0.1:port/iqn.a/1",
+        "iscsi read iscsi://127.0.0.1:1/iqn.a/1?target_password=hunter2",
+        "volume list --api ann:hunter2@127.0.0.1:1",
+        "pool create tank --json --disk iscsi://ann%hunter2@127.0.0.1:1/iqn.a/1",
         "attach --backend iscsi://ann%hunter2@127.0.0.1/iqn.a/1",
     ] {
         let output = rig.try_run(&Vec::from_iter(command.split(' ')));
@@ -184,4 +187,11 @@ fn errors_do_not_repeat_the_password_of_a_url() {
         assert!(!output.status.success(), "{command}");
         assert!(!format!("{output:?}").contains("hunter2"), "{output:?}");
     }
+
+    rig.write(
+        "/etc/tgt/targets.conf",
+        "<target iqn.2001-04.com.example:t>\nbacking-store iscsi://ann%hunter2@a/b/1\n</target>\n",
+    );
+    assert!(!rig.try_run(&["reload"]).status.success());
+    assert!(!format!("{:?}", rig.try_run(&["status"])).contains("hunter2"));
 }

@@ -90,7 +90,7 @@ pub fn run<C: Subcommand>(
 
     let result = result.map_err(|error| {
         let mut error = classify(&error);
-        error.message = base::url::without_passwords(&error.message).into_owned();
+        error.message = tool::output::without_passwords(&error.message);
 
         if json {
             t.print(&format!("{:#}\n", serde_json::json!({ "error": error })));

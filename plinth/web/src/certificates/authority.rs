@@ -151,13 +151,10 @@ impl Authority {
         self.roots.iter().map(|root| root.name.clone()).collect()
     }
 
-    pub fn has_issued(&self, certificate: &ServerCertificate) -> bool {
-        self.roots.iter().any(|root| certificate.roots.first() == Some(&root.name))
-    }
-
     /// Whether the clients of at least one root accept the certificate, and it is not due for renewal.
     pub fn is_usable(&self, certificate: &ServerCertificate, now_s: u64) -> bool {
-        certificate.is_fresh(now_s) && self.has_issued(certificate)
+        certificate.is_fresh(now_s)
+            && self.roots.iter().any(|root| certificate.roots.first() == Some(&root.name))
     }
 
     /// Whether the clients of all roots accept the certificate, and it is not due for renewal.

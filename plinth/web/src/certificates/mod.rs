@@ -40,8 +40,8 @@ struct StoredCertificates {
     /// The cluster with which `authority` was last shared.
     cluster: Option<String>,
     authority: Authority,
-    /// Names that the node gets later have their own certificate, because a client rejects a whole certificate if one name is not
-    /// in the scope of its root.
+    /// Except on a new host, each name has its own certificate, because a client rejects a whole certificate if one of its names
+    /// is not in the scope of the client's root.
     node: Vec<ServerCertificate>,
     /// The self-signed certificates that other nodes present.
     self_signed_by_node: BTreeMap<String, String>,
@@ -62,7 +62,7 @@ impl state::Stored for StoredCertificates {
 }
 
 impl StoredCertificates {
-    /// Returns certificates for all of `names`. Names that share a certificate stay together.
+    /// Returns certificates for all of `names`.
     fn node_certificates(
         &self,
         cache: &StatusCache,
@@ -70,28 +70,25 @@ impl StoredCertificates {
         now_s: u64,
     ) -> Result<Vec<ServerCertificate>> {
         let authority = &self.authority;
-        let mut certificates = Vec::new();
 
         // A new certificate disconnects a browser whose user has accepted the old one, for example while it creates a cluster.
         let is_watched = cache.viewer_presence() == ViewerPresence::Local;
-        for certificate in self.node.iter().filter(|certificate| authority.has_issued(certificate)) {
-            let shared = &names & &certificate.names;
-            names = &names - &shared;
-            if shared.is_empty() {
-                continue;
-            }
-
-            let can_stay = authority.is_current(certificate, now_s)
+        let can_stay = |certificate: &&ServerCertificate| {
+            let is_valid = authority.is_current(certificate, now_s)
                 || is_watched && authority.is_usable(certificate, now_s);
-            certificates.push(if can_stay {
-                certificate.clone()
-            } else {
-                authority.issue(&cache.host, shared, now_s)?
-            });
-        }
+            is_valid && !certificate.names.is_disjoint(&names)
+        };
 
-        if !names.is_empty() {
-            certificates.push(authority.issue(&cache.host, names, now_s)?);
+        let mut certificates: Vec<ServerCertificate> = self.node.iter().filter(can_stay).cloned().collect();
+        names.retain(|name| certificates.iter().all(|certificate| !certificate.names.contains(name)));
+
+        // A new host's root covers all of its names, so one fingerprint is enough for them.
+        let is_new_host = self.node.is_empty() && authority.roots().count() == 1 && !names.is_empty();
+        let groups: Vec<BTreeSet<String>> =
+            if is_new_host { vec![names] } else { names.into_iter().map(|name| [name].into()).collect() };
+
+        for group in groups {
+            certificates.push(authority.issue(&cache.host, group, now_s)?);
         }
         Ok(certificates)
     }

@@ -210,6 +210,7 @@ fn one_authority_covers_later_floating_addresses_a_new_key_and_a_reinstalled_nod
         cluster.configure(index, &FLOATING[..1], 1);
     }
     wait_for_equal_chains(&nodes, FLOATING[0], &standalone[0]);
+    wait_for_value("the other node's address", || chain_at(&nodes[1], NODES[1], &standalone[0]));
     let first = wait_for_equal_chains(&nodes, FLOATING[0], &standalone[1]);
 
     for index in [0, 1] {

@@ -82,8 +82,8 @@ impl Invocation<'_, '_> {
         for (group, failed) in groups.iter().zip(&failed) {
             let Some(failed) = failed else { continue };
             let (location, line) = match step_for_request(group, failed.request) {
-                Some(step) => (location_prefix(step, ": "), step.line.as_str()),
-                None => (String::new(), ""),
+                Some(step) => (location_prefix(step, ": "), step.line_without_password()),
+                None => (String::new(), String::new()),
             };
 
             let text = error_text(failed.code);
@@ -176,7 +176,11 @@ impl Invocation<'_, '_> {
     fn refused(&self, group: &StepGroup, failed: &FailedGroup) -> EarlyExit {
         let reason = format_failure(failed.code, &failed.detail);
         match step_for_request(group, failed.request) {
-            Some(step) => self.failed(&step.line, &format!("{reason}{}", config_location_note(step)), EINVAL),
+            Some(step) => self.failed(
+                &step.line_without_password(),
+                &format!("{reason}{}", config_location_note(step)),
+                EINVAL,
+            ),
             None => EarlyExit::err(reason, EINVAL),
         }
     }

@@ -514,7 +514,7 @@ impl Planner<'_> {
             let Some(request) = &step.request else { continue };
             if let Err(refusal) = control.apply(request, &mut backend).response {
                 let location = step.at.as_ref().map_or(String::new(), |at| format!("{at}: "));
-                bail!("{location}{refusal}\n\t{}", step.line);
+                bail!("{location}{refusal}\n\t{}", step.line_without_password());
             }
         }
 

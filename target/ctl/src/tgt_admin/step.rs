@@ -21,6 +21,14 @@ pub(super) struct PlanStep {
 }
 
 impl PlanStep {
+    /// The line for an error message, which can reach the log and the status.
+    pub fn line_without_password(&self) -> String {
+        match self.line.split_once(" --password=") {
+            Some((start, _)) => format!("{start} --password={}", base::url::MASK),
+            None => self.line.clone(),
+        }
+    }
+
     pub fn comment(text: impl Into<String>) -> Self {
         PlanStep { line: text.into(), request: None, at: None, create: None, is_repeat: false }
     }
