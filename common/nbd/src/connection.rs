@@ -207,7 +207,7 @@ impl ConnectionDriver {
     fn publish(&mut self) {
         let name = &self.shared.name;
         if let Some(reason) = self.client.take_write_loss() {
-            tracing::error!(device = %name, error = %reason, "the NBD server has not flushed acknowledged writes; writes since the last flush may be lost, and flushes fail until \
+            tracing::error!(device = %name, error = %reason, "the NBD server may have lost the writes since the last flush, and flushes fail until \
                  the data is rewritten or the loss is accepted");
             // `WriteLossTracker` learns of a loss through a failed flush.
             let _ = self.shared.loss_tracker.flush(|| Err(reason), || Some(reason));

@@ -26,7 +26,7 @@ pub(crate) struct InDoubtWrites {
 }
 
 /// Returns the data that a change leaves in a sector. Servers zero trimmed ranges.
-fn sector(content: &ChangeContent, at: u64) -> &[u8] {
+pub(crate) fn sector(content: &ChangeContent, at: u64) -> &[u8] {
     content.data(at, at + SECTOR).unwrap_or(&[0; SECTOR as usize])
 }
 

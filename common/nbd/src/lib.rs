@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!   users ══relay══▶ connection (dedicated reactor: socket, timers) ─▶ NbdClient (sans-IO) ─▶ commands, replies
-//!                      ▲ new socket                                      ├─ unflushed: replayed after a disconnect
+//!                      ▲ new socket                                      ├─ unflushed: read back after a disconnect
 //!                      └─ handshake, on a thread that may block          └─ in_doubt: writes that an old connection may still execute
 //! ```
 //!
-//! Invariants: a flush succeeds only if the server that answered it has every previously acknowledged write. If the client cannot
-//! restore those writes, it records the loss in [`block::WriteLossTracker`]. No request waits much longer than
+//! Invariants: a flush succeeds only if the server that answered it has every previously acknowledged write. An acknowledged write
+//! is never sent again, because another client may have overwritten it. If the server may have lost one, the client records the loss
+//! in [`block::WriteLossTracker`]. No request waits much longer than
 //! [`ExportAddress::timeout`].
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

@@ -1,15 +1,17 @@
-//! The writes that the server has acknowledged but not flushed. They are replayed in case the server has restarted.
+//! The writes that the server has acknowledged but not flushed. They are read back after a reconnect, in case the server has lost them.
 //!
-//! Only the newest data of each byte is retained, so that all writes can be replayed concurrently without restoring old data.
+//! Only the newest data of each byte is retained, because that is what the server must have.
 
 use std::collections::BTreeMap;
 
-use crate::change::DataChange;
+use crate::change::{ChangeContent, DataChange};
 
 /// The memory use at which a flush is sent.
 const FLUSH_THRESHOLD_BYTES: u64 = 16 << 20;
 /// The memory use at which new writes wait for that flush.
 const UNFLUSHED_BYTES_MAX: u64 = 48 << 20;
+/// Zeroes need no memory, but they are charged a fraction of their size, so that the time to read them back is bounded too.
+const ZEROES_PER_CHARGED_BYTE: u64 = 32;
 
 #[derive(Default)]
 pub(crate) struct UnflushedWrites {
@@ -40,9 +42,15 @@ impl UnflushedWrites {
         }
 
         if !durable {
-            self.recorded += change.content.cost();
+            let zeroes = if matches!(change.content, ChangeContent::Zeroes { .. }) { end - start } else { 0 };
+            self.recorded += change.content.cost() + zeroes / ZEROES_PER_CHARGED_BYTE;
             self.pieces.insert(start, (change, self.recorded));
         }
+    }
+
+    /// Returns the retained write that contains the byte at `at`.
+    pub fn at(&self, at: u64) -> Option<&DataChange> {
+        self.pieces.get(&self.last_overlapping(at, at + 1)?).map(|(change, _)| change)
     }
 
     fn last_overlapping(&self, start: u64, end: u64) -> Option<u64> {

@@ -48,7 +48,7 @@ impl RemoteErrorReason {
 /// The error for a disk that only one node at a time may write to. It holds the disk's name.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "{0} is an NBD export, which is safe only for one node at a time: after a reconnect, a node would replay writes that another node \
-     has since overwritten"
+    "{0} is an NBD export, which is safe only for one node at a time: a write from one node's broken connection could still \
+     overwrite another node's newer data"
 )]
 pub struct NotShareable(pub(crate) String);

@@ -1,9 +1,10 @@
 //! The NBD client's state machine. It turns block requests into commands and replies into completions, across successive
 //! connections.
 //!
-//! On a new connection, all unflushed writes are replayed and acknowledged before anything else is sent.
+//! On a new connection, all unflushed writes are read back and compared before anything else is sent.
 
 mod replies;
+mod verification;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,7 +26,7 @@ const COMMANDS_MAX: usize = 128;
 const RANGE_BYTES_MAX: u64 = 1 << 20;
 /// Once a send batch has reached this size, no further commands are added to it.
 const SEND_BYTES_MAX: usize = 1 << 20;
-/// How long a write may stay unflushed. An unflushed write may be replayed, and the replay could overwrite another client's write.
+/// How long a write may stay unflushed. It bounds what a power failure of the server can lose.
 const FLUSH_DELAY: Duration = Duration::from_secs(1);
 /// How long in-doubt writes are monitored after a reconnect.
 const IN_DOUBT_WINDOW: Duration = Duration::from_secs(300);
@@ -37,8 +38,8 @@ const READ_BACK_INTERVAL: Duration = Duration::from_secs(10);
 enum CommandOrigin {
     /// The block request with this key in `user_requests`.
     User(usize),
-    /// A replay of a write that the server may have lost.
-    Replay,
+    /// A read of a write that the server may have lost.
+    Verification,
     /// A flush or read that the client issues on its own.
     Internal,
 }
@@ -72,7 +73,7 @@ struct UserRequest {
     needs_flush: bool,
 }
 
-/// A sans-IO NBD client that survives reconnects without losing acknowledged writes.
+/// A sans-IO NBD client that survives reconnects, and notices if they lose acknowledged writes.
 pub struct NbdClient {
     export: Export,
     timeout: Duration,
@@ -83,10 +84,10 @@ pub struct NbdClient {
     next_cookie: u64,
     incoming: PartialReply,
     is_connected: bool,
-    /// The time of the disconnect. It is cleared once all unflushed writes have been replayed.
+    /// The time of the disconnect. It is cleared once all unflushed writes have been verified.
     disconnected_at: Option<Mono>,
-    /// The number of replayed bytes that have no reply yet.
-    replaying_bytes: u64,
+    /// The number of unflushed bytes that have not been read back since the reconnect.
+    unverified_bytes: u64,
     unflushed: UnflushedWrites,
     flush_at: Mono,
     is_flushing: bool,
@@ -110,7 +111,7 @@ impl NbdClient {
             incoming: PartialReply::default(),
             is_connected: true,
             disconnected_at: None,
-            replaying_bytes: 0,
+            unverified_bytes: 0,
             unflushed: UnflushedWrites::default(),
             flush_at: Mono::NEVER,
             is_flushing: false,
@@ -209,9 +210,8 @@ impl NbdClient {
                     (NbdCommand::Write { .. }, None) => batch.put(&vec![0; (end - start) as usize]),
                     _ => {}
                 }
-                if command.origin != CommandOrigin::Replay {
-                    self.in_doubt_writes.on_change_sent(start, end);
-                }
+
+                self.in_doubt_writes.on_change_sent(start, end);
             }
 
             self.sent.insert(self.next_cookie, (command, now));
@@ -227,7 +227,7 @@ impl NbdClient {
 
         let wants_flush =
             self.unflushed.exceeds_flush_threshold() || (now >= self.flush_at && !self.unflushed.is_empty());
-        if wants_flush && !self.is_flushing && self.replaying_bytes == 0 {
+        if wants_flush && !self.is_flushing && self.unverified_bytes == 0 {
             self.is_flushing = true;
             self.flush_at = Mono::NEVER;
             return Some(Command {
@@ -239,9 +239,9 @@ impl NbdClient {
         }
 
         let first = self.queue.front_mut()?;
-        let must_wait = self.replaying_bytes > 0
+        let must_wait = self.unverified_bytes > 0
             || (self.unflushed.is_full() && matches!(first.kind, CommandKind::Change { .. }));
-        if must_wait && first.origin != CommandOrigin::Replay {
+        if must_wait && first.origin != CommandOrigin::Verification {
             return None;
         }
 
@@ -261,7 +261,7 @@ impl NbdClient {
     pub fn on_connection_lost(&mut self, now: Mono) {
         self.is_connected = false;
         self.is_flushing = false;
-        self.replaying_bytes = 0;
+        self.unverified_bytes = 0;
         self.disconnected_at.get_or_insert(now);
         self.incoming = PartialReply::default();
 
@@ -289,14 +289,9 @@ impl NbdClient {
 
         self.expire(now);
         self.is_connected = true;
+        self.start_verification();
 
-        for DataChange { start, end, content } in self.unflushed.all().cloned() {
-            self.replaying_bytes += end - start;
-            let kind = CommandKind::Change { content, fua: false };
-            self.queue.push_front(Command { origin: CommandOrigin::Replay, kind, start, end });
-        }
-
-        self.disconnected_at = self.disconnected_at.filter(|_| self.replaying_bytes > 0);
+        self.disconnected_at = self.disconnected_at.filter(|_| self.unverified_bytes > 0);
         self.flush_at = if self.unflushed.is_empty() { Mono::NEVER } else { now };
         self.next_read_back_at = now + READ_BACK_INTERVAL;
         self.in_doubt_deadline = now + IN_DOUBT_WINDOW;

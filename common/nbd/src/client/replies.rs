@@ -22,7 +22,7 @@ pub(super) struct PartialReply {
     head_len: usize,
     /// The cookie of the read whose data is arriving, and the number of bytes received.
     data: Option<(u64, usize)>,
-    /// A copy of that data, if it must be checked for stale writes.
+    /// A copy of that data, if it must be checked for stale or lost writes.
     copy: Option<Vec<u8>>,
 }
 
@@ -76,8 +76,9 @@ impl NbdClient {
             (ESHUTDOWN, _) => return Err(ClientError::ShuttingDown),
             (0, CommandKind::Read) => {
                 self.incoming.data = Some((cookie, 0));
-                self.incoming.copy =
-                    self.in_doubt_writes.is_monitored(command.start, command.end).then(Vec::new);
+                let is_checked = command.origin == CommandOrigin::Verification
+                    || self.in_doubt_writes.is_monitored(command.start, command.end);
+                self.incoming.copy = is_checked.then(Vec::new);
             }
             (0, _) => self.on_reply(now, cookie, Ok(())),
             _ => self.on_reply(now, cookie, Err(io_error(errno, command.start))),
@@ -94,10 +95,11 @@ impl NbdClient {
     ) -> Result<&'b [u8], ClientError> {
         let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedData)?;
         let start = command.start;
+        let origin = command.origin;
         let len = (command.end - command.start) as usize;
         let (consumed, rest) = bytes.split_at(bytes.len().min(len - received));
 
-        if let CommandOrigin::User(key) = command.origin {
+        if let CommandOrigin::User(key) = origin {
             let request = &mut self.user_requests[key].request;
             scatter(request, (start - request.offset) as usize + received, consumed);
         }
@@ -110,16 +112,16 @@ impl NbdClient {
             Some((cookie, received + consumed.len())).filter(|(_, received)| *received < len);
 
         if self.incoming.data.is_none() {
-            let stale_overwrite = self
-                .incoming
-                .copy
-                .take()
-                .and_then(|copy| self.in_doubt_writes.check_read(start, &copy, cookie));
-            self.on_reply(
-                now,
-                cookie,
-                stale_overwrite.map_or(Ok(()), |at| Err(IoError::at(IoErrorKind::Medium, at))),
-            );
+            let result = match self.incoming.copy.take() {
+                Some(copy) if origin == CommandOrigin::Verification => self.verify(start, &copy),
+                Some(copy) => self
+                    .in_doubt_writes
+                    .check_read(start, &copy, cookie)
+                    .map_or(Ok(()), |at| Err(IoError::at(IoErrorKind::Medium, at))),
+                None => Ok(()),
+            };
+
+            self.on_reply(now, cookie, result);
         }
 
         Ok(rest)
@@ -131,6 +133,7 @@ impl NbdClient {
             (CommandKind::Read, _) if origin == CommandOrigin::Internal => {
                 self.scrub_in_doubt_range(now, end);
             }
+            (CommandKind::Read, Err(e)) if origin == CommandOrigin::Verification => self.record_loss(e),
             (CommandKind::Read, _) => {}
             (CommandKind::Flush(mark), _) => {
                 self.is_flushing &= origin != CommandOrigin::Internal;
@@ -148,11 +151,8 @@ impl NbdClient {
             }
             // If a server implements FUA with a flush, this error may belong to other writes. The server will not report their failure
             // again.
-            (CommandKind::Change { fua, .. }, Err(e)) if fua || origin == CommandOrigin::Replay => {
-                self.record_loss(e);
-            }
+            (CommandKind::Change { fua: true, .. }, Err(e)) => self.record_loss(e),
             (CommandKind::Change { .. }, Err(_)) => {}
-            (CommandKind::Change { .. }, Ok(())) if origin == CommandOrigin::Replay => {}
             (CommandKind::Change { content, fua }, Ok(())) => {
                 self.on_change_completed(now, DataChange { start, end, content }, fua);
             }
@@ -160,9 +160,9 @@ impl NbdClient {
 
         match origin {
             CommandOrigin::User(key) => self.record_result(key, end - start, result),
-            CommandOrigin::Replay => {
-                self.replaying_bytes -= end - start;
-                self.disconnected_at = self.disconnected_at.filter(|_| self.replaying_bytes > 0);
+            CommandOrigin::Verification => {
+                self.unverified_bytes -= end - start;
+                self.disconnected_at = self.disconnected_at.filter(|_| self.unverified_bytes > 0);
             }
             CommandOrigin::Internal => {}
         }
@@ -170,10 +170,12 @@ impl NbdClient {
 
     fn on_change_completed(&mut self, now: Mono, change: DataChange, fua: bool) {
         self.in_doubt_writes.on_change_completed(&change, self.next_cookie);
-        // A trimmed range may keep its old content, so its unflushed writes are retained.
-        if self.export.has(Export::FLUSH) && !matches!(change.content, ChangeContent::Trim) {
-            self.unflushed.record(change, fua);
-            if !fua {
+        if self.export.has(Export::FLUSH) {
+            // A trimmed range may contain anything, so it leaves nothing to verify.
+            let is_settled = fua || matches!(change.content, ChangeContent::Trim);
+            self.unflushed.record(change, is_settled);
+
+            if !is_settled {
                 self.flush_at = self.flush_at.min(now + FLUSH_DELAY);
             }
         }

@@ -7,24 +7,64 @@ mod simulation;
 use std::time::Duration;
 
 use block::{IoErrorKind, Op, Request};
-use plinth_nbd::wire::{NbdCommand, reply};
+use plinth_nbd::wire::{NbdCommand, RequestHeader, reply};
 use plinth_nbd::{Export, ExportAddress, ServerAddress};
 use proptest::prelude::*;
 use simulation::{ALL_FLAGS, SECTORS, TIMEOUT, World};
 
 #[test]
-fn unflushed_writes_are_replayed_first_after_server_restart() {
+fn reconnect_without_a_loss_reports_none() {
     let mut w = World::new(ALL_FLAGS);
     w.write(0, 4, 1, false).unwrap();
     w.write(1, 1, 2, true).unwrap();
     w.write(3, 2, 3, false).unwrap();
-    w.crash();
+    w.run(Request::new(Op::Discard, 4 * 512, 512)).unwrap();
+    w.disconnect();
     w.connect();
-    assert_eq!(w.read(0, 6).unwrap(), [1, 2, 1, 3, 3, 0]);
 
     w.run(Request::flush()).unwrap();
-    assert_eq!(w.durable(0, 6), [1, 2, 1, 3, 3, 0]);
+    assert_eq!(w.durable(0, 6), [1, 2, 1, 3, 0, 0]);
     assert_eq!(w.client.take_write_loss(), None);
+}
+
+#[test]
+fn write_that_the_server_lost_is_reported() {
+    let mut w = World::new(ALL_FLAGS);
+    w.write(2, 1, 1, false).unwrap();
+    w.crash();
+    w.connect();
+    w.serve();
+
+    assert_eq!(w.client.take_write_loss().unwrap().offset, Some(2 * 512));
+}
+
+#[test]
+fn reconnect_keeps_another_clients_write() {
+    let mut w = World::new(ALL_FLAGS);
+    w.write(0, 2, 1, false).unwrap();
+
+    let foreign = RequestHeader { cookie: 0, kind: NbdCommand::Write { fua: true }, offset: 0, len: 512 };
+    w.execute(&(foreign, vec![2; 512]));
+    w.disconnect();
+    w.connect();
+
+    assert_eq!(w.read(0, 2).unwrap(), [2, 1]);
+}
+
+#[test]
+fn unanswered_newer_write_is_not_mistaken_for_a_loss() {
+    let mut w = World::new(ALL_FLAGS);
+    w.write(0, 2, 1, false).unwrap();
+
+    let newer = w.submit(simulation::write(1, 1, 2, false));
+    w.receive_commands();
+    let delivered = w.received.remove(0);
+    w.execute(&delivered);
+    w.disconnect();
+    w.connect();
+    w.serve();
+
+    assert_eq!((w.outcome(newer).unwrap().result, w.client.take_write_loss()), (Ok(()), None));
 }
 
 #[test]
@@ -54,7 +94,7 @@ fn requests_time_out_and_unflushed_writes_are_reported_lost() {
     assert_eq!(w.read(0, 1).unwrap_err().kind, IoErrorKind::TimedOut, "later requests must fail immediately");
 
     w.connect();
-    assert_eq!(w.read(0, 1).unwrap(), [0], "a write must not be replayed after the timeout");
+    assert_eq!(w.read(0, 1).unwrap(), [0], "a write must not be sent again");
 }
 
 #[test]
@@ -191,13 +231,14 @@ fn uris_parse_and_invalid_ones_are_rejected() {
 
 proptest! {
     /// Runs one user against any server feature set, with disconnects at any moment. The disk must match the completed requests,
-    /// and a flush must make them durable.
+    /// and a flush must make them durable, unless a crash has lost writes and the client reports that.
     #[test]
-    fn disconnects_lose_no_data(
+    fn disconnects_lose_no_data_unnoticed(
         flags in prop::sample::select(vec![ALL_FLAGS, Export::FLUSH, Export::FUA, 0]),
         steps in prop::collection::vec((0..6u8, 0..SECTORS - 9, 1..10u64, 0..8usize, any::<bool>()), 1..40),
     ) {
         let (mut w, mut disk) = (World::new(flags), vec![0; SECTORS as usize]);
+        let mut has_crashed = false;
         for (number, (operation, at, len, reply_count, crashes)) in (1..).zip(steps) {
             let range = at as usize..(at + len) as usize;
             let request = w.submit(match operation {
@@ -213,6 +254,16 @@ proptest! {
             }
             w.serve();
             let done = w.outcome(request).unwrap();
+
+            has_crashed |= crashes;
+            if w.client.take_write_loss().is_some() {
+                prop_assert!(has_crashed);
+                w.write(0, SECTORS, 0, true).unwrap();
+                disk.fill(0);
+                has_crashed = false;
+                continue;
+            }
+
             prop_assert_eq!(done.result, Ok(()));
             match operation {
                 0..=3 => disk[range.clone()].fill(if operation == 3 { 0 } else { number }),

@@ -138,9 +138,12 @@ fn disk_is_opened_once_and_closed_with_last_channel() {
 }
 
 #[test]
-fn flush_survives_server_cache_loss() {
+fn flush_fails_after_server_cache_loss_until_the_data_is_rewritten() {
     let server = Server::start(Some(false));
     let user = BlockingDevice::open(remote::open(&server.name).unwrap()).unwrap();
+    user.write(0, &vec![3; BYTES], false).unwrap();
+    assert_eq!(user.flush().unwrap_err().kind, IoErrorKind::Medium);
+
     user.write(0, &vec![3; BYTES], false).unwrap();
     user.flush().unwrap();
 

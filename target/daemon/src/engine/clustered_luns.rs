@@ -80,8 +80,8 @@ impl EngineShared {
         match (parse_cluster_option(spec)?, spec.medium()) {
             (Some((name, true)), Some(path)) if remote::is_name(&path) && path.starts_with("nbd") => {
                 Err(MgmtError::invalid(format!(
-                    "bsopts shared={name}: after a reconnect, this node would resend writes to {path} that another node has since \
-                     overwritten; use cluster={name}"
+                    "bsopts shared={name}: a write from one node's broken connection to {path} could still overwrite another \
+                     node's newer data; use cluster={name}"
                 )))
             }
             (Some((name, true)), Some(path)) if is_file(&path) && !spec.flags.direct => {

@@ -52,7 +52,11 @@ pub fn register(suite: &mut Suite<'_>, args: &Args) {
 
     round.add("nbd_errors_are_reported", || with_nbd(QemuNbd::errors_are_reported));
     round.add("nbd_backs_luns_replicas_and_volumes", || {
-        with_nbd(|nbd, programs| run_stack_steps(nbd, programs))
+        with_nbd(|nbd, programs| {
+            // The steps kill the server, and flushes fail after it has lost a write.
+            nbd.cache_mode = "writethrough";
+            run_stack_steps(nbd, programs)
+        })
     });
 
     let images_and_stack = |ceph: &mut Ceph, programs: &Programs| {

@@ -1,5 +1,5 @@
 //! Runs one qemu-nbd per disk, each accepting one client at a time. The images are qcow2, so a killed server loses unflushed
-//! data.
+//! data, unless it writes through.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,13 @@ pub struct QemuNbd {
     /// Each disk's TCP port and server. Port 0 means a Unix socket in the test's directory.
     servers: BTreeMap<String, (u16, Option<ChildGuard>)>,
     network: Network,
+    /// The value of qemu-nbd's `--cache` option.
+    pub cache_mode: &'static str,
 }
 
 impl QemuNbd {
     pub fn new(network: Network) -> QemuNbd {
-        QemuNbd { servers: BTreeMap::new(), network }
+        QemuNbd { servers: BTreeMap::new(), network, cache_mode: "writeback" }
     }
 
     fn file(&self, disk: &str, kind: &str) -> String {
@@ -47,6 +49,7 @@ impl QemuNbd {
             .network
             .run("qemu-nbd")
             .args(["-t", "-f", "qcow2", "--discard=unmap", "-x", disk])
+            .args(["--cache", self.cache_mode])
             .args(more);
 
         let run = match *port {

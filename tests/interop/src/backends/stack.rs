@@ -263,7 +263,7 @@ impl<'a> StackFixture<'a> {
         self.wait_for_degraded(false)
     }
 
-    /// Writes to unallocated space, because a killed qcow2 server loses unflushed allocations.
+    /// Kills the server while writes are unflushed. It has not lost them, so the flush must succeed.
     pub fn flush_persists_earlier_writes(&mut self) -> Result<()> {
         let source = self.store.network().dir.join("source.raw");
         File::create(&source)?;
