@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use base::Mono;
+
 use crate::{CompletionQueue, FastRead, IoError, IoErrorKind, NotifyReceiver, Pool, Request};
 
 /// A device's size and block sizes.
@@ -96,6 +98,11 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
         for lower in self.lower_devices() {
             lower.accept_loss();
         }
+    }
+    /// Returns the time since which the device has kept every completed write, flushed or not, or has reported its loss. The caller
+    /// opened the device at `opened_at`. Only a replica knows of earlier times, and of the writes that completed on another node.
+    fn intact_since(&self, opened_at: Mono) -> Mono {
+        self.lower_devices().iter().map(|lower| lower.intact_since(opened_at)).max().unwrap_or(opened_at)
     }
     /// Releases the caller's use of the device. If that closes the device, also flushes it and waits at most `timeout` for the flush.
     /// If data could not be written, [`BlockDevice::write_loss`] reports the loss to the next user.

@@ -83,6 +83,8 @@ impl ReplicationEngine {
 
     fn on_state_change(&mut self, key: u32, number: u16, old: ReplicaState, new: ReplicaState) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        resource.track_continuity(self.now, number, &old, &new);
+
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let minor = volume.minor;
         volume.reported_state = new;

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
+use base::Mono;
 use block::{
     BlockDevice, Channel, ChannelContext, CompletionQueue, FastRead, Features, FencedReads, Gate, GateState,
     GatedDevice, Geometry, IoError, IoErrorKind, Op, Request, ResizeWatcher, SharedDiskInfo,
@@ -22,6 +23,8 @@ pub(crate) struct GatedVolume {
     common: Mutex<Option<SharedDiskInfo>>,
     /// Set while an [`ExclusiveWriter`] exists.
     is_claimed: Arc<AtomicBool>,
+    /// See [`crate::continuity`].
+    intact_since: Mutex<Mono>,
 }
 
 impl GatedVolume {
@@ -36,6 +39,7 @@ impl GatedVolume {
             is_guarded: AtomicBool::new(false),
             common: Mutex::default(),
             is_claimed: Arc::default(),
+            intact_since: Mutex::new(Mono::NEVER),
         })
     }
 
@@ -52,6 +56,11 @@ impl GatedVolume {
     pub fn claim(self: &Arc<Self>) -> Option<Arc<dyn BlockDevice>> {
         (!self.is_claimed.swap(true, Ordering::AcqRel))
             .then(|| Arc::new(ExclusiveWriter(Arc::clone(self))) as _)
+    }
+
+    /// Records that the disk may lack writes that completed before `time`.
+    pub fn set_intact_since(&self, time: Mono) {
+        *base::lock(&self.intact_since) = time;
     }
 
     pub fn is_open(&self) -> bool {
@@ -110,6 +119,10 @@ impl BlockDevice for GatedVolume {
 
     fn fence_count(&self) -> u64 {
         self.gate.fence_count()
+    }
+
+    fn intact_since(&self, _: Mono) -> Mono {
+        *base::lock(&self.intact_since)
     }
 
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {

@@ -57,6 +57,7 @@ mod bulk_reads;
 pub mod cluster;
 mod config_journal;
 mod connection;
+mod continuity;
 mod disconnect_cause;
 mod disk_watch;
 mod divergence;

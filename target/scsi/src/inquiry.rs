@@ -11,7 +11,7 @@ use crate::logical_unit::LogicalUnitState;
 use crate::opcodes::{CommandEntry, INQUIRY_LIKE, MediumAccess};
 use crate::sense::{Asc, CommandError, Sense};
 use crate::task::{CommandContext, HandlerOutcome};
-use crate::{LogicalUnit, LuKind, TargetPort};
+use crate::{LogicalUnit, LuKind, TargetPort, continuity};
 
 /// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[CommandEntry {
@@ -36,6 +36,10 @@ fn inquiry(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError
 
     let allocation_len = u32::from(be16(cdb, 3));
     let unit = call.unit();
+    if let Some(source) = unit.continuity.get().filter(|_| page == continuity::PAGE) {
+        return Ok(HandlerOutcome::Data { bytes: continuity::page(&**source, call.cx.now), allocation_len });
+    }
+
     let mut state = unit.lock();
 
     let bytes = if evpd {
@@ -130,7 +134,12 @@ fn build_vpd_page(
     b.u16(0);
 
     match page {
-        0x00 => b.bytes(pages(unit.kind)),
+        0x00 => {
+            b.bytes(pages(unit.kind));
+            if unit.continuity.get().is_some() {
+                b.u8(continuity::PAGE);
+            }
+        }
         0x80 => b.ascii(&state.config.serial, state.config.serial.len().max(4)),
         0x83 => designators(state, port, &mut b),
         0x86 => extended(unit, &mut b),

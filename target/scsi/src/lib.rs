@@ -19,6 +19,7 @@ mod cdb;
 pub mod cluster;
 mod commands;
 mod config;
+mod continuity;
 mod copy;
 mod diagnostics;
 mod fast_path;
@@ -50,6 +51,7 @@ pub mod reservation;
 
 pub use api::*;
 pub use config::{ConfigError, IDENTITY_MAX, LuChange, LuConfig, LuKind, ModePage};
+pub use continuity::ContinuitySource;
 pub use fast_path::{FAST_PATH_BYTES_MAX, blocks_of};
 pub use lifecycle::ResetKind;
 pub use logical_unit::LogicalUnit;

@@ -20,7 +20,7 @@ use crate::range_lock::RangeLock;
 use crate::reservation::shared_disk::SharedDiskState;
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::unit_attention::UnitAttentionQueue;
-use crate::{InitiatorPort, LuChange, LuConfig, LuKind, NexusId};
+use crate::{ContinuitySource, InitiatorPort, LuChange, LuConfig, LuKind, NexusId};
 
 /// A logical unit, shared by all threads.
 #[derive(Debug)]
@@ -39,6 +39,8 @@ pub struct LogicalUnit {
     pub(crate) failures: FlushErrorCount,
     /// Set if the cluster persists the LUN's state.
     pub(crate) cluster_link: OnceLock<ClusterLink>,
+    /// Set if the LUN has a cache continuity page.
+    pub(crate) continuity: OnceLock<Box<dyn ContinuitySource>>,
     pub(crate) state: Mutex<LogicalUnitState>,
 }
 
@@ -195,6 +197,7 @@ impl LogicalUnit {
             ranges,
             failures: FlushErrorCount::default(),
             cluster_link: OnceLock::new(),
+            continuity: OnceLock::new(),
             state: Mutex::new(LogicalUnitState {
                 defaults: config.clone(),
                 config,

@@ -196,6 +196,7 @@ impl EngineBackend {
     pub fn reopen(&self, name: &str) {
         self.sync_with_device(name);
         for unit in self.luns_backed_by(name) {
+            unit.restart_continuity();
             self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
             unit.lu.device_reopened();
         }
@@ -347,6 +348,7 @@ impl EngineBackend {
             self.watch_size(unit, &**device);
         }
 
+        unit.restart_continuity();
         set(device);
 
         // The LUN is still offline. Fail the commands that a rate limit has delayed in the meantime, because they were not meant
@@ -422,6 +424,7 @@ impl Backend for EngineBackend {
             is_service: spec.is_service,
             is_pool_volume: spec.is_pool_volume,
             taken_over_until: 0.into(),
+            opened_at: reactor::clock::now().as_nanos().into(),
         };
 
         self.shared.attach_to_cluster(&unit, configured)?;
@@ -436,7 +439,12 @@ impl Backend for EngineBackend {
         }
 
         let handle = unit.handle;
-        self.shared.add_unit(Arc::new(unit));
+        let unit = Arc::new(unit);
+        if spec.device_type == DeviceType::Disk {
+            unit.report_continuity();
+        }
+
+        self.shared.add_unit(unit);
         Ok(handle)
     }
 

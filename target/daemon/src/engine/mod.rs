@@ -23,6 +23,7 @@ mod backend;
 mod balance;
 mod clustered_luns;
 mod connections;
+mod continuity;
 mod convert;
 mod counters;
 mod directory;

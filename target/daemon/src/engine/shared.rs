@@ -48,6 +48,8 @@ pub(crate) struct BackedUnit {
     pub is_pool_volume: bool,
     /// Until this time, in nanoseconds, the device is considered taken over by another node.
     pub taken_over_until: AtomicU64,
+    /// When the device was last opened, in nanoseconds.
+    pub opened_at: AtomicU64,
 }
 
 impl BackedUnit {

@@ -268,6 +268,15 @@ impl Client {
         self.start(&read_write_cdb(0x28, block, blocks), true, blocks * BLOCK, &[])
     }
 
+    /// Reads a page of vital product data.
+    pub fn vpd_page(&mut self, page: u8) -> io::Result<Vec<u8>> {
+        let mut cdb = [0; 16];
+        cdb[..5].copy_from_slice(&[0x12, 1, page, 0, 255]);
+
+        self.start(&cdb, true, 255, &[])?;
+        self.data()
+    }
+
     /// Waits until the first byte of a response has arrived.
     pub fn wait_for_input(&self) -> io::Result<()> {
         self.stream.peek(&mut [0]).map(drop)

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod client;
+mod continuity;
 mod initiator_access;
 mod late_writes;
 mod lun_changes;
