@@ -57,7 +57,7 @@ pub struct ConnectParams {
     pub connections: u16,
     /// The session's timeouts and limits.
     pub limits: SessionLimits,
-    /// Whether other initiators write to the same LUNs (`initiator_disk::DiskConfig::shared`).
+    /// `node.plinth.shared`. Only releases up to 0.4 use it: without it, they send completed writes again.
     pub shared: bool,
 }
 

@@ -92,6 +92,8 @@ pub struct UnitInfo {
     pub fua: bool,
     /// This path's access state and target port group, or `None` if the LUN does not support ALUA.
     pub access: Option<(PathAccessState, u16)>,
+    /// The target's wall clock, if the LUN has a cache continuity page ([`initiator_scsi::vpd::CacheContinuity`]).
+    pub continuity_clock: Option<Duration>,
 }
 
 impl UnitInfo {
@@ -129,19 +131,11 @@ pub struct DiskConfig {
     pub command: Duration,
     /// The maximum number of commands in flight per path (`node.session.queue_depth`).
     pub queue_depth: u32,
-    /// Whether other initiators write to the same LUN. If so, unflushed writes are never replayed. Instead, the next flush fails
-    /// if they may have been lost.
-    pub shared: bool,
 }
 
 impl Default for DiskConfig {
     fn default() -> Self {
-        DiskConfig {
-            selector: PathSelector::default(),
-            command: Duration::from_secs(30),
-            queue_depth: 32,
-            shared: false,
-        }
+        DiskConfig { selector: PathSelector::default(), command: Duration::from_secs(30), queue_depth: 32 }
     }
 }
 
@@ -184,6 +178,8 @@ pub enum DiskAction {
     },
     /// The LUN's size or features have changed.
     Changed,
+    /// Completed writes may have been lost, so the next flush fails.
+    WritesLost,
     /// Rescan this path's session, because the LUN reported that the target's LUN list has changed (REPORTED LUNS DATA HAS
     /// CHANGED).
     Rescan(PathId),

@@ -15,7 +15,7 @@ use base::Mono;
 use block::{Features, Geometry};
 use initiator_scsi::cdb::{self, Cdb};
 use initiator_scsi::parameter_data::{self, Capacity, Inquiry, ModeParameters};
-use initiator_scsi::vpd::{self, BlockLimits, Identification, Provisioning};
+use initiator_scsi::vpd::{self, BlockLimits, CacheContinuity, Identification, Provisioning};
 use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status};
 
 use crate::{DiskContext, PathAccessState, UnitInfo};
@@ -43,6 +43,7 @@ enum ProbeStep {
     Limits,
     Characteristics,
     Provisioning,
+    Continuity,
     Map,
     Groups,
     Finished,
@@ -79,7 +80,7 @@ enum GeometryError {
 /// The unit attentions that a probe received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProbeAttentions {
-    /// Power on or reset (29h).
+    /// Power on or reset (29h), or a deferred error.
     pub(crate) reset: bool,
     /// The target's LUN list has changed (3F/0E).
     pub(crate) luns: bool,
@@ -105,6 +106,7 @@ pub(crate) struct LunProbe {
     limits: BlockLimits,
     rotational: bool,
     provisioning: Provisioning,
+    continuity: Option<CacheContinuity>,
     maps: bool,
     access: Option<PathAccessState>,
 }
@@ -130,6 +132,7 @@ impl LunProbe {
             limits: BlockLimits::default(),
             rotational: false,
             provisioning: Provisioning::default(),
+            continuity: None,
             maps: false,
             access: None,
         }
@@ -194,6 +197,9 @@ impl LunProbe {
             ProbeStep::Limits => (cdb::inquiry(Some(0xb0), 64), 64),
             ProbeStep::Characteristics => (cdb::inquiry(Some(0xb1), 64), 64),
             ProbeStep::Provisioning => (cdb::inquiry(Some(0xb2), 64), 64),
+            ProbeStep::Continuity => {
+                (cdb::inquiry(Some(vpd::CONTINUITY_PAGE), vpd::CONTINUITY_BYTES), vpd::CONTINUITY_BYTES)
+            }
             ProbeStep::Map => (cdb::get_lba_status(0, 24), 24),
             ProbeStep::Groups => (cdb::report_target_port_groups(u32::from(PAGE_MAX)), PAGE_MAX),
         }
@@ -235,6 +241,9 @@ impl LunProbe {
     }
 
     fn on_check_condition(&mut self, cx: &DiskContext<'_>, sense: Sense, data: &[u8]) {
+        // A deferred error is reported only once, and may concern a completed write.
+        self.attentions.reset |= sense.deferred;
+
         match sense.key {
             SenseKey::RecoveredError | SenseKey::NoSense if !sense.deferred => self.on_good_status(data),
             SenseKey::UnitAttention => {
@@ -319,6 +328,7 @@ impl LunProbe {
             ProbeStep::Limits => self.limits = vpd::block_limits(b),
             ProbeStep::Characteristics => self.rotational = vpd::rotational(b),
             ProbeStep::Provisioning => self.provisioning = vpd::provisioning(b),
+            ProbeStep::Continuity => self.continuity = vpd::cache_continuity(b),
             ProbeStep::Map => self.maps = !parameter_data::block_statuses(b).is_empty(),
             ProbeStep::Groups => {
                 let groups = parameter_data::port_groups(b);
@@ -353,6 +363,7 @@ impl LunProbe {
             (ProbeStep::Limits, has(0xb0)),
             (ProbeStep::Characteristics, has(0xb1)),
             (ProbeStep::Provisioning, has(0xb2)),
+            (ProbeStep::Continuity, has(vpd::CONTINUITY_PAGE)),
             (ProbeStep::Map, provisioned),
             (ProbeStep::Groups, self.inquiry.port_groups && self.identification.port_group.is_some()),
         ];
@@ -423,6 +434,7 @@ impl LunProbe {
             write_same_unmaps: write_same_unmaps && zeroes,
             fua: self.modes.fua,
             access: self.access.zip(self.identification.port_group),
+            continuity_clock: self.continuity.map(|continuity| continuity.clock),
         })
     }
 

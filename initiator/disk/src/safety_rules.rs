@@ -11,8 +11,6 @@ pub(crate) enum SafetyRule {
     WaitForStaleWrites,
     /// Stale writes are still tracked after their session has recovered, because a login may not terminate them.
     OutliveLogins,
-    /// Newer writes wait for older writes that are being replayed.
-    WaitForReplays,
     /// Acknowledged writes are retained until a flush covers them.
     RetainWrites,
     /// While older writes are retained, durable writes are retained too.
@@ -27,29 +25,26 @@ pub(crate) enum SafetyRule {
     LossByPath,
     /// A failed flush counts as a cache loss.
     LossByFlushError,
-    /// A replay waits for the commands that were in flight when the loss was detected.
+    /// A verification waits for the commands that were in flight when the loss was detected.
     Drain,
-    /// Only the newest version of each block is replayed.
+    /// Only the newest version of each block is compared.
     NewestOnly,
     /// The result of a flush that was sent before a loss is discarded.
     DropStaleFlush,
-    /// The result of a read that was sent before a loss is discarded.
-    DropStaleRead,
     /// A successful flush takes effect only after all flushes sent before it have completed.
     FlushInOrder,
     /// On a LUN without FUA support, a FUA write is a write followed by a flush.
     SyncForFua,
-    /// If possibly lost writes are not replayed, the next flush fails.
+    /// If writes may have been lost, the next flush fails.
     FailInDoubt,
 }
 
 #[cfg(test)]
 impl SafetyRule {
-    pub(crate) const ALL: [SafetyRule; 18] = [
+    pub(crate) const ALL: [SafetyRule; 16] = [
         SafetyRule::OrderWrites,
         SafetyRule::WaitForStaleWrites,
         SafetyRule::OutliveLogins,
-        SafetyRule::WaitForReplays,
         SafetyRule::RetainWrites,
         SafetyRule::RetainDurable,
         SafetyRule::CoverAcknowledged,
@@ -59,7 +54,6 @@ impl SafetyRule {
         SafetyRule::Drain,
         SafetyRule::NewestOnly,
         SafetyRule::DropStaleFlush,
-        SafetyRule::DropStaleRead,
         SafetyRule::FlushInOrder,
         SafetyRule::SyncForFua,
         SafetyRule::FailInDoubt,

@@ -131,7 +131,7 @@ impl LunScan {
     /// Takes the LUN field of the LUN that reported a power-on or reset. Call it after every [`LunScan::completed`].
     ///
     /// A LUN reports a reset only once. A disk that uses the LUN in this session must be notified
-    /// ([`crate::Disk::on_lun_reset`]) before it receives another completion, or a flush could succeed without a replay.
+    /// ([`crate::Disk::on_lun_reset`]) before it receives another completion, or a flush could succeed without a verification.
     pub fn take_reset(&mut self) -> Option<u64> {
         self.reset_lun.take()
     }

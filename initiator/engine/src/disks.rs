@@ -204,6 +204,14 @@ impl InitiatorEngine {
                     entry.device.update(info.geometry, info.features);
                 }
             }
+            DiskAction::WritesLost => {
+                if let Some(entry) = self.disks.get(key as usize) {
+                    tracing::error!(
+                        device = %entry.device.name(),
+                        "the target may have lost unflushed writes; the next flush fails"
+                    );
+                }
+            }
             DiskAction::Rescan(path) => {
                 if let Some(session) = self.paths.get(path.0 as usize).map(|p| p.session) {
                     self.scan(session, None);
@@ -437,11 +445,7 @@ impl InitiatorEngine {
         let device = self.register(by_id.as_deref(), alias, sid, info);
         let name = device.name().to_owned();
 
-        let config = DiskConfig {
-            queue_depth: connect.limits.queue_depth.max(1),
-            shared: connect.shared,
-            ..DiskConfig::default()
-        };
+        let config = DiskConfig { queue_depth: connect.limits.queue_depth.max(1), ..DiskConfig::default() };
 
         let vacant = self.disks.vacant_key() as u32;
         let channel = LocalChannel::open(&device, vacant, &self.inbox, &self.ring);

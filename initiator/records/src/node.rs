@@ -106,7 +106,7 @@ pub struct ConnectionSettings {
 pub struct PlinthSettings {
     /// Whether the session's disks are attached as block devices at login.
     pub attach: Switch,
-    /// Whether other initiators write to the same LUNs.
+    /// Whether other initiators write to the same LUNs. Since release 0.5, every LUN is treated that way.
     pub shared: Switch,
     /// What sends the session's commands.
     pub data_path: DataPath,

@@ -1,6 +1,8 @@
 //! Parsers for vital product data pages (SPC-4 7.8, SBC-3 6.6). A field beyond the end of a page reads as zero, because arrays
 //! that implement older standards send shorter pages.
 
+use std::time::Duration;
+
 use crate::big_endian::{be16, be32, be64, length_prefixed, text, u8_at};
 
 /// Returns the parameter data of page `code`, or `None` if `b` is another page. Some devices return a page that was not requested.
@@ -19,6 +21,28 @@ pub fn supported_pages(b: &[u8]) -> Vec<u8> {
 /// The unit serial number (80h), without its padding.
 pub fn serial(b: &[u8]) -> String {
     page(b, 0x80).map(text).unwrap_or_default()
+}
+
+/// The code of Plinth's vendor-specific cache continuity page.
+pub const CONTINUITY_PAGE: u8 = 0xe7;
+/// The allocation length for that page.
+pub const CONTINUITY_BYTES: u16 = 64;
+
+/// A Plinth target's statement that a LUN has lost no completed write, flushed or not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheContinuity {
+    /// The target's wall clock, since 1970.
+    pub clock: Duration,
+    /// The LUN has lost no write that was sent within this time before the reply.
+    pub intact_for: Duration,
+}
+
+/// Parses the cache continuity page. Returns `None` for another vendor's page with the same code, or for an unknown version.
+pub fn cache_continuity(b: &[u8]) -> Option<CacheContinuity> {
+    let fields = page(b, CONTINUITY_PAGE)?.strip_prefix(b"PLINTH\0\x01")?;
+    let micros = |at| be64(fields, at).map(Duration::from_micros);
+
+    Some(CacheContinuity { clock: micros(0)?, intact_for: micros(8)? })
 }
 
 /// The identification page (83h).
@@ -194,6 +218,21 @@ mod tests {
         assert_eq!(name(&[(1, 0x93, &[0x51; 8]), (3, 0xa8, b"iqn.2026-01.test:t\0")]), "");
         assert_eq!(name_by_serial("VENDOR", "MODEL A", "12 34"), "SVENDOR_MODEL_A_12_34");
         assert_eq!(name_by_serial("VENDOR", "MODEL A", ""), "");
+    }
+
+    #[test]
+    fn continuity_page_needs_its_signature_version_and_all_fields() {
+        let page = |signature: &[u8]| {
+            [&[0, CONTINUITY_PAGE, 0, 24], signature, &7u64.to_be_bytes(), &5u64.to_be_bytes()].concat()
+        };
+        let valid = page(b"PLINTH\0\x01");
+        let expected =
+            CacheContinuity { clock: Duration::from_micros(7), intact_for: Duration::from_micros(5) };
+
+        assert_eq!(cache_continuity(&valid), Some(expected));
+        assert_eq!(cache_continuity(&valid[..27]), None);
+        assert_eq!(cache_continuity(&page(b"PLINTH\0\x02")), None);
+        assert_eq!(cache_continuity(&page(b"VENDOR\0\x01")), None);
     }
 
     #[test]

@@ -232,7 +232,6 @@ chmod +x {RC_LOCAL}
 const LOGIN_SCRIPT: &str = "cman_tool join -w -q -t 120
 iscsiadm -m discovery -t st -p @SAN1@
 iscsiadm -m node -p @SAN1@ -o update -n node.startup -v automatic
-iscsiadm -m node -p @SAN1@ -o update -n node.plinth.shared -v Yes
 iscsiadm -m node -p @SAN1@ -o update -n node.plinth.attach -v No
 iscsiadm -m node -p @SAN1@ --login";
 

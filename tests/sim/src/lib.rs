@@ -1,7 +1,7 @@
 //! The deterministic simulator. It runs the real state machines on one thread, with a virtual clock, network and disks, all
 //! driven by one seed.
 //!
-//! There are five kinds of simulation. The first has real targets and a checking initiator:
+//! There are six kinds of simulation. The first has real targets and a checking initiator:
 //!
 //! ```text
 //!   Initiator ─┐                                        ┌─ SessionMachine ── scsi Task ── LogicalUnit
@@ -12,7 +12,8 @@
 //!
 //! The second puts a real initiator host in front of the targets, with sessions, disks, multiple paths and block requests
 //! ([`san`]). The third is a cluster whose nodes agree on membership and fence failed nodes ([`cluster`]). The fourth has the
-//! directors of a load balancer ([`lvs`]). The fifth has a storage pool and its operator ([`pool`]).
+//! directors of a load balancer ([`lvs`]). The fifth has a storage pool and its operator ([`pool`]). The sixth has two hosts on one
+//! LUN ([`two_hosts`]).
 //!
 //! | module | contents |
 //! |---|---|
@@ -23,6 +24,7 @@
 //! | [`checker`] | the record of initiators' commands, and the checks of their results |
 //! | [`single_target`] | initiators and one target: load, faults and scenarios |
 //! | [`san`] | the same for a host and its targets |
+//! | [`two_hosts`] | two hosts that write to one LUN |
 //! | [`cluster`] | cluster nodes: network, storage, power and invariants |
 //! | [`lvs`] | directors that share an address and their connections; supports mutations |
 //! | [`pool`] | a pool on several disks, and what an operator does to them; supports mutations |
@@ -47,7 +49,7 @@
 //!
 //! - A request completes exactly once, with its buffers.
 //! - Data covered by a flush or a FUA write is on stable storage, despite any loss of paths, sessions or power.
-//! - Old data never reappears after newer data was acknowledged.
+//! - Old data reappears only after a power loss, which the next flush then reports.
 //! - An error occurs only after all paths have been down for the replacement timeout, and then promptly. Service resumes
 //!   afterwards.
 
@@ -64,6 +66,7 @@ pub mod shrink;
 pub mod single_target;
 pub mod target;
 pub mod target_node;
+pub mod two_hosts;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]

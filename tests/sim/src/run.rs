@@ -4,7 +4,7 @@ use world::catch_panic;
 
 use crate::Failure;
 use crate::cluster::Schedule;
-use crate::{cluster, host, lvs, pool, san, single_target, target};
+use crate::{cluster, host, lvs, pool, san, single_target, target, two_hosts};
 
 /// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,6 +43,8 @@ pub enum AnyScenario {
     Target(&'static single_target::Scenario),
     /// A host and its targets ([`san::SanSim`]).
     Host(&'static san::Scenario),
+    /// Two hosts on one LUN ([`two_hosts::TwoHostsSim`]).
+    TwoHosts,
     /// A cluster of nodes ([`cluster::ClusterSim`]).
     Cluster(&'static cluster::Scenario),
     /// Directors of a load balancer ([`lvs::LvsSim`]).
@@ -56,10 +58,11 @@ impl AnyScenario {
     pub fn all() -> impl Iterator<Item = AnyScenario> {
         let targets = single_target::ALL.iter().map(AnyScenario::Target);
         let clusters = cluster::ALL.iter().map(AnyScenario::Cluster);
-        targets
-            .chain(san::ALL.iter().map(AnyScenario::Host))
-            .chain(clusters)
-            .chain([AnyScenario::Lvs, AnyScenario::Pool])
+        targets.chain(san::ALL.iter().map(AnyScenario::Host)).chain(clusters).chain([
+            AnyScenario::TwoHosts,
+            AnyScenario::Lvs,
+            AnyScenario::Pool,
+        ])
     }
 
     /// The scenario of this name.
@@ -73,6 +76,7 @@ impl AnyScenario {
             AnyScenario::Target(s) => s.name,
             AnyScenario::Host(s) => s.name,
             AnyScenario::Cluster(s) => s.name,
+            AnyScenario::TwoHosts => two_hosts::NAME,
             AnyScenario::Lvs => lvs::NAME,
             AnyScenario::Pool => pool::NAME,
         }
@@ -88,7 +92,7 @@ impl AnyScenario {
             AnyScenario::Cluster(s) if s.replica => 1,
             AnyScenario::Cluster(s) if *s.nodes == [16] => 100,
             AnyScenario::Cluster(s) if s.nodes.contains(&16) => 10,
-            AnyScenario::Host(_) | AnyScenario::Cluster(_) => 4,
+            AnyScenario::Host(_) | AnyScenario::TwoHosts | AnyScenario::Cluster(_) => 4,
         };
         seeds.div_ceil(one_in)
     }
@@ -99,6 +103,7 @@ impl AnyScenario {
             AnyScenario::Target(s) => s.description,
             AnyScenario::Host(s) => s.description,
             AnyScenario::Cluster(s) => s.description,
+            AnyScenario::TwoHosts => two_hosts::DESCRIPTION,
             AnyScenario::Lvs => lvs::DESCRIPTION,
             AnyScenario::Pool => pool::DESCRIPTION,
         }
@@ -172,6 +177,7 @@ fn run_scenario(
             let mutation = bug.and_then(|w| if let AnyMutation::Host(m) = w { Some(m) } else { None });
             san::SanSim::new(s, seed, mutation, verbose).map_err(setup_failed)?.run()
         }
+        AnyScenario::TwoHosts => two_hosts::TwoHostsSim::new(seed, bug, verbose).map_err(setup_failed)?.run(),
         AnyScenario::Cluster(s) => {
             let mutation = bug.and_then(|w| if let AnyMutation::Cluster(m) = w { Some(m) } else { None });
             cluster::ClusterSim::new(s, seed, mutation, schedule, verbose).run()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::Mono;
 use world::disk::InFlightPolicy;
 
-use crate::target::{Target, TargetConfig};
+use crate::target::{Mutation, Target, TargetConfig};
 use crate::{Failure, fail};
 use world::streams::StreamNetwork;
 use world::{FaultDevice, Trace};
@@ -22,6 +22,8 @@ pub struct TargetNode {
     target: Option<Target>,
     /// When the node restarts, and the state that its own disk has persisted.
     pending_restart: Option<(Mono, Vec<Vec<u8>>)>,
+    /// Whether the next start stands for a peer that takes over with all completed writes, and knows that.
+    is_failing_over: bool,
     seed: u64,
     starts: u64,
 }
@@ -35,7 +37,15 @@ impl TargetNode {
         seed: u64,
     ) -> Result<TargetNode, Failure> {
         let target = Some(Target::start(now, &config, &disks, &[], seed)?);
-        Ok(TargetNode { disks, config, target, pending_restart: None, seed, starts: 1 })
+        Ok(TargetNode {
+            disks,
+            config,
+            target,
+            pending_restart: None,
+            is_failing_over: false,
+            seed,
+            starts: 1,
+        })
     }
 
     /// Returns the target, if it is running.
@@ -107,6 +117,12 @@ impl TargetNode {
         }
     }
 
+    /// Fails the target over to a node with a current replica, which takes `downtime`.
+    pub fn fail_over(&mut self, now: Mono, downtime: Duration, trace: &mut Trace) {
+        self.is_failing_over |= self.is_running();
+        self.crash(now, false, downtime, trace);
+    }
+
     /// Restarts the node if that is due, or now if `immediately` is set.
     pub fn restart(&mut self, now: Mono, immediately: bool, trace: &mut Trace) -> Result<bool, Failure> {
         let Some((_, persisted)) = self.pending_restart.take_if(|r| r.0 <= now || immediately) else {
@@ -115,6 +131,12 @@ impl TargetNode {
 
         self.starts += 1;
         trace.record(now, "start", &[self.starts]);
+
+        if !std::mem::take(&mut self.is_failing_over)
+            && self.config.mutation != Some(Mutation::ClaimContinuity)
+        {
+            self.config.intact_since = now;
+        }
 
         let seed = self.seed ^ self.starts << 48;
         self.target = Some(Target::start(now, &self.config, &self.disks, &persisted, seed)?);

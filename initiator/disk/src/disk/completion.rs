@@ -10,7 +10,7 @@ use super::disposition::{Disposition, evaluate_outcome};
 use super::job::{CommandKind, JobOrigin};
 use super::path::{DiskPath, PathState, ProbeNeeded};
 use super::path_events::{LOST_COMMAND_DELAY, PROBE_TOKEN_BIT};
-use super::replay::RecoveryPhase;
+use super::retained_writes::WriteId;
 use super::stale_writes::StaleWrite;
 use super::{Disk, NOT_READY_TIMEOUT};
 use crate::safety_rules::{SafetyRule, is_enforced};
@@ -52,7 +52,7 @@ impl Disk {
         if !std::mem::take(&mut job.aborted) {
             self.commands_in_flight -= 1;
         } else if disposition == Disposition::Done {
-            // The command was executed before the reset and the replay, so it must be repeated.
+            // The command was executed before the reset and the verification, so it must be repeated.
             disposition = Disposition::Attention(0);
         }
 
@@ -69,12 +69,16 @@ impl Disk {
             job.record_lba_status(&completed.received(), u64::from(block));
         }
 
+        let is_continuity_page =
+            disposition == Disposition::Done && job.command_kind == CommandKind::Continuity;
         let reserved = std::mem::take(&mut job.reserved);
         let failed_flush = (job.command_kind == CommandKind::Sync && disposition != Disposition::Done)
             .then_some(job.send_sequence);
         self.retained.release(reserved);
 
-        if disposition == Disposition::Done {
+        if is_continuity_page {
+            self.on_continuity_page(cx.now, key, &completed.received());
+        } else if disposition == Disposition::Done {
             self.retain_write(cx, key, &completed.bufs);
         }
 
@@ -92,18 +96,12 @@ impl Disk {
     fn retain_write(&mut self, cx: &DiskContext<'_>, key: usize, bufs: &Bufs) {
         let job = &self.jobs[key];
 
-        // While older writes are retained, a durable write must be retained too. Otherwise, replaying the older writes would overwrite
-        // it.
+        // While older writes are retained, a durable write must be retained too. Otherwise, it would look like the loss of
+        // an older one.
         let volatile =
             self.info.features.volatile_cache && job.command_kind != CommandKind::Write { fua: true };
-        let must_retain = match job.request.op {
-            Op::Write { .. } | Op::WriteZeroes { .. } => true,
-            // Only a shared LUN retains discards, because its retained writes are read back and compared instead of replayed.
-            Op::Discard => self.config.shared,
-            _ => false,
-        };
 
-        if !must_retain
+        if job.number == 0
             || job.origin != JobOrigin::User
             || job.command_kind == CommandKind::Sync
             || !is_enforced(SafetyRule::RetainWrites)
@@ -116,7 +114,8 @@ impl Disk {
                 self.writes_retained_since = cx.now;
             }
 
-            self.retained.push(cx.pool, job.number, job.chunk_span(), job.request.op, bufs);
+            let id = WriteId { number: job.number, sent_at: job.sent_at };
+            self.retained.push(cx.pool, id, job.chunk_span(), job.request.op, bufs);
             if self.retained.is_half_full(cx.pool) {
                 self.start_internal_flush();
             }
@@ -126,15 +125,13 @@ impl Disk {
     /// Requeues a job at the front of its queue.
     fn requeue(&mut self, key: usize) {
         let job = &self.jobs[key];
-        match job.origin {
-            JobOrigin::Replay(_)
-                if self.recovery_phase == RecoveryPhase::Replaying && job.epoch == self.epoch =>
-            {
-                self.replays.push_front(key);
-            }
-            // The replay will restart, or already has.
-            JobOrigin::Replay(_) => self.drop_replay(key),
-            _ => self.ready.push_front(key),
+        if !job.origin.is_verification() {
+            self.ready.push_front(key);
+        } else if self.is_current_verification(job) {
+            self.verifications.push_front(key);
+        } else {
+            // The verification will restart, or already has.
+            self.jobs.remove(key);
         }
     }
 
@@ -157,17 +154,17 @@ impl Disk {
 
     fn fail(&mut self, key: usize, error: IoError) {
         let may_drop_data = matches!(error.kind, IoErrorKind::Medium | IoErrorKind::NoSpace);
-        if self.jobs[key].command_kind == CommandKind::Sync && may_drop_data {
+        if self.jobs[key].command_kind == CommandKind::Sync
+            && may_drop_data
+            && is_enforced(SafetyRule::LossByFlushError)
+        {
             // The LUN may have dropped the data that it could not write, and may report success for the next flush.
-            if self.config.shared {
-                self.discard_retained_writes();
-                // Only a user's flush reports the loss. A FUA write's error applies to that write alone, and an internal flush has no
-                // caller to report to.
-                if self.jobs[key].request.op == Op::Flush && self.jobs[key].origin == JobOrigin::User {
-                    self.fail_pending_flushes();
-                }
-            } else if is_enforced(SafetyRule::LossByFlushError) {
-                self.on_cache_lost();
+            self.discard_retained_writes();
+
+            // Only a user's flush reports the loss. A FUA write's error applies to that write alone, and an internal flush has no
+            // caller to report to.
+            if self.jobs[key].request.op == Op::Flush && self.jobs[key].origin == JobOrigin::User {
+                self.fail_pending_flushes();
             }
         }
 
@@ -241,25 +238,15 @@ impl Disk {
                 self.requeue(key);
             }
             Disposition::Deferred => {
-                if self.config.shared {
-                    self.has_unreported_loss = true;
-                } else {
-                    self.on_cache_lost();
-                }
+                self.record_loss();
                 self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Medium.into());
             }
             Disposition::Cleared => self.retry(key, LOST_RETRY_COST, IoErrorKind::Other.into()),
             Disposition::Aborted => self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Other.into()),
             Disposition::Unsupported(asc) => self.on_unsupported_command(cx.now, key, asc),
-            Disposition::HardwareFailure(e) if command_kind == CommandKind::Sync && self.config.shared => {
-                self.fail(key, e);
-            }
-            Disposition::HardwareFailure(e) => {
-                if command_kind == CommandKind::Sync && is_enforced(SafetyRule::LossByFlushError) {
-                    self.on_cache_lost();
-                }
-                self.retry(key, HARDWARE_RETRY_COST, e);
-            }
+            // A repeated flush could succeed without the data.
+            Disposition::HardwareFailure(e) if command_kind == CommandKind::Sync => self.fail(key, e),
+            Disposition::HardwareFailure(e) => self.retry(key, HARDWARE_RETRY_COST, e),
             Disposition::Refused(e) => self.fail(key, e),
         }
 
@@ -280,15 +267,6 @@ impl Disk {
             return self.on_flush_done(now, key, stale);
         }
 
-        if job.command_kind == CommandKind::Read
-            && stale
-            && !self.retained.is_empty()
-            && is_enforced(SafetyRule::DropStaleRead)
-        {
-            // The read may have returned data from before the writes that are being replayed.
-            return self.requeue(key);
-        }
-
         job.bytes_done += job.chunk_bytes;
         if job.bytes_done < job.request.len {
             return self.requeue(key);
@@ -302,7 +280,7 @@ impl Disk {
         }
 
         if job.origin == JobOrigin::User && !stale {
-            self.lost_replays = 0;
+            self.repeated_verifications = 0;
         }
 
         self.finish(key, Ok(()));
@@ -345,8 +323,8 @@ impl Disk {
     /// Handles a successful SYNCHRONIZE CACHE.
     fn on_flush_done(&mut self, now: Mono, key: usize, stale: bool) {
         let job = &mut self.jobs[key];
-        if self.config.shared && job.needs_flush && job.first_chunk_epoch != self.epoch {
-            // The cache may have been lost since this FUA write began. A shared disk replays nothing, so restart the write.
+        if job.needs_flush && job.first_chunk_epoch != self.epoch {
+            // The cache may have been lost since this FUA write began. It has not been acknowledged yet, so restart it.
             job.bytes_done = 0;
             job.needs_flush = false;
             return self.requeue(key);
@@ -366,6 +344,7 @@ impl Disk {
         let is_user_flush = job.origin == JobOrigin::User && !job.needs_flush;
         self.retained.discard_flushed(covered_index);
         self.writes_retained_since = now;
+        self.repeated_verifications = 0;
         self.resolved_index = self.resolved_index.max(covered_index);
 
         let lost =

@@ -9,7 +9,7 @@ use base::Mono;
 use base::bytes::is_zero;
 use block::{Buf, Bufs, Extent, ExtentState, Op, Pool, Request};
 use initiator_scsi::cdb::{self, Cdb};
-use initiator_scsi::{CommandData, parameter_data};
+use initiator_scsi::{CommandData, parameter_data, vpd};
 
 use super::retained_writes::RetainedExtent;
 use super::unsupported::UnsupportedFeatures;
@@ -36,8 +36,16 @@ pub(super) enum JobOrigin {
     User,
     /// An internal flush, which frees the memory of retained writes.
     Flush,
-    /// A part of a retained write that is being replayed or verified.
-    Replay(RetainedExtent),
+    /// Asks the LUN whether it has lost any of the retained writes.
+    ContinuityQuery,
+    /// Reads a part of a retained write, to compare it.
+    ReadBack(RetainedExtent),
+}
+
+impl JobOrigin {
+    pub(super) fn is_verification(self) -> bool {
+        matches!(self, JobOrigin::ContinuityQuery | JobOrigin::ReadBack(_))
+    }
 }
 
 /// The kind of command that executes a chunk.
@@ -55,6 +63,8 @@ pub(super) enum CommandKind {
     /// WRITE of a buffer of zeroes.
     Zeroes,
     Status,
+    /// INQUIRY for the cache continuity page.
+    Continuity,
 }
 
 /// Records how a request's buffers were narrowed for a chunk.
@@ -105,6 +115,8 @@ pub(super) struct RequestJob {
     pub(super) busy_since: Option<Mono>,
     /// Whether this flush must fail, because writes that it covers were lost.
     pub(super) must_fail: bool,
+    /// For a continuity query, whether the LUN has vouched for all retained writes.
+    pub(super) is_cache_intact: bool,
     window: BufferWindow,
 }
 
@@ -132,6 +144,7 @@ impl RequestJob {
             retry_budget_used: 0,
             busy_since: None,
             must_fail: false,
+            is_cache_intact: false,
             window: BufferWindow::default(),
         }
     }
@@ -173,6 +186,7 @@ impl RequestJob {
         };
 
         let (command_kind, limit) = match self.request.op {
+            _ if self.origin == JobOrigin::ContinuityQuery => (CommandKind::Continuity, 0),
             _ if self.needs_flush => (CommandKind::Sync, 0),
             Op::Flush => (CommandKind::Sync, 0),
             Op::Read => (CommandKind::Read, transfer),
@@ -223,6 +237,10 @@ impl RequestJob {
             CommandKind::Status => {
                 let buf = std::iter::once(pool.get(STATUS_BYTES)).collect();
                 (cdb::get_lba_status(lba, STATUS_BYTES as u32), CommandData::In(buf))
+            }
+            CommandKind::Continuity => {
+                let buf = std::iter::once(pool.get(usize::from(vpd::CONTINUITY_BYTES))).collect();
+                (cdb::inquiry(Some(vpd::CONTINUITY_PAGE), vpd::CONTINUITY_BYTES), CommandData::In(buf))
             }
         }
     }

@@ -14,23 +14,24 @@
 //!    may recover.
 //! 2. Overlapping writes reach the LUN in submission order, including stale writes from lost paths ([`write_order`], [`stale_writes`]).
 //! 3. A flush succeeds only if every write that was acknowledged before its submission is on stable storage. With a volatile
-//!    cache, writes are retained until a flush covers them ([`retained_writes`]), and replayed if the cache may have been lost ([`replay`]).
-//!    If a replay is impossible, the flush fails.
-//! 4. No read returns data that is older than an acknowledged write.
+//!    cache, writes are retained until a flush covers them ([`retained_writes`]), and verified if the cache may have been lost
+//!    ([`verification`]). If one of them may be lost, the next flush fails.
+//! 4. An acknowledged write is never sent again, because another host may have overwritten it.
 //!
 //! The state machine assumes that a LUN reports a unit attention on a path before it completes a later command on that path
 //! (SAM-5 5.14), and that a session delivers responses in order. With several connections or paths, flushes may complete in any order.
 //! A successful flush therefore takes effect only after all flushes sent before it have completed ([`completion`]).
 
 mod completion;
+mod continuity;
 mod disposition;
 mod job;
 mod path;
 mod path_events;
-mod replay;
 mod retained_writes;
 mod stale_writes;
 mod unsupported;
+mod verification;
 mod write_order;
 
 use std::collections::VecDeque;
@@ -46,9 +47,9 @@ use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskConfig, DiskContext, PathView, UnitInfo};
 use job::{CommandKind, JobOrigin, RequestJob};
 use path::{DiskPath, PathState, select_path};
-use replay::RecoveryPhase;
 use retained_writes::RetainedWriteLog;
 use unsupported::UnsupportedFeatures;
+use verification::RecoveryPhase;
 use write_order::WriteOrder;
 
 /// How long requests wait for a LUN that is reachable but not serving: not ready, busy, or without an active path.
@@ -83,22 +84,23 @@ pub struct Disk {
     last_recovered_at: Mono,
     retained: RetainedWriteLog,
     recovery_phase: RecoveryPhase,
-    /// The extents that remain to be replayed, in reverse order.
-    replay_extents: Vec<retained_writes::RetainedExtent>,
-    /// The replay jobs that have not been sent yet.
-    replays: VecDeque<usize>,
+    /// The extents that remain to be read back.
+    unverified_extents: Vec<retained_writes::RetainedExtent>,
+    /// The verification's jobs that have not been sent yet.
+    verifications: VecDeque<usize>,
+    clock_reference: Option<continuity::ClockReference>,
     /// The number of times that the LUN's cache was, or may have been, lost.
     epoch: u64,
-    /// The number of replays that a cache loss has undone. The count restarts when a user's request succeeds.
-    lost_replays: u32,
-    /// Whether anything was replayed since the last cache loss.
-    has_replayed_since_loss: bool,
+    /// The number of verifications that a further cache loss has undone. The count restarts when a request succeeds.
+    repeated_verifications: u32,
+    /// Whether anything was verified since the last cache loss.
+    has_verified_since_loss: bool,
     /// The index of the newest resolved write in `retained`. Every write up to this index is either on stable storage, or was
     /// discarded and recorded in `has_unreported_loss`.
     resolved_index: u64,
     /// Whether acknowledged writes may have been lost, and no flush has reported that yet. If so, the next flush fails.
     has_unreported_loss: bool,
-    /// The start of the automatic flush timer: the first retained write or the last successful flush, whichever is later.
+    /// The start of the automatic flush timer: the first retained write or the last flush, whichever is later.
     writes_retained_since: Mono,
     /// Whether an internal flush is in progress.
     flushing: bool,
@@ -127,11 +129,12 @@ impl Disk {
             last_recovered_at: Mono::ZERO,
             retained: RetainedWriteLog::default(),
             recovery_phase: RecoveryPhase::default(),
-            replay_extents: Vec::new(),
-            replays: VecDeque::new(),
+            unverified_extents: Vec::new(),
+            verifications: VecDeque::new(),
+            clock_reference: None,
             epoch: 0,
-            lost_replays: 0,
-            has_replayed_since_loss: false,
+            repeated_verifications: 0,
+            has_verified_since_loss: false,
             resolved_index: 0,
             has_unreported_loss: false,
             writes_retained_since: Mono::ZERO,
@@ -215,18 +218,18 @@ impl Disk {
                 RecoveryPhase::Draining if self.commands_in_flight > 0 && is_enforced(SafetyRule::Drain) => {
                     return;
                 }
-                // Wait for the reset to finish. Otherwise, it would abort the replay, and the LUN would then report the reset as
+                // Wait for the reset to finish. Otherwise, it would abort the verification, and the LUN would then report the reset as
                 // another cache loss.
                 RecoveryPhase::Draining if self.is_resetting() => return,
                 RecoveryPhase::Draining => {
-                    self.start_replay();
+                    self.start_verification();
                     continue;
                 }
-                RecoveryPhase::Replaying => {
-                    if self.fill_replay(cx.pool) {
+                RecoveryPhase::Verifying => {
+                    if self.fill_verification(cx.pool) {
                         continue;
                     }
-                    &self.replays
+                    &self.verifications
                 }
             };
 
@@ -248,28 +251,15 @@ impl Disk {
         let chunk_bytes = job.chunk_bytes;
         let number = job.number;
         let span = job.chunk_span();
-        let replay = matches!(job.origin, JobOrigin::Replay(_));
+        let is_verification = job.origin.is_verification();
         let chosen =
             select_path(&self.paths, cx.now, self.config.selector, chunk_bytes, &mut self.last_path_index);
         let Some(chosen) = chosen else { return false };
 
-        let is_waiting = match replay {
-            _ if number == 0 || command_kind == CommandKind::Sync => false,
-            true => self.order.conflicts_with_stale_write(number, &span),
-            false => self.order.must_wait_for_recovery(number, &span),
-        };
-        if is_waiting {
-            // A waiting replay blocks the queue behind it. Any other write is set aside.
-            if replay {
-                return false;
-            }
-
-            self.ready.pop_front();
-            self.blocked_writes.push_back(key);
-            return true;
-        }
-
-        if number != 0 && !replay && !self.reserve_retention_memory(cx.pool, key) {
+        // A write may have gone stale since this one was queued.
+        let is_behind_stale_write =
+            || command_kind != CommandKind::Sync && self.order.conflicts_with_stale_write(number, &span);
+        if number != 0 && (is_behind_stale_write() || !self.reserve_retention_memory(cx.pool, key)) {
             self.ready.pop_front();
             self.blocked_writes.push_back(key);
             return true;
@@ -294,7 +284,7 @@ impl Disk {
 
         job.covered_index = self.retained.newest();
         self.commands_in_flight += 1;
-        self.has_replayed_since_loss |= replay;
+        self.has_verified_since_loss |= is_verification;
         self.starved_since = None;
 
         let (cdb, data) = job.command(&self.info, cx.pool);
@@ -305,7 +295,7 @@ impl Disk {
     }
 
     fn queue(&mut self) -> &mut VecDeque<usize> {
-        if self.recovery_phase == RecoveryPhase::Serving { &mut self.ready } else { &mut self.replays }
+        if self.recovery_phase == RecoveryPhase::Serving { &mut self.ready } else { &mut self.verifications }
     }
 
     /// Moves the blocked writes that no longer have to wait for an earlier write to the ready queue.
@@ -334,7 +324,10 @@ impl Disk {
         match job.origin {
             JobOrigin::User => self.actions.push_back(DiskAction::Finish { request: job.request, result }),
             JobOrigin::Flush => self.flushing = false,
-            JobOrigin::Replay(extent) => self.on_replay_done(extent, &job.request, result),
+            // The verification will restart, or already has.
+            _ if !self.is_current_verification(&job) => {}
+            JobOrigin::ContinuityQuery => self.on_continuity_query_done(&job),
+            JobOrigin::ReadBack(extent) => self.on_read_back(extent, &job.request, result),
         }
     }
 
@@ -355,10 +348,7 @@ impl Disk {
             return;
         }
 
-        let is_waiting = !self.ready.is_empty()
-            || !self.blocked_writes.is_empty()
-            || self.recovery_phase != RecoveryPhase::Serving;
-        if !is_waiting {
+        if self.ready.is_empty() && self.blocked_writes.is_empty() {
             self.starved_since = None;
             return;
         }
@@ -376,10 +366,8 @@ impl Disk {
         }
     }
 
-    /// Fails all requests that are not in flight, and discards the retained writes. Another host may have taken over the LUN by
-    /// now, so no old data may be written to it.
+    /// Fails all requests that are not in flight. The retained writes stay, and are verified when a path returns.
     fn fail_waiting_requests(&mut self, kind: IoErrorKind) {
-        self.discard_retained_writes();
         let mut is_loss_reported = false;
 
         for key in std::mem::take(&mut self.ready).into_iter().chain(std::mem::take(&mut self.blocked_writes))

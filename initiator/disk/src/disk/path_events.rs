@@ -77,7 +77,7 @@ impl Disk {
         }
 
         self.paths.push(new);
-        self.adopt_info(info);
+        self.adopt_info(cx.now, info);
 
         // The scan has consumed any unit attention of the new session, so assume that the cache was lost.
         if is_enforced(SafetyRule::LossByPath) {
@@ -133,8 +133,7 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// If no path is left to wait for, fails the waiting requests. Also discards the retained writes, even if no request is
-    /// waiting.
+    /// If no path is left to wait for, fails the waiting requests.
     fn fail_if_no_path(&mut self) {
         if let Some(kind) = self.unreachable_error() {
             self.fail_waiting_requests(kind);
@@ -169,7 +168,9 @@ impl Disk {
     }
 
     /// Adopts the size and features that the LUN reports.
-    fn adopt_info(&mut self, mut info: UnitInfo) {
+    fn adopt_info(&mut self, now: Mono, mut info: UnitInfo) {
+        self.note_target_clock(now, info.continuity_clock);
+
         // A standby path does not report the size.
         if info.geometry.size_bytes == 0 && self.info.geometry.size_bytes != 0 {
             return;
@@ -226,7 +227,7 @@ impl Disk {
         } else {
             // Handle a reset immediately if the path carries I/O. The probe has consumed the unit attention, so a flush on this path
             // would otherwise succeed although the cache was lost. A path without I/O reports the reset when its probe finishes, so
-            // that a new session causes only one replay.
+            // that a new session causes only one verification.
             let carries_io = p.state == PathState::Up || p.commands > 0;
             let is_reset = carries_io && probe.take_reset();
             let send_sequence = p.probe_start_seq;
@@ -248,7 +249,7 @@ impl Disk {
         let geometry = self.info.geometry;
         let is_same_lun = |info: &UnitInfo| info.designator == designator && same_block_size(info, &geometry);
         let Some(p) = self.path_mut(id) else { return };
-        let was_recovering = p.state == PathState::Probing;
+        let was_recovering = matches!(p.state, PathState::Probing | PathState::LunGone);
         let send_sequence = p.probe_start_seq;
 
         let mut rescan = probe.attentions().luns;
@@ -282,7 +283,7 @@ impl Disk {
         }
 
         if let Some(info) = found {
-            self.adopt_info(info);
+            self.adopt_info(cx.now, info);
         }
 
         if probe.attentions().reset {
@@ -348,6 +349,8 @@ impl Disk {
         }
 
         if self.auto_flush_deadline() <= cx.now {
+            // If the flush fails, the next attempt must wait too.
+            self.writes_retained_since = cx.now;
             self.start_internal_flush();
         }
 

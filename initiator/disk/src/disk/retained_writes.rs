@@ -3,13 +3,12 @@
 //! Their data is copied on acknowledgment. The memory for the copies is bounded, and is reserved before a write is sent. When
 //! half of it is used, the disk flushes automatically. When all of it is used, writes wait for that flush.
 //!
-//! After a loss, only the newest version of each block is replayed ([`RetainedWriteLog::newest_extents`]). Replaying an older version would
-//! briefly overwrite a newer, durable one, and a second loss at that moment would destroy an acknowledged FUA write. Discards
-//! need not be retained for a replay: a discarded range may contain zeroes or its previous data, and the replay restores the
-//! previous data.
+//! After a possible loss, the newest version of each block is compared with the LUN ([`RetainedWriteLog::newest_extents`]). Durable
+//! writes and discards are therefore retained too while an older write is, because they change what the LUN must contain.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use base::Mono;
 use base::limits::REACTOR_BUFFER_BYTES_MAX;
 use block::{Buf, Op, Pool};
 
@@ -23,6 +22,8 @@ const RETAINED_BYTES_MAX: usize = 64 << 20;
 const RETAINED_BYTES_LOW_MEMORY: usize = 8 << 20;
 /// The overhead charged for each entry, so that the number of entries is bounded too.
 const ENTRY_BYTES: usize = 256;
+/// Zeroes need no memory, but they are charged a fraction of their size, so that the time to read them back is bounded too.
+const ZEROES_PER_CHARGED_BYTE: u64 = 32;
 /// The size of the recycled chunks in which data is stored contiguously. It is a multiple of every block size.
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -40,6 +41,13 @@ pub(super) enum WriteContent {
     Discarded,
 }
 
+/// A write's sequence number from [`super::write_order`], and the time at which its successful attempt was sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WriteId {
+    pub(super) number: u64,
+    pub(super) sent_at: Mono,
+}
+
 /// An acknowledged write, or a part of one.
 #[derive(Debug)]
 pub(super) struct RetainedWrite {
@@ -47,17 +55,20 @@ pub(super) struct RetainedWrite {
     pub(super) number: u64,
     pub(super) span: ByteSpan,
     pub(super) content: WriteContent,
+    sent_at: Mono,
     /// The zero-based index of the chunk that was being filled when the entry was added.
     chunk: u64,
 }
 
 impl RetainedWrite {
     fn bytes(&self) -> usize {
-        let data = if matches!(self.content, WriteContent::Data { .. }) {
-            self.span.end - self.span.start
-        } else {
-            0
+        let len = self.span.end - self.span.start;
+        let data = match self.content {
+            WriteContent::Data { .. } => len,
+            WriteContent::Zeroes { .. } => len / ZEROES_PER_CHARGED_BYTE,
+            WriteContent::Discarded => 0,
         };
+
         ENTRY_BYTES + data as usize
     }
 }
@@ -118,6 +129,11 @@ impl RetainedWriteLog {
         self.newest + 1 - self.entries.len() as u64
     }
 
+    /// Returns the earliest time at which a retained write was sent.
+    pub(super) fn oldest_sent_at(&self) -> Option<Mono> {
+        self.entries.iter().map(|entry| entry.sent_at).min()
+    }
+
     /// Reserves memory for a write that is about to be sent. Returns false if there is not enough.
     pub(super) fn reserve(&mut self, pool: &Pool, bytes: usize) -> bool {
         if self.bytes + self.reserved + bytes > memory_limit(pool) {
@@ -137,16 +153,16 @@ impl RetainedWriteLog {
     }
 
     /// Retains an acknowledged write of `data`, or an acknowledged operation without data.
-    pub(super) fn push(&mut self, pool: &Pool, number: u64, span: ByteSpan, op: Op, data: &[Buf]) {
+    pub(super) fn push(&mut self, pool: &Pool, id: WriteId, span: ByteSpan, op: Op, data: &[Buf]) {
         let content = match op {
             Op::WriteZeroes { unmap } => WriteContent::Zeroes { unmap },
             Op::Discard => WriteContent::Discarded,
-            _ => return self.push_data(pool, number, span, data),
+            _ => return self.push_data(pool, id, span, data),
         };
-        self.add(number, span, content);
+        self.add(id, span, content);
     }
 
-    fn push_data(&mut self, pool: &Pool, number: u64, span: ByteSpan, data: &[Buf]) {
+    fn push_data(&mut self, pool: &Pool, id: WriteId, span: ByteSpan, data: &[Buf]) {
         let mut start = span.start;
         let mut rest = &[][..];
         let mut data = data.iter();
@@ -175,14 +191,14 @@ impl RetainedWriteLog {
             }
 
             self.last_chunk_used += len;
-            self.add(number, ByteSpan { start, end: start + len as u64 }, WriteContent::Data { at });
+            self.add(id, ByteSpan { start, end: start + len as u64 }, WriteContent::Data { at });
             start += len as u64;
         }
     }
 
-    fn add(&mut self, number: u64, span: ByteSpan, content: WriteContent) {
+    fn add(&mut self, WriteId { number, sent_at }: WriteId, span: ByteSpan, content: WriteContent) {
         let chunk = self.first_chunk + self.chunks.len().saturating_sub(1) as u64;
-        let entry = RetainedWrite { number, span, content, chunk };
+        let entry = RetainedWrite { number, span, content, sent_at, chunk };
         self.bytes += entry.bytes();
         self.newest += 1;
         self.entries.push_back(entry);
@@ -283,6 +299,10 @@ mod tests {
 
     use super::*;
 
+    fn id(number: u64) -> WriteId {
+        WriteId { number, sent_at: Mono::ZERO }
+    }
+
     #[test]
     fn newest_parts_cover_each_block_with_its_latest_write() {
         for seed in 0..500 {
@@ -294,7 +314,7 @@ mod tests {
             for _ in 0..1 + random.below(12) {
                 let start = random.below(39);
                 let end = (start + 1 + random.below(10)).min(40);
-                log.push(&pool, 0, ByteSpan { start, end }, Op::WriteZeroes { unmap: false }, &[]);
+                log.push(&pool, id(0), ByteSpan { start, end }, Op::WriteZeroes { unmap: false }, &[]);
                 last[start as usize..end as usize].fill(log.newest());
             }
 
@@ -329,7 +349,7 @@ mod tests {
             });
 
             let len = bufs.iter().map(|b| b.len() as u64).sum::<u64>();
-            log.push(&pool, n, ByteSpan { start: at, end: at + len }, Op::Write { fua: false }, &bufs);
+            log.push(&pool, id(n), ByteSpan { start: at, end: at + len }, Op::Write { fua: false }, &bufs);
             all.push_back((log.newest(), bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat()));
             at += len;
 
@@ -370,7 +390,7 @@ mod tests {
 
         while log.reserve(&pool, retention_cost(op, 5120)) {
             log.release(retention_cost(op, 5120));
-            log.push(&pool, 1, ByteSpan { start: 0, end: 5120 }, op, &buf);
+            log.push(&pool, id(1), ByteSpan { start: 0, end: 5120 }, op, &buf);
         }
 
         assert!(log.bytes <= RETAINED_BYTES_MAX && log.bytes > RETAINED_BYTES_MAX - 20_000);

@@ -186,7 +186,7 @@ impl Disk {
             let job = &self.jobs[*key];
             job.number != 0 && self.order.conflicts_with_stale_write(job.number, &job.span())
         };
-        if !self.blocked_writes.iter().chain(&self.ready).chain(self.replays.front()).any(is_blocked) {
+        if !self.blocked_writes.iter().chain(&self.ready).any(is_blocked) {
             return None;
         }
 

@@ -5,9 +5,6 @@
 //! are in that order too.
 //!
 //! A write also never overtakes a *stale write*: a write from a lost path that the target may still execute ([`super::stale_writes`]).
-//!
-//! A write that is replayed after a loss ([`super::replay`]) keeps its original number. A newer write that was queued before the
-//! replay started checks for overlapping replays again when it is sent, because a reset may have left a replayed write running.
 
 use super::stale_writes::StaleWrite;
 use crate::safety_rules::{SafetyRule, is_enforced};
@@ -30,7 +27,6 @@ struct UnfinishedWrite {
     number: u64,
     key: usize,
     span: ByteSpan,
-    replay: bool,
 }
 
 /// Tracks the unfinished and stale writes, and decides which writes must wait.
@@ -38,8 +34,6 @@ struct UnfinishedWrite {
 pub(super) struct WriteOrder {
     last_number: u64,
     unfinished: Vec<UnfinishedWrite>,
-    /// The number of replays in `unfinished`.
-    replays: usize,
     pub(super) stale: Vec<StaleWrite>,
 }
 
@@ -52,18 +46,12 @@ impl WriteOrder {
 
     /// Records that job `key` is an unfinished write.
     pub(super) fn begin_write(&mut self, number: u64, key: usize, span: ByteSpan) {
-        self.unfinished.push(UnfinishedWrite { number, key, span, replay: false });
-    }
-
-    /// Records that job `key` replays write `number`.
-    pub(super) fn begin_replay_write(&mut self, number: u64, key: usize, span: ByteSpan) {
-        self.unfinished.push(UnfinishedWrite { number, key, span, replay: true });
-        self.replays += 1;
+        self.unfinished.push(UnfinishedWrite { number, key, span });
     }
 
     pub(super) fn end_write(&mut self, key: usize) {
         if let Some(i) = self.unfinished.iter().position(|write| write.key == key) {
-            self.replays -= usize::from(self.unfinished.swap_remove(i).replay);
+            self.unfinished.swap_remove(i);
         }
     }
 
@@ -72,12 +60,6 @@ impl WriteOrder {
         let earlier = |write: &UnfinishedWrite| write.number < number && write.span.overlaps(span);
         (is_enforced(SafetyRule::OrderWrites) && self.unfinished.iter().any(earlier))
             || self.conflicts_with_stale_write(number, span)
-    }
-
-    /// Whether this write must wait for a replay or stale write that appeared after its submission.
-    pub(super) fn must_wait_for_recovery(&self, number: u64, span: &ByteSpan) -> bool {
-        (self.replays > 0 && is_enforced(SafetyRule::WaitForReplays) && self.must_wait(number, span))
-            || (!self.stale.is_empty() && self.conflicts_with_stale_write(number, span))
     }
 
     /// Whether this write must wait for a stale write. The stale write may be a previous attempt of this write or of an earlier write.

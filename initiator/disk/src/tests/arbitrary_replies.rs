@@ -94,8 +94,7 @@ fn run_seed(seed: u64) {
     let pool = Pool::default();
     let mut cx = DiskContext { now: Mono::from_nanos(1), pool: &pool };
 
-    let shared = random.below(2) == 0;
-    let mut disk = Disk::new(info.clone(), DiskConfig { shared, ..DiskConfig::default() });
+    let mut disk = Disk::new(info.clone(), DiskConfig::default());
 
     for path in 0..2 {
         disk.add_path(&mut cx, PathId(path), info.clone());
@@ -134,7 +133,12 @@ fn run_seed(seed: u64) {
                         [random.below(3) as usize];
                     disk.reset_done(&mut cx, token, outcome);
                 }
-                Some(DiskAction::Changed | DiskAction::Rescan(_) | DiskAction::Abort { .. }) => {}
+                Some(
+                    DiskAction::Changed
+                    | DiskAction::WritesLost
+                    | DiskAction::Rescan(_)
+                    | DiskAction::Abort { .. },
+                ) => {}
             }
         }
 

@@ -87,7 +87,10 @@ pub(crate) fn scan(target: &mut MockTarget, session: u64) -> Result<ScanResult, 
 
 impl Rig {
     pub(crate) fn new(lu: LuConfig, disk: DiskConfig, paths: u32) -> Rig {
-        let mut target = MockTarget::new(lu, FaultConfig::reliable(8 << 20, 512));
+        Rig::on(MockTarget::new(lu, FaultConfig::reliable(8 << 20, 512)), disk, paths)
+    }
+
+    pub(crate) fn on(mut target: MockTarget, disk: DiskConfig, paths: u32) -> Rig {
         let mut sessions = Vec::new();
         let mut created_disk = None;
         let pool = Pool::default();
@@ -158,6 +161,7 @@ impl Rig {
                 }
                 DiskAction::Abort { path, .. } => self.events.push(format!("abort {}", path.0)),
                 DiskAction::Changed => self.events.push("changed".into()),
+                DiskAction::WritesLost => self.events.push("writes lost".into()),
                 DiskAction::Rescan(path) => self.events.push(format!("rescan {}", path.0)),
             }
         }
@@ -226,13 +230,6 @@ impl Rig {
         for (token, completed) in std::mem::take(&mut self.held_replies) {
             self.disk.completed(cx!(self), token, completed);
         }
-    }
-
-    /// Delivers the reply that was held back last.
-    pub(crate) fn release_last_reply(&mut self) {
-        let (token, completed) = self.held_replies.pop().expect("a reply must be held back");
-        self.disk.completed(cx!(self), token, completed);
-        self.run();
     }
 
     /// Advances time, and runs the timers that become due.

@@ -2,6 +2,7 @@
 
 mod arbitrary_replies;
 mod basics;
+mod cache_loss;
 mod mock_target;
 mod recorded_replies;
 mod reply_handling;

@@ -371,36 +371,16 @@ fn session_outage_does_not_count_toward_the_retry_timeout() {
 }
 
 #[test]
-fn retained_writes_are_not_replayed_after_replacement_timeout() {
+fn automatic_flush_that_finds_no_space_fails_the_next_flush() {
     let mut rig = rig(1);
     rig.write(0, 512, 1).unwrap();
-    rig.down(0);
-    rig.submit(write(512, 2));
-    rig.fail(0);
-    assert_eq!(only_result(&mut rig), Err(IoErrorKind::TimedOut));
-
-    rig.opcodes();
-    rig.up(0);
-    assert!(!rig.opcodes().contains(&0x2a), "another host may have taken over the LUN");
-    assert_eq!(rig.run_request(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::Medium));
-
-    rig.run_request(Request::flush()).1.unwrap();
-}
-
-#[test]
-fn writes_are_replayed_after_flush_fails_with_no_space() {
-    let mut rig = rig(1);
-    rig.write(0, 512, 1).unwrap();
-    rig.opcodes();
 
     // The LUN may have dropped the data, and report success for the next flush.
     rig.script.push_back(check_condition(0x7, 0x2707));
-    assert_eq!(rig.run_request(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::NoSpace));
+    rig.wait(Duration::from_secs(3));
+    assert_eq!(rig.run_request(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::Medium));
 
     rig.run_request(Request::flush()).1.unwrap();
-    let opcodes = rig.opcodes();
-    let last = |code| opcodes.iter().rposition(|&c| c == code);
-    assert!(last(0x2a).is_some() && last(0x2a) < last(0x35), "{opcodes:x?}");
 }
 
 #[test]
@@ -416,7 +396,7 @@ fn retained_writes_are_flushed_by_size_and_idle_time() {
     let flushes = rig.opcodes().iter().filter(|&&c| c == 0x35).count();
     assert_eq!(flushes, 3, "expected one flush per 32 MiB");
 
-    rig.wait(Duration::from_secs(31));
+    rig.wait(Duration::from_secs(3));
     assert_eq!(rig.opcodes(), [0x35], "an idle disk must flush its retained writes");
 
     rig.wait(Duration::from_secs(100));
@@ -478,10 +458,11 @@ fn reset_recovery_does_not_wait_for_aborted_commands() {
     rig.submit(read(1024));
     rig.wait(Duration::from_millis(10));
     assert_eq!(only_result(&mut rig), Ok(()), "the read must not wait for the aborted commands");
+    let transfers = Vec::from_iter(rig.opcodes().into_iter().filter(|c| [0x28, 0x2a].contains(c)));
     assert_eq!(
-        rig.opcodes().iter().filter(|&&c| c == 0x2a).count(),
-        2,
-        "the retained write must be replayed"
+        transfers,
+        [0x2a, 0x28, 0x28, 0x28],
+        "expected the write, the refused read, the read-back and the retry"
     );
 
     rig.release_replies();
@@ -492,7 +473,7 @@ fn reset_recovery_does_not_wait_for_aborted_commands() {
 }
 
 #[test]
-fn reset_reported_to_an_unfinished_probe_is_replayed_before_a_flush() {
+fn reset_reported_to_an_unfinished_probe_is_verified_before_a_flush() {
     let mut rig = rig(1);
     rig.write(0, 512, 1).unwrap();
     rig.opcodes();
@@ -501,16 +482,16 @@ fn reset_reported_to_an_unfinished_probe_is_replayed_before_a_flush() {
     rig.script.extend([None, check_condition(0x6, 0x2900), with_status(Status::Busy)]);
     rig.refresh();
     assert_eq!(rig.run_request(Request::flush()).1, Ok(()));
-    assert_eq!(rig.opcodes(), [0x12, 0x2a, 0x35], "the retained write must be replayed before the flush");
+    assert_eq!(rig.opcodes(), [0x12, 0x28, 0x35], "the retained write must be read back before the flush");
 
     rig.write(512, 512, 2).unwrap();
     rig.opcodes();
     rig.wait(Duration::from_secs(1));
-    assert!(!rig.opcodes().contains(&0x2a), "the end of the probe must not report the reset again");
+    assert!(!rig.opcodes().contains(&0x28), "the end of the probe must not report the reset again");
 }
 
 #[test]
-fn power_on_reported_to_a_new_session_causes_one_replay() {
+fn power_on_reported_to_a_new_session_causes_one_verification() {
     let mut rig = rig(2);
     rig.write(0, 512, 1).unwrap();
     rig.down(0);
@@ -518,7 +499,7 @@ fn power_on_reported_to_a_new_session_causes_one_replay() {
     rig.script.extend([None, check_condition(0x6, 0x2900)]);
     rig.up(0);
     assert_eq!(rig.run_request(Request::flush()).1, Ok(()));
-    assert_eq!(rig.opcodes().iter().filter(|&&c| c == 0x2a).count(), 1);
+    assert_eq!(rig.opcodes().iter().filter(|&&c| c == 0x28).count(), 1);
 }
 
 #[test]
@@ -538,35 +519,9 @@ fn scan_reports_a_reset_before_it_finishes() {
     }
 }
 
-#[test]
-fn replayed_writes_complete_before_newer_writes() {
-    let mut rig = rig(1);
-    rig.write(0, 512, 1).unwrap();
-    rig.write(512, 512, 1).unwrap();
-    rig.hold_replies = true;
-    rig.script.push_back(check_condition(0x6, 0x2900));
-    rig.submit(read(0));
-
-    // Both writes are resent. The LUN reports the reset in reply to the second, while the first is still in flight.
-    rig.script.extend([None, check_condition(0x6, 0x2902)]);
-    rig.release_last_reply();
-    rig.hold_replies = false;
-    rig.release_last_reply();
-    assert_eq!(only_result(&mut rig), Ok(()), "the read must not wait for the first replayed write");
-
-    let newer = Request::write(0, Bufs::from_iter([Buf::copy_of(&[2; 1024])]), false);
-    rig.submit(newer);
-    assert!(rig.finished.is_empty(), "the first replayed write could overwrite the newer one");
-
-    rig.release_replies();
-    rig.run();
-    assert_eq!(only_result(&mut rig), Ok(()));
-    assert_eq!(rig.read(0, 1024), [2; 1024]);
-}
-
 /// A LUN whose disk hangs is reset repeatedly, and every path reports each reset.
 #[test]
-fn repeated_path_loss_before_replay_keeps_retained_writes() {
+fn repeated_path_loss_before_verification_keeps_retained_writes() {
     let mut rig = rig(2);
     rig.write(0, 512, 1).unwrap();
     rig.paths_used.clear();

@@ -40,8 +40,6 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(400);
 pub(crate) struct SimulationParams {
     pub(crate) seed: u64,
     pub(crate) requests: u32,
-    /// Other initiators also write to the LUN, so no write may be resent.
-    pub(crate) shared: bool,
 }
 
 struct InFlightCommand {
@@ -207,7 +205,6 @@ impl Simulation {
             selector: if random.below(2) == 0 { PathSelector::RoundRobin } else { PathSelector::ServiceTime },
             command: Duration::from_secs(1),
             queue_depth: 1 + random.below(8) as u32,
-            shared: params.shared,
         };
 
         let pool = Pool::default();
@@ -419,10 +416,7 @@ impl Simulation {
                     self.paths[path].failed = true;
 
                     if self.paths.iter().all(|l| l.failed) {
-                        // Unflushed writes are discarded, and the next flush reports the loss.
                         self.may_fail = true;
-                        self.data_losses += 1;
-                        self.oracle.mark_all_in_doubt();
                     }
 
                     self.disk.path_failed(cx!(self), PathId(path as u32));
@@ -494,7 +488,7 @@ impl Simulation {
                     self.schedule(50, 100, SimulationEvent::Reset { path, session, token });
                 }
                 DiskAction::Abort { path, .. } => self.complete_aborted_commands(path.0 as usize),
-                DiskAction::Changed | DiskAction::Rescan(_) => {}
+                DiskAction::Changed | DiskAction::WritesLost | DiskAction::Rescan(_) => {}
             }
         }
         Ok(())
@@ -548,7 +542,7 @@ impl Simulation {
         let mut at = path_state.last_arrival_at;
 
         // A write starts once its data has arrived, and later commands do not wait for it.
-        if matches!(copy.data, CommandData::Out(_)) && !self.params.shared && self.random.one_in(4) {
+        if matches!(copy.data, CommandData::Out(_)) && self.random.one_in(4) {
             at = at + us(self.random.below(20_000));
         }
 
@@ -637,7 +631,7 @@ impl Simulation {
         let is_expected_loss = matches!(kind, RequestKind::Flush(_, _, reported_losses, _) if self.data_losses > reported_losses);
         if let Err(e) = result
             && !self.may_fail
-            && !(self.params.shared && e.kind == IoErrorKind::Medium && is_expected_loss)
+            && !(e.kind == IoErrorKind::Medium && is_expected_loss)
         {
             return Err(format!("{request:?} failed although no fault explains it"));
         }
@@ -694,43 +688,37 @@ impl Simulation {
 }
 
 /// Returns the violation of the first seed that fails, if any.
-fn first_violation(seeds: std::ops::Range<u64>, shared: bool) -> Option<Box<Violation>> {
-    seeds.into_iter().find_map(|seed| run(SimulationParams { seed, requests: 150, shared }).err())
+fn first_violation(seeds: std::ops::Range<u64>) -> Option<Box<Violation>> {
+    seeds.into_iter().find_map(|seed| run(SimulationParams { seed, requests: 150 }).err())
 }
 
 #[test]
-fn exclusive_lun_loses_no_data_under_faults() {
-    if let Some(found) = first_violation(seeds(400), false) {
+fn flushes_report_lost_writes_under_faults() {
+    if let Some(found) = first_violation(seeds(800)) {
         panic!("{found:?}");
     }
 }
 
-#[test]
-fn shared_lun_reports_lost_writes_under_faults() {
-    if let Some(found) = first_violation(seeds(400), true) {
-        panic!("{found:?}");
-    }
-}
-
-/// Disabling any one rule must cause a violation in either the shared or the exclusive simulation.
+/// Disabling any one rule must cause a violation.
 #[test]
 fn disabling_any_safety_rule_causes_a_violation() {
     for rule in SafetyRule::ALL {
-        let shared = matches!(rule, SafetyRule::OrderWrites | SafetyRule::FailInDoubt);
-
         // Start at a seed that is known to detect the rule. After a change to the disk, a later one will.
         let first = match rule {
-            SafetyRule::DropStaleFlush => 412,
-            SafetyRule::WaitForReplays => 440,
-            SafetyRule::WaitForStaleWrites => 556,
-            SafetyRule::FlushInOrder => 936,
+            SafetyRule::CoverAcknowledged => 120,
+            SafetyRule::LossByFlushError => 508,
+            SafetyRule::WaitForStaleWrites => 860,
             SafetyRule::LossByPath => 1225,
-            SafetyRule::DropStaleRead => 1510,
-            SafetyRule::OutliveLogins => 1513,
+            SafetyRule::OutliveLogins => 1557,
+            SafetyRule::DropStaleFlush => 1911,
+            SafetyRule::FlushInOrder => 18_992,
             _ => 0,
         };
 
         DISABLED_RULE.set(Some(rule));
-        assert!(first_violation(first..20_000, shared).is_some(), "disabling {rule:?} caused no violation");
+        let Some(violation) = first_violation(first..first + 40_000) else {
+            panic!("disabling {rule:?} caused no violation")
+        };
+        println!("{rule:?}: seed {}", violation.params.seed);
     }
 }

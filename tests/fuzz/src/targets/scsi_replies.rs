@@ -30,7 +30,8 @@ fn standard_reply(cdb: &[u8; 16]) -> Vec<u8> {
     match (cdb[0], cdb[1] & 0x1f, cdb[2]) {
         (0xa0, ..) => [&[0, 0, 0, 8, 0, 0, 0, 0][..], &[0; 8]].concat(),
         (0x12, 0, _) => b"\x00\x00\x06\x02\x1f\x10\x00\x02PLINTH  UNIT            0001".to_vec(),
-        (0x12, _, 0x00) => vec![0, 0, 0, 6, 0x00, 0x80, 0x83, 0xb0, 0xb1, 0xb2],
+        (0x12, _, 0x00) => vec![0, 0, 0, 7, 0x00, 0x80, 0x83, 0xb0, 0xb1, 0xb2, 0xe7],
+        (0x12, _, 0xe7) => [&[0, 0xe7, 0, 24][..], b"PLINTH\0\x01", &[0; 16]].concat(),
         (0x12, _, 0x80) => b"\x00\x80\x00\x04unit".to_vec(),
         (0x12, _, 0x83) => {
             [&[0, 0x83, 0, 20, 0x01, 0x03, 0, 8][..], &[0x51; 8], &[0x51, 0x95, 0, 4, 0, 0, 0, 1]].concat()
@@ -158,7 +159,7 @@ fn run(input: &[u8]) {
 
     luns.retain(|u| u.device_type == 0);
     let Some(info) = luns.pop() else { return };
-    let mut disk = Disk::new(info.clone(), DiskConfig { shared: choices & 1 != 0, ..DiskConfig::default() });
+    let mut disk = Disk::new(info.clone(), DiskConfig::default());
 
     for path in 0..1 + u32::from(choices >> 1 & 1) {
         disk.add_path(&mut cx, PathId(path), info.clone());
@@ -181,7 +182,12 @@ fn run(input: &[u8]) {
                 let end = if choices & 4 != 0 { ResetOutcome::Done } else { ResetOutcome::Refused };
                 disk.reset_done(&mut cx, token, end);
             }
-            Some(DiskAction::Changed | DiskAction::Rescan(_) | DiskAction::Abort { .. }) => {}
+            Some(
+                DiskAction::Changed
+                | DiskAction::WritesLost
+                | DiskAction::Rescan(_)
+                | DiskAction::Abort { .. },
+            ) => {}
             None if completions.0.get() == (1 << REQUESTS) - 1 => return,
             None => {
                 if step % 64 == 63 {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base::{Entropy, Mono};
-use block::Request;
+use block::{Buf, IoError, IoErrorKind, Op, Request};
 use initiator_disk::{
     Disk, DiskAction, DiskContext, LunScan, PathId, PathView, ResetOutcome, ScanError, ScanResult, UnitInfo,
 };
@@ -35,7 +35,7 @@ impl Host {
 
         match self.disks.get_mut(disk) {
             Some(d) => d.submit(&mut DiskContext { now, pool: &self.pool }, request),
-            None => request.complete(Err(block::IoErrorKind::Gone.into())),
+            None => request.complete(Err(IoErrorKind::Gone.into())),
         }
     }
 
@@ -167,10 +167,7 @@ impl Host {
 
                         self.send(at, CommandIssuer::Disk { disk: name.clone(), token }, command, trace)?;
                     }
-                    DiskAction::Finish { request, result } => {
-                        let swallow = self.config.mutation == Some(Mutation::HideErrors);
-                        request.complete(if swallow { Ok(()) } else { result });
-                    }
+                    DiskAction::Finish { request, result } => self.finish(&name, request, result),
                     DiskAction::Reset { path, lun, token } => {
                         let Some(&(at, ..)) = self.paths.get(&path) else {
                             fail!("disk {name} requested a reset on an unknown path");
@@ -200,6 +197,7 @@ impl Host {
                         }
                     }
                     DiskAction::Changed => trace.record(self.now, "changed", &[]),
+                    DiskAction::WritesLost => trace.record(self.now, "writes lost", &[]),
                     DiskAction::Rescan(path) => {
                         if let Some((at, ..)) = self.paths.get(&path) {
                             self.sessions[*at].scan_at = self.now;
@@ -210,6 +208,34 @@ impl Host {
         }
 
         Ok(any)
+    }
+
+    /// Completes a request that a disk has finished.
+    fn finish(&mut self, disk: &str, request: Request, mut result: Result<(), IoError>) {
+        match (self.config.mutation, request.op) {
+            (Some(Mutation::HideErrors), _) | (Some(Mutation::HideLostWrites), Op::Flush) => result = Ok(()),
+            (Some(Mutation::ResendUnflushed), Op::Flush) => self.unflushed.retain(|write| write.0 != disk),
+            (Some(Mutation::ResendUnflushed), Op::Write { fua: false }) => {
+                let data = request.bufs.iter().flat_map(|b| b.iter().copied()).collect();
+                self.unflushed.retain(|write| (write.0.as_str(), write.1) != (disk, request.offset));
+                self.unflushed.push((disk.to_owned(), request.offset, data));
+            }
+            _ => {}
+        }
+
+        request.complete(result);
+    }
+
+    /// Implements [`Mutation::ResendUnflushed`].
+    pub(super) fn resend_unflushed(&mut self) {
+        for (name, offset, data) in std::mem::take(&mut self.unflushed) {
+            let mut request = Request::write(offset, std::iter::once(Buf::copy_of(&data)).collect(), false);
+            request.push_frame(std::rc::Rc::new(super::CompletionQueue::default()), 0);
+
+            if let Some(disk) = self.disks.get_mut(&name) {
+                disk.submit(&mut DiskContext { now: self.now, pool: &self.pool }, request);
+            }
+        }
     }
 
     /// Passes the response to a reset to the disk that requested it.

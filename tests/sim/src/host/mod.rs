@@ -57,6 +57,8 @@ const ITERATIONS_MAX: u32 = 100_000;
 /// The configuration of a host.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
+    /// The last part of the initiator name.
+    pub name: &'static str,
     /// The portals, with one session each.
     pub portals: Vec<SocketAddr>,
     /// The sessions' timeouts.
@@ -136,11 +138,11 @@ pub struct Host {
     connect_attempts: Vec<ConnectAttempt>,
     pending_buffers: Vec<PendingBuffers>,
     finished: Rc<CompletionQueue>,
+    /// The completed writes since the last flush, with their disks and offsets. Only [`Mutation::ResendUnflushed`] keeps them.
+    unflushed: Vec<(String, u64, Vec<u8>)>,
     next: u64,
     /// The host is logging out permanently.
     leaving: bool,
-    /// A path has timed out or was removed, so its disk no longer holds requests back for it.
-    lost_paths: bool,
 }
 
 impl Host {
@@ -173,9 +175,9 @@ impl Host {
             connect_attempts: Vec::new(),
             pending_buffers: Vec::new(),
             finished: Rc::default(),
+            unflushed: Vec::new(),
             next: 0,
             leaving: false,
-            lost_paths: false,
         }
     }
 
@@ -187,11 +189,6 @@ impl Host {
     /// Takes the completed requests.
     pub fn finished(&mut self) -> Vec<(u64, Request)> {
         std::mem::take(&mut *self.finished.0.borrow_mut())
-    }
-
-    /// Whether a path has timed out or was removed since the previous call. Its disk then no longer holds requests back for it.
-    pub fn take_lost_paths(&mut self) -> bool {
-        std::mem::take(&mut self.lost_paths)
     }
 
     /// Returns when the next timer expires.
@@ -312,7 +309,7 @@ impl Host {
 
     fn start_session(&mut self, at: usize) {
         let config = SessionConfig {
-            initiator: "iqn.2026-11.plinth.sim:host".to_owned(),
+            initiator: format!("iqn.2026-11.plinth.sim:{}", self.config.name),
             alias: None,
             purpose: SessionPurpose::Normal { target: TARGET.to_owned() },
             incarnation: None,
@@ -388,7 +385,6 @@ impl Host {
             }
             SessionAction::ReplacementTimedOut => {
                 trace.record(self.now, "replacement timeout", &[at as u64]);
-                self.lost_paths = true;
 
                 if self.config.mutation != Some(Mutation::ForgetPathFailed) {
                     self.notify_paths(at, Disk::path_failed);
@@ -421,6 +417,8 @@ impl Host {
             Some(Mutation::ForgetPathUp) if self.random.below(2) == 0 => {}
             _ => self.notify_paths(at, Disk::path_up),
         }
+
+        self.resend_unflushed();
     }
 
     fn session_ended(&mut self, at: usize, end: &SessionEndReason, trace: &mut Trace) -> Result<(), Failure> {
@@ -448,7 +446,6 @@ impl Host {
         // Let the disks' pending commands on these paths return as not sent, and then remove the paths.
         self.notify_paths(at, Disk::path_down);
         self.run_disks(trace)?;
-        self.lost_paths = true;
         self.notify_paths(at, Disk::remove_path);
 
         for path in std::mem::take(&mut self.sessions[at].paths).into_values() {

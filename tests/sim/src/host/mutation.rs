@@ -21,11 +21,15 @@ pub enum Mutation {
     KeepBatches,
     /// A failed command is reported as successful.
     HideErrors,
+    /// Completed writes that no flush has covered are sent again after a reconnect.
+    ResendUnflushed,
+    /// A flush succeeds although its disk reports lost writes.
+    HideLostWrites,
 }
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Mutation; 9] = [
+    pub const ALL: [Mutation; 11] = [
         Mutation::DropFua,
         Mutation::SkipFlush,
         Mutation::JoinAll,
@@ -35,5 +39,7 @@ impl Mutation {
         Mutation::LoseCompletion,
         Mutation::KeepBatches,
         Mutation::HideErrors,
+        Mutation::ResendUnflushed,
+        Mutation::HideLostWrites,
     ];
 }

@@ -401,20 +401,6 @@ impl SanSim {
         lost.min().flatten()
     }
 
-    /// When the host abandons a target's disks, it forgets the writes that it would have replayed. It may do so only after the
-    /// replacement timeout.
-    pub(super) fn forget_abandoned_writes(&mut self) {
-        if !self.host.as_mut().is_some_and(Host::take_lost_paths) {
-            return;
-        }
-        for lun in 0..self.loads.len() {
-            let lost = self.all_paths_down_for(lun / self.scenario.lun_count);
-            if lost.is_some_and(|l| l >= self.config.timeouts.replacement) {
-                self.requests.mark_possibly_lost(lun);
-            }
-        }
-    }
-
     /// Checks an error, which is valid only if all paths to the LUN have been down for the replacement timeout.
     pub(super) fn check_io_error(&self, lun: usize, token: u64, kind: IoErrorKind) -> Result<(), Failure> {
         // A failing disk causes errors, and a failed flush may cause one later.

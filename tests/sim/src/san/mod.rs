@@ -107,8 +107,7 @@ impl SanSim {
         };
 
         let portals: Vec<Portal> = (0..scenario.nodes * scenario.portals).map(portal).collect();
-        let shared = scenario.fault_kinds.contains(&FaultKind::Power) && random.below(4) == 0;
-        let config = host_config(scenario, &portals, shared, mutation, &mut random);
+        let config = host_config(scenario, &portals, mutation, &mut random);
         let lun_count = scenario.nodes * scenario.lun_count;
         let other = scenario.fault_kinds.contains(&FaultKind::Reset).then(|| Initiator::new(0, None, seed));
 
@@ -126,7 +125,7 @@ impl SanSim {
             host_restart_at: Mono::NEVER,
             host_starts: 1,
             other,
-            requests: RequestChecker::new(lun_count, shared),
+            requests: RequestChecker::new(lun_count),
             loads: (0..lun_count).map(|_| LunWorkload::new(&mut random)).collect(),
             requests_issued: 0,
             next_fault: Mono::NEVER,
@@ -137,7 +136,6 @@ impl SanSim {
             summary: RunSummary::default(),
         };
 
-        world.trace.record(Mono::ZERO, "shared", &[u64::from(shared)]);
         if !scenario.fault_kinds.is_empty() {
             world.next_fault = world.random_deadline(500, 20_000);
         }
@@ -354,7 +352,6 @@ impl SanSim {
 
     /// Checks the completed requests.
     fn check_completions(&mut self) -> Result<(), Failure> {
-        self.forget_abandoned_writes();
         let finished = self.host.as_mut().map(Host::finished).unwrap_or_default();
         for (token, request) in finished {
             let error = request.result.err();
@@ -401,6 +398,7 @@ fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> 
         block_bytes: BLOCK as u32,
         first_lun: n * scenario.lun_count,
         orders_writes: false,
+        intact_since: Mono::ZERO,
         mutation: None,
     };
 
@@ -411,7 +409,6 @@ fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> 
 fn host_config(
     scenario: &Scenario,
     portals: &[Portal],
-    shared: bool,
     mutation: Option<Mutation>,
     random: &mut SeededRandom,
 ) -> HostConfig {
@@ -443,12 +440,13 @@ fn host_config(
 
     let selector = [PathSelector::RoundRobin, PathSelector::ServiceTime][random.below(2) as usize];
     HostConfig {
+        name: "host",
         portals: portals.iter().map(|p| p.address).collect(),
         timeouts,
         settings,
         connections: 1 + random.below(2) as u16,
         commands_max: 1 + random.below(64) as u32,
-        disk: DiskConfig { selector, command, queue_depth: 1 + random.below(32) as u32, shared },
+        disk: DiskConfig { selector, command, queue_depth: 1 + random.below(32) as u32 },
         mutation,
     }
 }

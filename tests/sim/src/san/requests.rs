@@ -1,12 +1,8 @@
 //! Records the requests of a host's clients and checks their results.
 //!
-//! The clients live as long as the host, not the target. If the target loses power, acknowledged but unflushed writes must remain
-//! readable, because the host replays them. [`Oracle::crashed`] is therefore never called, and a power loss only triggers a
-//! comparison of stable storage with what flushes have covered.
-//!
-//! Unless the client crashes, acknowledged writes can be lost only if the host cannot replay them. That happens if other hosts also
-//! write to the LUN, or if the host has abandoned the LUN. Reads may then return older data, and the next flush must fail unless no
-//! data was actually lost. [`LunModel`] checks both the reads and that flush.
+//! The clients live as long as the host, not the target. If the target loses power, it may lose acknowledged but unflushed writes.
+//! Reads may then return older data, and the next flush must fail unless no data was actually lost. [`LunModel`] checks both the reads
+//! and that flush.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -81,22 +77,19 @@ pub struct RequestChecker {
     luns: Vec<LunModel>,
     open: BTreeMap<u64, InFlightRequest>,
     next: u64,
-    /// Other hosts also write, so this host never replays writes.
-    shared: bool,
     /// The counts of completed requests.
     pub completions: CompletionCounts,
 }
 
 impl RequestChecker {
     /// Creates a model of `lun_count` LUNs.
-    pub fn new(lun_count: usize, shared: bool) -> Self {
+    pub fn new(lun_count: usize) -> Self {
         RequestChecker {
             luns: (0..lun_count)
                 .map(|_| LunModel { oracle: Oracle::new(BLOCK as usize), loss: None, may_report_before: 0 })
                 .collect(),
             open: BTreeMap::new(),
             next: 0,
-            shared,
             completions: CompletionCounts::default(),
         }
     }
@@ -157,9 +150,9 @@ impl RequestChecker {
 
     /// A discard or a write of zeroes.
     pub fn zero(&mut self, now: Mono, lun: usize, blocks: Range<u64>, op: Op) -> (u64, Request) {
-        // On a shared LUN, the host does not report the loss of unflushed writes that it has since discarded. A discard completes
+        // The host does not report the loss of unflushed writes that it has since discarded. A discard completes
         // as a failed write in the oracle, and with FUA that puts these writes in doubt.
-        let forgets_writes = self.shared && op == Op::Discard;
+        let forgets_writes = op == Op::Discard;
         let token = self.luns[lun].both(|o| o.write_stamp(blocks.clone(), forgets_writes, Stamp(0)));
         let kind = if op == Op::Discard { RequestKind::Discard(token) } else { RequestKind::Write(token) };
         let request = Request::new(op, blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
@@ -250,14 +243,12 @@ impl RequestChecker {
     /// A disk lost its power.
     pub fn record_power_loss(&mut self, lun: usize, blocks: u64, disk: &FaultDevice) -> Result<(), Failure> {
         self.check_medium(lun, blocks, disk)?;
-        if self.shared {
-            self.mark_possibly_lost(lun);
-        }
+        self.mark_possibly_lost(lun);
         Ok(())
     }
 
     /// Marks acknowledged but unflushed writes as possibly lost. If they are lost, the next flush must report it.
-    pub fn mark_possibly_lost(&mut self, lun: usize) {
+    fn mark_possibly_lost(&mut self, lun: usize) {
         let model = &mut self.luns[lun];
         let next = self.next + 1;
 

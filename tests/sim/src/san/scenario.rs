@@ -101,8 +101,6 @@ pub const ALL: &[Scenario] = &[
         fault_kinds: &[LongBlackout, Blackout, Cut, Power],
         ..BASELINE
     },
-    // No power losses here: if a disk fails a write that is replayed after a power loss, reads may correctly return older
-    // data, but the checker would reject it.
     Scenario {
         name: "host-disk",
         description: "a host whose LUNs fail and stall",

@@ -98,6 +98,7 @@ impl TargetSim {
             block_bytes: BLOCK as u32,
             first_lun: 0,
             orders_writes: !scenario.fences,
+            intact_since: Mono::ZERO,
             mutation,
         };
 

@@ -3,6 +3,7 @@
 //!
 //! Each [`Mutation`] adds one deliberate bug, to test the simulator itself.
 
+mod continuity;
 mod directory;
 mod fast_path;
 mod fence;
@@ -31,6 +32,7 @@ use target_session::{
     ConnId, MachineConfig, PeerInfo, RxBatch, SessionId, SessionMachine, TargetAction, TaskId, TmfId, TxBatch,
 };
 
+use continuity::IntactSince;
 use directory::SimDirectory;
 
 use world::streams::{LinkId, LinkSide, StreamNetwork};
@@ -68,6 +70,8 @@ pub struct TargetConfig {
     pub first_lun: usize,
     /// Whether writes from different sessions are ordered. Ordering would hide bugs in fencing or in an initiator.
     pub orders_writes: bool,
+    /// The time since which the LUNs claim to have kept every completed write.
+    pub intact_since: Mono,
     /// The deliberate bug, if any.
     pub mutation: Option<Mutation>,
 }
@@ -190,6 +194,7 @@ impl Target {
             };
 
             let lu = LogicalUnit::new(lu_config, disk.geometry(), disk.features());
+            lu.report_continuity(Box::new(IntactSince(config.intact_since)));
             if !config.orders_writes {
                 lu.disable_write_order();
             }

@@ -33,11 +33,13 @@ pub enum Mutation {
     LeakBuffers,
     /// A task's wake-up or I/O completion is occasionally lost.
     LoseWakeup,
+    /// After a restart, the LUNs claim that they have lost no write.
+    ClaimContinuity,
 }
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Mutation; 15] = [
+    pub const ALL: [Mutation; 16] = [
         Mutation::AckFlushEarly,
         Mutation::IgnoreFua,
         Mutation::AckWriteEarly,
@@ -53,5 +55,6 @@ impl Mutation {
         Mutation::WrongBuffer,
         Mutation::LeakBuffers,
         Mutation::LoseWakeup,
+        Mutation::ClaimContinuity,
     ];
 }

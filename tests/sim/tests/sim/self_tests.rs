@@ -190,6 +190,9 @@ mutations! {
     detects_fua_dropped_by_initiator: host DropFua in "host-calm" says "stable storage: block";
     detects_flush_dropped_by_initiator: host SkipFlush in "host-calm" says "stable storage: block";
     detects_distinct_luns_merged: host JoinAll in "host-calm" says "holds";
+    detects_write_resent_over_another_hosts: host ResendUnflushed in "two-hosts" says "landed over write";
+    detects_flush_that_hides_a_loss: host HideLostWrites in "two-hosts" says "was lost";
+    detects_false_cache_continuity: target ClaimContinuity in "two-hosts" says "was lost";
     detects_unreported_path_recovery: host ForgetPathUp in "host-cuts" says "usable: false";
     detects_unreported_replacement_timeout: host ForgetPathFailed in "host-replacement" says "has been waiting for";
     detects_unreported_session_loss: host HideLoss in "host-power" says "holds";

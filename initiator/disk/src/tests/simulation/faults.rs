@@ -204,14 +204,12 @@ impl Simulation {
 
             let read = self.oracle.read(block..block + 1);
             let lost = self.oracle.read_done(read, &bytes).is_err();
-            if lost && self.params.shared && !self.discarded.contains(&block) {
+            if lost && !self.discarded.contains(&block) {
                 self.unreported_lost_blocks.insert(block);
             }
         }
 
-        if self.params.shared {
-            self.oracle.mark_all_in_doubt();
-        }
+        self.oracle.mark_all_in_doubt();
         Ok(())
     }
 }

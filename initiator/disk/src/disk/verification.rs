@@ -1,40 +1,43 @@
-//! Recovery after the LUN may have lost its volatile cache.
+//! Finds out whether the LUN has lost completed writes with its volatile cache.
 //!
 //! ```text
-//!            power on, reset (29h), a recovered session, a deferred error, a failed flush
-//!  Serving ──────────────────────────────────▶ Draining ── nothing in flight ──▶ Replaying ── all written ──▶ Serving
+//!            power on, reset (29h), a recovered session, a new path
+//!  Serving ──────────────────────────────────▶ Draining ── nothing in flight ──▶ Verifying ── all compared ──▶ Serving
 //!                                                  ▲                                 │ another such event
 //!                                                  └─────────────────────────────────┘
 //! ```
 //!
-//! Draining waits for the commands in flight. A write among them may have been executed before or after the loss, so it is
-//! retained and replayed like any other. The result of a read or flush that was sent before the loss was detected is discarded.
-//! Replaying rewrites all unflushed data before any request continues.
+//! A completed write is never sent again, because another host may have written to the same blocks since.
 //!
-//! With [`crate::DiskConfig::shared`], other initiators may have overwritten the same blocks, so nothing is rewritten. Instead, all
-//! unflushed data is read back and compared. If only the connection was lost, the data is intact, and a flush makes it durable as
-//! usual. If any data differs, it was lost or overwritten by another initiator, and the next flush fails.
+//! Draining waits for the commands in flight. A write among them may have been executed before or after the loss, so it is
+//! retained and verified like any other. The result of a flush that was sent before the loss was detected is discarded.
+//!
+//! Verifying first asks the LUN whether it has lost anything ([`super::continuity`]). If the LUN cannot rule that out, all
+//! unflushed data is read back and compared. If it is intact, a flush makes it durable as usual. Data that differs was either lost
+//! or overwritten by another host. The two cases look the same, so the next flush fails.
 
 use std::time::Duration;
 
 use base::Mono;
 use base::bytes::is_zero;
-use block::{IoError, IoErrorKind, Op, Pool, Request};
+use block::{IoError, Op, Pool, Request};
 
 use super::Disk;
 use super::job::{JobOrigin, RequestJob};
 use super::path::ProbeNeeded;
 use super::retained_writes::{RetainedExtent, RetainedWrite, WriteContent};
 use super::write_order::ByteSpan;
-use crate::PathId;
+use crate::{DiskAction, PathId};
 
-/// The maximum number of replay commands in flight.
-const REPLAYS_MAX: usize = 8;
-/// How long a write is retained before the disk flushes automatically, as kernels do with dirty pages. An idle disk thus retains
-/// nothing.
-const AUTO_FLUSH_DELAY: Duration = Duration::from_secs(30);
-/// The retained writes are discarded if cache losses undo more than this many replays before a user's request succeeds.
-const LOST_REPLAYS_MAX: u32 = 32;
+/// The maximum number of verification reads in flight.
+const READS_MAX: usize = 8;
+/// The maximum size of a verification read. Only a write of zeroes can be larger.
+const READ_BYTES_MAX: u64 = 1 << 20;
+/// How long a write is retained before the disk flushes automatically. It bounds what a target's power failure can lose, and the time
+/// in which another host's write can be mistaken for a loss.
+const AUTO_FLUSH_DELAY: Duration = Duration::from_secs(2);
+/// The retained writes count as lost if more than this many verifications are repeated before a request succeeds.
+const REPEATS_MAX: u32 = 32;
 
 /// The phase of cache loss recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,7 +45,7 @@ pub(super) enum RecoveryPhase {
     #[default]
     Serving,
     Draining,
-    Replaying,
+    Verifying,
 }
 
 impl Disk {
@@ -53,13 +56,13 @@ impl Disk {
             return;
         }
 
-        // Count a cache loss only if something was replayed since the previous one. This excludes repeated resets while the LUN's disk
+        // Count a cache loss only if something was verified since the previous one. This excludes repeated resets while the LUN's disk
         // hangs, and a single reset that each path reports in turn.
-        self.lost_replays += u32::from(std::mem::take(&mut self.has_replayed_since_loss));
-        self.stop_replay();
+        self.repeated_verifications += u32::from(std::mem::take(&mut self.has_verified_since_loss));
+        self.stop_verification();
         self.recovery_phase = RecoveryPhase::Draining;
 
-        if self.lost_replays > LOST_REPLAYS_MAX {
+        if self.repeated_verifications > REPEATS_MAX {
             self.discard_retained_writes();
         }
 
@@ -77,9 +80,8 @@ impl Disk {
             return;
         }
         for (_, job) in &mut self.jobs {
-            // A shared disk must still wait for its writes, because the data of a write in flight is not available for the
-            // comparison.
-            let must_wait = self.config.shared && job.number != 0;
+            // Writes must still be waited for, because the data of a write in flight is not available for the comparison.
+            let must_wait = job.number != 0;
             if job.serial != 0
                 && !job.aborted
                 && job.path == path
@@ -94,23 +96,43 @@ impl Disk {
 
     /// Discards the unflushed writes. If there were any, the next flush fails.
     pub(super) fn discard_retained_writes(&mut self) {
-        self.stop_replay();
-        self.has_unreported_loss |= self.resolved_index != self.retained.newest();
+        self.stop_verification();
+        if self.resolved_index != self.retained.newest() {
+            self.record_loss();
+        }
+
         self.resolved_index = self.retained.newest();
         self.retained.clear();
         self.recovery_phase = RecoveryPhase::Serving;
     }
 
-    pub(super) fn start_replay(&mut self) {
-        self.replay_extents = self.retained.newest_extents();
-        self.recovery_phase = RecoveryPhase::Replaying;
+    /// Makes the next flush fail.
+    pub(super) fn record_loss(&mut self) {
+        if !std::mem::replace(&mut self.has_unreported_loss, true) {
+            self.actions.push_back(DiskAction::WritesLost);
+        }
     }
 
-    /// Creates jobs for the next extents. Returns true when the replay has finished.
-    pub(super) fn fill_replay(&mut self, pool: &Pool) -> bool {
-        while self.replays.len() + self.commands_in_flight < REPLAYS_MAX {
-            let Some(extent) = self.replay_extents.pop() else {
-                let is_finished = self.replays.is_empty() && self.commands_in_flight == 0;
+    pub(super) fn start_verification(&mut self) {
+        self.recovery_phase = RecoveryPhase::Verifying;
+
+        if self.info.continuity_clock.is_some() && !self.retained.is_empty() {
+            let query = RequestJob::new(Request::new(Op::Read, 0, 0), JobOrigin::ContinuityQuery, 0);
+            self.verifications.push_back(self.jobs.insert(query));
+        } else {
+            self.read_back_retained_writes();
+        }
+    }
+
+    pub(super) fn read_back_retained_writes(&mut self) {
+        self.unverified_extents = self.retained.newest_extents();
+    }
+
+    /// Creates jobs for the next extents. Returns true when the verification has finished.
+    pub(super) fn fill_verification(&mut self, pool: &Pool) -> bool {
+        while self.verifications.len() + self.commands_in_flight < READS_MAX {
+            let Some(mut extent) = self.unverified_extents.pop() else {
+                let is_finished = self.verifications.is_empty() && self.commands_in_flight == 0;
                 if is_finished {
                     self.recovery_phase = RecoveryPhase::Serving;
                 }
@@ -118,68 +140,55 @@ impl Disk {
                 return is_finished;
             };
 
-            let Some(entry) = self.retained.get(extent.entry) else { continue };
-            let ByteSpan { start, end } = extent.span;
-            let buf = || pool.get((end - start) as usize);
-
-            let request = match (entry.content, self.retained.data(entry, &extent.span)) {
-                (WriteContent::Discarded, _) => continue,
-                _ if self.config.shared => Request::read(start, std::iter::once(buf()).collect()),
-                (_, Some(data)) => {
-                    let mut b = buf();
-                    b.copy_from_slice(data);
-                    Request::write(start, std::iter::once(b).collect(), false)
-                }
-                (WriteContent::Zeroes { unmap }, _) => {
-                    Request::new(Op::WriteZeroes { unmap }, start, end - start)
-                }
-                (WriteContent::Data { .. }, None) => continue,
-            };
-
-            let number = if self.config.shared { 0 } else { entry.number };
-            let key = self.jobs.insert(RequestJob::new(request, JobOrigin::Replay(extent), number));
-
-            if number != 0 {
-                self.order.begin_replay_write(number, key, extent.span);
+            if self.retained.get(extent.entry).is_none_or(|entry| entry.content == WriteContent::Discarded) {
+                continue;
             }
 
-            self.replays.push_back(key);
+            let ByteSpan { start, end } = extent.span;
+            if end - start > READ_BYTES_MAX {
+                extent.span.end = start + READ_BYTES_MAX;
+                self.unverified_extents
+                    .push(RetainedExtent { span: ByteSpan { start: extent.span.end, end }, ..extent });
+            }
+
+            let buf = pool.get((extent.span.end - start) as usize);
+            let request = Request::read(start, std::iter::once(buf).collect());
+            let key = self.jobs.insert(RequestJob::new(request, JobOrigin::ReadBack(extent), 0));
+            self.verifications.push_back(key);
         }
         false
     }
 
-    /// Cancels the replay of the extents that have not been sent.
-    fn stop_replay(&mut self) {
-        self.replay_extents.clear();
-        for key in std::mem::take(&mut self.replays) {
-            self.drop_replay(key);
+    /// Cancels the verification of the extents that have not been sent.
+    fn stop_verification(&mut self) {
+        self.unverified_extents.clear();
+        for key in std::mem::take(&mut self.verifications) {
+            self.jobs.remove(key);
         }
     }
 
-    pub(super) fn drop_replay(&mut self, key: usize) {
-        self.jobs.remove(key);
-        self.order.end_write(key);
-        self.recheck_blocked_writes();
+    /// Whether a job belongs to the verification that is running, and not to one that a later cache loss has interrupted.
+    pub(super) fn is_current_verification(&self, job: &RequestJob) -> bool {
+        self.recovery_phase == RecoveryPhase::Verifying && job.epoch == self.epoch
     }
 
-    /// Handles the result of replaying an extent, or of reading it back for verification.
-    pub(super) fn on_replay_done(
+    /// Handles the result of reading an extent back.
+    pub(super) fn on_read_back(
         &mut self,
         extent: RetainedExtent,
         request: &Request,
         result: Result<(), IoError>,
     ) {
         let Some(entry) = self.retained.get(extent.entry) else { return };
-        match result {
-            Ok(()) if request.op == Op::Read => {
-                let found = request.bufs.first().map_or(&[][..], |b| b);
-                self.has_unreported_loss |= self.retained.data(entry, &extent.span) != Some(found)
-                    && !self.matches_expected_data(entry, extent.span.start, found);
-            }
-            Ok(()) => {}
-            // Another host holds the reservation, so no old data may be written to the LUN.
-            Err(IoError { kind: IoErrorKind::ReservationConflict, .. }) => self.discard_retained_writes(),
-            Err(_) => self.has_unreported_loss = true,
+        let found = request.bufs.first().map_or(&[][..], |b| b);
+        let is_intact = result.is_ok()
+            && (self.retained.data(entry, &extent.span) == Some(found)
+                || self.matches_expected_data(entry, extent.span.start, found));
+
+        if !is_intact {
+            self.record_loss();
+            // One difference decides the next flush, so requests need not wait for more reads.
+            self.stop_verification();
         }
     }
 
