@@ -7,8 +7,22 @@ use block::IoError;
 use zerocopy::IntoBytes;
 
 use crate::executor::Io;
-use crate::format::{LOST, Page, UNKNOWN, VERSION_LOST, VERSION_UNWRITTEN, page_offset, seal, unseal};
+use crate::format::{
+    BlockSet, LOST, Page, REGION_PAGES, UNKNOWN, VERSION_LOST, VERSION_UNWRITTEN, page_offset, seal, unseal,
+};
+use crate::intents::Intents;
 use crate::state::{Counters, Mutation, State};
+
+/// What a write of a page must achieve.
+#[derive(Clone, Copy)]
+pub(crate) enum Durability {
+    /// The store has the page's changes, and a flush makes them durable.
+    Cached,
+    /// The changes that it picks up are durable.
+    Durable,
+    /// These declared blocks may be written.
+    Declaring(BlockSet),
+}
 
 struct CachedPage {
     page: Box<Page>,
@@ -18,7 +32,7 @@ struct CachedPage {
 
 #[derive(Default)]
 pub(crate) struct PageCache {
-    /// Each request that loads a page may exceed this by one.
+    /// Each request that loads a page may exceed this by one. Pages with intents do not count.
     pub capacity: usize,
     pages: HashMap<u64, CachedPage>,
     /// The order in which pages are considered for eviction.
@@ -47,6 +61,12 @@ impl PageCache {
         Some(&cached.page)
     }
 
+    pub fn mark_modified(&mut self, index: u64) {
+        if let Some(cached) = self.pages.get_mut(&index) {
+            cached.is_modified = true;
+        }
+    }
+
     /// The pages with changes that no write to the store has picked up.
     pub fn unwritten_pages(&self) -> impl Iterator<Item = u64> {
         self.pages.iter().filter(|(_, cached)| cached.is_modified).map(|(index, _)| *index)
@@ -61,11 +81,12 @@ impl PageCache {
     }
 
     /// Evicts pages until there is free space, or returns a page that must be written first.
-    fn evict(&mut self) -> Option<u64> {
+    fn evict(&mut self, intents: &Intents) -> Option<u64> {
         for _ in 0..2 * self.clock.len() {
-            let index = *self.clock.front().filter(|_| self.pages.len() >= self.capacity)?;
+            let index = *self.clock.front().filter(|_| self.pages.len() >= self.capacity + intents.len())?;
             let cached = self.pages.get_mut(&index)?;
-            if std::mem::take(&mut cached.is_referenced) || self.busy.contains(&index) {
+            let is_pinned = self.busy.contains(&index) || intents.has_page(index);
+            if std::mem::take(&mut cached.is_referenced) || is_pinned {
                 self.clock.rotate_left(1);
             } else if cached.is_modified {
                 self.clock.pop_front();
@@ -80,6 +101,42 @@ impl PageCache {
 }
 
 impl State {
+    fn in_doubt_after_crash(&self, index: u64, page: &Page) -> BlockSet {
+        let all = BlockSet::from_iter(self.page_blocks(index));
+
+        if self.is_mutated(Mutation::TrustDirtyPages) {
+            BlockSet::EMPTY
+        } else if self.regions.was_coarse_at_crash(index) || self.is_mutated(Mutation::DoubtWholeRegions) {
+            all
+        } else {
+            // A block without a checksum is written without being declared.
+            page.in_doubt | (page.unchecked() & all)
+        }
+    }
+
+    /// Claims a page for a write, and returns what to write with its declared blocks. Returns `None` if no write is needed.
+    fn begin_page_write(&mut self, index: u64, durability: Durability) -> Option<(Page, BlockSet)> {
+        let needs_write = match durability {
+            Durability::Declaring(blocks) => {
+                !self.is_declared(index, blocks) && !self.regions.is_coarse(index)
+            }
+            Durability::Cached | Durability::Durable => self.cache.pages.get(&index)?.is_modified,
+        };
+        let cached = self.cache.pages.get_mut(&index).filter(|_| needs_write)?;
+
+        cached.is_modified = false;
+        cached.page.version = cached.page.version % (VERSION_LOST - 1) + 1;
+        self.cache.busy.insert(index);
+
+        let declared = self.intents.declared(index);
+        let mut stored = Page::clone(&cached.page);
+        if !declared.is_empty() {
+            stored.in_doubt = stored.in_doubt | (declared - stored.unchecked());
+        }
+
+        Some((stored, declared))
+    }
+
     fn install(&mut self, index: u64, stored: Option<&[u8]>) {
         let expected = self.regions.version(index);
         let last = self.regions.last_version(index);
@@ -110,13 +167,18 @@ impl State {
         let is_known = self.regions.next_unresolved(index) == Some(index);
         self.counters.lost_pages += u64::from(!is_intact && expected.is_some() && !is_known);
 
-        if !is_intact || expected.is_none() && !self.is_mutated(Mutation::TrustDirtyPages) {
-            for block in self.page_blocks(index) {
-                _ = page.in_doubt.set(block, true);
-            }
+        if !is_intact {
+            page.in_doubt = self.page_blocks(index).collect();
+        } else if expected.is_none() {
+            page.in_doubt = self.in_doubt_after_crash(index, &page);
         }
 
         self.index_marks(index, &page.in_doubt, &page.damaged);
+        if expected.is_none() {
+            // The region stays dirty until a scan has made the page's version certain again.
+            self.regions.set_unresolved(index, true);
+        }
+
         self.cache
             .pages
             .insert(index, CachedPage { page: Box::new(page), is_modified: false, is_referenced: true });
@@ -144,6 +206,9 @@ impl Io {
                 if let Some(cached) = state.cache.pages.get_mut(&index) {
                     cached.is_referenced = true;
                     cached.is_modified = true;
+                    if state.regions.needs_intents(index) {
+                        state.intents.track(index, &cached.page);
+                    }
 
                     let result = update(&mut cached.page, &mut state.counters);
                     let Page { in_doubt, damaged, .. } = *cached.page;
@@ -168,8 +233,13 @@ impl Io {
         }
 
         loop {
-            let Some(victim) = self.state().cache.evict() else { break };
-            self.write_back(victim).await;
+            let victim = {
+                let State { cache, intents, .. } = &mut *self.state();
+                cache.evict(intents)
+            };
+            let Some(victim) = victim else { break };
+
+            self.write_page(victim, Durability::Cached).await;
             self.state().cache.clock.push_front(victim);
         }
 
@@ -181,26 +251,42 @@ impl Io {
         self.state().install(index, stored.as_deref());
     }
 
-    async fn write_back(&self, index: u64) {
-        let claim = self.wait_for(|State { cache, .. }| match cache.pages.get_mut(&index) {
-            Some(_) if cache.busy.contains(&index) => None,
-            Some(CachedPage { page, is_modified: is_modified @ true, .. }) => {
-                *is_modified = false;
-                page.version = page.version % (VERSION_LOST - 1) + 1;
-                cache.busy.insert(index);
-                Some(Some((page.version, seal(page_offset(index), page.as_bytes()))))
-            }
-            _ => Some(None),
-        });
+    /// A failure makes the page's region dirty as a whole, because the stored page then declares too little.
+    pub async fn write_page(&self, index: u64, durability: Durability) {
+        let claim =
+            self.wait_for(|state| {
+                let is_being_written =
+                    state.cache.busy.contains(&index) && state.cache.pages.contains_key(&index);
+                if is_being_written {
+                    return None;
+                }
 
-        let Some((version, block)) = claim.await else { return };
-        let result = self.write_store(&[(page_offset(index), block)], false).await;
+                let begun = state.begin_page_write(index, durability);
+                Some(begun.map(|(page, declared)| {
+                    (page.version, seal(page_offset(index), page.as_bytes()), declared)
+                }))
+            });
+
+        let Some((version, block, declared)) = claim.await else { return };
+        let fua = !matches!(durability, Durability::Cached);
+        let clock = self.state().clock;
+        let started = clock.map(|now| now());
+        let result = self.write_store(&[(page_offset(index), block)], fua).await;
+
         let mut state = self.state();
         state.regions.set_version(index, result.map_or(VERSION_LOST, |()| version));
 
-        if let Err(error) = result {
-            state.counters.lost_pages += 1;
-            state.counters.store_error = Some(error);
+        match result {
+            Ok(()) if fua => {
+                state.intents.stored(index, declared);
+                state.budget.spend(clock.zip(started).map(|(now, started)| now().since(started)));
+            }
+            Ok(()) => {}
+            Err(error) => {
+                state.counters.lost_pages += 1;
+                state.counters.store_error = Some(error);
+                state.regions.make_coarse(index / REGION_PAGES);
+            }
         }
 
         state.cache.busy.remove(&index);
@@ -220,7 +306,7 @@ impl Io {
 
     pub async fn persist_pages(&self, pages: impl IntoIterator<Item = u64>) -> Result<(), IoError> {
         for index in pages {
-            self.write_back(index).await;
+            self.write_page(index, Durability::Cached).await;
         }
         self.flush_store().await.inspect_err(|error| self.state().counters.store_error = Some(*error))
     }

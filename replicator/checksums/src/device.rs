@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, Weak};
 
-use base::lock;
+use base::{Mono, lock};
 use block::{BlockDevice, Buf, Channel, ChannelContext, Features, Geometry, IoError, Request, ResizeWatcher};
 
 use crate::executor::Executor;
@@ -146,9 +146,14 @@ impl ChecksumDevice {
         Arc::clone(&self.devices.disk)
     }
 
-    /// Calls `on_dirty`, which must not block, whenever a region has become dirty.
+    /// Calls `on_dirty`, which must not block, whenever a copy of the store may begin to miss writes.
     pub fn watch_changes(&self, on_dirty: Arc<dyn Fn() + Send + Sync>) {
         lock(&self.state).on_dirty = Some(on_dirty);
+    }
+
+    /// Lets a fast store declare more writes exactly. Any thread may read `clock`.
+    pub fn set_clock(&self, clock: fn() -> Mono) {
+        lock(&self.state).clock = Some(clock);
     }
 
     /// Changes the size of the cache.
@@ -230,6 +235,17 @@ impl ChecksumDevice {
     /// Sets where [`Access::Preserve`] and the repair of a block in doubt save the old contents. Both fail without it.
     pub fn set_archive(&self, archive: crate::ArchiveFn) {
         lock(&self.state).archive = Some(archive);
+    }
+
+    /// Uses up the budget for exact declarations, as this many writes to different blocks would.
+    #[cfg(any(test, feature = "mutations"))]
+    pub fn simulate_load(&self, writes: u32) {
+        let budget = &mut lock(&self.state).budget;
+
+        for _ in 0..writes {
+            budget.count_write();
+            budget.spend(None);
+        }
     }
 
     /// Disables a mechanism.

@@ -22,6 +22,8 @@ pub(crate) struct Io {
     pub access: Access,
     pub devices: Devices,
     pub disk: Rc<dyn Channel>,
+    /// A completed write to the disk is durable only after a flush.
+    pub has_volatile_cache: bool,
     pub uncached: Option<Rc<dyn Channel>>,
     pub store: Rc<dyn Channel>,
     pub context: ChannelContext,
@@ -133,6 +135,7 @@ impl Executor {
                 access,
                 devices: devices.clone(),
                 disk,
+                has_volatile_cache: devices.disk.features().volatile_cache,
                 uncached,
                 store,
                 context: context.clone(),
@@ -217,6 +220,7 @@ impl Channel for Executor {
                 io.disk.submit(request);
             }
             (_, Op::Read) => self.spawn(request, Io::read),
+            (_, Op::Flush) if io.state().settles_on_flush() => self.spawn(request, Io::flush_and_settle),
             (_, Op::Flush | Op::Map) => io.disk.submit(request),
             _ => self.spawn(request, Io::write),
         }

@@ -4,7 +4,7 @@
 //!   | header | header | group | group ...        group: | map | map | 239 regions of 16 pages |
 //! ```
 
-use std::ops::Range;
+use std::ops::{BitAnd, BitOr, Range, Sub};
 use std::sync::LazyLock;
 
 use block::Buf;
@@ -191,6 +191,8 @@ pub(crate) const VERSION_LOST: u8 = u8::MAX;
 pub(crate) const DIRTY: u8 = 1;
 /// A region's flag: it has blocks that are damaged or in doubt.
 pub(crate) const UNRESOLVED: u8 = 2;
+/// A dirty region's flag: its pages have every block in doubt that may have been written. Release 0.4 ignores and clears it.
+pub(crate) const DECLARED: u8 = 4;
 
 #[derive(FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
@@ -206,6 +208,12 @@ pub(crate) struct Map {
 pub(crate) struct BlockSet([u8; PAGE_BLOCKS as usize / 8]);
 
 impl BlockSet {
+    pub const EMPTY: BlockSet = BlockSet([0; _]);
+
+    fn combine(self, other: BlockSet, combine: impl Fn(u8, u8) -> u8) -> BlockSet {
+        BlockSet(std::array::from_fn(|index| combine(self.0[index], other.0[index])))
+    }
+
     pub fn contains(&self, block: u64) -> bool {
         self.0[(block % PAGE_BLOCKS / 8) as usize] & (1 << (block % 8)) != 0
     }
@@ -222,7 +230,41 @@ impl BlockSet {
     }
 }
 
-#[derive(FromBytes, IntoBytes, Immutable)]
+impl FromIterator<u64> for BlockSet {
+    fn from_iter<I: IntoIterator<Item = u64>>(blocks: I) -> BlockSet {
+        let mut set = BlockSet::EMPTY;
+        for block in blocks {
+            set.set(block, true);
+        }
+        set
+    }
+}
+
+impl BitOr for BlockSet {
+    type Output = BlockSet;
+
+    fn bitor(self, other: BlockSet) -> BlockSet {
+        self.combine(other, u8::bitor)
+    }
+}
+
+impl BitAnd for BlockSet {
+    type Output = BlockSet;
+
+    fn bitand(self, other: BlockSet) -> BlockSet {
+        self.combine(other, u8::bitand)
+    }
+}
+
+impl Sub for BlockSet {
+    type Output = BlockSet;
+
+    fn sub(self, other: BlockSet) -> BlockSet {
+        self.combine(other, |own, other| own & !other)
+    }
+}
+
+#[derive(Clone, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub(crate) struct Page {
     sums: [U32; PAGE_BLOCKS as usize],
@@ -262,6 +304,11 @@ impl Page {
             _ if self.in_doubt.contains(block) && !self.damaged.contains(block) => Verdict::InDoubt,
             _ => Verdict::Damaged,
         }
+    }
+
+    /// The blocks without a checksum, which any contents match.
+    pub fn unchecked(&self) -> BlockSet {
+        (0..PAGE_BLOCKS).filter(|block| matches!(self.sum(*block), UNKNOWN | DISCARDED)).collect()
     }
 
     pub fn is_marked(&self, block: u64) -> bool {

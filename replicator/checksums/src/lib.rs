@@ -1,24 +1,28 @@
 //! A block device that keeps a CRC-32C for each 4 KiB of another device, in a separate store or in reserved extents of that device.
 //!
 //! ```text
-//!   write:       lock blocks ─▶ region is durably dirty ─▶ disk ─▶ update the cached page
+//!   write:       lock blocks ─▶ region is durably dirty ─▶ blocks are durably declared ─▶ disk ─▶ update the cached page
 //!   read:        disk ─▶ compare with the cached page ─ mismatch ─▶ lock blocks, and repeat
 //!   checkpoint:  flush the disk ─▶ write pages ─▶ flush the store ─▶ mark idle regions clean
 //! ```
 //!
-//! A flush never waits for checksums. After a crash, the checksums of the dirty regions are therefore *in doubt*: a match still verifies a
-//! block, but a mismatch may be an interrupted write. A replica resolves that with its peer's copy, and a single disk trusts its data.
+//! After a crash, the checksums of the declared blocks are *in doubt*: a match still verifies a block, but a mismatch may be an interrupted
+//! write. A replica resolves that with its peer's copy, and a single disk trusts its data.
 //!
 //! Invariants, which tests.rs and the replicator's simulation check:
 //! 1. Data or checksums change only while their region is dirty in the stored map. It becomes clean only when both are durable.
-//! 2. The map has each page's version. A page that is corrupt, misplaced or stale is in doubt, so it never condemns good data.
+//! 2. A page that is corrupt or misplaced is in doubt, so it never condemns good data. So is a stale page of a clean region, because the map
+//!    has each page's version.
 //! 3. A block that is known to be damaged stays so until it is rewritten or accepted, even in a dirty region, unless its page is lost.
+//! 4. A crash puts only declared blocks in doubt (intents.rs).
 //!
 //! # Design decisions
 //!
 //! - **The store has its own map of dirty regions.** The activity log would not do: a secondary and a single-host pool have none,
 //!   and its extents stay active while they are idle.
-//! - **A flush never waits for checksums.** After a crash, a mismatch in a dirty region is *in doubt*, and the peer's copy decides.
+//! - **Precision has a budget** (budget.rs). Only a record that is durable before the data tells an interrupted write from corruption, and
+//!   one for every write would make each as slow as a flush. A busy disk therefore declares 64 KiB at a time, and at last whole regions.
+//! - **A flush waits for checksums only while that budget is hardly used.** Otherwise, the next checkpoint stores them.
 //! - **A plain replica's checksums are in a local file,** because its disk has no space for them. A stamp in a metadata field that
 //!   DRBD clears ties the file to its disk. The stamp counts up as the disk changes, which exposes a restored file.
 //! - **A pool reserves extents for them** within the replicated space, and the checksum layer hides those from the replicator.
@@ -26,6 +30,7 @@
 //! - **Only the running pool knows its free space.** Scrubs and resyncs ask its thread, through the replication link if necessary
 //!   (replicator/engine/src/integrity). Without an answer, they cover everything.
 
+mod budget;
 mod cache;
 mod comparison;
 mod device;
@@ -34,6 +39,7 @@ mod executor;
 mod format;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod intents;
 mod locks;
 mod placement;
 mod preserve;

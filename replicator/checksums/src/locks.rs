@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::executor::Io;
+use crate::format::{BlockSet, PAGE_BLOCKS};
 use crate::state::Mutation;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,6 +36,14 @@ pub(crate) struct BlockGuard<'a> {
 }
 
 impl BlockLocks {
+    /// The blocks of a page that may be changing.
+    pub fn exclusive_blocks(&self, page: u64) -> BlockSet {
+        let Range { start, end } = page * PAGE_BLOCKS..(page + 1) * PAGE_BLOCKS;
+        let exclusive = self.queue.iter().filter(|lock| lock.mode == LockMode::Exclusive);
+
+        exclusive.flat_map(|lock| lock.blocks.start.max(start)..lock.blocks.end.min(end)).collect()
+    }
+
     fn is_granted(&mut self, guard: &BlockGuard<'_>, mode: LockMode) -> bool {
         let conflicts = |lock: &&mut Lock| {
             lock.blocks.start < guard.blocks.end

@@ -9,25 +9,50 @@ use base::invariant::{Checked, ensure};
 use block::{Buf, IoError, IoErrorKind, Request};
 use zerocopy::{FromZeros, IntoBytes};
 
+use crate::budget::Precision;
 use crate::executor::Io;
 use crate::format::{
-    BLOCK_BYTES, DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, Page, REGION_PAGES, UNRESOLVED, VERSION_UNWRITTEN,
-    map_offsets, page_offset, region_count, seal, unseal,
+    BLOCK_BYTES, DECLARED, DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, Page, REGION_PAGES, UNRESOLVED,
+    VERSION_LOST, VERSION_UNWRITTEN, map_offsets, page_offset, region_count, seal, unseal,
 };
+use crate::intents::Settles;
 use crate::state::Mutation;
+
+const REGION_BLOCKS: u64 = PAGE_BLOCKS * REGION_PAGES;
 
 #[derive(Clone, Copy, Default)]
 struct Region {
     versions: [u8; REGION_PAGES as usize],
     /// The pages that were dirty at a crash, and have not been written since.
     crashed: u16,
+    /// Those pages do not tell which of their blocks may have been written.
+    was_coarse: bool,
+}
+
+impl Region {
+    /// Whether a stored page may lack a change that it does not declare.
+    fn has_coarse_pages(&self) -> bool {
+        self.crashed != 0 && self.was_coarse || self.versions.contains(&VERSION_LOST)
+    }
+}
+
+/// How writes to a dirty region are recorded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tracking {
+    /// They declare their blocks in the pages.
+    Declared,
+    /// They do, but the map says so only once a checkpoint has covered the earlier writes.
+    Resuming,
+    /// Any block may be written.
+    Coarse,
 }
 
 /// A region that is dirty because of this process.
 struct ActiveRegion {
     writers: u32,
     is_touched: bool,
-    /// The first version of the group's map that shows it as dirty.
+    tracking: Tracking,
+    /// The first version of the group's map that shows it as dirty, and as coarse if it is.
     dirty_since: u64,
 }
 
@@ -52,7 +77,7 @@ fn page_bit(page: u64) -> u16 {
 }
 
 fn regions_of(blocks: &Range<u64>) -> Range<u64> {
-    blocks.start / (PAGE_BLOCKS * REGION_PAGES)..region_count(blocks.end)
+    blocks.start / REGION_BLOCKS..region_count(blocks.end)
 }
 
 impl RegionMap {
@@ -82,8 +107,11 @@ impl RegionMap {
                 let count =
                     blocks.div_ceil(PAGE_BLOCKS).saturating_sub(region * REGION_PAGES).min(REGION_PAGES);
                 let pages = ((1_u32 << count) - 1) as u16;
-                all.regions[region as usize] =
-                    Region { versions, crashed: if flags & DIRTY == 0 { 0 } else { pages } };
+                all.regions[region as usize] = Region {
+                    versions,
+                    crashed: if flags & DIRTY == 0 { 0 } else { pages },
+                    was_coarse: flags & DECLARED == 0,
+                };
 
                 if flags != 0 && pages != 0 {
                     all.unresolved.insert(region, pages);
@@ -99,8 +127,15 @@ impl RegionMap {
         for ((index, flags), versions) in (group * GROUP_REGIONS..).zip(&mut map.flags).zip(&mut map.versions)
         {
             let region = self.regions[index as usize];
+            let active = self.active.get(&index);
+            let is_dirty = region.crashed != 0 || active.is_some();
+            let is_declared = is_dirty
+                && !region.has_coarse_pages()
+                && active.is_none_or(|active| active.tracking == Tracking::Declared);
+
             *versions = region.versions;
-            *flags = DIRTY * u8::from(region.crashed != 0 || self.active.contains_key(&index))
+            *flags = DIRTY * u8::from(is_dirty)
+                + DECLARED * u8::from(is_declared)
                 + UNRESOLVED * u8::from(self.unresolved.contains_key(&index));
         }
 
@@ -138,13 +173,22 @@ impl RegionMap {
     }
 
     /// Returns whether the stored map already shows all of the regions as dirty.
-    fn add_writer(&mut self, regions: Range<u64>) -> bool {
+    fn add_writer(&mut self, blocks: &Range<u64>, initial: Tracking) -> bool {
         let mut is_saved = true;
-        for region in regions {
+        for region in regions_of(blocks) {
+            let is_covered =
+                blocks.start <= region * REGION_BLOCKS && (region + 1) * REGION_BLOCKS <= blocks.end;
+            if is_covered {
+                self.make_coarse(region);
+            }
+
             let group = &mut self.groups[(region / GROUP_REGIONS) as usize];
             let active = self.active.entry(region).or_insert_with(|| {
+                let is_coarse = is_covered || self.regions[region as usize].has_coarse_pages();
+                let tracking = if is_coarse { Tracking::Coarse } else { initial };
+
                 group.current += 1;
-                ActiveRegion { writers: 0, is_touched: true, dirty_since: group.current }
+                ActiveRegion { writers: 0, is_touched: true, tracking, dirty_since: group.current }
             });
 
             active.writers += 1;
@@ -153,6 +197,53 @@ impl RegionMap {
         }
 
         is_saved
+    }
+
+    /// Lets writes to an active region go undeclared, once the map is saved.
+    pub fn make_coarse(&mut self, region: u64) {
+        if let Some(active) =
+            self.active.get_mut(&region).filter(|active| active.tracking != Tracking::Coarse)
+        {
+            let group = &mut self.groups[(region / GROUP_REGIONS) as usize];
+
+            group.current += 1;
+            active.dirty_since = group.current;
+            active.tracking = Tracking::Coarse;
+        }
+    }
+
+    pub fn is_coarse(&self, page: u64) -> bool {
+        self.active.get(&(page / REGION_PAGES)).is_some_and(|active| active.tracking == Tracking::Coarse)
+    }
+
+    /// Whether a crash could leave a map that relies on a page's declared blocks.
+    pub fn needs_intents(&self, page: u64) -> bool {
+        let region = page / REGION_PAGES;
+        let saved = self.groups[(region / GROUP_REGIONS) as usize].saved;
+
+        self.active
+            .get(&region)
+            .is_some_and(|active| active.tracking != Tracking::Coarse || saved < active.dirty_since)
+    }
+
+    pub fn was_coarse_at_crash(&self, page: u64) -> bool {
+        self.regions[(page / REGION_PAGES) as usize].was_coarse
+    }
+
+    /// Makes writes to the coarse regions declare their blocks again, and returns the regions that wait for a checkpoint.
+    fn resume_declaring(&mut self) -> Vec<u64> {
+        let mut resuming = Vec::new();
+
+        for (index, active) in &mut self.active {
+            let has_trusted_pages = !self.regions[*index as usize].has_coarse_pages();
+
+            if active.tracking != Tracking::Declared && active.writers == 0 && has_trusted_pages {
+                active.tracking = Tracking::Resuming;
+                resuming.push(*index);
+            }
+        }
+
+        resuming
     }
 
     /// Whether this process has made a page's region dirty.
@@ -175,9 +266,19 @@ impl RegionMap {
         self.active.get(&region).is_some_and(|active| active.writers == 0 && !active.is_touched)
     }
 
-    /// Marks the regions that are still idle as clean, and returns their groups.
-    fn clean(&mut self, mut regions: Vec<u64>) -> BTreeSet<u64> {
+    /// Marks the regions that are still idle as clean, and those that are still resuming as declared. Returns their groups.
+    fn end_checkpoint(&mut self, mut regions: Vec<u64>, resuming: Vec<u64>) -> BTreeSet<u64> {
         regions.retain(|region| self.is_idle(*region) && self.active.remove(region).is_some());
+
+        for region in resuming {
+            if let Some(active) =
+                self.active.get_mut(&region).filter(|active| active.tracking == Tracking::Resuming)
+            {
+                active.tracking = Tracking::Declared;
+                regions.push(region);
+            }
+        }
+
         let groups: BTreeSet<u64> = regions.iter().map(|region| region / GROUP_REGIONS).collect();
         for group in groups.iter() {
             self.groups[*group as usize].current += 1;
@@ -192,8 +293,11 @@ pub fn distrust(
     read: impl FnMut(u64) -> Result<Buf, IoError>,
 ) -> impl Iterator<Item = (u64, Buf)> {
     let mut all = RegionMap::load(data_bytes / BLOCK_BYTES, read);
-    for region in all.regions.iter_mut().filter(|region| region.versions != [VERSION_UNWRITTEN; _]) {
-        region.crashed = u16::MAX;
+    for region in &mut all.regions {
+        region.was_coarse = true;
+        if region.versions != [VERSION_UNWRITTEN; _] {
+            region.crashed = u16::MAX;
+        }
     }
 
     (0..all.groups.len() as u64).flat_map(move |group| {
@@ -221,7 +325,11 @@ impl Io {
             if state.violation.is_some() {
                 return Err(IoErrorKind::Other.into());
             }
-            state.regions.add_writer(regions.clone())
+
+            let is_busy = self.access.is_foreground() && state.budget.precision() == Precision::Region;
+            let initial =
+                if is_busy || state.intents.is_full() { Tracking::Coarse } else { Tracking::Declared };
+            state.regions.add_writer(blocks, initial)
         };
 
         if is_saved || self.state().is_mutated(Mutation::SkipDirtyMap) {
@@ -231,11 +339,20 @@ impl Io {
             Box::pin(self.save_map(group)).await.inspect_err(|_| self.end_change(blocks))?;
         }
 
+        self.report_change();
+        Ok(())
+    }
+
+    /// See [`crate::ChecksumDevice::watch_changes`].
+    pub fn report_change(&self) {
         let on_dirty = self.state().on_dirty.clone();
         if let Some(on_dirty) = on_dirty {
             on_dirty();
         }
-        Ok(())
+    }
+
+    pub async fn save_region(&self, region: u64) -> Result<(), IoError> {
+        self.save_map(region / GROUP_REGIONS).await
     }
 
     pub fn end_change(&self, blocks: &Range<u64>) {
@@ -280,7 +397,7 @@ impl Io {
 
     /// Stores all checksums, and cleans the regions that have been idle since the previous checkpoint. Only one may run at a time.
     pub async fn checkpoint(&self) -> Result<(), IoError> {
-        let (idle, modified) = {
+        let (mut idle, resuming, settlement, needs_flush) = {
             let state = &mut *self.state();
             if let Err(violation) = state.check_invariants() {
                 let error = IoError::from(IoErrorKind::Other);
@@ -301,21 +418,40 @@ impl Io {
                 active.is_touched = false;
             }
 
-            (idle, state.cache.modified_pages())
+            let is_quiet = state.budget.refill();
+            let resuming = if is_quiet { state.regions.resume_declaring() } else { Vec::new() };
+            let settlement = state.begin_settlement(if is_quiet { Settles::All } else { Settles::Idle });
+            let needs_flush = !idle.is_empty() || !resuming.is_empty() || !state.intents.is_empty();
+
+            (idle, resuming, settlement, needs_flush)
         };
 
-        if idle.is_empty() && modified.is_empty() {
-            return Ok(());
-        }
+        let flushed = if needs_flush && !self.state().is_mutated(Mutation::SkipDataFlush) {
+            self.submit(&self.disk, Request::flush()).await.result
+        } else {
+            Ok(())
+        };
 
-        if !idle.is_empty() && !self.state().is_mutated(Mutation::SkipDataFlush) {
-            self.submit(&self.disk, Request::flush()).await.result?;
+        let modified = {
+            let mut state = self.state();
+            state.end_settlement(settlement, flushed.is_ok());
+            flushed?;
+
+            state.drop_empty_intents();
+            state.cache.modified_pages()
+        };
+        if !needs_flush && modified.is_empty() {
+            return Ok(());
         }
 
         self.state().counters.store_error = None;
         self.persist_pages(modified).await?;
 
-        let groups = self.state().regions.clean(idle);
+        let groups = {
+            let mut state = self.state();
+            idle.retain(|region| !state.intents.has_region(*region));
+            state.regions.end_checkpoint(idle, resuming)
+        };
         for group in groups {
             self.save_map(group).await?;
         }

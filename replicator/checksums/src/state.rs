@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use base::Mono;
 use base::invariant::{Checked, Violation, ensure};
 use block::{ChannelNotifier, IoError};
 
+use crate::budget::Budget;
 use crate::cache::PageCache;
 use crate::format::{BLOCK_BYTES, BlockSet, PAGE_BLOCKS};
+use crate::intents::Intents;
 use crate::locks::BlockLocks;
 use crate::regions::RegionMap;
 use crate::store::{ReservedExtents, StoreLocation};
@@ -46,6 +49,10 @@ pub enum Mutation {
     TrustUnlockedReads,
     /// Writes do not wait for the dirty map.
     SkipDirtyMap,
+    /// Writes do not declare their blocks.
+    SkipIntent,
+    /// A crash puts all blocks of the dirty regions in doubt.
+    DoubtWholeRegions,
     /// The checksums of dirty regions are trusted after a crash.
     TrustDirtyPages,
     /// A checkpoint does not flush the disk.
@@ -70,9 +77,13 @@ pub(crate) struct State {
     pub salt: u32,
     /// The disk is the target of a resync, which may copy whatever the source has in the reserved extents.
     pub is_resync_target: bool,
-    /// Called after a region has become dirty.
+    /// Called after more blocks have become writable.
     pub on_dirty: Option<Arc<dyn Fn() + Send + Sync>>,
     pub cache: PageCache,
+    pub intents: Intents,
+    pub budget: Budget,
+    /// Measures the store's speed for the budget.
+    pub clock: Option<fn() -> Mono>,
     pub locks: BlockLocks,
     pub counters: Counters,
     /// Writes that bypass this device are still in flight, so no checksum may be computed from the disk.

@@ -1,8 +1,8 @@
 //! A seeded simulation of one disk. Two threads do unaligned I/O during scans and checkpoints. The disk and the store rot, lose writes
 //! and misdirect them, and crashes tear both.
 //!
-//! - `NoWrongData`: a successful read returns what was written, unless it was corrupted in a region that was then dirty at a crash.
-//!   Damage that was already detected stays so, unless the crash tears its page of checksums.
+//! - `NoWrongData`: a successful read returns what was written, unless a crash tears the block's checksums, or follows a write that may
+//!   have declared it. Damage that was already detected stays so, unless the crash tears its page of checksums.
 //! - `NoFalseAlarm`: only corrupted blocks fail, or are listed as damaged.
 
 use std::cell::RefCell;
@@ -17,7 +17,7 @@ use block::{BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, 
 use world::disk::{CrashPolicy, Fault, FaultEffect, FaultScope, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice, RandomExt};
 
-use crate::format::{PAGE_BLOCKS, Page, REGION_PAGES, map_offsets, page_offset, unseal};
+use crate::format::{Map, PAGE_BLOCKS, Page, REGION_PAGES, map_offsets, page_offset, unseal};
 use crate::*;
 
 const REGION_BLOCKS: u64 = PAGE_BLOCKS * REGION_PAGES;
@@ -183,8 +183,10 @@ struct Simulation {
     random: SeededRandom,
     mutation: Option<Mutation>,
     blocks: BTreeMap<u64, (BlockState, Vec<u8>)>,
-    /// The regions that may be dirty, or whose checksums may be in doubt.
+    /// The blocks that a crash may leave in doubt.
     exposed: BTreeSet<u64>,
+    /// Writes may declare more than their own blocks.
+    has_load: bool,
     has_crashed: bool,
     /// The blocks that the current batch of concurrent requests writes.
     written: BTreeSet<u64>,
@@ -203,13 +205,18 @@ impl Simulation {
             mutation,
             blocks,
             exposed: BTreeSet::new(),
+            has_load: false,
             has_crashed: false,
             written: BTreeSet::new(),
         };
 
         own.node.device.mutate(mutation);
         for _ in 0..30 {
-            match own.random.below(8) {
+            match own.random.below(9) {
+                4 if seed % 2 == 1 => {
+                    own.has_load = true;
+                    own.node.device.simulate_load(own.random.pick(&[700, 2048]));
+                }
                 0 => own.corrupt_data(),
                 1 => own.corrupt_store(),
                 2 => own.scrub(),
@@ -309,26 +316,41 @@ impl Simulation {
 
         // The other copy of the map may be torn by a crash, which puts all regions in doubt.
         if offset == map_offsets(0)[0] {
-            self.exposed.extend(0..AREAS);
+            self.exposed.extend((0..AREAS).flat_map(area));
         }
 
         match self.random.below(3) {
             0 => store.inject_bit_rot(offset, 512),
             1 => overwrite(store, offset, contents(store, page_offset(REGION_PAGES))),
-            _ => drop(
-                store.inject(
-                    Fault::whole_device(FaultScope::Writes, FaultEffect::SilentDrop)
-                        .within(offset..offset + BLOCK_BYTES)
-                        .times(1),
-                ),
-            ),
+            _ => self.lose_store_writes(offset),
         }
+    }
+
+    /// Only the map of a clean region exposes a stale page.
+    fn lose_store_writes(&mut self, offset: u64) {
+        let old = contents(&self.node.store, offset);
+        let value = self.random.next_u64() as u8;
+
+        for block in area(0) {
+            assert!(self.node.succeeds(Access::Normal, write(block, value)));
+            self.blocks.insert(block, (BlockState::Intact, vec![value; BLOCK_BYTES as usize]));
+        }
+        self.scrub();
+
+        overwrite(&self.node.store, offset, old);
+        self.crash();
+        self.scrub();
     }
 
     fn crash(&mut self) {
         self.node.crash();
         self.has_crashed = true;
         self.node.device.mutate(self.mutation);
+
+        let is_torn = |offset: &u64| unseal::<Map>(*offset, &contents(&self.node.store, *offset)).is_none();
+        if map_offsets(0).iter().all(is_torn) {
+            self.exposed.extend((0..AREAS).flat_map(area));
+        }
 
         for (block, (state, data)) in &mut self.blocks {
             let offset = page_offset(block / PAGE_BLOCKS);
@@ -337,7 +359,7 @@ impl Simulation {
             match state {
                 BlockState::Detected if is_page_torn => *state = BlockState::Unprotected,
                 BlockState::Intact => *data = contents(&self.node.disk, block * BLOCK_BYTES).to_vec(),
-                BlockState::Corrupt if self.exposed.contains(&(block / REGION_BLOCKS)) => {
+                BlockState::Corrupt if is_page_torn || self.exposed.contains(block) => {
                     *state = BlockState::Unprotected;
                 }
                 _ => {}
@@ -386,6 +408,7 @@ impl Simulation {
                 expected.push((*state, part.to_vec()));
             } else if op != Op::Map {
                 self.written.insert(*block);
+                self.exposed.insert(*block);
                 part.copy_from_slice(&data[(from - offset) as usize..(to - offset) as usize]);
 
                 if to - from == BLOCK_BYTES
@@ -396,7 +419,9 @@ impl Simulation {
             }
         }
 
-        self.exposed.insert(number);
+        if self.has_load {
+            self.exposed.extend(area(number));
+        }
         self.node.submit(if op == Op::Map { Access::Scan } else { Access::Normal }, token, request);
         expected
     }
@@ -430,8 +455,6 @@ impl Simulation {
             }
 
             if step == crash_at {
-                // Both copies of the map may be torn.
-                self.exposed.extend(0..AREAS);
                 for block in rewritten.iter() {
                     self.blocks.get_mut(block).unwrap().0 = BlockState::Unprotected;
                 }
@@ -473,6 +496,8 @@ fn each_disabled_mechanism_breaks_its_invariant() {
         (Mutation::SkipVerification, "NoWrongData"),
         (Mutation::TrustUnlockedReads, "NoWrongData: fast read"),
         (Mutation::SkipEdgeCheck, "NoWrongData"),
+        (Mutation::DoubtWholeRegions, "NoWrongData"),
+        (Mutation::SkipIntent, "NoFalseAlarm"),
         (Mutation::SkipDirtyMap, "NoFalseAlarm"),
         (Mutation::SkipDataFlush, "NoFalseAlarm"),
         (Mutation::SkipVersionCheck, "NoFalseAlarm"),
@@ -521,6 +546,7 @@ fn stale_copy_cannot_undo_a_write_whose_checksum_was_lost_in_a_crash() {
     assert!(node.succeeds(Access::Normal, write(5, 1)));
 
     node.make_clean();
+    node.device.simulate_load(300);
     assert!(node.succeeds(Access::Normal, write(5, 2)) && node.succeeds(Access::Normal, Request::flush()));
 
     node.crash();
@@ -575,6 +601,7 @@ fn block_in_doubt_is_saved_before_a_repair_replaces_it() {
         assert!(node.succeeds(Access::Normal, write(5, 1)));
 
         node.make_clean();
+        node.device.simulate_load(300);
         assert!(
             node.succeeds(Access::Normal, write(5, 2)) && node.succeeds(Access::Normal, Request::flush())
         );
@@ -589,4 +616,63 @@ fn block_in_doubt_is_saved_before_a_repair_replaces_it() {
         }));
         assert!(node.succeeds(Access::Repair(copy), write(5, 1)));
     }
+}
+
+/// Corrupts blocks while the power is off, and returns those that can be read afterwards.
+fn accepted_after_crash(node: &mut Node, blocks: &[u64]) -> Vec<u64> {
+    node.crash();
+
+    let is_accepted = |block: &u64| {
+        overwrite(&node.disk, block * BLOCK_BYTES, Buf::zeroed(BLOCK_BYTES as usize));
+        node.succeeds(Access::Normal, read(*block))
+    };
+    blocks.iter().copied().filter(is_accepted).collect()
+}
+
+#[test]
+fn crash_puts_only_declared_blocks_in_doubt() {
+    const BLOCKS: [u64; 4] = [5, 6, 16, PAGE_BLOCKS];
+
+    for (load, flushes, checkpoints, in_doubt) in
+        [(0, false, 0, 1), (0, true, 0, 0), (300, true, 0, 2), (300, true, 1, 0), (2048, true, 0, 4)]
+    {
+        let mut node = Node::new(1);
+        assert!(BLOCKS.iter().all(|block| node.succeeds(Access::Normal, write(*block, 1))));
+
+        node.make_clean();
+        node.device.simulate_load(load);
+        assert!(node.succeeds(Access::Normal, write(5, 2)));
+        assert!(!flushes || node.succeeds(Access::Normal, Request::flush()));
+        assert!((0..checkpoints).all(|_| node.succeeds(Access::Scan, Request::flush())));
+
+        assert_eq!(accepted_after_crash(&mut node, &BLOCKS), BLOCKS[..in_doubt], "load {load}");
+    }
+}
+
+#[test]
+fn region_that_stays_dirty_is_declared_again_once_the_disk_is_quiet() {
+    let mut node = Node::new(1);
+    assert!([5, 16].iter().all(|block| node.succeeds(Access::Normal, write(*block, 1))));
+
+    node.make_clean();
+    node.device.simulate_load(2048);
+    for _ in 0..2 {
+        assert!(node.succeeds(Access::Normal, write(5, 2)) && node.succeeds(Access::Scan, Request::flush()));
+    }
+
+    assert!(node.succeeds(Access::Normal, write(5, 3)));
+    assert_eq!(accepted_after_crash(&mut node, &[5, 16]), [5]);
+}
+
+#[test]
+fn first_writes_and_rewrites_do_not_wait_for_the_store() {
+    let mut node = Node::new(1);
+    assert!(node.succeeds(Access::Normal, write(5, 1)));
+
+    node.make_clean();
+    assert!(node.succeeds(Access::Normal, write(5, 2)));
+
+    node.store.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
+    assert!([5, 6, PAGE_BLOCKS].iter().all(|block| node.succeeds(Access::Normal, write(*block, 3))));
+    assert_eq!(node.device.counters().store_error, None);
 }

@@ -93,6 +93,8 @@ impl Io {
             return Err(mismatch(edge.block));
         }
 
+        self.declare(blocks).await?;
+
         let op = request.op;
         let sums = checksums(request.offset, &request.bufs);
         let result = self.forward(request).await;
@@ -130,6 +132,11 @@ impl Io {
             if has_healed {
                 Box::pin(self.persist_healed(index)).await;
             }
+        }
+
+        let is_durable = matches!(op, Op::Write { fua } if fua || !self.has_volatile_cache);
+        if is_durable && result.is_ok() && !whole.is_empty() && self.state().budget.spare_pages() > 0 {
+            self.settle_durable(&(whole.start..whole.end.min(blocks.end))).await;
         }
 
         result

@@ -67,7 +67,9 @@ impl CheckedDisk {
             store,
         };
 
-        ChecksumDevice::load(devices, self.bytes, CACHED_PAGES, read)
+        let device = ChecksumDevice::load(devices, self.bytes, CACHED_PAGES, read);
+        device.set_clock(reactor::clock::now);
+        device
     }
 }
 

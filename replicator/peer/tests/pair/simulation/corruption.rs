@@ -99,7 +99,10 @@ impl PairSimulation {
         let offset = any_block();
         let other = any_block();
 
-        match self.random.below(3) {
+        // Nothing exposes a stale page of a region that is dirty at a crash.
+        let may_lose_writes = self.plan.crashes + self.plan.blackouts == 0;
+
+        match self.random.below(if may_lose_writes { 3 } else { 2 }) {
             0 => store.inject_bit_rot(offset, 512),
             1 => {
                 let mut block = vec![0; BLOCK as usize];
