@@ -550,8 +550,8 @@ impl ChannelState {
                 Ok(())
             }
             MetadataJob::Commit { split, .. } => {
-                let is_clean = self.pool.read().is_clean(self.volume);
-                let has_started_commit = !is_clean && self.committer.start(self, split)?;
+                let needs_commit = !self.pool.read().can_flush_without_commit(self.volume);
+                let has_started_commit = needs_commit && self.committer.start(self, split)?;
 
                 // A commit flushes the data device too.
                 if !has_started_commit {

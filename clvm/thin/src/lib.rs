@@ -64,7 +64,9 @@ pub use allocator::Reservation;
 pub use delta::Delta;
 pub use inspection::{Inspection, MappingItem, UsedBlocks};
 pub use layout::{BLOCK_BYTES, PoolCorruption, PoolOpenError};
-pub use log::{RecoveredBlock, Recovery, Replay, ReplayIo, WriteLog};
+pub use log::{
+    LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, RecoveredBlock, Recovery, Replay, ReplayIo, WriteLog,
+};
 pub use mapping::{DeviceDetails, MessageRefusal};
 pub use pool::{Pool, PoolOptions};
 pub use state::{PoolStatus, ReadOnlyCause};

@@ -203,9 +203,18 @@ impl MetadataUpdate<'_> {
 
     /// Maps a block to a free data block, replacing any old mapping. Returns false if the volume no longer exists.
     pub fn map(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<bool> {
+        let volume_exists = self.insert_mapping(volume, block, data)?;
+        if volume_exists {
+            data_space_map::allocate_block(self, data)?;
+        }
+
+        Ok(volume_exists)
+    }
+
+    /// Like [`Self::map`], but the caller counts the new reference.
+    pub fn insert_mapping(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<bool> {
         let Some(mut details) = details(self, self.superblock.details, volume)? else { return Ok(false) };
         let time = self.superblock.time;
-        data_space_map::allocate_block(self, data)?;
 
         let mut old = None;
         self.with_root(volume, |update, root| {

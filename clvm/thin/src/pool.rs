@@ -76,6 +76,8 @@ pub(crate) enum BlockLookup {
     Shared,
     /// Only the log has the block's mapping, so a write must be logged too.
     Logged,
+    /// The block's contents are lost, so it can only be replaced as a whole.
+    Lost,
 }
 
 /// A thin pool.
@@ -223,7 +225,7 @@ impl Pool {
         in_flight_counts: &InFlightCounts,
     ) -> Option<(u64, usize)> {
         let state = self.read();
-        let view = MappingView::new(&state.blocks, volume).ok()??;
+        let view = MappingView::new(&state.blocks, volume).ok()?.filter(|_| !state.lost.has_lost_batch)?;
         let first = bytes.start / self.chunk_bytes;
 
         let mut target = None;
@@ -232,7 +234,7 @@ impl Pool {
             let start = *target.get_or_insert(mapped.data);
             let needs_copy = is_write && mapped.is_shared;
             let is_contiguous = mapped.data.saturating_sub(start) == block - first;
-            if needs_copy || !is_contiguous {
+            if needs_copy || !is_contiguous || state.lost.blocks.contains(&mapped.data) {
                 return None;
             }
         }
@@ -259,7 +261,12 @@ impl Pool {
         in_flight_counts: &InFlightCounts,
     ) -> StepResult<BlockLookup> {
         let state = self.read();
+        if state.lost.has_lost_batch {
+            return Err(WaitReason::Failed(IoErrorKind::Medium));
+        }
+
         Ok(match state.find(volume, block)? {
+            Some(mapped) if state.lost.blocks.contains(&mapped.data) => BlockLookup::Lost,
             Some(_) if is_write && state.has_logged(volume, block..block + 1) => BlockLookup::Logged,
             Some(mapped) if !(is_write && mapped.is_shared) => {
                 in_flight_counts.begin(state.phase);

@@ -96,7 +96,10 @@ impl ChannelState {
             {
                 self.part_done(part.split, Ok(()));
             }
-            BlockLookup::Unmapped | BlockLookup::Shared => self.allocate(part)?,
+            BlockLookup::Lost if op == Op::Read || part.len < chunk => {
+                self.part_done(part.split, Err(IoError::at(IoErrorKind::Medium, part.at)));
+            }
+            BlockLookup::Unmapped | BlockLookup::Shared | BlockLookup::Lost => self.allocate(part)?,
         }
 
         Ok(())

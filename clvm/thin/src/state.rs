@@ -14,7 +14,7 @@ use crate::block_manager::{BlockManager, MetadataError, MetadataResult, Metadata
 use crate::data_space_map;
 use crate::discards::DiscardQueue;
 use crate::layout::{BlockBytes, BlockKind, PoolCorruption};
-use crate::log::LogState;
+use crate::log::{LogState, LostWrites};
 use crate::mapping::{BlockMapping, MappingView};
 use crate::range_set::BlockRangeSet;
 use crate::zeroed::ZeroedBlocks;
@@ -119,6 +119,7 @@ pub(crate) enum LogMode {
 pub(crate) struct PoolState {
     pub blocks: BlockManager,
     pub log: LogMode,
+    pub lost: LostWrites,
     pub zeroed: ZeroedBlocks,
     /// The data blocks that are being filled and will then be mapped.
     reserved: HashSet<u64>,
@@ -207,6 +208,7 @@ impl PoolState {
         PoolState {
             blocks,
             log: LogMode::Absent,
+            lost: LostWrites::default(),
             zeroed: ZeroedBlocks::default(),
             reserved: HashSet::new(),
             provisioning: HashSet::new(),
@@ -347,7 +349,9 @@ impl PoolState {
         prefers_zeroed: bool,
     ) -> StepResult<Option<PendingMapping>> {
         let old = match self.find(volume, block)? {
-            Some(BlockMapping { is_shared: false, .. }) => return Ok(None),
+            Some(BlockMapping { is_shared: false, data }) if !self.lost.blocks.contains(&data) => {
+                return Ok(None);
+            }
             mapped => mapped.map(|mapped| mapped.data),
         };
         if let Some(cause) = &self.read_only {
@@ -545,6 +549,11 @@ impl PoolState {
     /// Whether all of a volume's mappings are committed or logged.
     pub fn is_clean(&self, volume: u32) -> bool {
         !self.current.changed.contains(&volume) && !self.committing.changed.contains(&volume)
+    }
+
+    /// Whether a flush of the data device is enough to make a volume's completed writes durable.
+    pub fn can_flush_without_commit(&self, volume: u32) -> bool {
+        self.is_clean(volume) && !matches!(&self.log, LogMode::Open(log) if log.has_whole_block(volume))
     }
 
     /// Whether none of these blocks has a mapping that both the last commit and the log lack.

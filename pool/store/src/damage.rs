@@ -24,10 +24,12 @@ impl OpenPool {
     /// The first chunk of a device, from `next` on, that has known damage.
     pub(crate) fn find_damage(&self, device: u32, mut next: u64) -> PoolResult<Option<u64>> {
         let is_damaged = |data: u64| {
-            self.thin.disk_ranges(data, 1).any(|area| within(&self.damaged, &area).next().is_some())
+            self.thin.pool.is_lost(data..data + 1)
+                || self.thin.disk_ranges(data, 1).any(|area| within(&self.damaged, &area).next().is_some())
         };
+        let has_damage = !self.damaged.is_empty() || self.thin.pool.is_lost(0..u64::MAX);
 
-        while next != u64::MAX && !self.damaged.is_empty() {
+        while next != u64::MAX && has_damage {
             let delta = self.thin.delta(device, None, next)?;
             if let Some((chunk, _)) = delta.blocks.iter().find(|(_, [data, _])| data.is_some_and(is_damaged))
             {

@@ -27,6 +27,7 @@ mod label;
 mod labels;
 pub mod layout;
 mod log_access;
+mod lost_writes;
 mod members;
 mod offline;
 mod open_pool;

@@ -7,7 +7,10 @@ use std::rc::Rc;
 
 use block::{Buf, IoError, IoErrorKind};
 use clvm_metadata::SECTOR_BYTES;
-use clvm_thin::{Inspection, MappingItem, RecoveredBlock, Recovery, ReplayIo, UsedBlocks};
+use clvm_thin::{
+    Inspection, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, MappingItem, RecoveredBlock, Recovery, ReplayIo,
+    UsedBlocks,
+};
 use pool_catalog::api::Damage;
 use pool_catalog::{ErrorKind, PoolResult};
 use serde::Serialize;
@@ -258,6 +261,8 @@ struct Walk<'a> {
     salvage: &'a mut dyn Salvage,
     /// One bit for each data chunk that has been read without an error.
     verified: BTreeMap<u64, u64>,
+    /// The data chunks that stand for lost writes.
+    lost: BTreeSet<u64>,
 }
 
 impl<'a> Walk<'a> {
@@ -267,19 +272,30 @@ impl<'a> Walk<'a> {
         report: &'a mut CheckReport,
         salvage: &'a mut dyn Salvage,
     ) -> Walk<'a> {
-        Walk { pool, inspection, report, salvage, verified: BTreeMap::new() }
+        Walk { pool, inspection, report, salvage, verified: BTreeMap::new(), lost: BTreeSet::new() }
     }
 
     fn run(mut self, objects: Option<BTreeMap<u32, Object>>) -> PoolResult {
         let mut corruptions = Vec::new();
         let used = self.inspection.space_maps(&mut corruptions);
-        let roots = self.inspection.volumes(&mut corruptions);
+        let mut roots = self.inspection.volumes(&mut corruptions);
+        let had_lost_batch = roots.remove(&LOST_BATCH_DEVICE).is_some();
+        if let Some(root) = roots.remove(&LOST_BLOCKS_DEVICE) {
+            self.inspection.mappings(root, &mut HashSet::new(), |item| {
+                match item {
+                    MappingItem::Mapped(_, data) => _ = self.lost.insert(data),
+                    MappingItem::Lost(_, corruption) => corruptions.push(corruption),
+                }
+                true
+            });
+        }
+
         let unnamed = |device: &u32| (*device, Object { name: format!("_device{device}"), size_bytes: None });
         let objects = objects.unwrap_or_else(|| roots.keys().map(unnamed).collect());
 
         let recovery =
             self.inspection.recovery(total_bytes(&self.pool.areas.log), self.pool).map_err(io_error)?;
-        if recovery.unreadable_blocks > 0 || recovery.has_lost_batch {
+        if !recovery.unreadable_blocks.is_empty() || recovery.has_lost_batch || had_lost_batch {
             self.report.problems.push(
                 "the write log is damaged; unless the pool was stopped cleanly, its last writes may be lost"
                     .to_owned(),
@@ -349,18 +365,16 @@ impl<'a> Walk<'a> {
         let chunk_bytes = self.pool.chunk_bytes;
         let mut recovered = BTreeSet::new();
 
-        for (_, chunk) in recovery.incomplete.iter().filter(|(owner, _)| *owner == device) {
-            let offset = chunk.saturating_mul(chunk_bytes).min(1 << 60);
-            self.report.add_lost(name, offset..offset + chunk_bytes);
-        }
-
         for (_, chunk) in recovery.volume_blocks().into_iter().filter(|(owner, _)| *owner == device) {
             let offset = chunk.saturating_mul(chunk_bytes).min(1 << 60);
             let block = recovery.recover((device, chunk), chunk_bytes, |data| used.is_free(data), self.pool);
 
             match block.map_err(io_error)? {
                 RecoveredBlock::Unchanged => {}
-                RecoveredBlock::Lost => self.report.add_lost(name, offset..offset + chunk_bytes),
+                RecoveredBlock::Lost(_) => {
+                    self.report.add_lost(name, offset..offset + chunk_bytes);
+                    recovered.insert(chunk);
+                }
                 RecoveredBlock::Intact(_, contents) | RecoveredBlock::Rebuilt(_, contents) => {
                     if is_wanted {
                         self.salvage.write(offset, &contents)?;
@@ -377,6 +391,11 @@ impl<'a> Walk<'a> {
 
     /// Returns whether the chunk is intact.
     fn check_chunk(&mut self, name: &str, offset: u64, data: u64, is_wanted: bool) -> PoolResult<bool> {
+        if self.lost.contains(&data) {
+            self.report.add_lost(name, offset..offset + self.pool.chunk_bytes);
+            return Ok(false);
+        }
+
         let bit = 1 << (data % 64);
         if !is_wanted && self.verified.get(&(data / 64)).is_some_and(|bits| bits & bit != 0) {
             return Ok(true);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base::{Entropy, Mono};
 
 use clvm_map::MappedVolume;
-use clvm_thin::{ReadOnlyCause, Replay};
+use clvm_thin::ReadOnlyCause;
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{Receiver, TransferEdit};
 use pool_catalog::{
@@ -130,30 +130,6 @@ impl OpenPool {
         pool.restore_reservations()?;
         pool.export(&pool.volume_names(), frontend)?;
         Ok(pool)
-    }
-
-    fn report_replay(&self) {
-        let Replay { mapped_blocks, lost, unreadable_log_blocks, has_lost_batch } = &self.thin.replay;
-        let pool = self.layout.name();
-
-        if *mapped_blocks > 0 {
-            tracing::info!(%pool, chunks = mapped_blocks, "replayed the write log");
-        }
-        if *has_lost_batch {
-            tracing::error!(%pool, "the write log is damaged; flushed writes from just before the crash are lost");
-        } else if *unreadable_log_blocks > 0 {
-            tracing::warn!(%pool, blocks = unreadable_log_blocks, "parts of the write log are unreadable; writes from the last seconds before a crash may be lost");
-        }
-        for &(device, chunk) in lost {
-            let volume = self
-                .catalog
-                .volumes
-                .iter()
-                .find(|(_, volume)| volume.device == device)
-                .map_or("deleted", |(name, _)| name);
-            let offset = chunk.saturating_mul(self.thin.chunk_bytes);
-            tracing::error!(%pool, %volume, offset, "cannot replay the last writes to a chunk; it has earlier contents");
-        }
     }
 
     /// The committed catalog.
@@ -494,6 +470,7 @@ impl OpenPool {
         self.expire_streams(frontend)?;
         self.check()?;
         self.thin.commit()?;
+        self.recount_lost_writes()?;
         self.mark_written_volumes()
     }
 

@@ -60,15 +60,7 @@ impl OpenPool {
             problems.push(format!("all of its free space is reserved, so other volumes cannot get new space; see `plinth volume reserve` and `plinth pool grow {name}`"));
         }
 
-        if self.thin.replay.has_lost_batch {
-            problems.push("the write log was damaged, so flushed writes from the last seconds before a crash are lost; check the volumes' data".to_owned());
-        }
-
-        let lost_chunks = self.thin.replay.lost.len();
-        if lost_chunks > 0 {
-            problems.push(format!("the last writes to {lost_chunks} chunks could not be recovered after a crash; `journalctl -u plinthd` names the volumes, so check their data"));
-        }
-
+        problems.extend(self.lost_writes_problem());
         problems.extend(status.read_only.filter(|_| !is_metadata_full).map(|cause| cause.to_string()));
         problems.extend(
             self.schedule_errors

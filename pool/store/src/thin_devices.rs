@@ -10,8 +10,8 @@ use block::{BlockDevice, Buf, IoError, IoErrorKind};
 use clvm_map::{MappedVolume, MappingTable};
 use clvm_metadata::SECTOR_BYTES;
 use clvm_thin::{
-    Delta, Pool, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError, PoolOpenError, PoolOptions,
-    PoolStatus, ReadOnlyCause, Replay, ThinVolume, WriteLog,
+    Delta, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, Pool, PoolIoFn, PoolIoRequest, PoolMessage,
+    PoolMessageError, PoolOpenError, PoolOptions, PoolStatus, ReadOnlyCause, Replay, ThinVolume, WriteLog,
 };
 use pool_catalog::{Catalog, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
 
@@ -44,6 +44,8 @@ pub(crate) struct ThinDevices {
     volumes: Vec<Arc<MappedVolume>>,
     /// What the write log had when the pool was opened.
     pub replay: Replay,
+    /// The losses that affected a volume at the last tick.
+    pub lost: LostWrites,
     pub areas: AreaRanges,
     pub chunk_bytes: u64,
     existing: BTreeSet<u32>,
@@ -179,9 +181,10 @@ impl ThinDevices {
                 .error(format!("the catalog refers to thin device {id}, which the thin pool lacks")));
         }
 
-        let garbage = &existing - &referenced;
+        let garbage = &(&existing - &referenced) - &BTreeSet::from([LOST_BLOCKS_DEVICE, LOST_BATCH_DEVICE]);
         let last_id = existing.range(..FIRST_SPARE_ID).next_back().copied().unwrap_or(0);
         let devices = ThinDevices {
+            lost: pool.lost_writes(pool_io).map_err(thin_error)?,
             io,
             pool,
             scheduler: Scheduler::new(frontend.clock()),
@@ -319,6 +322,10 @@ impl ThinDevices {
 
     /// Reads consecutive chunks of the pool, which must belong to a snapshot.
     pub fn read_chunks(&self, first: u64, count: u64) -> Result<Vec<u8>, IoError> {
+        if self.pool.is_lost(first..first + count) {
+            return Err(IoErrorKind::Medium.into());
+        }
+
         let mut data = Vec::new();
         for range in self.disk_ranges(first, count) {
             data.extend_from_slice(&self.io.read(range.start, (range.end - range.start) as usize)?);

@@ -1,4 +1,5 @@
-//! The log's format. A batch is a header block with the records, followed by the data of its patches and zeroes up to a whole block.
+//! The log's format. A batch is a header block with the records, the data of its patches with zeroes up to a whole block,
+//! and a copy of the header. Release 0.4 writes no copy, and takes one for an empty batch.
 //!
 //! Each batch and each patch verifies itself, so batches may complete in any order. The epoch is random and never shown to a host, so
 //! neither old batches nor a patch's data can pass for a current header.
@@ -17,10 +18,15 @@ const COUNT_OFFSET: usize = 40;
 const DURABLE_OFFSET: usize = 44;
 const RECORDS_OFFSET: usize = 48;
 const RECORD_BYTES: usize = 40;
+/// The last bytes of a header: a version that is 0 in release 0.4, and in a copy, the number of records and the distance to the header.
+const VERSION_OFFSET: usize = BLOCK_BYTES - 8;
+const COPY_COUNT_OFFSET: usize = BLOCK_BYTES - 7;
+const COPY_DISTANCE_OFFSET: usize = BLOCK_BYTES - 4;
+const VERSION_WITH_COPY: u8 = 1;
 const NO_BASE: u64 = u64::MAX;
 
 /// The number of records that fit in a header.
-pub(crate) const RECORDS_MAX: usize = (BLOCK_BYTES - RECORDS_OFFSET) / RECORD_BYTES;
+pub(crate) const RECORDS_MAX: usize = (VERSION_OFFSET - RECORDS_OFFSET) / RECORD_BYTES;
 
 /// The checksum of a record's data. A CRC would not do: all data whose blocks end with their own CRC has the same one, so the old
 /// contents of a data block could pass for the new ones.
@@ -106,7 +112,7 @@ pub(crate) struct Slot {
 
 /// The size of a batch whose patches have `patch_bytes` in total.
 pub(crate) fn batch_bytes(patch_bytes: usize) -> usize {
-    BLOCK_BYTES + patch_bytes.next_multiple_of(BLOCK_BYTES)
+    2 * BLOCK_BYTES + patch_bytes.next_multiple_of(BLOCK_BYTES)
 }
 
 /// `durable_bytes` is how much of the epoch's half is known to be on stable storage, together with its whole blocks.
@@ -124,12 +130,35 @@ pub(crate) fn encode_header(header: &mut [u8], slot: Slot, durable_bytes: u32, r
         record.encode(bytes);
     }
 
+    header[VERSION_OFFSET] = VERSION_WITH_COPY;
+    seal(header);
+}
+
+/// Encodes the copy that follows `header` at a distance of `distance` bytes.
+pub(crate) fn encode_copy(copy: &mut [u8], header: &[u8], distance: u32) {
+    let position = u64_at(header, POSITION_OFFSET) + u64::from(distance);
+
+    copy.copy_from_slice(header);
+    copy[POSITION_OFFSET..COUNT_OFFSET].copy_from_slice(&position.to_le_bytes());
+    copy[COUNT_OFFSET..DURABLE_OFFSET].fill(0);
+
+    // The cast is safe, because the records fit in one block.
+    copy[COPY_COUNT_OFFSET] = u32_at(header, COUNT_OFFSET) as u8;
+    copy[COPY_DISTANCE_OFFSET..].copy_from_slice(&distance.to_le_bytes());
+    seal(copy);
+}
+
+fn seal(header: &mut [u8]) {
     let checksum = crc32c::crc32c(&header[MAGIC_OFFSET..]);
     header[..MAGIC_OFFSET].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// The contents of a batch's first block.
+/// The contents of a batch's first block, or of its copy.
 pub(crate) struct Header {
+    /// How far before this block the batch starts.
+    pub distance: usize,
+    /// The batch ends with a copy of its header.
+    pub has_copy: bool,
     pub durable_bytes: usize,
     pub records: Vec<Record>,
 }
@@ -143,10 +172,20 @@ pub(crate) fn decode_header(header: &[u8], slot: Slot) -> Option<Header> {
         && u32_at(header, 0) == crc32c::crc32c(&header[MAGIC_OFFSET..]);
 
     is_current.then(|| {
-        let count = u32_at(header, COUNT_OFFSET) as usize;
+        let distance = u32_at(header, COPY_DISTANCE_OFFSET) as usize;
+        let count = if distance == 0 {
+            u32_at(header, COUNT_OFFSET) as usize
+        } else {
+            header[COPY_COUNT_OFFSET].into()
+        };
         let records = header[RECORDS_OFFSET..].chunks_exact(RECORD_BYTES).take(count).map(Record::decode);
 
-        Header { durable_bytes: u32_at(header, DURABLE_OFFSET) as usize, records: records.collect() }
+        Header {
+            distance,
+            has_copy: header[VERSION_OFFSET] >= VERSION_WITH_COPY,
+            durable_bytes: u32_at(header, DURABLE_OFFSET) as usize,
+            records: records.collect(),
+        }
     })
 }
 

@@ -91,7 +91,8 @@ pub fn fuzz_log(input: &[u8]) {
                 assert!(used.insert(data), "no data block is mapped twice");
                 assert_eq!(contents.len() as u64, CHUNK_BYTES);
             }
-            Ok(RecoveredBlock::Unchanged | RecoveredBlock::Lost) => {}
+            Ok(RecoveredBlock::Lost(data)) => assert!(data != 0 && used.insert(data), "a lost block is free"),
+            Ok(RecoveredBlock::Unchanged) => {}
             Err(error) => unreachable!("damage is not an error: {error}"),
         }
     }

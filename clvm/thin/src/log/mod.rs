@@ -26,18 +26,22 @@
 //! 6. Replay leaves committed blocks alone, because overwrites may have followed their records.
 //! 7. Replay maps a whole block only if it matches its checksum.
 //! 8. A FUA write's record is written with FUA. So is its data, unless replay can rebuild that.
-//! 9. A batch vouches only for batches whose writes had succeeded with FUA or before a completed flush. Recovery reports damage to those
-//!    as a loss. Later damage looks like an unflushed write.
+//! 9. A batch vouches only for batches whose writes had succeeded with FUA or before a completed flush. Damage to those is a loss
+//!    (lost.rs). Later damage looks like an unflushed write, unless the disk or its checksums report it.
+//! 10. A flushed write therefore has two copies of what replay needs. A batch has two headers, and a patch is also in its data block.
+//!     A whole block has only one, so a flush commits it.
 
 mod format;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
+mod lost;
 mod recovery;
 mod replay;
 mod state;
 mod writer;
 
 pub(crate) use format::Slot;
+pub use lost::{LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites};
 pub use recovery::{RecoveredBlock, Recovery, ReplayIo};
 pub use replay::{Replay, WriteLog};
 pub(crate) use state::LogState;
@@ -58,6 +62,10 @@ pub(crate) enum Mutation {
     SkipDataFua,
     VouchForUnsettled,
     VouchForVolatile,
+    IgnoreHeaderCopy,
+    IgnorePatchCopy,
+    FlushWholeBlockOnly,
+    KeepOlderData,
 }
 
 #[cfg(test)]

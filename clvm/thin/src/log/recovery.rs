@@ -8,6 +8,7 @@ use block::{Buf, IoError, IoErrorKind};
 use super::Mutation;
 use super::format::{Contents, DataChecksum, Record, Slot, batch_bytes, decode_header};
 use super::state::half_of;
+use super::writer::BATCH_PATCH_BYTES_MAX;
 use crate::layout::BLOCK_BYTES;
 
 /// The log is read in pieces of this size.
@@ -27,20 +28,26 @@ pub trait ReplayIo {
 #[derive(Debug)]
 struct LoggedBlock {
     first: Record,
-    /// Each patch's offset in the block, and its place in the log.
-    patches: Vec<(usize, Range<usize>)>,
+    records: Vec<FoundRecord>,
     /// The position of its last record among all records.
     order: usize,
-    is_flushed: bool,
 }
 
 /// A record that was found in the log.
+#[derive(Debug)]
 struct FoundRecord {
     record: Record,
-    /// The place of its patch in the log.
-    patch: Range<usize>,
-    /// A later batch says that it was on stable storage.
-    is_flushed: bool,
+    /// The place of its patch in the log, if that is intact.
+    patch: Option<Range<usize>>,
+    /// A crash does not explain a mismatch: a later batch says that it was on stable storage, or its patch is unreadable.
+    was_complete: bool,
+}
+
+impl FoundRecord {
+    /// The bytes of the block that it changes.
+    fn bytes(&self) -> Range<usize> {
+        self.record.offset as usize..self.record.offset as usize + self.record.len as usize
+    }
 }
 
 /// What the log has for a volume block.
@@ -52,8 +59,8 @@ pub enum RecoveredBlock {
     Intact(u64, Buf),
     /// This data block must get these contents.
     Rebuilt(u64, Buf),
-    /// A block that the records depend on is unreadable, or damaged although it was flushed, so their writes are lost.
-    Lost,
+    /// What the records depend on is unreadable, or damaged although it was flushed. This data block was meant for their writes.
+    Lost(u64),
 }
 
 /// The records that the last commit does not cover.
@@ -62,11 +69,9 @@ pub struct Recovery {
     log: Vec<u8>,
     /// The data blocks that each volume block has had, oldest first.
     blocks: BTreeMap<(u32, u64), Vec<LoggedBlock>>,
-    /// The number of unreadable blocks in the log. They may have held records.
-    pub unreadable_blocks: u64,
-    /// The volume blocks that lack a flushed patch, because that is damaged.
-    pub incomplete: BTreeSet<(u32, u64)>,
-    /// The header of a flushed batch is damaged, so it is unknown which writes are lost.
+    /// The offsets of the unreadable blocks in the log.
+    pub unreadable_blocks: BTreeSet<usize>,
+    /// Both headers of a batch are damaged, so it is unknown which writes are lost.
     pub has_lost_batch: bool,
 }
 
@@ -102,13 +107,14 @@ impl Recovery {
                 && record.data < data_blocks
                 && base.is_none_or(|base| base < data_blocks)
         };
-        let mut records = recovery.intact_records(half, epoch);
-        records.extend(recovery.intact_records(half, epoch.wrapping_add(1)));
+        let mut records = recovery.records(half, epoch);
+        records.extend(recovery.records(half, epoch.wrapping_add(1)));
         records.retain(|found| is_possible(&found.record));
 
         // A data block belongs to its last records, because the block of a failed write is reused.
         let mut by_data = BTreeMap::<u64, LoggedBlock>::new();
-        for (order, FoundRecord { record, patch, is_flushed }) in records.into_iter().enumerate() {
+        for (order, found) in records.into_iter().enumerate() {
+            let record = found.record;
             let continues = |block: &LoggedBlock| {
                 let Record { volume, block, contents, .. } = block.first;
                 contents != Contents::Whole
@@ -116,9 +122,9 @@ impl Recovery {
             };
             let earlier = by_data.remove(&record.data).filter(continues);
 
-            let mut patches = earlier.map_or_else(Vec::new, |block| block.patches);
-            patches.push((record.offset as usize, patch));
-            by_data.insert(record.data, LoggedBlock { first: record, patches, order, is_flushed });
+            let mut records = earlier.map_or_else(Vec::new, |block| block.records);
+            records.push(found);
+            by_data.insert(record.data, LoggedBlock { first: record, records, order });
         }
 
         let mut blocks = Vec::from_iter(by_data.into_values());
@@ -140,7 +146,7 @@ impl Recovery {
 
             for offset in (start..end).step_by(BLOCK_BYTES) {
                 let block = tolerate_damage(io.read_log(offset as u64, BLOCK_BYTES))?;
-                self.unreadable_blocks += u64::from(block.is_none());
+                self.unreadable_blocks.extend(block.is_none().then_some(offset));
                 self.log.extend_from_slice(block.as_deref().unwrap_or(&[0; BLOCK_BYTES]));
             }
         }
@@ -171,57 +177,97 @@ impl Recovery {
         is_free: impl Fn(u64) -> bool,
         io: &dyn ReplayIo,
     ) -> Result<RecoveredBlock, IoError> {
-        for LoggedBlock { first, patches, is_flushed, .. } in
-            self.blocks.get(&volume_block).into_iter().flatten().rev()
-        {
-            if !is_free(first.data) {
+        for block in self.blocks.get(&volume_block).into_iter().flatten().rev() {
+            if !is_free(block.first.data) {
                 break;
             }
 
-            let source = match first.contents {
-                Contents::Whole => tolerate_damage(io.read_block(first.data))?,
-                Contents::Patched { base: Some(base) } => tolerate_damage(io.read_block(base))?,
-                Contents::Patched { base: None } => Some(Buf::zeroed(chunk_bytes as usize)),
+            let read = |data| {
+                Ok(tolerate_damage(io.read_block(data))?.filter(|block| block.len() as u64 == chunk_bytes))
             };
-            let Some(mut contents) = source.filter(|block| block.len() as u64 == chunk_bytes) else {
-                return Ok(RecoveredBlock::Lost);
-            };
-
-            if first.contents != Contents::Whole {
-                for (offset, place) in patches {
-                    contents[*offset..][..place.len()].copy_from_slice(&self.log[place.clone()]);
+            let recovered = match block.first.contents {
+                Contents::Whole => block.verify_whole(read(block.first.data)?),
+                Contents::Patched { base } => {
+                    let base = base.map_or_else(|| Ok(Some(Buf::zeroed(chunk_bytes as usize))), read)?;
+                    self.rebuild(block, base, read)?
                 }
-                return Ok(RecoveredBlock::Rebuilt(first.data, contents));
-            }
+            };
 
-            if DataChecksum::of(&contents) == first.checksum || Mutation::SkipVerification.is_active() {
-                return Ok(RecoveredBlock::Intact(first.data, contents));
-            }
-            if *is_flushed {
-                return Ok(RecoveredBlock::Lost);
+            if !matches!(recovered, RecoveredBlock::Unchanged) {
+                return Ok(recovered);
             }
         }
 
         Ok(RecoveredBlock::Unchanged)
     }
 
-    /// The records of an epoch in the order in which they were appended. Torn patches are left out, and damage is noted.
-    fn intact_records(&mut self, half_bytes: usize, epoch: u64) -> Vec<FoundRecord> {
-        let start = half_of(epoch) * half_bytes;
+    /// Applies a block's patches to its base, which is `None` if it is unreadable.
+    fn rebuild(
+        &self,
+        block: &LoggedBlock,
+        base: Option<Buf>,
+        read: impl Fn(u64) -> Result<Option<Buf>, IoError>,
+    ) -> Result<RecoveredBlock, IoError> {
+        let data = block.first.data;
+        let Some(mut contents) = base else { return Ok(RecoveredBlock::Lost(data)) };
+
+        let needs_copy = block.records.iter().any(|found| found.patch.is_none());
+        let in_place = if needs_copy && !Mutation::IgnorePatchCopy.is_active() { read(data)? } else { None };
+        let mut missing = Vec::<Range<usize>>::new();
+        let mut is_changed = false;
+
+        for found in &block.records {
+            let bytes = found.bytes();
+            let copy = || {
+                let copy = &in_place.as_ref()?[bytes.clone()];
+                (DataChecksum::of(copy) == found.record.checksum).then_some(copy)
+            };
+
+            match found.patch.clone().map(|place| &self.log[place]).or_else(copy) {
+                Some(patch) => {
+                    contents[bytes.clone()].copy_from_slice(patch);
+                    missing.retain(|lost| lost.start < bytes.start || bytes.end < lost.end);
+                    is_changed = true;
+                }
+                None if found.was_complete => missing.push(bytes),
+                None => {}
+            }
+        }
+
+        Ok(match (missing.is_empty(), is_changed) {
+            (false, _) => RecoveredBlock::Lost(data),
+            (true, true) => RecoveredBlock::Rebuilt(data, contents),
+            (true, false) => RecoveredBlock::Unchanged,
+        })
+    }
+
+    /// Whether a batch without an intact header may start here, because both places for one are unreadable.
+    fn hides_batch(&self, offset: usize) -> bool {
+        let mut unreadable =
+            self.unreadable_blocks.range(offset..offset + batch_bytes(BATCH_PATCH_BYTES_MAX));
+
+        unreadable.next() == Some(&offset) && unreadable.next().is_some()
+    }
+
+    /// The records of an epoch in the order in which they were appended.
+    fn records(&mut self, half_bytes: usize, epoch: u64) -> Vec<FoundRecord> {
+        let half = half_of(epoch) * half_bytes..(half_of(epoch) + 1) * half_bytes;
         let decode = |offset: usize| {
             let header =
-                decode_header(&self.log[offset..][..BLOCK_BYTES], Slot { epoch, offset: offset as u64 });
-            Some((offset, header?))
+                decode_header(&self.log[offset..][..BLOCK_BYTES], Slot { epoch, offset: offset as u64 })?;
+            let is_ignored = header.distance > 0 && Mutation::IgnoreHeaderCopy.is_active();
+
+            Some((offset.checked_sub(header.distance).filter(|_| !is_ignored)?, header))
         };
-        let batches = Vec::from_iter((start..start + half_bytes).step_by(BLOCK_BYTES).filter_map(decode));
-        let durable_end = start + batches.iter().map(|(_, header)| header.durable_bytes).max().unwrap_or(0);
+        let batches = BTreeMap::from_iter(half.clone().step_by(BLOCK_BYTES).filter_map(decode));
+        let durable_end = half.start + batches.values().map(|header| header.durable_bytes).max().unwrap_or(0);
 
         let mut all = Vec::new();
-        let mut expected_offset = start;
+        let mut expected_offset = half.start;
 
         for (offset, header) in batches {
-            self.has_lost_batch |= expected_offset < offset.min(durable_end);
-            let is_flushed = offset < durable_end;
+            self.has_lost_batch |= expected_offset < offset
+                && (expected_offset < durable_end || self.hides_batch(expected_offset));
             let mut patch_bytes = 0;
 
             for record in header.records {
@@ -229,21 +275,41 @@ impl Recovery {
                 let patch = patch_start..patch_start + record.len as usize;
                 patch_bytes += patch.len();
 
-                let is_intact = record.contents == Contents::Whole
-                    || self
-                        .log
-                        .get(patch.clone())
-                        .is_some_and(|data| DataChecksum::of(data) == record.checksum);
-                if is_intact {
-                    all.push(FoundRecord { record, patch, is_flushed });
-                } else if is_flushed {
-                    self.incomplete.insert((record.volume, record.block));
-                }
+                let blocks = patch.start / BLOCK_BYTES * BLOCK_BYTES..patch.end;
+                let is_unreadable =
+                    !patch.is_empty() && self.unreadable_blocks.range(blocks).next().is_some();
+                let is_intact =
+                    self.log.get(patch.clone()).is_some_and(|data| DataChecksum::of(data) == record.checksum);
+
+                all.push(FoundRecord {
+                    record,
+                    patch: is_intact.then_some(patch),
+                    was_complete: offset < durable_end || is_unreadable,
+                });
             }
 
-            expected_offset = offset + batch_bytes(patch_bytes);
+            expected_offset =
+                offset + batch_bytes(patch_bytes) - if header.has_copy { 0 } else { BLOCK_BYTES };
         }
 
+        self.has_lost_batch |= expected_offset < half.end && self.hides_batch(expected_offset);
         all
+    }
+}
+
+impl LoggedBlock {
+    /// `contents` is `None` if the data block is unreadable.
+    fn verify_whole(&self, contents: Option<Buf>) -> RecoveredBlock {
+        let Record { data, checksum, .. } = self.first;
+
+        match contents {
+            Some(contents)
+                if DataChecksum::of(&contents) == checksum || Mutation::SkipVerification.is_active() =>
+            {
+                RecoveredBlock::Intact(data, contents)
+            }
+            Some(_) if !self.records.iter().any(|found| found.was_complete) => RecoveredBlock::Unchanged,
+            _ => RecoveredBlock::Lost(data),
+        }
     }
 }

@@ -8,8 +8,9 @@ use block::{BlockDevice, Buf, IoError};
 use super::format::batch_bytes;
 use super::recovery::{RecoveredBlock, Recovery, ReplayIo, half_bytes};
 use super::writer::PATCH_BYTES_MAX;
-use super::{LogState, Mutation};
+use super::{LOST_BATCH_DEVICE, LogState, Mutation};
 use crate::admin::{PoolIoFn, PoolMessageError, open_error};
+use crate::block_manager::{MetadataResult, MetadataUpdate};
 use crate::data_space_map;
 use crate::layout::PoolOpenError;
 use crate::pool::{Pool, PoolOptions};
@@ -33,11 +34,11 @@ pub struct WriteLog<'a> {
 pub struct Replay {
     /// The number of blocks that were mapped.
     pub mapped_blocks: u64,
-    /// The volumes and their blocks whose last writes could not all be recovered.
+    /// The volumes and their blocks whose last writes could not all be recovered. Reads of them fail.
     pub lost: Vec<(u32, u64)>,
-    /// The number of unreadable blocks in the log. They may have held records.
+    /// The number of unreadable blocks in the log.
     pub unreadable_log_blocks: u64,
-    /// Flushed writes are lost, and it is unknown which.
+    /// Flushed writes may be lost, and it is unknown which. All requests fail.
     pub has_lost_batch: bool,
 }
 
@@ -68,8 +69,17 @@ impl Pool {
             other => open_error(other),
         })?;
 
+        pool.load_lost_writes(io).map_err(open_error)?;
+
         if is_writable {
             pool.start_log(log.device, log.first_epoch, io)?;
+
+            // They may hold another volume's old data. Until the commit, their damage was the evidence of the loss.
+            let zeroes = Buf::zeroed(pool.chunk_bytes as usize);
+            let lost = Vec::from_iter(pool.read().lost.blocks.iter().map(|data| (*data, &zeroes[..])));
+            for step in lost.chunks(WRITE_STEP_BYTES.div_ceil(pool.chunk_bytes) as usize) {
+                log.io.write_blocks(step)?;
+            }
         }
 
         Ok((pool, replay))
@@ -116,7 +126,7 @@ impl Pool {
 
         let mut free = BTreeSet::new();
         for data in recovery.data_blocks() {
-            if self.is_free(data, io)? {
+            if self.reference_count(data, io)? == 0 {
                 free.insert(data);
             }
         }
@@ -124,10 +134,14 @@ impl Pool {
         let is_free = |data: u64| free.contains(&data) || Mutation::ReplayCommittedBlock.is_active();
         let mut replay = Replay {
             mapped_blocks: 0,
-            lost: recovery.incomplete.iter().copied().collect(),
-            unreadable_log_blocks: recovery.unreadable_blocks,
+            lost: Vec::new(),
+            unreadable_log_blocks: recovery.unreadable_blocks.len() as u64,
             has_lost_batch: recovery.has_lost_batch,
         };
+        if recovery.has_lost_batch {
+            self.update_recovered(io, |update| update.ensure_device(LOST_BATCH_DEVICE))?;
+        }
+
         let step_blocks = WRITE_STEP_BYTES.div_ceil(self.chunk_bytes) as usize;
 
         for step in recovery.volume_blocks().chunks(step_blocks) {
@@ -137,7 +151,13 @@ impl Pool {
             for &volume_block in step {
                 match recovery.recover(volume_block, self.chunk_bytes, is_free, log_io)? {
                     RecoveredBlock::Unchanged => {}
-                    RecoveredBlock::Lost => replay.lost.push(volume_block),
+                    RecoveredBlock::Lost(_) if Mutation::KeepOlderData.is_active() => {}
+                    RecoveredBlock::Lost(data) => {
+                        let (volume, block) = volume_block;
+                        if self.update_recovered(io, |update| update.map_lost(volume, block, data))? {
+                            replay.lost.push(volume_block);
+                        }
+                    }
                     RecoveredBlock::Intact(data, _) => mappings.push((volume_block, data)),
                     RecoveredBlock::Rebuilt(data, contents) => {
                         mappings.push((volume_block, data));
@@ -147,41 +167,39 @@ impl Pool {
             }
 
             write_blocks(log_io, &rebuilt)?;
-            for (volume_block, data) in mappings.into_iter().filter(|(_, data)| free.contains(data)) {
-                self.map_recovered(volume_block, data, &mut replay, io)?;
+            for ((volume, block), data) in mappings.into_iter().filter(|(_, data)| free.contains(data)) {
+                let is_mapped = self.update_recovered(io, |update| update.map(volume, block, data))?;
+                replay.mapped_blocks += u64::from(is_mapped);
             }
         }
 
         Ok(replay)
     }
 
-    fn is_free(&self, data: u64, io: &mut PoolIoFn<'_>) -> Result<bool, PoolMessageError> {
+    pub(super) fn reference_count(&self, data: u64, io: &mut PoolIoFn<'_>) -> Result<u32, PoolMessageError> {
         self.until_done(io, |pool| {
             let state = pool.read();
             let count = data_space_map::count(&state.blocks, &state.blocks.superblock.data, data);
 
-            Ok(state.read_step_result(count)? == 0)
+            state.read_step_result(count)
         })
     }
 
-    fn map_recovered(
+    fn update_recovered<T>(
         &self,
-        (volume, block): (u32, u64),
-        data: u64,
-        replay: &mut Replay,
         io: &mut PoolIoFn<'_>,
-    ) -> Result<(), PoolMessageError> {
-        let map = |pool: &Pool| {
+        change: impl Fn(&mut MetadataUpdate<'_>) -> MetadataResult<T>,
+    ) -> Result<T, PoolMessageError> {
+        let step = |pool: &Pool| {
             pool.write().update_metadata(|update| {
                 // These mappings have fitted before, but in another order they may need a few more blocks.
                 update.reserved /= 2;
-                update.map(volume, block, data)
+                change(update)
             })
         };
 
         // If even the reserve is too small, the pool stays closed. Opening it would retire the records.
-        replay.mapped_blocks += u64::from(self.until_done(io, map)?);
-        Ok(())
+        self.until_done(io, step)
     }
 }
 

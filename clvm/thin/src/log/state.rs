@@ -35,6 +35,8 @@ pub(crate) struct LogState {
     /// The logged mappings of the open transaction, and of the one whose commit is in progress or has failed.
     current: HashMap<(u32, u64), LoggedMapping>,
     committing: HashMap<(u32, u64), LoggedMapping>,
+    /// The volumes that have logged a whole block since the last commit, by half.
+    whole_block_volumes: [BTreeSet<u32>; 2],
     /// The parts of the data device that logged overwrites are changing.
     overwrites: Vec<Range<u64>>,
 }
@@ -57,6 +59,7 @@ impl LogState {
             batches_in_flight: [0; 2],
             current: HashMap::new(),
             committing: HashMap::new(),
+            whole_block_volumes: Default::default(),
             overwrites: Vec::new(),
         }
     }
@@ -85,6 +88,13 @@ impl LogState {
         !is_empty && blocks.any(|block| self.find(volume, block).is_some())
     }
 
+    /// See rule 10.
+    pub fn has_whole_block(&self, volume: u32) -> bool {
+        let has_any = self.whole_block_volumes.iter().any(|volumes| volumes.contains(&volume));
+
+        has_any && !Mutation::FlushWholeBlockOnly.is_active()
+    }
+
     /// Whether replay could need the patch of an overwrite.
     pub fn needs_patch(&self, record: &Record) -> bool {
         self.find(record.volume, record.block).is_some_and(|mapping| mapping.data == record.data)
@@ -95,6 +105,9 @@ impl LogState {
         let mapping = LoggedMapping { data: record.data, contents: record.contents };
 
         self.current.insert((record.volume, record.block), mapping);
+        if record.contents == Contents::Whole {
+            self.whole_block_volumes[half_of(self.epoch)].insert(record.volume);
+        }
     }
 
     /// Forgets the mappings of blocks that have been unmapped.
@@ -225,5 +238,6 @@ impl LogState {
     /// Records that the commit is on stable storage.
     pub fn committed(&mut self) {
         self.committing.clear();
+        self.whole_block_volumes[1 - half_of(self.epoch)].clear();
     }
 }

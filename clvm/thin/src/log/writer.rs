@@ -10,7 +10,9 @@ use slab::Slab;
 use smallvec::SmallVec;
 
 use super::Mutation;
-use super::format::{Contents, DataChecksum, RECORDS_MAX, Record, Slot, batch_bytes, encode_header};
+use super::format::{
+    Contents, DataChecksum, RECORDS_MAX, Record, Slot, batch_bytes, encode_copy, encode_header,
+};
 use crate::channel::{BlockFill, ChannelState, IoPurpose, MetadataJob, RequestPart};
 use crate::layout::BLOCK_BYTES;
 use crate::pool::Pool;
@@ -19,7 +21,7 @@ use crate::state::{PendingMapping, StepResult, WaitReason};
 /// The largest patch. A larger write to a part of a block waits for a commit instead of being written twice.
 pub(super) const PATCH_BYTES_MAX: u64 = 64 << 10;
 /// The limits of one batch: the data of its patches, and the blocks that it maps.
-const BATCH_PATCH_BYTES_MAX: usize = 256 << 10;
+pub(super) const BATCH_PATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_MAPPED_BYTES_MAX: u64 = 8 << 20;
 
 type WriteKeys = SmallVec<[usize; 16]>;
@@ -293,7 +295,7 @@ impl ChannelState {
         let mut state = self.pool.write();
         let log = state.log_mut();
         let writes = writer.writes.borrow();
-        let patch_bytes_max = BATCH_PATCH_BYTES_MAX.min(log.half_bytes() as usize - BLOCK_BYTES);
+        let patch_bytes_max = BATCH_PATCH_BYTES_MAX.min(log.half_bytes() as usize - batch_bytes(0));
 
         let mut batch = WriteKeys::new();
         let mut unneeded = WriteKeys::new();
@@ -338,7 +340,9 @@ impl ChannelState {
     fn send_batch(&self, keys: WriteKeys, slot: Slot, durable_bytes: u32, patch_bytes: usize) {
         let writer = self.writer();
         let mut buf = self.buffers.get(batch_bytes(patch_bytes));
-        let (header, mut rest) = buf.split_at_mut(BLOCK_BYTES);
+        let copy_offset = buf.len() - BLOCK_BYTES;
+        let (before_copy, copy) = buf.split_at_mut(copy_offset);
+        let (header, mut rest) = before_copy.split_at_mut(BLOCK_BYTES);
         let mut records = SmallVec::<[Record; 16]>::new();
         let mut is_fua = false;
 
@@ -355,6 +359,7 @@ impl ChannelState {
 
         rest.fill(0);
         encode_header(header, slot, durable_bytes, &records);
+        encode_copy(copy, header, copy_offset as u32);
 
         let transfer =
             writer.transfers.borrow_mut().insert(Transfer::Batch { writes: keys, epoch: slot.epoch });

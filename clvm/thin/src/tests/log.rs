@@ -12,7 +12,7 @@ use crate::log::{MUTATION, Mutation};
 use crate::{PoolMessage, Replay};
 
 const CHUNK: u64 = 64 << 10;
-const SMALLEST_LOG_BYTES: u64 = 136 << 10;
+const SMALLEST_LOG_BYTES: u64 = 144 << 10;
 
 #[test]
 fn acknowledged_writes_survive_failovers_and_flushed_ones_survive_power_failures() {
@@ -101,6 +101,33 @@ impl Scenario {
         self.host.run_request(&*self.channels[0], read).bufs[0][0]
     }
 
+    fn succeeds(&self, request: Request) -> bool {
+        self.host.run_request(&*self.channels[0], request).result.is_ok()
+    }
+
+    fn is_readable(&self, offset: u64) -> bool {
+        self.succeeds(Request::read(offset, Bufs::from_iter([Buf::zeroed(512)])))
+    }
+
+    /// Loses power, and corrupts the blocks of the disk that `choose` returns. It gets those that are filled with ones.
+    fn corrupt(&mut self, choose: impl FnOnce(&[u64]) -> Vec<u64>) -> Replay {
+        self.restart(|host| {
+            host.crash_with(CrashPolicy::LoseAll);
+
+            let has_data = |offset: &u64| {
+                let mut block = [0; 4096];
+                host.data.medium(*offset, &mut block);
+                block == [1; 4096]
+            };
+            let copies = Vec::from_iter((0..host.log.end).step_by(4096).filter(has_data));
+
+            let disk = block::BlockDevice::open(&host.data, &host.threads[0]).unwrap();
+            for offset in choose(&copies) {
+                host.run_request(&*disk, write(offset, 9, 512)).result.unwrap();
+            }
+        })
+    }
+
     fn restart(&mut self, crash: impl FnOnce(&mut SimHost)) -> Replay {
         self.channels = [0, 1].map(|_| Rc::new(NullChannel) as _);
         crash(&mut self.host);
@@ -149,7 +176,8 @@ fn writes_to_new_blocks_wait_for_one_round_of_requests_and_no_metadata() {
     let scenario = Scenario::new();
     scenario.run(write(0, 1, 4 * CHUNK));
     scenario.snapshot();
-    scenario.host.metadata.inject(Fault::whole_device(FaultScope::All, FaultEffect::Stall));
+    let metadata_stall =
+        scenario.host.metadata.inject(Fault::whole_device(FaultScope::All, FaultEffect::Stall));
 
     for request in [
         write(0, 2, 4096),
@@ -171,6 +199,11 @@ fn writes_to_new_blocks_wait_for_one_round_of_requests_and_no_metadata() {
         scenario.finish(stall);
     }
 
+    scenario.host.metadata.clear(metadata_stall);
+    scenario.commit();
+
+    scenario.host.metadata.inject(Fault::whole_device(FaultScope::All, FaultEffect::Stall));
+    scenario.run(write(20 * CHUNK, 2, 4096));
     scenario.run(Request::flush());
 }
 
@@ -370,38 +403,90 @@ fn unreadable_blocks_are_reported_and_do_not_keep_the_pool_closed() {
 }
 
 #[test]
-fn damage_to_flushed_writes_is_reported() {
-    // The header or the patch of a small write, and the data of a whole block.
-    let damages = [(4096, 1, vec![]), (4096, 0, vec![(1, 0)]), (CHUNK, 0, vec![(1, 0)])];
+fn last_flushed_write_survives_a_corrupt_header() {
+    check_rule(Mutation::IgnoreHeaderCopy, |scenario| {
+        scenario.run(write(0, 1, 4096));
+        scenario.run(Request::flush());
 
-    for ((len, blocks_before, lost), uses_fua) in
-        [false, true].into_iter().flat_map(|uses_fua| damages.clone().map(|damage| (damage, uses_fua)))
+        scenario.corrupt(|copies| vec![copies[1] - 4096]);
+        assert_eq!(scenario.read(0), 1, "wrong data");
+    });
+}
+
+#[test]
+fn last_flushed_write_survives_a_corrupt_patch() {
+    check_rule(Mutation::IgnorePatchCopy, |scenario| {
+        scenario.run(write(0, 1, 4096));
+        scenario.run(Request::flush());
+
+        scenario.corrupt(|copies| vec![copies[1]]);
+        assert_eq!(scenario.read(0), 1, "wrong data");
+    });
+}
+
+#[test]
+fn corrupt_whole_block_is_not_taken_for_an_unflushed_one() {
+    check_rule(Mutation::FlushWholeBlockOnly, |scenario| {
+        scenario.run(write(0, 1, CHUNK));
+        scenario.run(Request::flush());
+
+        scenario.corrupt(|copies| vec![copies[1]]);
+        assert_eq!(scenario.read(0), 1, "wrong data");
+    });
+}
+
+#[test]
+fn write_without_an_intact_copy_is_unreadable_until_it_is_replaced() {
+    check_rule(Mutation::KeepOlderData, |scenario| {
+        scenario.run(write(0, 1, 4096));
+        scenario.run(Request::flush());
+        scenario.run(fua(write(CHUNK, 2, 4096)));
+
+        let replay = scenario.corrupt(<[u64]>::to_vec);
+        assert!(!scenario.is_readable(0), "wrong data");
+        assert_eq!((replay.lost, scenario.read(CHUNK)), (vec![(1, 0)], 2));
+
+        scenario.snapshot();
+        scenario.lose_power();
+        scenario.host.check();
+        assert!(!scenario.is_readable(0) && !scenario.succeeds(write(0, 3, 4096)));
+
+        scenario.run(write(0, 3, CHUNK));
+        assert_eq!(scenario.read(0), 3);
+
+        scenario.channels = scenario.host.open(&scenario.pool, 2);
+        assert!(!scenario.is_readable(0), "the snapshot has the loss");
+
+        scenario.commit();
+        scenario.pool.execute_message(PoolMessage::Delete(2), &mut scenario.host.io()).unwrap();
+        assert_eq!(scenario.pool.lost_writes(&mut scenario.host.io()), Ok(crate::LostWrites::default()));
+    });
+}
+
+#[test]
+fn lost_writes_are_readable_once_they_are_accepted() {
+    let both_headers: fn(&[u64]) -> Vec<u64> = |copies| vec![copies[1] - 4096, copies[1] + 4096];
+
+    for (len, choose, has_lost_batch) in
+        [(4096, both_headers, true), (CHUNK, |copies| vec![copies[0]], false)]
     {
         let mut scenario = Scenario::new();
-        for request in [write(0, 1, len), write(CHUNK, 2, 4096)] {
-            if uses_fua {
-                scenario.run(fua(request));
-            } else {
-                scenario.run(request);
-                scenario.run(Request::flush());
-            }
+        scenario.run(write(4 * CHUNK, 2, 4096));
+        scenario.run(Request::flush());
+        scenario.run(fua(write(0, 1, len)));
+        scenario.run(fua(write(CHUNK, 2, 4096)));
+        if has_lost_batch {
+            scenario.run(Request::flush());
         }
 
-        let replay = scenario.restart(|host| {
-            host.crash_with(CrashPolicy::LoseAll);
+        assert_eq!(scenario.corrupt(choose).has_lost_batch, has_lost_batch);
+        scenario.lose_power();
+        assert_eq!((scenario.is_readable(0), scenario.is_readable(CHUNK)), (false, !has_lost_batch));
 
-            let has_data = |offset: &u64| {
-                let mut block = [0; 4096];
-                host.data.medium(*offset, &mut block);
-                block == [1; 4096]
-            };
-            let last_copy = (0..host.log.end / 4096).map(|block| block * 4096).rfind(has_data).unwrap();
-            let disk = block::BlockDevice::open(&host.data, &host.threads[0]).unwrap();
-            host.run_request(&*disk, write(last_copy - blocks_before * 4096, 9, 512)).result.unwrap();
-        });
-
-        assert_eq!((replay.has_lost_batch, &replay.lost), (lost.is_empty(), &lost));
-        assert_eq!((scenario.read(0), scenario.read(CHUNK)), (0, 2));
+        scenario.pool.accept_lost_writes(&mut scenario.host.io()).unwrap();
+        scenario.lose_power();
+        scenario.host.check();
+        assert_eq!([0, 8192, CHUNK].map(|offset| scenario.read(offset)), [0, 0, 2]);
     }
 }
 

@@ -257,7 +257,16 @@ impl ServedPool {
                 // Damage that the pool can repair must not show in the result of a scrub.
                 self.maintenance_error = self.handle_damage().err();
 
-                to_reply::<typed::Integrity>(self.members.perform(&*self.target.host, *action)?)
+                let has_accepted = *action == IntegrityAction::Accept && self.pool.accept_lost_writes()?;
+                let status = match self.members.perform(&*self.target.host, *action) {
+                    // A pool can lose writes while its checksums are off.
+                    Err(error) if has_accepted && error.kind == ErrorKind::Refused => {
+                        self.members.perform(&*self.target.host, IntegrityAction::Status)
+                    }
+                    result => result,
+                };
+
+                to_reply::<typed::Integrity>(status?)
             }
             Command::LocateDamage(search) => {
                 to_reply::<typed::LocateDamage>(self.pool.locate_damage(search)?)
