@@ -49,6 +49,8 @@ pub enum AnyScenario {
     Lvs,
     /// A pool and its operator ([`pool::PoolSim`]).
     Pool,
+    /// A pool whose disk is corrupted during a crash ([`pool::corruption::CorruptionSim`]).
+    PoolCorruption,
 }
 
 impl AnyScenario {
@@ -56,10 +58,11 @@ impl AnyScenario {
     pub fn all() -> impl Iterator<Item = AnyScenario> {
         let targets = single_target::ALL.iter().map(AnyScenario::Target);
         let clusters = cluster::ALL.iter().map(AnyScenario::Cluster);
-        targets
-            .chain(san::ALL.iter().map(AnyScenario::Host))
-            .chain(clusters)
-            .chain([AnyScenario::Lvs, AnyScenario::Pool])
+        targets.chain(san::ALL.iter().map(AnyScenario::Host)).chain(clusters).chain([
+            AnyScenario::Lvs,
+            AnyScenario::Pool,
+            AnyScenario::PoolCorruption,
+        ])
     }
 
     /// The scenario of this name.
@@ -75,6 +78,7 @@ impl AnyScenario {
             AnyScenario::Cluster(s) => s.name,
             AnyScenario::Lvs => lvs::NAME,
             AnyScenario::Pool => pool::NAME,
+            AnyScenario::PoolCorruption => pool::corruption::NAME,
         }
     }
 
@@ -83,7 +87,7 @@ impl AnyScenario {
     pub fn seed_count(self, seeds: u64) -> u64 {
         let one_in = match self {
             AnyScenario::Target(_) | AnyScenario::Lvs => 1,
-            AnyScenario::Pool => 10,
+            AnyScenario::Pool | AnyScenario::PoolCorruption => 10,
             // Run all seeds, because no other scenario tests a replicated device in a cluster.
             AnyScenario::Cluster(s) if s.replica => 1,
             AnyScenario::Cluster(s) if *s.nodes == [16] => 100,
@@ -101,6 +105,7 @@ impl AnyScenario {
             AnyScenario::Cluster(s) => s.description,
             AnyScenario::Lvs => lvs::DESCRIPTION,
             AnyScenario::Pool => pool::DESCRIPTION,
+            AnyScenario::PoolCorruption => pool::corruption::DESCRIPTION,
         }
     }
 }
@@ -183,6 +188,10 @@ fn run_scenario(
         AnyScenario::Pool => {
             let mutation = bug.and_then(|w| if let AnyMutation::Pool(m) = w { Some(m) } else { None });
             pool::PoolSim::new(seed, mutation, verbose).run()
+        }
+        AnyScenario::PoolCorruption => {
+            let mutation = bug.and_then(|w| if let AnyMutation::Pool(m) = w { Some(m) } else { None });
+            pool::corruption::CorruptionSim::new(seed, mutation, verbose).run()
         }
     }
 }

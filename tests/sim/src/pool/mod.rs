@@ -7,6 +7,7 @@
 //! - The pool opens with its current disks.
 //! - The status is not healthy while a host's write fails, and a volume with a reservation never runs out of space.
 
+pub mod corruption;
 mod hosts;
 mod machine;
 mod model;

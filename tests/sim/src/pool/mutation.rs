@@ -17,11 +17,19 @@ pub enum Mutation {
     HideProblems,
     /// A reservation is acknowledged without being made.
     ForgetReservation,
+    /// A crash puts all checksums of a recently written region in doubt.
+    DoubtWholeRegions,
+    /// A write starts before the checksums record that it may have happened.
+    SkipWriteIntent,
+    /// Replay takes a corrupt log for one whose writes a crash has interrupted.
+    TakeCorruptLogAsTorn,
+    /// A chunk whose writes cannot be replayed stays readable.
+    ServeLostChunk,
 }
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Mutation; 7] = [
+    pub const ALL: [Mutation; 11] = [
         Mutation::DropVolumeFlush,
         Mutation::WriteSharedChunk,
         Mutation::SkipChunkZeroing,
@@ -29,5 +37,9 @@ impl Mutation {
         Mutation::SkipAllocatedRange,
         Mutation::HideProblems,
         Mutation::ForgetReservation,
+        Mutation::DoubtWholeRegions,
+        Mutation::SkipWriteIntent,
+        Mutation::TakeCorruptLogAsTorn,
+        Mutation::ServeLostChunk,
     ];
 }

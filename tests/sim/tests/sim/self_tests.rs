@@ -187,6 +187,10 @@ mutations! {
     detects_incomplete_rebuild: pool SkipAllocatedRange in "pool" says "a flushed write is lost";
     detects_healthy_status_of_full_pool: pool HideProblems in "pool" says "the status is healthy";
     detects_forgotten_reservation: pool ForgetReservation in "pool" says "has a reservation, but no space";
+    detects_corruption_accepted_after_crash: pool DoubtWholeRegions in "pool-corruption" says "foreign data";
+    detects_undeclared_write: pool SkipWriteIntent in "pool-corruption" says "a false alarm";
+    detects_corrupt_log_taken_as_torn: pool TakeCorruptLogAsTorn in "pool-corruption" says "a flushed write is lost";
+    detects_readable_lost_chunk: pool ServeLostChunk in "pool-corruption" says "a flushed write is lost";
     detects_fua_dropped_by_initiator: host DropFua in "host-calm" says "stable storage: block";
     detects_flush_dropped_by_initiator: host SkipFlush in "host-calm" says "stable storage: block";
     detects_distinct_luns_merged: host JoinAll in "host-calm" says "holds";
