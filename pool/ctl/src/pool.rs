@@ -146,6 +146,7 @@ impl PoolCommands<'_, '_, '_> {
                 "pool {name} is a cluster service; stop it with `pcs resource disable {name}`"
             );
             self.session.confirm(&format!("Stop serving pool {name}, and disconnect its hosts?"))?;
+            self.check_before_leaving_checksums(name)?;
         }
 
         let outcome = self.manage(name, DiskAction::Forget)?;

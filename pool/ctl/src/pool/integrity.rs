@@ -61,6 +61,16 @@ impl PoolCommands<'_, '_, '_> {
         Ok(())
     }
 
+    /// Scrubs a pool whose checksums are in a file, because another host would compute new ones from corrupt data.
+    pub(super) fn check_before_leaving_checksums(&self, name: &str) -> Result<()> {
+        // A pool that is offline cannot be scrubbed, and the daemon checks its file for known damage.
+        let status =
+            self.session.client.without_retries().send(name, typed::Integrity(IntegrityAction::Status));
+        let has_file = status.is_ok_and(|status| status.local.is_some_and(|disk| !disk.is_on_disk));
+
+        if has_file { self.check_by_scrub(name) } else { Ok(()) }
+    }
+
     /// Keeps a disk from being erased while it may have the only good copy of a block.
     pub(super) fn check_no_known_damage(&self, name: &str) -> Result<()> {
         // A pool that is offline must remain repairable.
