@@ -1,8 +1,7 @@
 //! `plinth backup`.
 
-use std::fs::{File, Permissions};
+use std::fs::Permissions;
 use std::io::{IsTerminal, Write};
-use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -115,13 +114,13 @@ impl BackupArgs {
             .transpose()
             .with_context(write_failed)?;
 
-        // Bypass the line buffering of `Stdout`.
-        let mut stdout = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+        let mut stdout = self.is_streamed().then(tool::private_output).transpose()?;
         let mut write = |piece: &[u8]| {
-            image
-                .as_mut()
-                .map_or_else(|| stdout.write_all(piece), |image| image.append(piece))
-                .with_context(write_failed)
+            match image.as_mut() {
+                Some(image) => image.append(piece),
+                None => stdout.iter_mut().try_for_each(|stdout| stdout.write_all(piece)),
+            }
+            .with_context(write_failed)
         };
 
         let request = BackupRequest {
@@ -137,7 +136,9 @@ impl BackupArgs {
         if let Some(image) = image {
             self.commit_files(image, &summary.description, quiet).with_context(write_failed)?;
         } else {
-            if stdout.metadata()?.is_file() {
+            if let Some(stdout) = stdout
+                && stdout.metadata()?.is_file()
+            {
                 stdout.sync_all().with_context(write_failed)?;
             }
             if let Some(path) = &self.description {

@@ -51,6 +51,7 @@ pub mod getopt;
 pub mod ocf;
 mod options;
 pub mod output;
+mod private_output;
 mod progress;
 mod reload;
 mod request;
@@ -64,6 +65,7 @@ mod wait;
 
 pub use exit::ExitError;
 pub use options::{ParsedArgs, arguments};
+pub use private_output::private_output;
 pub use progress::Progress;
 pub use reload::{ReloadOutcome, reload};
 pub use request::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT, query, request};

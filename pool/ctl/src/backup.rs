@@ -4,7 +4,6 @@ mod restore;
 
 use std::fs::File;
 use std::io::{BufReader, IsTerminal, Write};
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Instant;
 
@@ -162,7 +161,13 @@ impl PoolVolume {
         let Some(path) = file else {
             ensure!(!verify, "--verify requires a FILE, because standard output cannot be read back");
             ensure!(!std::io::stdout().is_terminal(), "refusing to write a backup to a terminal");
-            return self.write_stream(scope, File::from(std::io::stdout().as_fd().try_clone_to_owned()?));
+
+            let output = tool::private_output()?;
+            let summary = self.write_stream(scope, &output)?;
+            if output.metadata()?.is_file() {
+                output.sync_all().context("cannot write the backup")?;
+            }
+            return Ok(summary);
         };
 
         if let Ok(existing) = path.symlink_metadata() {

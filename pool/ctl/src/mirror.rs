@@ -41,6 +41,8 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         Command::List { pool } => list(session, pool.as_deref()),
         Command::Show { mirror } => Site(session, mirror).show(),
         Command::Accept { mirror, options, new_key } => {
+            tool::private_output()?;
+
             let mut site = Site(session, mirror);
             let key = site.accept(options, new_key)?;
             if let Some(error) = site.view()?.error {

@@ -1,7 +1,7 @@
 //! Tests the checksums of a pool on one host.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 
 use serde_json::{Value, json};
 use testkit::wait::wait_for_value;
@@ -69,6 +69,31 @@ fn offline_pool_with_known_damage_is_exported_only_without_checksums() {
     pool.refuses("pool export tank --yes", "offline and has corrupt blocks");
     pool.refuses("pool integrity disable tank --yes", "checksums are now off, but");
     pool.run("pool export tank --yes");
+}
+
+#[test]
+fn export_finds_damage_before_it_leaves_the_checksums_behind() {
+    let pool = Pool::with_format(&[], 1);
+    pool.run("volume create tank/db --size 1G --host b");
+    assert!(pool.write("b", 1, 7));
+
+    pool.corrupt(7);
+    pool.refuses("pool export tank --yes", "corrupt blocks");
+}
+
+#[test]
+fn redirected_backup_and_mirror_key_are_private() {
+    let pool = Pool::new(&[]);
+    pool.run("volume create tank/db --size 1G --host b");
+
+    for line in ["backup tank/db -", "mirror accept tank/copy --listen 127.0.0.1:1"] {
+        let output = File::create(pool.rig.path("/output")).unwrap();
+        output.set_permissions(Permissions::from_mode(0o644)).unwrap();
+        pool.rig.command(&words(line)).stdout(output.try_clone().unwrap()).output().unwrap();
+
+        let metadata = output.metadata().unwrap();
+        assert_eq!((metadata.permissions().mode() & 0o777, metadata.len() > 0), (0o600, true), "{line}");
+    }
 }
 
 #[test]
