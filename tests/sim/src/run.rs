@@ -51,6 +51,8 @@ pub enum AnyScenario {
     Lvs,
     /// A pool and its operator ([`pool::PoolSim`]).
     Pool,
+    /// A pool whose disk is corrupted during a crash ([`pool::corruption::CorruptionSim`]).
+    PoolCorruption,
 }
 
 impl AnyScenario {
@@ -62,6 +64,7 @@ impl AnyScenario {
             AnyScenario::TwoHosts,
             AnyScenario::Lvs,
             AnyScenario::Pool,
+            AnyScenario::PoolCorruption,
         ])
     }
 
@@ -79,6 +82,7 @@ impl AnyScenario {
             AnyScenario::TwoHosts => two_hosts::NAME,
             AnyScenario::Lvs => lvs::NAME,
             AnyScenario::Pool => pool::NAME,
+            AnyScenario::PoolCorruption => pool::corruption::NAME,
         }
     }
 
@@ -87,7 +91,7 @@ impl AnyScenario {
     pub fn seed_count(self, seeds: u64) -> u64 {
         let one_in = match self {
             AnyScenario::Target(_) | AnyScenario::Lvs => 1,
-            AnyScenario::Pool => 10,
+            AnyScenario::Pool | AnyScenario::PoolCorruption => 10,
             // Run all seeds, because no other scenario tests a replicated device in a cluster.
             AnyScenario::Cluster(s) if s.replica => 1,
             AnyScenario::Cluster(s) if *s.nodes == [16] => 100,
@@ -106,6 +110,7 @@ impl AnyScenario {
             AnyScenario::TwoHosts => two_hosts::DESCRIPTION,
             AnyScenario::Lvs => lvs::DESCRIPTION,
             AnyScenario::Pool => pool::DESCRIPTION,
+            AnyScenario::PoolCorruption => pool::corruption::DESCRIPTION,
         }
     }
 }
@@ -189,6 +194,10 @@ fn run_scenario(
         AnyScenario::Pool => {
             let mutation = bug.and_then(|w| if let AnyMutation::Pool(m) = w { Some(m) } else { None });
             pool::PoolSim::new(seed, mutation, verbose).run()
+        }
+        AnyScenario::PoolCorruption => {
+            let mutation = bug.and_then(|w| if let AnyMutation::Pool(m) = w { Some(m) } else { None });
+            pool::corruption::CorruptionSim::new(seed, mutation, verbose).run()
         }
     }
 }
