@@ -423,6 +423,8 @@ static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
     subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
     subcommand_only(ha_setup::LISTENER_COMMAND, "", ha_setup::listener_main),
+    subcommand_only(ha_ctl::LOCK_GUARD_COMMAND, "", ha_ctl::lock_guard),
+    subcommand_only(ha_runner::guard::process::COMMAND, "", ha_runner::guard::process::main),
     subcommand_only("check-tgtd-upgrade", "", target_ctl::check_upgrade),
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
     subcommand_only(clvm_helper::COMMAND, "", clvm_ctl::admin::helper_main),

@@ -41,6 +41,7 @@ mod xml_builder;
 use std::ffi::OsString;
 
 use ha_admin::conf_file;
+pub use lock::lease::{GUARD_COMMAND as LOCK_GUARD_COMMAND, guard_main as lock_guard};
 use tool::Terminal;
 
 /// Runs `ccs_tool`, which edits and distributes cluster.conf.

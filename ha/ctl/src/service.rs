@@ -58,7 +58,7 @@ enum ServiceCommand {
     Halt,
     /// Allow services to start again after a halt
     Resume,
-    /// Confirm that a detached node is powered off or its services are stopped, so that other nodes can take them over
+    /// Confirm that a detached or fenced node is powered off or its services are stopped, so that other nodes can take them over
     Release {
         /// Name of the detached node
         node: String,

@@ -10,6 +10,7 @@ use initiator_engine::api::Sid;
 use initiator_engine::kernel::undeclared_sessions;
 
 use super::context::NodeContext;
+use super::fence_reach::{Reach, weakest_method};
 use super::membership::Membership;
 
 /// Why a disk must not be shared with other nodes.
@@ -20,6 +21,11 @@ pub enum CoverageError {
          in again with Plinth's initiator, or add initiator=\"{initiator}\" to the method's fence_plinth device in cluster.conf"
     )]
     Unfenceable { disk: String, sid: Sid, initiator: String, method: String },
+    #[error(
+        "fence method {method} cannot stop this node's writes to {disk}; add a power switch to that method, or fence_scsi with this disk \
+         in `devices`"
+    )]
+    Unreached { disk: String, method: String },
     #[error("cannot check whether fencing stops this node's writes to {0}: {1}")]
     Configuration(String, SetupError),
 }
@@ -33,7 +39,7 @@ fn method_that_misses(context: &NodeContext, initiator: &str) -> Result<Option<S
 }
 
 /// Resolves the ways in which mount(8) names a device.
-fn device_path(name: &str) -> PathBuf {
+pub fn device_path(name: &str) -> PathBuf {
     let forms = [("UUID=", "uuid"), ("-U", "uuid"), ("LABEL=", "label"), ("-L", "label")];
     let link = forms.into_iter().find_map(|(prefix, kind)| {
         Some(format!("/dev/disk/by-{kind}/{}", name.strip_prefix(prefix)?.trim().trim_matches('"')))
@@ -43,7 +49,7 @@ fn device_path(name: &str) -> PathBuf {
 }
 
 /// Checks that each of this node's fence methods stops its writes to `disk`. Anything but a kernel block device passes.
-pub fn check_disk(context: &NodeContext, disk: &str) -> Result<(), CoverageError> {
+fn check_disk(context: &NodeContext, disk: &str) -> Result<(), CoverageError> {
     let path = device_path(disk);
 
     // Any other path may be on a stalled file system.
@@ -77,4 +83,16 @@ pub fn check_device(context: &NodeContext, device: &str) -> Result<(), CoverageE
     }
 
     check_disk(context, device)
+}
+
+/// Checks a device that several nodes write to concurrently. No guard can stop those writes, because they are the daemon's own.
+pub fn check_shared(context: &NodeContext, device: &str) -> Result<(), CoverageError> {
+    check_device(context, device)?;
+
+    match weakest_method(context, device)
+        .map_err(|cause| CoverageError::Configuration(device.to_owned(), cause))?
+    {
+        Some((Reach::Misses, method)) => Err(CoverageError::Unreached { disk: device.to_owned(), method }),
+        _ => Ok(()),
+    }
 }

@@ -90,7 +90,7 @@ impl MountHost for MountEnvironment<'_> {
     }
 
     fn check_fencing(&self, name: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        Ok(super::fence_coverage::check_device(self.0, name)?)
+        Ok(super::fence_coverage::check_shared(self.0, name)?)
     }
 
     fn socket_directory(&self) -> PathBuf {

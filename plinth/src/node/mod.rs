@@ -27,6 +27,7 @@ mod daemon;
 mod device_users;
 mod exclusive_locks;
 mod fence_coverage;
+mod fence_reach;
 mod file_systems;
 pub(crate) mod ha_target;
 mod initiator;

@@ -57,7 +57,7 @@ impl VolumeHost for VolumeEnvironment {
     fn check_fencing(&self, name: &str) -> Result<(), HostError> {
         let context = self.0.upgrade().ok_or(JoinError::ShuttingDown)?;
 
-        Ok(super::fence_coverage::check_disk(&context, name)?)
+        Ok(super::fence_coverage::check_shared(&context, name)?)
     }
 
     fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {

@@ -1,5 +1,6 @@
 //! `plinth lock`: runs a command while this node holds a cluster lock.
 
+pub mod lease;
 mod supervisor;
 
 use std::ffi::OsString;
@@ -16,6 +17,7 @@ use ha_locks::waiter::{PollResult, Waiter};
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments};
 
 use crate::cluster::failed;
+use lease::LeaseWatch;
 use supervisor::{CommandExit, InheritedPipe, SupervisedCommand};
 
 /// The exit code if the lock is held by others, or was lost.
@@ -258,6 +260,13 @@ fn run_under_lock(args: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitErro
     let private_pipe = std::io::pipe().map_err(|e| unavailable(&e))?;
     let inherited = InheritedPipe::new().map_err(|e| unavailable(&e))?;
     let held = args.acquire([private_pipe.0.as_raw_fd(), inherited.reader.as_raw_fd()], t)?;
+    let lease = LeaseWatch::after_takeover(&t.root).map_err(|e| args.to_exit_error(&e, t))?;
+    if let Some(lease) = lease {
+        lease
+            .start_guard(&t.root, &inherited.reader)
+            .map_err(|e| unavailable(&format!("cannot start the lock's guard: {e}")))?;
+    }
+
     let argv = original_args(&args.command);
     let mut command = Command::new(&argv[0]);
 
@@ -266,7 +275,7 @@ fn run_under_lock(args: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitErro
 
     let _ = t.out.flush();
     let lock_ref = HeldLockRef { lockspace: args.lockspace.clone(), lock: held.lock, value: None };
-    let running = match SupervisedCommand::start(&mut command, &t.root, &lock_ref, inherited) {
+    let running = match SupervisedCommand::start(&mut command, &t.root, &lock_ref, lease, inherited) {
         Ok(running) => running,
         Err(e) => {
             // Ignore errors, because the lock is released anyway when this process exits.

@@ -18,6 +18,8 @@ use signal_hook::iterator::Signals;
 use task::Task;
 use tool::SHORT_REQUEST_TIMEOUT;
 
+use super::lease::LeaseWatch;
+
 /// The result of a command that held its lock until it exited.
 pub(super) struct CommandExit {
     /// The exit code, as a shell reports it.
@@ -26,7 +28,7 @@ pub(super) struct CommandExit {
     pub has_descendants: bool,
 }
 
-/// A pipe whose write end is inherited by child processes.
+/// A pipe whose write end the command inherits.
 pub(super) struct InheritedPipe {
     pub reader: PipeReader,
     writer: PipeWriter,
@@ -35,7 +37,6 @@ pub(super) struct InheritedPipe {
 impl InheritedPipe {
     pub fn new() -> io::Result<InheritedPipe> {
         let (reader, writer) = io::pipe()?;
-        fcntl_setfd(&writer, FdFlags::empty())?;
         Ok(InheritedPipe { reader, writer })
     }
 }
@@ -77,10 +78,13 @@ impl SupervisedCommand {
         command: &mut Command,
         root: &base::Root,
         lock_ref: &HeldLockRef,
+        lease: Option<LeaseWatch>,
         InheritedPipe { reader: inherited_pipe, writer }: InheritedPipe,
     ) -> io::Result<SupervisedCommand> {
         let tree = ProcessTree::of(&writer, Some(std::process::id()))?;
         let signals = catch_signals()?;
+
+        fcntl_setfd(&writer, FdFlags::empty())?;
         let mut child = command.spawn()?;
         drop(writer);
 
@@ -94,8 +98,23 @@ impl SupervisedCommand {
             let process = pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
             task::detach("lock-signals", move || forward_signals(signals, &process))?;
 
-            task::spawn("lock-watch", move || {
+            // Either loss is enough. A send fails only if the other loss came first.
+            let (report_loss, loss) = std::sync::mpsc::channel();
+            if let Some(lease) = lease {
+                let (root, report_loss) = (root.clone(), report_loss.clone());
+                task::detach("lock-lease", move || {
+                    lease.wait_for_loss(&root);
+                    let _ = report_loss.send(());
+                })?;
+            }
+
+            task::detach("lock-watch", move || {
                 wait_for_lock_loss(&root, &lock_ref);
+                let _ = report_loss.send(());
+            })?;
+
+            task::spawn("lock-terminate", move || {
+                let _: Result<(), _> = loss.recv();
                 lost_flag.store(true, Ordering::Release);
 
                 let survivors = tree.terminate();

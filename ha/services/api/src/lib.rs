@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use control::{Done, FailureKind, Operation};
 use ha_manager::api::{
-    AdminRefusal, AdminRequest, AttributeRequest, DetachRequest, ExplainReply, ExplainRequest, ManagerStatus,
-    PreviewRequest, PromotionScore, WaitRequest,
+    AdminRefusal, AdminRequest, AttributeRequest, DetachRequest, ExplainReply, ExplainRequest, LeaseStatus,
+    ManagerStatus, PreviewRequest, PromotionScore, WaitRequest,
 };
 
 control::operations! {
@@ -27,6 +27,8 @@ control::operations! {
     Score = "services.score": PromotionScore => PromotionScore;
     /// Reads or changes a transient node attribute. A query returns the values by node name.
     Attribute = "services.attribute": AttributeRequest => BTreeMap<String, String>;
+    /// Returns the node's lease.
+    GetLease = "services.lease": () => LeaseStatus;
     /// Sets whether this node's services keep running when the daemon stops.
     Detach = "services.detach": DetachRequest => Done;
     /// Stops or starts the service manager on this node, which stays a member. `None` only queries. Returns whether it is stopped.

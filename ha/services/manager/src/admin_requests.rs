@@ -11,12 +11,14 @@ use crate::api::{AdminRefusal, AdminRequest, unknown_node_message, unknown_servi
 use crate::catalog::Catalog;
 use crate::planner_input::{ClockReadings, NodeConditions, PlannerInput};
 use crate::replicated_state::{Absence, ReplicatedState};
+use crate::takeover::Takeovers;
 use crate::wire::{AdminChange, BATCH_BYTES_MAX, ManagerMessage};
 
 pub(crate) struct RequestValidator<'a> {
     pub replicated: &'a ReplicatedState,
     pub catalog: &'a Catalog,
     pub conditions: &'a NodeConditions,
+    pub takeovers: &'a Takeovers,
     pub at: ClockReadings,
 }
 
@@ -82,7 +84,9 @@ impl RequestValidator<'_> {
             }
             AdminRequest::Release { node: name } => {
                 let node = catalog.node_by_name(name)?;
-                if !matches!(self.replicated.absent.get(&node), Some(Absence::Detached { .. })) {
+                if !matches!(self.replicated.absent.get(&node), Some(Absence::Detached { .. }))
+                    && !self.takeovers.running_nodes(self.replicated, catalog).contains_key(&node)
+                {
                     return refuse(AdminRefusal::Impossible, format!("{name} is not detached"));
                 }
 

@@ -390,3 +390,19 @@ pub struct FailureStatus {
     /// How long the agent ran.
     pub took_ms: u64,
 }
+
+/// How long a command under a cluster lock keeps running after the node's lease has expired. It is killed a second later.
+pub const LOCK_LEASE_TOLERANCE: std::time::Duration = std::time::Duration::from_millis(3500);
+/// How long after a storage fence no command starts under a cluster lock, because the fenced node's commands may still be running.
+pub const LOCK_TAKEOVER_DELAY: std::time::Duration = std::time::Duration::from_secs(6);
+
+/// The node's lease, for processes that no storage fence stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseStatus {
+    /// Differs after each restart of the daemon.
+    pub daemon: u64,
+    /// The remaining time of the lease, or 0 if the node has none.
+    pub lease_ms: u64,
+    /// How much longer commands may be running under the locks of fenced nodes.
+    pub takeover_delay_ms: u64,
+}

@@ -10,6 +10,7 @@ use ha_conf::rm::{Host, Operation, Resource, Rm, Role, Service};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::AgentCall;
+use crate::coverage::SelfFencing;
 use crate::wire::InstanceKey;
 
 /// The minimum grace period without quorum. Quorum is briefly absent during a view change, and while the vote of a witness or quorum
@@ -36,6 +37,7 @@ pub struct Catalog {
     /// Whether services keep running without quorum, regardless of `no-quorum-policy`. See
     /// [`ClusterConf::is_off_before_takeover`].
     pub(crate) survives_quorum_loss: bool,
+    pub(crate) self_fencing: SelfFencing,
     /// The error in the `rm` section, if any. While it is set, no resource is managed.
     pub(crate) config_error: Option<String>,
     resources: BTreeMap<String, usize>,
@@ -130,6 +132,7 @@ impl Catalog {
             version: conf.version,
             grace: grace(&conf),
             survives_quorum_loss: conf.is_off_before_takeover(),
+            self_fencing: SelfFencing::of(&conf),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             constraint_groups: compute_constraint_groups(&rm),
@@ -248,10 +251,15 @@ impl Catalog {
             meta.push((crate::agent::PORTAL_META.into(), "true".into()));
         }
 
+        let mut parameters = resource.parameters.clone();
+        if self.is_leased_by_default(resource) {
+            parameters.push(("lease".into(), "true".into()));
+        }
+
         Some(AgentSpec {
             service: service.name.clone(),
             agent: resource.agent.clone(),
-            parameters: resource.parameters.clone(),
+            parameters,
             meta,
             timeouts_ms: [
                 Operation::Start,

@@ -17,6 +17,7 @@ use crate::plan_progress::PlanProgress;
 use crate::planner_input::{ClockReadings, NodeConditions, PlanSnapshot};
 use crate::remaining_plan::RemainingPlan;
 use crate::replicated_state::ReplicatedState;
+use crate::takeover::Takeovers;
 use crate::wire::{BATCH_BYTES_MAX, ManagerMessage};
 
 /// The delay before the coordinator repeats a fence request if the node has not been fenced.
@@ -82,7 +83,7 @@ impl Coordinator {
         &mut self,
         replicated: &ReplicatedState,
         catalog: &Catalog,
-        conditions: &NodeConditions,
+        absent: (&NodeConditions, &Takeovers),
         at: ClockReadings,
         outbox: &mut ManagerOutbox,
     ) {
@@ -93,11 +94,8 @@ impl Coordinator {
         self.progress
             .take_if(|(_, generation, until)| *generation != replicated.generation || *until <= at.mono);
 
-        let message = if self.progress.is_none() {
-            self.plan(replicated, catalog, conditions, at, outbox)
-        } else {
-            None
-        };
+        let message =
+            if self.progress.is_none() { self.plan(replicated, catalog, absent, at, outbox) } else { None };
 
         let message = message.or_else(|| self.next_orders(replicated.generation, catalog.version));
         self.awaits_delivery = message.is_some();
@@ -135,7 +133,7 @@ impl Coordinator {
         &mut self,
         replicated: &ReplicatedState,
         catalog: &Catalog,
-        conditions: &NodeConditions,
+        (conditions, takeovers): (&NodeConditions, &Takeovers),
         at: ClockReadings,
         outbox: &mut ManagerOutbox,
     ) -> Option<ManagerMessage> {
@@ -196,8 +194,14 @@ impl Coordinator {
             return Some(ManagerMessage::Extension(Extension::Notify(notification)));
         }
 
+        let delay = |action: &Action| takeovers.delay(replicated, catalog, action, at.mono);
+        let delays = snapshot.plan.steps.iter().filter_map(|step| delay(&step.action));
+        let until = delays.map(|(end, _)| end).fold(until, Mono::min);
+
         let progress = PlanProgress::new(&snapshot.plan, |action| {
-            snapshot.can_start(catalog, action) && (!notifies || self.notifier.allows(catalog, action))
+            snapshot.can_start(catalog, action)
+                && delay(action).is_none()
+                && (!notifies || self.notifier.allows(catalog, action))
         });
         self.progress = Some((progress, generation, until));
         None

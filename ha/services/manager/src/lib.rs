@@ -16,6 +16,7 @@
 //! - Only a node itself reports what runs on it. Nothing starts until every member has reported for the current configuration.
 //! - A fence proves only that a node's *daemon* can do no damage. A node also counts as fenced when it rejoins after a daemon restart,
 //!   although its services survive the restart. In that case, the cluster waits for the node to report what runs on it.
+//! - A resource that a storage fence does not reach starts only after the fenced node's guard has stopped it ([`coverage`]).
 //! - A slow agent delays only its constraint group, which consists of the agent's service and all services that constraints tie
 //!   to it.
 //! - An evicted node stops its services before it rejoins. A node without quorum stops them after a grace period.
@@ -54,6 +55,7 @@ pub mod api;
 mod attributes;
 mod catalog;
 mod coordinator;
+mod coverage;
 mod event;
 mod extension;
 mod local_stop;
@@ -67,11 +69,13 @@ mod replicated_state;
 mod state_machine;
 mod state_transfer;
 mod status;
+mod takeover;
 mod wire;
 mod worker;
 
 pub use actions::{ManagerAction, RefusedRequest, Ticket};
 pub use catalog::{Catalog, CatalogError};
+pub use coverage::{GuardPlan, StopSequence, storage_methods};
 pub use event::{Level, ManagerEvent};
 pub use persisted::{AdminSettings, Ledger};
 pub use planner_input::{GROUP_JOIN_TIMEOUT, NodeCondition};

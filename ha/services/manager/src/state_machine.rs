@@ -3,6 +3,7 @@
 mod auto_repair;
 mod extensions;
 mod requests;
+mod self_fencing;
 mod service_log;
 mod storage_links;
 
@@ -17,6 +18,7 @@ use crate::actions::{ManagerAction, ManagerOutbox, Ticket};
 use crate::agent::AgentOutcome;
 use crate::catalog::Catalog;
 use crate::coordinator::Coordinator;
+use crate::coverage::ReachedDisks;
 use crate::event::{Level, ManagerEvent};
 use crate::extension::Extension;
 use crate::local_stop::{LocalStop, LocalStopReason};
@@ -24,6 +26,7 @@ use crate::persisted::{AdminSettings, Ledger};
 use crate::planner_input::{ClockReadings, NodeCondition, NodeConditions, PlanSnapshot};
 use crate::replicated_state::ReplicatedState;
 use crate::state_transfer::{StateTransfer, state_chunks};
+use crate::takeover::Takeovers;
 use crate::wire::{self, AdminChange, InstanceKey, ManagerMessage};
 use crate::worker::{PendingOrder, Worker, WorkerContext};
 
@@ -94,6 +97,8 @@ pub struct Manager {
     /// The cluster time, and the local time at which it was observed.
     clock: Option<(u64, Mono)>,
     node_conditions: NodeConditions,
+    takeovers: Takeovers,
+    reached_disks: ReachedDisks,
     worker: Worker,
     coordinator: Coordinator,
     local_stop_state: LocalStop,
@@ -129,6 +134,8 @@ impl Manager {
             inactive_grace_end: Some(now.mono + START_GRACE.max(grace)),
             clock: None,
             node_conditions: NodeConditions::default(),
+            takeovers: Takeovers::default(),
+            reached_disks: ReachedDisks::new(),
             worker,
             coordinator: Coordinator::default(),
             local_stop_state: LocalStop::default(),
@@ -220,8 +227,17 @@ impl Manager {
 
     /// Handles a group event.
     pub fn on_group_event(&mut self, now: TimeAndLease, event: &GroupEvent) {
+        if let GroupEvent::Message { from, bytes } = event
+            && let Some(reached) = wire::decode_reach(bytes)
+        {
+            return self.on_disk_reach(*from, reached);
+        }
+
         match event {
-            GroupEvent::Members(members) => self.on_membership_change(members),
+            GroupEvent::Members(members) => {
+                self.track_takeovers(now.mono, members);
+                self.on_membership_change(members);
+            }
             GroupEvent::Message { from, bytes } => match wire::decode(bytes) {
                 Ok((at_ms, message)) => self.on_message(now, *from, at_ms, message),
                 Err(reason) => self.log_line(
@@ -347,6 +363,12 @@ impl Manager {
             )
         {
             *last = now.mono;
+        }
+
+        if is_applied
+            && let ManagerMessage::AdminCommand { change: AdminChange::Release(node), .. } = &message
+        {
+            self.takeovers.clear(*node, now.mono);
         }
 
         self.on_message_delivered(from, &message, is_applied);
@@ -643,7 +665,8 @@ impl Manager {
         }
 
         if self.inactive_grace_end.is_none() && replicated.coordinator() == Some(self.me) {
-            self.coordinator.step(replicated, &self.catalog, &self.node_conditions, at, &mut self.outbox);
+            let absent = (&self.node_conditions, &self.takeovers);
+            self.coordinator.step(replicated, &self.catalog, absent, at, &mut self.outbox);
             self.deadline = self.deadline.min(self.coordinator.deadline());
         }
     }

@@ -6,6 +6,7 @@ use ha_services::{Instance, MoveTarget};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::OcfCode;
+use crate::coverage::ReachedDisks;
 use crate::extension::{EXTENSION_VERSION, Extension};
 use crate::persisted::AdminSettings;
 
@@ -182,6 +183,30 @@ pub(crate) fn encode(at_ms: u64, message: &ManagerMessage) -> Vec<u8> {
 
     debug_assert!(encoded.is_ok(), "{encoded:?}");
     encoded.unwrap_or_default()
+}
+
+/// The sequence number of the `NoState` message that carries [`ReachedDisks`]. Earlier releases ignore it, like [`EXTENSION_SEQUENCE`].
+const REACH_SEQUENCE: u64 = u64::MAX - 1;
+/// The byte that precedes the encoded [`ReachedDisks`].
+const REACH_VERSION: u8 = 1;
+
+pub(crate) fn encode_reach(reached: &ReachedDisks) -> Vec<u8> {
+    let carrier = ManagerMessage::NoState { sequence: REACH_SEQUENCE };
+    let encoded = postcard::to_extend(&(0u64, carrier, REACH_VERSION, reached), vec![VERSION]);
+
+    debug_assert!(encoded.is_ok(), "{encoded:?}");
+    encoded.unwrap_or_default()
+}
+
+/// Returns `None` for any other message.
+pub(crate) fn decode_reach(bytes: &[u8]) -> Option<ReachedDisks> {
+    // Only this message has the time 0, so others are not decoded twice.
+    match postcard::take_from_bytes(bytes.strip_prefix(&[VERSION, 0])?).ok()? {
+        (ManagerMessage::NoState { sequence: REACH_SEQUENCE }, [REACH_VERSION, trailer @ ..]) => {
+            postcard::from_bytes(trailer).ok()
+        }
+        _ => None,
+    }
 }
 
 /// The reason why a peer's message cannot be decoded.

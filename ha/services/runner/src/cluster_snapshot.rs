@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::NodeId;
+use base::{Mono, NodeId};
 use ha_conf::ClusterConf;
 use ha_engine::Engine;
 use ha_fence::{FenceProof, FenceRecord};
@@ -28,6 +28,9 @@ pub(crate) struct ClusterSnapshot {
     /// Nodes that were fenced without having joined, each with its fence agents. A node is powered off if all of those agents are
     /// power switches.
     pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
+    /// [`crate::fence_log::unproven_fences`].
+    pub unproven_fences: BTreeMap<NodeId, FenceRecord>,
+    pub lease_expiry: Option<Mono>,
 }
 
 impl ClusterSnapshot {
@@ -64,6 +67,8 @@ impl ClusterSnapshot {
                 node_conditions,
                 predecessors: node.predecessors(),
                 fenced_at_startup,
+                unproven_fences: crate::fence_log::unproven_fences(node),
+                lease_expiry: node.lease_expiry(),
             }
         };
         engine.call(CLUSTER_QUERY_TIMEOUT, query).ok()

@@ -6,6 +6,7 @@
 //!                   "services": its actions ───┼─▶ "services-send" ─▶ the group
 //!                                              ├─▶ "services-save" ─▶ /var/lib/plinth/services/wishes
 //!                                              ├─▶ /run/plinth/services/running
+//!                                              ├─▶ the guard, a separate process
 //!                                              └─▶ the log; "services-alert" ─▶ /etc/plinth/alerts.d
 //! ```
 //!
@@ -15,6 +16,8 @@
 mod alerts;
 mod cluster_snapshot;
 mod device_health;
+mod fence_log;
+pub mod guard;
 pub mod operations;
 mod power_switches;
 mod requests;
@@ -25,13 +28,14 @@ mod suspend;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use base::{Root, lock};
-use ha_agents::Agents;
+use base::{Mono, Root, lock};
+use ha_agents::{AgentCall, Agents};
 use ha_engine::Engine;
 use ha_manager::{Catalog, Ledger};
 
 use crate::cluster_snapshot::ClusterSnapshot;
 pub use crate::device_health::review_outcome;
+use crate::fence_log::FenceLog;
 pub use crate::requests::ConfRejection;
 use crate::session::{LEDGER_PATH, RunnerSessionShared, Session, SessionStartError};
 
@@ -47,6 +51,9 @@ pub type EngineSource = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
 
 /// A function with which the built-in agents validate a change from one cluster.conf to another.
 pub type ConfChangeCheck = fn(&str, &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>>;
+
+/// Returns whether each of this node's fence methods stops its writes to the disks of a running resource. It may block.
+pub type DiskReachCheck = Arc<dyn Fn(&AgentCall) -> bool + Send + Sync>;
 
 /// The cell in which a daemon keeps its runner.
 pub type RunnerCell = std::sync::OnceLock<Arc<Runner>>;
@@ -74,6 +81,9 @@ pub struct Runner {
     cluster: EngineSource,
     agents: Arc<Agents>,
     check: ConfChangeCheck,
+    disk_reach: DiskReachCheck,
+    started_at: Mono,
+    fence_log: Mutex<FenceLog>,
     state: Mutex<RunnerState>,
     changed: Condvar,
 }
@@ -103,10 +113,20 @@ impl Runner {
         cluster: EngineSource,
         agents: Agents,
         check: ConfChangeCheck,
+        disk_reach: DiskReachCheck,
     ) -> Result<Arc<Runner>, SpawnError> {
         let (state, changed) = Default::default();
-        let runner =
-            Arc::new(Runner { root: root.clone(), cluster, agents: Arc::new(agents), check, state, changed });
+        let runner = Arc::new(Runner {
+            root: root.clone(),
+            cluster,
+            agents: Arc::new(agents),
+            check,
+            disk_reach,
+            started_at: reactor::clock::now(),
+            fence_log: Mutex::default(),
+            state,
+            changed,
+        });
         let thread_runner = Arc::clone(&runner);
 
         spawn("services", move || thread_runner.run_main_loop())?;
@@ -131,6 +151,10 @@ impl Runner {
             }
 
             let snapshot = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen_version));
+            if let Some(snapshot) = &snapshot {
+                lock(&self.fence_log).observe(snapshot);
+            }
+
             if let Some((engine, snapshot)) = engine.as_ref().zip(snapshot.as_ref())
                 && is_valid_without_services
                 && !snapshot.predecessors.is_empty()

@@ -40,6 +40,10 @@ impl Runner {
             Attribute::NAME => {
                 request.serve::<Attribute>(|attribute, _| self.attribute(&attribute).map_err(refused))
             }
+            GetLease::NAME => request.serve::<GetLease>(|(), _| {
+                self.lease_status()
+                    .ok_or_else(|| Failure::new(Failure::BUSY, "the cluster thread is not responding"))
+            }),
             Detach::NAME => request.serve::<Detach>(|detach, _| {
                 self.detach(detach.detach);
                 Ok(Done {})

@@ -20,6 +20,7 @@ use task::Task;
 
 use crate::alerts::Alerts;
 use crate::cluster_snapshot::{CLUSTER_QUERY_TIMEOUT, ClusterSnapshot, is_overloaded};
+use crate::guard::Guard;
 use crate::power_switches::PowerSwitchCache;
 use crate::{Runner, SpawnError, lock, spawn, unix_ms};
 
@@ -89,6 +90,7 @@ pub(crate) struct RunnerSessionShared {
     inner: Mutex<RunnerSessionState>,
     pub changed: Condvar,
     group: Group,
+    guard: Mutex<Guard>,
 }
 
 impl RunnerSessionShared {
@@ -137,6 +139,17 @@ impl RunnerSessionShared {
         self.update_and_poll(|inner, now| {
             inner.manager.on_group_event(now, &GroupEvent::Ended { reason });
         });
+    }
+
+    fn renew_guard(&self) {
+        let mut guard = lock(&self.guard);
+        guard.renew(self.group.lease_expiry());
+        let has_acted = guard.take_has_acted();
+        drop(guard);
+
+        if has_acted {
+            self.update_and_poll(|inner, _| inner.manager.on_guard_acted());
+        }
     }
 
     fn run_event_listener(&self) {
@@ -229,6 +242,8 @@ pub(crate) struct Session<'a> {
     threads: Vec<Task>,
     notices: Notices,
     power_switches: PowerSwitchCache,
+    /// Whether the manager has left the group while the node had a lease.
+    has_left_with_lease: bool,
 }
 
 impl<'a> Session<'a> {
@@ -270,8 +285,12 @@ impl<'a> Session<'a> {
             has_failed_stop: false,
         };
 
-        let shared =
-            Arc::new(RunnerSessionShared { inner: Mutex::new(inner), changed: Condvar::new(), group });
+        let shared = Arc::new(RunnerSessionShared {
+            inner: Mutex::new(inner),
+            changed: Condvar::new(),
+            group,
+            guard: Mutex::new(Guard::new(&runner.root)),
+        });
         let (send_queue, queue) = sync_channel(UNSENT_MESSAGES_MAX);
         let alerts = Alerts::start(&runner.root)?;
 
@@ -292,6 +311,7 @@ impl<'a> Session<'a> {
             threads: Vec::new(),
             notices,
             power_switches: PowerSwitchCache::default(),
+            has_left_with_lease: false,
         };
 
         let agents = Arc::clone(&runner.agents);
@@ -305,6 +325,8 @@ impl<'a> Session<'a> {
                 if shared.group.has_lease() {
                     agents.renew();
                 }
+
+                shared.renew_guard();
             }
         })?;
 
@@ -367,9 +389,12 @@ impl<'a> Session<'a> {
                     if let ManagerAction::PersistSettings(settings) = action { Some(settings) } else { None };
             }
 
+            let guard_plan = inner.manager.guard_plan();
             inner.iterations += 1;
             shared.changed.notify_all();
             drop(inner);
+
+            lock(&shared.guard).set_plan(guard_plan, shared.group.lease_expiry());
 
             if !actions.into_iter().all(|action| self.execute_action(action)) {
                 return;
@@ -398,8 +423,10 @@ impl<'a> Session<'a> {
         let catalog = catalog
             .inspect_err(|reason| tracing::error!(error = %reason, "cannot parse the cluster's cluster.conf"))
             .unwrap_or_default();
+        let fence_times = lock(&self.runner.fence_log).observe(&snapshot);
         let mut inner = self.shared.inner();
 
+        inner.needs_poll |= inner.manager.set_fence_times(fence_times);
         inner.manager.set_predecessors(snapshot.predecessors);
         inner.needs_poll |=
             inner.manager.update_node_conditions(self.shared.now(), &snapshot.node_conditions)
@@ -465,7 +492,10 @@ impl<'a> Session<'a> {
             ManagerAction::Announce => self.runner.agents.announce(),
             ManagerAction::LogEvent(event) => self.report_event(&event),
             ManagerAction::PersistSettings(_) => {}
-            ManagerAction::LeaveGroup => return false,
+            ManagerAction::LeaveGroup => {
+                self.has_left_with_lease = self.shared.group.has_lease();
+                return false;
+            }
         }
         true
     }
@@ -491,10 +521,34 @@ impl<'a> Session<'a> {
             });
         };
 
+        let is_start = matches!(call.operation, Operation::Start | Operation::Promote);
+        let refusal = lock(&self.shared.guard).refusal(&call).filter(|_| is_start);
+        if let Some(reason) = refusal {
+            return report(&AgentOutcome::because(OcfCode::Error, &reason));
+        }
+
         let report_failure = report.clone();
         let is_monitor = call.operation == Operation::Monitor;
 
-        if let Err(reason) = spawn("agent", move || report(&agents.run(&call))) {
+        let checks_disks =
+            (is_start || is_monitor) && self.shared.inner().manager.depends_on_disk_reach(&call.resource);
+        let disk_reach = Arc::clone(&self.runner.disk_reach);
+        let shared = Arc::downgrade(&self.shared);
+
+        let run = move || {
+            let outcome = agents.run(&call);
+            report(&outcome);
+
+            if checks_disks && outcome.code == OcfCode::Ok {
+                let is_reached = disk_reach(&call);
+                if let Some(shared) = shared.upgrade() {
+                    shared
+                        .update_and_poll(|inner, _| inner.manager.set_disk_reach(&call.resource, is_reached));
+                }
+            }
+        };
+
+        if let Err(reason) = spawn("agent", run) {
             // Report a monitor as timed out so that it is retried, because this failure says nothing about the resource.
             report_failure(&AgentOutcome::because(
                 if is_monitor { OcfCode::TimedOut } else { OcfCode::Error },
@@ -533,5 +587,7 @@ impl Drop for Session<'_> {
         while !self.threads.iter().all(Task::is_finished) && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(1));
         }
+
+        lock(&self.shared.guard).release(self.has_left_with_lease);
     }
 }

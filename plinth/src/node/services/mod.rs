@@ -20,6 +20,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 use service::notify;
 
+pub(super) use self::resource_devices::aliases;
 use super::context::NodeContext;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
@@ -84,7 +85,8 @@ impl Subsystem for Services {
                 Ok(pool_daemon::check_conf_change(old, new)?)
             };
 
-            let runner = Runner::start(&context.root, cluster, agents, check)?;
+            let runner =
+                Runner::start(&context.root, cluster, agents, check, resource_devices::disk_reach(context))?;
             state.get_or_init(|| runner);
         }
 

@@ -8,6 +8,7 @@ use replicator_wire::{DiskState, Role};
 
 use crate::node::context::{NodeContext, names_of};
 use crate::node::fence_coverage::check_device;
+use crate::node::fence_reach::weakest_method;
 use crate::node::replicas;
 use crate::node::running::attachments;
 
@@ -28,6 +29,19 @@ pub fn review(
 
         ha_runner::review_outcome(call, outcome, &health::verdict(), names, || can_fail_over(&context, call))
     }
+}
+
+/// Returns the function that finds out whether a resource needs no guard, because every fence method stops its writes.
+pub fn disk_reach(context: &Arc<NodeContext>) -> ha_runner::DiskReachCheck {
+    let context = Arc::downgrade(context);
+    Arc::new(move |call| {
+        let Some(context) = context.upgrade() else { return false };
+        let group =
+            parameter(call, &["vgname", "vg_name", "volgrpname"]).map(|group| format!("/dev/{group}/"));
+        let device = parameter(call, &["device"]).map(str::to_owned).or(group);
+
+        device.is_some_and(|device| matches!(weakest_method(&context, &device), Ok(None)))
+    })
 }
 
 fn parameter<'a>(call: &'a AgentCall, names: &[&str]) -> Option<&'a str> {

@@ -141,6 +141,7 @@ impl Manager {
         }
 
         let mut status = StatusBuilder { replicated, catalog, snapshot: &snapshot, at }.status();
+        status.notices.extend(self.takeover_notices(replicated, &snapshot.plan, now.mono));
         status.quorate = self.inactive_grace_end.is_none();
         status.settled = known.is_ok() && self.is_settled_by(replicated, &snapshot, None);
 
@@ -200,6 +201,7 @@ impl Manager {
             replicated,
             catalog: &self.catalog,
             conditions: &self.node_conditions,
+            takeovers: &self.takeovers,
             at: self.clock_readings(now),
         }
         .validate(request)?;
@@ -330,9 +332,15 @@ impl Manager {
         if let Some(request) = request {
             replicated = state_after(
                 &replicated,
-                &RequestValidator { replicated: &replicated, catalog, conditions: &self.node_conditions, at }
-                    .validate(request)?
-                    .0,
+                &RequestValidator {
+                    replicated: &replicated,
+                    catalog,
+                    conditions: &self.node_conditions,
+                    takeovers: &self.takeovers,
+                    at,
+                }
+                .validate(request)?
+                .0,
             );
         }
 

@@ -263,12 +263,16 @@ impl World {
 
     pub fn complete_fence(&mut self, node: usize) {
         if self.hosts[node].member_state == MemberState::Victim {
-            self.log_event(node, "is powered off");
+            self.log_event(node, if self.storage_fences.is_some() { "is cut off" } else { "is powered off" });
             for host in self.hosts.iter_mut() {
                 _ = host.predecessors.remove(&id(node));
             }
 
-            self.power_off(node);
+            match &mut self.storage_fences {
+                Some(fences) => drop(fences.insert(id(node), self.time.now())),
+                None => self.power_off(node),
+            }
+
             self.hosts[node].member_state = MemberState::Offline;
             self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
             self.wake_all();

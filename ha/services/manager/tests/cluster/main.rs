@@ -3,7 +3,7 @@
 //!
 //! | invariant | checked |
 //! |---|---|
-//! | I2: no instance runs twice and no clone exceeds its limits, counting paused and partitioned nodes | when a start or promotion begins |
+//! | I2: no instance runs twice and no clone exceeds its limits, counting paused, partitioned and storage-fenced nodes | when a start or promotion begins |
 //! | I3: nothing is taken over from an unfenced node | when a start or promotion begins |
 //! | I4: the old owner has stopped before the new owner starts | when a start or promotion begins |
 //! | I11: parents, mandatory orders, bans and restricted domains are respected at all times | when any change begins |
@@ -17,6 +17,7 @@ mod extensions;
 mod faults;
 mod group;
 mod oracle;
+mod storage_fencing;
 mod world;
 
 use ::world::seeds::{catch_panic, each_seed_and};

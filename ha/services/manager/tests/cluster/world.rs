@@ -29,6 +29,8 @@ pub enum Mutation {
     SkipAnnounce,
     NoLedger,
     SkipFencing,
+    TakeOverAtStorageFence,
+    NoGuard,
 }
 
 /// An event for one node. It is ignored if the node's daemon or membership state has changed by the time it is due.
@@ -98,6 +100,8 @@ pub struct World {
     pub is_injecting_faults: bool,
     /// Whether a newly formed cluster powers off the nodes that are missing.
     pub startup_fencing: bool,
+    /// If fences leave their victims running: the time of each node's last fence.
+    pub storage_fences: Option<BTreeMap<NodeId, Mono>>,
     /// Scripted agent results: the exit code and the duration, by resource and operation.
     pub script: BTreeMap<(String, &'static str), (plinth_ha_manager::agent::OcfCode, u64)>,
     /// When a node last left or stopped a resource on its own.
@@ -156,6 +160,7 @@ impl World {
             group: Group::default(),
             is_injecting_faults: false,
             startup_fencing: true,
+            storage_fences: None,
             script: BTreeMap::new(),
             last_disruption: None,
             log: Vec::new(),
@@ -275,8 +280,11 @@ impl World {
         let now = self.now(node);
         let conditions = self.node_conditions();
         let predecessors = self.hosts[node].predecessors.clone();
+        let fences =
+            self.storage_fences.clone().filter(|_| self.mutation != Some(Mutation::TakeOverAtStorageFence));
         let Some(manager) = self.manager(node) else { return };
 
+        manager.set_fence_times(fences.unwrap_or_default());
         manager.set_predecessors(predecessors);
         manager.update_node_conditions(now, &conditions);
 

@@ -1,0 +1,159 @@
+//! Both sides of a takeover after a storage fence ([`crate::coverage`]): what this node's guard stops, and what this node waits for.
+
+use std::collections::BTreeMap;
+
+use base::{Mono, NodeId, SharedSort};
+use ha_conf::rm::{Operation, Role};
+use ha_node::group::GroupMembers;
+use ha_services::Plan;
+
+use super::{JoinState, Manager};
+use crate::actions::ManagerAction;
+use crate::coverage::{Coverage, GuardPlan, ReachedDisks, StopSequence};
+use crate::replicated_state::{Absence, ReplicatedState};
+use crate::wire;
+
+impl Manager {
+    /// Sets when this node learned of each node's latest fence. Fences that an operator confirmed must be left out. The caller must do
+    /// this whenever it updates the node conditions. Returns whether anything has changed.
+    pub fn set_fence_times(&mut self, fenced_at: BTreeMap<NodeId, Mono>) -> bool {
+        let has_changed = self.takeovers.fenced_at != fenced_at;
+        if has_changed {
+            self.takeovers.fenced_at = fenced_at;
+            self.coordinator.invalidate_plan();
+        }
+
+        has_changed
+    }
+
+    /// Whether the caller should find out if this node's fence devices reach the resource's disks.
+    pub fn depends_on_disk_reach(&self, resource: &str) -> bool {
+        let catalog = &self.catalog;
+
+        catalog.self_fencing.nodes.contains(&self.me)
+            && catalog
+                .resource(resource)
+                .is_some_and(|at| catalog.coverage(&catalog.rm.resources[at]) == Coverage::Disk)
+    }
+
+    /// Records whether each of this node's fence methods stops its writes to the disks of a running resource. If so, the resource
+    /// needs no guard, and other nodes take it over without a delay.
+    pub fn set_disk_reach(&mut self, resource: &str, is_reached: bool) {
+        let entry = self.worker.entries().find(|(key, _)| key.resource == resource);
+        let digest = entry.map(|(_, entry)| entry.spec.digest).filter(|_| is_reached);
+        if self.reached_disks.get(resource).copied() == digest {
+            return;
+        }
+
+        self.reached_disks.retain(|name, _| name != resource && self.catalog.resource(name).is_some());
+        self.reached_disks.extend(digest.map(|digest| (resource.to_owned(), digest)));
+        self.publish_disk_reach();
+    }
+
+    fn publish_disk_reach(&mut self) {
+        self.outbox.actions.push(ManagerAction::Broadcast(wire::encode_reach(&self.reached_disks)));
+    }
+
+    pub(super) fn on_disk_reach(&mut self, from: NodeId, reached: ReachedDisks) {
+        self.takeovers.reached.insert(from, reached);
+    }
+
+    /// Updates the takeovers. It must run before the replicated state changes, which then no longer shows who was detached.
+    pub(super) fn track_takeovers(&mut self, now: Mono, members: &GroupMembers) {
+        if let JoinState::Joined(replicated) = &self.join_state {
+            let lost = members.awaiting_fence.iter().map(|incarnation| incarnation.node);
+            let is_detached =
+                |node: &NodeId| matches!(replicated.absent.get(node), Some(Absence::Detached { .. }));
+            self.takeovers.unguarded.extend(lost.filter(is_detached));
+        }
+
+        for node in members.joined.iter().map(|incarnation| incarnation.node) {
+            self.takeovers.clear(node, now);
+            self.takeovers.reached.remove(&node);
+        }
+
+        if !members.joined.is_empty() && !self.reached_disks.is_empty() {
+            self.publish_disk_reach();
+        }
+    }
+
+    /// Returns what the guard must stop. The caller must pass it on before it performs the actions of [`Manager::poll`].
+    pub fn guard_plan(&self) -> GuardPlan {
+        let catalog = &self.catalog;
+        if !catalog.self_fencing.nodes.contains(&self.me) || catalog.rm.policy.maintenance {
+            return GuardPlan::default();
+        }
+
+        let mut entries: Vec<_> = self.worker.entries().collect();
+        entries.shared_sort_by_key(|(_, entry)| std::cmp::Reverse(entry.serial));
+
+        let mut by_group: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+        for (key, entry) in entries {
+            let Some(resource) = catalog.resource(&key.resource).map(|at| &catalog.rm.resources[at]) else {
+                continue;
+            };
+
+            // No other node starts what the cluster leaves to its administrators.
+            let is_managed =
+                !resource.meta.unmanaged && !self.persisted_settings.frozen.contains(&entry.spec.service);
+            if is_managed && catalog.is_guarded(resource, &self.reached_disks) {
+                let demote = (entry.role == Role::Promoted).then_some(Operation::Demote);
+                let calls = demote.into_iter().chain([Operation::Stop]);
+
+                by_group
+                    .entry(catalog.constraint_group(resource.service))
+                    .or_default()
+                    .extend(calls.map(|operation| entry.spec.build_call(key, operation, 0, catalog)));
+            }
+        }
+
+        let sequences = by_group.into_iter().map(|(group, calls)| StopSequence {
+            limit_ms: catalog.stop_time(group, &self.reached_disks).as_millis() as u64,
+            calls,
+        });
+
+        GuardPlan {
+            tolerance_ms: catalog.self_fencing.tolerance.as_millis() as u64,
+            sequences: sequences.collect(),
+        }
+    }
+
+    /// Probes all resources again, because the guard has stopped some of them.
+    pub fn on_guard_acted(&mut self) {
+        self.worker.schedule_reprobe(|_| true);
+        self.announce_probing();
+    }
+
+    /// Returns a notice for each fenced node that a step of `plan` waits for.
+    pub(super) fn takeover_notices(
+        &self,
+        replicated: &ReplicatedState,
+        plan: &Plan,
+        now: Mono,
+    ) -> Vec<String> {
+        let mut waiting: BTreeMap<NodeId, Vec<&str>> = BTreeMap::new();
+        for step in &plan.steps {
+            if let Some(((_, node), instance)) =
+                self.takeovers.delay(replicated, &self.catalog, &step.action, now).zip(step.action.instance())
+            {
+                waiting.entry(node).or_default().push(&instance.resource);
+            }
+        }
+
+        let notice = |(node, resources): (NodeId, Vec<&str>)| {
+            let name = self.catalog.node_name(node);
+            let until = match self.takeovers.unguarded.contains(&node) {
+                true => "it rejoins, because it was detached",
+                false => "it has had time to stop them",
+            };
+
+            format!(
+                "{name} is fenced but may still run {}, which will not start until {until}; if it is powered off, run `{}`",
+                resources.join(", "),
+                base::shell_command!("plinth service release {}", name)
+            )
+        };
+
+        waiting.into_iter().map(notice).collect()
+    }
+}
