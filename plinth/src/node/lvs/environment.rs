@@ -35,11 +35,13 @@ impl DirectorEnvironment {
 impl lvs_engine::DirectorHost for DirectorEnvironment {
     /// Derives the synchronization key from the cluster key. The cluster key is not used directly, because it has other purposes.
     fn key(&self) -> Result<Option<Vec<u8>>, HostError> {
-        if self
-            .root
-            .join(ha_engine::KEY_PATH)
-            .symlink_metadata()
-            .is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
+        // A cluster node syncs without being asked to, so it must not fall back to unauthenticated datagrams.
+        if !ha_engine::is_configured(&self.root)
+            && self
+                .root
+                .join(ha_engine::KEY_PATH)
+                .symlink_metadata()
+                .is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
         {
             return Ok(None);
         }
