@@ -14,6 +14,9 @@ use super::initiator::RunningInitiator;
 use super::membership::Membership;
 use super::services::aliases;
 
+/// The vendor that Plinth's LUNs report by default.
+const PLINTH_VENDOR: &str = "IET";
+
 /// Whether a fence stops the writes to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
@@ -60,16 +63,23 @@ fn is_iscsi(disk: &Path) -> bool {
     disk.iter().any(|part| part.as_encoded_bytes().starts_with(b"session"))
 }
 
-/// Whether every path of `disk` leads to one of the servers of a `fence_plinth` device. A server may have further addresses, so a
-/// mismatch proves nothing.
-fn is_on_servers(disk: &DiskView, servers: &str) -> bool {
+/// Whether a `fence_plinth` device with these servers reaches `disk`. A server may have addresses that the device does not list, so
+/// only another vendor's disk is known to be elsewhere.
+fn reach_of_servers(disk: &DiskView, servers: &str) -> Reach {
     let hosts = servers.split(',').filter_map(|server| ha_conf::server(server.trim()));
     let addresses = hosts.filter_map(|(host, _)| (host, 0).to_socket_addrs().ok()).flatten();
     let addresses: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
 
-    disk.paths
-        .iter()
-        .all(|path| path.portal.parse::<SocketAddr>().is_ok_and(|at| addresses.contains(&at.ip())))
+    let portals = disk.paths.iter().filter_map(|path| path.portal.parse::<SocketAddr>().ok());
+    let matching = portals.clone().filter(|portal| addresses.contains(&portal.ip())).count();
+    let is_comparable = !addresses.is_empty() && portals.count() == disk.paths.len();
+
+    match matching {
+        _ if disk.paths.is_empty() => Reach::Unknown,
+        0 if is_comparable && disk.vendor.trim() != PLINTH_VENDOR => Reach::Misses,
+        _ if matching == disk.paths.len() => Reach::Reaches,
+        _ => Reach::Unknown,
+    }
 }
 
 impl Access {
@@ -94,10 +104,8 @@ impl Access {
         match (ha_conf::agent_name(device), self) {
             (SCSI_AGENT | "fence_mpath", _) if is_reserved => Reach::Reaches,
             (SCSI_AGENT, _) => Reach::Misses,
-            (STORAGE_AGENT, Access::Imported(disk))
-                if device.get("ipaddr").is_some_and(|servers| is_on_servers(disk, servers)) =>
-            {
-                Reach::Reaches
+            (STORAGE_AGENT, Access::Imported(disk)) => {
+                reach_of_servers(disk, device.get("ipaddr").map_or("", String::as_str))
             }
             (STORAGE_AGENT, Access::Direct(disks))
                 if disks.is_empty() || !disks.iter().all(|disk| is_iscsi(disk)) =>

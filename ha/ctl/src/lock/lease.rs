@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::io::{self, PipeReader};
 use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use base::Root;
@@ -80,7 +80,7 @@ impl LeaseWatch {
     }
 
     /// Starts the guard, which exits when `pipe` has no writer left. It must not inherit the write end.
-    pub fn start_guard(self, root: &Root, pipe: &PipeReader) -> io::Result<()> {
+    pub fn start_guard(self, root: &Root, pipe: &PipeReader) -> io::Result<LockGuard> {
         let lease_ms = self.expiry.saturating_duration_since(Instant::now()).as_millis();
         let mut command = Command::new("/proc/self/exe");
 
@@ -88,8 +88,18 @@ impl LeaseWatch {
         command.args([self.daemon.to_string(), lease_ms.to_string()]);
         command.process_group(0).stdin(pipe.try_clone()?).stdout(Stdio::null()).stderr(Stdio::null());
 
-        // The guard may outlive this process, so nothing waits for it.
-        command.spawn().map(drop)
+        command.spawn().map(LockGuard)
+    }
+}
+
+/// The guard's process. It keeps running if this is dropped.
+pub(super) struct LockGuard(Child);
+
+impl LockGuard {
+    /// Ends the guard of a finished command. It has inherited the pipes of enclosing locks, and would otherwise hold them a moment longer.
+    pub fn stop(mut self) {
+        // After a failure, it still exits by itself.
+        let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 

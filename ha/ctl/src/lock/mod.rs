@@ -17,7 +17,7 @@ use ha_locks::waiter::{PollResult, Waiter};
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments};
 
 use crate::cluster::failed;
-use lease::LeaseWatch;
+use lease::{LeaseWatch, LockGuard};
 use supervisor::{CommandExit, InheritedPipe, SupervisedCommand};
 
 /// The exit code if the lock is held by others, or was lost.
@@ -261,11 +261,8 @@ fn run_under_lock(args: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitErro
     let inherited = InheritedPipe::new().map_err(|e| unavailable(&e))?;
     let held = args.acquire([private_pipe.0.as_raw_fd(), inherited.reader.as_raw_fd()], t)?;
     let lease = LeaseWatch::after_takeover(&t.root).map_err(|e| args.to_exit_error(&e, t))?;
-    if let Some(lease) = lease {
-        lease
-            .start_guard(&t.root, &inherited.reader)
-            .map_err(|e| unavailable(&format!("cannot start the lock's guard: {e}")))?;
-    }
+    let guard = lease.map(|lease| lease.start_guard(&t.root, &inherited.reader)).transpose();
+    let guard = guard.map_err(|e| unavailable(&format!("cannot start the lock's guard: {e}")))?;
 
     let argv = original_args(&args.command);
     let mut command = Command::new(&argv[0]);
@@ -301,6 +298,8 @@ fn run_under_lock(args: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitErro
         }
         return Ok(code);
     }
+
+    guard.into_iter().for_each(LockGuard::stop);
 
     let value = args.set_value.as_ref().filter(|_| code == 0).map(|value| value.clone().into_bytes());
     let lost = |e: CallError| {
