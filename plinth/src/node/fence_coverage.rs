@@ -3,14 +3,14 @@
 //! `fence_plinth` stops the sessions that have declared the node's incarnation, and those with a listed initiator name. A kernel
 //! session of another initiator, or one that Plinth has adopted, declares none.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use ha_engine::SetupError;
 use initiator_engine::api::Sid;
 use initiator_engine::kernel::undeclared_sessions;
 
 use super::context::NodeContext;
-use super::fence_reach::{Reach, weakest_method};
+use super::fence_reach::{Reach, device_path, weakest_method};
 use super::membership::Membership;
 
 /// Why a disk must not be shared with other nodes.
@@ -36,16 +36,6 @@ fn method_that_misses(context: &NodeContext, initiator: &str) -> Result<Option<S
     let conf = ha_engine::configured(&context.root)?;
 
     Ok(conf.method_that_misses(incarnation.node, initiator).map(|method| method.name.clone()))
-}
-
-/// Resolves the ways in which mount(8) names a device.
-pub fn device_path(name: &str) -> PathBuf {
-    let forms = [("UUID=", "uuid"), ("-U", "uuid"), ("LABEL=", "label"), ("-L", "label")];
-    let link = forms.into_iter().find_map(|(prefix, kind)| {
-        Some(format!("/dev/disk/by-{kind}/{}", name.strip_prefix(prefix)?.trim().trim_matches('"')))
-    });
-
-    PathBuf::from(link.as_deref().unwrap_or(name))
 }
 
 /// Checks that each of this node's fence methods stops its writes to `disk`. Anything but a kernel block device passes.

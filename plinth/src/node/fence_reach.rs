@@ -12,7 +12,7 @@ use initiator_engine::api::DiskView;
 use super::context::NodeContext;
 use super::initiator::RunningInitiator;
 use super::membership::Membership;
-use super::services::aliases;
+use super::running::attachments::aliases;
 
 /// The vendor that Plinth's LUNs report by default.
 const PLINTH_VENDOR: &str = "IET";
@@ -34,6 +34,16 @@ enum Access {
     Direct(BTreeSet<PathBuf>),
 }
 
+/// Resolves the ways in which mount(8) names a device.
+pub fn device_path(name: &str) -> PathBuf {
+    let forms = [("UUID=", "uuid"), ("-U", "uuid"), ("LABEL=", "label"), ("-L", "label")];
+    let link = forms.into_iter().find_map(|(prefix, kind)| {
+        Some(format!("/dev/disk/by-{kind}/{}", name.strip_prefix(prefix)?.trim().trim_matches('"')))
+    });
+
+    PathBuf::from(link.as_deref().unwrap_or(name))
+}
+
 /// The whole disks below a block device's directory in /sys.
 fn whole_disks(directory: &Path) -> BTreeSet<PathBuf> {
     let Ok(mut disk) = directory.canonicalize() else { return BTreeSet::new() };
@@ -49,7 +59,7 @@ fn whole_disks(directory: &Path) -> BTreeSet<PathBuf> {
 
 fn kernel_disks(context: &NodeContext, name: &str) -> BTreeSet<PathBuf> {
     // Any path outside /dev may be on a stalled file system.
-    let path = super::fence_coverage::device_path(name);
+    let path = device_path(name);
     let node = path.starts_with("/dev").then(|| path.metadata().ok()).flatten();
     let Some(number) = node.filter(|node| node.file_type().is_block_device()).map(|node| node.rdev()) else {
         return BTreeSet::new();

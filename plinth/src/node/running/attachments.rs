@@ -5,7 +5,7 @@ use std::time::Duration;
 pub use attach::AttachmentManager;
 use attach::AutomaticDevices;
 
-use crate::node::context::NodeContext;
+use crate::node::context::{NodeContext, names_of};
 
 /// How long the start of the daemon waits for the block devices of restored volumes and replicas.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,4 +37,16 @@ pub fn start_automatic_devices(context: &NodeContext) {
 /// Returns the name under which the registry lists the device `name`.
 pub fn registered_name(context: &NodeContext, name: String) -> String {
     attach::registered_name(&context.registry, name)
+}
+
+/// Returns `device` and its names in the registry. `device` may also be an attached block device, or a link to one.
+pub fn aliases(context: &NodeContext, device: &str) -> Vec<String> {
+    // Resolve only paths in /dev, because any other path may be on a stalled file system.
+    let path = device.starts_with("/dev/").then(|| std::fs::canonicalize(device).ok()).flatten();
+    let attached_devices = manager(context).map(|manager| manager.list()).unwrap_or_default();
+    let name =
+        attached_devices.into_iter().find(|entry| Some(&entry.path) == path.as_ref()).map(|entry| entry.name);
+    let name = name.unwrap_or_else(|| registered_name(context, device.to_owned()));
+
+    names_of(&context.registry, &name).into_iter().chain([name, device.to_owned()]).collect()
 }

@@ -20,8 +20,8 @@ use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 use service::notify;
 
-pub(super) use self::resource_devices::aliases;
 use super::context::NodeContext;
+use super::running::attachments::aliases;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 
@@ -134,7 +134,7 @@ impl Subsystem for Services {
         };
 
         for (problem, devices) in &problem_devices {
-            let names = devices.iter().flat_map(|device| resource_devices::aliases(context, device));
+            let names = devices.iter().flat_map(|device| aliases(context, device));
             for name in names {
                 problems.subjects.add(&name, problem);
             }

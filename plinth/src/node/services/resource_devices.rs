@@ -6,11 +6,11 @@ use ha_agents::{AgentCall, AgentOutcome, OcfCode};
 use ha_conf::rm::Operation;
 use replicator_wire::{DiskState, Role};
 
-use crate::node::context::{NodeContext, names_of};
+use crate::node::context::NodeContext;
 use crate::node::fence_coverage::check_device;
 use crate::node::fence_reach::weakest_method;
 use crate::node::replicas;
-use crate::node::running::attachments;
+use crate::node::running::attachments::aliases;
 
 /// Returns the review function for [`ha_agents::Agents::with_outcome_review`].
 pub fn review(
@@ -84,18 +84,6 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
         }
         _ => Vec::new(),
     }
-}
-
-/// Returns `device` and its names in the registry. `device` may also be an attached block device, or a link to one.
-pub fn aliases(context: &NodeContext, device: &str) -> Vec<String> {
-    // Resolve only paths in /dev, because any other path may be on a stalled file system.
-    let path = device.starts_with("/dev/").then(|| std::fs::canonicalize(device).ok()).flatten();
-    let attached_devices = attachments::manager(context).map(|manager| manager.list()).unwrap_or_default();
-    let name =
-        attached_devices.into_iter().find(|entry| Some(&entry.path) == path.as_ref()).map(|entry| entry.name);
-    let name = name.unwrap_or_else(|| attachments::registered_name(context, device.to_owned()));
-
-    names_of(&context.registry, &name).into_iter().chain([name, device.to_owned()]).collect()
 }
 
 /// Whether another node with current data would take over this node's part of the resource's service.
