@@ -21,6 +21,7 @@ use serde_json::Value;
 use service::notify;
 
 use super::context::NodeContext;
+use super::running::attachments::aliases;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 
@@ -84,7 +85,8 @@ impl Subsystem for Services {
                 Ok(pool_daemon::check_conf_change(old, new)?)
             };
 
-            let runner = Runner::start(&context.root, cluster, agents, check)?;
+            let runner =
+                Runner::start(&context.root, cluster, agents, check, resource_devices::disk_reach(context))?;
             state.get_or_init(|| runner);
         }
 
@@ -132,7 +134,7 @@ impl Subsystem for Services {
         };
 
         for (problem, devices) in &problem_devices {
-            let names = devices.iter().flat_map(|device| resource_devices::aliases(context, device));
+            let names = devices.iter().flat_map(|device| aliases(context, device));
             for name in names {
                 problems.subjects.add(&name, problem);
             }
