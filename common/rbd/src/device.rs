@@ -3,7 +3,7 @@
 use std::io;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -12,10 +12,15 @@ use reactor::{ReactorThread, ServedDevice};
 
 use crate::ImageAddress;
 use crate::driver::{ImageHealth, RbdDriver};
+use crate::lock::{self, OtherClients};
 use crate::sys::Image;
 
 /// The timeout for a job on a newly started reactor.
 const REACTOR_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a caller waits for a job on the control thread.
+const JOB_TIMEOUT: Duration = Duration::from_secs(20);
+
+type Job = Box<dyn FnOnce(&Image) + Send>;
 
 /// An open Ceph image. Dropping it closes the image, even if channels are still open.
 #[derive(Debug)]
@@ -27,6 +32,8 @@ pub struct Device {
     is_closed: Arc<AtomicBool>,
     /// Wakes the control thread. Wakeups are coalesced while one is pending.
     control_waker: SyncSender<()>,
+    jobs: Sender<Job>,
+    is_locked: AtomicBool,
 }
 
 fn geometry(bytes: u64) -> Geometry {
@@ -50,6 +57,9 @@ impl Device {
         let features = Features { read_only, discard: !read_only, ..Features::default() };
         let geometry = geometry(image.size()?);
 
+        let is_locked = !read_only && lock::other_holder(&image)?.is_some();
+        let (jobs, pending_jobs) = channel();
+
         let reactor = ReactorThread::start("rbd")?;
         let timeout = address.timeout;
         let served = ServedDevice::new(name, &reactor, geometry, features);
@@ -61,6 +71,8 @@ impl Device {
             health: Arc::default(),
             is_closed: Arc::default(),
             control_waker,
+            jobs,
+            is_locked: is_locked.into(),
         };
 
         let image_and_served = (Arc::clone(&image), Arc::clone(&device.served));
@@ -73,7 +85,7 @@ impl Device {
         let reactor = device.reactor.clone();
         let is_closed = Arc::clone(&device.is_closed);
         task::detach("rbd-monitor", move || {
-            track_image_size(&image, &served, &wakeups, &is_closed);
+            control(&image, &served, &wakeups, &pending_jobs, &is_closed);
             reactor.join();
             drop(image);
             drop(lifetime_guard);
@@ -96,6 +108,42 @@ impl Device {
         self.health() == ImageHealth::Blocklisted
     }
 
+    /// Runs `job` on the control thread. Its second argument says whether the caller is still waiting.
+    fn run<T: Send + 'static>(&self, job: fn(&Image, &dyn Fn() -> bool) -> io::Result<T>) -> io::Result<T> {
+        let closed = || io::Error::other("the image is closed");
+        let (reply, replies) = sync_channel(1);
+        let waiting = Arc::new(());
+        let caller = Arc::downgrade(&waiting);
+
+        // The caller may have timed out.
+        let job = move |image: &Image| drop(reply.send(job(image, &|| caller.strong_count() > 0)));
+        self.jobs.send(Box::new(job)).map_err(|_| closed())?;
+        let _ = self.control_waker.try_send(());
+
+        replies.recv_timeout(JOB_TIMEOUT).map_err(|error| match error {
+            RecvTimeoutError::Timeout => {
+                io::Error::new(io::ErrorKind::TimedOut, "the cluster is not responding")
+            }
+            RecvTimeoutError::Disconnected => closed(),
+        })?
+    }
+
+    /// Takes the image's lock until the image is closed, and blocklists the client that has it.
+    pub fn take_lock(&self) -> io::Result<()> {
+        self.is_locked.store(true, Ordering::Release);
+        self.run(lock::take)
+    }
+
+    /// Whether this client has requested the lock, or another one had it when the image was opened.
+    pub fn is_locked(&self) -> bool {
+        self.is_locked.load(Ordering::Acquire)
+    }
+
+    /// Asks the cluster who else uses the image.
+    pub fn other_clients(&self) -> io::Result<OtherClients> {
+        self.run(|image, _| lock::other_clients(image))
+    }
+
     /// Closes the image and releases its lock, asynchronously. Requests fail.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
@@ -104,8 +152,19 @@ impl Device {
     }
 }
 
-fn track_image_size(image: &Image, served: &ServedDevice, wakeups: &Receiver<()>, is_closed: &AtomicBool) {
+/// Runs jobs and tracks the image's size, until the device is closed.
+fn control(
+    image: &Image,
+    served: &ServedDevice,
+    wakeups: &Receiver<()>,
+    jobs: &Receiver<Job>,
+    is_closed: &AtomicBool,
+) {
     while wakeups.recv().is_ok() && !is_closed.load(Ordering::Acquire) {
+        for job in jobs.try_iter() {
+            job(image);
+        }
+
         match image.size() {
             Ok(bytes) => served.update(geometry(bytes), served.features()),
             Err(e) => tracing::warn!(device = %served.name(), error = %e, "cannot refresh the image's size"),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   users ══relay══▶ driver (dedicated reactor) ── rbd_aio_* ──▶ librbd's threads ── message ──▶ driver
-//!   control thread (may block forever): opens the image, queries its size, closes it
+//!   control thread (may block forever): opens the image, queries its size, takes its lock, closes it
 //! ```
 //!
 //! librbd's cache is off, so an acknowledged write is on the OSDs and visible to all nodes. librbd cannot cancel a request. After a
@@ -14,7 +14,9 @@
 mod address;
 mod device;
 mod driver;
+mod lock;
 mod sys;
 
 pub use address::{AddressError, ImageAddress};
 pub use device::Device;
+pub use lock::OtherClients;

@@ -20,6 +20,20 @@ const MOUNT_TIMEOUT: &CStr = c"8";
 const THICK_PROVISION: c_int = 1;
 /// The maximum number of configuration options of an image.
 const OPTIONS_MAX: usize = 1024;
+/// The maximum number of clients that have an image open.
+const WATCHERS_MAX: usize = 1024;
+/// The space for an image's ID, or for one field of all holders of a lock.
+const TEXT_BYTES: usize = 4096;
+/// Tells apart the locks of one client, which takes only one.
+const COOKIE: &CStr = c"pool";
+
+#[repr(C)]
+#[derive(Clone, Copy)]
+struct Watcher {
+    address: *mut c_char,
+    id: i64,
+    cookie: u64,
+}
 
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -51,11 +65,24 @@ functions! {
     rados_conf_set(Handle, CStrPtr, CStrPtr) -> c_int;
     rados_connect(Handle) -> c_int;
     rados_shutdown(Handle);
+    rados_get_instance_id(Handle) -> u64;
+    rados_wait_for_latest_osdmap(Handle) -> c_int;
+    rados_mon_command(Handle, *const CStrPtr, usize, CStrPtr, usize, *mut Handle, *mut usize, *mut Handle, *mut usize) -> c_int;
+    rados_lock_exclusive(Handle, CStrPtr, CStrPtr, CStrPtr, CStrPtr, *mut libc::timeval, u8) -> c_int;
+    rados_unlock(Handle, CStrPtr, CStrPtr, CStrPtr) -> c_int;
+    rados_break_lock(Handle, CStrPtr, CStrPtr, CStrPtr, CStrPtr) -> c_int;
+    rados_list_lockers(
+        Handle, CStrPtr, CStrPtr, *mut c_int, *mut u8, *mut usize, *mut u8, *mut usize, *mut u8, *mut usize, *mut u8, *mut usize
+    ) -> isize;
     rados_ioctx_create(Handle, CStrPtr, *mut Handle) -> c_int;
     rados_ioctx_set_namespace(Handle, CStrPtr);
     rados_ioctx_destroy(Handle);
     rbd_open(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
     rbd_close(Handle) -> c_int;
+    rbd_get_old_format(Handle, *mut u8) -> c_int;
+    rbd_get_id(Handle, *mut u8, usize) -> c_int;
+    rbd_watchers_list(Handle, *mut Watcher, *mut usize) -> c_int;
+    rbd_watchers_list_cleanup(*mut Watcher, usize);
     rbd_get_size(Handle, *mut u64) -> c_int;
     rbd_config_image_list(Handle, *mut ConfigOption, *mut c_int) -> c_int;
     rbd_config_image_list_cleanup(*mut ConfigOption, c_int);
@@ -102,15 +129,33 @@ fn check(code: c_int, context: impl FnOnce() -> String) -> io::Result<()> {
     Err(io::Error::new(error.kind(), format!("{}: {error}", context())))
 }
 
+/// The strings in a buffer, each of which ends with a zero.
+fn strings(buffer: &[u8]) -> impl Iterator<Item = String> {
+    buffer.split(|byte| *byte == 0).map(|text| String::from_utf8_lossy(text).into_owned())
+}
+
+/// A client that watches or locks an image.
+pub(crate) struct Client {
+    /// Such as `client.4157`.
+    pub name: String,
+    /// Such as `10.0.0.1:0/2871290133`, where the last number tells apart the clients of one host.
+    pub address: String,
+    cookie: String,
+}
+
 type UpdateCallback = Box<dyn Fn() + Send + Sync>;
 
-/// An open image with its own client. Opening the image, dropping it and calling [`Image::size`] all block until the cluster replies.
+/// An open image with its own client. Everything but [`Image::start`] blocks until the cluster replies, including a drop.
 pub(crate) struct Image {
     f: &'static Functions,
     cluster: Handle,
     pool: Handle,
     image: Handle,
     watch: Option<(u64, Box<UpdateCallback>)>,
+    /// The name of the object that has the image's locks.
+    header: CString,
+    /// The lock that this client has requested.
+    lock: OnceLock<&'static CStr>,
 }
 
 // SAFETY: the libraries' handles are not tied to a thread.
@@ -161,7 +206,15 @@ impl Image {
     /// Opens the image. `watcher` is called when its size may have changed.
     pub fn open(address: &ImageAddress, watcher: UpdateCallback) -> io::Result<Image> {
         let f = functions()?;
-        let mut this = Image { f, cluster: null_mut(), pool: null_mut(), image: null_mut(), watch: None };
+        let mut this = Image {
+            f,
+            cluster: null_mut(),
+            pool: null_mut(),
+            image: null_mut(),
+            watch: None,
+            header: CString::default(),
+            lock: OnceLock::new(),
+        };
         this.connect(address)?;
 
         let ImageAddress { pool, namespace, image, snapshot, .. } = address;
@@ -194,8 +247,25 @@ impl Image {
         }
 
         this.watch = Some((watch, watcher));
+        this.header = this.header_name(image)?;
         this.require_cache_disabled()?;
         Ok(this)
+    }
+
+    fn header_name(&self, image: &str) -> io::Result<CString> {
+        let context = || "cannot read the image's ID".to_owned();
+        let mut is_old_format = 0;
+        let mut id = [0; TEXT_BYTES];
+
+        // SAFETY: the image is open, and the variable outlives the call.
+        check(unsafe { (self.f.rbd_get_old_format)(self.image, &raw mut is_old_format) }, context)?;
+        if is_old_format != 0 {
+            return Ok(CString::new(format!("{image}.rbd"))?);
+        }
+
+        // SAFETY: the image is open, and the buffer has the given length.
+        check(unsafe { (self.f.rbd_get_id)(self.image, id.as_mut_ptr(), id.len()) }, context)?;
+        Ok(CString::new(format!("rbd_header.{}", String::from_iter(strings(&id).take(1))))?)
     }
 
     fn connect(&mut self, ImageAddress { conf, id, cluster, .. }: &ImageAddress) -> io::Result<()> {
@@ -283,6 +353,132 @@ impl Image {
         Ok(bytes)
     }
 
+    pub fn client_name(&self) -> String {
+        // SAFETY: the client is connected.
+        format!("client.{}", unsafe { (self.f.rados_get_instance_id)(self.cluster) })
+    }
+
+    pub fn watchers(&self) -> io::Result<Vec<Client>> {
+        let mut watchers = vec![Watcher { address: null_mut(), id: 0, cookie: 0 }; WATCHERS_MAX];
+        let mut count = WATCHERS_MAX;
+
+        // SAFETY: `watchers` has space for `count` entries. librbd reports how many it filled, and their strings are valid until
+        // the cleanup.
+        unsafe {
+            let code = (self.f.rbd_watchers_list)(self.image, watchers.as_mut_ptr(), &raw mut count);
+            check(code, || "cannot list the image's clients".into())?;
+
+            let clients = Vec::from_iter(watchers.iter().take(count).map(|watcher| Client {
+                name: format!("client.{}", watcher.id),
+                address: CStr::from_ptr(watcher.address).to_string_lossy().into_owned(),
+                cookie: watcher.cookie.to_string(),
+            }));
+
+            (self.f.rbd_watchers_list_cleanup)(watchers.as_mut_ptr(), count);
+            Ok(clients)
+        }
+    }
+
+    pub fn lockers(&self, lock: &CStr) -> io::Result<Vec<Client>> {
+        let [mut tag, mut names, mut cookies, mut addresses] = [(); 4].map(|()| vec![0; TEXT_BYTES]);
+        let [mut tag_len, mut names_len, mut cookies_len, mut addresses_len] = [TEXT_BYTES; 4];
+        let mut is_exclusive = 0;
+
+        // SAFETY: each buffer has the given length, and everything outlives the call.
+        let count = unsafe {
+            (self.f.rados_list_lockers)(
+                self.pool,
+                self.header.as_ptr(),
+                lock.as_ptr(),
+                &raw mut is_exclusive,
+                tag.as_mut_ptr(),
+                &raw mut tag_len,
+                names.as_mut_ptr(),
+                &raw mut names_len,
+                cookies.as_mut_ptr(),
+                &raw mut cookies_len,
+                addresses.as_mut_ptr(),
+                &raw mut addresses_len,
+            )
+        };
+        check(count as c_int, || "cannot list the image's locks".into())?;
+
+        let fields = strings(&names).zip(strings(&addresses)).zip(strings(&cookies)).take(count as usize);
+        Ok(fields.map(|((name, address), cookie)| Client { name, address, cookie }).collect())
+    }
+
+    /// Takes a lock until the image is closed. Fails if another client has it.
+    pub fn lock(&self, lock: &'static CStr) -> io::Result<()> {
+        let requested = self.lock.get_or_init(|| lock);
+        debug_assert_eq!(*requested, lock, "only one lock is released");
+
+        // SAFETY: the strings outlive the call. Without a duration, the lock does not expire.
+        let code = unsafe {
+            let header = self.header.as_ptr();
+            (self.f.rados_lock_exclusive)(
+                self.pool,
+                header,
+                lock.as_ptr(),
+                COOKIE.as_ptr(),
+                c"".as_ptr(),
+                null_mut(),
+                0,
+            )
+        };
+
+        let is_already_held = code == -libc::EEXIST;
+        check(if is_already_held { 0 } else { code }, || "cannot take the image's lock".into())
+    }
+
+    pub fn break_lock(&self, lock: &CStr, holder: &Client) -> io::Result<()> {
+        let name = CString::new(&*holder.name)?;
+        let cookie = CString::new(&*holder.cookie)?;
+
+        // SAFETY: the strings outlive the call.
+        let code = unsafe {
+            (self.f.rados_break_lock)(
+                self.pool,
+                self.header.as_ptr(),
+                lock.as_ptr(),
+                name.as_ptr(),
+                cookie.as_ptr(),
+            )
+        };
+
+        let was_released = code == -libc::ENOENT;
+        check(if was_released { 0 } else { code }, || format!("cannot break the lock of {}", holder.address))
+    }
+
+    pub fn blocklist(&self, address: &str, seconds: u32) -> io::Result<()> {
+        let command = CString::new(format!(
+            r#"{{"prefix": "osd blocklist", "blocklistop": "add", "addr": "{address}", "expire": {seconds}.0}}"#
+        ))?;
+        let commands = [command.as_ptr()];
+
+        // SAFETY: the command outlives the call, and librados skips the outputs that are null.
+        let code = unsafe {
+            (self.f.rados_mon_command)(
+                self.cluster,
+                commands.as_ptr(),
+                1,
+                c"".as_ptr(),
+                0,
+                null_mut(),
+                null_mut(),
+                null_mut(),
+                null_mut(),
+            )
+        };
+        check(code, || format!("cannot blocklist {address} (does this client have `mon 'profile rbd'`?)"))
+    }
+
+    pub fn wait_for_latest_map(&self) -> io::Result<()> {
+        // SAFETY: the client is connected.
+        check(unsafe { (self.f.rados_wait_for_latest_osdmap)(self.cluster) }, || {
+            "cannot get the OSD map".into()
+        })
+    }
+
     /// Starts `op` at `offset` asynchronously.
     pub fn start(&self, offset: u64, mut op: ImageOp, done: CompletionCallback) {
         let vector = |base: *mut u8, iov_len| libc::iovec { iov_base: base.cast(), iov_len };
@@ -342,6 +538,11 @@ impl Drop for Image {
 
             if !self.image.is_null() {
                 (self.f.rbd_close)(self.image);
+            }
+
+            // No write can follow the release. If it fails, the next holder blocklists this client.
+            if let Some(lock) = self.lock.get() {
+                (self.f.rados_unlock)(self.pool, self.header.as_ptr(), lock.as_ptr(), COOKIE.as_ptr());
             }
 
             if !self.pool.is_null() {

@@ -108,6 +108,14 @@ impl RemoteDisk {
         matches!(&self.backend, Backend::Rbd(device) if device.is_blocklisted())
     }
 
+    /// The Ceph image, if the disk is one.
+    pub fn image(&self) -> Option<&rbd::Device> {
+        match &self.backend {
+            Backend::Nbd(_) => None,
+            Backend::Rbd(device) => Some(device),
+        }
+    }
+
     /// Returns the disk's status.
     pub fn view(&self) -> RemoteDiskStatus {
         let problem = match &self.backend {

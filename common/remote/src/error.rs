@@ -28,6 +28,9 @@ pub enum RemoteErrorReason {
     /// The process has reached this limit on remote disks.
     #[error("a process can open at most {0} remote disks")]
     TooManyDisks(usize),
+    /// A pool holds the image's lock.
+    #[error("a shared pool has locked this image; stop the pool, or use a snapshot of the image")]
+    Locked,
     /// The attempt did not finish within this many seconds.
     #[error("timed out after {0} s")]
     TimedOut(u64),

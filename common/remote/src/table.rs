@@ -118,8 +118,18 @@ impl DiskEntry {
     }
 }
 
-/// Returns the disk called `name`, opening it if necessary.
+/// Returns the disk called `name`, opening it if necessary. Refuses the image of a running pool.
 pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
+    let disk = open_for_pool(name)?;
+    if disk.image().is_some_and(rbd::Device::is_locked) {
+        return Err(RemoteError { name: name.to_owned(), reason: RemoteErrorReason::Locked });
+    }
+
+    Ok(disk)
+}
+
+/// Like [`open`], for a caller that takes the image's lock before it writes.
+pub fn open_for_pool(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
     let address = RemoteAddress::of(name)?;
     let key = address.disk();
     let failed = |reason| RemoteError { name: name.to_owned(), reason };

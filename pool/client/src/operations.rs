@@ -101,6 +101,9 @@ pub struct SharedDisk {
     pub overwrite: bool,
     /// The UUID of a pool on it, which is kept instead.
     pub adopt: Option<String>,
+    /// Whether the disk is taken from a cluster that has not released it.
+    #[serde(default)]
+    pub force: bool,
     /// The format. By default, the node that first serves the pool chooses the latest one that all nodes read.
     #[serde(default)]
     pub format: Option<u32>,

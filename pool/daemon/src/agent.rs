@@ -57,6 +57,7 @@ impl PoolManager {
             {
                 return Err(error);
             }
+            (Operation::Monitor, Some(WorkerState::Draining(error))) => return Err(error),
             (Operation::Monitor | Operation::Stop, _) => {}
             _ => return Ok(OcfCode::Unimplemented),
         }

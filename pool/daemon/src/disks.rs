@@ -1,12 +1,11 @@
 //! Opens the disks of pools.
 
-use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use block::{BlockDevice, Buf, FencedReads, Gate, GatedDevice, IoError, Op};
+use block::{BlockDevice, Buf, Gate, GateState, GatedDevice, IoError, Op};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::PoolKind;
 use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES, NewPool};
@@ -20,11 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
-const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of disk bytes that one byte of DRBD's bitmap covers.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// Allows for a replica's metadata, which is not part of its device.
 const REPLICA_OVERHEAD_BYTES: u64 = 1 << 20;
+/// The final state of a shared disk's gate.
+pub(crate) const FENCED: GateState = GateState::Fenced { epoch: u32::MAX as u64 };
 
 pub(crate) fn replica_minor(name: &str) -> PoolResult<u32> {
     let minor = name.strip_prefix("/dev/drbd").and_then(|minor| minor.parse().ok());
@@ -49,8 +49,9 @@ pub(crate) struct PoolDisk {
     pub timer: Arc<DiskMonitor>,
     /// For a shared disk: ends the I/O of background threads.
     pub gate: Option<Arc<Gate>>,
+    /// For a shared disk: the Ceph image, if it is one.
+    pub remote: Option<Arc<remote::RemoteDisk>>,
     kind: PoolKind,
-    last_path_check: Cell<Instant>,
 }
 
 impl PoolDisk {
@@ -81,8 +82,9 @@ impl PoolDisk {
     pub fn open_shared(host: &dyn PoolHost, name: &str) -> PoolResult<Rc<PoolDisk>> {
         if remote::is_name(name) {
             remote::check_shared(name).map_err(|e| ErrorKind::Refused.error(e))?;
-            let device = remote::open(name).map_err(|e| ErrorKind::Unavailable.error(e))?;
-            return PoolDisk::new(name, device, PoolKind::Shared);
+            let device = remote::open_for_pool(name).map_err(|e| ErrorKind::Unavailable.error(e))?;
+            let disk = PoolDisk::pinned(name, Arc::clone(&device) as _, PoolKind::Shared)?;
+            return Ok(Rc::new(PoolDisk { remote: Some(device), ..disk }));
         }
         if !host.provides_device(name) {
             return PoolDisk::open_file(name, PoolKind::Shared);
@@ -166,21 +168,19 @@ impl PoolDisk {
         PoolDisk::new(name, device, PoolKind::Replicated)
     }
 
-    fn new(name: &str, device: Arc<dyn BlockDevice>, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
+    pub fn new(name: &str, device: Arc<dyn BlockDevice>, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
+        PoolDisk::pinned(name, device, kind).map(Rc::new)
+    }
+
+    fn pinned(name: &str, device: Arc<dyn BlockDevice>, kind: PoolKind) -> PoolResult<PoolDisk> {
         let timer = Arc::default();
-        let gate = (kind == PoolKind::Shared).then(|| Arc::new(Gate::new(FencedReads::Refused)));
         let device = if kind == PoolKind::Replicated {
             device
         } else {
             Arc::new(TimedDisk(device, Arc::clone(&timer)))
         };
 
-        let mut device: Arc<dyn BlockDevice> = PinnedDisk::new(device)?;
-        if let Some(gate) = &gate {
-            device = Arc::new(GatedDevice::new(device, Arc::clone(gate)));
-        }
-
-        Ok(Rc::new(PoolDisk { gate, ..PoolDisk::of_device(name, device, timer, kind)? }))
+        PoolDisk::of_device(name, PinnedDisk::new(device)?, timer, kind)
     }
 
     fn of_device(
@@ -201,7 +201,7 @@ impl PoolDisk {
 
         let blocking = BlockingDevice::open(Arc::clone(&device))
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open {name}: {e}")))?;
-        Ok(PoolDisk { device, blocking, timer, gate: None, kind, last_path_check: Instant::now().into() })
+        Ok(PoolDisk { device, blocking, timer, gate: None, remote: None, kind })
     }
 
     pub fn member(self: &Rc<Self>) -> MemberDisk {
@@ -211,14 +211,7 @@ impl PoolDisk {
     fn open_layer(&self, device: Arc<dyn BlockDevice>) -> std::io::Result<PoolDisk> {
         let blocking = BlockingDevice::open(Arc::clone(&device))?;
         let timer = Arc::clone(&self.timer);
-        Ok(PoolDisk {
-            device,
-            blocking,
-            timer,
-            gate: None,
-            kind: self.kind,
-            last_path_check: Instant::now().into(),
-        })
+        Ok(PoolDisk { device, blocking, timer, gate: None, remote: None, kind: self.kind })
     }
 
     /// Opens a device that wraps this disk.
@@ -228,16 +221,22 @@ impl PoolDisk {
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open the disk: {e}")))
     }
 
-    /// Fails if this node has lost its path to a shared disk, which another node may still reach. The disk's own timeouts apply.
-    pub fn check_reachable(&self) -> PoolResult {
-        if self.kind != PoolKind::Shared || self.last_path_check.get().elapsed() < PATH_CHECK_INTERVAL {
-            return Ok(());
-        }
+    /// Opens this disk behind a gate.
+    pub fn with_gate(&self, gate: &Arc<Gate>) -> PoolResult<Rc<PoolDisk>> {
+        let disk = self
+            .open_layer(Arc::new(GatedDevice::new(Arc::clone(&self.device), Arc::clone(gate))))
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open the disk: {e}")))?;
 
-        self.last_path_check.set(Instant::now());
-        self.read(0, self.device.geometry().logical_block_bytes as usize)
-            .map(drop)
-            .map_err(|e| ErrorKind::Unavailable.error(format!("this node cannot read the shared disk: {e}")))
+        Ok(Rc::new(PoolDisk { gate: Some(Arc::clone(gate)), ..disk }))
+    }
+
+    /// Reserves a Ceph image for this client, and cuts off the previous one. Other disks have no lock.
+    pub fn take_lock(&self) -> PoolResult {
+        let Some(image) = self.remote.as_ref().and_then(|disk| disk.image()) else { return Ok(()) };
+
+        image
+            .take_lock()
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot take over the image: {e}")))
     }
 
     /// The part of the disk that the pool may use. The end of a local disk stays free for a replica's metadata.

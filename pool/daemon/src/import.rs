@@ -162,6 +162,13 @@ fn check_copies(
     Ok(())
 }
 
+/// The first of a pool's recorded portals that accepts a connection.
+pub(crate) fn answering_portal(portals: &[String]) -> Option<SocketAddr> {
+    let mut portals = portals.iter().take(PORTALS_MAX).filter_map(|portal| portal.parse().ok());
+
+    portals.find(|portal| TcpStream::connect_timeout(portal, CONNECT_TIMEOUT).is_ok())
+}
+
 /// Takes a pool out of its former cluster, if it had one. Returns its UUID.
 pub(crate) fn prepare(
     host: &Arc<dyn PoolHost>,
@@ -177,11 +184,7 @@ pub(crate) fn prepare(
     check_copies(&pool.name, disks, &uuid, is_clustered, accepts_copy)?;
 
     if is_clustered {
-        let mut portals =
-            service.portals.iter().take(PORTALS_MAX).filter_map(|portal| portal.parse::<SocketAddr>().ok());
-        if let Some(portal) =
-            portals.find(|portal| TcpStream::connect_timeout(portal, CONNECT_TIMEOUT).is_ok())
-        {
+        if let Some(portal) = answering_portal(&service.portals) {
             return Err(ErrorKind::Refused.error(format!(
                 "the address {portal} of pool {} still answers, so stop the node that has it, or rejoin with `plinth pool replace-node` there",
                 pool.name

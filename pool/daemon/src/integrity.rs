@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use block::{Gate, GateState};
+use block::Gate;
 use checksums::{Access, BLOCK_BYTES, ChecksumDevice, Placement};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{PoolDefinition, PoolKind};
@@ -94,8 +94,8 @@ impl Drop for LocalChecksums {
         if let Some(shared) = &self.shared
             && !(shared.has_lease)()
         {
-            let is_fenced = shared.gate.set(GateState::Fenced { epoch: u64::from(u32::MAX) });
-            debug_assert!(is_fenced, "nothing else changes this gate");
+            let is_fenced = shared.gate.set(crate::disks::FENCED);
+            debug_assert!(is_fenced, "the gate has no later state");
         }
         scrubber.stop();
 

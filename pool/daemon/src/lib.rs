@@ -10,11 +10,14 @@
 
 mod agent;
 mod config;
+mod disk_claim;
 mod disk_names;
+mod disk_owner;
 mod disks;
 mod frontend;
 mod host;
 mod import;
+mod in_doubt;
 mod integrity;
 mod local_checksums;
 mod local_disks;

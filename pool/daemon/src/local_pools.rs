@@ -228,7 +228,7 @@ impl PoolManager {
                 remove_checksums(&ChecksumFiles::of_replica(&directory, pool, *index))?;
                 Ok(was_erased)
             }
-            DiskAction::EraseShared(disk) => PoolDisk::open_shared(&*self.host()?, disk)?.erase(pool),
+            DiskAction::EraseShared(disk) => self.erase_shared(pool, disk),
             DiskAction::FormatReplica(device) => PoolDisk::open_replica(&*self.host()?, device)?
                 .format_replica(pool, format.unwrap_or(1), *further_disks),
         }
@@ -278,7 +278,7 @@ impl PoolManager {
 
         if is_import {
             let found = import::open_disks(&*host, name, &[std::slice::from_ref(path), more_paths].concat())?;
-            self.check_not_clustered(&found[0].1)?;
+            self.check_not_clustered(&found[0].1, path)?;
 
             if target.is_none()
                 && let Some(stored) = import::stored_target(&found[0].1)?
@@ -293,7 +293,7 @@ impl PoolManager {
             pool.disk = pool.more_disks.remove(0);
         } else {
             let disk = PoolDisk::open_local(&*host, path)?;
-            self.check_not_clustered(&disk)?;
+            self.check_not_clustered(&disk, path)?;
             pool.uuid = claim_disk(&disk, path, matches!(action, DiskAction::Overwrite(_)))?;
         }
 

@@ -146,9 +146,13 @@ fn prepare_first(
 pub(crate) struct Members(pub Vec<Member>);
 
 impl Members {
-    pub fn open(host: &Arc<dyn PoolHost>, worker: &Arc<PoolWorker>, router: &Router) -> PoolResult<Members> {
+    pub fn open(
+        host: &Arc<dyn PoolHost>,
+        worker: &Arc<PoolWorker>,
+        router: &Router,
+        first: (String, Rc<PoolDisk>),
+    ) -> PoolResult<Members> {
         let config = worker.config();
-        let first = open_raw(&**host, &config, 0, config.uuid.as_deref())?;
         let joins_cluster = prepare_first(&**host, &config, router, &first.0, &first.1)?;
 
         let count = layout::read_label(&*first.1)?.map_or(1, |label| label.members.len());

@@ -11,7 +11,9 @@ use pool_client::operations::{COMMAND_TIMEOUT, PoolKind};
 use target_control::service_targets::ServiceTargetOp;
 
 use crate::config::PoolConfig;
+use crate::disk_claim::{self, Claim};
 use crate::host::PoolHost;
+use crate::members::open_raw;
 use crate::mirrors::Listeners;
 use crate::router::Router;
 use crate::served_pool::ServedPool;
@@ -69,6 +71,7 @@ impl PoolThread {
             self.wait_to_reopen(jobs, &error);
         }
 
+        self.drain(&**host, jobs);
         self.worker.set_state(WorkerState::Stopped);
         for job in jobs.try_iter().flatten() {
             job.work.fail(self.worker.stopping());
@@ -81,11 +84,37 @@ impl PoolThread {
         jobs: &Receiver<Option<Job>>,
         probe: &Probe,
     ) -> PoolResult {
-        let mut served = ServedPool::open(host, &self.worker, &self.listeners, &self.router)?;
-        let result = self.serve(&mut served, jobs, probe);
+        let config = self.worker.config();
+        let (path, mut disk) = open_raw(&**host, &config, 0, config.uuid.as_deref())?;
+
+        let mut claim = None;
+        if config.definition.kind == PoolKind::Shared {
+            disk = claim.insert(Claim::take(&**host, &config, disk, &self.worker.in_doubt)?).pool_disk()?;
+        }
+
+        let mut served = ServedPool::open(host, &self.worker, &self.listeners, &self.router, (path, disk))?;
+        let result = self.serve(&mut served, claim.as_ref(), jobs, probe);
         served.close(result.is_ok());
 
+        if let Some(claim) = claim
+            && result.is_ok()
+            && config.check_lease(&**host).is_ok()
+        {
+            claim.release();
+        }
+
         result
+    }
+
+    /// Waits until no write of this node can reach a shared LUN. Until then, the pool fails to stop, so the cluster fences the node.
+    fn drain(&self, host: &dyn PoolHost, jobs: &Receiver<Option<Job>>) {
+        while let Err(cause) = disk_claim::settle(host, &self.worker.config(), &self.worker.in_doubt) {
+            let error = ErrorKind::Storage
+                .error(format!("the shared disk may still execute failed writes of this node: {cause}"));
+
+            self.worker.set_state(WorkerState::Draining(error.clone()));
+            self.wait_to_reopen(jobs, &error);
+        }
     }
 
     /// Fails the jobs that arrive until the next attempt is due. A request to stop ends the wait.
@@ -100,7 +129,13 @@ impl PoolThread {
     }
 
     /// Serves an open pool until it is stopped or has failed.
-    fn serve(&self, served: &mut ServedPool, jobs: &Receiver<Option<Job>>, probe: &Probe) -> PoolResult {
+    fn serve(
+        &self,
+        served: &mut ServedPool,
+        claim: Option<&Claim>,
+        jobs: &Receiver<Option<Job>>,
+        probe: &Probe,
+    ) -> PoolResult {
         tracing::info!(pool = %self.worker.name(), volumes = served.pool.catalog().volumes.len(), "serving the pool");
         self.worker.set_state(WorkerState::Online(Box::new(served.details())));
 
@@ -126,7 +161,9 @@ impl PoolThread {
 
             // Without a lease, I/O would block, and so would a request to stop.
             if last_tick.elapsed() >= TICK_INTERVAL && served.target.check_lease().is_ok() {
-                served.check_reachable()?;
+                served.target.check_open()?;
+                claim.map_or(Ok(()), Claim::check)?;
+
                 let result = served.maintain();
                 self.worker.set_has_clients(served.pool.has_clients());
                 is_busy = result == Ok(true);

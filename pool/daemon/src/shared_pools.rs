@@ -1,16 +1,27 @@
-//! Pools on a disk that several nodes can reach. Unlike a replica, such a disk accepts writes from any node, so only fencing prevents
-//! two writers.
+//! Pools on a disk that several nodes can reach. Unlike a replica, such a disk accepts writes from any node and any cluster, so a
+//! pool gets it only if the nodes can be fenced, and nothing else uses it.
 
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
+use base::shell_command;
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::SharedDisk;
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
 
+use crate::disk_claim::CHECK_INTERVAL;
+use crate::disk_owner::{Owner, pool_uuid};
 use crate::disks::PoolDisk;
+use crate::import::answering_portal;
 use crate::manager::PoolManager;
+
+/// How long a disk may still be in use, because its pool is stopping or a client is closing it.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a cluster gets to notice that its LUN was taken, in case it is running after all.
+const EVICTION_DELAY: Duration = CHECK_INTERVAL.saturating_mul(3);
 
 /// Checks that every way of fencing a node also stops its writes to `disk`. A node without methods waits for an operator.
 pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
@@ -43,9 +54,98 @@ pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
     Ok(())
 }
 
+/// Checks that a new pool can fail over. A node without a fence method could never be replaced, or be stopped from writing.
+fn check_fence_methods(cluster_conf: &str) -> PoolResult {
+    let mut nodes = ha_conf::parse(cluster_conf).into_iter().flat_map(|conf| conf.nodes);
+
+    nodes.find(|node| node.methods.is_empty()).map_or(Ok(()), |node| {
+        Err(ErrorKind::Refused.error(format!(
+            "a shared pool needs fencing, but node {} has no fence device; add one with `pcs stonith create`",
+            node.name
+        )))
+    })
+}
+
+/// Fails if anything else may be writing to a shared disk.
+fn check_unused(disk: &PoolDisk, SharedDisk { path, force, overwrite, .. }: &SharedDisk) -> PoolResult {
+    let in_use = |reason: String| Err(ErrorKind::InUse.error(format!("{path} {reason}")));
+    let image = disk.remote.as_ref().and_then(|disk| disk.image());
+    let clients = image.map(|image| image.other_clients()).transpose();
+    let clients = clients.map_err(|e| ErrorKind::Unavailable.error(format!("{path}: {e}")))?;
+
+    if let Some(watcher) = clients.as_ref().and_then(|clients| clients.watchers.first()) {
+        return in_use(format!(
+            "is in use by the Ceph client {watcher}; stop that client, or if its host is down, try again in 30 s"
+        ));
+    }
+
+    let Some(uuid) = pool_uuid(disk)? else { return Ok(()) };
+    let owner = Owner::read(disk, &uuid)?.filter(|owner| owner.is_serving);
+    if *force || clients.as_ref().is_some_and(|clients| clients.holder.is_none()) {
+        return Ok(());
+    }
+
+    // An earlier release records its portals only in the label.
+    let portals = match &owner {
+        Some(owner) => owner.portals.clone(),
+        None => layout::read_label(disk)?.map(|label| label.service.portals).unwrap_or_default(),
+    };
+    if let Some(portal) = answering_portal(&portals) {
+        return in_use(format!(
+            "holds a pool whose address {portal} still answers; stop the pool there, or if the disk is a copy, add --force"
+        ));
+    }
+
+    // Silence proves nothing, and only Ceph can cut off another cluster's node.
+    match owner {
+        Some(owner) if image.is_none() => {
+            let option = if *overwrite {
+                shell_command!("--force")
+            } else {
+                shell_command!("--adopt {} --force", uuid)
+            };
+            in_use(format!(
+                "is in use by {owner}; stop the pool there, or if that cluster is gone for good, add `{option}`"
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn wait_until_unused(disk: &PoolDisk, request: &SharedDisk) -> PoolResult {
+    let started = Instant::now();
+
+    loop {
+        match check_unused(disk, request) {
+            Err(error) if error.kind == ErrorKind::InUse && started.elapsed() < RELEASE_TIMEOUT => {
+                std::thread::sleep(RELEASE_POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
 impl PoolManager {
-    /// Fails if another node might be serving the pool on `disk`.
-    pub(crate) fn check_not_clustered(&self, disk: &PoolDisk) -> PoolResult {
+    /// Fails if a cluster might be serving the pool on a disk that this host is to use alone.
+    pub(crate) fn check_not_clustered(&self, disk: &PoolDisk, path: &str) -> PoolResult {
+        self.check_not_own(disk)?;
+
+        // A disk with unreadable metadata can be overwritten.
+        let Ok(DiskContents::Pool { name, uuid, is_clustered: true }) = layout::probe(disk) else {
+            return Ok(());
+        };
+        match Owner::read(disk, &uuid)? {
+            Some(owner) if owner.is_serving => Err(ErrorKind::InUse.error(format!(
+                "{path} holds pool {name}, which {owner} serves; if that cluster is gone for good, see \
+                 `plinth pool create --shared --force`, or destroy the pool with `{}`",
+                shell_command!("wipefs --all {}", path)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if a pool of this cluster is on `disk`.
+    fn check_not_own(&self, disk: &PoolDisk) -> PoolResult {
         match layout::probe(disk) {
             Ok(DiskContents::Pool { name, is_clustered: true, .. })
                 if self.clustered_pools().iter().any(|pool| pool.name == name) =>
@@ -58,14 +158,24 @@ impl PoolManager {
     }
 
     /// Opens a shared disk, and checks that the pool may use it.
-    pub(crate) fn check_shared(
-        &self,
-        SharedDisk { pool, path, overwrite, adopt, .. }: &SharedDisk,
-    ) -> PoolResult<Rc<PoolDisk>> {
+    pub(crate) fn check_shared(&self, request: &SharedDisk) -> PoolResult<Rc<PoolDisk>> {
+        let SharedDisk { pool, path, overwrite, adopt, .. } = request;
         let host = self.host()?;
-        check_fencing(&host.cluster_conf().unwrap_or_default(), path)?;
+        let cluster_conf = host.cluster_conf().unwrap_or_default();
+        check_fencing(&cluster_conf, path)?;
+        check_fence_methods(&cluster_conf)?;
+
+        // All users of an image in this process share one client, so Ceph does not list them.
+        let was_open = remote::find(path).is_some();
         let disk = PoolDisk::open_shared(&*host, path)?;
-        self.check_not_clustered(&disk)?;
+        self.check_not_own(&disk)?;
+        if was_open {
+            return Err(
+                ErrorKind::InUse.error(format!("{path} is in use on this node; see `plinth remote list`"))
+            );
+        }
+        wait_until_unused(&disk, request)?;
+
         match layout::probe(&*disk)? {
             DiskContents::Pool { name, uuid, .. } if name == *pool && adopt.as_ref() == Some(&uuid) => {
                 if layout::read_label(&*disk)?.is_some_and(|label| label.members.len() > 1) {
@@ -97,6 +207,18 @@ impl PoolManager {
     /// Claims or formats a shared disk, and returns the pool's UUID.
     pub(crate) fn format_shared(&self, request: &SharedDisk) -> PoolResult<String> {
         let disk = self.check_shared(request)?;
+        disk.take_lock()?;
+
+        // The former cluster must not start the pool again.
+        if let Some(uuid) = pool_uuid(&disk)? {
+            let was_serving = Owner::read(&disk, &uuid)?.is_some_and(|owner| owner.is_serving);
+            Owner::local(&*self.host()?, &uuid)?.write(&disk)?;
+
+            if was_serving && disk.remote.is_none() {
+                std::thread::sleep(EVICTION_DELAY);
+            }
+        }
+
         if let Some(uuid) = &request.adopt {
             return Ok(uuid.clone());
         }
@@ -108,5 +230,20 @@ impl PoolManager {
         }
 
         Ok(uuid)
+    }
+
+    /// Erases the disk of a shared pool that has stopped. Returns whether the disk held the pool.
+    pub(crate) fn erase_shared(&self, pool: &str, path: &str) -> PoolResult<bool> {
+        let host = self.host()?;
+        let disk = PoolDisk::open_shared(&*host, path)?;
+
+        if let DiskContents::Pool { name, uuid, .. } = layout::probe(&*disk)?
+            && name == pool
+        {
+            Owner::local(&*host, &uuid)?.check_not_replaced(&disk)?;
+            disk.take_lock()?;
+        }
+
+        disk.erase(pool)
     }
 }

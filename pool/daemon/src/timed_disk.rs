@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use block::{
@@ -11,6 +11,8 @@ use block::{
 };
 use pool_catalog::api::Timing;
 use reactor::clock;
+
+use crate::in_doubt::InDoubtWrites;
 
 /// After each reading, this many writes are timed. The others do not read the clock.
 const WRITES_PER_READING: u64 = 100_000;
@@ -25,6 +27,8 @@ pub(crate) struct DiskMonitor {
     nanoseconds: AtomicU64,
     count_max: AtomicU64,
     last_error: Mutex<Option<(Instant, IoErrorKind)>>,
+    /// For a shared LUN: where failed writes are recorded.
+    pub in_doubt: OnceLock<Arc<InDoubtWrites>>,
 }
 
 impl DiskMonitor {
@@ -61,6 +65,12 @@ impl CompletionHandler for MonitoredCompletion {
             | (Op::Read, Err(IoErrorKind::Medium))
             | (Op::Discard, _) => {}
             (_, Err(kind)) => *base::lock(&self.0.last_error) = Some((Instant::now(), kind)),
+        }
+
+        if let Err(error) = request.result
+            && let Some(in_doubt) = self.0.in_doubt.get()
+        {
+            in_doubt.record(request.op, request.offset, error.kind);
         }
 
         let result = request.result;

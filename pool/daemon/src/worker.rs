@@ -14,6 +14,7 @@ use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolRequest};
 use serde_json::Value;
 
 use crate::config::PoolConfig;
+use crate::in_doubt::InDoubtWrites;
 
 const QUEUED_COMMANDS_MAX: usize = 256;
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,6 +53,8 @@ pub(crate) enum WorkerState {
     /// The pool has not been open since this time, for this reason.
     Offline(Instant, PoolError),
     Online(Box<PoolDetails>),
+    /// The pool is closed, but no other node may open its disk yet, for this reason.
+    Draining(PoolError),
     /// The disk is released.
     Stopped,
 }
@@ -67,6 +70,8 @@ pub(crate) struct PoolWorker {
     has_clients: AtomicBool,
     state: Mutex<WorkerState>,
     state_changed: Condvar,
+    /// These outlast each attempt to open the pool.
+    pub in_doubt: Arc<InDoubtWrites>,
 }
 
 impl PoolWorker {
@@ -82,6 +87,7 @@ impl PoolWorker {
             has_clients: false.into(),
             state,
             state_changed: Condvar::new(),
+            in_doubt: Arc::default(),
         };
 
         (Arc::new(worker), jobs)
@@ -127,7 +133,7 @@ impl PoolWorker {
 
         match self.wait_while(timeout, may_recover) {
             WorkerState::Online(details) => Ok(*details),
-            WorkerState::Offline(_, error) => Err(self.offline(&error)),
+            WorkerState::Offline(_, error) | WorkerState::Draining(error) => Err(self.offline(&error)),
             WorkerState::Stopped => Err(self.stopping()),
         }
     }
@@ -147,8 +153,13 @@ impl PoolWorker {
         // If the queue is full, the thread is awake anyway.
         drop(self.queue.try_send(None));
 
-        match self.wait_while(timeout, |state| !matches!(state, WorkerState::Stopped)) {
+        match self
+            .wait_while(timeout, |state| !matches!(state, WorkerState::Stopped | WorkerState::Draining(_)))
+        {
             WorkerState::Stopped => Ok(()),
+            WorkerState::Draining(error) => {
+                Err(error.kind.error(format!("pool {} cannot stop, because {error}", self.name())))
+            }
             _ => Err(ErrorKind::Unavailable
                 .error(format!("pool {} cannot stop, because its disk does not complete I/O", self.name()))),
         }

@@ -36,11 +36,13 @@ fn check_unused(draft: &Draft, service: &ServiceSpec, disk: &str) -> Result<()> 
 }
 
 impl PoolSetup {
-    /// Creates a pool on a disk that all nodes reach. With `adopt`, serves the pool with that UUID instead.
+    /// Creates a pool on a disk that all nodes reach. With `adopt`, serves the pool with that UUID instead. `force` takes the disk from
+    /// a cluster that has not released it.
     pub fn create_shared(
         &mut self,
         LocalDisk { path, target, .. }: LocalDisk,
         adopt: Option<String>,
+        force: bool,
         options: &Replication,
     ) -> Result<()> {
         let name = self.name.clone();
@@ -85,6 +87,7 @@ impl PoolSetup {
             path: path.clone(),
             overwrite: self.overwrite,
             adopt,
+            force,
             format: self.format,
         };
         if self.is_dry_run() {

@@ -32,9 +32,12 @@ pub enum Procedure {
         /// All nodes of this cluster reach the disk under this name: it is a shared LUN, or rbd:POOL/IMAGE
         #[arg(long, group = "failover", requires = "address", conflicts_with_all = ["witness", "quorum_disk", "peer_disk", "token"])]
         shared: bool,
-        /// With --shared: serve the pool with this UUID, which the disk already holds and nothing else uses
+        /// With --shared: serve the pool with this UUID, which the disk already holds
         #[arg(long, value_name = "UUID", requires = "shared", conflicts_with_all = ["overwrite", "peer"])]
         adopt: Option<String>,
+        /// With --shared: take the disk from a cluster that has not released it, because that cluster is gone or the disk is a copy
+        #[arg(long, requires = "shared")]
+        force: bool,
         #[command(flatten)]
         replication: Box<Replication>,
     },
@@ -202,6 +205,7 @@ impl Procedure {
                     format,
                     shared: failover.as_ref().is_some_and(|failover| failover.shared),
                     adopt: None,
+                    force: false,
                     replication: replication(failover)?,
                 }
             }
@@ -389,11 +393,12 @@ impl PoolCommands<'_, '_, '_> {
         };
 
         match procedure {
-            Procedure::Create { mut new, shared: true, adopt, replication, .. } => {
+            Procedure::Create { mut new, shared: true, adopt, force, replication, .. } => {
                 anyhow::ensure!(new.disk.len() == 1, "a shared pool has one disk; combine them in the array");
                 setup.create_shared(
                     LocalDisk { path: new.disk.remove(0), more_paths: Vec::new(), target: new.iqn },
                     adopt,
+                    force,
                     &replication,
                 )?;
             }

@@ -28,7 +28,9 @@ fn failover(options: Replication, shared: bool, disks: &[String]) -> Option<Fail
 
 fn request(procedure: Procedure) -> Result<PoolProcedure> {
     Ok(match procedure {
-        Procedure::Create { adopt: Some(_), .. } | Procedure::Import(..) => {
+        Procedure::Create { adopt: Some(_), .. }
+        | Procedure::Create { force: true, .. }
+        | Procedure::Import(..) => {
             bail!(pool_client::requires_storage_node())
         }
         Procedure::Create {
@@ -37,6 +39,7 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
             format,
             shared,
             adopt: None,
+            force: false,
             replication,
         } => {
             let failover = failover(*replication, shared, &disk);

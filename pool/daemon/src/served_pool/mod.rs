@@ -16,6 +16,7 @@ use target_control::service_targets::ServiceTargetOp;
 
 use crate::frontend::TargetFrontend;
 use crate::host::PoolHost;
+use crate::import::OpenDisk;
 use crate::members::{Member, Members};
 use crate::mirrors::{Listeners, Mirrors};
 use crate::router::Router;
@@ -61,9 +62,10 @@ impl ServedPool {
         worker: &Arc<PoolWorker>,
         listeners: &Arc<Listeners>,
         router: &Arc<Router>,
+        first: OpenDisk,
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
-        let mut members = Members::open(host, worker, router)?;
+        let mut members = Members::open(host, worker, router, first)?;
         let portals =
             config.portals.iter().take(crate::import::PORTALS_MAX).map(|portal| portal.address.to_string());
         let service = Service {
@@ -106,11 +108,6 @@ impl ServedPool {
         }
 
         self.target.check_incarnation()
-    }
-
-    pub fn check_reachable(&self) -> PoolResult {
-        self.target.check_open()?;
-        self.members.first().disk.check_reachable()
     }
 
     pub fn allocation(&self, index: usize, from: u64) -> PoolResult<Allocation> {

@@ -1,0 +1,153 @@
+//! A node's use of a shared disk, from before the pool opens until no write of that node can arrive any more.
+//!
+//! | the previous owner | Ceph | a LUN |
+//! |---|---|---|
+//! | stopped the pool | It has closed the image, and then released the lock. | Its writes have completed. |
+//! | stopped it after failed writes | It is blocklisted. | It has settled them. Otherwise, its stop fails, and it is fenced. |
+//! | failed | It is blocklisted, and fenced. | It is fenced. |
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use block::{FencedReads, Gate};
+use pool_catalog::{ErrorKind, PoolResult};
+
+use crate::config::PoolConfig;
+use crate::disk_owner::{Owner, pool_uuid};
+use crate::disks::{FENCED, PoolDisk};
+use crate::host::PoolHost;
+use crate::import::PORTALS_MAX;
+use crate::in_doubt::InDoubtWrites;
+use crate::members::open_raw;
+
+/// How often the serving node reads the disk's owner.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a stop waits for an image's lock to be released, which spares the next node the blocklisting.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The right to write to a shared disk. Dropping it waits for the requests in flight.
+pub(crate) struct Claim {
+    /// The disk without the gate.
+    disk: Rc<PoolDisk>,
+    gate: Arc<Gate>,
+    owner: Owner,
+    last_check: Cell<Instant>,
+}
+
+/// This node as the owner of the pool. Fails if the disk holds something else.
+fn serving_owner(host: &dyn PoolHost, config: &PoolConfig, disk: &PoolDisk) -> PoolResult<Owner> {
+    let uuid = pool_uuid(disk)?.filter(|uuid| config.uuid.as_ref() == Some(uuid)).ok_or_else(|| {
+        let path = &config.definition.device;
+        ErrorKind::Storage.error(format!("{path} does not hold this pool, or its label is corrupt"))
+    })?;
+    let portals = config.portals.iter().take(PORTALS_MAX).map(|portal| portal.address.to_string());
+
+    Ok(Owner { portals: portals.collect(), is_serving: true, ..Owner::local(host, &uuid)? })
+}
+
+impl Claim {
+    pub fn take(
+        host: &dyn PoolHost,
+        config: &PoolConfig,
+        disk: Rc<PoolDisk>,
+        in_doubt: &Arc<InDoubtWrites>,
+    ) -> PoolResult<Claim> {
+        let owner = serving_owner(host, config, &disk)?;
+        owner.check_not_replaced(&disk)?;
+        config.check_lease(host)?;
+
+        if disk.remote.is_some() {
+            disk.take_lock()?;
+            // Another cluster may have adopted the pool meanwhile.
+            owner.check_not_replaced(&disk)?;
+        } else {
+            disk.timer.in_doubt.get_or_init(|| Arc::clone(in_doubt));
+        }
+        owner.write(&disk)?;
+
+        Ok(Claim {
+            disk,
+            gate: Arc::new(Gate::new(FencedReads::Refused)),
+            owner,
+            last_check: Instant::now().into(),
+        })
+    }
+
+    /// Opens the disk for the pool. Its requests fail once the claim has ended.
+    pub fn pool_disk(&self) -> PoolResult<Rc<PoolDisk>> {
+        self.disk.with_gate(&self.gate)
+    }
+
+    /// Fails if this node has lost its path to the disk, or another cluster has taken it. The disk's own timeouts apply.
+    pub fn check(&self) -> PoolResult {
+        if self.last_check.get().elapsed() < CHECK_INTERVAL {
+            return Ok(());
+        }
+        self.last_check.set(Instant::now());
+
+        // The pool must not write while it closes: that would reach another owner's data, or fail and be in doubt.
+        self.renew().inspect_err(|_| self.fence())
+    }
+
+    fn renew(&self) -> PoolResult {
+        match Owner::read(&self.disk, &self.owner.uuid)? {
+            Some(found) if found == self.owner => Ok(()),
+            Some(found) => Err(ErrorKind::Refused.error(format!("{found} has taken its disk"))),
+            // The record's place moves if the disk grows.
+            None => self.owner.write(&self.disk),
+        }
+    }
+
+    fn fence(&self) {
+        let is_fenced = self.gate.set(FENCED);
+        debug_assert!(is_fenced, "the gate has no later state");
+    }
+
+    fn drain(&self) {
+        let (drained, is_drained) = std::sync::mpsc::sync_channel::<()>(0);
+        self.fence();
+        self.gate.when_drained(move || drop(drained));
+
+        // This returns once the sender is dropped.
+        let _ = is_drained.recv();
+    }
+
+    /// Records an orderly stop, after which another cluster may adopt the pool.
+    pub fn release(self) {
+        self.drain();
+
+        let is_settled = self.disk.timer.in_doubt.get().is_none_or(|writes| writes.is_empty());
+        let released = Owner { is_serving: false, ..self.owner.clone() };
+        if is_settled && let Err(error) = self.renew().and_then(|()| released.write(&self.disk)) {
+            tracing::warn!(%error, "cannot record on the shared disk that its pool has stopped");
+        }
+
+        let is_image = self.disk.remote.is_some();
+        drop(self);
+        if is_image {
+            remote::wait_closed(UNLOCK_TIMEOUT);
+        }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.drain();
+    }
+}
+
+/// Succeeds once the LUN of a closed pool can no longer execute the writes that have failed.
+pub(crate) fn settle(host: &dyn PoolHost, config: &PoolConfig, writes: &InDoubtWrites) -> PoolResult {
+    // An incarnation that has ended is fenced before another node starts the pool.
+    if writes.is_empty() || config.check_incarnation(host).is_err() {
+        return Ok(());
+    }
+
+    let (_, disk) = open_raw(host, config, 0, config.uuid.as_deref())?;
+    serving_owner(host, config, &disk)?.check_not_replaced(&disk)?;
+
+    let block_bytes = disk.device.geometry().logical_block_bytes as usize;
+    writes.settle(&*disk, block_bytes).map_err(|e| ErrorKind::Storage.error(e))
+}
