@@ -34,6 +34,7 @@ pub struct Device {
     control_waker: SyncSender<()>,
     jobs: Sender<Job>,
     is_locked: AtomicBool,
+    has_stale_writes: Arc<AtomicBool>,
 }
 
 fn geometry(bytes: u64) -> Geometry {
@@ -73,21 +74,25 @@ impl Device {
             control_waker,
             jobs,
             is_locked: is_locked.into(),
+            has_stale_writes: Arc::default(),
         };
 
         let image_and_served = (Arc::clone(&image), Arc::clone(&device.served));
         let published_health = Arc::clone(&device.health);
+        let has_stale_writes = device.stale_writes_flag();
         device.reactor.install(REACTOR_START_TIMEOUT, move |context, _| {
-            Ok(RbdDriver::new(context.ring(), image_and_served, timeout, published_health))
+            Ok(RbdDriver::new(context.ring(), image_and_served, timeout, published_health, has_stale_writes))
         })?;
 
         let served = Arc::clone(&device.served);
         let reactor = device.reactor.clone();
         let is_closed = Arc::clone(&device.is_closed);
+        let has_stale_writes = device.stale_writes_flag();
         task::detach("rbd-monitor", move || {
             control(&image, &served, &wakeups, &pending_jobs, &is_closed);
             reactor.join();
             drop(image);
+            has_stale_writes.store(false, Ordering::Release);
             drop(lifetime_guard);
         })?;
         Ok(device)
@@ -106,6 +111,11 @@ impl Device {
     /// blocklist for fencing.
     pub fn is_blocklisted(&self) -> bool {
         self.health() == ImageHealth::Blocklisted
+    }
+
+    /// A flag that is set while Ceph may still execute a write that has failed. That can outlast the device.
+    pub fn stale_writes_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.has_stale_writes)
     }
 
     /// Runs `job` on the control thread. Its second argument says whether the caller is still waiting.

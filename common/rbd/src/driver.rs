@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -61,6 +62,8 @@ pub(crate) struct RbdDriver {
     sequence: u64,
     /// The number of calls in flight in librbd whose requests have already failed.
     abandoned: usize,
+    /// Whether those include a write.
+    has_stale_writes: Arc<AtomicBool>,
     health: ImageHealth,
     published_health: Arc<Mutex<ImageHealth>>,
     tick_at: Mono,
@@ -84,6 +87,7 @@ impl RbdDriver {
         (image, served): (Arc<Image>, Arc<ServedDevice>),
         timeout: Duration,
         published_health: Arc<Mutex<ImageHealth>>,
+        has_stale_writes: Arc<AtomicBool>,
     ) -> RbdDriver {
         let inbox = Rc::<DeviceInbox>::default();
         ring.set_busy_polling(false);
@@ -99,6 +103,7 @@ impl RbdDriver {
             in_flight: BTreeMap::new(),
             sequence: 0,
             abandoned: 0,
+            has_stale_writes,
             health: ImageHealth::Healthy,
             published_health,
             tick_at: Mono::ZERO,
@@ -172,6 +177,9 @@ impl RbdDriver {
 
         let Some(mut pending) = self.in_flight.remove(&sequence) else {
             self.abandoned -= 1;
+            if self.abandoned == 0 {
+                self.has_stale_writes.store(false, Ordering::Release);
+            }
             return;
         };
 
@@ -222,6 +230,9 @@ impl RbdDriver {
     fn fail_all(&mut self, kind: IoErrorKind) {
         self.abandoned += self.in_flight.len();
         for pending in std::mem::take(&mut self.in_flight).into_values() {
+            if !matches!(pending.request.op, Op::Read | Op::Flush | Op::Map) {
+                self.has_stale_writes.store(true, Ordering::Release);
+            }
             self.finish(pending, None, Err(kind.into()));
         }
 

@@ -25,6 +25,6 @@ pub use error::{NotShareable, RemoteError, RemoteErrorReason};
 pub use name::fuzz_name;
 pub use name::{check, check_shared, common_name, is_name, is_same};
 pub use table::{
-    CLOSE_TIMEOUT, OPEN_TIMEOUT, aliases, all, close_all, close_unhealthy_disks, find, open, open_for_pool,
-    wait_closed,
+    CLOSE_TIMEOUT, OPEN_TIMEOUT, aliases, all, close_all, close_unhealthy_disks, find,
+    images_with_stale_writes, open, open_for_pool, wait_closed,
 };

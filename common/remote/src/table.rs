@@ -4,6 +4,7 @@
 //! starts only after the disk's previous instance has closed, so that no old write can overwrite a new one.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -43,6 +44,8 @@ struct DiskEntry {
     closed: Arc<WaitCell<()>>,
     loss_tracker: Arc<WriteLossTracker>,
     timed_out_at: Option<Instant>,
+    /// For a Ceph image: the name of its last instance, and [`rbd::Device::stale_writes_flag`].
+    stale_writes: Option<(String, Arc<AtomicBool>)>,
 }
 
 static TABLE: Mutex<Vec<DiskEntry>> = Mutex::new(Vec::new());
@@ -105,6 +108,7 @@ impl DiskEntry {
                 let key = address.disk();
                 for e in lock(&TABLE).iter_mut().filter(|e| e.disk == key) {
                     e.open = Arc::downgrade(disk);
+                    e.stale_writes = disk.image().map(|image| (name.clone(), image.stale_writes_flag()));
                 }
             }
 
@@ -163,6 +167,7 @@ pub fn open_for_pool(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
             closed,
             loss_tracker: Arc::default(),
             timed_out_at: None,
+            stale_writes: None,
         });
     }
 
@@ -207,6 +212,14 @@ pub fn aliases(name: String) -> Vec<String> {
 /// Returns all open remote disks.
 pub fn all() -> Vec<Arc<RemoteDisk>> {
     lock(&TABLE).iter().filter_map(|entry| entry.open.upgrade()).collect()
+}
+
+/// Returns the names of the Ceph images, open or closing, that may still execute a write which has failed.
+pub fn images_with_stale_writes() -> Vec<String> {
+    let table = lock(&TABLE);
+    let images = table.iter().filter_map(|entry| entry.stale_writes.as_ref());
+
+    images.filter(|(_, flag)| flag.load(Ordering::Acquire)).map(|(name, _)| name.clone()).collect()
 }
 
 /// Speeds up shutdown by closing unhealthy disks, so that nothing waits for their requests. Call it only once the disks' users

@@ -138,7 +138,7 @@ impl PoolManager {
             Some(owner) if owner.is_serving => Err(ErrorKind::InUse.error(format!(
                 "{path} holds pool {name}, which {owner} serves; if that cluster is gone for good, see \
                  `plinth pool create --shared --force`, or destroy the pool with `{}`",
-                shell_command!("wipefs --all {}", path)
+                shell_command!("dd if=/dev/zero of={} bs=1M count=1 conv=notrunc,fsync", path)
             ))),
             _ => Ok(()),
         }

@@ -26,6 +26,13 @@ pub fn review(
             return AgentOutcome::because(OcfCode::Error, &error.to_string());
         }
 
+        // The failure gets this node fenced, so that the write cannot overwrite the next node's data.
+        let has_stopped = call.operation == Operation::Stop && outcome.code == OcfCode::Ok;
+        if has_stopped && let Some(image) = image_with_stale_writes(&context, call) {
+            let reason = format!("Ceph may still execute failed writes to {image}");
+            return AgentOutcome::because(OcfCode::Error, &reason);
+        }
+
         ha_runner::review_outcome(call, outcome, &health::verdict(), names, || can_fail_over(&context, call))
     }
 }
@@ -70,6 +77,25 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
         }
         _ => Vec::new(),
     }
+}
+
+/// A Ceph image that the resource may have used, and that may still execute a failed write of this node.
+fn image_with_stale_writes(context: &NodeContext, call: &AgentCall) -> Option<String> {
+    let is_used = |image: &String| match ha_agents::plinth_equivalent(&call.agent) {
+        // The next node blocklists this one's client.
+        ha_target::agents::POOL_AGENT => false,
+        // The disks of a group that has stopped are unknown, but are among those that were added to the node.
+        "ocf:plinth:LVM-activate" | "ocf:heartbeat:LVM" | "lvm" => {
+            remote::aliases(image.clone()).iter().any(|name| context.registry.get(name).is_some())
+        }
+        _ => device_names(context, call).iter().any(|name| {
+            // With tgt's syntax, a LUN's path has no scheme.
+            let name = format!("rbd:{}", name.strip_prefix("rbd:").unwrap_or(name));
+            remote::common_name(&name) == remote::common_name(image)
+        }),
+    };
+
+    remote::images_with_stale_writes().into_iter().find(is_used)
 }
 
 /// Returns `device` and its names in the registry. `device` may also be an attached block device, or a link to one.

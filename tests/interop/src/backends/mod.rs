@@ -5,6 +5,7 @@ mod benchmark;
 mod ceph;
 mod qemu_nbd;
 mod rbd_features;
+mod rbd_lock;
 mod stack;
 mod store;
 
@@ -54,6 +55,10 @@ pub fn register(suite: &mut Suite<'_>, args: &Args) {
     round.add("nbd_backs_luns_replicas_and_volumes", || {
         with_nbd(|nbd, programs| run_stack_steps(nbd, programs))
     });
+
+    round
+        .add("ceph_lock_cuts_off_its_previous_holder", || with_ceph(|ceph, _| rbd_lock::run(ceph)))
+        .timeout(LONG_TIMEOUT);
 
     let images_and_stack = |ceph: &mut Ceph, programs: &Programs| {
         rbd_features::run(ceph, programs)?;

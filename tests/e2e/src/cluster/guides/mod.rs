@@ -71,4 +71,7 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::pools::shared_pool_leaves_a_node_that_has_lost_the_disk", 2, |env| {
         runner::run(env, "shared_pool_path.txt", 2)
     }),
+    ("e2e::pools::shared_pool_fences_a_node_with_failed_writes", 2, |env| {
+        runner::run(env, "shared_pool_write.txt", 2)
+    }),
 ];
