@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ha_agents::AddressLocality;
 use pool_catalog::{ErrorKind, PoolResult, names};
 use pool_client::operations::{CopyState, FoundPool, PoolDefinition};
 use pool_store::layout::{self, DiskContents};
@@ -169,6 +170,21 @@ pub(crate) fn answering_portal(portals: &[String]) -> Option<SocketAddr> {
     portals.find(|portal| TcpStream::connect_timeout(portal, CONNECT_TIMEOUT).is_ok())
 }
 
+/// The portal of another host that has not stopped the single-host pool on `disk`, and is still running.
+pub(crate) fn serving_host(disk: &PoolDisk) -> Option<SocketAddr> {
+    // A disk with an unusable label can be overwritten.
+    let label = layout::read_label(disk).ok()?.filter(|label| !label.is_clustered);
+    let mut portals = label.map(|label| label.service.portals).unwrap_or_default();
+
+    // A reinstalled host has its former addresses.
+    portals.retain(|portal| {
+        let locality = portal.parse().map(|portal: SocketAddr| AddressLocality::of(portal.ip()));
+        !matches!(locality, Ok(Ok(AddressLocality::Local)))
+    });
+
+    answering_portal(&portals)
+}
+
 /// Takes a pool out of its former cluster, if it had one. Returns its UUID.
 pub(crate) fn prepare(
     host: &Arc<dyn PoolHost>,
@@ -182,6 +198,14 @@ pub(crate) fn prepare(
     };
     let service = layout::read_label(&**first)?.map(|label| label.service).unwrap_or_default();
     check_copies(&pool.name, disks, &uuid, is_clustered, accepts_copy)?;
+
+    if !accepts_copy && let Some(portal) = serving_host(first) {
+        return Err(ErrorKind::InUse.error(format!(
+            "the host at {portal} still serves pool {}; run `{}` there, or if it no longer has these disks, add --force",
+            pool.name,
+            base::shell_command!("plinth pool export {}", pool.name)
+        )));
+    }
 
     if is_clustered {
         if let Some(portal) = answering_portal(&service.portals) {

@@ -62,7 +62,7 @@ impl PoolManager {
         {
             return Err(ErrorKind::InUse.error(format!("{path} belongs to pool {name}, which is offline")));
         }
-        self.check_not_clustered(&disk, path)?;
+        self.check_not_served(&disk, path)?;
         if !overwrite {
             disk.check_empty(path)?;
         }

@@ -293,7 +293,7 @@ impl PoolManager {
             pool.disk = pool.more_disks.remove(0);
         } else {
             let disk = PoolDisk::open_local(&*host, path)?;
-            self.check_not_clustered(&disk, path)?;
+            self.check_not_served(&disk, path)?;
             pool.uuid = claim_disk(&disk, path, matches!(action, DiskAction::Overwrite(_)))?;
         }
 

@@ -178,6 +178,11 @@ impl PoolThread {
 
     /// Brings the disks up to date before an orderly stop.
     fn finish_serving(&self, served: &mut ServedPool) -> PoolResult {
+        // The host's addresses keep answering.
+        if self.worker.config().definition.kind == PoolKind::Local {
+            served.pool.clear_portals();
+        }
+
         if served.target.check_lease().is_ok()
             && let Err(error) =
                 served.pool.update_lvm_metadata(&mut served.target).and_then(|_| served.pool.outdate_copies())

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use base::shell_command;
+use base::{ShellCommand, shell_command};
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::SharedDisk;
@@ -14,7 +14,7 @@ use reactor::SystemEntropy;
 use crate::disk_claim::CHECK_INTERVAL;
 use crate::disk_owner::{Owner, pool_uuid};
 use crate::disks::PoolDisk;
-use crate::import::answering_portal;
+use crate::import::{answering_portal, serving_host};
 use crate::manager::PoolManager;
 
 /// How long a disk may still be in use, because its pool is stopping or a client is closing it.
@@ -85,12 +85,13 @@ fn check_unused(disk: &PoolDisk, SharedDisk { path, force, overwrite, .. }: &Sha
         return Ok(());
     }
 
-    // An earlier release records its portals only in the label.
-    let portals = match &owner {
-        Some(owner) => owner.portals.clone(),
-        None => layout::read_label(disk)?.map(|label| label.service.portals).unwrap_or_default(),
+    let portal = match (&owner, layout::read_label(disk)?) {
+        (Some(owner), _) => answering_portal(&owner.portals),
+        // An earlier release records its portals only in the label.
+        (None, Some(label)) if label.is_clustered => answering_portal(&label.service.portals),
+        (None, _) => serving_host(disk),
     };
-    if let Some(portal) = answering_portal(&portals) {
+    if let Some(portal) = portal {
         return in_use(format!(
             "holds a pool whose address {portal} still answers; stop the pool there, or if the disk is a copy, add --force"
         ));
@@ -125,7 +126,24 @@ fn wait_until_unused(disk: &PoolDisk, request: &SharedDisk) -> PoolResult {
     }
 }
 
+/// A command that destroys a pool. Removing its LVM signature is not enough.
+fn erase_command(path: &str) -> ShellCommand {
+    shell_command!("dd if=/dev/zero of={} bs=1M count=1 conv=notrunc,fsync", path)
+}
+
 impl PoolManager {
+    /// Fails if a cluster or another host might be serving the pool on a disk that is to be overwritten.
+    pub(crate) fn check_not_served(&self, disk: &PoolDisk, path: &str) -> PoolResult {
+        self.check_not_clustered(disk, path)?;
+
+        serving_host(disk).map_or(Ok(()), |portal| {
+            Err(ErrorKind::InUse.error(format!(
+                "{path} holds a pool that the host at {portal} serves; if that host no longer has the disk, destroy the pool with `{}`",
+                erase_command(path)
+            )))
+        })
+    }
+
     /// Fails if a cluster might be serving the pool on a disk that this host is to use alone.
     pub(crate) fn check_not_clustered(&self, disk: &PoolDisk, path: &str) -> PoolResult {
         self.check_not_own(disk)?;
@@ -138,7 +156,7 @@ impl PoolManager {
             Some(owner) if owner.is_serving => Err(ErrorKind::InUse.error(format!(
                 "{path} holds pool {name}, which {owner} serves; if that cluster is gone for good, see \
                  `plinth pool create --shared --force`, or destroy the pool with `{}`",
-                shell_command!("dd if=/dev/zero of={} bs=1M count=1 conv=notrunc,fsync", path)
+                erase_command(path)
             ))),
             _ => Ok(()),
         }

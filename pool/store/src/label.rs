@@ -26,7 +26,7 @@ const SERVICE_BYTES: usize = 600;
 pub struct Service {
     /// Its iSCSI target.
     pub target: String,
-    /// Its floating portals.
+    /// Its floating portals, or those of its single host until the pool stops.
     pub portals: Vec<String>,
     /// The node.
     pub node: String,

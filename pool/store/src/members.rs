@@ -47,6 +47,14 @@ impl OpenPool {
         self.write_labels(Labels::outdate_copies)
     }
 
+    /// Notes that the pool is no longer served at its portals. The next generation stores that.
+    pub fn clear_portals(&mut self) {
+        self.service.portals.clear();
+        if let Some(labels) = &mut self.layout.labels {
+            labels.update(|label| label.service.portals.clear());
+        }
+    }
+
     /// Notes that both copies of a replicated disk have its current label. The next generation stores that.
     pub fn mark_paired(&mut self, index: usize) {
         if let Some(labels) = &mut self.layout.labels {

@@ -21,7 +21,7 @@ pub struct ImportArguments {
     /// The name of the pool's iSCSI target, instead of its previous or a generated one
     #[arg(long, value_parser = target_name, requires = "name")]
     iqn: Option<String>,
-    /// Import one copy of a replicated pool, whose other node will never serve it again
+    /// Import one copy of a replicated pool, whose other node will never serve it again, or disks that a running host has lost
     #[arg(long, requires = "name")]
     force: bool,
     #[command(flatten)]

@@ -66,15 +66,19 @@ impl ServedPool {
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
         let mut members = Members::open(host, worker, router, first)?;
-        let portals =
-            config.portals.iter().take(crate::import::PORTALS_MAX).map(|portal| portal.address.to_string());
-        let service = Service {
-            target: config.definition.target.clone(),
-            portals: portals.collect(),
-            node: node_name(),
-        };
-
         let mut target = TargetFrontend::create(Arc::clone(host), config.clone())?;
+
+        // Another host may see the same disk, and must be able to find out that it is in use.
+        let is_local_disk =
+            config.definition.kind == PoolKind::Local && members.first().path.starts_with("/dev/");
+        let mut portals = if is_local_disk {
+            target.target()?.1
+        } else {
+            config.portals.iter().map(|portal| portal.address.to_string()).collect()
+        };
+        portals.truncate(crate::import::PORTALS_MAX);
+
+        let service = Service { target: config.definition.target.clone(), portals, node: node_name() };
         let disk_states = target.disk_states();
         let pool = OpenPool::open(members.disk_set()?, service, &mut target)?;
         members.follow(&**host, pool.labels());
