@@ -16,6 +16,7 @@ use target_control::service_targets::ServiceTargetOp;
 
 use crate::frontend::TargetFrontend;
 use crate::host::PoolHost;
+use crate::import::OpenDisk;
 use crate::members::{Member, Members};
 use crate::mirrors::{Listeners, Mirrors};
 use crate::router::Router;
@@ -61,18 +62,23 @@ impl ServedPool {
         worker: &Arc<PoolWorker>,
         listeners: &Arc<Listeners>,
         router: &Arc<Router>,
+        first: OpenDisk,
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
-        let mut members = Members::open(host, worker, router)?;
-        let portals =
-            config.portals.iter().take(crate::import::PORTALS_MAX).map(|portal| portal.address.to_string());
-        let service = Service {
-            target: config.definition.target.clone(),
-            portals: portals.collect(),
-            node: node_name(),
-        };
-
+        let mut members = Members::open(host, worker, router, first)?;
         let mut target = TargetFrontend::create(Arc::clone(host), config.clone())?;
+
+        // Another host may see the same disk, and must be able to find out that it is in use.
+        let is_local_disk =
+            config.definition.kind == PoolKind::Local && members.first().path.starts_with("/dev/");
+        let mut portals = if is_local_disk {
+            target.target()?.1
+        } else {
+            config.portals.iter().map(|portal| portal.address.to_string()).collect()
+        };
+        portals.truncate(crate::import::PORTALS_MAX);
+
+        let service = Service { target: config.definition.target.clone(), portals, node: node_name() };
         let disk_states = target.disk_states();
         let pool = OpenPool::open(members.disk_set()?, service, &mut target)?;
         members.follow(&**host, pool.labels());
@@ -106,11 +112,6 @@ impl ServedPool {
         }
 
         self.target.check_incarnation()
-    }
-
-    pub fn check_reachable(&self) -> PoolResult {
-        self.target.check_open()?;
-        self.members.first().disk.check_reachable()
     }
 
     pub fn allocation(&self, index: usize, from: u64) -> PoolResult<Allocation> {
