@@ -66,7 +66,7 @@ create_pool() {
         create_disk "$1" 1300M
         on n1 pool create "$1" --disk "$work/$1" --iqn "$initiator.$1"
         on n1 pool scrub "$1" --wait
-        on n1 host create bench --initiator $initiator
+        on n1 host create bench --no-chap --initiator $initiator
         on n1 volume create "$1/v" --size 1G --host bench
     }
     iscsi write "$portal/$initiator.$1/1" data

@@ -27,7 +27,7 @@ done
 {
     on san1 "plinth volume unmap tank/demo --host demo; plinth volume delete tank/demo --yes; plinth pool delete tank --yes
         plinth pool create tank --disk /dev/bench --peer san2 --witness san3 --address 10.77.0.80 --prefer san1 --iqn $target
-        plinth pool scrub tank --wait; plinth host create demo --initiator $initiator; plinth volume create tank/db --size 8G --host demo"
+        plinth pool scrub tank --wait; plinth host create demo --no-chap --initiator $initiator; plinth volume create tank/db --size 8G --host demo"
     on san3 "mkdir -p /etc/iscsi /mnt; echo InitiatorName=$initiator >/etc/iscsi/initiatorname.iscsi; plinth reload
         iscsiadm -m discovery -t st -p 10.77.0.80; iscsiadm -m node --login
         mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 /dev/disk/by-path/*-lun-1; mount /dev/disk/by-path/*-lun-1 /mnt; chown nobody /mnt"

@@ -136,6 +136,6 @@ stop_qemu
 
 replace_disks
 san1 plinth pool create bench --disk /dev/bench --peer san2 --witness san3 --address "$address" --prefer san1 --iqn "$initiator.bench" --yes
-san1 sh -ec "drbdadm wait-sync bench; plinth pool scrub bench --wait; plinth host create demo --initiator $initiator"
+san1 sh -ec "drbdadm wait-sync bench; plinth pool scrub bench --wait; plinth host create demo --no-chap --initiator $initiator"
 volumes=0
 measure pool Plinth

@@ -88,7 +88,7 @@ subtest "a cloned node cannot act as its original, and a reinstalled node gets i
 
 subtest "an administrator's host keeps its login settings" => sub {
     $cluster->pool->run(qw(host delete pve-b --yes));
-    $cluster->pool->run(qw(host create b --initiator iqn.1993-08.org.debian:01:b));
+    $cluster->pool->run(qw(host create b --no-chap --initiator iqn.1993-08.org.debian:01:b));
     is error_of_update({}, password => $cluster->pool->token(qw(wide --role admin))), q{};
 
     my $name = $cluster->call(b => alloc_image => 100, 'raw', undef, 1024);

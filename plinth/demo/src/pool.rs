@@ -37,7 +37,7 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
             format!(
                 "plinth pool create tank --disk /srv/disk.img --peer san2 --witness san3 --address @SITE@ \\\n    \
                  --prefer san1 --iqn {POOL_TARGET} --token {}\n\
-                 plinth host create demo --initiator {INITIATOR}\n\
+                 plinth host create demo --no-chap --initiator {INITIATOR}\n\
                  plinth volume create tank/demo --size 10G --host demo",
                 params.token_ms
             ),

@@ -45,7 +45,7 @@ fn provision(target: &DemoTarget) -> Result<()> {
     // The user may have changed the objects of an earlier run.
     let usage = run(&format!("pool create tank --disk pool.img --iqn {POOL_TARGET}"), "")?["usage"].take();
     if usage["hosts"] == 0 && usage["volumes"] == 0 {
-        run(&format!("host create demo --initiator {INITIATOR}"), "")?;
+        run(&format!("host create demo --no-chap --initiator {INITIATOR}"), "")?;
         run("volume create tank/demo --size 10G --host demo", "")?;
     }
     let program = quickstart::quoted_current_exe();

@@ -249,7 +249,7 @@ fn token_that_a_pool_has_revoked_cannot_administer_it() {
 fn scrub_reports_damage_until_it_is_accepted() {
     let site = Site::with_pool();
     let pattern = [0x5a; 4096];
-    site.rig.run(&["host", "create", "b", "--initiator", "iqn.2001-04.com.example:b"]);
+    site.rig.run(&["host", "create", "b", "--no-chap", "--initiator", "iqn.2001-04.com.example:b"]);
     let volume = site.rig.json(&["volume", "create", "tank/db", "--size", "1G", "--host", "b"]);
     let url = format!("iscsi://127.0.0.1:{}/{}/1", site.rig.port, volume["target"].as_str().unwrap());
     let block = site.rig.root.write_file("/block", pattern);

@@ -353,7 +353,7 @@ fn graphs_of_a_pool_and_its_volume_and_the_login_survive_a_crash_long_running() 
     rig.start(&options);
 
     let pool = rig.json(&["pool", "create", "tank", "--disk", &rig.image("disk", 64)]);
-    rig.run(&["host", "create", "a", "--initiator", INITIATOR]);
+    rig.run(&["host", "create", "a", "--no-chap", "--initiator", INITIATOR]);
     let lun = rig.json(&["volume", "create", "tank/db", "--size", "1M", "--host", "a"])["lun"].clone();
     let url = format!("iscsi://127.0.0.1:{}/{}/{lun}", rig.port, pool["target"].as_str().unwrap());
 

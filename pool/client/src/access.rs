@@ -148,15 +148,21 @@ impl PoolClient {
 
     /// Creates a host. If it exists, it keeps its secret, which is not returned again.
     pub fn create_host(&self, pool: Option<&str>, new: NewHost) -> PoolResult<HostView> {
+        let chap = match new.chap {
+            Some(chap) => chap,
+            None => self.hosts(pool)?.iter().all(|host| host.name != new.name || host.chap),
+        };
+
         if let Transport::Rest(api) = &self.transport {
-            return api.send(&Method::POST, &scoped("hosts", pool), &new);
+            // A server of release 0.4 has the opposite default.
+            return api.send(&Method::POST, &scoped("hosts", pool), &NewHost { chap: Some(chap), ..new });
         }
 
         let Replies { pools, unreached } = self.access_records(pool)?;
         let stored = pools.iter().find_map(|(_, records)| records.hosts.get(&new.name)?.secret.clone());
-        let known = new.secret.or(stored.filter(|_| new.chap));
+        let known = new.secret.or(stored.filter(|_| chap));
         let generated =
-            (new.chap && known.is_none()).then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
+            (chap && known.is_none()).then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
         let initiators = new.initiators.into_iter().collect();
 
         let groups = new.groups.into_iter().collect();

@@ -69,8 +69,9 @@ impl Controller {
             name: name.into(),
             initiators: vec![initiator.into()],
             groups: Vec::from_iter(credentials.and_then(|credentials| credentials.group.clone())),
+            // A node could not learn a generated secret.
+            chap: Some(credentials.is_some()),
             secret: credentials.map(|credentials| credentials.secret.clone()),
-            ..NewHost::default()
         };
 
         self.api.send(&Method::POST, &format!("hosts?pool={pool}"), &new).map_err(|status| {

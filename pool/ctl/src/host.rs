@@ -17,7 +17,7 @@ const SECRET_LINE_BYTES_MAX: u64 = 1024;
 /// Manage the hosts that may log in to pools. A host sees only the volumes that are mapped to it or to its groups
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a host
+    /// Create a host. It gets a random CHAP secret, which is printed once
     Create {
         #[command(flatten)]
         host: Selection,
@@ -55,9 +55,6 @@ enum Command {
         remove_group: Vec<String>,
         #[command(flatten)]
         chap: ChapOptions,
-        /// Stop requiring CHAP
-        #[arg(long, conflicts_with_all = ["chap", "secret_stdin"])]
-        no_chap: bool,
     },
     /// End a host's sessions, so that it has to authenticate again
     Disconnect(Selection),
@@ -104,9 +101,16 @@ struct ChapOptions {
     /// Require CHAP with the secret on the first line of standard input
     #[arg(long)]
     secret_stdin: bool,
+    /// Do not require CHAP, so that any machine that claims the initiator name can log in
+    #[arg(long, conflicts_with_all = ["chap", "secret_stdin"])]
+    no_chap: bool,
 }
 
 impl ChapOptions {
+    fn choice(&self) -> Option<bool> {
+        (self.chap || self.no_chap).then_some(self.chap)
+    }
+
     fn secret(&self, t: &mut Terminal<'_>) -> Result<Option<Secret>> {
         if !self.secret_stdin {
             return Ok(None);
@@ -134,18 +138,18 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                 name: host.name.clone(),
                 initiators,
                 groups,
-                chap: chap.chap,
+                chap: chap.choice(),
                 secret: chap.secret(session.t)?,
             };
             client.create_host(host.pool(), new)?
         }
-        Command::Update { host, add_initiator, remove_initiator, add_group, remove_group, chap, no_chap } => {
+        Command::Update { host, add_initiator, remove_initiator, add_group, remove_group, chap } => {
             let update = HostUpdate {
                 add_initiators: add_initiator,
                 remove_initiators: remove_initiator,
                 add_groups: add_group,
                 remove_groups: remove_group,
-                chap: (chap.chap || no_chap).then_some(chap.chap),
+                chap: chap.choice(),
                 secret: chap.secret(session.t)?,
             };
 

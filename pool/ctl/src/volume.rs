@@ -392,6 +392,10 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
             text += "\nWindows cannot use a LUN above 254, nor ESXi one above 1023. For a lower one, see `plinth host stale-luns`, and map the volume again with --lun.\n";
         }
 
+        if volume.mappings.iter().any(|mapping| mapping.chap) && steps.commands.contains("SECRET") {
+            text += "\nReplace SECRET with the host's CHAP secret, which was printed when you created the host.\n";
+        }
+
         text += "\nTo connect, run on the host:\n";
         text.extend(steps.commands.lines().map(|line| format!("    {line}\n")));
     }

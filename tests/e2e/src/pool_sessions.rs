@@ -57,7 +57,7 @@ fn run(env: &TargetEnv) -> Result<()> {
     plinth(&format!("pool create tank --disk {disk} --iqn {IQN}"))?;
 
     let log_in = |host: &str, lun| -> Result<RawInitiator> {
-        plinth(&format!("host create {host} --initiator iqn.test:{host}"))?;
+        plinth(&format!("host create {host} --no-chap --initiator iqn.test:{host}"))?;
         plinth(&format!("volume create tank/{host} --size 8M --host {host}"))?;
 
         let mut session = RawInitiator::login_as(

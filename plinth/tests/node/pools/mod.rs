@@ -40,9 +40,9 @@ impl Pool {
         let disk = rig.image("disk", 64);
         let field = |line: &str, name: &str| rig.json(&words(line))[name].as_str().unwrap().to_owned();
         let target = field(&format!("pool create tank --disk {disk} --format {format}"), "target");
-        let secret = field("host create a --initiator iqn.2001-04.com.example:a --chap", "secret");
+        let secret = field("host create a --initiator iqn.2001-04.com.example:a", "secret");
 
-        rig.run(&words("host create b --initiator iqn.2001-04.com.example:b"));
+        rig.run(&words("host create b --no-chap --initiator iqn.2001-04.com.example:b"));
         Pool { rig, disk, target, secret }
     }
 
@@ -117,6 +117,18 @@ fn hosts_see_only_their_volumes_and_snapshots_survive_a_crash() {
     pool.secret = rotated;
     assert_eq!(pool.read("a", 1), Some(1));
     assert!(!(pool.rig.log() + &pool.run("pool audit tank").to_string()).contains(&pool.secret));
+}
+
+#[test]
+fn repeated_creation_leaves_a_hosts_chap_setting_alone() {
+    let pool = Pool::new(&[]);
+
+    for (name, chap) in [("a", true), ("b", false)] {
+        let host = pool.run(&format!("host create {name} --initiator iqn.2001-04.com.example:{name}"));
+        assert_eq!((&host["chap"], &host["secret"]), (&json!(chap), &Value::Null));
+    }
+
+    pool.refuses("host create b --initiator iqn.2001-04.com.example:b --chap", "other settings");
 }
 
 #[test]

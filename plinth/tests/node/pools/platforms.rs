@@ -56,8 +56,9 @@ fn prefix_token_registers_its_hosts_and_lists_only_its_objects() {
     pool.run("volume unmap tank/old --host b");
     let api = pool.api("pve --role admin --pool tank --prefix p- --expires 1h");
 
-    let host = |initiator: &str| json!({ "name": "p-1", "initiators": [format!("iqn.2001-04.com.example:{initiator}")], "chap": true });
+    let host = |initiator: &str| json!({ "name": "p-1", "initiators": [format!("iqn.2001-04.com.example:{initiator}")] });
     assert_eq!(["b", "p"].map(|initiator| api.post("hosts?pool=tank", &host(initiator)).status), [409, 200]);
+    assert_eq!(api.get("hosts/p-1?pool=tank").json()["chap"], true);
     assert_eq!(api.send("PATCH /api/v1/hosts/p-1?pool=tank", r#"{"chap":true}"#).status, 200);
     assert_eq!(api.post("tokens", &json!({ "name": "p-t", "role": "admin" })).status, 403);
 

@@ -14,7 +14,7 @@ fn volume_keeps_reporting_no_cache_after_its_disk_gets_one_needs_root_needs_lose
     let created = rig.json(&words(&format!("pool create tank --disk {}", disk.path())));
     let target = created["target"].as_str().unwrap().to_owned();
     let mut pool = Pool { rig, disk: disk.path().to_owned(), target, secret: String::new() };
-    pool.run("host create b --initiator iqn.2001-04.com.example:b");
+    pool.run("host create b --no-chap --initiator iqn.2001-04.com.example:b");
 
     assert_eq!(pool.run("volume create tank/first --size 8M --host b")["write_cache"], false);
     assert!(pool.write("b", 1, 7));

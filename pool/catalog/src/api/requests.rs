@@ -463,10 +463,12 @@ pub struct NewHost {
     #[serde(default)]
     #[schemars(inner(pattern(NAME_PATTERN)))]
     pub groups: Vec<String>,
-    /// Require CHAP with a generated secret.
-    #[serde(default)]
-    pub chap: bool,
-    /// Require CHAP with this secret.
+    /// Require CHAP with a generated secret. That is the default for a new host, and a host that exists keeps its setting. With false,
+    /// any machine that claims one of the iSCSI names can log in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub chap: Option<bool>,
+    /// Require CHAP with this secret, whatever `chap` says.
     #[schemars(with = "Option<String>", pattern(patterns::CHAP_SECRET))]
     pub secret: Option<Secret>,
 }

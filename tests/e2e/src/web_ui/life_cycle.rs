@@ -69,7 +69,7 @@ pub fn pool_gets_disks_and_is_imported(fixture: &WebUiFixture) -> Result<()> {
 pub fn lost_volume_is_recovered_from_mirror(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     let fill_volume = format!(
-        "plinth host create app --initiator {INITIATOR} > /dev/null
+        "plinth host create app --no-chap --initiator {INITIATOR} > /dev/null
         plinth volume create tank/db --size 1M --host app --json"
     );
     let volume: serde_json::Value = serde_json::from_str(&fixture.run_on_host(NODE, &fill_volume)?)?;
