@@ -49,6 +49,7 @@ impl Planner<'_> {
                 let host = updated(hosts.get(name).ok_or_else(missing)?.clone(), update)?;
 
                 self.put_host(name, Some(self.validated(name, host)?))?;
+                self.rotate_secret(name, update)?;
             }
             AccessEdit::DeleteHost(name)
                 if !hosts.contains_key(name) && !self.catalog.members(name).is_empty() =>
@@ -57,7 +58,10 @@ impl Planner<'_> {
                     "{name} is a group; remove its members with `plinth host update HOST --remove-group {name}`"
                 )));
             }
-            AccessEdit::DeleteHost(name) => self.put_host(name, None)?,
+            AccessEdit::DeleteHost(name) => {
+                self.put_host(name, None)?;
+                self.set_old_secrets(name, &[]);
+            }
             AccessEdit::CreateToken(name, token) => self.create_token(name, token, &TokenScope::default())?,
             AccessEdit::CreateScopedToken(name, token, scope) => self.create_token(name, token, scope)?,
             AccessEdit::DeleteToken(name) => self.delete_token(name),

@@ -1,4 +1,5 @@
-//! A pool's records. They are stored with postcard, so a new field needs a new [`Change`] variant and a new journal version.
+//! A pool's records. They are stored with postcard, so a new field needs a new [`Change`] variant and a new journal version,
+//! or an [`Extension`].
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -8,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::mirrors::{Mirror, PartialStream, Receiver};
-use crate::{AUDIT_ENTRIES_MAX, ErrorKind, PoolResult};
+use crate::{AUDIT_ENTRIES_MAX, ErrorKind, Extension, PoolResult};
 
 /// A volume's rate limits, over all of its hosts. 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -82,7 +83,7 @@ pub struct Snapshot {
 }
 
 /// A secret that is hidden in logs.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct Secret(pub String);
 
@@ -221,6 +222,9 @@ pub enum Change {
     SnapshotExport(String, Option<Volume>),
     /// See [`Catalog::token_scopes`].
     TokenScope(String, Option<TokenScope>),
+    /// Adds a record to [`Catalog::extensions`], or removes it. The encoding stores it as another variant.
+    #[serde(skip)]
+    Extension(Extension, bool),
 }
 
 impl Change {
@@ -230,7 +234,7 @@ impl Change {
             Change::VolumeExtras(..) | Change::SnapshotExport(..) | Change::TokenScope(..) => 4,
             Change::Volume(..) if self.extras().is_some() => 4,
             Change::ReservedDevices(_) | Change::Reservation(..) => 3,
-            Change::Mirror(..) | Change::Stream(..) | Change::ReceivedId(..) => 2,
+            Change::Mirror(..) | Change::Stream(..) | Change::ReceivedId(..) | Change::Extension(..) => 2,
             _ => 1,
         }
     }
@@ -259,7 +263,10 @@ impl Change {
     pub fn encode_all(changes: &[Change]) -> PoolResult<Vec<u8>> {
         let mut records = Vec::with_capacity(changes.len());
         for change in changes {
-            records.push(Cow::Borrowed(change));
+            records.push(match change {
+                Change::Extension(extension, is_present) => Cow::Owned(Change::carrier(extension, *is_present)?),
+                other => Cow::Borrowed(other),
+            });
             records.extend(change.extras().map(Cow::Owned));
         }
 
@@ -269,7 +276,9 @@ impl Change {
 
     /// Decodes one transaction, and returns the bytes that follow it.
     pub fn decode_all(bytes: &[u8]) -> Option<(Vec<Change>, &[u8])> {
-        postcard::take_from_bytes(bytes).ok()
+        let (records, rest): (Vec<Change>, _) = postcard::take_from_bytes(bytes).ok()?;
+
+        Some((records.into_iter().map(Change::unwrapped).collect(), rest))
     }
 }
 
@@ -302,6 +311,8 @@ pub struct Catalog {
     pub reserved_devices: Option<Vec<u32>>,
     /// The volumes for which the pool keeps enough free space to write all of them.
     pub reservations: BTreeSet<String>,
+    /// The records that release 0.4 does not understand.
+    pub extensions: BTreeSet<Extension>,
     /// The most recently assigned LUN.
     pub last_lun: u16,
     /// The pool is being deleted, and accepts no volumes.
@@ -378,6 +389,11 @@ impl Catalog {
                 self.reservations.extend(is_reserved.then(|| name.clone()));
                 Change::Reservation(name, was_reserved)
             }
+            Change::Extension(extension, is_present) => {
+                let was_present = self.extensions.remove(&extension);
+                self.extensions.extend(is_present.then(|| extension.clone()));
+                Change::Extension(extension, was_present)
+            }
             Change::LastLun(lun) => Change::LastLun(std::mem::replace(&mut self.last_lun, lun)),
             Change::Retired(is_retired) => {
                 Change::Retired(std::mem::replace(&mut self.is_retired, is_retired))
@@ -414,6 +430,7 @@ impl Catalog {
             }))
             .chain(self.reserved_devices.clone().map(|devices| Change::ReservedDevices(Some(devices))))
             .chain(self.reservations.iter().map(|name| Change::Reservation(name.clone(), true)))
+            .chain(self.extensions.iter().map(|extension| Change::Extension(extension.clone(), true)))
             .chain([Change::LastLun(self.last_lun), Change::Retired(self.is_retired)])
             .chain(self.audit.iter().cloned().map(Change::Audit))
             .collect()

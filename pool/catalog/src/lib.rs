@@ -11,6 +11,7 @@ pub mod api;
 mod authorization;
 mod catalog;
 mod error;
+mod extensions;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod labels;
@@ -19,6 +20,7 @@ mod mappings;
 pub mod mirrors;
 pub mod names;
 mod rename;
+mod rotation;
 mod snapshots;
 pub mod stream;
 #[cfg(test)]
@@ -32,6 +34,7 @@ pub use catalog::{
     TokenScope, Volume, VolumeExtras,
 };
 pub use error::{ErrorKind, PoolError, PoolResult};
+pub use extensions::Extension;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use mappings::LunAccess;

@@ -58,6 +58,8 @@ fn correction(update: &HostUpdate, host: &Host, model: &Host) -> HostUpdate {
         remove_groups: only_in(&groups, &host.groups, &model.groups),
         chap: has_wrong_secret.then_some(model.secret.is_some()),
         secret: model.secret.clone().filter(|_| has_wrong_secret),
+        keep_old_secret: update.keep_old_secret && has_wrong_secret && model.secret.is_some(),
+        drop_old_secret: false,
     }
 }
 
@@ -114,6 +116,7 @@ impl PoolClient {
                         .filter_map(|path| Some(format!("{pool}/{}", path.split_once('/')?.1))),
                 );
                 merged.chap &= host.chap;
+                merged.has_old_secret |= host.has_old_secret;
                 merged.connected |= host.connected;
             }
         }

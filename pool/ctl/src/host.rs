@@ -34,10 +34,11 @@ enum Command {
     List(Scope),
     /// Show a host
     Show(Selection),
-    /// Change a host, or rotate its secret. Its sessions continue
+    /// Change a host, or replace its secret. That ends the sessions that have logged in without the new secret
     #[command(group(ArgGroup::new("change").required(true).multiple(true).args(
-        ["add_initiator", "remove_initiator", "add_group", "remove_group", "chap", "secret_stdin", "no_chap"]
+        ["add_initiator", "remove_initiator", "add_group", "remove_group", "chap", "secret_stdin", "no_chap", "drop_old_secret"]
     )))]
+    #[command(group(ArgGroup::new("new_secret").multiple(true).args(["chap", "secret_stdin"])))]
     Update {
         #[command(flatten)]
         host: Selection,
@@ -55,6 +56,12 @@ enum Command {
         remove_group: Vec<String>,
         #[command(flatten)]
         chap: ChapOptions,
+        /// Rotate without downtime: the old secret and its sessions stay valid until --drop-old-secret
+        #[arg(long, requires = "new_secret")]
+        keep_old_secret: bool,
+        /// Finish a rotation, and end the sessions that still rely on the old secret
+        #[arg(long, conflicts_with = "keep_old_secret")]
+        drop_old_secret: bool,
     },
     /// End a host's sessions, so that it has to authenticate again
     Disconnect(Selection),
@@ -143,7 +150,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             };
             client.create_host(host.pool(), new)?
         }
-        Command::Update { host, add_initiator, remove_initiator, add_group, remove_group, chap } => {
+        Command::Update { host, add_initiator, remove_initiator, add_group, remove_group, chap, keep_old_secret, drop_old_secret } => {
             let update = HostUpdate {
                 add_initiators: add_initiator,
                 remove_initiators: remove_initiator,
@@ -151,14 +158,11 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                 remove_groups: remove_group,
                 chap: chap.choice(),
                 secret: chap.secret(session.t)?,
+                keep_old_secret,
+                drop_old_secret,
             };
 
-            let host = client.update_host(host.pool(), &host.name, update)?;
-            if host.connected && (chap.chap || chap.secret_stdin) {
-                session
-                    .warn("the host's sessions cannot recover from a failover until they use the new secret");
-            }
-            host
+            client.update_host(host.pool(), &host.name, update)?
         }
         Command::Show(host) => client.host(host.pool(), &host.name)?,
         Command::List(Scope { pool }) => return list(session, pool.as_deref()),
@@ -260,6 +264,8 @@ fn describe(host: &HostView) -> String {
             "\nThis host does not use CHAP, so any machine that claims its initiator name can log in.",
         ),
     };
+    let drop_old = base::shell_command!("plinth host update {} --drop-old-secret", host.name);
+
     fields([
         ("Host", host.name.clone()),
         ("Initiators", joined(&host.initiators)),
@@ -269,5 +275,6 @@ fn describe(host: &HostView) -> String {
         ("Logged in", yes_no(host.connected)),
         ("CHAP user", joined(host.chap.then_some(&host.name))),
         ("CHAP secret", secret),
+        ("Old secret", joined(host.has_old_secret.then(|| format!("valid until you run `{drop_old}`")))),
     ]) + note
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use base::Entropy;
 use block::BlockDevice;
 use ha_target::agents;
-use pool_catalog::{ErrorKind, Host, LunAccess, PoolError, PoolResult};
+use pool_catalog::{Catalog, ErrorKind, Extension, Host, LunAccess, PoolError, PoolResult};
 use pool_client::operations::PoolDefinition;
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
@@ -43,6 +43,8 @@ pub(crate) struct TargetFrontend {
     slots: BTreeSet<u64>,
     /// The hosts that the target has.
     hosts: BTreeMap<String, Host>,
+    /// The records from which the target has the hosts' old secrets.
+    extensions: BTreeSet<Extension>,
     /// Set if hosts may have had devices when the target opened.
     reconnects_until: Option<Instant>,
     entropy: SystemEntropy,
@@ -92,6 +94,7 @@ impl TargetFrontend {
             luns: HashMap::new(),
             slots: BTreeSet::new(),
             hosts: BTreeMap::new(),
+            extensions: BTreeSet::new(),
             reconnects_until: None,
             entropy: SystemEntropy,
         })
@@ -222,26 +225,28 @@ impl Frontend for TargetFrontend {
 
     fn export(
         &mut self,
-        hosts: &BTreeMap<String, Host>,
+        catalog: &Catalog,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
         changed: &[String],
     ) -> PoolResult {
         let mut exports = PoolExports::default();
         let mut devices = Vec::new();
 
-        if self.hosts != *hosts {
+        if self.hosts != catalog.hosts || self.extensions != catalog.extensions {
             let initiators = exports.initiators.insert(BTreeMap::new());
-            for (name, host) in hosts {
+            for (name, host) in &catalog.hosts {
                 let account = host
                     .secret
                     .iter()
+                    .chain(catalog.old_secrets(name))
                     .map(|secret| Account { user: name.clone(), password: Secret(secret.0.clone()) });
 
                 let auth = AuthSnapshot { incoming: account.collect(), ..AuthSnapshot::default() };
                 initiators.extend(host.initiators.iter().map(|initiator| (initiator.clone(), auth.clone())));
             }
 
-            self.hosts.clone_from(hosts);
+            self.hosts.clone_from(&catalog.hosts);
+            self.extensions.clone_from(&catalog.extensions);
         }
 
         let mut removed = HashMap::new();

@@ -92,7 +92,7 @@ impl OpenPool {
         }
 
         restricted.extend(removed.values().map(|old| Arc::clone(&old.device)));
-        frontend.export(&self.catalog.hosts, &self.exported, names)?;
+        frontend.export(&self.catalog, &self.exported, names)?;
         if restricted.is_empty() {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use clvm_thin::{ReadOnlyCause, Replay};
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{Receiver, TransferEdit};
 use pool_catalog::{
-    AuditEntry, Catalog, Change, ErrorKind, Host, PlanContext, PoolError, PoolResult, Transaction,
+    AuditEntry, Catalog, Change, ErrorKind, Extension, PlanContext, PoolError, PoolResult, Transaction,
 };
 
 use crate::disk::{DiskIo, drain, io_error};
@@ -42,11 +42,11 @@ pub trait Frontend {
     fn clock(&self) -> fn() -> Mono;
     /// The source of IDs.
     fn entropy(&mut self) -> &mut dyn Entropy;
-    /// Makes the target admit exactly these hosts, and show them exactly these volumes. Only the volumes in `changed` differ from
+    /// Makes the target admit exactly the catalog's hosts, and show them exactly these volumes. Only the volumes in `changed` differ from
     /// the previous call.
     fn export(
         &mut self,
-        hosts: &BTreeMap<String, Host>,
+        catalog: &Catalog,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
         changed: &[String],
     ) -> PoolResult;
@@ -439,7 +439,7 @@ impl OpenPool {
     }
 
     fn export_changes(&mut self, changes: &[Change], frontend: &mut dyn Frontend) -> PoolResult {
-        if changes.iter().any(|change| matches!(change, Change::Host(..))) {
+        if changes.iter().any(|change| matches!(change, Change::Host(..) | Change::Extension(Extension::OldSecret { .. }, _))) {
             return self.export(&self.volume_names(), frontend);
         }
 

@@ -395,6 +395,7 @@ impl OpenPool {
             initiators: host.initiators.clone(),
             groups: host.groups.clone(),
             chap: host.secret.is_some(),
+            has_old_secret: self.catalog.old_secrets(name).next().is_some(),
             secret: None,
             pools: vec![pool.to_owned()],
             volumes: self

@@ -309,6 +309,8 @@ pub struct ConnectionView {
     pub address: IpAddr,
     /// The local address that the initiator connected to.
     pub local: SocketAddr,
+    /// The account with which it has logged in, if it used CHAP.
+    pub account: Option<Account>,
     /// Traffic counters.
     pub stats: ConnectionStats,
 }
@@ -476,6 +478,20 @@ impl TargetSnapshot {
             .iter()
             .find(|(name, _)| same_name(name, initiator))
             .map_or(&self.auth, |(_, auth)| auth)
+    }
+
+    /// Whether each connection of `session` could log in again, with the credentials that it has used.
+    pub fn would_admit(&self, session: &SessionView) -> bool {
+        let auth = self.auth_for_initiator(&session.initiator);
+        let portals = self.params.portals();
+
+        // A session that waits for a connection recovery has no connection to judge, but can get one only through a login.
+        session.connections.iter().all(|connection| {
+            self.acl.admits(&session.initiator, connection.address)
+                && (auth.is_open() || connection.account.as_ref().is_some_and(|used| auth.incoming.contains(used)))
+                && (portals.is_empty()
+                    || crate::initiator_access::portal_group_tag_for(portals, connection.local).is_some())
+        })
     }
 
     /// The target's own portals. If there are none, it is reachable wherever the daemon listens.

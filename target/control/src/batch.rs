@@ -13,9 +13,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ControlState;
-use super::backend::{AuthSnapshot, Backend, SessionView, TargetSnapshot};
+use super::backend::{Backend, SessionView, TargetSnapshot};
 use super::error::{MgmtError, TgtError};
-use super::initiator_access::portal_group_tag_for;
 use super::transaction::PersistFn;
 use crate::mgmt::{MgmtRequest, MgmtResponse, Mode, Op, verb};
 
@@ -131,9 +130,6 @@ impl ControlState {
         });
 
         let excluded = excluded.collect();
-        self.grandfathered_sessions =
-            sessions.iter().map(|(target, session)| (target.tid, session.sid)).collect();
-
         for (target, session) in sessions.iter().filter(|_| batch.force) {
             backend.drop_sessions(target.tid, Some(session.sid));
         }
@@ -246,7 +242,7 @@ impl ControlState {
             let portals = new.params.portals();
 
             let changed = old.is_some_and(|old| {
-                revokes_credentials(&old.auth, &new.auth)
+                old.auth != new.auth
                     || old.initiator_auth != new.initiator_auth
                     || old.acl != new.acl
                     || old.params.portals() != portals
@@ -257,29 +253,12 @@ impl ControlState {
                 continue;
             }
 
-            let may_stay = |s: &SessionView| {
-                !old.is_some_and(|old| {
-                    revokes_credentials(
-                        old.auth_for_initiator(&s.initiator),
-                        new.auth_for_initiator(&s.initiator),
-                    )
-                }) && !self.grandfathered_sessions.contains(&(new.tid, s.sid))
-                    && s.connections.iter().all(|c| new.acl.admits(&s.initiator, c.address))
-                    && (portals.is_empty()
-                        || s.connections.iter().all(|c| portal_group_tag_for(portals, c.local).is_some()))
-            };
-
-            let sessions = backend.sessions(new.tid).into_iter().filter(|s| !may_stay(s));
+            let sessions = backend.sessions(new.tid).into_iter().filter(|s| !new.would_admit(s));
             found.extend(sessions.map(|s| (Arc::clone(new), s)));
         }
 
         found
     }
-}
-
-/// Whether credentials that were valid under `old` are invalid under `new`.
-fn revokes_credentials(old: &AuthSnapshot, new: &AuthSnapshot) -> bool {
-    !new.is_open() && (old.is_open() || old.incoming.iter().any(|account| !new.incoming.contains(account)))
 }
 
 #[cfg(test)]
@@ -466,6 +445,7 @@ mod tests {
                     cid: 0,
                     address,
                     local: (address, 3260).into(),
+                    account: None,
                     stats: Default::default(),
                 }];
 

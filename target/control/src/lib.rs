@@ -55,7 +55,7 @@ mod targets;
 mod tests;
 mod transaction;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::mgmt::{MgmtRequest, MgmtResponse, Mode, Op, verb};
@@ -92,9 +92,6 @@ pub struct ControlState {
     persistent: bool,
     /// Verbose logging is on.
     debug: bool,
-    /// Sessions that are still open although the current rules or accounts would no longer admit them. Each is a target ID and a
-    /// session ID.
-    grandfathered_sessions: BTreeSet<(Tid, u64)>,
     /// The targets as last published to the engine, sorted by target ID.
     published: Vec<(Arc<Target>, Arc<TargetSnapshot>)>,
     generation: u64,
@@ -203,7 +200,6 @@ impl ControlState {
             revision: 0,
             persistent: false,
             debug: false,
-            grandfathered_sessions: BTreeSet::new(),
             published: Vec::new(),
             generation: 0,
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::acl::Acl;
-use super::backend::{AuthSnapshot, Backend, LunChange, LunSpec};
+use super::backend::{AuthSnapshot, Backend, LunChange, LunSpec, Tid};
 use super::error::MgmtError;
 use super::{ControlState, Lun, Target};
 
@@ -32,6 +32,15 @@ pub struct PoolExports {
 }
 
 impl ControlState {
+    /// Ends the sessions whose initiator or secret the published target no longer admits.
+    pub(super) fn end_revoked_sessions(&self, tid: Tid, backend: &mut dyn Backend) {
+        for (_, target) in self.published.iter().filter(|(_, target)| target.tid == tid) {
+            for session in backend.sessions(tid).iter().filter(|session| !target.would_admit(session)) {
+                backend.drop_sessions(tid, Some(session.sid));
+            }
+        }
+    }
+
     /// Closes the LUNs that an export has removed from `old`. Because the export is already published, their commands end with an error.
     /// Closing them earlier would abort the commands without a reply, and the initiators would reset their sessions.
     pub(super) fn close_unexported(

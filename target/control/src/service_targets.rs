@@ -153,7 +153,7 @@ pub enum ServiceTargetOp {
     EnsureLun(Box<LunSpec>),
     /// Ensures that the target has no LUN of this number, and that its backing store is released.
     RemoveLun(u64),
-    /// Changes the initiators and LUNs of a pool's target. Only the sessions of removed initiators end.
+    /// Changes the initiators and LUNs of a pool's target. Only the sessions that could not log in again end.
     Export(Box<PoolExports>),
     /// Drops the sessions of these initiators.
     Disconnect(Vec<String>),
@@ -276,12 +276,9 @@ impl ControlState {
                 disconnect(target.tid, initiators.iter().map(String::as_str), backend);
             }
             ServiceTargetOp::Export(exports) => {
-                let removed = target
-                    .acl
-                    .names()
-                    .filter(|name| exports.initiators.as_ref().is_some_and(|all| !all.contains_key(*name)));
-
-                disconnect(target.tid, removed, backend);
+                if exports.initiators.is_some() {
+                    self.end_revoked_sessions(target.tid, backend);
+                }
                 self.close_unexported(&target, exports, backend)?;
             }
             _ => {}

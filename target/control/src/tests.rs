@@ -45,6 +45,7 @@ impl TestDaemon {
             cid: 0,
             address: "127.0.0.1".parse().unwrap(),
             local: ([127, 0, 0, 1], 3260).into(),
+            account: None,
             stats: Default::default(),
         };
         self.backend.sessions.entry(tid).or_default().insert(

@@ -289,7 +289,7 @@ pub struct TargetAuth {
     outgoing: Option<Account>,
     algorithms: Vec<Algorithm>,
     state: TargetAuthState,
-    user: Option<String>,
+    account: Option<Account>,
 }
 
 impl TargetAuth {
@@ -302,7 +302,7 @@ impl TargetAuth {
             outgoing,
             algorithms: algorithms.to_vec(),
             state: TargetAuthState::Method,
-            user: None,
+            account: None,
         }
     }
 
@@ -317,7 +317,12 @@ impl TargetAuth {
 
     /// The authenticated user, once CHAP has succeeded.
     pub fn user(&self) -> Option<&str> {
-        self.user.as_deref()
+        self.account().map(|account| account.user.as_str())
+    }
+
+    /// The account whose secret the initiator has proved, once CHAP has succeeded.
+    pub fn account(&self) -> Option<&Account> {
+        self.account.as_ref()
     }
 
     /// Processes the authentication keys of one text, and writes the reply. Any error is final.
@@ -399,14 +404,14 @@ impl TargetAuth {
             _ => Some((keys.identifier()?, keys.binary(Key::ChapC)?)),
         };
 
-        let secret = self.verify(challenge, user, &response)?;
+        let account = self.verify(challenge, user, &response)?;
         if let Some((identifier, theirs)) = mutual {
             if theirs == challenge.bytes {
                 return Err(AuthError::Reflected);
             }
 
             let outgoing = self.outgoing.as_ref().ok_or(AuthError::NoOutgoingAccount)?;
-            if bool::from(outgoing.secret.ct_eq(secret)) {
+            if bool::from(outgoing.secret.ct_eq(&account.secret)) {
                 return Err(AuthError::SameSecret);
             }
 
@@ -415,28 +420,22 @@ impl TargetAuth {
             out.pair(Key::ChapR.name(), Hex(&response));
         }
 
-        self.user = Some(user.to_owned());
+        self.account = Some(account.clone());
         Ok(TargetAuthState::Done)
     }
 
-    /// Returns the secret of `user` if `response` proves that the initiator has it.
-    fn verify(&self, challenge: &Challenge, user: &str, response: &[u8]) -> Result<&[u8], AuthError> {
-        // To avoid a timing leak, check the response even if the user is unknown. The dummy secret that is used in that case can never
-        // admit the user.
-        let mut secret: &[u8] = b"nobody's secret.";
-        let mut known = Choice::from(0);
+    /// Returns the account of `user` whose secret `response` proves. A user has several accounts while its secret is being rotated.
+    fn verify(&self, challenge: &Challenge, user: &str, response: &[u8]) -> Result<&Account, AuthError> {
+        let is_users = |account: &&Account| bool::from(account.user.as_bytes().ct_eq(user.as_bytes()));
+        let accounts = Vec::from_iter(self.incoming.iter().filter(is_users));
 
-        for account in &self.incoming {
-            let same = account.user.as_bytes().ct_eq(user.as_bytes());
-            known |= same;
-
-            if bool::from(same) {
-                secret = &account.secret;
-            }
+        // To avoid a timing leak, check the response even if the user is unknown.
+        if accounts.is_empty() {
+            std::hint::black_box(challenge.is_matching_response(b"nobody's secret.", response));
         }
 
-        let is_valid = challenge.is_matching_response(secret, response);
-        if bool::from(known & is_valid) { Ok(secret) } else { Err(AuthError::Refused(user.to_owned())) }
+        let is_proved = |account: &&Account| bool::from(challenge.is_matching_response(&account.secret, response));
+        accounts.into_iter().find(is_proved).ok_or_else(|| AuthError::Refused(user.to_owned()))
     }
 }
 

@@ -316,6 +316,8 @@ pub struct ConnectionInfo {
     pub peer: PeerInfo,
     /// The negotiated parameters.
     pub params: ConnectionParams,
+    /// The account with which it has logged in, if it used CHAP.
+    pub account: Option<Account>,
 }
 
 /// A session, as management shows it.

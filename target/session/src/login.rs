@@ -40,7 +40,7 @@ use crate::tx::{Payload, TxItem};
 pub(crate) struct LoginState {
     text: TextAccumulator,
     pub negotiator: Negotiator,
-    auth: Option<TargetAuth>,
+    pub auth: Option<TargetAuth>,
     /// The policy that `auth` enforces.
     pub policy: AuthPolicy,
     /// The stage that the next request must be in. `None` allows any stage for the first request.

@@ -435,7 +435,8 @@ impl SessionMachine {
         conn.login_by = base::Mono::NEVER;
         conn.last_rx = cx.now;
         s.conns.push(id);
-        s.info.connections.push(ConnectionInfo { id, cid: conn.cid, peer: conn.peer, params });
+        let account = login.auth.as_ref().and_then(|auth| auth.account().cloned());
+        s.info.connections.push(ConnectionInfo { id, cid: conn.cid, peer: conn.peer, params, account });
 
         if s.state == TargetSessionState::Failed {
             s.state = TargetSessionState::LoggedIn;

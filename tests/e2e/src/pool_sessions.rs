@@ -112,7 +112,7 @@ fn run(env: &TargetEnv) -> Result<()> {
         expect_attention(&mut a, 1, LUNS_CHANGED)?;
     }
 
-    ["host update a --chap", "host update b --chap", "snapshot create tank/b@s", "host disconnect a"]
+    ["host update c --chap", "host update b --add-group g", "snapshot create tank/b@s", "host disconnect a"]
         .into_iter()
         .try_for_each(plinth)?;
     ensure!(a.command(1, &[0; 6], &[], 0).is_err(), "the disconnected host still has its session");

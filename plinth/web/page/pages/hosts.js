@@ -105,8 +105,29 @@ const newSecret = (host) =>
   openForm({
     title: `New secret for ${host.name}`,
     action: 'Generate',
-    warning: 'Existing sessions continue, but cannot recover from a failover until they use the new secret.',
-    submit: () => request('PATCH', hostPath(host), { chap: true }).then(resultDialog),
+    warning: 'Unless you keep the old secret, this ends the sessions of the host, and it needs the new secret to log in again.',
+    fields: () => [
+      host.chap && {
+        name: 'keep',
+        label: 'Keep the old secret valid',
+        type: 'checkbox',
+        hint: 'For a rotation without downtime. Drop the old secret once the host uses the new one.',
+      },
+    ],
+    submit: (values) =>
+      request('PATCH', hostPath(host), { chap: true, ...(host.chap && values.flag('keep') && { keep_old_secret: true }) }).then(
+        resultDialog,
+      ),
+  });
+
+/** @param {Api.Host} host */
+const dropOldSecret = (host) =>
+  openForm({
+    title: `Drop the old secret of ${host.name}`,
+    action: 'Drop',
+    danger: true,
+    warning: 'This ends the sessions that have logged in with the old secret.',
+    submit: () => request('PATCH', hostPath(host), { drop_old_secret: true }).then(resultDialog),
   });
 
 /** @param {Api.Host} host */
@@ -150,7 +171,10 @@ const hostTable = (rows) =>
       {
         title: 'CHAP',
         value: ({ chap }) => Number(chap),
-        cell: ({ chap }) => (chap ? 'required' : status('warn', 'off')),
+        cell(host) {
+          if (host.has_old_secret) return status('warn', 'old secret valid');
+          return host.chap ? 'required' : status('warn', 'off');
+        },
         secondary: true,
       },
       { title: 'Volumes', value: ({ volumes }) => volumes.length, numeric: true },
@@ -159,6 +183,7 @@ const hostTable = (rows) =>
       ? [
           { label: 'Edit', one: edit },
           { label: 'New secret', one: newSecret },
+          { label: 'Drop old secret', one: dropOldSecret, applies: (host) => Boolean(host.has_old_secret) },
           { label: 'Disconnect', one: disconnect, applies: ({ connected }) => connected },
           { label: 'Delete', many: remove, danger: true },
         ]

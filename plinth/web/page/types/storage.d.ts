@@ -80,6 +80,7 @@ declare namespace Api {
     initiators: string[];
     groups: string[];
     chap: boolean;
+    has_old_secret?: boolean;
     volumes: string[];
     connected: boolean;
   }

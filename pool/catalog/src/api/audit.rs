@@ -128,6 +128,8 @@ impl Edit {
                         "chap",
                         update.secret.as_ref().map(|_| "new-secret").or(update.chap.map(|_| "off")),
                     ),
+                    setting("old-secret", update.keep_old_secret.then_some("kept")),
+                    setting("old-secret", update.drop_old_secret.then_some("dropped")),
                     clause("add-initiators", &update.add_initiators),
                     clause("remove-initiators", &update.remove_initiators),
                     clause("add-groups", &update.add_groups),

@@ -490,11 +490,17 @@ pub struct HostUpdate {
     pub add_groups: Vec<String>,
     /// Groups to leave.
     pub remove_groups: Vec<String>,
-    /// True generates a new secret, and false turns CHAP off. Existing sessions continue.
+    /// True generates a new secret, and false turns CHAP off. A new secret ends the sessions that have logged in without it.
     pub chap: Option<bool>,
     /// The new secret, instead of a generated one.
     #[schemars(with = "Option<String>", pattern(patterns::CHAP_SECRET))]
     pub secret: Option<Secret>,
+    /// Starts a planned rotation: the old secret and its sessions stay valid alongside the new secret.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_old_secret: bool,
+    /// Finishes a planned rotation, and ends the sessions that still rely on an old secret.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub drop_old_secret: bool,
 }
 
 /// An API token to create.

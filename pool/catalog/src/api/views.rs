@@ -364,6 +364,9 @@ pub struct HostView {
     pub groups: BTreeSet<String>,
     /// Whether all pools require CHAP.
     pub chap: bool,
+    /// Whether a planned rotation is unfinished, so that an old secret is still valid.
+    #[serde(default)]
+    pub has_old_secret: bool,
     /// The generated CHAP secret. Only the reply to the request that generated it has this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,

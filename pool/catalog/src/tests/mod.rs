@@ -1,5 +1,6 @@
 //! Tests of the catalog's rules and its stored format.
 
+mod rotation;
 mod tokens;
 mod volumes;
 

@@ -20,7 +20,7 @@ use block::{
     IoError, IoErrorKind, Op, Request, ResizeWatcher,
 };
 use pool_catalog::api::{AccessEdit, Edit, NewSnapshot, NewVolume, SnapshotName};
-use pool_catalog::{ErrorKind, Host, PoolResult};
+use pool_catalog::{Catalog, ErrorKind, Host, PoolResult};
 use world::disk::{CrashPolicy, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice};
 
@@ -163,7 +163,7 @@ impl Frontend for FakeTarget {
     }
     fn export(
         &mut self,
-        _: &BTreeMap<String, Host>,
+        _: &Catalog,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
         changed: &[String],
     ) -> PoolResult {

@@ -161,7 +161,7 @@ impl Invocation<'_, '_> {
 
     fn send(&self, groups: &[&StepGroup], plan: &Plan, base_revision: u64) -> Result<BatchResult, EarlyExit> {
         let listed = plan.listed.clone();
-        let force = plan.ends_excluded_sessions;
+        let force = self.options.ends_excluded_sessions();
         let batch = Batch { base_revision, listed, force, groups: requests(groups) };
         let json_error = |e: serde_json::Error| EarlyExit::err(format!("tgt-admin: {e}"), EINVAL);
         match self.control_plane.send_request(&batch.request().map_err(json_error)?)? {
@@ -184,7 +184,7 @@ impl Invocation<'_, '_> {
     fn report_excluded_session(&mut self, session: &ExcludedSession) {
         let ExcludedSession { target, initiator, address } = session;
         let from = address.map_or(String::new(), |a| format!(" at {a}"));
-        let text = match self.options.force {
+        let text = match self.options.ends_excluded_sessions() {
             true => "its session was closed",
             false => "its session stays open; use --force to close it",
         };

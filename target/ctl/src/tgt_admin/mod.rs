@@ -75,18 +75,19 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
     run_invocation(options, conf, None, terminal)
 }
 
-/// Applies targets.conf to a daemon in this process, as `tgt-admin --update ALL` does for any daemon.
+/// Applies targets.conf to a daemon in this process, as `tgt-admin --update ALL` does for any daemon. Unlike that command, it also
+/// ends the sessions that could no longer log in.
 pub fn update(daemon: tgtd::TargetHandle, terminal: &mut Terminal<'_>) -> i32 {
     let conf = terminal.root.join(CONF);
     run_invocation(
-        TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())),
+        TgtAdminOptions { is_reload: true, ..TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())) },
         conf,
         Some(Box::new(daemon)),
         terminal,
     )
 }
 
-/// Like [`update`], through the daemon's management socket.
+/// Runs `tgt-admin --update ALL` through the daemon's management socket.
 pub(crate) fn update_through_socket(terminal: &mut Terminal<'_>) -> i32 {
     let conf = terminal.root.join(CONF);
     run_invocation(TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())), conf, None, terminal)

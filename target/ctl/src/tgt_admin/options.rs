@@ -25,6 +25,8 @@ pub(super) struct TgtAdminOptions {
     pub conf: Option<String>,
     pub ignore_errors: bool,
     pub force: bool,
+    /// The node daemon is applying its file. No command line sets this.
+    pub is_reload: bool,
     pub pretend: bool,
     pub verbose: bool,
 }
@@ -51,9 +53,15 @@ impl TgtAdminOptions {
             conf: None,
             ignore_errors: false,
             force: false,
+            is_reload: false,
             pretend: false,
             verbose: false,
         }
+    }
+
+    /// Whether to end the sessions whose initiators could no longer log in.
+    pub fn ends_excluded_sessions(&self) -> bool {
+        matches!(self.action, TgtAdminAction::Update(_)) && (self.force || self.is_reload)
     }
 
     /// Parses the arguments after the program's name. The error is the message that Perl would print.

@@ -32,8 +32,6 @@ pub(super) struct Plan {
     pub problems: Vec<String>,
     /// Targets that targets.conf names.
     pub listed: Vec<String>,
-    /// Whether to end a session on a target in `listed` if its initiator is no longer allowed to log in.
-    pub ends_excluded_sessions: bool,
 }
 
 /// The targets that an update applies to.
@@ -116,7 +114,6 @@ impl Planner<'_> {
     /// `--update`: changes only what differs.
     pub fn update(&self, scope: &UpdateScope) -> Plan {
         let mut plan = self.initial_plan(scope);
-        plan.ends_excluded_sessions = self.force;
 
         let mut known = KnownAccounts::of(self.current);
         self.plan_password_changes(scope, &mut plan);

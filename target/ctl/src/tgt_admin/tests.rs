@@ -124,6 +124,7 @@ impl TestDaemon {
             cid: 0,
             address,
             local: (address, 3260).into(),
+            account: None,
             stats: Default::default(),
         }];
 

@@ -12,7 +12,7 @@ use block::{
     BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, CompletionQueue, Features, Geometry,
     IoError, IoErrorKind, Op, Request, ResizeWatcher,
 };
-use pool_catalog::{Host, PoolResult};
+use pool_catalog::{Catalog, PoolResult};
 use pool_store::{DiskIo, DiskSet, ExportedVolume, Frontend, MemberDisk, PinnedDisk};
 use world::disk::{CrashPolicy, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice};
@@ -170,7 +170,7 @@ impl Frontend for Target {
 
     fn export(
         &mut self,
-        _: &BTreeMap<String, Host>,
+        _: &Catalog,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
         _: &[String],
     ) -> PoolResult {
