@@ -139,6 +139,12 @@ impl ServiceSpec {
         self.iqn.clone().unwrap_or_else(|| format!("iqn.2026-01.dev.plinth:{}.{first}", self.name))
     }
 
+    /// Whether an existing target can be this service's. A pool's default name has a random suffix.
+    pub fn matches_iqn(&self, iqn: &str) -> bool {
+        iqn.strip_prefix(&self.iqn())
+            .is_some_and(|suffix| suffix.is_empty() || (self.iqn.is_none() && suffix.starts_with('.')))
+    }
+
     /// The value of the agents' parameter `portals`.
     pub fn portals(&self) -> String {
         Vec::from_iter(self.addresses.iter().map(ServiceAddress::portal)).join(" ")

@@ -26,14 +26,14 @@ pub fn fuzz(input: &[u8]) {
     for edit in maps.chain(catalog.schedules.keys().cloned().map(Edit::RunSchedule)) {
         let entropy = &mut SeededRandom::new(1);
         let unused_device = &mut || 1;
-        let sessions = &catalog.bindings.keys().cloned().collect();
+        let device_holders = &catalog.bindings.keys().cloned().collect();
         drop(plan(
             &catalog,
             &edit,
             PlanContext {
                 now: 1 << 31,
                 sequence: 1,
-                sessions,
+                device_holders,
                 has_format_2: true,
                 disks_have_cache: true,
                 entropy,

@@ -100,26 +100,52 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Keeps the old devices of logged-in hosts from reaching a volume again, because a rollback invalidates their caches.
-    pub fn invalidate_stale_luns(&mut self, volume: &Volume) {
-        self.invalidate_for(self.context.sessions.iter(), volume);
-    }
-
-    /// The same for all hosts, including those that are cut off.
-    pub fn invalidate_all_stale_luns(&mut self, volume: &Volume) {
-        self.invalidate_for(self.catalog.bindings.keys(), volume);
-    }
-
-    fn invalidate_for<'i>(&mut self, initiators: impl Iterator<Item = &'i String>, volume: &Volume) {
+    /// Keeps the devices that hosts may have for a volume from ever reaching it again, because its contents are replaced under their
+    /// caches. Returns the record without the mappings of those hosts.
+    ///
+    /// A new LUN alone would not do: multipath software would add it to the old device, because the WWN is the same.
+    pub fn shut_out_device_holders(&mut self, name: &str, old: &Volume) -> Volume {
         let catalog = self.catalog;
-        for initiator in initiators {
-            let invalidated = catalog.stale_luns(initiator).into_iter().filter_map(|lun| {
-                let bound =
-                    catalog.binding(initiator, lun).filter(|bound| bound.volume == Some(volume.id))?;
-                Some((lun, Some(LunBinding { volume: None, ..bound })))
-            });
-            self.change_bindings(initiator, invalidated.collect());
+        let holders = self.context.device_holders;
+        for initiator in holders {
+            self.invalidate(initiator, old, None);
         }
+
+        let is_group = |to: &String| !catalog.hosts.contains_key(to);
+        let has_holder = |to: &String| catalog.members(to).iter().any(|(_, host)| !host.initiators.is_disjoint(holders));
+
+        // Without a read-only group, its members could write through their other groups.
+        let lifts_restriction =
+            old.mappings.iter().any(|(to, is_read_only)| *is_read_only && is_group(to) && has_holder(to));
+
+        let mut volume = old.clone();
+        volume.mappings.retain(|to, _| !(has_holder(to) || (lifts_restriction && is_group(to))));
+        volume.normalize_luns();
+
+        if volume.mappings != old.mappings {
+            self.transaction.unmappings.push(Change::Volume(name.to_owned(), Some(volume.clone())));
+        }
+        volume
+    }
+
+    /// Keeps the stale devices of all hosts from reaching a volume again, even if a host has logged out.
+    pub fn invalidate_all_stale_luns(&mut self, volume: &Volume) {
+        let catalog = self.catalog;
+        let current = catalog.initiators_of(volume);
+
+        for initiator in catalog.bindings.keys() {
+            self.invalidate(initiator, volume, current.get(initiator.as_str()).map(|access| access.lun));
+        }
+    }
+
+    /// Invalidates an initiator's bindings to a volume, except that of the LUN `spared`.
+    fn invalidate(&mut self, initiator: &str, volume: &Volume, spared: Option<u16>) {
+        let bindings = self.catalog.bindings.get(initiator).into_iter().flatten();
+        let invalidated = bindings
+            .filter(|(lun, bound)| bound.volume == Some(volume.id) && Some(**lun) != spared)
+            .map(|(lun, bound)| (*lun, Some(LunBinding { volume: None, ..*bound })));
+
+        self.change_bindings(initiator, invalidated.collect());
     }
 
     /// Releases stale LUNs. A LUN that has been mapped again since the caller listed it stays bound.

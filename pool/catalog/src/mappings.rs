@@ -41,7 +41,7 @@ impl Volume {
     }
 
     /// Makes `lun` a number that some mapping has, and stores only the other numbers separately.
-    fn normalize_luns(&mut self) {
+    pub(crate) fn normalize_luns(&mut self) {
         let mut luns: BTreeMap<String, u16> =
             self.mappings.keys().map(|to| (to.clone(), self.lun_of(to))).collect();
         if !luns.values().any(|lun| *lun == self.lun) {

@@ -71,6 +71,17 @@ pub fn check_target(name: &str) -> PoolResult {
     initiator(name).map(drop).map_err(invalid)
 }
 
+/// The length of the random end of a generated target name.
+pub const TARGET_ID_CHARS: usize = 8;
+
+/// Whether a pool's target has a generated name, which no later pool can get.
+pub fn is_generated_target(pool: &str, target: &str) -> bool {
+    let rest = target.strip_prefix("iqn.2026-01.dev.plinth:").and_then(|rest| rest.strip_prefix(pool));
+    let id = rest.filter(|rest| rest.starts_with('.')).and_then(|rest| rest.rsplit('.').next());
+
+    id.is_some_and(|id| id.len() == TARGET_ID_CHARS && is_word(id, TARGET_ID_CHARS, ""))
+}
+
 /// RFC 7143 9.2.1 requires 96 bits.
 pub(crate) fn check_secret(secret: &str) -> PoolResult {
     if (12..=255).contains(&secret.len()) && secret.bytes().all(|byte| byte.is_ascii_graphic()) {

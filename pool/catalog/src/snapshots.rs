@@ -123,13 +123,12 @@ impl Planner<'_> {
 
         if restores_size {
             self.invalidate_all_stale_luns(old);
-        } else {
-            self.invalidate_stale_luns(old);
         }
+        let record = self.shut_out_device_holders(volume, old);
 
         let device = self.new_device(Some(snapshot.device));
         self.discard_contents(volume);
-        self.put_volume(volume, Volume { device, size_bytes, ..old.clone() });
+        self.put_volume(volume, Volume { device, size_bytes, ..record });
         Ok(())
     }
 

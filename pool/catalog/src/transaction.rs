@@ -23,6 +23,8 @@ pub struct Transaction {
     pub suspended: BTreeSet<String>,
     /// A suspended volume whose contents are discarded, so no host may be logged in to it.
     pub discarded: Option<String>,
+    /// Mappings that must be removed, and gone from the target, before the rest is done.
+    pub unmappings: Vec<Change>,
     /// The devices to create.
     pub devices: Vec<NewDevice>,
     /// The changes to commit atomically.
@@ -35,8 +37,8 @@ pub struct PlanContext<'a> {
     pub now: u64,
     /// The number of this transaction.
     pub sequence: u64,
-    /// The initiators that are logged in. Only edits that replace a volume's contents need them.
-    pub sessions: &'a BTreeSet<String>,
+    /// The initiators that may have devices. Only the edits that give such a device other contents need them.
+    pub device_holders: &'a BTreeSet<String>,
     /// Whether every node that can serve the pool reads the records of format 2.
     pub has_format_2: bool,
     /// Whether new volumes report a write cache by default.
@@ -151,6 +153,15 @@ impl Planner<'_> {
         if is_retired && let Some(volume) = self.catalog.volumes.keys().next() {
             return Err(ErrorKind::InUse.error(format!(
                 "the pool still has volumes, such as {volume}; delete them with `plinth volume delete` first"
+            )));
+        }
+
+        let mut holders = self.context.device_holders.iter();
+        if let Some(initiator) = holders.find(|name| is_retired && self.catalog.bindings.contains_key(*name)) {
+            let release = base::shell_command!("plinth host release-luns {}", initiator);
+            return Err(ErrorKind::InUse.error(format!(
+                "{initiator} may still have devices, which could overwrite the volumes of a later pool with this target name; log it \
+                 out, or remove its devices and run `{release}`"
             )));
         }
 

@@ -24,7 +24,8 @@ pub fn token_digest(token: &str) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
-pub(crate) fn random_text(chars: usize) -> PoolResult<String> {
+/// Returns random letters and digits.
+pub fn random_text(chars: usize) -> PoolResult<String> {
     let mut text = String::new();
     let mut bytes = [0; 256];
 

@@ -24,7 +24,7 @@ use pool_catalog::api::{
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use serde::de::DeserializeOwned;
 
-pub use access::token_digest;
+pub use access::{random_text, token_digest};
 pub use connection_steps::connection_steps;
 use operations::{
     COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,

@@ -26,6 +26,8 @@ control::operations! {
     FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
     /// Fails if [`FormatShared`] would, and changes nothing.
     CheckShared = "pool.check_shared": SharedDisk => PoolResult<()>;
+    /// Returns the target name in the label of the pool on a shared disk, if it has one.
+    StoredTarget = "pool.stored_target": String => PoolResult<Option<String>>;
     /// Examines these disks, or all of this host's, and describes the pools on them.
     FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Returns the usage of the pools that this node serves, without waiting for them.

@@ -10,6 +10,7 @@ mod operands;
 mod pool;
 mod recorder;
 mod session;
+mod shut_out;
 mod snapshot;
 mod token;
 mod top;

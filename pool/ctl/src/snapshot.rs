@@ -34,7 +34,7 @@ enum Command {
         /// POOL/VOLUME@NAME
         snapshot: SnapshotPath,
     },
-    /// Discard everything written to a volume since a snapshot. No host may be logged in to the volume
+    /// Discard everything written to a volume since a snapshot. No host may be logged in to the volume. It is unmapped from hosts that were cut off
     Rollback {
         /// POOL/VOLUME@NAME
         snapshot: SnapshotPath,
@@ -196,8 +196,13 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                 "No host may have {volume} mounted. Discard everything written to it since {created}?"
             );
             let rollback = if restore_size { Edit::RollbackWithSize } else { Edit::Rollback };
+            let volume_view = || client.send(&path.pool, typed::Volume(path.snapshot.volume.clone()));
+            let before = volume_view()?;
             let outcome = session.confirmed_edit(&path.pool, rollback(path.snapshot.clone()), &question)?;
 
+            for notice in crate::shut_out::notices(&before, &volume_view()?) {
+                session.warn(&notice);
+            }
             session.show(&outcome, |_| format!("Rolled back to {path}."))
         }
         Command::Delete { snapshot: path } => {

@@ -104,8 +104,11 @@ impl TargetFrontend {
         self.engine.serve(&self.pool.target, operation).map_err(refused)
     }
 
-    /// Starts accepting logins. With `has_bindings`, hosts may have devices even if no volume is mapped.
-    pub fn open(&mut self, has_bindings: bool) -> PoolResult {
+    /// Starts accepting logins. The initiators with bindings may have devices even if no volume is mapped.
+    pub fn open(&mut self, catalog: &Catalog) -> PoolResult {
+        let has_bindings = !catalog.bindings.is_empty();
+        self.host.service_targets().device_holders.track(&self.pool.target, catalog.bindings.keys());
+
         if self.pool.kind.is_clustered() {
             agents::before_open(&*self.host, &self.pool.target);
         }
@@ -287,6 +290,10 @@ impl Frontend for TargetFrontend {
         Ok(initiators.iter().map(|name| base::text::folded(name).collect()).collect())
     }
 
+    fn device_holders(&self) -> PoolResult<BTreeSet<String>> {
+        self.host.service_targets().device_holders.of(&self.pool.target).ok_or_else(closed)
+    }
+
     fn disks_have_cache(&self) -> bool {
         !self.replica_lacks_caches()
     }
@@ -322,5 +329,7 @@ impl Drop for TargetFrontend {
         {
             tracing::warn!(pool = %self.pool.name, %error, "cannot remove the pool's target");
         }
+
+        self.host.service_targets().device_holders.forget(&self.pool.target);
     }
 }

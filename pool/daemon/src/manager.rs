@@ -11,7 +11,7 @@ use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
     CheckShared, FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk, PoolDefinition,
-    PoolKind, PoolRequest, SendCommand, Transfer, split_remote,
+    PoolKind, PoolRequest, SendCommand, StoredTarget, Transfer, split_remote,
 };
 use serde_json::Value;
 
@@ -199,6 +199,10 @@ impl PoolManager {
             CheckShared::NAME => {
                 request.serve::<CheckShared>(|disk, _| Ok(self.check_shared(&disk).map(drop)))
             }
+            StoredTarget::NAME => request.serve::<StoredTarget>(|path, _| {
+                let disk = self.host().and_then(|host| crate::disks::PoolDisk::open_shared(&*host, &path));
+                Ok(disk.and_then(|disk| crate::import::stored_target(&disk)))
+            }),
             FindPools::NAME => request.serve::<FindPools>(|paths, _| {
                 Ok(self.host().and_then(|host| crate::import::find(&*host, &paths)))
             }),

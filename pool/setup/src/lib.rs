@@ -11,6 +11,7 @@ mod replacement;
 mod replicated;
 mod setup;
 mod shared;
+mod target_name;
 
 pub use creation::Replication;
 pub use replacement::DiskReplacement;

@@ -30,6 +30,8 @@ pub(crate) fn check_size(bytes: u64) -> Result<()> {
 }
 
 struct PoolWorkload {
+    /// The target's name, if the service does not exist yet.
+    target: String,
     /// Whether hosts may still use the address of the node that had the pool alone.
     accepts_node_addresses: bool,
     format: Option<u32>,
@@ -39,7 +41,7 @@ struct PoolWorkload {
 impl Workload for PoolWorkload {
     fn resources(&self, service: &ServiceSpec, device: &str) -> Vec<Element> {
         vec![pool_resource(
-            service,
+            &ServiceSpec { iqn: Some(self.target.clone()), ..service.clone() },
             device,
             ("node_addresses", if self.accepts_node_addresses { "true" } else { "" }),
         )]
@@ -122,6 +124,7 @@ impl PoolSetup {
         ensure!(format > 1 || self.further_disks == 0, "several disks need format 2");
 
         Ok(PoolWorkload {
+            target: crate::target_name::for_new_pool(&spec.service)?,
             accepts_node_addresses: spec.data.is_kept(),
             format: Some(format),
             further_disks: self.further_disks,

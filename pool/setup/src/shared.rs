@@ -5,10 +5,11 @@ use ha_conf::draft::{Draft, Element};
 use ha_setup::doctor::{self, Role, Topology};
 use ha_setup::networks::floating_addresses;
 use ha_setup::service::{ServiceSpec, first_diagnostic, update_step};
-use pool_client::operations::{CheckShared, FormatShared, LocalDisk, PoolKind, SharedDisk};
+use pool_client::operations::{CheckShared, FormatShared, LocalDisk, PoolKind, SharedDisk, StoredTarget};
 
 use crate::creation::Replication;
 use crate::setup::{PoolSetup, pool_resource};
+use crate::target_name;
 
 fn settings(group: &Element) -> Option<[&str; 4]> {
     let parameters = group.children().flat_map(|resource| resource.children_named("params")).next()?;
@@ -53,16 +54,27 @@ impl PoolSetup {
             "pool {name} already exists, and is not shared"
         );
 
-        let service = self.service(target, options);
-        let group = |uuid: &str| service.group(vec![pool_resource(&service, &path, ("uuid", uuid))]);
+        let mut service = self.service(target, options);
+        let group = |service: &ServiceSpec, uuid: &str| service.group(vec![pool_resource(service, &path, ("uuid", uuid))]);
         let mut draft = self.open_configuration()?;
         if let Some(existing) = draft.resource(&name) {
+            if let Some([_, _, iqn, _]) = settings(existing).filter(|[_, _, iqn, _]| service.matches_iqn(iqn)) {
+                service.iqn = Some(iqn.to_owned());
+            }
+
             ensure!(
-                settings(existing) == settings(&group("")),
+                settings(existing) == settings(&group(&service, "")),
                 "the cluster already has a service {name} with other settings"
             );
             return self.wait_for_service().and_then(|()| self.finish_creation());
         }
+
+        if adopt.is_none() {
+            target_name::check_chosen(&name, service.iqn.as_deref())?;
+        } else if service.iqn.is_none() {
+            service.iqn = self.client.call::<StoredTarget>(&path)??;
+        }
+        service.iqn = Some(target_name::for_new_pool(&service)?);
 
         check_unused(&draft, &service, &path)?;
         let find_node = |node: &String| {
@@ -101,7 +113,7 @@ impl PoolSetup {
                 .push(Element::new("location").with("rsc", &name).with("node", &node).with("score", "50"));
         }
         // After an outage of the disk, every node has failed to start the pool, and has to try again.
-        draft.rm_mut().push(group(uuid.as_deref().unwrap_or("UUID")).with("failure-timeout", "60s"));
+        draft.rm_mut().push(group(&service, uuid.as_deref().unwrap_or("UUID")).with("failure-timeout", "60s"));
         self.apply_here(update_step(&mut draft)?)?;
         self.wait_for_service()?;
 

@@ -11,7 +11,7 @@ use clvm_thin::{ReadOnlyCause, Replay};
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{Receiver, TransferEdit};
 use pool_catalog::{
-    AuditEntry, Catalog, Change, ErrorKind, Extension, PlanContext, PoolError, PoolResult, Transaction,
+    AuditEntry, Catalog, Change, ErrorKind, Extension, PlanContext, PoolError, PoolResult, Transaction, names,
 };
 
 use crate::disk::{DiskIo, drain, io_error};
@@ -52,6 +52,8 @@ pub trait Frontend {
     ) -> PoolResult;
     /// The initiators that are logged in, in lowercase.
     fn sessions(&self) -> PoolResult<BTreeSet<String>>;
+    /// The initiators that may have devices, in lowercase: those that are logged in, and those that are not known to have logged out.
+    fn device_holders(&self) -> PoolResult<BTreeSet<String>>;
     /// Whether the target has opened so recently that hosts may still be reconnecting.
     fn expects_reconnects(&self) -> bool;
     /// False if the disks below a replica have no volatile cache. New volumes then report no write cache.
@@ -211,16 +213,15 @@ impl OpenPool {
 
         let now = frontend.now();
         let sequence = self.journal.sequence().saturating_add(1);
-        let needs_sessions = matches!(edit, Edit::Rollback(_) | Edit::Transfer(TransferEdit::Commit(..)));
-        let mut sessions = if needs_sessions { frontend.sessions()? } else { BTreeSet::new() };
-
-        // Unlike a rollback, a transfer does not wait for the hosts that may be reconnecting, so it invalidates their devices too.
-        if needs_sessions && matches!(edit, Edit::Transfer(_)) && frontend.expects_reconnects() {
-            sessions.extend(self.catalog.bindings.keys().cloned());
-        }
+        let fears_old_devices = match edit {
+            Edit::Rollback(_) | Edit::RollbackWithSize(_) | Edit::Transfer(TransferEdit::Commit(..)) => true,
+            Edit::Retire(true) => !names::is_generated_target(self.layout.name(), &self.service.target),
+            _ => false,
+        };
+        let device_holders = if fears_old_devices { frontend.device_holders()? } else { BTreeSet::new() };
 
         let context = PlanContext {
-            sessions: &sessions,
+            device_holders: &device_holders,
             now,
             sequence,
             has_format_2: self.has_format_2(),
@@ -233,7 +234,6 @@ impl OpenPool {
         self.check_metadata_space(&transaction)?;
         self.check_snapshot_space(edit, &transaction)?;
         self.check_unused(&transaction, frontend)?;
-        self.check_reconnected(edit, &sessions, frontend)?;
         self.plan_reservations(&transaction)?;
 
         Ok(transaction)
@@ -287,28 +287,15 @@ impl OpenPool {
         }
     }
 
-    /// Delays a rollback while a host with a stale device for the volume may be reconnecting, because only a session shows that the
-    /// device must be invalidated.
-    fn check_reconnected(
-        &self,
-        edit: &Edit,
-        sessions: &BTreeSet<String>,
-        frontend: &dyn Frontend,
-    ) -> PoolResult {
-        let Edit::Rollback(snapshot) = edit else { return Ok(()) };
-        let name = &snapshot.volume;
-        let id = self.catalog.volume(name)?.id;
+    /// Refuses to replace a volume's contents if one of its remaining hosts has logged in and lost its session since the plan.
+    fn check_no_device_holders(&self, transaction: &Transaction, frontend: &dyn Frontend) -> PoolResult {
+        let is_replaced = !transaction.devices.is_empty();
+        let Some(name) = transaction.discarded.as_ref().filter(|_| is_replaced) else { return Ok(()) };
 
-        let mut absent = self.catalog.bindings.iter().filter(|(initiator, _)| !sessions.contains(*initiator));
-        if frontend.expects_reconnects()
-            && absent.any(|(_, luns)| luns.values().any(|bound| bound.volume == Some(id)))
-        {
-            return Err(ErrorKind::Unavailable.error(format!(
-                "the pool has just started, and the former hosts of {name} may be reconnecting"
-            )));
+        match self.catalog.connected_hosts(self.catalog.volume(name)?, &frontend.device_holders()?).first() {
+            Some(host) => Err(ErrorKind::InUse.error(format!("host {host} has just logged in to volume {name}"))),
+            None => Ok(()),
         }
-
-        Ok(())
     }
 
     /// Performs an edit, and records `caller` in the audit log. Returns whether anything has changed.
@@ -321,6 +308,12 @@ impl OpenPool {
         let mut transaction = self.plan(edit, frontend)?;
         if transaction.changes.is_empty() {
             return Ok(false);
+        }
+
+        // A write that reached the volume while it is suspended would continue into the new contents.
+        if !transaction.unmappings.is_empty() {
+            self.commit(&transaction.unmappings)?;
+            self.export_changes(&transaction.unmappings, frontend).map_err(|error| self.fail(error))?;
         }
         self.add_written_marks(&mut transaction.changes)?;
 
@@ -380,8 +373,10 @@ impl OpenPool {
         }
 
         // A host may have logged in since the plan. One that logs in from now on cannot read the old contents.
-        let result =
-            self.check_unused(transaction, frontend).and_then(|()| self.create_and_commit(transaction));
+        let result = self
+            .check_unused(transaction, frontend)
+            .and_then(|()| self.check_no_device_holders(transaction, frontend))
+            .and_then(|()| self.create_and_commit(transaction));
         self.check().map_err(|error| self.fail(error))?;
 
         // The volumes resume even if the transaction was refused.

@@ -221,13 +221,12 @@ impl Planner<'_> {
         clone: Option<&String>,
     ) -> Result<()> {
         let service = &self.spec.service;
-        let has = |wanted: String| {
-            resources.iter().flat_map(|resource| &resource.parameters).any(|(_, value)| *value == wanted)
-        };
+        let values = || resources.iter().flat_map(|resource| &resource.parameters).map(|(_, value)| value);
+        let has = |wanted: String| values().any(|value| *value == wanted);
 
         self.workload.check_existing(&service.name, resources)?;
         ensure!(
-            has(service.iqn()) && service.addresses.iter().all(|address| has(address.ip.to_string())),
+            values().any(|value| service.matches_iqn(value)) && service.addresses.iter().all(|address| has(address.ip.to_string())),
             "service {} already exists with a different target or different addresses; {} to create another service",
             service.name,
             self.workload.advice().rename

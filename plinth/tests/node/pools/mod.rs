@@ -109,13 +109,15 @@ fn hosts_see_only_their_volumes_and_snapshots_survive_a_crash() {
     pool.run("volume unmap tank/db --host a");
     pool.refuses("snapshot rollback tank/db@monday", "not confirmed");
     pool.run("snapshot rollback tank/db@monday --yes");
-    assert_eq!(pool.run("volume map tank/db --host a")["wwn"], volume["wwn"]);
+    let mapped = pool.run("volume map tank/db --host a");
+    let lun = mapped["lun"].as_u64().unwrap();
+    assert_eq!(mapped["wwn"], volume["wwn"]);
     assert!(pool.run("host create a --initiator iqn.2001-04.com.example:a --chap")["secret"].is_null());
-    assert_eq!(pool.read("a", 1), Some(1));
+    assert_eq!(pool.read("a", lun), Some(1));
     let rotated = pool.run("host update a --chap")["secret"].as_str().unwrap().to_owned();
-    assert_eq!(pool.read("a", 1), None);
+    assert_eq!(pool.read("a", lun), None);
     pool.secret = rotated;
-    assert_eq!(pool.read("a", 1), Some(1));
+    assert_eq!(pool.read("a", lun), Some(1));
     assert!(!(pool.rig.log() + &pool.run("pool audit tank").to_string()).contains(&pool.secret));
 }
 

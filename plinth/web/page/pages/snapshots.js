@@ -8,7 +8,7 @@ import { isAdmin } from '../store.js';
 import { nameField } from '../ui/fields.js';
 import { confirmDeletion, forEachRow, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, link, tag, whenLoaded } from '../ui/widgets.js';
+import { button, card, link, note, tag, whenLoaded } from '../ui/widgets.js';
 import { atLeastOne, chosenPool, hostsField, poolField, volumesField } from './pickers.js';
 import { cloneVolume, volumePath } from './volume-forms.js';
 
@@ -53,16 +53,23 @@ function newSnapshot() {
   });
 }
 
-/** @type {(snapshot: Api.Snapshot, keepsCurrent: boolean, restoresSize: boolean) => Promise<void>} */
+/**
+ * Returns the hosts and groups from which the rollback has unmapped the volume.
+ * @type {(snapshot: Api.Snapshot, keepsCurrent: boolean, restoresSize: boolean) => Promise<string[]>}
+ */
 async function rollBack({ pool, volume, name }, keepsCurrent, restoresSize) {
   const backup = { pool, volume, name: `before-restore-${timestamp()}` };
+  /** @type {Api.Volume} */
+  const before = await request('GET', volumePath({ pool, name: volume }));
   if (keepsCurrent) await create(pool, backup.name, [volume]);
 
   try {
-    await request('POST', `${volumePath({ pool, name: volume })}/rollback`, {
+    /** @type {Api.Volume} */
+    const after = await request('POST', `${volumePath({ pool, name: volume })}/rollback`, {
       snapshot: name,
       ...(restoresSize && { restore_size: true }),
     });
+    return before.mappings.map(({ host }) => host).filter((host) => !after.mappings.some((mapping) => mapping.host === host));
   } catch (error) {
     // Only a refusal proves that the volume is unchanged. After any other failure, the backup may be the only copy.
     if (keepsCurrent && Failure.of(error).status === 409) await request('DELETE', snapshotPath(backup));
@@ -76,7 +83,7 @@ const restore = (snapshot) =>
     title: `Restore ${nameOf(snapshot)}`,
     action: 'Restore',
     danger: true,
-    warning: `This rolls ${snapshot.volume} back to ${dateTime(snapshot.created)}. Unmount the volume on every host first, and then log the hosts out or unmap it.`,
+    warning: `This rolls ${snapshot.volume} back to ${dateTime(snapshot.created)}. Unmount the volume on every host first, and then log the hosts out or unmap it. A host that has lost its connection without logging out is unmapped.`,
     fields: () => [
       {
         name: 'backup',
@@ -88,10 +95,14 @@ const restore = (snapshot) =>
       { name: 'size', label: `Also restore its size of ${bytes(snapshot.size_bytes)}`, type: 'checkbox' },
     ],
     async submit(values) {
-      await rollBack(snapshot, values.flag('backup'), values.flag('size'));
+      const unmapped = await rollBack(snapshot, values.flag('backup'), values.flag('size'));
       return () => ({
         title: `Restored ${nameOf(snapshot)}`,
-        body: `${snapshot.volume} now has its contents of ${dateTime(snapshot.created)}.`,
+        body: [
+          `${snapshot.volume} now has its contents of ${dateTime(snapshot.created)}.`,
+          unmapped.length > 0 &&
+            note('warn', `It is no longer mapped to ${names(unmapped)}. Remove the old device there or reboot, and then map it again.`),
+        ],
       });
     },
   });

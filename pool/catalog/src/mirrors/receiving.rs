@@ -181,8 +181,8 @@ impl Planner<'_> {
             let size_bytes = volume.size_bytes;
             let record = if let Some(old) = catalog.volumes.get(&name) {
                 self.discard_contents(&name);
-                self.invalidate_stale_luns(old);
-                Volume { device, size_bytes: old.size_bytes.max(size_bytes), ..old.clone() }
+                let record = self.shut_out_device_holders(&name, old);
+                Volume { device, size_bytes: old.size_bytes.max(size_bytes), ..record }
             } else {
                 Volume {
                     id: self.context.entropy.next_u64(),

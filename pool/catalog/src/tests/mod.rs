@@ -16,7 +16,7 @@ struct Fixture {
     counter: u32,
     sequence: u64,
     has_format_2: bool,
-    sessions: std::collections::BTreeSet<String>,
+    device_holders: std::collections::BTreeSet<String>,
 }
 
 fn words(text: &str) -> Vec<String> {
@@ -61,7 +61,7 @@ impl Fixture {
     fn run(&mut self, edit: &Edit) -> Result<bool, ErrorKind> {
         self.sequence += 1;
         let sequence = self.sequence;
-        let sessions = &self.sessions;
+        let device_holders = &self.device_holders;
 
         let unused_device = &mut || {
             self.counter += 1;
@@ -71,7 +71,7 @@ impl Fixture {
         let context = PlanContext {
             now: self.now,
             sequence,
-            sessions,
+            device_holders,
             has_format_2: self.has_format_2,
             disks_have_cache: true,
             entropy: &mut SeededRandom::new(sequence),
@@ -315,9 +315,42 @@ fn host_that_stays_logged_in_during_a_rollback_gets_a_new_lun() {
             Edit::Unmap("v".into(), words("a")),
         ]);
 
-        fixture.sessions.extend(words(sessions));
+        fixture.device_holders.extend(words(sessions));
         fixture.run(&Edit::Rollback(SnapshotName { volume: "v".into(), name: "s".into() })).unwrap();
         fixture.run(&Edit::Map("v".into(), words("a"), MapOptions::default())).unwrap();
         assert_eq!(fixture.catalog.volumes["v"].lun, lun);
     }
+}
+
+#[test]
+fn rollback_unmaps_only_the_hosts_that_may_have_a_device_and_lifts_no_restriction() {
+    for (holder, remaining) in [("a", "b readers writers"), ("b", "a"), ("other", "a b readers writers")] {
+        let read_only = MapOptions { read_only: true, ..MapOptions::default() };
+        let mut fixture = Fixture::with(&[
+            host("a", ""),
+            host("b", "readers"),
+            host("c", "readers writers"),
+            volume("v", "a b writers"),
+            Edit::Map("v".into(), words("readers"), read_only),
+            snapshot("v", "s"),
+        ]);
+
+        fixture.device_holders.insert(format!("iqn.2001-04.com.example:{holder}"));
+        fixture.run(&Edit::RollbackWithSize(SnapshotName { volume: "v".into(), name: "s".into() })).unwrap();
+        assert_eq!(Vec::from_iter(fixture.catalog.volumes["v"].mappings.keys().cloned()), words(remaining));
+    }
+}
+
+#[test]
+fn pool_with_a_reusable_name_is_retired_only_after_its_devices_are_gone() {
+    let delete = Edit::DeleteVolume { name: "v".into(), snapshots: false };
+    let mut fixture = Fixture::with(&[host("a", ""), volume("v", "a"), delete]);
+    fixture.device_holders.insert("iqn.2001-04.com.example:a".into());
+
+    assert_eq!(fixture.run(&Edit::Retire(true)), Err(ErrorKind::InUse));
+    assert!(fixture.after(&[release("a", &[1]), Edit::Retire(true)]).catalog.is_retired);
+
+    let is_generated = |end: &str| names::is_generated_target("tank", &format!("iqn.2026-01.dev.plinth:{end}"));
+    let ends = ["tank.ab12cd34", "tank.10.0.0.5.ab12cd34", "tank.10.0.0.5", "tank2.ab12cd34"];
+    assert_eq!(ends.map(is_generated), [true, true, false, false]);
 }

@@ -147,7 +147,21 @@ impl PoolVolume {
     /// Restores a backup. The volume changes only once all of it has been received.
     pub fn restore(&self, options: RestoreOptions<'_>) -> Result<StreamSummary> {
         self.confirm_restore(options)?;
+        if options.is_new {
+            return self.restore_stream(options);
+        }
 
+        let view = || self.client.send(&self.path.pool, typed::Volume(self.path.name.clone()));
+        let before = view()?;
+        let summary = self.restore_stream(options)?;
+
+        for notice in crate::shut_out::notices(&before, &view()?) {
+            tool::output::print_stderr(format_args!("Warning: {notice}\n"));
+        }
+        Ok(summary)
+    }
+
+    fn restore_stream(&self, options: RestoreOptions<'_>) -> Result<StreamSummary> {
         let name = options.file.map_or("standard input".to_owned(), |path| path.display().to_string());
         let input: Box<dyn Read> = match options.file {
             Some(path) => Box::new(BufReader::new(File::open(path).context(name.clone())?)),

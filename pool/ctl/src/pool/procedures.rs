@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use ha_setup::runner::{Observer, RunOptions, Runner, ShownStep};
 use ha_setup::service::ServiceAddress;
-use pool_catalog::api::{Edit, Outcome, StaleLuns, typed};
+use pool_catalog::api::{Edit, Outcome, typed};
 use pool_catalog::{ErrorKind, PoolResult, names};
 use pool_client::operations::{LocalDisk, PoolKind};
 use pool_client::procedures::{self as api, Failover, PoolProcedure};
@@ -349,14 +349,7 @@ impl PoolCommands<'_, '_, '_> {
             }
             Procedure::Delete(_) if client.definition(name)?.is_some() => {
                 client.send(name, typed::Check(Edit::Retire(true)))?;
-
-                let stale: Vec<StaleLuns> = client.list(Some(name), typed::StaleLuns)?;
-                let initiators = joined(stale.iter().map(|stale| &stale.initiator));
-                let logout = (!stale.is_empty()).then(|| format!("Old devices can overwrite the volumes of a later pool with this target name. Have these initiators logged out: {initiators}?"));
-                logout
-                    .into_iter()
-                    .chain([format!("Delete pool {name}, with its hosts and tokens?")])
-                    .collect()
+                vec![format!("Delete pool {name}, with its hosts and tokens?")]
             }
             _ => Vec::new(),
         })

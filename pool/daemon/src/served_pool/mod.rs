@@ -94,7 +94,7 @@ impl ServedPool {
             maintenance_error: None,
         };
 
-        served.target.open(!served.pool.catalog().bindings.is_empty())?;
+        served.target.open(served.pool.catalog())?;
         Ok(served)
     }
 

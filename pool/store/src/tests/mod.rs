@@ -149,6 +149,8 @@ struct FakeTarget {
     expects_reconnects: bool,
     /// The initiator that each of the next queries finds logged in, last first.
     logins: RefCell<Vec<Option<&'static str>>>,
+    /// The same for the initiator that may have devices.
+    holders: RefCell<Vec<Option<&'static str>>>,
 }
 
 impl Frontend for FakeTarget {
@@ -178,6 +180,9 @@ impl Frontend for FakeTarget {
     }
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {
         Ok(self.logins.borrow_mut().pop().flatten().into_iter().map(str::to_owned).collect())
+    }
+    fn device_holders(&self) -> PoolResult<BTreeSet<String>> {
+        Ok(self.holders.borrow_mut().pop().flatten().into_iter().map(str::to_owned).collect())
     }
     fn expects_reconnects(&self) -> bool {
         self.expects_reconnects
@@ -217,6 +222,7 @@ impl Node {
                 luns_max: usize::MAX,
                 expects_reconnects: false,
                 logins: RefCell::default(),
+                holders: RefCell::default(),
             },
         }
     }

@@ -141,18 +141,18 @@ fn renamed_volume_keeps_its_device_and_its_reservation() {
 }
 
 #[test]
-fn rollback_after_a_failover_waits_for_a_host_with_a_stale_device() {
+fn rollback_unmaps_a_host_that_was_cut_off_and_notices_a_late_one() {
     let (mut node, mut pool) = pool_with_volume();
     node.edit(&mut pool, &new_snapshot("v", "s")).unwrap();
-    node.edit(&mut pool, &Edit::Unmap("v".into(), vec!["a".into()])).unwrap();
-
     let rollback = Edit::Rollback(snapshot_name("v", "s"));
-    node.target.expects_reconnects = true;
-    assert_eq!(node.edit(&mut pool, &rollback).unwrap_err().kind, ErrorKind::Unavailable);
 
-    node.target.logins = vec![Some("iqn.a")].into();
+    node.target.holders = vec![Some("iqn.a"), None].into();
+    assert_eq!(node.edit(&mut pool, &rollback).unwrap_err().kind, ErrorKind::InUse);
+
+    node.target.holders = vec![Some("iqn.a"); 2].into();
     node.edit(&mut pool, &rollback).unwrap();
-    assert_eq!(pool.catalog.bindings["iqn.a"][&1].volume, None);
+    assert!(node.target.volumes.is_empty());
+    assert_eq!(node.open().unwrap().catalog.bindings["iqn.a"][&1].volume, None);
 }
 
 #[test]

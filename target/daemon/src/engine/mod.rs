@@ -25,6 +25,7 @@ mod clustered_luns;
 mod connections;
 mod convert;
 mod counters;
+mod device_holders;
 mod directory;
 mod fast_path;
 mod fence;
@@ -54,6 +55,7 @@ use block::Registry;
 
 pub use admission::{Admission, FenceError};
 pub use backend::EngineBackend;
+pub use device_holders::DeviceHolders;
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};
 use shared::EngineShared;

@@ -57,6 +57,8 @@ pub struct ServiceTargets {
     cluster: RwLock<Option<Arc<dyn ServiceCluster>>>,
     /// Each session's target, and the local and peer addresses of its first connection.
     sessions: Mutex<BTreeMap<u64, (String, SocketAddr, SocketAddr)>>,
+    /// The initiators that may have devices for a pool's volumes.
+    pub device_holders: super::DeviceHolders,
 }
 
 impl fmt::Debug for ServiceTargets {

@@ -99,6 +99,8 @@ impl Worker {
             services.record_session(nexus.id, &key.target, Some((first.peer.local, first.peer.peer)));
         }
 
+        services.device_holders.record_login(&key.target, &nexus.initiator.name, (key.isid, key.portal_group));
+
         let mut state = WorkerSession {
             tid: info.tid,
             nexus,
@@ -122,6 +124,12 @@ impl Worker {
         let Some(state) = self.sessions.remove(&id) else { return };
         if state.is_service {
             self.shared.config.services.record_session(state.nexus.id, &state.nexus.target.name, None);
+        }
+
+        if logged_out {
+            let Nexus { initiator, target, .. } = &state.nexus;
+            let holders = &self.shared.config.services.device_holders;
+            holders.record_logout(&target.name, &initiator.name, (initiator.isid, target.portal_group));
         }
 
         for session_lun in &state.luns {

@@ -182,6 +182,10 @@ impl Frontend for Target {
         Ok(BTreeSet::new())
     }
 
+    fn device_holders(&self) -> PoolResult<BTreeSet<String>> {
+        Ok(BTreeSet::new())
+    }
+
     fn expects_reconnects(&self) -> bool {
         false
     }
