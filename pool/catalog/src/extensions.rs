@@ -6,6 +6,8 @@
 //!
 //! An earlier release may change the catalog without updating its extensions. So each one names the exact state that it belongs to.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::transaction::Planner;
@@ -27,6 +29,18 @@ pub enum Extension {
         /// The record counts only while this is the host's secret.
         successor: Secret,
     },
+    /// What an exported pool takes along. The next opening of the pool removes it.
+    Handover(Handover),
+}
+
+/// The state that keeps hosts out of a single-host pool, and that its node stores. The target defines the encoding of the texts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Handover {
+    /// The SCSI reservations of each volume that has any, by WWN.
+    pub reservations: BTreeMap<String, String>,
+    /// The cluster nodes that are fenced at the target.
+    pub fences: Vec<String>,
 }
 
 impl Change {

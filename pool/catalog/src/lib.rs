@@ -34,7 +34,7 @@ pub use catalog::{
     TokenScope, Volume, VolumeExtras,
 };
 pub use error::{ErrorKind, PoolError, PoolResult};
-pub use extensions::Extension;
+pub use extensions::{Extension, Handover};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use mappings::LunAccess;

@@ -26,6 +26,8 @@ pub(crate) struct PoolConfig {
     pub format: Option<u32>,
     /// How many disks it will get after that one.
     pub further_disks: u32,
+    /// Whether an import has started it.
+    pub is_imported: bool,
 }
 
 impl PoolConfig {
@@ -96,5 +98,6 @@ pub(crate) fn config(parameters: &[(String, String)]) -> PoolResult<PoolConfig> 
         incarnation: None,
         format: None,
         further_disks: 0,
+        is_imported: false,
     })
 }

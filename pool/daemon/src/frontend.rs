@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use base::Entropy;
 use block::BlockDevice;
 use ha_target::agents;
-use pool_catalog::{Catalog, ErrorKind, Extension, Host, LunAccess, PoolError, PoolResult};
+use pool_catalog::{Catalog, ErrorKind, Extension, Handover, Host, LunAccess, PoolError, PoolResult};
 use pool_client::operations::PoolDefinition;
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
@@ -21,6 +21,7 @@ use target_daemon::tgtd::TargetHandle;
 use crate::config::PoolConfig;
 use crate::host::PoolHost;
 
+mod handover;
 pub(crate) mod health;
 
 /// How long hosts get to log in again after a failover, before a volume without sessions counts as unused.
@@ -283,6 +284,11 @@ impl Frontend for TargetFrontend {
         }
 
         self.engine.export_pool(&self.pool.target, exports, devices).map_err(refused)
+    }
+
+    fn take_over(&mut self, wwn_prefix: &str, handover: &Handover) -> PoolResult {
+        // Otherwise, the export was not completed, or release 0.4 has imported the pool. Either way, this node's files are current.
+        if self.config.is_imported { self.adopt(wwn_prefix, handover) } else { Ok(()) }
     }
 
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {

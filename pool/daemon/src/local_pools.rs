@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
 use base::lock;
 use disks::DiskUser;
@@ -26,6 +27,8 @@ use crate::{import, integrity};
 
 const FILE: &str = "/var/lib/plinth/pools";
 const POOLS_MAX: usize = 64;
+/// How long an export waits for a pool that is being opened.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct LocalPool {
@@ -80,6 +83,7 @@ fn config((name, pool): (String, LocalPool)) -> PoolConfig {
         accepts_node_addresses: false,
         incarnation: None,
         format,
+        is_imported: false,
     }
 }
 
@@ -205,6 +209,7 @@ impl PoolManager {
             DiskAction::Replace(index, disk) => self.replace_local_disk(pool, *index, disk),
             DiskAction::Forget => {
                 self.check_undamaged(pool)?;
+                self.hand_over(pool)?;
                 Ok(self.remove_local(pool)?.is_some())
             }
             DiskAction::Delete => self.delete_local(pool),
@@ -302,7 +307,7 @@ impl PoolManager {
             pool.target = format!("iqn.2026-01.dev.plinth:{name}.{}", id.to_lowercase());
         }
 
-        let config = config((name.to_owned(), pool.clone()));
+        let config = PoolConfig { is_imported: is_import, ..config((name.to_owned(), pool.clone())) };
         local.pools.insert(name.to_owned(), pool);
         let prepared = if is_import {
             self.revoke_tokens(&config)
@@ -354,6 +359,16 @@ impl PoolManager {
         }
 
         Ok(())
+    }
+
+    /// Stops a local pool with its reservations and fences on its disk. A pool whose disk has died must remain removable.
+    fn hand_over(&self, name: &str) -> PoolResult {
+        let worker = self.worker(name).filter(|worker| worker.config().definition.kind == PoolKind::Local);
+
+        match worker {
+            Some(worker) if worker.wait_until_online(OPENING_TIMEOUT).is_ok() => worker.hand_over(),
+            _ => Ok(()),
+        }
     }
 
     fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {

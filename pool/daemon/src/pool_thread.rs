@@ -125,7 +125,8 @@ impl PoolThread {
             }
 
             // Without a lease, I/O would block, and so would a request to stop.
-            if last_tick.elapsed() >= TICK_INTERVAL && served.target.check_lease().is_ok() {
+            let is_due = last_tick.elapsed() >= TICK_INTERVAL && !self.worker.is_stopping();
+            if is_due && served.target.check_lease().is_ok() {
                 served.check_reachable()?;
                 let result = served.maintain();
                 self.worker.set_has_clients(served.pool.has_clients());
@@ -183,6 +184,16 @@ impl PoolThread {
                     self.publish(served.details());
                 }
                 reply(result);
+            }
+            Work::HandOver(reply) => {
+                // After a failure, the next tick finds the target closed, and reopens the pool.
+                let result = served.target.hand_over(&served.pool).and_then(|state| served.pool.store_handover(state));
+                if result.is_ok() {
+                    self.worker.request_stop();
+                }
+
+                // The caller may have timed out.
+                drop(reply.send(result));
             }
             Work::Allocation(index, from, reply) => {
                 // Without a reply, the caller takes all space as used.

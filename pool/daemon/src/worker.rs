@@ -29,6 +29,8 @@ pub(crate) enum Work {
     /// Asks which space of a disk is in use from this offset on.
     Allocation(usize, u64, SyncSender<scrub::Allocation>),
     Transfer(TransferSession, TransferRequest, SyncSender<PoolResult<(TransferSession, TransferReply)>>),
+    /// Stores the pool's reservations and fences on its disk, and stops the pool.
+    HandOver(SyncSender<PoolResult>),
 }
 
 impl Work {
@@ -38,6 +40,7 @@ impl Work {
             Work::Allocation(..) => {}
             // The caller may have timed out.
             Work::Transfer(.., reply) => drop(reply.send(Err(error))),
+            Work::HandOver(reply) => drop(reply.send(Err(error))),
         }
     }
 }
@@ -141,11 +144,23 @@ impl PoolWorker {
         ErrorKind::Unavailable.error(format!("pool {} is stopping on this node", self.name()))
     }
 
-    /// Closes the pool, and waits until its disk is released.
-    pub fn stop(&self, timeout: Duration) -> PoolResult {
+    pub fn request_stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
         // If the queue is full, the thread is awake anyway.
         drop(self.queue.try_send(None));
+    }
+
+    /// See [`Work::HandOver`].
+    pub fn hand_over(&self) -> PoolResult {
+        let (reply, replies) = sync_channel(1);
+        self.enqueue(Work::HandOver(reply));
+
+        wait_for_reply(self.name(), &replies)
+    }
+
+    /// Closes the pool, and waits until its disk is released.
+    pub fn stop(&self, timeout: Duration) -> PoolResult {
+        self.request_stop();
 
         match self.wait_while(timeout, |state| !matches!(state, WorkerState::Stopped)) {
             WorkerState::Stopped => Ok(()),

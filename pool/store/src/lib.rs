@@ -22,6 +22,7 @@ mod exports;
 mod fairness;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod handover;
 mod journal;
 mod label;
 mod labels;

@@ -11,7 +11,7 @@ use clvm_thin::{ReadOnlyCause, Replay};
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{Receiver, TransferEdit};
 use pool_catalog::{
-    AuditEntry, Catalog, Change, ErrorKind, Extension, PlanContext, PoolError, PoolResult, Transaction, names,
+    AuditEntry, Catalog, Change, ErrorKind, Extension, Handover, PlanContext, PoolError, PoolResult, Transaction, names,
 };
 
 use crate::disk::{DiskIo, drain, io_error};
@@ -50,6 +50,8 @@ pub trait Frontend {
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
         changed: &[String],
     ) -> PoolResult;
+    /// Adopts what the pool's previous node has stored. The WWNs of the pool's volumes start with `wwn_prefix`.
+    fn take_over(&mut self, wwn_prefix: &str, handover: &Handover) -> PoolResult;
     /// The initiators that are logged in, in lowercase.
     fn sessions(&self) -> PoolResult<BTreeSet<String>>;
     /// The initiators that may have devices, in lowercase: those that are logged in, and those that are not known to have logged out.
@@ -130,6 +132,7 @@ impl OpenPool {
 
         pool.report_replay();
         pool.restore_reservations()?;
+        pool.consume_handover(frontend)?;
         pool.export(&pool.volume_names(), frontend)?;
         Ok(pool)
     }

@@ -349,6 +349,21 @@ impl TargetHandle {
         self.plane.upgrade().map(|plane| lock(&plane).backend.lun_activity(target))
     }
 
+    /// Writes the reservations of a closed target's LUNs to [`crate::RESERVATIONS_DIR`], including those without APTPL.
+    pub fn save_reservations(&self, target: &str) -> Result<(), MgmtError> {
+        let plane = self
+            .plane
+            .upgrade()
+            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+
+        lock(&plane).backend.save_reservations(target)
+    }
+
+    /// The interface for fencing cluster nodes.
+    pub fn admission(&self) -> &Admission {
+        &self.admission
+    }
+
     /// The daemon's own portals.
     pub fn portals(&self) -> Vec<target_control::backend::Portal> {
         self.plane.upgrade().map(|plane| lock(&plane).backend.snapshot().portals.clone()).unwrap_or_default()

@@ -20,7 +20,7 @@ use block::{
     IoError, IoErrorKind, Op, Request, ResizeWatcher,
 };
 use pool_catalog::api::{AccessEdit, Edit, NewSnapshot, NewVolume, SnapshotName};
-use pool_catalog::{Catalog, ErrorKind, Host, PoolResult};
+use pool_catalog::{Catalog, ErrorKind, Handover, Host, PoolResult};
 use world::disk::{CrashPolicy, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice};
 
@@ -151,6 +151,7 @@ struct FakeTarget {
     logins: RefCell<Vec<Option<&'static str>>>,
     /// The same for the initiator that may have devices.
     holders: RefCell<Vec<Option<&'static str>>>,
+    handovers: Vec<Handover>,
 }
 
 impl Frontend for FakeTarget {
@@ -176,6 +177,10 @@ impl Frontend for FakeTarget {
         self.volumes.retain(|name, _| !changed.contains(name));
         self.volumes
             .extend(changed.iter().filter_map(|name| Some((name.clone(), Arc::clone(volumes.get(name)?)))));
+        Ok(())
+    }
+    fn take_over(&mut self, _: &str, handover: &Handover) -> PoolResult {
+        self.handovers.push(handover.clone());
         Ok(())
     }
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {
@@ -223,6 +228,7 @@ impl Node {
                 expects_reconnects: false,
                 logins: RefCell::default(),
                 holders: RefCell::default(),
+                handovers: Vec::new(),
             },
         }
     }

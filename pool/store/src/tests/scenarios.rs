@@ -156,6 +156,19 @@ fn rollback_unmaps_a_host_that_was_cut_off_and_notices_a_late_one() {
 }
 
 #[test]
+fn handover_reaches_only_the_next_opening() {
+    let (mut node, mut pool) = pool_with_volume();
+    let handover = Handover { reservations: [("60".into(), "{}".into())].into(), fences: vec!["node".into()] };
+    pool.store_handover(handover.clone()).unwrap();
+
+    for _ in 0..2 {
+        node.crash(true);
+        node.open().unwrap();
+    }
+    assert_eq!(node.target.handovers, [handover]);
+}
+
+#[test]
 fn volume_that_the_target_refuses_is_not_created() {
     let (mut node, mut pool) = pool_with_volume();
     node.target.luns_max = 1;

@@ -400,6 +400,15 @@ impl EngineShared {
         }
     }
 
+    /// Writes a LUN's reservations to its state file, even if the initiators have not asked for that.
+    pub fn save_reservations(&self, unit: &BackedUnit) -> Result<(), MgmtError> {
+        let identity = unit.identity().clone();
+        let Some(identity) = identity.filter(|_| unit.lu.has_reservations()) else { return Ok(()) };
+
+        unit.lu.make_reservations_durable();
+        self.write(unit, &identity)
+    }
+
     /// Writes a LUN's state, and waits a bounded time for it to reach stable storage.
     fn write(&self, unit: &BackedUnit, identity: &LunIdentity) -> Result<(), MgmtError> {
         let (result_tx, done) = std::sync::mpsc::sync_channel(1);

@@ -213,6 +213,13 @@ impl EngineBackend {
         self.shared.unit(unit).is_some_and(|unit| unit.lu.has_reservations())
     }
 
+    pub(crate) fn save_reservations(&self, target: &str) -> Result<(), MgmtError> {
+        let snapshot = self.shared.snapshot();
+        let luns = snapshot.target_by_name(target).into_iter().flat_map(|target| &target.luns);
+
+        luns.filter_map(|&(_, handle)| self.shared.unit(handle)).try_for_each(|unit| self.shared.save_reservations(&unit))
+    }
+
     /// Listens on each service portal in `wanted` that no existing listener covers. Closes the service-only listeners that are not in
     /// `wanted`.
     pub fn listen_for_services(&mut self, wanted: &[SocketAddr]) -> Result<(), MgmtError> {

@@ -125,6 +125,12 @@ impl LogicalUnit {
         reservations.reserved() || !reservations.registrants.is_empty()
     }
 
+    /// Makes the registrations and the reservation part of [`LogicalUnit::durable_state`], as if the initiators had set APTPL.
+    pub fn make_reservations_durable(&self) {
+        let disk = Arc::clone(&self.lock().reservations);
+        disk.lock().aptpl = true;
+    }
+
     fn adopt_reservations(self: &Arc<Self>, new: &Arc<SharedDiskState>) {
         let mut state = self.lock();
         if Arc::ptr_eq(&state.reservations, new) {

@@ -12,7 +12,7 @@ use block::{
     BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, CompletionQueue, Features, Geometry,
     IoError, IoErrorKind, Op, Request, ResizeWatcher,
 };
-use pool_catalog::{Catalog, PoolResult};
+use pool_catalog::{Catalog, Handover, PoolResult};
 use pool_store::{DiskIo, DiskSet, ExportedVolume, Frontend, MemberDisk, PinnedDisk};
 use world::disk::{CrashPolicy, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice};
@@ -176,6 +176,10 @@ impl Frontend for Target {
     ) -> PoolResult {
         self.volumes.clone_from(volumes);
         Ok(())
+    }
+
+    fn take_over(&mut self, _: &str, _: &Handover) -> PoolResult {
+        unreachable!("the simulation never exports its pool")
     }
 
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {

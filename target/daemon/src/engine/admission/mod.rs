@@ -146,6 +146,12 @@ impl Admission {
         self.admission_store.wait_for_predecessor(until)
     }
 
+    /// Durably refuses the logins of nodes that were fenced at another target, before that target's LUNs move here. The entries must be
+    /// valid.
+    pub fn adopt(&self, nodes: &[FencedNode]) -> Result<(), FenceError> {
+        self.admission_store.merge(nodes)?.wait(Instant::now() + ENFORCE_TIMEOUT)
+    }
+
     fn ledger_store(&self) -> Option<Arc<LedgerStore>> {
         self.shared.upgrade()?.config.ledger_store.clone()
     }

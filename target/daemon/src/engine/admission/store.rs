@@ -118,6 +118,20 @@ impl AdmissionStore {
         self.change(add).ok()
     }
 
+    /// Adopts valid entries of an unrelated target's table.
+    pub fn merge(&self, nodes: &[FencedNode]) -> Result<PendingTableWrite, FenceError> {
+        self.change(|table| {
+            if table.closed().len() + nodes.len() > base::limits::FENCED_NODES_MAX {
+                return Err(FenceTableError::NodeLimit);
+            }
+
+            for node in nodes {
+                table.add(node);
+            }
+            Ok(())
+        })
+    }
+
     fn change(
         &self,
         modify: impl FnOnce(&mut AdmissionTable) -> Result<(), FenceTableError>,
