@@ -44,7 +44,7 @@ fn cookie(app: &AppState, headers: &HeaderMap) -> SessionCookie {
 }
 
 /// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
-fn user_store_error(error: impl std::fmt::Display) -> ApiError {
+pub(crate) fn user_store_error(error: impl std::fmt::Display) -> ApiError {
     tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's user file; all logins fail");
     ApiError::Unavailable("cannot read the user file; see the daemon's log for the reason".into())
 }
@@ -319,5 +319,11 @@ async fn delete_user(
     require_other_user(&caller, &name)?;
     let description = format!("Delete user {name}");
     let user = name.clone();
-    Ok(json(&change_user(&app, &caller, &name, description, move |root| users::remove(root, &user)).await?))
+    let change = move |root: &Root| {
+        if let Some(warning) = crate::user_tokens::remove_user(root, &user)? {
+            tracing::warn!("{warning}");
+        }
+        Ok(())
+    };
+    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
 }

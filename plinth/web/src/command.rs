@@ -52,7 +52,7 @@ enum Command {
     },
     /// List the users
     Users,
-    /// Remove a user and end their sessions
+    /// Remove a user, and end their sessions and API tokens
     Remove {
         /// Login name
         user: String,
@@ -193,7 +193,9 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 }
 
 fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    users::remove(&t.root, user)?;
+    if let Some(warning) = crate::user_tokens::remove_user(&t.root, user)? {
+        t.print_stderr(&format!("warning: {warning}\n"));
+    }
     distribute(user, t)?;
 
     if as_json {

@@ -56,6 +56,7 @@ mod storage_view;
 mod throttle;
 mod timeline;
 mod tls;
+mod user_tokens;
 pub mod users;
 mod volume_groups;
 

@@ -21,6 +21,9 @@ const USERS_MAX: usize = 1000;
 /// The maximum number of removals that are remembered. Beyond it, the oldest is forgotten.
 const REMOVALS_MAX: usize = 10_000;
 const NAME_BYTES_MAX: usize = 64;
+const SALT_BYTES: usize = 16;
+/// This much of the salt stays the same for as long as a user exists. See [`User::account_id`].
+const ACCOUNT_BYTES: usize = 8;
 const PASSWORD_CHARS_MIN: usize = 8;
 pub(crate) const PASSWORD_BYTES_MAX: usize = 1024;
 
@@ -89,6 +92,21 @@ impl User {
     pub fn new(hash: String, role: Role) -> User {
         let view_only = role == Role::ViewOnly;
         User { is_shared: false, changed_ms: 0, hash, view_only, superuser: role == Role::Superuser }
+    }
+
+    fn account_bytes(&self) -> Option<[u8; ACCOUNT_BYTES]> {
+        let mut buffer = [0; 64];
+        let salt = PasswordHash::new(&self.hash).ok()?.salt?.decode_b64(&mut buffer).ok()?;
+
+        salt.first_chunk().copied()
+    }
+
+    /// Distinguishes the user from an earlier or later one of the same name. It comes from the salt, because that is the only part of
+    /// the record that cluster.conf and earlier releases retain. `None` if the hash is invalid, so that the user cannot log in.
+    pub fn account_id(&self, name: &str) -> Option<String> {
+        let digest = pool_client::token_digest(&format!("{name} {}", base::hex::encode(&self.account_bytes()?)));
+
+        Some(base::hex::encode(&digest[..ACCOUNT_BYTES]))
     }
 
     pub fn role(&self) -> Role {
@@ -248,13 +266,18 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     if is_valid { Ok(()) } else { Err(UserError::InvalidName.into()) }
 }
 
-fn new_hash(password: &str) -> Result<String> {
+/// Hashes a password for a new user, or for the user `old`.
+fn new_hash(password: &str, old: Option<&User>) -> Result<String> {
     if password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
         return Err(UserError::InvalidPassword.into());
     }
 
-    let mut salt = [0; 16];
+    let mut salt = [0; SALT_BYTES];
     getrandom::fill(&mut salt).map_err(|e| anyhow!("cannot get random bytes: {e}"))?;
+    if let Some(account) = old.and_then(User::account_bytes) {
+        salt[..ACCOUNT_BYTES].copy_from_slice(&account);
+    }
+
     hash(password, &salt)
 }
 
@@ -272,7 +295,7 @@ pub(crate) fn set_at(
     location: UserLocation,
 ) -> Result<Role> {
     check_name(name)?;
-    let hash = new_hash(password)?;
+    let hash = new_hash(password, read(root)?.get(name))?;
 
     change(root, name, location, |old| {
         role = role.or(old.map(User::role));
@@ -284,7 +307,7 @@ pub(crate) fn set_at(
 /// Creates a user whose name is not in use.
 pub(crate) fn create(root: &Root, name: &str, password: &str, role: Role) -> Result<()> {
     check_name(name)?;
-    let user = User::new(new_hash(password)?, role);
+    let user = User::new(new_hash(password, None)?, role);
 
     change(root, name, UserLocation::Default, |old| match old {
         Some(_) => Err(UserError::Exists(name.to_owned())),
@@ -294,7 +317,8 @@ pub(crate) fn create(root: &Root, name: &str, password: &str, role: Role) -> Res
 
 /// Changes an existing user.
 pub(crate) fn update(root: &Root, name: &str, password: Option<&str>, role: Option<Role>) -> Result<()> {
-    let hash = password.map(new_hash).transpose()?;
+    let users = read(root)?;
+    let hash = password.map(|password| new_hash(password, users.get(name))).transpose()?;
 
     change(root, name, UserLocation::Default, |old| {
         let old = old.ok_or_else(|| UserError::Unknown(name.to_owned()))?;
@@ -304,7 +328,7 @@ pub(crate) fn update(root: &Root, name: &str, password: Option<&str>, role: Opti
 
 /// Changes a user's password, unless the record is no longer the one against which the old password was `verified`.
 pub(crate) fn change_own_password(root: &Root, name: &str, verified: &User, password: &str) -> Result<()> {
-    let hash = new_hash(password)?;
+    let hash = new_hash(password, Some(verified))?;
 
     change(root, name, UserLocation::Default, |old| match old {
         Some(old) if old.hash == verified.hash => Ok(Some(User::new(hash, old.role()))),
@@ -329,7 +353,7 @@ fn hash(password: &str, salt: &[u8]) -> Result<String> {
 /// Returns the user if the password is correct. The check takes the same time for an unknown name.
 pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<User>> {
     let Some(user) = read(root)?.remove(name) else {
-        return hash(password, &[0; 16]).map(|_| None);
+        return hash(password, &[0; SALT_BYTES]).map(|_| None);
     };
 
     let hash = PasswordHash::new(&user.hash)

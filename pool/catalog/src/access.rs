@@ -7,7 +7,7 @@ use crate::error::check_limit;
 use crate::mappings::check_single_lun;
 use crate::transaction::Planner;
 use crate::{
-    Catalog, Change, ErrorKind, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX, Token,
+    Catalog, Change, ErrorKind, Extension, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX, Token,
     TokenScope, VOLUME_INITIATORS_MAX, names,
 };
 
@@ -64,6 +64,12 @@ impl Planner<'_> {
             }
             AccessEdit::CreateToken(name, token) => self.create_token(name, token, &TokenScope::default())?,
             AccessEdit::CreateScopedToken(name, token, scope) => self.create_token(name, token, scope)?,
+            AccessEdit::CreateTokenWithTerms(name, token, scope, terms) => {
+                self.create_token(name, token, scope)?;
+                if !self.catalog.tokens.contains_key(name) {
+                    self.change(Change::Extension(Extension::TokenTerms(token.digest, terms.clone()), true));
+                }
+            }
             AccessEdit::DeleteToken(name) => self.delete_token(name),
         }
 
@@ -118,13 +124,25 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Deletes a token, and all that descend from it.
     fn delete_token(&mut self, name: &str) {
-        if self.catalog.tokens.contains_key(name) {
-            self.change(Change::Token(name.to_owned(), None));
+        let catalog = self.catalog;
+        let Some(deleted) = catalog.tokens.get(name) else { return };
+        let mut remaining = Vec::new();
+
+        for (name, token) in &catalog.tokens {
+            if !catalog.token_lineage(token.digest).any(|digest| digest == deleted.digest) {
+                remaining.push(token.digest);
+                continue;
+            }
+
+            self.change(Change::Token(name.clone(), None));
+            if catalog.token_scopes.contains_key(name) {
+                self.change(Change::TokenScope(name.clone(), None));
+            }
         }
-        if self.catalog.token_scopes.contains_key(name) {
-            self.change(Change::TokenScope(name.to_owned(), None));
-        }
+
+        self.replace_extensions(|old| matches!(old, Extension::TokenTerms(of, _) if !remaining.contains(of)), &[]);
     }
 
     /// Normalizes a host, and checks it against the other hosts.

@@ -1,7 +1,7 @@
 //! Decides what a caller may do. Its role says which kinds of request it may send, and its token's prefix says for which objects.
 
 use crate::api::{AccessEdit, Caller, Command, Credential, Edit, Query};
-use crate::{Catalog, ErrorKind, PoolError, PoolResult, Role, TokenScope};
+use crate::{Catalog, ErrorKind, PoolError, PoolResult, Role, TokenScope, TokenTerms};
 
 /// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,12 +12,13 @@ pub struct Grant {
     pub role: Role,
     /// Its limits.
     pub scope: TokenScope,
+    terms: TokenTerms,
 }
 
 impl Grant {
     /// Whether the caller may see the object called `name`.
     pub fn covers(&self, name: &str) -> bool {
-        self.scope.prefix.as_ref().is_none_or(|prefix| name.starts_with(prefix))
+        self.scope.prefix.as_ref().is_none_or(|prefix| self.terms.covers(prefix, name))
     }
 
     fn check<'a>(&self, kind: &str, names: impl IntoIterator<Item = &'a String>) -> PoolResult {
@@ -31,7 +32,7 @@ impl Grant {
         let prefix = self.scope.prefix.as_deref().unwrap_or_default();
 
         ErrorKind::Forbidden
-            .error(format!("this token is limited to names that start with {prefix}, so it cannot {action}"))
+            .error(format!("this token is limited to the prefix {prefix}, so it cannot {action}"))
     }
 
     /// Fails if a new token would have more rights than its creator.
@@ -70,7 +71,7 @@ impl Catalog {
         if let Command::Edit(Edit::Access(edit)) | Command::Check(Edit::Access(edit)) = command {
             match edit {
                 AccessEdit::CreateToken(..) => grant.check_delegation(&TokenScope::default())?,
-                AccessEdit::CreateScopedToken(.., scope) => grant.check_delegation(scope)?,
+                AccessEdit::CreateScopedToken(.., scope) | AccessEdit::CreateTokenWithTerms(.., scope, _) => grant.check_delegation(scope)?,
                 _ => {}
             }
         }
@@ -83,7 +84,7 @@ impl Catalog {
             Credential::Role(role) => {
                 // The node that has authenticated the caller also decides whether it is a superuser.
                 let scope = TokenScope { is_cluster_wide: true, is_superuser: true, ..TokenScope::default() };
-                return Ok(Grant { name: caller.name.clone(), role, scope });
+                return Ok(Grant { name: caller.name.clone(), role, scope, terms: TokenTerms::default() });
             }
             Credential::Token(digest) => digest,
         };
@@ -100,7 +101,14 @@ impl Catalog {
             return Err(ErrorKind::Login.error(format!("token {name} has expired")));
         }
 
-        Ok(Grant { name: format!("token {name} from {}", caller.name), role: token.role, scope })
+        // Release 0.4 deletes a token without those that it has created.
+        let exists = |digest: [u8; 32]| self.tokens.values().any(|token| token.digest == digest);
+        if !self.token_lineage(digest).all(exists) {
+            return Err(ErrorKind::Login.error(format!("token {name} has ended with the token that created it")));
+        }
+
+        let terms = self.token_terms(&digest);
+        Ok(Grant { name: format!("token {name} from {}", caller.name), role: token.role, scope, terms })
     }
 
     fn check_prefix(&self, grant: &Grant, command: &Command) -> PoolResult {
@@ -202,7 +210,7 @@ impl Catalog {
                 self.check_new_initiators(grant, name, &update.add_initiators)
             }
             AccessEdit::DeleteHost(name) => self.check_host_change(grant, name, &[]),
-            AccessEdit::CreateToken(..) | AccessEdit::CreateScopedToken(..) | AccessEdit::DeleteToken(_) => {
+            AccessEdit::CreateToken(..) | AccessEdit::CreateScopedToken(..) | AccessEdit::CreateTokenWithTerms(..) | AccessEdit::DeleteToken(_) => {
                 Err(grant.forbidden("change tokens"))
             }
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::transaction::Planner;
-use crate::{Change, ErrorKind, PoolResult, Secret};
+use crate::{Change, ErrorKind, PoolResult, Secret, TokenTerms};
 
 const CARRIER_VOLUME: &str = "@extension";
 const VERSION: u64 = 1;
@@ -29,6 +29,8 @@ pub enum Extension {
         /// The record counts only while this is the host's secret.
         successor: Secret,
     },
+    /// The terms of the token with this digest, unless it has the default ones.
+    TokenTerms([u8; 32], TokenTerms),
     /// What an exported pool takes along. The next opening of the pool removes it.
     Handover(Handover),
 }

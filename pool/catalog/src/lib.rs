@@ -25,6 +25,7 @@ mod snapshots;
 pub mod stream;
 #[cfg(test)]
 mod tests;
+mod token_terms;
 mod transaction;
 mod volumes;
 
@@ -38,6 +39,7 @@ pub use extensions::{Extension, Handover};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use mappings::LunAccess;
+pub use token_terms::{Creator, TokenTerms};
 pub use transaction::{NewDevice, PlanContext, Transaction, plan};
 
 /// The maximum number of volumes in a pool.

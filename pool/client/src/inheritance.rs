@@ -70,7 +70,8 @@ impl PoolClient {
             let can_store = own.accepts_cluster_tokens || scope == TokenScope::default();
 
             if can_store && !own.tokens.contains_key(&name) {
-                self.edit(pool, Edit::Access(AccessEdit::create_token(&name, token.clone(), scope)))?;
+                let terms = crate::tokens::stored_terms(sources, &name);
+                self.edit(pool, Edit::Access(AccessEdit::create_token(&name, token.clone(), scope, terms)))?;
                 copied.push((name, token));
             }
         }

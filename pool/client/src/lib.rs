@@ -31,6 +31,7 @@ use operations::{
 };
 use rest::RestClient;
 use routes::{PoolRoutes, object_path};
+pub use tokens::token_owner;
 
 /// How long a command is repeated while its pool is unavailable. This covers a failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);

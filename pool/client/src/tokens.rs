@@ -1,11 +1,14 @@
 //! API tokens.
+//!
+//! A token that a user of the web UI has created, directly or through other tokens, ends in that user's account ID. The digest covers
+//! the ID, so the holder cannot change it, and the web server can refuse a removed user's token even if a pool has missed its deletion.
 
 use std::collections::BTreeMap;
 
 use pool_catalog::api::{
     AccessEdit, AccessOutcome, AccessRecords, Credential, Edit, Identity, NewToken, TokenView, typed,
 };
-use pool_catalog::{ErrorKind, PoolResult, Secret, Token, TokenScope};
+use pool_catalog::{Creator, ErrorKind, PoolResult, Secret, Token, TokenScope, TokenTerms};
 
 use crate::access::{random_text, token_digest};
 use crate::everywhere::Replies;
@@ -14,6 +17,16 @@ use crate::routes::{object_path, scoped};
 use crate::{PoolClient, Transport, requires_storage_node};
 
 const TOKEN_CHARS: usize = 43;
+
+/// The account ID of the user to whom a bearer token belongs.
+pub fn token_owner(token: &str) -> Option<&str> {
+    token.splitn(3, '_').nth(2)
+}
+
+/// The terms of an existing token. A pool that release 0.4 serves does not report them.
+pub(crate) fn stored_terms<'a>(pools: impl IntoIterator<Item = &'a AccessRecords>, name: &str) -> TokenTerms {
+    pools.into_iter().find_map(|records| records.token_terms.get(name)).cloned().unwrap_or_default()
+}
 
 impl PoolClient {
     /// Finds out who the caller is. A token is unrestricted if any pool knows it as such.
@@ -92,19 +105,25 @@ impl PoolClient {
         Ok(all.into_values().collect())
     }
 
-    /// Creates a token. If it exists, it keeps its secret, which is not returned again.
-    pub fn create_token(&self, pool: Option<&str>, new: NewToken) -> PoolResult<TokenView> {
-        if let Transport::Rest(api) = &self.transport {
-            return api.send(&Method::POST, &scoped("tokens", pool), &new);
-        }
+    /// Creates a token, for the user with the account ID `owner` if there is one. If it exists, it keeps its secret, which is not
+    /// returned again.
+    pub fn create_token(&self, pool: Option<&str>, new: NewToken, owner: Option<&str>) -> PoolResult<TokenView> {
+        let creator = match &self.transport {
+            Transport::Rest(api) => return api.send(&Method::POST, &scoped("tokens", pool), &new),
+            Transport::Daemon(_, caller) => match caller.credential {
+                Credential::Token(digest) => Some(Creator::Token(digest)),
+                Credential::Role(_) => owner.map(|account| Creator::User(account.to_owned())),
+            },
+        };
 
         let NewToken { name, role, prefix, expires, superuser } = new;
         let Replies { pools: all, unreached } = self.access_records(pool)?;
-        let (digest, secret) = match all.iter().find_map(|(_, records)| records.tokens.get(&name)) {
-            Some(token) => (token.digest, None),
+        let (digest, secret, terms) = match all.iter().find_map(|(_, records)| records.tokens.get(&name)) {
+            Some(token) => (token.digest, None, stored_terms(all.iter().map(|(_, records)| records), &name)),
             None => {
-                let secret = format!("plinth_{}", random_text(TOKEN_CHARS)?);
-                (token_digest(&secret), Some(Secret(secret)))
+                let suffix = owner.map(|account| format!("_{account}")).unwrap_or_default();
+                let secret = format!("plinth_{}{suffix}", random_text(TOKEN_CHARS)?);
+                (token_digest(&secret), Some(Secret(secret)), TokenTerms::new(creator, prefix.as_deref()))
             }
         };
 
@@ -124,12 +143,25 @@ impl PoolClient {
                 TokenScope { is_cluster_wide, is_superuser: superuser, prefix: prefix.clone(), expires };
 
             cluster_wide |= is_cluster_wide;
-            edits.push((target.clone(), AccessEdit::create_token(&name, Token { digest, role }, scope)));
+            edits.push((target.clone(), AccessEdit::create_token(&name, Token { digest, role }, scope, terms.clone())));
         }
         self.edit_each(&edits)?;
 
         let pools = all.into_iter().map(|(pool, _)| pool).collect();
         Ok(TokenView { name, role, pools, cluster_wide, superuser, prefix, expires, unreached, secret })
+    }
+
+    /// Deletes the tokens that a user has created, in the pools that reply. Returns those that did not.
+    pub fn delete_tokens_of(&self, account: &str) -> PoolResult<Vec<String>> {
+        let creator = Some(Creator::User(account.to_owned()));
+        let Replies { pools, unreached } = self.access_records(None)?;
+
+        for (pool, records) in pools {
+            for (name, _) in records.token_terms.into_iter().filter(|(_, terms)| terms.creator == creator) {
+                self.edit(&pool, Edit::Access(AccessEdit::DeleteToken(name)))?;
+            }
+        }
+        Ok(unreached)
     }
 
     /// Revokes a token in every pool that can be reached, and fails if it knows of another one.

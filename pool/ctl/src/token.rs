@@ -21,7 +21,7 @@ enum Command {
         /// viewer lists objects, node also releases stale LUNs, operator also changes volumes and snapshots, and admin also changes hosts and tokens
         #[arg(long, value_parser = |role: &str| serde_json::from_value::<Role>(role.into()))]
         role: Role,
-        /// Limit it to the volumes, schedules, hosts and groups whose names start with this, such as pve-
+        /// Limit it to the volumes, schedules, hosts and groups with this prefix: web covers web, web-1 and web.db, but not webshop
         #[arg(long)]
         prefix: Option<String>,
         /// Refuse it after this time, such as 90d
@@ -33,7 +33,7 @@ enum Command {
     },
     /// List the tokens
     List(Scope),
-    /// Revoke a token in every pool of every node
+    /// Revoke a token, and the tokens that it has created, in every pool of every node
     Delete(Selection),
 }
 
@@ -62,6 +62,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             let created = client.create_token(
                 token.pool(),
                 NewToken { name: token.name.clone(), role, prefix, expires, superuser },
+                None,
             )?;
 
             session.warn_of_unreached(&created.unreached);

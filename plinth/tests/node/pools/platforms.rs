@@ -122,3 +122,34 @@ fn concurrent_updates_leave_a_host_the_same_in_all_pools() {
         assert!(!listing.contains("different"), "round {round}: {listing}");
     }
 }
+
+#[test]
+fn tokens_survive_a_new_password_but_end_with_their_user() {
+    let pool = Pool::new(&["--web", "0"]);
+    let root = base::Root::new(pool.rig.root.dir());
+    let set_password = || web::users::set(&root, "ann", crate::browser::PASSWORD, None).unwrap();
+    set_password();
+
+    let anonymous = Browser::new(pool.run("web")["url"].as_str().unwrap());
+    let create = |creator: &Browser, name: &str| {
+        let token = creator.post("tokens", &json!({ "name": name, "role": "admin" })).json();
+        anonymous.with("Authorization", &format!("Bearer {}", token["secret"].as_str().unwrap()))
+    };
+    let ann = anonymous.login("ann");
+    let direct = create(&ann, "direct");
+    let derived = create(&direct, "derived");
+    let statuses = || [&direct, &derived].map(|api| api.get("pools").status);
+
+    set_password();
+    assert_eq!(statuses(), [200; 2]);
+
+    pool.run("web remove ann");
+    assert_eq!((statuses(), pool.run("token list")), ([401; 2], json!([])));
+
+    // The pool can miss a removal, and the name can return.
+    set_password();
+    let missed = create(&anonymous.login("ann"), "missed");
+    web::users::remove(&root, "ann").unwrap();
+    set_password();
+    assert_eq!(missed.get("pools").status, 401);
+}

@@ -40,7 +40,7 @@ const newToken = () =>
         name: 'prefix',
         label: 'Name prefix',
         placeholder: 'none',
-        hint: 'Limits the token to the volumes and hosts whose names start with it.',
+        hint: 'Limits the token to the volumes and hosts with this prefix: web covers web and web-1, but not webshop.',
       },
       { name: 'days', label: 'Expires', type: 'select', choices: LIFETIMES },
     ],
@@ -67,7 +67,7 @@ const remove = (rows) =>
     noun: 'token',
     rows,
     nameOf: ({ name }) => name,
-    warning: 'Programs that use a deleted token lose their access immediately.',
+    warning: 'Programs that use a deleted token lose their access immediately. So do the tokens that it has created.',
     remove: ({ name }) => request('DELETE', path`tokens/${name}`),
   });
 

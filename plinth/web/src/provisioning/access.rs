@@ -36,6 +36,15 @@ pub struct Requester {
     pub caller: Caller,
     /// The access of a login. That of a token is stored in the pools.
     pub session: Option<Access>,
+    /// The user who has logged in, or to whom the token belongs.
+    pub owner: Option<Owner>,
+}
+
+/// A user of the web UI.
+pub struct Owner {
+    pub account: String,
+    /// The user's present access, which the user's tokens cannot exceed.
+    pub access: Access,
 }
 
 impl Requester {
@@ -45,6 +54,8 @@ impl Requester {
             Some(access) => (self.caller.name.clone(), access),
             None => token_access(client, required, pool)?,
         };
+
+        let access = self.owner.as_ref().map_or(access, |owner| access.min(owner.access));
 
         match required.holders() {
             Some(holders) if access < required => {

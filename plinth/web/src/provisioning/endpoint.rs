@@ -192,6 +192,8 @@ pub struct Call {
     pub client: PoolClient,
     /// The caller's name, for jobs and the timeline.
     pub caller: String,
+    /// The account ID of the user on whose behalf the caller acts.
+    pub owner: Option<String>,
     /// The endpoint's ID.
     pub operation: &'static str,
     values: BTreeMap<String, String>,
@@ -221,7 +223,7 @@ impl Call {
             values.insert(name, value);
         }
 
-        Ok(Call { app, client, caller, operation: endpoint.id, values })
+        Ok(Call { app, client, caller, owner: None, operation: endpoint.id, values })
     }
 
     pub fn flag(&self, name: &str) -> bool {

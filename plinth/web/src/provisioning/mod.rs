@@ -25,7 +25,7 @@ use base::text::escape_unprintable;
 use pool_catalog::api::{Caller, Credential};
 use pool_catalog::{ErrorKind, Role};
 use pool_client::procedures::Failure;
-use pool_client::{PoolClient, token_digest};
+use pool_client::{PoolClient, token_digest, token_owner};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
@@ -35,8 +35,8 @@ use crate::routes::AppState;
 use crate::sessions::AuthenticatedUser;
 use crate::status_cache::StatusCache;
 use crate::timeline::{EventKind, event};
-use crate::{now_ms, users};
-use access::{Access, Requester};
+use crate::{accounts, now_ms, run_blocking, user_tokens, users};
+use access::{Access, Owner, Requester};
 use endpoint::{Call, CallError, CallResult, Endpoint};
 pub use jobs::JobStore;
 
@@ -79,13 +79,30 @@ fn audit(cache: &StatusCache, caller: &str, level: HealthLevel, text: &str) {
     cache.timeline.add([Event { at_ms: now_ms(), user: Some(caller.to_owned()), ..event }]);
 }
 
+/// Fails if a token belongs to a user who no longer has the right to create one.
+async fn owner_of_token(token: &str, app: &AppState) -> Result<Option<Owner>, ApiError> {
+    let Some(account) = token_owner(token).map(str::to_owned) else { return Ok(None) };
+    let root = app.cache.options.root.clone();
+    let wanted = account.clone();
+    let role = run_blocking(move || user_tokens::owner_role(&root, &wanted)).await;
+
+    let access = match role.map_err(accounts::user_store_error)? {
+        Some(users::Role::Superuser) => Access::Superuser,
+        Some(users::Role::Admin) => Access::Admin,
+        Some(users::Role::ViewOnly) | None => {
+            return Err(ApiError::Login("the token is invalid, or its user was removed or may only view"));
+        }
+    };
+    Ok(Some(Owner { account, access }))
+}
+
 async fn requester(parts: &mut Parts, app: &Arc<AppState>) -> Result<Requester, ApiError> {
     let from = parts.extensions.get::<IpAddr>().map(|ip| ip.to_canonical().to_string()).unwrap_or_default();
     let authorization =
         guard::text(&parts.headers, header::AUTHORIZATION.as_str()).and_then(|value| value.split_once(' '));
     if let Some((_, token)) = authorization.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) {
         let caller = Caller { name: from, credential: Credential::Token(token_digest(token.trim())) };
-        return Ok(Requester { caller, session: None });
+        return Ok(Requester { caller, session: None, owner: owner_of_token(token.trim(), app).await? });
     }
 
     let AuthenticatedUser { name, user, .. } = AuthenticatedUser::from_request_parts(parts, app).await?;
@@ -96,7 +113,8 @@ async fn requester(parts: &mut Parts, app: &Arc<AppState>) -> Result<Requester, 
     };
 
     let caller = Caller { name: format!("user {name} from {from}"), credential: Credential::Role(role) };
-    Ok(Requester { caller, session: Some(access) })
+    let account = user.account_id(&name).ok_or(ApiError::Login("login required"))?;
+    Ok(Requester { caller, session: Some(access), owner: Some(Owner { account, access }) })
 }
 
 /// A request that has not been authorized yet.
@@ -138,10 +156,11 @@ impl PendingCall {
     fn perform(self) -> CallResult<Value> {
         let caller = self.authorize()?;
         let client = self.client(caller.clone());
-        let PendingCall { endpoint, app, parts, path, body, .. } = self;
+        let PendingCall { endpoint, app, requester, parts, path, body } = self;
 
-        let call =
+        let mut call =
             Call::new(app, client, caller.name, endpoint, path, parts.uri.query().unwrap_or_default())?;
+        call.owner = requester.owner.map(|owner| owner.account);
         let result = (endpoint.handler)(&call, body);
 
         // The pools audit the other changes themselves.

@@ -248,12 +248,12 @@ fn access() -> Vec<Endpoint> {
 .describe("Lists the API tokens, without their secrets.")
         .paged(),
         Endpoint::new(Post, "/tokens", "create_token", |call, new| {
-            call.client.create_token(call.optional("pool"), new)
+            call.client.create_token(call.optional("pool"), new, call.owner.as_deref())
         })
-.describe("Creates an API token for the cluster, or with `pool`, for one pool. Only this reply has its secret."),
+.describe("Creates an API token for the cluster, or with `pool`, for one pool. It ends with the token or user that creates it. Only this reply has its secret."),
         Endpoint::new(Delete, "/tokens/{token}", "delete_token", |call, ()| {
             call.client.delete_token(call.optional("pool"), &call.get("token"))
         })
-.describe("Revokes a token in every pool of every node. The request fails if it cannot reach one of them. `unreached` lists the nodes that did not reply, and are not known to have an unreplicated pool."),
+.describe("Revokes a token, and those that it has created, in every pool of every node. The request fails if it cannot reach one of them. `unreached` lists the nodes that did not reply, and are not known to have an unreplicated pool."),
     ]
 }

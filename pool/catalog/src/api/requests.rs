@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::patterns;
 use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
-use crate::{Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, VOLUME_BYTES_MAX};
+use crate::{Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, TokenTerms, VOLUME_BYTES_MAX};
 
 /// The maximum and default number of items on a page.
 pub const PAGE_ITEMS_MAX: u32 = 1000;
@@ -285,14 +285,18 @@ pub enum AccessEdit {
     CreateToken(String, Token),
     /// Creates a token that does not have the default scope.
     CreateScopedToken(String, Token, TokenScope),
-    /// Revokes a token.
+    /// Creates a token that does not have the default terms.
+    CreateTokenWithTerms(String, Token, TokenScope, TokenTerms),
+    /// Revokes a token, and those that it has created.
     DeleteToken(String),
 }
 
 impl AccessEdit {
-    /// Creates a token, if possible with a request that release 0.3 understands.
-    pub fn create_token(name: &str, token: Token, scope: TokenScope) -> AccessEdit {
-        if scope == TokenScope::default() {
+    /// Creates a token, if possible with a request that earlier releases understand.
+    pub fn create_token(name: &str, token: Token, scope: TokenScope, terms: TokenTerms) -> AccessEdit {
+        if terms != TokenTerms::default() {
+            AccessEdit::CreateTokenWithTerms(name.to_owned(), token, scope, terms)
+        } else if scope == TokenScope::default() {
             AccessEdit::CreateToken(name.to_owned(), token)
         } else {
             AccessEdit::CreateScopedToken(name.to_owned(), token, scope)
@@ -310,6 +314,9 @@ pub struct AccessRecords {
     /// The scopes of the tokens that do not have the default one.
     #[serde(default)]
     pub token_scopes: BTreeMap<String, TokenScope>,
+    /// The terms of the tokens, by name.
+    #[serde(default)]
+    pub token_terms: BTreeMap<String, TokenTerms>,
     /// Whether the caller can store cluster-wide tokens in this pool.
     #[serde(default)]
     pub accepts_cluster_tokens: bool,
@@ -514,7 +521,7 @@ pub struct NewToken {
     pub name: String,
     /// Its role.
     pub role: Role,
-    /// Limit it to the volumes, schedules, hosts and groups whose names start with this.
+    /// Limit it to the volumes, schedules, hosts and groups that have this name, or that start with it and a separator: `.`, `_` or `-`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(pattern(NAME_PATTERN))]
     pub prefix: Option<String>,

@@ -3,7 +3,11 @@
 use super::*;
 
 fn token(name: &str, digest: u8, scope: TokenScope) -> Edit {
-    Edit::Access(AccessEdit::create_token(name, Token { digest: [digest; 32], role: Role::Admin }, scope))
+    token_with_terms(name, digest, scope, TokenTerms::default())
+}
+
+fn token_with_terms(name: &str, digest: u8, scope: TokenScope, terms: TokenTerms) -> Edit {
+    Edit::Access(AccessEdit::create_token(name, Token { digest: [digest; 32], role: Role::Admin }, scope, terms))
 }
 
 fn check(fixture: &Fixture, digest: u8, command: &Command) -> Result<(), ErrorKind> {
@@ -121,4 +125,41 @@ fn token_expires_and_cannot_create_a_stronger_one() {
     assert_eq!(fixture.run(&token("brief", 2, TokenScope::default())), Err(ErrorKind::Exists));
     fixture.now = 100;
     assert_eq!(check(&fixture, 2, &Command::Activity), Err(ErrorKind::Login));
+}
+
+#[test]
+fn prefix_ends_at_a_separator_unless_an_earlier_release_stored_it() {
+    let scope = TokenScope { prefix: Some("web".into()), ..TokenScope::default() };
+    let fixture = Fixture { has_format_2: true, ..Fixture::default() }.after(&[
+        token_with_terms("new", 1, scope.clone(), TokenTerms::new(None, Some("web"))),
+        token("old", 2, scope),
+    ]);
+
+    let covers = |digest, name: &str| check(&fixture, digest, &Command::Edit(volume(name, ""))).is_ok();
+    assert!(["web", "web-1", "web.db", "web_2"].iter().all(|name| covers(1, name)));
+    assert_eq!([covers(1, "webshop"), covers(2, "webshop")], [false, true]);
+}
+
+#[test]
+fn token_ends_with_its_creator() {
+    let child = |name, digest, creator| {
+        let terms = TokenTerms::new(Some(Creator::Token([creator; 32])), None);
+        token_with_terms(name, digest, TokenScope::default(), terms)
+    };
+    let edits = [
+        token("first", 1, TokenScope::default()),
+        child("second", 2, 1),
+        child("third", 3, 2),
+        token("other", 4, TokenScope::default()),
+    ];
+
+    let fixture = Fixture::with(&edits).after(&[Edit::Access(AccessEdit::DeleteToken("first".into()))]);
+    assert_eq!(Vec::from_iter(fixture.catalog.tokens.keys()), ["other"]);
+    assert!(fixture.catalog.extensions.is_empty());
+
+    // An earlier release deletes only the token itself.
+    let mut fixture = Fixture::with(&edits);
+    assert_eq!(check(&fixture, 3, &Command::Activity), Ok(()));
+    fixture.catalog.tokens.remove("first");
+    assert_eq!(check(&fixture, 3, &Command::Activity), Err(ErrorKind::Login));
 }

@@ -1,0 +1,63 @@
+//! Who a token depends on, and where its prefix ends.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Catalog, Extension};
+
+/// What can follow a prefix. `@` starts the name of a snapshot.
+const SEPARATORS: [char; 4] = ['.', '_', '-', '@'];
+
+/// Who has created a token. The token ends with its creator.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Creator {
+    /// The token with this digest.
+    Token([u8; 32]),
+    /// The web UI's user with this account ID.
+    User(String),
+}
+
+/// The limits of a token that release 0.4 did not have. The default describes that release's tokens.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TokenTerms {
+    /// `None` for root.
+    pub creator: Option<Creator>,
+    /// In a name, the prefix must be followed by a separator, or by nothing.
+    pub needs_separator: bool,
+}
+
+impl TokenTerms {
+    /// The terms of a new token.
+    pub fn new(creator: Option<Creator>, prefix: Option<&str>) -> TokenTerms {
+        TokenTerms { creator, needs_separator: prefix.is_some_and(|prefix| !prefix.ends_with(SEPARATORS)) }
+    }
+
+    pub(crate) fn covers(&self, prefix: &str, name: &str) -> bool {
+        name.strip_prefix(prefix)
+            .is_some_and(|rest| !self.needs_separator || rest.is_empty() || rest.starts_with(SEPARATORS))
+    }
+}
+
+impl Catalog {
+    /// The terms of the token with this digest.
+    pub fn token_terms(&self, digest: &[u8; 32]) -> TokenTerms {
+        let stored = self.extensions.iter().find_map(|extension| match extension {
+            Extension::TokenTerms(of, terms) if of == digest => Some(terms.clone()),
+            _ => None,
+        });
+
+        stored.unwrap_or_default()
+    }
+
+    /// A token's digest, followed by those of the token that has created it, of that one's creator, and so on.
+    pub(crate) fn token_lineage(&self, digest: [u8; 32]) -> impl Iterator<Item = [u8; 32]> {
+        let creator = |digest: &[u8; 32]| match self.token_terms(digest).creator {
+            Some(Creator::Token(creator)) => Some(creator),
+            _ => None,
+        };
+
+        // Only a corrupt catalog has a cycle.
+        std::iter::successors(Some(digest), creator).take(self.tokens.len() + 1)
+    }
+}
