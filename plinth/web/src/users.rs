@@ -104,7 +104,8 @@ impl User {
     /// Distinguishes the user from an earlier or later one of the same name. It comes from the salt, because that is the only part of
     /// the record that cluster.conf and earlier releases retain. `None` if the hash is invalid, so that the user cannot log in.
     pub fn account_id(&self, name: &str) -> Option<String> {
-        let digest = pool_client::token_digest(&format!("{name} {}", base::hex::encode(&self.account_bytes()?)));
+        let digest =
+            pool_client::token_digest(&format!("{name} {}", base::hex::encode(&self.account_bytes()?)));
 
         Some(base::hex::encode(&digest[..ACCOUNT_BYTES]))
     }

@@ -7,8 +7,8 @@ use crate::error::check_limit;
 use crate::mappings::check_single_lun;
 use crate::transaction::Planner;
 use crate::{
-    Catalog, Change, ErrorKind, Extension, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX, Token,
-    TokenScope, VOLUME_INITIATORS_MAX, names,
+    Catalog, Change, ErrorKind, Extension, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX,
+    Token, TokenScope, VOLUME_INITIATORS_MAX, names,
 };
 
 fn updated(mut host: Host, update: &HostUpdate) -> PoolResult<Host> {
@@ -142,7 +142,10 @@ impl Planner<'_> {
             }
         }
 
-        self.replace_extensions(|old| matches!(old, Extension::TokenTerms(of, _) if !remaining.contains(of)), &[]);
+        self.replace_extensions(
+            |old| matches!(old, Extension::TokenTerms(of, _) if !remaining.contains(of)),
+            &[],
+        );
     }
 
     /// Normalizes a host, and checks it against the other hosts.

@@ -71,7 +71,9 @@ impl Catalog {
         if let Command::Edit(Edit::Access(edit)) | Command::Check(Edit::Access(edit)) = command {
             match edit {
                 AccessEdit::CreateToken(..) => grant.check_delegation(&TokenScope::default())?,
-                AccessEdit::CreateScopedToken(.., scope) | AccessEdit::CreateTokenWithTerms(.., scope, _) => grant.check_delegation(scope)?,
+                AccessEdit::CreateScopedToken(.., scope) | AccessEdit::CreateTokenWithTerms(.., scope, _) => {
+                    grant.check_delegation(scope)?
+                }
                 _ => {}
             }
         }
@@ -104,7 +106,9 @@ impl Catalog {
         // Release 0.4 deletes a token without those that it has created.
         let exists = |digest: [u8; 32]| self.tokens.values().any(|token| token.digest == digest);
         if !self.token_lineage(digest).all(exists) {
-            return Err(ErrorKind::Login.error(format!("token {name} has ended with the token that created it")));
+            return Err(
+                ErrorKind::Login.error(format!("token {name} has ended with the token that created it"))
+            );
         }
 
         let terms = self.token_terms(&digest);
@@ -210,9 +214,10 @@ impl Catalog {
                 self.check_new_initiators(grant, name, &update.add_initiators)
             }
             AccessEdit::DeleteHost(name) => self.check_host_change(grant, name, &[]),
-            AccessEdit::CreateToken(..) | AccessEdit::CreateScopedToken(..) | AccessEdit::CreateTokenWithTerms(..) | AccessEdit::DeleteToken(_) => {
-                Err(grant.forbidden("change tokens"))
-            }
+            AccessEdit::CreateToken(..)
+            | AccessEdit::CreateScopedToken(..)
+            | AccessEdit::CreateTokenWithTerms(..)
+            | AccessEdit::DeleteToken(_) => Err(grant.forbidden("change tokens")),
         }
     }
 

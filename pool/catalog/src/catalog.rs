@@ -264,7 +264,9 @@ impl Change {
         let mut records = Vec::with_capacity(changes.len());
         for change in changes {
             records.push(match change {
-                Change::Extension(extension, is_present) => Cow::Owned(Change::carrier(extension, *is_present)?),
+                Change::Extension(extension, is_present) => {
+                    Cow::Owned(Change::carrier(extension, *is_present)?)
+                }
                 other => Cow::Borrowed(other),
             });
             records.extend(change.extras().map(Cow::Owned));

@@ -112,7 +112,8 @@ impl Planner<'_> {
         }
 
         let is_group = |to: &String| !catalog.hosts.contains_key(to);
-        let has_holder = |to: &String| catalog.members(to).iter().any(|(_, host)| !host.initiators.is_disjoint(holders));
+        let has_holder =
+            |to: &String| catalog.members(to).iter().any(|(_, host)| !host.initiators.is_disjoint(holders));
 
         // Without a read-only group, its members could write through their other groups.
         let lifts_restriction =

@@ -15,7 +15,9 @@ impl Catalog {
         let current = self.hosts.get(name).and_then(|host| host.secret.as_ref());
 
         self.extensions.iter().filter_map(move |extension| match extension {
-            Extension::OldSecret { host, secret, successor } if host == name && Some(successor) == current => {
+            Extension::OldSecret { host, secret, successor }
+                if host == name && Some(successor) == current =>
+            {
                 Some(secret)
             }
             _ => None,
@@ -35,18 +37,22 @@ impl Planner<'_> {
 
         let catalog = self.catalog;
         let Some(successor) = update.secret.as_ref().filter(|_| !update.drop_old_secret) else {
-            return Err(ErrorKind::Invalid.error("keeping the old secret needs a new one, and excludes dropping it"));
+            return Err(
+                ErrorKind::Invalid.error("keeping the old secret needs a new one, and excludes dropping it")
+            );
         };
         let Some(current) = catalog.hosts.get(name).and_then(|host| host.secret.as_ref()) else {
-            return Err(ErrorKind::Refused.error(format!("host {name} does not use CHAP, so it has no secret to keep")));
+            return Err(ErrorKind::Refused
+                .error(format!("host {name} does not use CHAP, so it has no secret to keep")));
         };
 
         let kept: BTreeSet<&Secret> =
             catalog.old_secrets(name).chain([current]).filter(|secret| *secret != successor).collect();
         if kept.len() > OLD_SECRETS_MAX {
             let command = base::shell_command!("plinth host update {} --drop-old-secret", name);
-            return Err(ErrorKind::Limit
-                .error(format!("host {name} already has {OLD_SECRETS_MAX} old secrets; run `{command}` first")));
+            return Err(ErrorKind::Limit.error(format!(
+                "host {name} already has {OLD_SECRETS_MAX} old secrets; run `{command}` first"
+            )));
         }
 
         let record = |secret: &Secret| Extension::OldSecret {
@@ -59,6 +65,9 @@ impl Planner<'_> {
     }
 
     pub fn set_old_secrets(&mut self, name: &str, records: &[Extension]) {
-        self.replace_extensions(|old| matches!(old, Extension::OldSecret { host, .. } if host == name), records);
+        self.replace_extensions(
+            |old| matches!(old, Extension::OldSecret { host, .. } if host == name),
+            records,
+        );
     }
 }

@@ -157,7 +157,8 @@ impl Planner<'_> {
         }
 
         let mut holders = self.context.device_holders.iter();
-        if let Some(initiator) = holders.find(|name| is_retired && self.catalog.bindings.contains_key(*name)) {
+        if let Some(initiator) = holders.find(|name| is_retired && self.catalog.bindings.contains_key(*name))
+        {
             let release = base::shell_command!("plinth host release-luns {}", initiator);
             return Err(ErrorKind::InUse.error(format!(
                 "{initiator} may still have devices, which could overwrite the volumes of a later pool with this target name; log it \

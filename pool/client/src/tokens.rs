@@ -107,7 +107,12 @@ impl PoolClient {
 
     /// Creates a token, for the user with the account ID `owner` if there is one. If it exists, it keeps its secret, which is not
     /// returned again.
-    pub fn create_token(&self, pool: Option<&str>, new: NewToken, owner: Option<&str>) -> PoolResult<TokenView> {
+    pub fn create_token(
+        &self,
+        pool: Option<&str>,
+        new: NewToken,
+        owner: Option<&str>,
+    ) -> PoolResult<TokenView> {
         let creator = match &self.transport {
             Transport::Rest(api) => return api.send(&Method::POST, &scoped("tokens", pool), &new),
             Transport::Daemon(_, caller) => match caller.credential {
@@ -143,7 +148,10 @@ impl PoolClient {
                 TokenScope { is_cluster_wide, is_superuser: superuser, prefix: prefix.clone(), expires };
 
             cluster_wide |= is_cluster_wide;
-            edits.push((target.clone(), AccessEdit::create_token(&name, Token { digest, role }, scope, terms.clone())));
+            edits.push((
+                target.clone(),
+                AccessEdit::create_token(&name, Token { digest, role }, scope, terms.clone()),
+            ));
         }
         self.edit_each(&edits)?;
 

@@ -150,7 +150,16 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             };
             client.create_host(host.pool(), new)?
         }
-        Command::Update { host, add_initiator, remove_initiator, add_group, remove_group, chap, keep_old_secret, drop_old_secret } => {
+        Command::Update {
+            host,
+            add_initiator,
+            remove_initiator,
+            add_group,
+            remove_group,
+            chap,
+            keep_old_secret,
+            drop_old_secret,
+        } => {
             let update = HostUpdate {
                 add_initiators: add_initiator,
                 remove_initiators: remove_initiator,

@@ -303,7 +303,8 @@ impl PoolManager {
         }
 
         if pool.target.is_empty() {
-            let id: String = pool.uuid.chars().filter(char::is_ascii_alphanumeric).take(names::TARGET_ID_CHARS).collect();
+            let id: String =
+                pool.uuid.chars().filter(char::is_ascii_alphanumeric).take(names::TARGET_ID_CHARS).collect();
             pool.target = format!("iqn.2026-01.dev.plinth:{name}.{}", id.to_lowercase());
         }
 

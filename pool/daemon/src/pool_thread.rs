@@ -187,7 +187,8 @@ impl PoolThread {
             }
             Work::HandOver(reply) => {
                 // After a failure, the next tick finds the target closed, and reopens the pool.
-                let result = served.target.hand_over(&served.pool).and_then(|state| served.pool.store_handover(state));
+                let result =
+                    served.target.hand_over(&served.pool).and_then(|state| served.pool.store_handover(state));
                 if result.is_ok() {
                     self.worker.request_stop();
                 }

@@ -55,10 +55,13 @@ impl PoolSetup {
         );
 
         let mut service = self.service(target, options);
-        let group = |service: &ServiceSpec, uuid: &str| service.group(vec![pool_resource(service, &path, ("uuid", uuid))]);
+        let group = |service: &ServiceSpec, uuid: &str| {
+            service.group(vec![pool_resource(service, &path, ("uuid", uuid))])
+        };
         let mut draft = self.open_configuration()?;
         if let Some(existing) = draft.resource(&name) {
-            if let Some([_, _, iqn, _]) = settings(existing).filter(|[_, _, iqn, _]| service.matches_iqn(iqn)) {
+            if let Some([_, _, iqn, _]) = settings(existing).filter(|[_, _, iqn, _]| service.matches_iqn(iqn))
+            {
                 service.iqn = Some(iqn.to_owned());
             }
 
@@ -113,7 +116,9 @@ impl PoolSetup {
                 .push(Element::new("location").with("rsc", &name).with("node", &node).with("score", "50"));
         }
         // After an outage of the disk, every node has failed to start the pool, and has to try again.
-        draft.rm_mut().push(group(&service, uuid.as_deref().unwrap_or("UUID")).with("failure-timeout", "60s"));
+        draft
+            .rm_mut()
+            .push(group(&service, uuid.as_deref().unwrap_or("UUID")).with("failure-timeout", "60s"));
         self.apply_here(update_step(&mut draft)?)?;
         self.wait_for_service()?;
 

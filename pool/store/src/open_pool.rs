@@ -11,7 +11,8 @@ use clvm_thin::{ReadOnlyCause, Replay};
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{Receiver, TransferEdit};
 use pool_catalog::{
-    AuditEntry, Catalog, Change, ErrorKind, Extension, Handover, PlanContext, PoolError, PoolResult, Transaction, names,
+    AuditEntry, Catalog, Change, ErrorKind, Extension, Handover, PlanContext, PoolError, PoolResult,
+    Transaction, names,
 };
 
 use crate::disk::{DiskIo, drain, io_error};
@@ -296,7 +297,9 @@ impl OpenPool {
         let Some(name) = transaction.discarded.as_ref().filter(|_| is_replaced) else { return Ok(()) };
 
         match self.catalog.connected_hosts(self.catalog.volume(name)?, &frontend.device_holders()?).first() {
-            Some(host) => Err(ErrorKind::InUse.error(format!("host {host} has just logged in to volume {name}"))),
+            Some(host) => {
+                Err(ErrorKind::InUse.error(format!("host {host} has just logged in to volume {name}")))
+            }
             None => Ok(()),
         }
     }
@@ -437,7 +440,9 @@ impl OpenPool {
     }
 
     fn export_changes(&mut self, changes: &[Change], frontend: &mut dyn Frontend) -> PoolResult {
-        if changes.iter().any(|change| matches!(change, Change::Host(..) | Change::Extension(Extension::OldSecret { .. }, _))) {
+        if changes.iter().any(|change| {
+            matches!(change, Change::Host(..) | Change::Extension(Extension::OldSecret { .. }, _))
+        }) {
             return self.export(&self.volume_names(), frontend);
         }
 

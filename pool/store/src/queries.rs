@@ -249,7 +249,12 @@ impl OpenPool {
             hosts,
             tokens: self.catalog.tokens.clone(),
             token_scopes: self.catalog.token_scopes.clone(),
-            token_terms: self.catalog.tokens.iter().map(|(name, token)| (name.clone(), self.catalog.token_terms(&token.digest))).collect(),
+            token_terms: self
+                .catalog
+                .tokens
+                .iter()
+                .map(|(name, token)| (name.clone(), self.catalog.token_terms(&token.digest)))
+                .collect(),
             accepts_cluster_tokens: self.has_format_2() && grant.scope.is_cluster_wide,
         }
     }

@@ -488,7 +488,8 @@ impl TargetSnapshot {
         // A session that waits for a connection recovery has no connection to judge, but can get one only through a login.
         session.connections.iter().all(|connection| {
             self.acl.admits(&session.initiator, connection.address)
-                && (auth.is_open() || connection.account.as_ref().is_some_and(|used| auth.incoming.contains(used)))
+                && (auth.is_open()
+                    || connection.account.as_ref().is_some_and(|used| auth.incoming.contains(used)))
                 && (portals.is_empty()
                     || crate::initiator_access::portal_group_tag_for(portals, connection.local).is_some())
         })

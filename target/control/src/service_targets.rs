@@ -393,7 +393,7 @@ impl ControlState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::{Account, Secret};
+    use crate::backend::{Account, ConnectionView, Secret, SessionView};
     use crate::fake_backend::FakeBackend;
     use crate::mgmt::{MgmtRequest, Mode, Op};
 
@@ -421,6 +421,54 @@ mod tests {
         }
 
         (control, backend)
+    }
+
+    #[test]
+    fn export_ends_only_the_sessions_that_could_not_log_in_again() {
+        let account = |secret: &str| Account { user: "a".into(), password: Secret(secret.into()) };
+        let export = |initiator: &str, secrets: &[&str]| {
+            let auth = AuthSnapshot {
+                incoming: secrets.iter().copied().map(account).collect(),
+                ..AuthSnapshot::default()
+            };
+            let initiators = Some([(initiator.to_owned(), auth)].into());
+            ServiceTargetOp::Export(Box::new(PoolExports { initiators, ..PoolExports::default() }))
+        };
+        let session = |(sid, secret): (u64, Option<&str>)| {
+            let local = SocketAddr::from(([127, 0, 0, 1], 3260));
+            let account = secret.map(account);
+            let connections = vec![ConnectionView {
+                cid: 0,
+                address: local.ip(),
+                local,
+                account,
+                stats: Default::default(),
+            }];
+            SessionView { sid, initiator: "iqn.a".into(), alias: None, connections, negotiated: Vec::new() }
+        };
+
+        let pool = ServiceTarget {
+            name: NAME.into(),
+            pool: Some(PoolTarget::default()),
+            ..ServiceTarget::default()
+        };
+        let (mut control, mut backend) = node(1, &[ServiceTargetOp::Target(Box::new(pool))]);
+        backend
+            .sessions
+            .insert(FIRST_TID, [(1, None), (2, Some("old")), (3, Some("new"))].map(session).into());
+
+        for (step, expected) in [
+            (export("iqn.a", &[]), &[1, 2, 3][..]),
+            (export("iqn.a", &["new", "old"]), &[2, 3]),
+            (export("iqn.a", &["new"]), &[3]),
+            (export("iqn.b", &[]), &[]),
+        ] {
+            control.serve(NAME, &step, &mut backend).unwrap();
+            assert_eq!(
+                Vec::from_iter(backend.sessions(FIRST_TID).iter().map(|session| session.sid)),
+                expected
+            );
+        }
     }
 
     #[test]

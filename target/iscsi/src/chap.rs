@@ -434,7 +434,8 @@ impl TargetAuth {
             std::hint::black_box(challenge.is_matching_response(b"nobody's secret.", response));
         }
 
-        let is_proved = |account: &&Account| bool::from(challenge.is_matching_response(&account.secret, response));
+        let is_proved =
+            |account: &&Account| bool::from(challenge.is_matching_response(&account.secret, response));
         accounts.into_iter().find(is_proved).ok_or_else(|| AuthError::Refused(user.to_owned()))
     }
 }

@@ -226,7 +226,8 @@ impl Planner<'_> {
 
         self.workload.check_existing(&service.name, resources)?;
         ensure!(
-            values().any(|value| service.matches_iqn(value)) && service.addresses.iter().all(|address| has(address.ip.to_string())),
+            values().any(|value| service.matches_iqn(value))
+                && service.addresses.iter().all(|address| has(address.ip.to_string())),
             "service {} already exists with a different target or different addresses; {} to create another service",
             service.name,
             self.workload.advice().rename

@@ -42,7 +42,7 @@ fn mirror_is_tested_promoted_and_failed_back() {
     remote.run("volume unmap tank/db --host b");
     assert_eq!(source.run("mirror failback tank/db --yes")["role"], "source");
 
-    // Soon after a restart, the host may be reconnecting with a stale device, so it can get another LUN.
+    // After a restart, the host may have a stale device, so it can get another LUN.
     let lun = source.run("volume map tank/db --host b")["lun"].as_u64().unwrap();
     assert_eq!(source.read("b", lun), Some(4));
     remote.refuses("volume map tank/db --host b", "mirror");

@@ -346,6 +346,38 @@ fn import_deletes_tokens_and_reports_secrets_that_were_rotated_meanwhile() {
 }
 
 #[test]
+fn reservations_and_fences_move_with_an_exported_pool() {
+    let mut pool = Pool::new(&[]);
+    let wwn = pool.run("volume create tank/db --size 8M --host b")["wwn"].take();
+    assert!(pool.write("b", 1, 1));
+    pool.rig.stop_with_signal("TERM");
+
+    // Another initiator holds a write-exclusive reservation, and host a belongs to a fenced node.
+    let holder = json!({ "initiator": "iqn.2001-04.com.example:c", "isid": "000000000001", "portal_group": 1, "key": "0000000000000001" });
+    let image = json!({ "version": 1, "registrations": [holder], "reservation": { "type": 1, "holder": 0 } });
+    let path = format!("/var/lib/plinth/reservations/{}.json", wwn.as_str().unwrap());
+    pool.rig.write(&path, &json!({ "persistent_reservations": image }).to_string());
+    let fenced = json!([{ "cluster": "web", "node": 2, "last": [[1, 1]], "initiators": ["iqn.2001-04.com.example:a"] }]);
+    let mut table = target_control::admission::AdmissionTable::default();
+    table.add(&serde_json::from_value(fenced[0].clone()).unwrap());
+    pool.rig.root.write_file("/var/lib/plinth/gate.0.json", table.to_bytes());
+
+    pool.rig.start(&[]);
+    pool.run("pool export tank --yes");
+    let mut moved = Pool {
+        rig: Rig::new(),
+        disk: pool.disk.clone(),
+        target: pool.target.clone(),
+        secret: pool.secret.clone(),
+    };
+    moved.rig.start(&[]);
+    moved.run(&format!("pool import tank --disk {} --yes", moved.disk));
+
+    assert_eq!((moved.read("b", 1), moved.write("b", 1, 2)), (Some(1), false));
+    assert_eq!(moved.run("status")["target"]["fenced"], fenced);
+}
+
+#[test]
 fn stale_lun_survives_a_crash_and_is_reused_only_after_a_release() {
     let mut pool = Pool::new(&[]);
     pool.run("volume create tank/old --size 1G --host b");

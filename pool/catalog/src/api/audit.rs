@@ -141,7 +141,10 @@ impl Edit {
             Edit::Access(AccessEdit::CreateToken(name, token)) => {
                 write!(f, "create token {name} role={}", token.role)
             }
-            Edit::Access(AccessEdit::CreateScopedToken(name, token, scope) | AccessEdit::CreateTokenWithTerms(name, token, scope, _)) => {
+            Edit::Access(
+                AccessEdit::CreateScopedToken(name, token, scope)
+                | AccessEdit::CreateTokenWithTerms(name, token, scope, _),
+            ) => {
                 let details = [
                     clause("prefix", &scope.prefix),
                     setting("expires", scope.expires),

@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::patterns;
 use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
-use crate::{Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, TokenTerms, VOLUME_BYTES_MAX};
+use crate::{
+    Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, TokenTerms, VOLUME_BYTES_MAX,
+};
 
 /// The maximum and default number of items on a page.
 pub const PAGE_ITEMS_MAX: u32 = 1000;

@@ -350,7 +350,8 @@ fn pool_with_a_reusable_name_is_retired_only_after_its_devices_are_gone() {
     assert_eq!(fixture.run(&Edit::Retire(true)), Err(ErrorKind::InUse));
     assert!(fixture.after(&[release("a", &[1]), Edit::Retire(true)]).catalog.is_retired);
 
-    let is_generated = |end: &str| names::is_generated_target("tank", &format!("iqn.2026-01.dev.plinth:{end}"));
+    let is_generated =
+        |end: &str| names::is_generated_target("tank", &format!("iqn.2026-01.dev.plinth:{end}"));
     let ends = ["tank.ab12cd34", "tank.10.0.0.5.ab12cd34", "tank.10.0.0.5", "tank2.ab12cd34"];
     assert_eq!(ends.map(is_generated), [true, true, false, false]);
 }

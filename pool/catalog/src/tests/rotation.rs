@@ -13,7 +13,8 @@ fn rotating() -> Fixture {
 
 #[test]
 fn old_secrets_stay_valid_until_they_are_dropped_or_replaced() {
-    let fixture = rotating().after(&[update("a", HostUpdate { add_groups: words("g"), ..HostUpdate::default() })]);
+    let fixture =
+        rotating().after(&[update("a", HostUpdate { add_groups: words("g"), ..HostUpdate::default() })]);
     assert_eq!(fixture.catalog.old_secrets("a").count(), 2);
 
     for end in [

@@ -7,7 +7,12 @@ fn token(name: &str, digest: u8, scope: TokenScope) -> Edit {
 }
 
 fn token_with_terms(name: &str, digest: u8, scope: TokenScope, terms: TokenTerms) -> Edit {
-    Edit::Access(AccessEdit::create_token(name, Token { digest: [digest; 32], role: Role::Admin }, scope, terms))
+    Edit::Access(AccessEdit::create_token(
+        name,
+        Token { digest: [digest; 32], role: Role::Admin },
+        scope,
+        terms,
+    ))
 }
 
 fn check(fixture: &Fixture, digest: u8, command: &Command) -> Result<(), ErrorKind> {

@@ -71,7 +71,12 @@ fn mapping_gets_its_own_lun_if_the_usual_one_is_taken_or_stale() {
 #[test]
 fn format_1_refuses_every_record_that_release_0_3_cannot_read() {
     let scope = TokenScope { prefix: Some("p".into()), ..TokenScope::default() };
-    let token = AccessEdit::create_token("t", Token { digest: [0; 32], role: Role::Admin }, scope, TokenTerms::default());
+    let token = AccessEdit::create_token(
+        "t",
+        Token { digest: [0; 32], role: Role::Admin },
+        scope,
+        TokenTerms::default(),
+    );
     let mut old = Fixture::with(&colliding_volumes());
     let mut new = format_2(&colliding_volumes());
 

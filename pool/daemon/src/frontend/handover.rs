@@ -50,7 +50,9 @@ impl TargetFrontend {
 
         let mut handover = Handover::default();
         let stored = self.stored_reservations(pool.wwn_prefix()).map_err(failure)?;
-        for wwn in pool.catalog().units().map(|(_, volume)| pool.wwn(volume)).filter(|wwn| stored.contains(wwn)) {
+        for wwn in
+            pool.catalog().units().map(|(_, volume)| pool.wwn(volume)).filter(|wwn| stored.contains(wwn))
+        {
             let text = std::fs::read_to_string(self.reservations_file(&wwn)).map_err(failure)?;
             handover.reservations.insert(wwn, text);
         }
@@ -69,7 +71,9 @@ impl TargetFrontend {
 
         // A WWN from the disk becomes a file name.
         let is_own = |wwn: &String| {
-            wwn.starts_with(wwn_prefix) && wwn.len() == WWN_DIGITS && wwn.bytes().all(|digit| digit.is_ascii_hexdigit())
+            wwn.starts_with(wwn_prefix)
+                && wwn.len() == WWN_DIGITS
+                && wwn.bytes().all(|digit| digit.is_ascii_hexdigit())
         };
         if !handover.reservations.keys().all(is_own) {
             return Err(failure("the disk has an invalid WWN"));

@@ -158,7 +158,8 @@ fn rollback_unmaps_a_host_that_was_cut_off_and_notices_a_late_one() {
 #[test]
 fn handover_reaches_only_the_next_opening() {
     let (mut node, mut pool) = pool_with_volume();
-    let handover = Handover { reservations: [("60".into(), "{}".into())].into(), fences: vec!["node".into()] };
+    let handover =
+        Handover { reservations: [("60".into(), "{}".into())].into(), fences: vec!["node".into()] };
     pool.store_handover(handover.clone()).unwrap();
 
     for _ in 0..2 {

@@ -79,12 +79,7 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
 /// ends the sessions that could no longer log in.
 pub fn update(daemon: tgtd::TargetHandle, terminal: &mut Terminal<'_>) -> i32 {
     let conf = terminal.root.join(CONF);
-    run_invocation(
-        TgtAdminOptions { is_reload: true, ..TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())) },
-        conf,
-        Some(Box::new(daemon)),
-        terminal,
-    )
+    run_invocation(TgtAdminOptions::reload(), conf, Some(Box::new(daemon)), terminal)
 }
 
 /// Runs `tgt-admin --update ALL` through the daemon's management socket.

@@ -59,6 +59,11 @@ impl TgtAdminOptions {
         }
     }
 
+    /// The options with which the node daemon applies its file.
+    pub fn reload() -> Self {
+        TgtAdminOptions { is_reload: true, ..TgtAdminOptions::new(TgtAdminAction::Update("ALL".into())) }
+    }
+
     /// Whether to end the sessions whose initiators could no longer log in.
     pub fn ends_excluded_sessions(&self) -> bool {
         matches!(self.action, TgtAdminAction::Update(_)) && (self.force || self.is_reload)
@@ -125,6 +130,7 @@ impl TgtAdminOptions {
         };
 
         TgtAdminOptions {
+            is_reload: false,
             action,
             control_port: get("control-port"),
             conf: get("conf"),

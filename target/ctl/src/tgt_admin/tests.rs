@@ -332,6 +332,21 @@ fn disruptive_change_needs_force_and_does_not_block_other_changes() {
 }
 
 #[test]
+fn reload_ends_the_session_of_a_removed_initiator() {
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
+    d.add_session(6);
+    d.conf(&FULL_CONFIG.replace("10.0.0.0/8", "11.0.0.0/8"));
+
+    let root = d.test_dir.root();
+    let reload = |t: &mut Terminal<'_>| run_invocation(TgtAdminOptions::reload(), root.join(CONF), None, t);
+    let (code, _, err) = Terminal::capture(root, "", reload);
+
+    assert!(code == 0 && err.contains("its session was closed"), "{err}");
+    assert!(d.state.lock().unwrap().backend.sessions.is_empty());
+}
+
+#[test]
 fn initiator_removed_from_config_keeps_session_until_force() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");

@@ -202,7 +202,9 @@ pub(super) fn session_view(info: &SessionInfo) -> SessionView {
             local: c.peer.local,
             account: c.account.as_ref().map(|account| target_control::backend::Account {
                 user: account.user.clone(),
-                password: target_control::backend::Secret(String::from_utf8_lossy(&account.secret).into_owned()),
+                password: target_control::backend::Secret(
+                    String::from_utf8_lossy(&account.secret).into_owned(),
+                ),
             }),
             // Counters are kept per session, and shown on the first connection.
             stats: if i == 0 { stats } else { ConnectionStats::default() },

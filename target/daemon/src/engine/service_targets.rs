@@ -217,7 +217,8 @@ impl EngineBackend {
         let snapshot = self.shared.snapshot();
         let luns = snapshot.target_by_name(target).into_iter().flat_map(|target| &target.luns);
 
-        luns.filter_map(|&(_, handle)| self.shared.unit(handle)).try_for_each(|unit| self.shared.save_reservations(&unit))
+        luns.filter_map(|&(_, handle)| self.shared.unit(handle))
+            .try_for_each(|unit| self.shared.save_reservations(&unit))
     }
 
     /// Listens on each service portal in `wanted` that no existing listener covers. Closes the service-only listeners that are not in

@@ -99,7 +99,11 @@ impl Worker {
             services.record_session(nexus.id, &key.target, Some((first.peer.local, first.peer.peer)));
         }
 
-        services.device_holders.record_login(&key.target, &nexus.initiator.name, (key.isid, key.portal_group));
+        services.device_holders.record_login(
+            &key.target,
+            &nexus.initiator.name,
+            (key.isid, key.portal_group),
+        );
 
         let mut state = WorkerSession {
             tid: info.tid,

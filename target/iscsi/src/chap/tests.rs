@@ -128,6 +128,17 @@ fn target_with_accounts_requires_chap() {
 }
 
 #[test]
+fn user_with_two_secrets_can_prove_either() {
+    let accounts = vec![account("alice", "new"), account("alice", "old")];
+
+    for used in &accounts {
+        let mut t = TargetAuth::new(accounts.clone(), None, &[]);
+        run(&mut InitiatorAuth::new(Some(used.clone()), None, &[]).unwrap(), &mut t, 9).unwrap();
+        assert_eq!(t.account(), Some(used));
+    }
+}
+
+#[test]
 fn unknown_user_and_wrong_secret_look_the_same() {
     let attempt = |user: &str, secret: &str| {
         let mut t = TargetAuth::new(vec![account("alice", "right")], None, &[]);
