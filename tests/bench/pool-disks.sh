@@ -29,7 +29,8 @@ host_file() { find "$PLINTH_DEMO/cluster/$1" -path "*/srv/$2" -print -quit; }
 
 # Replaces the pool with one on these disks.
 create_pool() {
-    on san1 "plinth volume unmap tank/demo --host demo; plinth volume delete tank/demo --yes; plinth pool delete tank --yes
+    on san1 "plinth volume unmap tank/demo --host demo; plinth volume delete tank/demo --yes
+        plinth host release-luns demo --yes; plinth pool delete tank --yes
         plinth pool create tank ${*/#/--disk } --peer san2 --witness san3 --address 10.77.0.80 --prefer san1 --iqn $target --token 500
         plinth host create demo --no-chap --initiator $initiator; plinth volume create tank/demo --size ${volume_size:-1T} --host demo"
 } >/dev/null

@@ -340,8 +340,8 @@ fn only_changed_blocks_are_sent_from_a_tree_with_many_leaves() {
 }
 
 #[test]
-fn failback_just_after_a_start_invalidates_the_devices_of_absent_hosts() {
-    for expects_reconnects in [false, true] {
+fn failback_invalidates_the_devices_of_hosts_that_were_cut_off() {
+    for is_cut_off in [false, true] {
         let mut own = Simulation::new(0, None);
         own.sites[0].set_mapped(true).unwrap();
         own.replicate().unwrap();
@@ -349,11 +349,11 @@ fn failback_just_after_a_start_invalidates_the_devices_of_absent_hosts() {
         own.sites[1].edit_mirror(MirrorEdit::ForcePromote);
         own.sites[1].set_mapped(true).unwrap();
         own.administer();
-        own.sites[0].node.target.expects_reconnects = expects_reconnects;
+        own.sites[0].node.target.holders = vec![is_cut_off.then_some("iqn.a"); 2].into();
         own.replicate().unwrap();
 
         let binding = own.sites[0].pool.catalog.bindings["iqn.a"][&1];
-        assert_eq!(binding.volume.is_none(), expects_reconnects);
+        assert_eq!(binding.volume.is_none(), is_cut_off);
     }
 }
 

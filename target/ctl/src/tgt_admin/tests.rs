@@ -2,7 +2,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use target_control::backend::{ConnectionView, SessionView};
+use target_control::backend::{Account, ConnectionView, Secret, SessionView};
 use target_control::batch::Batch;
 use target_control::fake_backend::FakeBackend;
 use target_control::{ControlState, SavedState};
@@ -124,7 +124,7 @@ impl TestDaemon {
             cid: 0,
             address,
             local: (address, 3260).into(),
-            account: None,
+            account: Some(Account { user: "u1".into(), password: Secret("p1".into()) }),
             stats: Default::default(),
         }];
 
