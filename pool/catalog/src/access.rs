@@ -9,8 +9,8 @@ use crate::error::check_limit;
 use crate::mappings::check_single_lun;
 use crate::transaction::Planner;
 use crate::{
-    Catalog, Change, ErrorKind, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX, Token,
-    TokenScope, VOLUME_INITIATORS_MAX, names,
+    Catalog, Change, ErrorKind, Extension, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX,
+    Token, TokenScope, VOLUME_INITIATORS_MAX, names,
 };
 
 fn updated(mut host: Host, update: &HostUpdate) -> PoolResult<Host> {
@@ -51,6 +51,7 @@ impl Planner<'_> {
                 let host = updated(hosts.get(name).ok_or_else(missing)?.clone(), update)?;
 
                 self.put_host(name, Some(self.validated(name, host)?))?;
+                self.rotate_secret(name, update)?;
             }
             AccessEdit::DeleteHost(name)
                 if !hosts.contains_key(name) && !self.catalog.members(name).is_empty() =>
@@ -60,9 +61,18 @@ impl Planner<'_> {
                     shell_command!("plinth host update HOST --remove-group {}", name)
                 )));
             }
-            AccessEdit::DeleteHost(name) => self.put_host(name, None)?,
+            AccessEdit::DeleteHost(name) => {
+                self.put_host(name, None)?;
+                self.set_old_secrets(name, &[]);
+            }
             AccessEdit::CreateToken(name, token) => self.create_token(name, token, &TokenScope::default())?,
             AccessEdit::CreateScopedToken(name, token, scope) => self.create_token(name, token, scope)?,
+            AccessEdit::CreateTokenWithTerms(name, token, scope, terms) => {
+                self.create_token(name, token, scope)?;
+                if !self.catalog.tokens.contains_key(name) {
+                    self.change(Change::Extension(Extension::TokenTerms(token.digest, terms.clone()), true));
+                }
+            }
             AccessEdit::DeleteToken(name) => self.delete_token(name),
         }
 
@@ -117,13 +127,28 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Deletes a token, and all that descend from it.
     fn delete_token(&mut self, name: &str) {
-        if self.catalog.tokens.contains_key(name) {
-            self.change(Change::Token(name.to_owned(), None));
+        let catalog = self.catalog;
+        let Some(deleted) = catalog.tokens.get(name) else { return };
+        let mut remaining = Vec::new();
+
+        for (name, token) in &catalog.tokens {
+            if !catalog.token_lineage(token.digest).any(|digest| digest == deleted.digest) {
+                remaining.push(token.digest);
+                continue;
+            }
+
+            self.change(Change::Token(name.clone(), None));
+            if catalog.token_scopes.contains_key(name) {
+                self.change(Change::TokenScope(name.clone(), None));
+            }
         }
-        if self.catalog.token_scopes.contains_key(name) {
-            self.change(Change::TokenScope(name.to_owned(), None));
-        }
+
+        self.replace_extensions(
+            |old| matches!(old, Extension::TokenTerms(of, _) if !remaining.contains(of)),
+            &[],
+        );
     }
 
     /// Normalizes a host, and checks it against the other hosts.

@@ -11,6 +11,7 @@ pub mod api;
 mod authorization;
 mod catalog;
 mod error;
+mod extensions;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod labels;
@@ -19,10 +20,12 @@ mod mappings;
 pub mod mirrors;
 pub mod names;
 mod rename;
+mod rotation;
 mod snapshots;
 pub mod stream;
 #[cfg(test)]
 mod tests;
+mod token_terms;
 mod transaction;
 mod volumes;
 
@@ -32,9 +35,11 @@ pub use catalog::{
     TokenScope, Volume, VolumeExtras,
 };
 pub use error::{ErrorKind, PoolError, PoolResult};
+pub use extensions::{Extension, Handover};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use mappings::LunAccess;
+pub use token_terms::{Creator, TokenTerms};
 pub use transaction::{NewDevice, PlanContext, Transaction, plan};
 
 /// The maximum number of volumes in a pool.

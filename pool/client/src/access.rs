@@ -25,7 +25,8 @@ pub fn token_digest(token: &str) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
-pub(crate) fn random_text(chars: usize) -> PoolResult<String> {
+/// Returns random letters and digits.
+pub fn random_text(chars: usize) -> PoolResult<String> {
     let mut text = String::new();
     let mut bytes = [0; 256];
 
@@ -59,6 +60,8 @@ fn correction(update: &HostUpdate, host: &Host, model: &Host) -> HostUpdate {
         remove_groups: only_in(&groups, &host.groups, &model.groups),
         chap: has_wrong_secret.then_some(model.secret.is_some()),
         secret: model.secret.clone().filter(|_| has_wrong_secret),
+        keep_old_secret: update.keep_old_secret && has_wrong_secret && model.secret.is_some(),
+        drop_old_secret: false,
     }
 }
 
@@ -115,6 +118,7 @@ impl PoolClient {
                         .filter_map(|path| Some(format!("{pool}/{}", path.split_once('/')?.1))),
                 );
                 merged.chap &= host.chap;
+                merged.has_old_secret |= host.has_old_secret;
                 merged.connected |= host.connected;
             }
         }
@@ -152,15 +156,21 @@ impl PoolClient {
 
     /// Creates a host. If it exists, it keeps its secret, which is not returned again.
     pub fn create_host(&self, pool: Option<&str>, new: NewHost) -> PoolResult<HostView> {
+        let chap = match new.chap {
+            Some(chap) => chap,
+            None => self.hosts(pool)?.iter().all(|host| host.name != new.name || host.chap),
+        };
+
         if let Transport::Rest(api) = &self.transport {
-            return api.send(&Method::POST, &scoped("hosts", pool), &new);
+            // A server of release 0.4 has the opposite default.
+            return api.send(&Method::POST, &scoped("hosts", pool), &NewHost { chap: Some(chap), ..new });
         }
 
         let Replies { pools, unreached } = self.access_records(pool)?;
         let stored = pools.iter().find_map(|(_, records)| records.hosts.get(&new.name)?.secret.clone());
-        let known = new.secret.or(stored.filter(|_| new.chap));
+        let known = new.secret.or(stored.filter(|_| chap));
         let generated =
-            (new.chap && known.is_none()).then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
+            (chap && known.is_none()).then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
         let initiators = new.initiators.into_iter().collect();
 
         let groups = new.groups.into_iter().collect();

@@ -24,13 +24,14 @@ use pool_catalog::api::{
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use serde::de::DeserializeOwned;
 
-pub use access::token_digest;
+pub use access::{random_text, token_digest};
 pub use connection_steps::connection_steps;
 use operations::{
     COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
 };
 use rest::RestClient;
 use routes::{PoolRoutes, object_path};
+pub use tokens::token_owner;
 
 /// How long a command is repeated while its pool is unavailable. This covers a failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);

@@ -18,7 +18,7 @@ const SECRET_LINE_BYTES_MAX: u64 = 1024;
 /// Manage the hosts that may log in to pools. A host sees only the volumes that are mapped to it or to its groups
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a host
+    /// Create a host. It gets a random CHAP secret, which is printed once
     Create {
         #[command(flatten)]
         host: Selection,
@@ -35,10 +35,11 @@ enum Command {
     List(Scope),
     /// Show a host
     Show(Selection),
-    /// Change a host, or rotate its secret. Its sessions continue
+    /// Change a host, or replace its secret. That ends the sessions that have logged in without the new secret
     #[command(group(ArgGroup::new("change").required(true).multiple(true).args(
-        ["add_initiator", "remove_initiator", "add_group", "remove_group", "chap", "secret_stdin", "no_chap"]
+        ["add_initiator", "remove_initiator", "add_group", "remove_group", "chap", "secret_stdin", "no_chap", "drop_old_secret"]
     )))]
+    #[command(group(ArgGroup::new("new_secret").multiple(true).args(["chap", "secret_stdin"])))]
     Update {
         #[command(flatten)]
         host: Selection,
@@ -56,9 +57,12 @@ enum Command {
         remove_group: Vec<String>,
         #[command(flatten)]
         chap: ChapOptions,
-        /// Stop requiring CHAP
-        #[arg(long, conflicts_with_all = ["chap", "secret_stdin"])]
-        no_chap: bool,
+        /// Rotate without downtime: the old secret and its sessions stay valid until --drop-old-secret
+        #[arg(long, requires = "new_secret")]
+        keep_old_secret: bool,
+        /// Finish a rotation, and end the sessions that still rely on the old secret
+        #[arg(long, conflicts_with = "keep_old_secret")]
+        drop_old_secret: bool,
     },
     /// End a host's sessions, so that it has to authenticate again
     Disconnect(Selection),
@@ -105,9 +109,16 @@ struct ChapOptions {
     /// Require CHAP with the secret on the first line of standard input
     #[arg(long)]
     secret_stdin: bool,
+    /// Do not require CHAP, so that any machine that claims the initiator name can log in
+    #[arg(long, conflicts_with_all = ["chap", "secret_stdin"])]
+    no_chap: bool,
 }
 
 impl ChapOptions {
+    fn choice(&self) -> Option<bool> {
+        (self.chap || self.no_chap).then_some(self.chap)
+    }
+
     fn secret(&self, t: &mut Terminal<'_>) -> Result<Option<Secret>> {
         if !self.secret_stdin {
             return Ok(None);
@@ -135,27 +146,33 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
                 name: host.name.clone(),
                 initiators,
                 groups,
-                chap: chap.chap,
+                chap: chap.choice(),
                 secret: chap.secret(session.t)?,
             };
             client.create_host(host.pool(), new)?
         }
-        Command::Update { host, add_initiator, remove_initiator, add_group, remove_group, chap, no_chap } => {
+        Command::Update {
+            host,
+            add_initiator,
+            remove_initiator,
+            add_group,
+            remove_group,
+            chap,
+            keep_old_secret,
+            drop_old_secret,
+        } => {
             let update = HostUpdate {
                 add_initiators: add_initiator,
                 remove_initiators: remove_initiator,
                 add_groups: add_group,
                 remove_groups: remove_group,
-                chap: (chap.chap || no_chap).then_some(chap.chap),
+                chap: chap.choice(),
                 secret: chap.secret(session.t)?,
+                keep_old_secret,
+                drop_old_secret,
             };
 
-            let host = client.update_host(host.pool(), &host.name, update)?;
-            if host.connected && (chap.chap || chap.secret_stdin) {
-                session
-                    .warn("the host's sessions cannot recover from a failover until they use the new secret");
-            }
-            host
+            client.update_host(host.pool(), &host.name, update)?
         }
         Command::Show(host) => client.host(host.pool(), &host.name)?,
         Command::List(Scope { pool }) => return list(session, pool.as_deref()),
@@ -261,6 +278,8 @@ fn describe(host: &HostView) -> String {
             "\nThis host does not use CHAP, so any machine that claims its initiator name can log in.",
         ),
     };
+    let drop_old = base::shell_command!("plinth host update {} --drop-old-secret", host.name);
+
     fields([
         ("Host", host.name.clone()),
         ("Initiators", joined(&host.initiators)),
@@ -270,5 +289,6 @@ fn describe(host: &HostView) -> String {
         ("Logged in", yes_no(host.connected)),
         ("CHAP user", joined(host.chap.then_some(&host.name))),
         ("CHAP secret", secret),
+        ("Old secret", joined(host.has_old_secret.then(|| format!("valid until you run `{drop_old}`")))),
     ]) + note
 }

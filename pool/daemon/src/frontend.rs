@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use base::Entropy;
 use block::BlockDevice;
 use ha_target::agents;
-use pool_catalog::{ErrorKind, Host, LunAccess, PoolError, PoolResult};
+use pool_catalog::{Catalog, ErrorKind, Extension, Handover, Host, LunAccess, PoolError, PoolResult};
 use pool_client::operations::PoolDefinition;
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
@@ -21,6 +21,7 @@ use target_daemon::tgtd::TargetHandle;
 use crate::config::PoolConfig;
 use crate::host::PoolHost;
 
+mod handover;
 pub(crate) mod health;
 
 /// How long hosts get to log in again after a failover, before a volume without sessions counts as unused.
@@ -43,6 +44,8 @@ pub(crate) struct TargetFrontend {
     slots: BTreeSet<u64>,
     /// The hosts that the target has.
     hosts: BTreeMap<String, Host>,
+    /// The records from which the target has the hosts' old secrets.
+    extensions: BTreeSet<Extension>,
     /// Set if hosts may have had devices when the target opened.
     reconnects_until: Option<Instant>,
     entropy: SystemEntropy,
@@ -92,6 +95,7 @@ impl TargetFrontend {
             luns: HashMap::new(),
             slots: BTreeSet::new(),
             hosts: BTreeMap::new(),
+            extensions: BTreeSet::new(),
             reconnects_until: None,
             entropy: SystemEntropy,
         })
@@ -101,8 +105,11 @@ impl TargetFrontend {
         self.engine.serve(&self.pool.target, operation).map_err(refused)
     }
 
-    /// Starts accepting logins. With `has_bindings`, hosts may have devices even if no volume is mapped.
-    pub fn open(&mut self, has_bindings: bool) -> PoolResult {
+    /// Starts accepting logins. The initiators with bindings may have devices even if no volume is mapped.
+    pub fn open(&mut self, catalog: &Catalog) -> PoolResult {
+        let has_bindings = !catalog.bindings.is_empty();
+        self.host.service_targets().device_holders.track(&self.pool.target, catalog.bindings.keys());
+
         if self.pool.kind.is_clustered() {
             agents::before_open(&*self.host, &self.pool.target);
         }
@@ -222,26 +229,28 @@ impl Frontend for TargetFrontend {
 
     fn export(
         &mut self,
-        hosts: &BTreeMap<String, Host>,
+        catalog: &Catalog,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
         changed: &[String],
     ) -> PoolResult {
         let mut exports = PoolExports::default();
         let mut devices = Vec::new();
 
-        if self.hosts != *hosts {
+        if self.hosts != catalog.hosts || self.extensions != catalog.extensions {
             let initiators = exports.initiators.insert(BTreeMap::new());
-            for (name, host) in hosts {
+            for (name, host) in &catalog.hosts {
                 let account = host
                     .secret
                     .iter()
+                    .chain(catalog.old_secrets(name))
                     .map(|secret| Account { user: name.clone(), password: Secret(secret.0.clone()) });
 
                 let auth = AuthSnapshot { incoming: account.collect(), ..AuthSnapshot::default() };
                 initiators.extend(host.initiators.iter().map(|initiator| (initiator.clone(), auth.clone())));
             }
 
-            self.hosts.clone_from(hosts);
+            self.hosts.clone_from(&catalog.hosts);
+            self.extensions.clone_from(&catalog.extensions);
         }
 
         let mut removed = HashMap::new();
@@ -277,9 +286,18 @@ impl Frontend for TargetFrontend {
         self.engine.export_pool(&self.pool.target, exports, devices).map_err(refused)
     }
 
+    fn take_over(&mut self, wwn_prefix: &str, handover: &Handover) -> PoolResult {
+        // Otherwise, the export was not completed, or release 0.4 has imported the pool. Either way, this node's files are current.
+        if self.config.is_imported { self.adopt(wwn_prefix, handover) } else { Ok(()) }
+    }
+
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {
         let initiators = self.engine.service_initiators(&self.pool.target).ok_or_else(closed)?;
         Ok(initiators.iter().map(|name| base::text::folded(name).collect()).collect())
+    }
+
+    fn device_holders(&self) -> PoolResult<BTreeSet<String>> {
+        self.host.service_targets().device_holders.of(&self.pool.target).ok_or_else(closed)
     }
 
     fn disks_have_cache(&self) -> bool {
@@ -317,5 +335,7 @@ impl Drop for TargetFrontend {
         {
             tracing::warn!(pool = %self.pool.name, %error, "cannot remove the pool's target");
         }
+
+        self.host.service_targets().device_holders.forget(&self.pool.target);
     }
 }

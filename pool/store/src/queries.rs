@@ -244,6 +244,12 @@ impl OpenPool {
             hosts,
             tokens: self.catalog.tokens.clone(),
             token_scopes: self.catalog.token_scopes.clone(),
+            token_terms: self
+                .catalog
+                .tokens
+                .iter()
+                .map(|(name, token)| (name.clone(), self.catalog.token_terms(&token.digest)))
+                .collect(),
             accepts_cluster_tokens: self.has_format_2() && grant.scope.is_cluster_wide,
         }
     }
@@ -390,6 +396,7 @@ impl OpenPool {
             initiators: host.initiators.clone(),
             groups: host.groups.clone(),
             chap: host.secret.is_some(),
+            has_old_secret: self.catalog.old_secrets(name).next().is_some(),
             secret: None,
             pools: vec![pool.to_owned()],
             volumes: self

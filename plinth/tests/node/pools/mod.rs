@@ -40,9 +40,9 @@ impl Pool {
         let disk = rig.image("disk", 64);
         let field = |line: &str, name: &str| rig.json(&words(line))[name].as_str().unwrap().to_owned();
         let target = field(&format!("pool create tank --disk {disk} --format {format}"), "target");
-        let secret = field("host create a --initiator iqn.2001-04.com.example:a --chap", "secret");
+        let secret = field("host create a --initiator iqn.2001-04.com.example:a", "secret");
 
-        rig.run(&words("host create b --initiator iqn.2001-04.com.example:b"));
+        rig.run(&words("host create b --no-chap --initiator iqn.2001-04.com.example:b"));
         Pool { rig, disk, target, secret }
     }
 
@@ -109,14 +109,28 @@ fn hosts_see_only_their_volumes_and_snapshots_survive_a_crash() {
     pool.run("volume unmap tank/db --host a");
     pool.refuses("snapshot rollback tank/db@monday", "not confirmed");
     pool.run("snapshot rollback tank/db@monday --yes");
-    assert_eq!(pool.run("volume map tank/db --host a")["wwn"], volume["wwn"]);
+    let mapped = pool.run("volume map tank/db --host a");
+    let lun = mapped["lun"].as_u64().unwrap();
+    assert_eq!(mapped["wwn"], volume["wwn"]);
     assert!(pool.run("host create a --initiator iqn.2001-04.com.example:a --chap")["secret"].is_null());
-    assert_eq!(pool.read("a", 1), Some(1));
+    assert_eq!(pool.read("a", lun), Some(1));
     let rotated = pool.run("host update a --chap")["secret"].as_str().unwrap().to_owned();
-    assert_eq!(pool.read("a", 1), None);
+    assert_eq!(pool.read("a", lun), None);
     pool.secret = rotated;
-    assert_eq!(pool.read("a", 1), Some(1));
+    assert_eq!(pool.read("a", lun), Some(1));
     assert!(!(pool.rig.log() + &pool.run("pool audit tank").to_string()).contains(&pool.secret));
+}
+
+#[test]
+fn repeated_creation_leaves_a_hosts_chap_setting_alone() {
+    let pool = Pool::new(&[]);
+
+    for (name, chap) in [("a", true), ("b", false)] {
+        let host = pool.run(&format!("host create {name} --initiator iqn.2001-04.com.example:{name}"));
+        assert_eq!((&host["chap"], &host["secret"]), (&json!(chap), &Value::Null));
+    }
+
+    pool.refuses("host create b --initiator iqn.2001-04.com.example:b --chap", "other settings");
 }
 
 #[test]
@@ -329,6 +343,38 @@ fn import_deletes_tokens_and_reports_secrets_that_were_rotated_meanwhile() {
     assert_eq!(pool.run("token list"), json!([]));
     pool.rig.root.write_file("/etc/drbd.d/gone.res", "");
     pool.refuses("pool delete gone --yes", "gone.res exists");
+}
+
+#[test]
+fn reservations_and_fences_move_with_an_exported_pool() {
+    let mut pool = Pool::new(&[]);
+    let wwn = pool.run("volume create tank/db --size 8M --host b")["wwn"].take();
+    assert!(pool.write("b", 1, 1));
+    pool.rig.stop_with_signal("TERM");
+
+    // Another initiator holds a write-exclusive reservation, and host a belongs to a fenced node.
+    let holder = json!({ "initiator": "iqn.2001-04.com.example:c", "isid": "000000000001", "portal_group": 1, "key": "0000000000000001" });
+    let image = json!({ "version": 1, "registrations": [holder], "reservation": { "type": 1, "holder": 0 } });
+    let path = format!("/var/lib/plinth/reservations/{}.json", wwn.as_str().unwrap());
+    pool.rig.write(&path, &json!({ "persistent_reservations": image }).to_string());
+    let fenced = json!([{ "cluster": "web", "node": 2, "last": [[1, 1]], "initiators": ["iqn.2001-04.com.example:a"] }]);
+    let mut table = target_control::admission::AdmissionTable::default();
+    table.add(&serde_json::from_value(fenced[0].clone()).unwrap());
+    pool.rig.root.write_file("/var/lib/plinth/gate.0.json", table.to_bytes());
+
+    pool.rig.start(&[]);
+    pool.run("pool export tank --yes");
+    let mut moved = Pool {
+        rig: Rig::new(),
+        disk: pool.disk.clone(),
+        target: pool.target.clone(),
+        secret: pool.secret.clone(),
+    };
+    moved.rig.start(&[]);
+    moved.run(&format!("pool import tank --disk {} --yes", moved.disk));
+
+    assert_eq!((moved.read("b", 1), moved.write("b", 1, 2)), (Some(1), false));
+    assert_eq!(moved.run("status")["target"]["fenced"], fenced);
 }
 
 #[test]

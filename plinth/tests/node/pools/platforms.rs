@@ -56,8 +56,9 @@ fn prefix_token_registers_its_hosts_and_lists_only_its_objects() {
     pool.run("volume unmap tank/old --host b");
     let api = pool.api("pve --role admin --pool tank --prefix p- --expires 1h");
 
-    let host = |initiator: &str| json!({ "name": "p-1", "initiators": [format!("iqn.2001-04.com.example:{initiator}")], "chap": true });
+    let host = |initiator: &str| json!({ "name": "p-1", "initiators": [format!("iqn.2001-04.com.example:{initiator}")] });
     assert_eq!(["b", "p"].map(|initiator| api.post("hosts?pool=tank", &host(initiator)).status), [409, 200]);
+    assert_eq!(api.get("hosts/p-1?pool=tank").json()["chap"], true);
     assert_eq!(api.send("PATCH /api/v1/hosts/p-1?pool=tank", r#"{"chap":true}"#).status, 200);
     assert_eq!(api.post("tokens", &json!({ "name": "p-t", "role": "admin" })).status, 403);
 
@@ -120,4 +121,35 @@ fn concurrent_updates_leave_a_host_the_same_in_all_pools() {
         let listing = text(&pool.rig.try_run(&words("host list")));
         assert!(!listing.contains("different"), "round {round}: {listing}");
     }
+}
+
+#[test]
+fn tokens_survive_a_new_password_but_end_with_their_user() {
+    let pool = Pool::new(&["--web", "0"]);
+    let root = base::Root::new(pool.rig.root.dir());
+    let set_password = || web::users::set(&root, "ann", crate::browser::PASSWORD, None).unwrap();
+    set_password();
+
+    let anonymous = Browser::new(pool.run("web")["url"].as_str().unwrap());
+    let create = |creator: &Browser, name: &str| {
+        let token = creator.post("tokens", &json!({ "name": name, "role": "admin" })).json();
+        anonymous.with("Authorization", &format!("Bearer {}", token["secret"].as_str().unwrap()))
+    };
+    let ann = anonymous.login("ann");
+    let direct = create(&ann, "direct");
+    let derived = create(&direct, "derived");
+    let statuses = || [&direct, &derived].map(|api| api.get("pools").status);
+
+    set_password();
+    assert_eq!(statuses(), [200; 2]);
+
+    pool.run("web remove ann");
+    assert_eq!((statuses(), pool.run("token list")), ([401; 2], json!([])));
+
+    // The pool can miss a removal, and the name can return.
+    set_password();
+    let missed = create(&anonymous.login("ann"), "missed");
+    web::users::remove(&root, "ann").unwrap();
+    set_password();
+    assert_eq!(missed.get("pools").status, 401);
 }

@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::patterns;
 use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
-use crate::{Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, VOLUME_BYTES_MAX};
+use crate::{
+    Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, TokenTerms, VOLUME_BYTES_MAX,
+};
 
 /// The maximum and default number of items on a page.
 pub const PAGE_ITEMS_MAX: u32 = 1000;
@@ -285,14 +287,18 @@ pub enum AccessEdit {
     CreateToken(String, Token),
     /// Creates a token that does not have the default scope.
     CreateScopedToken(String, Token, TokenScope),
-    /// Revokes a token.
+    /// Creates a token that does not have the default terms.
+    CreateTokenWithTerms(String, Token, TokenScope, TokenTerms),
+    /// Revokes a token, and those that it has created.
     DeleteToken(String),
 }
 
 impl AccessEdit {
-    /// Creates a token, if possible with a request that release 0.3 understands.
-    pub fn create_token(name: &str, token: Token, scope: TokenScope) -> AccessEdit {
-        if scope == TokenScope::default() {
+    /// Creates a token, if possible with a request that earlier releases understand.
+    pub fn create_token(name: &str, token: Token, scope: TokenScope, terms: TokenTerms) -> AccessEdit {
+        if terms != TokenTerms::default() {
+            AccessEdit::CreateTokenWithTerms(name.to_owned(), token, scope, terms)
+        } else if scope == TokenScope::default() {
             AccessEdit::CreateToken(name.to_owned(), token)
         } else {
             AccessEdit::CreateScopedToken(name.to_owned(), token, scope)
@@ -310,6 +316,9 @@ pub struct AccessRecords {
     /// The scopes of the tokens that do not have the default one.
     #[serde(default)]
     pub token_scopes: BTreeMap<String, TokenScope>,
+    /// The terms of the tokens, by name.
+    #[serde(default)]
+    pub token_terms: BTreeMap<String, TokenTerms>,
     /// Whether the caller can store cluster-wide tokens in this pool.
     #[serde(default)]
     pub accepts_cluster_tokens: bool,
@@ -463,10 +472,12 @@ pub struct NewHost {
     #[serde(default)]
     #[schemars(inner(pattern(NAME_PATTERN)))]
     pub groups: Vec<String>,
-    /// Require CHAP with a generated secret.
-    #[serde(default)]
-    pub chap: bool,
-    /// Require CHAP with this secret.
+    /// Require CHAP with a generated secret. That is the default for a new host, and a host that exists keeps its setting. With false,
+    /// any machine that claims one of the iSCSI names can log in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub chap: Option<bool>,
+    /// Require CHAP with this secret, whatever `chap` says.
     #[schemars(with = "Option<String>", pattern(patterns::CHAP_SECRET))]
     pub secret: Option<Secret>,
 }
@@ -488,11 +499,17 @@ pub struct HostUpdate {
     pub add_groups: Vec<String>,
     /// Groups to leave.
     pub remove_groups: Vec<String>,
-    /// True generates a new secret, and false turns CHAP off. Existing sessions continue.
+    /// True generates a new secret, and false turns CHAP off. A new secret ends the sessions that have logged in without it.
     pub chap: Option<bool>,
     /// The new secret, instead of a generated one.
     #[schemars(with = "Option<String>", pattern(patterns::CHAP_SECRET))]
     pub secret: Option<Secret>,
+    /// Starts a planned rotation: the old secret and its sessions stay valid alongside the new secret.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_old_secret: bool,
+    /// Finishes a planned rotation, and ends the sessions that still rely on an old secret.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub drop_old_secret: bool,
 }
 
 /// An API token to create.
@@ -506,7 +523,7 @@ pub struct NewToken {
     pub name: String,
     /// Its role.
     pub role: Role,
-    /// Limit it to the volumes, schedules, hosts and groups whose names start with this.
+    /// Limit it to the volumes, schedules, hosts and groups that have this name, or that start with it and a separator: `.`, `_` or `-`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(pattern(NAME_PATTERN))]
     pub prefix: Option<String>,

@@ -20,7 +20,7 @@ use block::{
     IoError, IoErrorKind, Op, Request, ResizeWatcher,
 };
 use pool_catalog::api::{AccessEdit, Edit, NewSnapshot, NewVolume, SnapshotName};
-use pool_catalog::{ErrorKind, Host, PoolResult};
+use pool_catalog::{Catalog, ErrorKind, Handover, Host, PoolResult};
 use world::disk::{CrashPolicy, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice};
 
@@ -149,6 +149,9 @@ struct FakeTarget {
     expects_reconnects: bool,
     /// The initiator that each of the next queries finds logged in, last first.
     logins: RefCell<Vec<Option<&'static str>>>,
+    /// The same for the initiator that may have devices.
+    holders: RefCell<Vec<Option<&'static str>>>,
+    handovers: Vec<Handover>,
 }
 
 impl Frontend for FakeTarget {
@@ -163,7 +166,7 @@ impl Frontend for FakeTarget {
     }
     fn export(
         &mut self,
-        _: &BTreeMap<String, Host>,
+        _: &Catalog,
         volumes: &BTreeMap<String, Arc<ExportedVolume>>,
         changed: &[String],
     ) -> PoolResult {
@@ -176,8 +179,15 @@ impl Frontend for FakeTarget {
             .extend(changed.iter().filter_map(|name| Some((name.clone(), Arc::clone(volumes.get(name)?)))));
         Ok(())
     }
+    fn take_over(&mut self, _: &str, handover: &Handover) -> PoolResult {
+        self.handovers.push(handover.clone());
+        Ok(())
+    }
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {
         Ok(self.logins.borrow_mut().pop().flatten().into_iter().map(str::to_owned).collect())
+    }
+    fn device_holders(&self) -> PoolResult<BTreeSet<String>> {
+        Ok(self.holders.borrow_mut().pop().flatten().into_iter().map(str::to_owned).collect())
     }
     fn expects_reconnects(&self) -> bool {
         self.expects_reconnects
@@ -217,6 +227,8 @@ impl Node {
                 luns_max: usize::MAX,
                 expects_reconnects: false,
                 logins: RefCell::default(),
+                holders: RefCell::default(),
+                handovers: Vec::new(),
             },
         }
     }

@@ -2,7 +2,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use target_control::backend::{ConnectionView, SessionView};
+use target_control::backend::{Account, ConnectionView, Secret, SessionView};
 use target_control::batch::Batch;
 use target_control::fake_backend::FakeBackend;
 use target_control::{ControlState, SavedState};
@@ -124,6 +124,7 @@ impl TestDaemon {
             cid: 0,
             address,
             local: (address, 3260).into(),
+            account: Some(Account { user: "u1".into(), password: Secret("p1".into()) }),
             stats: Default::default(),
         }];
 
@@ -329,6 +330,21 @@ fn disruptive_change_needs_force_and_does_not_block_other_changes() {
     assert!(code == 1 && err.contains("is in use, it won't be deleted"), "{err}");
     assert_eq!(d.admin("--delete iqn.z -f").0, 0);
     assert!(d.saved().target("iqn.z").is_none());
+}
+
+#[test]
+fn reload_ends_the_session_of_a_removed_initiator() {
+    let d = TestDaemon::new();
+    d.apply(FULL_CONFIG, "-e");
+    d.add_session(6);
+    d.conf(&FULL_CONFIG.replace("10.0.0.0/8", "11.0.0.0/8"));
+
+    let root = d.test_dir.root();
+    let reload = |t: &mut Terminal<'_>| run_invocation(TgtAdminOptions::reload(), root.join(CONF), None, t);
+    let (code, _, err) = Terminal::capture(root, "", reload);
+
+    assert!(code == 0 && err.contains("its session was closed"), "{err}");
+    assert!(d.state.lock().unwrap().backend.sessions.is_empty());
 }
 
 #[test]

@@ -26,6 +26,7 @@ mod connections;
 mod continuity;
 mod convert;
 mod counters;
+mod device_holders;
 mod directory;
 mod fast_path;
 mod fence;
@@ -55,6 +56,7 @@ use block::Registry;
 
 pub use admission::{Admission, FenceError};
 pub use backend::EngineBackend;
+pub use device_holders::DeviceHolders;
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};
 use shared::EngineShared;

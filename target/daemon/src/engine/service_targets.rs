@@ -57,6 +57,8 @@ pub struct ServiceTargets {
     cluster: RwLock<Option<Arc<dyn ServiceCluster>>>,
     /// Each session's target, and the local and peer addresses of its first connection.
     sessions: Mutex<BTreeMap<u64, (String, SocketAddr, SocketAddr)>>,
+    /// The initiators that may have devices for a pool's volumes.
+    pub device_holders: super::DeviceHolders,
 }
 
 impl fmt::Debug for ServiceTargets {
@@ -209,6 +211,14 @@ impl Worker {
 impl EngineBackend {
     pub(crate) fn has_reservations(&self, unit: target_control::backend::LunHandle) -> bool {
         self.shared.unit(unit).is_some_and(|unit| unit.lu.has_reservations())
+    }
+
+    pub(crate) fn save_reservations(&self, target: &str) -> Result<(), MgmtError> {
+        let snapshot = self.shared.snapshot();
+        let luns = snapshot.target_by_name(target).into_iter().flat_map(|target| &target.luns);
+
+        luns.filter_map(|&(_, handle)| self.shared.unit(handle))
+            .try_for_each(|unit| self.shared.save_reservations(&unit))
     }
 
     /// Listens on each service portal in `wanted` that no existing listener covers. Closes the service-only listeners that are not in
