@@ -31,6 +31,7 @@ mod devices_file;
 #[cfg(test)]
 mod disk_tests;
 mod dispatch;
+mod escaping;
 mod findings;
 mod host_commands;
 mod inaccessible_vgs;

@@ -18,6 +18,7 @@ use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::{ChangeContext, VgChangeError};
 use tool::Terminal;
 
+use crate::escaping;
 use crate::options::{LvmCommand, ParsedArgs};
 use crate::units::Units;
 
@@ -253,16 +254,14 @@ impl<'s, 't> CommandSession<'s, 't> {
     pub fn print_message(&mut self, message: &str) {
         self.print_initial_notices();
         if self.args.count("quiet") < 2 {
-            let lines: String = message.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
-            self.t.print(&lines);
+            self.t.print(&escaping::prefixed(&self.prefix, message));
         }
     }
 
     /// Prints a message on standard error, even with `-qq`.
     pub fn warn(&mut self, message: &str) {
         self.print_initial_notices();
-        let lines: String = message.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
-        self.t.print_stderr(&lines);
+        self.t.print_stderr(&escaping::prefixed(&self.prefix, message));
     }
 
     /// Prints a failure's messages, and returns the failure without them.
@@ -316,7 +315,7 @@ impl<'s, 't> CommandSession<'s, 't> {
             return self.args.has("yes");
         }
 
-        self.t.print_stderr(prompt);
+        self.t.print_stderr(&escaping::line(prompt));
         let mut line = String::new();
         let read = Read::take(&mut *self.t.input, ANSWER_BYTES_MAX).read_line(&mut line);
         if !matches!(read, Ok(1..)) {
@@ -476,7 +475,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     pub fn describe_missing_pv(&self, pv: &PhysicalVolume) -> String {
         let last = self.last_known_devices.get(&pv.uuid).unwrap_or(&pv.device);
 
-        format!("{} (last written to {last})", pv.uuid)
+        format!("{} (last written to {})", pv.uuid, escaping::line(last))
     }
 
     /// Returns the creator information for metadata that is written now.

@@ -83,7 +83,7 @@ impl CommandSession<'_, '_> {
                         let name = &group.name;
                         let owner = group.system_id.as_deref().unwrap_or_default();
                         self.warn(&format!(
-                            "WARNING: Found LVs active in VG {name} with foreign system ID {owner}.  Possible data corruption."
+                            "WARNING: Found LVs active in VG {name} with foreign system ID {}.  Possible data corruption.", crate::escaping::line(owner)
                         ));
                     }
                 }
@@ -114,8 +114,9 @@ impl CommandSession<'_, '_> {
             .system_id()
             .map_or("unknown local system ID".to_owned(), |local_id| format!("local system ID {local_id}"));
         Err(CommandError::failed(format!(
-            "Cannot access VG {} with system ID {owner} with {local_id}.",
-            group.name
+            "Cannot access VG {} with system ID {} with {local_id}.",
+            group.name,
+            crate::escaping::line(owner)
         )))
     }
 

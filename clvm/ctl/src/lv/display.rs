@@ -127,7 +127,7 @@ pub fn print_full_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'
         " ".to_owned(),
     ]);
 
-    session.print_message(&lines.join("\n"));
+    session.print_message(&crate::escaping::lines(&lines));
     if session.args.has("maps") {
         print_segment_maps(session, view.group, lv);
     }
@@ -176,5 +176,5 @@ fn print_segment_maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup,
     }
 
     lines.push(" ".to_owned());
-    session.print_message(&lines.join("\n"));
+    session.print_message(&crate::escaping::lines(&lines));
 }

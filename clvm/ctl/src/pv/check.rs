@@ -140,7 +140,7 @@ fn dump_damaged_label(
         format!("pv_header.device_size {}", read_le(&bytes, 64, 8)),
     ];
 
-    session.print_message(&lines.join("\n"));
+    session.print_message(&crate::escaping::lines(&lines));
     Err(CommandError::failed(format!("{}: {error}.", device.name())))
 }
 
@@ -221,7 +221,7 @@ fn dump_headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found
         }
     }
 
-    session.print_message(&lines.join("\n"));
+    session.print_message(&crate::escaping::lines(&lines));
     result
 }
 

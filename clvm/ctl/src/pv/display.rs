@@ -93,7 +93,7 @@ fn display_pv_in_vg(
         " ".to_owned(),
     ];
 
-    session.print_message(&lines.join("\n"));
+    session.print_message(&crate::escaping::lines(&lines));
     if session.args.has("maps") {
         let mut lines = vec!["--- Physical Segments ---".to_owned()];
         for row in segments(*row) {
@@ -114,7 +114,7 @@ fn display_pv_in_vg(
         }
 
         lines.push(" ".to_owned());
-        session.print_message(&lines.join("\n"));
+        session.print_message(&crate::escaping::lines(&lines));
     }
 }
 
@@ -148,7 +148,7 @@ fn display_orphan_pv(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) 
         " ".to_owned(),
     ];
 
-    session.print_message(&lines.join("\n"));
+    session.print_message(&crate::escaping::lines(&lines));
     if session.args.has("maps") {
         session.print_message(" ");
     }

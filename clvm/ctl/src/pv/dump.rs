@@ -107,7 +107,7 @@ pub fn current_text(session: &mut CommandSession<'_, '_>, found: &FoundPv) -> Co
 
     match file {
         Some(file) => write_file(&file, copy.text.as_bytes())?,
-        None => session.t.print(&format!("{}\n", copy.text)),
+        None => session.t.print(&crate::escaping::prefixed("", &copy.text)),
     }
 
     session.print_message("---");

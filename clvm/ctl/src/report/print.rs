@@ -1,5 +1,6 @@
 //! Formats reports: aligned, with separators, as shell variables, or as JSON.
 
+use base::text::escape_unprintable;
 use serde_json::Value as Json;
 
 use super::fields::ReportField;
@@ -113,12 +114,13 @@ impl ReportPrinter<'_> {
     }
 
     fn cell(&self, value: &FieldValue, field: &ReportField) -> String {
-        let shown = value.show(self.style);
+        let shown = escape_unprintable(&value.show(self.style)).into_owned();
         if !self.has_prefixes {
             return shown;
         }
 
-        let quote = if self.is_quoted { "'" } else { "" };
+        // Scripts pass this format to `eval`.
+        let (quote, shown) = if self.is_quoted { ("'", shown.replace('\'', r"'\''")) } else { ("", shown) };
         format!("LVM2_{}={quote}{}{quote}", field.name.to_ascii_uppercase(), shown.trim_end())
     }
 
@@ -130,7 +132,7 @@ impl ReportPrinter<'_> {
                 } else {
                     Json::from(value.show(self.style))
                 };
-                format!("\"{}\":{value}", field.name)
+                format!("\"{}\":{}", field.name, crate::escaping::json(&value))
             };
             format!(
                 "                  {{{}}}",

@@ -254,7 +254,7 @@ fn print_archives(session: &mut CommandSession<'_, '_>, archives: Vec<ArchiveFil
         session.print_message(" ");
         session.print_message(&format!("File:\t\t{}", found.path.display()));
         session.print_message(&format!("VG name:    \t{}", found.group));
-        session.print_message(&format!("Description:\t{}", found.description));
+        session.print_message(&format!("Description:\t{}", crate::escaping::line(&found.description)));
         session.print_message(&format!("Backup Time:\t{time}"));
         session.t.print("\n");
     }

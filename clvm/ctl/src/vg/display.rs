@@ -123,7 +123,7 @@ fn print_full_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) 
         " ".to_owned(),
     ]);
 
-    session.print_message(&lines.join("\n"));
+    session.print_message(&crate::escaping::lines(&lines));
     if !session.args.has("verbose") {
         return;
     }
@@ -144,5 +144,5 @@ fn print_full_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) 
         ]);
     }
 
-    session.print_message(&lines.join("\n"));
+    session.print_message(&crate::escaping::lines(&lines));
 }
