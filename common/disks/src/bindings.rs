@@ -88,7 +88,7 @@ pub struct Binding {
     pub is_exclusive: bool,
     /// multipathd's name for the disk, if it has only one path.
     pub multipath_wwid: Option<String>,
-    /// The contents of a LUN's disk that has no serial number.
+    /// The contents of a LUN's disk that has no serial number, or that of another disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sample: Option<ContentSample>,
 }
@@ -186,15 +186,20 @@ pub fn bind(root: &Root, user: &DiskUser, path: &str, current: &str, is_exclusiv
         return forget(root, &|binding| binding.user == *user).map(drop);
     };
 
-    let has_one_path =
-        || Disk::all().iter().filter(|other| other.identity.matches(&disk.identity)).count() == 1;
+    let has_own_identity = disk.has_own_identity(&Disk::all());
+    // The disk with the same serial number may only be absent for now.
+    let had_twin = Bindings::load(root)?
+        .of(user)
+        .is_some_and(|old| old.sample.is_some() && old.identity.matches(&disk.identity));
+    let needs_sample = matches!(user, DiskUser::Lun(..)) && (!has_own_identity || had_twin);
+
     let wwid = disk.udev_property(if disk.path.starts_with("/dev/nvme") { "ID_WWN" } else { "ID_SERIAL" });
-    let multipath_wwid = wwid.filter(|_| is_exclusive && has_one_path());
+    let multipath_wwid = wwid.filter(|_| is_exclusive && has_own_identity);
     let new = Binding {
         user: user.clone(),
         path: path.to_owned(),
         last_name: current.to_owned(),
-        sample: matches!(user, DiskUser::Lun(..)).then(|| ContentSample::take(&disk)).flatten(),
+        sample: needs_sample.then(|| ContentSample::take(&disk)).flatten(),
         identity: disk.identity,
         is_exclusive,
         multipath_wwid,
@@ -206,6 +211,8 @@ pub fn bind(root: &Root, user: &DiskUser, path: &str, current: &str, is_exclusiv
             if old.path == path && new.identity.ids.is_empty() && old.identity.matches(&new.identity) =>
         {
             old.is_exclusive = is_exclusive;
+            old.last_name.clone_from(&new.last_name);
+            old.sample.clone_from(&new.sample);
         }
         Some(old) => old.clone_from(&new),
         None => all.push(new.clone()),
@@ -231,13 +238,30 @@ pub fn release(root: &Root, is_selected: &dyn Fn(&DiskUser) -> bool) -> io::Resu
 
 /// Keeps the samples of the LUNs' disks current while clients write to them. The last call before a stop `is_final`.
 pub fn renew_samples(root: &Root, is_final: bool) -> io::Result<()> {
+    let present = std::cell::LazyCell::new(Disk::all);
+    let renewed = |old: &Binding| {
+        let disk = present
+            .iter()
+            .find(|disk| disk.path == old.last_name)
+            .cloned()
+            .or_else(|| Disk::at(&old.last_name))?;
+
+        match &old.sample {
+            Some(sample) => sample.renewed(&disk, is_final),
+            // A disk with the same serial number may have been plugged in.
+            None if old.is_exclusive
+                && old.identity.matches(&disk.identity)
+                && !disk.has_own_identity(&present) =>
+            {
+                ContentSample::take(&disk)
+            }
+            None => None,
+        }
+    };
+
     for old in Bindings::load(root)?.disks.iter().filter(|binding| matches!(binding.user, DiskUser::Lun(..)))
     {
-        let Some(sample) =
-            old.sample.as_ref().and_then(|sample| sample.renewed(&Disk::at(&old.last_name)?, is_final))
-        else {
-            continue;
-        };
+        let Some(sample) = renewed(old) else { continue };
 
         update(root, &|all| {
             if let Some(binding) = all.iter_mut().find(|binding| *binding == old) {

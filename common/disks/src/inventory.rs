@@ -8,8 +8,8 @@ use base::SharedSort;
 use serde::{Deserialize, Serialize};
 
 /// The kernel numbers these devices in the order of detection. Programs choose the numbers of loop and NBD devices.
-const KERNEL_NAME_PREFIXES: [&str; 10] =
-    ["sd", "vd", "xvd", "hd", "nvme", "mmcblk", "pmem", "dasd", "md", "dm-"];
+const KERNEL_NAME_PREFIXES: [&str; 11] =
+    ["sd", "vd", "xvd", "hd", "nvme", "mmcblk", "pmem", "dasd", "md", "dm-", "bcache"];
 /// These links in /dev/disk/by-id follow a disk's contents or a chosen name.
 const UNSTABLE_LINK_PREFIXES: [&str; 3] = ["lvm-", "md-name-", "dm-name-"];
 
@@ -42,6 +42,10 @@ impl DiskIdentity {
             comparisons.reduce(|a, b| a && b).unwrap_or_else(|| !self.ids.is_disjoint(&other.ids));
 
         is_same_disk && self.partition == other.partition
+    }
+
+    pub(crate) fn is_in_same_slot(&self, other: &DiskIdentity) -> bool {
+        !self.slots.is_disjoint(&other.slots)
     }
 
     pub(crate) fn is_in_other_slot(&self, other: &DiskIdentity) -> bool {
@@ -80,10 +84,16 @@ pub fn is_kernel_name(path: &str) -> bool {
         && !std::fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.file_type().is_block_device())
 }
 
+/// Whether `path` is a link that udev gives to whichever disk with a certain serial number it has seen last.
+pub fn is_id_link(path: &str) -> bool {
+    path.starts_with("/dev/disk/by-id/")
+}
+
 /// Replaces a kernel name with one that follows the hardware, if udev provides one.
 pub fn stable_path(path: &str) -> String {
-    let id =
-        Disk::at(path).filter(|_| is_kernel_name(path)).and_then(|mut disk| disk.identity.ids.pop_last());
+    let id = Disk::at(path)
+        .filter(|disk| is_kernel_name(path) && disk.has_own_identity(&Disk::all()))
+        .and_then(|mut disk| disk.identity.ids.pop_last());
     id.map_or_else(|| path.to_owned(), |id| format!("/dev/disk/by-id/{id}"))
 }
 
@@ -159,6 +169,13 @@ impl Disk {
             .filter_map(|path| Disk::read(path, &links))
             .filter(|disk| disk.size_bytes > 0)
             .collect()
+    }
+
+    /// Whether its identity tells it from all of `present`. USB enclosures and cloned virtual disks can report equal serial numbers.
+    pub(crate) fn has_own_identity(&self, present: &[Disk]) -> bool {
+        let is_twin = |other: &Disk| other.number != self.number && other.identity.matches(&self.identity);
+
+        self.identity.is_unique() && !present.iter().any(is_twin)
     }
 
     fn read(path: String, links: &Links) -> Option<Disk> {

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod bindings;
+mod contents;
 mod holders;
 mod host_rules;
 mod inventory;
@@ -13,6 +14,7 @@ mod resolver;
 mod samples;
 
 pub use bindings::{Binding, Bindings, DiskUser, bind, forget, release, renew_samples};
+pub use contents::{DataSearch, ERASE_INTERVAL, RawDisk, SEARCH_TIMEOUT};
 pub use holders::{describe_holders, remove_idle_mappings};
-pub use inventory::{Disk, DiskIdentity, is_kernel_name, stable_path};
+pub use inventory::{Disk, DiskIdentity, is_id_link, is_kernel_name, stable_path};
 pub use resolver::{ContentCheck, ResolveError, check_lun_path, resolve};

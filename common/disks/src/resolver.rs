@@ -5,7 +5,8 @@ use base::Root;
 use state::StateError;
 
 use crate::bindings::{Binding, Bindings, DiskUser};
-use crate::inventory::{Disk, DiskIdentity, is_kernel_name};
+use crate::inventory::{Disk, DiskIdentity, is_id_link, is_kernel_name};
+use crate::samples::OtherLuns;
 
 /// Whether the disk at a path has the user's own label. It must not write, or open the disk exclusively.
 pub type ContentCheck<'a> = &'a dyn Fn(&str) -> bool;
@@ -44,7 +45,7 @@ pub enum ResolveError {
     },
     /// A disk without a serial number may have taken another one's name.
     #[error(
-        "{path} has no serial number, and by its contents, {} the disk of {user}; restore the order of the disks, or correct the configured paths. If it is the right disk, run `plinth disk forget --force {path}`",
+        "{path} has no serial number of its own, and by its contents, {} the disk of {user}; restore the order of the disks, or correct the configured paths. If it is the right disk, run `plinth disk forget --force {path}`",
         other.as_ref().map_or("it is not".to_owned(), |other| format!("{other} may be"))
     )]
     Swapped {
@@ -80,6 +81,14 @@ fn candidates(
     if let Some(bound) = bound.filter(|bound| bound.is_unique()) {
         let found = select(&|disk| bound.matches(&disk.identity));
 
+        // Only the label tells disks with equal serial numbers apart.
+        let is_labelled =
+            |name: &&String| found.len() > 1 && has_label.is_some_and(|has_label| has_label(name));
+        let labelled = Vec::from_iter(found.iter().filter(is_labelled).cloned());
+        if !labelled.is_empty() {
+            return labelled;
+        }
+
         // A virtual machine's disks get new serial numbers when it is restored or migrated.
         return if found.is_empty() && has_label_at_path() { vec![path.to_owned()] } else { found };
     }
@@ -94,20 +103,39 @@ fn candidates(
     if found.is_empty() && !disks.iter().any(is_ruled_out) { vec![path.to_owned()] } else { found }
 }
 
-fn check_contents(Binding { user, path, sample, .. }: &Binding, all: &[Binding]) -> Result<(), ResolveError> {
+/// Checks that the disk that is now called `current` has the contents that `binding` records, if it records any.
+fn check_contents(binding: &Binding, current: &str, all: &[Binding]) -> Result<(), ResolveError> {
+    let Binding { user, path, identity, sample, .. } = binding;
     let Some(sample) = sample else { return Ok(()) };
     let refusal = |other| ResolveError::Swapped { user: user.clone(), path: path.clone(), other };
-    let Some(disk) = Disk::at(path) else {
+    let Some(disk) = Disk::at(current) else {
         // Writing to the name of a missing disk creates a file.
-        return if Path::new(path).is_file() { Err(refusal(None)) } else { Ok(()) };
+        return if Path::new(current).is_file() { Err(refusal(None)) } else { Ok(()) };
     };
 
-    let other_luns =
-        all.iter().filter(|other| other.path != *path && matches!(other.user, DiskUser::Lun(..)));
-    let other_samples =
-        Vec::from_iter(other_luns.filter_map(|other| Some((other.path.as_str(), other.sample.as_ref()?))));
+    // The administrator may have given the disk a serial number. A disk with another one is ruled out by that.
+    let present = Disk::all();
+    if !identity.matches(&disk.identity) && disk.has_own_identity(&present) {
+        return Ok(());
+    }
 
-    sample.verify(&disk, &other_samples).map_err(|found| refusal(found.lookalike))
+    let is_other_lun = |other: &&Binding| {
+        other.path != *path && matches!(other.user, DiskUser::Lun(..)) && other.sample.is_some()
+    };
+    let other_luns = Vec::from_iter(all.iter().filter(is_other_lun));
+    let may_be_of = |lun: &Binding, other: &Disk| {
+        lun.identity.matches(&other.identity) || !lun.identity.is_unique() && lun.last_name == other.path
+    };
+    let is_rival =
+        |other: &&Disk| other.number != disk.number && other_luns.iter().any(|lun| may_be_of(lun, other));
+
+    let neighbours = OtherLuns {
+        disks: present.iter().filter(is_rival).collect(),
+        samples: other_luns.iter().filter_map(|lun| lun.sample.as_ref()).collect(),
+    };
+    sample
+        .verify(&disk, identity.is_in_same_slot(&disk.identity), &neighbours)
+        .map_err(|found| refusal(found.lookalike))
 }
 
 fn check_unambiguous(bindings: &[Binding], path: &str, disks: &[Disk]) -> Result<(), ResolveError> {
@@ -116,7 +144,7 @@ fn check_unambiguous(bindings: &[Binding], path: &str, disks: &[Disk]) -> Result
 
     for binding @ Binding { user, identity, is_exclusive, .. } in luns.filter(|binding| binding.path == path)
     {
-        check_contents(binding, bindings)?;
+        check_contents(binding, path, bindings)?;
 
         let names = candidates(path, Some(identity), disks, None);
         let is_obsolete = names.is_empty() && !is_exclusive;
@@ -148,11 +176,19 @@ pub fn resolve(
     path: &str,
     has_label: Option<ContentCheck<'_>>,
 ) -> Result<String, ResolveError> {
-    if !is_kernel_name(path) {
+    let may_be_of_twin = matches!(user, DiskUser::Lun(..)) && is_id_link(path);
+    if !is_kernel_name(path) && !may_be_of_twin {
         return Ok(path.to_owned());
     }
 
     let bindings = Bindings::load(root).map_err(ResolveError::Bindings)?;
+    if may_be_of_twin {
+        let own = bindings.of(user).filter(|binding| binding.path == path);
+        return own
+            .map_or(Ok(()), |own| check_contents(own, path, &bindings.disks))
+            .map(|()| path.to_owned());
+    }
+
     if matches!(user, DiskUser::Lun(..)) && bindings.of(user).is_none_or(|binding| binding.path != path) {
         check_unambiguous(&bindings.disks, path, &Disk::all())?;
     }
@@ -168,21 +204,22 @@ pub fn resolve(
         {
             return Ok(binding.last_name.clone());
         }
-        Some(binding) => check_contents(binding, &bindings.disks).map(|()| Some(&binding.identity))?,
-        None => None,
+        binding => binding,
     };
 
-    let mut candidates = candidates(path, bound, &Disk::all(), has_label);
-    match candidates.len() {
+    let mut candidates = candidates(path, bound.map(|binding| &binding.identity), &Disk::all(), has_label);
+    let current = match candidates.len() {
         _ if candidates.iter().any(|candidate| candidate == path) => Ok(path.to_owned()),
         0 => Err(ResolveError::Missing {
             user: user.clone(),
             path: path.to_owned(),
-            identity: bound.map(ToString::to_string).unwrap_or_default(),
+            identity: bound.map(|binding| binding.identity.to_string()).unwrap_or_default(),
         }),
         1 => Ok(candidates.remove(0)),
         _ => Err(ResolveError::Ambiguous { user: user.clone(), candidates }),
-    }
+    }?;
+
+    bound.map_or(Ok(()), |binding| check_contents(binding, &current, &bindings.disks)).map(|()| current)
 }
 
 #[cfg(test)]
@@ -235,6 +272,11 @@ mod tests {
         assert_eq!(find(Some(&serial("1")), [serial("2"), serial("3")], None), "");
         assert_eq!(find(Some(&serial("1")), [serial("2"), serial("1")], Some("b")), "c", "b is a clone");
         assert_eq!(find(Some(&serial("1")), [serial("2"), serial("3")], Some("c")), "", "c is a clone");
+    }
+
+    #[test]
+    fn label_tells_disks_with_equal_serial_numbers_apart() {
+        assert_eq!(find(Some(&serial("1")), [serial("1"), serial("1")], Some("c")), "c");
     }
 
     #[test]

@@ -1,16 +1,20 @@
-//! Tells disks without serial numbers apart by their contents, for LUNs, which have no label of their own.
+//! Tells disks without serial numbers, or with equal ones, apart by their contents, for LUNs, which have no label of their own.
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::contents::{DataSearch, RawDisk};
 use crate::inventory::{Disk, attribute};
 
 /// Labels and superblocks are at the start of a disk, and at the usual start of its first partition.
 const AREA_OFFSETS: [u64; 2] = [0, 1 << 20];
 const AREA_BYTES: u64 = 128 << 10;
 const BLOCK_BYTES: usize = 4096;
+/// How long a disk that is blank in those areas is searched for data elsewhere.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// A disk is accepted if more than this share of its sample is unchanged.
 const ACCEPTED_PERCENT: usize = 50;
 /// A sample is renewed earlier, so that the last writes before a crash do not get the disk refused.
@@ -22,6 +26,22 @@ pub(crate) struct OtherDisk {
     pub lookalike: Option<String>,
 }
 
+/// The LUNs whose disks could be taken for a sampled one.
+pub(crate) struct OtherLuns<'a> {
+    pub disks: Vec<&'a Disk>,
+    pub samples: Vec<&'a ContentSample>,
+}
+
+/// What a disk holds after its start, if that is blank.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Remainder {
+    /// The sample includes the area at this offset.
+    DataAt(u64),
+    /// A search has found nothing. It is worth repeating once the kernel's count of written sectors has changed.
+    NothingFound { is_complete: bool, written_sectors: Option<u64> },
+}
+
 /// What a disk looked like at one time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentSample {
@@ -30,6 +50,24 @@ pub struct ContentSample {
     size_bytes: u64,
     /// The CRC-32C of each block that is not blank.
     blocks: Vec<Option<u32>>,
+    /// Release 0.4 omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    remainder: Option<Remainder>,
+}
+
+fn written_sectors(disk: &Disk) -> Option<u64> {
+    attribute(&Path::new("/sys/dev/block").join(&disk.number), "stat")?.split(' ').nth(6)?.parse().ok()
+}
+
+fn read_area(file: &File, disk: &Disk, offset: u64) -> Option<Vec<Option<u32>>> {
+    let mut area = vec![0; disk.size_bytes.saturating_sub(offset).min(AREA_BYTES) as usize];
+    file.read_exact_at(&mut area, offset).ok()?;
+
+    Some(
+        area.chunks(BLOCK_BYTES)
+            .map(|block| (!base::bytes::is_zero(block)).then(|| crc32c::crc32c(block)))
+            .collect(),
+    )
 }
 
 fn instance(disk: &Disk) -> [Option<String>; 3] {
@@ -40,24 +78,53 @@ fn instance(disk: &Disk) -> [Option<String>; 3] {
 }
 
 impl ContentSample {
-    /// `None` if the disk has a serial number, or is unreadable.
-    pub(crate) fn take(disk: &Disk) -> Option<ContentSample> {
-        if disk.identity.is_unique() {
-            return None;
-        }
-
+    /// Reads the start of a disk, and the area at `offset`. `None` if the disk is unreadable.
+    fn read(disk: &Disk, offset: Option<u64>) -> Option<ContentSample> {
         let file = File::open(&disk.path).ok()?;
         let mut blocks = Vec::new();
-        for offset in AREA_OFFSETS {
-            let mut area = vec![0; disk.size_bytes.saturating_sub(offset).min(AREA_BYTES) as usize];
-            file.read_exact_at(&mut area, offset).ok()?;
-            blocks.extend(
-                area.chunks(BLOCK_BYTES)
-                    .map(|block| (block != [0; BLOCK_BYTES]).then(|| crc32c::crc32c(block))),
-            );
+        for offset in AREA_OFFSETS.into_iter().chain(offset) {
+            blocks.extend(read_area(&file, disk, offset)?);
         }
 
-        Some(ContentSample { instance: instance(disk), size_bytes: disk.size_bytes, blocks })
+        Some(ContentSample {
+            instance: instance(disk),
+            size_bytes: disk.size_bytes,
+            blocks,
+            remainder: offset.map(Remainder::DataAt),
+        })
+    }
+
+    /// Samples a disk where it has data.
+    pub(crate) fn take(disk: &Disk) -> Option<ContentSample> {
+        let start = ContentSample::read(disk, None)?;
+        if start.used_blocks() > 0 {
+            return Some(start);
+        }
+
+        let written_sectors = written_sectors(disk);
+        match RawDisk::inspect(&disk.path).ok()?.find_data(SEARCH_TIMEOUT).ok()? {
+            DataSearch::Found(offset) => ContentSample::read(disk, Some(offset)),
+            search => {
+                let is_complete = search == DataSearch::Blank;
+                Some(ContentSample {
+                    remainder: Some(Remainder::NothingFound { is_complete, written_sectors }),
+                    ..start
+                })
+            }
+        }
+    }
+
+    /// Samples a disk so that the result can be compared with this sample.
+    fn take_alike(&self, disk: &Disk) -> Option<ContentSample> {
+        match self.remainder {
+            None => ContentSample::read(disk, None),
+            Some(Remainder::DataAt(offset)) => ContentSample::read(disk, Some(offset)),
+            Some(Remainder::NothingFound { .. }) => ContentSample::take(disk),
+        }
+    }
+
+    fn is_entirely_blank(&self) -> bool {
+        matches!(self.remainder, Some(Remainder::NothingFound { is_complete: true, .. }))
     }
 
     fn common_blocks(&self, other: &ContentSample) -> usize {
@@ -92,39 +159,73 @@ impl ContentSample {
     }
 
     fn lookalike(&self, disk: &Disk, current: &ContentSample) -> Option<String> {
-        let is_other =
-            |other: &Disk| other.number != disk.number && other.identity.partition == disk.identity.partition;
-        let is_alike =
-            |other: &Disk| ContentSample::take(other).is_some_and(|other| self.may_be_from(&other, current));
+        if current.blocks == self.blocks {
+            return None;
+        }
 
-        Disk::all().into_iter().filter(is_other).find(is_alike).map(|other| other.path)
+        let is_alike = |other: &Disk| {
+            let has_same_serial = other.identity.matches(&disk.identity);
+            let is_candidate = other.number != disk.number
+                && other.identity.partition == disk.identity.partition
+                && (has_same_serial || !other.identity.is_unique() && !disk.identity.is_unique());
+            // The same serial number and the same contents are those of a second path to the disk.
+            let fits = |other: ContentSample| {
+                self.may_be_from(&other, current) && !(has_same_serial && other.blocks == current.blocks)
+            };
+
+            is_candidate && self.take_alike(other).is_some_and(fits)
+        };
+
+        Disk::all().into_iter().find(is_alike).map(|other| other.path)
     }
 
-    /// Whether `other` could be this sample's disk just as well as `current`. Blank disks have nothing to lose in a swap.
+    /// Whether `other` could be this sample's disk just as well as `current`. Entirely blank disks have nothing to lose in a swap.
     fn has_twin(&self, other: &ContentSample, current: &ContentSample) -> bool {
-        current.used_blocks() > 0 && other.blocks == current.blocks && other.size_bytes == self.size_bytes
+        other.blocks == current.blocks
+            && other.size_bytes == self.size_bytes
+            && !(other.is_entirely_blank() && current.is_entirely_blank())
     }
 
-    /// Checks that `disk`, which now has the name of the sampled disk, is that disk. `other_luns` has their paths and samples.
-    pub(crate) fn verify(&self, disk: &Disk, other_luns: &[(&str, &ContentSample)]) -> Result<(), OtherDisk> {
-        // The administrator may have given the disk a serial number.
-        if instance(disk) == self.instance || disk.identity.is_unique() {
+    /// Checks that `disk`, which now has the name of the sampled disk, is that disk.
+    pub(crate) fn verify(
+        &self,
+        disk: &Disk,
+        is_in_same_slot: bool,
+        other_luns: &OtherLuns<'_>,
+    ) -> Result<(), OtherDisk> {
+        if instance(disk) == self.instance {
             return Ok(());
         }
 
-        let current = ContentSample::take(disk).ok_or(OtherDisk { lookalike: None })?;
-        let is_twin = |other: &Disk| {
-            other.number != disk.number
-                && other.identity.partition == disk.identity.partition
-                && ContentSample::take(other).is_some_and(|other| self.has_twin(&other, &current))
+        let current = self.take_alike(disk).ok_or(OtherDisk { lookalike: None })?;
+        let is_blank = current.used_blocks() == 0;
+        let is_twin = |other: &&&Disk| {
+            let Some(theirs) =
+                self.take_alike(other).filter(|_| other.identity.partition == disk.identity.partition)
+            else {
+                return false;
+            };
+            // Release 0.4 has not searched for data, so any data makes the two disks ambiguous.
+            let are_both_blank = || {
+                [disk, **other]
+                    .iter()
+                    .all(|disk| ContentSample::take(disk).is_some_and(|all| all.is_entirely_blank()))
+            };
+
+            self.has_twin(&theirs, &current) && !(is_blank && self.remainder.is_none() && are_both_blank())
         };
-        let twin =
-            || other_luns.iter().filter_map(|(path, _)| Disk::at(path)).find(is_twin).map(|other| other.path);
+        // If the contents say nothing, the slot decides.
+        let twin = || {
+            other_luns
+                .disks
+                .iter()
+                .filter(|_| !(is_blank && is_in_same_slot))
+                .find(is_twin)
+                .map(|other| other.path.clone())
+        };
 
         let lookalike = self.lookalike(disk, &current).or_else(twin);
-        let other_samples = Vec::from_iter(other_luns.iter().map(|(_, sample)| *sample));
-
-        if lookalike.is_some() || self.rules_out(&current, &other_samples) {
+        if lookalike.is_some() || self.rules_out(&current, &other_luns.samples) {
             return Err(OtherDisk { lookalike });
         }
         Ok(())
@@ -133,11 +234,20 @@ impl ContentSample {
     /// Returns a new sample if `disk` is certainly the sampled one, and has changed. Unless the sample `is_final`, small changes
     /// are ignored, to save writes.
     pub(crate) fn renewed(&self, disk: &Disk, is_final: bool) -> Option<ContentSample> {
-        let current = (instance(disk) == self.instance)
-            .then(|| ContentSample::take(disk))?
-            .filter(|current| current != self)?;
+        let is_unwritten = matches!(self.remainder, Some(Remainder::NothingFound { written_sectors: known @ Some(_), .. }) if known == written_sectors(disk));
+        if instance(disk) != self.instance || is_unwritten && !is_final {
+            return None;
+        }
+
+        // Clients may have zeroed the sampled areas.
+        let current = self.take_alike(disk).filter(|current| current != self)?;
+        if current.used_blocks() == 0 && !matches!(current.remainder, Some(Remainder::NothingFound { .. })) {
+            return ContentSample::take(disk);
+        }
+
         let is_due = is_final
             || current.size_bytes != self.size_bytes
+            || current.remainder != self.remainder
             || !self.resembles(&current, RENEWAL_PERCENT)
             || self.lookalike(disk, &current).is_some();
 
@@ -155,7 +265,37 @@ mod tests {
             instance: Default::default(),
             size_bytes: text.len() as u64,
             blocks: text.chars().map(|c| (c != '.').then_some(c.into())).collect(),
+            remainder: None,
         }
+    }
+
+    #[test]
+    fn disks_with_blank_starts_are_told_apart_by_their_data() {
+        let files = [0, 1, 2, 3].map(|_| tempfile::NamedTempFile::new().unwrap());
+        let [ann, bob, blank, other_blank] = [0, 1, 2, 3].map(|index: usize| {
+            let file = &files[index];
+            file.as_file().set_len(16 << 20).unwrap();
+            if index < 2 {
+                file.as_file().write_all_at(&[1 + index as u8], (5 << 20) + 12345).unwrap();
+            }
+
+            let path = file.path().to_str().unwrap().to_owned();
+            Disk { path, number: index.to_string(), size_bytes: 16 << 20, ..Disk::default() }
+        });
+        let is_accepted = |recorded: &Disk, current: &Disk, other: &Disk| {
+            let before_reboot =
+                ContentSample { instance: Default::default(), ..ContentSample::take(recorded).unwrap() };
+            before_reboot
+                .verify(current, false, &OtherLuns { disks: vec![other], samples: Vec::new() })
+                .is_ok()
+        };
+
+        assert!(is_accepted(&ann, &ann, &bob) && is_accepted(&blank, &other_blank, &blank));
+        assert!(
+            !is_accepted(&ann, &bob, &ann)
+                && !is_accepted(&ann, &blank, &ann)
+                && !is_accepted(&blank, &bob, &blank)
+        );
     }
 
     fn is_refused(recorded: &str, current: &str, other_disk: &str) -> bool {
@@ -194,6 +334,6 @@ mod tests {
 
         assert!(has_twin("abc", "abc"));
         assert!(!has_twin("abc", "abd"));
-        assert!(!has_twin("...", "..."));
+        assert!(has_twin("...", "..."), "they may have data elsewhere");
     }
 }
