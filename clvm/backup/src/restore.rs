@@ -114,6 +114,12 @@ impl RestoreArgs {
 
         request.bytes = expected_bytes.or(file.as_ref().map(length).transpose()?).unwrap_or(request.bytes);
         tool::request::<Restore>(root, &request, DRY_RUN_TIMEOUT)?;
+        if !self.create {
+            let device = format!("/dev/{}", self.to);
+            replicator_guard::ReplicaDisks::load(root)
+                .check_provided(|name| name == device)
+                .with_context(|| self.to.to_string())?;
+        }
         self.confirm(description.as_ref())?;
 
         let spooled = file.is_none().then(|| self.spool(expected_bytes, quiet)).transpose();

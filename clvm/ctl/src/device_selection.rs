@@ -15,6 +15,7 @@ use clvm_store::identity::{AttachedAs, AttachedDevices};
 use clvm_store::scanner::ScanWarning;
 use clvm_store::{Device, DiskIdentity, ScanResult};
 use remote::api::AddRemote;
+use replicator_guard::ReplicaDisks;
 
 use crate::daemon::{self, DaemonDevice, DaemonState};
 use crate::inventory::{ActivationStates, Inventory};
@@ -199,7 +200,7 @@ impl CommandSession<'_, '_> {
         // Use lvm2's order: the VG that was found last comes first.
         scan.assembled.groups.reverse();
         for warning in &scan.warnings {
-            self.warn(&format!("WARNING: {warning}"));
+            self.warn(&crate::escaping::line(&format!("WARNING: {warning}")));
             if let ScanWarning::TimedOut(name, _) = warning
                 && let Some(index) = scan.device(name)
             {
@@ -249,6 +250,7 @@ impl CommandSession<'_, '_> {
             selection.skipped.extend(volumes.iter().map(|name| (name.clone(), LV_SKIP_REASON.to_owned())));
         }
 
+        let replica_disks = ReplicaDisks::load(&self.t.root);
         let mut through_daemon: HashSet<&str> = HashSet::new();
         for device in registered.iter().chain(&own_volumes) {
             let is_selected = requested_devices.is_empty() || requested_devices.contains(&device.name);
@@ -256,6 +258,8 @@ impl CommandSession<'_, '_> {
 
             if let Some(reason) = &device.skip_reason {
                 selection.skipped.push((device.name.clone(), reason.clone()));
+            } else if let Err(error) = replica_disks.check_provided(|name| name == device.name) {
+                selection.skipped.push((device.name.clone(), error.to_string()));
             } else if is_admitted && (scans_volumes || !volumes.contains(&device.name)) {
                 through_daemon.insert(&device.name);
                 selection
@@ -298,7 +302,9 @@ impl CommandSession<'_, '_> {
                 },
             );
 
-            if let Some(reason) = skip_reason {
+            let backs_replica =
+                || replica_disks.check(&path.to_string_lossy()).err().map(|error| error.to_string());
+            if let Some(reason) = skip_reason.or_else(backs_replica) {
                 selection.skipped.push((path.to_string_lossy().into_owned(), reason));
                 continue;
             }

@@ -9,6 +9,7 @@ mod pvmove;
 mod refusals;
 mod surviving_images;
 mod transfers;
+mod untrusted_disks;
 mod volumes;
 
 use std::sync::{Arc, Mutex};

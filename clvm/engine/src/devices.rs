@@ -242,6 +242,8 @@ impl PvDevices {
             return Ok(pv(device));
         }
 
+        self.host.check_unreplicated(name).map_err(|e| VolumeError::new(format!("PV {name}: {e}")))?;
+
         let since = if self.is_starting.load(Ordering::Relaxed) { self.started } else { Instant::now() };
 
         // Other nodes may write to a block device, and this node's page cache would hide that.

@@ -45,6 +45,13 @@ pub trait VolumeHost: Send + Sync {
     /// # Errors
     /// The disks cannot be determined. The message says why.
     fn configured_backing_disks(&self) -> Result<Vec<String>, HostError>;
+    /// Checks that a file or kernel device is not the disk of a replica, which may be down.
+    ///
+    /// # Errors
+    /// It is. The message names the replica.
+    fn check_unreplicated(&self, _path: &str) -> Result<(), HostError> {
+        Ok(())
+    }
     /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]). Waits only if the join can be expected
     /// within `timeout`. Returns false if this node is not in a cluster.
     ///

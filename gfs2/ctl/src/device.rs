@@ -180,6 +180,12 @@ impl ToolDevice {
             return Err(DeviceOpenError::busy(&format!("it is mounted at {}", mount_point.display())));
         }
 
+        if access == DeviceAccess::Change && registered.as_ref().is_none_or(|device| device.users.is_empty())
+        {
+            replicator_guard::check_writable(root, name)
+                .map_err(|error| DeviceOpenError::other(error.to_string()))?;
+        }
+
         let Some(registered) = registered else { return ToolDevice::of_path(Path::new(name), access) };
         if access != DeviceAccess::Inspect && !registered.users.is_empty() {
             return Err(DeviceOpenError::busy(&format!("it is in use by {}", registered.users.join(", "))));

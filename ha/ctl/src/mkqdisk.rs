@@ -74,6 +74,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 fn create_quorum_disk(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
     let device_name = path.display();
+    replicator_guard::check_writable(&t.root, &path.to_string_lossy())
+        .map_err(|error| anyhow::anyhow!("{device_name}: {error}"))?;
     let disk = OpenQuorumDisk::open_to_format(path, label)?;
 
     let answer = t.prompt(&format!(

@@ -167,10 +167,17 @@ impl OpenEndpoint {
     }
 }
 
+fn check_unreplicated(path: &Path) -> Result<()> {
+    replicator_guard::check_writable(&tool::root(), &path.to_string_lossy())
+        .with_context(|| path.display().to_string())
+}
+
 /// Opens a regular file for writing without truncating it, and creates it if necessary. Fails if another process uses it as a
 /// device. The flag is true if the file was created.
 pub fn open_exclusive(path: &Path) -> Result<(File, FileDevice, bool)> {
     let shown = || path.display().to_string();
+    check_unreplicated(path)?;
+
     let created = !path.exists();
     let file = File::options().write(true).create(true).truncate(false).open(path).with_context(shown)?;
     let device = FileDevice::open(path, FileOptions::default())?;
@@ -276,7 +283,10 @@ impl LunSessions {
 
         let path = Path::new(text);
         let (file, device, created) = match std::fs::metadata(path) {
-            Ok(meta) if !meta.is_file() => (None, FileDevice::open(path, FileOptions::default())?, false),
+            Ok(meta) if !meta.is_file() => {
+                check_unreplicated(path)?;
+                (None, FileDevice::open(path, FileOptions::default())?, false)
+            }
             _ => open_exclusive(path).map(|(file, device, created)| (Some(file), device, created))?,
         };
 

@@ -77,7 +77,15 @@ impl Subsystem for Attachments {
                 .serve::<ListDevices>(|(), _| Ok(manager.devices(|name| device_users::of(context, name)))),
             ListAttachments::NAME => request.serve::<ListAttachments>(|(), _| Ok(manager.list())),
             Attach::NAME => request.serve::<Attach>(|AttachRequest { name, backend, read_only }, _| {
-                Ok(automatic.attach(&registered_name(context, name), AttachOptions { backend, read_only })?)
+                let name = registered_name(context, name);
+
+                // drbdmeta needs the block device of a logical volume below a replica.
+                if !read_only && context.registry.get(&name).is_none() {
+                    replicator_guard::check_writable(&context.root, &name)
+                        .map_err(|error| Failure::new(Failure::BUSY, format!("{name}: {error}")))?;
+                }
+
+                Ok(automatic.attach(&name, AttachOptions { backend, read_only })?)
             }),
             Detach::NAME => request.serve::<Detach>(|DetachRequest { name, force }, _| {
                 Ok(automatic.detach(&registered_name(context, name), force)?)

@@ -50,6 +50,10 @@ impl VolumeHost for VolumeEnvironment {
         Ok(replicator_local::local_backing_disks(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root)?)
     }
 
+    fn check_unreplicated(&self, path: &str) -> Result<(), HostError> {
+        Ok(replicator_guard::check_writable(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root, path)?)
+    }
+
     fn wait_for_join(&self, timeout: Duration) -> Result<bool, JoinError> {
         self.0.upgrade().ok_or(JoinError::ShuttingDown)?.state::<VolumeService>().wait_for_cluster(timeout)
     }

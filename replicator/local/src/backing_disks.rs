@@ -9,9 +9,9 @@ use replicator_engine::PersistedConfig;
 use replicator_ondisk::{MetadataLocation, Superblock};
 use tool::ExitError;
 
-use crate::config_files;
+use crate::config_files::{self, NODE_VARIABLE};
 use crate::device::superblock_at;
-use crate::resources::{NODE_VARIABLE, configuration, local_host_sections};
+use crate::resources::{configuration, local_host_sections};
 
 /// A volume's disk or external metadata disk, as drbd.conf names it.
 #[derive(Clone, Debug)]

@@ -3,7 +3,6 @@
 
 pub mod agent;
 mod backing_disks;
-pub mod config_files;
 pub mod device;
 pub mod handler;
 pub mod last_known_size;
@@ -11,7 +10,8 @@ mod resources;
 
 pub use backing_disks::{BackingDisk, backing_disks, local_backing_disks, read_superblock, reconcile_disks};
 pub use device::superblock_at;
+pub use replicator_guard::config_files::{self, NODE_VARIABLE};
 pub use resources::{
-    NODE_VARIABLE, configuration, host_names, local_host_sections, main_file, peer_address, read_files,
+    configuration, host_names, local_host_sections, main_file, node_addresses, peer_address, read_files,
     section_names,
 };

@@ -1,12 +1,22 @@
 //! Looks up this host's resources in drbd.conf.
+use std::collections::BTreeSet;
+
 use anyhow::anyhow;
 use base::Root;
 use replicator_conf::{HostAddress, HostIdentity, HostSection, LocalHost};
+use replicator_guard::config_files::{self, NODE_VARIABLE};
 
-use crate::config_files;
+/// The addresses of this host, including its cluster addresses on networks that are down.
+pub fn node_addresses(root: &Root) -> BTreeSet<String> {
+    let mut all = config_files::addresses();
+    let nodes =
+        ha_engine::configured(root).map(|conf| ha_engine::redundant_addresses(&conf)).unwrap_or_default();
 
-/// Overrides the host name, as in drbd-utils.
-pub const NODE_VARIABLE: &str = "__DRBD_NODE__";
+    if let Some(own) = nodes.iter().find(|node| node.iter().any(|ip| all.contains(&ip.to_string()))) {
+        all.extend(own.iter().map(ToString::to_string));
+    }
+    all
+}
 
 /// Returns two lists of the resource's host names from drbd.conf: the names of the host that listens on `address`, and the names of
 /// the other hosts. A list is empty if the configuration does not provide the names.
@@ -47,7 +57,7 @@ pub fn local_host_sections(
     name: Option<String>,
 ) -> anyhow::Result<Vec<(String, replicator_conf::HostSection)>> {
     let host_name = name.map_or_else(config_files::host_name, Ok)?;
-    let local_addresses = config_files::node_addresses(root);
+    let local_addresses = node_addresses(root);
     let has_address = |address: &str| local_addresses.contains(&config_files::normalize_address(address));
     let node = LocalHost { name: &host_name, has_address: &has_address };
     let resources = configuration.resolved_for_host(&host_name).resources;
@@ -62,7 +72,7 @@ pub fn local_host_sections(
 pub fn read_files(root: &Root, paths: &[String]) -> Result<replicator_conf::ParsedConfig, Vec<String>> {
     let read =
         config_files::read(root, paths.first().map(String::as_str), paths.get(1..).unwrap_or_default());
-    read.map_err(|exit_error| vec![exit_error.message])?
+    read.map_err(|error| vec![error.to_string()])?
         .map_err(|all| all.iter().map(ToString::to_string).collect())
 }
 

@@ -232,6 +232,11 @@ fn request_mount<T>(
     hand_over: impl Fn(&Path, &str) -> io::Result<T>,
     details: &mut FailureDetails,
 ) -> anyhow::Result<T> {
+    // Even a read-only mount replays journals.
+    if !request.spectator {
+        replicator_guard::check_writable(&t.root, &request.device)?;
+    }
+
     let mut client = ControlClient::connect(&t.root).map_err(|e| anyhow!("{e}"))?;
     let mut waits = 0;
     let mut handover = None;

@@ -104,9 +104,14 @@ pub(crate) fn perform(
     if code == 0 { Ok(output) } else { Err(ExitError::new(code, errors.trim())) }
 }
 
+/// Exit code: a configuration file cannot be read.
+const EXIT_UNREADABLE: i32 = 20;
+
 /// This host's name in the configuration.
 pub(crate) fn local_host_name(t: &Terminal<'_>) -> Result<String, ExitError> {
-    t.variable(NODE_VARIABLE).map_or_else(config_files::host_name, |name| Ok(name.to_owned()))
+    t.variable(NODE_VARIABLE)
+        .map_or_else(config_files::host_name, |name| Ok(name.to_owned()))
+        .map_err(|error| error.to_string().into())
 }
 
 fn execute(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
@@ -147,7 +152,8 @@ fn execute(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, Ex
         .clone()
         .or_else(|| config_files::config_file_of_device(&t.root, &arguments.names));
 
-    let parsed = config_files::read(&t.root, file.as_deref(), &arguments.files_to_test)?;
+    let parsed = config_files::read(&t.root, file.as_deref(), &arguments.files_to_test)
+        .map_err(|error| ExitError::new(EXIT_UNREADABLE, error.to_string()))?;
     let parsed = parsed.map_err(|problems| {
         let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
         ExitError::new(EXIT_INVALID_CONFIG, lines.join("\ndrbdadm: "))
@@ -165,7 +171,7 @@ fn execute(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, Ex
         t.print_stderr(&format!("drbdadm: using host name {host_name} from {NODE_VARIABLE}\n"));
     }
 
-    let local_addresses = config_files::node_addresses(&t.root);
+    let local_addresses = replicator_local::node_addresses(&t.root);
     let has_address = |address: &str| local_addresses.contains(&config_files::normalize_address(address));
     let configuration = parsed.configuration.resolved_for_host(&host_name);
     let node = LocalHost { name: &host_name, has_address: &has_address };

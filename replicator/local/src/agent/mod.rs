@@ -16,7 +16,8 @@ use tool::ocf::{OcfCode, OcfError};
 
 use self::parameters::AgentParameters;
 use self::score::{PromotionScore, score};
-use crate::resources::{NODE_VARIABLE, local_host_sections, read_files};
+use crate::config_files::NODE_VARIABLE;
+use crate::resources::{local_host_sections, read_files};
 
 /// A replicated resource as configured in a service.
 pub struct ServiceReplica {

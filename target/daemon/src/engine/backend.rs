@@ -222,6 +222,8 @@ impl EngineBackend {
 
         let Some(medium) = spec.medium() else { return Ok(None) };
         let path = &*medium;
+        lun_disks::check_unreplicated(&self.shared.config.root, &self.shared.config.registry, spec, path)?;
+
         let registered = match remote::is_name(path) {
             true => Some(
                 remote::open(path).map_err(|error| MgmtError::new(TgtError::Unknown, error.to_string()))?

@@ -1,8 +1,11 @@
 //! Ties LUNs on kernel disks to those disks' identities.
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use base::Root;
+use block::Registry;
 use disks::DiskUser;
+use replicator_guard::ReplicaDisks;
 use target_control::backend::LunSpec;
 use target_control::config::ALLOW_IN_USE;
 use target_control::error::MgmtError;
@@ -13,13 +16,39 @@ pub(crate) fn resolve<'a>(
     target: &str,
     spec: &'a LunSpec,
 ) -> Result<Cow<'a, LunSpec>, MgmtError> {
-    let Some(path) = spec.medium().filter(|path| disks::is_kernel_name(path)) else {
+    let Some(path) = spec.medium().filter(|path| disks::is_kernel_name(path) || disks::is_id_link(path))
+    else {
         return Ok(Cow::Borrowed(spec));
     };
 
     let current = disks::resolve(root, &DiskUser::Lun(target.to_owned(), spec.lun), &path, None)
         .map_err(|error| MgmtError::invalid(error.to_string()))?;
     Ok(Cow::Owned(LunSpec { path: Some(current), ..spec.clone() }))
+}
+
+/// Refuses a replica's backing disk, even for a read-only LUN, because that setting can change while the disk is open.
+pub(super) fn check_unreplicated(
+    root: &Root,
+    registry: &Registry,
+    spec: &LunSpec,
+    path: &str,
+) -> Result<(), MgmtError> {
+    // A failover must not wait for drbd.conf.
+    if spec.is_pool_volume || path.starts_with("/dev/drbd") {
+        return Ok(());
+    }
+
+    let replica_disks = ReplicaDisks::load(root);
+    let device = registry.get(path);
+    let is_alias = |name: &str| {
+        registry.get(name).zip(device.as_ref()).is_some_and(|(other, own)| Arc::ptr_eq(&other, own))
+    };
+
+    let checked = match remote::is_name(path) || device.is_some() {
+        true => replica_disks.check_provided(|name| name == path || is_alias(name)),
+        false => replica_disks.check(path),
+    };
+    checked.map_err(|error| MgmtError::invalid(format!("{path}: {error}")))
 }
 
 /// Records the disk that a LUN has opened. `resolved` is the result of [`resolve`].

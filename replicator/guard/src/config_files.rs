@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 
 use base::{Root, SharedSort, glob};
 use replicator_conf::{ConfigDiagnostic, FILE_BYTES_MAX, FILES_MAX, ParsedConfig, SourceFile, read_all};
-use tool::ExitError;
 
-/// Exit code: a file cannot be read.
-const EXIT_UNREADABLE: i32 = 20;
+/// Overrides the host name, as in drbd-utils.
+pub const NODE_VARIABLE: &str = "__DRBD_NODE__";
 /// Configuration paths, in DRBD's search order.
 pub const CONFIG_PATHS: [&str; 5] =
     ["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd-82.conf", "/etc/drbd-08.conf", "/etc/drbd.conf"];
@@ -19,16 +18,21 @@ const IPV6_ADDRESSES_PATH: &str = "/proc/net/if_inet6";
 /// Maximum number of bytes read from an address list in /proc/net.
 const SYSTEM_BYTES_MAX: u64 = 8 << 20;
 
+/// A file cannot be read. The message names it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct UnreadableFile(String);
+
 /// Reads the file `named`, followed by the files in `tested`. If `named` is `None`, uses the first default file that exists.
 pub fn read(
     root: &Root,
     named: Option<&str>,
     tested: &[String],
-) -> Result<Result<ParsedConfig, Vec<ConfigDiagnostic>>, ExitError> {
+) -> Result<Result<ParsedConfig, Vec<ConfigDiagnostic>>, UnreadableFile> {
     let main = match named {
         Some("-") => {
-            let text = text(std::io::stdin().lock())
-                .map_err(|e| ExitError::new(EXIT_UNREADABLE, format!("standard input: {e}")))?;
+            let text =
+                text(std::io::stdin().lock()).map_err(|e| UnreadableFile(format!("standard input: {e}")))?;
             SourceFile { name: "STDIN".into(), text }
         }
         Some(path) => read_source(Path::new(path))?,
@@ -38,7 +42,7 @@ pub fn read(
             let not_found =
                 || format!("configuration file {} does not exist", root.join("/etc/drbd.conf").display());
 
-            read_source(&found.ok_or_else(|| ExitError::new(EXIT_UNREADABLE, not_found()))?)?
+            read_source(&found.ok_or_else(|| UnreadableFile(not_found()))?)?
         }
     };
 
@@ -61,6 +65,13 @@ pub fn config_file_of_device(root: &Root, names: &[String]) -> Option<String> {
     Some(std::fs::read_link(config_link_path(root, minor)).ok()?.to_string_lossy().into_owned())
 }
 
+/// The existing files that [`record_device_config`] has recorded.
+pub(crate) fn recorded_files(root: &Root) -> BTreeSet<String> {
+    let links = matching_entries(&root.join("/var/lib/drbd"), "drbd-minor-*.conf");
+
+    links.iter().filter_map(|link| Some(link.canonicalize().ok()?.to_string_lossy().into_owned())).collect()
+}
+
 /// Whether this host has a drbd.conf.
 pub fn config_exists(root: &Root) -> bool {
     CONFIG_PATHS.iter().any(|config_path| root.join(config_path).exists())
@@ -79,7 +90,7 @@ pub fn record_device_config(root: &Root, minor: u32, named: Option<&str>) -> std
     std::os::unix::fs::symlink(Path::new(named).canonicalize()?, link)
 }
 
-fn read_source(path: &Path) -> Result<SourceFile, ExitError> {
+fn read_source(path: &Path) -> Result<SourceFile, UnreadableFile> {
     let read = || {
         // Resolve symbolic links in the directory, but not in the file name.
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -87,7 +98,7 @@ fn read_source(path: &Path) -> Result<SourceFile, ExitError> {
         let text = text(std::fs::File::open(path)?)?;
         Ok(SourceFile { name: name.to_string_lossy().into_owned(), text })
     };
-    read().map_err(|e: std::io::Error| ExitError::new(EXIT_UNREADABLE, format!("{}: {e}", path.display())))
+    read().map_err(|e: std::io::Error| UnreadableFile(format!("{}: {e}", path.display())))
 }
 
 /// Reads at most one byte more than the limit, which is enough to detect an oversized file.
@@ -98,7 +109,7 @@ fn text(file: impl Read) -> std::io::Result<String> {
 }
 
 /// Resolves an `include` in the file `from`.
-fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, ExitError> {
+fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, UnreadableFile> {
     let full_pattern = match pattern.starts_with('/') {
         true => root.join(pattern),
         false => Path::new(from).parent().unwrap_or(Path::new(".")).join(pattern),
@@ -138,21 +149,10 @@ fn matching_entries(directory: &Path, pattern: &str) -> Vec<PathBuf> {
 }
 
 /// `uname -n`
-pub fn host_name() -> Result<String, ExitError> {
-    let name = std::fs::read_to_string(HOST_NAME_PATH).map_err(|e| format!("{HOST_NAME_PATH}: {e}"))?;
+pub fn host_name() -> Result<String, UnreadableFile> {
+    let name = std::fs::read_to_string(HOST_NAME_PATH)
+        .map_err(|e| UnreadableFile(format!("{HOST_NAME_PATH}: {e}")))?;
     Ok(name.trim().to_owned())
-}
-
-/// The addresses of this host, including its cluster addresses on networks that are down.
-pub fn node_addresses(root: &Root) -> BTreeSet<String> {
-    let mut all = addresses();
-    let nodes =
-        ha_engine::configured(root).map(|conf| ha_engine::redundant_addresses(&conf)).unwrap_or_default();
-
-    if let Some(own) = nodes.iter().find(|node| node.iter().any(|ip| all.contains(&ip.to_string()))) {
-        all.extend(own.iter().map(ToString::to_string));
-    }
-    all
 }
 
 /// All addresses of this host.
