@@ -3,9 +3,9 @@ use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail};
 use base::Root;
-use disks::{Disk, DiskIdentity};
+use disks::DiskIdentity;
 use ha_admin::quorum_disk::OpenQuorumDisk;
 use ha_admin::{daemon, files, units};
 use ha_manager::api::AdminRequest;
@@ -14,6 +14,7 @@ use pool_client::operations::ManageDisk;
 use replicator_ctl::admin;
 use rustix::fs::OFlags;
 
+use crate::erasure::check_identity;
 use crate::facts::EMPTY_CHECK_BYTES;
 use crate::steps::Step;
 use crate::wait;
@@ -39,6 +40,7 @@ pub fn apply(root: &Root, step: Step) -> Result<()> {
         Step::WipeDisk { path, identity, .. } => {
             wipe(&path, identity.as_ref()).with_context(|| format!("cannot erase {path}"))?;
         }
+        Step::Erase(erasure) => bail!("erasing {} takes several requests", erasure.path()),
         Step::RetireDisk(path) => admin::retire(&path)?,
         Step::InvalidateDisk(path) => admin::invalidate(&path)?,
         Step::CreateBlankVolume { path, identity, generation, disk_bytes } => {
@@ -65,10 +67,7 @@ pub fn apply(root: &Root, step: Step) -> Result<()> {
 fn wipe(path: &str, checked: Option<&DiskIdentity>) -> Result<()> {
     // The kernel refuses an exclusive open of a device that is mounted or is part of another device.
     let mut file = File::options().write(true).custom_flags(OFlags::EXCL.bits().cast_signed()).open(path)?;
-    ensure!(
-        Disk::at(path).map(|disk| disk.identity).as_ref() == checked,
-        "it is no longer the disk that was checked"
-    );
+    check_identity(path, checked)?;
 
     // Erase the replica's metadata first, so that it never describes erased data.
     for offset in [file.seek(SeekFrom::End(-EMPTY_CHECK_BYTES.cast_signed()))?, 0] {

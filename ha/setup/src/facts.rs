@@ -5,11 +5,12 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use base::Root;
 use control::CallError;
-use disks::{Bindings, Disk, DiskIdentity};
+use disks::{Bindings, DataSearch, Disk, DiskIdentity, RawDisk, SEARCH_TIMEOUT};
 use ha_admin::{daemon, units};
 use ha_agents::AddressLocality;
 use ha_engine::witness::KEYS_DIR;
@@ -32,7 +33,7 @@ pub(crate) const PENDING_CLUSTER_CONF: &str = "/etc/cluster/cluster.conf.next";
 /// An empty targets.conf, which makes the daemon start the target engine at startup.
 pub(crate) const EMPTY_TARGETS_CONF: &str =
     "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
-/// A disk counts as empty if this many bytes at each end are zero.
+/// The bytes at each end of a disk that hold its signatures.
 pub const EMPTY_CHECK_BYTES: u64 = 1 << 20;
 /// The number of disk bytes that one byte of the bitmap covers.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
@@ -140,8 +141,11 @@ pub struct DiskFacts {
     /// Whether the metadata marks the disk as a consistent copy.
     #[serde(rename = "is_whole")]
     pub is_consistent: bool,
-    /// Whether the start or end of the disk has non-zero data.
+    /// Whether a search has found non-zero data.
     pub has_data: bool,
+    /// False if the search has shown that the whole disk is zero. Release 0.4 reads only the ends, and cannot erase the rest.
+    #[serde(default)]
+    pub may_have_data: bool,
     /// Whether the start of the disk has non-zero data.
     #[serde(rename = "begin_is_used")]
     pub start_is_used: bool,
@@ -351,8 +355,11 @@ fn gather_disk_facts(
     let size = || {
         File::open(current)?.seek(SeekFrom::End(0)).map(|bytes| DiskFacts { bytes, ..DiskFacts::default() })
     };
-    let facts =
-        if request.is_served { size() } else { examine_disk(current, host.replica.filter(|_| is_own)) };
+    let facts = if request.is_served {
+        size()
+    } else {
+        examine_disk(current, host.replica.filter(|_| is_own), SEARCH_TIMEOUT)
+    };
     let facts = facts.map_err(|e| match e.kind() {
         io::ErrorKind::NotFound if current.starts_with("/dev/") => anyhow!("{current} does not exist; see `plinth disk list`. If it is a logical volume or an iSCSI disk, attach it first: `plinth provide --attach {current}`"),
         _ => anyhow!("{current}: {e}{}", disks::describe_holders(current)),
@@ -476,7 +483,11 @@ fn pv_uuid(first_bytes: &[u8]) -> Option<String> {
 }
 
 /// Examines a disk. `attached_state` is its state if the replicator has attached it.
-pub(crate) fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io::Result<DiskFacts> {
+pub(crate) fn examine_disk(
+    path: &str,
+    attached_state: Option<DiskState>,
+    search_timeout: Duration,
+) -> io::Result<DiskFacts> {
     let kind = std::fs::metadata(path)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {
         return Err(io::Error::other("not a block device or a regular file"));
@@ -508,8 +519,8 @@ pub(crate) fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io:
     let is_metadata_area_used =
         used_end_offset(&first_bytes, bytes) > metadata || !is_zero(&file, metadata, bytes)?;
     let start_is_used = !is_zero(&file, 0, EMPTY_CHECK_BYTES)?;
-    let has_data =
-        is_metadata_area_used || start_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
+    let search = RawDisk::inspect(path)?.find_data(search_timeout).map_err(io::Error::other)?;
+    let has_data = is_metadata_area_used || start_is_used || matches!(search, DataSearch::Found(_));
     let sector_bytes = if kind.is_block_device() { rustix::fs::ioctl_blksszget(&file)? } else { 0 };
     drop(file);
 
@@ -523,6 +534,7 @@ pub(crate) fn examine_disk(path: &str, attached_state: Option<DiskState>) -> io:
         sector_bytes,
         is_consistent: is_consistent == Some(true),
         has_data,
+        may_have_data: search != DataSearch::Blank,
         start_is_used,
         is_metadata_area_used,
         ..DiskFacts::default()
@@ -547,9 +559,9 @@ fn attached_device_path(root: &Root, name: &str) -> anyhow::Result<Option<String
 }
 
 fn is_used(path: &str, label: &str) -> io::Result<bool> {
-    let mut file = File::open(path)?;
-    let bytes = file.seek(SeekFrom::End(0))?;
-    Ok(!is_zero(&file, 0, bytes.min(EMPTY_CHECK_BYTES))?
+    let search = RawDisk::inspect(path)?.find_data(SEARCH_TIMEOUT).map_err(io::Error::other)?;
+
+    Ok(matches!(search, DataSearch::Found(_))
         && !ha_engine::QuorumDevice::open(path.as_ref(), false, false)
             .is_ok_and(|disk| disk.header().is_ok_and(|header| header.label == label)))
 }

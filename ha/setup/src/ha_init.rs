@@ -3,6 +3,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::{Result, bail, ensure};
+use base::shell_command;
 use clap::{Parser, Subcommand};
 use ha_admin::ssh::Prompts;
 use ha_conf::draft::Element;
@@ -60,15 +61,18 @@ pub(crate) struct InitOptions {
     /// The target's IQN; by default, it is derived from the first address and --name
     #[arg(long)]
     iqn: Option<String>,
-    /// Allow logins from this iSCSI name, address or network; can be repeated. By default, any initiator can log in
-    #[arg(long, value_name = "RULE")]
+    /// Allow logins from this iSCSI name, address or network; can be repeated. ALL admits everyone
+    #[arg(long, value_name = "RULE", required = true)]
     initiator: Vec<String>,
     /// Keep the existing data on this host's disk, and serve it from the target
     #[arg(long)]
     keep_data: bool,
-    /// Allow overwriting existing data on the disks, except the data that --keep-data keeps
+    /// Erase existing data on the disks, except the data that --keep-data keeps
     #[arg(long)]
     overwrite: bool,
+    /// Do not detect corrupt blocks; checksums take 0.1% of the disk's size in /var/lib/plinth
+    #[arg(long)]
+    no_checksums: bool,
     /// Milliseconds of silence after which a node of a new cluster is declared dead; increase this if hosts pause occasionally
     #[arg(long, value_name = "MS", default_value_t = 500)]
     token: u32,
@@ -109,15 +113,30 @@ impl Workload for InitOptions {
             resources.iter().all(|resource| resource.agent != POOL_AGENT),
             "the cluster already has another kind of service called {name}; choose a different name"
         );
+
+        // A target without rules admits everyone.
+        let mut existing = values(resources, "allowed_initiators");
+        existing.extend(existing.is_empty().then_some("ALL"));
         ensure!(
-            self.initiator.is_empty()
-                || values(resources, "allowed_initiators")
-                    == self.initiator.iter().map(String::as_str).collect(),
-            "service {name} already exists with different access rules or none; change them with `pcs resource update {name}-target allowed_initiators='{}'`",
-            self.initiator.join(" ")
+            existing == self.initiator.iter().map(String::as_str).collect(),
+            "service {name} already exists with different access rules; give {}, or change them with `{}`",
+            Vec::from_iter(existing.iter().map(|rule| format!("--initiator {rule}"))).join(" "),
+            shell_command!(
+                "pcs resource update {}-target allowed_initiators={}",
+                name,
+                self.initiator.join(" ")
+            )
         );
 
         Ok(())
+    }
+
+    fn needs_checksums(&self) -> bool {
+        !self.no_checksums
+    }
+
+    fn exposes_unwritten_blocks(&self) -> bool {
+        true
     }
 
     fn advice(&self) -> Advice {
@@ -138,7 +157,7 @@ impl InitOptions {
         };
         if let Some(rule) = self.initiator.iter().find(|rule| !is_rule(rule)) {
             bail!(
-                "invalid --initiator {rule}: expected an iSCSI name, an address or a network such as 10.0.0.0/24"
+                "invalid --initiator {rule}: expected an iSCSI name, an address, a network such as 10.0.0.0/24, or ALL"
             );
         }
 
@@ -172,13 +191,10 @@ impl InitOptions {
     }
 
     pub(crate) fn closing_notes(&self, service: &ServiceSpec, planned: &ServicePlan) -> Vec<String> {
-        let has_access_control = planned.existing.as_ref().map_or(!self.initiator.is_empty(), |resources| {
-            let rules = values(resources, "allowed_initiators");
-            !rules.is_empty() && !rules.contains("ALL")
-                || ["incoming_username", "incoming_accounts"]
-                    .iter()
-                    .any(|key| !values(resources, key).is_empty())
+        let has_accounts = planned.existing.as_ref().is_some_and(|resources| {
+            ["incoming_username", "incoming_accounts"].iter().any(|key| !values(resources, key).is_empty())
         });
+        let has_access_control = has_accounts || !self.initiator.iter().any(|rule| rule == "ALL");
         let access =
             if has_access_control { "Allowed initiators can log in" } else { "Any initiator can log in" };
         let first = self.address.first().map(|address| address.ip.to_string()).unwrap_or_default();

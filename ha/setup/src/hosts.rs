@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tool::Terminal;
 
+use crate::erasure::Erasure;
 use crate::facts::{self, FactsRequest, HostFacts};
 use crate::ports::{self, Endpoint};
 use crate::steps::{Host, Step};
@@ -33,6 +34,8 @@ pub enum SetupRequest {
     Inventory,
     /// Forgets the missing disk that had this path. Replies with its users.
     ForgetMissingDisk(String),
+    /// Erases the next part of a disk. Replies with the [`pool_client::operations::EraseProgress`].
+    Erase(Erasure),
 }
 
 impl SetupRequest {
@@ -43,6 +46,7 @@ impl SetupRequest {
             SetupRequest::Survey(request) => json!(survey::survey(root, &request)?),
             SetupRequest::Listen(endpoints) => json!(ports::listen(root, &endpoints)?),
             SetupRequest::Probe(endpoints) => json!(ports::probe(&endpoints)),
+            SetupRequest::Erase(erasure) => json!(erasure.advance(root)?),
             SetupRequest::ListDisks => json!(disk_list::list(root)?),
             SetupRequest::Inventory => json!(inventory::gather(root)?),
             SetupRequest::ForgetMissingDisk(path) => json!(disk_list::forget(root, &path, false)?),

@@ -2,6 +2,7 @@
 use std::io::{ErrorKind, Seek, SeekFrom};
 use std::net::IpAddr;
 use std::os::unix::fs::FileTypeExt;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use base::{Root, SharedSort};
@@ -18,6 +19,8 @@ use crate::{disk_list, facts};
 pub const EXTRA_DISKS_DIR: &str = "/var/lib/plinth/disks";
 /// The smallest disk that a pool accepts.
 pub const POOL_DISK_BYTES_MIN: u64 = 64 << 20;
+/// How long each disk is searched for data. A host can have dozens, and a setup searches its own disks again.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The disks in this host's configuration, each with the pool or resource that it belongs to.
 struct ConfiguredDisks(Vec<(String, String)>);
@@ -63,7 +66,7 @@ fn examine(disk: &mut NodeDisk, path: &str, is_used: bool) {
     } else if disk.size_bytes.is_some_and(|bytes| bytes < POOL_DISK_BYTES_MIN) {
         NodeDiskState::TooSmall
     } else {
-        match facts::examine_disk(path, None) {
+        match facts::examine_disk(path, None, SEARCH_TIMEOUT) {
             Ok(facts) if facts.has_data => NodeDiskState::HasData,
             Ok(_) => NodeDiskState::Free,
             Err(error) if error.kind() == ErrorKind::ResourceBusy => NodeDiskState::InUse,

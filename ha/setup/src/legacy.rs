@@ -92,15 +92,16 @@ type StepReply = Result<Option<HostFacts>, String>;
 
 fn replica_command(change: ReplicaChange) -> &'static str {
     match change {
-        ReplicaChange::CreateMetadata => "-- --force create-md",
-        ReplicaChange::Adjust => "adjust",
-        ReplicaChange::Attach => "attach",
-        ReplicaChange::Detach => "detach",
-        ReplicaChange::SkipInitialSync => "new-current-uuid --clear-bitmap",
-        ReplicaChange::StartInitialSync => "primary --force",
-        ReplicaChange::Promote => "primary",
-        ReplicaChange::Demote => "secondary",
-        ReplicaChange::Grow => "-- --assume-clean resize",
+        ReplicaChange::CreateMetadata => "drbdadm -- --force create-md",
+        ReplicaChange::Adjust => "drbdadm adjust",
+        ReplicaChange::Attach => "drbdadm attach",
+        ReplicaChange::Detach => "drbdadm detach",
+        ReplicaChange::SkipInitialSync => "drbdadm new-current-uuid --clear-bitmap",
+        ReplicaChange::StartInitialSync => "drbdadm primary --force",
+        ReplicaChange::Promote => "drbdadm primary",
+        ReplicaChange::Demote => "drbdadm secondary",
+        ReplicaChange::Grow => "drbdadm -- --assume-clean resize",
+        ReplicaChange::EnableChecksums => "replica integrity enable",
     }
 }
 
@@ -138,6 +139,8 @@ fn actions(step: Step) -> anyhow::Result<Vec<StepAction>> {
                 format!("dd if=/dev/zero of={path} bs={EMPTY_CHECK_BYTES} count=1 conv=notrunc,fsync");
             metadata.into_iter().chain([start]).map(run).collect()
         }
+        // No single command erases any disk without allocating a thin one.
+        Step::Erase(_) => Vec::new(),
         Step::InvalidateDisk(path) => vec![run(format!("drbdmeta - v08 {path} internal invalidate"))],
         Step::CreateBlankVolume { path, .. } => {
             vec![run(format!("drbdmeta --force - v08 {path} internal create-md"))]
@@ -148,12 +151,7 @@ fn actions(step: Step) -> anyhow::Result<Vec<StepAction>> {
         Step::Replica(replica, change) => {
             let volume =
                 replica.volume.filter(|_| change != ReplicaChange::Adjust).map(|volume| format!("/{volume}"));
-            vec![run(format!(
-                "drbdadm {} {}{}",
-                replica_command(change),
-                replica.name,
-                volume.unwrap_or_default()
-            ))]
+            vec![run(format!("{} {}{}", replica_command(change), replica.name, volume.unwrap_or_default()))]
         }
         Step::PoolDisk(DiskRequest { pool, action, format, .. }) => vec![run(match action {
             DiskAction::Release => format!("pool release {pool}"),
@@ -181,7 +179,11 @@ fn actions(step: Step) -> anyhow::Result<Vec<StepAction>> {
 
 /// The shell commands that have the effect of `step`, with passwords masked.
 pub fn commands(step: &Step) -> anyhow::Result<Vec<String>> {
-    let prefix = if matches!(step, Step::PoolDisk(_)) { "plinth " } else { "" };
+    let prefix = if matches!(step, Step::PoolDisk(_) | Step::Replica(_, ReplicaChange::EnableChecksums)) {
+        "plinth "
+    } else {
+        ""
+    };
     Ok(actions(step.clone())?
         .iter()
         .filter_map(StepAction::text)

@@ -12,6 +12,7 @@ pub mod disk_command;
 mod disk_list;
 pub mod doctor;
 pub mod doctor_command;
+pub mod erasure;
 pub mod facts;
 pub mod ha_init;
 pub mod hosts;

@@ -2,11 +2,13 @@
 use std::fmt;
 use std::sync::Arc;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use pool_client::operations::EraseProgress;
 use serde::Serialize;
 use tool::Progress;
 
-use crate::hosts::SetupHosts;
+use crate::erasure::Erasure;
+use crate::hosts::{SetupHosts, SetupRequest};
 use crate::legacy;
 use crate::steps::{Host, Plan, Step};
 use crate::survey::{Finding, Severity};
@@ -134,13 +136,44 @@ impl Runner {
     }
 
     fn apply_step(&mut self, host: &Host, step: &Step, announce: &mut dyn FnMut(&ShownStep)) -> Result<()> {
-        for command in legacy::commands(step)? {
+        let commands = match step {
+            Step::Erase(_) => vec![format!("({})", step.description())],
+            _ => legacy::commands(step)?,
+        };
+        for command in commands {
             let shown = ShownStep { host: host.name.clone(), command };
             announce(&shown);
             self.steps.push(shown);
         }
 
-        if self.options.dry_run { Ok(()) } else { self.hosts.apply(host, step) }
+        match step {
+            _ if self.options.dry_run => Ok(()),
+            Step::Erase(erasure) => self.erase(host, erasure.clone(), &step.description()),
+            _ => self.hosts.apply(host, step),
+        }
+    }
+
+    /// Erases a disk, with a progress bar.
+    fn erase(&self, host: &Host, mut erasure: Erasure, description: &str) -> Result<()> {
+        let bar = Progress::bytes(Some(0), false);
+
+        let result = loop {
+            let reply = self.hosts.call::<EraseProgress>(host, &SetupRequest::Erase(erasure.clone()));
+            match reply.and_then(|reply| {
+                reply.context("the host's release cannot erase a whole disk; upgrade Plinth there")
+            }) {
+                Ok(progress) if !progress.is_complete() => {
+                    bar.of(progress.end);
+                    bar.at(progress.position);
+                    self.notify(host, description, Some(progress.position as f64 / progress.end as f64));
+                    erasure.skip_to(progress.position);
+                }
+                result => break result.map(drop),
+            }
+        };
+
+        bar.done();
+        result
     }
 
     /// Performs an action that only this host ever performs. Returns `None` in a dry run.

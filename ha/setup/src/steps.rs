@@ -5,6 +5,8 @@ use pool_client::operations::{DiskAction, DiskRequest};
 use replicator_ctl::admin::ReplicaChange;
 use serde::{Deserialize, Serialize};
 
+use crate::erasure::Erasure;
+
 /// The state of a host's daemon when the plan was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DaemonState {
@@ -60,6 +62,8 @@ pub enum Step {
     FormatQuorumDisk { path: String, label: String },
     /// Erases the start and the end of an unused disk, if it is still the one that was checked.
     WipeDisk { path: String, identity: Option<DiskIdentity>, has_metadata: bool },
+    /// Erases the rest of a disk.
+    Erase(Erasure),
     /// Marks a replica's former disk as outdated.
     RetireDisk(String),
     /// Makes a resync compare all of a disk that returns to its replica.
@@ -96,6 +100,7 @@ impl Step {
             Step::StartDaemon { .. } => "make plinthd run the configuration".to_owned(),
             Step::FormatQuorumDisk { path, .. } => format!("format the quorum disk {path}"),
             Step::WipeDisk { path, .. } => format!("erase {path}"),
+            Step::Erase(erasure) => format!("erase the old data on {}", erasure.path()),
             Step::RetireDisk(path) => format!("mark {path} as outdated"),
             Step::InvalidateDisk(path) => format!("mark all of {path} for a resync"),
             Step::CreateBlankVolume { path, .. } => format!("erase {path}, and prepare it for replication"),
@@ -111,6 +116,7 @@ impl Step {
                     ReplicaChange::Promote => "promote",
                     ReplicaChange::Demote => "demote",
                     ReplicaChange::Grow => "grow",
+                    ReplicaChange::EnableChecksums => "turn on the checksums of",
                 };
                 format!("{action} replica {name}")
             }

@@ -7,6 +7,7 @@ use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
 use replicator_ctl::admin::ReplicaChange;
 
+use crate::erasure::Erasure;
 use crate::facts::{self, CLUSTER_CONF, DRBD_CONF, DiskFacts, DiskUsage, HostFacts};
 use crate::ha_init::InitOptions;
 use crate::legacy;
@@ -23,6 +24,7 @@ const fn disk(has_data: bool, has_metadata: bool) -> DiskFacts {
         has_metadata,
         is_consistent: has_metadata,
         has_data,
+        may_have_data: has_data,
         start_is_used: has_data,
         is_metadata_area_used: has_metadata,
         renamed_to: None,
@@ -39,8 +41,11 @@ const USED: DiskFacts = disk(true, false);
 const REPLICATED: DiskFacts = disk(true, true);
 
 fn options(more: &str) -> InitOptions {
+    let rule = if more.contains("--initiator") { "" } else { "--initiator ALL" };
+
     InitOptions::parse_from(
-        format!("init --peer 10.0.0.2 --disk /dev/sdb --address 10.0.0.5/24 {more}").split_whitespace(),
+        format!("init --peer 10.0.0.2 --disk /dev/sdb --address 10.0.0.5/24 {rule} {more}")
+            .split_whitespace(),
     )
 }
 
@@ -167,7 +172,12 @@ fn generated_config_is_valid_for_every_tiebreaker() {
         assert!(text.contains(agent) && text.contains("10.0.0.5:3260 [fd00::5]:3260"), "{text}");
         assert_eq!((reading.rm.resources.len(), reading.warnings), (5, Vec::new()), "{text}");
         assert_eq!(
-            hosts.plan(more).unwrap().closing_notes.iter().any(|r| r.contains("fence_ack_manual")),
+            hosts
+                .plan(&format!("--initiator 10.0.0.0/24 {more}"))
+                .unwrap()
+                .closing_notes
+                .iter()
+                .any(|r| r.contains("fence_ack_manual")),
             more.is_empty()
         );
     }
@@ -216,6 +226,42 @@ fn existing_data_is_overwritten_only_with_an_explicit_option() {
         let message = SimulatedHosts::with(disks).plan(more).unwrap_err().to_string();
         assert!(message.contains(expected), "{more}: {message}");
     }
+}
+
+#[test]
+fn target_needs_an_access_rule_and_gets_checksums() {
+    let error = InitOptions::try_parse_from("init --peer b --disk /dev/sdb --address 10.0.0.5".split(' '))
+        .unwrap_err();
+    assert!(error.to_string().contains("--initiator"), "{error}");
+
+    let has_checksums = |more| {
+        SimulatedHosts::with([EMPTY; 2])
+            .lines(more)
+            .contains(&"Local plinth replica integrity enable san".into())
+    };
+    assert_eq!(["", "--no-checksums"].map(has_checksums), [true, false]);
+}
+
+#[test]
+fn old_data_is_erased_unless_it_is_kept_or_the_sync_overwrites_it() {
+    const UNCERTAIN: DiskFacts = {
+        let mut disk = EMPTY;
+        disk.may_have_data = true;
+        disk
+    };
+    let erased = |disks, more| -> Vec<(usize, u64)> {
+        let start = |(host, step)| match step {
+            Step::Erase(Erasure::Unused { from, .. }) => Some((index(&host), from >> 20)),
+            _ => None,
+        };
+        SimulatedHosts::with(disks).steps(more).into_iter().filter_map(start).collect()
+    };
+
+    assert_eq!(erased([EMPTY; 2], ""), []);
+    assert_eq!(erased([USED; 2], "--overwrite"), [(0, 0), (1, 0)]);
+    assert_eq!(erased([UNCERTAIN; 2], ""), [(0, 0)]);
+    assert_eq!(erased([USED; 2], "--keep-data --overwrite"), []);
+    assert_eq!(erased([USED, DiskFacts { bytes: 2 << 30, ..USED }], "--keep-data --overwrite"), [(1, 1022)]);
 }
 
 #[test]
@@ -280,16 +326,17 @@ fn repeated_init_reports_the_existing_initiator_acl() {
     let open = SimulatedHosts::after([EMPTY; 2], "");
     let restricted = SimulatedHosts::after([EMPTY; 2], "--initiator iqn.a");
     assert_eq!(
-        [is_open(&open, ""), is_open(&restricted, ""), is_open(&restricted, "--initiator iqn.a")],
-        [true, false, false].map(Ok)
+        [is_open(&open, "--initiator ALL"), is_open(&restricted, "--initiator iqn.a")],
+        [true, false].map(Ok)
     );
+    assert!(is_open(&restricted, "--initiator ALL").unwrap_err().contains("give --initiator iqn.a"));
 
     for hosts in [open, restricted] {
         assert!(
             is_open(&hosts, "--initiator iqn.b")
                 .unwrap_err()
                 .to_string()
-                .contains("allowed_initiators='iqn.b'")
+                .contains("allowed_initiators=iqn.b")
         );
     }
 }

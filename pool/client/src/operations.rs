@@ -20,6 +20,8 @@ control::operations! {
     SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
     /// Creates or removes a pool on one of this node's disks.
     ManageDisk = "pool.disk": DiskRequest => PoolResult<Outcome>;
+    /// Erases a further part of a disk that a pool has given up. Any other disk counts as completely erased, and is not changed.
+    ContinueErasure = "pool.continue_erasure": String => PoolResult<EraseProgress>;
     /// Performs a step of a backup or restore in a pool that this node serves. The caller keeps the session.
     Transfer = "pool.transfer": (String, TransferSession, TransferRequest) => PoolResult<(TransferSession, TransferReply)>;
     /// Formats a shared disk, and returns the UUID of the new pool.
@@ -30,6 +32,22 @@ control::operations! {
     FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
     ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
+}
+
+/// How much of a disk has been erased.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct EraseProgress {
+    /// The offset at which the erasure continues.
+    pub position: u64,
+    /// The disk's size.
+    pub end: u64,
+}
+
+impl EraseProgress {
+    /// Whether nothing remains.
+    pub fn is_complete(self) -> bool {
+        self.position >= self.end
+    }
 }
 
 /// The unreplicated pools of other nodes.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use block::{BlockDevice, Buf, FencedReads, Gate, GatedDevice, IoError, Op};
+use disks::{DataSearch, RawDisk, SEARCH_TIMEOUT};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::PoolKind;
 use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES, NewPool};
@@ -31,6 +32,17 @@ pub(crate) fn replica_minor(name: &str) -> PoolResult<u32> {
     minor.ok_or_else(|| {
         ErrorKind::Invalid.error(format!("invalid device {name}: expected a name such as /dev/drbd0"))
     })
+}
+
+/// Refuses the disk of a replica that is down.
+pub(crate) fn check_unreplicated(host: &dyn PoolHost, path: &str) -> PoolResult {
+    let replica_disks = replicator_guard::ReplicaDisks::load(host.root());
+    let checked = match remote::is_name(path) || host.provides_device(path) {
+        true => replica_disks.check_provided(|name| name == path),
+        false => replica_disks.check(path),
+    };
+
+    checked.map_err(|error| ErrorKind::InUse.error(format!("{path}: {error}")))
 }
 
 fn open_with_any_sectors(path: &str, options: &FileOptions) -> Result<FileDevice, FileError> {
@@ -266,19 +278,28 @@ impl PoolDisk {
         layout::erase(self, tail.start.max(pool_end)..tail.end)
     }
 
-    pub fn is_tail_empty(&self) -> PoolResult<bool> {
-        let tail = self
-            .read(self.tail().start, EMPTY_CHECK_BYTES as usize)
-            .map_err(|e| ErrorKind::Storage.error(format!("cannot read the end of the disk: {e}")))?;
+    pub fn raw(&self) -> PoolResult<RawDisk> {
+        RawDisk::of(Arc::clone(&self.device))
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open the disk: {e}")))
+    }
 
-        Ok(base::bytes::is_zero(&tail))
+    /// Whether a search finds no data. The disks of a replica were searched before they joined it, and may keep data that was discarded.
+    pub fn is_blank(&self) -> PoolResult<bool> {
+        let is_blank = match self.kind {
+            PoolKind::Replicated => self
+                .read(self.tail().start, EMPTY_CHECK_BYTES as usize)
+                .map(|tail| base::bytes::is_zero(&tail)),
+            _ => self.raw()?.find_data(SEARCH_TIMEOUT).map(|search| !matches!(search, DataSearch::Found(_))),
+        };
+
+        is_blank.map_err(|e| ErrorKind::Storage.error(format!("cannot read the disk: {e}")))
     }
 
     /// Fails if the disk holds something.
     pub fn check_empty(&self, path: &str) -> PoolResult {
         let reason = match layout::probe(self)? {
             DiskContents::Claimed(_) => return Ok(()),
-            DiskContents::Empty if self.is_tail_empty()? => return Ok(()),
+            DiskContents::Empty if self.is_blank()? => return Ok(()),
             DiskContents::Pool { name, .. } => format!("holds pool {name}"),
             _ => "contains data".to_owned(),
         };
@@ -300,12 +321,12 @@ impl PoolDisk {
         layout::format(self, pool, self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
     }
 
-    /// Erases the disk of a clustered pool, but only if it holds the pool. After a reboot, its path may refer to another disk.
+    /// Starts to erase the disk of a clustered pool, but only if it holds the pool. After a reboot, its path may refer to another disk.
     pub fn erase(&self, pool: &str) -> PoolResult<bool> {
         match layout::probe(self)? {
             DiskContents::Pool { name, is_clustered: true, .. } if name == pool => {
                 layout::erase(self, self.usable_bytes()..self.tail().end)?;
-                layout::erase(self, 0..EMPTY_CHECK_BYTES)?;
+                crate::erasure::begin(self)?;
                 Ok(true)
             }
             DiskContents::Empty | DiskContents::Claimed(_) => Ok(false),

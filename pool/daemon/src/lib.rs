@@ -12,6 +12,7 @@ mod agent;
 mod config;
 mod disk_names;
 mod disks;
+mod erasure;
 mod frontend;
 mod host;
 mod import;

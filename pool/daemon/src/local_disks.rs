@@ -63,6 +63,7 @@ impl PoolManager {
             return Err(ErrorKind::InUse.error(format!("{path} belongs to pool {name}, which is offline")));
         }
         self.check_not_clustered(&disk)?;
+        crate::disks::check_unreplicated(&*self.host()?, path)?;
         if !overwrite {
             disk.check_empty(path)?;
         }

@@ -13,16 +13,16 @@ use pool_catalog::{ErrorKind, PoolResult, Role, names};
 use pool_client::operations::{
     COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
 };
-use pool_store::layout::{self, DiskContents, EMPTY_CHECK_BYTES};
+use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
 use scrub::ChecksumFiles;
 use serde::{Deserialize, Serialize};
 
 use crate::config::PoolConfig;
 use crate::disk_names;
-use crate::disks::PoolDisk;
+use crate::disks::{PoolDisk, check_unreplicated};
 use crate::manager::{PoolManager, check_distinct};
-use crate::{import, integrity};
+use crate::{erasure, import, integrity};
 
 const FILE: &str = "/var/lib/plinth/pools";
 const POOLS_MAX: usize = 64;
@@ -113,7 +113,7 @@ fn claim_disk(disk: &PoolDisk, path: &str, overwrites: bool) -> PoolResult<Strin
             ));
         }
         Ok(DiskContents::Claimed(_)) => {}
-        Ok(DiskContents::Empty) if disk.is_tail_empty()? => {}
+        Ok(DiskContents::Empty) if disk.is_blank()? => {}
         Ok(_) => return refuse("contains data; use --overwrite to destroy it"),
         Err(error) => return Err(error),
     }
@@ -294,6 +294,7 @@ impl PoolManager {
         } else {
             let disk = PoolDisk::open_local(&*host, path)?;
             self.check_not_clustered(&disk)?;
+            check_unreplicated(&*host, path)?;
             pool.uuid = claim_disk(&disk, path, matches!(action, DiskAction::Overwrite(_)))?;
         }
 
@@ -452,7 +453,7 @@ impl PoolManager {
             let holds_pool =
                 matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == pool.uuid);
             if holds_pool {
-                layout::erase(&*disk, 0..EMPTY_CHECK_BYTES)?;
+                erasure::begin(&disk)?;
             }
         }
 

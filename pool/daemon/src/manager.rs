@@ -10,8 +10,8 @@ use control::{ControlRequest, Failure, Operation};
 use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
-    CheckShared, FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk, PoolDefinition,
-    PoolKind, PoolRequest, SendCommand, Transfer, split_remote,
+    CheckShared, ContinueErasure, FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk,
+    PoolDefinition, PoolKind, PoolRequest, SendCommand, Transfer, split_remote,
 };
 use serde_json::Value;
 
@@ -196,6 +196,9 @@ impl PoolManager {
                 let _guard = lock(&self.local_changes);
                 Ok(self.format_shared(&disk))
             }),
+            ContinueErasure::NAME => {
+                request.serve::<ContinueErasure>(|path, _| Ok(self.continue_erasure(&path)))
+            }
             CheckShared::NAME => {
                 request.serve::<CheckShared>(|disk, _| Ok(self.check_shared(&disk).map(drop)))
             }

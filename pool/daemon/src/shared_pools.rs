@@ -66,6 +66,7 @@ impl PoolManager {
         check_fencing(&host.cluster_conf().unwrap_or_default(), path)?;
         let disk = PoolDisk::open_shared(&*host, path)?;
         self.check_not_clustered(&disk)?;
+        crate::disks::check_unreplicated(&*host, path)?;
         match layout::probe(&*disk)? {
             DiskContents::Pool { name, uuid, .. } if name == *pool && adopt.as_ref() == Some(&uuid) => {
                 if layout::read_label(&*disk)?.is_some_and(|label| label.members.len() > 1) {
@@ -78,7 +79,7 @@ impl PoolManager {
             }
             _ if *overwrite => {}
             DiskContents::Claimed(_) => {}
-            DiskContents::Empty if disk.is_tail_empty()? => {}
+            DiskContents::Empty if disk.is_blank()? => {}
             DiskContents::Pool { name, uuid, .. } => {
                 return Err(ErrorKind::Refused.error(format!(
                     "{path} holds pool {name}; if no other cluster or host uses it, add `--adopt {uuid}` to serve it, or --overwrite to destroy it"

@@ -2,10 +2,11 @@
 use anyhow::{Result, ensure};
 use ha_manager::api::WaitRequest;
 use ha_runner::operations::WaitUntilSettled;
+use ha_setup::erasure::Erasure;
 use ha_setup::resource_file;
 use ha_setup::service::{open_draft, replica_clone, update_step};
 use ha_setup::steps::{Host, Plan, Step};
-use pool_catalog::api::{Edit, Outcome};
+use pool_catalog::api::{Edit, Outcome, typed};
 use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition, PoolKind};
 
 use crate::setup::PoolSetup;
@@ -28,10 +29,27 @@ impl PoolSetup {
                      `plinth pool create` command, and then delete it",
                     self.name
                 );
-                return self.manage_disk("stop the pool, and erase its disk", DiskAction::Delete);
+                return match pool {
+                    Some(pool) => self.delete_local(&pool),
+                    None => Ok(Outcome { changed: self.finish_erasure()? }),
+                };
             }
         }
         Ok(Outcome { changed: true })
+    }
+
+    fn delete_local(&mut self, pool: &PoolDefinition) -> Result<Outcome> {
+        // An open pool knows the current names of its disks.
+        let paths = match self.client.send(&self.name, typed::Pool) {
+            Ok(details) if !details.disks.is_empty() => {
+                details.disks.into_iter().map(|disk| disk.device).collect()
+            }
+            _ => pool.devices().cloned().collect(),
+        };
+
+        self.release_and_erase(paths, |setup| {
+            setup.manage_disk("stop the pool, and erase its disk", DiskAction::Delete)
+        })
     }
 
     /// Ensures that the pool is empty and stays empty.
@@ -84,11 +102,16 @@ impl PoolSetup {
                     index,
                     ..self.disk_request(DiskAction::EraseReplica(disk.clone()))
                 });
-                self.runner.apply_or_warn(
-                    &node.host,
-                    &erase,
-                    &format!("{disk} on {} was not erased", node.host.name),
-                );
+                let rest =
+                    Step::Erase(Erasure::OfPool { path: disk.clone(), replica: Some((name.clone(), index)) });
+
+                for step in [erase, rest] {
+                    self.runner.apply_or_warn(
+                        &node.host,
+                        &step,
+                        &format!("{disk} on {} was not erased", node.host.name),
+                    );
+                }
             }
             plan.add(&node.host, Step::ForgetDisks(name.clone()));
             plan.add(&node.host, Step::RemoveFile(path.clone()));
@@ -121,6 +144,8 @@ impl PoolSetup {
             );
         }
 
-        self.manage_disk(&format!("erase {device}"), DiskAction::EraseShared(device))
+        self.release_and_erase(vec![device.clone()], |setup| {
+            setup.manage_disk(&format!("erase {device}"), DiskAction::EraseShared(device))
+        })
     }
 }

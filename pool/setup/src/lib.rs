@@ -6,6 +6,7 @@ mod creation;
 mod deletion;
 mod disk_states;
 mod disks;
+mod erasure;
 mod maintenance;
 mod replacement;
 mod replicated;

@@ -122,7 +122,9 @@ impl PoolSetup {
 
         if let Some(index) = find(path) {
             ensure!(named.is_none_or(|named| named == index), "{path} is already disk {index} of the pool");
-            self.warn(format!("the pool already uses {path}, so nothing was changed"));
+            if !self.finish_erasure()? {
+                self.warn(format!("the pool already uses {path}, so nothing was changed"));
+            }
             return Ok(());
         }
 
@@ -141,17 +143,20 @@ impl PoolSetup {
             NewDisk { path: path.to_owned(), overwrite: self.overwrite },
         ));
         let description = format!("copy {} to {path}, and erase it", members[index].device);
-        self.runner
-            .perform(&description, || {
-                while !self.client.manage_disk(&request)?.changed {
-                    if let Some(disk) = self.client.send(&self.name, typed::Pool)?.disks.get(index) {
-                        progress(disk.copied_bytes.unwrap_or(0), disk.size_bytes);
+        self.release_and_erase(vec![members[index].device.clone()], |setup| {
+            setup
+                .runner
+                .perform(&description, || {
+                    while !setup.client.manage_disk(&request)?.changed {
+                        if let Some(disk) = setup.client.send(&setup.name, typed::Pool)?.disks.get(index) {
+                            progress(disk.copied_bytes.unwrap_or(0), disk.size_bytes);
+                        }
+                        std::thread::sleep(tool::POLL_INTERVAL);
                     }
-                    std::thread::sleep(tool::POLL_INTERVAL);
-                }
-                Ok(())
-            })
-            .map(drop)
+                    Ok(())
+                })
+                .map(drop)
+        })
     }
 
     /// The volume whose disk on `node` is to be replaced.

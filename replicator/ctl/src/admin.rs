@@ -36,6 +36,8 @@ pub enum ReplicaChange {
     Demote,
     /// Extends it over the space that both disks have gained, without copying that space.
     Grow,
+    /// Turns its checksums on.
+    EnableChecksums,
 }
 
 impl ReplicaChange {
@@ -65,6 +67,11 @@ impl ReplicaChange {
             ReplicaChange::StartInitialSync => device(DeviceAction::Primary { force: true }),
             ReplicaChange::Promote => device(DeviceAction::Primary { force: false }),
             ReplicaChange::Demote => device(DeviceAction::Secondary),
+            ReplicaChange::EnableChecksums => {
+                let request = (minor, scrub::IntegrityAction::Enable(None));
+                tool::request::<op::Integrity>(root, &request, crate::integrity::REQUEST_TIMEOUT)?;
+                Ok(())
+            }
         }
     }
 }

@@ -6,6 +6,8 @@ use clap::{Args, Subcommand};
 use scrub::{DiskStatus, IntegrityAction, IntegrityStatus};
 use tool::{Progress, size, time};
 
+/// Allows for allocating a large checksum file.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the peer and the scrubber get to follow a change.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -83,11 +83,12 @@ impl<'a> HaPair<'a> {
         &mut self.nodes[usize::from(id) - 1]
     }
 
-    /// Runs `plinth ha init` on node `id` with the first address and the options `more`. The command may fail.
+    /// Runs `plinth ha init` on node `id` with the first address and the options `more`. Unless those name an initiator, it admits all. The command may fail.
     pub fn init(&self, id: u8, more: &str) -> Result<Output> {
         let disk = |id: u8| self.disks[usize::from(id) - 1].display();
+        let rule = if more.contains("--initiator") { "" } else { "--initiator ALL" };
         let line = format!(
-            "ha init --peer {} --disk {} --peer-disk {} --address {} --ssh {} {more}",
+            "ha init --peer {} --disk {} --peer-disk {} --address {} --ssh {} {rule} {more}",
             Host(3 - id).address(),
             disk(id),
             disk(3 - id),

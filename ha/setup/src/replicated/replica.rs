@@ -8,7 +8,8 @@ use replicator_ctl::admin::ReplicaChange;
 
 use super::planner::{Node, Planner};
 use super::spec::LocalData;
-use crate::facts::{DRBD_CONF, DiskUsage};
+use crate::erasure::Erasure;
+use crate::facts::{DRBD_CONF, DiskUsage, EMPTY_CHECK_BYTES};
 use crate::resource_file::{self, INCLUDE, ResourceFile};
 use crate::steps::Step;
 
@@ -109,12 +110,40 @@ impl Planner<'_> {
         } else if self.rejoins(node) {
             // Its generation cannot tell it from an older clone.
             self.plan.add(host, Step::InvalidateDisk(disk.to_owned()));
-        } else if facts.disk.has_data {
-            let options = if host.is_local { advice.local_data } else { "use --overwrite to discard it" };
-            ensure!(self.spec.overwrite, "{disk} contains data; {options}");
-            self.plan.add(host, facts.disk.wipe_step(disk));
+        } else {
+            if facts.disk.has_data {
+                let options = if host.is_local { advice.local_data } else { "use --overwrite to discard it" };
+                ensure!(self.spec.overwrite, "{disk} contains data; {options}");
+                self.plan.add(host, facts.disk.wipe_step(disk));
+            }
+            self.plan_erasure(node);
         }
         Ok(())
+    }
+
+    /// Plans to erase whatever clients could otherwise read of a disk's earlier contents, now or after the other disk has grown.
+    fn plan_erasure(&mut self, node: &Node<'_>) {
+        let disk = &node.facts.disk;
+        let other = &self.volumes[node.volume][usize::from(node.host.is_local)];
+
+        // The initial sync overwrites its target, so erasing that first would only prolong the time without redundancy.
+        let has_source = self.spec.data.is_kept() || other.has_replica && other.facts.disk.is_consistent;
+        let is_overwritten = has_source || !node.host.is_local && !disk.has_data;
+        let synced_bytes = match other.facts.replica_bytes {
+            _ if !is_overwritten => 0,
+            0 if other.facts.disk.bytes >= disk.bytes => disk.bytes,
+            0 => other.facts.disk.capacity().saturating_sub(EMPTY_CHECK_BYTES),
+            bytes => bytes,
+        };
+
+        if self.workload.exposes_unwritten_blocks() && disk.may_have_data && synced_bytes < disk.bytes {
+            let erasure = Erasure::Unused {
+                path: node.current_disk().to_owned(),
+                identity: disk.identity.clone(),
+                from: synced_bytes - synced_bytes % EMPTY_CHECK_BYTES,
+            };
+            self.plan.add(&node.host, Step::Erase(erasure));
+        }
     }
 
     /// Checks that each disk's data fits on the other disk.
@@ -220,6 +249,10 @@ impl Planner<'_> {
             self.plan.add(local, format);
         }
         for volume in 0..self.volumes.len() {
+            // The peer follows.
+            if self.workload.needs_checksums() {
+                self.plan.add(local, file.volume(volume).step(ReplicaChange::EnableChecksums));
+            }
             self.plan.add(local, file.volume(volume).step(ReplicaChange::Demote));
         }
 

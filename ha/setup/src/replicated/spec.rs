@@ -25,6 +25,16 @@ pub trait Workload {
         None
     }
 
+    /// Whether the replica gets checksums. A pool turns on its own.
+    fn needs_checksums(&self) -> bool {
+        false
+    }
+
+    /// Whether clients can read blocks that they have not written.
+    fn exposes_unwritten_blocks(&self) -> bool {
+        false
+    }
+
     /// The options that errors suggest.
     fn advice(&self) -> Advice;
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use pool_catalog::api::DiskChange;
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{LATEST_FORMAT, PoolKind};
-use pool_store::layout::{self, EMPTY_CHECK_BYTES};
+use pool_store::layout;
 use reactor::SystemEntropy;
 use replicator_wire::DiskState;
 
@@ -80,6 +80,7 @@ impl ServedPool {
 
         let disk = PoolDisk::open_local(&*self.target.host, path)?;
         disk.check_empty(path)?;
+        crate::disks::check_unreplicated(&*self.target.host, path)?;
         let label = self.pool.check_replacement(index, &disk.member(), disk.usable_bytes())?;
         layout::claim_as_replacement(&*disk, &label.checksums)?;
 
@@ -135,7 +136,7 @@ impl ServedPool {
         self.members.follow(&*self.target.host, self.pool.labels());
 
         let Member { path, disk, integrity } = old;
-        let erased = layout::erase(&*disk, 0..EMPTY_CHECK_BYTES);
+        let erased = crate::erasure::begin(&disk);
         drop(integrity);
 
         erased.map_err(|error| {

@@ -69,10 +69,22 @@ pub fn read_label(io: &dyn DiskIo) -> PoolResult<Option<Label>> {
 }
 
 fn read_claim(io: &dyn DiskIo, base: u64) -> Option<String> {
-    let sector = read_range(io, &(base..base + SECTOR_BYTES)).ok()?;
-    let uuid = sector.strip_prefix(CLAIM_PREFIX.as_bytes())?;
+    claim_owner(&read_range(io, &(base..base + SECTOR_BYTES)).ok()?)
+}
 
-    Some(String::from_utf8_lossy(uuid).trim_end_matches('\0').to_owned())
+/// Whom a disk that starts with these bytes is claimed for.
+pub fn claim_owner(start: &[u8]) -> Option<String> {
+    let owner = start.strip_prefix(CLAIM_PREFIX.as_bytes())?;
+
+    Some(String::from_utf8_lossy(owner).trim_end_matches('\0').to_owned())
+}
+
+/// The first block of a disk that is claimed for `owner`.
+pub fn claim_block(owner: &str) -> Vec<u8> {
+    let mut block = format!("{CLAIM_PREFIX}{owner}").into_bytes();
+
+    block.resize(BLOCK_BYTES as usize, 0);
+    block
 }
 
 /// Examines a disk.
@@ -153,10 +165,7 @@ pub fn claim(io: &dyn DiskIo, entropy: &mut dyn Entropy) -> PoolResult<String> {
 
 /// Destroys a disk's contents, and claims it for the pool with this UUID.
 pub fn claim_for(io: &dyn DiskIo, uuid: &str) -> PoolResult {
-    let mut block = format!("{CLAIM_PREFIX}{uuid}").into_bytes();
-    block.resize(BLOCK_BYTES as usize, 0);
-
-    io.write(0, &block).and_then(|()| io.flush()).map_err(io_error)
+    io.write(0, &claim_block(uuid)).and_then(|()| io.flush()).map_err(io_error)
 }
 
 /// Destroys a disk's contents, and marks it as the incomplete copy of a disk with these checksums.

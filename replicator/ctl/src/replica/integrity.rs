@@ -1,16 +1,12 @@
 //! `plinth replica integrity` and `plinth replica scrub`.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use control::{CallError, Failure};
 use replicator_engine::api::op;
 use tool::{ExitError, Terminal, size};
 
-use crate::integrity::IntegrityJob;
-
-/// Allows for allocating a large checksum file.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+use crate::integrity::{IntegrityJob, REQUEST_TIMEOUT};
 
 /// Performs the job for each of the resource's volumes. The JSON output has their statuses by device.
 pub fn run(job: &IntegrityJob, yes: bool, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {

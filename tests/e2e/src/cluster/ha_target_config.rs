@@ -183,8 +183,11 @@ pub fn all(env: &ClusterEnv) -> Result<()> {
 
     disks.iter().try_for_each(|disk| sparse_file(disk, 4 << 20))?;
     let mut pair = HaPair::start(&env.star, &env.programs, &dir, disks.clone())?;
-    let options =
-        format!("--witness {} --token 1000 --initiator {INITIATOR_PREFIX}:1", WITNESS_HOST.address());
+    // Those file systems have no space for checksums.
+    let options = format!(
+        "--witness {} --token 1000 --no-checksums --initiator {INITIATOR_PREFIX}:1",
+        WITNESS_HOST.address()
+    );
     let wrong_subnet = pair.init(1, &format!("{options} --address 10.80.0.50"))?;
 
     ensure!(
