@@ -14,6 +14,7 @@ mod disk_claim;
 mod disk_names;
 mod disk_owner;
 mod disks;
+mod erasure;
 mod frontend;
 mod host;
 mod import;

@@ -66,6 +66,7 @@ impl PoolManager {
             return Err(ErrorKind::InUse.error(format!("{path} belongs to pool {name}, which is offline")));
         }
         self.check_not_served(&disk, path)?;
+        crate::disks::check_unreplicated(&*self.host()?, path)?;
         if !overwrite {
             disk.check_empty(path)?;
         }

@@ -189,6 +189,7 @@ impl PoolManager {
         let was_open = remote::find(path).is_some();
         let disk = PoolDisk::open_shared(&*host, path)?;
         self.check_not_own(&disk)?;
+        crate::disks::check_unreplicated(&*host, path)?;
         if was_open {
             return Err(
                 ErrorKind::InUse.error(format!("{path} is in use on this node; see `plinth remote list`"))
@@ -208,7 +209,7 @@ impl PoolManager {
             }
             _ if *overwrite => {}
             DiskContents::Claimed(_) => {}
-            DiskContents::Empty if disk.is_tail_empty()? => {}
+            DiskContents::Empty if disk.is_blank()? => {}
             DiskContents::Pool { name, uuid, .. } => {
                 return Err(ErrorKind::Refused.error(format!(
                     "{path} holds pool {name}; if no other cluster or host uses it, add `{}` to serve it, or --overwrite to destroy it", shell_command!("--adopt {}", uuid))));
