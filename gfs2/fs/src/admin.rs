@@ -132,6 +132,11 @@ fn grow(mount: &MountHandle, report: &mut dyn FnMut(u64)) -> Result<(u64, u64), 
 }
 
 fn wait_until_closed(mount: &MountHandle, report_progress: &mut dyn FnMut()) -> Result<(), NodeCallError> {
+    mount.release_sentinel(|| {
+        report_progress();
+        true
+    });
+
     loop {
         match mount.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
             Some(result) => return result,
@@ -146,7 +151,7 @@ fn wait_until_closed(mount: &MountHandle, report_progress: &mut dyn FnMut()) -> 
 }
 
 async fn write_back_unless_frozen(node: &Node) -> Result<(), NodeError> {
-    if node.status().is_frozen { Ok(()) } else { node.write_back_mappings().await }
+    if node.is_frozen() { Ok(()) } else { node.write_back_mappings().await }
 }
 
 fn freeze(mount: &Arc<MountHandle>, report_progress: &mut dyn FnMut()) -> Result<(), AdminError> {

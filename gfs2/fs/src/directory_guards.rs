@@ -136,18 +136,22 @@ fn reply_failed(file: u64, error: &io::Error) {
     reply(&[FAILED, file, error.raw_os_error().unwrap_or(libc::EIO) as u64]);
 }
 
+/// Creates a detached mount of the helper's file system. `labels` are the SELinux options of the first mount.
+pub fn mount_again(labels: &[String]) -> io::Result<OwnedFd> {
+    match fuse::mount_again(stdout(), &[]) {
+        // SELinux requires the labels of the first mount. Other kernels reject labels.
+        Err(e) if e.raw_os_error() == Some(libc::EINVAL) => fuse::mount_again(stdout(), labels),
+        mount => mount,
+    }
+}
+
 /// Locks the directory and parks its descriptor. Returns the helper's mount.
 fn lock_and_park(sender: &OwnedFd, placement: Placement) -> io::Result<OwnedFd> {
-    let mount = match fuse::mount_again(stdout(), &[]) {
-        // SELinux requires the labels of the first mount. Other kernels reject labels.
-        Err(e) if e.raw_os_error() == Some(libc::EINVAL) => fuse::mount_again(stdout(), placement.labels)?,
-        mount => mount?,
-    };
-
+    let mount = mount_again(placement.labels)?;
     let root = openat(&mount, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let directory = match placement.node {
         ROOT => root,
-        node => sys::open_directory_by_handle(root.as_fd(), node, placement.generation)?,
+        node => sys::open_by_handle(root.as_fd(), node, placement.generation, libc::O_DIRECTORY)?,
     };
 
     match flock(&directory, FlockOperation::NonBlockingLockExclusive) {

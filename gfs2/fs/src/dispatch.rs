@@ -20,6 +20,7 @@ use crate::caller::CallingProcess;
 use crate::convert::{self, AttrConverter, LONG_CACHE_TIMEOUT, errno};
 use crate::dentries::DentryTracker;
 use crate::host::ReactorHost;
+use crate::sync_sentinel::SyncSentinel;
 
 /// The maximum number of requests in flight. The limit is high because each request is a blocked process, and some requests cannot
 /// finish until a later one has been served.
@@ -38,6 +39,7 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Dispatcher {
     pub node: Rc<Node>,
     pub host: Rc<ReactorHost>,
+    pub sentinel: Rc<SyncSentinel>,
     pub attr_converter: AttrConverter,
     /// The cluster handles fcntl(2) and flock(2) locks, instead of the kernel.
     pub has_cluster_locks: bool,
@@ -76,6 +78,26 @@ pub fn send_result<T>(reply: Reply, result: Result<T, NodeError>, on_success: im
 
 pub fn send_status<T>(reply: Reply, result: Result<T, NodeError>) {
     send_result(reply, result, |reply, _| reply.done());
+}
+
+fn is_change(operation: &Operation<'_>) -> bool {
+    use Operation::*;
+
+    matches!(
+        operation,
+        Create { .. }
+            | Mknod { .. }
+            | Mkdir { .. }
+            | Symlink { .. }
+            | Link { .. }
+            | Unlink { .. }
+            | Rmdir { .. }
+            | Rename { .. }
+            | Setattr(_)
+            | Setxattr { .. }
+            | Removexattr { .. }
+            | Fallocate { .. }
+    )
 }
 
 impl Dispatcher {
@@ -418,9 +440,13 @@ impl fuse::FileSystem for FuseAdapter {
         let can_map = offer.has(feature::DIRECT_IO_ALLOW_MMAP);
         self.0.host.can_map_uncached.set(can_map);
 
-        if self.0.is_shared() && !can_map {
-            let line = "this kernel cannot map uncached files, so reads use the page cache and can return zeros \
-                        while another node changes a file's size; use Linux 6.6 or newer";
+        if !offer.has(feature::SYNCFS) {
+            self.0.sentinel.enable();
+        }
+
+        if self.0.is_shared() && !can_map && !self.0.node.settings().uses_page_cache {
+            let line = "shared memory mappings fail with ENODEV, because this kernel cannot map uncached files; \
+                        use Linux 6.6 or newer";
             self.0.host.log(gfs2_node::LogLevel::Warning, line);
         }
     }
@@ -430,8 +456,14 @@ impl fuse::FileSystem for FuseAdapter {
     }
 
     fn handle_request(&self, request: &Request<'_>, reply: Reply) {
+        if SyncSentinel::owns(request.node) {
+            return self.0.sentinel.handle_request(request, reply);
+        }
         if let Err(e) = self.0.recheck_access(request) {
             return reply.error(errno(&e));
+        }
+        if is_change(&request.operation) {
+            self.0.sentinel.note_change();
         }
 
         let is_closing = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
@@ -441,6 +473,11 @@ impl fuse::FileSystem for FuseAdapter {
 
     fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let node = request.node;
+        if SyncSentinel::owns(node) {
+            return self.0.sentinel.handle_request(request, reply);
+        }
+
+        self.0.sentinel.note_change();
         let caller = CallingProcess::of(request);
         self.0.current_request.set(Some((request.unique, caller)));
         self.0.spawn(async move |this| {

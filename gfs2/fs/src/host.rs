@@ -24,7 +24,7 @@ use crate::device::BlockingDisk;
 use crate::directory_guards::GuardClient;
 use crate::dlm_locks::DlmGlocks;
 use crate::in_flight::InFlight;
-use crate::invalidator::{FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, Invalidator, RELOAD_BIT};
+use crate::invalidator::{FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, Invalidator, RELOAD_BIT, SENTINEL_BIT};
 use crate::syscall_inspect;
 use crate::writeback::{self, WritebackMonitor};
 
@@ -376,6 +376,10 @@ impl Handler for NodeRunner {
                         number & !(GROW_BIT | RELOAD_BIT | FAILED_BIT),
                         number & FAILED_BIT == 0,
                     ))
+                }
+                NodeMessage::Event(NodeEvent::PagesInvalidated(word)) if word & SENTINEL_BIT != 0 => {
+                    self.dispatcher.sentinel.handle_reply(word);
+                    None
                 }
                 NodeMessage::Event(event @ NodeEvent::Guard(file, GuardEvent::Failed(_))) => {
                     self.host.with_guards(|guards| guards.discard(file));

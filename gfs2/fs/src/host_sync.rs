@@ -1,4 +1,6 @@
 //! Makes sync(2) commit the journals of all mounts, on kernels that do not send SYNCFS to the mounts themselves.
+//!
+//! Since Linux 6.18, sync(2) may not wait for a FUSE mount's writeback, so the [sentinel](crate::sync_sentinel) is not enough there.
 
 use std::io::{self, PipeWriter};
 use std::sync::{Arc, Mutex, Weak};
@@ -23,7 +25,7 @@ pub struct HostSync {
 fn commit_all(mounts: &MountList) {
     let mounts: Vec<_> = lock(mounts).iter().filter_map(Weak::upgrade).collect();
     let commits: Vec<_> =
-        mounts.iter().map(|mount| mount.spawn_unbounded(async |node| node.commit().await)).collect();
+        mounts.iter().map(|mount| mount.spawn_on_sentinel(async |sentinel| sentinel.sync().await)).collect();
     for commit in commits {
         // sync(2) cannot report an error. A failed commit withdraws its mount, which reports the error itself.
         let _ = commit.recv();
@@ -32,7 +34,11 @@ fn commit_all(mounts: &MountList) {
 
 impl HostSync {
     fn start() -> Result<Option<Arc<HostSync>>, SyncListenerError> {
-        let Some(listener) = SyncListener::open()? else { return Ok(None) };
+        let listener = match SyncListener::open() {
+            Ok(None) | Err(SyncListenerError::OldKernel) => return Ok(None),
+            Ok(Some(listener)) => listener,
+            Err(e) => return Err(e),
+        };
         let (stopped, stop) = io::pipe()?;
         let mounts = MountList::default();
         let served = Arc::clone(&mounts);
@@ -46,7 +52,7 @@ impl HostSync {
         Ok(Some(Arc::new(HostSync { mounts, _stop: stop })))
     }
 
-    /// Makes sync(2) commit `mount` for as long as the result is kept. Returns `None` if the kernel does that itself.
+    /// Makes sync(2) commit `mount` for as long as the result is kept. Returns `None` if the kernel waits for the mount itself.
     pub fn register(mount: &Arc<MountHandle>) -> Result<Option<Arc<HostSync>>, SyncListenerError> {
         let mut running = lock(&RUNNING);
         let host_sync = running.upgrade().map_or_else(HostSync::start, |running| Ok(Some(running)))?;

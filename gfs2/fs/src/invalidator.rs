@@ -1,5 +1,5 @@
-//! The helper process that invalidates the kernel's cached pages, and places [guards](crate::directory_guards). It is the daemon's own
-//! binary, run as [`COMMAND`].
+//! The helper process that invalidates the kernel's cached pages, places [guards](crate::directory_guards) and arms the
+//! [sentinel](crate::sync_sentinel). It is the daemon's own binary, run as [`COMMAND`].
 //!
 //! An invalidation call waits for FUSE requests, and no signal can interrupt it. If the daemon made the call, the calling thread would
 //! survive kill -9. That thread would wait for the FUSE connection to end, while itself keeping the connection open. The helper aborts
@@ -26,6 +26,7 @@ use rustix::net::{
 use crate::api::DeviceNumber;
 use crate::directory_guards::{self, GuardClient, GuardServer};
 use crate::resize;
+use crate::sync_sentinel;
 use crate::writeback::Registration;
 
 /// The helper's command name in the binary.
@@ -47,9 +48,11 @@ pub(crate) const RELOAD_BIT: u64 = 1 << 61;
 pub(crate) const FAILED_BIT: u64 = 1 << 60;
 /// Set in the first word of the requests and replies of [`directory_guards`].
 pub(crate) const GUARD_BIT: u64 = 1 << 59;
+/// The first word of the request that starts a sentinel, which its node ID follows. Also set in the replies about a sentinel.
+pub(crate) const SENTINEL_BIT: u64 = 1 << 58;
 
 /// Receives a packet and its descriptors. Returns `None` when the other process has gone.
-fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<(Vec<u64>, Vec<OwnedFd>)> {
+pub(crate) fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<(Vec<u64>, Vec<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received = retry_on_intr(|| {
@@ -152,6 +155,11 @@ impl Invalidator {
 
     pub fn reload(&self, number: u64, inode: u64, thread: u32) -> io::Result<()> {
         send_packet(&self.0, &[number | RELOAD_BIT, inode, thread.into()])
+    }
+
+    /// Starts the thread that serves the steps of a sentinel from `socket`.
+    pub fn start_sentinel(&self, node: u64, socket: BorrowedFd<'_>) -> io::Result<()> {
+        send_with_descriptors(&self.0, &[SENTINEL_BIT, node], &[socket])
     }
 
     pub fn inval_entry(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {
@@ -277,9 +285,14 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let mut bytes = vec![0; WORDS_MAX * 8];
     let labels: Vec<String> =
         arguments.iter().skip(3).map(|word| word.to_string_lossy().into_owned()).collect();
-    let mut guards = GuardServer::new(labels.leak());
+    let labels: &'static [String] = labels.leak();
+    let mut guards = GuardServer::new(labels);
 
     while let Some((words, descriptors)) = receive(stdin(), &mut bytes) {
+        if let [SENTINEL_BIT, node] = words[..] {
+            sync_sentinel::helper::start(node, labels, &descriptors);
+            continue;
+        }
         if guards.handle(&words, descriptors) {
             continue;
         }

@@ -3,7 +3,7 @@
 //! ```text
 //!   kernel ─ /dev/fuse ─▶ ┌─ one ReactorThread per mount: fuse::FuseServer ─▶ dispatch ─▶ gfs2_node::Node ─▶ block::Channel ─┐
 //!      ▲                  └──────────── dlm_locks ◀─▶ ha_locks::Session ──── jobs: one thread each ──────────────────────────┘
-//!      └─ a helper process, which may block on the daemon, invalidates cached pages and guards directories
+//!      └─ a helper process, which may block on the daemon, invalidates cached pages, guards directories and arms the sentinel
 //! ```
 //!
 //! mount.gfs2 creates the kernel mount in its own namespace, and hands the FUSE connection to the daemon. The file system is
@@ -33,6 +33,7 @@ mod open_files;
 mod read_buffer;
 mod read_write;
 mod resize;
+mod sync_sentinel;
 mod sys;
 mod syscall_inspect;
 mod writeback;

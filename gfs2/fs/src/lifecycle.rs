@@ -25,6 +25,7 @@ use crate::mounts::claim::{Claim, LossHandler};
 use crate::mounts::error::MountSetupError;
 use crate::mounts::lockspace::{Lockspace, LockspaceUser};
 use crate::mounts::probes::{self, DeviceCheck, MountProbes};
+use crate::sync_sentinel::SyncSentinel;
 
 /// The timeout for work on the mount's thread that needs no disk I/O.
 const REACTOR_CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -238,6 +239,7 @@ impl MountHandle {
             let dispatcher = Rc::new(Dispatcher {
                 node: Rc::clone(&node),
                 host: Rc::clone(&host),
+                sentinel: Rc::new(SyncSentinel::new(Rc::clone(&node), Rc::clone(&host))),
                 attr_converter,
                 has_cluster_locks,
                 has_directory_locks,
@@ -410,6 +412,29 @@ impl MountHandle {
         receiver
     }
 
+    /// Like `spawn_unbounded`, for work on the mount's sentinel.
+    pub fn spawn_on_sentinel<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&SyncSentinel) -> T + Send + 'static,
+    ) -> Receiver<T> {
+        let (sender, receiver) = sync_channel(1);
+        self.runner.post_unbounded(move |runner| {
+            let sentinel = Rc::clone(&runner.dispatcher.sentinel);
+            // The caller may have stopped waiting.
+            runner.node.spawn(async move { _ = sender.try_send(work(&sentinel).await) });
+        });
+        receiver
+    }
+
+    /// Closes the sentinel, which may be all that keeps an unmounted file system open. Calls `report_progress` periodically while it
+    /// waits, and stops waiting if that returns false.
+    pub fn release_sentinel(&self, mut report_progress: impl FnMut() -> bool) {
+        let released = self.spawn_on_sentinel(async |sentinel| sentinel.release().await);
+        while released.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) && report_progress()
+        {
+        }
+    }
+
     /// Like `spawn`, but waits for the result. Calls `report_progress` periodically while it waits.
     pub fn run<T: Send + 'static>(
         &self,
@@ -458,13 +483,13 @@ impl MountHandle {
             .reactor()
             .install(REACTOR_CALL_TIMEOUT, |context, tokens| Ok(fuse::FuseServer::new(context, tokens)))?;
 
-        let host_sync = HostSync::register(self).unwrap_or_else(|e| {
-            tracing::warn!(path = %self.options.path, "GFS2: sync has no effect on this mount: {e}; use `gfs2_tool sync`");
-            None
+        let host_sync = HostSync::register(self).inspect_err(|e| {
+            tracing::warn!(path = %self.options.path, "GFS2: cannot watch for sync: {e}; each change is committed before its call returns");
         });
+        let receives_sync = host_sync.is_ok();
 
         let mut state = self.state();
-        state.host_sync = host_sync;
+        state.host_sync = host_sync.ok().flatten();
         state.phase = MountPhase::Mounted;
         state.number = Some(number);
         state.fuse = Some((Arc::clone(&fuse), server.clone()));
@@ -472,6 +497,7 @@ impl MountHandle {
 
         let add = move |runner: &mut NodeRunner| {
             runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), invalidator, guards }));
+            runner.dispatcher.sentinel.receives_sync.set(receives_sync);
             PENDING_ADAPTER
                 .set(Some(FuseAdapter(Rc::clone(&runner.dispatcher), Some(Box::new(move || this.close())))));
 

@@ -42,10 +42,14 @@ impl Dispatcher {
     /// On a cluster mount, files bypass the page cache by default. A cached read gets the page first and the file size afterwards, so
     /// it can return zeros if another node has just appended or truncated. splice(2) does not request the size at all.
     ///
+    /// Linux before 6.6 refuses shared mappings of such files. There, `pagecache` also applies to files that are opened for both
+    /// reading and writing.
+    ///
     /// With `strictatime`, read-only opens bypass it on a single node too, because the kernel does not report cached reads.
     fn is_uncached(&self, flags: u32) -> bool {
         let uses_page_cache = match flags as i32 & libc::O_ACCMODE {
-            libc::O_RDONLY => self.node.settings().uses_page_cache || !self.host.can_map_uncached.get(),
+            _ if !self.node.settings().uses_page_cache => false,
+            libc::O_RDONLY => true,
             libc::O_RDWR => !self.host.can_map_uncached.get() && !has_flag(flags, libc::O_APPEND),
             _ => false,
         };
@@ -85,6 +89,11 @@ impl Dispatcher {
         thread: u32,
     ) -> Result<OpenOut, NodeError> {
         let is_mappable = opened.handle & HANDLE_MAPPABLE != 0;
+        let _opening = is_mappable.then(|| self.sentinel.opens.enter());
+        if is_mappable {
+            self.sentinel.await_armed().await;
+        }
+
         let inode = self.node.open(file, is_mappable).await?;
         let is_writable = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
         if is_writable
@@ -95,7 +104,10 @@ impl Dispatcher {
             return Err(UserError::Immutable.into());
         }
 
-        self.node.record_opener_thread(file, thread);
+        if !self.sentinel.is_syncing(file) {
+            self.node.record_opener_thread(file, thread);
+        }
+
         self.node.catch_up_size(file).await.inspect_err(|_| self.node.release(file, is_mappable))?;
         Ok(opened)
     }
@@ -108,6 +120,13 @@ impl Dispatcher {
         (flags, thread): (u32, u32),
         reply: Reply,
     ) {
+        let opened = self.open_reply(flags, request.new.uid);
+        let is_mappable = opened.handle & HANDLE_MAPPABLE != 0;
+        let _opening = is_mappable.then(|| self.sentinel.opens.enter());
+        if is_mappable {
+            self.sentinel.await_armed().await;
+        }
+
         let created = self.node.create(directory, name, request).await.map_err(|e| match e {
             // Another node created the file first. ESTALE makes the kernel repeat the lookup and check permissions on that file.
             NodeError::Refused(UserError::Exists) if !has_flag(flags, libc::O_EXCL) => {
@@ -116,8 +135,7 @@ impl Dispatcher {
             e => e,
         });
         send_result(reply, created, |reply, found| {
-            let opened = self.open_reply(flags, request.new.uid);
-            self.node.opened(FileId::of(found.inode.inum), opened.handle & HANDLE_MAPPABLE != 0);
+            self.node.opened(FileId::of(found.inode.inum), is_mappable);
             self.node.record_opener_thread(FileId::of(found.inode.inum), thread);
             reply.created(&self.plain_entry(&found), &opened);
         });

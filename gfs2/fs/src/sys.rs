@@ -13,11 +13,11 @@ fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// Opens a directory of the FUSE file system that contains `root`, by its node ID and generation.
-pub fn open_directory_by_handle(root: BorrowedFd<'_>, node: u64, generation: u32) -> io::Result<OwnedFd> {
+/// Opens a file of the FUSE file system that contains `root`, by its node ID and generation.
+pub fn open_by_handle(root: BorrowedFd<'_>, node: u64, generation: u32, flags: i32) -> io::Result<OwnedFd> {
     // `struct file_handle`: the length of the handle, its type, and the handle.
     let handle = [12, FUSE_HANDLE_TYPE, (node >> 32) as u32, node as u32, generation];
-    let flags = libc::O_RDONLY | libc::O_DIRECTORY | libc::O_CLOEXEC;
+    let flags = flags | libc::O_CLOEXEC;
 
     // SAFETY: the kernel only reads `handle`, which has the length that it states.
     let fd = checked(unsafe {
@@ -54,6 +54,43 @@ pub fn spawn_with_private_descriptors<T: Copy + Send + 'static>(
     })?;
 
     unshared.recv().map_err(io::Error::other)?.map(drop)
+}
+
+/// Closes the file behind the standard output in this thread's descriptor table.
+pub fn replace_stdout_with_stderr() -> io::Result<()> {
+    // SAFETY: both descriptors are open, and stay open.
+    checked(unsafe { libc::dup2(libc::STDERR_FILENO, libc::STDOUT_FILENO) }.into()).map(drop)
+}
+
+/// Changes the working directory of this thread only.
+pub fn change_thread_directory(directory: BorrowedFd<'_>) -> io::Result<()> {
+    // SAFETY: CLONE_FS only copies the working directory, the root directory and the umask.
+    checked(unsafe { libc::unshare(libc::CLONE_FS) }.into())?;
+    Ok(rustix::process::fchdir(directory)?)
+}
+
+/// Marks the first page of a file as dirty, and writes it back.
+///
+/// A child process maps the page. Removing a mapping waits for the daemon, so a killed process that had the mapping and also the FUSE
+/// connection could never exit. The child inherits only the calling thread's descriptors.
+pub fn dirty_and_write_first_page(file: BorrowedFd<'_>) -> io::Result<()> {
+    let fd = file.as_raw_fd();
+    let flags =
+        libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+
+    // SAFETY: the child makes only plain system calls, and does not access its mapping.
+    unsafe {
+        let child = libc::fork();
+        if child == 0 {
+            let page = libc::mmap(std::ptr::null_mut(), 1, libc::PROT_WRITE, libc::MAP_SHARED, fd, 0);
+            libc::madvise(page, 1, libc::MADV_POPULATE_WRITE);
+            libc::sync_file_range(fd, 0, 0, flags);
+            libc::_exit(0);
+        }
+
+        checked(child.into())?;
+        checked(libc::waitpid(child, std::ptr::null_mut(), 0).into()).map(drop)
+    }
 }
 
 /// Returns the allocator's free pages to the kernel. glibc otherwise keeps all that lie below a live allocation.

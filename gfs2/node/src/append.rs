@@ -4,6 +4,8 @@
 //! node therefore keeps the glock until the call has returned. The kernel also does not pass on `RWF_APPEND`: it only sets the offset
 //! to its own `i_size`, which may be outdated. If an offset could have come from an outdated `i_size`, the node asks the host whether
 //! the caller meant to append.
+//!
+//! A call that stalls loses the glock. If another node then changes the file's size, the call ends with a short count.
 
 use std::time::Duration;
 
@@ -22,8 +24,13 @@ const FULL_REQUEST_MIN: u64 = 256;
 const POLL_INTERVAL: Duration = Duration::from_micros(300);
 /// The maximum time that another node waits for each request of a call.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many requests of one call are accepted while another node waits.
-const LATE_REQUESTS_MAX: u32 = 64;
+/// More requests than one system call can send. The kernel limits a call to 2 GiB in 1,024 buffers, which makes at most 2,057
+/// requests. The limit is needed because successive io_uring and AIO writes look like one call.
+const LATE_REQUESTS_MAX: u32 = 2100;
+/// Only the last request of a call, or one with at least 128 partial pages, is smaller than this.
+const LARGE_REQUEST_MIN: u64 = 512 << 10;
+/// More small requests than one system call can send. Its buffers have at most 2,048 partial pages.
+const LATE_SMALL_REQUESTS_MAX: u32 = 64;
 
 /// Identifies one write system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +56,13 @@ pub enum Placement {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenCall {
     call: WriteCall,
+    /// How many of its requests were accepted while another node was waiting, and how many of those were small.
     late_requests: u32,
+    late_small_requests: u32,
+    /// The offset that the kernel would give the call's next request.
+    next_offset: u64,
+    /// Where the call's data ends in the file.
+    end: u64,
 }
 
 /// Keeps a file's glock on this node until the guard is dropped. Another node waits for at most [`HOLD_TIMEOUT`].
@@ -77,37 +90,67 @@ impl Node {
         let is_needed = self.update_referenced(file, |state| {
             let extends = options.appends || offset.saturating_add(len) > state.size.low;
             state.open_call.is_some()
+                || state.cut_call.is_some()
                 || may_continue(len, options) && (extends || state.size.may_be_stale_end(offset))
         });
         self.is_shared() && !options.is_mapped && is_needed == Some(true)
     }
 
     /// Admits the next request of an open call immediately. A new call waits if the glock is about to go to another node.
-    pub(crate) async fn admit_write(&self, file: FileId, call: Option<WriteCall>) -> Result<(), NodeError> {
+    ///
+    /// If the request continues a call, returns where that call's data ends in the file.
+    pub(crate) async fn admit_write(
+        &self,
+        file: FileId,
+        (offset, len): (u64, u64),
+        call: Option<WriteCall>,
+    ) -> Result<Option<u64>, NodeError> {
         let topic = WaitTopic::Glock(file.glock());
         let is_hold_expired = || self.peek(file.glock(), |entry| entry.is_hold_expired);
         let is_late = is_hold_expired();
 
-        let continues = self.update_referenced(file, |state| {
-            state
-                .open_call
-                .take_if(|open| Some(open.call) != call || open.late_requests >= LATE_REQUESTS_MAX);
-            state.open_call.as_mut().map(|open| open.late_requests += u32::from(is_late)).is_some()
+        let admitted = self.update_referenced(file, |state| {
+            let is_continued = |open: &OpenCall| Some(open.call) == call && open.next_offset == offset;
+
+            // That many small requests cannot be one call, so they need not be contiguous.
+            state.open_call.take_if(|open| {
+                Some(open.call) != call || open.late_small_requests >= LATE_SMALL_REQUESTS_MAX
+            });
+            let end = state.cut_call.take().or(state.open_call).filter(is_continued).map(|open| open.end);
+
+            state.open_call.take_if(|open| open.late_requests >= LATE_REQUESTS_MAX);
+            if let Some(open) = state.open_call.as_mut().filter(|_| is_late) {
+                open.late_requests += 1;
+                open.late_small_requests += u32::from(len < LARGE_REQUEST_MIN);
+            }
+            (state.open_call.is_some(), end)
         });
 
-        if is_late && continues != Some(true) {
+        let (continues, end) = admitted.unwrap_or_default();
+        if is_late && !continues {
             self.tasks.wake(topic);
             self.until(topic, || !is_hold_expired() || self.is_killed()).await?;
         }
-        Ok(())
+        Ok(end)
     }
 
-    /// Records that a request of `len` bytes was written, and that its call may send another one.
-    pub(crate) fn record_write_call(&self, file: FileId, len: u64, options: &WriteOptions) {
+    /// Records that the data of a request has been written up to `end`, and that its call may send another request.
+    pub(crate) fn record_write_call(
+        &self,
+        file: FileId,
+        (offset, len): (u64, u64),
+        end: u64,
+        options: &WriteOptions,
+    ) {
         let call = options.call.filter(|_| may_continue(len, options) && is_enforced(SafetyRule::HoldAppend));
         self.update_referenced(file, |state| {
-            let late_requests = state.open_call.map_or(0, |open| open.late_requests);
-            state.open_call = call.map(|call| OpenCall { call, late_requests });
+            let (late_requests, late_small_requests) =
+                state.open_call.map_or((0, 0), |open| (open.late_requests, open.late_small_requests));
+            let next_offset = offset.saturating_add(len);
+
+            state.cut_call = None;
+            state.open_call =
+                call.map(|call| OpenCall { call, late_requests, late_small_requests, next_offset, end });
         });
     }
 
@@ -156,7 +199,9 @@ impl Node {
                 progress = Some(requests);
             } else if now >= deadline {
                 for file in files {
-                    _ = self.update_referenced(file, |state| state.open_call = None);
+                    self.update_referenced(file, |state| {
+                        state.cut_call = state.open_call.take().or(state.cut_call)
+                    });
                 }
                 return Ok(false);
             }

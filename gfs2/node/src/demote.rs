@@ -184,6 +184,7 @@ impl Node {
 
                 if to.is_none() {
                     self.watch_sizes(at);
+                    self.watch_growth(at).await?;
                     self.take_open_glock(at).await?;
                     self.await_size_watches(at).await?;
                 }

@@ -26,6 +26,10 @@ pub(crate) enum WaitTopic {
     Orphans,
     Ranges(u64),
     LockMessages,
+    /// The notices about open files and their sizes.
+    Growth,
+    /// State that the host keeps.
+    Host,
     /// The state of the mount as a whole.
     State,
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::directory_locks::message as directory_message;
 use crate::executor::WaitTopic;
+use crate::growth::GrowthMessage;
 use crate::host::LogLevel;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
@@ -264,6 +265,7 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     directory_message::fuzz(bytes);
+    crate::growth::fuzz(bytes);
     if let Some((FileLockMessage::Locks(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
         for (_, local) in files {
             let locks = FileLocks { local, ..FileLocks::default() };
@@ -483,6 +485,8 @@ impl Node {
             Some((FileLockMessage::Locks(0, _), _)) => {
                 if let Some(notices) = directory_message::decode(bytes) {
                     self.handle_directory_notices(from, notices);
+                } else if let Some(message) = GrowthMessage::decode(bytes) {
+                    self.handle_growth_message(from, message);
                 }
             }
             Some((FileLockMessage::Locks(number, _), _)) if Some(from) == self.settings.node => {

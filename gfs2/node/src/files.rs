@@ -145,6 +145,10 @@ impl Node {
             (state.opens, state.writable_map_opens) =
                 (state.opens + 1, state.writable_map_opens + u32::from(maps));
         });
+
+        if maps {
+            self.files.borrow_mut().mappable.insert(file);
+        }
     }
 
     /// Closes a file. `maps` must be the same as when it was opened.
@@ -156,11 +160,14 @@ impl Node {
         });
 
         if remaining.is_none_or(|(_, writable_map_opens)| writable_map_opens == 0) {
-            self.files.borrow_mut().cached_hole_blocks.remove(&file);
+            let mut files = self.files.borrow_mut();
+            files.cached_hole_blocks.remove(&file);
+            files.mappable.remove(&file);
         }
 
         if remaining.is_some_and(|(opens, _)| opens == 0) {
             self.release_open_glock(file);
+            self.unwatch_growth(file);
             self.tasks.wake(WaitTopic::Glock(Glock::Size(file.0)));
         }
     }
@@ -248,7 +255,11 @@ impl Node {
             self.await_owner_cache_expiry(file).await?;
         }
 
-        // The other nodes need the inode's glock, which cannot leave while modified pages wait for this truncate.
+        if let Some(size) = changes.size.filter(|_| has_grown.get()) {
+            self.announce_growth(file, size).await?;
+        }
+
+        // Nodes of release 0.4.0 need the inode's glock, which cannot leave while modified pages wait for this truncate.
         let may_be_dirty = self
             .update_referenced(file, |state| state.has_pages && state.writable_map_opens > 0)
             == Some(true)
@@ -293,6 +304,7 @@ impl Node {
         }
 
         if has_grown.get() {
+            self.announce_growth(file, end).await?;
             self.announce_size(file).await?;
         }
         self.commit_if_sync().await

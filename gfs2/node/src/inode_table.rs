@@ -1,7 +1,7 @@
 //! Tracks the files that the kernel references. A file's ID is derived from its on-disk inode. The kernel keeps using the ID even
 //! after another node has freed the file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -79,6 +79,8 @@ pub(crate) struct ReferencedInode {
     /// The number of requests that keep the glock on this node.
     pub glock_holds: u32,
     pub open_call: Option<OpenCall>,
+    /// A call that lost the glock although it may send more requests.
+    pub cut_call: Option<OpenCall>,
 }
 
 #[derive(Debug, Default)]
@@ -91,6 +93,8 @@ pub(crate) struct InodeTable {
     pub resizes: BTreeMap<u64, Option<bool>>,
     /// For each file, the number of hole blocks that the kernel has cached and that a mapping may have dirtied.
     pub cached_hole_blocks: BTreeMap<FileId, u64>,
+    /// The files whose opens allow writable mappings.
+    pub mappable: BTreeSet<FileId>,
     pub size_watches: BTreeMap<FileId, SizeWatch>,
 }
 

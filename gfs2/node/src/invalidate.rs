@@ -221,7 +221,7 @@ impl Node {
     }
 
     /// Makes the kernel write back and drop all pages of a file, except those that it has locked for requests.
-    pub(crate) async fn drop_pages(&self, file: FileId) -> Result<(), NodeError> {
+    pub async fn drop_pages(&self, file: FileId) -> Result<(), NodeError> {
         self.drop_range(file, WHOLE_FILE).await
     }
 

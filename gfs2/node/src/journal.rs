@@ -97,9 +97,9 @@ impl Node {
         self.commit_to(newest).await
     }
 
-    /// Commits if the mount has `sync`.
+    /// Commits if [`Node::is_sync`].
     pub(crate) async fn commit_if_sync(&self) -> Result<(), NodeError> {
-        if self.settings.is_sync { self.commit().await } else { Ok(()) }
+        if self.is_sync() { self.commit().await } else { Ok(()) }
     }
 
     /// Like `commit`, but may omit the timestamps of overwritten data, as fdatasync does.

@@ -6,7 +6,8 @@
 //! - Page faults, writeback, splice, `copy_file_range`, AIO, append offsets and `SEEK_END` locks use `i_size` without asking.
 //!
 //! The node therefore tracks a lower and an upper bound of `i_size`, and pushes the size to the kernel itself. It does so before it
-//! replies to a request for an open file, and shortly after another node has taken the glock of an open file.
+//! replies to a request for an open file, when another node extends an open file ([`crate::growth`]), and shortly after another node
+//! has taken the glock of an open file.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -219,11 +220,15 @@ impl Node {
             return Ok(false);
         }
 
-        let file = FileId::of(inode.inum);
+        self.raise_kernel_size(FileId::of(inode.inum), inode.size).await
+    }
+
+    /// Like [`Node::grow_kernel_size`], for a size that this node or the glock's holder has just seen.
+    pub(crate) async fn raise_kernel_size(&self, file: FileId, new_size: u64) -> Result<bool, NodeError> {
         let check_lag = |size: &mut KernelSize| {
-            size.observe(inode.size);
-            size.high = size.high.max(inode.size);
-            (size.low < inode.size).then_some(size.shrink_count)
+            size.observe(new_size);
+            size.high = size.high.max(new_size);
+            (size.low < new_size).then_some(size.shrink_count)
         };
 
         let Some(shrink_count) = self.kernel_size(file, check_lag).flatten() else { return Ok(false) };
@@ -235,11 +240,11 @@ impl Node {
 
         let _hold = self.hold_glock(file);
         let is_applied =
-            self.notify_kernel(file, |number| self.host.grow_size(number, file, inode.size)).await?;
+            self.notify_kernel(file, |number| self.host.grow_size(number, file, new_size)).await?;
         self.kernel_size(file, |size| {
-            size.high = size.high.max(inode.size);
+            size.high = size.high.max(new_size);
             if is_applied && size.shrink_count == shrink_count {
-                size.confirm(inode.size, self.host.now());
+                size.confirm(new_size, self.host.now());
             }
         });
 

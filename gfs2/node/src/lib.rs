@@ -22,12 +22,13 @@
 //! 8. No request acts on a size or a mode that the kernel kept because it discarded a reply.
 //! 9. No other node writes between two requests of one append.
 //! 10. A node that has a directory open either holds its flock glock, or keeps local processes from locking it.
+//! 11. A call that extends a file returns only when each kernel that has the file open has the new size.
 //!
 //! # Differences from the kernel's GFS2
 //!
 //! - **Kernel caches are not trusted.** FUSE discards a GETATTR reply that an invalidation overtakes, and many kernel code paths
 //!   use `i_size` without revalidating it. Cluster mounts therefore bypass the page cache except for mappings. The node pushes file
-//!   sizes to the kernel (`kernel_size.rs`), repeats permission and ownership checks (`access_recheck.rs`, `permissions.rs`), and
+//!   sizes to the kernel (`kernel_size.rs`, `growth.rs`), repeats permission and ownership checks (`access_recheck.rs`, `permissions.rs`), and
 //!   holds the glock until an append returns (`append.rs`).
 //! - **No operation holds a glock while waiting for another glock.** There is no lock order and no deadlock, and a node that waits
 //!   for a dead peer still releases glocks.
@@ -51,9 +52,7 @@
 //! invalidated safely, so they are cached for 25 ms, and only if no other node wants the directory. Page invalidation waits for
 //! FUSE requests and cannot be killed, so it runs in `gfs2-helper`, which closes the FUSE connection if the daemon dies.
 //!
-//! Most kernels send sync(2) only to `fuseblk` mounts, which take their source and device number from a block device. The daemon
-//! therefore keeps one empty, detached `fuseblk` mount, and commits all journals when that mount is synced
-//! (common/fuse/src/sync_listener.rs).
+//! Most kernels do not pass sync(2) and syncfs(2) on to a FUSE mount. gfs2/fs/src/sync_sentinel explains how they reach the node.
 
 mod access_recheck;
 mod accounting;
@@ -67,6 +66,7 @@ mod executor;
 mod file_locks;
 mod files;
 mod glocks;
+mod growth;
 mod host;
 mod inode_table;
 mod invalidate;

@@ -30,6 +30,21 @@ pub struct PageFault {
 }
 
 impl Node {
+    /// Whether any open file can be mapped for writing.
+    pub fn has_mappable_files(&self) -> bool {
+        !self.files.borrow().mappable.is_empty()
+    }
+
+    /// The files that may have dirty mapped pages, each with its formal inode number.
+    pub fn mapped_files(&self) -> Vec<(FileId, u64)> {
+        let files = self.files.borrow();
+        let with_pages = |file: &FileId| {
+            files.referenced.get(file).filter(|state| state.has_pages).map(|state| (*file, state.formal))
+        };
+
+        files.mappable.iter().filter_map(with_pages).collect()
+    }
+
     /// The blocks that the owner of `inode` can still allocate, as far as this node knows.
     fn available_blocks(&self, view: &dyn BlockView, inode: &Dinode, is_privileged: bool) -> OpResult<u64> {
         let mut available = quota::statfs(view)?.free.max(0) as u64;

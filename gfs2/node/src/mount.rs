@@ -227,6 +227,7 @@ impl Node {
         *self.state.borrow_mut() = state;
         self.fs.borrow_mut().withdraw();
         self.guard_open_directories();
+        self.unwatch_all();
         self.tasks.wake_all();
 
         let files: Vec<_> =

@@ -126,15 +126,15 @@ impl Node {
         self.commit_new_entry(self.listed(directory, linked.await?)).await
     }
 
-    /// Commits after a directory change if the mount has `dirsync`.
+    /// Commits after a directory change if [`Node::is_dirsync`].
     async fn commit_if_dirsync(&self) -> Result<(), NodeError> {
-        if self.settings.is_dirsync { self.commit().await } else { Ok(()) }
+        if self.is_dirsync() { self.commit().await } else { Ok(()) }
     }
 
     /// Like `commit_if_dirsync`, for a new entry. The glocks may move during the commit, so the reply carries fresh attributes and
     /// the entry is not cached.
     async fn commit_new_entry(&self, found: LookupResult) -> Result<LookupResult, NodeError> {
-        if !self.settings.is_dirsync {
+        if !self.is_dirsync() {
             return Ok(found);
         }
 

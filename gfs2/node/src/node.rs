@@ -17,6 +17,7 @@ use crate::disk::DiskCompletions;
 use crate::executor::{CancelState, Executor, WaitTopic};
 use crate::file_locks::FileLockTable;
 use crate::glocks::GlockTable;
+use crate::growth::GrowthTable;
 use crate::host::{LogLevel, NodeEvent, NodeHost};
 use crate::inode_table::{FileId, InodeTable};
 use crate::journal::JournalState;
@@ -166,10 +167,13 @@ pub struct Node {
     pub(crate) orphans: Orphans,
     pub(crate) ranges: RefCell<FileLockTable>,
     pub(crate) directory_locks: RefCell<DirectoryLockTable>,
+    pub(crate) growth: RefCell<GrowthTable>,
     pub(crate) recovery: RefCell<Recovery>,
     pub(crate) counts: RefCell<NodeStatistics>,
     pub(crate) is_frozen: Cell<bool>,
     pub(crate) is_read_only: Cell<bool>,
+    /// See [`Node::set_write_through`].
+    is_write_through: Cell<bool>,
     /// When access times are updated for files, and for directories. See [`Node::set_atime`].
     pub(crate) atime: Cell<(Atime, Atime)>,
     /// The disk refused the last discard, and that has been logged.
@@ -212,9 +216,11 @@ impl Node {
             orphans: Orphans::default(),
             ranges: RefCell::default(),
             directory_locks: RefCell::default(),
+            growth: RefCell::default(),
             recovery: RefCell::default(),
             counts: RefCell::default(),
             is_frozen: Cell::new(false),
+            is_write_through: Cell::new(false),
             atime: Cell::default(),
             is_discard_failing: Cell::new(false),
             removal_streak: Cell::default(),
@@ -234,6 +240,26 @@ impl Node {
     /// Changes when access times are updated. A remount to read-only passes [`Atime::Never`].
     pub fn set_atime(&self, atime: Atime, skips_directories: bool) {
         self.atime.set((atime, if skips_directories { Atime::Never } else { atime }));
+    }
+
+    /// Makes the node commit each change before it replies, as with `sync`. The host sets this while it would not notice syncfs(2).
+    pub fn set_write_through(&self, is_write_through: bool) {
+        self.is_write_through.set(is_write_through);
+    }
+
+    /// Whether a change to a file must be committed before the reply.
+    pub(crate) fn is_sync(&self) -> bool {
+        self.settings.is_sync || self.is_write_through.get()
+    }
+
+    /// Whether a change to a directory must be committed before the reply.
+    pub(crate) fn is_dirsync(&self) -> bool {
+        self.settings.is_dirsync || self.is_write_through.get()
+    }
+
+    /// Whether changes wait for a thaw.
+    pub fn is_frozen(&self) -> bool {
+        self.is_frozen.get()
     }
 
     /// Adds a task, which starts at the next [`Node::run`], and returns its number. Operations must be awaited only in such
@@ -297,9 +323,13 @@ impl Node {
             NodeEvent::Busy(glock) => self.handle_glock_refused(glock),
             NodeEvent::Dropped(glock) => self.handle_glock_dropped(glock),
             NodeEvent::DemoteRequested(glock, mode) => self.handle_demote_request(glock, mode),
-            NodeEvent::AwaitingFence(nodes) => self.handle_awaiting_fence(nodes),
+            NodeEvent::AwaitingFence(nodes) => {
+                self.handle_awaiting_fence(nodes);
+                self.tasks.wake(WaitTopic::Growth);
+            }
             NodeEvent::Fenced(node) => {
                 self.drop_node_range_locks(node);
+                self.drop_node_watches(node);
                 self.schedule_recovery();
             }
             NodeEvent::Broadcast(node, bytes) => self.handle_broadcast(node, &bytes),
@@ -328,13 +358,28 @@ impl Node {
         self.host.log(level, line.as_ref());
     }
 
-    pub(crate) fn check_mounted(&self) -> Result<(), NodeError> {
+    /// Fails if the mount has withdrawn or was closed.
+    pub fn check_mounted(&self) -> Result<(), NodeError> {
         if *self.state.borrow() == MountState::Up { Ok(()) } else { Err(UserError::Withdrawn.into()) }
     }
 
     /// Waits for a condition, even after the mount has ended.
     pub(crate) async fn wait(&self, topic: WaitTopic, holds: impl FnMut() -> bool) {
         self.tasks.until(topic, (Mono::NEVER, || Mono::ZERO), holds).await;
+    }
+
+    /// Waits until `deadline` for a condition on the host's own state, and returns whether it holds. The condition is checked after
+    /// each [`Node::wake_host_tasks`], and when the mount ends. A killed task stops waiting.
+    pub async fn wait_for_host(&self, deadline: Mono, mut holds: impl FnMut() -> bool) -> bool {
+        self.tasks
+            .until(WaitTopic::Host, (deadline, || self.host.now()), || self.is_killed() || holds())
+            .await;
+        holds()
+    }
+
+    /// Wakes the tasks in [`Node::wait_for_host`].
+    pub fn wake_host_tasks(&self) {
+        self.tasks.wake(WaitTopic::Host);
     }
 
     /// Waits for a condition until `deadline`, and returns whether it holds. Fails if the mount ends.

@@ -432,6 +432,7 @@ impl Node {
         while self.peek(Glock::Live, |entry| entry.demote_request.is_some()) {
             self.schedule_recovery();
             self.republish_locks().await?;
+            self.republish_watches().await?;
             self.drop_glock(Glock::Live);
             self.acquire_glock(Glock::Live, GlockMode::Shared, GlockRequest::Acquire).await?;
         }

@@ -48,10 +48,14 @@ pub(crate) enum SafetyRule {
     SizeBeforePages,
     /// The kernel's size of an open file is updated after other nodes' writes, even if the kernel does not request it.
     TrackSize,
-    /// A truncate or an allocation that extends a file waits until the other nodes' kernels have the new size.
+    /// A truncate or an allocation that extends a file waits until the kernels of nodes of release 0.4.0 have the new size.
     AnnounceSize,
+    /// A call that extends a file waits until the other nodes' kernels have the new size.
+    AnnounceGrowth,
     /// The node keeps the glock until the system call of an append has returned.
     HoldAppend,
+    /// An append ends with a short count if another node has written after its first part.
+    ShortenAppend,
     /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.
     CheckPlacement,
     /// The node checks a request's access permissions again, because the kernel may have discarded the file's latest mode.

@@ -1,6 +1,6 @@
-//! Lets a node that extends a file wait until the kernels of the other nodes have the new size.
+//! Lets a truncate or an allocation that extends a file wait until the kernels of the other nodes have the new size.
 //!
-//! A page fault beyond the kernel's size of a file raises SIGBUS without any request, so the size must arrive beforehand.
+//! Nodes of release 0.4.0 know only this protocol. Among newer nodes, [`crate::growth`] has delivered the size already.
 //!
 //! ```text
 //!   a node that has the file open:   loses the inode's glock ─▶ shares `Size` ─▶ demote request ─▶ raises its kernel's size ─▶ drops `Size`

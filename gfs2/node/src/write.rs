@@ -48,6 +48,8 @@ struct RemainingWrite {
     options: WriteOptions,
     /// The caller has confirmed `options.appends`.
     is_placed: bool,
+    /// Where the data ends that the same system call has already written.
+    call_end: Option<u64>,
 }
 
 /// The result of one transaction.
@@ -57,6 +59,8 @@ enum WriteOutcome {
     Ambiguous,
     /// This many bytes of mapped pages are outdated and must not be written.
     Skipped(usize),
+    /// Nothing was written, because the file no longer ends with the earlier part of this append.
+    Overtaken,
 }
 
 struct WrittenRange {
@@ -93,7 +97,8 @@ impl RemainingWrite {
 }
 
 impl Node {
-    /// Writes data, and returns the number of bytes written. The write is short if space runs out.
+    /// Writes data, and returns the number of bytes written. The write is short if space runs out, or if an append would not be
+    /// contiguous.
     pub async fn write(
         &self,
         file: FileId,
@@ -119,8 +124,17 @@ impl Node {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
         let is_placed = options.is_mapped || !self.is_shared() || !is_enforced(SafetyRule::CheckPlacement);
         let number = self.next_number();
-        let remainder =
-            RemainingWrite { file, number, offset, data, len, transaction_size_max: len, options, is_placed };
+        let remainder = RemainingWrite {
+            file,
+            number,
+            offset,
+            data,
+            len,
+            transaction_size_max: len,
+            options,
+            is_placed,
+            call_end: None,
+        };
 
         let work = async {
             let summary = self.write_all(remainder, caller, placement).await;
@@ -180,7 +194,7 @@ impl Node {
             self.kernel_size(file, |size| size.size_may_have_been(first_offset, arrival)) == Some(true);
 
         if options.appends || options.call.is_some() {
-            self.admit_write(file, options.call).await?;
+            rest.call_end = self.admit_write(file, (first_offset, len as u64), options.call).await?;
         }
 
         let writeback_glock = options.is_mapped.then(|| file.glock());
@@ -194,6 +208,7 @@ impl Node {
         let mut summary = WriteSummary::default();
         let mut hold = continues.then(|| self.hold_glock(file));
         let mut last_inode = None;
+        let mut new_size = None;
 
         while rest.len > 0 {
             let (written, data_writes, changes_allocation) =
@@ -206,6 +221,7 @@ impl Node {
                         self.apply_placement(&mut rest, placement().await, is_at_assumed_end).await?;
                         continue;
                     }
+                    Ok((WriteOutcome::Overtaken, ..)) => break,
                     Ok((WriteOutcome::Skipped(bytes), ..)) => {
                         rest.advance(bytes);
                         summary.len += bytes;
@@ -223,9 +239,17 @@ impl Node {
                     Err(e) => return Err(e),
                 };
 
+            let end = written.at + written.len as u64;
             if self.is_shared() && (rest.options.appends || options.call.is_some()) {
                 hold.get_or_insert_with(|| self.hold_glock(file));
-                self.record_write_call(file, len as u64, &options);
+                self.record_write_call(file, (first_offset, len as u64), end, &options);
+                rest.call_end = Some(end);
+            }
+
+            // Keep the glock, so that no other node can truncate the file before it has applied this size.
+            if written.grows_file && self.is_watched(file) {
+                hold.get_or_insert_with(|| self.hold_glock(file));
+                new_size = Some(end);
             }
 
             self.record_written(&rest, &written, &mut summary);
@@ -251,6 +275,9 @@ impl Node {
             last_inode.filter(|_| hold.is_some() && self.holds_glock_exclusively(file.glock()))
         {
             self.grow_kernel_size(&inode).await?;
+        }
+        if let Some(size) = new_size {
+            self.announce_growth(file, size).await?;
         }
         Ok(summary)
     }
@@ -291,6 +318,13 @@ impl Node {
         // RWF_APPEND. With O_APPEND and a current kernel size, the caller may have passed RWF_NOAPPEND.
         if !rest.is_placed && rest.offset != inode.size && may_be_stale_end == Some(!options.appends) {
             return Ok(WriteOutcome::Ambiguous);
+        }
+
+        if options.appends
+            && rest.call_end.is_some_and(|end| end != inode.size)
+            && is_enforced(SafetyRule::ShortenAppend)
+        {
+            return Ok(WriteOutcome::Overtaken);
         }
 
         let at = if options.appends { inode.size } else { rest.offset };
@@ -392,8 +426,7 @@ impl Node {
         let may_be_overwritten =
             options.is_cached && !options.is_mapped && summary.len > 0 && self.is_shared();
         summary.has_stale_pages |= options.is_cached && is_relocated || may_be_overwritten;
-        summary.needs_commit |=
-            written.inode.has(DinodeFlags::SYNC) || self.settings.is_sync && !options.is_mapped;
+        summary.needs_commit |= written.inode.has(DinodeFlags::SYNC) || self.is_sync() && !options.is_mapped;
         summary.len += written.len;
     }
 }

@@ -356,6 +356,9 @@ impl MountManager {
             mount.is_on(names) || table.is_some_and(|table| names.contains(table))
         };
         for mount in self.all().iter().filter(|mount| conflicts(mount)) {
+            let started_at = Instant::now();
+            mount.release_sentinel(|| started_at.elapsed() < UNMOUNT_WAIT_TIMEOUT);
+
             // The kernel ends the FUSE connection before umount returns, but the mount's thread may not have noticed yet.
             if mount.wait_until_closed(Duration::from_millis(200)).is_none()
                 && mount.state().phase == MountPhase::Unmounting

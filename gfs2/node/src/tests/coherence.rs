@@ -131,18 +131,27 @@ fn open_file_size_is_pushed_to_kernel() {
     world::each_seed(5, an_open_file_is_resized);
 }
 
-pub fn an_open_file_is_extended(seed: u64) {
+/// Two nodes that have a file open extend it in turns. `has_notices` is false for nodes of release 0.4.0.
+fn extend_in_turns(seed: u64, has_notices: bool) {
     let (world, mounts, file) = shared_file(seed);
 
     for size in (1..8).map(|step| step * 5000) {
         let extender = world.below(2) as usize;
+        let other = mounts[1 - extender].id;
         world.on(&mounts[extender], async move |mount| {
-            if mount.world().one_in(2) {
-                return truncate(mount, file, size).await;
+            if !has_notices {
+                mount.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
+                mount.node().drop_node_watches(other);
             }
 
-            mount.node().allocate(file, (0, size), false, 0).await.unwrap();
-            mount.inode(file, |inode| inode.extend(size));
+            match mount.world().below(if has_notices { 3 } else { 2 }) {
+                0 => truncate(mount, file, size).await,
+                1 => {
+                    mount.node().allocate(file, (0, size), false, 0).await.unwrap();
+                    mount.inode(file, |inode| inode.extend(size));
+                }
+                _ => pwrite(mount, file, size - 1, &[1]).await,
+            }
         });
 
         assert_eq!(mounts[1 - extender].inode(file, |inode| inode.i_size), size, "a page fault would fail");
@@ -150,9 +159,87 @@ pub fn an_open_file_is_extended(seed: u64) {
     }
 }
 
+pub fn an_open_file_is_extended(seed: u64) {
+    extend_in_turns(seed, true);
+}
+
+pub fn a_file_is_extended_without_notices(seed: u64) {
+    extend_in_turns(seed, false);
+}
+
 #[test]
 fn extension_returns_when_the_other_kernel_has_the_size() {
     world::each_seed(20, an_open_file_is_extended);
+    world::each_seed(20, a_file_is_extended_without_notices);
+}
+
+#[test]
+fn write_does_not_wait_for_a_node_that_has_closed_the_file_or_withdrawn() {
+    let stops: [fn(&SimMount, FileId); 2] =
+        [|mount, file| mount.node().release(file, true), |mount, _| mount.node().withdraw("a test")];
+
+    for stop in stops {
+        let (world, [a, b], file) = shared_file(1);
+        world.on(&a, async move |mount| pwrite(mount, file, 0, &[1]).await);
+        assert!(a.node().is_watched(file));
+
+        b.has_injected_fault.set(true);
+        world.on(&b, async move |mount| stop(mount, file));
+        world.on(&a, async move |mount| pwrite(mount, file, 1, &[1]).await);
+        assert!(!a.node().is_watched(file));
+    }
+}
+
+/// Sends one request of the appending system call number `serial`, and returns how many bytes were written.
+async fn append_piece(mount: &SimMount, file: FileId, serial: u64, (offset, len): (usize, usize)) -> usize {
+    let call = WriteCall { thread: USER, serial };
+    mount.kernel.borrow_mut().write_calls = vec![call];
+
+    let options = WriteOptions { appends: true, call: Some(call), ..WriteOptions::default() };
+    mount.node().write(file, offset as u64, bufs(&vec![serial as u8; len]), options).await.unwrap()
+}
+
+#[test]
+fn append_of_many_requests_stays_in_one_piece_while_another_node_waits() {
+    const REQUESTS: usize = 70;
+    const LEN: usize = 512 << 10;
+
+    let (world, [a, b], file) = shared_file(1);
+    assert_eq!(world.on(&a, async move |mount| append_piece(mount, file, 1, (0, LEN)).await), LEN);
+    let waiting = world.spawn(&b, async move |mount| mount.node().stat(file).await.unwrap().size);
+    world.advance(SECOND);
+
+    world.on(&a, async move |mount| {
+        for _ in 0..REQUESTS {
+            // The simulated disk is small, so each request replaces the blocks of the previous one.
+            let size = mount.node().stat(file).await.unwrap().size;
+            mount.node().punch(file, 0, size).await.unwrap();
+            assert_eq!(append_piece(mount, file, 1, (size as usize, LEN)).await, LEN);
+        }
+        mount.kernel.borrow_mut().write_calls.clear();
+    });
+
+    assert_eq!(world.finish(&waiting), ((REQUESTS + 1) * LEN) as u64, "the glock moved during the call");
+}
+
+pub fn an_append_stalls(seed: u64) {
+    let (world, [a, b], file) = shared_file(seed);
+    let append = |mount, serial, piece| {
+        world.on(mount, async move |mount| append_piece(mount, file, serial, piece).await)
+    };
+
+    assert_eq!(append(&a, 1, (0, 300)), 300);
+    assert_eq!(append(&b, 2, (300, RECORD)), RECORD);
+    assert_eq!(append(&a, 1, (300, 300)), 0, "the append is split");
+    assert_eq!(append(&a, 3, (400, RECORD)), RECORD);
+
+    let content = world.on(&b, async move |mount| read(mount, file, PAGE, false).await);
+    assert_eq!(content, [vec![1; 300], vec![2; RECORD], vec![3; RECORD]].concat());
+}
+
+#[test]
+fn stalled_append_ends_with_a_short_count() {
+    world::each_seed(5, an_append_stalls);
 }
 
 /// Simulates one appending system call that is split into three requests. The call uses O_APPEND if `has_flag` is set. Otherwise it
