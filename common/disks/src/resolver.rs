@@ -43,9 +43,7 @@ pub enum ResolveError {
     },
     /// A disk without a serial number may have taken another one's name.
     #[error(
-        "{path} has no serial number of its own, and by its contents, {} the disk of {user}; restore the order of the disks, or correct the configured paths. If it is the right disk, run `plinth disk forget --force {path}`",
-        other.as_ref().map_or("it is not".to_owned(), |other| format!("{other} may be"))
-    )]
+        "{path} has no serial number of its own, and by its contents, {} the disk of {user}; restore the order of the disks, or correct the configured paths. If it is the right disk, run `{command}`", other.as_ref().map_or("it is not".to_owned(), |other| format!("{other} may be")), command = shell_command!("plinth disk forget --force {}", .path))]
     Swapped {
         /// The LUN.
         user: DiskUser,

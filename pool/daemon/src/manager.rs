@@ -10,8 +10,8 @@ use control::{ControlRequest, Failure, Operation};
 use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
-    CheckShared, ContinueErasure, FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk, PoolDefinition,
-    PoolKind, PoolRequest, SendCommand, StoredTarget, Transfer, split_remote,
+    CheckShared, ContinueErasure, FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk,
+    PoolDefinition, PoolKind, PoolRequest, SendCommand, StoredTarget, Transfer, split_remote,
 };
 use serde_json::Value;
 
