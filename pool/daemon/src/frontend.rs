@@ -16,6 +16,7 @@ use target_control::backend::{Account, AuthSnapshot, LunLimits, LunSpec, Secret}
 use target_control::error::MgmtError;
 use target_control::pool_targets::{PoolExports, PoolTarget};
 use target_control::service_targets::{ServiceTarget, ServiceTargetOp, service_lun_spec};
+use target_daemon::HolderState;
 use target_daemon::tgtd::TargetHandle;
 
 use crate::config::PoolConfig;
@@ -126,6 +127,10 @@ impl TargetFrontend {
 
     pub fn check_lease(&self) -> PoolResult {
         self.config.check_lease(&*self.host)
+    }
+
+    fn holder_states(&self) -> PoolResult<BTreeMap<String, HolderState>> {
+        self.host.service_targets().device_holders.of(&self.pool.target, Instant::now()).ok_or_else(closed)
     }
 
     fn free_slot(&self, lun: u16) -> u64 {
@@ -297,7 +302,12 @@ impl Frontend for TargetFrontend {
     }
 
     fn device_holders(&self) -> PoolResult<BTreeSet<String>> {
-        self.host.service_targets().device_holders.of(&self.pool.target).ok_or_else(closed)
+        Ok(self.holder_states()?.into_keys().collect())
+    }
+
+    fn leaving_initiators(&self) -> PoolResult<BTreeSet<String>> {
+        let states = self.holder_states()?.into_iter();
+        Ok(states.filter(|(_, state)| *state == HolderState::Leaving).map(|(name, _)| name).collect())
     }
 
     fn disks_have_cache(&self) -> bool {

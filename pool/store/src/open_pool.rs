@@ -57,6 +57,10 @@ pub trait Frontend {
     fn sessions(&self) -> PoolResult<BTreeSet<String>>;
     /// The initiators that may have devices, in lowercase: those that are logged in, and those that are not known to have logged out.
     fn device_holders(&self) -> PoolResult<BTreeSet<String>>;
+    /// The device holders that have closed their connections, and that lose their devices unless they return shortly.
+    fn leaving_initiators(&self) -> PoolResult<BTreeSet<String>> {
+        Ok(BTreeSet::new())
+    }
     /// Whether the target has opened so recently that hosts may still be reconnecting.
     fn expects_reconnects(&self) -> bool;
     /// False if the disks below a replica have no volatile cache. New volumes then report no write cache.
@@ -238,6 +242,7 @@ impl OpenPool {
         self.check_metadata_space(&transaction)?;
         self.check_snapshot_space(edit, &transaction)?;
         self.check_unused(&transaction, frontend)?;
+        self.check_no_host_is_leaving(edit, frontend)?;
         self.plan_reservations(&transaction)?;
 
         Ok(transaction)
@@ -287,6 +292,19 @@ impl OpenPool {
             None if frontend.expects_reconnects() => {
                 Err(ErrorKind::Unavailable.error(format!("the pool has just started, and the hosts of {name} may be reconnecting")))
             }
+            None => Ok(()),
+        }
+    }
+
+    /// Delays a rollback until it is known whether a host has left, so that the host keeps its mapping. A transfer cannot wait.
+    fn check_no_host_is_leaving(&self, edit: &Edit, frontend: &dyn Frontend) -> PoolResult {
+        let (Edit::Rollback(snapshot) | Edit::RollbackWithSize(snapshot)) = edit else { return Ok(()) };
+        let volume = self.catalog.volume(&snapshot.volume)?;
+
+        match self.catalog.connected_hosts(volume, &frontend.leaving_initiators()?).first() {
+            Some(host) => Err(ErrorKind::Unavailable.error(format!(
+                "host {host} has just closed its connection without logging out, and may be reconnecting; try again in half a minute"
+            ))),
             None => Ok(()),
         }
     }

@@ -195,6 +195,11 @@ impl Worker {
         let Some(conn) = self.conn(id) else { return };
         match result {
             Ok(n) => {
+                // A reset also reads as the end of the stream once a send has reported it, but leaves the socket without a peer.
+                if n == 0 && rustix::net::getpeername(&*conn.handle).is_ok() {
+                    self.record_orderly_close(id);
+                }
+
                 with_machine!(self, rx_store, id, batch, n);
                 if !self.run_fast_path(id) {
                     with_machine!(self, pump, id);
@@ -209,6 +214,23 @@ impl Worker {
         }
 
         self.rearm.push(id);
+    }
+
+    /// Records that an initiator has closed a connection, if that was the only one of a session.
+    fn record_orderly_close(&self, id: ConnId) {
+        let session = self
+            .machine
+            .sessions()
+            .find(|session| matches!(&session.connections[..], [only] if only.id == id));
+        let Some(key) = session.map(|session| &session.key) else { return };
+
+        let holders = &self.shared.config.services.device_holders;
+        holders.record_close(
+            &key.target,
+            key.initiator.as_str(),
+            (key.isid, key.portal_group),
+            std::time::Instant::now(),
+        );
     }
 
     pub fn sent(&mut self, id: ConnId, batch: TxBatch, result: io::Result<usize>) {

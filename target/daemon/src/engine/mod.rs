@@ -55,7 +55,7 @@ use block::Registry;
 
 pub use admission::{Admission, FenceError};
 pub use backend::EngineBackend;
-pub use device_holders::DeviceHolders;
+pub use device_holders::{DeviceHolders, HolderState};
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};
 use shared::EngineShared;
