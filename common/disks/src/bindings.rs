@@ -238,29 +238,29 @@ pub fn release(root: &Root, is_selected: &dyn Fn(&DiskUser) -> bool) -> io::Resu
 
 /// Keeps the samples of the LUNs' disks current while clients write to them. The last call before a stop `is_final`.
 pub fn renew_samples(root: &Root, is_final: bool) -> io::Result<()> {
+    let bindings = Bindings::load(root)?;
     let present = std::cell::LazyCell::new(Disk::all);
-    let renewed = |old: &Binding| {
-        let disk = present
-            .iter()
-            .find(|disk| disk.path == old.last_name)
-            .cloned()
-            .or_else(|| Disk::at(&old.last_name))?;
 
-        match &old.sample {
-            Some(sample) => sample.renewed(&disk, is_final),
-            // A disk with the same serial number may have been plugged in.
-            None if old.is_exclusive
-                && old.identity.matches(&disk.identity)
-                && !disk.has_own_identity(&present) =>
-            {
-                ContentSample::take(&disk)
-            }
-            None => None,
+    // Listing all disks sends a request to some, which may hang, so it needs a reason.
+    let may_have_twin = |own: &Binding| {
+        let is_sampled_twin =
+            |other: &Binding| other.sample.is_some() && other.identity.matches(&own.identity);
+
+        is_final
+            || own.identity.ids.iter().any(|id| id.starts_with("usb-"))
+            || bindings.disks.iter().any(is_sampled_twin)
+    };
+    let renewed = |old: &Binding| match &old.sample {
+        Some(sample) => sample.renewed(&Disk::at(&old.last_name)?, is_final),
+        // A disk with the same serial number may have been plugged in.
+        None if old.is_exclusive && may_have_twin(old) => {
+            let disk = Disk::at(&old.last_name).filter(|disk| old.identity.matches(&disk.identity))?;
+            (!disk.has_own_identity(&present)).then(|| ContentSample::take(&disk))?
         }
+        None => None,
     };
 
-    for old in Bindings::load(root)?.disks.iter().filter(|binding| matches!(binding.user, DiskUser::Lun(..)))
-    {
+    for old in bindings.disks.iter().filter(|binding| matches!(binding.user, DiskUser::Lun(..))) {
         let Some(sample) = renewed(old) else { continue };
 
         update(root, &|all| {

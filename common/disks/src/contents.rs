@@ -42,6 +42,8 @@ pub enum DataSearch {
 pub struct RawDisk {
     io: BlockingDevice,
     features: Features,
+    /// A file zeroes whatever is discarded, and stays sparse. Other devices may ignore parts of a discard.
+    is_file: bool,
 }
 
 /// Orders the windows so that the usual places of signatures come first, and every prefix of the rest covers the disk evenly.
@@ -60,7 +62,7 @@ fn search_order(count: u64) -> impl Iterator<Item = u64> {
 impl RawDisk {
     /// Opens a device for the calling thread.
     pub fn of(device: Arc<dyn BlockDevice>) -> io::Result<RawDisk> {
-        Ok(RawDisk { features: device.features(), io: BlockingDevice::open(device)? })
+        Ok(RawDisk { features: device.features(), is_file: false, io: BlockingDevice::open(device)? })
     }
 
     /// Opens a file or a block device for reading, even if it is in use.
@@ -93,7 +95,7 @@ impl RawDisk {
         let file = file.map_err(io::Error::other)?;
 
         file.set_zeroing_by_discard(true);
-        RawDisk::of(Arc::new(file))
+        Ok(RawDisk { is_file: path.is_file(), ..RawDisk::of(Arc::new(file))? })
     }
 
     /// The disk's size.
@@ -171,7 +173,7 @@ impl RawDisk {
     fn erase_part(&self, range: &Range<u64>) -> Result<u64, IoError> {
         if self.features.discard {
             let len = ZEROING_BYTES.min(range.end - range.start);
-            let op = if self.features.discard_zeroes { Op::Discard } else { Op::WriteZeroes { unmap: true } };
+            let op = if self.is_file { Op::Discard } else { Op::WriteZeroes { unmap: true } };
 
             match self.io.apply(op, range.start, len) {
                 Err(error) if error.kind == IoErrorKind::Unsupported => {}

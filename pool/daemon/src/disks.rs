@@ -326,7 +326,7 @@ impl PoolDisk {
         match layout::probe(self)? {
             DiskContents::Pool { name, is_clustered: true, .. } if name == pool => {
                 layout::erase(self, self.usable_bytes()..self.tail().end)?;
-                crate::erasure::begin(self)?;
+                crate::erasure::begin(&self.raw()?)?;
                 Ok(true)
             }
             DiskContents::Empty | DiskContents::Claimed(_) => Ok(false),

@@ -9,9 +9,6 @@ use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::EraseProgress;
 use pool_store::layout;
 
-use crate::disks::PoolDisk;
-use crate::manager::PoolManager;
-
 /// The end of the labels and the catalog, which holds the secrets.
 const CATALOG_END: u64 = 20 << 20;
 const CLAIM_BYTES: u64 = 4096;
@@ -26,46 +23,41 @@ fn claim(position: u64) -> Vec<u8> {
     layout::claim_block(&format!("{OWNER_PREFIX}{position}"))
 }
 
-/// Destroys the pool on a disk and its secrets. [`PoolManager::continue_erasure`] erases the rest.
-pub(crate) fn begin(disk: &PoolDisk) -> PoolResult {
-    layout::claim_for(disk, &format!("{OWNER_PREFIX}{CLAIM_BYTES}"))?;
+/// Destroys the pool on a disk and its secrets. [`advance`] erases the rest.
+pub(crate) fn begin(disk: &RawDisk) -> PoolResult {
+    disk.io().write(0, &claim(CLAIM_BYTES), true).map_err(io_error)?;
 
-    disk.raw()?.erase(CLAIM_BYTES..CATALOG_END, std::time::Duration::MAX).map(drop).map_err(io_error)
+    disk.erase(CLAIM_BYTES..CATALOG_END, std::time::Duration::MAX).map(drop).map_err(io_error)
 }
 
 /// The offset at which an erasure continues, if the disk is claimed for one.
-fn recorded_position(disk: &RawDisk) -> Result<Option<u64>, IoError> {
-    let owner = layout::claim_owner(&disk.io().read(0, CLAIM_BYTES as usize)?);
+fn recorded_position(disk: &RawDisk) -> PoolResult<Option<u64>> {
+    let owner = layout::claim_owner(&disk.io().read(0, CLAIM_BYTES as usize).map_err(io_error)?);
 
     Ok(owner.and_then(|owner| owner.strip_prefix(OWNER_PREFIX)?.parse().ok()))
 }
 
-fn advance(disk: &RawDisk) -> Result<EraseProgress, IoError> {
+/// Erases a further part of a disk, if [`begin`] has claimed it.
+pub(crate) fn advance(disk: &RawDisk) -> PoolResult<EraseProgress> {
     let end = disk.size_bytes();
     let Some(start) = recorded_position(disk)? else { return Ok(EraseProgress { position: end, end }) };
 
-    let position = disk.erase(start.clamp(CLAIM_BYTES, end)..end, ERASE_INTERVAL)?;
+    let position = disk.erase(start.clamp(CLAIM_BYTES, end)..end, ERASE_INTERVAL).map_err(io_error)?;
     let first_block = if position < end { claim(position) } else { vec![0; CLAIM_BYTES as usize] };
-    disk.io().write(0, &first_block, true)?;
+    disk.io().write(0, &first_block, true).map_err(io_error)?;
 
     Ok(EraseProgress { position, end })
 }
 
-impl PoolManager {
-    /// Erases a further part of a disk, if [`begin`] has claimed it.
-    pub(crate) fn continue_erasure(&self, path: &str) -> PoolResult<EraseProgress> {
-        let host = self.host()?;
-        if remote::is_name(path) || host.provides_device(path) {
-            let disk = PoolDisk::open_shared(&*host, path)?;
-            return advance(&disk.raw()?).map_err(io_error);
-        }
+/// Like [`advance`], for a file or a block device.
+pub(crate) fn advance_at(path: &str) -> PoolResult<EraseProgress> {
+    let open_error = |error: std::io::Error| ErrorKind::Storage.error(error);
 
-        // A disk that has a new user by now cannot be opened for writing.
-        let open_error = |error: std::io::Error| ErrorKind::Storage.error(error);
-        let disk = RawDisk::inspect(path).map_err(open_error)?;
-        let is_claimed = recorded_position(&disk).map_err(io_error)?.is_some();
-
-        advance(&if is_claimed { RawDisk::open(path).map_err(open_error)? } else { disk }).map_err(io_error)
+    // A disk that has a new user by now cannot be opened for writing.
+    let disk = RawDisk::inspect(path).map_err(open_error)?;
+    match recorded_position(&disk)? {
+        Some(_) => advance(&RawDisk::open(path).map_err(open_error)?),
+        None => Ok(EraseProgress { position: disk.size_bytes(), end: disk.size_bytes() }),
     }
 }
 

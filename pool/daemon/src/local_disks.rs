@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use pool_catalog::api::{Command, DiskChange, Outcome, PoolDetails, Query};
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::{DISKS_MAX, NewDisk, PoolKind};
+use pool_client::operations::{DISKS_MAX, EraseProgress, NewDisk, PoolKind};
 use pool_store::layout::{self, DiskContents};
 
 use crate::disks::PoolDisk;
+use crate::erasure;
 use crate::local_pools::{is_same_file, own_request};
 use crate::manager::PoolManager;
 
@@ -100,6 +101,17 @@ impl PoolManager {
         }
 
         result
+    }
+
+    /// Erases a further part of a disk that a pool has given up.
+    pub(crate) fn continue_erasure(&self, path: &str) -> PoolResult<EraseProgress> {
+        let host = self.host()?;
+        if !remote::is_name(path) && !host.provides_device(path) {
+            return erasure::advance_at(path);
+        }
+
+        let disk = PoolDisk::open_shared(&*host, path)?;
+        erasure::advance(&disk.raw()?)
     }
 
     /// Returns whether the pool uses the new disk.

@@ -453,7 +453,7 @@ impl PoolManager {
             let holds_pool =
                 matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == pool.uuid);
             if holds_pool {
-                erasure::begin(&disk)?;
+                erasure::begin(&disk.raw()?)?;
             }
         }
 

@@ -136,7 +136,7 @@ impl ServedPool {
         self.members.follow(&*self.target.host, self.pool.labels());
 
         let Member { path, disk, integrity } = old;
-        let erased = crate::erasure::begin(&disk);
+        let erased = disk.raw().and_then(|disk| crate::erasure::begin(&disk));
         drop(integrity);
 
         erased.map_err(|error| {
