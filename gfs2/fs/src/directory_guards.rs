@@ -107,7 +107,11 @@ impl GuardClient {
     /// Whether a request about the directory `file` comes from a helper thread that is placing a guard.
     pub fn is_own_request(&self, file: FileId, is_root: bool, thread: u32) -> bool {
         (self.sockets.contains_key(&file) || is_root && !self.sockets.is_empty())
-            && Path::new(&format!("/proc/{}/task/{thread}", self.helper_pid)).exists()
+            && self.is_helper_thread(thread)
+    }
+
+    pub fn is_helper_thread(&self, thread: u32) -> bool {
+        Path::new(&format!("/proc/{}/task/{thread}", self.helper_pid)).exists()
     }
 }
 
@@ -136,6 +140,11 @@ fn reply_failed(file: u64, error: &io::Error) {
     reply(&[FAILED, file, error.raw_os_error().unwrap_or(libc::EIO) as u64]);
 }
 
+/// Opens the root directory of a mount.
+pub fn open_root(mount: &OwnedFd) -> io::Result<OwnedFd> {
+    Ok(openat(mount, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+}
+
 /// Creates a detached mount of the helper's file system. `labels` are the SELinux options of the first mount.
 pub fn mount_again(labels: &[String]) -> io::Result<OwnedFd> {
     match fuse::mount_again(stdout(), &[]) {
@@ -148,7 +157,7 @@ pub fn mount_again(labels: &[String]) -> io::Result<OwnedFd> {
 /// Locks the directory and parks its descriptor. Returns the helper's mount.
 fn lock_and_park(sender: &OwnedFd, placement: Placement) -> io::Result<OwnedFd> {
     let mount = mount_again(placement.labels)?;
-    let root = openat(&mount, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let root = open_root(&mount)?;
     let directory = match placement.node {
         ROOT => root,
         node => sys::open_by_handle(root.as_fd(), node, placement.generation, libc::O_DIRECTORY)?,

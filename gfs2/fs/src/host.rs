@@ -194,6 +194,10 @@ impl ReactorHost {
             .is_some_and(|kernel| kernel.guards.is_own_request(file, is_root, thread))
     }
 
+    pub fn is_helper_thread(&self, thread: u32) -> bool {
+        self.kernel.borrow().as_ref().is_some_and(|kernel| kernel.guards.is_helper_thread(thread))
+    }
+
     fn with_guards<T>(&self, call: impl FnOnce(&mut GuardClient) -> T) -> Option<T> {
         self.kernel.borrow_mut().as_mut().map(|kernel| call(&mut kernel.guards))
     }

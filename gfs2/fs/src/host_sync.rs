@@ -45,7 +45,7 @@ impl HostSync {
 
         task::detach("gfs2-sync", move || {
             if let Err(e) = listener.serve(stopped, || commit_all(&served)) {
-                tracing::error!(error = %e, "GFS2: sync no longer reaches the mounts; use `gfs2_tool sync`");
+                tracing::error!(error = %e, "GFS2: sync no longer reaches the mounts; use `sync -f`");
             }
         })?;
 

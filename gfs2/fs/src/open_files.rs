@@ -303,7 +303,9 @@ impl Dispatcher {
 
         match request.operation {
             Operation::Opendir { .. }
-                if self.has_directory_locks && !self.host.is_guard_request(file, pid) =>
+                if self.has_directory_locks
+                    && !self.host.is_guard_request(file, pid)
+                    && !self.sentinel.is_opened_by(pid) =>
             {
                 self.spawn(async move |this| {
                     send_result(reply, this.node.open_directory(file).await, |reply, handle| {

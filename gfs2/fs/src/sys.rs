@@ -56,17 +56,12 @@ pub fn spawn_with_private_descriptors<T: Copy + Send + 'static>(
     unshared.recv().map_err(io::Error::other)?.map(drop)
 }
 
-/// Closes the file behind the standard output in this thread's descriptor table.
-pub fn replace_stdout_with_stderr() -> io::Result<()> {
-    // SAFETY: both descriptors are open, and stay open.
-    checked(unsafe { libc::dup2(libc::STDERR_FILENO, libc::STDOUT_FILENO) }.into()).map(drop)
-}
-
-/// Changes the working directory of this thread only.
-pub fn change_thread_directory(directory: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: CLONE_FS only copies the working directory, the root directory and the umask.
-    checked(unsafe { libc::unshare(libc::CLONE_FS) }.into())?;
-    Ok(rustix::process::fchdir(directory)?)
+/// Closes the files behind the standard input and output in this thread's descriptor table.
+pub fn close_stdin_and_stdout() -> io::Result<()> {
+    [libc::STDIN_FILENO, libc::STDOUT_FILENO].into_iter().try_for_each(|fd| {
+        // SAFETY: both descriptors are open, and stay open.
+        checked(unsafe { libc::dup2(libc::STDERR_FILENO, fd) }.into()).map(drop)
+    })
 }
 
 /// Marks the first page of a file as dirty, and writes it back.

@@ -28,8 +28,8 @@
 //!
 //! - **Kernel caches are not trusted.** FUSE discards a GETATTR reply that an invalidation overtakes, and many kernel code paths
 //!   use `i_size` without revalidating it. Cluster mounts therefore bypass the page cache except for mappings. The node pushes file
-//!   sizes to the kernel (`kernel_size.rs`, `growth.rs`), repeats permission and ownership checks (`access_recheck.rs`, `permissions.rs`), and
-//!   holds the glock until an append returns (`append.rs`).
+//!   sizes to the kernel (`kernel_size.rs`, `growth.rs`), repeats permission and ownership checks (`access_recheck.rs`,
+//!   `permissions.rs`), and holds the glock until an append returns (`append.rs`).
 //! - **No operation holds a glock while waiting for another glock.** There is no lock order and no deadlock, and a node that waits
 //!   for a dead peer still releases glocks.
 //! - **Recovery blocks only new grants,** because no other node's journal contains changes under the glocks that a node already

@@ -42,7 +42,8 @@ Mount a GFS2 file system. plinthd must be running. DEVICE is a file, a block dev
   cache_mb=N              Cache up to N MiB of metadata, and glocks in proportion (default: 256)
   minor=N                 Use device number 0:N; NFS file handles need the same number on all nodes
   discard                 Discard freed blocks on the device
-  pagecache               In a cluster, cache files that are opened read-only
+  pagecache               In a cluster, cache files that are opened read-only; a read can then return zeros
+                          while another node changes the file's size
   context=LABEL           SELinux context; also fscontext, defcontext, rootcontext
   ro, noatime, strictatime, nodiratime, nodev, nosuid, noexec, nosymfollow, sync, dirsync, remount
 ";

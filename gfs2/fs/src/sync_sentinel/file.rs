@@ -51,6 +51,10 @@ impl SentinelFile {
         self.node()
     }
 
+    pub fn is_new(&self) -> bool {
+        self.state == FileState::New
+    }
+
     pub fn has_write(&self) -> bool {
         self.write.is_some()
     }

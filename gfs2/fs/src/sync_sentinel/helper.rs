@@ -20,11 +20,14 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{Advice, AtFlags, CWD, StatxFlags, fadvise, statx};
+use gfs2_node::NodeEvent;
+use rustix::fs::{Advice, AtFlags, StatxFlags, fadvise, statx};
 use rustix::io::Errno;
+use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType, socketpair};
 
 use crate::directory_guards;
-use crate::invalidator::{SENTINEL_BIT, receive, send_packet};
+use crate::host::{Inbox, NodeMessage};
+use crate::invalidator::{Invalidator, SENTINEL_BIT, receive, send_packet};
 use crate::sys;
 
 /// How much each arming extends the sentinel. This is a multiple of every page size.
@@ -50,7 +53,7 @@ pub enum Step {
 }
 
 impl Step {
-    pub fn encode(self) -> Vec<u64> {
+    fn encode(self) -> Vec<u64> {
         match self {
             Step::Open => vec![0],
             Step::StartWrite => vec![1],
@@ -78,11 +81,11 @@ impl Step {
     }
 }
 
-fn reply(node: u64, result: io::Result<()>) {
+fn reply(socket: impl AsFd, node: u64, result: io::Result<()>) {
     let errno = result.err().map_or(0, |e| e.raw_os_error().unwrap_or(libc::EIO));
 
-    // If the daemon has exited, the main thread ends the process.
-    let _ = send_packet(stdin(), &[SENTINEL_BIT | u64::from(node as u32) << ERRNO_BITS | errno as u64]);
+    // This fails only if the daemon no longer waits for the reply.
+    let _ = send_packet(socket, &[SENTINEL_BIT | u64::from(node as u32) << ERRNO_BITS | errno as u64]);
 }
 
 /// The result of a step, or `None` if the reply is about another sentinel than `node`.
@@ -91,6 +94,39 @@ pub fn parse_reply(word: u64, node: u64) -> Option<io::Result<()>> {
         0 => Ok(()),
         errno => Err(io::Error::from_raw_os_error(errno.into())),
     })
+}
+
+/// The daemon's end of the socket to a sentinel's thread. Dropping it ends that thread.
+pub struct StepSocket(Arc<OwnedFd>);
+
+impl StepSocket {
+    /// Starts a thread in the helper for the sentinel `node`. Its replies go to `inbox`.
+    pub fn open(helper: &Invalidator, node: u64, inbox: Inbox) -> io::Result<StepSocket> {
+        let (socket, helper_end) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        helper.start_sentinel(node, helper_end.as_fd())?;
+
+        let socket = StepSocket(Arc::new(socket));
+        let replies = Arc::clone(&socket.0);
+        task::detach("gfs2-sentinel", move || {
+            while let Some((words, _)) = receive(&replies, &mut [0; 8]) {
+                inbox.push(words.into_iter().map(NodeEvent::PagesInvalidated).map(NodeMessage::Event));
+            }
+        })?;
+
+        Ok(socket)
+    }
+
+    pub fn send(&self, step: Step) -> io::Result<()> {
+        send_packet(&self.0, &step.encode())
+    }
+}
+
+impl Drop for StepSocket {
+    fn drop(&mut self) {
+        // This can fail only if the helper's thread has already exited.
+        let _ = rustix::net::shutdown(&self.0, Shutdown::Both);
+    }
 }
 
 /// Starts the thread that performs the steps that arrive on a socket. `labels` are the mount's SELinux options.
@@ -102,7 +138,7 @@ pub fn start(node: u64, labels: &'static [String], descriptors: &[OwnedFd]) {
     let started =
         socket.and_then(|socket| sys::spawn_with_private_descriptors(socket.as_fd(), (node, labels), serve));
     if started.is_err() {
-        reply(node, started);
+        reply(stdin(), node, started);
     }
 }
 
@@ -115,24 +151,19 @@ fn serve(socket: OwnedFd, (node, labels): (u64, &'static [String])) {
             (Step::Open, _) => OpenSentinel::open(node, labels).map(|opened| sentinel = Some(opened)),
             (Step::Close, _) => {
                 sentinel = None;
-                std::env::set_current_dir("/")
+                Ok(())
             }
             (_, None) => Err(Errno::BADF.into()),
             (Step::StartWrite, Some(sentinel)) => sentinel.start_write(),
             (Step::LockPage, Some(sentinel)) => sentinel.read_ahead(sentinel.offset),
             (Step::Shrink, Some(sentinel)) => sentinel.shrink(),
             (Step::FinishWrite, Some(sentinel)) => sentinel.finish_write(),
-            (Step::Sync(node, generation), Some(_)) => sync_file(node, generation),
+            (Step::Sync(node, generation), Some(sentinel)) => sentinel.sync_file(node, generation),
             (Step::Fail, Some(sentinel)) => sys::dirty_and_write_first_page(sentinel.file.as_fd()),
         };
 
-        reply(node, result);
+        reply(&socket, node, result);
     }
-}
-
-fn sync_file(node: u64, generation: u32) -> io::Result<()> {
-    // O_NONBLOCK keeps the open from waiting for a lease.
-    File::from(sys::open_by_handle(CWD, node, generation, libc::O_RDONLY | libc::O_NONBLOCK)?).sync_all()
 }
 
 /// Closing the sentinel writes its inode back, so the kernel never evicts it while it is dirty.
@@ -141,19 +172,30 @@ struct OpenSentinel {
     /// The offset of the file's last byte, before the current write.
     offset: u64,
     writer: Option<JoinHandle<io::Result<()>>>,
+    /// Kept because closing it waits for an RCU grace period.
+    _mount: OwnedFd,
 }
 
 impl OpenSentinel {
-    /// Makes a new mount of the file system this thread's working directory, and opens the sentinel there.
     fn open(node: u64, labels: &[String]) -> io::Result<OpenSentinel> {
         let mount = directory_guards::mount_again(labels);
 
-        // This thread waits for the daemon. It must not keep the connection open if the daemon dies.
-        sys::replace_stdout_with_stderr()?;
-        sys::change_thread_directory(mount?.as_fd())?;
+        // This thread waits for the daemon even while it exits. It must then keep neither the FUSE connection open, nor the socket whose
+        // end tells the daemon that the helper has died.
+        sys::close_stdin_and_stdout()?;
 
-        let file = sys::open_by_handle(CWD, node, 0, libc::O_RDWR | libc::O_DIRECT)?;
-        Ok(OpenSentinel { file: Arc::new(file.into()), offset: 0, writer: None })
+        let mount = mount?;
+        let root = directory_guards::open_root(&mount)?;
+        let file = sys::open_by_handle(root.as_fd(), node, 0, libc::O_RDWR | libc::O_DIRECT)?;
+
+        Ok(OpenSentinel { file: Arc::new(file.into()), offset: 0, writer: None, _mount: mount })
+    }
+
+    fn sync_file(&self, node: u64, generation: u32) -> io::Result<()> {
+        // O_NONBLOCK keeps the open from waiting for a lease.
+        let file =
+            sys::open_by_handle(self.file.as_fd(), node, generation, libc::O_RDONLY | libc::O_NONBLOCK)?;
+        File::from(file).sync_all()
     }
 
     fn start_write(&mut self) -> io::Result<()> {

@@ -15,7 +15,6 @@ pub mod helper;
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -24,13 +23,11 @@ use fuse::Reply;
 use fuse::wire::Request;
 use gfs2_node::{FileId, LogLevel, Node, NodeError, NodeHost as _};
 use reactor::clock;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use self::file::SentinelFile;
-use self::helper::Step;
+use self::helper::{Step, StepSocket};
 use crate::host::ReactorHost;
 use crate::in_flight::InFlight;
-use crate::invalidator::send_packet;
 
 /// The sentinel is closed after this long without a change.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -167,6 +164,11 @@ impl SyncSentinel {
         self.syncing.get() == Some(file)
     }
 
+    /// Whether `thread` is opening the sentinel, for which it opens the root directory first.
+    pub fn is_opened_by(&self, thread: u32) -> bool {
+        self.file.borrow().is_new() && self.host.is_helper_thread(thread)
+    }
+
     /// Whether a FUSE node ID belongs to a sentinel.
     pub fn owns(node: u64) -> bool {
         SentinelFile::is_sentinel(node)
@@ -204,6 +206,7 @@ impl SyncSentinel {
         if let Ok(socket) = &socket {
             self.close(socket, is_durable).await;
         }
+        self.file.borrow_mut().retire();
 
         let has_failed = result.is_err();
         if let Err(e) = result
@@ -218,23 +221,16 @@ impl SyncSentinel {
         self.set_phase(Phase::Absent(if has_failed { clock::now() + RETRY_DELAY } else { Mono::ZERO }));
     }
 
-    /// Starts a thread in the helper for a new sentinel, and returns the socket that controls it.
-    fn start_helper(&self) -> io::Result<OwnedFd> {
+    fn start_helper(&self) -> io::Result<StepSocket> {
         let node = self.file.borrow_mut().renew();
-        let (socket, helper_end) =
-            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-
         let kernel = self.host.kernel.borrow();
-        kernel
-            .as_ref()
-            .ok_or(io::ErrorKind::NotConnected)?
-            .invalidator
-            .start_sentinel(node, helper_end.as_fd())?;
-        Ok(socket)
+        let helper = &kernel.as_ref().ok_or(io::ErrorKind::NotConnected)?.invalidator;
+
+        StepSocket::open(helper, node, self.host.inbox.clone())
     }
 
     /// Arms the sentinel, and serves syncs until the mount is idle.
-    async fn serve(&self, socket: &OwnedFd) -> Result<(), SentinelError> {
+    async fn serve(&self, socket: &StepSocket) -> Result<(), SentinelError> {
         self.step(socket, Step::Open).await?;
         self.arm(socket).await?;
         self.set_phase(Phase::Armed);
@@ -255,7 +251,7 @@ impl SyncSentinel {
         }
     }
 
-    async fn serve_sync(&self, socket: &OwnedFd) -> Result<(), SentinelError> {
+    async fn serve_sync(&self, socket: &StepSocket) -> Result<(), SentinelError> {
         let has_sync = self.file.borrow().has_sync();
         let requested = self.syncs.get().0;
 
@@ -276,7 +272,7 @@ impl SyncSentinel {
     }
 
     /// Writes back dirty mapped pages. The kernel does that too, but it does not wait for them.
-    async fn write_back_mappings(&self, socket: &OwnedFd) -> Result<(), SentinelError> {
+    async fn write_back_mappings(&self, socket: &StepSocket) -> Result<(), SentinelError> {
         if self.node.is_frozen() {
             return Ok(());
         }
@@ -297,7 +293,7 @@ impl SyncSentinel {
     }
 
     /// Makes the sentinel's inode dirty. See [`helper`].
-    async fn arm(&self, socket: &OwnedFd) -> Result<(), SentinelError> {
+    async fn arm(&self, socket: &StepSocket) -> Result<(), SentinelError> {
         self.step(socket, Step::StartWrite).await?;
         self.await_request(SentinelFile::has_write).await?;
 
@@ -312,7 +308,7 @@ impl SyncSentinel {
     }
 
     /// Closes the sentinel. Unless all changes are durable, first records an error that syncfs(2) returns.
-    async fn close(&self, socket: &OwnedFd, is_durable: bool) {
+    async fn close(&self, socket: &StepSocket, is_durable: bool) {
         let deadline = clock::now() + STEP_TIMEOUT;
         self.file.borrow_mut().cancel_arming();
 
@@ -328,16 +324,16 @@ impl SyncSentinel {
         }
     }
 
-    fn send(&self, socket: &OwnedFd, step: Step) -> io::Result<()> {
+    fn send(&self, socket: &StepSocket, step: Step) -> io::Result<()> {
         self.step_result.take();
-        send_packet(socket, &step.encode())
+        socket.send(step)
     }
 
-    async fn step(&self, socket: &OwnedFd, step: Step) -> Result<(), SentinelError> {
+    async fn step(&self, socket: &StepSocket, step: Step) -> Result<(), SentinelError> {
         self.step_until(socket, step, clock::now() + STEP_TIMEOUT).await
     }
 
-    async fn step_until(&self, socket: &OwnedFd, step: Step, deadline: Mono) -> Result<(), SentinelError> {
+    async fn step_until(&self, socket: &StepSocket, step: Step, deadline: Mono) -> Result<(), SentinelError> {
         self.send(socket, step)?;
         self.wait(deadline, || self.step_result.borrow().is_some()).await?;
 

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use base::NodeId;
 use gfs2_core::file_data::InodeAttributes;
 use gfs2_ondisk::{DinodeFlags, Owner};
 
@@ -51,6 +52,12 @@ async fn truncate(mount: &SimMount, file: FileId, size: u64) {
     let changes = SetattrRequest { size: Some(size), ..SetattrRequest::default() };
     let attributes = mount.node().set(file, &changes, &Root).await.unwrap();
     mount.inode(file, |inode| inode.apply(&attributes, false));
+}
+
+/// Takes the glock, and then sends no size notices to `other`, like a node of release 0.4.0.
+async fn forget_watcher(mount: &SimMount, file: FileId, other: NodeId) {
+    mount.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
+    mount.node().drop_node_watches(other);
 }
 
 async fn read(mount: &SimMount, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
@@ -101,7 +108,11 @@ fn seek_end_is_correct_although_kernel_discards_replies() {
 
 pub fn a_mapped_file_is_extended(seed: u64) {
     let (world, [a, b], file) = shared_file(seed);
-    world.on(&a, async move |mount| pwrite(mount, file, 0, &[1; RECORD]).await);
+    let other = b.id;
+    world.on(&a, async move |mount| {
+        forget_watcher(mount, file, other).await;
+        pwrite(mount, file, 0, &[1; RECORD]).await;
+    });
     world.on(&b, async move |mount| {
         let page = read(mount, file, PAGE, true).await;
         assert_eq!(
@@ -140,8 +151,7 @@ fn extend_in_turns(seed: u64, has_notices: bool) {
         let other = mounts[1 - extender].id;
         world.on(&mounts[extender], async move |mount| {
             if !has_notices {
-                mount.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
-                mount.node().drop_node_watches(other);
+                forget_watcher(mount, file, other).await;
             }
 
             match mount.world().below(if has_notices { 3 } else { 2 }) {
