@@ -46,6 +46,14 @@ pub fn register(suite: &mut Suite<'_>, target: Implementation) {
         add("qemu_attached_devices_survive_a_daemon_restart", scenarios::ScenarioEnv::attach);
         add("qemu_watchdog_resets_a_frozen_node", scenarios::ScenarioEnv::watchdog);
         add("qemu_kernel_data_path_survives_restarts_of_both_sides", scenarios::ScenarioEnv::data_path);
+        round
+            .add("qemu_gfs2_is_durable_and_coherent", || scenarios::gfs2(&image::prepare()?))
+            .timeout(LONG_TIMEOUT);
+        round
+            .add("qemu_gfs2_is_durable_on_linux_6_12", || {
+                scenarios::gfs2(&image::prepare_with(image::LINUX_6_12)?)
+            })
+            .timeout(LONG_TIMEOUT);
         round.add("qemu_ublk_devices_survive_daemon_crashes", scenarios::ublk).timeout(LONG_TIMEOUT);
         round.add("qemu_csi_multipath_survives_outages_and_forced_detaches", csi::run).timeout(LONG_TIMEOUT);
     }

@@ -216,6 +216,16 @@ impl ScenarioEnv {
     }
 }
 
+/// Mounts GFS2 on two nodes, on a kernel whose FUSE lacks the newer features.
+pub fn gfs2(image: &image::Image) -> Result<()> {
+    let plinth = crate::target::our_binary()?;
+    let logs = testkit::suite::logs()?.join("gfs2");
+    let config = GuestConfig { memory_mib: 1536, ..GuestConfig::new(ATTACH_TIMEOUT) };
+    let script = include_str!("../../guest/gfs2.sh");
+
+    Guest::boot_with(image, &[("plinth", &plinth)], &logs, &[], script, &config)?.finish()
+}
+
 /// Attaches devices with ublk, and kills the daemon while they are in use.
 pub fn ublk() -> Result<()> {
     let image = image::prepare_with(image::LINUX_6_12)?;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use libc::{F_OFD_GETLK, F_OFD_SETLK, F_UNLCK, F_WRLCK, SEEK_END};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::file_locks::BlockingCall;
@@ -36,6 +36,27 @@ fn mapping_follows_extensions(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
 
         mapping.write(size - 3, b"end").with_context(|| format!("round {round}"))?;
         ensure!(fs::read(gfs2.at(2).join("heap"))?.ends_with(b"end"), "round {round}: the write is lost");
+    }
+
+    Ok(())
+}
+
+fn copies_and_mappings_follow_appends(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let [reader, _] = files(gfs2, "queue")?;
+    let mut appender = File::options().append(true).open(gfs2.at(2).join("queue"))?;
+    let copy = open(&gfs2.at(1).join("copy"))?;
+    let mut mapping = SharedMapping::new(&reader, MAPPED_BYTES, false)?;
+
+    for round in 0..ROUNDS {
+        let record = [round as u8 + 1; PAGE];
+        appender.write_all(&record)?;
+
+        if round % 2 == 0 {
+            let copied = copy_file_range(&reader, Some(&mut ((round * PAGE) as u64)), &copy, None, PAGE)?;
+            ensure!(copied == PAGE, "round {round}: copied {copied} bytes");
+        } else {
+            ensure!(mapping.read(round * PAGE, PAGE)? == record, "round {round}: wrong data in the mapping");
+        }
     }
 
     Ok(())
@@ -134,6 +155,7 @@ pub fn all(env: &ClusterEnv) -> Result<()> {
     gfs2.mount(&[1, 2], "rw")?;
 
     mapping_follows_extensions(&gfs2).context("extensions")?;
+    copies_and_mappings_follow_appends(&gfs2).context("appends")?;
     locks_follow_appends(&gfs2).context("locks from the end")?;
     truncates_overtake_writeback(&gfs2).context("truncates during writeback")?;
     users_are_freed_after_all_processes_are_killed(&mut gfs2).context("all processes are killed")?;

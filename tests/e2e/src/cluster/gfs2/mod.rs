@@ -5,6 +5,7 @@ mod backup;
 mod coherence;
 mod content;
 mod directory_locks;
+mod durability;
 mod file_locks;
 mod fixture;
 mod guards;
@@ -35,6 +36,7 @@ pub const CASES: &[Case] = &[
     ("e2e::gfs2::mapped_files_grow_and_outlive_their_daemon", 3, |w| {
         in_private_mount_namespace(w, mappings::all)
     }),
+    ("e2e::gfs2::syncfs_and_sync_are_durable", 3, |w| in_private_mount_namespace(w, durability::all)),
     ("smoke::gfs2", 3, |w| in_private_mount_namespace(w, file_locks::all)),
     ("e2e::gfs2::directory_flocks_hold_across_nodes", 3, |w| {
         in_private_mount_namespace(w, directory_locks::all)

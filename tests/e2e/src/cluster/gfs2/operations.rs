@@ -252,12 +252,6 @@ pub fn last_node_writes(env: &ClusterEnv) -> Result<()> {
     gfs2.unmount_and_check(&left)
 }
 
-/// Whether sync(2) can reach a FUSE server, which requires Linux 6.18.
-fn kernel_forwards_sync() -> Result<bool> {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
-    Ok(release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok()).ge([6, 18]))
-}
-
 /// A read-only mount becomes writable, and another node replays what it wrote before `sync`. The journal's timer never commits.
 pub fn remounted_node_syncs_and_dies(env: &ClusterEnv) -> Result<()> {
     let mut gfs2 = Gfs2Cluster::on_file(env, 3)?;
@@ -273,12 +267,7 @@ pub fn remounted_node_syncs_and_dies(env: &ClusterEnv) -> Result<()> {
     gfs2.unmount(&[3])?;
     gfs2.mount(&[1], "remount,rw")?;
     fs::write(&path, &content)?;
-
-    if kernel_forwards_sync()? {
-        rustix::fs::sync();
-    } else {
-        gfs2.ok(1, "gfs2_tool sync")?;
-    }
+    rustix::fs::sync();
 
     gfs2.cluster.kill(1)?;
     ensure!(fs::read(gfs2.at(2).join("file"))? == content, "data written before sync was lost");
