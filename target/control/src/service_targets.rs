@@ -444,7 +444,14 @@ mod tests {
                 account,
                 stats: Default::default(),
             }];
-            SessionView { sid, initiator: "iqn.a".into(), alias: None, connections, negotiated: Vec::new() }
+            SessionView {
+                sid,
+                initiator: "iqn.a".into(),
+                alias: None,
+                cluster: None,
+                connections,
+                negotiated: Vec::new(),
+            }
         };
 
         let pool = ServiceTarget {
