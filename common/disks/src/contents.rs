@@ -14,6 +14,8 @@ const WINDOW_BYTES: u64 = 256 << 10;
 const SMALL_DISK_WINDOWS: u64 = 1024;
 /// Partition tables, arrays, ZFS and DRBD keep metadata in this many windows at a disk's end.
 const TAIL_WINDOWS: u64 = 16;
+/// The number of windows at the start of [`search_order`] that covers the places of signatures.
+const SIGNATURE_WINDOWS: usize = 1 + u64::BITS as usize + TAIL_WINDOWS as usize;
 /// The size of one request that zeroes a range. A disk that has to write all of it still replies within seconds.
 const ZEROING_BYTES: u64 = 256 << 20;
 /// The size of one read of a disk that cannot zero a range itself.
@@ -143,12 +145,19 @@ impl RawDisk {
                     |range: Range<u64>| range.start / WINDOW_BYTES..range.end.div_ceil(WINDOW_BYTES);
                 (Box::new(ranges.into_iter().flat_map(windows)), false)
             }
-            None => (Box::new(search_order(count)), count > SMALL_DISK_WINDOWS),
+            None if count > SMALL_DISK_WINDOWS => {
+                // Most data begins near the start, so that part is read completely if the disk is fast enough.
+                let start = (0..SMALL_DISK_WINDOWS).take_while(|_| started.elapsed() < timeout / 2);
+                let mut rest = search_order(count);
+                let signatures = Vec::from_iter(rest.by_ref().take(SIGNATURE_WINDOWS));
+                (Box::new(signatures.into_iter().chain(start).chain(rest)), true)
+            }
+            None => (Box::new(search_order(count)), false),
         };
 
-        for (index, window) in (0..).zip(windows) {
+        for (index, window) in windows.enumerate() {
             // The places of signatures are read in any case.
-            if may_time_out && index > TAIL_WINDOWS + u64::from(u64::BITS) && started.elapsed() > timeout {
+            if may_time_out && index >= SIGNATURE_WINDOWS && started.elapsed() > timeout {
                 return Ok(DataSearch::TimedOut);
             }
             if let Some(offset) = self.search_window(window)? {
@@ -241,6 +250,13 @@ mod tests {
         );
         assert_eq!(search(1 << 36, 12345 * MIB, true), DataSearch::Found(12345 * MIB));
         assert_eq!(search(1 << 36, 12345 * MIB, false), DataSearch::TimedOut);
+    }
+
+    #[test]
+    fn start_of_a_large_disk_is_read_completely() {
+        let (_file, disk) = disk(1 << 40, &[7 * MIB + 1024], false);
+
+        assert_eq!(disk.find_data(Duration::from_secs(60)).unwrap(), DataSearch::Found(7 * MIB));
     }
 
     #[test]

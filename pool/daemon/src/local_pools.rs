@@ -3,7 +3,7 @@
 //! A pool exists once the file lists it. Its disk is claimed before that, and formatted afterwards by its worker, so a restarted daemon
 //! completes an interrupted creation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -65,6 +65,9 @@ impl LocalPool {
 #[derive(Default, Serialize, Deserialize)]
 struct LocalPools {
     pools: BTreeMap<String, LocalPool>,
+    /// The target names of exported pools. Their hosts may still have devices, which would reach a new pool with such a name.
+    #[serde(default)]
+    exported_targets: BTreeSet<String>,
 }
 
 impl state::Stored for LocalPools {
@@ -210,6 +213,7 @@ impl PoolManager {
             DiskAction::Forget => {
                 self.check_undamaged(pool)?;
                 self.hand_over(pool)?;
+                self.record_export(pool)?;
                 Ok(self.remove_local(pool)?.is_some())
             }
             DiskAction::Delete => self.delete_local(pool),
@@ -262,6 +266,13 @@ impl PoolManager {
 
         if let Some(target) = target {
             names::check_target(target)?;
+
+            if !is_import && local.exported_targets.contains(&target.to_lowercase()) {
+                return Err(ErrorKind::Refused.error(format!(
+                    "{target} is the target of an exported pool, whose hosts could overwrite the new volumes; choose another \
+                     name, or import that pool and delete it"
+                )));
+            }
         }
         let mut pool = LocalPool {
             disk: disks::stable_path(path),
@@ -310,6 +321,7 @@ impl PoolManager {
         }
 
         let config = PoolConfig { is_imported: is_import, ..config((name.to_owned(), pool.clone())) };
+        local.exported_targets.remove(&pool.target.to_lowercase());
         local.pools.insert(name.to_owned(), pool);
         let prepared = if is_import {
             self.revoke_tokens(&config)
@@ -371,6 +383,14 @@ impl PoolManager {
             Some(worker) if worker.wait_until_online(OPENING_TIMEOUT).is_ok() => worker.hand_over(),
             _ => Ok(()),
         }
+    }
+
+    fn record_export(&self, name: &str) -> PoolResult {
+        let mut local = self.read_local()?;
+        let Some(pool) = local.pools.get(name).filter(|pool| !pool.is_released) else { return Ok(()) };
+
+        local.exported_targets.insert(pool.target.to_lowercase());
+        self.write_local(&local)
     }
 
     fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {

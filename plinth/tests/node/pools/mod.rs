@@ -318,6 +318,21 @@ fn import_refuses_a_stored_target_name_that_is_in_use() {
 }
 
 #[test]
+fn new_pool_cannot_take_the_target_of_an_exported_one() {
+    let pool = Pool::new(&[]);
+    let [first, second] = ["first", "second"].map(|name| pool.rig.image(name, 64));
+    let create = |disk: &str| format!("pool create q --disk {disk} --iqn iqn.2001-04.com.example:q");
+    pool.run(&create(&first));
+    pool.run("pool export q --yes");
+
+    pool.refuses(&create(&second), "the target of an exported pool");
+
+    pool.run(&format!("pool import q --disk {first} --yes"));
+    pool.run("pool delete q --yes");
+    pool.run(&create(&second));
+}
+
+#[test]
 fn import_deletes_tokens_and_reports_secrets_that_were_rotated_meanwhile() {
     let pool = Pool::new(&[]);
     let [second, third] = ["second", "third"].map(|name| pool.rig.image(name, 64));

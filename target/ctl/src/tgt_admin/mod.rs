@@ -306,6 +306,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
                 conf: &conf,
                 current: &current,
                 force,
+                is_reload: self.options.is_reload,
                 clears_all_targets,
                 forced: &forced,
             };

@@ -72,6 +72,8 @@ pub(super) struct Planner<'a> {
     pub conf: &'a TargetsConf,
     pub current: &'a DaemonState,
     pub force: bool,
+    /// Whether the access that the configuration excludes must end, even if a target is in use or cannot be updated.
+    pub is_reload: bool,
     /// The configuration is /dev/null, which in tgt means "no targets at all".
     pub clears_all_targets: bool,
     /// The in-use paths found so far that --force opens anyway.
@@ -142,6 +144,9 @@ impl Planner<'_> {
                 Some(old) => self.change(old, target, &mut stores, &mut known),
             };
 
+            if self.is_reload && steps.is_err() {
+                plan.add(&target.name, self.restriction_steps(&target.name, &mut known));
+            }
             self.add_steps(&target.name, steps, &mut plan);
         }
 
@@ -159,10 +164,15 @@ impl Planner<'_> {
     /// Takes from a running target the access that the configuration excludes, and changes nothing else.
     pub fn restrict(&self, name: &str) -> Plan {
         let mut plan = self.initial_plan(&UpdateScope::Name(name.to_owned()));
-        let Some(old) = self.current.saved.target(name) else { return plan };
-        let Some(new) = ConfiguredAccess::of(self.conf).restricted(old) else { return plan };
 
-        let mut known = KnownAccounts::of(self.current);
+        plan.add(name, self.restriction_steps(name, &mut KnownAccounts::of(self.current)));
+        plan
+    }
+
+    fn restriction_steps(&self, name: &str, known: &mut KnownAccounts) -> Vec<PlanStep> {
+        let Some(old) = self.current.saved.target(name) else { return Vec::new() };
+        let Some(new) = ConfiguredAccess::of(self.conf).restricted(old) else { return Vec::new() };
+
         let logins = self
             .conf
             .targets
@@ -172,9 +182,7 @@ impl Planner<'_> {
         let mut steps =
             Vec::from_iter(logins.filter_map(|login| known.create_step(self.step_builder, login)));
         steps.extend(diff::target(self.step_builder, old, &new).access_steps);
-
-        self.add_steps(name, Ok(steps), &mut plan);
-        plan
+        steps
     }
 
     fn initial_plan(&self, scope: &UpdateScope) -> Plan {
@@ -345,9 +353,9 @@ impl Planner<'_> {
         target.from_file || self.current.apply_mode != ApplyMode::Batch
     }
 
-    /// The steps that remove a target, unless it is in use.
+    /// The steps that remove a target. One that is in use needs `--force` or a reload.
     pub fn remove(&self, target: &SavedTarget, plan: &mut Plan) {
-        if let Some(problem) = self.in_use_message(target, "deleted") {
+        if let Some(problem) = self.in_use_message(target, "deleted").filter(|_| !self.is_reload) {
             plan.add_comment(format!("# {problem}"));
             plan.problems.push(problem);
             return;
@@ -355,7 +363,7 @@ impl Planner<'_> {
 
         let steps = vec![
             PlanStep::comment(format!("# Removing target: {}", target.name)),
-            self.step_builder.delete_target(target.tid, self.force && self.current.in_use(target.tid)),
+            self.step_builder.delete_target(target.tid, self.current.in_use(target.tid)),
             PlanStep::comment(""),
         ];
 

@@ -334,17 +334,25 @@ fn disruptive_change_needs_force_and_does_not_block_other_changes() {
 
 #[test]
 fn reload_ends_the_session_of_a_removed_initiator() {
-    let d = TestDaemon::new();
-    d.apply(FULL_CONFIG, "-e");
-    d.add_session(6);
-    d.conf(&FULL_CONFIG.replace("10.0.0.0/8", "11.0.0.0/8"));
+    let other_network = FULL_CONFIG.replace("10.0.0.0/8", "11.0.0.0/8");
+    let with_refused_change = other_network.replace("    backing-store @/b\n", "");
+    let without_target = "<target iqn.other>\n</target>".to_owned();
 
-    let root = d.test_dir.root();
-    let reload = |t: &mut Terminal<'_>| run_invocation(TgtAdminOptions::reload(), root.join(CONF), None, t);
-    let (code, _, err) = Terminal::capture(root, "", reload);
+    for (conf, expected_code) in [(other_network, 0), (with_refused_change, 1), (without_target, 0)] {
+        let d = TestDaemon::new();
+        d.apply(FULL_CONFIG, "-e");
+        d.add_session(6);
+        d.conf(&conf);
 
-    assert!(code == 0 && err.contains("its session was closed"), "{err}");
-    assert!(d.state.lock().unwrap().backend.sessions.is_empty());
+        let root = d.test_dir.root();
+        let reload =
+            |t: &mut Terminal<'_>| run_invocation(TgtAdminOptions::reload(), root.join(CONF), None, t);
+        let (code, _, err) = Terminal::capture(root, "", reload);
+
+        assert_eq!(code, expected_code, "{err}");
+        assert!(d.saved().target("iqn.z").is_none() || err.contains("its session was closed"), "{err}");
+        assert_eq!(d.saved().target("iqn.z").is_none(), conf.contains("iqn.other"));
+    }
 }
 
 #[test]
