@@ -95,7 +95,7 @@ fn resync_block_in_doubt() -> (PairSimulation, checksums::ArchiveRequest) {
     );
 
     pair.cut_link();
-    assert!(pair.write(0, &[2; 4096]));
+    assert!(pair.write(0, &[[2; 4096], [1; 4096]].concat()));
 
     pair.nodes[0].overwrite(BLOCK, &[0xee; 4096]);
     pair.crash(0);
