@@ -21,6 +21,8 @@ pub(crate) struct Takeovers {
     cleared_at: BTreeMap<NodeId, Mono>,
     /// Nodes that failed while they were detached. They have no guard.
     pub unguarded: BTreeSet<NodeId>,
+    /// The resources that were frozen or unmanaged on a node when it failed. Its guard does not stop them.
+    pub left_alone: BTreeMap<NodeId, BTreeSet<String>>,
     /// Each node's last report.
     pub reached: BTreeMap<NodeId, ReachedDisks>,
 }
@@ -30,6 +32,12 @@ impl Takeovers {
     pub fn clear(&mut self, node: NodeId, now: Mono) {
         self.cleared_at.insert(node, now);
         self.unguarded.remove(&node);
+        self.left_alone.remove(&node);
+    }
+
+    /// Whether no guard stops the resource on this failed node.
+    pub fn is_unguarded(&self, node: NodeId, resource: &str) -> bool {
+        self.unguarded.contains(&node) || self.left_alone.get(&node).is_some_and(|all| all.contains(resource))
     }
 
     /// Returns the fenced nodes that may still be running, each with the time of its fence.
@@ -65,8 +73,8 @@ impl Takeovers {
         let unknown = ReachedDisks::new();
         let end = |(node, fenced_at): (NodeId, Mono)| {
             let delay = catalog.takeover_delay(resource, self.reached.get(&node).unwrap_or(&unknown))?;
-            let never_stops =
-                self.unguarded.contains(&node) && catalog.coverage(resource) != Coverage::LeasedAddress;
+            let never_stops = self.is_unguarded(node, &resource.name)
+                && catalog.coverage(resource) != Coverage::LeasedAddress;
 
             Some((if never_stops { Mono::NEVER } else { fenced_at + delay }, node))
         };

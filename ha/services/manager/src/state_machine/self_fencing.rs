@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base::{Mono, NodeId, SharedSort};
-use ha_conf::rm::{Operation, Role};
+use ha_conf::rm::{Operation, Resource, Role};
 use ha_node::group::GroupMembers;
 use ha_services::Plan;
 
@@ -64,7 +64,20 @@ impl Manager {
             let lost = members.awaiting_fence.iter().map(|incarnation| incarnation.node);
             let is_detached =
                 |node: &NodeId| matches!(replicated.absent.get(node), Some(Absence::Detached { .. }));
-            self.takeovers.unguarded.extend(lost.filter(is_detached));
+            self.takeovers.unguarded.extend(lost.clone().filter(is_detached));
+
+            // Their settings may change later, but the lost node's guard no longer learns of that.
+            for node in lost {
+                let running = replicated.state.running.keys().filter(|instance| instance.node == node);
+                let is_left_alone = |name: &String| {
+                    self.catalog
+                        .resource(name)
+                        .is_some_and(|at| self.is_left_alone(&self.catalog.rm.resources[at]))
+                };
+                let names = running.map(|instance| instance.resource.clone()).filter(is_left_alone).collect();
+
+                self.takeovers.left_alone.entry(node).or_insert(names);
+            }
         }
 
         for node in members.joined.iter().map(|incarnation| incarnation.node) {
@@ -77,10 +90,19 @@ impl Manager {
         }
     }
 
+    /// Whether the cluster leaves a resource to its administrators, so that no guard stops it.
+    fn is_left_alone(&self, resource: &Resource) -> bool {
+        let rm = &self.catalog.rm;
+
+        rm.policy.maintenance
+            || resource.meta.unmanaged
+            || self.persisted_settings.frozen.contains(&rm.services[resource.service].name)
+    }
+
     /// Returns what the guard must stop. The caller must pass it on before it performs the actions of [`Manager::poll`].
     pub fn guard_plan(&self) -> GuardPlan {
         let catalog = &self.catalog;
-        if !catalog.self_fencing.nodes.contains(&self.me) || catalog.rm.policy.maintenance {
+        if !catalog.self_fencing.nodes.contains(&self.me) {
             return GuardPlan::default();
         }
 
@@ -93,10 +115,7 @@ impl Manager {
                 continue;
             };
 
-            // No other node starts what the cluster leaves to its administrators.
-            let is_managed =
-                !resource.meta.unmanaged && !self.persisted_settings.frozen.contains(&entry.spec.service);
-            if is_managed && catalog.is_guarded(resource, &self.reached_disks) {
+            if !self.is_left_alone(resource) && catalog.is_guarded(resource, &self.reached_disks) {
                 let demote = (entry.role == Role::Promoted).then_some(Operation::Demote);
                 let calls = demote.into_iter().chain([Operation::Stop]);
 
@@ -142,9 +161,12 @@ impl Manager {
 
         let notice = |(node, resources): (NodeId, Vec<&str>)| {
             let name = self.catalog.node_name(node);
-            let until = match self.takeovers.unguarded.contains(&node) {
-                true => "it rejoins, because it was detached",
-                false => "it has had time to stop them",
+            let until = if self.takeovers.unguarded.contains(&node) {
+                "it rejoins, because it was detached"
+            } else if resources.iter().any(|resource| self.takeovers.is_unguarded(node, resource)) {
+                "it rejoins, because the cluster did not manage them when it failed"
+            } else {
+                "it has had time to stop them"
             };
 
             format!(

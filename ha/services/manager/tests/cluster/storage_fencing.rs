@@ -20,7 +20,7 @@ const FILES: &str =
 /// Enough for a fence and a few starts, but less than any guard's tolerance.
 const FAST_FAILOVER: Duration = Duration::from_millis(DECLARED_DEAD_MS + FENCE_MS + 2000);
 
-fn start(seed: u64, nodes: usize, rm: &str, mutation: Option<Mutation>) -> World {
+fn configuration(nodes: usize, rm: &str) -> String {
     let fence = r#""><fence><method name="1"><device name="san"/></method></fence></clusternode>"#;
     let devices =
         r#"<fencedevices><fencedevice name="san" agent="fence_plinth" ipaddr="san"/></fencedevices>"#;
@@ -28,8 +28,11 @@ fn start(seed: u64, nodes: usize, rm: &str, mutation: Option<Mutation>) -> World
         conf.replace(&format!("nodeid=\"{node}\"/>"), &format!("nodeid=\"{node}{fence}"))
     });
     let conf = conf.replace("</clusternodes>", &format!("</clusternodes>{devices}"));
-    let conf = conf.replace("<rm ", "<rm no-quorum-policy=\"freeze\" ");
+    conf.replace("<rm ", "<rm no-quorum-policy=\"freeze\" ")
+}
 
+fn start(seed: u64, nodes: usize, rm: &str, mutation: Option<Mutation>) -> World {
+    let conf = configuration(nodes, rm);
     let mix = ServiceMix { nodes, services: 0, trees: true, unmanaged_settings: false };
     let mut world = World::new(SeededRandom::new(seed), mix, &conf, mutation);
 
@@ -138,6 +141,27 @@ fn release_ends_the_delay() {
     assert!(world.nodes_running("files").is_empty());
     assert!(world.status(1 - victim).notices.iter().any(|notice| notice.contains("may still run files")));
 
+    let release = AdminRequest::Release { node: format!("n{}", victim + 1) };
+    world.submit_request(1 - victim, &release).unwrap().unwrap();
+    world.run_for(ms(1000));
+    assert_eq!(world.nodes_running("files"), [2 - victim]);
+}
+
+#[test]
+fn resource_that_was_in_maintenance_is_not_taken_over_until_a_release() {
+    let mut world = start(1, 2, FILES, None);
+    let victim = world.owner("files");
+    let managed = configuration(2, FILES);
+    world.configure(&managed.replace("<rm ", "<rm maintenance-mode=\"true\" "));
+    world.run_for(ms(5000));
+
+    assert_eq!(world.fail(victim, 1).sequences, []);
+    world.run_for(MINUTE);
+    world.configure(&managed);
+    world.run_for(5 * MINUTE);
+    assert_eq!(world.nodes_running("files"), [victim + 1]);
+
+    world.hosts[victim].actual.clear();
     let release = AdminRequest::Release { node: format!("n{}", victim + 1) };
     world.submit_request(1 - victim, &release).unwrap().unwrap();
     world.run_for(ms(1000));
