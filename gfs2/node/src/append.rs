@@ -200,7 +200,7 @@ impl Node {
             } else if now >= deadline {
                 for file in files {
                     self.update_referenced(file, |state| {
-                        state.cut_call = state.open_call.take().or(state.cut_call)
+                        state.cut_call = state.open_call.take().or(state.cut_call);
                     });
                 }
                 return Ok(false);

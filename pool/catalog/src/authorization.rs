@@ -72,7 +72,7 @@ impl Catalog {
             match edit {
                 AccessEdit::CreateToken(..) => grant.check_delegation(&TokenScope::default())?,
                 AccessEdit::CreateScopedToken(.., scope) | AccessEdit::CreateTokenWithTerms(.., scope, _) => {
-                    grant.check_delegation(scope)?
+                    grant.check_delegation(scope)?;
                 }
                 _ => {}
             }

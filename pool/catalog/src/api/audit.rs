@@ -118,11 +118,19 @@ impl Edit {
             Edit::Transfer(_) => f.write_str("continue a transfer"),
             Edit::Retire(true) => f.write_str("start deleting the pool"),
             Edit::Retire(false) => f.write_str("cancel deleting the pool"),
-            Edit::Access(AccessEdit::CreateHost(name, Host { initiators, groups, secret })) => {
+            Edit::Access(edit) => edit.describe(f),
+        }
+    }
+}
+
+impl AccessEdit {
+    fn describe(&self, f: &mut impl fmt::Write) -> fmt::Result {
+        match self {
+            AccessEdit::CreateHost(name, Host { initiators, groups, secret }) => {
                 let names = clause("initiators", initiators) + &clause("groups", groups);
                 write!(f, "create host {name} chap={}{names}", secret.is_some())
             }
-            Edit::Access(AccessEdit::UpdateHost(name, update)) => {
+            AccessEdit::UpdateHost(name, update) => {
                 let details = [
                     setting(
                         "chap",
@@ -137,14 +145,12 @@ impl Edit {
                 ];
                 write!(f, "update host {name}{}", details.concat())
             }
-            Edit::Access(AccessEdit::DeleteHost(name)) => write!(f, "delete host {name}"),
-            Edit::Access(AccessEdit::CreateToken(name, token)) => {
+            AccessEdit::DeleteHost(name) => write!(f, "delete host {name}"),
+            AccessEdit::CreateToken(name, token) => {
                 write!(f, "create token {name} role={}", token.role)
             }
-            Edit::Access(
-                AccessEdit::CreateScopedToken(name, token, scope)
-                | AccessEdit::CreateTokenWithTerms(name, token, scope, _),
-            ) => {
+            AccessEdit::CreateScopedToken(name, token, scope)
+            | AccessEdit::CreateTokenWithTerms(name, token, scope, _) => {
                 let details = [
                     clause("prefix", &scope.prefix),
                     setting("expires", scope.expires),
@@ -152,7 +158,7 @@ impl Edit {
                 ];
                 write!(f, "create token {name} role={}{}", token.role, details.concat())
             }
-            Edit::Access(AccessEdit::DeleteToken(name)) => write!(f, "delete token {name}"),
+            AccessEdit::DeleteToken(name) => write!(f, "delete token {name}"),
         }
     }
 }

@@ -218,7 +218,7 @@ impl TwoHostsSim {
             match writer.in_flight.remove(&number) {
                 Some(Op::Flush) => self.oracle.end_flush(host, number, has_succeeded)?,
                 Some(_) if has_succeeded => {
-                    self.oracle.end_write(request.offset / BLOCK, &self.node.disks[0])?
+                    self.oracle.end_write(request.offset / BLOCK, &self.node.disks[0])?;
                 }
                 _ => fail!("host {host}: {request:?} failed, or completed twice"),
             }
