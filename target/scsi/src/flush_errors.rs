@@ -7,9 +7,12 @@
 //!
 //! A disconnected nexus is notified when its initiator port reconnects. The last reported failure is then reported again, unless the
 //! initiator is known to have received the earlier report.
+//!
+//! A replica refuses flushes while it is not primary, which seldom means a loss. An initiator that has read the
+//! [continuity page](crate::continuity) finds that out itself, so such refusals do not fail its later flushes.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use base::limits::{COMMANDS_PER_SESSION_MAX, IMMEDIATE_COMMANDS_PER_SESSION_MAX, REGISTRATIONS_MAX};
 use block::{IoError, IoErrorKind};
@@ -22,16 +25,32 @@ const PIPELINED_FLUSHES_MAX: u32 = COMMANDS_PER_SESSION_MAX + IMMEDIATE_COMMANDS
 
 /// The number of failures on a LUN so far.
 #[derive(Debug, Default)]
-pub(crate) struct FlushErrorCount(AtomicU64);
+pub(crate) struct FlushErrorCount {
+    count: AtomicU64,
+    /// The number of the latest failure that was not a mere refusal.
+    latest_loss: AtomicU64,
+}
 
 impl FlushErrorCount {
     pub(crate) fn count(&self) -> u64 {
-        self.0.load(Ordering::Acquire)
+        self.count.load(Ordering::Acquire)
     }
 
     /// Counts a failure, and returns the new total.
     pub(crate) fn add(&self) -> u64 {
-        self.0.fetch_add(1, Ordering::AcqRel) + 1
+        // A flush that sees the new count must also see that it is a loss.
+        self.latest_loss.fetch_max(self.count() + 1, Ordering::AcqRel);
+        let count = self.count.fetch_add(1, Ordering::AcqRel) + 1;
+
+        self.latest_loss.fetch_max(count, Ordering::AcqRel);
+        count
+    }
+
+    fn add_error(&self, error: IoError) -> u64 {
+        match error.kind {
+            IoErrorKind::Fenced | IoErrorKind::Frozen => self.count.fetch_add(1, Ordering::AcqRel) + 1,
+            _ => self.add(),
+        }
     }
 }
 
@@ -43,6 +62,8 @@ pub(crate) struct ReportedFlushErrors {
     delivered_failures: AtomicU64,
     /// The number of flushes that began since the last report.
     flushes: AtomicU32,
+    /// Whether the initiator checks its own unflushed writes.
+    verifies_writes: AtomicBool,
 }
 
 impl ReportedFlushErrors {
@@ -52,7 +73,13 @@ impl ReportedFlushErrors {
             reported_failures: AtomicU64::new(delivered),
             delivered_failures: AtomicU64::new(delivered),
             flushes: AtomicU32::new(0),
+            verifies_writes: AtomicBool::new(false),
         }
+    }
+
+    /// Records that the initiator has read the continuity page.
+    pub(crate) fn mark_verifying(&self) {
+        self.verifies_writes.store(true, Ordering::Relaxed);
     }
 
     /// Records the start of a flush. Returns the number of failures reported to the nexus so far.
@@ -133,8 +160,16 @@ impl DurableOperation {
     }
 
     /// Counts a failure that has not been reported to any nexus, including the nexus that issued the operation.
-    pub(crate) fn record_unreported_failure(self, attached: &AttachedNexus) {
-        attached.unit.failures.add();
+    pub(crate) fn record_unreported_failure(self, attached: &AttachedNexus, error: IoError) {
+        if !self.fails_alone(error) {
+            attached.unit.failures.add_error(error);
+        }
+    }
+
+    /// Whether the error says nothing about other writes. A full pool refuses a write before it takes any of its data.
+    fn fails_alone(self, error: IoError) -> bool {
+        error.kind == IoErrorKind::Unsupported
+            || self == DurableOperation::Write && error.kind == IoErrorKind::NoSpace
     }
 
     /// Accounts for the operation's result, and turns a successful flush into an error if the nexus has missed a failure.
@@ -142,19 +177,23 @@ impl DurableOperation {
         let TaskInput::Io { result, bufs, extents } = input else { return input };
         let failures = &attached.unit.failures;
         let result = match (self, result) {
-            (_, Err(e)) if e.kind == IoErrorKind::Unsupported => Err(e),
+            (_, Err(e)) if self.fails_alone(e) => Err(e),
             (DurableOperation::Flush { .. }, Err(e)) => {
-                attached.reported_failures.record_reported(failures.add());
+                attached.reported_failures.record_reported(failures.add_error(e));
                 Err(e)
             }
             (DurableOperation::Write, Err(e)) => {
-                attached.reported_failures.report_newest_failure(failures.add());
+                attached.reported_failures.report_newest_failure(failures.add_error(e));
                 Err(e)
             }
             (DurableOperation::Flush { reported_failures: reported }, Ok(())) => {
                 let count = failures.count();
                 attached.reported_failures.record_reported(count);
-                if reported == count { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
+
+                let verifies_writes = attached.reported_failures.verifies_writes.load(Ordering::Relaxed);
+                let relevant =
+                    if verifies_writes { failures.latest_loss.load(Ordering::Acquire) } else { count };
+                if reported >= relevant { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
             }
             (DurableOperation::Write, Ok(())) => Ok(()),
         };

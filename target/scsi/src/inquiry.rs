@@ -37,6 +37,7 @@ fn inquiry(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError
     let allocation_len = u32::from(be16(cdb, 3));
     let unit = call.unit();
     if let Some(source) = unit.continuity.get().filter(|_| page == continuity::PAGE) {
+        call.attached.reported_failures.mark_verifying();
         return Ok(HandlerOutcome::Data { bytes: continuity::page(&**source, call.cx.now), allocation_len });
     }
 

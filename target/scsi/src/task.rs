@@ -304,8 +304,8 @@ impl Task {
     /// Reports the result of an aborted task's operation. The task is not stepped any more, but a failed flush also affects the other
     /// nexuses, so they must still be notified.
     pub fn aborted_io_completed(&mut self, result: Result<(), IoError>) {
-        if let (Some(durable_operation), Err(_)) = (self.durable_operation.take(), &result) {
-            durable_operation.record_unreported_failure(&self.attached);
+        if let (Some(durable_operation), Err(error)) = (self.durable_operation.take(), result) {
+            durable_operation.record_unreported_failure(&self.attached, error);
         }
     }
 

@@ -142,3 +142,46 @@ fn failed_fua_write_does_not_consume_earlier_flush_error() {
     rig.run(&mut b, &SYNC, b"", 0).expect_sense(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).expect_good();
 }
+
+#[test]
+fn write_that_a_full_pool_refuses_fails_no_flush() {
+    let rig = Rig::with_defaults();
+    let mut a = rig.attach(1);
+    let mut b = rig.attach(2);
+
+    *rig.fail.borrow_mut() = Some(IoErrorKind::NoSpace.into());
+    rig.run(&mut a, &[0x2a, 0x08, 0, 0, 0, 0, 0, 0, 1, 0], &[1; 512], 0).expect_sense(7, 0x2707);
+
+    rig.run(&mut b, &SYNC, b"", 0).expect_good();
+}
+
+#[test]
+fn refused_flush_is_no_loss_for_an_initiator_that_verifies_its_writes() {
+    #[derive(Debug)]
+    struct Unknown;
+
+    impl crate::ContinuitySource for Unknown {
+        fn intact_since(&self) -> base::Mono {
+            base::Mono::NEVER
+        }
+
+        fn wall_clock(&self, _: base::Mono) -> std::time::Duration {
+            std::time::Duration::ZERO
+        }
+    }
+
+    let rig = Rig::with_defaults();
+    rig.unit.report_continuity(Box::new(Unknown));
+    let [mut failing, mut verifying, mut other] = [1, 2, 3].map(|number| rig.attach(number));
+    rig.run(&mut verifying, &[0x12, 1, 0xe7, 0, 64, 0], b"", 64).expect_good();
+
+    for (error, status) in
+        [(IoErrorKind::Fenced, Status::Good), (IoErrorKind::Medium, Status::CheckCondition)]
+    {
+        *rig.fail.borrow_mut() = Some(error.into());
+        assert_eq!(rig.run(&mut failing, &SYNC, b"", 0).status, Status::CheckCondition);
+
+        assert_eq!(rig.run(&mut verifying, &SYNC, b"", 0).status, status);
+        rig.run(&mut other, &SYNC, b"", 0).expect_sense(3, 0x0c00);
+    }
+}
