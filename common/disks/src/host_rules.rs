@@ -48,7 +48,12 @@ pub(crate) fn write(root: &Root, ids: &[&str], wwids: &[&str]) -> io::Result<()>
 
     for (path, text) in files {
         let path = root.join(path);
-        let old = std::fs::read(&path).ok();
+        let old = match std::fs::read(&path) {
+            Ok(old) => Some(old),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+            // A file that cannot be read may be the administrator's.
+            Err(e) => return Err(io::Error::new(e.kind(), format!("cannot read {}: {e}", path.display()))),
+        };
         let is_foreign = old.as_ref().is_some_and(|old| !old.starts_with(HEADER.as_bytes()));
 
         match text {
@@ -84,6 +89,20 @@ mod tests {
         write(dir.root(), &[], &["a"]).unwrap_err();
 
         assert!(own.iter().all(|path| std::fs::read(path).unwrap() == b"devices {}"));
+    }
+
+    #[test]
+    fn unreadable_file_is_not_replaced() {
+        let dir = world::TestDir::new();
+        let path = dir.write_file(MULTIPATH_CONF, "");
+        std::fs::remove_file(&path).unwrap();
+        // Root ignores permissions, but cannot read a link to itself.
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+
+        let error = write(dir.root(), &[], &["a"]).unwrap_err();
+
+        assert!(error.to_string().starts_with("cannot read"), "{error}");
+        assert!(path.is_symlink());
     }
 
     #[test]
