@@ -69,8 +69,10 @@ pub struct SyncSentinel {
     idle_at: Cell<Mono>,
     /// The requests in flight that open a file for writable mappings.
     pub opens: InFlight,
-    /// How many times [`SyncSentinel::sync`] has asked for the mappings to be written back, and how many of those have finished.
-    syncs: Cell<(u64, u64)>,
+    /// How many times [`SyncSentinel::sync`] has requested a writeback of the mappings.
+    requested_syncs: Cell<u64>,
+    /// How many of those requests have been served.
+    finished_syncs: Cell<u64>,
     /// The file that the helper is writing back.
     syncing: Cell<Option<FileId>>,
     /// sync(2) waits for this mount, either through the sentinel or through [`crate::host_sync`].
@@ -88,7 +90,8 @@ impl SyncSentinel {
             step_result: RefCell::default(),
             idle_at: Cell::new(Mono::ZERO),
             opens: InFlight::default(),
-            syncs: Cell::default(),
+            requested_syncs: Cell::default(),
+            finished_syncs: Cell::default(),
             syncing: Cell::default(),
             receives_sync: Cell::default(),
             is_failure_logged: Cell::default(),
@@ -151,11 +154,11 @@ impl SyncSentinel {
 
     /// Makes all changes durable, including those through mappings.
     pub async fn sync(&self) -> Result<(), NodeError> {
-        let (requested, finished) = self.syncs.get();
-        self.syncs.set((requested + 1, finished));
+        let number = self.requested_syncs.get() + 1;
+        self.requested_syncs.set(number);
         self.node.wake_host_tasks();
 
-        self.node.wait_for_host(Mono::NEVER, || !self.exists() || self.syncs.get().1 > requested).await;
+        self.node.wait_for_host(Mono::NEVER, || !self.exists() || self.finished_syncs.get() >= number).await;
         self.node.commit().await
     }
 
@@ -237,7 +240,8 @@ impl SyncSentinel {
         self.is_failure_logged.set(false);
 
         loop {
-            let is_wanted = || self.file.borrow().has_sync() || self.syncs.get().0 > self.syncs.get().1;
+            let is_wanted =
+                || self.file.borrow().has_sync() || self.requested_syncs.get() > self.finished_syncs.get();
             let is_idle = || clock::now() >= self.idle_at.get() && !self.has_mappings();
             let next_check =
                 if self.has_mappings() { clock::now() + IDLE_TIMEOUT } else { self.idle_at.get() };
@@ -253,7 +257,7 @@ impl SyncSentinel {
 
     async fn serve_sync(&self, socket: &StepSocket) -> Result<(), SentinelError> {
         let has_sync = self.file.borrow().has_sync();
-        let requested = self.syncs.get().0;
+        let requested = self.requested_syncs.get();
 
         // Arm first, so that the next sync covers the changes that miss this commit.
         if has_sync {
@@ -263,7 +267,7 @@ impl SyncSentinel {
         self.write_back_mappings(socket).await?;
         self.node.commit().await?;
 
-        self.syncs.set((self.syncs.get().0, requested));
+        self.finished_syncs.set(requested);
         self.node.wake_host_tasks();
         if has_sync {
             self.file.borrow_mut().finish_sync();
