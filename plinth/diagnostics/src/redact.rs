@@ -1,5 +1,5 @@
 //! Removes the secrets from what a support bundle contains. A password can appear in a command, a comment or a misspelled
-//! setting, so a configuration file keeps only the values that are known to be harmless.
+//! setting, so a configuration file keeps only the values that are known not to be secret.
 
 use std::sync::LazyLock;
 
@@ -85,7 +85,7 @@ pub fn drbd_conf(text: &str) -> String {
         LazyLock::new(|| regex(r##"(?s)"(?:[^"\\]|\\.)*"?|#[^\n]*|[{};]|[^\s{};"#]+"##));
     static PROGRAM: LazyLock<Regex> = LazyLock::new(|| regex(r#"^"?(/?[\w./-]+)(?:"?$|[\s;])"#));
 
-    let is_harmless = |keyword: &str| {
+    let is_public = |keyword: &str| {
         let is_option = |section: &OptionSection| section.option(keyword).is_some();
         DRBD_STATEMENTS.contains(&keyword)
             || keyword != "shared-secret" && OptionSection::ALL.iter().any(is_option)
@@ -113,7 +113,7 @@ pub fn drbd_conf(text: &str) -> String {
                 let program = PROGRAM.captures(token).map(|program| format!("{} ", &program[1]));
                 format!("\"{}{MASK}\"", program.unwrap_or_default())
             }
-            2 if is_harmless(keyword) => token.to_owned(),
+            2 if is_public(keyword) => token.to_owned(),
             3.. if DRBD_STATEMENTS.contains(&keyword.as_str())
                 && !token.starts_with('"')
                 && !follows_secret =>

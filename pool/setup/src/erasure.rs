@@ -1,7 +1,7 @@
-//! Erases the rest of the disks that a pool on this host, or a shared one, has given up.
+//! Erases the rest of the disks that a pool on this host, or a shared one, has released.
 //!
 //! The pool no longer lists those disks, so a file does, until they are erased. The daemon erases only a disk that it has marked for
-//! that, so listing another one is harmless.
+//! that, so listing another one has no effect.
 use anyhow::{Context as _, Result};
 use ha_setup::erasure::Erasure;
 use ha_setup::steps::{Host, Plan, Step};

@@ -53,7 +53,7 @@ impl Images {
         Images { directory, wanted, selected, saved, failures, current: None, progress }
     }
 
-    /// Applies `change` to the current image. If that fails, the image is deleted, so that nobody takes it for a whole volume.
+    /// Applies `change` to the current image. If that fails, the image is deleted, so that it is not mistaken for a complete volume.
     fn update_image(&mut self, change: impl FnOnce(&File) -> io::Result<()>) {
         let Some((path, file)) = self.current.take() else { return };
         let Err(error) = change(&file) else { return self.current = Some((path, file)) };
