@@ -427,7 +427,8 @@ impl fuse::FileSystem for FuseAdapter {
         let always =
             EXPORT_SUPPORT | DONT_MASK | READDIRPLUS | READDIRPLUS_AUTO | PARALLEL_DIROPS | CACHE_SYMLINKS;
         let more = [
-            (true, HANDLE_KILLPRIV_V2 | SYNCFS | DIRECT_IO_ALLOW_MMAP),
+            (true, HANDLE_KILLPRIV_V2 | SYNCFS),
+            (self.0.sentinel.receives_sync.get(), DIRECT_IO_ALLOW_MMAP),
             (self.0.is_shared(), AUTO_INVAL_DATA),
             (self.0.has_cluster_locks, POSIX_LOCKS | FLOCK_LOCKS),
             (self.0.node.settings().has_acls, POSIX_ACL),
@@ -438,7 +439,7 @@ impl fuse::FileSystem for FuseAdapter {
 
     fn on_init(&self, offer: &KernelOffer) {
         let can_map = offer.has(feature::DIRECT_IO_ALLOW_MMAP);
-        self.0.host.can_map_uncached.set(can_map);
+        self.0.host.can_map_uncached.set(can_map && self.0.sentinel.receives_sync.get());
 
         if !offer.has(feature::SYNCFS) {
             self.0.sentinel.enable();

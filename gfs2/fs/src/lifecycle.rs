@@ -25,7 +25,7 @@ use crate::mounts::claim::{Claim, LossHandler};
 use crate::mounts::error::MountSetupError;
 use crate::mounts::lockspace::{Lockspace, LockspaceUser};
 use crate::mounts::probes::{self, DeviceCheck, MountProbes};
-use crate::sync_sentinel::SyncSentinel;
+use crate::sync_sentinel::{SyncSentinel, UNDETECTED_SYNC_EFFECTS};
 
 /// The timeout for work on the mount's thread that needs no disk I/O.
 const REACTOR_CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -484,7 +484,7 @@ impl MountHandle {
             .install(REACTOR_CALL_TIMEOUT, |context, tokens| Ok(fuse::FuseServer::new(context, tokens)))?;
 
         let host_sync = HostSync::register(self).inspect_err(|e| {
-            tracing::warn!(path = %self.options.path, "GFS2: cannot watch for sync: {e}; each change is committed before its call returns");
+            tracing::warn!(path = %self.options.path, "GFS2: cannot watch for sync: {e}; {UNDETECTED_SYNC_EFFECTS}");
         });
         let receives_sync = host_sync.is_ok();
 

@@ -13,13 +13,16 @@ use gfs2_ondisk::DinodeFlags;
 use crate::caller::CallingProcess;
 use crate::dispatch::{Dispatcher, send_result, send_status};
 use crate::end_locks;
+use crate::in_flight::InFlightGuard;
 
 /// Set in a file handle if the file can be mapped for writing.
 pub const HANDLE_MAPPABLE: u64 = 1;
 /// Set in a file handle if root opened the file.
 pub const HANDLE_PRIVILEGED: u64 = 1 << 1;
+/// Set in a file handle if the file's reads and writes bypass the page cache.
+pub const HANDLE_UNCACHED: u64 = 1 << 2;
 /// The number of low bits of a file handle that are reserved for flags.
-const HANDLE_BITS: u32 = 2;
+const HANDLE_BITS: u32 = 3;
 
 pub fn has_flag(flags: u32, flag: i32) -> bool {
     flags & flag as u32 != 0
@@ -61,13 +64,25 @@ impl Dispatcher {
             || if self.is_shared() { !uses_page_cache } else { reports_every_read }
     }
 
-    fn open_reply(&self, flags: u32, uid: u32) -> OpenOut {
+    fn is_mappable(&self, flags: u32, is_uncached: bool) -> bool {
+        flags as i32 & libc::O_ACCMODE == libc::O_RDWR && (!is_uncached || self.host.can_map_uncached.get())
+    }
+
+    /// The reply to an open. For a file that could be mapped for writing, this first waits until syncs are detected. If they are not,
+    /// the file bypasses the page cache, so that either mmap(2) or the page fault can refuse the mapping.
+    ///
+    /// The second result keeps the sentinel armed until the file counts as open.
+    async fn open_reply(&self, flags: u32, uid: u32) -> (OpenOut, Option<InFlightGuard<'_>>) {
         let is_uncached = self.is_uncached(flags);
-        let is_mappable = flags as i32 & libc::O_ACCMODE == libc::O_RDWR
-            && (!is_uncached || self.host.can_map_uncached.get());
+        let opening = self.is_mappable(flags, is_uncached).then(|| self.sentinel.opens.enter());
+        let misses_syncs = opening.is_some() && !self.sentinel.await_armed().await;
+
+        let is_uncached = is_uncached || misses_syncs;
+        let is_mappable = self.is_mappable(flags, is_uncached);
         self.handles.set(self.handles.get() + 1);
 
-        let bits = [(is_mappable, HANDLE_MAPPABLE), (uid == 0, HANDLE_PRIVILEGED)];
+        let bits =
+            [(is_mappable, HANDLE_MAPPABLE), (uid == 0, HANDLE_PRIVILEGED), (is_uncached, HANDLE_UNCACHED)];
         let handle =
             bits.iter().filter(|bit| bit.0).fold(self.handles.get() << HANDLE_BITS, |all, bit| all | bit.1);
 
@@ -78,21 +93,12 @@ impl Dispatcher {
         ];
 
         let flags = more.iter().filter(|more| more.0).fold(OpenOut::KEEP_CACHE, |all, more| all | more.1);
-        OpenOut { handle, flags, backing: 0 }
+        (OpenOut { handle, flags, backing: 0 }, opening)
     }
 
-    async fn open(
-        &self,
-        file: FileId,
-        flags: u32,
-        opened: OpenOut,
-        thread: u32,
-    ) -> Result<OpenOut, NodeError> {
+    async fn open(&self, file: FileId, flags: u32, uid: u32, thread: u32) -> Result<OpenOut, NodeError> {
+        let (opened, _opening) = self.open_reply(flags, uid).await;
         let is_mappable = opened.handle & HANDLE_MAPPABLE != 0;
-        let _opening = is_mappable.then(|| self.sentinel.opens.enter());
-        if is_mappable {
-            self.sentinel.await_armed().await;
-        }
 
         let inode = self.node.open(file, is_mappable).await?;
         let is_writable = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
@@ -120,12 +126,8 @@ impl Dispatcher {
         (flags, thread): (u32, u32),
         reply: Reply,
     ) {
-        let opened = self.open_reply(flags, request.new.uid);
+        let (opened, _opening) = self.open_reply(flags, request.new.uid).await;
         let is_mappable = opened.handle & HANDLE_MAPPABLE != 0;
-        let _opening = is_mappable.then(|| self.sentinel.opens.enter());
-        if is_mappable {
-            self.sentinel.await_armed().await;
-        }
 
         let created = self.node.create(directory, name, request).await.map_err(|e| match e {
             // Another node created the file first. ESTALE makes the kernel repeat the lookup and check permissions on that file.
@@ -210,13 +212,9 @@ impl Dispatcher {
 
         match request.operation {
             Operation::Open { flags } => self.spawn(async move |this| {
-                send_result(
-                    reply,
-                    this.open(file, flags, this.open_reply(flags, uid), pid).await,
-                    |reply, opened| {
-                        reply.opened(&opened);
-                    },
-                );
+                send_result(reply, this.open(file, flags, uid, pid).await, |reply, opened| {
+                    reply.opened(&opened);
+                });
             }),
             Operation::Create { name, flags, mode, umask } => {
                 let name = name.to_vec();

@@ -9,7 +9,7 @@ use reactor::clock;
 
 use crate::caller::CallingProcess;
 use crate::dispatch::{Dispatcher, send_result};
-use crate::open_files::{HANDLE_MAPPABLE, HANDLE_PRIVILEGED, has_flag};
+use crate::open_files::{HANDLE_MAPPABLE, HANDLE_PRIVILEGED, HANDLE_UNCACHED, has_flag};
 use crate::read_buffer::{self, ReadDestination, UncachedRead};
 use crate::syscall_inspect::{self, ASYNC_BLOCK_TIMEOUT, SYNC_BLOCK_TIMEOUT, in_background};
 use crate::writeback;
@@ -49,6 +49,16 @@ impl Dispatcher {
         let len = range.len.into();
 
         if range.handle & HANDLE_MAPPABLE != 0 {
+            // Only page faults read pages of an uncached file.
+            let is_armed = self.sentinel.await_armed_with_retry();
+            if range.handle & HANDLE_UNCACHED != 0
+                && !self.node.with_locked_pages(file, offset..offset + len, is_armed).await
+            {
+                return Err(NodeError::Other(
+                    "a file cannot be mapped while sync calls are not detected".into(),
+                ));
+            }
+
             let is_read_call = async || {
                 in_background(&self.node, move || syscall_inspect::is_reading(thread, file.block())).await
                     == Some(true)

@@ -222,6 +222,7 @@ impl Node {
         let context = OpContext { is_privileged: caller.uid() == 0, writeback_glock, ..OpContext::default() };
         let has_new_owner = Cell::new(false);
         let has_grown = Cell::new(false);
+        let has_shrunk = Cell::new(false);
 
         let is_done = self.change(context, |change| {
             let inode = self.inode(change, file)?;
@@ -238,6 +239,7 @@ impl Node {
             }
 
             has_grown.set(changes.size > Some(inode.size));
+            has_shrunk.set(changes.size.is_some_and(|size| size < inode.size));
             let is_done = changes.size.map_or(Ok(true), |size| file_data::truncate(change, at, size))?;
             let set = file_data::set(change, at, settings)?;
             has_new_owner.set((set.uid, set.gid) != (inode.uid, inode.gid) && !inode.is_directory());
@@ -259,13 +261,16 @@ impl Node {
             self.announce_growth(file, size).await?;
         }
 
-        // Nodes of release 0.4.0 need the inode's glock, which cannot leave while modified pages wait for this truncate.
+        // For these announcements, the other nodes need the inode's glock. It cannot leave while modified pages wait for this truncate.
         let may_be_dirty = self
             .update_referenced(file, |state| state.has_pages && state.writable_map_opens > 0)
             == Some(true)
             || self.is_evicting_pages(file);
         if has_grown.get() && !may_be_dirty {
             self.announce_size(file).await?;
+        }
+        if has_shrunk.get() && !may_be_dirty {
+            self.announce_shrink(file).await?;
         }
 
         let inode = self.attempt(context, |fs| fs.with_view(|view| self.inode(view, file))).await?;

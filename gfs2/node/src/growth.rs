@@ -1,4 +1,4 @@
-//! Makes a call that extends a file wait until the kernels of the other nodes have the new size.
+//! Makes a call that extends or shrinks a file wait until the kernels of the other nodes have the new size.
 //!
 //! Page faults, `copy_file_range` and AIO stop at the kernel's size without sending a request, so the size must arrive beforehand. It
 //! travels in a broadcast, because moving the glock would cost a journal flush, and would split an append.
@@ -35,8 +35,10 @@ enum Notice {
     UnwatchAll,
     /// Asks the node `to` to raise its kernel's size of a file.
     Grown { to: u32, number: u64, file: u64, size: u64 },
-    /// The reply to `Grown`.
+    /// The reply to `Grown` or `Shrunk`.
     Applied { to: u32, number: u64 },
+    /// Asks the node `to` to fetch the size of a file again. The kernel lowers a size only when it reloads the attributes.
+    Shrunk { to: u32, number: u64, file: u64 },
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,6 +163,19 @@ impl Node {
 
     /// Returns when each other node that has the file open has given `size` to its kernel, or has failed.
     pub(crate) async fn announce_growth(&self, file: FileId, size: u64) -> Result<(), NodeError> {
+        self.notify_watchers(file, |to, number| Notice::Grown { to, number, file: file.0, size }).await
+    }
+
+    /// Like `announce_growth`, for a smaller size. The other nodes need the file's glock for that.
+    pub(crate) async fn announce_shrink(&self, file: FileId) -> Result<(), NodeError> {
+        self.notify_watchers(file, |to, number| Notice::Shrunk { to, number, file: file.0 }).await
+    }
+
+    async fn notify_watchers(
+        &self,
+        file: FileId,
+        notice: impl Fn(u32, u64) -> Notice,
+    ) -> Result<(), NodeError> {
         let watchers = self.growth.borrow().watchers.get(&file).cloned();
         let Some(watchers) = watchers.filter(|_| is_enforced(SafetyRule::AnnounceGrowth)) else {
             return Ok(());
@@ -168,12 +183,7 @@ impl Node {
 
         let number = self.next_number();
         self.growth.borrow_mut().applied.insert(number, BTreeSet::new());
-        self.send_growth_notices(watchers.iter().map(|to| Notice::Grown {
-            to: to.0,
-            number,
-            file: file.0,
-            size,
-        }));
+        self.send_growth_notices(watchers.iter().map(|to| notice(to.0, number)));
 
         let is_settled = |node: &NodeId| {
             let table = self.growth.borrow();
@@ -211,12 +221,17 @@ impl Node {
                     let _ = node.apply_growth(FileId(file), size).await;
                     node.send_growth_notices([Notice::Applied { to: from.0, number }]);
                 }),
+                Notice::Shrunk { to, number, file } if is_me(to) => self.start(async move |node| {
+                    // Errors are reported as for `Grown`.
+                    let _ = node.reload_open_size(FileId(file)).await;
+                    node.send_growth_notices([Notice::Applied { to: from.0, number }]);
+                }),
                 Notice::Applied { to, number } if is_me(to) => {
                     if let Some(nodes) = self.growth.borrow_mut().applied.get_mut(&number) {
                         nodes.insert(from);
                     }
                 }
-                Notice::Grown { .. } | Notice::Applied { .. } => {}
+                Notice::Grown { .. } | Notice::Shrunk { .. } | Notice::Applied { .. } => {}
             }
         }
     }

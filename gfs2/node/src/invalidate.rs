@@ -128,7 +128,7 @@ impl Node {
     }
 
     /// Runs a request for which the kernel may have locked the pages of `bytes`.
-    pub(crate) async fn with_locked_pages<T>(
+    pub async fn with_locked_pages<T>(
         &self,
         file: FileId,
         bytes: Range<u64>,

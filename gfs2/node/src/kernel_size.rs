@@ -6,7 +6,7 @@
 //! - Page faults, writeback, splice, `copy_file_range`, AIO, append offsets and `SEEK_END` locks use `i_size` without asking.
 //!
 //! The node therefore tracks a lower and an upper bound of `i_size`, and pushes the size to the kernel itself. It does so before it
-//! replies to a request for an open file, when another node extends an open file ([`crate::growth`]), and shortly after another node
+//! replies to a request for an open file, when another node resizes an open file ([`crate::growth`]), and shortly after another node
 //! has taken the glock of an open file.
 
 use std::collections::VecDeque;
@@ -300,10 +300,14 @@ impl Node {
 
     async fn refresh_size(&self, file: FileId) -> Result<(), NodeError> {
         self.sleep(REFRESH_DELAY).await?;
-        let opener_thread = self.update_referenced(file, |state| {
-            state.size.is_refresh_scheduled = false;
-            (state.opens > 0).then_some(state.size.recent_thread)
-        });
+        self.kernel_size(file, |size| size.is_refresh_scheduled = false);
+        self.reload_open_size(file).await
+    }
+
+    /// Updates the kernel's size of a file if the file is open.
+    pub(crate) async fn reload_open_size(&self, file: FileId) -> Result<(), NodeError> {
+        let opener_thread =
+            self.update_referenced(file, |state| (state.opens > 0).then_some(state.size.recent_thread));
 
         match opener_thread.flatten() {
             Some(thread) => self.sync_size(file, thread).await,

@@ -218,13 +218,10 @@ impl ParsedMountOptions {
     }
 
     /// The options of the kernel's FUSE file system. A kernel without SELinux rejects labels.
+    ///
+    /// Only the daemon applies `sync`. With the kernel's flag, no inode stays dirty, and the daemon could not detect syncfs(2).
     pub fn kernel_options(&self, has_selinux: bool) -> Vec<String> {
-        let flags = [
-            ("default_permissions", true),
-            ("allow_other", true),
-            ("sync", self.request.sync),
-            ("dirsync", self.request.dirsync),
-        ];
+        let flags = [("default_permissions", true), ("allow_other", true), ("dirsync", self.request.dirsync)];
 
         let labels = self
             .request
@@ -341,9 +338,9 @@ mod tests {
 
     #[test]
     fn selinux_context_may_contain_commas() {
-        let options = read("context=\"u:r:t:s0:c1,c2\",sync").unwrap();
-        assert_eq!(options.kernel_options(true)[2..], ["sync", "context=u:r:t:s0:c1,c2"]);
-        assert_eq!(options.kernel_options(false)[2..], ["sync"]);
+        let options = read("context=\"u:r:t:s0:c1,c2\",sync,dirsync").unwrap();
+        assert_eq!(options.kernel_options(true)[2..], ["dirsync", "context=u:r:t:s0:c1,c2"]);
+        assert_eq!(options.kernel_options(false)[2..], ["dirsync"]);
 
         let options = read("fscontext=u:r:a:s0,defcontext=\"u:r:b:s0:c1,c2\",rootcontext=\"u:r:c:s0:c3,c4\"");
         assert_eq!(

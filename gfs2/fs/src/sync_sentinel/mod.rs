@@ -5,7 +5,8 @@
 //! sentinel's SETATTR when everything is durable. [`helper`] explains how the inode becomes dirty, which is called *arming* it.
 //!
 //! Invariant: unless the sentinel is armed or its SETATTR is unanswered, the node commits each change before it replies. A sentinel
-//! that cannot be armed thus costs speed, but no acknowledged change.
+//! that cannot be armed thus costs speed, but no acknowledged change. A mapped page changes without a request, so files get no new
+//! writable mappings until syncs are detected again.
 //!
 //! An open sentinel keeps the kernel's superblock alive, so it exists only while the mount is being changed or can be mapped for
 //! writing.
@@ -34,7 +35,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for one step of arming.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after a failure before the sentinel is armed again.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// What a mount does while it cannot detect sync calls.
+pub const UNDETECTED_SYNC_EFFECTS: &str = "each change is committed before its call returns, and files that are opened with O_RDWR cannot be mapped";
 
 #[derive(Debug, thiserror::Error)]
 enum SentinelError {
@@ -100,10 +104,7 @@ impl SyncSentinel {
 
     /// Called if the kernel sends no SYNCFS.
     pub fn enable(&self) {
-        // On a `sync` mount, the write that arms the sentinel would also write it back.
-        if !self.node.settings().is_sync {
-            self.set_phase(Phase::Absent(Mono::ZERO));
-        }
+        self.set_phase(Phase::Absent(Mono::ZERO));
     }
 
     fn set_phase(&self, phase: Phase) {
@@ -124,18 +125,43 @@ impl SyncSentinel {
         if matches!(self.phase.get(), Phase::Absent(retry_at) if now >= retry_at) {
             self.set_phase(Phase::Arming);
             let this = Rc::clone(self);
-            self.node.spawn(async move { this.run().await });
+            self.node.spawn(async move {
+                this.run().await;
+                this.rearm_for_mappings().await;
+            });
         }
     }
 
-    /// Waits until the sentinel is armed, or arming has failed. A mapped page becomes dirty without a request, so a file must not be
-    /// mapped earlier.
-    pub async fn await_armed(self: &Rc<Self>) {
+    /// Replaces a sentinel that has failed while files are mapped, because no request announces their changes.
+    async fn rearm_for_mappings(self: &Rc<Self>) {
+        let Phase::Absent(retry_at) = self.phase.get() else { return };
+
+        if self.wait(retry_at, || self.exists()).await.is_ok() && self.has_mappings() {
+            self.note_change();
+        }
+    }
+
+    /// Waits until the sentinel is armed, or arming has failed. Returns whether sync(2) and syncfs(2) now reach this mount.
+    ///
+    /// A mapped page becomes dirty without a request, so a file must not be mapped earlier.
+    pub async fn await_armed(self: &Rc<Self>) -> bool {
         self.node.wait_for_host(Mono::NEVER, || self.phase.get() != Phase::Closing).await;
         self.note_change();
         self.node
             .wait_for_host(Mono::NEVER, || matches!(self.phase.get(), Phase::Armed) || !self.exists())
             .await;
+
+        matches!(self.phase.get(), Phase::Armed | Phase::Disabled) && self.receives_sync.get()
+    }
+
+    /// Like `await_armed`, for a page fault, which cannot be repeated. Makes another attempt if the last one has failed.
+    pub async fn await_armed_with_retry(self: &Rc<Self>) -> bool {
+        if self.await_armed().await {
+            return true;
+        }
+
+        let Phase::Absent(retry_at) = self.phase.get() else { return false };
+        self.wait(retry_at, || self.exists()).await.is_ok() && self.await_armed().await
     }
 
     fn has_mappings(&self) -> bool {
@@ -200,8 +226,11 @@ impl SyncSentinel {
         self.set_phase(Phase::Closing);
 
         // These steps fail only if the mount has ended. Unless it has withdrawn, it was closed with all of its changes.
-        if result.is_err() && self.has_mappings() && self.file.borrow().has_sync() {
-            let _ = self.node.write_back_mappings().await;
+        if result.is_err() {
+            // The next access to a mapped page is then a page fault, which waits for a new sentinel.
+            for (file, _) in self.node.mapped_files() {
+                let _ = self.node.drop_pages(file).await;
+            }
         }
         let _ = self.node.commit().await;
         let is_durable = self.node.withdrawn().is_none();
@@ -216,8 +245,7 @@ impl SyncSentinel {
             && self.node.check_mounted().is_ok()
             && !self.is_failure_logged.replace(true)
         {
-            let line =
-                format!("cannot watch for syncfs: {e}; each change is committed before its call returns");
+            let line = format!("cannot watch for syncfs: {e}; {UNDETECTED_SYNC_EFFECTS}");
             self.host.log(LogLevel::Warning, &line);
         }
 

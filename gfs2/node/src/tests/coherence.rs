@@ -131,7 +131,11 @@ fn kernel_gets_file_size_before_pages() {
 pub fn an_open_file_is_resized(seed: u64) {
     let (world, [a, b], file) = shared_file(seed);
     for size in [9000, 100, 5000] {
-        world.on(&a, async move |mount| truncate(mount, file, size).await);
+        let other = b.id;
+        world.on(&a, async move |mount| {
+            forget_watcher(mount, file, other).await;
+            truncate(mount, file, size).await;
+        });
         world.advance(SECOND);
         assert_eq!(b.inode(file, |inode| inode.i_size), size);
     }
@@ -140,6 +144,22 @@ pub fn an_open_file_is_resized(seed: u64) {
 #[test]
 fn open_file_size_is_pushed_to_kernel() {
     world::each_seed(5, an_open_file_is_resized);
+}
+
+#[test]
+fn shrinking_returns_when_the_other_kernel_has_the_size() {
+    world::each_seed(20, |seed| {
+        let (world, mounts, file) = shared_file(seed);
+        world.on(&mounts[0], async move |mount| truncate(mount, file, 40_000).await);
+
+        for size in (0..7).rev().map(|step| step * 5000) {
+            let shrinker = world.below(2) as usize;
+            world.on(&mounts[shrinker], async move |mount| truncate(mount, file, size).await);
+
+            assert_eq!(mounts[1 - shrinker].inode(file, |inode| inode.i_size), size);
+            world.advance(world.below(2 * DELAY));
+        }
+    });
 }
 
 /// Two nodes that have a file open extend it in turns. `has_notices` is false for nodes of release 0.4.0.

@@ -15,8 +15,12 @@ const FILES: u64 = 8;
 const FILE_BYTES: usize = 10_000;
 
 /// Node 1 changes files, syncs and dies. Node 2 replays its journal.
-fn changes_survive(gfs2: &mut Gfs2Cluster<'_>, name: &str, sync: fn(&File) -> Result<()>) -> Result<()> {
-    gfs2.mount(&[1], OPTIONS)?;
+fn changes_survive(
+    gfs2: &mut Gfs2Cluster<'_>,
+    (name, options): (&str, &str),
+    sync: fn(&File) -> Result<()>,
+) -> Result<()> {
+    gfs2.mount(&[1], options)?;
     let [written, replayed] = [1, 2].map(|id| gfs2.at(id).join(name));
     fs::create_dir(&written)?;
     let directory = File::open(&written)?;
@@ -65,12 +69,15 @@ pub fn all(env: &ClusterEnv) -> Result<()> {
     let mut gfs2 = Gfs2Cluster::on_file(env, 3)?;
     gfs2.mount(&[2], "rw")?;
 
-    changes_survive(&mut gfs2, "syncfs", |directory| Ok(syncfs(directory)?)).context("syncfs")?;
+    let sync = |directory: &File| Ok(syncfs(directory)?);
+    changes_survive(&mut gfs2, ("syncfs", OPTIONS), sync).context("syncfs")?;
+    changes_survive(&mut gfs2, ("synchronous", "commit=3600,sync"), sync).context("syncfs with -o sync")?;
+
     let sync = |_: &File| {
         rustix::fs::sync();
         Ok(())
     };
-    changes_survive(&mut gfs2, "sync", sync).context("sync")?;
+    changes_survive(&mut gfs2, ("sync", OPTIONS), sync).context("sync")?;
     syncfs_reports_a_withdraw(&gfs2).context("a withdrawn mount")?;
 
     gfs2.unmount_and_check(&[2])
