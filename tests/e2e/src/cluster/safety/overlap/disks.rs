@@ -11,7 +11,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use base::random::SeededRandom;
 use base::{Entropy, lock};
 use block::Bufs;
-use fuse::wire::{Attributes, OpenOut, Operation, Range, Request, StatfsOut};
+use fuse::wire::{AttributeChanges, Attributes, OpenOut, Operation, Range, Request, StatfsOut};
 use fuse::{DetachedMount, FileSystem, FuseServer, Reply};
 use reactor::ReactorThread;
 use rustix::fs::CWD;
@@ -62,10 +62,20 @@ fn flush(cache: &mut WriteCache) -> Option<()> {
     Some(())
 }
 
+fn grow(cache: &mut WriteCache, bytes: usize) {
+    let bytes = bytes.max(cache.visible.len());
+    cache.visible.resize(bytes, 0);
+    cache.durable.resize(bytes, 0);
+}
+
 impl FileSystem for DiskFile {
     fn handle_request(&self, request: &Request<'_>, reply: Reply) {
         match request.operation {
             Operation::Getattr | Operation::Setattr(_) => {
+                if let Operation::Setattr(AttributeChanges { size: Some(size), .. }) = request.operation {
+                    grow(&mut lock(&self.0.0), size as usize);
+                }
+
                 let (size, mode) = (lock(&self.0.0).visible.len() as u64, libc::S_IFREG | 0o600);
                 let attributes =
                     Attributes { ino: 1, size, mode, nlink: 1, blksize: 4096, ..Attributes::default() };
@@ -116,7 +126,7 @@ impl FileSystem for DiskFile {
     }
 }
 
-/// A file that behaves like a disk with a volatile write cache, and can fail or hang.
+/// A file that behaves like a disk with a volatile write cache, and can fail or hang. Truncating it to a larger size enlarges it.
 pub struct DataDisk {
     file: DiskFile,
     mounted: DetachedMount,

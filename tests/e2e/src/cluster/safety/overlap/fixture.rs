@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use base::lock;
 use base::random::SeededRandom;
+use base::{Entropy, lock};
 use interop::star_network::{Host, STORAGE, pairs_between};
 
 use super::disks::{DATA_BYTES, DataDisk, DiskCondition, RootDisk};
@@ -28,6 +29,8 @@ pub enum Fault {
     Partition(Host, Host),
     ClosedPort(u16),
     Disk(Host, DiskCondition),
+    /// The data disk with this index hangs.
+    HungDisk(Host, usize),
     DaemonKilled(Host),
     DaemonPaused(Host),
 }
@@ -133,6 +136,30 @@ impl<'a> OverlapFixture<'a> {
         }
     }
 
+    /// Shuts the hosts down one after the other, and boots them again. Both orders and the pauses are random.
+    pub fn restart_site(&self, random: &mut SeededRandom) -> Result<()> {
+        let mut faults = Vec::new();
+        let pause = |random: &mut SeededRandom| std::thread::sleep(Duration::from_millis(random.below(4000)));
+
+        let mut running = SERVERS.to_vec();
+        while !running.is_empty() {
+            let host = running.remove(random.below(running.len() as u64) as usize);
+            self.hosts.ok(host, "systemctl stop plinthd; sync -f /")?;
+
+            faults.push(Fault::PowerLoss(host));
+            self.lose_power(&[host], random)?;
+            pause(random);
+        }
+
+        while !faults.is_empty() {
+            let fault = faults.remove(random.below(faults.len() as u64) as usize);
+            self.clear_fault(fault, &faults)?;
+            pause(random);
+        }
+
+        Ok(())
+    }
+
     /// Runs systemctl in the background, after a killed daemon has ended.
     fn start_units(&self, host: Host, arguments: &str) -> Result<()> {
         let start =
@@ -169,7 +196,13 @@ impl<'a> OverlapFixture<'a> {
         }
         // If the nodes have several disks, each one's faults hit another pair.
         for (index, (host, condition)) in conditions.into_iter().enumerate() {
-            self.data[&host][index % self.data[&host].len()].set(condition);
+            for (number, disk) in self.data[&host].iter().enumerate() {
+                disk.set(match number {
+                    _ if active.contains(&Fault::HungDisk(host, number)) => DiskCondition::Hung,
+                    _ if number == index % self.data[&host].len() => condition,
+                    _ => DiskCondition::Working,
+                });
+            }
         }
 
         for host in SERVERS {

@@ -6,6 +6,7 @@
 
 mod disks;
 mod fixture;
+mod full_pools;
 mod gfs2_stack;
 mod pool_stack;
 mod replica_service;
@@ -48,6 +49,7 @@ const CASES: &[Case] = &[
     ("e2e::overlap::ha_target_loses_no_write", 2, run::<target_stack::TargetStack>),
     ("e2e::overlap::gfs2_loses_no_write", 2, run::<gfs2_stack::Gfs2Stack>),
     ("e2e::overlap::pool_loses_no_write", 2, run::<pool_stack::PoolStack>),
+    ("e2e::overlap::pool_pair_keeps_serving_when_full", 2, full_pools::run),
 ];
 
 /// Registers the cases.
