@@ -27,9 +27,7 @@ fn run(fixture: &OverlapFixture<'_>, script: &str) -> Result<()> {
 fn create_clones(fixture: &OverlapFixture<'_>, name: &str, count: u8) -> Result<RawInitiator> {
     let script = format!(
         "plinth host create {name} --no-chap --initiator {}
-         for n in $(seq {count}); do
-             plinth volume clone vat/template@base vat/{name}-$n; plinth volume map vat/{name}-$n --host {name} --lun $n
-         done",
+         for n in $(seq {count}); do plinth volume clone vat/template@base vat/{name}-$n --host {name}; done",
         initiator(name)
     );
     run(fixture, &script)?;

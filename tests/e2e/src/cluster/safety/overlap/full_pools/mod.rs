@@ -34,7 +34,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const QUIET_ROUND: Duration = Duration::from_secs(20);
 /// A pool starts with the disks a and b. The operator may add c, and replace b with d.
 const DISKS: [char; 4] = ['a', 'b', 'c', 'd'];
-const SMALL_DISK_MIB: usize = 40;
+const SMALL_DISK_MIB: usize = 64;
 
 struct PoolSpec {
     name: &'static str,
@@ -63,7 +63,7 @@ const VAT: PoolSpec = PoolSpec {
     name: "vat",
     address: Ipv4Addr::new(10, 79, 0, 81),
     spare_address: Ipv4Addr::new(10, 79, 0, 91),
-    first_disk_mib: 160,
+    first_disk_mib: 144,
     writers: 3,
     volume_mib: 4,
     pause_ms: 100,
@@ -77,7 +77,6 @@ impl PoolSpec {
     }
 }
 
-#[derive(Debug)]
 struct Usage {
     data_percent: u64,
     metadata_percent: u64,
@@ -152,7 +151,7 @@ impl Event {
         let [node, other] = [0; 2].map(|_| NODES[random.below(2) as usize]);
         let power_loss = if random.below(2) == 0 { Fault::PowerLossOfAll } else { Fault::PowerLoss(other) };
 
-        // A pool's second disk holds little data, so much of its I/O continues while that disk hangs.
+        // Mostly the second disk hangs, because the write log on the first one then keeps filling.
         let disk = DISKS.len() * random.below(2) as usize + usize::from(random.below(4) > 0);
         let hung = |host, end| (Fault::HungDisk(host, disk), Duration::ZERO, end);
         let hang = token * (1 + random.below(6) as u32);
@@ -234,11 +233,14 @@ impl Soak<'_> {
         let event = Event::choose(&mut random, Duration::from_millis(fixture.hosts.env.options.token.into()));
 
         let mut clones = FreshClones::create(fixture, seed)?;
-        println!(
-            "seed {seed}: {event:?}; tank: {:?}; vat: {:?}",
-            usage(fixture, &TANK)?,
-            usage(fixture, &VAT)?
-        );
+        println!("seed {seed}: {event:?}");
+        for pool in POOLS {
+            let Usage { data_percent, metadata_percent } = usage(fixture, pool)?;
+            println!(
+                "{} has used {data_percent}% of its data, and {metadata_percent}% of its metadata",
+                pool.name
+            );
+        }
 
         let has_ended = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -274,8 +276,6 @@ impl Soak<'_> {
         let mut operator = Operator::default();
 
         self.await_audit()?;
-        clones::create_template(self.fixture)?;
-
         for seed in options.seed..options.seed + u64::from(options.runs) {
             self.round(seed, &mut operator).with_context(|| format!("seed {seed}"))?;
         }
@@ -307,6 +307,8 @@ pub fn run(env: &ClusterEnv) -> Result<()> {
 
     // Threads inherit the client's network namespace.
     env.star.run_in_namespace(NON_MEMBER, || {
+        clones::create_template(&fixture)?;
+
         std::thread::scope(|scope| {
             let stop = || soak.stop.store(true, Ordering::Relaxed);
             let spawn = |writer| {
