@@ -23,8 +23,8 @@ fn run(fixture: &OverlapFixture<'_>, script: &str) -> Result<()> {
     fixture.hosts.shell(NODES[0], &format!("set -e; {script}"))?.limit(COMMAND_TIMEOUT).success().map(drop)
 }
 
-/// Creates the host `name`, and clones of the template as its LUNs 1 to `count`.
-fn create_clones(fixture: &OverlapFixture<'_>, name: &str, count: u8) -> Result<RawInitiator> {
+/// Creates the host `name`, and `count` clones of the template for it. Returns its session and their LUNs.
+fn create_clones(fixture: &OverlapFixture<'_>, name: &str, count: u8) -> Result<(RawInitiator, Vec<u8>)> {
     let script = format!(
         "plinth host create {name} --no-chap --initiator {}
          for n in $(seq {count}); do plinth volume clone vat/template@base vat/{name}-$n --host {name}; done",
@@ -33,8 +33,12 @@ fn create_clones(fixture: &OverlapFixture<'_>, name: &str, count: u8) -> Result<
     run(fixture, &script)?;
 
     let mut client = login(&VAT, name, 1)?;
-    (1..=count).try_for_each(|lun| client.clear_unit_attentions(lun))?;
-    Ok(client)
+    let report_luns = [0xa0, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0];
+    let report = client.command(0, &report_luns, &[], 0x1000)?.expect_good()?;
+
+    let luns: Vec<u8> = report.chunks(8).skip(1).map(|entry| entry[1]).filter(|&lun| lun > 0).collect();
+    luns.iter().try_for_each(|&lun| client.clear_unit_attentions(lun))?;
+    Ok((client, luns))
 }
 
 fn unshare_leaves(client: &mut RawInitiator, lun: u8) -> Result<()> {
@@ -74,8 +78,8 @@ pub fn create_template(fixture: &OverlapFixture<'_>) -> Result<()> {
     (0..TEMPLATE_CHUNKS).try_for_each(|chunk| write(&mut client, 99, chunk, 1, false).map(drop))?;
     run(fixture, "plinth snapshot create vat/template@base")?;
 
-    let mut client = create_clones(fixture, "permanent", PERMANENT_CLONES)?;
-    fill(fixture, &mut client, &mut (1..=PERMANENT_CLONES).collect(), PERMANENT_PERCENT)
+    let (mut client, mut luns) = create_clones(fixture, "permanent", PERMANENT_CLONES)?;
+    fill(fixture, &mut client, &mut luns, PERMANENT_PERCENT)
 }
 
 /// One round's clones, some of which still share all of their metadata.
@@ -89,8 +93,7 @@ impl FreshClones {
     /// Creates the clones, and fills the metadata.
     pub fn create(fixture: &OverlapFixture<'_>, round: u64) -> Result<FreshClones> {
         let host = format!("round{round}");
-        let mut client = create_clones(fixture, &host, FRESH_CLONES)?;
-        let mut unwritten = (1..=FRESH_CLONES).collect();
+        let (mut client, mut unwritten) = create_clones(fixture, &host, FRESH_CLONES)?;
 
         fill(fixture, &mut client, &mut unwritten, FULL_PERCENT)?;
         Ok(FreshClones { host, client, unwritten })
