@@ -84,11 +84,15 @@ pub fn records_are_written_at_the_end(seed: u64) {
 
     let mut size = 0;
     for _ in 0..12 {
-        size = world.on(&mounts[world.below(2) as usize], async move |mount| {
+        let writer = world.below(2) as usize;
+        let other = mounts[1 - writer].id;
+
+        size = world.on(&mounts[writer], async move |mount| {
             let (end, _) = mount.update_attributes(file, DELAY).await.unwrap();
             assert_eq!(end, size, "SEEK_END returns an outdated size");
 
             if mount.world().one_in(4) {
+                forget_watcher(mount, file, other).await;
                 truncate(mount, file, end / 2).await;
                 return end / 2;
             }
