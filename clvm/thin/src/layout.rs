@@ -113,6 +113,8 @@ impl SpaceMap {
 const MAGIC: u64 = 27_022_010;
 const VERSION: u32 = 2;
 const NEEDS_CHECK: u32 = 1;
+/// Plinth's flag among the incompatible features.
+const LOST_WRITES: u32 = 1 << 31;
 /// The valid data block sizes, in sectors.
 const CHUNK_SECTORS_RANGE: std::ops::RangeInclusive<u32> = 128..=2 << 20;
 
@@ -139,6 +141,8 @@ pub(crate) struct Superblock {
     pub compat_flags: u32,
     /// Flags of features that make the pool read-only for an older program.
     pub ro_compat_flags: u32,
+    /// Hidden devices mark lost writes. A program that ignores them would return zeroes, so this is stored as an incompatible feature.
+    pub has_lost_writes: bool,
 }
 
 /// Why a pool's metadata cannot be used.
@@ -196,7 +200,7 @@ impl Superblock {
         if u32_at(bytes, 40) != VERSION {
             return unsupported("the version", u32_at(bytes, 40).into(), "2");
         }
-        if u32_at(bytes, 360) != 0 {
+        if u32_at(bytes, 360) & !LOST_WRITES != 0 {
             return unsupported("the set of incompatible features", u32_at(bytes, 360).into(), "0");
         }
 
@@ -232,6 +236,7 @@ impl Superblock {
             metadata_blocks: u64_at(bytes, 344),
             compat_flags: u32_at(bytes, 352),
             ro_compat_flags: u32_at(bytes, 356),
+            has_lost_writes: u32_at(bytes, 360) & LOST_WRITES != 0,
         }))
     }
 
@@ -252,6 +257,7 @@ impl Superblock {
         put(344, &self.metadata_blocks.to_le_bytes());
         put(352, &self.compat_flags.to_le_bytes());
         put(356, &self.ro_compat_flags.to_le_bytes());
+        put(360, &if self.has_lost_writes { LOST_WRITES } else { 0 }.to_le_bytes());
         self.data.encode(&mut bytes[64..96]);
         self.metadata.encode(&mut bytes[192..224]);
 

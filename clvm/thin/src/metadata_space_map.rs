@@ -118,6 +118,7 @@ pub(crate) fn format_metadata(total: u64, chunk_sectors: u32) -> MetadataResult<
         metadata_blocks: total,
         compat_flags: 0,
         ro_compat_flags: 0,
+        has_lost_writes: false,
     };
 
     let mut blocks = BlockManager::new(superblock, total);

@@ -33,6 +33,11 @@ impl OpenPool {
 
     pub(crate) fn recount_lost_writes(&mut self) -> PoolResult {
         self.thin.lost = self.thin.run(Pool::lost_writes)?;
+
+        // Marks that concern no volume any more would still keep other programs from opening the pool.
+        if self.thin.lost == LostWrites::default() && self.thin.pool.is_lost(0..u64::MAX) {
+            self.thin.run(Pool::accept_lost_writes)?;
+        }
         Ok(())
     }
 

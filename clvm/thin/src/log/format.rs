@@ -1,5 +1,5 @@
-//! The log's format. A batch is a header block with the records, the data of its patches with zeroes up to a whole block,
-//! and a copy of the header. Release 0.4 writes no copy, and takes one for an empty batch.
+//! The log's format. A batch is a header block with the records, its parity blocks, the data of its patches with zeroes up to a whole
+//! block, and a copy of the header. Release 0.4 writes neither parity nor a copy. It skips the former, and takes the latter for an empty batch.
 //!
 //! Each batch and each patch verifies itself, so batches may complete in any order. The epoch is random and never shown to a host, so
 //! neither old batches nor a patch's data can pass for a current header.
@@ -110,7 +110,7 @@ pub(crate) struct Slot {
     pub offset: u64,
 }
 
-/// The size of a batch whose patches have `patch_bytes` in total.
+/// The size of a batch whose patches and parity blocks have `patch_bytes` in total.
 pub(crate) fn batch_bytes(patch_bytes: usize) -> usize {
     2 * BLOCK_BYTES + patch_bytes.next_multiple_of(BLOCK_BYTES)
 }

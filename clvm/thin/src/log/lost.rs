@@ -1,7 +1,7 @@
 //! Writes that replay could not recover. Reads of them fail, because they would otherwise return older data.
 //!
 //! The kernel's format cannot express that, so two hidden devices do. They change in the same commits as the volumes, and a snapshot
-//! inherits a lost block like any other. Other programs see zeroes there.
+//! inherits a lost block like any other. Other programs would see zeroes there, so a flag in the superblock makes them refuse the pool.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -33,13 +33,14 @@ impl MetadataUpdate<'_> {
             return Ok(false);
         }
 
-        self.ensure_device(LOST_BLOCKS_DEVICE)?;
+        self.ensure_loss_device(LOST_BLOCKS_DEVICE)?;
         data_space_map::add_reference(self, data)?;
         self.insert_mapping(LOST_BLOCKS_DEVICE, data, data)
     }
 
     /// The only possible refusal is that the device exists.
-    pub fn ensure_device(&mut self, device: u32) -> MetadataResult<()> {
+    pub fn ensure_loss_device(&mut self, device: u32) -> MetadataResult<()> {
+        self.superblock.has_lost_writes = true;
         self.create_thin(device).map(drop)
     }
 }
@@ -93,6 +94,7 @@ impl Pool {
 
             // The only possible refusal is that a device does not exist.
             state.update_metadata(|update| {
+                update.superblock.has_lost_writes = false;
                 [LOST_BLOCKS_DEVICE, LOST_BATCH_DEVICE]
                     .into_iter()
                     .try_for_each(|id| update.delete(id).map(drop))

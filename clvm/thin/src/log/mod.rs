@@ -28,13 +28,14 @@
 //! 8. A FUA write's record is written with FUA. So is its data, unless replay can rebuild that.
 //! 9. A batch vouches only for batches whose writes had succeeded with FUA or before a completed flush. Damage to those is a loss
 //!    (lost.rs). Later damage looks like an unflushed write, unless the disk or its checksums report it.
-//! 10. A flushed write therefore has two copies of what replay needs. A batch has two headers, and a patch is also in its data block.
-//!     A whole block has only one, so a flush commits it.
+//! 10. A durable write therefore survives one corrupt block. A batch has two headers, and parity for its patches and for each whole
+//!     block that is written with FUA (parity.rs). A flush commits the other whole blocks. A patch is also in its data block.
 
 mod format;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
 mod lost;
+mod parity;
 mod recovery;
 mod replay;
 mod state;
@@ -64,6 +65,7 @@ pub(crate) enum Mutation {
     VouchForVolatile,
     IgnoreHeaderCopy,
     IgnorePatchCopy,
+    IgnoreParity,
     FlushWholeBlockOnly,
     KeepOlderData,
 }

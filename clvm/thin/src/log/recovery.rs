@@ -7,6 +7,7 @@ use block::{Buf, IoError, IoErrorKind};
 
 use super::Mutation;
 use super::format::{Contents, DataChecksum, Record, Slot, batch_bytes, decode_header};
+use super::parity::{PATCHES, Parity};
 use super::state::half_of;
 use super::writer::BATCH_PATCH_BYTES_MAX;
 use crate::layout::BLOCK_BYTES;
@@ -39,6 +40,8 @@ struct FoundRecord {
     record: Record,
     /// The place of its patch in the log, if that is intact.
     patch: Option<Range<usize>>,
+    /// The place of a whole block's parity in the log.
+    parity: Option<Range<usize>>,
     /// A crash does not explain a mismatch: a later batch says that it was on stable storage, or its patch is unreadable.
     was_complete: bool,
 }
@@ -186,7 +189,7 @@ impl Recovery {
                 Ok(tolerate_damage(io.read_block(data))?.filter(|block| block.len() as u64 == chunk_bytes))
             };
             let recovered = match block.first.contents {
-                Contents::Whole => block.verify_whole(read(block.first.data)?),
+                Contents::Whole => block.verify_whole(read(block.first.data)?, &self.log),
                 Contents::Patched { base } => {
                     let base = base.map_or_else(|| Ok(Some(Buf::zeroed(chunk_bytes as usize))), read)?;
                     self.rebuild(block, base, read)?
@@ -249,6 +252,48 @@ impl Recovery {
         unreadable.next() == Some(&offset) && unreadable.next().is_some()
     }
 
+    /// Verifies the patches of the batch at `offset`, and corrects those that its parity can.
+    fn verify_batch(&mut self, offset: usize, records: &[Record], is_durable: bool) -> Vec<FoundRecord> {
+        let mut parities = BTreeMap::new();
+        let mut found = Vec::new();
+        let mut end = offset + BLOCK_BYTES;
+
+        for record in records {
+            let place = end..end + record.len as usize;
+            end = place.end;
+
+            match record.protected() {
+                Some(_) if Mutation::IgnoreParity.is_active() => {}
+                Some(protected) => _ = parities.insert(protected, place),
+                None => found.push((*record, place)),
+            }
+        }
+
+        let patches = found.first().map_or(end, |(_, place)| place.start)..end;
+        let syndrome = parities
+            .remove(&PATCHES)
+            .and_then(|place| Some(Parity::syndrome(self.log.get(place)?, self.log.get(patches)?)));
+
+        let verify = |(record, patch): (Record, Range<usize>)| {
+            let blocks = patch.start / BLOCK_BYTES * BLOCK_BYTES..patch.end;
+            let is_unreadable = !patch.is_empty() && self.unreadable_blocks.range(blocks).next().is_some();
+            let is_intact = self.log.get_mut(patch.clone()).is_some_and(|data| {
+                let skew = patch.start % BLOCK_BYTES;
+
+                DataChecksum::of(data) == record.checksum
+                    || syndrome.as_ref().is_some_and(|syndrome| syndrome.correct(data, skew, record.checksum))
+            });
+
+            FoundRecord {
+                record,
+                patch: is_intact.then_some(patch),
+                parity: parities.get(&record.data).cloned(),
+                was_complete: is_durable || is_unreadable,
+            }
+        };
+        found.into_iter().map(verify).collect()
+    }
+
     /// The records of an epoch in the order in which they were appended.
     fn records(&mut self, half_bytes: usize, epoch: u64) -> Vec<FoundRecord> {
         let half = half_of(epoch) * half_bytes..(half_of(epoch) + 1) * half_bytes;
@@ -268,25 +313,8 @@ impl Recovery {
         for (offset, header) in batches {
             self.has_lost_batch |= expected_offset < offset
                 && (expected_offset < durable_end || self.hides_batch(expected_offset));
-            let mut patch_bytes = 0;
-
-            for record in header.records {
-                let patch_start = offset + BLOCK_BYTES + patch_bytes;
-                let patch = patch_start..patch_start + record.len as usize;
-                patch_bytes += patch.len();
-
-                let blocks = patch.start / BLOCK_BYTES * BLOCK_BYTES..patch.end;
-                let is_unreadable =
-                    !patch.is_empty() && self.unreadable_blocks.range(blocks).next().is_some();
-                let is_intact =
-                    self.log.get(patch.clone()).is_some_and(|data| DataChecksum::of(data) == record.checksum);
-
-                all.push(FoundRecord {
-                    record,
-                    patch: is_intact.then_some(patch),
-                    was_complete: offset < durable_end || is_unreadable,
-                });
-            }
+            let patch_bytes = header.records.iter().map(|record| record.len as usize).sum();
+            all.extend(self.verify_batch(offset, &header.records, offset < durable_end));
 
             expected_offset =
                 offset + batch_bytes(patch_bytes) - if header.has_copy { 0 } else { BLOCK_BYTES };
@@ -299,17 +327,22 @@ impl Recovery {
 
 impl LoggedBlock {
     /// `contents` is `None` if the data block is unreadable.
-    fn verify_whole(&self, contents: Option<Buf>) -> RecoveredBlock {
+    fn verify_whole(&self, contents: Option<Buf>, log: &[u8]) -> RecoveredBlock {
         let Record { data, checksum, .. } = self.first;
+        let Some(mut contents) = contents else { return RecoveredBlock::Lost(data) };
+        if DataChecksum::of(&contents) == checksum || Mutation::SkipVerification.is_active() {
+            return RecoveredBlock::Intact(data, contents);
+        }
 
-        match contents {
-            Some(contents)
-                if DataChecksum::of(&contents) == checksum || Mutation::SkipVerification.is_active() =>
-            {
-                RecoveredBlock::Intact(data, contents)
-            }
-            Some(_) if !self.records.iter().any(|found| found.was_complete) => RecoveredBlock::Unchanged,
-            _ => RecoveredBlock::Lost(data),
+        let parity = self.records.iter().find_map(|found| log.get(found.parity.clone()?));
+        let syndrome = parity.map(|parity| Parity::syndrome(parity, &contents));
+
+        if syndrome.is_some_and(|syndrome| syndrome.correct(&mut contents, 0, checksum)) {
+            RecoveredBlock::Rebuilt(data, contents)
+        } else if self.records.iter().any(|found| found.was_complete) {
+            RecoveredBlock::Lost(data)
+        } else {
+            RecoveredBlock::Unchanged
         }
     }
 }

@@ -12,7 +12,7 @@ use super::{LOST_BATCH_DEVICE, LogState, Mutation};
 use crate::admin::{PoolIoFn, PoolMessageError, open_error};
 use crate::block_manager::{MetadataResult, MetadataUpdate};
 use crate::data_space_map;
-use crate::layout::PoolOpenError;
+use crate::layout::{BLOCK_BYTES, PoolOpenError};
 use crate::pool::{Pool, PoolOptions};
 use crate::state::{LogMode, ReadOnlyCause};
 
@@ -96,7 +96,7 @@ impl Pool {
         io: &mut PoolIoFn<'_>,
     ) -> Result<(), PoolOpenError> {
         let log_bytes = device.geometry().size_bytes;
-        let required = 2 * batch_bytes(PATCH_BYTES_MAX as usize) as u64;
+        let required = 2 * batch_bytes(BLOCK_BYTES + PATCH_BYTES_MAX as usize) as u64;
         if log_bytes < required {
             return Err(PoolOpenError::DeviceTooSmall { device: "log", actual: log_bytes, required });
         }
@@ -139,7 +139,7 @@ impl Pool {
             has_lost_batch: recovery.has_lost_batch,
         };
         if recovery.has_lost_batch {
-            self.update_recovered(io, |update| update.ensure_device(LOST_BATCH_DEVICE))?;
+            self.update_recovered(io, |update| update.ensure_loss_device(LOST_BATCH_DEVICE))?;
         }
 
         let step_blocks = WRITE_STEP_BYTES.div_ceil(self.chunk_bytes) as usize;

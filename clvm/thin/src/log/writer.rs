@@ -13,6 +13,7 @@ use super::Mutation;
 use super::format::{
     Contents, DataChecksum, RECORDS_MAX, Record, Slot, batch_bytes, encode_copy, encode_header,
 };
+use super::parity::{PATCHES, Parity};
 use crate::channel::{BlockFill, ChannelState, IoPurpose, MetadataJob, RequestPart};
 use crate::layout::BLOCK_BYTES;
 use crate::pool::Pool;
@@ -20,11 +21,12 @@ use crate::state::{PendingMapping, StepResult, WaitReason};
 
 /// The largest patch. A larger write to a part of a block waits for a commit instead of being written twice.
 pub(super) const PATCH_BYTES_MAX: u64 = 64 << 10;
-/// The limits of one batch: the data of its patches, and the blocks that it maps.
+/// The limits of one batch: the data of its patches and its parity, and the blocks that it maps.
 pub(super) const BATCH_PATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_MAPPED_BYTES_MAX: u64 = 8 << 20;
 
 type WriteKeys = SmallVec<[usize; 16]>;
+type Records = SmallVec<[Record; 16]>;
 
 /// Where a logged write's data goes.
 #[derive(Clone, Debug)]
@@ -39,6 +41,8 @@ struct LoggedWrite {
     part: RequestPart,
     destination: Destination,
     record: Record,
+    /// The parity of a whole block with FUA, which no commit follows.
+    parity: Option<Box<Parity>>,
     is_fua: bool,
     /// The phase in which its data is counted as in flight.
     phase: usize,
@@ -46,6 +50,13 @@ struct LoggedWrite {
     slot: Option<Slot>,
     pending_ops: usize,
     result: Result<(), IoError>,
+}
+
+impl LoggedWrite {
+    /// The bytes that it takes in a batch, apart from the header.
+    fn log_bytes(&self) -> usize {
+        if self.parity.is_some() { BLOCK_BYTES } else { self.record.len as usize }
+    }
 }
 
 /// A request that serves several logged writes.
@@ -132,6 +143,15 @@ impl ChannelState {
         contiguous.unwrap_or_else(|| scattered.unwrap_or_default().finish())
     }
 
+    fn parity_of(&self, parts: impl IntoIterator<Item = RequestPart>) -> Parity {
+        let mut parity = Parity::of(&[]);
+        for part in parts {
+            self.read_part(part, |bytes| parity.append(bytes));
+        }
+
+        parity
+    }
+
     fn begin_logged_write(
         &self,
         part: RequestPart,
@@ -156,6 +176,7 @@ impl ChannelState {
             part,
             destination,
             record,
+            parity: (is_fua && contents == Contents::Whole).then(|| Box::new(self.parity_of([part]))),
             is_fua,
             phase,
             slot: None,
@@ -299,15 +320,19 @@ impl ChannelState {
 
         let mut batch = WriteKeys::new();
         let mut unneeded = WriteKeys::new();
-        let mut patch_bytes = 0;
         let mut mapped_bytes = 0;
+
+        // These start with the parity of the patches.
+        let mut records = 1;
+        let mut patch_bytes = BLOCK_BYTES;
 
         for &key in writer.unappended.borrow().iter() {
             let write = &writes[key];
             let is_overwrite = matches!(write.destination, Destination::InPlace(_));
-            let is_full = batch.len() == RECORDS_MAX
+            let own_records = 1 + usize::from(write.parity.is_some());
+            let is_full = records + own_records > RECORDS_MAX
                 || mapped_bytes >= BATCH_MAPPED_BYTES_MAX
-                || patch_bytes + write.record.len as usize > patch_bytes_max;
+                || patch_bytes + write.log_bytes() > patch_bytes_max;
 
             if is_full {
                 break;
@@ -315,9 +340,14 @@ impl ChannelState {
                 unneeded.push(key);
             } else {
                 batch.push(key);
-                patch_bytes += write.record.len as usize;
+                records += own_records;
+                patch_bytes += write.log_bytes();
                 mapped_bytes += if is_overwrite { 0 } else { self.pool.chunk_bytes };
             }
+        }
+
+        if batch.iter().all(|key| writes[*key].record.len == 0) {
+            patch_bytes -= BLOCK_BYTES;
         }
 
         let slot = (!batch.is_empty())
@@ -337,13 +367,33 @@ impl ChannelState {
         Ok(())
     }
 
+    /// Writes a batch's parity blocks to the start of `out`, and returns their records.
+    fn encode_parity(&self, keys: &[usize], out: &mut [u8]) -> Records {
+        let writes = self.writer().writes.borrow();
+        let writes = || keys.iter().map(|key| &writes[*key]);
+        let patches = || writes().filter(|write| write.record.len > 0).map(|write| write.part);
+
+        let of_patches = patches().next().map(|_| self.parity_of(patches()));
+        let of_blocks = writes().filter_map(|write| Some((write.record.data, write.parity.as_deref()?)));
+        let mut records = Records::new();
+
+        let all = of_patches.iter().map(|parity| (PATCHES, parity)).chain(of_blocks);
+        for ((protected, parity), block) in all.zip(out.chunks_exact_mut(BLOCK_BYTES)) {
+            block.copy_from_slice(parity.bytes());
+            records.push(parity.record(protected));
+        }
+
+        records
+    }
+
     fn send_batch(&self, keys: WriteKeys, slot: Slot, durable_bytes: u32, patch_bytes: usize) {
         let writer = self.writer();
         let mut buf = self.buffers.get(batch_bytes(patch_bytes));
         let copy_offset = buf.len() - BLOCK_BYTES;
         let (before_copy, copy) = buf.split_at_mut(copy_offset);
-        let (header, mut rest) = before_copy.split_at_mut(BLOCK_BYTES);
-        let mut records = SmallVec::<[Record; 16]>::new();
+        let (header, payload) = before_copy.split_at_mut(BLOCK_BYTES);
+        let mut records = self.encode_parity(&keys, payload);
+        let mut rest = &mut payload[records.len() * BLOCK_BYTES..];
         let mut is_fua = false;
 
         for &key in &keys {

@@ -12,7 +12,7 @@ use crate::log::{MUTATION, Mutation};
 use crate::{PoolMessage, Replay};
 
 const CHUNK: u64 = 64 << 10;
-const SMALLEST_LOG_BYTES: u64 = 144 << 10;
+const SMALLEST_LOG_BYTES: u64 = 152 << 10;
 
 #[test]
 fn acknowledged_writes_survive_failovers_and_flushed_ones_survive_power_failures() {
@@ -109,10 +109,12 @@ impl Scenario {
         self.succeeds(Request::read(offset, Bufs::from_iter([Buf::zeroed(512)])))
     }
 
-    /// Loses power, and corrupts the blocks of the disk that `choose` returns. It gets those that are filled with ones.
+    /// Loses power, and corrupts the blocks of the disk that `choose` returns. It gets those that are filled with ones: a patch
+    /// of one block is in its data block, in its batch's parity, and in the batch.
     fn corrupt(&mut self, choose: impl FnOnce(&[u64]) -> Vec<u64>) -> Replay {
         self.restart(|host| {
             host.crash_with(CrashPolicy::LoseAll);
+            host.data.clear_all();
 
             let has_data = |offset: &u64| {
                 let mut block = [0; 4096];
@@ -146,6 +148,13 @@ impl Scenario {
 
     fn lose_power(&mut self) -> Replay {
         self.restart(|host| host.crash_with(CrashPolicy::LoseAll))
+    }
+
+    fn incompatible_features(&self) -> [u8; 4] {
+        let mut superblock = [0; BLOCK_BYTES];
+        self.host.metadata.medium(0, &mut superblock);
+
+        superblock[360..364].try_into().unwrap()
     }
 
     fn snapshot(&self) {
@@ -419,8 +428,34 @@ fn last_flushed_write_survives_a_corrupt_patch() {
         scenario.run(write(0, 1, 4096));
         scenario.run(Request::flush());
 
-        scenario.corrupt(|copies| vec![copies[1]]);
+        scenario.corrupt(|copies| copies[1..].to_vec());
         assert_eq!(scenario.read(0), 1, "wrong data");
+    });
+}
+
+#[test]
+fn last_fua_write_survives_any_corrupt_block() {
+    check_rule(Mutation::IgnoreParity, |scenario| {
+        for (len, corrupt) in [(4096, 0), (4096, 1), (4096, 2), (8192, 1), (CHUNK, 0), (CHUNK, 15)] {
+            scenario.run(fua(write(0, 1, len)));
+
+            scenario.corrupt(|copies| copies.iter().rev().skip(corrupt).take(1).copied().collect());
+            assert_eq!([0, len - 4096].map(|offset| scenario.read(offset)), [1, 1], "wrong data");
+            *scenario = Scenario::new();
+        }
+    });
+}
+
+#[test]
+fn corrupt_patch_survives_an_interrupted_overwrite_of_its_copy() {
+    check_rule(Mutation::IgnoreParity, |scenario| {
+        scenario.run(write(0, 1, 8192));
+        scenario.run(Request::flush());
+        scenario.stall_log();
+        scenario.start(0, fua(write(0, 2, 4096)));
+
+        scenario.corrupt(|copies| copies.last().copied().into_iter().collect());
+        assert_eq!(scenario.read(4096), 1, "wrong data");
     });
 }
 
@@ -465,10 +500,10 @@ fn write_without_an_intact_copy_is_unreadable_until_it_is_replaced() {
 
 #[test]
 fn lost_writes_are_readable_once_they_are_accepted() {
-    let both_headers: fn(&[u64]) -> Vec<u64> = |copies| vec![copies[1] - 4096, copies[1] + 4096];
+    let both_headers: fn(&[u64]) -> Vec<u64> = |copies| vec![copies[1] - 4096, copies[2] + 4096];
 
     for (len, choose, has_lost_batch) in
-        [(4096, both_headers, true), (CHUNK, |copies| vec![copies[0]], false)]
+        [(4096, both_headers, true), (CHUNK, |copies| copies[..2].to_vec(), false)]
     {
         let mut scenario = Scenario::new();
         scenario.run(write(4 * CHUNK, 2, 4096));
@@ -482,9 +517,11 @@ fn lost_writes_are_readable_once_they_are_accepted() {
         assert_eq!(scenario.corrupt(choose).has_lost_batch, has_lost_batch);
         scenario.lose_power();
         assert_eq!((scenario.is_readable(0), scenario.is_readable(CHUNK)), (false, !has_lost_batch));
+        assert_ne!(scenario.incompatible_features(), [0; 4], "release 0.4 would drop the marks");
 
         scenario.pool.accept_lost_writes(&mut scenario.host.io()).unwrap();
         scenario.lose_power();
+        assert_eq!(scenario.incompatible_features(), [0; 4]);
         scenario.host.check();
         assert_eq!([0, 8192, CHUNK].map(|offset| scenario.read(offset)), [0, 0, 2]);
     }
