@@ -33,6 +33,15 @@ pub enum Extension {
     TokenTerms([u8; 32], TokenTerms),
     /// What an exported pool takes along. The next opening of the pool removes it.
     Handover(Handover),
+    /// A backup of a snapshot has begun or finished.
+    Backup {
+        /// The snapshot's device.
+        device: u32,
+        /// The transaction that created the snapshot.
+        sequence: u64,
+        /// The backup is on stable storage.
+        is_complete: bool,
+    },
 }
 
 /// The state that keeps hosts out of a single-host pool, and that its node stores. The target defines the encoding of the texts.

@@ -9,6 +9,7 @@
 mod access;
 pub mod api;
 mod authorization;
+mod backups;
 mod catalog;
 mod error;
 mod extensions;
@@ -30,6 +31,7 @@ mod transaction;
 mod volumes;
 
 pub use authorization::Grant;
+pub use backups::BACKUP_SNAPSHOT_PREFIX;
 pub use catalog::{
     AuditEntry, Catalog, Change, Host, Limits, LunBinding, Role, Schedule, Secret, Snapshot, Token,
     TokenScope, Volume, VolumeExtras,

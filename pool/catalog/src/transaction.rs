@@ -92,6 +92,7 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         planner.protect_mirrors()?;
     }
     planner.protect_mapped_snapshots()?;
+    planner.update_backup_records();
     planner.check_format()?;
 
     Ok(planner.transaction)

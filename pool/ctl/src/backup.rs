@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::Root;
-use pool_catalog::PoolResult;
 use pool_catalog::api::{Edit, NewSnapshot, SnapshotName, typed};
 use pool_catalog::stream::{StreamHeader, TransferReply, TransferRequest, TransferScope, TransferSession};
+use pool_catalog::{BACKUP_SNAPSHOT_PREFIX, PoolResult};
 use pool_client::PoolClient;
 use pool_client::operations::Transfer;
 use pool_mirror::{StreamReader, StreamWriter, unexpected_reply};
@@ -125,10 +125,10 @@ impl PoolVolume {
             .transpose()?;
 
         if let Some(snapshot) = &self.snapshot {
-            return self.write_output(snapshot, options);
+            return self.back_up_snapshot(snapshot, options);
         }
 
-        let name = format!("backup-{}", std::time::UNIX_EPOCH.elapsed()?.as_millis());
+        let name = format!("{BACKUP_SNAPSHOT_PREFIX}{}", std::time::UNIX_EPOCH.elapsed()?.as_millis());
         let new =
             Edit::CreateSnapshot(NewSnapshot { name: name.clone(), volumes: vec![self.path.name.clone()] });
         ensure!(
@@ -137,7 +137,7 @@ impl PoolVolume {
             self.path
         );
 
-        self.write_output(&name, options).map_err(|error| {
+        self.back_up_snapshot(&name, options).map_err(|error| {
             match self.client.edit(pool, Edit::DeleteSnapshot(self.snapshot_name(&name))) {
                 Ok(_) => error,
                 Err(_) => {
@@ -147,23 +147,34 @@ impl PoolVolume {
         })
     }
 
-    fn write_output(
-        &self,
-        snapshot: &str,
-        BackupOptions { file, since, verify, force }: BackupOptions<'_>,
-    ) -> Result<StreamSummary> {
+    /// The pool learns that the backup is complete only once the output is durable. Until then, it refuses the snapshot as a base.
+    fn back_up_snapshot(&self, snapshot: &str, options: BackupOptions<'_>) -> Result<StreamSummary> {
         let scope = TransferScope::Backup {
             volume: self.path.name.clone(),
             snapshot: snapshot.to_owned(),
-            since: since.map(str::to_owned),
+            since: options.since.map(str::to_owned),
         };
+        let session = &mut scope.into();
 
+        let summary = self.write_output(session, options)?;
+        self.call(session, TransferRequest::Confirm).context(
+            "the backup was written, but the pool could not record that; repeat it before you build on it",
+        )?;
+
+        Ok(summary)
+    }
+
+    fn write_output(
+        &self,
+        session: &mut TransferSession,
+        BackupOptions { file, since, verify, force }: BackupOptions<'_>,
+    ) -> Result<StreamSummary> {
         let Some(path) = file else {
             ensure!(!verify, "--verify requires a FILE, because standard output cannot be read back");
             ensure!(!std::io::stdout().is_terminal(), "refusing to write a backup to a terminal");
 
             let output = tool::private_output()?;
-            let summary = self.write_stream(scope, &output)?;
+            let summary = self.write_stream(session, &output)?;
             if output.metadata()?.is_file() {
                 output.sync_all().context("cannot write the backup")?;
             }
@@ -192,7 +203,7 @@ impl PoolVolume {
             .tempfile_in(directory)
             .with_context(failed)?;
 
-        let summary = self.write_stream(scope, output.as_file())?;
+        let summary = self.write_stream(session, output.as_file())?;
         output.as_file().sync_all().with_context(failed)?;
 
         if verify {
@@ -208,8 +219,7 @@ impl PoolVolume {
         File::open(directory)?.sync_all().with_context(failed).map(|()| summary)
     }
 
-    fn write_stream(&self, scope: TransferScope, output: impl Write) -> Result<StreamSummary> {
-        let session = &mut scope.into();
+    fn write_stream(&self, session: &mut TransferSession, output: impl Write) -> Result<StreamSummary> {
         let TransferReply::Offer { header, .. } =
             self.call(session, TransferRequest::Offer { copies: Vec::new(), hands_over: false })?
         else {

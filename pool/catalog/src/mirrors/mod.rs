@@ -197,6 +197,8 @@ pub enum TransferEdit {
     Commit(TransferScope, Completion),
     /// Deletes the hidden devices.
     Abort(Receiver),
+    /// Records that a backup of a snapshot has begun, or with `true`, that it is complete.
+    RecordBackup(crate::api::SnapshotName, bool),
 }
 
 impl Catalog {

@@ -1,5 +1,6 @@
 //! A node with a simulated disk, which can fail at any request.
 
+mod backups;
 mod disks;
 mod mirrors;
 mod redundancy;

@@ -64,6 +64,7 @@ impl OpenPool {
             TransferRequest::Read => return self.read_batch(session, frontend),
             TransferRequest::Confirm => {
                 let (header, _) = session.sending.take().ok_or_else(out_of_order)?;
+                self.record_backup(&session.scope, &header, true, frontend)?;
                 self.confirm(&session.scope, &[header.snapshot], frontend)?;
             }
             TransferRequest::Begin(header) => {

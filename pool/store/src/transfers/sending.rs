@@ -1,7 +1,7 @@
 //! Produces a stream. The metadata names the changed chunks, and comparing only those with the base finds the changed blocks.
 
 use block::{IoError, IoErrorKind};
-use pool_catalog::api::Edit;
+use pool_catalog::api::{Edit, SnapshotName};
 use pool_catalog::mirrors::{MirrorRole, TransferEdit};
 use pool_catalog::stream::{
     BATCH_BYTES_MAX, BATCH_EXTENTS_MAX, Batch, Completion, EXTENT_ALIGNMENT, Extent, StreamHeader,
@@ -56,6 +56,24 @@ impl OpenPool {
         Ok(())
     }
 
+    /// Records that the backup of a stream has begun or finished, unless its snapshot has been deleted since.
+    pub(super) fn record_backup(
+        &mut self,
+        scope: &TransferScope,
+        header: &StreamHeader,
+        is_complete: bool,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult {
+        if let (TransferScope::Backup { .. }, [volume]) = (scope, &header.volumes[..])
+            && self.catalog.identified_snapshot(&volume.name, &header.snapshot, volume.id).is_some()
+        {
+            let snapshot = SnapshotName { volume: volume.name.clone(), name: header.snapshot.clone() };
+            self.edit_transfer(TransferEdit::RecordBackup(snapshot, is_complete), frontend)?;
+        }
+
+        Ok(())
+    }
+
     /// Deletes the offered copy, so that the next attempt takes a new one. The receiver must have answered `Begin`, which proves that
     /// no earlier attempt can commit it.
     pub(super) fn drop_pending(
@@ -105,6 +123,11 @@ impl OpenPool {
             }
             TransferScope::Backup { volume, snapshot, since } => {
                 let header = self.header([(volume.clone(), volume.clone())], snapshot, since.as_ref())?;
+                if let Some(base) = since {
+                    self.catalog.check_backup_base(volume, base)?;
+                }
+
+                self.record_backup(&session.scope, &header, false, frontend)?;
                 (header, false, Completion::default())
             }
             TransferScope::Restore { .. } => return Err(out_of_order()),
