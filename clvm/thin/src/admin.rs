@@ -9,6 +9,7 @@ use block::{BlockDevice, Buf, IoError, IoErrorKind};
 use crate::block_manager::{BlockManager, MetadataError};
 use crate::layout::{BLOCK_BYTES, BlockBytes, PoolOpenError, Superblock};
 use crate::mapping::{DeviceDetails, MessageRefusal, details, next_volume};
+use crate::metadata_reserve::Purpose;
 use crate::metadata_space_map::{format_metadata, load_counts};
 use crate::pool::{Pool, PoolOptions, metadata_blocks};
 use crate::state::{CommitWrites, NoSpaceTimer, PoolState, ReadOnlyCause, StepResult, WaitReason};
@@ -344,7 +345,9 @@ impl Pool {
                 return Ok(Err(PoolMessageError::Busy(origin)));
             }
 
-            let result = state.update_metadata(|update| match message {
+            let is_deletion = matches!(message, PoolMessage::Delete(_));
+            let purpose = if is_deletion { Purpose::Deletion } else { Purpose::Ordinary };
+            let result = state.update_metadata(purpose, |update| match message {
                 PoolMessage::CreateThin(volume) => update.create_thin(volume),
                 PoolMessage::CreateSnap { volume, origin } => update.create_snap(volume, origin),
                 PoolMessage::Delete(volume) => update.delete(volume),
@@ -373,16 +376,13 @@ impl Pool {
     ) -> Result<Vec<u32>, PoolMessageError> {
         self.write().blocks.is_eviction_suspended = true;
         let parts = self.until_done(io, |pool| {
-            pool.write().update_metadata(|update| update.split_and_delete(volume, first_spare_id))
+            pool.write()
+                .update_metadata(Purpose::Deletion, |update| update.split_and_delete(volume, first_spare_id))
         });
 
         self.write().blocks.is_eviction_suspended = false;
         let parts = parts?;
-        self.commit(io)?;
-
-        // If the metadata is still full, the next allocation notices it.
-        self.write().read_only.take_if(|cause| *cause == ReadOnlyCause::Full);
-        Ok(parts)
+        self.commit(io).map(|()| parts)
     }
 
     /// Returns the number of blocks that a volume maps, or `None` if it does not exist.

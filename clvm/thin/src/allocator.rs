@@ -5,6 +5,12 @@ use std::ops::Range;
 
 use crate::block_manager::{BlockManager, MetadataResult};
 use crate::data_space_map::find_free;
+use crate::metadata_reserve::BLOCKS_PER_MAPPING;
+
+/// The fewest mappings per metadata block. Nodes are at least a third full, so a leaf has 84 mappings, or 112 counts of shared blocks.
+const MAPPINGS_PER_BLOCK_MIN: u64 = 47;
+/// Covers the upper levels of a small volume's trees.
+const TREE_BLOCKS: u64 = 8;
 
 /// The data blocks of one disk.
 #[derive(Debug)]
@@ -38,6 +44,15 @@ pub struct Reservation {
     pub blocks: u64,
     /// How many blocks the volume's discards have returned to it so far.
     pub returned: u64,
+    /// The volume's size in blocks.
+    pub size: u64,
+}
+
+impl Reservation {
+    /// The metadata blocks that mapping the reserved blocks may need.
+    pub fn metadata_blocks(&self) -> u64 {
+        (self.blocks * BLOCKS_PER_MAPPING).min(self.size / MAPPINGS_PER_BLOCK_MIN + TREE_BLOCKS)
+    }
 }
 
 #[derive(Debug)]
@@ -121,6 +136,10 @@ impl Allocator {
 
     pub fn reserved_blocks(&self) -> u64 {
         self.reservations.values().map(|reservation| reservation.blocks).sum()
+    }
+
+    pub fn reserved_metadata_blocks(&self) -> u64 {
+        self.reservations.values().map(Reservation::metadata_blocks).sum()
     }
 
     pub fn has_reservation(&self, volume: u32) -> bool {

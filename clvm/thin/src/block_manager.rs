@@ -170,6 +170,11 @@ impl BlockManager {
         self.counts.len() as u64
     }
 
+    /// The number of blocks that can be allocated before the next commit.
+    pub fn free(&self) -> u64 {
+        self.free
+    }
+
     /// Returns the number of blocks in use.
     pub fn used(&self) -> u64 {
         self.total() - self.free - self.pending_free_blocks()
@@ -222,7 +227,7 @@ impl BlockManager {
             freed: Vec::new(),
             free: self.free,
             cursor: self.cursor,
-            reserved: self.reserve(),
+            reserved: self.commit_blocks(),
             base: self,
         }
     }
@@ -352,6 +357,23 @@ impl MetadataUpdate<'_> {
             base.bitmaps = bitmaps;
         }
         freed
+    }
+
+    /// Whether this step increases the number of blocks in use, and leaves fewer than `floor` once commits have freed theirs.
+    pub fn grows_beyond(&self, floor: u64) -> bool {
+        if self.free >= floor {
+            return false;
+        }
+
+        let before = self.counts.keys().filter(|at| self.base.counts[**at as usize] > 0).count() as u64;
+        let after = self.counts.values().filter(|count| **count > 0).count() as u64;
+
+        after > before && self.base.used() + after - before + floor > self.total()
+    }
+
+    /// Whether the blocks that earlier steps have borrowed should be returned first. A commit of many steps needs more than one of few.
+    pub fn should_follow_commit(&self) -> bool {
+        self.free < self.base.reserve() / 2 && self.base.pending_free_blocks() > 0
     }
 
     /// Returns a block's reference count.

@@ -150,7 +150,10 @@ pub(crate) struct Superblock {
 pub enum PoolOpenError {
     /// The metadata has no space for the mappings in the write log.
     #[error("its metadata is too full to replay the write log")]
-    ReplayNeedsSpace,
+    ReplayNeedsSpace {
+        /// The longest run of data blocks that neither the metadata nor the log uses.
+        free: std::ops::Range<u64>,
+    },
     /// The metadata is corrupt.
     #[error("{0}")]
     Corrupt(#[from] PoolCorruption),

@@ -31,6 +31,7 @@
 //! 3. A block is mapped into a volume only after all of its contents have been written, so no volume can read another's old data.
 //! 4. A metadata step is applied completely or not at all, and never blocks while it holds the lock. A request that needs no new
 //!    block takes one shared lock and allocates nothing.
+//! 5. Full metadata fails only the requests that need more of it. Commits, replay and deletions have a reserve (metadata_reserve.rs).
 
 mod admin;
 mod allocator;
@@ -48,6 +49,7 @@ mod inspection;
 mod layout;
 mod log;
 mod mapping;
+mod metadata_reserve;
 mod metadata_space_map;
 mod pool;
 mod range_set;

@@ -344,8 +344,6 @@ impl MetadataUpdate<'_> {
 
     /// Deletes a volume if it exists, but turns its large subtrees into volumes with IDs from `first_spare_id` on. Returns their IDs.
     pub fn split_and_delete(&mut self, volume: u32, first_spare_id: u32) -> MetadataResult<Vec<u32>> {
-        // A deletion has to work when the metadata is full. A commit needs far less than half of the reserve.
-        self.reserved /= 2;
         let mut parts = Vec::new();
         if details(self, self.superblock.details, volume)?.is_none() {
             return Ok(parts);

@@ -148,6 +148,13 @@ impl Pool {
         self.write().shares_flushes = shares_flushes;
     }
 
+    /// Declares whether the caller will soon enlarge the metadata device if it is full. Requests then wait for that instead of failing,
+    /// so withdraw it before waiting for any request.
+    pub fn set_expects_metadata_growth(&self, expects_growth: bool) {
+        self.write().expects_metadata_growth = expects_growth;
+        self.notify_all_waiters();
+    }
+
     /// The number of freed ranges that wait for [`Pool::discard_freed`].
     pub fn pending_discards(&self) -> usize {
         self.read().discards.len()
@@ -289,7 +296,14 @@ impl Pool {
         let mut is_retry = false;
         loop {
             let mut state = self.write();
-            match state.reserve(volume, block, prefers_zeroed) {
+
+            // Full metadata would refuse only the mapping, which cannot look for new space.
+            let reservation = if state.read_only == Some(ReadOnlyCause::Full) && !is_retry {
+                Err(WaitReason::Wakeup)
+            } else {
+                state.reserve(volume, block, prefers_zeroed)
+            };
+            match reservation {
                 Err(WaitReason::Wakeup | WaitReason::Failed(IoErrorKind::NoSpace)) if !is_retry => {}
                 reservation => {
                     let Some(mapping) = reservation? else { return Ok(None) };

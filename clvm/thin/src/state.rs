@@ -16,6 +16,7 @@ use crate::discards::DiscardQueue;
 use crate::layout::{BlockBytes, BlockKind, PoolCorruption};
 use crate::log::{LogState, LostWrites};
 use crate::mapping::{BlockMapping, MappingView};
+use crate::metadata_reserve::Purpose;
 use crate::range_set::BlockRangeSet;
 use crate::zeroed::ZeroedBlocks;
 
@@ -28,7 +29,7 @@ const UNCOMMITTED_MAX: usize = 64 << 10;
 /// them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadOnlyCause {
-    /// The metadata is full. It becomes writable again once its device has grown.
+    /// The metadata is full. Changes that need no more of it still succeed.
     #[error("the pool metadata is full: extend the metadata volume")]
     Full,
     /// The `needs_check` flag is set, because corruption was found or suspected.
@@ -69,7 +70,8 @@ pub struct PoolStatus {
     pub transaction_id: u64,
     /// The used and total data blocks.
     pub data: (u64, u64),
-    /// The used and total metadata blocks of 4 KiB. As in the kernel, the reserve for commits counts as used.
+    /// The used and total metadata blocks of 4 KiB. As in the kernel, the reserve for commits counts as used. So do the blocks
+    /// that reservations may need, so the first number can exceed the second.
     pub metadata: (u64, u64),
     /// Why the metadata is read-only, if it is.
     pub read_only: Option<ReadOnlyCause>,
@@ -144,6 +146,8 @@ pub(crate) struct PoolState {
     pub shares_flushes: bool,
     /// Writes fail immediately instead of waiting for space.
     pub error_if_no_space: bool,
+    /// Requests wait for more metadata space instead of failing.
+    pub expects_metadata_growth: bool,
     /// The state of the out-of-space timer, if a write is waiting for space or has timed out.
     pub no_space_timer: Option<NoSpaceTimer>,
 }
@@ -182,6 +186,8 @@ pub(crate) struct PendingMapping {
     pub old_block: Option<u64>,
     /// The new data block reads as zeroes already.
     pub is_zeroed: bool,
+    /// Replay would have the metadata space for a record of it.
+    pub may_be_logged: bool,
 }
 
 /// The writes of a commit. The data and `blocks` must be on stable storage before `superblock` is written.
@@ -224,6 +230,7 @@ impl PoolState {
             read_only,
             shares_flushes: false,
             error_if_no_space: false,
+            expects_metadata_growth: false,
             no_space_timer: None,
         }
     }
@@ -282,7 +289,7 @@ impl PoolState {
         PoolStatus {
             transaction_id: superblock.transaction_id,
             data: (superblock.data.used, superblock.data.blocks),
-            metadata: (self.blocks.used() + self.blocks.reserve(), self.blocks.total()),
+            metadata: (self.blocks.used() + self.floor(Purpose::Ordinary), self.blocks.total()),
             read_only: self.read_only.clone(),
             is_full: self.no_space_timer.is_some(),
         }
@@ -302,14 +309,22 @@ impl PoolState {
         self.read_step_result(step)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))
     }
 
+    /// With full metadata, each step finds out for itself whether it fits.
+    fn check_writable(&self) -> StepResult<()> {
+        match &self.read_only {
+            None | Some(ReadOnlyCause::Full) => Ok(()),
+            Some(cause) => Err(WaitReason::Failed(cause.error_kind())),
+        }
+    }
+
     /// Changes the metadata in one step.
     pub fn update_metadata<T>(
         &mut self,
+        purpose: Purpose,
         step: impl FnOnce(&mut MetadataUpdate<'_>) -> MetadataResult<T>,
     ) -> StepResult<T> {
-        if let Some(cause) = self.read_only.as_ref().filter(|cause| **cause != ReadOnlyCause::Full) {
-            return Err(WaitReason::Failed(cause.error_kind()));
-        }
+        self.check_writable()?;
+
         // A change would unsettle the reference counts again, and a write that waits for them might never proceed.
         if self.is_committing && self.sharing == Sharing::SettleAtCommit {
             return Err(WaitReason::Wakeup);
@@ -318,8 +333,11 @@ impl PoolState {
             return Err(WaitReason::Commit);
         }
 
+        let floor = self.floor(purpose);
         let mut update = self.blocks.begin_update();
         match step(&mut update) {
+            Ok(_) if update.grows_beyond(floor) => self.refuse_as_full(),
+            Ok(_) if update.should_follow_commit() => Err(WaitReason::Commit),
             Ok(value) => {
                 self.sharing = self.sharing.max(Sharing::Changed);
                 for block in update.finish() {
@@ -330,10 +348,7 @@ impl PoolState {
             }
             Err(MetadataError::Missing(blocks)) => Err(WaitReason::Missing(blocks)),
             Err(MetadataError::Full) if self.blocks.pending_free_blocks() > 0 => Err(WaitReason::Commit),
-            Err(MetadataError::Full) => {
-                self.read_only = Some(ReadOnlyCause::Full);
-                Err(WaitReason::Failed(IoErrorKind::NoSpace))
-            }
+            Err(MetadataError::Full) => self.refuse_as_full(),
             Err(MetadataError::Corrupt(corruption)) => {
                 self.read_only = Some(ReadOnlyCause::Corrupt(corruption));
                 Err(WaitReason::Failed(IoErrorKind::Medium))
@@ -354,9 +369,7 @@ impl PoolState {
             }
             mapped => mapped.map(|mapped| mapped.data),
         };
-        if let Some(cause) = &self.read_only {
-            return Err(WaitReason::Failed(cause.error_kind()));
-        }
+        self.check_writable()?;
         if self.provisioning.contains(&(volume, block)) {
             return Err(WaitReason::Wakeup);
         }
@@ -398,7 +411,23 @@ impl PoolState {
         self.discards.cancel(data);
         self.reserved.insert(data);
         self.provisioning.insert((volume, block));
-        Ok(Some(PendingMapping { volume, block, data, old_block: old, is_zeroed }))
+
+        let may_be_logged = self.has_space_for(Purpose::Write(volume), self.unpaid_records());
+        Ok(Some(PendingMapping { volume, block, data, old_block: old, is_zeroed, may_be_logged }))
+    }
+
+    /// The number of records for which replay may need metadata blocks that are free now.
+    ///
+    /// Replay repeats only the logged changes. After any other, such as a discard, the blocks in use no longer show what it needs.
+    fn unpaid_records(&self) -> u64 {
+        let differs_from_replay = !self.current.changed.is_empty() || !self.committing.changed.is_empty();
+        let logged_bytes = match &self.log {
+            LogMode::Open(log) if differs_from_replay => log.uncommitted_bytes(),
+            _ => 0,
+        };
+        let chunk_bytes = u64::from(self.blocks.superblock.chunk_sectors) * 512;
+
+        self.provisioning.len() as u64 + logged_bytes / chunk_bytes
     }
 
     fn free_blocks(&self) -> u64 {
@@ -468,7 +497,7 @@ impl PoolState {
             return Err(WaitReason::Commit);
         }
 
-        self.update_metadata(|update| update.renew_timestamp(volume, block, data))?;
+        self.update_metadata(Purpose::Write(volume), |update| update.renew_timestamp(volume, block, data))?;
         self.sharing = Sharing::Settled;
         Ok(true)
     }
@@ -496,8 +525,11 @@ impl PoolState {
     /// Maps a filled data block whose record is in the log. After a failure, the caller must release the block.
     pub fn map_logged(&mut self, pending: &PendingMapping) -> StepResult<()> {
         let freed_before = self.freed_total;
-        let volume_exists =
-            self.update_metadata(|update| update.map(pending.volume, pending.block, pending.data))?;
+        let volume_exists = self
+            .update_metadata(Purpose::Write(pending.volume), |update| {
+                update.map(pending.volume, pending.block, pending.data)
+            })
+            .map_err(|reason| self.wait_for_growth(reason))?;
         if !volume_exists {
             return Err(WaitReason::Failed(IoErrorKind::Gone));
         }
@@ -518,7 +550,9 @@ impl PoolState {
             return Err(WaitReason::Wakeup);
         }
         let freed_before = self.freed_total;
-        let next = self.update_metadata(|update| update.unmap(volume, blocks.clone()))?;
+        let next = self
+            .update_metadata(Purpose::Discard(volume), |update| update.unmap(volume, blocks.clone()))
+            .map_err(|reason| self.wait_for_growth(reason))?;
 
         if let LogMode::Open(log) = &mut self.log {
             log.remove(volume, &(blocks.start..next.unwrap_or(blocks.end)));
@@ -648,6 +682,10 @@ impl PoolState {
                     self.discards.extend(&freed);
                 }
 
+                if self.read_only == Some(ReadOnlyCause::Full) && self.has_space_for(Purpose::Ordinary, 1) {
+                    self.read_only = None;
+                }
+
                 self.generation += 1;
             }
             Err(error) => self.read_only = Some(ReadOnlyCause::Io(error)),
@@ -669,7 +707,7 @@ impl PoolState {
         }
 
         if data > self.blocks.superblock.data.blocks {
-            self.update_metadata(|update| data_space_map::grow(update, data))?;
+            self.update_metadata(Purpose::Recovery, |update| data_space_map::grow(update, data))?;
         }
 
         self.no_space_timer = None;

@@ -1,5 +1,5 @@
 //! Which blocks are in use, which of them belong to only one volume, and which are reserved.
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use block::IoErrorKind;
@@ -11,6 +11,7 @@ use crate::btree::MAPPING_TREE;
 use crate::data_space_map::{self, bits};
 use crate::layout::{BITMAP_ENTRIES, BlockKind, Superblock};
 use crate::mapping::{MappingView, unpack};
+use crate::metadata_reserve::Purpose;
 use crate::pool::Pool;
 use crate::state::{PoolState, WaitReason};
 
@@ -146,10 +147,72 @@ impl Pool {
         Ok((used, part.end))
     }
 
+    /// The longest run of data blocks that are free, and not in `except`.
+    ///
+    /// # Errors
+    /// The metadata cannot be read.
+    pub fn longest_free_run(
+        &self,
+        except: &BTreeSet<u64>,
+        io: &mut PoolIoFn<'_>,
+    ) -> Result<Range<u64>, PoolMessageError> {
+        let total = self.status().data.1;
+        let longer = |one, other| std::cmp::max_by_key(one, other, |run: &Range<u64>| run.end - run.start);
+        let mut longest = 0..0;
+        let mut start = 0;
+        let mut next = 0;
+
+        while next < total {
+            let (mut used, end) = self.used_blocks(PoolDevice::Data, next..total, io)?;
+            used.extend(runs(except.range(next..end).copied()));
+            used.sort_unstable_by_key(|run| run.start);
+
+            for run in used {
+                longest = longer(longest, start..run.start.max(start));
+                start = start.max(run.end);
+            }
+            next = end;
+        }
+
+        Ok(longer(longest, start..total))
+    }
+
+    /// Makes a volume map exactly these sorted runs, as [`Pool::claim_blocks`] does. The volume is created if it does not exist.
+    ///
+    /// # Errors
+    /// Another volume uses one of the blocks, or the metadata cannot be changed.
+    pub fn claim_exactly(
+        &self,
+        volume: u32,
+        runs: &[Range<u64>],
+        io: &mut PoolIoFn<'_>,
+    ) -> Result<(), PoolMessageError> {
+        // The only possible refusal is that the volume exists.
+        self.until_done(io, |pool| {
+            pool.write().update_metadata(Purpose::Recovery, |update| update.create_thin(volume).map(drop))
+        })?;
+
+        let gap_starts = std::iter::once(0).chain(runs.iter().map(|run| run.end));
+        let gap_ends = runs.iter().map(|run| run.start).chain([u64::MAX]);
+        for (start, end) in gap_starts.zip(gap_ends) {
+            let mut rest = Some(start);
+            while let Some(next) = rest {
+                rest = self.until_done(io, |pool| {
+                    pool.write().update_metadata(Purpose::Deletion, |update| update.unmap(volume, next..end))
+                })?;
+            }
+        }
+
+        for run in runs {
+            self.claim_blocks(volume, run.clone(), io)?;
+        }
+        self.commit(io)
+    }
+
     /// Maps free data blocks into a volume under their own numbers, without writing them. No host may ever see that volume.
     ///
     /// # Errors
-    /// One of the blocks is in use, or the metadata cannot be changed.
+    /// Another volume uses one of the blocks, or the metadata cannot be changed.
     pub fn claim_blocks(
         &self,
         volume: u32,
@@ -166,7 +229,13 @@ impl Pool {
 
             self.until_done(io, |pool| {
                 let mut state = pool.write();
-                if !state.read_step_result(used_data(&state, &part))?.is_empty() {
+                let mut missing = Vec::new();
+                for at in part.clone() {
+                    missing.extend(state.find(volume, at)?.is_none().then_some(at));
+                }
+
+                let used = state.read_step_result(used_data(&state, &part))?;
+                if missing.iter().any(|at| used.iter().any(|run| run.contains(at))) {
                     return Err(WaitReason::Failed(IoErrorKind::NoSpace));
                 }
 
@@ -174,10 +243,10 @@ impl Pool {
                     return Err(WaitReason::Wakeup);
                 }
 
-                state.update_metadata(|update| {
-                    part.clone().try_for_each(|at| update.map(volume, at, at).map(drop))
+                state.update_metadata(Purpose::Recovery, |update| {
+                    missing.iter().try_for_each(|&at| update.map(volume, at, at).map(drop))
                 })?;
-                for at in part.clone() {
+                for at in missing {
                     state.discards.cancel(at);
                 }
                 Ok(())

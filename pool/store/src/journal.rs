@@ -18,6 +18,8 @@ use crate::disk::{BLOCK_BYTES, DiskIo, io_error};
 pub(crate) const JOURNAL_BYTES: u64 = 16 << 20;
 const COPY_BYTES: u64 = JOURNAL_BYTES / 2;
 const REGION_BYTES: u64 = COPY_BYTES / 2 - BLOCK_BYTES;
+/// What remains of a region when the catalog counts as full. That is enough to mark every volume as written.
+const HEADROOM_BYTES: u64 = 256 << 10;
 /// The number of transactions between checkpoints, which limits what a failover has to read. The simulation needs frequent checkpoints.
 const CHECKPOINT_INTERVAL: u64 = if cfg!(test) { 5 } else { 256 };
 const MAGIC: [u8; 8] = *b"PLINTHCJ";
@@ -56,6 +58,8 @@ pub(crate) struct Journal {
     /// The offsets of the copies.
     copies: [u64; 2],
     anchor: Anchor,
+    /// The catalog's size without the audit log, if that has been measured since the last commit.
+    catalog_bytes: Option<u64>,
 }
 
 /// A journal as it was found.
@@ -71,7 +75,11 @@ impl Journal {
     /// Writes the journal of a new pool at `start`.
     pub fn format(io: &dyn DiskIo, start: u64, changes: &[Change]) -> PoolResult {
         let anchor = Anchor { magic: MAGIC, version: 1.into(), ..zerocopy::FromZeros::new_zeroed() };
-        Journal { copies: [start, start + COPY_BYTES], anchor }.commit(io, changes, &Catalog::default())
+        Journal { copies: [start, start + COPY_BYTES], anchor, catalog_bytes: None }.commit(
+            io,
+            changes,
+            &Catalog::default(),
+        )
     }
 
     /// Reads the latest intact copy, and makes both copies durable and identical.
@@ -124,7 +132,12 @@ impl Journal {
             .map(|copy| copies[copy])
             .collect();
 
-        Ok(StoredJournal { journal: Journal { copies, anchor }, catalog, log: log.to_vec(), corrupt_copies })
+        Ok(StoredJournal {
+            journal: Journal { copies, anchor, catalog_bytes: None },
+            catalog,
+            log: log.to_vec(),
+            corrupt_copies,
+        })
     }
 
     /// The blocks that hold the anchors and the current log.
@@ -138,6 +151,31 @@ impl Journal {
     /// The number of the last transaction.
     pub fn sequence(&self) -> u64 {
         self.anchor.sequence.get()
+    }
+
+    /// Fails if `changes` would make the catalog grow into its headroom. The catalog is unchanged afterwards.
+    pub fn check_headroom(&mut self, changes: &[Change], catalog: &mut Catalog) -> PoolResult {
+        let fits = |bytes: u64| bytes <= REGION_BYTES - HEADROOM_BYTES;
+        let added = encoded_bytes(changes)?;
+        if changes.is_empty() || fits(u64::from(self.anchor.log_bytes.get()) + added) {
+            return Ok(());
+        }
+
+        let undo = Vec::from_iter(changes.iter().map(|change| catalog.apply(change.clone())));
+        for change in undo.iter().rev() {
+            drop(catalog.apply(change.clone()));
+        }
+        let growth = added.saturating_sub(encoded_bytes(&undo)?);
+
+        let current = match self.catalog_bytes {
+            Some(bytes) => bytes,
+            None => {
+                let records = catalog.checkpoint();
+                *self.catalog_bytes.insert(encoded_bytes(&records[..records.len() - catalog.audit.len()])?)
+            }
+        };
+
+        if growth == 0 || fits(current + growth) { Ok(()) } else { Err(catalog_full()) }
     }
 
     /// Commits `changes`, which `catalog` already includes. After an error other than `Limit`, the outcome is unknown.
@@ -173,6 +211,7 @@ impl Journal {
         io.flush().map_err(io_error)?;
 
         self.anchor = anchor;
+        self.catalog_bytes = None;
         Ok(())
     }
 }
@@ -208,14 +247,25 @@ fn checkpoint(catalog: &Catalog) -> PoolResult<Vec<u8>> {
     let changes = catalog.checkpoint();
     for len in [changes.len(), changes.len() - catalog.audit.len()] {
         let record = padded(Change::encode_all(&changes[..len])?);
-        if record.len() as u64 <= REGION_BYTES {
-            return Ok(record);
+        if record.len() as u64 > REGION_BYTES {
+            continue;
         }
 
-        tracing::warn!("the pool's catalog is too large to store its audit log");
+        if len < changes.len() {
+            tracing::warn!("the pool's catalog is too large to store its audit log");
+        }
+        return Ok(record);
     }
 
-    Err(ErrorKind::Limit.error(
-        "the pool's catalog exceeds 4 MiB; delete snapshots or mappings, and see `plinth host stale-luns`",
-    ))
+    Err(catalog_full())
+}
+
+fn encoded_bytes(changes: &[Change]) -> PoolResult<u64> {
+    Ok(Change::encode_all(changes)?.len() as u64)
+}
+
+fn catalog_full() -> pool_catalog::PoolError {
+    ErrorKind::Limit.error(
+        "the pool's catalog of 4 MiB is full; delete snapshots or mappings, and see `plinth host stale-luns`",
+    )
 }

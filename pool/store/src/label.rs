@@ -10,10 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::disk::{BLOCK_BYTES, DiskIo, io_error};
 use crate::disk_set::DISKS_MAX;
+use crate::ranges::subtract;
 
 /// The LVM metadata is before this range, and all other areas are after it. Only the first disk has the journal there.
 pub(crate) const JOURNAL: Range<u64> = 4 << 20..20 << 20;
 const FEATURES: [&str; 4] = ["checksums", "metadata_copy", "multiple_disks", "write_log"];
+/// The feature of a pool whose metadata is partly within its data area.
+pub(crate) const BORROWED_METADATA: &str = "borrowed_metadata";
 /// Opening a pool reads its whole write log.
 pub(crate) const LOG_BYTES_MAX: u64 = 16 << 20;
 /// The unit of the stored segments.
@@ -77,6 +80,13 @@ impl<T> Areas<T> {
     }
 }
 
+impl AreaRanges {
+    /// The parts of the metadata that are within the data area.
+    pub fn borrowed_metadata(&self) -> Vec<Range<u64>> {
+        subtract(self.metadata.clone(), subtract(self.metadata.clone(), self.data.clone()))
+    }
+}
+
 /// What a disk says about itself and its pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
@@ -133,7 +143,8 @@ impl Label {
     }
 
     pub(crate) fn check(&self) -> PoolResult {
-        if let Some(feature) = self.features.difference(&Label::all_features()).next() {
+        let is_known = |feature: &str| FEATURES.contains(&feature) || feature == BORROWED_METADATA;
+        if let Some(feature) = self.features.iter().find(|feature| !is_known(feature)) {
             return Err(ErrorKind::Storage.error(format!(
                 "the pool uses the feature {feature:?}, which this release lacks; upgrade Plinth"
             )));

@@ -5,15 +5,18 @@
 use std::ops::Range;
 
 use checksums::{LABEL_OFFSETS, Placement};
+use clvm_metadata::SECTOR_BYTES;
 use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::disk::{DiskIo, io_error};
-use crate::disk_set::{DISKS_MAX, disk_base};
-use crate::label::{AreaRanges, Areas, JOURNAL, Label, Segment};
+use crate::disk_set::{DISKS_MAX, disk_base, split};
+use crate::label::{AreaRanges, Areas, BORROWED_METADATA, JOURNAL, Label, Segment};
 use crate::layout::{log_bytes, metadata_bytes};
-use crate::ranges::{subtract, take, total_bytes};
+use crate::ranges::{subtract, take, total_bytes, translate};
 
 const MIB: u64 = 1 << 20;
+/// A disk's metadata borrows no further extent once it has this many, so that its label has space for the disk to grow.
+const METADATA_SEGMENTS_MAX: usize = 24;
 
 /// The labels, by disk. There is at least one.
 #[derive(Clone, Debug)]
@@ -82,6 +85,9 @@ pub(crate) fn find_stale(labels: &[Label]) -> Option<String> {
 }
 
 impl Labels {
+    /// The smallest extent of the metadata, together with its copy.
+    pub const BORROWED_BYTES_MIN: u64 = 2 * MIB;
+
     pub fn single(label: Label) -> Labels {
         Labels(vec![label])
     }
@@ -124,7 +130,7 @@ impl Labels {
             };
         }
 
-        let labels = Labels(labels);
+        let mut labels = Labels(labels);
         let ranges = labels.ranges();
         let is_complete =
             |area: &Vec<Range<u64>>| area.iter().all(|range| range.start < disk_base(DISKS_MAX));
@@ -134,6 +140,11 @@ impl Labels {
             && total_bytes(&ranges.metadata) == total_bytes(&ranges.metadata_copy);
         if !is_possible {
             return refuse("the labels of the pool's disks describe an impossible layout".to_owned());
+        }
+
+        // A crash may have kept the first disk's label from getting the feature.
+        if !ranges.borrowed_metadata().is_empty() {
+            labels.update(|label| _ = label.features.insert(BORROWED_METADATA.to_owned()));
         }
 
         Ok(labels)
@@ -226,6 +237,37 @@ impl Labels {
             ..self.first().clone()
         };
         self.0.push(label);
+    }
+
+    /// These labels with up to half as much metadata again, which takes at most `bytes_max` of the `free` chunks together with its copy.
+    /// It is `None` if the chunks are too few, or if the metadata or the label has reached its limit.
+    pub fn with_more_metadata(&self, free: &Range<u64>, bytes_max: u64) -> Option<Labels> {
+        let areas = self.ranges();
+        let size = total_bytes(&areas.metadata);
+        let chunk_bytes = u64::from(self.first().chunk_sectors) * SECTOR_BYTES;
+
+        // LVM2 describes the metadata in whole extents.
+        let space = translate(&areas.data, free.start * chunk_bytes, (free.end - free.start) * chunk_bytes)
+            .map(|range| range.start.next_multiple_of(MIB)..range.end / MIB * MIB)
+            .filter(|range| !range.is_empty())
+            .max_by_key(|range| range.end - range.start)?;
+        let wanted = (size / 2).min(metadata_bytes(u64::MAX).saturating_sub(size));
+        let bytes = wanted.min(bytes_max.min(space.end - space.start) / 2) / MIB * MIB;
+
+        let (index, start) = split(space.end - 2 * bytes);
+        let mut labels = self.0.clone();
+        let areas = &mut labels.get_mut(index)?.areas;
+
+        // Small steps would fill the label with extents.
+        if bytes < (size / 64).clamp(MIB, 16 * MIB) || areas.metadata.len() >= METADATA_SEGMENTS_MAX {
+            return None;
+        }
+
+        // Writes allocate the end of a free run last.
+        append(&mut areas.metadata, size, Vec::from_iter(Some(start..start + bytes)));
+        append(&mut areas.metadata_copy, size, Vec::from_iter(Some(start + bytes..start + 2 * bytes)));
+
+        Labels::assemble(labels).ok().filter(|labels| labels.check_size().is_ok())
     }
 
     /// Divides a disk's space up to `bytes`. Returns whether there was any.

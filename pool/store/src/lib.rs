@@ -30,6 +30,7 @@ pub mod layout;
 mod log_access;
 mod lost_writes;
 mod members;
+mod metadata_growth;
 mod offline;
 mod open_pool;
 mod queries;

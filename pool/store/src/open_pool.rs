@@ -8,7 +8,7 @@ use base::{Entropy, Mono};
 
 use clvm_map::MappedVolume;
 use clvm_thin::ReadOnlyCause;
-use pool_catalog::api::Edit;
+use pool_catalog::api::{AccessEdit, Edit};
 use pool_catalog::mirrors::{Receiver, TransferEdit};
 use pool_catalog::{
     AuditEntry, Catalog, Change, ErrorKind, Extension, Handover, PlanContext, PoolError, PoolResult,
@@ -21,6 +21,7 @@ use crate::exports::ExportedVolume;
 use crate::journal::Journal;
 use crate::label::Service;
 use crate::layout::{self, Layout};
+use crate::metadata_growth::MetadataGrowth;
 use crate::replacement::Replacement;
 use crate::space::SpaceCounts;
 use crate::thin_devices::ThinDevices;
@@ -76,6 +77,9 @@ pub struct OpenPool {
     pub(crate) io: Rc<DiskSet>,
     pub(crate) service: Service,
     pub(crate) space: SpaceCounts,
+    pub(crate) growth: MetadataGrowth,
+    /// The transaction after which the catalog had no space to mark the written volumes.
+    pub(crate) marks_refused_at: Option<u64>,
     pub(crate) replacement: Option<Replacement>,
     pub(crate) layout: Layout,
     pub(crate) journal: Journal,
@@ -118,11 +122,13 @@ impl OpenPool {
         }
 
         let mut pool = OpenPool {
-            thin: ThinDevices::open(Rc::clone(&io), &layout, &catalog, frontend)?,
+            thin: ThinDevices::open(Rc::clone(&io), &mut layout, &catalog, frontend)?,
             wwn_prefix: format!("60000000{:08x}", crc32c::crc32c(layout.uuid().as_bytes())),
             io,
             service,
             space: SpaceCounts::default(),
+            growth: MetadataGrowth::default(),
+            marks_refused_at: None,
             replacement: None,
             layout,
             journal,
@@ -176,6 +182,7 @@ impl OpenPool {
 
     /// Fails all further I/O to the volumes, and waits for the requests in flight.
     pub fn fence(&self) {
+        self.thin.pool.set_expects_metadata_growth(false);
         drain(&*self.io, self.exported.values().map(|volume| &volume.device), MappedVolume::fence);
     }
 
@@ -215,6 +222,7 @@ impl OpenPool {
         };
         let transaction = pool_catalog::plan(&self.catalog, edit, context)?;
 
+        self.check_catalog_space(edit, &transaction)?;
         self.check_metadata_space(&transaction)?;
         self.check_snapshot_space(edit, &transaction)?;
         self.check_unused(&transaction, frontend)?;
@@ -222,6 +230,24 @@ impl OpenPool {
         self.plan_reservations(&transaction)?;
 
         Ok(transaction)
+    }
+
+    /// Keeps the end of the catalog for the edits that free space, revoke access or recover data, and for the pool's own records.
+    fn check_catalog_space(&mut self, edit: &Edit, transaction: &Transaction) -> PoolResult {
+        match edit {
+            Edit::CreateVolume(_)
+            | Edit::UpdateVolume(..)
+            | Edit::RenameVolume(..)
+            | Edit::Map(..)
+            | Edit::MapSnapshot(..)
+            | Edit::CreateSnapshot(_)
+            | Edit::SetSchedule(..)
+            | Edit::RunSchedule(_)
+            | Edit::Access(AccessEdit::CreateHost(..)) => {
+                self.journal.check_headroom(&transaction.changes, &mut self.catalog)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Refuses a transaction that creates more devices than it frees if the metadata is nearly full.
@@ -234,7 +260,7 @@ impl OpenPool {
         if adds_devices && used * 100 >= total * METADATA_PERCENT_MAX {
             return Err(ErrorKind::NoSpace.error(format!(
                 "the pool's metadata is {}% full; delete snapshots, or run `plinth pool grow`",
-                used * 100 / total
+                used.min(total) * 100 / total
             )));
         }
 
@@ -300,6 +326,15 @@ impl OpenPool {
 
     /// Performs an edit, and records `caller` in the audit log. Returns whether anything has changed.
     pub fn edit(
+        &mut self,
+        edit: &Edit,
+        caller: Option<&str>,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<bool> {
+        self.without_metadata_growth(frontend.now(), |pool| pool.perform_edit(edit, caller, frontend))
+    }
+
+    fn perform_edit(
         &mut self,
         edit: &Edit,
         caller: Option<&str>,
@@ -478,6 +513,9 @@ impl OpenPool {
     pub fn tick(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
         self.thin.scheduler.tick();
 
+        // A failure is reported last, so that it does not hold up the work that frees space.
+        let growth = self.grow_metadata(frontend.now());
+
         let due = self.catalog.schedules.iter().filter(|(_, schedule)| schedule.is_due(frontend.now()));
         let due: Vec<String> = due.map(|(name, _)| name.clone()).collect();
 
@@ -492,7 +530,7 @@ impl OpenPool {
         self.check()?;
         self.thin.commit()?;
         self.recount_lost_writes()?;
-        self.mark_written_volumes()
+        self.mark_written_volumes().and(growth.map(drop))
     }
 
     /// Updates the list of volumes in the LVM metadata. Returns whether volumes may have changed since the last call.

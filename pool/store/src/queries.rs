@@ -86,7 +86,7 @@ impl OpenPool {
                 .values()
                 .fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
             metadata_bytes: status.metadata.1 * BLOCK_BYTES,
-            metadata_used_bytes: status.metadata.0 * BLOCK_BYTES,
+            metadata_used_bytes: status.metadata.0.min(status.metadata.1) * BLOCK_BYTES,
             volumes: catalog.volumes.len() as u64,
             snapshots: catalog.snapshots.len() as u64,
             hosts: catalog.hosts.len() as u64,

@@ -1,4 +1,5 @@
 //! Arithmetic on lists of byte ranges.
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 pub(crate) fn total_bytes(ranges: &[Range<u64>]) -> u64 {
@@ -39,6 +40,14 @@ pub(crate) fn subtract(
         push(&mut rest, start..end);
     }
     rest
+}
+
+/// Divides a range wherever one of `others` starts or ends.
+pub(crate) fn cut(range: &Range<u64>, others: &[Range<u64>]) -> Vec<Range<u64>> {
+    let inner = others.iter().flat_map(|other| [other.start, other.end]).filter(|at| range.contains(at));
+    let bounds = Vec::from_iter(BTreeSet::from_iter(inner.chain([range.start, range.end])));
+
+    bounds.windows(2).map(|pair| pair[0]..pair[1]).collect()
 }
 
 /// Removes up to `bytes` from the start of a list.

@@ -159,8 +159,9 @@ impl OpenPool {
     pub(crate) fn restore_reservations(&mut self) -> PoolResult {
         for volume in self.reserving_volumes() {
             let used = self.thin.used_bytes(volume.device)? / self.thin.chunk_bytes;
-            let blocks = self.chunks(volume).saturating_sub(used);
-            self.thin.pool.update_reservation(volume.device, |_| Some(Reservation { blocks, returned: 0 }));
+            let size = self.chunks(volume);
+            let reservation = Reservation { blocks: size.saturating_sub(used), returned: 0, size };
+            self.thin.pool.update_reservation(volume.device, |_| Some(reservation));
         }
 
         self.recount_reservations();
@@ -199,6 +200,7 @@ impl OpenPool {
         let current = self.thin.pool.reservations();
         let mut additions = BTreeMap::new();
         let mut needed = 0;
+        let mut metadata_blocks = 0;
         for name in &names {
             let namesake = self.catalog.volumes.get(name);
             let Some(volume) = changed.get(name).copied().or(namesake) else { continue };
@@ -227,8 +229,17 @@ impl OpenPool {
                 None => addition,
             };
             additions.insert(volume.device, addition);
+
+            let size = self.chunks(volume);
+            let blocks = size.min(held.unwrap_or(0) + addition);
+            metadata_blocks += Reservation { blocks, returned: 0, size }.metadata_blocks();
         }
 
+        self.check_reservable(needed, metadata_blocks).map(|()| additions)
+    }
+
+    /// Fails unless reservations can get `needed` more chunks, and `metadata_blocks` in all.
+    fn check_reservable(&self, needed: u64, metadata_blocks: u64) -> PoolResult {
         let (used, total) = self.thin.status().data;
         let available = total.saturating_sub(used + self.reserved_chunks());
         if needed > available {
@@ -239,7 +250,15 @@ impl OpenPool {
             )));
         }
 
-        Ok(additions)
+        let held: u64 = self.thin.pool.reservations().values().map(Reservation::metadata_blocks).sum();
+        let (used, total) = self.thin.status().metadata;
+        if needed > 0 && used + metadata_blocks > total + held {
+            return Err(ErrorKind::NoSpace.error(
+                "the pool's metadata is too full for the reservations; delete snapshots, run `plinth pool grow`, or use `plinth volume reserve --off`",
+            ));
+        }
+
+        Ok(())
     }
 
     /// Applies the result of [`OpenPool::plan_reservations`], after the transaction is committed and before its volumes resume.
@@ -254,7 +273,8 @@ impl OpenPool {
             let addition = additions.get(&volume.device).copied().unwrap_or(0);
             self.thin.pool.update_reservation(volume.device, |old| {
                 let old = old.unwrap_or_default();
-                Some(Reservation { blocks: self.chunks(volume).min(old.blocks + addition), ..old })
+                let size = self.chunks(volume);
+                Some(Reservation { blocks: size.min(old.blocks + addition), size, ..old })
             });
         }
 

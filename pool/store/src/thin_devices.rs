@@ -22,6 +22,7 @@ use crate::fairness::{FairVolume, Scheduler};
 use crate::label::AreaRanges;
 use crate::layout::Layout;
 use crate::log_access::LogAccess;
+use crate::metadata_growth::BORROWED_DEVICE;
 use crate::open_pool::Frontend;
 use crate::ranges::translate;
 
@@ -29,6 +30,8 @@ use crate::ranges::translate;
 const LOG_VOLUME: usize = 2;
 /// IDs from this one on hold the parts of large devices that are being deleted.
 const FIRST_SPARE_ID: u32 = 1 << 23;
+/// The devices that the catalog does not list.
+const HIDDEN_DEVICES: [u32; 3] = [LOST_BLOCKS_DEVICE, LOST_BATCH_DEVICE, BORROWED_DEVICE];
 /// Each disk supplies this much new space before the next one takes its turn.
 const RUN_BYTES: u64 = 256 << 10;
 /// The number of freed ranges that one step of background work discards.
@@ -68,7 +71,7 @@ fn open_error(error: PoolOpenError) -> PoolError {
         PoolOpenError::Io(error @ IoError { kind: IoErrorKind::Fenced | IoErrorKind::Frozen, .. }) => {
             io_error(error)
         }
-        PoolOpenError::ReplayNeedsSpace => ErrorKind::Storage.error(format!(
+        PoolOpenError::ReplayNeedsSpace { .. } => ErrorKind::Storage.error(format!(
             "cannot open the thin pool: {error}; `plinth pool check --salvage` copies the volumes with their logged writes"
         )),
         other => ErrorKind::Storage.error(format!("cannot open the thin pool: {other}")),
@@ -132,48 +135,77 @@ fn tables(disks: &DiskSet, areas: &AreaRanges) -> PoolResult<Vec<MappingTable>> 
     Ok(tables)
 }
 
+/// Opens the thin pool on its mapped volumes, and replays its write log.
+fn open_thin_pool(
+    io: &DiskSet,
+    areas: &AreaRanges,
+    volumes: &[Arc<MappedVolume>],
+    chunk_sectors: u32,
+    frontend: &mut dyn Frontend,
+) -> Result<(Arc<Pool>, Replay), PoolOpenError> {
+    let pool_io: &mut PoolIoFn<'_> = &mut |request| perform(io, areas, request);
+    let options = PoolOptions {
+        chunk_sectors,
+        // Writes that waited for space would time out at their hosts, and would block the deletions that free it.
+        out_of_space_timeout: Duration::ZERO,
+        flag_failed_commits: false,
+        ..PoolOptions::default()
+    };
+    let [metadata, data] = [0, 1].map(|index| Arc::clone(&volumes[index]) as Arc<dyn BlockDevice>);
+    let Some(device) = volumes.get(LOG_VOLUME) else {
+        return Pool::open(metadata, data, options, pool_io).map(|pool| (pool, Replay::default()));
+    };
+
+    let log_io = LogAccess { disks: io, areas, chunk_bytes: u64::from(chunk_sectors) * SECTOR_BYTES };
+    let first_epoch = frontend.entropy().next_u64();
+    let log = WriteLog { device: Arc::clone(device) as _, io: &log_io, first_epoch };
+
+    Pool::open_with_log(metadata, data, log, options, pool_io)
+}
+
+/// The last owner may have failed before its superblock was durable. The next commit reuses the blocks of the one before it.
+fn settle_superblock(io: &DiskSet, areas: &AreaRanges, must_exist: bool) -> PoolResult {
+    let superblock = perform(io, areas, PoolIoRequest::Read(0, BLOCK_BYTES as usize)).map_err(io_error)?;
+    if must_exist && base::bytes::is_zero(&superblock) {
+        return Err(ErrorKind::Storage
+            .error("the thin pool's superblock was erased; see `plinth pool check`, or repair the metadata with thin_repair"));
+    }
+
+    perform(io, areas, PoolIoRequest::Write(&[(0, &superblock)])).map_err(io_error)?;
+    io.flush().map_err(io_error)
+}
+
 impl ThinDevices {
+    /// Changes the layout if replay needs more metadata space.
     pub fn open(
         io: Rc<DiskSet>,
-        layout: &Layout,
+        layout: &mut Layout,
         catalog: &Catalog,
         frontend: &mut dyn Frontend,
     ) -> PoolResult<ThinDevices> {
-        let areas = layout.areas()?;
         let referenced: BTreeSet<u32> = catalog.devices().collect();
-        let volumes = Vec::from_iter(tables(&io, &areas)?.into_iter().map(MappedVolume::new));
+        let chunk_sectors = layout.chunk_sectors()?;
+        settle_superblock(&io, &layout.areas()?, !referenced.is_empty())?;
+
+        let (areas, volumes, (pool, replay)) = loop {
+            let areas = layout.areas()?;
+            let volumes = Vec::from_iter(tables(&io, &areas)?.into_iter().map(MappedVolume::new));
+            let opened = open_thin_pool(&io, &areas, &volumes, chunk_sectors, frontend);
+
+            // Release 0.4 logged writes whether or not replay would have space for them.
+            if let Err(PoolOpenError::ReplayNeedsSpace { free }) = &opened
+                && let Some(larger) = layout.with_more_metadata(free, u64::MAX)?
+            {
+                tracing::warn!(pool = %layout.name(), "enlarging the metadata to replay the write log");
+                *layout = larger;
+                layout.labels.iter_mut().try_for_each(|labels| labels.write(&*io))?;
+                continue;
+            }
+
+            break (areas, volumes, opened.map_err(open_error)?);
+        };
 
         let pool_io: &mut PoolIoFn<'_> = &mut |request| perform(&*io, &areas, request);
-        let superblock = pool_io(PoolIoRequest::Read(0, BLOCK_BYTES as usize)).map_err(io_error)?;
-        if base::bytes::is_zero(&superblock) && !referenced.is_empty() {
-            return Err(ErrorKind::Storage
-                .error("the thin pool's superblock was erased; see `plinth pool check`, or repair the metadata with thin_repair"));
-        }
-
-        // The last owner may have failed before its superblock was durable. The next commit reuses the blocks of the one before it.
-        pool_io(PoolIoRequest::Write(&[(0, &superblock)])).map_err(io_error)?;
-        io.flush().map_err(io_error)?;
-
-        let options = PoolOptions {
-            chunk_sectors: layout.chunk_sectors()?,
-            // Writes that waited for space would time out at their hosts, and would block the deletions that free it.
-            out_of_space_timeout: Duration::ZERO,
-            flag_failed_commits: false,
-            ..PoolOptions::default()
-        };
-        let chunk_bytes = u64::from(options.chunk_sectors) * SECTOR_BYTES;
-        let [metadata, data] = [0, 1].map(|index| Arc::clone(&volumes[index]) as Arc<dyn BlockDevice>);
-        let opened = match volumes.get(LOG_VOLUME) {
-            Some(device) => {
-                let log_io = LogAccess { disks: &io, areas: &areas, chunk_bytes };
-                let first_epoch = frontend.entropy().next_u64();
-                let log = WriteLog { device: Arc::clone(device) as _, io: &log_io, first_epoch };
-                Pool::open_with_log(metadata, data, log, options, pool_io)
-            }
-            None => Pool::open(metadata, data, options, pool_io).map(|pool| (pool, Replay::default())),
-        };
-        let (pool, replay) = opened.map_err(open_error)?;
-
         let existing: BTreeSet<u32> =
             pool.volumes(pool_io).map_err(thin_error)?.into_iter().map(|(id, _)| id).collect();
         if let Some(id) = referenced.difference(&existing).next() {
@@ -181,7 +213,7 @@ impl ThinDevices {
                 .error(format!("the catalog refers to thin device {id}, which the thin pool lacks")));
         }
 
-        let garbage = &(&existing - &referenced) - &BTreeSet::from([LOST_BLOCKS_DEVICE, LOST_BATCH_DEVICE]);
+        let garbage = &(&existing - &referenced) - &BTreeSet::from(HIDDEN_DEVICES);
         let last_id = existing.range(..FIRST_SPARE_ID).next_back().copied().unwrap_or(0);
         let devices = ThinDevices {
             lost: pool.lost_writes(pool_io).map_err(thin_error)?,
@@ -191,11 +223,12 @@ impl ThinDevices {
             volumes,
             replay,
             areas,
-            chunk_bytes,
+            chunk_bytes: u64::from(chunk_sectors) * SECTOR_BYTES,
             existing,
             garbage,
             last_id,
         };
+        devices.claim_borrowed_chunks(&devices.areas)?;
         devices.spread_over_disks();
         devices.pool.set_shares_flushes(devices.io.count() == 1);
 

@@ -11,6 +11,10 @@ impl OpenPool {
 
     /// Marks the mapped volumes that have received their first write.
     pub(crate) fn mark_written_volumes(&mut self) -> PoolResult {
+        if self.marks_refused_at == Some(self.journal.sequence()) {
+            return Ok(());
+        }
+
         let mut changes = Vec::new();
         for (name, volume) in self.exported.keys().filter_map(|name| self.catalog.volumes.get_key_value(name))
         {
@@ -26,8 +30,11 @@ impl OpenPool {
         }
 
         match self.commit(&changes) {
-            // A full catalog must not stop the other background work. The next tick tries again.
-            Err(error) if error.kind == ErrorKind::Limit => Ok(()),
+            // A full catalog must not stop the other background work. Only another transaction can make space in it.
+            Err(error) if error.kind == ErrorKind::Limit => {
+                self.marks_refused_at = Some(self.journal.sequence());
+                Ok(())
+            }
             result => result.map(drop),
         }
     }

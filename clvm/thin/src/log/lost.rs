@@ -10,6 +10,7 @@ use crate::admin::{PoolIoFn, PoolMessageError};
 use crate::block_manager::{MetadataResult, MetadataUpdate};
 use crate::data_space_map;
 use crate::mapping::TIME_MAX;
+use crate::metadata_reserve::Purpose;
 use crate::pool::Pool;
 
 /// The device that maps, under their own numbers, the data blocks that stand for lost ones.
@@ -93,7 +94,7 @@ impl Pool {
             let mut state = pool.write();
 
             // The only possible refusal is that a device does not exist.
-            state.update_metadata(|update| {
+            state.update_metadata(Purpose::Deletion, |update| {
                 update.superblock.has_lost_writes = false;
                 [LOST_BLOCKS_DEVICE, LOST_BATCH_DEVICE]
                     .into_iter()

@@ -30,6 +30,7 @@
 //!    (lost.rs). Later damage looks like an unflushed write, unless the disk or its checksums report it.
 //! 10. A durable write therefore survives one corrupt block. A batch has two headers, and parity for its patches and for each whole
 //!     block that is written with FUA (parity.rs). A flush commits the other whole blocks. A patch is also in its data block.
+//! 11. A new block is logged only if the metadata has space to replay all records. Otherwise, its write waits for a commit.
 
 mod format;
 #[cfg(feature = "fuzzing")]
@@ -68,6 +69,7 @@ pub(crate) enum Mutation {
     IgnoreParity,
     FlushWholeBlockOnly,
     KeepOlderData,
+    LogWithoutSpace,
 }
 
 #[cfg(test)]

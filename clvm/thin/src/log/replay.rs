@@ -13,6 +13,7 @@ use crate::admin::{PoolIoFn, PoolMessageError, open_error};
 use crate::block_manager::{MetadataResult, MetadataUpdate};
 use crate::data_space_map;
 use crate::layout::{BLOCK_BYTES, PoolOpenError};
+use crate::metadata_reserve::Purpose;
 use crate::pool::{Pool, PoolOptions};
 use crate::state::{LogMode, ReadOnlyCause};
 
@@ -63,11 +64,16 @@ impl Pool {
             pool.grow(io).map_err(open_error)?;
         }
 
-        let replay = pool.replay(log.device.geometry().size_bytes, log.io, io);
-        let replay = replay.map_err(|error| match error {
-            PoolMessageError::ReadOnly(ReadOnlyCause::Full) => PoolOpenError::ReplayNeedsSpace,
-            other => open_error(other),
-        })?;
+        let recovery = pool.scan_log(&log)?;
+        let replay = match pool.replay(&recovery, log.io, io) {
+            Err(PoolMessageError::ReadOnly(ReadOnlyCause::Full)) => {
+                let logged = recovery.data_blocks().collect();
+                let free = pool.longest_free_run(&logged, io).map_err(open_error)?;
+
+                return Err(PoolOpenError::ReplayNeedsSpace { free });
+            }
+            replay => replay.map_err(open_error)?,
+        };
 
         pool.load_lost_writes(io).map_err(open_error)?;
 
@@ -114,16 +120,24 @@ impl Pool {
         Ok(())
     }
 
+    fn scan_log(&self, log: &WriteLog<'_>) -> Result<Recovery, IoError> {
+        let superblock = self.read().blocks.superblock.clone();
+        let Some(epoch) = superblock.log_epoch else { return Ok(Recovery::default()) };
+
+        Recovery::scan(
+            log.io,
+            log.device.geometry().size_bytes,
+            epoch,
+            (self.chunk_bytes, superblock.data.blocks),
+        )
+    }
+
     fn replay(
         &self,
-        log_bytes: u64,
+        recovery: &Recovery,
         log_io: &dyn ReplayIo,
         io: &mut PoolIoFn<'_>,
     ) -> Result<Replay, PoolMessageError> {
-        let superblock = self.read().blocks.superblock.clone();
-        let Some(epoch) = superblock.log_epoch else { return Ok(Replay::default()) };
-        let recovery = Recovery::scan(log_io, log_bytes, epoch, (self.chunk_bytes, superblock.data.blocks))?;
-
         let mut free = BTreeSet::new();
         for data in recovery.data_blocks() {
             if self.reference_count(data, io)? == 0 {
@@ -190,16 +204,8 @@ impl Pool {
         io: &mut PoolIoFn<'_>,
         change: impl Fn(&mut MetadataUpdate<'_>) -> MetadataResult<T>,
     ) -> Result<T, PoolMessageError> {
-        let step = |pool: &Pool| {
-            pool.write().update_metadata(|update| {
-                // These mappings have fitted before, but in another order they may need a few more blocks.
-                update.reserved /= 2;
-                change(update)
-            })
-        };
-
         // If even the reserve is too small, the pool stays closed. Opening it would retire the records.
-        self.until_done(io, step)
+        self.until_done(io, |pool| pool.write().update_metadata(Purpose::Recovery, &change))
     }
 }
 

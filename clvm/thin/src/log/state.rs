@@ -24,6 +24,8 @@ pub(crate) struct LogState {
     epoch: u64,
     used_bytes: u64,
     mapped_bytes: u64,
+    /// What the records map of the epoch whose commit is in progress.
+    committing_bytes: u64,
     /// The open epoch's batches with writes that have not succeeded: by offset, the number of those writes.
     unsettled: BTreeMap<u64, usize>,
     /// The offsets of its batches with a write that has succeeded without FUA, and has not been flushed.
@@ -53,6 +55,7 @@ impl LogState {
             epoch,
             used_bytes: 0,
             mapped_bytes: 0,
+            committing_bytes: 0,
             unsettled: BTreeMap::new(),
             volatile: BTreeSet::new(),
             durable_end: half_of(epoch) as u64 * half_bytes,
@@ -71,6 +74,11 @@ impl LogState {
     /// Whether a commit would retire records.
     pub fn has_records(&self) -> bool {
         self.used_bytes > 0
+    }
+
+    /// What a replay would map at most.
+    pub fn uncommitted_bytes(&self) -> u64 {
+        self.mapped_bytes + self.committing_bytes
     }
 
     /// Whether a block whose record has this epoch may still be mapped.
@@ -227,7 +235,7 @@ impl LogState {
         std::mem::swap(&mut self.current, &mut self.committing);
         self.epoch = self.epoch.wrapping_add(1);
         self.used_bytes = 0;
-        self.mapped_bytes = 0;
+        self.committing_bytes = std::mem::take(&mut self.mapped_bytes);
         self.unsettled.clear();
         self.volatile.clear();
         self.durable_end = self.half_start();
@@ -238,6 +246,7 @@ impl LogState {
     /// Records that the commit is on stable storage.
     pub fn committed(&mut self) {
         self.committing.clear();
+        self.committing_bytes = 0;
         self.whole_block_volumes[1 - half_of(self.epoch)].clear();
     }
 }

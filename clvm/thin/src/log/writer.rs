@@ -197,7 +197,9 @@ impl ChannelState {
             && matches!(self.op(part.split), Op::Write { .. })
             && part.len == self.pool.chunk_bytes;
 
-        if is_whole_block {
+        if !mapping.may_be_logged && !Mutation::LogWithoutSpace.is_active() {
+            self.fill(fill);
+        } else if is_whole_block {
             let key = self.begin_logged_write(part, destination, (mapping.data, Contents::Whole), phase);
             self.writer().unsent_blocks.borrow_mut().push(key);
         } else if self.is_loggable_patch(part) {

@@ -572,6 +572,20 @@ fn commit_of_another_program_invalidates_the_records() {
 }
 
 #[test]
+fn write_is_not_logged_unless_replay_has_metadata_space_for_it() {
+    check_rule(Mutation::LogWithoutSpace, |scenario| {
+        let create = |id| scenario.pool.execute_message(PoolMessage::CreateThin(id), &mut scenario.host.io());
+        let refused = (100..).find_map(|id| create(id).err());
+        assert_eq!(refused, Some(crate::PoolMessageError::ReadOnly(crate::ReadOnlyCause::Full)));
+
+        // The volume's leaf has space, so this write is not refused.
+        scenario.run(fua(write(0, 1, 4096)));
+
+        assert_eq!((scenario.lose_power().mapped_blocks, scenario.read(0)), (0, 1), "wrong data");
+    });
+}
+
+#[test]
 fn zeroed_blocks_do_not_reduce_the_capacity() {
     let host = SimHost::with_log(1, SIZE, SMALLEST_LOG_BYTES);
     let pool =

@@ -8,6 +8,7 @@ use world::each_seed;
 
 use super::*;
 use crate::layout::BlockKind;
+use crate::metadata_reserve::Purpose;
 use crate::state::WaitReason;
 use crate::{PoolMessage, PoolMessageError};
 
@@ -61,7 +62,8 @@ pub(super) fn step(
             while let Some(from) = next {
                 next = pool
                     .until_done(io, |pool| {
-                        pool.write().update_metadata(|update| update.unmap(volume, from..end))
+                        pool.write()
+                            .update_metadata(Purpose::Ordinary, |update| update.unmap(volume, from..end))
                     })
                     .unwrap();
             }
@@ -107,7 +109,7 @@ fn compare(pool: &Pool, io: &mut PoolIoFn<'_>, model: &Model) {
 fn reserve_metadata_snap(pool: &Pool, io: &mut PoolIoFn<'_>) {
     pool.commit(io).unwrap();
     let result = pool.until_done(io, |pool| {
-        pool.write().update_metadata(|update| {
+        pool.write().update_metadata(Purpose::Ordinary, |update| {
             let block = update.new_block(BlockKind::Superblock, Arc::from(update.superblock.encode()))?;
             update.superblock.held_root = block;
 

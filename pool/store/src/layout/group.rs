@@ -28,6 +28,7 @@ use crate::disk_set::disk_base;
 use crate::journal::JOURNAL_BYTES;
 use crate::label::{AreaRanges, Areas, JOURNAL, Label, Service};
 use crate::labels::{Labels, append};
+use crate::ranges::subtract;
 
 fn scan(io: &dyn DiskIo, base: u64) -> PoolResult<Option<FoundPv>> {
     scan_recording(io, base, &mut Vec::new())
@@ -56,6 +57,13 @@ pub(crate) fn scan_recording(
 
 fn group_on(pv: Option<FoundPv>) -> Option<VolumeGroup> {
     AssembledGroups::of(&[pv]).groups.pop().map(|found| found.group)
+}
+
+/// Whether a group is from before the metadata borrowed space, which changes no physical volume's size.
+fn has_less_metadata(group: &VolumeGroup, current: &VolumeGroup) -> bool {
+    let extents = |group: &VolumeGroup| group.lv(METADATA_LV).map(LogicalVolume::extents);
+
+    extents(group) < extents(current)
 }
 
 /// Whether lvm2 would find a volume group on a disk.
@@ -158,6 +166,7 @@ impl Layout {
         let sizes = |group: &VolumeGroup| Vec::from_iter(group.pvs.iter().map(|pv| (pv.uuid, pv.pe_count)));
         let is_usable = |group: &VolumeGroup| {
             sizes(group) == sizes(&derived.group)
+                && !has_less_metadata(group, &derived.group)
                 && stored.iter().all(|other| other.as_ref().is_some_and(|other| other.seqno == group.seqno))
         };
 
@@ -263,7 +272,13 @@ impl Layout {
             _ => Err(lvm_error(format!("{lv} is not linear"))),
         };
 
-        mapping::volume(&self.group, lv).map_err(lvm_error)?.table.into_iter().map(range).collect()
+        // The data has error segments where the metadata has borrowed its extents.
+        let is_borrowed = |segment: &MappedSegment| {
+            lv == DATA_LV && self.labels.is_some() && matches!(segment.target, MappingTarget::Error)
+        };
+        let table = mapping::volume(&self.group, lv).map_err(lvm_error)?.table;
+
+        table.into_iter().filter(|segment| !is_borrowed(segment)).map(range).collect()
     }
 
     pub fn journal_offset(&self) -> PoolResult<u64> {
@@ -280,7 +295,7 @@ impl Layout {
 
         let merged = |ranges: &[Range<u64>]| crate::ranges::merged(ranges.iter().cloned());
         let matches_labels = merged(&labeled.metadata) == merged(&stored.metadata)
-            && merged(&labeled.data) == merged(&stored.data);
+            && subtract(labeled.data.clone(), labeled.metadata.clone()) == merged(&stored.data);
         if !matches_labels {
             return Err(lvm_error(format!("another program has changed {POOL_LV}")));
         }

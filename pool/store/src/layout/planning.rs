@@ -23,7 +23,7 @@ use crate::disk_set::{disk_base, split};
 use crate::journal::JOURNAL_BYTES;
 use crate::label::{JOURNAL, LOG_BYTES_MAX};
 use crate::labels::Labels;
-use crate::ranges::{subtract, total_bytes};
+use crate::ranges::{cut, subtract, total_bytes};
 
 const RESERVED_LV: &str = "_reserved";
 /// Holds two texts with the maximum number of volumes.
@@ -143,15 +143,20 @@ pub(super) fn plan_growth(
     Ok(next)
 }
 
-fn segments(ranges: &[Range<u64>]) -> PoolResult<Vec<Segment>> {
+/// The parts of `ranges` that are in `holes` become error segments, because LVM2 gives each extent to only one volume.
+fn segments(ranges: &[Range<u64>], holes: &[Range<u64>]) -> PoolResult<Vec<Segment>> {
     let extents = |bytes: u64| u32::try_from(bytes / EXTENT_BYTES).map_err(lvm_error);
     let mut segments = Vec::new();
     let mut position = 0;
 
-    for range in ranges {
+    for range in ranges.iter().flat_map(|range| cut(range, holes)) {
         let (index, offset) = split(range.start);
         let area = SegmentArea::Pv { pv: index as _, extent: extents(offset - JOURNAL.start)? };
-        let kind = SegmentKind::Striped(Striped { stripe_size: 0, stripes: vec![area] });
+        let kind = if holes.iter().any(|hole| hole.contains(&range.start)) {
+            SegmentKind::Other("error".to_owned())
+        } else {
+            SegmentKind::Striped(Striped { stripe_size: 0, stripes: vec![area] })
+        };
 
         segments.push(Segment::new(extents(position)?, extents(range.end - range.start)?, kind));
         position += range.end - range.start;
@@ -191,8 +196,8 @@ pub(super) fn derive_group(labels: &Labels) -> PoolResult<VolumeGroup> {
     let areas = labels.ranges();
     for lv in &mut group.lvs {
         match (lv.name.as_str(), lv.segments.first_mut()) {
-            (METADATA_LV, _) => lv.segments = segments(&areas.metadata)?,
-            (DATA_LV, _) => lv.segments = segments(&areas.data)?,
+            (METADATA_LV, _) => lv.segments = segments(&areas.metadata, &[])?,
+            (DATA_LV, _) => lv.segments = segments(&areas.data, &areas.borrowed_metadata())?,
             (_, Some(Segment { extent_count, kind: SegmentKind::ThinPool(pool), .. })) => {
                 *extent_count = (total_bytes(&areas.data) / EXTENT_BYTES) as u32;
                 pool.chunk_size = first.chunk_sectors;
@@ -205,7 +210,7 @@ pub(super) fn derive_group(labels: &Labels) -> PoolResult<VolumeGroup> {
     if !reserved.is_empty() {
         group.lvs.push(LogicalVolume {
             flags: Flags::READ.with(&Flags::VISIBLE),
-            segments: segments(&reserved)?,
+            segments: segments(&reserved, &[])?,
             ..LogicalVolume::new(RESERVED_LV.to_owned(), Uuid::random(entropy))
         });
     }

@@ -2,6 +2,7 @@
 
 mod backups;
 mod disks;
+mod full;
 mod mirrors;
 mod redundancy;
 mod scenarios;

@@ -40,6 +40,9 @@ fn full_pool_warns_keeps_its_data_and_allows_deletion() {
 #[test]
 fn deletion_frees_full_metadata() {
     let (mut node, mut pool) = pool_with_volume();
+
+    // The next write to the volume has to copy its leaf.
+    node.edit(&mut pool, &new_snapshot("v", "shared")).unwrap();
     let refusal = (0..).find_map(|number| {
         let new = NewVolume { name: format!("e{number}"), size_bytes: Some(1), ..NewVolume::default() };
         pool.edit(&Edit::CreateVolume(new), None, &mut node.target).err()

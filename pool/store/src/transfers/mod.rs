@@ -36,6 +36,15 @@ impl OpenPool {
         request: TransferRequest,
         frontend: &mut dyn Frontend,
     ) -> PoolResult<TransferReply> {
+        self.without_metadata_growth(frontend.now(), |pool| pool.perform_transfer(session, request, frontend))
+    }
+
+    fn perform_transfer(
+        &mut self,
+        session: &mut TransferSession,
+        request: TransferRequest,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<TransferReply> {
         self.check()?;
         let mirror = self.scoped_mirror(&session.scope)?;
 
