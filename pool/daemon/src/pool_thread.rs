@@ -179,6 +179,8 @@ impl PoolThread {
 
     /// Brings the disks up to date before an orderly stop.
     fn finish_serving(&self, served: &mut ServedPool) -> PoolResult {
+        served.pool.suspend_metadata_growth();
+
         // The host's addresses keep answering.
         if self.worker.config().definition.kind == PoolKind::Local {
             served.pool.clear_portals();
@@ -228,6 +230,8 @@ impl PoolThread {
                 reply(result);
             }
             Work::HandOver(reply) => {
+                served.pool.suspend_metadata_growth();
+
                 // After a failure, the next tick finds the target closed, and reopens the pool.
                 let result =
                     served.target.hand_over(&served.pool).and_then(|state| served.pool.store_handover(state));

@@ -59,6 +59,9 @@ struct Message {
     /// The latest pool format that the sender reads. Release 0.3 omits it.
     #[serde(default)]
     format: Option<u32>,
+    /// The sender opens pools whose metadata has borrowed data space. Release 0.4 omits it.
+    #[serde(default)]
+    reads_borrowed_metadata: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -93,6 +96,8 @@ struct RouterState {
     members: BTreeSet<NodeId>,
     /// The latest pool format of the members that have sent something since the last change of membership.
     formats: HashMap<NodeId, u32>,
+    /// Those of them that read borrowed metadata.
+    borrowed_metadata_readers: BTreeSet<NodeId>,
     pending: HashMap<u64, PendingRequest>,
 }
 
@@ -104,8 +109,9 @@ pub(crate) struct Router {
 }
 
 fn send(group: &Group, id: u64, body: Body) -> PoolResult {
-    let bytes = serde_json::to_vec(&Message { version: VERSION, id, body, format: Some(LATEST_FORMAT) })
-        .map_err(|e| ErrorKind::Invalid.error(e))?;
+    let message =
+        Message { version: VERSION, id, body, format: Some(LATEST_FORMAT), reads_borrowed_metadata: true };
+    let bytes = serde_json::to_vec(&message).map_err(|e| ErrorKind::Invalid.error(e))?;
     group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
         GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),
         _ => ErrorKind::Unavailable.error(format!("cannot reach the cluster: {error}")),
@@ -208,6 +214,13 @@ impl Router {
         None
     }
 
+    /// Whether every running node could still take over a pool after its metadata has borrowed data space.
+    pub fn members_read_borrowed_metadata(&self) -> bool {
+        let state = lock(&self.state);
+
+        state.group.is_some() && state.members.is_subset(&state.borrowed_metadata_readers)
+    }
+
     fn on_reply(&self, from: NodeId, id: u64, part: Option<(String, bool)>) {
         let mut state = lock(&self.state);
         let Some(pending) = state.pending.get_mut(&id) else { return };
@@ -246,6 +259,7 @@ impl Router {
         change(&mut state);
         state.pending.clear();
         state.formats.clear();
+        state.borrowed_metadata_readers.clear();
     }
 }
 
@@ -284,10 +298,13 @@ fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
 
 fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
     let warn = |error| tracing::warn!(%error, "cannot reply to a pool request from another node");
-    let Ok(Message { version: VERSION, id, body, format }) = serde_json::from_slice(bytes) else {
+    let Ok(Message { version: VERSION, id, body, format, reads_borrowed_metadata }) =
+        serde_json::from_slice(bytes)
+    else {
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };
     lock(&manager.router().state).formats.insert(from, format.unwrap_or(1));
+    lock(&manager.router().state).borrowed_metadata_readers.extend(reads_borrowed_metadata.then_some(from));
 
     let (pool, request) = match body {
         Body::Request { pool, request } if pool.is_empty() && !request.is_null() => {

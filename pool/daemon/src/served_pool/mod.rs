@@ -144,6 +144,7 @@ impl ServedPool {
         };
         let has_lease = is_orderly && self.target.check_lease().is_ok();
 
+        self.pool.suspend_metadata_growth();
         drop(self.target);
         self.pool.fence();
 
@@ -205,6 +206,14 @@ impl ServedPool {
     /// Does the periodic work. Returns whether background work remains.
     pub fn maintain(&mut self) -> PoolResult<bool> {
         self.mirrors.reconcile(self.pool.catalog());
+
+        if !self.worker.config().definition.kind.is_clustered()
+            || self.router.members_read_borrowed_metadata()
+        {
+            self.pool.allow_metadata_growth();
+        } else {
+            self.pool.suspend_metadata_growth();
+        }
 
         // A failed repair is reported last, so that it does not hold up the other work.
         let repaired = self.handle_damage();
@@ -307,6 +316,8 @@ impl ServedPool {
             }
             Command::Disconnect(host) => {
                 tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
+                self.pool.suspend_metadata_growth();
+
                 let members = self.pool.catalog().members(host);
                 let initiators = members.iter().flat_map(|(_, host)| host.initiators.clone()).collect();
                 self.target.serve(&ServiceTargetOp::Disconnect(initiators))?;
