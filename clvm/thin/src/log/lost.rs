@@ -1,7 +1,7 @@
 //! Writes that replay could not recover. Reads of them fail, because they would otherwise return older data.
 //!
 //! The kernel's format cannot express that, so two hidden devices do. They change in the same commits as the volumes, and a snapshot
-//! inherits a lost block like any other. Other programs see zeroes there.
+//! inherits a lost block like any other. Other programs would see zeroes there, so a flag in the superblock makes them refuse the pool.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,6 +10,7 @@ use crate::admin::{PoolIoFn, PoolMessageError};
 use crate::block_manager::{MetadataResult, MetadataUpdate};
 use crate::data_space_map;
 use crate::mapping::TIME_MAX;
+use crate::metadata_reserve::Purpose;
 use crate::pool::Pool;
 
 /// The device that maps, under their own numbers, the data blocks that stand for lost ones.
@@ -33,13 +34,14 @@ impl MetadataUpdate<'_> {
             return Ok(false);
         }
 
-        self.ensure_device(LOST_BLOCKS_DEVICE)?;
+        self.ensure_loss_device(LOST_BLOCKS_DEVICE)?;
         data_space_map::add_reference(self, data)?;
         self.insert_mapping(LOST_BLOCKS_DEVICE, data, data)
     }
 
     /// The only possible refusal is that the device exists.
-    pub fn ensure_device(&mut self, device: u32) -> MetadataResult<()> {
+    pub fn ensure_loss_device(&mut self, device: u32) -> MetadataResult<()> {
+        self.superblock.has_lost_writes = true;
         self.create_thin(device).map(drop)
     }
 }
@@ -92,7 +94,8 @@ impl Pool {
             let mut state = pool.write();
 
             // The only possible refusal is that a device does not exist.
-            state.update_metadata(|update| {
+            state.update_metadata(Purpose::Deletion, |update| {
+                update.superblock.has_lost_writes = false;
                 [LOST_BLOCKS_DEVICE, LOST_BATCH_DEVICE]
                     .into_iter()
                     .try_for_each(|id| update.delete(id).map(drop))

@@ -1,6 +1,8 @@
 //! A node with a simulated disk, which can fail at any request.
 
+mod backups;
 mod disks;
+mod full;
 mod mirrors;
 mod redundancy;
 mod scenarios;

@@ -36,6 +36,15 @@ impl OpenPool {
         request: TransferRequest,
         frontend: &mut dyn Frontend,
     ) -> PoolResult<TransferReply> {
+        self.without_metadata_growth(frontend.now(), |pool| pool.perform_transfer(session, request, frontend))
+    }
+
+    fn perform_transfer(
+        &mut self,
+        session: &mut TransferSession,
+        request: TransferRequest,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<TransferReply> {
         self.check()?;
         let mirror = self.scoped_mirror(&session.scope)?;
 
@@ -64,6 +73,7 @@ impl OpenPool {
             TransferRequest::Read => return self.read_batch(session, frontend),
             TransferRequest::Confirm => {
                 let (header, _) = session.sending.take().ok_or_else(out_of_order)?;
+                self.record_backup(&session.scope, &header, true, frontend)?;
                 self.confirm(&session.scope, &[header.snapshot], frontend)?;
             }
             TransferRequest::Begin(header) => {
