@@ -220,6 +220,23 @@ impl SessionMachine {
         }
     }
 
+    /// Drops the discovery sessions whose credentials no longer give a login.
+    pub fn end_revoked_discovery_sessions(&mut self, cx: &mut MachineContext<'_>) {
+        let accounts = cx.directory.discovery_auth().incoming;
+        let is_revoked = |connection: &ConnectionInfo| match &connection.account {
+            Some(used) => !accounts.contains(used),
+            None => !accounts.is_empty(),
+        };
+
+        let discovery = self.sessions.iter().filter(|s| s.kind == SessionKind::Discovery);
+        let revoked: Vec<SessionId> =
+            discovery.filter(|s| s.info.connections.iter().any(is_revoked)).map(|s| s.id).collect();
+
+        for id in revoked {
+            self.abort_session(cx, id, "the discovery accounts have changed");
+        }
+    }
+
     /// Closes a session.
     pub fn close_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, mode: CloseMode) {
         if mode == CloseMode::Drop {

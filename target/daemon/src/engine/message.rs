@@ -58,6 +58,8 @@ pub(crate) enum WorkerMessage {
     LunOperation { unit: LunHandle, operation: LunOperation, completion: Arc<CompletionGuard> },
     /// These targets were added, changed or removed in the snapshot: update their sessions.
     Refresh { targets: Arc<[Tid]>, reply: ReplySender<()> },
+    /// The discovery accounts were changed in the snapshot: end the sessions that relied on the old ones.
+    RefreshDiscovery { reply: ReplySender<()> },
     /// Start accepting connections on a socket.
     Listen { socket: OwnedFd, address: SocketAddr, tag: u16, reply: ReplySender<()> },
     /// Stop listening on an address.

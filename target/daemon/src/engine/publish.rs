@@ -49,6 +49,10 @@ impl EngineBackend {
             self.query_workers(|reply| WorkerMessage::Refresh { targets: Arc::clone(&tids), reply });
         }
 
+        if old.discovery != snapshot.discovery {
+            self.query_workers(|reply| WorkerMessage::RefreshDiscovery { reply });
+        }
+
         // The workers notify only the affected sessions of a pool.
         for (new, previous) in changed.into_iter().filter(|(new, _)| !new.is_pool()) {
             if previous

@@ -226,6 +226,10 @@ impl Worker {
                 self.refresh_sessions(&targets);
                 reply.send(());
             }
+            WorkerMessage::RefreshDiscovery { reply } => {
+                with_machine!(self, end_revoked_discovery_sessions);
+                reply.send(());
+            }
             WorkerMessage::Listen { socket, address, tag, reply } => {
                 self.listen(socket, address, tag);
                 reply.send(());

@@ -167,6 +167,39 @@ fn login_is_checked_against_policy_at_completion() {
 }
 
 #[test]
+fn discovery_session_ends_with_its_credentials() {
+    let [joe, ann] = ["joe", "ann"].map(|user| account(user, "a-discovery-secret"));
+    let mut w = Harness::new();
+    let set_accounts = |w: &mut Harness, accounts| {
+        w.dir.0.borrow_mut().discovery.incoming = accounts;
+        w.machine.end_revoked_discovery_sessions(cx!(w));
+        w.run_until_idle();
+    };
+
+    let mut normal = TestInitiator::new(&mut w);
+    normal.login(&mut w, &[]);
+    let mut anonymous = TestInitiator::new(&mut w);
+    let names = text(&[("InitiatorName", INITIATOR), ("SessionType", "Discovery")]);
+    assert!(anonymous.login_step(&mut w, Operational, Some(FullFeature), &names).0.status.is_success());
+
+    set_accounts(&mut w, vec![joe.clone(), ann.clone()]);
+    assert!(w.closed(anonymous.conn));
+
+    let [of_joe, of_ann] = [joe, ann.clone()].map(|user| {
+        let mut i = TestInitiator::new(&mut w);
+        let auth = InitiatorAuth::new(Some(user), None, &[]).unwrap();
+        assert_eq!(chap(&mut w, &mut i, auth, &[("SessionType", "Discovery")]).transit, Some(FullFeature));
+        i.conn
+    });
+
+    set_accounts(&mut w, vec![account("joe", "the-next-secret"), ann]);
+    assert_eq!([of_joe, of_ann, normal.conn].map(|conn| w.closed(conn)), [true, false, false]);
+
+    set_accounts(&mut w, Vec::new());
+    assert_eq!([of_ann, normal.conn].map(|conn| w.closed(conn)), [true, false]);
+}
+
+#[test]
 fn all_connections_of_a_session_must_have_same_incarnation() {
     let mut w = Harness::new();
     w.dir.0.borrow_mut().params.session.max_connections = 4;
