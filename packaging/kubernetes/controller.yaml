@@ -68,6 +68,7 @@ spec:
             - --api=$(URLS)
             - --token-file=/api/token
             - --ca-file=/api/ca.crt
+            - --chap-secret-file=/chap/chap-secret
             - --health-port=9808
             - --topology
           env: [{name: URLS, valueFrom: {secretKeyRef: {name: "plinth-api", key: urls}}}]
@@ -75,7 +76,7 @@ spec:
           startupProbe: {httpGet: {path: /healthz, port: 9808}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 60}
           livenessProbe: {httpGet: {path: /healthz, port: 9808}, periodSeconds: 20, timeoutSeconds: 10, failureThreshold: 5}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-          volumeMounts: [{name: socket, mountPath: /csi}, {name: api, mountPath: /api, readOnly: true}]
+          volumeMounts: [{name: socket, mountPath: /csi}, {name: api, mountPath: /api, readOnly: true}, {name: chap, mountPath: /chap, readOnly: true}]
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
           args:
@@ -145,4 +146,7 @@ spec:
           livenessProbe: {httpGet: {path: /healthz/leader-election, port: 9813}, periodSeconds: 20, timeoutSeconds: 10, failureThreshold: 5}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts: [{name: socket, mountPath: /csi}]
-      volumes: [{name: socket, emptyDir: {}}, {name: api, secret: {secretName: "plinth-api"}}]
+      volumes:
+        - {name: socket, emptyDir: {}}
+        - {name: api, secret: {secretName: "plinth-api"}}
+        - {name: chap, secret: {secretName: "plinth-chap", optional: true}}

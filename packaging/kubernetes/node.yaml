@@ -24,6 +24,7 @@ spec:
             - --api=$(URLS)
             - --token-file=/api/token
             - --ca-file=/api/ca.crt
+            - --chap-secret-file=/chap/chap-secret
             - --health-port=9808
             - --topology
           env:
@@ -40,6 +41,7 @@ spec:
             - {name: sys, mountPath: /sys}
             - {name: iscsi, mountPath: /etc/iscsi, readOnly: true}
             - {name: api, mountPath: /api, readOnly: true}
+            - {name: chap, mountPath: /chap, readOnly: true}
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
           args:
@@ -59,6 +61,7 @@ spec:
         - {name: sys, hostPath: {path: /sys, type: Directory}}
         - {name: iscsi, hostPath: {path: /etc/iscsi, type: Directory}}
         - {name: api, secret: {secretName: "plinth-node-api"}}
+        - {name: chap, secret: {secretName: "plinth-chap", optional: true}}
 ---
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver

@@ -18,6 +18,8 @@ secrets:
 
 # Give each node its own CHAP secret.
 perNodeChap: true
+# Let your own StorageClasses without a secret create hosts without CHAP. By default, they use secrets.chap.
+noChap: false
 # Use all addresses of a pool. With the kernel's initiator, each node must run multipathd.
 multipath: false
 # Publish each pool's free space as a CSIStorageCapacity.

@@ -26,6 +26,9 @@ pub struct ChapLogin {
     /// See [`crate::chap`].
     #[serde(rename = "chap_salt", default, skip_serializing_if = "Option::is_none")]
     pub salt: Option<String>,
+    /// Whether the secret is derived from the driver's default secret, instead of the StorageClass's.
+    #[serde(rename = "chap_default", default, skip_serializing_if = "std::ops::Not::not")]
+    pub uses_default_secret: bool,
 }
 
 /// How a node reaches a published volume.

@@ -10,6 +10,7 @@ use tonic::Status;
 
 use crate::CsiResult;
 use crate::access::VolumeAccess;
+use crate::chap::DefaultSecretFile;
 use crate::ids::{self, VOLUME_PREFIX, VolumeId, required};
 use crate::messages::{
     CapacityRange, Confirmed, ContentSource, ControllerExpand, CreateVolume, Empty, Expanded, ObjectId,
@@ -24,6 +25,9 @@ const XFS_BYTES_MIN: u64 = 300 << 20;
 pub struct Controller {
     pub api: Arc<PoolApi>,
     pub chap_key_file: Option<PathBuf>,
+    pub default_secret: DefaultSecretFile,
+    /// Whether a StorageClass without a secret creates hosts without CHAP.
+    pub allows_no_chap: bool,
     pub nodes_use_multipath: bool,
 }
 

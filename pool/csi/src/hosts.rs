@@ -18,19 +18,50 @@ struct Credentials {
     /// Both are `None` for the shared secret.
     salt: Option<String>,
     group: Option<String>,
+    is_default: bool,
 }
 
-impl Controller {
-    fn credentials(&self, host: &str, shared_secret: &str) -> CsiResult<Credentials> {
-        let key = self.chap_key_file.as_deref().map(ChapKey::read).transpose();
-        let key = key.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+impl Credentials {
+    fn derive(host: &str, shared_secret: &str, key: Option<ChapKey>) -> Credentials {
         let salt = key.as_ref().map(|key| key.salt(host));
 
-        Ok(Credentials {
+        Credentials {
             secret: Secret(chap::node_secret(shared_secret, salt.as_deref())),
             salt,
             group: key.map(|key| key.group(shared_secret)),
-        })
+            is_default: false,
+        }
+    }
+}
+
+fn chap_group(host: &HostView) -> Option<&String> {
+    host.groups.iter().find(|group| group.starts_with(GROUP_PREFIX))
+}
+
+impl Controller {
+    fn chap_key(&self) -> CsiResult<Option<ChapKey>> {
+        let key = self.chap_key_file.as_deref().map(ChapKey::read).transpose();
+        key.map_err(|error| Status::failed_precondition(format!("{error:#}")))
+    }
+
+    /// The credentials for a StorageClass without a secret. `None` leaves an existing host as it is, and creates one without CHAP.
+    fn default_credentials(&self, name: &str, host: Option<&HostView>) -> CsiResult<Option<Credentials>> {
+        // A host outside these groups has no secret, or one that only its node knows.
+        if host.map_or(self.allows_no_chap, |host| !host.chap || chap_group(host).is_none()) {
+            return Ok(None);
+        }
+
+        match self.default_secret.read()? {
+            Some(secret) => {
+                let key = self.chap_key()?.unwrap_or_else(|| ChapKey::from_secret(&secret));
+                Ok(Some(Credentials { is_default: true, ..Credentials::derive(name, &secret, Some(key)) }))
+            }
+            None if host.is_some() => Ok(None),
+            None => Err(Status::failed_precondition(format!(
+                "cannot create host {name}: neither the StorageClass nor the driver's --chap-secret-file has a CHAP secret; \
+                 create the Secret plinth-chap, or start the controller with --no-chap"
+            ))),
+        }
     }
 
     /// Creates a node's host if necessary, and returns how the node logs in.
@@ -40,8 +71,12 @@ impl Controller {
         (name, initiator): (&str, &str),
         shared_secret: Option<&str>,
     ) -> CsiResult<ChapLogin> {
-        let credentials = shared_secret.map(|secret| self.credentials(name, secret)).transpose()?;
-        let host = match found(self.api.get(&format!("hosts/{name}?pool={pool}")))? {
+        let host: Option<HostView> = found(self.api.get(&format!("hosts/{name}?pool={pool}")))?;
+        let credentials = match shared_secret {
+            Some(secret) => Some(Credentials::derive(name, secret, self.chap_key()?)),
+            None => self.default_credentials(name, host.as_ref())?,
+        };
+        let host = match host {
             Some(host) => host,
             None => self.create_host(pool, (name, initiator), credentials.as_ref())?,
         };
@@ -71,7 +106,6 @@ impl Controller {
             name: name.into(),
             initiators: vec![initiator.into()],
             groups: Vec::from_iter(credentials.and_then(|credentials| credentials.group.clone())),
-            // A node could not learn a generated secret.
             chap: Some(credentials.is_some()),
             secret: credentials.map(|credentials| credentials.secret.clone()),
         };
@@ -86,10 +120,11 @@ impl Controller {
 
     /// Changes a secret only while the host is idle, because a session reconnects with the secret of its first login.
     fn update_secret(&self, pool: &str, host: HostView, wanted: Credentials) -> CsiResult<ChapLogin> {
-        let Credentials { secret, salt, group } = wanted;
-        let current = host.groups.iter().find(|group| group.starts_with(GROUP_PREFIX)).cloned();
+        let Credentials { secret, salt, group, is_default } = wanted;
+        let login = ChapLogin { user: Some(host.name.clone()), salt, uses_default_secret: is_default };
+        let current = chap_group(&host).cloned();
         if current == group {
-            return Ok(ChapLogin { user: Some(host.name), salt });
+            return Ok(login);
         }
 
         if host.connected || !host.volumes.is_empty() {
@@ -100,7 +135,7 @@ impl Controller {
             );
 
             // An earlier derived secret exists only in the node's iSCSI record.
-            return Ok(ChapLogin { user: current.is_none().then_some(host.name), salt: None });
+            return Ok(ChapLogin { user: current.is_none().then_some(host.name), ..ChapLogin::default() });
         }
 
         let update = HostUpdate {
@@ -111,6 +146,6 @@ impl Controller {
         };
 
         self.api.send::<HostView>(&Method::PATCH, &format!("hosts/{}?pool={pool}", host.name), &update)?;
-        Ok(ChapLogin { user: Some(host.name), salt })
+        Ok(login)
     }
 }

@@ -39,10 +39,10 @@ pub struct Initiator {
 }
 
 impl Initiator {
-    pub fn new(root: &Root, iscsiadm: HostCommand, host: HostCommand, uses_multipath: bool) -> Initiator {
+    pub fn new(root: &Root, logins: Logins, host: HostCommand, uses_multipath: bool) -> Initiator {
         Initiator {
             root: root.clone(),
-            logins: Logins::new(iscsiadm, uses_multipath),
+            logins,
             multipath: Multipath { host },
             devices: RwLock::default(),
             uses_multipath,

@@ -69,6 +69,12 @@ struct Arguments {
     /// Give each node its own CHAP secret, derived from the key in this file and the StorageClass's secret
     #[arg(long, value_name = "FILE", requires = "api")]
     chap_key_file: Option<PathBuf>,
+    /// The CHAP secret for StorageClasses that have none. Give the same one to the controller and to all nodes
+    #[arg(long, value_name = "FILE")]
+    chap_secret_file: Option<PathBuf>,
+    /// Create hosts without CHAP for StorageClasses that have no secret. Whoever knows a node's initiator name can then use its volumes
+    #[arg(long, requires = "api")]
+    no_chap: bool,
     /// Report one topology segment for all nodes, which Kubernetes needs to track capacity
     #[arg(long)]
     topology: bool,
@@ -97,6 +103,10 @@ struct Arguments {
 }
 
 impl Arguments {
+    fn default_secret(&self) -> chap::DefaultSecretFile {
+        chap::DefaultSecretFile(self.chap_secret_file.clone())
+    }
+
     fn node_service(
         &self,
         root: &base::Root,
@@ -106,8 +116,8 @@ impl Arguments {
         let host_exec = self.host_exec.clone().unwrap_or_default();
         let iscsiadm = self.iscsiadm.clone().unwrap_or_else(|| format!("{host_exec} iscsiadm"));
 
-        let initiator =
-            iscsi::Initiator::new(root, HostCommand(iscsiadm), HostCommand(host_exec), self.multipath);
+        let logins = login::Logins::new(HostCommand(iscsiadm), self.multipath, self.default_secret());
+        let initiator = iscsi::Initiator::new(root, logins, HostCommand(host_exec), self.multipath);
         node::NodeService::new(self.host_prefix.as_deref().unwrap_or_default(), name, initiator, api)
             .map(Some)
     }
@@ -129,6 +139,8 @@ fn run(arguments: &Arguments, root: &base::Root) -> anyhow::Result<()> {
         controller: api.map(|api| controller::Controller {
             api,
             chap_key_file: arguments.chap_key_file.clone(),
+            default_secret: arguments.default_secret(),
+            allows_no_chap: arguments.no_chap,
             nodes_use_multipath: arguments.multipath,
         }),
         has_topology: arguments.topology,

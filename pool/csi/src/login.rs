@@ -5,10 +5,11 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use base::lock;
+use tonic::Status;
 
 use crate::CsiResult;
 use crate::address::LunAddress;
-use crate::chap;
+use crate::chap::{self, DefaultSecretFile};
 use crate::ids::CHAP_SECRET;
 use crate::messages::StringMap;
 use crate::programs::HostCommand;
@@ -46,13 +47,26 @@ impl NodeRecord<'_> {
 pub struct Logins {
     iscsiadm: HostCommand,
     uses_all_portals: bool,
+    default_secret: DefaultSecretFile,
     /// When each portal has last failed. It is locked while records change.
     failures: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Logins {
-    pub fn new(iscsiadm: HostCommand, uses_all_portals: bool) -> Logins {
-        Logins { iscsiadm, uses_all_portals, failures: Mutex::default() }
+    pub fn new(iscsiadm: HostCommand, uses_all_portals: bool, default_secret: DefaultSecretFile) -> Logins {
+        Logins { iscsiadm, uses_all_portals, default_secret, failures: Mutex::default() }
+    }
+
+    fn shared_secret(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<Option<String>> {
+        if !address.chap.uses_default_secret {
+            return Ok(secrets.get(CHAP_SECRET).cloned());
+        }
+
+        self.default_secret.read()?.map(Some).ok_or_else(|| {
+            Status::failed_precondition(
+                "this node has no default CHAP secret; give its driver the same --chap-secret-file as the controller",
+            )
+        })
     }
 
     fn records<'a>(&'a self, address: &'a LunAddress) -> Vec<NodeRecord<'a>> {
@@ -67,7 +81,7 @@ impl Logins {
         &self,
         record: &NodeRecord<'_>,
         address: &LunAddress,
-        secrets: &StringMap,
+        shared_secret: Option<&str>,
     ) -> CsiResult<()> {
         let is_new = !record.exists()?;
         if is_new {
@@ -82,7 +96,7 @@ impl Logins {
         }
 
         // Without a secret, the record keeps the one that it has.
-        if let Some((user, shared_secret)) = address.chap.user.as_deref().zip(secrets.get(CHAP_SECRET)) {
+        if let Some((user, shared_secret)) = address.chap.user.as_deref().zip(shared_secret) {
             record.set("auth.authmethod", "CHAP")?;
             record.set("auth.username", user)?;
             record.set("auth.password", &chap::node_secret(shared_secret, address.chap.salt.as_deref()))?;
@@ -92,10 +106,11 @@ impl Logins {
 
     /// Succeeds if at least one portal has a session.
     pub fn log_in(&self, address: &LunAddress, secrets: &StringMap) -> CsiResult<()> {
+        let shared_secret = self.shared_secret(address, secrets)?;
         let mut failures = lock(&self.failures);
         let records = self.records(address);
         for record in &records {
-            self.write_record(record, address, secrets)?;
+            self.write_record(record, address, shared_secret.as_deref())?;
         }
 
         failures.retain(|_, failed_at| failed_at.elapsed() < LOGIN_RETRY_DELAY);

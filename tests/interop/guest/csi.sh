@@ -17,10 +17,13 @@ printf 'defaults {\n polling_interval 1\n}\n' >/etc/multipath.conf
 multipathd -d &>/tmp/multipathd.log &
 
 # serve NAME API_PORT TOKEN PORT OPTION...
+# The requests have no secrets, so the node logs in with one that is derived from this.
+echo -n the-default-secret >/tmp/chap-secret
 serve() {
   echo "$3" >"/tmp/$1.token"
   socat "TCP-LISTEN:$2,fork" "TCP:$host:$2" 2>/dev/null &
-  plinth csi --endpoint "/run/$1.sock" --api "http://127.0.0.1:$2" --token-file "/tmp/$1.token" --multipath "${@:5}" 2>&1 | tee "/tmp/$1.log" &
+  plinth csi --endpoint "/run/$1.sock" --api "http://127.0.0.1:$2" --token-file "/tmp/$1.token" --multipath \
+    --chap-secret-file /tmp/chap-secret "${@:5}" 2>&1 | tee "/tmp/$1.log" &
   retry 120 test -S "/run/$1.sock"
   socat "TCP-LISTEN:$4,fork" "UNIX:/run/$1.sock" &
 }

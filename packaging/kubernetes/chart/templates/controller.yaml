@@ -64,9 +64,13 @@ spec:
             - --api=$(URLS)
             - --token-file=/api/token
             - --ca-file=/api/ca.crt
+            - --chap-secret-file=/chap/chap-secret
             - --health-port=9808
             {{- if .Values.perNodeChap }}
             - --chap-key-file=/api/chap-key
+            {{- end }}
+            {{- if .Values.noChap }}
+            - --no-chap
             {{- end }}
             {{- if .Values.multipath }}
             - --multipath
@@ -78,7 +82,7 @@ spec:
           resources: {{ toJson .Values.controller.resources }}
           {{- include "plinth.probes" (dict "path" "/healthz" "port" 9808) | nindent 10 }}
           {{- include "plinth.unprivileged" . | nindent 10 }}
-          volumeMounts: [{name: socket, mountPath: /csi}, {name: api, mountPath: /api, readOnly: true}]
+          volumeMounts: [{name: socket, mountPath: /csi}, {name: api, mountPath: /api, readOnly: true}, {name: chap, mountPath: /chap, readOnly: true}]
         {{- $provisioner := list "--default-fstype=ext4" "--extra-create-metadata" }}
         {{- if .Values.capacity }}
         {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-for-immediate-binding" "--capacity-ownerref-level=2") }}
@@ -90,4 +94,7 @@ spec:
         {{- if .Values.healthMonitor }}
         {{- include "plinth.sidecar" (dict "values" .Values "name" "health-monitor" "port" 9813) | nindent 8 }}
         {{- end }}
-      volumes: [{name: socket, emptyDir: {}}, {name: api, secret: {secretName: {{ .Values.secrets.controller | quote }}}}]
+      volumes:
+        - {name: socket, emptyDir: {}}
+        - {name: api, secret: {secretName: {{ .Values.secrets.controller | quote }}}}
+        - {name: chap, secret: {secretName: {{ .Values.secrets.chap | quote }}, optional: true}}

@@ -26,6 +26,7 @@ spec:
             - --api=$(URLS)
             - --token-file=/api/token
             - --ca-file=/api/ca.crt
+            - --chap-secret-file=/chap/chap-secret
             - --health-port=9808
             {{- with .Values.hostPrefix }}
             - --host-prefix={{ . }}
@@ -49,6 +50,7 @@ spec:
             - {name: sys, mountPath: /sys}
             - {name: iscsi, mountPath: /etc/iscsi, readOnly: true}
             - {name: api, mountPath: /api, readOnly: true}
+            - {name: chap, mountPath: /chap, readOnly: true}
         - name: registrar
           image: {{ .Values.sidecars.registry }}/{{ .Values.sidecars.images.registrar }}
           args:
@@ -67,3 +69,4 @@ spec:
         - {name: sys, hostPath: {path: /sys, type: Directory}}
         - {name: iscsi, hostPath: {path: /etc/iscsi, type: Directory}}
         - {name: api, secret: {secretName: {{ .Values.secrets.node | quote }}}}
+        - {name: chap, secret: {secretName: {{ .Values.secrets.chap | quote }}, optional: true}}

@@ -3,11 +3,13 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use pool_csi::messages::{NodeStage, StringMap};
+use pool_csi::messages::{ControllerPublish, NodeStage, Published, StringMap, VolumePath};
 use serde_json::Value;
 use testkit::wait::wait_for_value;
 
-use super::{Driver, NODE, READ_WRITE_ONCE, UNAVAILABLE, capability, secrets};
+use super::{
+    Driver, FAILED_PRECONDITION, NODE, READ_WRITE_MANY, READ_WRITE_ONCE, UNAVAILABLE, capability, secrets,
+};
 
 const KEY_OPTION: &str = "--chap-key-file=chap-key";
 
@@ -60,6 +62,53 @@ fn node_gets_its_own_chap_secret_only_while_it_is_logged_out_needs_root() {
         address(&context)["chap_salt"].as_str().unwrap().to_owned()
     });
     assert_ne!(salts[0], salts[1]);
+}
+
+#[test]
+fn storage_class_without_a_secret_gets_chap_unless_it_is_turned_off_needs_root() {
+    let mut driver = Driver::start();
+    let access = capability(true, READ_WRITE_MANY);
+    let id = driver.create("v", access.clone(), None).unwrap();
+    let attach = |driver: &Driver, node: &str| {
+        let request = ControllerPublish {
+            volume_id: id.clone(),
+            node_id: node.into(),
+            volume_capability: Some(access.clone()),
+            ..ControllerPublish::default()
+        };
+        driver
+            .call("Controller/ControllerPublishVolume", &request)
+            .map(|reply: Published| reply.publish_context)
+    };
+    let has_chap = |driver: &Driver, host| driver.rig.json(&["host", "show", host])["chap"] == true;
+
+    assert_eq!(attach(&driver, NODE), Err(FAILED_PRECONDITION));
+
+    let open_node = "open/iqn.2001-04.com.example:open";
+    driver.restart(&["--no-chap"]);
+    attach(&driver, open_node).unwrap();
+
+    driver.rig.write("/chap-secret", "the-default-secret");
+    driver.restart(&["--chap-secret-file=chap-secret"]);
+    attach(&driver, open_node).unwrap();
+    let publish_context = attach(&driver, NODE).unwrap();
+    assert_eq!(attach(&driver, NODE).unwrap(), publish_context);
+    assert!(has_chap(&driver, "worker1") && !has_chap(&driver, "open"));
+
+    let path = driver.rig.path("/staging").to_str().unwrap().to_owned();
+    fs::create_dir_all(&path).unwrap();
+    let stage = NodeStage {
+        volume_id: id.clone(),
+        publish_context: publish_context.clone(),
+        staging_path: path.clone(),
+        volume_capability: Some(access),
+        secrets: StringMap::new(),
+    };
+    driver.run("Node/NodeStageVolume", &stage).unwrap();
+    driver.run("Node/NodeUnstageVolume", &VolumePath { volume_id: id, path }).unwrap();
+
+    let secret = stored_secret(&driver, address(&publish_context)["target"].as_str().unwrap());
+    assert!(secret != "the-default-secret" && !publish_context["iscsi.v2"].contains(&secret));
 }
 
 #[test]

@@ -473,6 +473,7 @@ fn commands_work_through_the_api_with_the_role_of_their_token() {
 
     assert_eq!(remote("pool show tank")["target"], pool.target);
     pool.refuses(&format!("volume delete tank/test --yes {node}"), "needs the role operator");
+    pool.refuses(&format!("volume map tank/test --host c {node}"), "needs the role operator");
     pool.refuses(&format!("volume delete tank/test {admin}"), "not confirmed");
     pool.refuses(&format!("host delete c/sessions --yes {admin}"), "invalid host name");
     pool.refuses(&format!("pool export tank --yes {admin}"), "run it on a storage node");
