@@ -173,7 +173,7 @@ data! {
         pub fingerprint: String,
         /// False if the node presents the administrator's certificate, or uses no TLS.
         pub in_use: bool,
-        /// True if the CA was created by release 0.4, and is valid for any name.
+        /// True if the CA was created by release 0.4, and is valid for any name until all nodes are upgraded.
         pub unrestricted: bool,
     }
 

@@ -5,7 +5,7 @@
 //!
 //! A node that cannot reach the others may have missed a revocation. [`Freshness`] says how far it trusts its own copy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -32,6 +32,8 @@ const VERSION: u32 = 1;
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node may take to start its web UI. For this long after a change, a node that did not reply is tried at each tick.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
+/// How long upgrading the nodes in turn may take before a CA that waits for them is a problem.
+const UPGRADE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a user waits for a node whose previous exchange has failed.
@@ -89,6 +91,8 @@ struct Contacts {
     /// Whether another node's users could not be stored, for example because the disk is full.
     has_unstored_users: bool,
     last_round_at: Option<Instant>,
+    /// The members that refuse connections, because they are starting or have no web UI.
+    not_listening_since: BTreeMap<String, Instant>,
 }
 
 /// The result of one exchange.
@@ -96,6 +100,8 @@ enum Contact {
     Merged {
         is_current: bool,
         self_signed: Option<String>,
+        /// See [`Authority::accepts_succession`].
+        accepts_succession: bool,
     },
     /// The reply was merged, but the peer's cluster.conf has changes to users that this node has not received yet.
     ConfigurationBehind,
@@ -257,7 +263,11 @@ impl ClusterSync {
         let contact = if *version > own_version && *configured_users != own_users {
             Contact::ConfigurationBehind
         } else {
-            Contact::Merged { is_current: reply.is_current, self_signed: reply.self_signed.clone() }
+            Contact::Merged {
+                is_current: reply.is_current,
+                self_signed: reply.self_signed.clone(),
+                accepts_succession: reply.authority.accepts_succession(),
+            }
         };
 
         run_blocking(move || self.merge(reply)).await.map(|()| contact)
@@ -298,8 +308,54 @@ impl ClusterSync {
 
         let contacts = exchanges.join_all().await;
         let this = Arc::clone(self);
-        let pending = run_blocking(move || Ok(this.record(&nodes, contacts))).await?;
+        let pending = run_blocking(move || {
+            let restricted = this.restrict_authority(&contacts);
+            let pending = this.record(&nodes, contacts);
+            restricted.map(|()| pending)
+        });
+        let pending = pending.await?;
         Ok(saved.map(|()| pending)?)
+    }
+
+    /// Restricts a CA of release 0.4 as soon as no other node needs its keys.
+    fn restrict_authority(&self, results: &[(String, Contact)]) -> Result<()> {
+        let members = self.members().unwrap_or_default();
+        let mut contacts = lock(&self.contacts);
+        let is_without_web_ui = |node: &String, contact: &Contact| {
+            matches!(contact, Contact::NotListening) && members.contains(node)
+        };
+
+        let silent = results.iter().filter(|(node, contact)| is_without_web_ui(node, contact));
+        contacts.not_listening_since = silent
+            .map(|(node, _)| {
+                (node.clone(), contacts.not_listening_since.get(node).copied().unwrap_or_else(Instant::now))
+            })
+            .collect();
+
+        let is_ready = |node: &String, contact: &Contact| {
+            matches!(contact, Contact::Merged { accepts_succession: true, .. })
+                || contacts
+                    .not_listening_since
+                    .get(node)
+                    .is_some_and(|since| since.elapsed() > STARTUP_PERIOD)
+        };
+        let awaited =
+            join(results.iter().filter(|(node, contact)| !is_ready(node, contact)).map(|(node, _)| node));
+        drop(contacts);
+
+        if awaited.is_none() && self.certificates.is_unrestricted() {
+            self.certificates.restrict_authority(&self.cache)?;
+        }
+
+        let is_overdue = self.certificates.is_unrestricted() && self.started_at.elapsed() > UPGRADE_PERIOD;
+        let problem = is_overdue.then(|| {
+            let advice = awaited.map(|nodes| format!("start and upgrade {nodes}, or ")).unwrap_or_default();
+            format!(
+                "the CA of release 0.4 is still valid for any site; {advice}run `plinth web ca --replace`"
+            )
+        });
+        self.cache.set_problem("unrestricted authority", problem);
+        Ok(())
     }
 
     /// Records the results of a round, and returns the nodes that did not receive the state.
@@ -313,7 +369,7 @@ impl ClusterSync {
 
         for (node, contact) in results {
             match contact {
-                Contact::Merged { is_current, self_signed } => {
+                Contact::Merged { is_current, self_signed, .. } => {
                     contacts.unconfirmed.retain(|other| *other != node && !is_current);
                     contacts.failed.remove(&node);
                     contacts.awaited.nodes.insert(node.clone());

@@ -144,7 +144,7 @@ fn authority(replace: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), E
     }
 
     if authority.unrestricted {
-        t.print_stderr("warning: this CA was created by release 0.4 and is valid for any site; run `plinth web ca --replace` for one that is valid only for this cluster\n");
+        t.print_stderr("warning: this CA was created by release 0.4 and is valid for any site until all nodes run this release; fetch it again then\n");
     }
 
     if as_json {

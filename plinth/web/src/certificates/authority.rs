@@ -6,6 +6,9 @@
 //!
 //! A root is valid only for the cluster's [`Scope`]. If the cluster gets a new name, each root signs itself again with a wider scope.
 //! Its key and subject stay the same, so a client with the earlier certificate still accepts the earlier names.
+//!
+//! The roots of release 0.4 are valid for any site, and the clients that trust them are out of reach. [`Authority::restrict`] therefore
+//! lets them cross-sign a new root, for the cluster's scope only, and destroys their keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -51,6 +54,15 @@ struct ScopedCertificate {
     pem: String,
 }
 
+/// Connects a root to the roots that it has succeeded. It cannot be issued again, because their keys are gone.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Succession {
+    /// Starts with the successor's cross-signed certificate.
+    chain: String,
+    /// The certificates that clients had been given.
+    former_roots: Vec<String>,
+}
+
 fn parameters(common_name: &str, subject_names: Vec<String>) -> Result<CertificateParams> {
     let mut parameters = CertificateParams::new(subject_names)?;
     parameters.distinguished_name = DistinguishedName::new();
@@ -70,10 +82,14 @@ fn root_parameters(name: &str) -> Result<CertificateParams> {
     Ok(parameters)
 }
 
-fn sign_root(name: &str, key: &KeyPair, scope: &Scope) -> Result<String> {
+fn scoped_parameters(name: &str, scope: &Scope) -> Result<CertificateParams> {
     let mut parameters = root_parameters(name)?;
     parameters.name_constraints = Some(scope.constraints());
-    Ok(parameters.self_signed(key)?.pem())
+    Ok(parameters)
+}
+
+fn sign_root(name: &str, key: &KeyPair, scope: &Scope) -> Result<String> {
+    Ok(scoped_parameters(name, scope)?.self_signed(key)?.pem())
 }
 
 impl RootCertificate {
@@ -119,6 +135,12 @@ pub struct Authority {
     /// By the root's name. The roots of release 0.4 have no scope.
     #[serde(default)]
     scoped: BTreeMap<String, ScopedCertificate>,
+    /// While a root is unrestricted: what the nodes need of its successor's scope. Release 0.4 drops this field.
+    #[serde(default)]
+    needed: Option<Scope>,
+    /// By the successor's name.
+    #[serde(default)]
+    successions: BTreeMap<String, Succession>,
     /// The names of the replaced roots, so that a node that was down cannot bring them back.
     retired: BTreeSet<String>,
     /// All nodes present the same bytes at a floating address, because a browser remembers a user's exception for one chain.
@@ -127,11 +149,95 @@ pub struct Authority {
 
 impl Authority {
     /// The roots' latest certificates and their keys, oldest first.
-    pub fn roots(&self) -> impl DoubleEndedIterator<Item = KeyedChain> {
-        self.roots.iter().map(|root| {
-            let latest = self.scoped.get(&root.name).map_or(&root.pem.certificates, |scoped| &scoped.pem);
-            KeyedChain { certificates: latest.clone(), key: root.pem.key.clone() }
+    pub fn roots(&self) -> impl Iterator<Item = KeyedChain> {
+        self.roots.iter().map(|root| KeyedChain {
+            certificates: self.latest_certificate(root).to_owned(),
+            key: root.pem.key.clone(),
         })
+    }
+
+    fn latest_certificate<'a>(&'a self, root: &'a RootCertificate) -> &'a str {
+        self.scoped.get(&root.name).map_or(&root.pem.certificates, |scoped| &scoped.pem)
+    }
+
+    /// The certificates of the roots whose keys were destroyed, and whose clients still accept the nodes.
+    pub fn former_roots(&self) -> BTreeSet<&String> {
+        self.successions.values().flat_map(|succession| &succession.former_roots).collect()
+    }
+
+    /// The roots from a server certificate's issuer upwards. A chain can continue to former roots only from its top, so the oldest
+    /// successor is last.
+    fn chain_order(&self) -> Vec<&RootCertificate> {
+        let (successors, others): (Vec<_>, Vec<_>) =
+            self.roots.iter().partition(|root| self.successions.contains_key(&root.name));
+        others.into_iter().chain(successors.into_iter().rev()).collect()
+    }
+
+    /// The first root of the chain, and the certificates that lead from it to all others.
+    fn chain(&self) -> Result<(&RootCertificate, String)> {
+        let roots = self.chain_order();
+        let (first, last) = roots.first().zip(roots.last()).context("the CA has no root")?;
+
+        let mut certificates = String::new();
+        for (subject, signer) in roots.iter().zip(&roots[1..]) {
+            let subject_key = KeyPair::from_pem(&subject.pem.key)?;
+            certificates +=
+                &root_parameters(&subject.name)?.signed_by(&subject_key, &signer.issuer()?)?.pem();
+        }
+
+        // A self-signed certificate would end OpenSSL's search before it reaches a former root.
+        if self.successions.is_empty() {
+            certificates += self.latest_certificate(last);
+        }
+        let successions = roots.iter().rev().filter_map(|root| self.successions.get(&root.name));
+        certificates.extend(successions.map(|succession| succession.chain.as_str()));
+
+        Ok((first, certificates))
+    }
+
+    /// Whether the node that has sent this state runs a release that understands a succession.
+    pub fn accepts_succession(&self) -> bool {
+        self.needed.is_some() || !self.is_unrestricted()
+    }
+
+    /// Records names that the clients of an unrestricted root must still accept after [`Authority::restrict`].
+    pub fn add_needed(&mut self, scope: &Scope) {
+        if self.is_unrestricted() {
+            self.needed.get_or_insert_default().extend(scope);
+        } else {
+            self.needed = None;
+        }
+    }
+
+    /// Replaces all roots with a successor if one of them is unrestricted. The states of all other nodes must have been merged,
+    /// because the successor's cross-signed certificate keeps its scope forever.
+    pub fn restrict(&mut self) -> Result<()> {
+        let Some(mut scope) = self.needed.clone().filter(|_| self.is_unrestricted()) else { return Ok(()) };
+        self.scoped.values().for_each(|scoped| scope.extend(&scoped.scope));
+        if scope.is_full() {
+            return Ok(());
+        }
+
+        let (issuer, upper_chain) = self.chain()?;
+        let successor = RootCertificate::generate(&scope, issuer.created_s)?;
+        let key = KeyPair::from_pem(&successor.pem.key)?;
+        let cross_signed = scoped_parameters(&successor.name, &scope)?.signed_by(&key, &issuer.issuer()?)?;
+
+        let former_roots =
+            self.roots().map(|root| root.certificates).chain(self.former_roots().into_iter().cloned());
+        let succession =
+            Succession { chain: cross_signed.pem() + &upper_chain, former_roots: former_roots.collect() };
+
+        self.retire_roots();
+        self.successions.insert(successor.name.clone(), succession);
+        self.add_root(successor, scope);
+        Ok(())
+    }
+
+    fn add_root(&mut self, root: RootCertificate, scope: Scope) {
+        let pem = root.pem.certificates.clone();
+        self.scoped.insert(root.name.clone(), ScopedCertificate { revision: 0, scope, pem });
+        self.roots.push(root);
     }
 
     /// Whether a root is valid for any name.
@@ -148,7 +254,7 @@ impl Authority {
     }
 
     fn root_names(&self) -> Vec<String> {
-        self.roots.iter().map(|root| root.name.clone()).collect()
+        self.chain_order().iter().map(|root| root.name.clone()).collect()
     }
 
     /// Whether the clients of at least one root accept the certificate, and it is not due for renewal.
@@ -166,6 +272,8 @@ impl Authority {
     pub fn retire_roots(&mut self) {
         self.retired.extend(self.roots.drain(..).map(|root| root.name));
         self.scoped.clear();
+        self.successions.clear();
+        self.needed = None;
     }
 
     /// Adds another node's state. The order of merges does not affect the result.
@@ -183,6 +291,12 @@ impl Authority {
             }
         }
         self.scoped.retain(|name, _| self.roots.iter().any(|root| root.name == *name));
+
+        self.successions.extend(other.successions);
+        self.successions.retain(|name, _| self.scoped.contains_key(name));
+        if let Some(needed) = &other.needed {
+            self.add_needed(needed);
+        }
 
         for (address, offered) in other.floating {
             let own = self.floating.get(&address).filter(|own| self.is_current(own, now_s));
@@ -214,13 +328,10 @@ impl Authority {
     /// must be in `scope`.
     pub fn renew(&mut self, scope: &Scope, addresses: &BTreeSet<IpAddr>, now_s: u64) -> Result<()> {
         if self.roots.is_empty() {
-            let root = RootCertificate::generate(scope, now_s)?;
-            let pem = root.pem.certificates.clone();
-            self.scoped
-                .insert(root.name.clone(), ScopedCertificate { revision: 0, scope: scope.clone(), pem });
-            self.roots.push(root);
+            self.add_root(RootCertificate::generate(scope, now_s)?, scope.clone());
         }
         self.widen(scope)?;
+        self.add_needed(scope);
 
         self.floating.retain(|address, _| addresses.contains(address));
         for address in addresses {
@@ -236,7 +347,7 @@ impl Authority {
 
     /// Issues a certificate for `names`. `label` appears in its subject.
     pub fn issue(&self, label: &str, names: BTreeSet<String>, now_s: u64) -> Result<ServerCertificate> {
-        let (first, last) = self.roots.first().zip(self.roots().next_back()).context("the CA has no root")?;
+        let (issuer, chain) = self.chain()?;
         let date = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
 
         let mut server = parameters(&format!("Plinth at {label}"), names.iter().cloned().collect())?;
@@ -247,13 +358,7 @@ impl Authority {
         server.not_after = date(now_s + LIFETIME_S);
 
         let key = KeyPair::generate()?;
-        let mut certificates = server.signed_by(&key, &first.issuer()?)?.pem();
-        for (subject, signer) in self.roots.iter().zip(&self.roots[1..]) {
-            let subject_key = KeyPair::from_pem(&subject.pem.key)?;
-            certificates +=
-                &root_parameters(&subject.name)?.signed_by(&subject_key, &signer.issuer()?)?.pem();
-        }
-        certificates += &last.certificates;
+        let certificates = server.signed_by(&key, &issuer.issuer()?)?.pem() + &chain;
 
         let pem = KeyedChain { certificates, key: key.serialize_pem() };
         Ok(ServerCertificate { issued_s: now_s, roots: self.root_names(), names, pem })
@@ -325,6 +430,64 @@ mod tests {
 
     fn accepts_name(trusted: &Authority, signer: &Authority, name: &str) -> bool {
         verifies(trusted, &signer.issue(name, [name.to_owned()].into(), NOW_S).unwrap(), NOW_S)
+    }
+
+    /// A CA as release 0.4 stored it.
+    fn unrestricted(now_s: u64) -> Authority {
+        let mut root = RootCertificate::generate(&scope(), now_s).unwrap();
+        let key = KeyPair::from_pem(&root.pem.key).unwrap();
+        root.pem.certificates = root_parameters(&root.name).unwrap().self_signed(&key).unwrap().pem();
+
+        Authority { roots: vec![root], ..Authority::default() }
+    }
+
+    fn restricted(mut authority: Authority) -> Authority {
+        authority.restrict().unwrap();
+        authority.renew(&scope(), &[ADDRESS].into(), NOW_S).unwrap();
+        authority
+    }
+
+    #[test]
+    fn clients_of_unrestricted_roots_accept_only_the_cluster_from_their_successor() {
+        let hosts: Vec<Authority> = (0..ROOTS_MAX as u64).map(|index| unrestricted(NOW_S + index)).collect();
+        assert!(accepts_name(&hosts[0], &hosts[0], "bank.example.org") && !hosts[0].accepts_succession());
+
+        let mut before = Authority::default();
+        hosts.iter().for_each(|host| pull(&mut before, host, NOW_S));
+
+        let mut peer = before.clone();
+        let mut peers_names = scope();
+        peers_names.add_name("san2");
+        peer.add_needed(&peers_names);
+        pull(&mut before, &peer, NOW_S);
+
+        let after = restricted(before.clone());
+        let stored = serde_json::to_string(&after).unwrap();
+        assert!(!after.is_unrestricted() && accepts(&after, &after, NOW_S));
+
+        for host in &hosts {
+            assert!(accepts(host, &after, NOW_S) && accepts_name(host, &after, "san2"));
+            assert!(!accepts_name(host, &after, "bank.example.org"));
+            assert!(!stored.contains(&serde_json::to_string(&host.roots[0].pem.key).unwrap()));
+        }
+
+        let mut returning = before;
+        pull(&mut returning, &after, NOW_S);
+        assert!(returning.roots == after.roots && returning.needed.is_none());
+    }
+
+    #[test]
+    fn concurrent_successors_and_later_hosts_keep_all_clients() {
+        let old = unrestricted(NOW_S);
+        let mut upgraded = old.clone();
+        pull(&mut upgraded, &old, NOW_S);
+
+        let hosts = [restricted(upgraded.clone()), restricted(upgraded), created(NOW_S + 1), old];
+        let mut merged = hosts[1].clone();
+        hosts.iter().for_each(|host| pull(&mut merged, host, NOW_S));
+
+        assert!(!merged.is_unrestricted());
+        assert!(hosts.iter().all(|host| accepts(host, &merged, NOW_S)));
     }
 
     #[test]

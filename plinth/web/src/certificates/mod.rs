@@ -25,6 +25,7 @@ use crate::{STATE_DIR, api, is_encrypted, now_ms};
 pub use authority::Authority;
 use authority::ServerCertificate;
 use names::{ClusterNames, NeededNames};
+use scope::Scope;
 
 const INSTALLED_CERTIFICATE: &str = "/etc/plinth/web.crt";
 const INSTALLED_KEY: &str = "/etc/plinth/web.key";
@@ -62,6 +63,13 @@ impl state::Stored for StoredCertificates {
 }
 
 impl StoredCertificates {
+    fn certified_names(&self) -> Scope {
+        let mut scope = Scope::default();
+        let certificates = self.node.iter().chain(self.authority.floating().values());
+        certificates.flat_map(|certificate| &certificate.names).for_each(|name| scope.add_name(name));
+        scope
+    }
+
     /// Returns certificates for all of `names`.
     fn node_certificates(
         &self,
@@ -194,11 +202,24 @@ impl Certificates {
 
     /// Issues the certificates that are missing or due for renewal.
     pub fn refresh(&self, cache: &StatusCache) -> Result<()> {
-        self.update(cache, |_| {})
+        self.update(cache, |_| Ok(()))
     }
 
     pub fn merge(&self, cache: &StatusCache, other: Authority) -> Result<()> {
-        self.update(cache, |stored| stored.authority.merge(other, now_ms() / 1000))
+        self.update(cache, |stored| {
+            stored.authority.merge(other, now_ms() / 1000);
+            Ok(())
+        })
+    }
+
+    /// Whether a key of the CA is valid for any site.
+    pub fn is_unrestricted(&self) -> bool {
+        lock(&self.state).current.authority.is_unrestricted()
+    }
+
+    /// See [`Authority::restrict`].
+    pub fn restrict_authority(&self, cache: &StatusCache) -> Result<()> {
+        self.update(cache, |stored| stored.authority.restrict())
     }
 
     /// Records what other nodes have reported as their self-signed certificates, and forgets those of former nodes.
@@ -216,11 +237,18 @@ impl Certificates {
 
     /// Replaces the CA with a new one.
     pub fn replace_authority(&self, cache: &StatusCache) -> Result<()> {
-        self.update(cache, |stored| stored.authority.retire_roots())?;
+        self.update(cache, |stored| {
+            stored.authority.retire_roots();
+            Ok(())
+        })?;
         self.save(&mut lock(&self.state))
     }
 
-    fn update(&self, cache: &StatusCache, change: impl FnOnce(&mut StoredCertificates)) -> Result<()> {
+    fn update(
+        &self,
+        cache: &StatusCache,
+        change: impl FnOnce(&mut StoredCertificates) -> Result<()>,
+    ) -> Result<()> {
         let mut state = lock(&self.state);
         let mut next = state.current.clone();
         let now_s = now_ms() / 1000;
@@ -237,7 +265,10 @@ impl Certificates {
             next.cluster = Some(cluster.clone());
         }
 
-        change(&mut next);
+        // An interface may be down just now, so the names of the existing certificates count too.
+        next.authority.add_needed(&next.certified_names());
+
+        change(&mut next)?;
         let needed = NeededNames::read(&cache.host, self.address.ip(), &names)
             .context("cannot list this node's addresses")?;
         next.authority.renew(&needed.scope, &names.floating, now_s)?;
@@ -269,13 +300,13 @@ impl Certificates {
             state.saved = state.current.clone();
         }
 
-        let root = state.current.authority.roots().next();
-        let Some(root) = root.filter(|_| state.is_authority_in_use()) else { return Ok(()) };
+        // An existing copy is replaced even if the CA is not in use, because it may hold a key that must be destroyed.
+        let Some(root) = state.current.authority.roots().next() else { return Ok(()) };
         let copy = format!("{ROOT_HEADER}{}{}", root.certificates, root.key);
         let path = directory.join(PEM_FILE);
         let is_outdated = match std::fs::read_to_string(&path) {
             Ok(text) => text.starts_with(ROOT_HEADER) && text != copy,
-            Err(e) => e.kind() == std::io::ErrorKind::NotFound,
+            Err(e) => e.kind() == std::io::ErrorKind::NotFound && state.is_authority_in_use(),
         };
 
         if is_outdated {
@@ -294,7 +325,9 @@ impl Certificates {
     /// What clients must trust.
     pub fn trust_anchors(&self) -> api::CertificateAuthority {
         let state = lock(&self.state);
-        let roots = state.current.authority.roots().map(|root| root.certificates);
+        let authority = &state.current.authority;
+        let roots = authority.roots().map(|root| root.certificates);
+        let roots = roots.chain(authority.former_roots().into_iter().cloned());
         let others = state.current.self_signed_by_node.values().cloned();
         let pem: String = roots.chain(state.preferred.self_signed_certificate()).chain(others).collect();
 
@@ -302,7 +335,7 @@ impl Certificates {
             fingerprint: fingerprint(&pem).unwrap_or_default(),
             pem,
             in_use: state.is_authority_in_use(),
-            unrestricted: state.current.authority.is_unrestricted(),
+            unrestricted: authority.is_unrestricted(),
         }
     }
 

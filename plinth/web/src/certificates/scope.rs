@@ -85,6 +85,11 @@ impl Scope {
         }
     }
 
+    /// Whether names may have been dropped for lack of space.
+    pub fn is_full(&self) -> bool {
+        self.0.len() >= ENTRIES_MAX
+    }
+
     pub fn extend(&mut self, other: &Scope) {
         other.0.iter().cloned().for_each(|entry| self.add(entry));
     }
