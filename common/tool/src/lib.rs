@@ -60,6 +60,7 @@ pub mod size;
 mod table;
 mod terminal;
 pub mod time;
+pub mod typed_secrets;
 pub mod uring_diagnosis;
 mod wait;
 

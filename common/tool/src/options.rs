@@ -51,7 +51,7 @@ impl ParsedArgs {
 pub fn arguments<T: clap::Parser>(args: &[String], t: &mut Terminal<'_>) -> Result<T, i32> {
     T::try_parse_from(args).map_err(|e| {
         if e.use_stderr() {
-            t.print_stderr(&e.to_string());
+            t.print_stderr(&crate::typed_secrets::usage_error(&e));
             return 2;
         }
 

@@ -5,6 +5,8 @@ use std::fmt;
 use std::io::{self, Write};
 use std::sync::Mutex;
 
+use crate::typed_secrets;
+
 /// The first error of standard output.
 static STDOUT_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
@@ -40,15 +42,17 @@ pub fn print(text: fmt::Arguments<'_>) {
     let _ = CheckedStdout.write_fmt(text);
 }
 
-/// Masks the passwords of URLs. Those on the command line are known, so they are masked even if they contain spaces.
+/// Masks the passwords of URLs, and those on the command line. The latter are known, so they are masked even if they contain spaces.
 pub fn without_passwords(text: &str) -> String {
-    let arguments = std::env::args_os().filter_map(|argument| argument.into_string().ok());
+    let arguments: Vec<String> =
+        std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let text = typed_secrets::mask_arguments(base::url::without_passwords(text).into_owned(), &arguments);
 
-    arguments.fold(base::url::without_passwords(text).into_owned(), |text, argument| {
+    arguments.iter().fold(text, |text, argument| {
         let value = argument
             .split_once('=')
             .filter(|_| argument.starts_with("--"))
-            .map_or(&*argument, |(_, value)| value);
+            .map_or(argument.as_str(), |(_, value)| value);
         match base::url::password(value) {
             Some(password) => text.replace(&format!("{password}@"), &format!("{}@", base::url::MASK)),
             None => text,
@@ -56,7 +60,7 @@ pub fn without_passwords(text: &str) -> String {
     })
 }
 
-/// Prints to standard error, and masks the passwords of URLs. Write errors are ignored, because they cannot be reported anywhere.
+/// Prints to standard error, and masks passwords. Write errors are ignored, because they cannot be reported anywhere.
 pub fn print_stderr(text: fmt::Arguments<'_>) {
     let _ = io::stderr().write_all(without_passwords(&text.to_string()).as_bytes());
 }
@@ -64,7 +68,7 @@ pub fn print_stderr(text: fmt::Arguments<'_>) {
 /// Prints the help that the user asked for, or a usage error.
 pub fn print_usage(error: &clap::Error) {
     if error.use_stderr() {
-        print_stderr(format_args!("{error}"));
+        print_stderr(format_args!("{}", typed_secrets::usage_error(error)));
     } else {
         let _ = record_print_error(error.print());
     }

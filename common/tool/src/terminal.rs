@@ -96,7 +96,7 @@ impl Terminal<'_> {
         let _ = self.out.write_all(text.as_bytes());
     }
 
-    /// Prints to standard error, after flushing standard output. Masks the passwords of URLs.
+    /// Prints to standard error, after flushing standard output. Masks passwords.
     pub fn print_stderr(&mut self, text: &str) {
         let _ = self.out.flush();
         let _ = self.err.write_all(crate::output::without_passwords(text).as_bytes());

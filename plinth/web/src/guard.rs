@@ -10,6 +10,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tool::typed_secrets::json_error;
 
 use crate::api;
 
@@ -107,7 +108,7 @@ pub fn json(content: &impl Serialize) -> Response {
 pub async fn body<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
     let bytes = to_bytes(body, BODY_BYTES_MAX).await;
     serde_json::from_slice(&bytes.map_err(|_| ApiError::TooLarge)?)
-        .map_err(|e| ApiError::Invalid(format!("invalid request body: {e}")))
+        .map_err(|e| ApiError::Invalid(format!("invalid request body: {}", json_error(&e))))
 }
 
 pub fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {

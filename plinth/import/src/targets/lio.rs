@@ -152,11 +152,8 @@ pub(super) fn convert(
     host_info: &HostInfo,
     plan: &mut ImportPlan,
 ) -> Result<TargetsConfModel> {
-    // Hide serde's message, because it would quote a value of the wrong type, which may be a password.
-    let saved: SaveConfig = serde_json::from_str(&input.text).map_err(|e| match e.is_data() {
-        true => anyhow!("{}: line {}: the data does not match rtslib's format", input.name, e.line()),
-        false => anyhow!("{}: {e}", input.name),
-    })?;
+    let saved: SaveConfig = serde_json::from_str(&input.text)
+        .map_err(|e| anyhow!("{}: {}", input.name, tool::typed_secrets::json_error(&e)))?;
 
     let mut conf = TargetsConfModel::default();
     saved.fabric_modules.iter().try_for_each(|module| lio_access::convert_discovery(module, &mut conf))?;

@@ -13,6 +13,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tool::typed_secrets::json_error;
 
 use super::access::Access;
 use super::integers;
@@ -149,7 +150,7 @@ impl Endpoint {
         let handler = Box::new(move |call: &Call, mut body| {
             integers::normalize(&mut body);
             let body = serde_json::from_value(body)
-                .map_err(|e| ErrorKind::Invalid.error(format!("invalid request body: {e}")))?;
+                .map_err(|e| ErrorKind::Invalid.error(format!("invalid request body: {}", json_error(&e))))?;
             let reply = handler(call, body).map_err(Into::into)?;
 
             Ok(serde_json::to_value(reply).map_err(|e| ErrorKind::Storage.error(e))?)

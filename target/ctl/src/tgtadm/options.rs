@@ -181,6 +181,11 @@ impl TgtadmOptions {
         }
 
         if let Some(operand) = parsed.operands.first() {
+            // It may be a password without its option, or the rest of one that contains a space.
+            let has_account =
+                options.mode == Some(Mode::Account) || arguments.keys().any(|c| "up".contains(*c));
+            let operand = if has_account { base::url::MASK } else { operand };
+
             return Err(EarlyExit::misuse(format!("tgtadm: unrecognized option '{operand}'")));
         }
 
