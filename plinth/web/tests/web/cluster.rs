@@ -256,3 +256,45 @@ fn upgraded_node_keeps_its_pinned_certificate_except_at_floating_addresses() {
         chain_at(&one, NODES[0], &trusted).is_some_and(|chain| chain.len() > 1)
     });
 }
+
+#[test]
+fn unrestricted_root_loses_its_key_once_all_nodes_run() {
+    let mut parameters = rcgen::CertificateParams::default();
+    parameters.distinguished_name = rcgen::DistinguishedName::new();
+    parameters.distinguished_name.push(rcgen::DnType::CommonName, "Plinth CA 0.4");
+    parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let trusted = parameters.self_signed(&key).unwrap().pem();
+
+    let pem = json!({ "certificates": trusted, "key": key.serialize_pem() });
+    let roots = json!([{ "created_s": 1, "name": "Plinth CA 0.4", "pem": pem }]);
+    let authority = json!({ "roots": roots, "retired": [], "floating": {} });
+    let stored = json!({ "version": 1, "cluster": "c", "authority": authority, "node": null, "self_signed_by_node": {} });
+
+    let mut cluster = Cluster::new();
+    for index in [0, 1] {
+        cluster.hosts[index].directory.write_file("/var/lib/plinth/web/authority", stored.to_string());
+        cluster.configure(index, &FLOATING[..1], 1);
+    }
+
+    let secret_line = key.serialize_pem().lines().nth(2).unwrap().to_owned();
+    let has_key = |host: &TestHost| {
+        let files = std::fs::read_dir(host.directory.path("/var/lib/plinth/web")).unwrap();
+        files.flatten().any(|file| std::fs::read_to_string(file.path()).is_ok_and(|text| text.contains(&secret_line)))
+    };
+
+    let one = cluster.start(0, "0.0.0.0:0");
+    cluster.hosts[0].server.as_ref().unwrap().handle().synchronize().unwrap();
+    assert!(has_key(&cluster.hosts[0]), "the other node may still run release 0.4");
+
+    let nodes = [one, cluster.start(1, "0.0.0.0:0")];
+    for index in [1, 0, 1] {
+        cluster.synchronize(index);
+    }
+    assert!(!cluster.hosts.iter().any(has_key));
+
+    wait_for_equal_chains(&nodes, FLOATING[0], &trusted);
+    for (node, name) in nodes.iter().zip(NODES) {
+        wait_for_value("the node's own certificate", || chain_at(node, name, &trusted));
+    }
+}
