@@ -24,7 +24,7 @@ const COMMANDS_WITH_PASSWORDS: [&str; 10] = [
 /// No file name without a directory or an extension is this long, but each token and generated secret is.
 const GENERATED_SECRET_CHARS_MIN: usize = 32;
 
-/// Renders a usage error without the word that clap has no place for. Unknown options are still named, without their values.
+/// Renders a usage error without the word that clap has no place for. Misspelled options and subcommands are still named.
 pub fn usage_error(error: &clap::Error) -> String {
     let text = error.to_string();
     let word = |kind| match error.get(kind) {
@@ -35,6 +35,8 @@ pub fn usage_error(error: &clap::Error) -> String {
     let stray = match error.kind() {
         ErrorKind::UnknownArgument => word(ContextKind::InvalidArg).filter(|word| !word.starts_with('-')),
         ErrorKind::TooManyValues => word(ContextKind::InvalidValue),
+        ErrorKind::InvalidSubcommand => word(ContextKind::InvalidSubcommand)
+            .filter(|word| !word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')),
         _ => None,
     };
     stray.map_or_else(|| text.clone(), |word| text.replace(&format!("'{word}'"), &format!("'{MASK}'")))
