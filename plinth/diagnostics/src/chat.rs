@@ -4,7 +4,18 @@ use serde_json::{Value, json};
 
 /// Discord refuses a longer message.
 const DISCORD_CHARS_MAX: usize = 2000;
-const TEAMS_DOMAINS: [&str; 3] = ["webhook.office.com", "logic.azure.com", "api.powerplatform.com"];
+/// Teams refuses a message of more than 28 KB, which it may count in UTF-16.
+const TEAMS_BYTES_MAX: usize = 12_000;
+const SLACK_DOMAINS: [&str; 2] = ["slack.com", "slack-gov.com"];
+const TEAMS_DOMAINS: [&str; 5] = [
+    "webhook.office.com",
+    "webhook.office365.us",
+    "logic.azure.com",
+    "logic.azure.us",
+    "api.powerplatform.com",
+];
+/// A connector of Teams reports a failed delivery with the status 200, and a body that contains this.
+const TEAMS_FAILURE: &str = "Microsoft Teams endpoint returned HTTP error";
 
 /// Returns what to post to the webhook `url`, whose host is `host`. An unknown receiver gets the whole `alert`.
 pub fn body(host: &str, url: &str, alert: &Value) -> String {
@@ -15,7 +26,7 @@ pub fn body(host: &str, url: &str, alert: &Value) -> String {
     let is_slack_path = url.split('?').next().is_some_and(|path| path.ends_with("/slack"));
     let text = alert["text"].as_str().unwrap_or_default();
 
-    let message = if is_in(&"slack.com") || is_discord && is_slack_path {
+    let message = if SLACK_DOMAINS.iter().any(is_in) || is_discord && is_slack_path {
         slack(text)
     } else if is_discord {
         discord(text)
@@ -25,6 +36,12 @@ pub fn body(host: &str, url: &str, alert: &Value) -> String {
         return alert.to_string();
     };
     message.to_string()
+}
+
+/// The error that a reply with a successful status reports, if any.
+pub fn hidden_failure(reply: &str) -> Option<&str> {
+    let start = reply.find(TEAMS_FAILURE)?;
+    reply.get(start..start + TEAMS_FAILURE.len() + " 429".len()).or(Some(TEAMS_FAILURE))
 }
 
 fn slack(text: &str) -> Value {
@@ -46,13 +63,28 @@ fn discord(text: &str) -> Value {
 
 /// An Adaptive Card. A `TextRun` has no markup, unlike a `TextBlock`.
 fn teams(text: &str) -> Value {
-    let line = |line| json!({ "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": line }] });
-    let card =
-        json!({ "type": "AdaptiveCard", "version": "1.2", "body": Value::from_iter(text.lines().map(line)) });
+    let block =
+        |line: &str| json!({ "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": line }] });
+    let mut blocks = Vec::new();
+    let mut free_bytes = TEAMS_BYTES_MAX;
+
+    for line in text.lines().filter(|line| !line.trim().is_empty()) {
+        // JSON needs up to six bytes for a character.
+        let next = block(&String::from_iter(line.chars().take(TEAMS_BYTES_MAX / 8)));
+        let Some(rest) = free_bytes.checked_sub(next.to_string().len()) else {
+            blocks.push(block("\u{2026}"));
+            break;
+        };
+        free_bytes = rest;
+        blocks.push(next);
+    }
+
+    let schema = "http://adaptivecards.io/schemas/adaptive-card.json";
+    let card = json!({ "$schema": schema, "type": "AdaptiveCard", "version": "1.2", "body": blocks });
 
     json!({
         "type": "message",
-        "attachments": [{ "contentType": "application/vnd.microsoft.card.adaptive", "content": card }],
+        "attachments": [{ "contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": card }],
     })
 }
 
@@ -79,6 +111,26 @@ mod tests {
             &posted("prod-1.westus.logic.azure.com", "/workflows/a", text)["attachments"][0]["content"];
         assert_eq!(card["body"][1]["inlines"][0]["text"], "c");
         assert_eq!(posted("notdiscord.com", "/a", text), json!({ "version": 1, "text": text }));
+    }
+
+    #[test]
+    fn long_message_fits_teams() {
+        for text in ["a problem\n".repeat(5000), "\u{1}".repeat(50_000)] {
+            let message = posted("a.webhook.office.com", "/webhookb2/a", &text);
+
+            assert!(message.to_string().len() * 2 < 28_000);
+            assert!(text.starts_with(
+                message["attachments"][0]["content"]["body"][0]["inlines"][0]["text"].as_str().unwrap()
+            ));
+        }
+    }
+
+    #[test]
+    fn throttled_teams_message_is_a_failure() {
+        let reply = "Webhook message delivery failed with error: Microsoft Teams endpoint returned HTTP error 429 with ContextId a";
+
+        assert_eq!(hidden_failure(reply), Some("Microsoft Teams endpoint returned HTTP error 429"));
+        assert_eq!(["1", "ok", ""].map(hidden_failure), [None; 3]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fmt;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -18,6 +18,7 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 300;
+const REPLY_BYTES_MAX: u64 = 1024;
 const URL_BYTES_MAX: usize = 2048;
 const ID_BYTES: usize = 8;
 /// The part of an ID that errors and the web UI show, because several webhooks can have the same host.
@@ -184,10 +185,14 @@ pub fn post(_: &[OsString]) -> i32 {
 
         let (url, json) = input.split_once('\n').unwrap_or_default();
         let response = agent.post(url).content_type("application/json").send(json);
-        let status = response.map_err(|e| anyhow!(e.to_string().replace(url, "the URL")))?.status();
-        ensure!(status.is_success(), "HTTP status {status}");
+        let mut response = response.map_err(|e| anyhow!(e.to_string().replace(url, "the URL")))?;
+        ensure!(response.status().is_success(), "HTTP status {}", response.status());
 
-        Ok(())
+        // The status has confirmed the delivery, so a body that cannot be read changes nothing.
+        let mut reply = Vec::new();
+        drop(response.body_mut().as_reader().take(REPLY_BYTES_MAX).read_to_end(&mut reply));
+        crate::chat::hidden_failure(&String::from_utf8_lossy(&reply))
+            .map_or(Ok(()), |failure| Err(anyhow!("{failure}")))
     };
     i32::from(run().inspect_err(|e| tool::output::print_stderr(format_args!("{e}\n"))).is_err())
 }
