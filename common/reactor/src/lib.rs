@@ -26,6 +26,7 @@ mod entropy;
 pub mod file;
 mod handle;
 mod huge_pages;
+mod kernel_support;
 mod liveness;
 mod mailbox;
 pub mod net;
@@ -36,6 +37,7 @@ mod ring;
 mod send;
 mod served_device;
 mod slot;
+mod small_sectors;
 mod zero_copy;
 
 pub use blocking::BlockingDevice;
@@ -47,3 +49,4 @@ pub use reactor_thread::{Handler, HandlerRef, ReactorCallError, ReactorContext, 
 pub use relay::relay;
 pub use ring::{Event, Ring, SPIN_NS_MAX};
 pub use served_device::{DeviceInbox, LocalChannel, ServedDevice};
+pub use small_sectors::{SectorLocks, SmallSectorChannel, SmallSectorDevice};

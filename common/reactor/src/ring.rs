@@ -165,11 +165,7 @@ impl Ring {
     /// Creates a ring for the calling thread. Fails if the kernel lacks or forbids io_uring.
     pub fn new() -> io::Result<Rc<Ring>> {
         let ring = build()?;
-
-        // Waits need timeouts (Linux 5.11), and blocking operations must run with the daemon's own files and signals (5.12).
-        if !ring.params().is_feature_ext_arg() || !ring.params().is_feature_native_workers() {
-            return Err(io::Error::new(io::ErrorKind::Unsupported, "this kernel's io_uring is too old"));
-        }
+        crate::kernel_support::check(&ring)?;
 
         let ring = Rc::new(RefCell::new(ring));
         let table_size = file_table_size();

@@ -28,7 +28,7 @@ fn cause(error: &io::Error, sysctl: &str, status: &str) -> &'static str {
             "This process has a seccomp filter, and the default filters of Docker, Podman and containerd block io_uring: allow \
              io_uring_setup, io_uring_enter and io_uring_register (see the manual on running in a container)"
         }
-        None if error.kind() == io::ErrorKind::Unsupported => "Upgrade to Linux 5.15 or later",
+        None if error.kind() == io::ErrorKind::Unsupported => "Upgrade to Linux 6.1 or later",
         Some(Errno::NOSYS) => "This kernel was built without it (CONFIG_IO_URING)",
         Some(Errno::NOMEM) => "Raise the memory limit or the locked memory limit (ulimit -l)",
         Some(Errno::MFILE | Errno::NFILE) => "Raise the open file limit (ulimit -n)",
