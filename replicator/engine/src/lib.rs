@@ -18,7 +18,6 @@
 //! | [`auto_promote`] | the devices whose writes promote a resource |
 //! | `backing` | opening and recovering a backing disk |
 //! | [`local_disk`] | opening a block device or an image file |
-//! | `sector_emulation` | 512-byte sectors on a disk with larger ones |
 //! | `integrity` | checksums and scrubs |
 //! | `disk_watch` | disks that hang or are replaced |
 //! | `truncation` | disks that are made smaller while they are attached |
@@ -87,7 +86,6 @@ mod resync_after;
 mod revocation;
 mod rollback_detection;
 mod sealing;
-mod sector_emulation;
 pub mod show;
 mod sockets;
 mod stale_peer_markers;

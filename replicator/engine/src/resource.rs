@@ -32,7 +32,6 @@ use crate::io_gate::GatedVolume;
 use crate::read_fast_path::FastPathDevice;
 use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal, ok};
 use crate::resize;
-use crate::sector_emulation::SectorEmulator;
 use crate::status::last_peer_state;
 use crate::suspensions::Suspensions;
 use crate::sync_progress::SyncSpeedMeter;
@@ -583,9 +582,10 @@ impl ReplicationEngine {
 
         let layout = backing.attachment.layout;
         let geometry = backing.disk.geometry();
+        let disk = Arc::clone(&backing.disk);
         let checksums = DiskChecksums::new(backing, data);
         let cow_channel = CowChannel::new(
-            SectorEmulator::wrap(checksums.data_channel(), geometry.logical_block_bytes, &context),
+            reactor::SmallSectorChannel::wrap(checksums.data_channel(), &disk, Arc::default(), &context),
             &context,
         );
 
