@@ -17,6 +17,7 @@ use super::counters::EndedSessionTotals;
 use super::health::BackingFile;
 use super::lun_disks;
 use super::message::WorkerMessage;
+use super::sector_emulation::{SectorEmulation, device_number};
 use super::shared::{BackedUnit, EngineShared, ResizeForwarder};
 use super::throttle::Throttle;
 use target_control::backend::{
@@ -49,6 +50,7 @@ pub struct EngineBackend {
     busy_portals: Vec<SocketAddr>,
     /// The volumes that a pool is adding, by path. They are not in the registry, so that nothing else on this node can open them.
     pub(crate) pool_devices: HashMap<String, Arc<dyn BlockDevice>>,
+    sector_emulation: SectorEmulation,
     resize_forwarders: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
     close_series_times: (Instant, Instant),
@@ -64,6 +66,7 @@ impl EngineBackend {
             service_only_portals: Vec::new(),
             busy_portals: Vec::new(),
             pool_devices: HashMap::new(),
+            sector_emulation: SectorEmulation::default(),
             resize_forwarders: HashMap::new(),
             close_series_times: (now, now),
         }
@@ -234,16 +237,7 @@ impl EngineBackend {
         };
 
         if let Some(device) = registered {
-            let device_block_bytes = device.geometry().logical_block_bytes;
-            if !spec.block_size.is_multiple_of(device_block_bytes) {
-                let text = format!(
-                    "{path}: block size {} is not a multiple of the device's block size {device_block_bytes}",
-                    spec.block_size
-                );
-                return Err(MgmtError::invalid(text));
-            }
-
-            return Ok(Some(device));
+            return self.sector_emulation.adapt(device, None, spec).map(Some);
         }
 
         let allow_in_use = spec.lun_bsopts().any(|option| option == target_control::config::ALLOW_IN_USE);
@@ -258,7 +252,22 @@ impl EngineBackend {
             sole_writer: false,
         };
 
-        let opened = FileDevice::open_at_startup(Path::new(path), &options, self.started).or_else(|e| {
+        let kernel_number = device_number(Path::new(path));
+        let open =
+            |options: FileOptions| match FileDevice::open_at_startup(Path::new(path), &options, self.started)
+            {
+                Err(FileError::BlockSize { bytes, device_block_bytes, .. })
+                    if kernel_number.is_some() && bytes < device_block_bytes =>
+                {
+                    FileDevice::open(
+                        Path::new(path),
+                        FileOptions { block_bytes: device_block_bytes, ..options },
+                    )
+                }
+                opened => opened,
+            };
+
+        let opened = open(options.clone()).or_else(|e| {
             // As in tgt, an unwritable backing store is served read-only, which every MODE SENSE reports.
             let read_only = matches!(&e, FileError::Open { source, .. } if matches!(
                 source.kind(),
@@ -269,7 +278,7 @@ impl EngineBackend {
             }
 
             tracing::warn!(%path, error = %e, "backing store is not writable; serving the LUN read-only");
-            FileDevice::open(Path::new(path), FileOptions { read_only: true, ..options.clone() })
+            open(FileOptions { read_only: true, ..options.clone() })
         });
 
         // aio uses O_DIRECT only if the file system supports it. If a flag asks for O_DIRECT, there is no fallback.
@@ -281,7 +290,7 @@ impl EngineBackend {
             }
 
             tracing::warn!(%path, error = %e, "direct I/O is not available for this LUN; using the page cache");
-            FileDevice::open(Path::new(path), FileOptions { direct: false, ..options.clone() })
+            open(FileOptions { direct: false, ..options.clone() })
         });
 
         match opened {
@@ -293,7 +302,7 @@ impl EngineBackend {
                          work with direct I/O, aio, or loop, nbd or ublk devices"
                     );
                 }
-                Ok(Some(Arc::new(device)))
+                self.sector_emulation.adapt(Arc::new(device), kernel_number, spec).map(Some)
             }
             Err(e) => Err(MgmtError::invalid(format!("{e}{}", disks::describe_holders(path)))),
         }
