@@ -33,6 +33,8 @@ pub enum Extension {
     TokenTerms([u8; 32], TokenTerms),
     /// What an exported pool takes along. The next opening of the pool removes it.
     Handover(Handover),
+    /// A volume's ID, and its logical and physical sector size in bytes.
+    Sectors(u64, u32, u32),
 }
 
 /// The state that keeps hosts out of a single-host pool, and that its node stores. The target defines the encoding of the texts.

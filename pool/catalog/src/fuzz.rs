@@ -36,6 +36,8 @@ pub fn fuzz(input: &[u8]) {
                 device_holders,
                 has_format_2: true,
                 disks_have_cache: true,
+                pool_sector_bytes: 512,
+                new_sectors: crate::SectorSizes::DEFAULT,
                 entropy,
                 unused_device,
             },

@@ -21,6 +21,7 @@ pub mod mirrors;
 pub mod names;
 mod rename;
 mod rotation;
+mod sectors;
 mod snapshots;
 pub mod stream;
 #[cfg(test)]
@@ -39,6 +40,7 @@ pub use extensions::{Extension, Handover};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use mappings::LunAccess;
+pub use sectors::SectorSizes;
 pub use token_terms::{Creator, TokenTerms};
 pub use transaction::{NewDevice, PlanContext, Transaction, plan};
 

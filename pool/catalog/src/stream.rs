@@ -62,6 +62,10 @@ impl StreamHeader {
             return Err(invalid(format!("expected 1 to {SNAPSHOT_GROUP_MAX} different volumes")));
         }
 
+        if !self.block_bytes.is_power_of_two() || !(512..=4096).contains(&self.block_bytes) {
+            return Err(invalid(format!("its sectors have {} bytes", self.block_bytes)));
+        }
+
         for StreamVolume { name, size_bytes, base, .. } in &self.volumes {
             names::check("volume", name)?;
             if let Some((base, _)) = base {

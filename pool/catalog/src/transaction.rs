@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use base::Entropy;
 
 use crate::api::Edit;
-use crate::{Catalog, Change, ErrorKind, PoolResult, Volume};
+use crate::{Catalog, Change, ErrorKind, PoolResult, SectorSizes, Volume};
 
 /// A thin device that must exist before a transaction is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +43,10 @@ pub struct PlanContext<'a> {
     pub has_format_2: bool,
     /// Whether new volumes report a write cache by default.
     pub disks_have_cache: bool,
+    /// The logical sector size of the volumes that have no record of theirs.
+    pub pool_sector_bytes: u32,
+    /// The sector sizes of a new volume without a source.
+    pub new_sectors: SectorSizes,
     /// The source of volume IDs.
     pub entropy: &'a mut dyn Entropy,
     /// Returns another unused thin device ID on each call.

@@ -115,6 +115,12 @@ impl Planner<'_> {
         };
         self.reserve(name, new.reserved);
 
+        let sectors =
+            new.source.as_ref().map_or(Some(self.context.new_sectors), |source| catalog.sector_sizes(source));
+        if let Some(sectors) = sectors {
+            self.store_sectors(volume.id, sectors);
+        }
+
         self.map(name, volume, &new.hosts, &MapOptions::default())
     }
 
@@ -193,9 +199,7 @@ impl Planner<'_> {
 
     pub fn delete_volume(&mut self, name: &str, with_snapshots: bool) -> PoolResult {
         let catalog = self.catalog;
-        if !catalog.volumes.contains_key(name) {
-            return Ok(());
-        }
+        let Some(volume) = catalog.volumes.get(name) else { return Ok(()) };
 
         for (key, _) in catalog.snapshots_of(name) {
             if !with_snapshots {
@@ -215,6 +219,7 @@ impl Planner<'_> {
         }
 
         self.reserve(name, false);
+        self.remove_sectors(volume.id);
         self.discard_contents(name);
         self.change(Change::Volume(name.to_owned(), None));
         Ok(())

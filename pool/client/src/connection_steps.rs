@@ -43,7 +43,11 @@ pub fn connection_steps(volume: &VolumeView) -> Vec<ConnectionSteps> {
     ];
 
     let path = format!("--adapter=ADAPTER --address={portal} --name={target}");
+    let large_sectors = volume.sectors.map(|sizes| sizes.logical_bytes).filter(|bytes| *bytes > 512);
     let esxi = [
+        String::from_iter(large_sectors.map(|bytes| {
+            format!("# ESXi cannot use this volume, because it has sectors of {bytes} bytes. A new volume has 512.\n")
+        })),
         format!("esxcli iscsi adapter discovery statictarget add {path}\n"),
         if_chap(format!(
             "esxcli iscsi adapter target portal auth chap set {path} --direction=uni --level=required --authname={user} --secret=SECRET\n"

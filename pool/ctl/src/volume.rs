@@ -365,6 +365,12 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
         ("Snapshots", volume.snapshots.to_string()),
         ("Limits", joined(limits.into_iter().flatten())),
         ("Labels", joined(volume.labels.iter().map(|(key, value)| format!("{key}={value}")))),
+        (
+            "Sectors",
+            joined(volume.sectors.map(|sizes| {
+                format!("{} bytes logical, {} physical", sizes.logical_bytes, sizes.physical_bytes)
+            })),
+        ),
         ("Write cache", joined((!volume.write_cache).then_some("off"))),
         ("Target", volume.target.clone()),
         ("Portals", joined(&volume.portals)),

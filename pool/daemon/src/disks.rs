@@ -211,6 +211,8 @@ impl PoolDisk {
             )));
         }
 
+        // A volume's sectors may be smaller than the disk's.
+        let device = reactor::SmallSectorDevice::wrap(device, Arc::default());
         let blocking = BlockingDevice::open(Arc::clone(&device))
             .map_err(|e| ErrorKind::Unavailable.error(format!("cannot open {name}: {e}")))?;
         Ok(PoolDisk { device, blocking, timer, gate: None, remote: None, kind })

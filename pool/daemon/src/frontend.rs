@@ -21,6 +21,7 @@ use target_daemon::tgtd::TargetHandle;
 
 use crate::config::PoolConfig;
 use crate::host::PoolHost;
+use crate::router::Router;
 
 mod handover;
 pub(crate) mod health;
@@ -36,6 +37,7 @@ const TARGET_PARAMETERS: [(&str, &str); 3] =
 /// The target of one pool. Dropping it resets the sessions and waits for their commands.
 pub(crate) struct TargetFrontend {
     pub host: Arc<dyn PoolHost>,
+    router: Arc<Router>,
     engine: TargetHandle,
     pool: PoolDefinition,
     config: PoolConfig,
@@ -63,7 +65,11 @@ fn closed() -> PoolError {
 
 impl TargetFrontend {
     /// Creates a target that defers all logins.
-    pub fn create(host: Arc<dyn PoolHost>, config: PoolConfig) -> PoolResult<TargetFrontend> {
+    pub fn create(
+        host: Arc<dyn PoolHost>,
+        router: Arc<Router>,
+        config: PoolConfig,
+    ) -> PoolResult<TargetFrontend> {
         let pool = config.definition.clone();
         Arc::clone(&host).start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
 
@@ -90,6 +96,7 @@ impl TargetFrontend {
         engine.serve(&pool.target, &ServiceTargetOp::Target(Box::new(target))).map_err(refused)?;
         Ok(TargetFrontend {
             host,
+            router,
             engine,
             pool,
             config,
@@ -144,10 +151,10 @@ impl TargetFrontend {
     }
 
     fn lun_spec(&self, path: &str, volume: &ExportedVolume, slot: u64) -> PoolResult<LunSpec> {
-        let ExportedVolume { wwn, limits, .. } = volume;
+        let ExportedVolume { wwn, limits, sectors, .. } = volume;
         let state =
             if self.pool.kind.is_clustered() { format!(",bsopts=cluster={wwn}") } else { String::new() };
-        let options = format!("path={path},blocksize={}{state}", volume.block_bytes);
+        let options = format!("path={path},blocksize={}{state}", sectors.logical_bytes);
         let mut parameters = vec![format!("scsi_sn={wwn}")];
         parameters.extend(volume.is_write_through.then(|| "write-cache=off".to_owned()));
         let spec = service_lun_spec(&self.pool.target, slot, &options, &parameters).map_err(refused)?;
@@ -157,6 +164,11 @@ impl TargetFrontend {
         };
         Ok(LunSpec {
             naa: Some(wwn.clone()),
+            lbppbe: sectors
+                .physical_bytes
+                .checked_div(sectors.logical_bytes)
+                .and_then(u32::checked_ilog2)
+                .map(|exponent| exponent as u8),
             thin_provisioning: true,
             is_pool_volume: true,
             limits: LunLimits { iops: limits.iops, bytes_per_second: limits.bytes_per_second },
@@ -241,7 +253,9 @@ impl Frontend for TargetFrontend {
         let mut exports = PoolExports::default();
         let mut devices = Vec::new();
 
-        if self.hosts != catalog.hosts || self.extensions != catalog.extensions {
+        let old_secrets =
+            catalog.extensions.iter().filter(|record| matches!(record, Extension::OldSecret { .. }));
+        if self.hosts != catalog.hosts || !self.extensions.iter().eq(old_secrets.clone()) {
             let initiators = exports.initiators.insert(BTreeMap::new());
             for (name, host) in &catalog.hosts {
                 let account = host
@@ -255,7 +269,7 @@ impl Frontend for TargetFrontend {
             }
 
             self.hosts.clone_from(&catalog.hosts);
-            self.extensions.clone_from(&catalog.extensions);
+            self.extensions = old_secrets.cloned().collect();
         }
 
         let mut removed = HashMap::new();
@@ -312,6 +326,11 @@ impl Frontend for TargetFrontend {
 
     fn disks_have_cache(&self) -> bool {
         !self.replica_lacks_caches()
+    }
+
+    fn all_nodes_know_sector_sizes(&self) -> bool {
+        !self.pool.kind.is_clustered()
+            || self.router.all_know_sector_sizes(&crate::members::cluster_nodes(&*self.host))
     }
 
     fn expects_reconnects(&self) -> bool {

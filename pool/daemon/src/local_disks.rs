@@ -47,14 +47,9 @@ impl PoolManager {
     }
 
     /// Erases a disk, unless it is unfit for the pool or has fewer than `bytes`.
-    fn claim_new_disk(
-        &self,
-        NewDisk { path, overwrite }: &NewDisk,
-        pool: &PoolDetails,
-        bytes: u64,
-    ) -> PoolResult {
+    fn claim_new_disk(&self, NewDisk { path, overwrite }: &NewDisk, bytes: u64) -> PoolResult {
         let disk = PoolDisk::open_local(&*self.host()?, path)?;
-        pool.check_new_disk(path, disk.device.geometry().logical_block_bytes, disk.usable_bytes(), bytes)?;
+        PoolDetails::check_new_disk(path, disk.usable_bytes(), bytes)?;
 
         if let DiskContents::Pool { name, uuid, .. } = layout::probe(&*disk)?
             && self.local_configs()?.iter().any(|config| {
@@ -91,7 +86,7 @@ impl PoolManager {
 
         // An interrupted attempt may have recorded a disk.
         self.record_disks(name, |paths| paths.truncate(index))?;
-        self.claim_new_disk(new, &details, 0)?;
+        self.claim_new_disk(new, 0)?;
         self.record_disks(name, |paths| paths.push(disks::stable_path(&new.path)))?;
 
         let result = self.change_disks(name, DiskChange::Add(index));
@@ -131,7 +126,7 @@ impl PoolManager {
         let copy = || self.change_disks(name, DiskChange::Copy(index, new.path.clone()));
         let is_complete = match copy() {
             Err(error) if error.kind == ErrorKind::Exists && new.overwrite => {
-                self.claim_new_disk(new, &details, old.size_bytes)?;
+                self.claim_new_disk(new, old.size_bytes)?;
                 copy()?
             }
             result => result?,

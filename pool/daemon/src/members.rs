@@ -102,12 +102,14 @@ impl Member {
     }
 }
 
+pub(crate) fn cluster_nodes(host: &dyn PoolHost) -> Vec<base::NodeId> {
+    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
+    Vec::from_iter(conf.iter().flat_map(|conf| &conf.nodes).map(|node| node.id))
+}
+
 /// The latest pool format that every node of the cluster is known to read.
 pub(crate) fn readable_format(host: &dyn PoolHost, router: &Router) -> u32 {
-    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
-    let nodes = Vec::from_iter(conf.iter().flat_map(|conf| &conf.nodes).map(|node| node.id));
-
-    router.readable_format(&nodes).map_or(1, |format| format.min(LATEST_FORMAT))
+    router.readable_format(&cluster_nodes(host)).map_or(1, |format| format.min(LATEST_FORMAT))
 }
 
 /// Formats the first disk if it is only claimed. Returns whether the pool has yet to be marked as clustered.

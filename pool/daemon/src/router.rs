@@ -59,6 +59,9 @@ struct Message {
     /// The latest pool format that the sender reads. Release 0.3 omits it.
     #[serde(default)]
     format: Option<u32>,
+    /// Whether the sender serves each volume with its own sector sizes. Release 0.4 omits it.
+    #[serde(default)]
+    knows_sector_sizes: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -93,6 +96,8 @@ struct RouterState {
     members: BTreeSet<NodeId>,
     /// The latest pool format of the members that have sent something since the last change of membership.
     formats: HashMap<NodeId, u32>,
+    /// What the latest message of each node has said.
+    knows_sector_sizes: HashMap<NodeId, bool>,
     pending: HashMap<u64, PendingRequest>,
 }
 
@@ -104,8 +109,14 @@ pub(crate) struct Router {
 }
 
 fn send(group: &Group, id: u64, body: Body) -> PoolResult {
-    let bytes = serde_json::to_vec(&Message { version: VERSION, id, body, format: Some(LATEST_FORMAT) })
-        .map_err(|e| ErrorKind::Invalid.error(e))?;
+    let bytes = serde_json::to_vec(&Message {
+        version: VERSION,
+        id,
+        body,
+        format: Some(LATEST_FORMAT),
+        knows_sector_sizes: true,
+    })
+    .map_err(|e| ErrorKind::Invalid.error(e))?;
     group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
         GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),
         _ => ErrorKind::Unavailable.error(format!("cannot reach the cluster: {error}")),
@@ -185,6 +196,12 @@ impl Router {
         if let Err(error) = body.and_then(|body| send(&group, 0, body)) {
             tracing::warn!(%error, "cannot tell the other nodes about this node's pools");
         }
+    }
+
+    /// Whether all of these nodes reply, and serve each volume with its own sector sizes.
+    pub fn all_know_sector_sizes(&self, nodes: &[NodeId]) -> bool {
+        self.readable_format(nodes).is_some()
+            && nodes.iter().all(|node| lock(&self.state).knows_sector_sizes.get(node) == Some(&true))
     }
 
     /// The latest pool format that all of these nodes read. It is unknown if one of them does not reply.
@@ -284,9 +301,12 @@ fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
 
 fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
     let warn = |error| tracing::warn!(%error, "cannot reply to a pool request from another node");
-    let Ok(Message { version: VERSION, id, body, format }) = serde_json::from_slice(bytes) else {
+    let Ok(Message { version: VERSION, id, body, format, knows_sector_sizes }) =
+        serde_json::from_slice(bytes)
+    else {
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };
+    lock(&manager.router().state).knows_sector_sizes.insert(from, knows_sector_sizes);
     lock(&manager.router().state).formats.insert(from, format.unwrap_or(1));
 
     let (pool, request) = match body {

@@ -104,14 +104,6 @@ impl PoolSetup {
             }
             let facts = self.disk_facts(host, path)?;
             self.check_new_disk(host, path, &facts, None)?;
-
-            let first = self.disk_facts(&hosts[0], &pairs[0][0])?.disk.sector_bytes;
-            ensure!(
-                facts.disk.sector_bytes <= first,
-                "{}: {path} has larger sectors than {}; name the disk with the largest sectors first",
-                host.name,
-                pairs[0][0]
-            );
         }
 
         Ok(())
@@ -172,7 +164,6 @@ impl PoolSetup {
         if self.is_dry_run() {
             let facts = self.disk_facts(&Host::local(), &pair[0])?;
             self.check_new_disk(&Host::local(), &pair[0], &facts, None)?;
-            details.check_new_disk(&pair[0], facts.disk.sector_bytes, facts.disk.bytes, 0)?;
         }
 
         let disk = NewDisk { path: pair[0].clone(), overwrite: self.overwrite };
@@ -284,8 +275,6 @@ impl PoolSetup {
             self.examine_new_disk(&nodes[1], volume, &pair[1], generation)?,
         ];
         let disk_bytes = facts[0].disk.bytes.min(facts[1].disk.bytes);
-        let sector_bytes = facts[0].disk.sector_bytes.max(facts[1].disk.sector_bytes);
-        details.check_new_disk(&pair[0], sector_bytes, disk_bytes, 0)?;
         PoolSetup::list_volume(&mut file, volume, &nodes, &facts, pair)?;
 
         let mut plan = Plan::default();

@@ -138,7 +138,7 @@ impl PoolSetup {
         };
         if self.is_dry_run() {
             let new = self.disk_facts(&ha_setup::steps::Host::local(), path)?.disk;
-            details.check_new_disk(path, new.sector_bytes, new.bytes, members[index].size_bytes)?;
+            pool_catalog::api::PoolDetails::check_new_disk(path, new.bytes, members[index].size_bytes)?;
         }
 
         let request = self.disk_request(DiskAction::Replace(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use clvm_map::MappedVolume;
-use pool_catalog::{Limits, LunAccess, PoolResult, Volume};
+use pool_catalog::{Limits, LunAccess, PoolResult, SectorSizes, Volume};
 
 use crate::disk::{DiskIo, drain, io_error};
 use crate::open_pool::{Frontend, OpenPool};
@@ -16,8 +16,8 @@ pub struct ExportedVolume {
     pub wwn: String,
     /// The number under which most of its initiators see it.
     pub lun: u16,
-    /// Its logical block size.
-    pub block_bytes: u32,
+    /// Its sector sizes.
+    pub sectors: SectorSizes,
     /// Its rate limits.
     pub limits: Limits,
     /// Whether it reports no write cache.
@@ -82,7 +82,7 @@ impl OpenPool {
             let exported = ExportedVolume {
                 wwn,
                 lun: volume.lun,
-                block_bytes: self.layout.block_bytes()?,
+                sectors: self.sector_sizes(name)?,
                 limits: volume.limits,
                 is_write_through: volume.extras.is_write_through,
                 initiators,

@@ -36,6 +36,7 @@ mod queries;
 mod ranges;
 mod redundancy;
 mod replacement;
+mod sectors;
 mod space;
 #[cfg(test)]
 mod tests;

@@ -67,6 +67,10 @@ pub trait Frontend {
     fn disks_have_cache(&self) -> bool {
         true
     }
+    /// Whether each node that can take the pool over is known to read a volume's own sector sizes. This may wait for their replies.
+    fn all_nodes_know_sector_sizes(&self) -> bool {
+        true
+    }
     /// The target's name and portals.
     fn target(&self) -> PoolResult<(String, Vec<String>)>;
 }
@@ -138,6 +142,7 @@ impl OpenPool {
         pool.report_replay();
         pool.restore_reservations()?;
         pool.consume_handover(frontend)?;
+        pool.store_missing_sector_sizes()?;
         pool.export(&pool.volume_names(), frontend)?;
         Ok(pool)
     }
@@ -210,6 +215,8 @@ impl OpenPool {
             sequence,
             has_format_2: self.has_format_2(),
             disks_have_cache: self.io.has_cache() && frontend.disks_have_cache(),
+            pool_sector_bytes: self.layout.block_bytes()?,
+            new_sectors: self.new_sector_sizes(edit, frontend)?,
             entropy: frontend.entropy(),
             unused_device: &mut || self.thin.unused_id(),
         };

@@ -348,6 +348,7 @@ impl OpenPool {
             labels: volume.extras.labels.clone(),
             written: volume.extras.was_written || used_bytes > 0,
             write_cache: !volume.extras.is_write_through,
+            sectors: Some(self.sector_sizes(name)?),
         })
     }
 

@@ -101,8 +101,8 @@ fn run(env: &TargetEnv) -> Result<()> {
     for (lun, other_hosts) in [(3, ""), (4, "--host c")] {
         plinth(&format!("volume create tank/slow{lun} --size 8M --bandwidth 1B --host a {other_hosts}"))?;
         a.clear_unit_attentions(lun)?;
-        a.command(lun, &rw(0x28, 0, 1, 0), &[], 4096)?.expect_good()?;
-        a.start(lun, &rw(0x2a, 0, 1, 0), &[1; 4096], 0)?;
+        a.command(lun, &rw(0x28, 0, 1, 0), &[], 512)?.expect_good()?;
+        a.start(lun, &rw(0x2a, 0, 1, 0), &[1; 512], 0)?;
         expect_attention(&mut a, 1, LUNS_CHANGED)?;
         plinth(&format!("volume unmap tank/slow{lun} --host a"))?;
 

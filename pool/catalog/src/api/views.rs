@@ -154,23 +154,14 @@ pub struct PoolDetails {
 }
 
 impl PoolDetails {
-    /// Fails if a disk's sectors are too large for the pool, or if it has fewer bytes than are needed.
-    pub fn check_new_disk(
-        &self,
-        path: &str,
-        sector_bytes: u32,
-        bytes: u64,
-        needed_bytes: u64,
-    ) -> crate::PoolResult {
-        let reason = if sector_bytes > self.sector_bytes {
-            format!("has sectors of {sector_bytes} bytes, but the pool's volumes have {}", self.sector_bytes)
-        } else if bytes < needed_bytes {
-            format!("has {bytes} usable bytes, but the pool needs {needed_bytes}")
-        } else {
+    /// Fails if a disk has fewer bytes than are needed.
+    pub fn check_new_disk(path: &str, bytes: u64, needed_bytes: u64) -> crate::PoolResult {
+        if bytes >= needed_bytes {
             return Ok(());
-        };
+        }
 
-        Err(crate::ErrorKind::Refused.error(format!("{path} {reason}")))
+        Err(crate::ErrorKind::Refused
+            .error(format!("{path} has {bytes} usable bytes, but the pool needs {needed_bytes}")))
     }
 }
 
@@ -261,6 +252,9 @@ pub struct VolumeView {
     /// Whether it reports a write cache, so that hosts send flushes.
     #[serde(default = "has_write_cache_by_default")]
     pub write_cache: bool,
+    /// Its sector sizes. Release 0.4 does not report them.
+    #[serde(default)]
+    pub sectors: Option<crate::SectorSizes>,
 }
 
 fn has_write_cache_by_default() -> bool {

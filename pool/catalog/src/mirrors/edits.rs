@@ -127,6 +127,7 @@ impl Planner<'_> {
                 if catalog.mirrors.contains_key(name) {
                     mirror
                 } else {
+                    self.check_equal_sectors(volumes)?;
                     Mirror { volumes: self.volume_group(volumes)?, ..mirror }
                 }
             }

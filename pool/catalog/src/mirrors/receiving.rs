@@ -9,7 +9,8 @@ use crate::error::check_limit;
 use crate::stream::{Completion, StreamHeader, TransferScope, invalid};
 use crate::transaction::Planner;
 use crate::{
-    Change, ErrorKind, Limits, PoolResult, SNAPSHOTS_MAX, Snapshot, VOLUMES_MAX, Volume, VolumeExtras, names,
+    Change, ErrorKind, Limits, PoolResult, SNAPSHOTS_MAX, SectorSizes, Snapshot, VOLUMES_MAX, Volume,
+    VolumeExtras, names,
 };
 
 impl Mirror {
@@ -112,6 +113,7 @@ impl Planner<'_> {
             names::check("volume", name)?;
             if !are_new {
                 catalog.volume(name)?;
+                self.check_received_sectors(name, header.block_bytes)?;
             } else if catalog.volumes.contains_key(name) {
                 return Err(ErrorKind::Exists.error(format!("volume {name} already exists; {advice}")));
             }
@@ -184,8 +186,10 @@ impl Planner<'_> {
                 let record = self.shut_out_device_holders(&name, old);
                 Volume { device, size_bytes: old.size_bytes.max(size_bytes), ..record }
             } else {
+                let id = self.context.entropy.next_u64();
+                self.store_sectors(id, SectorSizes::with_logical(header.block_bytes));
                 Volume {
-                    id: self.context.entropy.next_u64(),
+                    id,
                     device,
                     size_bytes,
                     created: now,

@@ -1,6 +1,7 @@
 //! Tests of the catalog's rules and its stored format.
 
 mod rotation;
+mod sectors;
 mod tokens;
 mod volumes;
 
@@ -74,6 +75,8 @@ impl Fixture {
             device_holders,
             has_format_2: self.has_format_2,
             disks_have_cache: true,
+            pool_sector_bytes: 512,
+            new_sectors: SectorSizes::DEFAULT,
             entropy: &mut SeededRandom::new(sequence),
             unused_device,
         };

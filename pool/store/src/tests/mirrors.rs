@@ -402,7 +402,7 @@ fn the_key_cannot_shorten_the_history_or_reach_other_volumes() {
         &|header| header.volumes[0].name = "other".into(),
         &|header| header.volumes[0].base = None,
         &|header| header.volumes[0].size_bytes = u64::MAX,
-        &|header| header.block_bytes = 512,
+        &|header| header.block_bytes = 4096,
     ];
 
     let own_session = &mut session();

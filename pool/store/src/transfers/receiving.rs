@@ -98,10 +98,10 @@ impl OpenPool {
         frontend: &mut dyn Frontend,
     ) -> PoolResult<u64> {
         let receiver = session.scope.receiver()?;
-        let block_bytes = self.layout.block_bytes()?;
-        if header.block_bytes != block_bytes {
+        header.check()?;
+        if !self.allows_sectors(header.block_bytes, frontend)? {
             return Err(ErrorKind::Refused.error(format!(
-                "the volumes have sectors of {} bytes, but the receiving pool has {block_bytes}; hosts could not read their partitions",
+                "a node is down or runs an older release, which would not serve the volumes with their sectors of {} bytes; upgrade and start Plinth on all nodes of the cluster",
                 header.block_bytes
             )));
         }

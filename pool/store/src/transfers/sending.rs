@@ -143,6 +143,7 @@ impl OpenPool {
                 None => None,
             };
             header.taken = record.created;
+            header.block_bytes = self.sector_sizes(&local)?.logical_bytes;
             header.volumes.push(StreamVolume { name, size_bytes: record.size_bytes, id, base });
         }
 
