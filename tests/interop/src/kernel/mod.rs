@@ -54,6 +54,9 @@ pub fn register(suite: &mut Suite<'_>, target: Implementation) {
                 scenarios::gfs2(&image::prepare_with(image::LINUX_6_12)?)
             })
             .timeout(LONG_TIMEOUT);
+        round
+            .add("qemu_pool_serves_on_the_oldest_required_kernel", scenarios::oldest_kernel)
+            .timeout(LONG_TIMEOUT);
         round.add("qemu_ublk_devices_survive_daemon_crashes", scenarios::ublk).timeout(LONG_TIMEOUT);
         round.add("qemu_csi_multipath_survives_outages_and_forced_detaches", csi::run).timeout(LONG_TIMEOUT);
     }

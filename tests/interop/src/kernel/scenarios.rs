@@ -237,6 +237,21 @@ pub fn ublk() -> Result<()> {
     Guest::boot_with(&image, &[("plinth", &plinth)], &logs, &[], script, &config)?.finish()
 }
 
+/// Serves a pool on the oldest kernel that the requirements name. It fails if Debian's default kernel is a later one.
+pub fn oldest_kernel() -> Result<()> {
+    let requirements = include_str!("../../../../docs/start/requirements.md");
+    let required =
+        requirements.split_once("Plinth needs Linux ").and_then(|(_, rest)| rest.split(' ').next());
+    let values = [("required", required.context("the requirements name no kernel")?.to_owned())];
+
+    let plinth = crate::target::our_binary()?;
+    let logs = testkit::suite::logs()?.join("oldest-kernel");
+    let config = GuestConfig { memory_mib: 1536, ..GuestConfig::new(ATTACH_TIMEOUT) };
+    let script = include_str!("../../guest/oldest_kernel.sh");
+
+    Guest::boot_with(&image::prepare()?, &[("plinth", &plinth)], &logs, &values, script, &config)?.finish()
+}
+
 /// Builds the attach crate's tests and returns the executable's path.
 fn attach_tests() -> Result<PathBuf> {
     let args = ["test", "--no-run", "--workspace", "--test", "attach", "--message-format", "json"];
