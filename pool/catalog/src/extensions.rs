@@ -42,6 +42,8 @@ pub enum Extension {
         /// The backup is on stable storage.
         is_complete: bool,
     },
+    /// A volume's ID, and its logical and physical sector size in bytes.
+    Sectors(u64, u32, u32),
 }
 
 /// The state that keeps hosts out of a single-host pool, and that its node stores. The target defines the encoding of the texts.

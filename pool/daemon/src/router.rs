@@ -59,9 +59,9 @@ struct Message {
     /// The latest pool format that the sender reads. Release 0.3 omits it.
     #[serde(default)]
     format: Option<u32>,
-    /// The sender opens pools whose metadata has borrowed data space. Release 0.4 omits it.
+    /// Whether the sender reads the additions to format 2: borrowed metadata, and each volume's sector sizes. Release 0.4 omits it.
     #[serde(default)]
-    reads_borrowed_metadata: bool,
+    reads_additions: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -96,8 +96,8 @@ struct RouterState {
     members: BTreeSet<NodeId>,
     /// The latest pool format of the members that have sent something since the last change of membership.
     formats: HashMap<NodeId, u32>,
-    /// Those of them that read borrowed metadata.
-    borrowed_metadata_readers: BTreeSet<NodeId>,
+    /// Those of them that read the additions to format 2.
+    addition_readers: BTreeSet<NodeId>,
     pending: HashMap<u64, PendingRequest>,
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct Router {
 
 fn send(group: &Group, id: u64, body: Body) -> PoolResult {
     let message =
-        Message { version: VERSION, id, body, format: Some(LATEST_FORMAT), reads_borrowed_metadata: true };
+        Message { version: VERSION, id, body, format: Some(LATEST_FORMAT), reads_additions: true };
     let bytes = serde_json::to_vec(&message).map_err(|e| ErrorKind::Invalid.error(e))?;
     group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
         GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),
@@ -193,6 +193,12 @@ impl Router {
         }
     }
 
+    /// Whether all of these nodes reply, and serve each volume with its own sector sizes.
+    pub fn all_know_sector_sizes(&self, nodes: &[NodeId]) -> bool {
+        self.readable_format(nodes).is_some()
+            && nodes.iter().all(|node| lock(&self.state).addition_readers.contains(node))
+    }
+
     /// The latest pool format that all of these nodes read. It is unknown if one of them does not reply.
     pub fn readable_format(&self, nodes: &[NodeId]) -> Option<u32> {
         for _ in 0..FORMAT_ATTEMPTS {
@@ -218,7 +224,7 @@ impl Router {
     pub fn members_read_borrowed_metadata(&self) -> bool {
         let state = lock(&self.state);
 
-        state.group.is_some() && state.members.is_subset(&state.borrowed_metadata_readers)
+        state.group.is_some() && state.members.is_subset(&state.addition_readers)
     }
 
     fn on_reply(&self, from: NodeId, id: u64, part: Option<(String, bool)>) {
@@ -259,7 +265,7 @@ impl Router {
         change(&mut state);
         state.pending.clear();
         state.formats.clear();
-        state.borrowed_metadata_readers.clear();
+        state.addition_readers.clear();
     }
 }
 
@@ -298,13 +304,16 @@ fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
 
 fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
     let warn = |error| tracing::warn!(%error, "cannot reply to a pool request from another node");
-    let Ok(Message { version: VERSION, id, body, format, reads_borrowed_metadata }) =
+    let Ok(Message { version: VERSION, id, body, format, reads_additions }) =
         serde_json::from_slice(bytes)
     else {
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };
-    lock(&manager.router().state).formats.insert(from, format.unwrap_or(1));
-    lock(&manager.router().state).borrowed_metadata_readers.extend(reads_borrowed_metadata.then_some(from));
+
+    let mut state = lock(&manager.router().state);
+    state.formats.insert(from, format.unwrap_or(1));
+    state.addition_readers.extend(reads_additions.then_some(from));
+    drop(state);
 
     let (pool, request) = match body {
         Body::Request { pool, request } if pool.is_empty() && !request.is_null() => {

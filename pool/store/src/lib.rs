@@ -37,6 +37,7 @@ mod queries;
 mod ranges;
 mod redundancy;
 mod replacement;
+mod sectors;
 mod space;
 #[cfg(test)]
 mod tests;
