@@ -46,7 +46,10 @@ pub mod persist;
 pub mod tgtd;
 
 pub use activity::{ActivityMonitor, LunActivity, TargetActivity};
-pub use engine::{Admission, FenceError, HolderState, ServiceCluster, ServiceTargets};
+pub use engine::{
+    Admission, FenceError, HolderState, Keeper, Keepers, KeptCallback, KeptState, ServiceCluster,
+    ServiceTargets,
+};
 
 /// The directory for the state of LUNs that are not clustered. Each file's name starts with the LUN's NAA designator.
 pub const RESERVATIONS_DIR: &str = "/var/lib/plinth/reservations";

@@ -191,6 +191,17 @@ impl BackedUnit {
         matches!((own_identity, other_identity), (Some(own_identity), Some(other_identity)) if own_identity.disk == other_identity.disk)
     }
 
+    /// The LUN's reservations, as its pool keeps them.
+    pub fn kept_state(&self) -> Option<super::KeptState> {
+        let LunIdentity { naa, medium, .. } = self.identity().clone()?;
+        let unit = Arc::clone(&self.lu);
+        let text = move || {
+            unit.has_durable_state().then(|| String::from_utf8_lossy(&to_bytes(&unit, medium)).into_owned())
+        };
+
+        Some(super::KeptState::Reservations(base::hex::encode(&naa), Box::new(text)))
+    }
+
     /// Persists the LUN's state, and calls `done` when it is durable.
     pub fn persist(&self, writer: &StateWriter, done: WriteCallback) {
         let Some(LunIdentity { file, medium, .. }) = self.identity().clone() else {

@@ -46,6 +46,8 @@ pub(crate) enum WorkerMessage {
     LoadReport { load: u64, from: u32 },
     /// A waiting task may continue.
     Wake { key: usize, serial: u64 },
+    /// The result of storing a task's reservations on its pool's disk.
+    ReservationsKept { key: usize, serial: u64, result: Result<(), IoError> },
     /// The result of persisting a task's reservation state.
     Persisted { key: usize, serial: u64, result: Result<(), IoError> },
     /// Abort tasks. The reply is `AbortDone`.

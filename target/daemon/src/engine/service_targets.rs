@@ -59,6 +59,8 @@ pub struct ServiceTargets {
     sessions: Mutex<BTreeMap<u64, (String, SocketAddr, SocketAddr)>>,
     /// The initiators that may have devices for a pool's volumes.
     pub device_holders: super::DeviceHolders,
+    /// The pools that keep reservations and fences on their disks.
+    pub keepers: super::Keepers,
 }
 
 impl fmt::Debug for ServiceTargets {

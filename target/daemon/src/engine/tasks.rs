@@ -18,6 +18,7 @@ use target_session::{SessionId, TaskId};
 use super::counters::{IoCounters, IoDirection};
 use super::late_writes::{DeferredWrite, Liveness};
 use super::message::WorkerMessage;
+use super::pool_state::changes_reservations;
 use super::shared::BackedUnit;
 use super::worker::{Worker, with_machine};
 use target_control::backend::{LunHandle, Snapshot, TargetSnapshot, Tid};
@@ -121,6 +122,8 @@ pub(super) struct RunningTask {
     copy_unit: Option<Arc<BackedUnit>>,
     /// Set while the task's request in flight writes to a LUN that other nodes serve too.
     shared_write: Option<SharedWrite>,
+    /// The reply of a task that has ended, while its pool stores the reservations.
+    pub held_reply: Option<Box<ScsiReply>>,
     cdb: [u8; 16],
 }
 
@@ -236,6 +239,7 @@ impl Worker {
             is_medium_gone: false,
             copy_unit: None,
             shared_write: None,
+            held_reply: None,
             cdb,
         });
 
@@ -344,18 +348,33 @@ impl Worker {
                     }
                     input = TaskInput::Replied;
                 }
-                TaskStep::Done(reply) => {
-                    if let Some(id) = running.id.take() {
-                        self.deliver(key, id, reply);
-                    }
-                    self.remove(key);
-                    return;
+                TaskStep::Done(reply) if changes_reservations(running.cdb[0], &reply) => {
+                    return self.finish_reservation_change(key, reply);
                 }
+                TaskStep::Done(reply) => return self.finish(key, reply),
                 TaskStep::Finished => {
                     self.remove(key);
                     return;
                 }
             }
+        }
+    }
+
+    /// Ends a task with its reply.
+    #[inline]
+    pub fn finish(&mut self, key: usize, reply: ScsiReply) {
+        if let Some(id) = self.tasks.get_mut(key).and_then(|running| running.id.take()) {
+            self.deliver(key, id, reply);
+        }
+        self.remove(key);
+    }
+
+    #[cold]
+    fn finish_reservation_change(&mut self, key: usize, reply: ScsiReply) {
+        if !self.keep_reservations(key) {
+            self.finish(key, reply);
+        } else if let Some(running) = self.tasks.get_mut(key) {
+            running.held_reply = Some(Box::new(reply));
         }
     }
 
@@ -492,7 +511,10 @@ impl Worker {
 
     /// Resumes a task that waited for something other than the ring.
     pub fn wake(&mut self, key: usize, serial: u64, input: TaskInput) {
-        let Some(running) = self.tasks.get_mut(key).filter(|t| t.serial == serial) else { return };
+        let Some(running) = self.tasks.get_mut(key).filter(|t| t.serial == serial && t.held_reply.is_none())
+        else {
+            return;
+        };
         running.busy = false;
 
         if running.aborted {

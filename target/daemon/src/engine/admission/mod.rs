@@ -99,6 +99,7 @@ impl Admission {
         let progress = self.drain(&fence, started + limit)?;
         table_write.wait(started + limit)?;
         self.admission_store.wait_for_predecessor(started + limit)?;
+        self.store_in_pools(started + limit);
 
         if let Some((ledger, confirmation)) = ledger.zip(broadcast.transpose()?.flatten()) {
             ledger.await_fence(&confirmation, started + limit)?;
@@ -143,6 +144,7 @@ impl Admission {
         }
 
         table_write.wait(until)?;
+        self.store_in_pools(until);
         self.admission_store.wait_for_predecessor(until)
     }
 
@@ -150,6 +152,12 @@ impl Admission {
     /// valid.
     pub fn adopt(&self, nodes: &[FencedNode]) -> Result<(), FenceError> {
         self.admission_store.merge(nodes)?.wait(Instant::now() + ENFORCE_TIMEOUT)
+    }
+
+    fn store_in_pools(&self, until: Instant) {
+        if let Some(services) = self.shared.upgrade().map(|shared| Arc::clone(&shared.config.services)) {
+            services.keepers.store_fences(until);
+        }
     }
 
     fn ledger_store(&self) -> Option<Arc<LedgerStore>> {
