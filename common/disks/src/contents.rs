@@ -20,6 +20,8 @@ const SIGNATURE_WINDOWS: usize = 1 + u64::BITS as usize + TAIL_WINDOWS as usize;
 const ZEROING_BYTES: u64 = 256 << 20;
 /// The size of one read of a disk that cannot zero a range itself.
 const READ_BYTES: u64 = 4 << 20;
+/// The range of one request for a disk's holes.
+const MAP_BYTES: u64 = 1 << 30;
 /// The unit of writing zeroes, which is the smallest chunk of a thin pool.
 const CHUNK_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 4096;
@@ -38,6 +40,15 @@ pub enum DataSearch {
     Blank,
     /// The parts that were read in time are zero.
     TimedOut,
+}
+
+/// The result of reading a range in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scan {
+    /// The block at this offset is not zero.
+    Data(u64),
+    /// The range is zero up to this offset.
+    BlankUpTo(u64),
 }
 
 /// A disk whose contents have no meaning to the caller.
@@ -126,12 +137,46 @@ impl RawDisk {
             .then(|| mapped.map(|extent| extent.offset..extent.offset + extent.len).collect()))
     }
 
-    fn search_window(&self, window: u64) -> Result<Option<u64>, IoError> {
-        let start = window * WINDOW_BYTES;
-        let data = self.io.read(start, WINDOW_BYTES.min(self.size_bytes() - start) as usize)?;
+    fn search(&self, start: u64, len: u64) -> Result<Option<u64>, IoError> {
+        let data = self.io.read(start, len.min(self.size_bytes() - start) as usize)?;
         let index = data.chunks(BLOCK_BYTES).position(|block| !base::bytes::is_zero(block));
 
         Ok(index.map(|index| start + (index * BLOCK_BYTES) as u64))
+    }
+
+    /// The length of the hole that `range` starts with, in whole blocks, if the disk reports its holes.
+    fn leading_hole(&self, range: &Range<u64>) -> Result<u64, IoError> {
+        if !(self.features.maps && self.features.discard_zeroes) {
+            return Ok(0);
+        }
+
+        let extents = self.io.apply(Op::Map, range.start, MAP_BYTES.min(range.end - range.start))?;
+        let holes = extents.iter().take_while(|extent| extent.state == ExtentState::Hole);
+        let bytes: u64 = holes.map(|extent| extent.len).sum();
+
+        Ok(bytes - bytes % BLOCK_BYTES as u64)
+    }
+
+    /// Reads as much of `range` as fits into `timeout`. Unlike [`RawDisk::find_data`], it leaves out only holes.
+    pub fn scan(&self, mut range: Range<u64>, timeout: Duration) -> Result<Scan, IoError> {
+        let started = Instant::now();
+
+        while !range.is_empty() {
+            let mut len = self.leading_hole(&range)?;
+            if len == 0 {
+                len = READ_BYTES.min(range.end - range.start);
+                if let Some(offset) = self.search(range.start, len)? {
+                    return Ok(Scan::Data(offset));
+                }
+            }
+
+            range.start += len;
+            if started.elapsed() >= timeout {
+                break;
+            }
+        }
+
+        Ok(Scan::BlankUpTo(range.start))
     }
 
     /// Looks for a block that is not zero. A small disk is read completely, and a large one for about `timeout`.
@@ -160,7 +205,7 @@ impl RawDisk {
             if may_time_out && index >= SIGNATURE_WINDOWS && started.elapsed() > timeout {
                 return Ok(DataSearch::TimedOut);
             }
-            if let Some(offset) = self.search_window(window)? {
+            if let Some(offset) = self.search(window * WINDOW_BYTES, WINDOW_BYTES)? {
                 return Ok(DataSearch::Found(offset));
             }
         }
@@ -257,6 +302,18 @@ mod tests {
         let (_file, disk) = disk(1 << 40, &[7 * MIB + 1024], false);
 
         assert_eq!(disk.find_data(Duration::from_secs(60)).unwrap(), DataSearch::Found(7 * MIB));
+    }
+
+    #[test]
+    fn scan_finds_data_that_the_samples_miss() {
+        for (bytes, is_thin) in [(1 << 40, true), (300 * MIB, false)] {
+            let offset = bytes - 9 * MIB;
+            let (_file, disk) = disk(bytes, &[offset + 5], is_thin);
+
+            assert_eq!(disk.scan(0..bytes, Duration::MAX).unwrap(), Scan::Data(offset));
+            assert_eq!(disk.scan(offset + 4096..bytes, Duration::MAX).unwrap(), Scan::BlankUpTo(bytes));
+            assert!(matches!(disk.scan(0..bytes, Duration::ZERO).unwrap(), Scan::BlankUpTo(1..)));
+        }
     }
 
     #[test]

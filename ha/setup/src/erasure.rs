@@ -1,8 +1,8 @@
 //! Erases a whole disk. That can take hours, so each request erases for a few seconds, and reports its progress.
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use base::Root;
-use disks::{Disk, DiskIdentity, DiskUser, ERASE_INTERVAL, RawDisk};
-use pool_client::operations::{ContinueErasure, EraseProgress};
+use disks::{Disk, DiskIdentity, DiskUser, ERASE_INTERVAL, RawDisk, Scan};
+use pool_client::operations::{ContinueErasure, DiskAction, DiskRequest, EraseProgress, ManageDisk};
 use serde::{Deserialize, Serialize};
 
 /// What remains to be erased.
@@ -24,18 +24,35 @@ pub enum Erasure {
         /// The replica that knows it by that path.
         replica: Option<(String, u16)>,
     },
+    /// A disk that another one has replaced in a replicated pool.
+    Retired {
+        /// The disk.
+        path: String,
+        /// The pool.
+        pool: String,
+    },
+    /// A disk whose data must not be lost. It is only read, from an offset on, and must be blank already.
+    Verify {
+        /// The disk.
+        path: String,
+        /// The offset.
+        from: u64,
+    },
 }
 
 impl Erasure {
     /// The disk.
     pub fn path(&self) -> &str {
-        let (Erasure::Unused { path, .. } | Erasure::OfPool { path, .. }) = self;
+        let (Erasure::Unused { path, .. }
+        | Erasure::OfPool { path, .. }
+        | Erasure::Retired { path, .. }
+        | Erasure::Verify { path, .. }) = self;
         path
     }
 
     /// Leaves out everything before `position`.
     pub(crate) fn skip_to(&mut self, position: u64) {
-        if let Erasure::Unused { from, .. } = self {
+        if let Erasure::Unused { from, .. } | Erasure::Verify { from, .. } = self {
             *from = position;
         }
     }
@@ -45,6 +62,8 @@ impl Erasure {
         let progress = match self {
             Erasure::Unused { path, identity, from } => erase_unused(path, identity.as_ref(), *from),
             Erasure::OfPool { path, replica } => erase_in_daemon(root, path, replica.clone()),
+            Erasure::Retired { path, pool } => erase_retired(root, path, pool),
+            Erasure::Verify { path, from } => return verify_blank(path, *from),
         };
 
         progress.with_context(|| format!("cannot erase {}", self.path()))
@@ -65,6 +84,24 @@ fn erase_unused(path: &str, checked: Option<&DiskIdentity>, from: u64) -> Result
 
     let end = disk.size_bytes();
     Ok(EraseProgress { position: disk.erase(from..end, ERASE_INTERVAL)?, end })
+}
+
+fn verify_blank(path: &str, from: u64) -> Result<EraseProgress> {
+    let disk = RawDisk::inspect(path).with_context(|| path.to_owned())?;
+    let end = disk.size_bytes();
+
+    match disk.scan(from..end, ERASE_INTERVAL).with_context(|| format!("cannot read {path}"))? {
+        Scan::BlankUpTo(position) => Ok(EraseProgress { position, end }),
+        Scan::Data(offset) => bail!("{path} contains data at offset {offset}; use --overwrite to discard it"),
+    }
+}
+
+/// The first request destroys the pool and its secrets. In the later ones, the disk no longer holds the pool.
+fn erase_retired(root: &Root, path: &str, pool: &str) -> Result<EraseProgress> {
+    let request = DiskRequest::new(pool, DiskAction::EraseRetired(path.to_owned()));
+    tool::request::<ManageDisk>(root, &request, tool::LONG_REQUEST_TIMEOUT)??;
+
+    erase_in_daemon(root, path, None)
 }
 
 fn erase_in_daemon(root: &Root, path: &str, replica: Option<(String, u16)>) -> Result<EraseProgress> {

@@ -129,6 +129,9 @@ pub struct HostFacts {
     /// The latest pool format that the host reads. Release 0.3 reads format 1.
     #[serde(default)]
     pub pool_format: Option<u32>,
+    /// The target names that the host has recorded of pools that were not deleted.
+    #[serde(default)]
+    pub earlier_targets: BTreeSet<String>,
 }
 
 /// The facts about a disk that is to be replicated.
@@ -170,6 +173,12 @@ pub struct DiskFacts {
     /// Its sector size, if it is a block device.
     #[serde(default)]
     pub sector_bytes: u32,
+    /// The target name of the pool that it holds.
+    #[serde(default)]
+    pub pool_target: Option<String>,
+    /// A lasting name of the disk that the volume has so far, if that is another one.
+    #[serde(default)]
+    pub replaces: Option<String>,
 }
 
 /// What a disk is configured for.
@@ -254,6 +263,7 @@ pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostF
     let mut facts = HostFacts {
         host: ha_admin::names::host_name(),
         pool_format: Some(pool_client::operations::LATEST_FORMAT),
+        earlier_targets: pool_claims::target_names::recorded(root)?,
         ..HostFacts::default()
     };
     for path in
@@ -378,13 +388,17 @@ fn gather_disk_facts(
         .map(|binding| &binding.user);
     let mut pools = bound.filter(|user| user.pool().is_some_and(|name| name != request.name));
     let user = replicas.chain(pools.next()).next().map(ToString::to_string);
+    let is_unused = user.is_none() && !request.is_served && !(is_own && host.replica.is_some());
+    let (server, pool_target) = if is_unused { examine_pool(current)? } else { (None, None) };
 
     // drbd.conf cannot have one path twice.
     let is_name_taken = others.iter().any(|other| other.path == current);
     Ok(DiskFacts {
         renamed_to: Some(if is_name_taken { disks::stable_path(current) } else { current.to_owned() })
             .filter(|name| name != path),
-        usage: Some(match user {
+        pool_target,
+        replaces: own_name.filter(|_| !is_own).map(|name| disks::stable_path(&name)),
+        usage: Some(match user.or(server) {
             Some(user) => DiskUsage::Other(user),
             None if is_own => DiskUsage::Own,
             None => DiskUsage::Unused,
@@ -392,6 +406,14 @@ fn gather_disk_facts(
         identity: disk.as_ref().map(|disk| disk.identity.clone()),
         ..facts
     })
+}
+
+/// Returns who else serves the pool on a disk, and the pool's target.
+fn examine_pool(path: &str) -> anyhow::Result<(Option<String>, Option<String>)> {
+    let disk = pool_claims::UnusedDisk(RawDisk::inspect(path)?);
+
+    // A disk with an unusable label can be overwritten.
+    Ok((pool_claims::describe_server(&disk, path)?, pool_claims::stored_target(&disk).ok().flatten()))
 }
 
 fn gather_network_facts(facts: &mut HostFacts, request: &FactsRequest) -> io::Result<()> {

@@ -3,6 +3,7 @@ use anyhow::{Context as _, Result};
 use base::Root;
 use ha_admin::protocol::{HostRequest, Hosts, Reply};
 use ha_admin::ssh::{Prompts, RemoteCommand, Ssh, SshError};
+use pool_client::operations::{FindPools, FoundPool};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -36,6 +37,8 @@ pub enum SetupRequest {
     ForgetMissingDisk(String),
     /// Erases the next part of a disk. Replies with the [`pool_client::operations::EraseProgress`].
     Erase(Erasure),
+    /// Replies with the [`FoundPool`] on an unused disk, in a list.
+    FindPool(String),
 }
 
 impl SetupRequest {
@@ -47,6 +50,9 @@ impl SetupRequest {
             SetupRequest::Listen(endpoints) => json!(ports::listen(root, &endpoints)?),
             SetupRequest::Probe(endpoints) => json!(ports::probe(&endpoints)),
             SetupRequest::Erase(erasure) => json!(erasure.advance(root)?),
+            SetupRequest::FindPool(path) => {
+                json!(tool::request::<FindPools>(root, &vec![path], tool::SHORT_REQUEST_TIMEOUT)??)
+            }
             SetupRequest::ListDisks => json!(disk_list::list(root)?),
             SetupRequest::Inventory => json!(inventory::gather(root)?),
             SetupRequest::ForgetMissingDisk(path) => json!(disk_list::forget(root, &path, false)?),
@@ -113,6 +119,13 @@ impl SetupHosts {
         let facts = facts.unwrap_or_else(|| legacy::gather_facts(&self.hosts.ssh, &host.name, request));
 
         if host.is_local { facts } else { facts.with_context(|| host.name.clone()) }
+    }
+
+    /// The pool on an unused disk. The host's daemon reads the disk, so this returns even if the disk hangs.
+    pub fn find_pool(&self, host: &Host, path: &str) -> Result<Option<FoundPool>> {
+        let found: Option<Vec<FoundPool>> = self.call(host, &SetupRequest::FindPool(path.to_owned()))?;
+
+        Ok(found.context("the host runs an earlier release")?.pop())
     }
 
     pub(crate) fn apply(&self, host: &Host, step: &Step) -> Result<()> {

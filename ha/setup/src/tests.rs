@@ -32,6 +32,8 @@ const fn disk(has_data: bool, has_metadata: bool) -> DiskFacts {
         identity: None,
         pv_uuid: None,
         sector_bytes: 512,
+        pool_target: None,
+        replaces: None,
     }
 }
 
@@ -259,7 +261,11 @@ fn old_data_is_erased_unless_it_is_kept_or_the_sync_overwrites_it() {
 
     assert_eq!(erased([EMPTY; 2], ""), []);
     assert_eq!(erased([USED; 2], "--overwrite"), [(0, 0), (1, 0)]);
-    assert_eq!(erased([UNCERTAIN; 2], ""), [(0, 0)]);
+    assert_eq!(erased([UNCERTAIN; 2], "--overwrite"), [(0, 0)]);
+
+    let steps = SimulatedHosts::with([UNCERTAIN; 2]).steps("");
+    assert!(steps[..2].iter().all(|(_, step)| matches!(step, Step::Erase(Erasure::Verify { .. }))));
+    assert_eq!(erased([UNCERTAIN; 2], ""), []);
     assert_eq!(erased([USED; 2], "--keep-data --overwrite"), []);
     assert_eq!(erased([USED, DiskFacts { bytes: 2 << 30, ..USED }], "--keep-data --overwrite"), [(1, 1022)]);
 }

@@ -31,11 +31,11 @@ pub enum Extension {
     },
     /// The terms of the token with this digest, unless it has the default ones.
     TokenTerms([u8; 32], TokenTerms),
-    /// What an exported pool takes along. The next opening of the pool removes it.
+    /// A part of what the pool takes along to its next node.
     Handover(Handover),
 }
 
-/// The state that keeps hosts out of a single-host pool, and that its node stores. The target defines the encoding of the texts.
+/// The state that keeps hosts out of a pool, and that its nodes store. The target defines the encoding of the texts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Handover {

@@ -1,70 +1,80 @@
 //! The record on a shared disk that names the cluster which serves its pool.
 //!
 //! It is the first block behind the part that the pool may use, so it needs no checksum and no change of the pool's format. A pool
-//! has none until this release has served it.
+//! has none until this release has served it. On a LUN, the next block is the owner's heartbeat.
 
 use std::fmt;
+use std::time::SystemTime;
 
 use base::text::escape_unprintable;
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_store::DiskIo;
-use pool_store::layout::{self, DiskContents};
 use serde::{Deserialize, Serialize};
 
-use crate::disks::PoolDisk;
-use crate::host::PoolHost;
+use crate::disk::OwnedDisk;
 
 const RECORD_BYTES: usize = 4096;
 const SIGNATURE: &[u8] = b"PLINTH OWNER ";
 const VERSION: &[u8] = b"1 ";
-/// The number of node names that always fit.
-const NODES_MAX: usize = 8;
+const HEARTBEAT_SIGNATURE: &str = "PLINTH HEARTBEAT 1";
 
+/// The cluster that may open a shared pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Owner {
+pub struct Owner {
     /// The pool. A record that an earlier pool has left means nothing.
     pub uuid: String,
+    /// The cluster's name.
     pub cluster: String,
     /// The node that wrote the record, and then other nodes of its cluster.
     pub nodes: Vec<String>,
+    /// The pool's addresses.
     pub portals: Vec<String>,
     /// False once the pool has stopped in order.
     pub is_serving: bool,
+    /// Whether the cluster has adopted the pool, and has not opened it yet.
+    #[serde(default)]
+    pub is_adopted: bool,
 }
 
-/// The UUID of the pool on a disk, even if it is not formatted yet.
-pub(crate) fn pool_uuid(disk: &PoolDisk) -> PoolResult<Option<String>> {
-    Ok(match layout::probe(disk)? {
-        DiskContents::Pool { uuid, .. } | DiskContents::Claimed(uuid) => Some(uuid),
-        DiskContents::Empty | DiskContents::Other => None,
-    })
+fn read_block(disk: &dyn OwnedDisk, offset: u64) -> PoolResult<Vec<u8>> {
+    disk.read(offset, RECORD_BYTES)
+        .map(|block| block.to_vec())
+        .map_err(|e| ErrorKind::Unavailable.error(format!("this node cannot read the shared disk: {e}")))
+}
+
+fn write_block(disk: &dyn OwnedDisk, offset: u64, mut block: Vec<u8>) -> PoolResult {
+    block.resize(RECORD_BYTES, b' ');
+
+    disk.write(offset, &block)
+        .and_then(|()| disk.flush())
+        .map_err(|e| ErrorKind::Unavailable.error(format!("this node cannot write to the shared disk: {e}")))
+}
+
+/// A block that changes while a node serves the pool. It is apart from the record, so that a beat never undoes a takeover.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Heartbeat(Vec<u8>);
+
+impl Heartbeat {
+    fn offset(disk: &dyn OwnedDisk) -> u64 {
+        disk.pool_end() + RECORD_BYTES as u64
+    }
+
+    /// Reads the block.
+    pub fn read(disk: &dyn OwnedDisk) -> PoolResult<Heartbeat> {
+        read_block(disk, Heartbeat::offset(disk)).map(Heartbeat)
+    }
+
+    /// Changes the block. Nobody interprets the time, so clocks may differ.
+    pub fn beat(disk: &dyn OwnedDisk) -> PoolResult {
+        let text = format!("{HEARTBEAT_SIGNATURE} {:?}", SystemTime::now());
+
+        write_block(disk, Heartbeat::offset(disk), text.into_bytes())
+    }
 }
 
 impl Owner {
-    /// This node's cluster, as an owner that is not serving the pool.
-    pub fn local(host: &dyn PoolHost, uuid: &str) -> PoolResult<Owner> {
-        let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
-        let (conf, incarnation) = conf.zip(host.cluster_incarnation()).ok_or_else(|| {
-            ErrorKind::Unavailable.error("this node is not in a cluster with a valid cluster.conf")
-        })?;
-
-        let (own, others): (Vec<_>, Vec<_>) = conf.nodes.iter().partition(|node| node.id == incarnation.node);
-        let nodes = own.into_iter().chain(others).take(NODES_MAX).map(|node| node.name.clone()).collect();
-
-        Ok(Owner {
-            uuid: uuid.to_owned(),
-            cluster: conf.name.clone(),
-            nodes,
-            portals: Vec::new(),
-            is_serving: false,
-        })
-    }
-
     /// Reads the owner of the pool with this UUID.
-    pub fn read(disk: &PoolDisk, uuid: &str) -> PoolResult<Option<Owner>> {
-        let block = disk.read(disk.usable_bytes(), RECORD_BYTES).map_err(|e| {
-            ErrorKind::Unavailable.error(format!("this node cannot read the shared disk: {e}"))
-        })?;
+    pub fn read(disk: &dyn OwnedDisk, uuid: &str) -> PoolResult<Option<Owner>> {
+        let block = read_block(disk, disk.pool_end())?;
 
         let Some(record) = block.strip_prefix(SIGNATURE) else { return Ok(None) };
         let Some(json) = record.strip_prefix(VERSION) else {
@@ -77,24 +87,22 @@ impl Owner {
         Ok(serde_json::from_slice(json).ok().filter(|owner: &Owner| owner.uuid == uuid))
     }
 
-    pub fn write(&self, disk: &PoolDisk) -> PoolResult {
+    /// Durably replaces the record.
+    pub fn write(&self, disk: &dyn OwnedDisk) -> PoolResult {
         let json = serde_json::to_vec(self).map_err(|e| ErrorKind::Storage.error(e))?;
-        let mut block = [SIGNATURE, VERSION, &json].concat();
+        let block = [SIGNATURE, VERSION, &json].concat();
         if block.len() > RECORD_BYTES {
             return Err(ErrorKind::Limit.error("the names of the cluster and its nodes are too long"));
         }
-        block.resize(RECORD_BYTES, b' ');
 
-        disk.write(disk.usable_bytes(), &block).and_then(|()| disk.flush()).map_err(|e| {
-            ErrorKind::Unavailable.error(format!("this node cannot write to the shared disk: {e}"))
-        })
+        write_block(disk, disk.pool_end(), block)
     }
 
     /// Fails if the disk names another cluster than this owner's.
     ///
     /// A cluster has no unique ID, and guides suggest the same names to everyone. It must therefore also have a node in common with
     /// the record, and an address if the pool has not stopped.
-    pub fn check_not_replaced(&self, disk: &PoolDisk) -> PoolResult {
+    pub fn check_not_replaced(&self, disk: &dyn OwnedDisk) -> PoolResult {
         let Some(found) = Owner::read(disk, &self.uuid)? else { return Ok(()) };
         let overlap = |a: &[String], b: &[String]| a.iter().any(|item| b.contains(item));
         let compares_portals = found.is_serving && self.is_serving;
@@ -125,9 +133,27 @@ mod tests {
     use std::sync::Arc;
 
     use block::MemoryDevice;
-    use pool_client::operations::PoolKind;
+    use disks::RawDisk;
 
     use super::*;
+    use crate::UnusedDisk;
+
+    fn disk() -> UnusedDisk {
+        UnusedDisk(RawDisk::of(Arc::new(MemoryDevice::new(64 << 20, 512))).unwrap())
+    }
+
+    #[test]
+    fn late_heartbeat_does_not_undo_a_takeover() {
+        let disk = disk();
+        let successor = serving("second", &["c"], "10.0.0.6:3260");
+        successor.write(&disk).unwrap();
+        let before = Heartbeat::read(&disk).unwrap();
+
+        Heartbeat::beat(&disk).unwrap();
+
+        assert_ne!(Heartbeat::read(&disk).unwrap(), before);
+        assert_eq!(Owner::read(&disk, "pool").unwrap(), Some(successor));
+    }
 
     fn serving(cluster: &str, nodes: &[&str], portal: &str) -> Owner {
         Owner {
@@ -136,13 +162,13 @@ mod tests {
             nodes: nodes.iter().map(|node| (*node).to_owned()).collect(),
             portals: vec![portal.into()],
             is_serving: true,
+            is_adopted: false,
         }
     }
 
     #[test]
     fn only_the_recorded_cluster_may_open_the_pool() {
-        let disk =
-            PoolDisk::new("lun", Arc::new(MemoryDevice::new(64 << 20, 512)), PoolKind::Shared).unwrap();
+        let disk = disk();
         let may_open = |owner: &Owner| owner.check_not_replaced(&disk).is_ok();
         let first = serving("san", &["a", "b"], "10.0.0.5:3260");
         let other_address = serving("san", &["a", "b"], "10.0.0.6:3260");

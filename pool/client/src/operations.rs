@@ -124,6 +124,9 @@ pub struct SharedDisk {
     /// Whether the disk is taken from a cluster that has not released it.
     #[serde(default)]
     pub force: bool,
+    /// The target's name, if the operator has chosen it.
+    #[serde(default)]
+    pub chosen_target: Option<String>,
     /// The format. By default, the node that first serves the pool chooses the latest one that all nodes read.
     #[serde(default)]
     pub format: Option<u32>,
@@ -208,6 +211,8 @@ pub enum DiskAction {
     EraseReplica(String),
     /// The same for a shared disk.
     EraseShared(String),
+    /// The same for a disk that another one has replaced, while the pool continues.
+    EraseRetired(String),
     /// Makes a local pool [`PoolKind::Released`]. Its hosts keep trying to log in.
     Release,
     /// Turns a local pool's checksums on or off, and optionally sets the seconds between scrubs.

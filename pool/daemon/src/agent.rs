@@ -19,6 +19,19 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const SHARED_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl PoolManager {
+    /// Every node probes a pool, so each one learns its target's name, without delaying a failover.
+    fn record_target(&self, call: &AgentCall) {
+        let recorded = config(&call.parameters).and_then(|config| {
+            pool_claims::target_names::record(self.host()?.root(), &config.definition.target)
+                .map_err(|e| ErrorKind::Storage.error(e))
+        });
+
+        // A full system disk must not keep the pool offline.
+        if let Err(error) = recorded {
+            tracing::warn!(%error, "cannot record the name of a pool's target");
+        }
+    }
+
     fn run_agent(&self, call: &AgentCall) -> PoolResult<OcfCode> {
         agents::join_target_group(&(self.host()? as _)).map_err(|e| ErrorKind::Unavailable.error(e))?;
         self.router.start(&self.this)?;
@@ -33,6 +46,10 @@ impl PoolManager {
 
         let reopen_timeout =
             value_in(&call.parameters, "uuid").map_or(REOPEN_TIMEOUT, |_| SHARED_REOPEN_TIMEOUT);
+
+        if call.operation == Operation::Monitor && state.is_none() {
+            self.record_target(call);
+        }
 
         match (call.operation, state) {
             (Operation::Start, _) => {

@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use block::{FencedReads, Gate};
 use pool_catalog::{ErrorKind, PoolResult};
+use pool_claims::{Heartbeat, Owner, PORTALS_MAX};
+use pool_store::layout::{self, DiskContents};
 
 use crate::config::PoolConfig;
-use crate::disk_owner::{Owner, pool_uuid};
 use crate::disks::{FENCED, PoolDisk};
 use crate::host::PoolHost;
-use crate::import::PORTALS_MAX;
 use crate::in_doubt::InDoubtWrites;
 use crate::members::open_raw;
 
@@ -26,6 +26,8 @@ use crate::members::open_raw;
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a stop waits for an image's lock to be released, which spares the next node the blocklisting.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of node names that always fit into the owner's record.
+const NODES_MAX: usize = 8;
 
 /// The right to write to a shared disk. Dropping it waits for the requests in flight.
 pub(crate) struct Claim {
@@ -36,6 +38,34 @@ pub(crate) struct Claim {
     last_check: Cell<Instant>,
 }
 
+/// The UUID of the pool on a disk, even if it is not formatted yet.
+pub(crate) fn pool_uuid(disk: &PoolDisk) -> PoolResult<Option<String>> {
+    Ok(match layout::probe(disk)? {
+        DiskContents::Pool { uuid, .. } | DiskContents::Claimed(uuid) => Some(uuid),
+        DiskContents::Empty | DiskContents::Other => None,
+    })
+}
+
+/// This node's cluster, as an owner that is not serving the pool.
+pub(crate) fn local_owner(host: &dyn PoolHost, uuid: &str) -> PoolResult<Owner> {
+    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
+    let (conf, incarnation) = conf.zip(host.cluster_incarnation()).ok_or_else(|| {
+        ErrorKind::Unavailable.error("this node is not in a cluster with a valid cluster.conf")
+    })?;
+
+    let (own, others): (Vec<_>, Vec<_>) = conf.nodes.iter().partition(|node| node.id == incarnation.node);
+    let nodes = own.into_iter().chain(others).take(NODES_MAX).map(|node| node.name.clone()).collect();
+
+    Ok(Owner {
+        uuid: uuid.to_owned(),
+        cluster: conf.name.clone(),
+        nodes,
+        portals: Vec::new(),
+        is_serving: false,
+        is_adopted: false,
+    })
+}
+
 /// This node as the owner of the pool. Fails if the disk holds something else.
 fn serving_owner(host: &dyn PoolHost, config: &PoolConfig, disk: &PoolDisk) -> PoolResult<Owner> {
     let uuid = pool_uuid(disk)?.filter(|uuid| config.uuid.as_ref() == Some(uuid)).ok_or_else(|| {
@@ -44,7 +74,7 @@ fn serving_owner(host: &dyn PoolHost, config: &PoolConfig, disk: &PoolDisk) -> P
     })?;
     let portals = config.portals.iter().take(PORTALS_MAX).map(|portal| portal.address.to_string());
 
-    Ok(Owner { portals: portals.collect(), is_serving: true, ..Owner::local(host, &uuid)? })
+    Ok(Owner { portals: portals.collect(), is_serving: true, ..local_owner(host, &uuid)? })
 }
 
 impl Claim {
@@ -54,18 +84,19 @@ impl Claim {
         disk: Rc<PoolDisk>,
         in_doubt: &Arc<InDoubtWrites>,
     ) -> PoolResult<Claim> {
-        let owner = serving_owner(host, config, &disk)?;
-        owner.check_not_replaced(&disk)?;
+        let mut owner = serving_owner(host, config, &disk)?;
+        owner.check_not_replaced(&*disk)?;
         config.check_lease(host)?;
 
         if disk.remote.is_some() {
             disk.take_lock()?;
             // Another cluster may have adopted the pool meanwhile.
-            owner.check_not_replaced(&disk)?;
+            owner.check_not_replaced(&*disk)?;
         } else {
             disk.timer.in_doubt.get_or_init(|| Arc::clone(in_doubt));
         }
-        owner.write(&disk)?;
+        owner.is_adopted = Owner::read(&*disk, &owner.uuid)?.is_some_and(|found| found.is_adopted);
+        owner.write(&*disk)?;
 
         Ok(Claim {
             disk,
@@ -80,6 +111,22 @@ impl Claim {
         self.disk.with_gate(&self.gate)
     }
 
+    /// Whether this is the pool's first opening in the cluster that has adopted it.
+    pub fn is_adopted(&self) -> bool {
+        self.owner.is_adopted
+    }
+
+    /// Records that the pool has been opened.
+    pub fn finish_adoption(&mut self) -> PoolResult {
+        if !self.owner.is_adopted {
+            return Ok(());
+        }
+
+        self.renew()?;
+        self.owner.is_adopted = false;
+        self.owner.write(&*self.disk)
+    }
+
     /// Fails if this node has lost its path to the disk, or another cluster has taken it. The disk's own timeouts apply.
     pub fn check(&self) -> PoolResult {
         if self.last_check.get().elapsed() < CHECK_INTERVAL {
@@ -88,15 +135,20 @@ impl Claim {
         self.last_check.set(Instant::now());
 
         // The pool must not write while it closes: that would reach another owner's data, or fail and be in doubt.
-        self.renew().inspect_err(|_| self.fence())
+        self.renew().and_then(|()| self.show_liveness()).inspect_err(|_| self.fence())
+    }
+
+    /// Ceph lists an image's clients, and can cut them off. On a LUN, only the heartbeat keeps another cluster from forcing its way in.
+    fn show_liveness(&self) -> PoolResult {
+        if self.disk.remote.is_some() { Ok(()) } else { Heartbeat::beat(&*self.disk) }
     }
 
     fn renew(&self) -> PoolResult {
-        match Owner::read(&self.disk, &self.owner.uuid)? {
+        match Owner::read(&*self.disk, &self.owner.uuid)? {
             Some(found) if found == self.owner => Ok(()),
             Some(found) => Err(ErrorKind::Refused.error(format!("{found} has taken its disk"))),
             // The record's place moves if the disk grows.
-            None => self.owner.write(&self.disk),
+            None => self.owner.write(&*self.disk),
         }
     }
 
@@ -120,7 +172,7 @@ impl Claim {
 
         let is_settled = self.disk.timer.in_doubt.get().is_none_or(|writes| writes.is_empty());
         let released = Owner { is_serving: false, ..self.owner.clone() };
-        if is_settled && let Err(error) = self.renew().and_then(|()| released.write(&self.disk)) {
+        if is_settled && let Err(error) = self.renew().and_then(|()| released.write(&*self.disk)) {
             tracing::warn!(%error, "cannot record on the shared disk that its pool has stopped");
         }
 
@@ -146,7 +198,7 @@ pub(crate) fn settle(host: &dyn PoolHost, config: &PoolConfig, writes: &InDoubtW
     }
 
     let (_, disk) = open_raw(host, config, 0, config.uuid.as_deref())?;
-    serving_owner(host, config, &disk)?.check_not_replaced(&disk)?;
+    serving_owner(host, config, &disk)?.check_not_replaced(&*disk)?;
 
     let block_bytes = disk.device.geometry().logical_block_bytes as usize;
     writes.settle(&*disk, block_bytes).map_err(|e| ErrorKind::Storage.error(e))

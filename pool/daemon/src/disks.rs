@@ -20,8 +20,6 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of disk bytes that one byte of DRBD's bitmap covers.
-const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// Allows for a replica's metadata, which is not part of its device.
 const REPLICA_OVERHEAD_BYTES: u64 = 1 << 20;
 /// The final state of a shared disk's gate.
@@ -254,13 +252,8 @@ impl PoolDisk {
     /// The part of the disk that the pool may use. The end of a local disk stays free for a replica's metadata.
     pub fn usable_bytes(&self) -> u64 {
         let bytes = self.device.geometry().size_bytes;
-        let reserved = if self.kind == PoolKind::Replicated {
-            0
-        } else {
-            bytes / BYTES_PER_BITMAP_BYTE + REPLICA_OVERHEAD_BYTES
-        };
 
-        bytes.saturating_sub(reserved) >> 20 << 20
+        if self.kind == PoolKind::Replicated { bytes >> 20 << 20 } else { pool_claims::usable_bytes(bytes) }
     }
 
     /// The end of the disk, where DRBD, md and GPT keep their metadata.
@@ -346,6 +339,12 @@ impl PoolDisk {
                 "the replicated resource {pool} already holds other data; choose another name and disk"
             ))),
         }
+    }
+}
+
+impl pool_claims::OwnedDisk for PoolDisk {
+    fn pool_end(&self) -> u64 {
+        self.usable_bytes()
     }
 }
 

@@ -292,7 +292,7 @@ impl Frontend for TargetFrontend {
     }
 
     fn take_over(&mut self, wwn_prefix: &str, handover: &Handover) -> PoolResult {
-        // Otherwise, the export was not completed, or release 0.4 has imported the pool. Either way, this node's files are current.
+        // Otherwise, this node's own state is at least as new.
         if self.config.is_imported { self.adopt(wwn_prefix, handover) } else { Ok(()) }
     }
 
@@ -347,5 +347,6 @@ impl Drop for TargetFrontend {
         }
 
         self.host.service_targets().device_holders.forget(&self.pool.target);
+        self.host.service_targets().keepers.set(&self.pool.target, None);
     }
 }

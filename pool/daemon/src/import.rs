@@ -1,12 +1,10 @@
 //! Finds pools on unused disks, and turns one copy of a replicated pool into a pool on this host.
-use std::net::{SocketAddr, TcpStream};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base::shell_command;
-use ha_agents::AddressLocality;
-use pool_catalog::{ErrorKind, PoolResult, names};
+use pool_catalog::{ErrorKind, PoolResult};
+use pool_claims::{answering_portal, serving_host};
 use pool_client::operations::{CopyState, FoundPool, PoolDefinition};
 use pool_store::layout::{self, DiskContents};
 use pool_store::{DiskIo, DiskSet};
@@ -18,10 +16,6 @@ use scrub::DiskStore;
 use crate::disks::PoolDisk;
 use crate::host::PoolHost;
 use crate::integrity::{DiskPlace, PoolIntegrity, store_error};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of portals that a label records.
-pub(crate) const PORTALS_MAX: usize = 4;
 
 pub(crate) fn replica_superblock(disk: &PoolDisk) -> Option<Superblock> {
     let bytes = disk.device.geometry().size_bytes;
@@ -166,28 +160,6 @@ fn check_copies(
     Ok(())
 }
 
-/// The first of a pool's recorded portals that accepts a connection.
-pub(crate) fn answering_portal(portals: &[String]) -> Option<SocketAddr> {
-    let mut portals = portals.iter().take(PORTALS_MAX).filter_map(|portal| portal.parse().ok());
-
-    portals.find(|portal| TcpStream::connect_timeout(portal, CONNECT_TIMEOUT).is_ok())
-}
-
-/// The portal of another host that has not stopped the single-host pool on `disk`, and is still running.
-pub(crate) fn serving_host(disk: &PoolDisk) -> Option<SocketAddr> {
-    // A disk with an unusable label can be overwritten.
-    let label = layout::read_label(disk).ok()?.filter(|label| !label.is_clustered);
-    let mut portals = label.map(|label| label.service.portals).unwrap_or_default();
-
-    // A reinstalled host has its former addresses.
-    portals.retain(|portal| {
-        let locality = portal.parse().map(|portal: SocketAddr| AddressLocality::of(portal.ip()));
-        !matches!(locality, Ok(Ok(AddressLocality::Local)))
-    });
-
-    answering_portal(&portals)
-}
-
 /// Takes a pool out of its former cluster, if it had one. Returns its UUID.
 pub(crate) fn prepare(
     host: &Arc<dyn PoolHost>,
@@ -202,7 +174,7 @@ pub(crate) fn prepare(
     let service = layout::read_label(&**first)?.map(|label| label.service).unwrap_or_default();
     check_copies(&pool.name, disks, &uuid, is_clustered, accepts_copy)?;
 
-    if !accepts_copy && let Some(portal) = serving_host(first) {
+    if !accepts_copy && let Some(portal) = serving_host(&**first) {
         return Err(ErrorKind::InUse.error(format!(
             "the host at {portal} still serves pool {}; run `{}` there, or if it no longer has these disks, add --force",
             pool.name,
@@ -227,13 +199,6 @@ pub(crate) fn prepare(
     }
 
     Ok(uuid)
-}
-
-/// The target name in a disk's label, if it has a valid one.
-pub(crate) fn stored_target(disk: &PoolDisk) -> PoolResult<Option<String>> {
-    let target = layout::read_label(disk)?.map(|label| label.service.target);
-
-    Ok(target.filter(|target| names::check_target(target).is_ok()))
 }
 
 fn leave_cluster(host: &Arc<dyn PoolHost>, disks: &[OpenDisk], pool: &PoolDefinition) -> PoolResult {

@@ -12,7 +12,6 @@ mod agent;
 mod config;
 mod disk_claim;
 mod disk_names;
-mod disk_owner;
 mod disks;
 mod erasure;
 mod frontend;

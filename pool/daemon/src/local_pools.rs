@@ -3,7 +3,7 @@
 //! A pool exists once the file lists it. Its disk is claimed before that, and formatted afterwards by its worker, so a restarted daemon
 //! completes an interrupted creation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use base::lock;
 use disks::DiskUser;
 use pool_catalog::api::{AccessEdit, AccessRecords, Caller, Command, Credential, Edit, Query};
 use pool_catalog::{ErrorKind, PoolResult, Role, names};
+use pool_claims::target_names;
 use pool_client::operations::{
     COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
 };
@@ -65,9 +66,6 @@ impl LocalPool {
 #[derive(Default, Serialize, Deserialize)]
 struct LocalPools {
     pools: BTreeMap<String, LocalPool>,
-    /// The target names of exported pools. Their hosts may still have devices, which would reach a new pool with such a name.
-    #[serde(default)]
-    exported_targets: BTreeSet<String>,
 }
 
 impl state::Stored for LocalPools {
@@ -238,6 +236,10 @@ impl PoolManager {
                 Ok(was_erased)
             }
             DiskAction::EraseShared(disk) => self.erase_shared(pool, disk),
+            DiskAction::EraseRetired(disk) => {
+                check_unreplicated(&*self.host()?, disk)?;
+                PoolDisk::open_former_replica(&*self.host()?, disk)?.erase(pool)
+            }
             DiskAction::FormatReplica(device) => PoolDisk::open_replica(&*self.host()?, device)?
                 .format_replica(pool, format.unwrap_or(1), *further_disks),
         }
@@ -266,13 +268,6 @@ impl PoolManager {
 
         if let Some(target) = target {
             names::check_target(target)?;
-
-            if !is_import && local.exported_targets.contains(&target.to_lowercase()) {
-                return Err(ErrorKind::Refused.error(format!(
-                    "{target} is the target of an exported pool, whose hosts could overwrite the new volumes; choose another \
-                     name, or import that pool and delete it"
-                )));
-            }
         }
         let mut pool = LocalPool {
             disk: disks::stable_path(path),
@@ -297,7 +292,7 @@ impl PoolManager {
             self.check_not_clustered(&found[0].1, path)?;
 
             if target.is_none()
-                && let Some(stored) = import::stored_target(&found[0].1)?
+                && let Some(stored) = pool_claims::stored_target(&*found[0].1)?
             {
                 self.check_can_add(&PoolDefinition { target: stored.clone(), ..new.clone() })?;
                 pool.target = stored;
@@ -311,6 +306,9 @@ impl PoolManager {
             let disk = PoolDisk::open_local(&*host, path)?;
             self.check_not_served(&disk, path)?;
             check_unreplicated(&*host, path)?;
+            if let Some(target) = target {
+                self.check_new_target(&disk, target)?;
+            }
             pool.uuid = claim_disk(&disk, path, matches!(action, DiskAction::Overwrite(_)))?;
         }
 
@@ -321,7 +319,6 @@ impl PoolManager {
         }
 
         let config = PoolConfig { is_imported: is_import, ..config((name.to_owned(), pool.clone())) };
-        local.exported_targets.remove(&pool.target.to_lowercase());
         local.pools.insert(name.to_owned(), pool);
         let prepared = if is_import {
             self.revoke_tokens(&config)
@@ -386,11 +383,10 @@ impl PoolManager {
     }
 
     fn record_export(&self, name: &str) -> PoolResult {
-        let mut local = self.read_local()?;
+        let local = self.read_local()?;
         let Some(pool) = local.pools.get(name).filter(|pool| !pool.is_released) else { return Ok(()) };
 
-        local.exported_targets.insert(pool.target.to_lowercase());
-        self.write_local(&local)
+        target_names::record(self.host()?.root(), &pool.target).map_err(|e| ErrorKind::Storage.error(e))
     }
 
     fn remove_local(&self, name: &str) -> PoolResult<Option<LocalPool>> {
@@ -483,6 +479,7 @@ impl PoolManager {
         self.send(own_request(name, Command::Edit(Edit::Retire(true))))?;
         let Some(pool) = self.remove_local(name)? else { return Ok(false) };
         remove_checksums(&integrity::files(&*self.host()?, name))?;
+        target_names::release(self.host()?.root(), &pool.target).map_err(|e| ErrorKind::Storage.error(e))?;
 
         for path in pool.recorded_disks() {
             let disk = PoolDisk::open_local(&*self.host()?, path)?;

@@ -204,7 +204,7 @@ impl PoolManager {
             }
             StoredTarget::NAME => request.serve::<StoredTarget>(|path, _| {
                 let disk = self.host().and_then(|host| crate::disks::PoolDisk::open_shared(&*host, &path));
-                Ok(disk.and_then(|disk| crate::import::stored_target(&disk)))
+                Ok(disk.and_then(|disk| pool_claims::stored_target(&*disk)))
             }),
             FindPools::NAME => request.serve::<FindPools>(|paths, _| {
                 Ok(self.host().and_then(|host| crate::import::find(&*host, &paths)))

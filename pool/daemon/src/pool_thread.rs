@@ -92,8 +92,11 @@ impl PoolThread {
             disk = claim.insert(Claim::take(&**host, &config, disk, &self.worker.in_doubt)?).pool_disk()?;
         }
 
-        let mut served = ServedPool::open(host, &self.worker, &self.listeners, &self.router, (path, disk))?;
-        let result = self.serve(&mut served, claim.as_ref(), jobs, probe);
+        let is_adopted = claim.as_ref().is_some_and(Claim::is_adopted);
+        let mut served =
+            ServedPool::open(host, &self.worker, &self.listeners, &self.router, (path, disk), is_adopted)?;
+        let adopted = claim.as_mut().map_or(Ok(()), Claim::finish_adoption);
+        let result = adopted.and_then(|()| self.serve(&mut served, claim.as_ref(), jobs, probe));
         served.close(result.is_ok());
 
         if let Some(claim) = claim
@@ -148,6 +151,7 @@ impl PoolThread {
             match jobs.recv_timeout(if is_busy { BACKGROUND_DELAY } else { TICK_INTERVAL }) {
                 Ok(None) => continue,
                 Ok(Some(job)) if Instant::now() < job.deadline => self.perform(served, job.work),
+                Ok(Some(Job { work: work @ Work::Keep(..), .. })) => self.perform(served, work),
                 Ok(Some(_)) => {
                     tracing::warn!(pool = %self.worker.name(), "dropping a request whose client has timed out");
                 }
@@ -230,7 +234,7 @@ impl PoolThread {
             Work::HandOver(reply) => {
                 // After a failure, the next tick finds the target closed, and reopens the pool.
                 let result =
-                    served.target.hand_over(&served.pool).and_then(|state| served.pool.store_handover(state));
+                    served.target.hand_over(&served.pool).and_then(|state| served.pool.store_handover(state, true));
                 if result.is_ok() {
                     self.worker.request_stop();
                 }
@@ -238,6 +242,10 @@ impl PoolThread {
                 // The caller may have timed out.
                 drop(reply.send(result));
             }
+            Work::Keep(state, done) => done(served.keep(state).map_err(|error| {
+                tracing::warn!(pool = %self.worker.name(), %error, "cannot store reservations or fences on the pool's disk");
+                block::IoErrorKind::Other.into()
+            })),
             Work::Allocation(index, from, reply) => {
                 // Without a reply, the caller takes all space as used.
                 if let Ok(allocation) = served.allocation(index, from) {

@@ -4,22 +4,23 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use base::{ShellCommand, shell_command};
+use base::shell_command;
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
+use pool_claims::{Heartbeat, Owner, answering_portal, describe_server, serving_host, target_names};
 use pool_client::operations::SharedDisk;
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
 
-use crate::disk_claim::CHECK_INTERVAL;
-use crate::disk_owner::{Owner, pool_uuid};
+use crate::disk_claim::{CHECK_INTERVAL, local_owner, pool_uuid};
 use crate::disks::PoolDisk;
-use crate::import::{answering_portal, serving_host};
 use crate::manager::PoolManager;
 
 /// How long a disk may still be in use, because its pool is stopping or a client is closing it.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a LUN's heartbeat must stand still before the LUN is taken by force.
+const SILENCE_PERIOD: Duration = CHECK_INTERVAL.saturating_mul(5);
 /// How long a cluster gets to notice that its LUN was taken, in case it is running after all.
 const EVICTION_DELAY: Duration = CHECK_INTERVAL.saturating_mul(3);
 
@@ -66,6 +67,23 @@ fn check_fence_methods(cluster_conf: &str) -> PoolResult {
     })
 }
 
+/// Fails if the owner of a LUN is alive, and reaches the LUN.
+fn check_silent(disk: &PoolDisk, path: &str, owner: &Owner) -> PoolResult {
+    let first = Heartbeat::read(disk)?;
+    let started = Instant::now();
+
+    while started.elapsed() < SILENCE_PERIOD {
+        std::thread::sleep(RELEASE_POLL_INTERVAL);
+        if Heartbeat::read(disk)? != first {
+            return Err(ErrorKind::InUse.error(format!(
+                "{path} is in use by {owner}, which is still writing to it; stop the pool there"
+            )));
+        }
+    }
+
+    Ok(())
+}
+
 /// Fails if anything else may be writing to a shared disk.
 fn check_unused(disk: &PoolDisk, SharedDisk { path, force, overwrite, .. }: &SharedDisk) -> PoolResult {
     let in_use = |reason: String| Err(ErrorKind::InUse.error(format!("{path} {reason}")));
@@ -81,8 +99,11 @@ fn check_unused(disk: &PoolDisk, SharedDisk { path, force, overwrite, .. }: &Sha
 
     let Some(uuid) = pool_uuid(disk)? else { return Ok(()) };
     let owner = Owner::read(disk, &uuid)?.filter(|owner| owner.is_serving);
-    if *force || clients.as_ref().is_some_and(|clients| clients.holder.is_none()) {
+    if clients.as_ref().is_some_and(|clients| *force || clients.holder.is_none()) {
         return Ok(());
+    }
+    if *force && let Some(owner) = &owner {
+        return check_silent(disk, path, owner);
     }
 
     let portal = match (&owner, layout::read_label(disk)?) {
@@ -92,8 +113,12 @@ fn check_unused(disk: &PoolDisk, SharedDisk { path, force, overwrite, .. }: &Sha
         (None, _) => serving_host(disk),
     };
     if let Some(portal) = portal {
+        // A server without a record has no heartbeat, which would tell its disk from a copy, and it would not notice a takeover.
+        let can_force = owner.is_some() || image.is_some();
+        let advice = if can_force { ", or if the disk is a copy, add --force" } else { "" };
+
         return in_use(format!(
-            "holds a pool whose address {portal} still answers; stop the pool there, or if the disk is a copy, add --force"
+            "holds a pool whose address {portal} still answers; stop the pool there{advice}"
         ));
     }
 
@@ -126,40 +151,31 @@ fn wait_until_unused(disk: &PoolDisk, request: &SharedDisk) -> PoolResult {
     }
 }
 
-/// A command that destroys a pool. Removing its LVM signature is not enough.
-fn erase_command(path: &str) -> ShellCommand {
-    shell_command!("dd if=/dev/zero of={} bs=1M count=1 conv=notrunc,fsync", path)
-}
-
 impl PoolManager {
     /// Fails if a cluster or another host might be serving the pool on a disk that is to be overwritten.
     pub(crate) fn check_not_served(&self, disk: &PoolDisk, path: &str) -> PoolResult {
-        self.check_not_clustered(disk, path)?;
+        self.check_not_own(disk)?;
 
-        serving_host(disk).map_or(Ok(()), |portal| {
-            Err(ErrorKind::InUse.error(format!(
-                "{path} holds a pool that the host at {portal} serves; if that host no longer has the disk, destroy the pool with `{}`",
-                erase_command(path)
-            )))
-        })
+        describe_server(disk, path)?
+            .map_or(Ok(()), |pool| Err(ErrorKind::InUse.error(format!("{path} holds {pool}"))))
     }
 
     /// Fails if a cluster might be serving the pool on a disk that this host is to use alone.
     pub(crate) fn check_not_clustered(&self, disk: &PoolDisk, path: &str) -> PoolResult {
-        self.check_not_own(disk)?;
-
-        // A disk with unreadable metadata can be overwritten.
-        let Ok(DiskContents::Pool { name, uuid, is_clustered: true }) = layout::probe(disk) else {
-            return Ok(());
-        };
-        match Owner::read(disk, &uuid)? {
-            Some(owner) if owner.is_serving => Err(ErrorKind::InUse.error(format!(
-                "{path} holds pool {name}, which {owner} serves; if that cluster is gone for good, see \
-                 `plinth pool create --shared --force`, or destroy the pool with `{}`",
-                erase_command(path)
-            ))),
+        match layout::probe(disk) {
+            Ok(DiskContents::Pool { is_clustered: true, .. }) => self.check_not_served(disk, path),
             _ => Ok(()),
         }
+    }
+
+    /// Fails if the hosts of an earlier pool could reach a new one on `disk` that has this target.
+    pub(crate) fn check_new_target(&self, disk: &PoolDisk, target: &str) -> PoolResult {
+        let recorded =
+            target_names::recorded(self.host()?.root()).map_err(|e| ErrorKind::Storage.error(e))?;
+        // A disk with an unusable label can be overwritten.
+        let stored = pool_claims::stored_target(disk).ok().flatten();
+
+        target_names::check_unused(target, recorded.iter().chain(&stored))
     }
 
     /// Fails if a pool of this cluster is on `disk`.
@@ -179,7 +195,7 @@ impl PoolManager {
 
     /// Opens a shared disk, and checks that the pool may use it.
     pub(crate) fn check_shared(&self, request: &SharedDisk) -> PoolResult<Rc<PoolDisk>> {
-        let SharedDisk { pool, path, overwrite, adopt, .. } = request;
+        let SharedDisk { pool, path, overwrite, adopt, chosen_target, .. } = request;
         let host = self.host()?;
         let cluster_conf = host.cluster_conf().unwrap_or_default();
         check_fencing(&cluster_conf, path)?;
@@ -221,6 +237,9 @@ impl PoolManager {
             }
         }
 
+        if let (None, Some(target)) = (adopt, chosen_target) {
+            self.check_new_target(&disk, target)?;
+        }
         Ok(disk)
     }
 
@@ -231,8 +250,9 @@ impl PoolManager {
 
         // The former cluster must not start the pool again.
         if let Some(uuid) = pool_uuid(&disk)? {
-            let was_serving = Owner::read(&disk, &uuid)?.is_some_and(|owner| owner.is_serving);
-            Owner::local(&*self.host()?, &uuid)?.write(&disk)?;
+            let was_serving = Owner::read(&*disk, &uuid)?.is_some_and(|owner| owner.is_serving);
+            Owner { is_adopted: request.adopt.is_some(), ..local_owner(&*self.host()?, &uuid)? }
+                .write(&*disk)?;
 
             if was_serving && disk.remote.is_none() {
                 std::thread::sleep(EVICTION_DELAY);
@@ -260,7 +280,7 @@ impl PoolManager {
         if let DiskContents::Pool { name, uuid, .. } = layout::probe(&*disk)?
             && name == pool
         {
-            Owner::local(&*host, &uuid)?.check_not_replaced(&disk)?;
+            local_owner(&*host, &uuid)?.check_not_replaced(&*disk)?;
             disk.take_lock()?;
         }
 

@@ -12,6 +12,7 @@ use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolRequest};
 use serde_json::Value;
+use target_daemon::{KeptCallback, KeptState};
 
 use crate::config::PoolConfig;
 use crate::in_doubt::InDoubtWrites;
@@ -32,6 +33,8 @@ pub(crate) enum Work {
     Transfer(TransferSession, TransferRequest, SyncSender<PoolResult<(TransferSession, TransferReply)>>),
     /// Stores the pool's reservations and fences on its disk, and stops the pool.
     HandOver(SyncSender<PoolResult>),
+    /// Stores a change of them.
+    Keep(KeptState, KeptCallback),
 }
 
 impl Work {
@@ -39,6 +42,7 @@ impl Work {
         match self {
             Work::Command(_, reply) => reply(Err(error)),
             Work::Allocation(..) => {}
+            Work::Keep(_, done) => done(Err(block::IoErrorKind::Gone.into())),
             // The caller may have timed out.
             Work::Transfer(.., reply) => drop(reply.send(Err(error))),
             Work::HandOver(reply) => drop(reply.send(Err(error))),
@@ -154,6 +158,11 @@ impl PoolWorker {
         self.is_stopping.store(true, Ordering::Release);
         // If the queue is full, the thread is awake anyway.
         drop(self.queue.try_send(None));
+    }
+
+    /// See [`Work::Keep`].
+    pub fn keep(&self, state: KeptState, done: KeptCallback) {
+        self.enqueue(Work::Keep(state, done));
     }
 
     /// See [`Work::HandOver`].

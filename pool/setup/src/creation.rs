@@ -116,7 +116,6 @@ impl PoolSetup {
         let is_replicated = options.peer.is_some();
         let is_new = self.existing()?.is_none();
         if is_new {
-            crate::target_name::check_chosen(&self.name, disk.target.as_deref())?;
             self.check_further_disks(&pairs, options.peer.as_deref())?;
         }
 

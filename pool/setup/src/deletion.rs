@@ -8,6 +8,7 @@ use ha_setup::resource_file;
 use ha_setup::service::{open_draft, replica_clone, update_step};
 use ha_setup::steps::{Host, Plan, Step};
 use pool_catalog::api::{Edit, Outcome, typed};
+use pool_claims::target_names;
 use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition, PoolKind};
 
 use crate::setup::PoolSetup;
@@ -19,9 +20,11 @@ impl PoolSetup {
         let has_file = self.root().join(&path).exists();
 
         match self.client.definition(&self.name)? {
-            Some(PoolDefinition { device, kind: PoolKind::Shared, .. }) => return self.delete_shared(device),
-            Some(PoolDefinition { kind: PoolKind::Replicated, .. }) => self.delete_replicated()?,
-            None if self.is_being_deleted() && has_file => self.delete_replicated()?,
+            Some(pool @ PoolDefinition { kind: PoolKind::Shared, .. }) => return self.delete_shared(pool),
+            Some(PoolDefinition { kind: PoolKind::Replicated, target, .. }) => {
+                self.delete_replicated(Some(&target))?
+            }
+            None if self.is_being_deleted() && has_file => self.delete_replicated(None)?,
             None if self.is_being_deleted() => self.apply_here(Step::RemoveFile(self.deletion_marker()))?,
             pool => {
                 ensure!(
@@ -62,7 +65,8 @@ impl PoolSetup {
             .map(drop)
     }
 
-    fn delete_replicated(&mut self) -> Result<()> {
+    /// `target` is unknown once the cluster has removed the pool.
+    fn delete_replicated(&mut self, target: Option<&str>) -> Result<()> {
         let name = self.name.clone();
         let path = resource_file::path(&name);
         let (_, [local, peer]) = self.replica()?;
@@ -87,6 +91,10 @@ impl PoolSetup {
 
         let mut plan = Plan::default();
         for node in [peer, local] {
+            if let Some(target) = target {
+                plan.add(&node.host, Step::RemoveFile(target_names::path(target)));
+            }
+
             let is_down =
                 self.wait_for_replica(&node, 0, |facts| facts.replica.is_none() && !facts.is_diskless)?;
             ensure!(
@@ -123,7 +131,7 @@ impl PoolSetup {
         self.runner.apply(&plan)
     }
 
-    fn delete_shared(&mut self, device: String) -> Result<Outcome> {
+    fn delete_shared(&mut self, PoolDefinition { device, target, .. }: PoolDefinition) -> Result<Outcome> {
         self.retire()?;
         let mut draft = self.open_configuration()?;
         draft.delete(&self.name)?;
@@ -146,6 +154,7 @@ impl PoolSetup {
             );
         }
 
+        self.apply_here(Step::RemoveFile(target_names::path(&target)))?;
         self.release_and_erase(vec![device.clone()], |setup| {
             setup.manage_disk(&format!("erase {device}"), DiskAction::EraseShared(device))
         })

@@ -10,6 +10,7 @@ mod erasure;
 mod maintenance;
 mod replacement;
 mod replicated;
+mod retired_disks;
 mod setup;
 mod shared;
 mod target_name;

@@ -194,7 +194,7 @@ impl PoolSetup {
         }
     }
 
-    /// Gives a replicated pool a new disk, and starts the resync. `scrub` runs first if the old disk is up to date.
+    /// Gives a replicated pool a new disk, and erases the old one after the resync. `scrub` runs first if the old disk is up to date.
     pub fn replace_disk(
         &mut self,
         replacement: DiskReplacement<'_>,
@@ -219,10 +219,12 @@ impl PoolSetup {
         let mut own = self.runner.hosts.facts(&old.host, request.clone())?;
         let usage = own.disk_usage(&name, old.ip, path)?;
         match &usage {
-            DiskUsage::Other(user) => bail!("another resource in drbd.conf uses {path}: {user}"),
+            DiskUsage::Other(user) => bail!("another resource uses {path}: {user}"),
             DiskUsage::OtherVolume(other) => bail!("{path} is already disk {other} of the pool"),
             DiskUsage::Own if own.replica.is_some() => {
-                self.warn(format!("the pool already uses {path}, so nothing was changed"));
+                if !self.erase_retired_disks()? {
+                    self.warn(format!("the pool already uses {path}, so nothing was changed"));
+                }
                 return Ok(());
             }
             // Release 0.3 has assumed that the disk is the attached one.
@@ -269,6 +271,10 @@ impl PoolSetup {
             return self.replace_disk(replacement, None);
         }
 
+        if let Some(retired) = &new.replaces {
+            self.record_retired_disk(old, volume, retired)?;
+        }
+
         let mut plan = Plan::default();
         if new.has_data {
             plan.add(&old.host, new.wipe_step(path));
@@ -292,6 +298,8 @@ impl PoolSetup {
             plan.add(&old.host, replica.step(ReplicaChange::Attach));
         }
         plan.add(&old.host, Step::CleanUp(replica_clone(&name)));
-        self.runner.apply(&plan)
+        self.runner.apply(&plan)?;
+
+        self.erase_retired_disks().map(drop)
     }
 }

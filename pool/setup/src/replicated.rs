@@ -60,6 +60,10 @@ impl Workload for PoolWorkload {
         check_size(bytes)
     }
 
+    fn check_earlier_targets(&self, chosen: &str, earlier: &[&String]) -> Result<()> {
+        Ok(pool_claims::target_names::check_unused(chosen, earlier.iter().copied())?)
+    }
+
     fn format(&self, name: &str, device: &str) -> Option<Step> {
         Some(Step::PoolDisk(DiskRequest {
             format: self.format,

@@ -74,9 +74,8 @@ impl PoolSetup {
             return self.wait_for_service().and_then(|()| self.finish_creation());
         }
 
-        if adopt.is_none() {
-            target_name::check_chosen(&name, service.iqn.as_deref())?;
-        } else if service.iqn.is_none() {
+        let chosen_target = service.iqn.clone();
+        if adopt.is_some() && service.iqn.is_none() {
             service.iqn = self.client.call::<StoredTarget>(&path)??;
         }
         service.iqn = Some(target_name::for_new_pool(&service)?);
@@ -103,6 +102,7 @@ impl PoolSetup {
             overwrite: self.overwrite,
             adopt,
             force,
+            chosen_target,
             format: self.format,
         };
         if self.is_dry_run() {
@@ -131,6 +131,7 @@ impl PoolSetup {
                 self.client.delete_token(Some(&name), &token.name)?;
             }
             self.warn("an adopted pool accepts no API token until you repeat `plinth token create`");
+            self.warn("volumes with persistent SCSI reservations, if any, were unmapped; stop their hosts' cluster before you map them again");
         }
         self.finish_creation()
     }

@@ -137,7 +137,7 @@ impl OpenPool {
 
         pool.report_replay();
         pool.restore_reservations()?;
-        pool.consume_handover(frontend)?;
+        pool.offer_handover(frontend)?;
         pool.export(&pool.volume_names(), frontend)?;
         Ok(pool)
     }

@@ -116,9 +116,22 @@ impl Planner<'_> {
                 ensure!(self.spec.overwrite, "{disk} contains data; {options}");
                 self.plan.add(host, facts.disk.wipe_step(disk));
             }
-            self.plan_erasure(node);
+
+            if self.spec.overwrite {
+                self.plan_erasure(node);
+            } else {
+                self.plan_verification(node);
+            }
         }
         Ok(())
+    }
+
+    /// Plans to read all of a disk on which samples have found no data, before any other step. The service would expose or overwrite it.
+    fn plan_verification(&mut self, node: &Node<'_>) {
+        if self.workload.exposes_unwritten_blocks() && node.facts.disk.may_have_data {
+            let verification = Erasure::Verify { path: node.current_disk().to_owned(), from: 0 };
+            self.plan.steps.insert(0, (node.host.clone(), Step::Erase(verification)));
+        }
     }
 
     /// Plans to erase whatever clients could otherwise read of a disk's earlier contents, now or after the other disk has grown.
@@ -202,6 +215,14 @@ impl Planner<'_> {
         self.check_sizes().map(|()| file)
     }
 
+    fn check_chosen_target(&self) -> Result<()> {
+        let Some(chosen) = &self.spec.service.iqn else { return Ok(()) };
+        let facts = self.volumes.iter().flatten().map(|node| node.facts);
+        let earlier = facts.flat_map(|facts| facts.earlier_targets.iter().chain(&facts.disk.pool_target));
+
+        self.workload.check_earlier_targets(chosen, &Vec::from_iter(earlier))
+    }
+
     /// Plans to connect the replica and give it its first data. It ends up secondary.
     pub(super) fn plan_initial_sync(&mut self, file: &ResourceFile) -> Result<()> {
         let local = &self.nodes[0].host;
@@ -237,6 +258,7 @@ impl Planner<'_> {
             );
 
             let change = if format.is_some() && !local_has_data {
+                self.check_chosen_target()?;
                 ReplicaChange::SkipInitialSync
             } else {
                 ReplicaChange::StartInitialSync

@@ -35,6 +35,11 @@ pub trait Workload {
         false
     }
 
+    /// Checks the target name that the operator has chosen for a service without data, against those of earlier pools.
+    fn check_earlier_targets(&self, _chosen: &str, _earlier: &[&String]) -> Result<()> {
+        Ok(())
+    }
+
     /// The options that errors suggest.
     fn advice(&self) -> Advice;
 }

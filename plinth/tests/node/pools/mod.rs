@@ -325,7 +325,13 @@ fn new_pool_cannot_take_the_target_of_an_exported_one() {
     pool.run(&create(&first));
     pool.run("pool export q --yes");
 
-    pool.refuses(&create(&second), "the target of an exported pool");
+    pool.refuses(&create(&second), "the target of an earlier pool");
+
+    // A reinstalled host has no record of the name, but the disk has.
+    let mut reinstalled = Rig::new();
+    reinstalled.start(&[]);
+    let output = reinstalled.try_run(&words(&format!("{} --overwrite", create(&first))));
+    assert!(text(&output).contains("the target of an earlier pool"), "{}", text(&output));
 
     pool.run(&format!("pool import q --disk {first} --yes"));
     pool.run("pool delete q --yes");
@@ -362,6 +368,18 @@ fn import_deletes_tokens_and_reports_secrets_that_were_rotated_meanwhile() {
 
 #[test]
 fn reservations_and_fences_move_with_an_exported_pool() {
+    check_reservations_and_fences_move(|pool| drop(pool.run("pool export tank --yes")));
+}
+
+#[test]
+fn reservations_and_fences_survive_the_loss_of_the_host() {
+    check_reservations_and_fences_move(|pool| {
+        pool.run("volume list tank");
+        pool.rig.stop_with_signal("KILL");
+    });
+}
+
+fn check_reservations_and_fences_move(leave_host: fn(&mut Pool)) {
     let mut pool = Pool::new(&[]);
     let wwn = pool.run("volume create tank/db --size 8M --host b")["wwn"].take();
     assert!(pool.write("b", 1, 1));
@@ -378,7 +396,7 @@ fn reservations_and_fences_move_with_an_exported_pool() {
     pool.rig.root.write_file("/var/lib/plinth/gate.0.json", table.to_bytes());
 
     pool.rig.start(&[]);
-    pool.run("pool export tank --yes");
+    leave_host(&mut pool);
     let mut moved = Pool {
         rig: Rig::new(),
         disk: pool.disk.clone(),

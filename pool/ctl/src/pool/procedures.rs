@@ -74,7 +74,7 @@ pub enum Procedure {
         /// The node
         node: String,
     },
-    /// Replace one of a pool's disks while it is in use. A replicated pool copies the data in the background
+    /// Replace one of a pool's disks while it is in use, and erase the old one once the data is copied
     ReplaceDisk {
         #[command(flatten)]
         pool: Pool,

@@ -1,4 +1,4 @@
-//! Moves a single-host pool's reservations and fences between its node's files and its catalog.
+//! Moves a pool's reservations and fences between its node and its catalog.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -48,7 +48,12 @@ impl TargetFrontend {
         self.serve(&ServiceTargetOp::Closed)?;
         self.engine.save_reservations(&self.pool.target).map_err(refused)?;
 
-        let mut handover = Handover::default();
+        self.durable_state(pool)
+    }
+
+    /// The state of a single-host pool that would survive a restart of this node.
+    pub fn durable_state(&self, pool: &OpenPool) -> PoolResult<Handover> {
+        let mut handover = Handover { fences: self.fences()?, ..Handover::default() };
         let stored = self.stored_reservations(pool.wwn_prefix()).map_err(failure)?;
         for wwn in
             pool.catalog().units().map(|(_, volume)| pool.wwn(volume)).filter(|wwn| stored.contains(wwn))
@@ -57,18 +62,30 @@ impl TargetFrontend {
             handover.reservations.insert(wwn, text);
         }
 
-        for node in self.engine.admission().closed() {
-            handover.fences.push(serde_json::to_string(&node).map_err(failure)?);
-        }
         Ok(handover)
     }
 
-    /// Replaces whatever this node has stored for the pool's volumes, and adds the fences to its own.
-    pub(super) fn adopt(&self, wwn_prefix: &str, handover: &Handover) -> PoolResult {
+    /// The cluster nodes that are fenced at this node.
+    pub fn fences(&self) -> PoolResult<Vec<String>> {
+        self.engine
+            .admission()
+            .closed()
+            .iter()
+            .map(|node| serde_json::to_string(node).map_err(failure))
+            .collect()
+    }
+
+    /// Adds stored fences to this node's own.
+    pub fn adopt_fences(&self, handover: &Handover) -> PoolResult {
         let parse = |text: &String| serde_json::from_str(text).ok().filter(FencedNode::is_valid);
         let fences: Option<Vec<FencedNode>> = handover.fences.iter().map(parse).collect();
         let fences = fences.ok_or_else(|| failure("the disk has an invalid fence"))?;
 
+        if fences.is_empty() { Ok(()) } else { self.engine.admission().adopt(&fences).map_err(failure) }
+    }
+
+    /// Replaces whatever this node has stored for the pool's volumes, and adds the fences to its own.
+    pub(super) fn adopt(&self, wwn_prefix: &str, handover: &Handover) -> PoolResult {
         // A WWN from the disk becomes a file name.
         let is_own = |wwn: &String| {
             wwn.starts_with(wwn_prefix)
@@ -79,9 +96,7 @@ impl TargetFrontend {
             return Err(failure("the disk has an invalid WWN"));
         }
 
-        if !fences.is_empty() {
-            self.engine.admission().adopt(&fences).map_err(failure)?;
-        }
+        self.adopt_fences(handover)?;
         self.replace_reservations(wwn_prefix, handover).map_err(failure)
     }
 

@@ -1,6 +1,7 @@
 //! An open pool with its disk, target and mirrors, and the execution of commands.
 
 mod disks;
+mod kept_state;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -63,6 +64,7 @@ impl ServedPool {
         listeners: &Arc<Listeners>,
         router: &Arc<Router>,
         first: OpenDisk,
+        is_adopted: bool,
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
         let mut members = Members::open(host, worker, router, first)?;
@@ -76,7 +78,7 @@ impl ServedPool {
         } else {
             config.portals.iter().map(|portal| portal.address.to_string()).collect()
         };
-        portals.truncate(crate::import::PORTALS_MAX);
+        portals.truncate(pool_claims::PORTALS_MAX);
 
         let service = Service { target: config.definition.target.clone(), portals, node: node_name() };
         let disk_states = target.disk_states();
@@ -100,6 +102,7 @@ impl ServedPool {
             maintenance_error: None,
         };
 
+        served.start_keeping(is_adopted)?;
         served.target.open(served.pool.catalog())?;
         Ok(served)
     }
@@ -208,6 +211,7 @@ impl ServedPool {
 
         // A failed repair is reported last, so that it does not hold up the other work.
         let repaired = self.handle_damage();
+        let kept = self.keep(target_daemon::KeptState::Fences);
         self.pool.tick(&mut self.target)?;
         self.advance_generation()?;
         let is_busy = self.work_in_background()?;
@@ -218,10 +222,11 @@ impl ServedPool {
             self.last_lvm_update = Instant::now();
             if self.pool.update_lvm_metadata(&mut self.target)? {
                 self.target.delete_orphaned_reservations(&self.pool);
+                self.pool.drop_orphaned_reservations()?;
             }
         }
 
-        repaired.map(|()| is_busy)
+        repaired.and(kept).map(|()| is_busy)
     }
 
     pub fn execute(

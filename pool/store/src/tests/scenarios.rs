@@ -156,17 +156,22 @@ fn rollback_unmaps_a_host_that_was_cut_off_and_notices_a_late_one() {
 }
 
 #[test]
-fn handover_reaches_only_the_next_opening() {
+fn latest_reservations_and_fences_survive_a_crash() {
     let (mut node, mut pool) = pool_with_volume();
-    let handover =
-        Handover { reservations: [("60".into(), "{}".into())].into(), fences: vec!["node".into()] };
-    pool.store_handover(handover.clone()).unwrap();
-
-    for _ in 0..2 {
-        node.crash(true);
-        node.open().unwrap();
+    for (wwn, text) in [("60", Some("old")), ("61", Some("gone")), ("60", Some("new")), ("61", None)] {
+        pool.store_reservations(wwn, text.map(Into::into)).unwrap();
     }
+    pool.store_fences(vec!["node".into()]).unwrap();
+
+    node.crash(true);
+    let mut pool = node.open().unwrap();
+    let handover =
+        Handover { reservations: [("60".into(), "new".into())].into(), fences: vec!["node".into()] };
     assert_eq!(node.target.handovers, [handover]);
+
+    pool.drop_orphaned_reservations().unwrap();
+    pool.store_fences(Vec::new()).unwrap();
+    assert_eq!(pool.handover(), None);
 }
 
 #[test]

@@ -1,0 +1,13 @@
+//! Keeps a new pool or replica off the disks and the target names that belong to another pool.
+//!
+//! The daemon checks these claims, and so do setup commands, on hosts that may not run a daemon yet.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod disk;
+mod owner;
+mod server;
+pub mod target_names;
+
+pub use disk::{OwnedDisk, UnusedDisk, usable_bytes};
+pub use owner::{Heartbeat, Owner};
+pub use server::{PORTALS_MAX, answering_portal, describe_server, serving_host, stored_target};
