@@ -11,7 +11,7 @@ use block::{BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, I
 use reactor::{ReactorThread, ServedDevice};
 
 use crate::ImageAddress;
-use crate::driver::{ImageHealth, RbdDriver};
+use crate::driver::{ImageHealth, ImageStatus, RbdDriver};
 use crate::lock::{self, OtherClients};
 use crate::sys::Image;
 
@@ -28,7 +28,7 @@ pub struct Device {
     served: Arc<ServedDevice>,
     reactor: ReactorThread,
     timeout: Duration,
-    health: Arc<Mutex<ImageHealth>>,
+    status: Arc<Mutex<ImageStatus>>,
     is_closed: Arc<AtomicBool>,
     /// Wakes the control thread. Wakeups are coalesced while one is pending.
     control_waker: SyncSender<()>,
@@ -69,7 +69,7 @@ impl Device {
             served,
             reactor,
             timeout,
-            health: Arc::default(),
+            status: Arc::default(),
             is_closed: Arc::default(),
             control_waker,
             jobs,
@@ -78,10 +78,10 @@ impl Device {
         };
 
         let image_and_served = (Arc::clone(&image), Arc::clone(&device.served));
-        let published_health = Arc::clone(&device.health);
+        let status = Arc::clone(&device.status);
         let has_stale_writes = device.stale_writes_flag();
         device.reactor.install(REACTOR_START_TIMEOUT, move |context, _| {
-            Ok(RbdDriver::new(context.ring(), image_and_served, timeout, published_health, has_stale_writes))
+            Ok(RbdDriver::new(context.ring(), image_and_served, timeout, status, has_stale_writes))
         })?;
 
         let served = Arc::clone(&device.served);
@@ -99,7 +99,18 @@ impl Device {
     }
 
     fn health(&self) -> ImageHealth {
-        *base::lock(&self.health)
+        base::lock(&self.status).health
+    }
+
+    /// The offset of a request that has been waiting for some seconds, if there is one.
+    pub fn overdue_offset(&self) -> Option<u64> {
+        base::lock(&self.status).overdue_offset
+    }
+
+    /// Stops waiting for overdue requests, and fails all later ones too. Ceph may still execute them, so the caller must hold the lock,
+    /// whose next holder blocklists this client.
+    pub fn abandon(&self) {
+        base::lock(&self.status).must_abandon = true;
     }
 
     /// Explains why requests are waiting or failing, if they are.
@@ -107,10 +118,10 @@ impl Device {
         self.health().problem(self.timeout)
     }
 
-    /// Whether the cluster permanently rejects this client. The client does not reconnect automatically, because Ceph uses the
+    /// Whether this client is on the blocklist, or will be once the image is taken over. The client does not reconnect automatically, because Ceph uses the
     /// blocklist for fencing.
     pub fn is_blocklisted(&self) -> bool {
-        self.health() == ImageHealth::Blocklisted
+        self.health().is_final()
     }
 
     /// A flag that is set while Ceph may still execute a write that has failed. That can outlast the device.

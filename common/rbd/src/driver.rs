@@ -21,6 +21,8 @@ const WAITING_MAX: usize = 65536;
 const RANGE_BYTES_MAX: u64 = 256 << 20;
 /// The delay after which the cluster is reported as unresponsive.
 const SLOW_REPLY_THRESHOLD: Duration = Duration::from_secs(5);
+/// The delay after which the image's user may look for another path.
+const OVERDUE_THRESHOLD: Duration = Duration::from_secs(3);
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The error that OSDs return to a blocklisted client.
 const EBLOCKLISTED: i32 = libc::ESHUTDOWN;
@@ -36,6 +38,18 @@ pub(crate) enum ImageHealth {
     Stalled,
     /// The cluster permanently rejects this client.
     Blocklisted,
+    /// The image's user has given this client up.
+    Abandoned,
+}
+
+/// The state that the driver shares with other threads.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ImageStatus {
+    pub health: ImageHealth,
+    /// The offset of the oldest request, if it is overdue or has timed out.
+    pub overdue_offset: Option<u64>,
+    /// A request to the driver.
+    pub must_abandon: bool,
 }
 
 struct PendingRequest {
@@ -65,7 +79,9 @@ pub(crate) struct RbdDriver {
     /// Whether those include a write.
     has_stale_writes: Arc<AtomicBool>,
     health: ImageHealth,
-    published_health: Arc<Mutex<ImageHealth>>,
+    status: Arc<Mutex<ImageStatus>>,
+    /// Whether `status` has an overdue request.
+    is_overdue: bool,
     tick_at: Mono,
 }
 
@@ -86,7 +102,7 @@ impl RbdDriver {
         ring: &Rc<Ring>,
         (image, served): (Arc<Image>, Arc<ServedDevice>),
         timeout: Duration,
-        published_health: Arc<Mutex<ImageHealth>>,
+        status: Arc<Mutex<ImageStatus>>,
         has_stale_writes: Arc<AtomicBool>,
     ) -> RbdDriver {
         let inbox = Rc::<DeviceInbox>::default();
@@ -105,18 +121,19 @@ impl RbdDriver {
             abandoned: 0,
             has_stale_writes,
             health: ImageHealth::Healthy,
-            published_health,
+            status,
+            is_overdue: false,
             tick_at: Mono::ZERO,
         }
     }
 
     fn set_health(&mut self, health: ImageHealth) {
-        if health == self.health || self.health == ImageHealth::Blocklisted {
+        if health == self.health || self.health.is_final() {
             return;
         }
 
         self.health = health;
-        *base::lock(&self.published_health) = health;
+        base::lock(&self.status).health = health;
 
         match health.problem(self.timeout) {
             Some(problem) => {
@@ -126,9 +143,28 @@ impl RbdDriver {
         }
     }
 
+    /// Reports the oldest request, which has `waited`, and learns whether the user still waits for it.
+    fn exchange_status(&mut self, waited: Duration) {
+        let mut status = base::lock(&self.status);
+        if waited >= OVERDUE_THRESHOLD {
+            status.overdue_offset =
+                self.in_flight.first_key_value().map(|(_, pending)| pending.request.offset);
+        } else if self.abandoned == 0 {
+            status.overdue_offset = None;
+        }
+
+        let ImageStatus { overdue_offset, must_abandon, .. } = *status;
+        drop(status);
+
+        self.is_overdue = overdue_offset.is_some() || must_abandon;
+        if must_abandon {
+            self.set_health(ImageHealth::Abandoned);
+        }
+    }
+
     fn enqueue(&mut self, now: Mono, mut request: Request) {
         let result = match self.health {
-            ImageHealth::Blocklisted => Err(IoErrorKind::Fenced.into()),
+            ImageHealth::Blocklisted | ImageHealth::Abandoned => Err(IoErrorKind::Fenced.into()),
             ImageHealth::Stalled => Err(IoErrorKind::TimedOut.into()),
             _ if self.waiting.len() >= WAITING_MAX => Err(IoErrorKind::TimedOut.into()),
             _ => block::check(&request, &self.served.geometry(), self.served.features()),
@@ -243,6 +279,10 @@ impl RbdDriver {
 }
 
 impl ImageHealth {
+    pub fn is_final(self) -> bool {
+        matches!(self, ImageHealth::Blocklisted | ImageHealth::Abandoned)
+    }
+
     pub fn problem(self, timeout: Duration) -> Option<String> {
         Some(match self {
             ImageHealth::Healthy => return None,
@@ -250,6 +290,9 @@ impl ImageHealth {
                 "the cluster is not responding, or another client holds the image's lock; requests wait for up to {} s",
                 timeout.as_secs()
             ),
+            ImageHealth::Abandoned => {
+                "this host has lost its path to the cluster, and has given the image up".into()
+            }
             ImageHealth::Stalled => "the cluster is not responding; requests fail until it recovers".into(),
             ImageHealth::Blocklisted => {
                 "the cluster has put this client on its blocklist; requests fail until the image is reopened"
@@ -270,7 +313,11 @@ impl Handler for RbdDriver {
         let waited =
             self.in_flight.first_key_value().map_or(Duration::ZERO, |(_, pending)| now.since(pending.since));
 
-        if self.health == ImageHealth::Blocklisted {
+        if waited >= OVERDUE_THRESHOLD || self.health != ImageHealth::Healthy || self.is_overdue {
+            self.exchange_status(waited);
+        }
+
+        if self.health.is_final() {
             self.fail_all(IoErrorKind::Fenced);
         } else if waited >= self.timeout {
             self.fail_all(IoErrorKind::TimedOut);

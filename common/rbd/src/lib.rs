@@ -14,9 +14,13 @@
 mod address;
 mod device;
 mod driver;
+mod fence_log;
 mod lock;
+mod queries;
 mod sys;
 
 pub use address::{AddressError, ImageAddress};
 pub use device::Device;
+pub use fence_log::FenceLog;
 pub use lock::OtherClients;
+pub use queries::probe;

@@ -6,6 +6,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::io;
 use std::ptr::{null, null_mut};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use block::DetachedBuf;
 use libloading::Library;
@@ -77,7 +78,11 @@ functions! {
     rados_ioctx_create(Handle, CStrPtr, *mut Handle) -> c_int;
     rados_ioctx_set_namespace(Handle, CStrPtr);
     rados_ioctx_destroy(Handle);
+    rados_append(Handle, CStrPtr, *const u8, usize) -> c_int;
+    rados_read(Handle, CStrPtr, *mut u8, usize, u64) -> c_int;
     rbd_open(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
+    rbd_open_read_only(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
+    rbd_read(Handle, u64, usize, *mut u8) -> isize;
     rbd_close(Handle) -> c_int;
     rbd_get_old_format(Handle, *mut u8) -> c_int;
     rbd_get_id(Handle, *mut u8, usize) -> c_int;
@@ -203,8 +208,8 @@ extern "C" fn on_image_update(watcher: *mut c_void) {
 }
 
 impl Image {
-    /// Opens the image. `watcher` is called when its size may have changed.
-    pub fn open(address: &ImageAddress, watcher: UpdateCallback) -> io::Result<Image> {
+    /// Connects a new client to the image's pool. With `timeout`, librados gives up on requests, although they may still be executed.
+    fn open_pool(address: &ImageAddress, timeout: Option<Duration>) -> io::Result<Image> {
         let f = functions()?;
         let mut this = Image {
             f,
@@ -215,10 +220,28 @@ impl Image {
             header: CString::default(),
             lock: OnceLock::new(),
         };
-        this.connect(address)?;
+        this.connect(address, timeout)?;
 
-        let ImageAddress { pool, namespace, image, snapshot, .. } = address;
-        let names = [CString::new(&**pool)?, CString::new(&**namespace)?, CString::new(&**image)?];
+        let (pool, namespace) = (CString::new(&*address.pool)?, CString::new(&*address.namespace)?);
+
+        // SAFETY: the client is connected, and the strings outlive the calls.
+        unsafe {
+            check((f.rados_ioctx_create)(this.cluster, pool.as_ptr(), &raw mut this.pool), || {
+                format!("cannot open pool {}", address.pool)
+            })?;
+            (f.rados_ioctx_set_namespace)(this.pool, namespace.as_ptr());
+        }
+
+        Ok(this)
+    }
+
+    /// Opens the image. `watcher` is called when its size may have changed.
+    pub fn open(address: &ImageAddress, watcher: UpdateCallback) -> io::Result<Image> {
+        let mut this = Image::open_pool(address, None)?;
+        let f = this.f;
+
+        let ImageAddress { image, snapshot, .. } = address;
+        let name = CString::new(&**image)?;
         let snap = snapshot.as_deref().map(CString::new).transpose()?;
         let snap_name = snap.as_deref().map_or(null(), CStr::as_ptr);
         let mut watcher = Box::new(watcher);
@@ -226,19 +249,11 @@ impl Image {
 
         // SAFETY: each handle comes from the preceding call, the strings outlive the calls, and the watcher outlives the watch.
         unsafe {
-            check((f.rados_ioctx_create)(this.cluster, names[0].as_ptr(), &raw mut this.pool), || {
-                format!("cannot open pool {pool}")
-            })?;
-            (f.rados_ioctx_set_namespace)(this.pool, names[1].as_ptr());
-
             let mut opened = null_mut();
-            check(
-                (f.rbd_open)(this.pool, names[2].as_ptr(), &raw mut opened, snap_name),
-                || match snapshot {
-                    Some(snapshot) => format!("cannot open snapshot {snapshot} of image {image}"),
-                    None => format!("cannot open image {image}"),
-                },
-            )?;
+            check((f.rbd_open)(this.pool, name.as_ptr(), &raw mut opened, snap_name), || match snapshot {
+                Some(snapshot) => format!("cannot open snapshot {snapshot} of image {image}"),
+                None => format!("cannot open image {image}"),
+            })?;
 
             this.image = opened;
             let code =
@@ -268,19 +283,24 @@ impl Image {
         Ok(CString::new(format!("rbd_header.{}", String::from_iter(strings(&id).take(1))))?)
     }
 
-    fn connect(&mut self, ImageAddress { conf, id, cluster, .. }: &ImageAddress) -> io::Result<()> {
+    fn connect(
+        &mut self,
+        ImageAddress { conf, id, cluster, .. }: &ImageAddress,
+        timeout: Option<Duration>,
+    ) -> io::Result<()> {
         let f = self.f;
         let name = CString::new(&**cluster)?;
         let client = CString::new(format!("client.{id}"))?;
         let file = conf.as_deref().map(CString::new).transpose()?;
 
+        // A client that writes to the image has no timeout here, because a request that has timed out may still be executed.
+        let seconds = CString::new(timeout.map_or(0, |timeout| timeout.as_secs().max(1)).to_string())?;
         let settings = [
             (c"rbd_cache", c"false"),
             (c"rbd_persistent_cache_mode", c"disabled"),
             (c"rbd_non_blocking_aio", c"true"),
-            // Disable librados's own timeout, because a request that has timed out there may still be executed.
-            (c"rados_osd_op_timeout", c"0"),
-            (c"client_mount_timeout", MOUNT_TIMEOUT),
+            (c"rados_osd_op_timeout", seconds.as_c_str()),
+            (c"client_mount_timeout", if timeout.is_some() { seconds.as_c_str() } else { MOUNT_TIMEOUT }),
         ];
 
         // SAFETY: the first call creates the handle, and the strings outlive the calls.
@@ -525,6 +545,57 @@ impl Image {
                 done(op, code as isize);
             }
         }
+    }
+}
+
+/// A short-lived client of an image's pool. Ceph does not list it as a user of the image.
+pub(crate) struct PoolClient(Image);
+
+impl PoolClient {
+    pub fn connect(address: &ImageAddress, timeout: Duration) -> io::Result<PoolClient> {
+        Image::open_pool(address, Some(timeout)).map(PoolClient)
+    }
+
+    /// Reads a sector of an image.
+    pub fn read_image(&mut self, image: &str, offset: u64) -> io::Result<()> {
+        let Image { f, pool, image: handle, .. } = &mut self.0;
+        debug_assert!(handle.is_null(), "a client opens only one image");
+        let name = CString::new(image)?;
+        let mut opened = null_mut();
+        let mut sector = [0; 512];
+
+        // SAFETY: the pool is open, the string outlives the call, and the buffer has the given length.
+        unsafe {
+            let code = (f.rbd_open_read_only)(*pool, name.as_ptr(), &raw mut opened, null());
+            check(code, || format!("cannot open image {image}"))?;
+            *handle = opened;
+
+            let code = (f.rbd_read)(opened, offset, sector.len(), sector.as_mut_ptr());
+            check(code as c_int, || format!("cannot read image {image}"))
+        }
+    }
+
+    pub fn append(&self, object: &CStr, bytes: &[u8]) -> io::Result<()> {
+        // SAFETY: the pool is open, and the string and the bytes outlive the call.
+        let code =
+            unsafe { (self.0.f.rados_append)(self.0.pool, object.as_ptr(), bytes.as_ptr(), bytes.len()) };
+
+        check(code, || format!("cannot write the object {object:?}"))
+    }
+
+    /// Reads the start of an object. One that does not exist is empty.
+    pub fn read(&self, object: &CStr, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; bytes_max];
+
+        // SAFETY: the pool is open, the string outlives the call, and the buffer has the given length.
+        let code = unsafe {
+            (self.0.f.rados_read)(self.0.pool, object.as_ptr(), bytes.as_mut_ptr(), bytes.len(), 0)
+        };
+        let count = if code == -libc::ENOENT { 0 } else { code };
+        check(count, || format!("cannot read the object {object:?}"))?;
+
+        bytes.truncate(count as usize);
+        Ok(bytes)
     }
 }
 

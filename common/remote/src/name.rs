@@ -1,5 +1,6 @@
 //! Parses and compares the names of remote disks.
 
+use std::io;
 use std::time::Duration;
 
 use crate::error::{NotShareable, RemoteError, RemoteErrorReason};
@@ -14,6 +15,28 @@ pub(crate) enum RemoteAddress {
 pub fn is_name(name: &str) -> bool {
     ["nbd:", "nbd+", "nbds:", "nbds+", "rbd:"].iter().any(|scheme| name.starts_with(scheme))
         && name.contains(':')
+}
+
+/// Whether `name` is meant as a Ceph image. It may still be invalid.
+pub fn is_image(name: &str) -> bool {
+    name.starts_with("rbd:")
+}
+
+fn image_address(name: &str) -> io::Result<rbd::ImageAddress> {
+    match RemoteAddress::of(name).map_err(io::Error::other)? {
+        RemoteAddress::Rbd(address) => Ok(address),
+        RemoteAddress::Nbd(_) => Err(io::Error::other(format!("{name} is not a Ceph image"))),
+    }
+}
+
+/// Succeeds if this host can read a Ceph image at `offset`. It uses a new client, and does not disturb the image's user.
+pub fn probe_image(name: &str, offset: u64, timeout: Duration) -> io::Result<()> {
+    rbd::probe(&image_address(name)?, offset, timeout)
+}
+
+/// The log of fences in the object `object`, next to the Ceph image `name`.
+pub fn fence_log(name: &str, object: &str) -> io::Result<rbd::FenceLog> {
+    Ok(rbd::FenceLog { address: image_address(name)?, object: object.to_owned() })
 }
 
 /// Checks that several nodes may write to this disk concurrently.

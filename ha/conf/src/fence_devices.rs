@@ -70,7 +70,7 @@ pub(crate) fn check_node(diagnostics: &mut Diagnostics, xml: Xml, node: &Cluster
 
     warn_missing_unfence(diagnostics, xml, node, |d| {
         let agent = conf.parameters(d).map(|p| agent_name(&p).to_owned()).ok()?;
-        (is_storage_fence_agent(&agent) && agent != STORAGE_AGENT).then_some(agent)
+        (is_storage_fence_agent(&agent) && !crate::fences_one_incarnation(&agent)).then_some(agent)
     });
 }
 

@@ -11,6 +11,8 @@ pub const AGENT_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local
 pub const STORAGE_AGENT: &str = "fence_plinth";
 /// The agent that uses SCSI persistent reservations.
 pub const SCSI_AGENT: &str = "fence_scsi";
+/// The agent for pools on Ceph. It records a fence there, and the pools blocklist the node's clients.
+pub const CEPH_AGENT: &str = "fence_ceph";
 /// Manual fencing: an operator confirms with `fence_ack_manual` that a node is off.
 pub const MANUAL_AGENT: &str = "fence_manual";
 
@@ -24,7 +26,12 @@ pub(crate) struct BuiltInFenceAgent {
 }
 
 /// The agents that are built into the daemon.
-pub(crate) const BUILT_IN: [BuiltInFenceAgent; 2] = [
+pub(crate) const BUILT_IN: [BuiltInFenceAgent; 3] = [
+    BuiltInFenceAgent {
+        name: CEPH_AGENT,
+        is_storage_fencing: true,
+        parameters: &[("image", true), ("object", true)],
+    },
     BuiltInFenceAgent {
         name: STORAGE_AGENT,
         is_storage_fencing: true,
@@ -108,6 +115,12 @@ pub fn is_valid_agent_name(agent: &str) -> bool {
 pub fn is_storage_fence_agent(agent: &str) -> bool {
     FABRIC_AGENTS.contains(&agent)
         || BUILT_IN.iter().any(|built_in| built_in.is_storage_fencing && built_in.name == agent)
+}
+
+/// Whether `agent` fences one incarnation of a node, so that the next one needs no unfencing. Its storage also refuses the requests of
+/// a fenced incarnation.
+pub fn fences_one_incarnation(agent: &str) -> bool {
+    agent == STORAGE_AGENT || agent == CEPH_AGENT
 }
 
 /// Whether `agent` is the path of a built-in agent in one of [`AGENT_DIRS`], as RHCS files write it.
@@ -231,7 +244,7 @@ impl ClusterConf {
         let extra_timeout = times.fold(0, u32::saturating_add).min(EXTRA_TIMEOUT_MAX_S);
         let extra_timeout = Duration::from_secs(extra_timeout.into());
 
-        let limit = if agent_name(&parameters) == STORAGE_AGENT {
+        let limit = if fences_one_incarnation(agent_name(&parameters)) {
             STORAGE_FENCE_TIMEOUT
         } else {
             AGENT_TIMEOUT + extra_timeout

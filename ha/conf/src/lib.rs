@@ -38,8 +38,8 @@ pub use encoding::text;
 pub use fence_devices::{AgentProbe, check_agents, unknown_agents};
 pub use fence_error::FenceDeviceError;
 pub use fence_request::{
-    AGENT_DIRS, FenceDeviceRequest, FenceKind, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name,
-    is_storage_fence_agent,
+    AGENT_DIRS, CEPH_AGENT, FenceDeviceRequest, FenceKind, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT,
+    agent_name, fences_one_incarnation, is_storage_fence_agent,
 };
 pub use list::{ConfUpdate, UpdateError, list_fences, list_nodes, update};
 pub use model::*;

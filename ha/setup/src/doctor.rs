@@ -58,6 +58,8 @@ pub struct Topology {
     pub floating: Vec<IpAddr>,
     /// See [`SurveyRequest::is_complete`].
     pub is_complete: bool,
+    /// The Ceph images that all members but the witness use.
+    pub images: Vec<String>,
 }
 
 impl Topology {
@@ -109,6 +111,7 @@ impl Topology {
             floating: if member.host.is_local { self.floating.clone() } else { Vec::new() },
             engines: engines.iter().map(|&engine| engine.to_owned()).collect(),
             is_complete: self.is_complete,
+            images: if matches!(member.role, Role::Witness(_)) { Vec::new() } else { self.images.clone() },
         })
     }
 

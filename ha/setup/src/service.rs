@@ -38,6 +38,12 @@ impl FromStr for ServiceAddress {
     }
 }
 
+impl From<IpAddr> for ServiceAddress {
+    fn from(ip: IpAddr) -> ServiceAddress {
+        ServiceAddress { ip, prefix: None }
+    }
+}
+
 impl std::fmt::Display for ServiceAddress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.prefix {

@@ -94,6 +94,9 @@ pub struct SurveyRequest {
     pub engines: Vec<String>,
     /// Whether to check what a setup does not depend on, or takes care of.
     pub is_complete: bool,
+    /// Ceph images that the host must be able to read.
+    #[serde(default)]
+    pub images: Vec<String>,
 }
 
 /// The result of a survey.
@@ -270,6 +273,7 @@ pub(crate) fn survey(root: &Root, request: &SurveyRequest) -> Result<HostSurvey>
 
     check_kernel(&mut findings);
     check_conflicts(root, &engines, &request.engines, &mut findings);
+    findings.extend(crate::ceph::check_images(&request.images));
 
     if request.is_complete {
         check_disks(root, &mut findings)?;

@@ -249,6 +249,9 @@ pub struct FoundPool {
     pub node: Option<String>,
     /// Of two copies, the one with the higher number was served later.
     pub generation: Option<u64>,
+    /// The portals on which it was served last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub portals: Vec<String>,
 }
 
 /// What a disk's metadata says about its data.

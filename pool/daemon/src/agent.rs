@@ -65,7 +65,7 @@ impl PoolManager {
 
                 self.forget_released(name)
                     .unwrap_or_else(|error| tracing::warn!(%error, "cannot update the list of local pools"));
-                drop(self.start_worker(config)?.wait_until_online(timeout)?);
+                self.wait_for_start(&*self.start_worker(config)?, timeout)?;
             }
             (Operation::Stop, Some(_)) => self.stop_worker(name, timeout)?,
             (Operation::Monitor, None | Some(WorkerState::Stopped)) => return Ok(OcfCode::NotRunning),
@@ -89,6 +89,12 @@ impl BuiltInAgent for PoolManager {
     }
 
     fn run(&self, call: &AgentCall) -> AgentOutcome {
+        let monitored = value_in(&call.parameters, "pool").filter(|_| call.operation == Operation::Monitor);
+        if let Some(reason) = monitored.and_then(|name| self.leave_if_cut_off(&*self.worker(name)?)) {
+            // After this code, the cluster does not try to restart the pool on the same node.
+            return AgentOutcome::because(OcfCode::NotInstalled, &reason.message);
+        }
+
         match self.run_agent(call) {
             Ok(code) => AgentOutcome::of(code),
             Err(error) if error.kind == ErrorKind::Invalid => {

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | stopped the pool | It has closed the image, and then released the lock. | Its writes have completed. |
 //! | stopped it after failed writes | It is blocklisted. | It has settled them. Otherwise, its stop fails, and it is fenced. |
-//! | failed | It is blocklisted, and fenced. | It is fenced. |
+//! | failed | It is fenced in any way, and blocklisted. | It is fenced. |
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -77,6 +77,28 @@ fn serving_owner(host: &dyn PoolHost, config: &PoolConfig, disk: &PoolDisk) -> P
     Ok(Owner { portals: portals.collect(), is_serving: true, ..local_owner(host, &uuid)? })
 }
 
+/// Fails if `fence_ceph` has fenced this node, which may not have noticed. It would otherwise blocklist its successor.
+fn check_not_fenced(host: &dyn PoolHost) -> PoolResult {
+    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
+    let Some((conf, own)) = conf.zip(host.cluster_incarnation()) else { return Ok(()) };
+    let devices = conf.devices.values().filter(|device| ha_conf::agent_name(device) == ha_conf::CEPH_AGENT);
+
+    for (image, object) in devices.filter_map(|device| device.get("image").zip(device.get("object"))) {
+        let is_fenced =
+            remote::fence_log(image, object).and_then(|log| log.is_fenced(&own, remote::OPEN_TIMEOUT));
+
+        if is_fenced
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot read the cluster's fences: {e}")))?
+        {
+            return Err(
+                ErrorKind::Refused.error("another node has fenced this one; see `plinth cluster explain`")
+            );
+        }
+    }
+
+    Ok(())
+}
+
 impl Claim {
     pub fn take(
         host: &dyn PoolHost,
@@ -89,6 +111,7 @@ impl Claim {
         config.check_lease(host)?;
 
         if disk.remote.is_some() {
+            check_not_fenced(host)?;
             disk.take_lock()?;
             // Another cluster may have adopted the pool meanwhile.
             owner.check_not_replaced(&*disk)?;

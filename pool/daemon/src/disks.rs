@@ -126,6 +126,9 @@ impl PoolDisk {
 
     /// Opens a disk for reading, unless it is in use.
     pub fn open_offline(path: &str) -> PoolResult<Rc<PoolDisk>> {
+        if remote::is_image(path) {
+            return PoolDisk::open_unused_image(path);
+        }
         let started = Instant::now();
 
         // A pool that is offline opens its disks briefly whenever it tries to start.
@@ -143,6 +146,30 @@ impl PoolDisk {
         };
 
         PoolDisk::of_device(path, Arc::new(file), Arc::default(), PoolKind::Local).map(Rc::new)
+    }
+
+    /// Opens a Ceph image or one of its snapshots for reading, without its lock.
+    pub fn inspect_image(name: &str) -> PoolResult<Rc<PoolDisk>> {
+        let device = remote::open_for_pool(name).map_err(|e| ErrorKind::Storage.error(e))?;
+        let disk = PoolDisk::of_device(name, Arc::clone(&device) as _, Arc::default(), PoolKind::Shared)?;
+
+        Ok(Rc::new(PoolDisk { remote: Some(device), ..disk }))
+    }
+
+    fn open_unused_image(name: &str) -> PoolResult<Rc<PoolDisk>> {
+        let disk = PoolDisk::inspect_image(name)?;
+        let image =
+            disk.remote.as_ref().and_then(|disk| disk.image()).filter(|_| !disk.device.features().read_only);
+        let clients = image.map(|image| image.other_clients()).transpose();
+
+        // A holder that does not watch the image is dead.
+        match clients.map_err(|e| ErrorKind::Storage.error(format!("{name}: {e}")))? {
+            Some(clients) if clients.holder.is_some() && !clients.watchers.is_empty() => {
+                Err(ErrorKind::InUse
+                    .error(format!("{name} is in use; stop the pool first, or use `plinth pool scrub`")))
+            }
+            _ => Ok(disk),
+        }
     }
 
     fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {

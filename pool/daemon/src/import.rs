@@ -55,7 +55,11 @@ fn examine(host: &dyn PoolHost, path: &str) -> PoolResult<Option<FoundPool>> {
         return Ok(None);
     }
 
-    let disk = PoolDisk::open_local(host, path)?;
+    let disk = if remote::is_image(path) {
+        PoolDisk::inspect_image(path)?
+    } else {
+        PoolDisk::open_local(host, path)?
+    };
     let DiskContents::Pool { name, uuid, is_clustered } = layout::probe(&*disk)? else { return Ok(None) };
     let (_, label) = layout::describe(&*disk)?;
 
@@ -68,6 +72,7 @@ fn examine(host: &dyn PoolHost, path: &str) -> PoolResult<Option<FoundPool>> {
         disk_count: label.as_ref().map_or(1, |label| label.members.len()),
         copy: copy_state(&disk, is_clustered),
         generation: label.as_ref().map(|label| label.generation),
+        portals: label.as_ref().map(|label| label.service.portals.clone()).unwrap_or_default(),
         node: label.map(|label| base::text::escape_unprintable(&label.service.node).to_string()),
     }))
 }

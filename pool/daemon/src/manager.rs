@@ -78,7 +78,7 @@ impl PoolManager {
 
     pub(crate) fn stop_worker(&self, name: &str, timeout: Duration) -> PoolResult {
         let Some(worker) = self.worker(name) else { return Ok(()) };
-        worker.stop(timeout)?;
+        worker.stop(crate::ceph_path::hasten_stop(&worker, timeout))?;
         lock(&self.workers).retain(|_, other| !Arc::ptr_eq(other, &worker));
         Ok(())
     }
@@ -231,7 +231,7 @@ impl RouterHost for PoolManager {
     }
 
     fn destination(&self, address: &str) -> Option<Destination> {
-        self.resolve(address)
+        self.resolve_probe(address).or_else(|| self.resolve(address))
     }
 
     fn announcement(&self) -> PoolResult<Value> {

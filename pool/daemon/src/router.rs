@@ -38,6 +38,8 @@ pub(crate) enum Destination {
     Worker(Arc<PoolWorker>),
     /// It needs no pool, and this is its reply.
     Reply(PoolResult<Value>),
+    /// It takes some seconds, and this returns its reply, or `None` to decline it.
+    Task(Box<dyn FnOnce() -> Option<Value> + Send>),
 }
 
 const GROUP: &str = "pools";
@@ -133,6 +135,23 @@ fn send_reply(group: &Group, id: u64, reply: &PoolResult<Value>) -> PoolResult {
     }
 
     Ok(())
+}
+
+fn reply_later(group: &Arc<Group>, id: u64, task: Box<dyn FnOnce() -> Option<Value> + Send>) -> PoolResult {
+    let group = Arc::downgrade(group);
+    let body = move || {
+        let sent = match (task(), group.upgrade()) {
+            (Some(reply), Some(group)) => send_reply(&group, id, &Ok(reply)),
+            (None, Some(group)) => send(&group, id, Body::Decline),
+            (_, None) => Ok(()),
+        };
+        sent.unwrap_or_else(
+            |error| tracing::warn!(%error, "cannot reply to a pool request from another node"),
+        );
+    };
+
+    task::detach("pool-reply", body)
+        .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start a thread: {e}")))
 }
 
 impl Router {
@@ -303,6 +322,7 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
     let worker = match manager.destination(&pool) {
         Some(Destination::Worker(worker)) => worker,
         Some(Destination::Reply(reply)) => return send_reply(group, id, &reply).unwrap_or_else(warn),
+        Some(Destination::Task(task)) => return reply_later(group, id, task).unwrap_or_else(warn),
         None => return send(group, id, Body::Decline).unwrap_or_else(warn),
     };
 

@@ -26,6 +26,11 @@ const EVICTION_DELAY: Duration = CHECK_INTERVAL.saturating_mul(3);
 
 /// Checks that every way of fencing a node also stops its writes to `disk`. A node without methods waits for an operator.
 pub(crate) fn check_fencing(cluster_conf: &str, disk: &str) -> PoolResult {
+    // The next node blocklists the previous one, whatever has fenced it.
+    if remote::is_image(disk) {
+        return Ok(());
+    }
+
     let conf = ha_conf::parse(cluster_conf)
         .map_err(|_| ErrorKind::Refused.error("a shared pool needs a cluster with a valid cluster.conf"))?;
     let stops_writes = |node: &ClusterNode, device: &MethodDevice| {
@@ -199,7 +204,10 @@ impl PoolManager {
         let host = self.host()?;
         let cluster_conf = host.cluster_conf().unwrap_or_default();
         check_fencing(&cluster_conf, path)?;
-        check_fence_methods(&cluster_conf)?;
+        // For Ceph, the setup adds the missing ones.
+        if !remote::is_image(path) {
+            check_fence_methods(&cluster_conf)?;
+        }
 
         // All users of an image in this process share one client, so Ceph does not list them.
         let was_open = remote::find(path).is_some();

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod addresses;
+mod ceph;
 mod creation;
 mod deletion;
 mod disk_states;

@@ -48,7 +48,7 @@ impl PoolSetup {
     ) -> Result<()> {
         let name = self.name.clone();
         ensure!(
-            path.starts_with('/') || path.starts_with("rbd:"),
+            path.starts_with('/') || remote::is_image(&path),
             "invalid disk {path:?}: expected an absolute path or rbd:POOL/IMAGE"
         );
         ensure!(
@@ -93,6 +93,10 @@ impl PoolSetup {
             .findings,
         )?;
 
+        if remote::is_image(&path) {
+            self.check_image_on_nodes(&path)?;
+        }
+
         // An empty update proves that the cluster accepts changes. Of two concurrent commands, it lets only one add its service.
         self.apply_here(update_step(&mut draft)?)
             .context("cannot update cluster.conf, so the disk was not changed")?;
@@ -113,6 +117,9 @@ impl PoolSetup {
             Ok(self.client.call::<FormatShared>(&request)??)
         })?;
 
+        if remote::is_image(&path) {
+            self.add_ceph_fencing(&mut draft, &path)?;
+        }
         if let Some(node) = preferred {
             draft
                 .rm_mut()

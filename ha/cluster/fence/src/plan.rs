@@ -6,7 +6,7 @@ use base::NodeId;
 use ha_conf::fence_agent::FenceAction;
 use ha_conf::{
     ClusterConf, ClusterNode, FenceDeviceError, MethodDevice, Parameters, STORAGE_AGENT, agent_name,
-    is_storage_fence_agent,
+    fences_one_incarnation, is_storage_fence_agent,
 };
 
 use crate::DeviceAction;
@@ -45,7 +45,7 @@ impl DeviceStep {
     /// incarnation.
     pub fn hits_any_incarnation(&self) -> bool {
         matches!(self.verb, DeviceAction::Off | DeviceAction::Reboot)
-            && agent_name(&self.parameters) != STORAGE_AGENT
+            && !fences_one_incarnation(agent_name(&self.parameters))
     }
 }
 
@@ -163,7 +163,7 @@ fn plan_method(
 pub(crate) fn fence_plans(conf: &ClusterConf, node: NodeId, has_rejoined: bool) -> Vec<MethodPlan> {
     let Some(node) = conf.node(node) else { return Vec::new() };
     let is_applicable = |m: &&ha_conf::Method| {
-        let is_storage = |d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT);
+        let is_storage = |d| conf.parameters(d).is_ok_and(|p| fences_one_incarnation(agent_name(&p)));
         conf.is_automatic(m) && (!has_rejoined || m.devices.iter().all(is_storage))
     };
 
@@ -220,7 +220,7 @@ pub(crate) fn race_head_start(conf: &ClusterConf, me: NodeId, victim: NodeId, ha
     let devices = || conf.nodes.iter().flat_map(|n| &n.methods).flat_map(|m| &m.devices);
     let has_delay = devices().any(|d| conf.parameters(d).is_ok_and(|p| p.contains_key("delay")));
     let is_storage_only =
-        devices().all(|d| conf.parameters(d).is_ok_and(|p| agent_name(&p) == STORAGE_AGENT));
+        devices().all(|d| conf.parameters(d).is_ok_and(|p| fences_one_incarnation(agent_name(&p))));
     if !conf.cman.two_node || has_delay || is_storage_only {
         return Duration::ZERO;
     }

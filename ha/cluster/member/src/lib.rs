@@ -2,10 +2,11 @@
 //!
 //! - [`ClusterMember`] starts and stops the engine, and serves its control operations.
 //! - [`Membership`] tracks the incarnation that sessions present to the storage, and [`release_evicted`] releases it after an eviction.
-//! - [`fence_scsi`] fences other nodes through the node's own sessions.
+//! - [`fence_scsi`] fences other nodes through the node's own sessions, and [`fence_ceph`] through Ceph.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod eviction;
+pub mod fence_ceph;
 pub mod fence_scsi;
 mod member;
 mod membership;

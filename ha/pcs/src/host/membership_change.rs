@@ -72,7 +72,15 @@ impl MembershipChange {
             MembershipChange::AddNode { name, .. } if conf.node(name).is_some() => return Ok(()),
             MembershipChange::AddNode { name, alternatives, skip_offline } => {
                 let is_second = conf.nodes().count() == 1;
-                push_node(conf, name, alternatives).assign("votes", if is_second { "0" } else { "" });
+                let ceph = conf.devices().find(|device| device.text("agent") == ha_conf::CEPH_AGENT);
+                let ceph = ceph.map(|device| Element::new("device").with("name", device.text("name")));
+
+                let node = push_node(conf, name, alternatives);
+                node.assign("votes", if is_second { "0" } else { "" });
+                // That device needs nothing to be known about a node.
+                if let Some(device) = ceph {
+                    node.section("fence").push(Element::new("method").with("name", "1").with_child(device));
+                }
                 (Some(name), *skip_offline)
             }
             MembershipChange::GrantVote(name) => {

@@ -139,8 +139,9 @@ pub fn all_fence_agents() -> Vec<String> {
     let files = AGENT_DIRS.iter().flat_map(std::fs::read_dir).flatten().flatten();
     let names = files.filter_map(|file| file.file_name().into_string().ok());
     let agents = names.filter(|name| name.starts_with("fence_") && !commands.contains(&name.as_str()));
-    let all: BTreeSet<String> =
-        agents.chain([MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT].map(Into::into)).collect();
+    let all: BTreeSet<String> = agents
+        .chain([ha_conf::CEPH_AGENT, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT].map(Into::into))
+        .collect();
 
     Vec::from_iter(all)
 }

@@ -30,6 +30,7 @@ pub fn built_in(context: &Arc<NodeContext>) -> BuiltInFencer {
 
         match run.parameters.get("agent").map(String::as_str) {
             Some("fence_plinth") => Some(run_fence_plinth(&context.root, run)),
+            Some("fence_ceph") => Some(ha_member::fence_ceph::run(run)),
             Some("fence_scsi") => run_fence_scsi(&context, run, &registered_key),
             _ => None,
         }

@@ -23,7 +23,7 @@ pub struct CheckArguments {
     /// The pool
     #[arg(value_parser = pool_name)]
     name: String,
-    /// One of its disks or files; can be repeated. By default, all unused disks are examined
+    /// One of its disks or files, or rbd:POOL/IMAGE; can be repeated. By default, all unused disks are examined
     #[arg(long, value_name = "DEV")]
     disk: Vec<String>,
     /// Write each volume to a sparse image in this directory. Lost parts become zeroes
@@ -149,6 +149,7 @@ impl PoolCommands<'_, '_, '_> {
             Some(pool) if matches!(pool.kind, PoolKind::Local | PoolKind::Released) => {
                 pool_daemon::present_disks(&self.session.t.root, &pool)
             }
+            Some(pool) if remote::is_image(&pool.device) => vec![pool.device],
             _ => self.find_members(name, &[])?.into_iter().map(|found| found.disk).collect(),
         };
         ensure!(
@@ -159,10 +160,15 @@ impl PoolCommands<'_, '_, '_> {
         Ok(paths)
     }
 
-    pub(super) fn check(
-        &mut self,
-        CheckArguments { name, disk, salvage, volume }: CheckArguments,
-    ) -> Result<()> {
+    pub(super) fn check(&mut self, arguments: CheckArguments) -> Result<()> {
+        let result = self.check_disks(arguments);
+
+        // Ceph would list this process as a user of the image for another 30 s.
+        remote::close_all(remote::CLOSE_TIMEOUT);
+        result
+    }
+
+    fn check_disks(&mut self, CheckArguments { name, disk, salvage, volume }: CheckArguments) -> Result<()> {
         let paths = if disk.is_empty() { self.disks_to_check(&name)? } else { disk };
         let (pool, unverified) = pool_daemon::open_offline(&paths)?;
         ensure!(pool.name == name, "{} holds pool {}", paths[0], pool.name);

@@ -1,9 +1,13 @@
 //! `plinth pool import`.
-use anyhow::{Result, bail};
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result, bail, ensure};
 use ha_setup::runner::RunOptions;
+use ha_setup::service::ServiceAddress;
 use pool_catalog::ErrorKind;
 use pool_client::operations::{CopyState, FindPools, FoundPool, PoolDefinition, PoolKind};
 use pool_client::procedures::PoolImport;
+use pool_setup::Replication;
 
 use super::PoolCommands;
 use super::procedures::{NewPool, Pool, Procedure, absolute, target_name};
@@ -15,7 +19,7 @@ pub struct ImportArguments {
     /// The pool
     #[arg(value_parser = pool_name)]
     name: Option<String>,
-    /// A block device or file; repeat it for each disk. By default, all unused disks are examined
+    /// A block device, a file or rbd:POOL/IMAGE; repeat it for each disk. By default, all unused disks are examined
     #[arg(long, value_name = "DEV")]
     disk: Vec<String>,
     /// The name of the pool's iSCSI target, instead of its previous or a generated one
@@ -24,6 +28,9 @@ pub struct ImportArguments {
     /// Import one copy of a replicated pool, whose other node will never serve it again, or disks that a running host has lost
     #[arg(long, requires = "name")]
     force: bool,
+    /// For a Ceph image: a floating address instead of the pool's previous ones; can be repeated
+    #[arg(long, value_name = "IP[/PREFIX]", requires = "name")]
+    address: Vec<ServiceAddress>,
     #[command(flatten)]
     run: RunOptions,
     /// The disks to search if `disk` is empty, instead of the kernel's.
@@ -38,7 +45,7 @@ impl ImportArguments {
         PoolImport { disks, iqn, force }: PoolImport,
         candidates: Vec<String>,
     ) -> ImportArguments {
-        ImportArguments { name: Some(name), disk: disks, iqn, force, run, candidates }
+        ImportArguments { name: Some(name), disk: disks, iqn, force, address: Vec::new(), run, candidates }
     }
 }
 
@@ -68,7 +75,10 @@ impl PoolCommands<'_, '_, '_> {
     }
 
     pub(super) fn find_pools(&self, disks: &[String]) -> Result<Vec<FoundPool>> {
-        let paths = disks.iter().map(|disk| absolute(disk)).collect::<Result<_>>()?;
+        let paths = disks
+            .iter()
+            .map(|disk| if remote::is_image(disk) { Ok(disk.clone()) } else { absolute(disk) })
+            .collect::<Result<_>>()?;
 
         Ok(self.session.client.call::<FindPools>(&paths)??)
     }
@@ -113,9 +123,33 @@ impl PoolCommands<'_, '_, '_> {
         Ok(found.into_iter().map(|pool| pool.disk).collect())
     }
 
+    /// Makes this host's cluster adopt the shared pool on a Ceph image.
+    fn import_image(&mut self, new: NewPool, mut address: Vec<ServiceAddress>, force: bool) -> Result<()> {
+        let name = &new.pool.name;
+        let found = self.find_pools(&new.disk)?.into_iter().find(|found| found.name == *name);
+        let FoundPool { uuid, portals, .. } =
+            found.with_context(|| format!("{} holds no pool {name}", joined(&new.disk)))?;
+
+        if address.is_empty() {
+            let previous = portals.iter().filter_map(|portal| portal.parse::<SocketAddr>().ok());
+            address.extend(previous.map(|portal| ServiceAddress::from(portal.ip())));
+        }
+        ensure!(!address.is_empty(), "the image does not record the pool's address; add --address");
+
+        self.run_procedure(Procedure::Create {
+            new,
+            overwrite: false,
+            format: None,
+            shared: true,
+            adopt: Some(uuid),
+            force,
+            replication: Box::new(Replication { address, ..Replication::default() }),
+        })
+    }
+
     pub(super) fn import(
         &mut self,
-        ImportArguments { name, disk, iqn, force, run, candidates }: ImportArguments,
+        ImportArguments { name, disk, iqn, force, address, run, candidates }: ImportArguments,
     ) -> Result<()> {
         let Some(name) = name else {
             let row = |pool: &FoundPool| {
@@ -135,6 +169,14 @@ impl PoolCommands<'_, '_, '_> {
                 row,
             );
         };
+
+        if disk.iter().any(|disk| remote::is_image(disk)) {
+            return self.import_image(NewPool { pool: Pool { name, run }, disk, iqn }, address, force);
+        }
+        ensure!(
+            address.is_empty(),
+            "--address needs a Ceph image; other disks are served at this host's addresses"
+        );
 
         if run.dry_run || disk.is_empty() {
             self.check_name_is_free(&name, disk.first().map(String::as_str), iqn.as_deref())?;
