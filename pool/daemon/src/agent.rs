@@ -19,6 +19,19 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const SHARED_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl PoolManager {
+    /// Every node probes a pool, so each one learns its target's name, without delaying a failover.
+    fn record_target(&self, call: &AgentCall) {
+        let recorded = config(&call.parameters).and_then(|config| {
+            pool_claims::target_names::record(self.host()?.root(), &config.definition.target)
+                .map_err(|e| ErrorKind::Storage.error(e))
+        });
+
+        // A full system disk must not keep the pool offline.
+        if let Err(error) = recorded {
+            tracing::warn!(%error, "cannot record the name of a pool's target");
+        }
+    }
+
     fn run_agent(&self, call: &AgentCall) -> PoolResult<OcfCode> {
         agents::join_target_group(&(self.host()? as _)).map_err(|e| ErrorKind::Unavailable.error(e))?;
         self.router.start(&self.this)?;
@@ -34,6 +47,10 @@ impl PoolManager {
         let reopen_timeout =
             value_in(&call.parameters, "uuid").map_or(REOPEN_TIMEOUT, |_| SHARED_REOPEN_TIMEOUT);
 
+        if call.operation == Operation::Monitor && state.is_none() {
+            self.record_target(call);
+        }
+
         match (call.operation, state) {
             (Operation::Start, _) => {
                 let host = self.host()?;
@@ -48,7 +65,7 @@ impl PoolManager {
 
                 self.forget_released(name)
                     .unwrap_or_else(|error| tracing::warn!(%error, "cannot update the list of local pools"));
-                drop(self.start_worker(config)?.wait_until_online(timeout)?);
+                self.wait_for_start(&*self.start_worker(config)?, timeout)?;
             }
             (Operation::Stop, Some(_)) => self.stop_worker(name, timeout)?,
             (Operation::Monitor, None | Some(WorkerState::Stopped)) => return Ok(OcfCode::NotRunning),
@@ -72,6 +89,12 @@ impl BuiltInAgent for PoolManager {
     }
 
     fn run(&self, call: &AgentCall) -> AgentOutcome {
+        let monitored = value_in(&call.parameters, "pool").filter(|_| call.operation == Operation::Monitor);
+        if let Some(reason) = monitored.and_then(|name| self.leave_if_cut_off(&*self.worker(name)?)) {
+            // After this code, the cluster does not try to restart the pool on the same node.
+            return AgentOutcome::because(OcfCode::NotInstalled, &reason.message);
+        }
+
         match self.run_agent(call) {
             Ok(code) => AgentOutcome::of(code),
             Err(error) if error.kind == ErrorKind::Invalid => {

@@ -20,8 +20,6 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of disk bytes that one byte of DRBD's bitmap covers.
-const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// Allows for a replica's metadata, which is not part of its device.
 const REPLICA_OVERHEAD_BYTES: u64 = 1 << 20;
 /// The final state of a shared disk's gate.
@@ -128,6 +126,9 @@ impl PoolDisk {
 
     /// Opens a disk for reading, unless it is in use.
     pub fn open_offline(path: &str) -> PoolResult<Rc<PoolDisk>> {
+        if remote::is_image(path) {
+            return PoolDisk::open_unused_image(path);
+        }
         let started = Instant::now();
 
         // A pool that is offline opens its disks briefly whenever it tries to start.
@@ -145,6 +146,30 @@ impl PoolDisk {
         };
 
         PoolDisk::of_device(path, Arc::new(file), Arc::default(), PoolKind::Local).map(Rc::new)
+    }
+
+    /// Opens a Ceph image or one of its snapshots for reading, without its lock.
+    pub fn inspect_image(name: &str) -> PoolResult<Rc<PoolDisk>> {
+        let device = remote::open_for_pool(name).map_err(|e| ErrorKind::Storage.error(e))?;
+        let disk = PoolDisk::of_device(name, Arc::clone(&device) as _, Arc::default(), PoolKind::Shared)?;
+
+        Ok(Rc::new(PoolDisk { remote: Some(device), ..disk }))
+    }
+
+    fn open_unused_image(name: &str) -> PoolResult<Rc<PoolDisk>> {
+        let disk = PoolDisk::inspect_image(name)?;
+        let image =
+            disk.remote.as_ref().and_then(|disk| disk.image()).filter(|_| !disk.device.features().read_only);
+        let clients = image.map(|image| image.other_clients()).transpose();
+
+        // A holder that does not watch the image is dead.
+        match clients.map_err(|e| ErrorKind::Storage.error(format!("{name}: {e}")))? {
+            Some(clients) if clients.holder.is_some() && !clients.watchers.is_empty() => {
+                Err(ErrorKind::InUse
+                    .error(format!("{name} is in use; stop the pool first, or use `plinth pool scrub`")))
+            }
+            _ => Ok(disk),
+        }
     }
 
     fn open_file(path: &str, kind: PoolKind) -> PoolResult<Rc<PoolDisk>> {
@@ -256,13 +281,8 @@ impl PoolDisk {
     /// The part of the disk that the pool may use. The end of a local disk stays free for a replica's metadata.
     pub fn usable_bytes(&self) -> u64 {
         let bytes = self.device.geometry().size_bytes;
-        let reserved = if self.kind == PoolKind::Replicated {
-            0
-        } else {
-            bytes / BYTES_PER_BITMAP_BYTE + REPLICA_OVERHEAD_BYTES
-        };
 
-        bytes.saturating_sub(reserved) >> 20 << 20
+        if self.kind == PoolKind::Replicated { bytes >> 20 << 20 } else { pool_claims::usable_bytes(bytes) }
     }
 
     /// The end of the disk, where DRBD, md and GPT keep their metadata.
@@ -348,6 +368,12 @@ impl PoolDisk {
                 "the replicated resource {pool} already holds other data; choose another name and disk"
             ))),
         }
+    }
+}
+
+impl pool_claims::OwnedDisk for PoolDisk {
+    fn pool_end(&self) -> u64 {
+        self.usable_bytes()
     }
 }
 

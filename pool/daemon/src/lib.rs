@@ -9,10 +9,10 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agent;
+mod ceph_path;
 mod config;
 mod disk_claim;
 mod disk_names;
-mod disk_owner;
 mod disks;
 mod erasure;
 mod frontend;

@@ -78,7 +78,7 @@ impl PoolManager {
 
     pub(crate) fn stop_worker(&self, name: &str, timeout: Duration) -> PoolResult {
         let Some(worker) = self.worker(name) else { return Ok(()) };
-        worker.stop(timeout)?;
+        worker.stop(crate::ceph_path::hasten_stop(&worker, timeout))?;
         lock(&self.workers).retain(|_, other| !Arc::ptr_eq(other, &worker));
         Ok(())
     }
@@ -204,7 +204,7 @@ impl PoolManager {
             }
             StoredTarget::NAME => request.serve::<StoredTarget>(|path, _| {
                 let disk = self.host().and_then(|host| crate::disks::PoolDisk::open_shared(&*host, &path));
-                Ok(disk.and_then(|disk| crate::import::stored_target(&disk)))
+                Ok(disk.and_then(|disk| pool_claims::stored_target(&*disk)))
             }),
             FindPools::NAME => request.serve::<FindPools>(|paths, _| {
                 Ok(self.host().and_then(|host| crate::import::find(&*host, &paths)))
@@ -231,7 +231,7 @@ impl RouterHost for PoolManager {
     }
 
     fn destination(&self, address: &str) -> Option<Destination> {
-        self.resolve(address)
+        self.resolve_probe(address).or_else(|| self.resolve(address))
     }
 
     fn announcement(&self) -> PoolResult<Value> {

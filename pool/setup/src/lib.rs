@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod addresses;
+mod ceph;
 mod creation;
 mod deletion;
 mod disk_states;
@@ -10,6 +11,7 @@ mod erasure;
 mod maintenance;
 mod replacement;
 mod replicated;
+mod retired_disks;
 mod setup;
 mod shared;
 mod target_name;

@@ -48,7 +48,7 @@ impl PoolSetup {
     ) -> Result<()> {
         let name = self.name.clone();
         ensure!(
-            path.starts_with('/') || path.starts_with("rbd:"),
+            path.starts_with('/') || remote::is_image(&path),
             "invalid disk {path:?}: expected an absolute path or rbd:POOL/IMAGE"
         );
         ensure!(
@@ -74,9 +74,8 @@ impl PoolSetup {
             return self.wait_for_service().and_then(|()| self.finish_creation());
         }
 
-        if adopt.is_none() {
-            target_name::check_chosen(&name, service.iqn.as_deref())?;
-        } else if service.iqn.is_none() {
+        let chosen_target = service.iqn.clone();
+        if adopt.is_some() && service.iqn.is_none() {
             service.iqn = self.client.call::<StoredTarget>(&path)??;
         }
         service.iqn = Some(target_name::for_new_pool(&service)?);
@@ -94,6 +93,10 @@ impl PoolSetup {
             .findings,
         )?;
 
+        if remote::is_image(&path) {
+            self.check_image_on_nodes(&path)?;
+        }
+
         // An empty update proves that the cluster accepts changes. Of two concurrent commands, it lets only one add its service.
         self.apply_here(update_step(&mut draft)?)
             .context("cannot update cluster.conf, so the disk was not changed")?;
@@ -103,6 +106,7 @@ impl PoolSetup {
             overwrite: self.overwrite,
             adopt,
             force,
+            chosen_target,
             format: self.format,
         };
         if self.is_dry_run() {
@@ -113,6 +117,9 @@ impl PoolSetup {
             Ok(self.client.call::<FormatShared>(&request)??)
         })?;
 
+        if remote::is_image(&path) {
+            self.add_ceph_fencing(&mut draft, &path)?;
+        }
         if let Some(node) = preferred {
             draft
                 .rm_mut()
@@ -131,6 +138,7 @@ impl PoolSetup {
                 self.client.delete_token(Some(&name), &token.name)?;
             }
             self.warn("an adopted pool accepts no API token until you repeat `plinth token create`");
+            self.warn("volumes with persistent SCSI reservations, if any, were unmapped; stop their hosts' cluster before you map them again");
         }
         self.finish_creation()
     }
