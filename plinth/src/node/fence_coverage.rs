@@ -10,7 +10,7 @@ use initiator_engine::api::Sid;
 use initiator_engine::kernel::undeclared_sessions;
 
 use super::context::NodeContext;
-use super::fence_reach::{Reach, device_path, weakest_method};
+use super::fence_reach::{UnreachedDisk, device_path, unreached_disk};
 use super::membership::Membership;
 
 /// Why a disk must not be shared with other nodes.
@@ -21,11 +21,8 @@ pub enum CoverageError {
          in again with Plinth's initiator, or add initiator=\"{initiator}\" to the method's fence_plinth device in cluster.conf"
     )]
     Unfenceable { disk: String, sid: Sid, initiator: String, method: String },
-    #[error(
-        "fence method {method} cannot stop this node's writes to {disk}; add a power switch to that method, or fence_scsi with this disk \
-         in `devices`"
-    )]
-    Unreached { disk: String, method: String },
+    #[error(transparent)]
+    Unreached(#[from] UnreachedDisk),
     #[error("cannot check whether fencing stops this node's writes to {0}: {1}")]
     Configuration(String, SetupError),
 }
@@ -75,14 +72,11 @@ pub fn check_device(context: &NodeContext, device: &str) -> Result<(), CoverageE
     check_disk(context, device)
 }
 
-/// Checks a device that several nodes write to concurrently. No guard can stop those writes, because they are the daemon's own.
+/// Checks a device that other nodes use as soon as this one is fenced, without waiting for a guard.
 pub fn check_shared(context: &NodeContext, device: &str) -> Result<(), CoverageError> {
     check_device(context, device)?;
 
-    match weakest_method(context, device)
+    unreached_disk(context, device)
         .map_err(|cause| CoverageError::Configuration(device.to_owned(), cause))?
-    {
-        Some((Reach::Misses, method)) => Err(CoverageError::Unreached { disk: device.to_owned(), method }),
-        _ => Ok(()),
-    }
+        .map_or(Ok(()), |disk| Err(disk.into()))
 }

@@ -1,11 +1,12 @@
 //! Works out whether this node's storage fences stop its writes to a disk.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, ToSocketAddrs};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use ha_conf::{Parameters, SCSI_AGENT, STORAGE_AGENT};
+use base::Root;
+use ha_conf::{Parameters, SCSI_AGENT, STORAGE_AGENT, agent_name};
 use ha_engine::SetupError;
 use initiator_engine::api::DiskView;
 
@@ -14,16 +15,42 @@ use super::initiator::RunningInitiator;
 use super::membership::Membership;
 use super::running::attachments::aliases;
 
-/// The vendor that Plinth's LUNs report by default.
-const PLINTH_VENDOR: &str = "IET";
+/// The agents of Fibre Channel switches.
+const FIBRE_CHANNEL_AGENTS: [&str; 5] =
+    ["fence_brocade", "fence_cisco_mds", "fence_mcdata", "fence_sanbox2", "fence_vixel"];
 
-/// Whether a fence stops the writes to a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
-    Misses,
-    /// This node cannot tell, for example which disks lie behind a switch port.
-    Unknown,
-    Reaches,
+/// Why a fence method is not known to stop the writes to a disk, and how to change that.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Gap {
+    #[error("add a power switch to that method, or fence_scsi with this disk in `devices`")]
+    NoDevice,
+    #[error(
+        "if the disk's portal {0} is a Plinth server, add it to the `ipaddr` of fence_plinth, or if it is another address of a listed \
+         server, open that server's fencing port there; otherwise add a power switch to that method, or fence_scsi with this disk in \
+         `devices`"
+    )]
+    Portal(String),
+    #[error(
+        "if {0} cuts off every path to this disk, list the disk in that fence device's `devices` in cluster.conf; otherwise add a power \
+         switch to that method"
+    )]
+    SwitchPort(String),
+}
+
+/// A fence method that may leave this node writing to a disk.
+#[derive(Debug, thiserror::Error)]
+#[error("fence method {method} cannot stop this node's writes to {disk}; {gap}")]
+pub struct UnreachedDisk {
+    method: String,
+    disk: String,
+    gap: Gap,
+}
+
+/// The target's end of an iSCSI path.
+#[derive(Clone, Debug)]
+struct Portal {
+    host: String,
+    is_connected: bool,
 }
 
 /// How this node accesses a disk.
@@ -69,67 +96,130 @@ fn kernel_disks(context: &NodeContext, name: &str) -> BTreeSet<PathBuf> {
     whole_disks(&context.root.join("/sys/dev/block").join(number))
 }
 
-fn is_iscsi(disk: &Path) -> bool {
-    disk.iter().any(|part| part.as_encoded_bytes().starts_with(b"session"))
+/// The portal of a kernel disk, if it is an iSCSI disk.
+fn kernel_portal(root: &Root, disk: &Path) -> Option<Portal> {
+    let session = disk.iter().find_map(|part| part.to_str()?.strip_prefix("session"))?;
+    let connection = root.join(format!("/sys/class/iscsi_connection/connection{session}:0"));
+    let read = |name| Some(std::fs::read_to_string(connection.join(name)).ok()?.trim().to_owned());
+
+    // The kernel has a current address only while the connection is up.
+    let current = read("address");
+    Some(Portal { is_connected: current.is_some(), host: current.or_else(|| read("persistent_address"))? })
 }
 
-/// Whether a `fence_plinth` device with these servers reaches `disk`. A server may have addresses that the device does not list, so
-/// only another vendor's disk is known to be elsewhere.
-fn reach_of_servers(disk: &DiskView, servers: &str) -> Reach {
-    let hosts = servers.split(',').filter_map(|server| ha_conf::server(server.trim()));
-    let addresses = hosts.filter_map(|(host, _)| (host, 0).to_socket_addrs().ok()).flatten();
-    let addresses: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
+fn addresses(host: &str) -> impl Iterator<Item = IpAddr> {
+    (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip().to_canonical())
+}
 
-    let portals = disk.paths.iter().filter_map(|path| path.portal.parse::<SocketAddr>().ok());
-    let matching = portals.clone().filter(|portal| addresses.contains(&portal.ip())).count();
-    let is_comparable = !addresses.is_empty() && portals.count() == disk.paths.len();
+/// Whether `host` is the `fence_plinth` server `server`. A server may have more addresses than cluster.conf lists.
+fn is_same_server(root: &Root, cluster: &str, server: &str, host: &str) -> bool {
+    let Some((listed, _)) = ha_conf::server(server) else { return false };
 
-    match matching {
-        _ if disk.paths.is_empty() => Reach::Unknown,
-        0 if is_comparable && disk.vendor.trim() != PLINTH_VENDOR => Reach::Misses,
-        _ if matching == disk.paths.len() => Reach::Reaches,
-        _ => Reach::Unknown,
+    addresses(listed).any(|listed| addresses(host).any(|address| address == listed))
+        || ha_engine::witness::is_address_of(root, cluster, server, host)
+}
+
+/// Checks that a disk's portals belong to fence servers. One that is down cannot be asked, so the disk's other portals vouch for it.
+fn check_portals(portals: &[Portal], is_fence_server: impl Fn(&str) -> bool) -> Result<(), Gap> {
+    let is_any_connected = portals.iter().any(|portal| portal.is_connected);
+    let mut checked = portals.iter().filter(|portal| portal.is_connected || !is_any_connected);
+
+    match checked.find(|portal| !is_fence_server(&portal.host)) {
+        Some(portal) => Err(Gap::Portal(portal.host.clone())),
+        None if portals.is_empty() => Err(Gap::NoDevice),
+        None => Ok(()),
     }
 }
 
 impl Access {
-    fn reach(&self, context: &NodeContext, device: &Parameters) -> Reach {
+    /// The portals of all paths, or none if a path is not iSCSI.
+    fn portals(&self, root: &Root) -> Vec<Portal> {
+        let portals: Option<_> = match self {
+            Access::Imported(disk) => disk
+                .paths
+                .iter()
+                .map(|path| {
+                    let host = path.portal.rsplit_once(':')?.0.trim_matches(['[', ']']);
+                    Some(Portal { host: host.to_owned(), is_connected: path.is_usable() })
+                })
+                .collect(),
+            Access::Direct(disks) => disks.iter().map(|disk| kernel_portal(root, disk)).collect(),
+        };
+
+        portals.unwrap_or_default()
+    }
+
+    fn is_fibre_channel(&self) -> bool {
+        let has_port =
+            |disk: &PathBuf| disk.iter().any(|part| part.as_encoded_bytes().starts_with(b"rport-"));
+        matches!(self, Access::Direct(disks) if !disks.is_empty() && disks.iter().all(has_port))
+    }
+
+    /// Whether the disk is among the `devices` of a fence device.
+    fn is_listed(&self, context: &NodeContext, device: &Parameters) -> bool {
         let listed = ha_conf::reserved_disks(device);
-        let is_reserved = match self {
+
+        match self {
+            Access::Imported(_) if listed.is_empty() => agent_name(device) == SCSI_AGENT,
             Access::Imported(disk) => {
                 let names = listed.iter().map(|name| name.replacen("/by-id/wwn-0x", "/by-id/scsi-3", 1));
-                listed.is_empty()
-                    || names.flat_map(|name| aliases(context, &name)).any(|name| disk.matches_name(&name))
+                names.flat_map(|name| aliases(context, &name)).any(|name| disk.matches_name(&name))
             }
             Access::Direct(disks) => {
                 !disks.is_empty()
                     && disks.is_subset(&listed.iter().flat_map(|name| kernel_disks(context, name)).collect())
             }
-        };
-
-        self.reach_of_agent(device, is_reserved)
+        }
     }
 
-    fn reach_of_agent(&self, device: &Parameters, is_reserved: bool) -> Reach {
-        match (ha_conf::agent_name(device), self) {
-            (SCSI_AGENT | "fence_mpath", _) if is_reserved => Reach::Reaches,
-            (SCSI_AGENT, _) => Reach::Misses,
-            (STORAGE_AGENT, Access::Imported(disk)) => {
-                reach_of_servers(disk, device.get("ipaddr").map_or("", String::as_str))
-            }
-            (STORAGE_AGENT, Access::Direct(disks))
-                if disks.is_empty() || !disks.iter().all(|disk| is_iscsi(disk)) =>
-            {
-                Reach::Misses
-            }
-            _ => Reach::Unknown,
+    /// Checks a fence device other than `fence_plinth`.
+    fn check_agent(&self, agent: &str, is_listed: bool) -> Result<(), Gap> {
+        match agent {
+            _ if is_listed || FIBRE_CHANNEL_AGENTS.contains(&agent) && self.is_fibre_channel() => Ok(()),
+            SCSI_AGENT | "fence_mpath" => Err(Gap::NoDevice),
+            _ => Err(Gap::SwitchPort(agent.to_owned())),
         }
+    }
+
+    /// Checks that the devices of one fence method stop the writes.
+    fn check_method(&self, context: &NodeContext, cluster: &str, devices: &[Parameters]) -> Result<(), Gap> {
+        let (storage, others): (Vec<_>, Vec<_>) =
+            devices.iter().partition(|device| agent_name(device) == STORAGE_AGENT);
+
+        let mut gap = Gap::NoDevice;
+        for device in others {
+            match self.check_agent(agent_name(device), self.is_listed(context, device)) {
+                Ok(()) => return Ok(()),
+                Err(found) => gap = found,
+            }
+        }
+
+        if storage.is_empty() {
+            return Err(gap);
+        }
+
+        let servers =
+            storage.iter().filter_map(|device| device.get("ipaddr")).flat_map(|list| list.split(','));
+        check_portals(&self.portals(&context.root), |host| {
+            servers.clone().any(|server| is_same_server(&context.root, cluster, server.trim(), host))
+        })
     }
 }
 
-/// Returns the weakest reach among this node's fence methods, and that method's name. `device` is a disk, an active logical volume, or
-/// `/dev/VG/` for a whole group. Returns `None` if every method stops all writes to it.
-pub fn weakest_method(context: &NodeContext, device: &str) -> Result<Option<(Reach, String)>, SetupError> {
+/// The device that holds the file at `path`. The mount table is used because the file system itself may be stalled.
+fn device_of_file(path: &Path) -> Option<String> {
+    if !path.is_absolute() || path.starts_with("/dev") {
+        return None;
+    }
+
+    let mounts = service::mounts::all().ok()?.into_iter().filter(|mount| path.starts_with(&mount.at));
+    let source = mounts.max_by_key(|mount| mount.at.as_os_str().len())?.source;
+    source.to_str().filter(|name| name.starts_with("/dev/")).map(str::to_owned)
+}
+
+/// Returns a fence method of this node that is not known to stop its writes to `device`, which is a disk, a file, an active logical
+/// volume, or `/dev/VG/` for a whole group.
+pub fn unreached_disk(context: &NodeContext, device: &str) -> Result<Option<UnreachedDisk>, SetupError> {
     let Ok(Some(incarnation)) = context.state::<Membership>().for_session() else { return Ok(None) };
     let conf = ha_engine::configured(&context.root)?;
     let Some(node) = conf.node(incarnation.node) else { return Ok(None) };
@@ -139,13 +229,13 @@ pub fn weakest_method(context: &NodeContext, device: &str) -> Result<Option<(Rea
 
     let volumes = super::running::volumes::running_engine(context);
     let pvs_of = |name: String| volumes.iter().flat_map(move |engine| engine.pvs_of_group_with(&name));
-    let mut disks: Vec<String> = aliases(context, device).into_iter().flat_map(pvs_of).collect();
+    let holder = device_of_file(Path::new(device)).unwrap_or_else(|| device.to_owned());
+    let mut disks: Vec<String> = aliases(context, &holder).into_iter().flat_map(pvs_of).collect();
     if disks.is_empty() {
-        disks.push(device.to_owned());
+        disks.push(holder);
     }
 
     let (_, imported) = context.state::<RunningInitiator>().views();
-    let mut weakest = Vec::new();
 
     for disk in disks {
         // A replica completes no request without a lease.
@@ -159,34 +249,68 @@ pub fn weakest_method(context: &NodeContext, device: &str) -> Result<Option<(Rea
             view.cloned().map_or_else(|| Access::Direct(kernel_disks(context, &disk)), Access::Imported);
 
         for method in ha_manager::storage_methods(&conf, node) {
-            let devices = method.devices.iter().filter_map(|device| conf.parameters(device).ok());
-            let reach = devices.map(|device| access.reach(context, &device)).max();
+            let devices: Vec<_> =
+                method.devices.iter().filter_map(|device| conf.parameters(device).ok()).collect();
 
-            weakest.push((reach.unwrap_or(Reach::Misses), method.name.clone()));
+            if let Err(gap) = access.check_method(context, &conf.name, &devices) {
+                return Ok(Some(UnreachedDisk { method: method.name.clone(), disk: device.to_owned(), gap }));
+            }
         }
     }
 
-    Ok(weakest.into_iter().min().filter(|(reach, _)| *reach != Reach::Reaches))
+    Ok(None)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn storage_fences_miss_disks_that_they_do_not_serve_or_list() {
-        let reach = |agent: &str, disks: &[&str], is_reserved| {
-            let device = Parameters::from([("agent".to_owned(), agent.to_owned())]);
-            Access::Direct(disks.iter().map(PathBuf::from).collect()).reach_of_agent(&device, is_reserved)
-        };
-        let sas = "/sys/devices/pci0000:00/host0/port-0:0/block/sdb";
-        let iscsi = "/sys/devices/platform/host3/session1/target3:0:0/3:0:0:1/block/sdc";
+    const SAS: &str = "/sys/devices/pci0000:00/host0/port-0:0/block/sdb";
+    const ISCSI: &str = "/sys/devices/platform/host3/session1/target3:0:0/3:0:0:1/block/sdc";
+    const FIBRE_CHANNEL: &str = "/sys/devices/pci0000:00/host5/rport-5:0-0/target5:0:0/5:0:0:1/block/sdd";
 
-        assert_eq!(reach(STORAGE_AGENT, &[sas], false), Reach::Misses);
-        assert_eq!(reach(STORAGE_AGENT, &[], false), Reach::Misses);
-        assert_eq!(reach(STORAGE_AGENT, &[iscsi], false), Reach::Unknown);
-        assert_eq!(reach(SCSI_AGENT, &[sas], false), Reach::Misses);
-        assert_eq!(reach(SCSI_AGENT, &[sas], true), Reach::Reaches);
-        assert_eq!(reach("fence_brocade", &[sas], false), Reach::Unknown);
+    fn direct(disks: &[&str]) -> Access {
+        Access::Direct(disks.iter().map(PathBuf::from).collect())
+    }
+
+    #[test]
+    fn switches_and_reservations_reach_only_the_disks_that_they_are_known_to() {
+        let unknown = |agent: &str| Err(Gap::SwitchPort(agent.to_owned()));
+
+        assert_eq!(direct(&[SAS]).check_agent(SCSI_AGENT, false), Err(Gap::NoDevice));
+        assert_eq!(direct(&[SAS]).check_agent(SCSI_AGENT, true), Ok(()));
+        assert_eq!(direct(&[FIBRE_CHANNEL]).check_agent("fence_brocade", false), Ok(()));
+        assert_eq!(
+            direct(&[FIBRE_CHANNEL, ISCSI]).check_agent("fence_brocade", false),
+            unknown("fence_brocade")
+        );
+        assert_eq!(direct(&[ISCSI]).check_agent("fence_ifmib", false), unknown("fence_ifmib"));
+        assert_eq!(direct(&[ISCSI]).check_agent("fence_ifmib", true), Ok(()));
+    }
+
+    #[test]
+    fn storage_fence_reaches_a_kernel_disk_only_through_its_own_portals() {
+        let directory = world::TestDir::new();
+        directory.write_file("/sys/class/iscsi_connection/connection1:0/address", "10.0.0.7\n");
+        let check = |disks: &[&str], server: &str| {
+            check_portals(&direct(disks).portals(directory.root()), |host| host == server)
+        };
+
+        assert_eq!(check(&[ISCSI], "10.0.0.7"), Ok(()));
+        assert_eq!(check(&[ISCSI], "10.0.0.3"), Err(Gap::Portal("10.0.0.7".into())));
+        assert_eq!(check(&[ISCSI, SAS], "10.0.0.7"), Err(Gap::NoDevice));
+        assert_eq!(check(&[], "10.0.0.7"), Err(Gap::NoDevice));
+    }
+
+    #[test]
+    fn failed_path_does_not_prevent_a_mount() {
+        let check = |paths: [(&str, bool); 2]| {
+            let portals = paths.map(|(host, is_connected)| Portal { host: host.into(), is_connected });
+            check_portals(&portals, |host| host == "san")
+        };
+
+        assert_eq!(check([("san", true), ("other", false)]), Ok(()));
+        assert_eq!(check([("san", true), ("other", true)]), Err(Gap::Portal("other".into())));
+        assert_eq!(check([("san", false), ("other", false)]), Err(Gap::Portal("other".into())));
     }
 }

@@ -8,7 +8,7 @@ use replicator_wire::{DiskState, Role};
 
 use crate::node::context::NodeContext;
 use crate::node::fence_coverage::check_device;
-use crate::node::fence_reach::weakest_method;
+use crate::node::fence_reach::unreached_disk;
 use crate::node::replicas;
 use crate::node::running::attachments::aliases;
 
@@ -45,9 +45,9 @@ pub fn disk_reach(context: &Arc<NodeContext>) -> ha_runner::DiskReachCheck {
         let Some(context) = context.upgrade() else { return false };
         let group =
             parameter(call, &["vgname", "vg_name", "volgrpname"]).map(|group| format!("/dev/{group}/"));
-        let device = parameter(call, &["device"]).map(str::to_owned).or(group);
+        let device = parameter(call, &["device", "path"]).map(str::to_owned).or(group);
 
-        device.is_some_and(|device| matches!(weakest_method(&context, &device), Ok(None)))
+        device.is_some_and(|device| matches!(unreached_disk(&context, &device), Ok(None)))
     })
 }
 

@@ -25,6 +25,7 @@ pub(crate) use fence_agent::add_witness_addresses;
 pub use fence_agent::fence_plinth;
 pub use ha_local::served_keys::{KEYS_DIR, is_configured, read as read_keys};
 pub use handler::{Admission, AdmissionError};
+pub use paths::is_address_of;
 pub use server::{Server, WitnessServerStatus};
 
 /// The witness port, next to Corosync's 5405.
