@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use control::{Done, FailureKind, Operation};
+use ha_manager::agent::{AgentCall, AgentOutcome};
 use ha_manager::api::{
     AdminRefusal, AdminRequest, AttributeRequest, DetachRequest, ExplainReply, ExplainRequest, LeaseStatus,
     ManagerStatus, PreviewRequest, PromotionScore, WaitRequest,
@@ -29,6 +30,8 @@ control::operations! {
     Attribute = "services.attribute": AttributeRequest => BTreeMap<String, String>;
     /// Returns the node's lease.
     GetLease = "services.lease": () => LeaseStatus;
+    /// Stops a LUN for the guard, which cannot do so from its own process. It works without quorum.
+    StopLun = "services.stop_lun": AgentCall => AgentOutcome;
     /// Sets whether this node's services keep running when the daemon stops.
     Detach = "services.detach": DetachRequest => Done;
     /// Stops or starts the service manager on this node, which stays a member. `None` only queries. Returns whether it is stopped.

@@ -7,6 +7,7 @@ use crate::api::AdminRefusal;
 use crate::event::ManagerEvent;
 use crate::extension::Extension;
 use crate::persisted::{AdminSettings, Ledger};
+use crate::takeover::UnguardedNodes;
 use crate::wire::ManagerMessage;
 
 /// Identifies an agent run or an administrative request.
@@ -24,6 +25,8 @@ pub enum ManagerAction {
     SaveLedger(Ledger),
     /// Write the settings to stable storage.
     PersistSettings(AdminSettings),
+    /// Write the list to stable storage.
+    PersistUnguarded(UnguardedNodes),
     /// Ask the cluster to fence a member.
     Fence(NodeId),
     /// Announce the service addresses again, because the network may have healed.

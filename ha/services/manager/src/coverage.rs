@@ -31,6 +31,8 @@ const STOP_TIME_MIN: Duration = Duration::from_secs(10);
 const TAKEOVER_MARGIN: Duration = Duration::from_secs(1);
 /// How long the kernel may keep a leased address after the node's lease has expired.
 const ADDRESS_EXPIRY: Duration = Duration::from_secs(5);
+/// The agent of a target's LUN, without its provider.
+const LUN_AGENT: &str = "iSCSILogicalUnit";
 
 /// The resources whose disks a node's fence devices reach, each with the digest of its parameters.
 pub(crate) type ReachedDisks = BTreeMap<String, u32>;
@@ -112,27 +114,46 @@ impl SelfFencing {
     }
 }
 
-fn parameter<'a>(resource: &'a Resource, name: &str) -> Option<&'a str> {
-    let matching = resource.parameters.iter().filter(|(key, _)| key == name);
+fn parameter<'a>(parameters: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    let matching = parameters.iter().filter(|(key, _)| key == name);
     matching.map(|(_, value)| value.trim()).rfind(|value| !value.is_empty())
 }
 
 /// The agent's name without its provider, if the agent is Plinth's or a stock one. Otherwise the empty string.
-fn known_agent(resource: &Resource) -> &str {
+fn known_agent(agent: &str) -> &str {
     let providers = ["ocf:plinth:", "ocf:heartbeat:", "ocf:pacemaker:", "ocf:linbit:"];
-    let agent = resource.agent.as_str();
     let name = providers.iter().find_map(|provider| agent.strip_prefix(provider));
 
     name.unwrap_or(if agent.contains(':') { "" } else { agent })
 }
 
+/// Whether the agent of a target or a LUN manages the daemon's own target.
+fn is_built_in(agent: &str, parameters: &[(String, String)]) -> bool {
+    agent.starts_with("ocf:plinth:")
+        || parameter(parameters, "implementation").is_none_or(|name| name == "tgt")
+}
+
+impl AgentCall {
+    /// Whether the call is for a LUN that the daemon itself serves, so that no other process can stop it.
+    pub fn is_for_built_in_lun(&self) -> bool {
+        known_agent(&self.agent) == LUN_AGENT && is_built_in(&self.agent, &self.parameters)
+    }
+}
+
+/// The coverage of a resource that writes to the disk in its parameter `name`.
+fn disk_coverage(resource: &Resource, name: &str) -> Coverage {
+    let is_replica = parameter(&resource.parameters, name).is_some_and(|disk| disk.starts_with("/dev/drbd"));
+
+    if is_replica { Coverage::Safe } else { Coverage::Disk }
+}
+
 fn file_system_coverage(resource: &Resource) -> Coverage {
     const SHARED_TYPES: [&str; 8] = ["gfs2", "fuse.gfs2", "nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs"];
 
-    let is_shared = parameter(resource, "fstype").is_some_and(|kind| SHARED_TYPES.contains(&kind));
-    let is_replica = parameter(resource, "device").is_some_and(|device| device.starts_with("/dev/drbd"));
+    let is_shared =
+        parameter(&resource.parameters, "fstype").is_some_and(|kind| SHARED_TYPES.contains(&kind));
 
-    if is_shared || is_replica { Coverage::Safe } else { Coverage::Disk }
+    if is_shared { Coverage::Safe } else { disk_coverage(resource, "device") }
 }
 
 impl Catalog {
@@ -141,7 +162,7 @@ impl Catalog {
     pub(crate) fn is_leased_by_default(&self, resource: &Resource) -> bool {
         resource.agent == ADDRESS_AGENT
             && !self.self_fencing.nodes.is_empty()
-            && parameter(resource, "lease").is_none()
+            && parameter(&resource.parameters, "lease").is_none()
             && self.serves_storage(&self.rm.services[resource.service])
     }
 
@@ -151,19 +172,17 @@ impl Catalog {
             !clone.unique && clone.promoted_max.is_none() && clone.max >= self.rm.hosts.len()
         });
         let is_leased = [ADDRESS_AGENT, "ip"].contains(&resource.agent.as_str())
-            && parameter(resource, "lease").and_then(base::parse_bool) == Some(true);
+            && parameter(&resource.parameters, "lease").and_then(base::parse_bool) == Some(true);
 
-        match known_agent(resource) {
+        match known_agent(&resource.agent) {
             _ if runs_everywhere || self.is_leased_by_default(resource) => Coverage::Safe,
             _ if is_leased && self.serves_storage(service) => Coverage::Safe,
             _ if is_leased => Coverage::LeasedAddress,
             "service" | "pool" | "drbd" | "LVS" | "controld" | "lvmlockd" | "clvm" | "portblock"
             | "netfs" | "clusterfs" => Coverage::Safe,
-            "iSCSITarget" | "iSCSILogicalUnit"
-                if parameter(resource, "implementation").is_none_or(|name| name == "tgt")
-                    || resource.agent.starts_with("ocf:plinth:") =>
-            {
-                Coverage::Safe
+            "iSCSITarget" if is_built_in(&resource.agent, &resource.parameters) => Coverage::Safe,
+            LUN_AGENT if is_built_in(&resource.agent, &resource.parameters) => {
+                disk_coverage(resource, "path")
             }
             "Filesystem" | "fs" => file_system_coverage(resource),
             "LVM-activate" | "LVM" | "lvm" => Coverage::Disk,
@@ -192,7 +211,7 @@ impl Catalog {
 
         let guarded = self.rm.resources.iter().filter(|resource| {
             self.constraint_group(resource.service) == constraint_group
-                && !matches!(known_agent(resource), "IPaddr2" | "ip")
+                && !matches!(known_agent(&resource.agent), "IPaddr2" | "ip")
                 && self.is_guarded(resource, reached)
         });
 

@@ -80,6 +80,7 @@ pub use event::{Level, ManagerEvent};
 pub use persisted::{AdminSettings, Ledger};
 pub use planner_input::{GROUP_JOIN_TIMEOUT, NodeCondition};
 pub use state_machine::{Manager, ManagerSetup, TimeAndLease};
+pub use takeover::UnguardedNodes;
 
 /// The name of the group.
 pub const GROUP: &str = "services";

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent::OcfCode;
 use crate::extension::ExtendedState;
 use crate::persisted::AdminSettings;
+use crate::takeover::UnguardedNodes;
 use crate::wire::{AdminChange, AgentFailure, ManagerMessage, ProbeResult};
 
 /// The maximum size of each table. Reports beyond it are ignored.
@@ -47,6 +48,9 @@ pub(crate) struct ReplicatedState {
     /// Encoded separately, because earlier releases do not have it.
     #[serde(skip)]
     pub extended: ExtendedState,
+    /// Encoded separately, like `extended`.
+    #[serde(skip)]
+    pub unguarded: UnguardedNodes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,6 +194,7 @@ impl ReplicatedState {
             });
 
             self.extended.forget(node);
+            self.unguarded.nodes.remove(&node);
             self.absent.remove(&node);
             self.left_cleanly.remove(&node);
             self.left_voluntarily.remove(&node);
@@ -286,7 +291,10 @@ impl ReplicatedState {
         // Not every node applies these messages, so their timestamps must not advance the replicated clock.
         if !matches!(
             message,
-            ManagerMessage::NoState { .. } | ManagerMessage::StateChunk { .. } | ManagerMessage::Extension(_)
+            ManagerMessage::NoState { .. }
+                | ManagerMessage::StateChunk { .. }
+                | ManagerMessage::Extension(_)
+                | ManagerMessage::Unguarded(_)
         ) {
             self.state.now_ms = self.state.now_ms.max(at_ms);
         }
@@ -294,6 +302,10 @@ impl ReplicatedState {
         match message {
             ManagerMessage::NoState { .. } | ManagerMessage::StateChunk { .. } => return false,
             ManagerMessage::Extension(extension) => return self.apply_extension(from, extension),
+            ManagerMessage::Unguarded(unguarded) => {
+                self.merge_unguarded(unguarded);
+                return true;
+            }
             ManagerMessage::Orders { generation, .. }
             | ManagerMessage::MoveFinished { generation, .. }
             | ManagerMessage::Vacant { generation, .. }
@@ -457,6 +469,15 @@ impl ReplicatedState {
         self.assume_services_running(&settings.detached);
     }
 
+    /// Adds what a joining node has stored, except about nodes whose end this group has seen itself.
+    fn merge_unguarded(&mut self, stored: &UnguardedNodes) {
+        for (&node, unguarded) in stored.nodes.iter().take(base::NODES_MAX) {
+            if self.member(node).is_none() && !self.left_cleanly.contains(&node) {
+                self.unguarded.add(node, unguarded.clone());
+            }
+        }
+    }
+
     /// Assumes that services may be running on these nodes, unless their state is already known.
     fn assume_services_running<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         for &node in nodes {
@@ -549,6 +570,7 @@ impl ReplicatedState {
                 }
             }
             AdminChange::Release(node) => {
+                self.unguarded.nodes.remove(node);
                 if matches!(self.absent.get(node), Some(Absence::Detached { .. })) {
                     self.clear_node_instances(*node, StopCause::Fenced);
                 }

@@ -26,7 +26,7 @@ use crate::persisted::{AdminSettings, Ledger};
 use crate::planner_input::{ClockReadings, NodeCondition, NodeConditions, PlanSnapshot};
 use crate::replicated_state::ReplicatedState;
 use crate::state_transfer::{StateTransfer, state_chunks};
-use crate::takeover::Takeovers;
+use crate::takeover::{Takeovers, UnguardedNodes};
 use crate::wire::{self, AdminChange, InstanceKey, ManagerMessage};
 use crate::worker::{PendingOrder, Worker, WorkerContext};
 
@@ -59,6 +59,8 @@ pub struct ManagerSetup {
     pub settings: AdminSettings,
     /// The value of the last [`ManagerAction::SaveLedger`] since the host booted.
     pub ledger: Ledger,
+    /// The value of the last [`ManagerAction::PersistUnguarded`].
+    pub unguarded: UnguardedNodes,
 }
 
 enum JoinState {
@@ -118,7 +120,7 @@ pub struct Manager {
 impl Manager {
     /// Creates a manager, which starts probing at the first [`Manager::poll`].
     pub fn new(now: TimeAndLease, setup: ManagerSetup) -> Manager {
-        let ManagerSetup { me, catalog, settings, ledger } = setup;
+        let ManagerSetup { me, catalog, settings, ledger, unguarded } = setup;
         let grace = catalog.grace;
         let mut worker = Worker::new(me, ledger);
         worker.configure(&catalog);
@@ -134,7 +136,7 @@ impl Manager {
             inactive_grace_end: Some(now.mono + START_GRACE.max(grace)),
             clock: None,
             node_conditions: NodeConditions::default(),
-            takeovers: Takeovers::default(),
+            takeovers: Takeovers::new(unguarded),
             reached_disks: ReachedDisks::new(),
             worker,
             coordinator: Coordinator::default(),
@@ -409,6 +411,7 @@ impl Manager {
                 }
                 self.request_reprobe(change);
             }
+            ManagerMessage::Unguarded(_) if is_applied => self.coordinator.invalidate_plan(),
             ManagerMessage::Departed { .. } if is_applied => self.node_conditions.stop_awaiting(from),
             ManagerMessage::Leaving if is_applied => {
                 self.log_line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
@@ -460,6 +463,10 @@ impl Manager {
             self.catalog.rm.hosts.iter().map(|host| host.id).filter(may_be_detached).collect();
         if !unknown.is_empty() {
             self.outbox.broadcast(ManagerMessage::MaybeDetached(unknown));
+        }
+
+        if !self.takeovers.persisted.nodes.is_empty() {
+            self.outbox.broadcast(ManagerMessage::Unguarded(self.takeovers.persisted.clone()));
         }
 
         self.outbox.broadcast(ManagerMessage::Hello(self.persisted_settings.clone()));
@@ -520,6 +527,7 @@ impl Manager {
 
         self.deadline = Mono::NEVER;
         self.persist_settings();
+        self.persist_unguarded();
         self.process_finished_orders(now);
 
         let reason = self.local_stop_reason(now);

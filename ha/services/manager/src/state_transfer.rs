@@ -8,7 +8,7 @@ use ha_node::group::GroupMembers;
 
 use crate::extension::EXTENSION_VERSION;
 use crate::replicated_state::ReplicatedState;
-use crate::wire::{BATCH_BYTES_MAX, ManagerMessage};
+use crate::wire::{BATCH_BYTES_MAX, ManagerMessage, UNGUARDED_VERSION};
 
 /// The maximum size of the encoded state.
 const STATE_BYTES_MAX: usize = 64 << 20;
@@ -42,7 +42,8 @@ pub(crate) struct StateTransfer {
 /// Encodes the state as a series of messages.
 pub(crate) fn state_chunks(replicated: &ReplicatedState) -> Vec<ManagerMessage> {
     // postcard can serialize every field.
-    let encoded = postcard::to_stdvec(&(replicated, EXTENSION_VERSION, &replicated.extended));
+    let trailer = (EXTENSION_VERSION, &replicated.extended, UNGUARDED_VERSION, &replicated.unguarded);
+    let encoded = postcard::to_stdvec(&(replicated, trailer));
     debug_assert!(encoded.is_ok(), "{encoded:?}");
 
     let bytes = encoded.unwrap_or_default();
@@ -61,7 +62,12 @@ pub(crate) fn state_chunks(replicated: &ReplicatedState) -> Vec<ManagerMessage> 
 fn decode_state(bytes: &[u8]) -> postcard::Result<ReplicatedState> {
     let (mut replicated, trailer): (ReplicatedState, _) = postcard::take_from_bytes(bytes)?;
     if let [EXTENSION_VERSION, extended @ ..] = trailer {
-        replicated.extended = postcard::from_bytes(extended)?;
+        let (extended, trailer) = postcard::take_from_bytes(extended)?;
+        replicated.extended = extended;
+
+        if let [UNGUARDED_VERSION, unguarded @ ..] = trailer {
+            replicated.unguarded = postcard::from_bytes(unguarded)?;
+        }
     }
 
     Ok(replicated)

@@ -1,17 +1,58 @@
 //! Delays the start of resources that may still be running on a fenced node ([`crate::coverage`]).
 //!
-//! This state is not replicated. Each node measures the delay on its own clock, from the moment at which it learns of the fence, so a
-//! new coordinator never waits too briefly.
+//! The delays are not replicated. Each node measures them on its own clock, from the moment at which it learns of the fence, so a new
+//! coordinator never waits too briefly. What no delay ends, [`UnguardedNodes`], is replicated and stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::{Mono, NodeId};
 use ha_conf::rm::Operation;
 use ha_services::Action;
+use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
 use crate::coverage::{Coverage, ReachedDisks};
 use crate::replicated_state::{ReplicatedState, StopCause};
+
+/// What a failed node's guard does not stop.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Unguarded {
+    /// The node was detached, so it has no guard.
+    Everything,
+    /// These resources were frozen or unmanaged when the node failed.
+    Resources(BTreeSet<String>),
+}
+
+/// The failed nodes that may run resources until they rejoin or are released.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnguardedNodes {
+    pub(crate) nodes: BTreeMap<NodeId, Unguarded>,
+}
+
+impl base::stored::Stored for UnguardedNodes {
+    const VERSION: u32 = 1;
+}
+
+impl UnguardedNodes {
+    /// Adds to what is known about `node`.
+    pub(crate) fn add(&mut self, node: NodeId, unguarded: Unguarded) {
+        match (self.nodes.get_mut(&node), unguarded) {
+            (Some(Unguarded::Everything), _) => {}
+            (Some(Unguarded::Resources(known)), Unguarded::Resources(more)) => known.extend(more),
+            (_, Unguarded::Resources(names)) if names.is_empty() => {}
+            (_, unguarded) => drop(self.nodes.insert(node, unguarded)),
+        }
+    }
+
+    /// Whether no guard stops the resource on this failed node.
+    pub(crate) fn contains(&self, node: NodeId, resource: &str) -> bool {
+        match self.nodes.get(&node) {
+            Some(Unguarded::Everything) => true,
+            Some(Unguarded::Resources(names)) => names.contains(resource),
+            None => false,
+        }
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct Takeovers {
@@ -19,25 +60,20 @@ pub(crate) struct Takeovers {
     pub fenced_at: BTreeMap<NodeId, Mono>,
     /// When each node last rejoined or was released, which ends the delays of earlier fences.
     cleared_at: BTreeMap<NodeId, Mono>,
-    /// Nodes that failed while they were detached. They have no guard.
-    pub unguarded: BTreeSet<NodeId>,
-    /// The resources that were frozen or unmanaged on a node when it failed. Its guard does not stop them.
-    pub left_alone: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The value of the last [`crate::ManagerAction::PersistUnguarded`].
+    pub persisted: UnguardedNodes,
     /// Each node's last report.
     pub reached: BTreeMap<NodeId, ReachedDisks>,
 }
 
 impl Takeovers {
+    pub fn new(persisted: UnguardedNodes) -> Takeovers {
+        Takeovers { persisted, ..Takeovers::default() }
+    }
+
     /// Records that nothing runs on `node` without the group's knowledge.
     pub fn clear(&mut self, node: NodeId, now: Mono) {
         self.cleared_at.insert(node, now);
-        self.unguarded.remove(&node);
-        self.left_alone.remove(&node);
-    }
-
-    /// Whether no guard stops the resource on this failed node.
-    pub fn is_unguarded(&self, node: NodeId, resource: &str) -> bool {
-        self.unguarded.contains(&node) || self.left_alone.get(&node).is_some_and(|all| all.contains(resource))
     }
 
     /// Returns the fenced nodes that may still be running, each with the time of its fence.
@@ -73,7 +109,7 @@ impl Takeovers {
         let unknown = ReachedDisks::new();
         let end = |(node, fenced_at): (NodeId, Mono)| {
             let delay = catalog.takeover_delay(resource, self.reached.get(&node).unwrap_or(&unknown))?;
-            let never_stops = self.is_unguarded(node, &resource.name)
+            let never_stops = replicated.unguarded.contains(node, &resource.name)
                 && catalog.coverage(resource) != Coverage::LeasedAddress;
 
             Some((if never_stops { Mono::NEVER } else { fenced_at + delay }, node))

@@ -9,6 +9,7 @@ use crate::agent::OcfCode;
 use crate::coverage::ReachedDisks;
 use crate::extension::{EXTENSION_VERSION, Extension};
 use crate::persisted::AdminSettings;
+use crate::takeover::UnguardedNodes;
 
 /// The first byte of each message.
 const VERSION: u8 = 1;
@@ -17,6 +18,10 @@ pub(crate) const BATCH_BYTES_MAX: usize = ha_node::group::MESSAGE_BYTES_MAX / 2;
 /// Marks a [`ManagerMessage::NoState`] that is followed by an [`Extension`]. Earlier releases ignore the message because no membership
 /// change has this sequence number, and they ignore the bytes that follow it.
 const EXTENSION_SEQUENCE: u64 = u64::MAX;
+/// Marks a [`ManagerMessage::NoState`] that is followed by [`UnguardedNodes`], like [`EXTENSION_SEQUENCE`].
+const UNGUARDED_SEQUENCE: u64 = u64::MAX - 2;
+/// The byte that precedes encoded [`UnguardedNodes`].
+pub(crate) const UNGUARDED_VERSION: u8 = 1;
 /// The ticket of an automatic request, for which no caller waits.
 pub(crate) const NO_TICKET: u64 = 0;
 
@@ -166,9 +171,12 @@ pub(crate) enum ManagerMessage {
     },
     /// These nodes may have detached. The group cannot tell, because the replicated state was lost with the last node that had it.
     MaybeDetached(Vec<NodeId>),
-    /// Encoded as described at [`EXTENSION_SEQUENCE`]. This variant must stay last, so that it does not shift the others' numbers.
+    /// Encoded as described at [`EXTENSION_SEQUENCE`]. Skipped variants must stay last, so that they do not shift the others' numbers.
     #[serde(skip)]
     Extension(Extension),
+    /// What the sender had stored before it joined. Encoded as described at [`UNGUARDED_SEQUENCE`].
+    #[serde(skip)]
+    Unguarded(UnguardedNodes),
 }
 
 pub(crate) fn encode(at_ms: u64, message: &ManagerMessage) -> Vec<u8> {
@@ -177,6 +185,10 @@ pub(crate) fn encode(at_ms: u64, message: &ManagerMessage) -> Vec<u8> {
         ManagerMessage::Extension(extension) => {
             let carrier = ManagerMessage::NoState { sequence: EXTENSION_SEQUENCE };
             postcard::to_extend(&(at_ms, carrier, EXTENSION_VERSION, extension), vec![VERSION])
+        }
+        ManagerMessage::Unguarded(unguarded) => {
+            let carrier = ManagerMessage::NoState { sequence: UNGUARDED_SEQUENCE };
+            postcard::to_extend(&(at_ms, carrier, UNGUARDED_VERSION, unguarded), vec![VERSION])
         }
         _ => postcard::to_extend(&(at_ms, message), vec![VERSION]),
     };
@@ -233,6 +245,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(u64, ManagerMessage), DecodeError>
                     other => Err(DecodeError::ExtensionVersion(other)),
                 }
             }
+            (
+                (at_ms, ManagerMessage::NoState { sequence: UNGUARDED_SEQUENCE }),
+                [UNGUARDED_VERSION, trailer @ ..],
+            ) => Ok((at_ms, ManagerMessage::Unguarded(postcard::from_bytes(trailer)?))),
             (message, _) => Ok(message),
         },
         Some((&other, _)) => Err(DecodeError::Version(other)),

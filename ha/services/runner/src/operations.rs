@@ -44,6 +44,13 @@ impl Runner {
                 self.lease_status()
                     .ok_or_else(|| Failure::new(Failure::BUSY, "the cluster thread is not responding"))
             }),
+            StopLun::NAME => request.serve::<StopLun>(|call, _| {
+                if call.operation != ha_conf::rm::Operation::Stop || !call.is_for_built_in_lun() {
+                    return Err(Failure::new(Failure::INVALID, "this request can only stop a LUN"));
+                }
+
+                Ok(self.agents.run(&call))
+            }),
             Detach::NAME => request.serve::<Detach>(|detach, _| {
                 self.detach(detach.detach);
                 Ok(Done {})

@@ -111,6 +111,7 @@ impl Runner {
             catalog,
             settings: AdminSettings::default(),
             ledger: Ledger::default(),
+            unguarded: Default::default(),
         };
 
         Ok(query(&Manager::query_only(now, setup, &snapshot.node_conditions, snapshot.is_quorate), now))

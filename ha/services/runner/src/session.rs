@@ -26,6 +26,7 @@ use crate::{Runner, SpawnError, lock, spawn, unix_ms};
 
 pub(crate) const LEDGER_PATH: &str = "/run/plinth/services/running";
 const SETTINGS_PATH: &str = "/var/lib/plinth/services/wishes";
+const UNGUARDED_PATH: &str = "/var/lib/plinth/services/unguarded";
 /// The interval at which the cluster is polled and the agents' leases are renewed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time after which the session's thread counts as stalled. One loop iteration may query the cluster thread several times,
@@ -266,14 +267,16 @@ impl<'a> Session<'a> {
         }
 
         let settings = state::read(&settings_path).map_err(SessionStartError::Settings)?;
+        let unguarded =
+            state::read(&runner.root.join(UNGUARDED_PATH)).map_err(SessionStartError::Settings)?;
         let group = engine.join(GROUP, CLUSTER_QUERY_TIMEOUT)?.map_err(|e| match e {
             GroupJoinError::Joined(_) => SessionStartError::RejoinBlocked,
             e => SessionStartError::Join(e),
         })?;
 
         let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), has_lease: false };
-        let manager =
-            Manager::new(now, ManagerSetup { me, catalog, settings: settings.unwrap_or_default(), ledger });
+        let (settings, unguarded) = (settings.unwrap_or_default(), unguarded.unwrap_or_default());
+        let manager = Manager::new(now, ManagerSetup { me, catalog, settings, ledger, unguarded });
 
         let inner = RunnerSessionState {
             manager,
@@ -479,6 +482,11 @@ impl<'a> Session<'a> {
                 if let Err(reason) = write(&self.ledger, &ledger) {
                     tracing::error!(error = %reason, "cannot save the list of running resources; after a restart, the daemon will find only the services that are \
                          still configured");
+                }
+            }
+            ManagerAction::PersistUnguarded(unguarded) => {
+                if let Err(error) = write(&self.runner.root.join(UNGUARDED_PATH), &unguarded) {
+                    tracing::error!(%error, "cannot save which failed nodes may still run resources; power them off before all nodes restart");
                 }
             }
             ManagerAction::Fence(node) => {

@@ -111,10 +111,14 @@ impl Subsystem for Services {
         request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
         let not_joined = || Failure::new(NOT_JOINED, ClusterError::NotJoined);
+
+        // The guard resets the host unless it gets an answer.
+        let is_from_guard = request.op == <operations::StopLun as control::Operation>::NAME;
         let runner = runner(context)
             .filter(|_| {
-                super::running::cluster::membership_status(context)
-                    != super::running::cluster::MembershipStatus::Out
+                is_from_guard
+                    || super::running::cluster::membership_status(context)
+                        != super::running::cluster::MembershipStatus::Out
             })
             .ok_or_else(not_joined)?;
 

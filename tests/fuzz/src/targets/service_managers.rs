@@ -54,9 +54,16 @@ fn run(input: &[u8]) {
     for node in 1..=2 {
         let settings = stored::from_bytes(input).unwrap_or_default();
         let ledger = stored::from_bytes(input).unwrap_or_default();
+        let unguarded = stored::from_bytes(input).unwrap_or_default();
         pair.managers.push(Manager::new(
             now,
-            ManagerSetup { me: NodeId(node), catalog: CATALOG.with(Clone::clone), settings, ledger },
+            ManagerSetup {
+                me: NodeId(node),
+                catalog: CATALOG.with(Clone::clone),
+                settings,
+                ledger,
+                unguarded,
+            },
         ));
 
         let members = GroupMembers {

@@ -11,6 +11,7 @@ use super::{JoinState, Manager};
 use crate::actions::ManagerAction;
 use crate::coverage::{Coverage, GuardPlan, ReachedDisks, StopSequence};
 use crate::replicated_state::{Absence, ReplicatedState};
+use crate::takeover::Unguarded;
 use crate::wire;
 
 impl Manager {
@@ -60,23 +61,11 @@ impl Manager {
 
     /// Updates the takeovers. It must run before the replicated state changes, which then no longer shows who was detached.
     pub(super) fn track_takeovers(&mut self, now: Mono, members: &GroupMembers) {
-        if let JoinState::Joined(replicated) = &self.join_state {
-            let lost = members.awaiting_fence.iter().map(|incarnation| incarnation.node);
-            let is_detached =
-                |node: &NodeId| matches!(replicated.absent.get(node), Some(Absence::Detached { .. }));
-            self.takeovers.unguarded.extend(lost.clone().filter(is_detached));
+        for node in members.awaiting_fence.iter().map(|incarnation| incarnation.node) {
+            let unguarded = self.unguarded_on(node).filter(|_| !members.all.contains(&node));
 
-            // Their settings may change later, but the lost node's guard no longer learns of that.
-            for node in lost {
-                let running = replicated.state.running.keys().filter(|instance| instance.node == node);
-                let is_left_alone = |name: &String| {
-                    self.catalog
-                        .resource(name)
-                        .is_some_and(|at| self.is_left_alone(&self.catalog.rm.resources[at]))
-                };
-                let names = running.map(|instance| instance.resource.clone()).filter(is_left_alone).collect();
-
-                self.takeovers.left_alone.entry(node).or_insert(names);
+            if let (JoinState::Joined(replicated), Some(unguarded)) = (&mut self.join_state, unguarded) {
+                replicated.unguarded.add(node, unguarded);
             }
         }
 
@@ -87,6 +76,51 @@ impl Manager {
 
         if !members.joined.is_empty() && !self.reached_disks.is_empty() {
             self.publish_disk_reach();
+        }
+    }
+
+    /// Returns what no guard stops on a node that has just failed. Later changes of the settings do not reach its guard.
+    fn unguarded_on(&self, node: NodeId) -> Option<Unguarded> {
+        let JoinState::Joined(replicated) = &self.join_state else { return None };
+        let catalog = &self.catalog;
+
+        match replicated.absent.get(&node) {
+            _ if !catalog.self_fencing.nodes.contains(&node) => None,
+            Some(Absence::Detached { .. }) => Some(Unguarded::Everything),
+            Some(Absence::AwaitingFence | Absence::Fenced) => None,
+            None => {
+                let running = replicated.state.running.keys().filter(|instance| instance.node == node);
+                let resources = running.filter_map(|instance| catalog.resource(&instance.resource));
+                let left_alone =
+                    resources.map(|at| &catalog.rm.resources[at]).filter(|one| self.is_left_alone(one));
+
+                Some(Unguarded::Resources(left_alone.map(|one| one.name.clone()).collect()))
+            }
+        }
+    }
+
+    /// Stores the unguarded nodes, because this node may be the only one to return after a restart.
+    pub(super) fn persist_unguarded(&mut self) {
+        let JoinState::Joined(replicated) = &self.join_state else { return };
+
+        // Until this node has reported, the group may not have received its list.
+        if !replicated.member(self.me).is_some_and(|me| me.has_reported) {
+            return;
+        }
+
+        // The next group will not know that an operator or a power switch has proved a node to be off.
+        let may_be_running = |node: &NodeId| {
+            self.inactive_grace_end.is_some()
+                || self.takeovers.fenced_at.contains_key(node)
+                || replicated.absent.get(node) == Some(&Absence::AwaitingFence)
+        };
+
+        let mut unguarded = replicated.unguarded.clone();
+        unguarded.nodes.retain(|node, _| may_be_running(node));
+
+        if unguarded != self.takeovers.persisted {
+            self.takeovers.persisted = unguarded.clone();
+            self.outbox.actions.push(ManagerAction::PersistUnguarded(unguarded));
         }
     }
 
@@ -161,9 +195,9 @@ impl Manager {
 
         let notice = |(node, resources): (NodeId, Vec<&str>)| {
             let name = self.catalog.node_name(node);
-            let until = if self.takeovers.unguarded.contains(&node) {
+            let until = if replicated.unguarded.nodes.get(&node) == Some(&Unguarded::Everything) {
                 "it rejoins, because it was detached"
-            } else if resources.iter().any(|resource| self.takeovers.is_unguarded(node, resource)) {
+            } else if resources.iter().any(|resource| replicated.unguarded.contains(node, resource)) {
                 "it rejoins, because the cluster did not manage them when it failed"
             } else {
                 "it has had time to stop them"

@@ -7,8 +7,8 @@ use base::Entropy;
 use base::random::SeededRandom;
 use ha_conf::rm::Operation;
 use ha_kit::services::ServiceMix;
-use plinth_ha_manager::GuardPlan;
 use plinth_ha_manager::api::AdminRequest;
+use plinth_ha_manager::{GuardPlan, UnguardedNodes};
 
 use crate::cases::{MINUTE, text};
 use crate::group::{DECLARED_DEAD_MS, FENCE_MS, LEASE_MS};
@@ -166,4 +166,61 @@ fn resource_that_was_in_maintenance_is_not_taken_over_until_a_release() {
     world.submit_request(1 - victim, &release).unwrap().unwrap();
     world.run_for(ms(1000));
     assert_eq!(world.nodes_running("files"), [2 - victim]);
+}
+
+#[test]
+fn nodes_that_join_later_also_wait_for_what_was_unmanaged() {
+    // With two nodes, the survivor forms a new group. With three, each of the others gets the state from the one that stays.
+    for nodes in [2, 3] {
+        let mut world = start(1, nodes, FILES, None);
+        let victim = world.owner("files");
+        let managed = configuration(nodes, FILES);
+        world.startup_fencing = false;
+        world.configure(&managed.replace("<rm ", "<rm maintenance-mode=\"true\" "));
+        world.run_for(ms(5000));
+
+        world.fail(victim, 1);
+        world.run_for(MINUTE);
+        world.configure(&managed);
+
+        for node in (0..nodes).filter(|node| *node != victim) {
+            world.begin_shutdown(node, false);
+            world.run_for(MINUTE);
+            world.boot(node);
+            world.run_for(MINUTE);
+        }
+
+        world.run_for(5 * MINUTE);
+        assert_eq!(world.nodes_running("files"), [victim + 1]);
+
+        world.hosts[victim].actual.clear();
+        let release = AdminRequest::Release { node: format!("n{}", victim + 1) };
+        world.submit_request((victim + 1) % nodes, &release).unwrap().unwrap();
+        world.run_for(ms(1000));
+
+        assert_eq!(world.nodes_running("files").len(), 1);
+        assert!(world.hosts.iter().all(|host| host.unguarded == UnguardedNodes::default()));
+    }
+}
+
+#[test]
+fn lun_on_a_disk_that_no_fence_reaches_is_guarded() {
+    let lun = |path: &str| {
+        format!(
+            r#"<primitive id="lun" agent="ocf:plinth:iSCSILogicalUnit"><params path="{path}"/></primitive>"#
+        )
+    };
+
+    let mut world = start(1, 2, &lun("/dev/drbd0"), None);
+    let owner = world.owner("lun");
+    assert_eq!(world.manager(owner).unwrap().guard_plan().sequences, []);
+
+    let mut world = start(1, 2, &lun("/dev/sdc"), None);
+    let victim = world.owner("lun");
+    let plan = world.fail(victim, 1);
+    assert!(plan.sequences[0].calls[0].is_for_built_in_lun());
+
+    world.run_guard(victim, plan);
+    world.run_for(MINUTE);
+    assert_eq!(world.nodes_running("lun"), [2 - victim]);
 }

@@ -9,7 +9,9 @@ use ha_conf::rm::Rm;
 use ha_kit::services::{ServiceMix, random};
 use ha_node::group::GroupEvent;
 use plinth_ha_manager::api::ManagerStatus;
-use plinth_ha_manager::{AdminSettings, Catalog, Ledger, Manager, ManagerAction, ManagerSetup, TimeAndLease};
+use plinth_ha_manager::{
+    AdminSettings, Catalog, Ledger, Manager, ManagerAction, ManagerSetup, TimeAndLease, UnguardedNodes,
+};
 use world::{Timeline, TimelineStep};
 
 use crate::agents::{ActualResource, AgentRun, InstanceName};
@@ -79,6 +81,7 @@ pub struct SimHost {
     pub predecessors: BTreeSet<NodeId>,
     pub ledger: Ledger,
     pub settings: AdminSettings,
+    pub unguarded: UnguardedNodes,
     /// The offset of the host's wall clock.
     pub skew_ms: u64,
     /// Whether the host behaves like an earlier release, which neither sends nor understands extensions.
@@ -235,13 +238,14 @@ impl World {
         let host = &mut self.hosts[node];
         let catalog = self.confs[version].1.clone();
         let settings = host.settings.clone();
+        let unguarded = host.unguarded.clone();
 
         let ledger = host.ledger.clone();
         host.incarnation += 1;
         host.unreachable_since = None;
 
         host.daemon = Some(Daemon {
-            manager: Manager::new(now, ManagerSetup { me: id(node), catalog, settings, ledger }),
+            manager: Manager::new(now, ManagerSetup { me: id(node), catalog, settings, ledger, unguarded }),
             version,
             inbox: VecDeque::new(),
             outbox: VecDeque::new(),
@@ -313,6 +317,7 @@ impl World {
             ManagerAction::Run(ticket, call) => self.start_agent(node, ticket, call),
             ManagerAction::SaveLedger(ledger) if mutation != Some(Mutation::NoLedger) => host.ledger = ledger,
             ManagerAction::PersistSettings(settings) => host.settings = settings,
+            ManagerAction::PersistUnguarded(unguarded) => host.unguarded = unguarded,
             ManagerAction::Announce if mutation != Some(Mutation::SkipAnnounce) => {
                 daemon.announced_at = now;
             }

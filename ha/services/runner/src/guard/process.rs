@@ -1,17 +1,20 @@
-//! The guard's own process. Nothing in it waits for the daemon.
+//! The guard's own process. Nothing in it waits for the daemon beyond the plan's limits.
 
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
 use base::Root;
-use ha_agents::{AgentCall, Agents, OcfCode};
+use control::ControlClient;
+use ha_agents::{AgentCall, AgentOutcome, Agents, OcfCode};
 use ha_conf::rm::Operation;
 use ha_manager::{GuardPlan, StopSequence};
+use ha_services_api::StopLun;
 use reactor::clock;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
 use rustix::system::{RebootCommand, reboot};
 
 use super::files::{GuardFiles, Lease};
@@ -37,11 +40,33 @@ pub fn main(arguments: &[OsString]) -> i32 {
         }
     };
 
-    let agents = Arc::new(Agents::new(&root, Vec::new()));
-    let has_stopped = watch(files, &agents, || reset_host(&root));
+    let has_stopped = watch(files, &GuardAgents::new(&root), || reset_host(&root));
 
     service::logging::flush();
     i32::from(!has_stopped)
+}
+
+/// Runs the calls of a plan.
+struct GuardAgents {
+    root: Root,
+    own: Agents,
+}
+
+impl GuardAgents {
+    fn new(root: &Root) -> Arc<GuardAgents> {
+        Arc::new(GuardAgents { root: root.clone(), own: Agents::new(root, Vec::new()) })
+    }
+
+    fn run(&self, call: &AgentCall) -> AgentOutcome {
+        if !call.is_for_built_in_lun() {
+            return self.own.run(call);
+        }
+
+        // Only the daemon knows when the LUN's last write has reached the disk.
+        ControlClient::connect(&self.root)
+            .and_then(|mut daemon| daemon.request::<StopLun>(call, Duration::from_millis(call.timeout_ms)))
+            .unwrap_or_else(|error| AgentOutcome::because(OcfCode::Error, &error.to_string()))
+    }
 }
 
 /// The guard's copy of the files. If a file becomes unreadable, its last content still applies.
@@ -50,13 +75,20 @@ struct Watch {
     /// `None` once the guard is disarmed.
     lease: Option<Lease>,
     plan: GuardPlan,
+    /// The process that wrote the lease. Unlike its ID, this never comes to mean another process.
+    daemon: Option<OwnedFd>,
 }
 
 impl Watch {
     /// Reads the lease, and returns how long ago its tolerance ended.
     fn overdue(&mut self) -> Option<Duration> {
         match self.files.read_lease() {
-            Ok(lease) => self.lease = Some(lease),
+            Ok(lease) => {
+                if self.lease.replace(lease).is_none_or(|before| before.daemon != lease.daemon) {
+                    let pid = i32::try_from(lease.daemon).ok().and_then(Pid::from_raw);
+                    self.daemon = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+                }
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.lease = None,
             Err(_) => {}
         }
@@ -70,6 +102,16 @@ impl Watch {
         (due <= now).then(|| now.since(due))
     }
 
+    /// Kills the daemon if it may still serve a LUN of the plan, in case the host cannot be reset.
+    fn kill_serving_daemon(&self) {
+        let mut calls = self.plan.sequences.iter().flat_map(|sequence| &sequence.calls);
+
+        if let Some(daemon) = self.daemon.as_ref().filter(|_| calls.any(AgentCall::is_for_built_in_lun)) {
+            // The daemon may have exited already.
+            let _ = pidfd_send_signal(daemon, Signal::KILL);
+        }
+    }
+
     /// Whether the daemon has not reported all resources of `sequence` as stopped.
     fn is_planned(&self, sequence: &StopSequence) -> bool {
         let mut planned = self.plan.sequences.iter().flat_map(|planned| &planned.calls);
@@ -78,8 +120,8 @@ impl Watch {
 }
 
 /// Waits until the guard is disarmed or has acted. Returns false if it had to call `reset`.
-fn watch(files: GuardFiles, agents: &Arc<Agents>, reset: impl FnOnce()) -> bool {
-    let mut watch = Watch { files, lease: None, plan: GuardPlan::default() };
+fn watch(files: GuardFiles, agents: &Arc<GuardAgents>, reset: impl FnOnce()) -> bool {
+    let mut watch = Watch { files, lease: None, plan: GuardPlan::default(), daemon: None };
 
     loop {
         let overdue = watch.overdue();
@@ -96,6 +138,7 @@ fn watch(files: GuardFiles, agents: &Arc<Agents>, reset: impl FnOnce()) -> bool 
             kill_starting_agents(lease.daemon, &watch.plan);
 
             if !stop_all(&mut watch, agents) {
+                watch.kill_serving_daemon();
                 reset();
                 return false;
             }
@@ -114,7 +157,7 @@ fn watch(files: GuardFiles, agents: &Arc<Agents>, reset: impl FnOnce()) -> bool 
 }
 
 /// Runs the plan until it is finished or the lease is renewed. Returns false as soon as a sequence exceeds its limit.
-fn stop_all(watch: &mut Watch, agents: &Arc<Agents>) -> bool {
+fn stop_all(watch: &mut Watch, agents: &Arc<GuardAgents>) -> bool {
     let is_cancelled = Arc::new(AtomicBool::new(false));
     let start = |sequence: StopSequence| {
         let (agents, is_cancelled, calls) =
@@ -151,7 +194,7 @@ fn stop_all(watch: &mut Watch, agents: &Arc<Agents>) -> bool {
 }
 
 /// Repeats a stop until it succeeds. A demotion runs only once, because the stop that follows it decides.
-fn stop(agents: &Agents, mut call: AgentCall, limit_ms: u64, is_cancelled: &AtomicBool) {
+fn stop(agents: &GuardAgents, mut call: AgentCall, limit_ms: u64, is_cancelled: &AtomicBool) {
     // Agents escalate to SIGKILL within their timeout.
     call.timeout_ms = call.timeout_ms.min(limit_ms);
 
@@ -214,6 +257,7 @@ fn reset_host(root: &Root) {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+    use std::os::unix::process::ExitStatusExt;
 
     use super::*;
 
@@ -242,7 +286,7 @@ mod tests {
         }
 
         let is_reset = Cell::new(false);
-        watch(files, &Arc::new(Agents::new(&root, Vec::new())), || is_reset.set(true));
+        watch(files, &GuardAgents::new(&root), || is_reset.set(true));
 
         (fs::read_to_string(script.with_extension("calls")).unwrap_or_default(), is_reset.get())
     }
@@ -255,6 +299,32 @@ mod tests {
     #[test]
     fn failed_stop_resets_the_host() {
         assert!(run_guard(true, 1, 300).1);
+    }
+
+    #[test]
+    fn daemon_that_does_not_stop_its_lun_is_killed() {
+        let directory = world::TestDir::new();
+        let files = GuardFiles::of(directory.root());
+        let mut daemon = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+
+        let call = AgentCall {
+            operation: Operation::Stop,
+            resource: "lun".into(),
+            agent: "ocf:plinth:iSCSILogicalUnit".into(),
+            parameters: Vec::new(),
+            meta: Vec::new(),
+            timeout_ms: 60_000,
+            interval_ms: 0,
+        };
+        let sequences = vec![StopSequence { limit_ms: 300, calls: vec![call] }];
+        state::write(&files.plan, &GuardPlan { tolerance_ms: 0, sequences }, 0o600).unwrap();
+        files.write_lease(Lease { expiry: clock::now(), daemon: daemon.id() }).unwrap();
+
+        let is_reset = Cell::new(false);
+        watch(files, &GuardAgents::new(directory.root()), || is_reset.set(true));
+
+        assert!(is_reset.get());
+        assert_eq!(daemon.wait().unwrap().signal(), Some(Signal::KILL.as_raw()));
     }
 
     #[test]
