@@ -49,6 +49,10 @@ impl LedgerCluster for LunClusterLink {
         })
     }
 
+    fn check_fencing(&self, disk: &str) -> Result<(), ClusterUnavailable> {
+        Ok(super::fence_coverage::check_shared(&*self.context()?, disk)?)
+    }
+
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), ClusterUnavailable> {
         let incarnation = self.context()?.state::<Membership>().for_session()?;
         let me = incarnation.ok_or("this node is not in a cluster")?.node;

@@ -57,6 +57,8 @@ pub trait LedgerCluster: Send + Sync {
     fn name(&self) -> Option<String>;
     /// Whether cluster.conf has a target that moves between nodes.
     fn has_failover_target(&self) -> bool;
+    /// Checks that fencing this node stops its writes to `disk`.
+    fn check_fencing(&self, disk: &str) -> Result<(), ClusterUnavailable>;
     /// This node's ID, and the IDs of all nodes in cluster.conf.
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), ClusterUnavailable>;
     /// Joins a group. The membership ends when the result is dropped.
@@ -128,7 +130,7 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), LedgerS
 
 /// A node's store for the state of the cluster's LUNs and fences.
 pub struct LedgerStore {
-    cluster: Box<dyn LedgerCluster>,
+    pub(crate) cluster: Box<dyn LedgerCluster>,
     path: PathBuf,
     inbox: Sender<DriverInput>,
     /// The receiving end of the queue, until the thread takes it.

@@ -58,6 +58,12 @@ impl EngineShared {
             .as_ref()
             .ok_or_else(|| refusal("tgtd cannot be a cluster member; use plinthd"))?;
 
+        // A service that runs on one node at a time also has a guard, which the next node waits for.
+        let needs_fence = (is_shared || !spec.is_service) && spec.store != StoreType::Null;
+        if let Some(disk) = spec.medium().filter(|_| needs_fence) {
+            ledger.cluster.check_fencing(&disk).map_err(|error| refusal(&error.to_string()))?;
+        }
+
         let engine = (Arc::downgrade(self), unit.handle);
         let engine =
             Box::new(move |operation, completion| dispatch_operation(&engine, &operation, &completion));
