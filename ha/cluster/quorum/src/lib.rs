@@ -12,6 +12,12 @@
 //! alone, whatever its stored state, because its peer may have continued without it and outlived it
 //! ([`QuorumDecision::outlives_fenced_peers`]).
 //!
+//! A view of all nodes does not need the device, even if the last voters did. No node is left to form another partition, and every
+//! earlier view had a member that is present.
+//!
+//! An operator who lowers the expected votes of an inquorate partition vouches for the missing nodes. Its members then replace all
+//! earlier voter sets ([`Quorum::set_expected`]).
+//!
 //! When a node leaves permanently, its votes are removed in a view that still includes the node ([`Quorum::resign`]). The previous
 //! majority thus agrees to the change, and the last node stays quorate.
 

@@ -9,6 +9,9 @@ use crate::{ExpectedOverride, QuorumDecision, QuorumInput, QuorumRules, QuorumSt
 /// The maximum number of accepted voter sets that are not known to have taken effect. Real clusters stay below this limit. Beyond
 /// it, the oldest set is dropped.
 const ATTEMPTS_MAX: usize = 64;
+/// How far an operator's override advances the generation. It must supersede the views that the missing nodes may have had without
+/// this node, or their return would end its quorum.
+const FORCED_GENERATIONS: u64 = 1 << 32;
 
 /// The requested number of expected votes is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -118,23 +121,24 @@ impl Quorum {
 
         // In a two-node cluster, each node may remember a view in which it was quorate alone. A node that starts alone therefore
         // counts its votes only if an operator has overridden the expected votes.
-        let may_count_votes = !(is_incomplete_start
-            && (self.rules.wait_for_all || self.rules.two_node && deciding_override(&history).is_none()));
+        let needs_everyone = is_incomplete_start && (self.rules.wait_for_all || self.rules.two_node);
+        let may_count_votes = !needs_everyone || deciding_override(&history).is_some();
         let enough = survives || may_count_votes && self.has_enough_votes(&history, input.members, device);
 
         // A device's votes alone do not form a quorate view.
         let quorate = !input.members.is_empty() && enough;
-        let outlives_fenced_peers = quorate && is_incomplete_start && survives;
         if !quorate {
             return QuorumDecision {
                 quorate,
                 may_fence: alone,
-                outlives_fenced_peers,
+                outlives_fenced_peers: false,
                 encoded_state: encode(&history),
             };
         }
 
         let next = self.next_voters(&history, &voters, input, device);
+        let is_forced_alone = next.expected.is_some() && next.device == 0 && next.votes.len() == 1;
+        let outlives_fenced_peers = is_incomplete_start && survives || is_forced_alone && !all_present;
         history.attempts.push(next);
 
         let surplus = history.attempts.len().saturating_sub(ATTEMPTS_MAX);
@@ -163,11 +167,26 @@ impl Quorum {
         enough(&self.voters(history)) && history.attempts.iter().all(enough)
     }
 
-    /// Whether the quorum device has been removed from the configuration, all other voters are present, and the device's votes
-    /// alone could not give a partition quorum.
+    /// Whether `members` need not wait for the device's votes in `voters`, because no other partition can use those votes, and
+    /// either the device has been removed from the configuration or every configured node is present.
     fn lost_only_the_device(&self, voters: &Voters, count: VoteCount, members: &[NodeId]) -> bool {
-        let all_present = !voters.votes.is_empty() && voters.votes.keys().all(|id| members.contains(id));
-        self.rules.device == 0 && all_present && voters.device < count.quorum()
+        let is_present = |id: &NodeId| members.contains(id);
+        let has_all_voters = !voters.votes.is_empty() && voters.votes.keys().all(is_present);
+
+        // A node without a vote could be quorate through a device that has a majority.
+        let is_unrivalled = voters.device < count.quorum() || voters.excluded.iter().all(is_present);
+
+        let configured = VoteCount::of(&self.configured_voters(), members, false);
+        let is_complete = self.rules.votes.keys().all(is_present)
+            && configured.has_enough_votes(self.rules.auto_tie_breaker);
+
+        has_all_voters
+            && (self.rules.device == 0 && voters.device < count.quorum() || is_complete && is_unrivalled)
+    }
+
+    fn configured_voters(&self) -> Voters {
+        let QuorumRules { votes, device, expected, .. } = self.rules.clone();
+        Voters { votes, device, expected, ..Voters::default() }
     }
 
     /// Whether the current view's members would be quorate with, or without, the device's votes.
@@ -185,7 +204,10 @@ impl Quorum {
         let all: Vec<VoterHistory> = others.chain([self.history.clone()]).collect();
         let installed =
             all.iter().map(|h| &h.installed).max_by_key(|v| v.generation).cloned().unwrap_or_default();
-        let manual_override = self.history.manual_override.or(all.iter().find_map(|h| h.manual_override));
+
+        // An override ends with the next quorate view, even if the node that stored it has missed that view.
+        let current = all.iter().rev().filter(|h| h.installed.generation == installed.generation);
+        let manual_override = current.filter_map(|h| h.manual_override).next();
         let stateless_nodes = self.history.stateless_nodes.clone();
         let mut attempts: Vec<Voters> = all.into_iter().flat_map(|h| h.attempts).collect();
 
@@ -199,12 +221,8 @@ impl Quorum {
     /// Returns the current voters: the agreed ones or, before any agreement, the configured ones. A node that was fenced after the
     /// agreement still counts until a quorate view has agreed to remove it, because another partition may not know about the fence.
     fn voters(&self, history: &VoterHistory) -> Voters {
-        let mut voters = history.installed.clone();
-        if voters.generation == 0 {
-            voters.votes = self.rules.votes.clone();
-            voters.device = self.rules.device;
-            voters.expected = self.rules.expected;
-        }
+        let is_agreed = history.installed.generation > 0;
+        let mut voters = if is_agreed { history.installed.clone() } else { self.configured_voters() };
 
         voters.expected = deciding_override(history).or(voters.expected);
         voters
@@ -219,8 +237,6 @@ impl Quorum {
         input: &QuorumInput<'_>,
         holds_device: bool,
     ) -> Voters {
-        let generations = history.attempts.iter().map(|v| v.generation);
-        let latest = generations.fold(history.installed.generation, u64::max);
         let manual_override = history.manual_override.map(|o| o.expected);
         let lowered = manual_override.is_some_and(|expected| expected < self.all_votes());
         let mut excluded = history.installed.excluded.clone();
@@ -255,7 +271,13 @@ impl Quorum {
         let expected =
             manual_override.or(voters.expected.filter(|_| is_unchanged)).map(|expected| expected.max(total));
 
-        Voters { generation: latest + 1, votes, device, expected, excluded }
+        Voters {
+            generation: history.latest_generation().saturating_add(1),
+            votes,
+            device,
+            expected,
+            excluded,
+        }
     }
 
     /// Keeps the vote of one departed node if that does not raise the quorum. As a result, any two nodes can restart a three-node
@@ -370,10 +392,34 @@ impl Quorum {
             return Err(ExpectedVotesError { total: all });
         }
 
+        if let Some(forced) = self.forced_voters(expected) {
+            self.history.installed = forced;
+            self.history.attempts.clear();
+        }
+
         let present_votes = VoteCount::of(&self.voters(&self.history), &self.present, self.device).total;
         self.history.manual_override =
             Some(ExpectedOverride { expected: expected.max(present_votes), decides_quorum: !self.quorate });
         Ok(())
+    }
+
+    /// Returns the members as the only voters, if lowering the expected votes to `expected` is to give them quorum. The earlier
+    /// voter sets cannot decide that, because they may not list these members.
+    fn forced_voters(&self, expected: u32) -> Option<Voters> {
+        let (votes, absent): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            self.rules.votes.iter().partition(|(id, _)| self.present.contains(id));
+        let total = votes.values().fold(0, |sum: u32, &v| sum.saturating_add(v));
+
+        let voters = Voters {
+            generation: self.history.latest_generation().saturating_add(FORCED_GENERATIONS),
+            votes,
+            device: 0,
+            expected: Some(expected.max(total)),
+            excluded: absent.into_keys().collect(),
+        };
+
+        let is_enough = VoteCount::of(&voters, &self.present, false).has_enough_votes(false);
+        (!self.quorate && expected < self.all_votes() && is_enough).then_some(voters)
     }
 
     /// Applies a new configuration. Quorum must then be judged again.

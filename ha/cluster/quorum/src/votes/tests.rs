@@ -57,6 +57,25 @@ impl Cluster {
         }
     }
 
+    /// Restarts a node that has stored a view of `members`. A node stores a view before it knows that the view is installed.
+    fn restart_after(&mut self, members: &[u32], node: u32) {
+        let before = self.0[&NodeId(node)].clone();
+        let states: Vec<_> = ids(members).iter().map(|id| (*id, self.0[id].encoded_state())).collect();
+        let input = QuorumInput {
+            members: &ids(members),
+            left_cleanly: &[],
+            reported_states: &states,
+            continues: true,
+        };
+        let stored = before.evaluate(&input, self.1.is_some()).encoded_state;
+
+        self.0.insert(NodeId(node), Quorum::new(before.rules, &stored));
+    }
+
+    fn set_expected(&mut self, node: u32, expected: u32) {
+        self.0.get_mut(&NodeId(node)).unwrap().set_expected(expected).unwrap();
+    }
+
     fn fence(&mut self, by: &[u32], node: u32) {
         for id in ids(by) {
             assert!(self.0.get_mut(&id).unwrap().fenced(NodeId(node)));
@@ -149,7 +168,7 @@ fn cluster_starts_after_quorum_disk_is_removed_from_config() {
     assert!(c.install_view(&[2, 3]));
 
     c.1 = None;
-    assert!(!c.install_view(&[1, 2, 3]), "the disk may still appear");
+    assert!(!c.install_view(&[2, 3]), "the disk may still appear");
 
     for node in c.0.values_mut() {
         node.set_rules(rules(3, 0));
@@ -411,4 +430,76 @@ fn node_that_left_first_is_told_that_the_witness_cannot_give_it_quorum() {
 
     c.1 = Some(NodeId(1));
     assert!(c.propose_view(&ids(&[1]), false, 1));
+}
+
+/// All nodes but the last leave one by one, and the last one restarts without the witness.
+fn site_shutdown(nodes: u32) -> Cluster {
+    let mut c = Cluster::new(&rules(nodes, nodes - 1));
+    c.1 = Some(NodeId(nodes));
+
+    for first in 1..=nodes {
+        let members: Vec<u32> = (first..=nodes).collect();
+        assert!(c.install_view(&members));
+
+        if first > 1 {
+            c.fence(&members, first - 1);
+        }
+    }
+
+    c.restart_after(&[nodes], nodes);
+    c.1 = None;
+    c
+}
+
+#[test]
+fn all_nodes_start_without_the_witness() {
+    for nodes in 2..=4 {
+        let mut c = site_shutdown(nodes);
+        let all: Vec<u32> = (1..=nodes).collect();
+
+        assert!(!c.install_view(&all[1..]) && !c.install_view(&all[..1]));
+        assert!(c.install_view(&all));
+    }
+}
+
+#[test]
+fn reinstalled_last_node_does_not_start_without_the_witness() {
+    let mut c = site_shutdown(2);
+    c.0.insert(NodeId(2), Quorum::new(rules(2, 1), &[]));
+    assert!(!c.install_view(&[1, 2]), "only the witness knows what node 2 did alone");
+
+    c.set_expected(1, 1);
+    assert!(c.install_view(&[1, 2]));
+}
+
+#[test]
+fn lowered_votes_give_quorum_that_returning_nodes_do_not_end() {
+    for forced in [&[1][..], &[3], &[1, 2], &[1, 3]] {
+        let mut c = site_shutdown(3);
+        let record = c.0[&NodeId(3)].encoded_state();
+        let node = forced[0];
+        c.0.get_mut(&NodeId(node)).unwrap().adopt_device_state(if node == 1 { &record } else { &[] });
+        assert!(!c.install_view(forced));
+
+        c.set_expected(node, 1);
+        assert!(c.install_view(forced), "{forced:?}");
+
+        c.0.get_mut(&NodeId(node)).unwrap().adopt_device_state(&record);
+        assert!(c.install_view(forced) && c.install_view(&[1, 2, 3]), "{forced:?}");
+    }
+}
+
+#[test]
+fn stored_override_ends_with_a_view_that_its_node_has_missed() {
+    let mut c = Cluster::new(&rules(5, 0));
+    assert!(c.install_view(&[1, 2, 3, 4, 5]) && !c.install_view(&[1, 2]));
+
+    c.set_expected(2, 1);
+    let mut stopped = Cluster(c.0.clone(), None);
+    stopped.restart_after(&[1, 2], 2);
+    assert!(c.install_view(&[1, 2]) && c.install_view(&[1, 2, 3, 4, 5]));
+
+    // Node 2 returns with the state that it stored for the forced view.
+    c.0.insert(NodeId(2), stopped.0[&NodeId(2)].clone());
+    assert!(!c.install_view(&[2, 3]), "nodes 1, 4 and 5 have quorum");
 }
