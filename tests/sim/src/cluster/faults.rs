@@ -90,7 +90,7 @@ impl ClusterSim {
         self.push(downtime.max(WRITE_DRAIN_TIME), ClusterEvent::Boot(node));
     }
 
-    fn leave(&mut self, node: NodeId, downtime: u64) {
+    pub(super) fn leave(&mut self, node: NodeId, downtime: u64) {
         let runs = self.hosts[&node].node.is_some();
         if runs && self.hosts[&node].paused_until <= self.now() {
             // The node releases everything it holds before it leaves.

@@ -18,6 +18,7 @@
 //! | I10 | all nodes use the same cluster.conf, and an online change applies to all nodes or to none | `configuration` | `WriteEarly` |
 //! | I14 | the cluster converges after the faults end; after one node dies, the others continue within their stated budget | `wait_for_convergence`, `check_failover_budget` | `SlowStorage` |
 //! | | the last node stays quorate if all others have left permanently | `scripted_faults` | `KeepVotes` |
+//! | | all nodes together start without the quorum device, and a returning node does not evict a forced one | `site_shutdown` | |
 //! | I15 | one faulty node does not separate the others | `check_view` | `WaitForSlow` |
 //! | | a paused node is not mistaken for one that has exited | `scripted_faults` | `RefuseForPaused` |
 //! | I16 | a stale or torn slot of the quorum disk never counts as alive | `quorum_disk` | `StaleSlotsLookFresh` |
@@ -34,6 +35,7 @@ mod replica;
 mod scenario;
 mod schedule;
 mod scripted_faults;
+mod site_shutdown;
 mod volumes;
 
 use std::collections::BTreeMap;

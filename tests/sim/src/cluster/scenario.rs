@@ -189,6 +189,15 @@ pub const ALL: &[Scenario] = &[
         ..BASELINE
     },
     Scenario {
+        name: "cluster-site",
+        description: "all nodes stop and start in any order, often without their quorum device, and an operator forces quorum",
+        nodes: &[2, 2, 2, 3],
+        fault_count: 3,
+        disk: QuorumDiskUse::Always,
+        script: Some(FaultScript::SiteShutdowns),
+        ..BASELINE
+    },
+    Scenario {
         name: "cluster-everything",
         description: "two to five nodes, occasionally sixteen, with all kinds of faults",
         nodes: &[2, 3, 4, 5, 2, 3, 4, 5, 16],

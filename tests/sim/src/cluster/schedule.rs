@@ -181,6 +181,7 @@ impl FaultGenerator<'_> {
             FaultScript::PermanentLeaves => [FaultKind::Leave; 3],
             FaultScript::Starts => [FaultKind::Crash, FaultKind::Blackout, FaultKind::PairCut],
             FaultScript::Ended => [FaultKind::ProcessExit, FaultKind::ProcessExit, FaultKind::Pause],
+            FaultScript::SiteShutdowns => [FaultKind::Blackout, FaultKind::DiskCut, FaultKind::Leave],
             FaultScript::Fenced => [FaultKind::ClearAll, FaultKind::Crash, FaultKind::PairCut],
         };
 

@@ -30,9 +30,11 @@ pub enum FaultScript {
     Ended,
     /// An operator fences a live member, through the storage or through a switch that really powers it off.
     Fenced,
+    /// All nodes stop and start again ([`super::site_shutdown`]).
+    SiteShutdowns,
 }
 
-fn is_active(host: &SimHost) -> bool {
+pub(super) fn is_active(host: &SimHost) -> bool {
     host.node.as_ref().is_some_and(Node::is_active)
 }
 
@@ -56,11 +58,12 @@ impl ClusterSim {
             (FaultScript::Starts, kind) => self.start_alone(node, kind, time),
             (FaultScript::Ended, FaultKind::Pause) => self.pause_processing(node, time),
             (FaultScript::Ended, _) => self.check_process_exit(node),
+            (FaultScript::SiteShutdowns, kind) => self.shut_down_site(node, kind),
             (FaultScript::Fenced, kind) => self.fence_member(node, kind, time),
         }
     }
 
-    fn wait(
+    pub(super) fn wait(
         &mut self,
         limit: u64,
         failure_text: &str,
