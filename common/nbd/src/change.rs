@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use write_journal::InheritedWrite;
+
 /// The new content of a range.
 #[derive(Clone, Debug)]
 pub(crate) enum ChangeContent {
@@ -15,6 +17,8 @@ pub(crate) enum ChangeContent {
     },
     /// Unspecified content.
     Trim,
+    /// A write of an earlier process, of which only hashes are known. It is verified, and never sent.
+    Inherited(Rc<InheritedWrite>),
 }
 
 #[derive(Clone, Debug)]
@@ -31,7 +35,7 @@ impl ChangeContent {
             ChangeContent::Data { bytes, base } => {
                 Some(&bytes[(start - base) as usize..(end - base) as usize])
             }
-            ChangeContent::Zeroes { .. } | ChangeContent::Trim => None,
+            ChangeContent::Zeroes { .. } | ChangeContent::Trim | ChangeContent::Inherited(_) => None,
         }
     }
 

@@ -116,7 +116,12 @@ impl ConnectionDriver {
             _lifetime_guard: lifetime_guard,
         };
 
+        let ExportAddress { server, export, .. } = &driver.shared.address;
+        let journal = journal_files::open(&format!("nbd\n{server}\n{export}"));
+        driver.client.use_journal(journal, &driver.shared.loss_tracker);
+
         driver.adopt_socket(socket);
+        driver.publish();
         driver
     }
 
@@ -211,6 +216,10 @@ impl ConnectionDriver {
                  the data is rewritten or the loss is accepted");
             // `WriteLossTracker` learns of a loss through a failed flush.
             let _ = self.shared.loss_tracker.flush(|| Err(reason), || Some(reason));
+        }
+
+        if self.client.has_journaled_loss() && self.shared.loss_tracker.pending().is_none() {
+            self.client.forget_loss();
         }
 
         let stale_overwrite = self.client.stale_overwrite();

@@ -8,7 +8,7 @@
 //!
 //! Invariants: a flush succeeds only if the server that answered it has every previously acknowledged write. An acknowledged write
 //! is never sent again, because another client may have overwritten it. If the server may have lost one, the client records the loss
-//! in [`block::WriteLossTracker`]. No request waits much longer than
+//! in [`block::WriteLossTracker`]. A [`write_journal`] extends this to the writes of an earlier daemon. No request waits much longer than
 //! [`ExportAddress::timeout`].
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

@@ -20,6 +20,7 @@ use sha2::{Digest, Sha256};
 use crate::DiskChange;
 use crate::api::{ConnectParams, DiskView, PathView as ApiPathView, UnitView};
 use crate::event_loop::{CommandOwner, InitiatorEngine, with_disk, with_session};
+use crate::imported_device::ImportedDevice;
 use crate::sessions::SessionLun;
 
 /// Peripheral device type of a disk (SPC-4 6.4.2).
@@ -122,7 +123,7 @@ pub(crate) struct DiskEntry {
     lun_key: String,
     /// The target at which the disk was first found.
     target: String,
-    device: Arc<ServedDevice>,
+    pub device: Arc<ImportedDevice>,
     channel: Rc<LocalChannel>,
 }
 
@@ -172,8 +173,12 @@ impl InitiatorEngine {
             self.disk_action(key, action);
         }
 
-        if let Some(entry) = self.disks.get(key as usize) {
+        if let Some(entry) = self.disks.get_mut(key as usize) {
             self.next_deadline = self.next_deadline.min(entry.state_machine.next_deadline());
+
+            if entry.state_machine.has_reported_loss() && entry.device.write_loss().is_none() {
+                entry.state_machine.forget_loss();
+            }
         }
         any
     }
@@ -201,14 +206,15 @@ impl InitiatorEngine {
             DiskAction::Changed => {
                 if let Some(entry) = self.disks.get(key as usize) {
                     let info = entry.state_machine.info();
-                    entry.device.update(info.geometry, info.features);
+                    entry.device.served.update(info.geometry, info.features);
                 }
             }
             DiskAction::WritesLost => {
                 if let Some(entry) = self.disks.get(key as usize) {
+                    entry.device.record_loss();
                     tracing::error!(
                         device = %entry.device.name(),
-                        "the target may have lost unflushed writes; the next flush fails"
+                        "the target may have lost unflushed writes; flushes fail until the data is rewritten or the loss is accepted"
                     );
                 }
             }
@@ -448,7 +454,7 @@ impl InitiatorEngine {
         let config = DiskConfig { queue_depth: connect.limits.queue_depth.max(1), ..DiskConfig::default() };
 
         let vacant = self.disks.vacant_key() as u32;
-        let channel = LocalChannel::open(&device, vacant, &self.inbox, &self.ring);
+        let channel = LocalChannel::open(&device.served, vacant, &self.inbox, &self.ring);
         tracing::info!(
             session = sid,
             device = %name,
@@ -468,9 +474,13 @@ impl InitiatorEngine {
             self.identities.insert(identity, vacant);
         }
 
+        let mut state_machine = Disk::new(info.clone(), config);
+        state_machine.use_journal(journal_files::open(&name));
+        state_machine.journal().announce_inherited_writes(&device.loss_tracker);
+
         Arc::make_mut(&mut lock(&self.change_feed.disk_ids)).insert(id);
         self.disks.insert(DiskEntry {
-            state_machine: Disk::new(info.clone(), config),
+            state_machine,
             needs_poll: false,
             fenced: false,
             id,
@@ -485,10 +495,12 @@ impl InitiatorEngine {
     }
 
     /// Registers a disk under the first free name: its by-id name, its by-path name, or its by-path name with the session ID.
-    fn register(&self, by_id: Option<&str>, by_path: &str, sid: u32, info: &UnitInfo) -> Arc<ServedDevice> {
+    fn register(&self, by_id: Option<&str>, by_path: &str, sid: u32, info: &UnitInfo) -> Arc<ImportedDevice> {
         let by_session = format!("{by_path}-session{sid}");
-        let new_device =
-            |name: &str| ServedDevice::new(name, self.me.reactor(), info.geometry, info.features);
+        let new_device = |name: &str| {
+            let served = ServedDevice::new(name, self.me.reactor(), info.geometry, info.features);
+            ImportedDevice::new(served, self.me.clone())
+        };
 
         for name in by_id.into_iter().chain([by_path, &by_session]) {
             let device = new_device(name);
@@ -563,8 +575,13 @@ impl InitiatorEngine {
             }
         }
 
-        let entry = self.disks.remove(disk as usize);
+        let mut entry = self.disks.remove(disk as usize);
         let fenced = entry.fenced;
+
+        // Otherwise, the disk's block device may live on, and continue when the disk returns.
+        if fenced {
+            entry.state_machine.clear_journal();
+        }
 
         if entry.state_machine.has_stale_writes() {
             self.stale_luns.truncate(STALE_LUNS_MAX - 1);

@@ -10,6 +10,7 @@
 //! | `sockets` | name lookups, sockets, sending and receiving |
 //! | `sessions` | logins, connection losses, logouts, scans, and their waiters |
 //! | `disks` | the grouping of LUNs into disks, with their names and paths |
+//! | `imported_device` | a disk as a block device, which reports lost writes to every user |
 //! | `incarnation` | the end of a cluster node's incarnation |
 //! | [`kernel`] | sessions whose commands the kernel sends |
 //! | `login_markers` | markers for the sessions that a killed process left behind |
@@ -23,6 +24,7 @@ mod config;
 mod disks;
 mod event_loop;
 mod handle;
+mod imported_device;
 mod incarnation;
 pub mod kernel;
 mod login_markers;

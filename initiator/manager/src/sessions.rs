@@ -340,6 +340,10 @@ impl SessionManager {
             }
         }
         self.initiator.logout(sid)?;
+        for disk in &losing_last_path {
+            journal_files::forget(&disk.device);
+        }
+
         self.attachments.update_links();
         if let Some(session) = session {
             self.store.remove(&session.connect);
@@ -447,12 +451,13 @@ impl SessionManager {
 
     /// Detaches a removed disk unless it is in use. The detach is forced, because a final flush cannot succeed.
     fn handle_disk_removal(&self, device: &str) {
-        if self.attachments.in_use(device).is_none()
-            && let Err(e) = self.attachments.detach(device, true)
-            && !matches!(e, DetachError::NotAttached(_))
-        {
-            tracing::error!(%device, error = %e, "cannot detach the removed disk");
+        if self.attachments.in_use(device).is_none() {
+            match self.attachments.detach(device, true) {
+                Ok(()) | Err(DetachError::NotAttached(_)) => journal_files::forget(device),
+                Err(e) => tracing::error!(%device, error = %e, "cannot detach the removed disk"),
+            }
         }
+
         // If the disk is still attached, this reports what is using it. It also clears any recorded attach failure.
         self.attachments.disk_removed(device);
     }

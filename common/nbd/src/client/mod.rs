@@ -3,6 +3,7 @@
 //!
 //! On a new connection, all unflushed writes are read back and compared before anything else is sent.
 
+mod journal;
 mod replies;
 mod verification;
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 use base::Mono;
 use block::{CompletionQueue, Extent, ExtentState, IoError, IoErrorKind, Op, Request, TxBatch};
 use slab::Slab;
+use write_journal::{JournalTicket, WriteJournal};
 
 use crate::change::{ChangeContent, DataChange};
 use crate::in_doubt::InDoubtWrites;
@@ -80,7 +82,7 @@ pub struct NbdClient {
     completions: CompletionQueue,
     user_requests: Slab<UserRequest>,
     queue: VecDeque<Command>,
-    sent: BTreeMap<u64, (Command, Mono)>,
+    sent: BTreeMap<u64, (Command, Mono, JournalTicket)>,
     next_cookie: u64,
     incoming: PartialReply,
     is_connected: bool,
@@ -89,6 +91,7 @@ pub struct NbdClient {
     /// The number of unflushed bytes that have not been read back since the reconnect.
     unverified_bytes: u64,
     unflushed: UnflushedWrites,
+    journal: WriteJournal,
     flush_at: Mono,
     is_flushing: bool,
     in_doubt_writes: InDoubtWrites,
@@ -113,6 +116,7 @@ impl NbdClient {
             disconnected_at: None,
             unverified_bytes: 0,
             unflushed: UnflushedWrites::default(),
+            journal: WriteJournal::default(),
             flush_at: Mono::NEVER,
             is_flushing: false,
             in_doubt_writes: InDoubtWrites::default(),
@@ -214,7 +218,8 @@ impl NbdClient {
                 self.in_doubt_writes.on_change_sent(start, end);
             }
 
-            self.sent.insert(self.next_cookie, (command, now));
+            let ticket = self.journal_command(now, &command);
+            self.sent.insert(self.next_cookie, (command, now, ticket));
             self.next_cookie += 1;
         }
     }
@@ -265,7 +270,8 @@ impl NbdClient {
         self.disconnected_at.get_or_insert(now);
         self.incoming = PartialReply::default();
 
-        for (command, _) in std::mem::take(&mut self.sent).into_values().rev() {
+        for (command, _, ticket) in std::mem::take(&mut self.sent).into_values().rev() {
+            self.journal.abandon(ticket, self.unflushed.mark());
             if let CommandKind::Change { content, .. } = &command.kind {
                 self.in_doubt_writes.add(DataChange {
                     start: command.start,
@@ -313,7 +319,7 @@ impl NbdClient {
 
     /// Returns how long the oldest command has been waiting for its reply.
     pub fn oldest_command_age(&self, now: Mono) -> Duration {
-        self.sent.first_key_value().map_or(Duration::ZERO, |(_, (_, at))| now.since(*at))
+        self.sent.first_key_value().map_or(Duration::ZERO, |(_, (_, at, _))| now.since(*at))
     }
 
     /// Reads the next range that a stale write may have overwritten.
@@ -370,10 +376,16 @@ impl NbdClient {
     fn record_loss(&mut self, error: IoError) {
         if self.unflushed.all().next().is_some() {
             self.loss = Some(error);
+            self.journal.record_loss();
         }
 
-        self.unflushed.discard_flushed(self.unflushed.mark());
+        self.discard_flushed(self.unflushed.mark());
         self.flush_at = Mono::NEVER;
+    }
+
+    fn discard_flushed(&mut self, mark: u64) {
+        self.unflushed.discard_flushed(mark);
+        self.journal.discard_flushed(mark);
     }
 
     /// If acknowledged writes may be lost, returns the reason and clears it. Call this before running completions.
@@ -408,6 +420,9 @@ impl NbdClient {
     /// Fails all requests. Nothing more is sent.
     pub fn shut_down(&mut self, now: Mono) {
         self.on_connection_lost(now);
+
+        // The server may still have the writes, so the next process gets them to verify.
+        self.journal = WriteJournal::default();
         self.record_loss(IoErrorKind::Gone.into());
         self.fail_requests(IoErrorKind::Gone, |_| true);
     }

@@ -71,7 +71,7 @@ impl NbdClient {
         }
 
         let (cookie, errno) = parse_reply(head)?;
-        let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedReply)?;
+        let (command, ..) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedReply)?;
         match (errno, &command.kind) {
             (ESHUTDOWN, _) => return Err(ClientError::ShuttingDown),
             (0, CommandKind::Read) => {
@@ -93,7 +93,7 @@ impl NbdClient {
         (cookie, received): (u64, usize),
         bytes: &'b [u8],
     ) -> Result<&'b [u8], ClientError> {
-        let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedData)?;
+        let (command, ..) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedData)?;
         let start = command.start;
         let origin = command.origin;
         let len = (command.end - command.start) as usize;
@@ -128,7 +128,11 @@ impl NbdClient {
     }
 
     fn on_reply(&mut self, now: Mono, cookie: u64, mut result: Result<(), IoError>) {
-        let Some((Command { origin, kind, start, end }, _)) = self.sent.remove(&cookie) else { return };
+        let Some((Command { origin, kind, start, end }, _, ticket)) = self.sent.remove(&cookie) else {
+            return;
+        };
+        let is_acknowledged = result.is_ok();
+
         match (kind, result) {
             (CommandKind::Read, _) if origin == CommandOrigin::Internal => {
                 self.scrub_in_doubt_range(now, end);
@@ -141,7 +145,7 @@ impl NbdClient {
                     self.record_loss(e);
                 }
 
-                self.unflushed.discard_flushed(mark);
+                self.discard_flushed(mark);
                 if self.unflushed.is_empty() {
                     self.flush_at = Mono::NEVER;
                 }
@@ -158,6 +162,7 @@ impl NbdClient {
             }
         }
 
+        self.journal_reply(ticket, is_acknowledged);
         match origin {
             CommandOrigin::User(key) => self.record_result(key, end - start, result),
             CommandOrigin::Verification => {

@@ -26,7 +26,10 @@ impl NbdClient {
     pub(super) fn verify(&self, start: u64, found: &[u8]) -> Result<(), IoError> {
         let sectors = (start..).step_by(SECTOR as usize).zip(found.chunks(SECTOR as usize));
         for (at, found) in sectors {
-            let differs = self.unflushed.at(at).is_some_and(|change| sector(&change.content, at) != found);
+            let differs = self.unflushed.at(at).is_some_and(|change| match &change.content {
+                ChangeContent::Inherited(write) => !write.matches(at, found),
+                content => sector(content, at) != found,
+            });
             if differs && !self.is_from_pending_change(at, found) {
                 return Err(IoError::at(IoErrorKind::Medium, at));
             }

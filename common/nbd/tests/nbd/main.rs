@@ -11,6 +11,7 @@ use plinth_nbd::wire::{NbdCommand, RequestHeader, reply};
 use plinth_nbd::{Export, ExportAddress, ServerAddress};
 use proptest::prelude::*;
 use simulation::{ALL_FLAGS, SECTORS, TIMEOUT, World};
+use write_journal::HeapMemory;
 
 #[test]
 fn reconnect_without_a_loss_reports_none() {
@@ -36,6 +37,36 @@ fn write_that_the_server_lost_is_reported() {
     w.serve();
 
     assert_eq!(w.client.take_write_loss().unwrap().offset, Some(2 * 512));
+}
+
+#[test]
+fn restarted_client_reports_only_what_the_server_has_lost() {
+    for is_lost in [false, true] {
+        let memory = HeapMemory::new(4096);
+        let mut w = World::new(ALL_FLAGS);
+        w.restart(&memory);
+        w.write(0, 12, 1, false).unwrap();
+        w.write(1, 1, 2, true).unwrap();
+        w.run(Request::new(Op::Discard, 4 * 512, 512)).unwrap();
+
+        // The server executes this write, but the client does not live to see the reply.
+        w.submit(simulation::write(2, 1, 3, false));
+        w.receive_commands();
+        let delivered = w.received.remove(0);
+        w.execute(&delivered);
+        if is_lost {
+            w.crash();
+        }
+
+        // The second restart must still know of the loss.
+        for _ in 0..2 {
+            w.restart(&memory);
+            w.serve();
+            assert_eq!(w.client.take_write_loss().is_some(), is_lost);
+        }
+
+        assert_eq!(w.durable(0, 3), if is_lost { [0, 2, 0] } else { [1, 2, 3] });
+    }
 }
 
 #[test]

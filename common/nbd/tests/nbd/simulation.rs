@@ -9,6 +9,7 @@ use base::Mono;
 use block::{Buf, CompletionHandler, CompletionQueue, IoError, Request, TxBatch};
 use plinth_nbd::wire::{NbdCommand, REQUEST_BYTES, RequestHeader, parse, reply};
 use plinth_nbd::{Export, NbdClient};
+use write_journal::{HeapMemory, WriteJournal};
 
 pub const ALL_FLAGS: u16 = Export::FLUSH | Export::FUA | Export::TRIM | Export::WRITE_ZEROES;
 pub const SECTORS: u64 = 32;
@@ -182,6 +183,16 @@ impl World {
     pub fn crash(&mut self) {
         self.cache.clone_from(&self.stable_storage);
         self.disconnect();
+    }
+
+    /// Replaces the client with that of a new process, which finds the journal in `memory`.
+    pub fn restart(&mut self, memory: &HeapMemory) {
+        let killed = NbdClient::new(self.export, TIMEOUT, self.completions.clone());
+        let mut killed = std::mem::replace(&mut self.client, killed);
+        killed.shut_down(self.now);
+        self.received.clear();
+
+        self.client.use_journal(WriteJournal::open(Box::new(memory.clone())), &Default::default());
     }
 
     pub fn connect(&mut self) {

@@ -76,12 +76,14 @@ impl Disk {
             .then_some(job.send_sequence);
         self.retained.release(reserved);
 
+        let newest_before = self.retained.newest();
         if is_continuity_page {
             self.on_continuity_page(cx.now, key, &completed.received());
         } else if disposition == Disposition::Done {
             self.retain_write(cx, key, &completed.bufs);
         }
 
+        self.journal_completion(key, self.retained.newest() != newest_before);
         self.jobs[key].restore_bufs(completed.bufs);
         self.apply_disposition(cx, key, disposition);
 
@@ -98,8 +100,7 @@ impl Disk {
 
         // While older writes are retained, a durable write must be retained too. Otherwise, it would look like the loss of
         // an older one.
-        let volatile =
-            self.info.features.volatile_cache && job.command_kind != CommandKind::Write { fua: true };
+        let volatile = !job.is_chunk_durable(&self.info);
 
         if job.number == 0
             || job.origin != JobOrigin::User
@@ -272,8 +273,7 @@ impl Disk {
             return self.requeue(key);
         }
 
-        let durable =
-            !self.info.features.volatile_cache || job.command_kind == CommandKind::Write { fua: true };
+        let durable = job.is_chunk_durable(&self.info);
         if job.request.op == (Op::Write { fua: true }) && !durable && is_enforced(SafetyRule::SyncForFua) {
             job.needs_flush = true;
             return self.requeue(key);
@@ -343,6 +343,7 @@ impl Disk {
         let must_fail = job.must_fail;
         let is_user_flush = job.origin == JobOrigin::User && !job.needs_flush;
         self.retained.discard_flushed(covered_index);
+        self.journal.discard_flushed(covered_index);
         self.writes_retained_since = now;
         self.repeated_verifications = 0;
         self.resolved_index = self.resolved_index.max(covered_index);

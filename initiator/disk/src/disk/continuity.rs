@@ -33,8 +33,19 @@ impl Disk {
     pub(super) fn note_target_clock(&mut self, now: Mono, clock: Option<Duration>) {
         let is_idle = self.retained.is_empty() && self.commands_in_flight == 0;
         if let Some(target) = clock.filter(|_| is_idle || self.clock_reference.is_none()) {
-            self.clock_reference = Some(ClockReference { local: now, target });
+            self.set_clock_reference(ClockReference { local: now, target });
         }
+    }
+
+    fn set_clock_reference(&mut self, reference: ClockReference) {
+        self.clock_reference = Some(reference);
+        self.journal.set_clock_offset(reference.target.checked_sub(reference.local.since(Mono::ZERO)));
+    }
+
+    /// Takes over the reference of the earlier process, which is older than its writes.
+    pub(super) fn inherit_clock_reference(&mut self) {
+        self.clock_reference =
+            self.journal.clock_offset().map(|target| ClockReference { local: Mono::ZERO, target });
     }
 
     /// Handles the LUN's reply to the query.
@@ -48,7 +59,7 @@ impl Disk {
         let age = now.since(oldest).saturating_add(reference.missed_time(current));
         if age <= continuity.intact_for && self.is_current_verification(&self.jobs[key]) {
             self.jobs[key].is_cache_intact = true;
-            self.clock_reference = Some(current);
+            self.set_clock_reference(current);
         }
     }
 

@@ -10,6 +10,7 @@ use base::bytes::is_zero;
 use block::{Buf, Bufs, Extent, ExtentState, Op, Pool, Request};
 use initiator_scsi::cdb::{self, Cdb};
 use initiator_scsi::{CommandData, parameter_data, vpd};
+use write_journal::JournalTicket;
 
 use super::retained_writes::RetainedExtent;
 use super::unsupported::UnsupportedFeatures;
@@ -117,6 +118,8 @@ pub(super) struct RequestJob {
     pub(super) must_fail: bool,
     /// For a continuity query, whether the LUN has vouched for all retained writes.
     pub(super) is_cache_intact: bool,
+    /// The journal's record of the chunk in flight.
+    pub(super) ticket: JournalTicket,
     window: BufferWindow,
 }
 
@@ -145,6 +148,7 @@ impl RequestJob {
             busy_since: None,
             must_fail: false,
             is_cache_intact: false,
+            ticket: JournalTicket::NONE,
             window: BufferWindow::default(),
         }
     }
@@ -158,6 +162,11 @@ impl RequestJob {
     pub(super) fn chunk_span(&self) -> ByteSpan {
         let start = self.request.offset + self.bytes_done;
         ByteSpan { start, end: start + self.chunk_bytes }
+    }
+
+    /// Whether the current chunk is on stable storage once its command has completed.
+    pub(super) fn is_chunk_durable(&self, info: &UnitInfo) -> bool {
+        !info.features.volatile_cache || self.command_kind == CommandKind::Write { fua: true }
     }
 
     /// Whether the request writes exactly `data` to the block at device offset `at`.

@@ -15,7 +15,7 @@
 //! 2. Overlapping writes reach the LUN in submission order, including stale writes from lost paths ([`write_order`], [`stale_writes`]).
 //! 3. A flush succeeds only if every write that was acknowledged before its submission is on stable storage. With a volatile
 //!    cache, writes are retained until a flush covers them ([`retained_writes`]), and verified if the cache may have been lost
-//!    ([`verification`]). If one of them may be lost, the next flush fails.
+//!    ([`verification`]). If one of them may be lost, the next flush fails. That includes an earlier process's writes ([`journal`]).
 //! 4. An acknowledged write is never sent again, because another host may have overwritten it.
 //!
 //! The state machine assumes that a LUN reports a unit attention on a path before it completes a later command on that path
@@ -26,6 +26,7 @@ mod completion;
 mod continuity;
 mod disposition;
 mod job;
+mod journal;
 mod path;
 mod path_events;
 mod retained_writes;
@@ -42,6 +43,7 @@ use base::Mono;
 use block::{ExtentState, IoError, IoErrorKind, Op, Request, check};
 use initiator_scsi::Command;
 use slab::Slab;
+use write_journal::WriteJournal;
 
 use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskConfig, DiskContext, PathView, UnitInfo};
@@ -83,6 +85,7 @@ pub struct Disk {
     /// The time at which a session last recovered. Waiting before that time does not count toward `NOT_READY_TIMEOUT`.
     last_recovered_at: Mono,
     retained: RetainedWriteLog,
+    journal: WriteJournal,
     recovery_phase: RecoveryPhase,
     /// The extents that remain to be read back.
     unverified_extents: Vec<retained_writes::RetainedExtent>,
@@ -100,6 +103,8 @@ pub struct Disk {
     resolved_index: u64,
     /// Whether acknowledged writes may have been lost, and no flush has reported that yet. If so, the next flush fails.
     has_unreported_loss: bool,
+    /// The index of the newest retained write at the latest loss.
+    loss_index: u64,
     /// The start of the automatic flush timer: the first retained write or the last flush, whichever is later.
     writes_retained_since: Mono,
     /// Whether an internal flush is in progress.
@@ -128,6 +133,7 @@ impl Disk {
             starved_since: None,
             last_recovered_at: Mono::ZERO,
             retained: RetainedWriteLog::default(),
+            journal: WriteJournal::default(),
             recovery_phase: RecoveryPhase::default(),
             unverified_extents: Vec::new(),
             verifications: VecDeque::new(),
@@ -137,6 +143,7 @@ impl Disk {
             has_verified_since_loss: false,
             resolved_index: 0,
             has_unreported_loss: false,
+            loss_index: 0,
             writes_retained_since: Mono::ZERO,
             flushing: false,
             resets: stale_writes::ResetState::default(),
@@ -288,9 +295,12 @@ impl Disk {
         self.starved_since = None;
 
         let (cdb, data) = job.command(&self.info, cx.pool);
-        let command = Command { lun: path.lun, cdb, data, timeout: self.config.command };
+        let (path, lun) = (path.id, path.lun);
+        self.journal_chunk(cx.now, key, &data);
+
+        let command = Command { lun, cdb, data, timeout: self.config.command };
         let token = u64::from(self.serial) << 32 | key as u64;
-        self.actions.push_back(DiskAction::Issue { path: path.id, token, command });
+        self.actions.push_back(DiskAction::Issue { path, token, command });
         true
     }
 

@@ -9,8 +9,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use base::Mono;
+use base::bytes::is_zero;
 use base::limits::REACTOR_BUFFER_BYTES_MAX;
 use block::{Buf, Op, Pool};
+use write_journal::InheritedWrite;
 
 use super::write_order::ByteSpan;
 use crate::safety_rules::{SafetyRule, is_enforced};
@@ -39,6 +41,10 @@ pub(super) enum WriteContent {
     },
     /// The range was discarded, so its content does not matter.
     Discarded,
+    /// The write at this index of `inherited`, of which only hashes are known.
+    Inherited {
+        index: usize,
+    },
 }
 
 /// A write's sequence number from [`super::write_order`], and the time at which its successful attempt was sent.
@@ -66,7 +72,7 @@ impl RetainedWrite {
         let data = match self.content {
             WriteContent::Data { .. } => len,
             WriteContent::Zeroes { .. } => len / ZEROES_PER_CHARGED_BYTE,
-            WriteContent::Discarded => 0,
+            WriteContent::Discarded | WriteContent::Inherited { .. } => 0,
         };
 
         ENTRY_BYTES + data as usize
@@ -97,6 +103,8 @@ pub(super) struct RetainedWriteLog {
     spare_chunks: Vec<Buf>,
     /// The recent peak number of chunks in use.
     peak_chunks: usize,
+    /// The writes of an earlier process.
+    inherited: Vec<InheritedWrite>,
 }
 
 /// Returns the memory needed to retain a write of `len` bytes.
@@ -162,6 +170,18 @@ impl RetainedWriteLog {
         self.add(id, span, content);
     }
 
+    /// Retains a write of an earlier process, and returns its index.
+    pub(super) fn push_inherited(&mut self, write: InheritedWrite) -> u64 {
+        let span = ByteSpan { start: write.range().start, end: write.range().end };
+        let index = self.inherited.len();
+        let content =
+            if write.is_discard() { WriteContent::Discarded } else { WriteContent::Inherited { index } };
+
+        self.add(WriteId { number: 0, sent_at: write.sent_at() }, span, content);
+        self.inherited.push(write);
+        self.newest
+    }
+
     fn push_data(&mut self, pool: &Pool, id: WriteId, span: ByteSpan, data: &[Buf]) {
         let mut start = span.start;
         let mut rest = &[][..];
@@ -217,6 +237,20 @@ impl RetainedWriteLog {
         chunk.get(from..from + (span.end - span.start) as usize)
     }
 
+    /// Whether `found`, which was read at `at`, is what the entry has left there.
+    pub(super) fn matches(&self, entry: &RetainedWrite, at: u64, found: &[u8]) -> bool {
+        match entry.content {
+            WriteContent::Data { .. } => {
+                self.data(entry, &ByteSpan { start: at, end: at + found.len() as u64 }) == Some(found)
+            }
+            WriteContent::Zeroes { .. } => is_zero(found),
+            WriteContent::Discarded => true,
+            WriteContent::Inherited { index } => {
+                self.inherited.get(index).is_some_and(|write| write.matches(at, found))
+            }
+        }
+    }
+
     /// Discards the entries up to `index`, which a flush has covered.
     pub(super) fn discard_flushed(&mut self, index: u64) {
         while self.oldest() <= index {
@@ -234,6 +268,11 @@ impl RetainedWriteLog {
 
         if self.entries.is_empty() {
             self.last_chunk_used = 0;
+        }
+
+        // The inherited writes are the first entries.
+        if self.oldest() > self.inherited.len() as u64 {
+            self.inherited = Vec::new();
         }
 
         // Keep only as many spare chunks as the recent peak needs, and let that peak decay.

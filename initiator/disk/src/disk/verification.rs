@@ -19,7 +19,6 @@
 use std::time::Duration;
 
 use base::Mono;
-use base::bytes::is_zero;
 use block::{IoError, Op, Pool, Request};
 
 use super::Disk;
@@ -103,12 +102,22 @@ impl Disk {
 
         self.resolved_index = self.retained.newest();
         self.retained.clear();
+        self.journal.discard_flushed(self.resolved_index);
         self.recovery_phase = RecoveryPhase::Serving;
     }
 
     /// Makes the next flush fail.
     pub(super) fn record_loss(&mut self) {
-        if !std::mem::replace(&mut self.has_unreported_loss, true) {
+        self.journal.record_loss();
+        self.report_loss();
+    }
+
+    /// Tells the engine of a loss, unless it has just been told about the same writes.
+    pub(super) fn report_loss(&mut self) {
+        let has_newer_writes =
+            std::mem::replace(&mut self.loss_index, self.retained.newest()) != self.retained.newest();
+
+        if !std::mem::replace(&mut self.has_unreported_loss, true) || has_newer_writes {
             self.actions.push_back(DiskAction::WritesLost);
         }
     }
@@ -203,13 +212,7 @@ impl Disk {
 
         found.chunks(block).enumerate().all(|(i, b)| {
             let at = start + (i * block) as u64;
-            let matches_retained =
-                match self.retained.data(entry, &ByteSpan { start: at, end: at + b.len() as u64 }) {
-                    Some(data) => data == b,
-                    None => is_zero(b),
-                };
-
-            matches_retained || newer(at, b)
+            self.retained.matches(entry, at, b) || newer(at, b)
         })
     }
 

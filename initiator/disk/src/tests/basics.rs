@@ -8,6 +8,7 @@ use block::{Buf, Bufs, IoError, IoErrorKind, Op, Pool, Request};
 use initiator_scsi::{CommandOutcome, CompletedCommand, Status};
 use scsi::LuConfig;
 use world::FaultConfig;
+use write_journal::{HeapMemory, WriteJournal};
 
 use super::mock_target::{LUN, MockTarget, fill};
 use crate::*;
@@ -208,6 +209,22 @@ impl Rig {
     /// Tells the disk that an earlier disk may have left writes on the path's session.
     pub(crate) fn expect_stale_writes(&mut self, path: u32) {
         self.disk.expect_stale_writes(cx!(self), PathId(path));
+    }
+
+    /// Replaces the disk with that of a new process, which finds the journal in `memory`. The disk must have one path.
+    pub(crate) fn restart(&mut self, memory: &HeapMemory) {
+        self.down(0);
+        self.held_replies.clear();
+        self.hold_replies = false;
+
+        let session = self.target.login(1);
+        let info = scan(&mut self.target, session).unwrap().luns.remove(0);
+        self.sessions[0] = Some(session);
+
+        self.disk = Disk::new(info.clone(), DiskConfig::default());
+        self.disk.use_journal(WriteJournal::open(Box::new(memory.clone())));
+        self.disk.add_path(cx!(self), PathId(0), info);
+        self.run();
     }
 
     pub(crate) fn refresh(&mut self) {

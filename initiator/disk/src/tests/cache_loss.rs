@@ -9,6 +9,7 @@ use initiator_scsi::{Command, CommandData, cdb};
 use scsi::{ContinuitySource, ResetKind};
 use world::FaultConfig;
 use world::disk::{CrashPolicy, InFlightPolicy};
+use write_journal::HeapMemory;
 
 use super::basics::{Rig, config};
 use super::mock_target::{LUN, MockTarget};
@@ -38,16 +39,23 @@ impl ContinuitySource for SharedHistory {
 
 /// Returns a disk with an unflushed write of ones to block 0. With `history`, the LUN has a cache continuity page.
 fn rig_with_unflushed_write(history: Option<&SharedHistory>) -> Rig {
+    journaled_rig_with_unflushed_write(history).0
+}
+
+fn journaled_rig_with_unflushed_write(history: Option<&SharedHistory>) -> (Rig, HeapMemory) {
     let target = MockTarget::new(config(), FaultConfig::reliable(8 << 20, 512));
     if let Some(history) = history {
         target.unit.report_continuity(Box::new(history.clone()));
     }
 
     let mut rig = Rig::on(target, DiskConfig::default(), 1);
+    let memory = HeapMemory::new(4096);
+    rig.restart(&memory);
+
     rig.wait(Duration::from_secs(10));
     rig.write(0, 512, 1).unwrap();
     rig.wait(Duration::from_millis(100));
-    rig
+    (rig, memory)
 }
 
 fn write_twos_from_another_host(rig: &mut Rig) {
@@ -171,6 +179,70 @@ fn outage_beyond_the_replacement_timeout_fails_a_flush_only_after_a_loss() {
         }
 
         rig.up(0);
+        assert_eq!(flush(&mut rig), expected);
+    }
+}
+
+#[test]
+fn restarted_process_fails_a_flush_only_after_a_loss() {
+    for (is_lost, expected) in [(false, Ok(())), (true, Err(IoErrorKind::Medium))] {
+        let (mut rig, memory) = journaled_rig_with_unflushed_write(None);
+        rig.restart(&memory);
+        if is_lost {
+            lose_cache(&mut rig);
+        }
+
+        rig.restart(&memory);
+        assert_eq!(flush(&mut rig), expected);
+    }
+}
+
+#[test]
+fn loss_that_only_the_automatic_flush_has_passed_survives_a_restart() {
+    let (mut rig, memory) = journaled_rig_with_unflushed_write(None);
+    lose_cache(&mut rig);
+    reconnect(&mut rig);
+    rig.wait(Duration::from_secs(60));
+
+    rig.restart(&memory);
+    assert_eq!(flush(&mut rig), Err(IoErrorKind::Medium));
+
+    rig.disk.forget_loss();
+    rig.restart(&memory);
+    assert_eq!(flush(&mut rig), Ok(()));
+}
+
+#[test]
+fn write_in_flight_at_a_restart_is_not_mistaken_for_a_loss() {
+    for fua in [false, true] {
+        let (mut rig, memory) = journaled_rig_with_unflushed_write(None);
+        rig.hold_replies = true;
+        rig.submit(Request::write(0, Bufs::from_iter([Buf::copy_of(&[3; 512])]), fua));
+
+        rig.restart(&memory);
+        assert_eq!((flush(&mut rig), rig.read(0, 512)), (Ok(()), vec![3; 512]));
+    }
+}
+
+#[test]
+fn flushed_write_is_not_compared_after_a_restart() {
+    let (mut rig, memory) = journaled_rig_with_unflushed_write(None);
+    flush(&mut rig).unwrap();
+    write_twos_from_another_host(&mut rig);
+
+    rig.restart(&memory);
+    assert_eq!(flush(&mut rig), Ok(()));
+}
+
+#[test]
+fn restarted_process_trusts_the_continuity_page_unless_the_host_was_paused() {
+    for (pause, expected) in [(0, Ok(())), (3600, Err(IoErrorKind::Medium))] {
+        let history = SharedHistory::default();
+        let (mut rig, memory) = journaled_rig_with_unflushed_write(Some(&history));
+        write_twos_from_another_host(&mut rig);
+        history.0.lock().unwrap().pause = Duration::from_secs(pause);
+
+        rig.restart(&memory);
         assert_eq!(flush(&mut rig), expected);
     }
 }

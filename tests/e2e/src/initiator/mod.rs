@@ -2,6 +2,7 @@
 
 pub mod fio_load;
 pub mod fixture;
+mod lost_writes;
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -55,6 +56,10 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("e2e::initiator::file_system_survives_daemon_kill", move |env| {
         file_system_survives_daemon_kill(env, intensity)
     });
+    registry.add_on_two_hosts(
+        "e2e::initiator::lost_write_fails_flushes_after_daemon_kill",
+        lost_writes::after_daemon_kill,
+    );
     registry.add_on_two_hosts("smoke::initiator", automatic_login_at_startup);
     registry
         .add_on_two_hosts("e2e::initiator::stuck_target_blocks_no_command", stuck_target_blocks_no_command);
