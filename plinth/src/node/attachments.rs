@@ -23,6 +23,21 @@ use super::subsystem::Subsystem;
 /// The subsystem that manages attachments.
 pub struct Attachments;
 
+/// Lets an imported disk's flushes succeed again, unless one of the writers that have lost data may remain.
+fn accept_loss_of_unused_disk(context: &NodeContext, name: &str) {
+    let is_imported = remote::is_name(name) || name.starts_with("/dev/disk/");
+    let Some(device) =
+        context.registry.get(name).filter(|device| is_imported && device.write_loss().is_some())
+    else {
+        return;
+    };
+
+    if device_users::of(context, name).is_empty() && super::remotes::users(context, name).is_empty() {
+        tracing::warn!(device = %name, "accepting the disk's lost writes, because it was attached again");
+        device.accept_loss();
+    }
+}
+
 impl Subsystem for Attachments {
     fn name(&self) -> &'static str {
         "attachments"
@@ -39,6 +54,13 @@ impl Subsystem for Attachments {
                 AttachmentManager::start(&context.reactor, &context.root, Arc::clone(&context.registry))
                     .context("cannot take over the existing attachments")?;
             let manager = Arc::new(manager);
+
+            // A cluster node detaches the earlier daemon's block devices, and other nodes may have taken over its disks.
+            let has_surviving_writers =
+                !manager.list().is_empty() && !super::membership::is_configured(&context.root);
+            if let Err(error) = journal_files::enable(&context.root, has_surviving_writers) {
+                tracing::error!(%error, "cannot open the write journals, so unflushed writes are not checked across a restart");
+            }
 
             manager.watch_files()?;
             let uses = Box::new(DeviceUses::new(Arc::downgrade(context)));
@@ -85,7 +107,13 @@ impl Subsystem for Attachments {
                         .map_err(|error| Failure::new(Failure::BUSY, format!("{name}: {error}")))?;
                 }
 
-                Ok(automatic.attach(&name, AttachOptions { backend, read_only })?)
+                let existing = manager.list();
+                let attachment = automatic.attach(&name, AttachOptions { backend, read_only })?;
+                if existing.iter().all(|other| other.name != attachment.name) {
+                    accept_loss_of_unused_disk(context, &attachment.name);
+                }
+
+                Ok(attachment)
             }),
             Detach::NAME => request.serve::<Detach>(|DetachRequest { name, force }, _| {
                 Ok(automatic.detach(&registered_name(context, name), force)?)

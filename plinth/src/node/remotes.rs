@@ -25,7 +25,7 @@ use super::{replicas, target};
 pub struct Remotes;
 
 /// The LUNs, file systems, replicas and volumes on a remote disk.
-fn users(context: &NodeContext, name: &str) -> Vec<String> {
+pub(super) fn users(context: &NodeContext, name: &str) -> Vec<String> {
     let names = remote::aliases(name.to_owned());
     let mut users = context.state::<target::RunningTarget>().users(&names);
     users.extend(context.state::<gfs2_fs::MountManager>().users(&names));
