@@ -90,6 +90,7 @@ fn open_disk(path: &Path) -> io::Result<(File, DiskIdentity)> {
         DiskIdentity::from_metadata(&metadata).ok_or_else(invalid)
     };
 
+    own_devices::check(path)?;
     identify(std::fs::metadata(path)?)?;
     let file = File::open(path)?;
     let identity = identify(file.metadata()?)?;

@@ -17,6 +17,7 @@ pub enum DiskIdentity {
 impl DiskIdentity {
     /// Returns the identity of what `path` refers to now.
     pub fn of(path: impl AsRef<Path>) -> Option<DiskIdentity> {
+        own_devices::check(&path).ok()?;
         DiskIdentity::from_metadata(&fs::metadata(path).ok()?)
     }
 

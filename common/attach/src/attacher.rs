@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -82,6 +82,40 @@ struct AttachmentTable {
     stopping: bool,
 }
 
+impl AttachmentTable {
+    fn put(&mut self, name: String, attached: Box<dyn AttachedDevice>) {
+        let current = view(&*attached);
+        if current.waiting {
+            own_devices::mark_waiting(&current.path, &name);
+        } else {
+            own_devices::clear_waiting(&current.path);
+        }
+
+        let view = Some((current, attached.record().origin));
+        let previous = self.entries.insert(name, AttachmentEntry { attached: Some(attached), view });
+        self.forget(previous);
+    }
+
+    fn remove(&mut self, name: &str) {
+        let previous = self.entries.remove(name);
+        self.forget(previous);
+    }
+
+    fn forget(&self, entry: Option<AttachmentEntry>) {
+        if let Some((attachment, _)) = entry.and_then(|entry| entry.view).filter(|(a, _)| a.waiting) {
+            self.forget_unless_listed(&attachment.path);
+        }
+    }
+
+    /// Ends the waiting state of a block device, unless an attachment still has it, as after a rename.
+    fn forget_unless_listed(&self, path: &Path) {
+        let mut views = self.entries.values().filter_map(|entry| entry.view.as_ref());
+        if !views.any(|(attachment, _)| attachment.path == path) {
+            own_devices::clear_waiting(path);
+        }
+    }
+}
+
 #[derive(Debug)]
 struct AttachmentEntry {
     /// `None` while a caller is working on the attachment.
@@ -124,18 +158,17 @@ impl AttacherShared {
 
         for record in AttachmentRecord::load_valid(&resources.dir)? {
             let fds = inherited.remove(&record.id);
+            let path = record.path.clone();
             let attached: Option<Box<dyn AttachedDevice>> = match record.backend {
                 Backend::Fuse => fuse::LoopDevice::inherit(&resources, record, fds).map(|d| Box::new(d) as _),
                 Backend::Nbd => nbd::NbdDevice::inherit(&resources, record).map(|d| Box::new(d) as _),
                 Backend::Ublk => ublk::UblkDevice::inherit(&resources, record)?.map(|d| Box::new(d) as _),
             };
 
-            if let Some(attached) = attached {
-                let view = Some((view(&*attached), attached.record().origin));
-                table.entries.insert(
-                    attached.record().name.clone(),
-                    AttachmentEntry { attached: Some(attached), view },
-                );
+            match (attached, path) {
+                (Some(attached), _) => table.put(attached.record().name.clone(), attached),
+                (None, Some(path)) => table.forget_unless_listed(&path),
+                (None, None) => {}
             }
         }
 
@@ -354,13 +387,8 @@ impl Drop for AttachmentClaim<'_> {
     fn drop(&mut self) {
         let mut table = self.shared.lock();
         match self.attached.take() {
-            Some(attached) => {
-                let view = Some((view(&*attached), attached.record().origin));
-                table
-                    .entries
-                    .insert(self.name.to_owned(), AttachmentEntry { attached: Some(attached), view });
-            }
-            None => drop(table.entries.remove(self.name)),
+            Some(attached) => table.put(self.name.to_owned(), attached),
+            None => table.remove(self.name),
         }
 
         drop(table);
@@ -395,7 +423,7 @@ pub fn kernel_version() -> (u32, u32) {
 
 /// Returns why this process cannot attach any device, if it cannot.
 pub fn missing_requirement() -> Option<&'static str> {
-    let is_missing = |path: &str| !std::path::Path::new(path).exists();
+    let is_missing = |path: &str| !Path::new(path).exists();
     if !rustix::process::geteuid().is_root() {
         return Some("the node daemon is not running as root");
     }

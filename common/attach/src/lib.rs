@@ -116,6 +116,15 @@ pub fn orphaned_attachments(root: &Root) -> Result<Vec<Attachment>, AttachError>
     Ok(records.into_iter().filter_map(to_attachment).collect())
 }
 
+/// Keeps this process from opening the block devices that an earlier daemon left. Call it before anything opens a disk.
+pub fn mark_inherited_as_waiting(root: &Root) -> Result<(), AttachError> {
+    for attachment in orphaned_attachments(root)? {
+        own_devices::mark_waiting(&attachment.path, &attachment.name);
+    }
+
+    Ok(())
+}
+
 /// The devices whose recorded attachment is automatic.
 #[derive(Debug)]
 pub struct AutomaticAttachments {

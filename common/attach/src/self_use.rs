@@ -9,8 +9,14 @@ use std::path::{Path, PathBuf};
 
 use crate::usage;
 
-/// The IDs of the mounts on which a process has files open for reading. That excludes its log. Listing them involves no I/O.
-pub struct OpenFiles(BTreeSet<u64>);
+/// What a process has open. Listing it involves no I/O.
+#[derive(Default)]
+pub struct OpenFiles {
+    /// The IDs of the mounts on which it has files open for reading. That excludes its log.
+    mounts: BTreeSet<u64>,
+    /// The device nodes, such as a partition that is a LUN or a physical volume.
+    devices: BTreeSet<PathBuf>,
+}
 
 impl OpenFiles {
     /// Lists the files of the process with the directory `process` in /proc, even if its main thread has exited.
@@ -19,19 +25,29 @@ impl OpenFiles {
         let entries =
             |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let mount_of = |file: PathBuf| readable_file_mount(&fs::read_to_string(file).ok()?);
-        let mounts =
-            |thread: PathBuf| entries(thread.join("fdinfo")).filter_map(mount_of).collect::<BTreeSet<_>>();
+        let device_of = |link: PathBuf| fs::read_link(link).ok().filter(|path| path.starts_with("/dev"));
+        let of_thread = |thread: PathBuf| OpenFiles {
+            mounts: entries(thread.join("fdinfo")).filter_map(mount_of).collect(),
+            devices: entries(thread.join("fd")).filter_map(device_of).collect(),
+        };
 
-        OpenFiles(entries(process.join("task")).map(mounts).find(|ids| !ids.is_empty()).unwrap_or_default())
+        entries(process.join("task"))
+            .map(of_thread)
+            .find(|files| !files.mounts.is_empty())
+            .unwrap_or_default()
     }
 
-    /// Whether one of the files is on `device` or on one of its partitions.
+    /// Whether one of the files is `device` or one of its partitions, or is on them.
     pub fn is_any_on(&self, device: &Path) -> bool {
+        if usage::device_nodes(device).any(|node| self.devices.contains(&node)) {
+            return true;
+        }
+
         let points = usage::mount_points(device);
         !points.is_empty()
             && usage::own_mounts()
                 .iter()
-                .any(|mount| points.contains(&mount.at) && self.0.contains(&mount.id))
+                .any(|mount| points.contains(&mount.at) && self.mounts.contains(&mount.id))
     }
 }
 

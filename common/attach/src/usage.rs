@@ -114,6 +114,11 @@ pub fn mount_points(device: &Path) -> Vec<PathBuf> {
     mounts(&PartitionPaths::of(device)).collect()
 }
 
+/// Returns the paths of `device` and its partitions.
+pub(crate) fn device_nodes(device: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    PartitionPaths::of(device).0.into_values()
+}
+
 /// The paths of a device and its partitions, by `major:minor`.
 struct PartitionPaths(BTreeMap<String, PathBuf>);
 

@@ -145,6 +145,8 @@ impl Subsystems {
         settings: NodeSettings,
         selected_engines: Option<Vec<String>>,
     ) -> Result<Arc<Subsystems>> {
+        attach::mark_inherited_as_waiting(&root).context("cannot take over the existing attachments")?;
+
         // Removing the package deletes the rules.
         if let Err(error) = disks::Bindings::load(&root)
             .map_err(Into::into)

@@ -436,13 +436,14 @@ impl TargetHandle {
             }
         }
 
-        attempted_paths
-            .retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
+        attempted_paths.retain(|path| {
+            missing.contains(path) && (remote::is_name(path) || own_devices::is_present(path))
+        });
         for path in missing {
             // Open it here, outside the control plane's lock, so that a slow open blocks no other request.
             let disk =
                 (remote::is_name(&path) && !attempted_paths.contains(&path)).then(|| remote::open(&path));
-            if (matches!(disk, Some(Ok(_))) || Path::new(&path).exists())
+            if (matches!(disk, Some(Ok(_))) || own_devices::is_present(&path))
                 && attempted_paths.insert(path.clone())
             {
                 self.on_device_available(&path);

@@ -57,13 +57,15 @@ fn file_replaced_probe(path: &str) -> Probe {
     failed_probe(format!("the attached file {name}"), path, failure)
 }
 
-/// Starts checking the paths of attached files. This needs its own thread, because `stat` may hang.
+/// Starts checking the paths of attached files, and resuming those that were unreachable. This needs its own thread, because `stat` may hang.
 pub fn start_path_checks(manager: Weak<AttachmentManager>) -> io::Result<Worker> {
     let mut failures: BTreeMap<String, Probe> = BTreeMap::new();
     Worker::every("attach-health", CHECK_INTERVAL, move || {
-        let Some(mut files) = manager.upgrade().map(|manager| manager.identities()) else {
-            return ControlFlow::Break(());
-        };
+        let Some(manager) = manager.upgrade() else { return ControlFlow::Break(()) };
+        manager.resume_deferred_files();
+
+        let mut files = manager.identities();
+        drop(manager);
 
         files.retain(|path, opened| file_identity(path) != Some(*opened));
         failures.retain(|path, _| files.contains_key(path));

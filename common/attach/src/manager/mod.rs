@@ -7,6 +7,7 @@
 mod automatic;
 mod device_locks;
 mod health_checks;
+mod inherited;
 mod lun_moves;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,6 +147,8 @@ pub struct AttachmentManager {
     claims: Mutex<BTreeMap<String, HelperJob>>,
     /// The devices that automatic attachments use in place of the registry's, by device name.
     substitutes: Mutex<BTreeMap<String, Arc<dyn BlockDevice>>>,
+    /// Inherited attachments of files that are on another waiting attachment.
+    deferred_files: Mutex<BTreeSet<String>>,
     file_watcher: Mutex<Option<Worker>>,
 }
 
@@ -173,20 +176,13 @@ impl AttachmentManager {
             identities: Mutex::default(),
             claims: Mutex::default(),
             substitutes: Mutex::default(),
+            deferred_files: Mutex::default(),
             file_watcher: Mutex::default(),
         };
 
         manager.prune_device_links();
         for waiting in manager.list().into_iter().filter(|a| a.waiting) {
-            // Resume only files here. An attachment is a file if its name is a canonical path. The iSCSI initiator's disks are resumed
-            // when their session returns.
-            if std::fs::canonicalize(&waiting.name).is_ok_and(|path| path == Path::new(&waiting.name)) {
-                manager.resume(&waiting.name);
-            } else {
-                let links = manager.links(&waiting.path).into_iter().map(|link| link.display().to_string());
-                manager.luns.record(&waiting.name, &Vec::from_iter(links));
-                manager.hide_if_missing(&waiting);
-            }
+            manager.take_over(&waiting);
         }
 
         Ok(manager)
@@ -255,7 +251,7 @@ impl AttachmentManager {
 
     /// The canonical name of a device, which is the key of its lock.
     fn key(&self, name: &str) -> String {
-        let path = || std::fs::canonicalize(name).ok()?.to_str().map(str::to_owned);
+        let path = || inherited::canonical_path(name).ok()?.to_str().map(str::to_owned);
         let known = names_of(&self.registry, name).into_iter().next();
         known.or_else(path).unwrap_or_else(|| name.to_owned())
     }
@@ -389,7 +385,7 @@ impl AttachmentManager {
             return Err(no_device(&"no device has this name"));
         }
 
-        let path = std::fs::canonicalize(name).map_err(|e| no_device(&e))?;
+        let path = inherited::canonical_path(name).map_err(|e| no_device(&e))?;
         let Some(name) = path.to_str().map(str::to_owned) else {
             return Err(no_device(&"the path is not valid UTF-8"));
         };
@@ -440,7 +436,7 @@ impl AttachmentManager {
 
     /// Finds an attachment by device name or block device path.
     pub(crate) fn find(&self, name: &str) -> Option<Attachment> {
-        let path = std::fs::canonicalize(name).unwrap_or_else(|_| name.into());
+        let path = inherited::canonical_path(name).unwrap_or_else(|_| name.into());
         let names = names_of(&self.registry, name);
         let all = self.list();
 

@@ -77,7 +77,8 @@ impl FileOptions {
     /// safe if the cache is turned on later, because the kernel then sends each write with FUA.
     #[must_use]
     pub fn matching_disk_cache(self, path: &Path) -> FileOptions {
-        let lacks_cache = std::fs::metadata(path).is_ok_and(|meta| properties::is_write_through(&meta));
+        let lacks_cache = own_devices::check(path).is_ok()
+            && std::fs::metadata(path).is_ok_and(|meta| properties::is_write_through(&meta));
 
         FileOptions { direct: self.direct || lacks_cache, sync: self.sync || lacks_cache, ..self }
     }
@@ -228,6 +229,8 @@ impl FileDevice {
         region: Option<&Range<u64>>,
     ) -> Result<FileDevice, FileError> {
         let fail = |source| FileError::Open { path: path.to_owned(), source };
+        own_devices::check(path).map_err(|waiting| fail(waiting.into()))?;
+
         let meta = std::fs::metadata(path).map_err(fail)?;
         let is_block_device = meta.file_type().is_block_device();
         if !is_block_device && !meta.is_file() {

@@ -52,6 +52,11 @@ impl<'a> BackingStoreChecker<'a> {
             });
         }
 
+        // The daemon runs this code too. It refuses the path when it opens the LUN.
+        if own_devices::check(store.current_path()).is_err() {
+            return None;
+        }
+
         let will_be_created = store.create.is_some() && !std::path::Path::new(&store.path).exists();
         if let Some(reason) = devices::unusable_reason(store.current_path()).filter(|_| !will_be_created) {
             return Some(format!("{}: {reason}", store.at));

@@ -25,6 +25,8 @@ pub(super) fn unusable_reason(path: &str) -> Option<String> {
 /// Creates a sparse file, unless the path already exists. Returns true if it was created.
 pub(super) fn create(path: &str, bytes: u64) -> anyhow::Result<bool> {
     let failed = |e: std::io::Error| anyhow::anyhow!("cannot create {path}: {}", strerror(&e));
+    own_devices::check(path).map_err(|waiting| failed(waiting.into()))?;
+
     if let Some(dir) = Path::new(path).parent() {
         state::make_dir(dir).map_err(failed)?;
     }

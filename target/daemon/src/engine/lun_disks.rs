@@ -46,7 +46,10 @@ pub(super) fn check_unreplicated(
 
     let checked = match remote::is_name(path) || device.is_some() {
         true => replica_disks.check_provided(|name| name == path || is_alias(name)),
-        false => replica_disks.check(path),
+        false => {
+            own_devices::check(path).map_err(|error| MgmtError::invalid(format!("{path}: {error}")))?;
+            replica_disks.check(path)
+        }
     };
     checked.map_err(|error| MgmtError::invalid(format!("{path}: {error}")))
 }
