@@ -225,7 +225,8 @@ pub(crate) fn has_grown(registry: &Registry, path: &str, old_bytes: u64) -> Resu
             open(registry, path, MetadataLocation::Internal)?.device.geometry().size_bytes
         }
         // Only query the size, because the disk is in use.
-        None => File::open(path)
+        None => (own_devices::check(path).map_err(Into::into))
+            .and_then(|()| File::open(path))
             .and_then(|mut file| file.seek(SeekFrom::End(0)))
             .map_err(|e| RequestRefusal::new(error_code::OPEN_DISK, format!("{path}: {e}")))?,
     };

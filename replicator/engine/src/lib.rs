@@ -79,6 +79,7 @@ mod paths;
 mod persisted_config;
 mod queries;
 mod read_fast_path;
+mod reattach;
 mod replicator;
 mod requests;
 mod resize;

@@ -34,7 +34,7 @@ pub fn open(
     timeout: Duration,
 ) -> Result<FileDevice, FileError> {
     let options = FileOptions {
-        direct: !path.is_file(),
+        direct: own_devices::check(path).is_err() || !path.is_file(),
         read_only: access != DiskAccess::Write,
         exclusive: access != DiskAccess::Inspect,
         sole_writer: access == DiskAccess::Write,

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use block::Registry;
 use reactor::{ReactorCallError, ReactorThread};
-use replicator_conf::MetaDisk;
 use replicator_conf::options::Fencing;
 use replicator_conf::request::{DeviceAction, FailureCause, ReplicatorReply, ReplicatorRequest};
 use replicator_peer::RoleRecovery;
@@ -606,7 +605,7 @@ impl Replicator {
     }
 
     /// Retries a failing request until `until`, because the previous process may still hold a disk or port.
-    fn retry_call_until(&self, request: &ReplicatorRequest, until: Instant) -> ReplicatorReply {
+    pub(crate) fn retry_call_until(&self, request: &ReplicatorRequest, until: Instant) -> ReplicatorReply {
         loop {
             let reply = self.call(request);
             if reply.code == 0 || Instant::now() >= until {
@@ -678,17 +677,7 @@ impl Replicator {
                 crate::requests::ok(String::new())
             }
             ReplicatorRequest::Attach { minor, disk, meta_disk, .. } => {
-                let disks = match meta_disk {
-                    MetaDisk::Internal => [disk, disk],
-                    MetaDisk::Dedicated(other) | MetaDisk::Indexed(other, _) => [disk, other],
-                };
-                // Do not wait here for a remote disk or a logical volume, because the subsystems that provide them start after the
-                // replicator.
-                if disks.iter().any(|disk| remote::is_name(disk) || backing::is_volume(disk)) {
-                    self.reattach_when_available(*minor, request)
-                } else {
-                    self.retry_call_until(request, until)
-                }
+                self.reattach(*minor, (disk, meta_disk), request, until)
             }
             other => self.retry_call_until(other, until),
         };
@@ -781,27 +770,9 @@ impl Replicator {
         (demoted, revoked)
     }
 
-    /// Attaches a remote disk or a logical volume, now or when it appears.
-    fn reattach_when_available(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {
-        let reply = self.call(request);
-        if !matches!(reply.cause, Some(FailureCause::DiskUnavailable | FailureCause::Timeout)) {
-            return reply;
-        }
-
-        tracing::warn!(minor, error = %reply.stderr.trim(), "cannot reattach the disk; retrying");
-        self.persisted_config_mut().record_request(request);
-        self.retry_in_background(
-            format!("disk of minor {minor}"),
-            request.clone(),
-            FailureCause::DiskUnavailable,
-        );
-
-        crate::requests::ok(String::new())
-    }
-
     /// Retries in the background while the request fails with `cause` or times out, because networks and servers may come up after
     /// the daemon.
-    fn retry_in_background(
+    pub(crate) fn retry_in_background(
         self: &Arc<Self>,
         object: String,
         request: ReplicatorRequest,
