@@ -38,6 +38,7 @@ mod primary;
 mod provisioning;
 mod range_lock;
 mod read_write;
+mod reinstatement;
 mod removable;
 mod report_supported;
 mod sanitize;

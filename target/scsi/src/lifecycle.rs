@@ -44,7 +44,14 @@ impl LogicalUnit {
         attentions.raise(Asc::RESET_OCCURRED);
 
         let mut state = self.lock();
-        let delivered = state.flush_errors_by_port.record_connect(&nexus.initiator, self.failures.count());
+        let predecessor = state.predecessor_of(nexus);
+        let delivered = match predecessor {
+            Some((_, replaced)) => replaced.reported_failures.delivered_failures(),
+            None => self.failures.count(),
+        };
+        let predecessor = predecessor.map(|(id, _)| id);
+
+        let delivered = state.flush_errors_by_port.record_connect(&nexus.initiator, delivered);
         let reported = Arc::new(ReportedFlushErrors::new(delivered));
 
         let entry = NexusEntry {
@@ -54,6 +61,7 @@ impl LogicalUnit {
             prevents_removal: false,
             is_write_protected: false,
             deferred: None,
+            replaced_at: None,
         };
 
         state.nexuses.insert(nexus.id, entry);
@@ -63,7 +71,8 @@ impl LogicalUnit {
         self.advance_epoch();
         self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
 
-        ItNexusLun { attached: Arc::new(AttachedNexus::new(Arc::clone(self), nexus.clone(), reported)) }
+        let attached = AttachedNexus::new(Arc::clone(self), nexus.clone(), reported, predecessor);
+        ItNexusLun { attached: Arc::new(attached) }
     }
 
     /// Sets or clears write protection for one nexus.
@@ -86,7 +95,7 @@ impl LogicalUnit {
     /// Handles the loss of a nexus (SAM-5 6.3.4), releasing its non-persistent state.
     pub fn detach(&self, nexus: NexusId) {
         let mut state = self.lock();
-        if let Some(entry) = state.nexuses.remove(&nexus) {
+        if let Some(entry) = state.nexuses.remove(&nexus).filter(|entry| entry.replaced_at.is_none()) {
             state
                 .flush_errors_by_port
                 .record_disconnect(&entry.port, entry.reported_failures.delivered_failures());

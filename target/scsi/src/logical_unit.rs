@@ -67,6 +67,8 @@ pub(crate) struct NexusEntry {
     pub(crate) is_write_protected: bool,
     /// A deferred error of a command that has already returned its status.
     pub(crate) deferred: Option<Sense>,
+    /// Set once a new session has replaced this one: the target port that both use. See [`crate::reinstatement`].
+    pub(crate) replaced_at: Option<Arc<crate::TargetPort>>,
 }
 
 /// The mutable state of a LUN.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::flush_errors::ReportedFlushErrors;
 use crate::page_loans::InitiatorHostId;
 use crate::range_lock::ByteRange;
-use crate::{LogicalUnit, Nexus};
+use crate::{LogicalUnit, Nexus, NexusId};
 
 /// Counts the nexuses of a disk. The low 32 bits count those that exist now, and the high 32 bits count all that have ever
 /// attached.
@@ -29,6 +29,8 @@ pub(crate) struct AttachedNexus {
     pub(crate) host: InitiatorHostId,
     /// The value of the disk's [`NexusCount`] just after this nexus attached. `None` if the disk had other nexuses at that time.
     count_if_sole: Option<u64>,
+    /// The nexus that this one has replaced, if that still had commands on the LUN.
+    pub(crate) predecessor: Option<NexusId>,
 }
 
 impl Drop for AttachedNexus {
@@ -38,7 +40,12 @@ impl Drop for AttachedNexus {
 }
 
 impl AttachedNexus {
-    pub(crate) fn new(unit: Arc<LogicalUnit>, nexus: Nexus, reported: Arc<ReportedFlushErrors>) -> Self {
+    pub(crate) fn new(
+        unit: Arc<LogicalUnit>,
+        nexus: Nexus,
+        reported: Arc<ReportedFlushErrors>,
+        predecessor: Option<NexusId>,
+    ) -> Self {
         let passed_epochs = [AtomicU64::new(0), AtomicU64::new(0)];
         let host = InitiatorHostId::of(&nexus.initiator.name);
         let count = unit
@@ -48,7 +55,15 @@ impl AttachedNexus {
             .wrapping_add(NexusCount::ONE_NEXUS);
 
         let count_if_sole = (count as u32 == 1).then_some(count);
-        AttachedNexus { unit, nexus, passed_epochs, reported_failures: reported, host, count_if_sole }
+        AttachedNexus {
+            unit,
+            nexus,
+            passed_epochs,
+            reported_failures: reported,
+            host,
+            count_if_sole,
+            predecessor,
+        }
     }
 
     #[inline]

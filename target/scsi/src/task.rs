@@ -254,6 +254,12 @@ impl Task {
         };
 
         if matches!(self.stage, TaskStage::Start)
+            && let Some(step) = self.attached.await_predecessor(cx, &self.command.cdb)
+        {
+            return step;
+        }
+
+        if matches!(self.stage, TaskStage::Start)
             && (self.attached.unit.is_shared() || matches!(self.prepared, InventoryResults::Copy(_)))
             && let Some(step) = self.await_polls(cx)
         {

@@ -118,6 +118,9 @@ pub struct MachineConfig {
     pub write_bytes_max: usize,
     /// The target stops reading from a connection while more than this many bytes of replies are queued on it.
     pub connection_tx_bytes_max: usize,
+    /// How long a login waits for the tasks of the session that it replaces. After that, the new session starts while the old one is
+    /// still ending, and the engine must delay its commands to the LUNs of those tasks. `None` waits until they have ended.
+    pub reinstatement_timeout: Option<std::time::Duration>,
 }
 
 impl Default for MachineConfig {
@@ -133,6 +136,7 @@ impl Default for MachineConfig {
             session_write_bytes_max: l::SESSION_WRITE_BYTES_MAX,
             write_bytes_max: l::REACTOR_WRITE_BYTES_MAX,
             connection_tx_bytes_max: l::CONNECTION_TX_BYTES_MAX,
+            reinstatement_timeout: None,
         }
     }
 }

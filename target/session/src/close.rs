@@ -206,13 +206,16 @@ impl SessionMachine {
             }
         }
 
-        if s.kind == SessionKind::Normal {
+        // The key of a replaced session belongs to its successor.
+        let is_registered = self.by_key.get(&s.info.key) == Some(&id);
+        if is_registered {
             self.by_key.remove(&s.info.key);
             cx.directory.unregister_session(&s.info.key, s.info.tsih);
         }
 
         if s.announced {
-            self.actions.push_back(TargetAction::SessionDown { session: id, logged_out: s.logged_out });
+            let logged_out = s.logged_out && is_registered;
+            self.actions.push_back(TargetAction::SessionDown { session: id, logged_out });
         }
 
         for conn in successors {
@@ -383,6 +386,9 @@ impl SessionMachine {
     /// Handles a session's expired deadlines.
     pub(crate) fn on_session_timeout(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let Some(s) = self.sessions.get_mut(id) else { return };
+        if s.replace_by <= cx.now {
+            return self.admit_successors(cx, id);
+        }
         if s.close_by.min(s.retain_until) <= cx.now {
             self.session_down(cx, id);
             return;

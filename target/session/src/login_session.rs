@@ -4,7 +4,7 @@
 //! | TSIH | session with this name, ISID, target and group | result |
 //! |---|---|---|
 //! | 0 | none | a new session |
-//! | 0 | exists | session reinstatement: the old session ends first |
+//! | 0 | exists | session reinstatement: the old session ends first, unless a task hangs |
 //! | the session's | exists, without this CID | an additional connection |
 //! | the session's | exists, with this CID | connection reinstatement: the old connection ends first |
 //! | other | any | 0x020a |
@@ -364,6 +364,34 @@ impl SessionMachine {
     /// Takes an old session down immediately, because its initiator has reconnected and has discarded that session.
     fn replace_session(&mut self, cx: &mut MachineContext<'_>, old: SessionId) {
         self.abort_session(cx, old, "the session was replaced by a new login");
+
+        if let Some((s, timeout)) = self.sessions.get_mut(old).zip(self.config.reinstatement_timeout) {
+            s.replace_by = s.replace_by.min(cx.now + timeout);
+            self.arm_session(old);
+        }
+    }
+
+    /// Lets the logins that replace a session continue, although a disk has not completed one of its tasks. The session stays until
+    /// its tasks have ended, so fences and resets still wait for them.
+    pub(crate) fn admit_successors(&mut self, cx: &mut MachineContext<'_>, old: SessionId) {
+        let Some(s) = self.sessions.get_mut(old) else { return };
+        s.replace_by = base::Mono::NEVER;
+
+        let successors = std::mem::take(&mut s.successors);
+        if successors.is_empty() {
+            return;
+        }
+
+        tracing::warn!(
+            initiator = %s.info.key.initiator, target = %s.info.key.target, commands = s.tasks.len(),
+            "commands of the replaced session have not ended; their LUNs wait for them, and the other LUNs continue"
+        );
+        self.by_key.remove(&s.info.key);
+        cx.directory.unregister_session(&s.info.key, s.info.tsih);
+
+        for conn in successors {
+            self.try_complete_login(cx, conn);
+        }
     }
 
     /// Adds a connection to a session, after any connection with the same CID has ended (RFC 7143 6.3.6).

@@ -116,6 +116,8 @@ pub(crate) struct Session {
     pub jobs: Vec<TmfId>,
     /// Logins that wait for this session to end.
     pub successors: SmallVec<[ConnId; 1]>,
+    /// When those logins stop waiting for the session's tasks.
+    pub replace_by: Mono,
     /// Responses of lost connections, for a reassignment (recovery level 2).
     pub orphans: Vec<TxItem>,
     pub announced: bool,
@@ -160,6 +162,7 @@ impl Session {
             waiting: VecDeque::new(),
             jobs: Vec::new(),
             successors: SmallVec::new(),
+            replace_by: Mono::NEVER,
             orphans: Vec::new(),
             announced: false,
             logged_out: false,

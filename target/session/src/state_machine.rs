@@ -395,7 +395,7 @@ impl SessionMachine {
 
     pub(crate) fn arm_session(&mut self, id: SessionId) {
         if let Some(s) = self.sessions.get_mut(id) {
-            let due = s.close_by.min(s.retain_until).min(s.recover_at);
+            let due = s.close_by.min(s.retain_until).min(s.recover_at).min(s.replace_by);
             if due < s.timer_at {
                 s.timer_at = due;
                 self.timers.push(Reverse((due, TimerKind::Session(id))));

@@ -37,6 +37,7 @@ pub(crate) mod lun_disks;
 mod message;
 mod name_conflicts;
 mod publish;
+mod replaced_sessions;
 mod service_targets;
 mod session_migration;
 mod shared;

@@ -190,8 +190,10 @@ impl Worker {
         let luns = luns.into_iter().map(restore_lun).collect();
         let (session, conn) = with_machine!(self, migrate_in, handover);
 
-        self.sessions
-            .insert(session, WorkerSession { tid, nexus, tsih, is_service, owner, luns, last_work_total });
+        self.sessions.insert(
+            session,
+            WorkerSession { tid, nexus, tsih, is_service, is_replaced: false, owner, luns, last_work_total },
+        );
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }
 }

@@ -110,12 +110,16 @@ impl Worker {
             nexus,
             tsih: info.tsih,
             is_service,
+            is_replaced: false,
             owner,
             luns: Vec::new(),
             last_work_total: 0,
         };
 
-        match state.target(&snapshot).filter(|target| !services.are_logins_held(&target.name)) {
+        let target = state.target(&snapshot).filter(|target| !services.are_logins_held(&target.name));
+        self.mark_replaced_sessions(&state.nexus);
+
+        match target {
             Some(target) => _ = self.update_session_luns(&mut state, target),
             // During the login, a hold began, or the target was deleted and another one may now have its ID.
             None => self.end_session(id, is_service, CloseMode::DropNow),
@@ -166,7 +170,7 @@ impl Worker {
         }
 
         state.luns = retained;
-        for (&lun, &(handle, _)) in &units {
+        for (&lun, &(handle, _)) in units.iter().filter(|_| !state.is_replaced) {
             if state.luns[..retained_count].binary_search_by_key(&lun, |p| p.lun).is_ok() {
                 continue;
             }
@@ -212,7 +216,7 @@ impl Worker {
             return with_machine!(self, tmf_done, tmf, TmfResponse::LunDoesNotExist);
         }
         if function == TmfFunction::AbortTaskSet {
-            return with_machine!(self, tmf_done, tmf, TmfResponse::Complete);
+            return self.finish_abort_task_set(tmf, &luns);
         }
 
         tracing::info!(
@@ -266,6 +270,18 @@ impl Worker {
             Some(requester),
             close,
         );
+    }
+
+    /// The state machine aborts the session's own tasks. Those of a session that it has replaced belong to the same task set.
+    fn finish_abort_task_set(&mut self, tmf: TmfId, luns: &[Rc<SessionLun>]) {
+        let replaced = Vec::from_iter(luns.iter().filter_map(|p| p.itl.borrow().pending_predecessor()));
+        if replaced.is_empty() {
+            return with_machine!(self, tmf_done, tmf, TmfResponse::Complete);
+        }
+
+        let on_completion = JobCompletion::Tmf { tmf, response: TmfResponse::Complete };
+        let job = (self.jobs.next_number(), AbortJob { outstanding: 0, on_completion });
+        self.start_job(job, luns.iter().map(|p| p.unit.handle).collect(), Some(replaced.into()), None, None);
     }
 
     /// Records whether the other nodes have also reset a LUN.

@@ -59,6 +59,8 @@ pub(super) struct WorkerSession {
     pub tsih: u16,
     /// Whether the session's target is a cluster service.
     pub is_service: bool,
+    /// Whether a new session has started while this one is ending. See [`super::replaced_sessions`].
+    pub is_replaced: bool,
     pub owner: Rc<SessionOwner>,
     /// The session's LUNs, sorted by number.
     pub luns: Vec<Rc<SessionLun>>,
@@ -626,10 +628,11 @@ impl Worker {
 
     fn finish_aborted(&mut self, key: usize) {
         let Some(running) = self.tasks.try_remove(key) else { return };
-        let id = running.id;
+        let (id, session) = (running.id, running.session);
 
         // Release the range lock and the LUN state before reporting that the task has ended.
         drop(running);
+        self.release_idle_luns(session);
         if let Some(id) = id {
             with_machine!(self, task_aborted, id);
         }

@@ -122,6 +122,7 @@ impl Worker {
             thread: index,
             connections_max: per_worker(base::limits::CONNECTIONS_MAX),
             unauthenticated_max: per_worker(base::limits::CONNECTIONS_UNAUTHENTICATED_MAX),
+            reinstatement_timeout: Some(super::replaced_sessions::REINSTATEMENT_TIMEOUT),
             ..MachineConfig::default()
         });
 
