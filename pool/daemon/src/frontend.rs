@@ -13,7 +13,7 @@ use pool_client::operations::PoolDefinition;
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
 use target_control::backend::{Account, AuthSnapshot, LunLimits, LunSpec, Secret};
-use target_control::error::MgmtError;
+use target_control::error::{MgmtError, TgtError};
 use target_control::pool_targets::{PoolExports, PoolTarget};
 use target_control::service_targets::{ServiceTarget, ServiceTargetOp, service_lun_spec};
 use target_daemon::HolderState;
@@ -340,9 +340,16 @@ impl Frontend for TargetFrontend {
 impl Drop for TargetFrontend {
     fn drop(&mut self) {
         agents::before_close(&*self.host, &self.pool.target);
-        if let Err(error) =
-            self.serve(&ServiceTargetOp::Closed).and_then(|()| self.serve(&ServiceTargetOp::NoTarget))
-        {
+
+        // Only a close waits for a hung disk without blocking the other targets.
+        let closed = loop {
+            match self.engine.serve(&self.pool.target, &ServiceTargetOp::Closed) {
+                Err(MgmtError { error: TgtError::TargetActive, .. }) => {}
+                result => break result.map_err(refused),
+            }
+        };
+
+        if let Err(error) = closed.and_then(|()| self.serve(&ServiceTargetOp::NoTarget)) {
             tracing::warn!(pool = %self.pool.name, %error, "cannot remove the pool's target");
         }
 

@@ -248,7 +248,8 @@ impl TargetHandle {
         apply(&plane, request).0
     }
 
-    /// Applies an operation to the target called `name`, which is a cluster service.
+    /// Applies an operation to the target called `name`, which is a cluster service. A close fails with `TargetActive` if a disk
+    /// does not complete the commands of the target's sessions. The target is closed all the same.
     pub fn serve(&self, name: &str, operation: &ServiceTargetOp) -> Result<(), MgmtError> {
         let plane = self
             .plane
@@ -257,6 +258,21 @@ impl TargetHandle {
 
         let mut guard = lock(&plane);
         let DaemonControl { manager, backend } = &mut *guard;
+        if matches!(operation, ServiceTargetOp::Closed) {
+            let (result, drains) =
+                backend.with_deferred_drains(|backend| manager.serve(name, operation, backend));
+
+            // Other targets must not wait for this one's disks.
+            drop(guard);
+            result?;
+            return drains.into_iter().try_for_each(|replies| replies.wait().map(drop)).map_err(|_| {
+                MgmtError::new(
+                    TgtError::TargetActive,
+                    format!("a disk of {name} does not complete its commands"),
+                )
+            });
+        }
+
         manager.serve(name, operation, backend)?;
 
         if !matches!(operation, ServiceTargetOp::Target(_) | ServiceTargetOp::NoTarget) {

@@ -19,6 +19,7 @@ use super::lun_disks;
 use super::message::WorkerMessage;
 use super::shared::{BackedUnit, EngineShared, ResizeForwarder};
 use super::throttle::Throttle;
+use super::worker_replies::{WORKER_REPLY_TIMEOUT, WorkerReplies};
 use target_control::backend::{
     Backend, DeviceType, LunChange, LunHandle, LunInfo, LunSpec, NexusStats, SessionView, Snapshot,
     StoreType, Tid, ZERO_COPY,
@@ -26,8 +27,6 @@ use target_control::backend::{
 use target_control::error::{MgmtError, TgtError};
 use task::{ReplySender, reply_channel};
 
-/// How long to wait for a worker's reply. A worker that takes longer is stuck in the kernel.
-const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for unflushed writes when closing a backing store, or a series of them.
 const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backing stores that are closed within this time of each other count as one series.
@@ -52,6 +51,8 @@ pub struct EngineBackend {
     resize_forwarders: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
     close_series_times: (Instant, Instant),
+    /// Set during [`EngineBackend::with_deferred_drains`]. The mutex only keeps the backend `Sync`.
+    deferred_drains: Option<Mutex<Vec<WorkerReplies<()>>>>,
 }
 
 impl EngineBackend {
@@ -66,6 +67,7 @@ impl EngineBackend {
             pool_devices: HashMap::new(),
             resize_forwarders: HashMap::new(),
             close_series_times: (now, now),
+            deferred_drains: None,
         }
     }
 
@@ -109,6 +111,13 @@ impl EngineBackend {
         &self,
         make_request: impl Fn(ReplySender<T>) -> WorkerMessage,
     ) -> Vec<T> {
+        self.send_to_workers(make_request).wait().unwrap_or_else(|received| received)
+    }
+
+    fn send_to_workers<T: 'static>(
+        &self,
+        make_request: impl Fn(ReplySender<T>) -> WorkerMessage,
+    ) -> WorkerReplies<T> {
         let mailboxes = self.shared.mailboxes();
         let (reply, reply_rx) = reply_channel(mailboxes.len().max(1));
         let broadcast_guard = self.shared.broadcast_lock();
@@ -126,21 +135,19 @@ impl EngineBackend {
         }
 
         drop((reply, broadcast_guard));
-        let mut replies = Vec::with_capacity(mailboxes.len());
-        while replies.len() < mailboxes.len() {
-            match reply_rx.recv_timeout(WORKER_REPLY_TIMEOUT) {
-                Ok(a) => replies.push(a),
-                Err(_) => {
-                    tracing::error!(
-                        timeout = ?WORKER_REPLY_TIMEOUT,
-                        "timed out waiting for a reply from a reactor"
-                    );
-                    break;
-                }
-            }
-        }
+        WorkerReplies { receiver: reply_rx, count: mailboxes.len() }
+    }
 
-        replies
+    /// Runs `change` without waiting for the sessions that it drops. The caller waits after it has released the control plane's lock.
+    pub(crate) fn with_deferred_drains<T>(
+        &mut self,
+        change: impl FnOnce(&mut Self) -> T,
+    ) -> (T, Vec<WorkerReplies<()>>) {
+        self.deferred_drains = Some(Mutex::default());
+        let result = change(self);
+
+        let drains = self.deferred_drains.take().unwrap_or_default();
+        (result, drains.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner))
     }
 
     fn luns_backed_by(&self, name: &str) -> Vec<Arc<BackedUnit>> {
@@ -581,7 +588,11 @@ impl Backend for EngineBackend {
     }
 
     fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>) {
-        self.query_workers(|reply| WorkerMessage::DropSessions { tid, sid, reply });
+        let replies = self.send_to_workers(|reply| WorkerMessage::DropSessions { tid, sid, reply });
+        match &self.deferred_drains {
+            Some(drains) => base::lock(drains).push(replies),
+            None => drop(replies.wait()),
+        }
     }
 
     fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, MgmtError> {

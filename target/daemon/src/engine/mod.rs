@@ -46,6 +46,7 @@ mod task_management;
 mod tasks;
 mod throttle;
 mod worker;
+mod worker_replies;
 
 use std::io;
 use std::rc::Rc;

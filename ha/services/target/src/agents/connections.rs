@@ -291,7 +291,7 @@ fn close_all(host: &dyn TargetHost) {
     for view in daemon.service_targets().into_iter().filter(|view| view.target.is_clustered()) {
         before_close(host, &view.target.name);
         if let Err(refusal) = daemon.serve(&view.target.name, &ServiceTargetOp::Closed) {
-            tracing::error!(target = %view.target.name, error = %refusal, "cannot close the target after this node was evicted; it stays open");
+            tracing::error!(target = %view.target.name, error = %refusal, "cannot close the target after this node was evicted");
         }
     }
 }
