@@ -205,7 +205,7 @@ impl Subsystem for Pools {
         gauge(
             &mut encoder,
             "up",
-            "Whether the pool is open",
+            "Whether the pool is open and its disks respond",
             rows().map(|(labels, details)| (labels, i64::from(details.is_some()))),
         )?;
 

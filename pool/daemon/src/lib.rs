@@ -33,6 +33,7 @@ mod remote_pools;
 mod router;
 mod served_pool;
 mod shared_pools;
+mod stalls;
 mod timed_disk;
 mod worker;
 

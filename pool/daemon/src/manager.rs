@@ -124,8 +124,8 @@ impl PoolManager {
 
     /// The pools that this node serves or tries to open, with their recent state. Never waits for a disk.
     pub fn running(&self) -> Vec<(PoolDefinition, PoolResult<PoolDetails>)> {
-        let state =
-            |worker: &Arc<PoolWorker>| (worker.config().definition, worker.wait_until_online(Duration::ZERO));
+        let verdict = health::verdict();
+        let state = |worker: &Arc<PoolWorker>| (worker.config().definition, worker.serving_state(&verdict));
         lock(&self.workers).values().map(state).collect()
     }
 

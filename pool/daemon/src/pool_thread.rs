@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use health::{FailureScope, Probe, ProbeSubject};
 use pool_catalog::api::{Command, PoolDetails};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_client::operations::{COMMAND_TIMEOUT, PoolKind};
+use pool_client::operations::PoolKind;
 use target_control::service_targets::ServiceTargetOp;
 
 use crate::config::PoolConfig;
@@ -45,19 +44,9 @@ pub(crate) fn start(
 
 impl PoolThread {
     fn run(&self, host: &Arc<dyn PoolHost>, jobs: &Receiver<Option<Job>>) {
-        let probe = Probe::new(ProbeSubject {
-            name: format!("pool {}", self.worker.name()),
-            scope: FailureScope::Report,
-            stall_timeout: COMMAND_TIMEOUT,
-            remedy: format!(
-                "check {} with `plinth explain` or in `dmesg`",
-                Vec::from_iter(self.worker.config().definition.devices().cloned()).join(", ")
-            ),
-        });
-
         while !self.worker.is_stopping() {
-            probe.set_oldest(Some(Instant::now()));
-            let Err(error) = self.open_and_serve(host, jobs, &probe) else { break };
+            self.worker.record_progress();
+            let Err(error) = self.open_and_serve(host, jobs) else { break };
 
             let (since, is_new) = match self.worker.state() {
                 WorkerState::Offline(since, previous) => (since, previous != error),
@@ -72,18 +61,14 @@ impl PoolThread {
         }
 
         self.drain(&**host, jobs);
+        self.worker.probe.set_oldest(None);
         self.worker.set_state(WorkerState::Stopped);
         for job in jobs.try_iter().flatten() {
             job.work.fail(self.worker.stopping());
         }
     }
 
-    fn open_and_serve(
-        &self,
-        host: &Arc<dyn PoolHost>,
-        jobs: &Receiver<Option<Job>>,
-        probe: &Probe,
-    ) -> PoolResult {
+    fn open_and_serve(&self, host: &Arc<dyn PoolHost>, jobs: &Receiver<Option<Job>>) -> PoolResult {
         let config = self.worker.config();
         let (path, mut disk) = open_raw(&**host, &config, 0, config.uuid.as_deref())?;
 
@@ -93,7 +78,7 @@ impl PoolThread {
         }
 
         let mut served = ServedPool::open(host, &self.worker, &self.listeners, &self.router, (path, disk))?;
-        let result = self.serve(&mut served, claim.as_ref(), jobs, probe);
+        let result = self.serve(&mut served, claim.as_ref(), jobs);
         served.close(result.is_ok());
 
         if let Some(claim) = claim
@@ -134,7 +119,6 @@ impl PoolThread {
         served: &mut ServedPool,
         claim: Option<&Claim>,
         jobs: &Receiver<Option<Job>>,
-        probe: &Probe,
     ) -> PoolResult {
         tracing::info!(pool = %self.worker.name(), volumes = served.pool.catalog().volumes.len(), "serving the pool");
         self.worker.set_state(WorkerState::Online(Box::new(served.details())));
@@ -143,7 +127,8 @@ impl PoolThread {
         let mut is_busy = false;
         while !self.worker.is_stopping() {
             served.check()?;
-            probe.set_oldest(Some(Instant::now()));
+            served.report_progress();
+            self.worker.record_progress();
 
             match jobs.recv_timeout(if is_busy { BACKGROUND_DELAY } else { TICK_INTERVAL }) {
                 Ok(None) => continue,

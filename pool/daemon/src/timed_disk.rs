@@ -1,4 +1,4 @@
-//! Watches the write latency and the errors of a pool's disk. A replica watches its own disk and its peer instead.
+//! Watches the write latency, the errors and the progress of a pool's disk. A replica watches its own disk and its peer instead.
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -13,6 +13,7 @@ use pool_catalog::api::Timing;
 use reactor::clock;
 
 use crate::in_doubt::InDoubtWrites;
+use crate::stalls::RequestAges;
 
 /// After each reading, this many writes are timed. The others do not read the clock.
 const WRITES_PER_READING: u64 = 100_000;
@@ -27,6 +28,7 @@ pub(crate) struct DiskMonitor {
     nanoseconds: AtomicU64,
     count_max: AtomicU64,
     last_error: Mutex<Option<(Instant, IoErrorKind)>>,
+    pub ages: RequestAges,
     /// For a shared LUN: where failed writes are recorded.
     pub in_doubt: OnceLock<Arc<InDoubtWrites>>,
 }
@@ -50,10 +52,12 @@ impl DiskMonitor {
 #[derive(Debug)]
 pub(crate) struct TimedDisk(pub Arc<dyn BlockDevice>, pub Arc<DiskMonitor>);
 
-struct MonitoredCompletion(Arc<DiskMonitor>);
+/// Completes the requests of one generation of [`RequestAges`].
+struct MonitoredCompletion(Arc<DiskMonitor>, usize);
 
 impl CompletionHandler for MonitoredCompletion {
     fn complete(&self, started_ns: u64, request: Request) {
+        self.0.ages.end(self.1);
         if started_ns != UNTIMED {
             self.0.nanoseconds.fetch_add(clock::now().as_nanos().saturating_sub(started_ns), Relaxed);
             self.0.count.fetch_add(1, Relaxed);
@@ -80,15 +84,16 @@ impl CompletionHandler for MonitoredCompletion {
 
 struct TimedChannel {
     lower: Rc<dyn Channel>,
-    completion: Rc<MonitoredCompletion>,
+    monitor: Arc<DiskMonitor>,
+    completions: [Rc<MonitoredCompletion>; 2],
 }
 
 impl Channel for TimedChannel {
     fn submit(&self, mut request: Request) {
-        let is_timed = matches!(request.op, Op::Write { .. }) && self.completion.0.is_active();
+        let is_timed = matches!(request.op, Op::Write { .. }) && self.monitor.is_active();
 
         request.push_frame(
-            Rc::clone(&self.completion) as _,
+            Rc::clone(&self.completions[self.monitor.ages.begin()]) as _,
             if is_timed { clock::now().as_nanos() } else { UNTIMED },
         );
         self.lower.submit(request);
@@ -115,7 +120,9 @@ impl BlockDevice for TimedDisk {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         Ok(Rc::new(TimedChannel {
             lower: self.0.open(context)?,
-            completion: Rc::new(MonitoredCompletion(Arc::clone(&self.1))),
+            monitor: Arc::clone(&self.1),
+            completions: [0, 1]
+                .map(|generation| Rc::new(MonitoredCompletion(Arc::clone(&self.1), generation))),
         }))
     }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use base::lock;
+use health::{FailureScope, Probe, ProbeSubject, Verdict};
 use pool_catalog::api::PoolDetails;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
@@ -75,6 +76,8 @@ pub(crate) struct PoolWorker {
     state_changed: Condvar,
     /// These outlast each attempt to open the pool.
     pub in_doubt: Arc<InDoubtWrites>,
+    /// The progress of the pool's thread.
+    pub probe: Probe,
 }
 
 impl PoolWorker {
@@ -82,6 +85,16 @@ impl PoolWorker {
         let (queue, jobs) = sync_channel(QUEUED_COMMANDS_MAX);
         let state =
             Mutex::new(WorkerState::Offline(Instant::now(), ErrorKind::Unavailable.error("it is starting")));
+        let probe = Probe::new(ProbeSubject {
+            name: format!("pool {}", config.definition.name),
+            scope: FailureScope::Report,
+            stall_timeout: COMMAND_TIMEOUT,
+            remedy: format!(
+                "check {} with `plinth explain` or in `dmesg`",
+                Vec::from_iter(config.definition.devices().cloned()).join(", ")
+            ),
+        });
+
         let worker = PoolWorker {
             name: config.definition.name.clone(),
             config: config.into(),
@@ -91,6 +104,7 @@ impl PoolWorker {
             state,
             state_changed: Condvar::new(),
             in_doubt: Arc::default(),
+            probe,
         };
 
         (Arc::new(worker), jobs)
@@ -114,6 +128,39 @@ impl PoolWorker {
 
     pub fn state(&self) -> WorkerState {
         lock(&self.state).clone()
+    }
+
+    pub fn record_progress(&self) {
+        self.probe.set_oldest(Some(Instant::now()));
+    }
+
+    /// Fails if the pool's thread has been waiting for longer than a command would.
+    fn check_progress(&self) -> PoolResult {
+        let reading = self.probe.read(Instant::now());
+
+        // A thread that is draining says why.
+        if reading.is_healthy() || matches!(*lock(&self.state), WorkerState::Draining(_)) {
+            return Ok(());
+        }
+
+        Err(ErrorKind::Unavailable
+            .error(format!("pool {} does not respond; {}", self.name, reading.subject.remedy)))
+    }
+
+    /// Describes a hung disk of the open pool.
+    pub fn stall(&self, verdict: &Verdict, details: &PoolDetails) -> Option<String> {
+        crate::stalls::problem(verdict, &lock(&self.config).definition.target, details)
+    }
+
+    /// The pool's recent state. Fails unless the pool is open and completes requests. Never waits.
+    pub fn serving_state(&self, verdict: &Verdict) -> PoolResult<PoolDetails> {
+        self.check_progress()?;
+        let details = self.wait_until_online(Duration::ZERO)?;
+
+        match self.stall(verdict, &details) {
+            Some(stall) => Err(ErrorKind::Unavailable.error(format!("pool {}: {stall}", self.name))),
+            None => Ok(details),
+        }
     }
 
     pub fn set_state(&self, state: WorkerState) {
@@ -223,6 +270,11 @@ impl PoolWorker {
     }
 
     fn enqueue(&self, work: Work) {
+        // Commands that visit all pools must not wait for this one.
+        if let Err(error) = self.check_progress() {
+            return work.fail(error);
+        }
+
         match self.queue.try_send(Some(Job { deadline: Instant::now() + COMMAND_TIMEOUT, work })) {
             Err(TrySendError::Full(Some(job))) => {
                 job.work.fail(ErrorKind::Unavailable.error("the pool has too many queued requests"));

@@ -33,6 +33,10 @@ impl TargetFrontend {
         replica(&*self.host, &self.pool)
     }
 
+    pub fn is_replicated(&self) -> bool {
+        self.pool.kind == PoolKind::Replicated
+    }
+
     pub fn disk_states(&self) -> Vec<[DiskState; 2]> {
         disk_states(&*self.host, &self.pool)
     }

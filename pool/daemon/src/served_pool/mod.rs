@@ -167,6 +167,13 @@ impl ServedPool {
         Ok(self.pool.work_in_background(self.target.now())? || is_copying)
     }
 
+    /// Reports the progress of the disks to the health verdict. A replica does that itself.
+    pub fn report_progress(&self) {
+        for member in self.members.0.iter().filter(|_| !self.target.is_replicated()) {
+            member.disk.timer.ages.report(&self.name, &member.path);
+        }
+    }
+
     fn write_timing(&self) -> Timing {
         let mut sum = Timing::default();
         for member in &self.members.0 {
@@ -237,6 +244,7 @@ impl ServedPool {
             Command::Query(Query::Pool) => {
                 let mut details =
                     PoolDetails { node: node_name(), portals: self.target.target()?.1, ..self.details() };
+                details.problems.extend(self.worker.stall(&health::verdict(), &details));
                 details.problems.extend(self.target.address_problems());
 
                 if self.worker.config().definition.kind == PoolKind::Replicated {
