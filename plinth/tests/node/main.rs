@@ -16,6 +16,7 @@ mod diagnostics;
 mod disks;
 mod fenced;
 mod health;
+mod imported_disks;
 mod lifecycle;
 mod multicall;
 mod pools;

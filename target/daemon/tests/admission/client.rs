@@ -23,6 +23,8 @@ pub struct Client {
     tag: u32,
     /// The task attribute of subsequent commands.
     pub attribute: TaskAttribute,
+    /// The LUN of subsequent commands.
+    pub lun: u32,
 }
 
 /// A rejected login: its status, and the text of the response.
@@ -50,7 +52,7 @@ impl Client {
     pub fn connect(at: SocketAddr) -> io::Result<Client> {
         let stream = TcpStream::connect(at)?;
         stream.set_nodelay(true)?;
-        Ok(Client { stream, cmd_sn: 1, stat_sn: Serial(0), tag: 0, attribute: TaskAttribute::Simple })
+        Ok(Client { stream, cmd_sn: 1, stat_sn: Serial(0), tag: 0, attribute: TaskAttribute::Simple, lun: 1 })
     }
 
     /// Performs one login step, from the stage `from` to the stage `to`.
@@ -158,7 +160,7 @@ impl Client {
         Ok((ResponsePdu::parse(&bhs).unwrap(), data))
     }
 
-    /// Sends a command to LUN 1 that transfers `expected` bytes, with `data` as immediate data.
+    /// Sends a command that transfers `expected` bytes, with `data` as immediate data.
     fn start(&mut self, cdb: &[u8; 16], read: bool, expected: u32, data: &[u8]) -> io::Result<()> {
         self.tag += 1;
         let command = ScsiCommand {
@@ -168,7 +170,7 @@ impl Client {
             write: expected > 0 && !read,
             attribute: self.attribute,
             priority: 0,
-            lun: iscsi::lun::encode(1).unwrap(),
+            lun: iscsi::lun::encode(self.lun).unwrap(),
             itt: Tag(self.tag),
             expected_len: expected,
             cmd_sn: Serial(self.cmd_sn),
@@ -236,7 +238,7 @@ impl Client {
         }
     }
 
-    /// TEST UNIT READY for LUN 1.
+    /// Starts a TEST UNIT READY.
     pub fn start_test_unit_ready(&mut self) -> io::Result<()> {
         self.start(&[0; 16], false, 0, &[])
     }

@@ -3,6 +3,7 @@
 
 mod client;
 mod continuity;
+mod hung_luns;
 mod initiator_access;
 mod late_writes;
 mod lun_changes;

@@ -10,7 +10,7 @@ use testkit::ports::reserve_port;
 
 use super::*;
 
-struct Lease(AtomicBool);
+pub struct Lease(AtomicBool);
 
 impl ServiceCluster for Lease {
     fn has_lease(&self) -> bool {
@@ -24,17 +24,17 @@ fn service_unavailable() -> Option<LoginRejected> {
     Some(LoginRejected(LoginStatus::ServiceUnavailable, String::new()))
 }
 
-fn target(portals: Vec<SocketAddr>) -> ServiceTargetOp {
+pub fn target(portals: Vec<SocketAddr>) -> ServiceTargetOp {
     let portals = portals.into_iter().map(|address| Portal { address, tag: 2 }).collect();
     let target = ServiceTarget { name: TARGET.into(), portals, ..ServiceTarget::default() };
     ServiceTargetOp::Target(Box::new(ServiceTarget { addresses: vec!["ALL".into()], ..target }))
 }
 
-fn ensure_lun() -> ServiceTargetOp {
+pub fn ensure_lun() -> ServiceTargetOp {
     ServiceTargetOp::EnsureLun(Box::new(service_lun_spec(TARGET, 1, "path=disk", &[]).unwrap()))
 }
 
-fn rig(dir: &Path, disk: Arc<dyn BlockDevice>) -> (Rig, Arc<ServiceTargets>, Arc<Lease>) {
+pub fn rig(dir: &Path, disk: Arc<dyn BlockDevice>) -> (Rig, Arc<ServiceTargets>, Arc<Lease>) {
     let registry = Arc::new(Registry::default());
     let services = Arc::new(ServiceTargets::default());
     registry.insert("disk", disk).unwrap();
