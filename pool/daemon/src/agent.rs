@@ -1,11 +1,12 @@
 //! The resource agent that runs a pool on a replica or a shared disk.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ha_agents::BuiltInAgent;
 use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
-use ha_target::agents::{self, POOL_AGENT, value_in};
+use ha_target::agents::{self, POOL_AGENT, StopSupervisor, TargetHost, value_in};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::PoolKind;
 
@@ -50,7 +51,16 @@ impl PoolManager {
                     .unwrap_or_else(|error| tracing::warn!(%error, "cannot update the list of local pools"));
                 drop(self.start_worker(config)?.wait_until_online(timeout)?);
             }
-            (Operation::Stop, Some(_)) => self.stop_worker(name, timeout)?,
+            (Operation::Stop, Some(_)) => {
+                let replica = self.worker(name).map(|worker| worker.config().definition);
+                let replica = replica.filter(|pool| pool.kind == PoolKind::Replicated);
+                let host = self.host()? as Arc<dyn TargetHost>;
+                let now = Instant::now();
+
+                let _supervisor =
+                    replica.map(|pool| StopSupervisor::start(&host, &pool.device, now..now + timeout));
+                self.stop_worker(name, timeout)?;
+            }
             (Operation::Monitor, None | Some(WorkerState::Stopped)) => return Ok(OcfCode::NotRunning),
             (Operation::Monitor, Some(WorkerState::Offline(since, error)))
                 if since.elapsed() > reopen_timeout =>

@@ -360,7 +360,7 @@ impl ReplicationEngine {
     }
 
     /// Closes the connection or aborts the attempt. The next attempt waits for the cluster's permission.
-    fn disconnect_until_allowed(&mut self, key: u32, reason: &str) {
+    pub(crate) fn disconnect_until_allowed(&mut self, key: u32, reason: &str) {
         self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
         self.close_auth_handshakes(key);
         self.close_peer_link(key, reason, false);

@@ -68,6 +68,7 @@ mod engines;
 mod error_code;
 mod event_dispatch;
 mod event_log;
+mod forced_stop;
 mod framing;
 mod handlers;
 mod integrity;

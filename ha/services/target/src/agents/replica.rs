@@ -27,10 +27,13 @@ use replicator_local::agent::{ServiceReplica, link_to};
 use replicator_wire::{ConnectionState, DiskState, Role};
 use tool::ocf::OcfError;
 
+use super::hung_disks::{StopSupervisor, open_until, reattach_later};
 use super::{TargetHost, error, parameters};
 
 /// How long to wait for the disks of a backing volume.
 const BACKING_VOLUME_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a monitor waits for a disk that was missing.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The poll interval for an imminent state change.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The retry delay after a rejected request.
@@ -185,9 +188,15 @@ impl ReplicaAgent<'_> {
         }
     }
 
+    /// Runs a step that waits for the disks or the peer.
+    fn supervised<T>(&self, step: impl FnOnce() -> T) -> T {
+        let _supervisor = StopSupervisor::start(self.host, self.replica.name(), self.started..self.until);
+        step()
+    }
+
     fn request(&self, request: &ReplicatorRequest) -> Result<(), StepError> {
         let replica_host: Arc<dyn ReplicaHost> = Arc::<dyn TargetHost>::clone(self.host);
-        let reply = replicator_daemon::handle_request(&replica_host, request, 0)?;
+        let reply = self.supervised(|| replicator_daemon::handle_request(&replica_host, request, 0))?;
         if reply.code == 0 { Ok(()) } else { Err(StepError::Refused(reply.stderr)) }
     }
 
@@ -289,14 +298,18 @@ impl ReplicaAgent<'_> {
             let is_diskless =
                 resource.volumes.iter().any(|volume| volume.number == *number && volume.disk.is_none());
             let attach = || {
-                self.host.attach_replica_disk(name, *number, self.replica.file()).inspect_err(
+                let (host, resource, file) = (Arc::clone(self.host), name.to_owned(), self.replica.file());
+                let volume = *number;
+                let open = move || host.attach_replica_disk(&resource, volume, file);
+
+                open_until(self.until.min(Instant::now() + ATTACH_TIMEOUT), open).inspect_err(
                     |error| tracing::debug!(resource = %name, volume = number, %error, "the disk is still missing"),
                 )
             };
 
             is_diskless && attach().is_err()
         });
-        base::lock(&self.host.agent_state().missing_disks).insert(name.to_owned(), numbers);
+        reattach_later(&**self.host, name, numbers);
     }
 
     fn take_missing_disks(&self) -> Vec<u16> {
@@ -337,8 +350,9 @@ impl ReplicaAgent<'_> {
             }
 
             self.activate_backing_volumes(&volumes);
-            self.host
-                .adjust_replica(self.replica.name(), self.replica.file())
+            let (host, name, file) =
+                (Arc::clone(self.host), self.replica.name().to_owned(), self.replica.file());
+            open_until(self.until, move || host.adjust_replica(&name, file))
                 .or_else(|failure| self.up_degraded(&failure))?;
         }
 
@@ -434,7 +448,7 @@ impl ReplicaAgent<'_> {
 
         for volume in self.replica.volumes().map_err(error)? {
             let device = volume.device.path();
-            let path = self.host.attach(&device).map_err(|e| {
+            let path = self.supervised(|| self.host.attach(&device)).map_err(|e| {
                 error(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step"))
             })?;
             let link = self.host.root().join(&device);
@@ -452,7 +466,7 @@ impl ReplicaAgent<'_> {
 
         for VolumeStatus { device, .. } in &resource.volumes {
             if self.host.is_attached(device) {
-                self.host.detach(device).map_err(StepError::Detach)?;
+                self.supervised(|| self.host.detach(device)).map_err(StepError::Detach)?;
             }
 
             let link = self.host.root().join(device);
