@@ -38,6 +38,7 @@ mod message;
 mod name_conflicts;
 mod pool_state;
 mod publish;
+mod replaced_sessions;
 mod sector_emulation;
 mod service_targets;
 mod session_migration;
@@ -47,6 +48,7 @@ mod task_management;
 mod tasks;
 mod throttle;
 mod worker;
+mod worker_replies;
 
 use std::io;
 use std::rc::Rc;
