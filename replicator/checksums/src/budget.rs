@@ -1,28 +1,17 @@
-//! Limits the writes to the store that requests wait for. A busy disk gives up precision instead of speed.
+//! Limits the checksums that flushes wait for. On a busy disk, written blocks stay declared until a checkpoint.
 
 use std::time::Duration;
 
 /// The cost of a write to the store that takes [`FULL_COST_TIME`] or longer. A faster one costs less, down to 1.
 const FULL_COST: u32 = 16;
 const FULL_COST_TIME: Duration = Duration::from_micros(250);
-/// What a burst may spend, and what each checkpoint gives back.
+/// The most that a burst is charged, and what each checkpoint gives back.
 const SPENT_MAX: u32 = 2048 * FULL_COST;
 const REFILL: u32 = 512 * FULL_COST;
-/// The part of a burst that is spent on single blocks.
-const EXACT_SPENT_MAX: u32 = 256 * FULL_COST;
+/// Flushes wait for checksums only during this part of a burst.
+const SETTLING_SPENT_MAX: u32 = 256 * FULL_COST;
 /// A disk is quiet if it gets at most this many writes between two checkpoints.
 const QUIET_WRITES_MAX: u32 = 512;
-
-/// What a write declares as possibly written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Precision {
-    /// Its own blocks.
-    Block,
-    /// The aligned 64 KiB around them, which in a pool belong to the same volume.
-    Chunk,
-    /// Its regions.
-    Region,
-}
 
 #[derive(Default)]
 pub(crate) struct Budget {
@@ -32,17 +21,9 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    pub fn precision(&self) -> Precision {
-        match self.spent {
-            ..EXACT_SPENT_MAX => Precision::Block,
-            EXACT_SPENT_MAX..SPENT_MAX => Precision::Chunk,
-            SPENT_MAX.. => Precision::Region,
-        }
-    }
-
-    /// How many pages can be written before the precision drops below a block.
+    /// How many pages can be written for flushes.
     pub fn spare_pages(&self) -> usize {
-        (EXACT_SPENT_MAX.saturating_sub(self.spent) / FULL_COST) as usize
+        (SETTLING_SPENT_MAX.saturating_sub(self.spent) / FULL_COST) as usize
     }
 
     pub fn count_write(&mut self) {
@@ -70,16 +51,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faster_store_stays_precise_for_more_writes() {
-        let writes_until_coarse = |micros| {
+    fn faster_store_settles_more_flushes() {
+        let writes_until_busy = |micros| {
             let mut budget = Budget::default();
 
             (1..).find(|_| {
                 budget.spend(Some(Duration::from_micros(micros)));
-                budget.precision() == Precision::Region
+                budget.spare_pages() == 0
             })
         };
 
-        assert_eq!([10_000, 125, 1].map(writes_until_coarse), [Some(2048), Some(4096), Some(32_768)]);
+        assert_eq!([10_000, 125, 1].map(writes_until_busy), [Some(256), Some(511), Some(4081)]);
     }
 }

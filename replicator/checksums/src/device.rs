@@ -151,7 +151,7 @@ impl ChecksumDevice {
         lock(&self.state).on_dirty = Some(on_dirty);
     }
 
-    /// Lets a fast store declare more writes exactly. Any thread may read `clock`.
+    /// Lets more flushes wait for a fast store. Any thread may read `clock`.
     pub fn set_clock(&self, clock: fn() -> Mono) {
         lock(&self.state).clock = Some(clock);
     }
@@ -237,7 +237,7 @@ impl ChecksumDevice {
         lock(&self.state).archive = Some(archive);
     }
 
-    /// Uses up the budget for exact declarations, as this many writes to different blocks would.
+    /// Uses up the budget for flushes, as this many writes to different blocks would.
     #[cfg(any(test, feature = "mutations"))]
     pub fn simulate_load(&self, writes: u32) {
         let budget = &mut lock(&self.state).budget;

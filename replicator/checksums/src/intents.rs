@@ -5,25 +5,21 @@
 //! ```
 //!
 //! Each copy of a page that a crash can leave has a written block either in doubt or without a checksum. All of its other checksums
-//! therefore still hold after the crash.
+//! therefore still hold after the crash. A write declares only its own blocks, whatever the load. Writes that wait for the same page share
+//! one write to the store, and different pages are written concurrently.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use block::IoError;
+use block::{IoError, Request};
 
-use crate::budget::Precision;
 use crate::cache::Durability;
 use crate::executor::Io;
-use crate::format::{BlockSet, PAGE_BLOCKS, Page, REGION_PAGES, by_page};
+use crate::format::{BlockSet, Page, REGION_PAGES, by_page};
 use crate::state::{Mutation, State};
 
-/// A page with an intent stays in the cache. From this many on, further regions are dirty as a whole.
-const PAGES_MAX: usize = 4096;
-/// See [`Precision::Chunk`].
-const CHUNK_BLOCKS: u64 = 16;
-
-const _: () = assert!(PAGE_BLOCKS.is_multiple_of(CHUNK_BLOCKS));
+/// A page with an intent stays in the cache. The requests in flight may exceed this limit.
+pub(crate) const PAGES_MAX: usize = if cfg!(test) { 5 } else { 4096 };
 
 /// Identifies a flush that settles blocks.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -79,6 +75,8 @@ impl Intent {
 pub(crate) struct Intents {
     pages: BTreeMap<u64, Intent>,
     settlements: u64,
+    /// A request is running [`Io::release_intents`].
+    is_releasing: bool,
 }
 
 impl Intents {
@@ -90,8 +88,9 @@ impl Intents {
         self.pages.is_empty()
     }
 
-    pub fn is_full(&self) -> bool {
-        self.pages.len() >= PAGES_MAX
+    /// Whether these blocks can change without exceeding [`PAGES_MAX`].
+    pub fn has_capacity(&self, blocks: &Range<u64>) -> bool {
+        self.pages.len() < PAGES_MAX || by_page(blocks).all(|(index, _)| self.has_page(index))
     }
 
     pub fn has_page(&self, index: u64) -> bool {
@@ -138,11 +137,6 @@ impl State {
         }
 
         let Some(page) = self.cache.get(index) else { return Declaration::Load };
-        if self.intents.is_full() && !self.intents.has_page(index) {
-            self.regions.make_coarse(index / REGION_PAGES);
-            return Declaration::Map;
-        }
-
         let intent = self.intents.pages.entry(index).or_insert_with(|| Intent::new(page));
         let own = BlockSet::from_iter(blocks.clone());
         intent.written = intent.written | own;
@@ -154,17 +148,7 @@ impl State {
             return Declaration::Durable;
         }
 
-        let chunks = blocks.start / CHUNK_BLOCKS * CHUNK_BLOCKS..blocks.end.next_multiple_of(CHUNK_BLOCKS);
-        let added = match self.budget.precision() {
-            Precision::Block => own,
-            Precision::Chunk => BlockSet::from_iter(chunks),
-            Precision::Region => {
-                self.regions.make_coarse(index / REGION_PAGES);
-                return Declaration::Map;
-            }
-        };
-
-        intent.declared = intent.declared | added;
+        intent.declared = intent.declared | own;
         Declaration::Page
     }
 
@@ -225,7 +209,7 @@ impl State {
         changed
     }
 
-    /// Forgets the intents that add nothing to their pages. Only a checkpoint may do that, because it then stores those pages.
+    /// Forgets the intents that add nothing to their pages. Their regions stay dirty until a checkpoint has stored those pages.
     pub fn drop_empty_intents(&mut self) {
         self.intents.pages.retain(|index, intent| {
             let is_in_use = !intent.written.is_empty() || !intent.settling.is_empty();
@@ -270,8 +254,29 @@ impl Io {
         Ok(())
     }
 
+    /// Settles all written blocks with one flush, so that their pages can leave the cache. Concurrent callers share it.
+    pub async fn release_intents(&self, wanted: &Range<u64>) -> Result<(), IoError> {
+        let claim = self.wait_for(|state| {
+            if state.intents.has_capacity(wanted) {
+                return Some(None);
+            }
+
+            let is_first = !std::mem::replace(&mut state.intents.is_releasing, true);
+            is_first.then(|| Some(state.begin_settlement(Settles::All)))
+        });
+        let Some(id) = claim.await else { return Ok(()) };
+        let result = self.submit(&self.disk, Request::flush()).await.result;
+
+        let mut state = self.state();
+        state.end_settlement(id, result.is_ok());
+        state.drop_empty_intents();
+        state.intents.is_releasing = false;
+        state.wake();
+        result
+    }
+
     /// Flushes the disk. A crash then no longer puts the flushed blocks in doubt.
-    pub async fn flush_and_settle(&self, request: &mut block::Request) -> Result<(), IoError> {
+    pub async fn flush_and_settle(&self, request: &mut Request) -> Result<(), IoError> {
         let id = self.state().begin_settlement(Settles::Written);
         let result = self.forward(request).await;
         let pages = self.state().end_settlement(id, result.is_ok());

@@ -20,9 +20,10 @@
 //!
 //! - **The store has its own map of dirty regions.** The activity log would not do: a secondary and a single-host pool have none,
 //!   and its extents stay active while they are idle.
-//! - **Precision has a budget** (budget.rs). Only a record that is durable before the data tells an interrupted write from corruption, and
-//!   one for every write would make each as slow as a flush. A busy disk therefore declares 64 KiB at a time, and at last whole regions.
-//! - **A flush waits for checksums only while that budget is hardly used.** Otherwise, the next checkpoint stores them.
+//! - **Declarations are exact under any load.** Old and new checksums cannot tell an interrupted write from corruption, because both leave
+//!   contents that match neither. Only a record that is durable before the data can. A record for a larger range would either bless
+//!   corruption or fail reads of unflushed writes, so an overwrite waits for the store, unless its block is still declared or has no checksum.
+//! - **A flush waits for checksums only while the disk is not busy** (budget.rs). Otherwise, the next checkpoint stores them.
 //! - **A plain replica's checksums are in a local file,** because its disk has no space for them. A stamp in a metadata field that
 //!   DRBD clears ties the file to its disk. The stamp counts up as the disk changes, which exposes a restored file.
 //! - **A pool reserves extents for them** within the replicated space, and the checksum layer hides those from the replicator.

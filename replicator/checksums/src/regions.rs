@@ -9,13 +9,13 @@ use base::invariant::{Checked, ensure};
 use block::{Buf, IoError, IoErrorKind, Request};
 use zerocopy::{FromZeros, IntoBytes};
 
-use crate::budget::Precision;
 use crate::executor::Io;
 use crate::format::{
-    BLOCK_BYTES, DECLARED, DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, Page, REGION_PAGES, UNRESOLVED,
-    VERSION_LOST, VERSION_UNWRITTEN, map_offsets, page_offset, region_count, seal, unseal,
+    BLOCK_BYTES, DECLARED, DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, Page, REGION_DATA_BYTES, REGION_PAGES,
+    UNRESOLVED, VERSION_LOST, VERSION_UNWRITTEN, map_offsets, page_offset, region_count, seal, unseal,
 };
 use crate::intents::Settles;
+use crate::locks::LockMode;
 use crate::state::Mutation;
 
 const REGION_BLOCKS: u64 = PAGE_BLOCKS * REGION_PAGES;
@@ -43,7 +43,7 @@ enum Tracking {
     Declared,
     /// They do, but the map says so only once a checkpoint has covered the earlier writes.
     Resuming,
-    /// Any block may be written.
+    /// Any block may be written, because one request covers the region or its pages are unreliable.
     Coarse,
 }
 
@@ -173,7 +173,7 @@ impl RegionMap {
     }
 
     /// Returns whether the stored map already shows all of the regions as dirty.
-    fn add_writer(&mut self, blocks: &Range<u64>, initial: Tracking) -> bool {
+    fn add_writer(&mut self, blocks: &Range<u64>) -> bool {
         let mut is_saved = true;
         for region in regions_of(blocks) {
             let is_covered =
@@ -185,7 +185,7 @@ impl RegionMap {
             let group = &mut self.groups[(region / GROUP_REGIONS) as usize];
             let active = self.active.entry(region).or_insert_with(|| {
                 let is_coarse = is_covered || self.regions[region as usize].has_coarse_pages();
-                let tracking = if is_coarse { Tracking::Coarse } else { initial };
+                let tracking = if is_coarse { Tracking::Coarse } else { Tracking::Declared };
 
                 group.current += 1;
                 ActiveRegion { writers: 0, is_touched: true, tracking, dirty_since: group.current }
@@ -237,7 +237,7 @@ impl RegionMap {
         for (index, active) in &mut self.active {
             let has_trusted_pages = !self.regions[*index as usize].has_coarse_pages();
 
-            if active.tracking != Tracking::Declared && active.writers == 0 && has_trusted_pages {
+            if active.tracking != Tracking::Declared && has_trusted_pages {
                 active.tracking = Tracking::Resuming;
                 resuming.push(*index);
             }
@@ -319,6 +319,10 @@ pub fn recover_salt(mut read: impl FnMut(u64) -> Result<Buf, IoError>) -> Option
 impl Io {
     /// Allows changes to these blocks and their checksums until [`Io::end_change`].
     pub async fn begin_change(&self, blocks: &Range<u64>) -> Result<(), IoError> {
+        if !self.state().intents.has_capacity(blocks) {
+            Box::pin(self.release_intents(blocks)).await?;
+        }
+
         let regions = regions_of(blocks);
         let is_saved = {
             let mut state = self.state();
@@ -326,10 +330,7 @@ impl Io {
                 return Err(IoErrorKind::Other.into());
             }
 
-            let is_busy = self.access.is_foreground() && state.budget.precision() == Precision::Region;
-            let initial =
-                if is_busy || state.intents.is_full() { Tracking::Coarse } else { Tracking::Declared };
-            state.regions.add_writer(blocks, initial)
+            state.regions.add_writer(blocks)
         };
 
         if is_saved || self.state().is_mutated(Mutation::SkipDirtyMap) {
@@ -397,7 +398,13 @@ impl Io {
 
     /// Stores all checksums, and cleans the regions that have been idle since the previous checkpoint. Only one may run at a time.
     pub async fn checkpoint(&self) -> Result<(), IoError> {
-        let (mut idle, resuming, settlement, needs_flush) = {
+        let resuming = self.state().regions.resume_declaring();
+        for region in &resuming {
+            // The flush must cover the writes in flight that have declared nothing.
+            drop(self.lock(region * REGION_DATA_BYTES, REGION_DATA_BYTES, LockMode::Shared).await);
+        }
+
+        let (mut idle, settlement, needs_flush) = {
             let state = &mut *self.state();
             if let Err(violation) = state.check_invariants() {
                 let error = IoError::from(IoErrorKind::Other);
@@ -419,11 +426,10 @@ impl Io {
             }
 
             let is_quiet = state.budget.refill();
-            let resuming = if is_quiet { state.regions.resume_declaring() } else { Vec::new() };
             let settlement = state.begin_settlement(if is_quiet { Settles::All } else { Settles::Idle });
             let needs_flush = !idle.is_empty() || !resuming.is_empty() || !state.intents.is_empty();
 
-            (idle, resuming, settlement, needs_flush)
+            (idle, settlement, needs_flush)
         };
 
         let flushed = if needs_flush && !self.state().is_mutated(Mutation::SkipDataFlush) {
@@ -437,7 +443,9 @@ impl Io {
             state.end_settlement(settlement, flushed.is_ok());
             flushed?;
 
+            // An intent that is dropped later may leave a page that this checkpoint does not store.
             state.drop_empty_intents();
+            idle.retain(|region| !state.intents.has_region(*region));
             state.cache.modified_pages()
         };
         if !needs_flush && modified.is_empty() {
@@ -447,11 +455,7 @@ impl Io {
         self.state().counters.store_error = None;
         self.persist_pages(modified).await?;
 
-        let groups = {
-            let mut state = self.state();
-            idle.retain(|region| !state.intents.has_region(*region));
-            state.regions.end_checkpoint(idle, resuming)
-        };
+        let groups = self.state().regions.end_checkpoint(idle, resuming);
         for group in groups {
             self.save_map(group).await?;
         }

@@ -1,8 +1,8 @@
 //! A seeded simulation of one disk. Two threads do unaligned I/O during scans and checkpoints. The disk and the store rot, lose writes
 //! and misdirect them, and crashes tear both.
 //!
-//! - `NoWrongData`: a successful read returns what was written, unless a crash tears the block's checksums, or follows a write that may
-//!   have declared it. Damage that was already detected stays so, unless the crash tears its page of checksums.
+//! - `NoWrongData`: a successful read returns what was written, unless a crash tears the block's checksums, or follows a write
+//!   to it. Damage that was already detected stays so, unless the crash tears its page of checksums.
 //! - `NoFalseAlarm`: only corrupted blocks fail, or are listed as damaged.
 
 use std::cell::RefCell;
@@ -18,6 +18,7 @@ use world::disk::{CrashPolicy, Fault, FaultEffect, FaultScope, InFlightPolicy, T
 use world::{FaultConfig, FaultDevice, RandomExt};
 
 use crate::format::{Map, PAGE_BLOCKS, Page, REGION_PAGES, map_offsets, page_offset, unseal};
+use crate::intents::PAGES_MAX;
 use crate::*;
 
 const REGION_BLOCKS: u64 = PAGE_BLOCKS * REGION_PAGES;
@@ -77,6 +78,8 @@ struct Node {
     channels: BTreeMap<(usize, Access), Rc<dyn Channel>>,
     completed: Rc<Completed>,
     random: SeededRandom,
+    /// The requests that the store has completed.
+    store_requests: usize,
 }
 
 impl Node {
@@ -108,6 +111,7 @@ impl Node {
             channels: BTreeMap::new(),
             completed: Rc::default(),
             random: SeededRandom::new(seed),
+            store_requests: 0,
         }
     }
 
@@ -140,6 +144,7 @@ impl Node {
 
         if !held.is_empty() {
             let (device, id) = self.random.pick(&held);
+            self.store_requests += usize::from(std::ptr::eq(device, &raw const self.store));
             device.release(id);
         }
 
@@ -157,6 +162,20 @@ impl Node {
         });
 
         done.expect("a request never completed").1
+    }
+
+    /// Runs requests concurrently, and returns how many requests to the store they cause.
+    fn store_cost(&mut self, requests: impl IntoIterator<Item = Request>) -> usize {
+        let before = self.store_requests;
+        let count = requests.into_iter().map(|request| self.submit(Access::Normal, 0, request)).count();
+
+        for _ in 0..1000 {
+            self.step();
+        }
+
+        let succeeded = self.completed.0.take().iter().filter(|(_, request)| request.result.is_ok()).count();
+        assert_eq!(succeeded, count);
+        self.store_requests - before
     }
 
     fn succeeds(&mut self, access: Access, request: Request) -> bool {
@@ -185,8 +204,6 @@ struct Simulation {
     blocks: BTreeMap<u64, (BlockState, Vec<u8>)>,
     /// The blocks that a crash may leave in doubt.
     exposed: BTreeSet<u64>,
-    /// Writes may declare more than their own blocks.
-    has_load: bool,
     has_crashed: bool,
     /// The blocks that the current batch of concurrent requests writes.
     written: BTreeSet<u64>,
@@ -205,7 +222,6 @@ impl Simulation {
             mutation,
             blocks,
             exposed: BTreeSet::new(),
-            has_load: false,
             has_crashed: false,
             written: BTreeSet::new(),
         };
@@ -213,10 +229,7 @@ impl Simulation {
         own.node.device.mutate(mutation);
         for _ in 0..30 {
             match own.random.below(9) {
-                4 if seed % 2 == 1 => {
-                    own.has_load = true;
-                    own.node.device.simulate_load(own.random.pick(&[700, 2048]));
-                }
+                4 if seed % 2 == 1 => own.node.device.simulate_load(own.random.pick(&[700, 2048])),
                 0 => own.corrupt_data(),
                 1 => own.corrupt_store(),
                 2 => own.scrub(),
@@ -419,9 +432,6 @@ impl Simulation {
             }
         }
 
-        if self.has_load {
-            self.exposed.extend(area(number));
-        }
         self.node.submit(if op == Op::Map { Access::Scan } else { Access::Normal }, token, request);
         expected
     }
@@ -630,11 +640,11 @@ fn accepted_after_crash(node: &mut Node, blocks: &[u64]) -> Vec<u64> {
 }
 
 #[test]
-fn crash_puts_only_declared_blocks_in_doubt() {
+fn crash_puts_only_written_blocks_in_doubt_under_any_load() {
     const BLOCKS: [u64; 4] = [5, 6, 16, PAGE_BLOCKS];
 
     for (load, flushes, checkpoints, in_doubt) in
-        [(0, false, 0, 1), (0, true, 0, 0), (300, true, 0, 2), (300, true, 1, 0), (2048, true, 0, 4)]
+        [(0, false, 0, 1), (0, true, 0, 0), (300, true, 0, 1), (300, true, 1, 0), (1 << 20, true, 0, 1)]
     {
         let mut node = Node::new(1);
         assert!(BLOCKS.iter().all(|block| node.succeeds(Access::Normal, write(*block, 1))));
@@ -650,18 +660,45 @@ fn crash_puts_only_declared_blocks_in_doubt() {
 }
 
 #[test]
-fn region_that_stays_dirty_is_declared_again_once_the_disk_is_quiet() {
+fn writes_to_more_pages_than_can_have_intents_stay_exact() {
+    let written = Vec::from_iter((0..3 * PAGES_MAX as u64).map(|page| page * PAGE_BLOCKS));
+    let neighbors = Vec::from_iter(written.iter().map(|block| block + 1));
     let mut node = Node::new(1);
-    assert!([5, 16].iter().all(|block| node.succeeds(Access::Normal, write(*block, 1))));
+    assert!(written.iter().chain(&neighbors).all(|block| node.succeeds(Access::Normal, write(*block, 1))));
 
     node.make_clean();
     node.device.simulate_load(2048);
-    for _ in 0..2 {
-        assert!(node.succeeds(Access::Normal, write(5, 2)) && node.succeeds(Access::Scan, Request::flush()));
-    }
+    node.store_cost(written.iter().map(|block| write(*block, 2)));
+    assert!(written.iter().all(|block| node.succeeds(Access::Normal, write(*block, 3))));
 
-    assert!(node.succeeds(Access::Normal, write(5, 3)));
+    assert_eq!(accepted_after_crash(&mut node, &neighbors), [0; 0]);
+    assert!(written.iter().all(|block| node.succeeds(Access::Normal, read(*block))));
+}
+
+#[test]
+fn busy_region_is_declared_again_after_a_request_has_covered_it() {
+    let mut node = Node::new(1);
+    assert!(node.succeeds(Access::Normal, Request::new(Op::Discard, 0, REGION_DATA_BYTES)));
+    assert!([5, 16].iter().all(|block| node.succeeds(Access::Normal, write(*block, 1))));
+
+    node.device.simulate_load(2048);
+    assert!(node.succeeds(Access::Scan, Request::flush()) && node.succeeds(Access::Normal, write(5, 2)));
     assert_eq!(accepted_after_crash(&mut node, &[5, 16]), [5]);
+}
+
+#[test]
+fn busy_disk_writes_at_most_one_record_for_each_overwrite() {
+    let writes = |blocks: Range<u64>| blocks.map(|block| write(block, 1));
+    let mut node = Node::new(1);
+    node.store_cost(writes(0..64));
+    node.make_clean();
+    node.device.simulate_load(2048);
+
+    // The first write also stores both copies of the map.
+    assert_eq!(node.store_cost(writes(0..1)), 3);
+    assert_eq!(node.store_cost(writes(1..2)), 1);
+    assert_eq!(node.store_cost(writes(2..64)), 2, "concurrent writes share a record");
+    assert_eq!(node.store_cost(writes(0..128).chain([Request::flush()])), 0);
 }
 
 #[test]
