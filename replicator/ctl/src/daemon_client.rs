@@ -6,6 +6,7 @@ use control::{CallError, ControlClient, Failure, Operation};
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_engine::PersistedConfig;
 use replicator_engine::api::{self, op};
+use replicator_local::disk_records;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};
 
 /// The exit code for errors that have no specific code.
@@ -73,6 +74,16 @@ pub fn send_and_print(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Resu
             disk_is_unattached: reply.is_device_absent,
         }),
     }
+}
+
+/// Keeps other writers off the disks of an attach request that no configuration file describes, also once the replica is down.
+pub fn guard_attached_disks(request: &ReplicatorRequest, t: &Terminal<'_>) -> Result<(), RequestFailure> {
+    let ReplicatorRequest::Attach { minor, disk, meta_disk, .. } = request else { return Ok(()) };
+
+    disk_records::record_disks(&t.root, *minor, disk, meta_disk).map_err(|error| {
+        let message = format!("{disk} is attached, but cannot be recorded as a replica's disk: {error}");
+        ExitError::new(EXIT_OTHER_ERROR, message).into()
+    })
 }
 
 /// Sends a query, which requires only read-only access to the daemon.

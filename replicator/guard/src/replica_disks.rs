@@ -1,15 +1,16 @@
 //! Decides whether a disk belongs to a replica.
 //!
-//! It does while drbd.conf lists it and the volume has metadata: from `drbdadm create-md` until `drbdadm wipe-md`.
+//! It does while drbd.conf or a record lists it and the volume has metadata: from `drbdadm create-md` until `drbdadm wipe-md`.
 use std::cell::OnceCell;
 
-use base::{Root, shell_command};
+use base::{Root, ShellCommand, shell_command};
 use disks::{Bindings, Disk, DiskUser};
-use replicator_conf::{LocalHost, MetaDisk, VolumeSection};
+use replicator_conf::{LocalHost, MetaDisk};
 use replicator_ondisk::MetadataLocation;
 
 use crate::config_files::{self, NODE_VARIABLE};
 use crate::metadata;
+use crate::records::{self, VolumePaths};
 use crate::stacking::Stack;
 
 /// Why a disk must not be written. The message does not name the disk.
@@ -27,36 +28,68 @@ pub enum ReplicaDiskError {
         /// The replicated device.
         device: String,
     },
+    /// A replica that drbd.conf does not list has it.
+    #[error(
+        "it is a backing disk of replica /dev/drbd{minor}, and a write would not reach the peer. To use the disk without its replica, \
+         detach it and run `{release}`"
+    )]
+    Recorded {
+        /// The minor number of the replicated device.
+        minor: u32,
+        /// The command that removes the replica from the disk.
+        release: ShellCommand,
+    },
     /// A replica may have it.
-    #[error("it has a replica's metadata, and drbd.conf cannot be read: {0}")]
+    #[error("it has a replica's metadata, and the replicas' configuration cannot be read: {0}")]
     UnknownOwner(String),
 }
 
-/// A volume in drbd.conf.
-struct Volume {
+/// A volume's identity in drbd.conf.
+struct VolumeName {
     resource: String,
-    section: VolumeSection,
+    number: u16,
+    device: String,
+}
+
+/// A volume in drbd.conf or in the records.
+struct Volume {
+    /// A recorded volume has none.
+    name: Option<VolumeName>,
+    paths: VolumePaths,
     /// False if no section of the resource matches this host, as before its network is up.
     is_local: bool,
 }
 
 impl Volume {
-    fn data_disk(&self) -> (DiskUser, &str) {
-        (DiskUser::Replica(self.resource.clone(), self.section.number), &self.section.disk)
+    fn data_disk(&self) -> (Option<DiskUser>, &str) {
+        let user = self.name.as_ref().map(|name| DiskUser::Replica(name.resource.clone(), name.number));
+
+        (user, &self.paths.disk)
     }
 
-    fn metadata_disk(&self) -> ((DiskUser, &str), MetadataLocation) {
-        let user = DiskUser::ReplicaMetadata(self.resource.clone(), self.section.number);
+    fn metadata_disk(&self) -> (Option<DiskUser>, &str) {
+        let user =
+            self.name.as_ref().map(|name| DiskUser::ReplicaMetadata(name.resource.clone(), name.number));
 
-        match &self.section.meta_disk {
-            MetaDisk::Internal => (self.data_disk(), MetadataLocation::Internal),
-            MetaDisk::Dedicated(path) => ((user, path), MetadataLocation::Flexible),
-            MetaDisk::Indexed(path, index) => ((user, path), MetadataLocation::Indexed(*index)),
+        match self.paths.metadata() {
+            (_, MetadataLocation::Internal) => self.data_disk(),
+            (path, _) => (user, path),
         }
     }
 
     fn refusal(&self) -> ReplicaDiskError {
-        ReplicaDiskError::Replicated { resource: self.resource.clone(), device: self.section.device.path() }
+        let minor = self.paths.minor;
+        let (path, location) = self.paths.metadata();
+
+        match &self.name {
+            Some(name) => {
+                ReplicaDiskError::Replicated { resource: name.resource.clone(), device: name.device.clone() }
+            }
+            None => ReplicaDiskError::Recorded {
+                minor,
+                release: shell_command!("drbdmeta {} v08 {} {} wipe-md", minor, path, location),
+            },
+        }
     }
 }
 
@@ -88,8 +121,16 @@ fn read_volumes(root: &Root, file: Option<&str>) -> Result<Vec<Volume>, String> 
         let hosts = local.map_or(&resource.hosts[..], std::slice::from_ref);
 
         volumes.extend(hosts.iter().flat_map(|host| &host.volumes).map(|section| Volume {
-            resource: resource.name.clone(),
-            section: section.clone(),
+            name: Some(VolumeName {
+                resource: resource.name.clone(),
+                number: section.number,
+                device: section.device.path(),
+            }),
+            paths: VolumePaths {
+                minor: section.device.minor,
+                disk: section.disk.clone(),
+                meta_disk: section.meta_disk.clone(),
+            },
             is_local: local.is_some(),
         }));
     }
@@ -110,8 +151,9 @@ type VolumeDisks = [Option<LocatedDisk>; 2];
 /// The disks of this host's replicas, whether those are up or down.
 pub struct ReplicaDisks {
     root: Root,
-    /// Or else the problem of drbd.conf.
-    volumes: Result<Vec<(Volume, VolumeDisks)>, String>,
+    volumes: Vec<(Volume, VolumeDisks)>,
+    /// Why some volumes are unknown.
+    problem: Option<String>,
 }
 
 fn has_internal_metadata(path: &str) -> bool {
@@ -119,30 +161,36 @@ fn has_internal_metadata(path: &str) -> bool {
 }
 
 impl ReplicaDisks {
-    /// Reads drbd.conf. It reads no disk.
+    /// Reads drbd.conf and the records. It reads no disk.
     pub fn load(root: &Root) -> ReplicaDisks {
-        let locate = |(user, path): (DiskUser, &str)| {
-            let name = match disks::resolve(root, &user, path, None) {
-                Ok(name) => name,
-                Err(disks::ResolveError::Missing { .. }) => return None,
-                Err(_) => path.to_owned(),
+        let locate = |(user, path): (Option<DiskUser>, &str)| {
+            let name = match user.map(|user| disks::resolve(root, &user, path, None)) {
+                Some(Ok(name)) => name,
+                Some(Err(disks::ResolveError::Missing { .. })) => return None,
+                Some(Err(_)) | None => path.to_owned(),
             };
             Some(LocatedDisk { name, stack: OnceCell::new() })
         };
         let with_disks = |volume: Volume| {
-            let disks = [volume.data_disk(), volume.metadata_disk().0].map(locate);
+            let disks = [volume.data_disk(), volume.metadata_disk()].map(locate);
             (volume, disks)
         };
 
-        let volumes = read_all_volumes(root).map(|all| all.into_iter().map(with_disks).collect());
-        ReplicaDisks { root: root.clone(), volumes }
+        let recorded = records::load(root).map_err(|error| error.to_string()).map(|all| {
+            Vec::from_iter(all.into_iter().map(|paths| Volume { name: None, paths, is_local: true }))
+        });
+        let sources = [read_all_volumes(root), recorded];
+        let problem = sources.iter().find_map(|source| source.as_ref().err().cloned());
+
+        let volumes = sources.into_iter().flatten().flatten().map(with_disks).collect();
+        ReplicaDisks { root: root.clone(), volumes, problem }
     }
 
     /// Whether a volume has metadata. If that is unknown, one of this host's volumes is assumed to have it.
     fn has_metadata(&self, volume: &Volume, [_, disk]: &VolumeDisks) -> bool {
-        let former_bytes = metadata::last_known_bytes(&self.root, volume.section.device.minor);
+        let former_bytes = metadata::last_known_bytes(&self.root, volume.paths.minor);
         let exists =
-            disk.as_ref().map(|disk| metadata::exists(&disk.name, volume.metadata_disk().1, former_bytes));
+            disk.as_ref().map(|disk| metadata::exists(&disk.name, volume.paths.metadata().1, former_bytes));
 
         exists.and_then(Result::ok).unwrap_or(volume.is_local)
     }
@@ -150,12 +198,15 @@ impl ReplicaDisks {
     /// Whether `path` may be the renamed disk of a volume that only its metadata identifies.
     fn may_be_renamed(&self, volume: &Volume, [disk, _]: &VolumeDisks, path: &str) -> bool {
         let (user, configured) = volume.data_disk();
+        // A record has a kernel name only if the disk has no better one.
         let lacks_serial = || {
-            Bindings::load(&self.root)
-                .is_ok_and(|all| all.of(&user).is_some_and(|own| !own.identity.is_unique()))
+            user.as_ref().is_none_or(|user| {
+                Bindings::load(&self.root)
+                    .is_ok_and(|all| all.of(user).is_some_and(|own| !own.identity.is_unique()))
+            })
         };
 
-        volume.section.meta_disk == MetaDisk::Internal
+        volume.paths.meta_disk == MetaDisk::Internal
             && disks::is_kernel_name(configured)
             && lacks_serial()
             && Disk::at(path).is_some_and(|disk| !disk.identity.is_unique())
@@ -165,15 +216,9 @@ impl ReplicaDisks {
 
     /// Fails if a write to the file or block device `path` would change a replica's disk.
     pub fn check(&self, path: &str) -> Result<(), ReplicaDiskError> {
-        let volumes = match &self.volumes {
-            Ok(volumes) if volumes.is_empty() => return Ok(()),
-            Ok(volumes) => volumes,
-            // A mistake in drbd.conf must not stop the users of other disks.
-            Err(problem) if has_internal_metadata(path) => {
-                return Err(ReplicaDiskError::UnknownOwner(problem.clone()));
-            }
-            Err(_) => return Ok(()),
-        };
+        if self.volumes.is_empty() && self.problem.is_none() {
+            return Ok(());
+        }
 
         let stack = Stack::at(path);
         let owns = |(volume, disks): &&(Volume, VolumeDisks)| {
@@ -183,17 +228,23 @@ impl ReplicaDisks {
 
             is_listed && self.has_metadata(volume, disks) || self.may_be_renamed(volume, disks, path)
         };
-        volumes.iter().find(owns).map_or(Ok(()), |(volume, _)| Err(volume.refusal()))
+        if let Some((volume, _)) = self.volumes.iter().find(owns) {
+            return Err(volume.refusal());
+        }
+
+        // A mistake in drbd.conf must not stop the users of other disks.
+        let problem = self.problem.as_ref().filter(|_| has_internal_metadata(path));
+        problem.map_or(Ok(()), |problem| Err(ReplicaDiskError::UnknownOwner(problem.clone())))
     }
 
-    /// Fails if drbd.conf lists one of the daemon's own devices, such as a logical volume, under a name for which `is_name` holds.
+    /// Fails if a replica has one of the daemon's own devices, such as a logical volume, under a name for which `is_name` holds.
     /// It opens no disk, because the daemon must not wait for itself.
     pub fn check_provided(&self, is_name: impl Fn(&str) -> bool) -> Result<(), ReplicaDiskError> {
         let is_listed = |(volume, disks): &&(Volume, VolumeDisks)| {
             volume.is_local && disks.iter().flatten().any(|disk| is_name(&disk.name))
         };
 
-        self.volumes.iter().flatten().find(is_listed).map_or(Ok(()), |(volume, _)| Err(volume.refusal()))
+        self.volumes.iter().find(is_listed).map_or(Ok(()), |(volume, _)| Err(volume.refusal()))
     }
 }
 
@@ -275,6 +326,31 @@ mod tests {
 
         config_files::record_device_config(dir.root(), 0, other.to_str()).unwrap();
         assert_eq!(refused(&dir, &paths), [true, false, false]);
+    }
+
+    #[test]
+    fn recorded_disks_are_guarded_without_drbd_conf() {
+        let dir = TestDir::new();
+        let paths = configure(&dir, false);
+        let [data, meta, other] = &paths;
+        std::fs::remove_file(dir.root().join("/etc/drbd.conf")).unwrap();
+        create_metadata(meta, MetadataLocation::Flexible);
+        create_metadata(other, MetadataLocation::Internal);
+        assert_eq!(refused(&dir, &paths), [false; 3]);
+
+        // Two replicas that are down may have had the same minor.
+        records::record_disks(dir.root(), 3, data, &MetaDisk::Dedicated(meta.clone())).unwrap();
+        records::record_disks(dir.root(), 3, other, &MetaDisk::Internal).unwrap();
+        assert_eq!(refused(&dir, &paths), [true; 3]);
+
+        let error = check_writable(dir.root(), data).unwrap_err().to_string();
+        assert!(error.contains(&format!("`drbdmeta 3 v08 {meta} flex-external wipe-md`")), "{error}");
+
+        records::forget_metadata(dir.root(), meta, MetadataLocation::Flexible).unwrap();
+        assert_eq!(refused(&dir, &paths), [false, false, true]);
+
+        records::forget_disk(dir.root(), other).unwrap();
+        assert_eq!(refused(&dir, &paths), [false; 3]);
     }
 
     #[test]

@@ -63,6 +63,10 @@ impl Stack {
         )
     }
 
+    pub fn is_same(&self, other: &Stack) -> bool {
+        !self.0.is_empty() && self.0 == other.0
+    }
+
     /// Whether one contains the other. Two partitions of a disk do not overlap.
     pub fn overlaps(&self, other: &Stack) -> bool {
         let is_within =

@@ -11,6 +11,7 @@ mod resources;
 pub use backing_disks::{BackingDisk, backing_disks, local_backing_disks, read_superblock, reconcile_disks};
 pub use device::superblock_at;
 pub use replicator_guard::config_files::{self, NODE_VARIABLE};
+pub use replicator_guard::records as disk_records;
 pub use resources::{
     configuration, host_names, local_host_sections, main_file, node_addresses, peer_address, read_files,
     section_names,

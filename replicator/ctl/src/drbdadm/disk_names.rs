@@ -7,7 +7,8 @@ use tool::{ExitError, Terminal};
 
 use super::DrbdadmContext;
 use super::plan::CommandStep;
-use replicator_local::BackingDisk;
+use crate::daemon_client::{self, RequestFailure};
+use replicator_local::{BackingDisk, disk_records};
 
 /// The disks of one step, each with its current name.
 pub(super) type StepDisks = Vec<(BackingDisk, String)>;
@@ -83,6 +84,24 @@ impl DrbdadmContext<'_> {
                 t.print_stderr(&format!("drbdadm: cannot record the identity of {current}: {error}\n"));
             }
         }
+    }
+
+    /// After an attach, lets the configuration file decide how long the disk is guarded, if that file can be read again.
+    pub(super) fn update_disk_record(
+        &self,
+        request: &ReplicatorRequest,
+        t: &mut Terminal<'_>,
+    ) -> Result<(), RequestFailure> {
+        if self.arguments.configuration.as_deref() == Some("-") {
+            return daemon_client::guard_attached_disks(request, t);
+        }
+
+        if let ReplicatorRequest::Attach { disk, .. } = request
+            && let Err(error) = disk_records::forget_disk(self.root, disk)
+        {
+            t.print_stderr(&format!("drbdadm: {disk} stays guarded until its metadata is wiped: {error}\n"));
+        }
+        Ok(())
     }
 
     /// Gives attached disks their names from drbd.conf, so that `adjust` does not detach a disk that was only renamed.

@@ -245,7 +245,7 @@ impl DrbdadmContext<'_> {
                     ));
                 }
 
-                Ok(())
+                self.update_disk_record(request, t)
             }
             CommandStep::Wait(_, wait) if self.command.name == "wait-con-int" => wait.run_at_boot(began, t),
             CommandStep::Wait(_, wait) => wait.run(t),

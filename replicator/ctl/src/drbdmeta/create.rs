@@ -1,5 +1,6 @@
 //! Creates and wipes metadata.
 
+use replicator_local::disk_records;
 use replicator_ondisk::{
     BLOCK_BYTES, LayoutError, LogStripes, MetadataLayout, MetadataLocation, SECTOR_BYTES, Superblock,
     SuperblockError, change,
@@ -187,7 +188,7 @@ pub fn wipe(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
         }
 
         context.t.print_stderr("There is no metadata to wipe out.\n");
-        return Ok(0);
+        return release_disks(context);
     };
 
     let snapshot_warning = match found.superblock.snapshot_uuid {
@@ -206,5 +207,14 @@ fn wipe_at(context: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayout) -> Re
     context.device.change(&change::wipe(layout))?;
     context.minor.remove_size_record(context.t);
     context.t.print("DRBD meta data block successfully wiped out.\n");
+    release_disks(context)
+}
+
+/// Lets other writers use the disks of a volume that drbd.conf does not list.
+fn release_disks(context: &DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+    let path = &context.device.path;
+
+    disk_records::forget_metadata(&context.t.root, path, context.location)
+        .map_err(|error| format!("cannot remove the record of {path}: {error}"))?;
     Ok(0)
 }

@@ -69,7 +69,12 @@ fn execute(parsed: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), Requ
         "events2" => events::run(parsed, t),
         "events" => events::run_legacy_events(parsed, t),
         "wait-connect" | "wait-sync" => wait(parsed)?.run(t),
-        _ => crate::daemon_client::send_and_print(&build_request::request(parsed, t).map_err(usage)?, t),
+        _ => {
+            let request = build_request::request(parsed, t).map_err(usage)?;
+
+            crate::daemon_client::send_and_print(&request, t)?;
+            crate::daemon_client::guard_attached_disks(&request, t)
+        }
     }
 }
 
