@@ -175,6 +175,8 @@ impl Access {
     /// Checks a fence device other than `fence_plinth`.
     fn check_agent(&self, agent: &str, is_listed: bool) -> Result<(), Gap> {
         match agent {
+            // The blocklist cuts off only a pool's client.
+            ha_conf::CEPH_AGENT => Err(Gap::NoDevice),
             _ if is_listed || FIBRE_CHANNEL_AGENTS.contains(&agent) && self.is_fibre_channel() => Ok(()),
             SCSI_AGENT | "fence_mpath" => Err(Gap::NoDevice),
             _ => Err(Gap::SwitchPort(agent.to_owned())),

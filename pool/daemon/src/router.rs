@@ -111,8 +111,7 @@ pub(crate) struct Router {
 }
 
 fn send(group: &Group, id: u64, body: Body) -> PoolResult {
-    let message =
-        Message { version: VERSION, id, body, format: Some(LATEST_FORMAT), reads_additions: true };
+    let message = Message { version: VERSION, id, body, format: Some(LATEST_FORMAT), reads_additions: true };
     let bytes = serde_json::to_vec(&message).map_err(|e| ErrorKind::Invalid.error(e))?;
     group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
         GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),
@@ -323,8 +322,7 @@ fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
 
 fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
     let warn = |error| tracing::warn!(%error, "cannot reply to a pool request from another node");
-    let Ok(Message { version: VERSION, id, body, format, reads_additions }) =
-        serde_json::from_slice(bytes)
+    let Ok(Message { version: VERSION, id, body, format, reads_additions }) = serde_json::from_slice(bytes)
     else {
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };

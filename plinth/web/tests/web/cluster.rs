@@ -280,7 +280,9 @@ fn unrestricted_root_loses_its_key_once_all_nodes_run() {
     let secret_line = key.serialize_pem().lines().nth(2).unwrap().to_owned();
     let has_key = |host: &TestHost| {
         let files = std::fs::read_dir(host.directory.path("/var/lib/plinth/web")).unwrap();
-        files.flatten().any(|file| std::fs::read_to_string(file.path()).is_ok_and(|text| text.contains(&secret_line)))
+        files
+            .flatten()
+            .any(|file| std::fs::read_to_string(file.path()).is_ok_and(|text| text.contains(&secret_line)))
     };
 
     let one = cluster.start(0, "0.0.0.0:0");
