@@ -183,12 +183,28 @@ impl VolumeEngine {
             next.map_err(|e| VolumeError::new(format!("invalid metadata text: {e}")))?.map(|(next, _)| next);
 
         if let Some(next) = &next {
-            check_devices(next, &self.pv_device_names(Some(uuid), &request.devices)?)?;
+            let names = self.pv_device_names(Some(uuid), &request.devices)?;
+            check_devices(next, &names)?;
+            self.check_added_pvs(next, &names)?;
         }
 
         let warnings = next.as_ref().map(|next| self.write_back_copied_lvs(next)).unwrap_or_default();
         let committed = self.retry_after_join(|| self.commit_cluster_wide(uuid, commit, next.as_ref()))?;
         Ok([warnings, committed].concat())
+    }
+
+    /// Checks that fencing reaches the PVs of an active group that a change makes shared. Activation has checked the others.
+    fn check_added_pvs(&self, next: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), VolumeError> {
+        let active = lock(&self.groups).iter().find(|group| group.vg.uuid == next.uuid).cloned();
+        let Some(active) = active.filter(|_| next.is_shared()) else { return Ok(()) };
+
+        let was_shared = |uuid| active.vg.is_shared() && active.vg.pvs.iter().any(|old| old.uuid == uuid);
+        let added = next.pvs.iter().filter(|pv| !was_shared(pv.uuid));
+        for name in added.filter_map(|pv| names.get(&pv.uuid)) {
+            self.host.check_fencing(name).map_err(|e| VolumeError::new(format!("VG {}: {e}", next.name)))?;
+        }
+
+        Ok(())
     }
 
     /// Makes a new snapshot or split image include what applications have written so far, and returns warnings. The caller must hold

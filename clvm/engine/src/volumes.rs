@@ -688,6 +688,14 @@ impl VolumeEngine {
         matching.flat_map(|group| group.pvs.values().map(|pv| pv.name.clone())).collect()
     }
 
+    /// Returns the device names of the PVs of all active shared groups.
+    pub fn shared_pvs(&self) -> Vec<String> {
+        let groups = lock(&self.groups);
+        let shared = groups.iter().filter(|group| group.vg.is_shared());
+
+        shared.flat_map(|group| group.pvs.values().map(|pv| pv.name.clone())).collect()
+    }
+
     /// Returns the device names of the active volumes that are stacked on the device called `name`.
     pub fn on(&self, name: &str) -> Vec<String> {
         let mut found = Vec::new();

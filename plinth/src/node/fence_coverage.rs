@@ -10,7 +10,7 @@ use initiator_engine::api::Sid;
 use initiator_engine::kernel::undeclared_sessions;
 
 use super::context::NodeContext;
-use super::fence_reach::{UnreachedDisk, device_path, unreached_disk};
+use super::fence_reach::{UnreachedDisk, device_path, unreached_by_methods, unreached_disk};
 use super::membership::Membership;
 
 /// Why a disk must not be shared with other nodes.
@@ -23,6 +23,8 @@ pub enum CoverageError {
     Unfenceable { disk: String, sid: Sid, initiator: String, method: String },
     #[error(transparent)]
     Unreached(#[from] UnreachedDisk),
+    #[error("a shared disk is in use, and after this change, on node {0}, {1}")]
+    Weakened(String, UnreachedDisk),
     #[error("cannot check whether fencing stops this node's writes to {0}: {1}")]
     Configuration(String, SetupError),
 }
@@ -79,4 +81,31 @@ pub fn check_shared(context: &NodeContext, device: &str) -> Result<(), CoverageE
     unreached_disk(context, device)
         .map_err(|cause| CoverageError::Configuration(device.to_owned(), cause))?
         .map_or(Ok(()), |disk| Err(disk.into()))
+}
+
+/// Checks that fencing would still reach this node's cluster mounts and shared groups with the cluster.conf `proposed`.
+pub fn check_proposal(context: &NodeContext, proposed: &str) -> Result<(), CoverageError> {
+    // The cluster engine reports an invalid file.
+    let (Ok(proposed), Ok(current)) = (ha_conf::parse(proposed), ha_engine::configured(&context.root)) else {
+        return Ok(());
+    };
+
+    let mut devices = context.state::<gfs2_fs::MountManager>().shared_devices();
+    devices.extend(
+        super::running::volumes::running_engine(context).iter().flat_map(|engine| engine.shared_pvs()),
+    );
+
+    for node in &proposed.nodes {
+        // A new node checks for itself, and a gap that exists already must not block other changes.
+        let Some(before) = current.node(node.id) else { continue };
+        let mut covered =
+            devices.iter().filter(|device| unreached_by_methods(context, &current, before, device).is_none());
+
+        if let Some(disk) = covered.find_map(|device| unreached_by_methods(context, &proposed, node, device))
+        {
+            return Err(CoverageError::Weakened(node.name.clone(), disk));
+        }
+    }
+
+    Ok(())
 }

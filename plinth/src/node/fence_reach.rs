@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use base::Root;
-use ha_conf::{Parameters, SCSI_AGENT, STORAGE_AGENT, agent_name};
+use ha_conf::{ClusterConf, ClusterNode, Parameters, SCSI_AGENT, STORAGE_AGENT, agent_name};
 use ha_engine::SetupError;
 use initiator_engine::api::DiskView;
 
@@ -224,10 +224,18 @@ fn device_of_file(path: &Path) -> Option<String> {
 pub fn unreached_disk(context: &NodeContext, device: &str) -> Result<Option<UnreachedDisk>, SetupError> {
     let Ok(Some(incarnation)) = context.state::<Membership>().for_session() else { return Ok(None) };
     let conf = ha_engine::configured(&context.root)?;
-    let Some(node) = conf.node(incarnation.node) else { return Ok(None) };
-    if ha_manager::storage_methods(&conf, node).next().is_none() {
-        return Ok(None);
-    }
+
+    Ok(conf.node(incarnation.node).and_then(|node| unreached_by_methods(context, &conf, node, device)))
+}
+
+/// Like [`unreached_disk`], for the fence methods that `conf` gives to `node`, if that node reaches the disk as this one does.
+pub fn unreached_by_methods(
+    context: &NodeContext,
+    conf: &ClusterConf,
+    node: &ClusterNode,
+    device: &str,
+) -> Option<UnreachedDisk> {
+    ha_manager::storage_methods(conf, node).next()?;
 
     let volumes = super::running::volumes::running_engine(context);
     let pvs_of = |name: String| volumes.iter().flat_map(move |engine| engine.pvs_of_group_with(&name));
@@ -250,17 +258,17 @@ pub fn unreached_disk(context: &NodeContext, device: &str) -> Result<Option<Unre
         let access =
             view.cloned().map_or_else(|| Access::Direct(kernel_disks(context, &disk)), Access::Imported);
 
-        for method in ha_manager::storage_methods(&conf, node) {
+        for method in ha_manager::storage_methods(conf, node) {
             let devices: Vec<_> =
                 method.devices.iter().filter_map(|device| conf.parameters(device).ok()).collect();
 
             if let Err(gap) = access.check_method(context, &conf.name, &devices) {
-                return Ok(Some(UnreachedDisk { method: method.name.clone(), disk: device.to_owned(), gap }));
+                return Some(UnreachedDisk { method: method.name.clone(), disk: device.to_owned(), gap });
             }
         }
     }
 
-    Ok(None)
+    None
 }
 
 #[cfg(test)]

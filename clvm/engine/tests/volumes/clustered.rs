@@ -514,6 +514,19 @@ impl NodePair {
 }
 
 #[test]
+fn active_group_does_not_start_to_share_a_disk_that_fencing_misses() {
+    let mut pair = NodePair::new();
+    let devices = pair.devices();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.activate(0, "one");
+
+    *pair.host[0].fence_gap.lock().unwrap() = Some("no fence".into());
+    pair.set_clustered(&devices, false).unwrap();
+
+    assert_eq!(pair.set_clustered(&devices, true).unwrap_err().message, "VG vg: no fence");
+}
+
+#[test]
 fn nbd_export_is_refused_as_pv_of_clustered_group() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();

@@ -40,6 +40,8 @@ pub struct MockVolumeHost {
     pub wait_hook: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     /// If the node is in a cluster, the reason why the other nodes cannot be reached.
     pub join_error: Mutex<Option<JoinError>>,
+    /// Why fencing does not reach the disks.
+    pub fence_gap: Mutex<Option<String>>,
 }
 
 impl MockVolumeHost {
@@ -72,7 +74,7 @@ impl VolumeHost for MockVolumeHost {
     }
 
     fn check_fencing(&self, _: &str) -> Result<(), HostError> {
-        Ok(())
+        self.fence_gap.lock().unwrap().clone().map_or(Ok(()), |gap| Err(gap.into()))
     }
 
     fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {

@@ -200,6 +200,12 @@ impl MountManager {
         self.all().iter().filter(is_shared).map(|mount| mount.options.path.clone()).collect()
     }
 
+    /// The devices of the cluster mounts that may write.
+    pub fn shared_devices(&self) -> Vec<String> {
+        let may_write = |mount: &&Arc<MountHandle>| mount.lockspace.is_some() && !mount.options.spectator;
+        self.all().iter().filter(may_write).map(|mount| mount.options.device.clone()).collect()
+    }
+
     /// Mounts a file system. The client receives progress through `report`, and hands over the FUSE connection.
     fn mount(
         &self,

@@ -58,8 +58,8 @@ pub trait MemberHost {
     fn without_services(&self, leave: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure>;
     /// The mount points of the cluster's file systems.
     fn shared_mounts(&self) -> Vec<String>;
-    /// Checks the services in a proposed cluster.conf. Returns a remark for the administrator, if there is one.
-    fn check_services(&self, text: &str) -> Result<Option<String>, Failure>;
+    /// Checks a proposed cluster.conf against the services and the shared disks. Returns a remark for the administrator, if there is one.
+    fn check_configuration(&self, text: &str) -> Result<Option<String>, Failure>;
 }
 
 /// Why this node could not join a group.

@@ -50,7 +50,7 @@ impl ClusterMember {
                 request.serve::<AcknowledgeFence>(|victim, _| self.for_node(victim, Node::acknowledge))
             }
             ConfigureCluster::NAME => request.serve::<ConfigureCluster>(|ConfigureRequest { text }, _| {
-                let remark = host.check_services(&text)?;
+                let remark = host.check_configuration(&text)?;
                 let mut reply = self.configure(|_| Ok(text))?;
                 reply.deferred.extend(remark);
                 Ok(reply)

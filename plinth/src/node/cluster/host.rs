@@ -11,8 +11,8 @@ use ha_member::{MemberHost, Membership};
 
 use super::fence_agents;
 use crate::node::context::NodeContext;
-use crate::node::initiator;
 use crate::node::running::attachments;
+use crate::node::{fence_coverage, initiator};
 
 /// The daemon, as the cluster member sees it.
 pub struct DaemonHost<'a>(pub &'a Arc<NodeContext>);
@@ -48,7 +48,10 @@ impl MemberHost for DaemonHost<'_> {
         self.0.state::<gfs2_fs::MountManager>().shared()
     }
 
-    fn check_services(&self, text: &str) -> Result<Option<String>, Failure> {
+    fn check_configuration(&self, text: &str) -> Result<Option<String>, Failure> {
+        fence_coverage::check_proposal(self.0, text)
+            .map_err(|error| Failure::new(Failure::INVALID, error))?;
+
         let checked =
             self.0.state::<ha_runner::RunnerCell>().get().map_or(Ok(None), |runner| runner.check(text));
         checked.map_err(|error| Failure::new(Failure::INVALID, error))

@@ -238,6 +238,22 @@ fn nested_mounts(env: &ClusterEnv, gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))
 }
 
+fn weaker_fence_method(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
+    let path = gfs2.on(1).node.root().join("etc/cluster/cluster.conf");
+    let current = fs::read_to_string(&path)?;
+    let weaker = current.replace("config_version=\"1\"", "config_version=\"2\"").replace(
+        "<fencedevice name=\"device\"",
+        "<fencedevice name=\"device\" agent=\"fence_ifmib\"/><fencedevice name=\"former\"",
+    );
+
+    gfs2.mount(&[1], "rw")?;
+    fs::write(&path, weaker)?;
+    assert_refused(&gfs2.on(1).run("cman_tool version -r")?, "cannot stop this node's writes")?;
+
+    fs::write(&path, current)?;
+    gfs2.unmount(&[1])
+}
+
 /// Runs all checks of the mount guards.
 pub fn all(env: &ClusterEnv) -> Result<()> {
     let gfs2 = Gfs2Cluster::on_file(env, 2)?;
@@ -249,6 +265,7 @@ pub fn all(env: &ClusterEnv) -> Result<()> {
     mapped_pages(&gfs2)?;
     other_pid_namespace(&gfs2)?;
     fixed_device_number(&gfs2)?;
+    weaker_fence_method(&gfs2)?;
 
     nested_mounts(env, &gfs2)
 }
