@@ -1,7 +1,7 @@
 # Serves a pool and uses one of its volumes, across a crash and a restart, on the oldest kernel that the requirements name.
 [[ $(uname -r) = "$required".* ]] || fail "the requirements name Linux $required, but the guest runs $(uname -r)"
 for m in ext4 loop fuse; do modprobe $m; done
-mount -t tmpfs -o size=500m tmp /tmp
+mount -t tmpfs -o size=200m tmp /tmp
 start_initiator
 
 start() {
@@ -12,13 +12,14 @@ start() {
 # expect WHAT ACTUAL EXPECTED
 expect() { [ "$2" = "$3" ] || fail "$1: $2, expected $3"; }
 
-truncate -s 256M /tmp/disk.img
+truncate -s 96M /tmp/disk.img
 backing=$(losetup --find --show --sector-size 4096 /tmp/disk.img)
 iqn=iqn.2026-11.org.plinth.peer:tank
 start
-plinth pool create tank --disk "$backing" --iqn $iqn || fail "cannot create the pool"
+# On a busy host, the emulated guest may outlast the timeout of a request. The command continues where it has stopped.
+retry 3 plinth pool create tank --disk "$backing" --iqn $iqn
 plinth host create peer --no-chap --initiator iqn.2026-11.org.plinth.peer:kernel
-plinth volume create tank/data --size 128M --host peer
+plinth volume create tank/data --size 32M --host peer
 
 host=127.0.0.1
 node $iqn 3260

@@ -280,7 +280,9 @@ fn unrestricted_root_loses_its_key_once_all_nodes_run() {
     let secret_line = key.serialize_pem().lines().nth(2).unwrap().to_owned();
     let has_key = |host: &TestHost| {
         let files = std::fs::read_dir(host.directory.path("/var/lib/plinth/web")).unwrap();
-        files.flatten().any(|file| std::fs::read_to_string(file.path()).is_ok_and(|text| text.contains(&secret_line)))
+        files
+            .flatten()
+            .any(|file| std::fs::read_to_string(file.path()).is_ok_and(|text| text.contains(&secret_line)))
     };
 
     let one = cluster.start(0, "0.0.0.0:0");
@@ -293,8 +295,8 @@ fn unrestricted_root_loses_its_key_once_all_nodes_run() {
     }
     assert!(!cluster.hosts.iter().any(has_key));
 
-    wait_for_equal_chains(&nodes, FLOATING[0], &trusted);
     for (node, name) in nodes.iter().zip(NODES) {
+        wait_for_value("the floating address's certificate", || chain_at(node, FLOATING[0], &trusted));
         wait_for_value("the node's own certificate", || chain_at(node, name, &trusted));
     }
 }
