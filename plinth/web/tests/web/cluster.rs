@@ -295,8 +295,8 @@ fn unrestricted_root_loses_its_key_once_all_nodes_run() {
     }
     assert!(!cluster.hosts.iter().any(has_key));
 
-    wait_for_equal_chains(&nodes, FLOATING[0], &trusted);
     for (node, name) in nodes.iter().zip(NODES) {
+        wait_for_value("the floating address's certificate", || chain_at(node, FLOATING[0], &trusted));
         wait_for_value("the node's own certificate", || chain_at(node, name, &trusted));
     }
 }
