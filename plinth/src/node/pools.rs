@@ -108,6 +108,10 @@ impl PoolHost for NodeContext {
         super::running::cluster::engine(self).ok()?.incarnation()
     }
 
+    fn member_incarnation(&self) -> Option<base::NodeIncarnation> {
+        self.state::<super::membership::Membership>().for_session().ok()?.filter(|own| own.epoch.0 > 0)
+    }
+
     fn provides_device(&self, path: &str) -> bool {
         let resolved = std::fs::canonicalize(path).ok();
         let mut attached = attachments::manager(self).into_iter().flat_map(|manager| manager.list());

@@ -80,7 +80,9 @@ fn serving_owner(host: &dyn PoolHost, config: &PoolConfig, disk: &PoolDisk) -> P
 /// Fails if `fence_ceph` has fenced this node, which may not have noticed. It would otherwise blocklist its successor.
 fn check_not_fenced(host: &dyn PoolHost) -> PoolResult {
     let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
-    let Some((conf, own)) = conf.zip(host.cluster_incarnation()) else { return Ok(()) };
+    let (conf, own) = conf
+        .zip(host.member_incarnation())
+        .ok_or_else(|| ErrorKind::Unavailable.error("this node is not a cluster member"))?;
     let devices = conf.devices.values().filter(|device| ha_conf::agent_name(device) == ha_conf::CEPH_AGENT);
 
     for (image, object) in devices.filter_map(|device| device.get("image").zip(device.get("object"))) {

@@ -14,4 +14,6 @@ pub trait PoolHost: TargetHost {
     fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>>;
     /// This node's incarnation in its cluster.
     fn cluster_incarnation(&self) -> Option<base::NodeIncarnation>;
+    /// The same with the epoch at which it has joined, while it is a member.
+    fn member_incarnation(&self) -> Option<base::NodeIncarnation>;
 }

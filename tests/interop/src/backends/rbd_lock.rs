@@ -1,4 +1,4 @@
-//! Tests the lock that a pool takes on a Ceph image, with clients in this process.
+//! Tests the lock that a pool takes on a Ceph image, and the log of `fence_ceph`, with clients in this process.
 
 use std::sync::Arc;
 
@@ -21,6 +21,24 @@ pub fn run(ceph: &Ceph) -> Result<()> {
         })?;
     }
 
+    step("a fenced node cannot fence its peer", || {
+        ceph.network().namespace.run_inside(|| mutual_fence(&ceph.name("bare")))
+    })
+}
+
+fn mutual_fence(name: &str) -> Result<()> {
+    let log = rbd::FenceLog { address: name.parse()?, object: "fences".into() };
+    let fence = |by: &str, victim: &str| {
+        let parse = |text: &str| text.parse().map_err(|_| anyhow::anyhow!("invalid incarnation {text}"));
+        anyhow::Ok(log.fence(parse(by)?, parse(victim)?, WAIT_TIMEOUT)?)
+    };
+
+    ensure!(fence("san/1/5/1", "san/2/5/2")?, "the first fence was refused");
+    ensure!(!fence("san/2/5/1", "san/1/5/2")?, "both nodes have won the race");
+    ensure!(fence("san/2/5/4", "san/1/5/5")?, "the node is still fenced after it has rejoined");
+
+    rbd::probe(&log.address, 0, WAIT_TIMEOUT)?;
+    ensure!(rbd::probe(&name.replace("bare", "missing").parse()?, 0, WAIT_TIMEOUT).is_err());
     Ok(())
 }
 
