@@ -12,7 +12,7 @@ use super::shared::{BackedUnit, EngineShared};
 use super::worker::Worker;
 use crate::ledger_driver::{CompletionGuard, LunOperation, LunRegistration};
 use target_control::backend::{LunHandle, LunSpec, StoreType, TargetSnapshot};
-use target_control::error::MgmtError;
+use target_control::error::{MgmtError, TgtError};
 
 /// Parses `cluster=NAME` or `shared=NAME` in bsopts into the LUN's cluster-wide name, and whether several nodes serve it
 /// concurrently.
@@ -61,7 +61,9 @@ impl EngineShared {
         // A service that runs on one node at a time also has a guard, which the next node waits for.
         let needs_fence = (is_shared || !spec.is_service) && spec.store != StoreType::Null;
         if let Some(disk) = spec.medium().filter(|_| needs_fence) {
-            ledger.cluster.check_fencing(&disk).map_err(|error| refusal(&error.to_string()))?;
+            // tgtadm prints the reason only with this code.
+            let unfenceable = |error| MgmtError::new(TgtError::Unknown, format!("{error}"));
+            ledger.cluster.check_fencing(&disk).map_err(unfenceable)?;
         }
 
         let engine = (Arc::downgrade(self), unit.handle);
