@@ -21,6 +21,8 @@ pub(crate) const EPOCH_MAX: u64 = 1 << 62;
 /// An upper bound on the number of views that a node can miss. A peer whose epoch is further ahead is corrupt, and accepting that
 /// epoch would exhaust the epoch range.
 const MISSED_VIEWS_MAX: u64 = 1 << 32;
+/// How many epochs a partition skips when an operator forces its quorum. It is more than the missing nodes can have used without it.
+const FORCED_EPOCHS: u64 = 1 << 20;
 
 /// The phase of a view change.
 #[derive(Debug)]
@@ -435,6 +437,12 @@ impl Membership {
         let others = promises.iter().filter(|(id, _)| **id != self.config.me);
         let mut seen = others.flat_map(|(_, p)| p.past_views.iter().chain(&p.attempts));
         seen.any(|attempt| attempt.view >= local)
+    }
+
+    /// Makes this node's next views later than any that the missing nodes have had. Otherwise their return would make the state of a
+    /// partition with forced quorum look stale.
+    pub fn supersede_missed_views(&mut self) {
+        self.promised = ViewId { epoch: Epoch(self.promised.epoch.0 + FORCED_EPOCHS), proposer: u32::MAX };
     }
 
     /// Immediately proposes a view of the reachable nodes. Use this when only the local [`crate::QuorumPolicy`] has the information

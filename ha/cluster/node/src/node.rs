@@ -424,7 +424,10 @@ impl Node {
     /// Implements `cman_tool expected`: overrides the expected votes until a node joins or leaves.
     pub fn set_expected(&mut self, cx: &mut Cx<'_>, expected: u32) -> Result<(), ExpectedVotesError> {
         self.check_leases(cx);
-        self.arbiter.quorum.set_expected(expected)?;
+        if self.arbiter.quorum.set_expected(expected)? {
+            self.membership.supersede_missed_views();
+        }
+
         self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
         self.process_outputs(cx);
         Ok(())

@@ -91,8 +91,8 @@ pub struct QuorumDecision {
     pub quorate: bool,
     /// Whether the view may fence the missing nodes, even if it has no quorum yet.
     pub may_fence: bool,
-    /// Whether the view's only member is quorate on an operator's word, or has just started and is quorate because the missing
-    /// node was fenced or left cleanly. The missing nodes may have been in later views than the member knows of.
+    /// Whether the view's only member has just started, and is quorate because the missing node was fenced or left cleanly. That
+    /// node may have been in later views than any member knows of.
     pub outlives_fenced_peers: bool,
     /// The encoded state that all members of the view adopt.
     pub encoded_state: Vec<u8>,

@@ -127,18 +127,17 @@ impl Quorum {
 
         // A device's votes alone do not form a quorate view.
         let quorate = !input.members.is_empty() && enough;
+        let outlives_fenced_peers = quorate && is_incomplete_start && survives;
         if !quorate {
             return QuorumDecision {
                 quorate,
                 may_fence: alone,
-                outlives_fenced_peers: false,
+                outlives_fenced_peers,
                 encoded_state: encode(&history),
             };
         }
 
         let next = self.next_voters(&history, &voters, input, device);
-        let is_forced_alone = next.expected.is_some() && next.device == 0 && next.votes.len() == 1;
-        let outlives_fenced_peers = is_incomplete_start && survives || is_forced_alone && !all_present;
         history.attempts.push(next);
 
         let surplus = history.attempts.len().saturating_sub(ATTEMPTS_MAX);
@@ -385,14 +384,17 @@ impl Quorum {
     }
 
     /// Implements `cman_tool expected -e`: overrides the expected votes until a node joins or leaves. If `expected` is less than the
-    /// votes present, it is raised to that number. Quorum must be judged again after this call.
-    pub fn set_expected(&mut self, expected: u32) -> Result<(), ExpectedVotesError> {
+    /// votes present, it is raised to that number. Quorum must be judged again after this call. Returns true if the
+    /// members have replaced the earlier voters, so that their views must supersede those of the missing nodes.
+    pub fn set_expected(&mut self, expected: u32) -> Result<bool, ExpectedVotesError> {
         let all = self.all_votes();
         if expected == 0 || expected > all {
             return Err(ExpectedVotesError { total: all });
         }
 
-        if let Some(forced) = self.forced_voters(expected) {
+        let forced = self.forced_voters(expected);
+        let is_forced = forced.is_some();
+        if let Some(forced) = forced {
             self.history.installed = forced;
             self.history.attempts.clear();
         }
@@ -400,7 +402,7 @@ impl Quorum {
         let present_votes = VoteCount::of(&self.voters(&self.history), &self.present, self.device).total;
         self.history.manual_override =
             Some(ExpectedOverride { expected: expected.max(present_votes), decides_quorum: !self.quorate });
-        Ok(())
+        Ok(is_forced)
     }
 
     /// Returns the members as the only voters, if lowering the expected votes to `expected` is to give them quorum. The earlier

@@ -34,6 +34,10 @@ fn regression_seeds_pass() {
 
     // A node is still catching up with one cluster.conf when it installs the next.
     assert_eq!(first_failure(scenario, [7_027_577_399_190_075], None), None);
+
+    // The last node to return to a forced partition has been in later views than the others.
+    let scenario = AnyScenario::by_name("cluster-site").expect("the scenario exists");
+    assert_eq!(first_failure(scenario, [232], None), None);
 }
 
 /// Two directors take over simultaneously, and the announcement of the one that yields arrives last.
