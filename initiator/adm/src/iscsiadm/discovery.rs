@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use initiator_engine::api::DiscoveredTarget;
 use initiator_records::iface::{DEFAULT, TRANSPORT};
-use initiator_records::value::{BoundedString, Method, Origin};
+use initiator_records::value::{AuthMethod, BoundedString, Method, Origin};
 use initiator_records::{DiscoveryRecord, IfaceRecord, IscsidConf, NodeRecord, Record, ShowOptions};
 
 use super::node::{RecordsInUse, format_line, record_json, summary_json};
@@ -408,7 +408,7 @@ impl Iscsiadm<'_, '_> {
             let written =
                 self.db.has_node(node).and_then(|exists| match exists && !op.has(OperationSet::UPDATE) {
                     true => Ok(()),
-                    false => self.db.write_node(&lock, node),
+                    false => self.with_stored_chap(node).and_then(|node| self.db.write_node(&lock, &node)),
                 });
             if let Err(e) = written {
                 outcome = outcome.and(self.report_save_failure(node, e));
@@ -417,6 +417,27 @@ impl Iscsiadm<'_, '_> {
 
         self.db.commit(lock)?;
         outcome
+    }
+
+    /// Gives a discovered record the CHAP settings of the record that it replaces, unless `iscsid.conf` has its own. open-iscsi erases
+    /// them, which goes unnoticed until the next boot.
+    fn with_stored_chap(&self, found: &NodeRecord) -> Result<NodeRecord, DbError> {
+        let mut node = found.clone();
+        let has_chap = |record: &NodeRecord| record.session.auth.authmethod != AuthMethod::None;
+        if has_chap(found) {
+            return Ok(node);
+        }
+
+        // A record from `-o new` has no portal group tag.
+        let is_replaced = |old: &NodeRecord| {
+            RecordLink { group: found.tpgt, ..RecordLink::of(old) } == RecordLink::of(found)
+        };
+        let stored = self.db.nodes(Some(&found.name))?.readable;
+        if let Some(old) = stored.into_iter().find(|old| is_replaced(&old.node) && has_chap(&old.node)) {
+            node.session.auth = old.node.session.auth;
+        }
+
+        Ok(node)
     }
 
     fn report_save_failure(&mut self, node: &NodeRecord, e: DbError) -> AdmResult {
