@@ -105,6 +105,21 @@ impl RecordSessionKey {
         let this = sessions.into_iter().find(|connect| RecordSessionKey::of(connect).as_ref() == Some(self));
         Ok(this.map(|connect| LoginParams::of(&stored.node, connect)))
     }
+
+    /// Makes the session's record select the kernel data path, if there is a record.
+    pub fn select_kernel_path(&self, root: &Root) -> Result<(), AdmError> {
+        let db = Database::new(root);
+        let lock = db.lock()?;
+
+        for mut stored in db.nodes(Some(&self.target))?.readable {
+            if self.matches_node(&stored.node) && stored.node.plinth.data_path != DataPath::Kernel {
+                stored.node.plinth.data_path = DataPath::Kernel;
+                db.update_node(&lock, &stored)?;
+            }
+        }
+
+        Ok(db.commit(lock)?)
+    }
 }
 
 /// Returns every node record below `root` whose startup is `automatic` or `onboot`, or that is listed in `restored_sessions`.
@@ -167,6 +182,11 @@ pub fn recorded_targets(root: &Root) -> Result<Vec<String>, AdmError> {
 /// Whether `iscsid.conf` below `root` selects the kernel data path. If the file cannot be loaded, the code that needs it reports that.
 pub fn prefers_kernel(root: &Root) -> bool {
     Database::new(root).config().is_ok_and(|config| config.node.plinth.data_path == DataPath::Kernel)
+}
+
+/// Whether `iscsid.conf` below `root` leaves automatic scans on. If the file cannot be loaded, the code that needs it reports that.
+pub fn scans_by_default(root: &Root) -> bool {
+    Database::new(root).config().ok().is_none_or(|config| config.node.session.scan == Scan::Auto)
 }
 
 /// Returns the lines of `iscsid.conf` below `root` that have no effect, each prefixed with the file's path. If the file cannot be

@@ -10,10 +10,12 @@ use std::time::{Duration, Instant};
 use attach::usage::DeviceUsage;
 use base::{Root, lock, shell_command};
 use initiator_engine::Initiator;
-use initiator_engine::api::{InitiatorError, InitiatorErrorKind, Sid};
-use initiator_engine::kernel::{self, Adoption, KernelInitiator, Notice, ScsiDevice, SysfsSession};
+use initiator_engine::api::{ConnectParams, InitiatorError, InitiatorErrorKind, Sid};
+use initiator_engine::kernel::{
+    self, Adoption, KernelHost, KernelInitiator, NodeSettings, Notice, ScsiDevice, SysfsSession,
+};
 use initiator_local::operations::LoginReply;
-use initiator_local::startup::{LoginParams, prefers_kernel};
+use initiator_local::startup::{LoginParams, RecordSessionKey, prefers_kernel, scans_by_default};
 use task::Worker;
 
 use crate::node::NodeServices;
@@ -31,6 +33,36 @@ pub struct KernelPath {
     /// Runs once there is a kernel session.
     guard: Mutex<Option<Worker>>,
     root: Root,
+}
+
+/// Connects the kernel's sessions to the node records and the rest of the daemon.
+struct Host {
+    root: Root,
+    scanner: LunScanner,
+    services: Arc<dyn NodeServices>,
+}
+
+impl KernelHost for Host {
+    fn notify(&self, notice: Notice) {
+        match notice {
+            Notice::LunsChanged(session) => self.scanner.rescan_in_background(session),
+            Notice::Fenced(incarnation) => self.services.report_fenced(&incarnation),
+        }
+    }
+
+    fn node_settings(&self, connect: &ConnectParams) -> Option<NodeSettings> {
+        // All sessions of a record have the same settings, and another program may have made more than the record asks for.
+        let key = RecordSessionKey { qualifier: 0, ..RecordSessionKey::of(connect)? };
+        let login = key.read(&self.root).inspect_err(|error| {
+            tracing::warn!(target = %key.target, %error, "cannot read the node record, so its kernel session keeps its settings");
+        });
+
+        login.ok()?.map(|login| NodeSettings { connect: login.connect, scans: login.scan })
+    }
+
+    fn scans_by_default(&self) -> bool {
+        scans_by_default(&self.root)
+    }
 }
 
 fn busy(message: String) -> InitiatorError {
@@ -80,12 +112,8 @@ pub fn kernel_disk(root: &Root, wwid: &str) -> Option<String> {
 impl KernelPath {
     pub fn new(root: Root, user_space: Initiator, services: Arc<dyn NodeServices>) -> KernelPath {
         let scanner = LunScanner::new(root.clone(), user_space.clone());
-        let background = scanner.clone();
-        let membership = Arc::clone(&services);
-        let sessions = KernelInitiator::new(root.clone(), &user_space, move |notice| match notice {
-            Notice::LunsChanged(session) => background.scan_in_background(session),
-            Notice::Fenced(incarnation) => membership.report_fenced(&incarnation),
-        });
+        let host = Host { root: root.clone(), scanner: scanner.clone(), services: Arc::clone(&services) };
+        let sessions = KernelInitiator::new(root.clone(), &user_space, Arc::new(host));
 
         KernelPath { sessions, user_space, services, scanner, guard: Mutex::default(), root }
     }
@@ -117,9 +145,30 @@ impl KernelPath {
             .map(|unit| format!("open-iscsi logs in at boot; disable {unit}"))
     }
 
+    /// Takes over sessions. The record of another program's session is changed, so that its next login gives the same kind of disk.
+    fn adopt(&self, includes_foreign: bool) -> Adoption {
+        let mut adoption = self.sessions.adopt(includes_foreign);
+
+        for key in adoption.foreign.iter().filter_map(RecordSessionKey::of) {
+            if let Err(error) = key.select_kernel_path(&self.root) {
+                adoption.failures.push(format!(
+                    "the next login to {} will not use the kernel data path ({error}); run `{}`",
+                    key.target,
+                    shell_command!(
+                        "iscsiadm -m node -T {} -o update -n node.plinth.data_path -v kernel",
+                        key.target
+                    )
+                ));
+            }
+        }
+
+        adoption
+    }
+
     /// Takes over the previous daemon's sessions, and on a host that has chosen this path, those of the initramfs.
     pub fn adopt_at_start(&self) -> Adoption {
-        let mut adoption = self.sessions.adopt(prefers_kernel(&self.root) && self.competitor().is_none());
+        self.sessions.follow_node_records();
+        let mut adoption = self.adopt(prefers_kernel(&self.root) && self.competitor().is_none());
 
         if !self.sessions.targets().is_empty() {
             adoption.failures.extend(self.start_guard().err().map(|error| error.message));
@@ -153,7 +202,7 @@ impl KernelPath {
             return Vec::new();
         }
 
-        let mut problems = Vec::new();
+        let mut problems = self.sessions.recovery_problems();
         let own = self.sessions.sessions();
         match self.competitor() {
             Some(competitor) if !own.is_empty() => problems
@@ -220,7 +269,7 @@ impl KernelPath {
         self.start_guard()?;
 
         // The initramfs may have made this very session.
-        let mut problems = self.sessions.adopt(true).failures;
+        let mut problems = self.adopt(true).failures;
         let session = self.sessions.login(&login.connect, login.scan, self.services.incarnation()?)?;
         if login.scan {
             problems.extend(self.scanner.scan(&session).unwrap_or_else(|error| vec![error.message]));
@@ -232,21 +281,12 @@ impl KernelPath {
     /// Adds new LUNs, and reads the sizes of the others.
     pub fn rescan(&self, session: &SysfsSession) -> Result<(), InitiatorError> {
         let sid = session.sid;
-        let failure = |kind, message| InitiatorError { kind, message };
         if !session.is_logged_in() {
-            return Err(failure(InitiatorErrorKind::Transport, format!("session {sid} is not logged in")));
+            let message = format!("session {sid} is not logged in");
+            return Err(InitiatorError { kind: InitiatorErrorKind::Transport, message });
         }
 
-        for device in session.devices() {
-            device.bring_online().and_then(|()| device.refresh()).map_err(|error| {
-                failure(
-                    InitiatorErrorKind::Other,
-                    format!("cannot rescan LUN {} of session {sid}: {error}", device.lun),
-                )
-            })?;
-        }
-
-        self.scanner.scan(session)?.into_iter().next().map_or(Ok(()), |rejection| Err(busy(rejection)))
+        self.scanner.rescan(session)?.into_iter().next().map_or(Ok(()), |rejection| Err(busy(rejection)))
     }
 
     /// Unless `force` is set, this fails if a disk that would lose its last path is in use.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::{Root, lock};
 use initiator_engine::Initiator;
-use initiator_engine::api::{InitiatorError, Sid};
+use initiator_engine::api::{InitiatorError, InitiatorErrorKind, Sid};
 use initiator_engine::kernel::{self, AddedLun, AddedLuns, ScsiDevice, SysfsSession};
 use task::{StopSignal, Worker};
 
@@ -52,10 +52,22 @@ impl LunScanner {
         rejections
     }
 
-    pub fn scan_in_background(&self, session: SysfsSession) {
+    /// Adds new LUNs, and reads the sizes of the others. Returns a message for each LUN that was left out.
+    pub fn rescan(&self, session: &SysfsSession) -> Result<Vec<String>, InitiatorError> {
+        for device in session.devices() {
+            device.bring_online().and_then(|()| device.refresh()).map_err(|error| InitiatorError {
+                kind: InitiatorErrorKind::Other,
+                message: format!("cannot rescan LUN {} of session {}: {error}", device.lun, session.sid),
+            })?;
+        }
+
+        self.scan(session)
+    }
+
+    pub fn rescan_in_background(&self, session: SysfsSession) {
         let scanner = self.clone();
         let started = task::detach("iscsi-scan", move || {
-            for problem in scanner.scan(&session).unwrap_or_else(|error| vec![error.message]) {
+            for problem in scanner.rescan(&session).unwrap_or_else(|error| vec![error.message]) {
                 tracing::error!(session = session.sid, "{problem}");
             }
         });

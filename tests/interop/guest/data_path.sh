@@ -44,6 +44,12 @@ disk_is_there 2 || fail "the login has returned before its disk exists"
 [ "$(iscsiadm -m session -P 3 | grep -c 'Attached scsi disk sd')" = 2 ] || fail "iscsiadm does not list both disks"
 iscsiadm -m session --stats | grep 'scsicmd_pdus: [1-9]' || fail "no statistics"
 
+iscsiadm -m node -T "$iqn" -p "$host:$port1" | grep 'data_path = kernel' || fail "the adopted session's record selects user space"
+for process in $(grep -l 'iscsi-recover[y]' /proc/[0-9]*/cmdline); do
+  grep 'VmLck:.*[1-9]' "${process%cmdline}status" || fail "a recovery process has not locked its memory"
+done
+[ -n "${process:-}" ] || fail "there is no recovery process"
+
 sg_persist --no-inquiry --out --register --param-aptpl --param-sark=abc123 "$first"
 sg_persist --no-inquiry --out --reserve --param-rk=abc123 --prout-type=1 "$first"
 (while [ ! -e /tmp/stop ]; do

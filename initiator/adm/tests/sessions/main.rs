@@ -72,6 +72,50 @@ fn hostile_target_names_cannot_escape_the_database_directory() {
 }
 
 #[test]
+fn discovery_keeps_the_chap_settings_of_a_record() {
+    let fixture = Fixture::new();
+    let record = "-m node -T iqn.2020-01.com.example:a -p 10.0.0.1";
+    fixture.set_discovered_targets(&[("iqn.2020-01.com.example:a", "10.0.0.1")]);
+
+    assert_eq!(fixture.run(&format!("{record} -o new")).0, 0);
+    for (name, value) in [("authmethod", "CHAP"), ("username", "web"), ("password", "the-first-secret")] {
+        assert_eq!(fixture.run(&format!("{record} -o update -n node.session.auth.{name} -v {value}")).0, 0);
+    }
+
+    // The first discovery adds the portal group tag, and the second one updates the record.
+    for _ in 0..2 {
+        assert_eq!(fixture.run("-m discovery -t st -p 10.0.0.1").0, 0);
+
+        let (_, shown, _) = fixture.run(&format!("{record} --show"));
+        assert!(
+            shown.contains("authmethod = CHAP") && shown.contains("password = the-first-secret"),
+            "{shown}"
+        );
+    }
+}
+
+#[test]
+fn adopted_session_makes_its_record_select_the_kernel() {
+    let fixture = Fixture::new();
+    let root = Root::new(fixture.dir.path());
+    let key = |host: &str| RecordSessionKey {
+        target: "iqn.2020-01.com.example:a".to_owned(),
+        host: host.to_owned(),
+        port: 3260,
+        iface: "default".to_owned(),
+        qualifier: 0,
+    };
+
+    let hosts = ["10.0.0.1", "10.0.0.2"];
+    for host in hosts {
+        assert_eq!(fixture.run(&format!("-m node -T iqn.2020-01.com.example:a -p {host} -o new")).0, 0);
+    }
+
+    key(hosts[0]).select_kernel_path(&root).unwrap();
+    assert_eq!(hosts.map(|host| key(host).read(&root).unwrap().unwrap().uses_kernel), [true, false]);
+}
+
+#[test]
 fn corrupt_record_does_not_affect_other_records() {
     let fixture = Fixture::new();
     for target in ["a", "b"] {

@@ -7,8 +7,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::Root;
 use initiator_session::{Login, LoginFailure, LoginResult, LoginStep, REDIRECTS_MAX, SessionConfig};
-use iscsi::address::TargetAddress;
+use iscsi::address::{Host, TargetAddress};
+use iscsi::isid::Isid;
 use iscsi::params::DigestKind;
 use iscsi::pdu::{BHS_LEN, LogoutReason, LogoutRequest, RequestPdu, ResponsePdu, Tag};
 use iscsi::serial::Serial;
@@ -17,11 +19,17 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustix::net::sockopt;
 
-use super::sysfs::SysfsSession;
+use super::other_error;
+use super::recovery_protocol::LoginSettings;
+use super::sysfs::{self, SysfsSession};
 use super::transport::{Event, Events, HostParameter, Parameter, StopMode, Transport, TransportError};
-use crate::api::ConnectParams;
-use crate::resolve::resolve_with_timeout;
+use crate::api::{ConnectParams, InitiatorError};
+use crate::config;
+use crate::resolve::{LookupError, resolve_with_timeout};
 use crate::sessions::host_text;
+
+/// How long a lookup may take if an earlier one has succeeded. The resolver may be waiting for the session's own disk.
+const REPEATED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a session is not logged in.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +73,12 @@ impl Canceler {
         debug_assert!(written.is_ok(), "the counter cannot overflow");
     }
 
-    fn wait_for(&self, fd: BorrowedFd<'_>, flags: PollFlags, deadline: Instant) -> Result<(), Interruption> {
+    pub fn wait_for(
+        &self,
+        fd: BorrowedFd<'_>,
+        flags: PollFlags,
+        deadline: Instant,
+    ) -> Result<(), Interruption> {
         loop {
             let timeout =
                 Timespec::try_from(deadline.saturating_duration_since(Instant::now())).unwrap_or_default();
@@ -92,9 +105,94 @@ pub struct Connection {
     pub canceler: Arc<Canceler>,
     pub connect: ConnectParams,
     pub config: SessionConfig,
+    /// The last name that was resolved, with its addresses.
+    last_lookup: Option<(TargetAddress, Vec<SocketAddr>)>,
+}
+
+/// Fails if the settings are invalid.
+pub fn session_config(settings: &LoginSettings) -> Result<SessionConfig, InitiatorError> {
+    let incarnation = settings.incarnation.as_deref().map(str::parse).transpose().map_err(other_error)?;
+    let mut config = SessionConfig {
+        incarnation,
+        connections: 1,
+        ..config::session_config(&settings.connect, Isid(settings.isid))?
+    };
+
+    config.settings.session.max_connections = 1;
+    Ok(config)
+}
+
+/// Opens the sockets to the transport with this handle.
+pub fn open_transport(handle: u64) -> Result<(Transport, Events), InitiatorError> {
+    let sockets = Events::open().and_then(|events| Ok((Transport::open(handle)?, events)));
+
+    sockets.map_err(|cause| other_error(format!("cannot reach the kernel's iSCSI transport: {cause}")))
 }
 
 impl Connection {
+    pub fn open(
+        root: &Root,
+        session: SysfsSession,
+        settings: &LoginSettings,
+    ) -> Result<Connection, InitiatorError> {
+        let handle = sysfs::transport_handle(root)
+            .ok_or_else(|| other_error("cannot read the handle of iscsi_tcp"))?;
+        let (transport, events) = open_transport(handle)?;
+
+        Ok(Connection {
+            session,
+            transport,
+            events,
+            canceler: Arc::new(Canceler::new().map_err(other_error)?),
+            connect: settings.connect.clone(),
+            config: session_config(settings)?,
+            last_lookup: None,
+        })
+    }
+
+    /// Changes the settings of later logins. A permanent redirection stays.
+    pub fn configure(&mut self, settings: &LoginSettings) -> Result<(), InitiatorError> {
+        self.config = SessionConfig { portal: self.config.portal.clone(), ..session_config(settings)? };
+        self.connect = settings.connect.clone();
+        Ok(())
+    }
+
+    /// Returns `None` if the wait was canceled.
+    pub fn pause(&self, duration: Duration) -> Option<()> {
+        let deadline = Instant::now() + duration;
+
+        loop {
+            if let Err(interruption) = self.next_event(deadline) {
+                return (interruption == Interruption::TimedOut).then_some(());
+            }
+        }
+    }
+
+    pub fn discard_events(&self) {
+        while self.events.next(self.session.sid).is_some() {}
+    }
+
+    /// Looks up the portal's addresses ahead of the next login, which reports any failure.
+    pub fn resolve_portal(&mut self) {
+        drop(self.addresses(&self.config.portal.clone()));
+    }
+
+    /// Falls back to the portal's previous addresses if the resolver fails.
+    fn addresses(&mut self, portal: &TargetAddress) -> Result<Vec<SocketAddr>, LookupError> {
+        if let Host::Ip(ip) = portal.host {
+            return Ok(vec![SocketAddr::new(ip, portal.port)]);
+        }
+
+        let known =
+            self.last_lookup.clone().filter(|(name, _)| name == portal).map(|(_, addresses)| addresses);
+        let timeout = if known.is_some() { REPEATED_LOOKUP_TIMEOUT } else { self.config.timeouts.login };
+        let addresses = resolve_with_timeout(&host_text(&portal.host), portal.port, timeout)
+            .or_else(|error| known.ok_or(error))?;
+
+        self.last_lookup = Some((portal.clone(), addresses.clone()));
+        Ok(addresses)
+    }
+
     pub fn next_event(&self, deadline: Instant) -> Result<Event, Interruption> {
         loop {
             if let Some(event) = self.events.next(self.session.sid) {
@@ -126,11 +224,9 @@ impl Connection {
         Ok(Ok(socket))
     }
 
-    fn dial(&self, portal: &TargetAddress, timeout: Duration) -> Result<OwnedFd, AttemptError> {
+    fn dial(&mut self, portal: &TargetAddress, timeout: Duration) -> Result<OwnedFd, AttemptError> {
         let failure = |error: String| LoginFailure::Connect { portal: portal.to_string(), error };
-        let addresses =
-            resolve_with_timeout(&host_text(&portal.host), portal.port, self.config.timeouts.login)
-                .map_err(|error| failure(error.to_string()))?;
+        let addresses = self.addresses(portal).map_err(|error| failure(error.to_string()))?;
         let share = timeout / addresses.len() as u32;
 
         let mut reason = String::new();
@@ -174,7 +270,7 @@ impl Connection {
             let socket = self.dial(&portal, connect_timeout)?;
 
             // These are about the previous socket.
-            while self.events.next(sid).is_some() {}
+            self.discard_events();
             self.transport.bind(sid, socket.as_fd())?;
 
             let mut login = Login::new(self.config.clone())?;

@@ -1,11 +1,13 @@
 //! The kernel data path: sessions that Plinth logs in and recovers, but whose commands `iscsi_tcp` sends.
 //!
 //! Their LUNs are the kernel's own SCSI devices, so I/O continues while the daemon is down. A file under /run keeps what sysfs does
-//! not show, for the next daemon.
+//! not show, for the next daemon. Each session has a thread in the daemon ([`supervisor`]), and a process that logs in again ([`recovery`]).
 
 mod abort;
 mod connection;
 mod record;
+mod recovery;
+mod recovery_protocol;
 mod supervisor;
 mod sysfs;
 mod transport;
@@ -21,17 +23,16 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, Root, lock};
-use initiator_session::SessionConfig;
-use iscsi::isid::Isid;
 
 use self::connection::{AttemptError, Canceler, Connection};
 use self::record::{SessionRecord, sessions_of_incarnations};
-use self::supervisor::{Ending, Supervisor};
+use self::supervisor::{Ending, SessionState, Supervisor};
 use self::transport::{Events, Transport, TransportError};
 use crate::api::{ConnectParams, InitiatorError, InitiatorErrorKind, SessionView, Sid};
 use crate::session_status::COUNTER_NAMES;
 use crate::{Initiator, config};
-pub use record::{devices_of_incarnations, is_own_session, sessions_without_daemon};
+pub use record::{NodeSettings, devices_of_incarnations, is_own_session, sessions_without_daemon};
+pub use recovery::{RECOVERY_COMMAND, recovery_main};
 pub use supervisor::Notice;
 pub use sysfs::{ScsiDevice, SysfsSession, is_iscsid_running};
 pub use uevents::{AddedLun, AddedLuns};
@@ -51,23 +52,33 @@ fn other_error(cause: impl Display) -> InitiatorError {
     error(InitiatorErrorKind::Other, cause)
 }
 
+/// What the kernel data path needs from its owner.
+pub trait KernelHost: Send + Sync {
+    /// Runs on a session's thread, and must not block.
+    fn notify(&self, notice: Notice);
+    /// Reads the node record of a session, if there is one.
+    fn node_settings(&self, connect: &ConnectParams) -> Option<NodeSettings>;
+    /// Whether a session without a node record adds new LUNs without a rescan.
+    fn scans_by_default(&self) -> bool;
+}
+
 /// The outcome of [`KernelInitiator::adopt`].
 #[derive(Default)]
 pub struct Adoption {
     /// The sessions of an earlier incarnation, which were ended instead.
     pub ended: Vec<ConnectParams>,
+    /// The sessions that were taken over from another program.
+    pub foreign: Vec<ConnectParams>,
     /// A message for each session that is neither adopted nor ended.
     pub failures: Vec<String>,
 }
 
 struct ManagedSession {
     sysfs: SysfsSession,
-    record: SessionRecord,
+    state: Arc<SessionState>,
     incarnation: Option<NodeIncarnation>,
     endings: SyncSender<Ending>,
     canceler: Arc<Canceler>,
-    down_reason: Arc<Mutex<Option<String>>>,
-    new_incarnation: Arc<Mutex<Option<NodeIncarnation>>>,
     /// The system may be running from such a session, so it never joins a cluster, whose evictions would end it.
     is_adopted: bool,
 }
@@ -80,8 +91,12 @@ impl ManagedSession {
         }
     }
 
+    fn record(&self) -> SessionRecord {
+        lock(&self.state.record).clone()
+    }
+
     fn is_for(&self, other: &ConnectParams) -> bool {
-        let own = &self.record.connect;
+        let own = self.record().connect;
 
         (&own.target, own.port, &own.iface, own.qualifier)
             == (&other.target, other.port, &other.iface, other.qualifier)
@@ -102,33 +117,23 @@ pub struct KernelInitiator {
     table: Arc<Mutex<SessionTable>>,
     /// Shares its session numbers, so that a number identifies one session.
     user_space: Initiator,
-    notify: Arc<dyn Fn(Notice) + Send + Sync>,
+    host: Arc<dyn KernelHost>,
 }
 
 impl KernelInitiator {
-    /// `notify` runs on a session's thread, and must not block.
-    pub fn new(
-        root: Root,
-        user_space: &Initiator,
-        notify: impl Fn(Notice) + Send + Sync + 'static,
-    ) -> KernelInitiator {
+    /// Manages no session until [`Self::adopt`] or [`Self::login`] is called.
+    pub fn new(root: Root, user_space: &Initiator, host: Arc<dyn KernelHost>) -> KernelInitiator {
         for session in SysfsSession::all(&root) {
             user_space.last_sid.fetch_max(session.sid, Ordering::Relaxed);
         }
 
-        KernelInitiator {
-            root,
-            table: Arc::default(),
-            user_space: user_space.clone(),
-            notify: Arc::new(notify),
-        }
+        KernelInitiator { root, table: Arc::default(), user_space: user_space.clone(), host }
     }
 
     fn open_transport(&self) -> Result<(Transport, Events), InitiatorError> {
         let handle = sysfs::transport_handle(&self.root).map_or_else(|| self.load_module(), Ok)?;
-        let sockets = Events::open().and_then(|events| Ok((Transport::open(handle)?, events)));
 
-        sockets.map_err(|cause| other_error(format!("cannot reach the kernel's iSCSI transport: {cause}")))
+        connection::open_transport(handle)
     }
 
     fn load_module(&self) -> Result<u64, InitiatorError> {
@@ -158,46 +163,28 @@ impl KernelInitiator {
         record: SessionRecord,
         incarnation: Option<NodeIncarnation>,
     ) -> Result<Supervisor, InitiatorError> {
-        let mut config = SessionConfig {
-            incarnation: incarnation.clone(),
-            connections: 1,
-            ..config::session_config(&record.connect, Isid(record.isid))?
-        };
-        config.settings.session.max_connections = 1;
-
-        let (transport, events) = self.open_transport()?;
-        let canceler = Arc::new(Canceler::new().map_err(other_error)?);
         let record = SessionRecord { incarnation: incarnation.as_ref().map(ToString::to_string), ..record };
+        let connection = Connection::open(&self.root, sysfs.clone(), &record.login_settings())?;
         record.write(&self.root, sysfs.sid)?;
 
         let (sender, endings) = sync_channel(1);
-        let supervisor = Supervisor {
-            root: self.root.clone(),
-            scans: record.scans,
-            connection: Connection {
-                session: sysfs.clone(),
-                transport,
-                events,
-                canceler: Arc::clone(&canceler),
-                connect: record.connect.clone(),
-                config,
-            },
-            endings,
-            down_reason: Arc::default(),
-            new_incarnation: Arc::default(),
-            notify: Arc::clone(&self.notify),
-        };
-
         let session = ManagedSession {
             is_adopted: sysfs.target().is_some(),
             sysfs,
-            record,
+            state: SessionState::new(record),
             incarnation,
             endings: sender,
-            canceler,
-            down_reason: Arc::clone(&supervisor.down_reason),
-            new_incarnation: Arc::clone(&supervisor.new_incarnation),
+            canceler: Arc::clone(&connection.canceler),
         };
+        let supervisor = Supervisor {
+            root: self.root.clone(),
+            portal: connection.config.portal.clone(),
+            connection,
+            endings,
+            state: Arc::clone(&session.state),
+            host: Arc::clone(&self.host),
+        };
+
         table.sessions.insert(session.sysfs.sid, session);
 
         Ok(supervisor)
@@ -228,8 +215,9 @@ impl KernelInitiator {
         let session = supervisor.connection.session.clone();
         let forget = self.forgetter(&session);
 
+        let process = supervisor.start_recovery(relogin_reason);
         let started = task::detach("iscsi-kernel", move || {
-            supervisor.run(relogin_reason);
+            supervisor.run(process);
             forget();
         });
         started.map_err(other_error).inspect_err(|_| self.forgetter(&session)())
@@ -243,30 +231,29 @@ impl KernelInitiator {
 
         let ended =
             orphans.into_iter().filter(|record| record.incarnation.is_some()).map(|record| record.connect);
-        let mut adoption = Adoption { ended: ended.collect(), failures: Vec::new() };
+        let mut adoption = Adoption { ended: ended.collect(), ..Adoption::default() };
 
         for session in SysfsSession::all(&self.root) {
-            match self.adopt_session(&session, includes_foreign) {
-                Ok(ended) => adoption.ended.extend(ended),
-                Err(error) => adoption.failures.push(format!(
-                    "cannot adopt kernel session {}, so it will not recover: {error}",
-                    session.sid
-                )),
+            if let Err(error) = self.adopt_session(&session, includes_foreign, &mut adoption) {
+                let sid = session.sid;
+                adoption
+                    .failures
+                    .push(format!("cannot adopt kernel session {sid}, so it will not recover: {error}"));
             }
         }
 
         adoption
     }
 
-    /// Returns the session's parameters if it had to end.
     fn adopt_session(
         &self,
         session: &SysfsSession,
         includes_foreign: bool,
-    ) -> Result<Option<ConnectParams>, InitiatorError> {
+        adoption: &mut Adoption,
+    ) -> Result<(), InitiatorError> {
         let mut table = lock(&self.table);
         if table.sessions.contains_key(&session.sid) || !session.exists() {
-            return Ok(None);
+            return Ok(());
         }
 
         // The previous daemon may have died during the first login, or the node may have been fenced since.
@@ -281,17 +268,19 @@ impl KernelInitiator {
                 session = session.sid,
                 "ended the previous daemon's kernel session; users of its disks get I/O errors"
             );
-            return Ok(Some(record.connect));
+            adoption.ended.push(record.connect);
+            return Ok(());
         }
 
         let foreign = || {
-            let mut record = SessionRecord::of_foreign(&self.root, session)?;
+            let mut record = SessionRecord::of_foreign(&self.root, session, self.host.scans_by_default())?;
             while table.sessions.values().any(|other| other.is_for(&record.connect)) {
                 record.connect.qualifier += 1;
             }
             Some(record)
         };
-        let Some(record) = own.or_else(|| includes_foreign.then(foreign).flatten()) else { return Ok(None) };
+        let is_foreign = own.is_none();
+        let Some(record) = own.or_else(|| includes_foreign.then(foreign).flatten()) else { return Ok(()) };
         self.user_space.last_sid.fetch_max(session.sid, Ordering::Relaxed);
         if self.user_space.sessions()?.iter().any(|other| other.sid == session.sid) {
             return Err(other_error(
@@ -300,13 +289,17 @@ impl KernelInitiator {
         }
 
         // A session outside the cluster stays there, because the system may be running from it.
+        let connect = record.connect.clone();
         let supervisor = self.manage(&mut table, session.clone(), record, None)?;
         drop(table);
+
+        supervisor.state.follow_node_record(&*self.host);
+        adoption.foreign.extend(is_foreign.then_some(connect));
 
         tracing::info!(session = session.sid, "adopted a kernel session");
         let relogin_reason =
             (!session.is_logged_in()).then_some("the connection was lost while no daemon was running");
-        self.supervise(supervisor, relogin_reason).map(|()| None)
+        self.supervise(supervisor, relogin_reason)
     }
 
     /// Creates a session whose number no session in user space has had.
@@ -392,11 +385,7 @@ impl KernelInitiator {
 
     /// The targets of all sessions, including those that are still logging in.
     pub fn targets(&self) -> Vec<String> {
-        lock(&self.table)
-            .sessions
-            .values()
-            .filter_map(|session| session.record.connect.target.clone())
-            .collect()
+        lock(&self.table).sessions.values().filter_map(|session| session.record().connect.target).collect()
     }
 
     /// Flushes and removes a session's disks, and logs out.
@@ -407,7 +396,7 @@ impl KernelInitiator {
         let session = session
             .ok_or_else(|| error(InitiatorErrorKind::NoSession, format!("session {sid} does not exist")))?;
         let timeout =
-            2 * Duration::from_secs(session.record.connect.limits.logout_timeout.into()) + DESTROY_TIMEOUT;
+            2 * Duration::from_secs(session.record().connect.limits.logout_timeout.into()) + DESTROY_TIMEOUT;
 
         session.request_end(Ending::Logout(reply));
         drop(table);
@@ -436,13 +425,12 @@ impl KernelInitiator {
             }
 
             // The record comes first, so that the next daemon does not adopt a session that may have been fenced.
-            let record =
-                SessionRecord { incarnation: Some(incarnation.to_string()), ..session.record.clone() };
+            let record = SessionRecord { incarnation: Some(incarnation.to_string()), ..session.record() };
             record.write(&self.root, sid)?;
 
-            session.record = record;
+            lock(&session.state.record).incarnation = record.incarnation;
             session.incarnation = Some(incarnation.clone());
-            *lock(&session.new_incarnation) = Some(incarnation.clone());
+            session.state.has_new_settings.store(true, Ordering::Release);
         }
 
         Ok(())
@@ -484,7 +472,7 @@ impl KernelInitiator {
     /// The status of the sessions that have been logged in.
     pub fn sessions(&self) -> Vec<SessionView> {
         let snapshot = |session: &ManagedSession| {
-            (session.sysfs.clone(), session.record.clone(), lock(&session.down_reason).clone())
+            (session.sysfs.clone(), session.record(), lock(&session.state.down_reason).clone())
         };
         let sessions = Vec::from_iter(lock(&self.table).sessions.values().map(snapshot));
 
@@ -495,6 +483,26 @@ impl KernelInitiator {
                 ..record.view(&self.root, &sysfs)
             })
             .collect()
+    }
+
+    /// Describes the sessions that may not recover from an outage.
+    pub fn recovery_problems(&self) -> Vec<String> {
+        let describe = |(sid, session): (&Sid, &ManagedSession)| {
+            let problem = lock(&session.state.recovery_problem).clone()?;
+            Some(format!("kernel session {sid} may not recover from an outage: {problem}"))
+        };
+
+        lock(&self.table).sessions.iter().filter_map(describe).collect()
+    }
+
+    /// Makes all sessions use their node records' current settings from now on.
+    pub fn follow_node_records(&self) {
+        let states =
+            Vec::from_iter(lock(&self.table).sessions.values().map(|session| Arc::clone(&session.state)));
+
+        for state in states {
+            state.follow_node_record(&*self.host);
+        }
     }
 
     /// Ends the sessions of a cluster node, because a node that has left is not fenced. Leaves the others to the next daemon.

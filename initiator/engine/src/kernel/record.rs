@@ -7,6 +7,8 @@ use base::Root;
 use serde::{Deserialize, Serialize};
 use state::Stored;
 
+use super::connection::session_config;
+use super::recovery_protocol::LoginSettings;
 use super::sysfs::SysfsSession;
 use crate::api::{ConnectParams, InitiatorError, InitiatorErrorKind, SessionView, Sid};
 use crate::session_status::without_secrets;
@@ -23,6 +25,14 @@ pub(super) struct SessionRecord {
     pub incarnation: Option<String>,
     /// The session's inode in sysfs. Session numbers start again when the module is reloaded.
     pub inode: Option<u64>,
+}
+
+/// What a session's node record says.
+pub struct NodeSettings {
+    /// The parameters of a new session.
+    pub connect: ConnectParams,
+    /// Whether new LUNs are added without a rescan.
+    pub scans: bool,
 }
 
 impl Stored for SessionRecord {
@@ -75,17 +85,40 @@ impl SessionRecord {
         orphans
     }
 
-    pub fn of_foreign(root: &Root, session: &SysfsSession) -> Option<SessionRecord> {
+    pub fn of_foreign(root: &Root, session: &SysfsSession, scans: bool) -> Option<SessionRecord> {
         // open-iscsi derives the ISID from the session's number. Keeping it keeps the session's reservations.
         let [_, a, b, c] = session.sid.to_be_bytes();
 
         Some(SessionRecord {
             connect: session.connect_params(root)?,
             isid: [0x00, 0x02, 0x3d, a, b, c],
-            scans: true,
+            scans,
             incarnation: None,
             inode: session.inode(),
         })
+    }
+
+    pub fn login_settings(&self) -> LoginSettings {
+        LoginSettings {
+            connect: self.connect.clone(),
+            isid: self.isid,
+            incarnation: self.incarnation.clone(),
+        }
+    }
+
+    /// Takes the secrets, timeouts and keys of the node record. What identifies the session to its target stays.
+    pub fn follow(&mut self, node: NodeSettings) {
+        let ConnectParams { account, target_account, chap_algs, keys, limits, .. } = node.connect;
+        let connect =
+            ConnectParams { account, target_account, chap_algs, keys, limits, ..self.connect.clone() };
+        self.scans = node.scans;
+
+        match session_config(&LoginSettings { connect: connect.clone(), ..self.login_settings() }) {
+            Ok(_) => self.connect = connect,
+            Err(error) => {
+                tracing::warn!(%error, "the node record is invalid, so its kernel session keeps its settings")
+            }
+        }
     }
 
     pub fn view(&self, root: &Root, session: &SysfsSession) -> SessionView {
@@ -126,4 +159,34 @@ pub fn devices_of_incarnations(root: &Root) -> Vec<PathBuf> {
 /// Whether Plinth has created or adopted the session.
 pub fn is_own_session(root: &Root, session: &SysfsSession) -> bool {
     matches!(SessionRecord::read(root, session), Ok(Some(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::Account;
+
+    fn connect(initiator: &str, secret: &str) -> ConnectParams {
+        ConnectParams {
+            target: Some("iqn.2026-01.example:disks".to_owned()),
+            account: Some(Account { user: "web".to_owned(), secret: secret.to_owned() }),
+            ..ConnectParams::new("192.0.2.1", 3260, initiator)
+        }
+    }
+
+    #[test]
+    fn session_follows_a_valid_node_record_and_keeps_its_identity() {
+        let own = connect("iqn.2026-01.example:boot", "the-first-secret");
+        let mut record =
+            SessionRecord { connect: own, isid: [0; 6], scans: true, incarnation: None, inode: None };
+        let node = connect("iqn.2026-01.example:other", "the-second-secret");
+        let invalid = ConnectParams { target_account: node.account.clone(), account: None, ..node.clone() };
+
+        for connect in [node, invalid] {
+            record.follow(NodeSettings { connect, scans: false });
+
+            assert_eq!(record.connect.account.as_ref().unwrap().secret, "the-second-secret");
+            assert_eq!((&*record.connect.initiator, record.scans), ("iqn.2026-01.example:boot", false));
+        }
+    }
 }

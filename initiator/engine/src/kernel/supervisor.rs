@@ -1,30 +1,36 @@
-//! The thread that keeps one kernel session logged in.
-//!
-//! ```text
-//!   first login ─▶ up ──connection lost, or the target asks──▶ recovering ─▶ up
-//!                   └────────── logout, or fenced ──────────────────┴─▶ destroyed
-//! ```
+//! The daemon's thread for one kernel session. It makes the first login, runs the session's [recovery process](super::recovery), and
+//! ends the session.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, Root, lock};
-use initiator_session::LoginFailure;
-use iscsi::pdu::{AsyncEvent, ResponsePdu};
+use iscsi::address::TargetAddress;
+use rustix::event::PollFlags;
+use service::program::{abandon_child, wait_while};
 
+use super::KernelHost;
 use super::abort::{AbortError, abort};
 use super::connection::{AttemptError, Connection, Interruption};
-use super::sysfs::{self, SysfsSession};
-use super::transport::{Event, TransportError};
+use super::record::SessionRecord;
+use super::recovery::RECOVERY_COMMAND;
+use super::recovery_protocol::{Assignment, MessageSocket, Report};
+use super::sysfs::SysfsSession;
+use super::transport::TransportError;
 
-/// How often sysfs is read, in case an event was lost.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-/// During a failover, the first SYN may go to the address's previous host. The timeout doubles from this value.
-const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
-/// The longest pause that a target can demand.
-const TIME2WAIT_MAX: Duration = Duration::from_secs(20);
+/// How often the thread looks for new settings.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// How long a recovery process may take to load and lock its program before the caller stops waiting.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What ends a supervisor.
 pub enum Ending {
@@ -38,46 +44,70 @@ pub enum Ending {
 
 /// What the session's owner must react to.
 pub enum Notice {
-    /// The target has new LUNs.
+    /// The target may have new LUNs, or LUNs with new sizes.
     LunsChanged(SysfsSession),
     /// The target refuses this incarnation, and the session is gone.
     Fenced(NodeIncarnation),
 }
 
-pub struct Supervisor {
-    pub root: Root,
-    /// Whether new LUNs are added without a rescan.
-    pub scans: bool,
-    pub connection: Connection,
-    /// A sender also cancels the connection's wait.
-    pub endings: Receiver<Ending>,
-    pub down_reason: Arc<Mutex<Option<String>>>,
-    /// An incarnation that the session has yet to declare, with a new login.
-    pub new_incarnation: Arc<Mutex<Option<NodeIncarnation>>>,
-    pub notify: Arc<dyn Fn(Notice) + Send + Sync>,
+/// What a supervisor shares with other threads.
+pub struct SessionState {
+    pub record: Mutex<SessionRecord>,
+    /// Whether the recovery process has yet to get the record's settings.
+    pub has_new_settings: AtomicBool,
+    pub down_reason: Mutex<Option<String>>,
+    /// Why the session may not recover.
+    pub recovery_problem: Mutex<Option<String>>,
+    is_reading_node_record: AtomicBool,
 }
 
-/// Why a session has left the full feature phase.
-struct Outage {
-    reason: String,
-    pause: Duration,
-}
+impl SessionState {
+    pub fn new(record: SessionRecord) -> Arc<SessionState> {
+        Arc::new(SessionState {
+            record: Mutex::new(record),
+            has_new_settings: AtomicBool::new(false),
+            down_reason: Mutex::default(),
+            recovery_problem: Mutex::default(),
+            is_reading_node_record: AtomicBool::new(false),
+        })
+    }
 
-fn describe_connection_error(code: u32) -> String {
-    match code {
-        1015 | 1016 => "a digest was wrong".to_owned(),
-        1020 => "the target closed the connection".to_owned(),
-        1021 => "a command timed out, and the target did not answer a reset".to_owned(),
-        1022 => "the target did not answer a ping".to_owned(),
-        _ => format!("the kernel reported connection error {code}"),
+    /// Takes the settings from the session's node record, if it has one.
+    pub fn follow_node_record(&self, host: &dyn KernelHost) {
+        let connect = lock(&self.record).connect.clone();
+
+        if let Some(node) = host.node_settings(&connect) {
+            lock(&self.record).follow(node);
+            self.has_new_settings.store(true, Ordering::Release);
+        }
     }
 }
 
-/// Whether sense data says REPORTED LUNS DATA HAS CHANGED. It follows its length.
-fn announces_luns(data: &[u8]) -> bool {
-    let code_offset = if data.get(2).is_some_and(|format| format & 0x7f >= 0x72) { 4 } else { 14 };
+/// A running recovery process. Dropping it kills the process.
+pub struct RecoveryProcess {
+    child: Option<Child>,
+    socket: MessageSocket,
+}
 
-    data.get(code_offset..code_offset + 2) == Some(&[0x3f, 0x0e])
+impl Drop for RecoveryProcess {
+    fn drop(&mut self) {
+        let Some(mut child) = self.child.take() else { return };
+
+        // A killed process may stay in a system call, but it makes no further one.
+        let _ = child.kill().and_then(|()| wait_while(&mut child, Instant::now() + EXIT_TIMEOUT, || true));
+        abandon_child(child);
+    }
+}
+
+pub struct Supervisor {
+    pub root: Root,
+    pub connection: Connection,
+    /// The portal in the session's record.
+    pub portal: TargetAddress,
+    /// A sender also cancels the connection's wait.
+    pub endings: Receiver<Ending>,
+    pub state: Arc<SessionState>,
+    pub host: Arc<dyn KernelHost>,
 }
 
 impl Supervisor {
@@ -90,157 +120,159 @@ impl Supervisor {
 
             match self.connection.log_in(self.connection.config.timeouts.login) {
                 Err(AttemptError::Login(failure)) if failure.is_retryable() && attempts_left > 0 => {
-                    self.pause(RETRY_DELAY_MIN * 2).ok_or(AttemptError::Canceled)?;
+                    self.connection.pause(LOGIN_RETRY_DELAY).ok_or(AttemptError::Canceled)?;
                 }
                 result => return result,
             }
         }
     }
 
-    /// Returns `None` if the wait was canceled.
-    fn pause(&self, duration: Duration) -> Option<()> {
-        let deadline = Instant::now() + duration;
+    /// Starts the recovery process, and waits until it needs no disk any more. `relogin_reason` makes it start with a recovery.
+    pub fn start_recovery(&self, relogin_reason: Option<&str>) -> io::Result<RecoveryProcess> {
+        let Connection { session, config, .. } = &self.connection;
+        let (socket, input) = MessageSocket::pair()?;
 
+        socket.send(&Assignment {
+            root: self.root.dir().to_owned(),
+            sid: session.sid,
+            host: session.host,
+            redirection: (config.portal != self.portal).then(|| config.portal.to_string()),
+            relogin_reason: relogin_reason.map(str::to_owned),
+            settings: lock(&self.state.record).login_settings(),
+        })?;
+
+        // The daemon may run under a name that selects another command.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("plinth").arg(RECOVERY_COMMAND).stdin(input).stdout(Stdio::null());
+        let process = RecoveryProcess { child: Some(command.spawn()?), socket };
+        drop(command);
+
+        // The first report stays in the socket for `run`.
+        let mut fds = [rustix::event::PollFd::new(&process.socket, PollFlags::IN)];
+        let timeout = START_TIMEOUT.try_into().unwrap_or_default();
+        rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, Some(&timeout)))?;
+        Ok(process)
+    }
+
+    /// Handles the reports of `process` until the session is to end. Fails if the process has died.
+    fn watch(&self, process: RecoveryProcess) -> io::Result<()> {
         loop {
-            if let Err(interruption) = self.connection.next_event(deadline) {
-                return (interruption == Interruption::TimedOut).then_some(());
+            if self.state.has_new_settings.swap(false, Ordering::AcqRel) {
+                process.socket.try_send(&lock(&self.state.record).login_settings())?;
+            }
+
+            let deadline = Instant::now() + CHECK_INTERVAL;
+            match self.connection.canceler.wait_for(process.socket.as_fd(), PollFlags::IN, deadline) {
+                Ok(()) => {}
+                Err(Interruption::TimedOut) => continue,
+                Err(Interruption::Canceled) => return Ok(()),
+            }
+
+            match process.socket.receive()? {
+                Report::Gone => return Ok(()),
+                Report::Fenced => {
+                    drop(process);
+                    self.give_up();
+                    return Ok(());
+                }
+                report => self.handle_report(report),
             }
         }
     }
 
-    /// Returns `None` if the session is to end.
-    fn await_outage(&self) -> Option<Outage> {
-        let session = &self.connection.session;
-        let lost = |reason: String| Some(Outage { reason, pause: Duration::ZERO });
+    fn handle_report(&self, report: Report) {
+        let session = self.connection.session.sid;
 
-        loop {
-            if lock(&self.new_incarnation).is_some() {
-                return lost("this node has joined a cluster".to_owned());
+        match report {
+            Report::Ready { lock_error } => self.set_recovery_problem(lock_error.map(|error| {
+                format!("its recovery process cannot lock its memory ({error}); give the daemon CAP_IPC_LOCK")
+            })),
+            Report::Down(reason) => {
+                tracing::warn!(session, %reason, "the kernel session is down; reconnecting");
+                *lock(&self.state.down_reason) = Some(reason);
             }
-
-            let (header, data) = match self.connection.next_event(Instant::now() + CHECK_INTERVAL) {
-                Ok(Event::Pdu(header, data)) => (header, data),
-                Ok(Event::ConnectionError(code)) => return lost(describe_connection_error(code)),
-                Ok(Event::Destroyed) | Err(Interruption::Canceled) => return None,
-                Ok(Event::Unbound) | Err(Interruption::TimedOut) if session.is_logged_in() => continue,
-                Ok(Event::Unbound) | Err(Interruption::TimedOut) => {
-                    return lost("the connection was lost".to_owned());
-                }
-            };
-
-            let Ok(ResponsePdu::Async(message)) = ResponsePdu::parse(&header) else { continue };
-            let (reason, pause) = match message.event {
-                AsyncEvent::Scsi if self.scans && announces_luns(&data) => {
-                    (self.notify)(Notice::LunsChanged(session.clone()));
-                    continue;
-                }
-                AsyncEvent::Scsi
-                | AsyncEvent::TasksTerminated
-                | AsyncEvent::Vendor
-                | AsyncEvent::Other(_) => continue,
-                // A new login also answers a request to negotiate.
-                AsyncEvent::LogoutRequest | AsyncEvent::NegotiationRequest => {
-                    ("logged out at the target's request", self.connection.log_out().unwrap_or_default())
-                }
-                AsyncEvent::ConnectionDrop | AsyncEvent::SessionDrop => {
-                    ("the target dropped the session", Duration::from_secs(message.parameter2.into()))
-                }
-            };
-
-            return Some(Outage { reason: reason.to_owned(), pause: pause.min(TIME2WAIT_MAX) });
+            Report::Refused => self.read_node_record(),
+            Report::Recovered => {
+                tracing::info!(session, "the kernel session has recovered");
+                *lock(&self.state.down_reason) = None;
+                self.rescan();
+            }
+            Report::LunsChanged => self.rescan(),
+            Report::Warning(text) => tracing::warn!(session, "{text}"),
+            Report::Fenced | Report::Gone => debug_assert!(false, "the last report is handled by `watch`"),
         }
     }
 
-    fn set_down_reason(&self, reason: String) {
-        let mut current = lock(&self.down_reason);
+    fn set_recovery_problem(&self, problem: Option<String>) {
+        let mut current = lock(&self.state.recovery_problem);
 
-        if current.as_ref() != Some(&reason) {
-            tracing::warn!(session = self.connection.session.sid, %reason, "the kernel session is down; reconnecting");
-            *current = Some(reason);
+        if let Some(problem) = problem.as_ref().filter(|_| *current != problem) {
+            tracing::error!(session = self.connection.session.sid, %problem, "the kernel session may not recover");
+        }
+
+        *current = problem;
+    }
+
+    fn rescan(&self) {
+        if lock(&self.state.record).scans {
+            self.host.notify(Notice::LunsChanged(self.connection.session.clone()));
         }
     }
 
-    /// Logs in again, for as long as it takes. Returns `None` if the session is to end.
-    fn recover(&mut self, outage: Outage) -> Option<()> {
-        let mut delay = RETRY_DELAY_MIN;
-        let mut connect_timeout = CONNECT_TIMEOUT_MIN;
-        self.set_down_reason(outage.reason);
-        self.pause(outage.pause)?;
-
-        while self.connection.session.exists() {
-            // iscsid takes over every session when it starts.
-            if sysfs::is_iscsid_running(&self.root) {
-                self.set_down_reason(
-                    "open-iscsi's iscsid is running, so Plinth leaves the recovery to it".to_owned(),
-                );
-                self.pause(RETRY_DELAY_MAX)?;
-
-                if self.connection.session.is_logged_in() {
-                    return Some(());
-                }
-
-                continue;
-            }
-
-            if let Some(incarnation) = lock(&self.new_incarnation).take() {
-                self.connection.config.incarnation = Some(incarnation);
-            }
-
-            match self.connection.log_in(connect_timeout) {
-                Ok(()) => return Some(()),
-                Err(AttemptError::Canceled) => return None,
-                Err(AttemptError::Login(LoginFailure::Fenced(incarnation))) => {
-                    self.give_up(incarnation);
-                    return None;
-                }
-                Err(error) => self.set_down_reason(error.to_string()),
-            }
-
-            self.pause(delay)?;
-            delay = RETRY_DELAY_MAX.min(delay + delay / 4);
-            connect_timeout = self.connection.config.timeouts.login.min(2 * connect_timeout);
+    /// The record may be on the session's own disk, so this uses another thread.
+    fn read_node_record(&self) {
+        if self.state.is_reading_node_record.swap(true, Ordering::AcqRel) {
+            return;
         }
 
-        None
+        let state = Arc::clone(&self.state);
+        let host = Arc::clone(&self.host);
+        let started = task::detach("iscsi-record", move || {
+            state.follow_node_record(&*host);
+            state.is_reading_node_record.store(false, Ordering::Release);
+        });
+
+        if let Err(error) = started {
+            tracing::warn!(%error, "cannot read the session's node record");
+            self.state.is_reading_node_record.store(false, Ordering::Release);
+        }
     }
 
-    fn give_up(&self, incarnation: NodeIncarnation) {
+    fn give_up(&self) {
         let sid = self.connection.session.sid;
-        tracing::error!(session = sid, %incarnation, "ending the kernel session of a fenced incarnation; users of its disks will get I/O errors");
+        let incarnation = lock(&self.state.record).incarnation.clone();
+        tracing::error!(
+            session = sid,
+            incarnation,
+            "ending the kernel session of a fenced incarnation; users of its disks will get I/O errors"
+        );
 
         if let Err(error) = abort(&self.connection.transport, &self.connection.session) {
             tracing::error!(session = sid, %error, "cannot remove the kernel session");
         }
-        (self.notify)(Notice::Fenced(incarnation));
+
+        if let Some(incarnation) = incarnation.and_then(|text| text.parse().ok()) {
+            self.host.notify(Notice::Fenced(incarnation));
+        }
     }
 
-    /// A write to a device's state can wait for its commands, so this uses another thread.
-    fn bring_disks_online(&self) {
-        let session = self.connection.session.clone();
-        let started = task::detach("iscsi-online", move || {
-            for error in session.devices().iter().filter_map(|device| device.bring_online().err()) {
-                tracing::warn!(session = session.sid, %error, "cannot bring a disk online");
+    /// Keeps a recovery process running until the session is to end, and then ends it.
+    pub fn run(self, mut process: io::Result<RecoveryProcess>) {
+        while let Err(error) = process.and_then(|process| self.watch(process)) {
+            self.set_recovery_problem(Some(format!("its recovery process has failed: {error}")));
+            if self.connection.pause(RESTART_DELAY).is_none() {
+                break;
             }
-        });
 
-        if let Err(error) = started {
-            tracing::warn!(%error, "cannot bring the session's disks online");
+            // The process may have died during a login, or before it had declared an incarnation.
+            process = self.start_recovery(Some("its recovery process was restarted"));
         }
+
+        self.connection.discard_events();
+        self.end();
     }
 
-    /// Keeps the session logged in until it ends. `relogin_reason` makes it start with a recovery.
-    pub fn run(mut self, relogin_reason: Option<&str>) {
-        let mut first =
-            relogin_reason.map(|reason| Outage { reason: reason.to_owned(), pause: Duration::ZERO });
-
-        while let Some(outage) = first.take().or_else(|| self.await_outage())
-            && self.recover(outage).is_some()
-        {
-            tracing::info!(session = self.connection.session.sid, "the kernel session has recovered");
-            *lock(&self.down_reason) = None;
-            self.bring_disks_online();
-        }
-
+    fn end(&self) {
         let Connection { session, transport, .. } = &self.connection;
         // A caller may have stopped waiting for its reply.
         match self.endings.try_recv() {
@@ -259,18 +291,5 @@ impl Supervisor {
             Ok(Ending::Abort(reply)) => drop(reply.send(abort(transport, session))),
             Ok(Ending::Release) | Err(_) => {}
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn new_luns_are_recognized_in_both_sense_formats() {
-        let fixed = |code: u8| [0, 18, 0x70, 0, 6, 0, 0, 0, 0, 10, 0, 0, 0, 0, code, 0x0e, 0, 0, 0, 0];
-
-        assert!(announces_luns(&fixed(0x3f)) && announces_luns(&[0, 8, 0x72, 6, 0x3f, 0x0e, 0, 0, 0, 0]));
-        assert!(!announces_luns(&fixed(0x2a)) && !announces_luns(&[]));
     }
 }

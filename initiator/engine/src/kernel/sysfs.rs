@@ -273,12 +273,19 @@ impl SysfsSession {
             .or_else(|| attribute(&self.iscsi_host(root), "initiatorname"))
     }
 
-    /// The parameters of a session that another program has created.
-    pub fn connect_params(&self, root: &Root) -> Option<ConnectParams> {
-        let iscsi_host = self.iscsi_host(root);
+    /// The initiator's and the target's account in the latest login that has used them.
+    pub(super) fn accounts(&self) -> (Option<Account>, Option<Account>) {
         let account = |user, secret| {
             Some(Account { user: attribute(&self.session, user)?, secret: attribute(&self.session, secret)? })
         };
+
+        (account("username", "password"), account("username_in", "password_in"))
+    }
+
+    /// The parameters of a session that another program has created.
+    pub fn connect_params(&self, root: &Root) -> Option<ConnectParams> {
+        let iscsi_host = self.iscsi_host(root);
+        let (account, target_account) = self.accounts();
         let limits = SessionLimits {
             noop_out_interval: number(&self.connection, "recv_tmo")?,
             noop_out_timeout: number(&self.connection, "ping_tmo")?,
@@ -302,8 +309,8 @@ impl SysfsSession {
             target: Some(self.target()?),
             iface: attribute(&self.session, "ifacename").unwrap_or_else(|| "default".to_owned()),
             device: attribute(&iscsi_host, "netdev").filter(|name| name != "default"),
-            account: account("username", "password"),
-            target_account: account("username_in", "password_in"),
+            account,
+            target_account,
             keys,
             limits,
             ..ConnectParams::new(
