@@ -421,6 +421,7 @@ pub static GROUPS: &[Group] = &[
 /// Internal helpers of the node daemon and the demo. They are never listed or suggested.
 static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
+    subcommand_only(initiator_engine::kernel::RECOVERY_COMMAND, "", initiator_engine::kernel::recovery_main),
     subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
     subcommand_only(ha_setup::LISTENER_COMMAND, "", ha_setup::listener_main),
     subcommand_only(ha_ctl::LOCK_GUARD_COMMAND, "", ha_ctl::lock_guard),
