@@ -245,7 +245,7 @@ impl WriteJournal {
         self.clear_loss();
     }
 
-    /// Stores how far the server's wall clock was ahead of this host's monotonic clock before the unflushed writes.
+    /// Stores the offset between the server's clock and this host's, as it was before the unflushed writes.
     pub fn set_clock_offset(&mut self, offset: Option<Duration>) {
         let nanos = offset.and_then(|offset| u64::try_from(offset.as_nanos() + 1).ok());
         self.store(HeaderWord::ClockOffset, nanos.unwrap_or(0));

@@ -190,6 +190,7 @@ impl World {
         let killed = NbdClient::new(self.export, TIMEOUT, self.completions.clone());
         let mut killed = std::mem::replace(&mut self.client, killed);
         killed.shut_down(self.now);
+        self.completions.run();
         self.received.clear();
 
         self.client.use_journal(WriteJournal::open(Box::new(memory.clone())), &Default::default());

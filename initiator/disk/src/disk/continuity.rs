@@ -11,20 +11,24 @@ use initiator_scsi::vpd;
 use super::Disk;
 use super::job::RequestJob;
 
-/// The target's wall clock at a known time of this host.
+/// Exceeds any uptime of this host, so that the offset between the clocks is never negative.
+const CLOCK_BIAS: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// How far the target's wall clock is ahead of this host's monotonic clock, plus [`CLOCK_BIAS`].
 ///
 /// A virtual machine's clock stops while the machine is paused, so its writes look newer than they are. The target's clock reveals such
 /// a pause.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ClockReference {
-    local: Mono,
-    target: Duration,
-}
+pub(super) struct ClockReference(Duration);
 
 impl ClockReference {
+    fn new(local: Mono, target: Duration) -> ClockReference {
+        ClockReference(target.saturating_add(CLOCK_BIAS).saturating_sub(local.since(Mono::ZERO)))
+    }
+
     /// Returns how much further the target's clock has advanced than this host's.
     fn missed_time(self, later: ClockReference) -> Duration {
-        later.target.saturating_sub(self.target).saturating_sub(later.local.since(self.local))
+        later.0.saturating_sub(self.0)
     }
 }
 
@@ -33,19 +37,18 @@ impl Disk {
     pub(super) fn note_target_clock(&mut self, now: Mono, clock: Option<Duration>) {
         let is_idle = self.retained.is_empty() && self.commands_in_flight == 0;
         if let Some(target) = clock.filter(|_| is_idle || self.clock_reference.is_none()) {
-            self.set_clock_reference(ClockReference { local: now, target });
+            self.set_clock_reference(ClockReference::new(now, target));
         }
     }
 
     fn set_clock_reference(&mut self, reference: ClockReference) {
         self.clock_reference = Some(reference);
-        self.journal.set_clock_offset(reference.target.checked_sub(reference.local.since(Mono::ZERO)));
+        self.journal.set_clock_offset(Some(reference.0));
     }
 
     /// Takes over the reference of the earlier process, which is older than its writes.
     pub(super) fn inherit_clock_reference(&mut self) {
-        self.clock_reference =
-            self.journal.clock_offset().map(|target| ClockReference { local: Mono::ZERO, target });
+        self.clock_reference = self.journal.clock_offset().map(ClockReference);
     }
 
     /// Handles the LUN's reply to the query.
@@ -55,7 +58,7 @@ impl Disk {
             return;
         };
 
-        let current = ClockReference { local: now, target: continuity.clock };
+        let current = ClockReference::new(now, continuity.clock);
         let age = now.since(oldest).saturating_add(reference.missed_time(current));
         if age <= continuity.intact_for && self.is_current_verification(&self.jobs[key]) {
             self.jobs[key].is_cache_intact = true;
