@@ -28,8 +28,9 @@ use super::transport::TransportError;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// How long a recovery process may take to load and lock its program before the caller stops waiting.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a recovery process may take to load and lock its program before the caller stops waiting. It is generous, because an
+/// outage before then can be permanent, and only the daemon's own disk can make it slow.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What ends a supervisor.
