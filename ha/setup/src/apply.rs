@@ -45,7 +45,7 @@ pub fn apply(root: &Root, step: Step) -> Result<()> {
         Step::InvalidateDisk(path) => admin::invalidate(&path)?,
         Step::CreateBlankVolume { path, identity, generation, disk_bytes } => {
             wipe(&path, identity.as_ref()).with_context(|| format!("cannot erase {path}"))?;
-            admin::create_blank_volume(&path, generation, disk_bytes)?;
+            admin::create_blank_volume(&path, generation, disk_bytes, EMPTY_CHECK_BYTES)?;
         }
         Step::ForgetDisks(resource) => admin::forget_disks(root, &resource)?,
         Step::Replica(replica, change) => change.apply(root, &replica.name, replica.volume, replica.minor)?,

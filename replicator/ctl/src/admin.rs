@@ -139,7 +139,13 @@ pub fn invalidate(path: &str) -> anyhow::Result<()> {
 
 /// Gives an unused disk the metadata of an up-to-date volume without data, so that adding it never keeps its resource from being promoted.
 /// The peer's disk must get the same `generation` and `disk_bytes`, which is the size of the smaller disk.
-pub fn create_blank_volume(path: &str, generation: u64, disk_bytes: u64) -> anyhow::Result<()> {
+/// The volume's last `blank_bytes` are zeroed, because on the larger disk, they are not near its end.
+pub fn create_blank_volume(
+    path: &str,
+    generation: u64,
+    disk_bytes: u64,
+    blank_bytes: u64,
+) -> anyhow::Result<()> {
     let device = MetadataDevice::open(path, MetadataLocation::Internal, true)?;
     let layout_of = |bytes| MetadataLayout::new(MetadataLocation::Internal, bytes, LogStripes::default());
 
@@ -153,6 +159,9 @@ pub fn create_blank_volume(path: &str, generation: u64, disk_bytes: u64) -> anyh
     let size_sectors = layout_of(disk_bytes)?.data_sectors_max();
     let superblock = Superblock { current: generation, size_sectors, flags, ..Superblock::default() };
 
+    let end = size_sectors * SECTOR_BYTES;
+    let offset = end.saturating_sub(blank_bytes);
+    device.change(&[change::MetadataStep::Zero { offset, len: end - offset }])?;
     device.change(&change::create(&superblock, &layout_of(device.bytes)?, device.bytes / SECTOR_BYTES))?;
     Ok(())
 }
@@ -216,4 +225,21 @@ pub fn generations(path: &str) -> Vec<u64> {
         .flat_map(|found| [found.current, found.bitmap, found.history[0], found.history[1]]);
 
     all.filter(|uuid| *uuid > Superblock::default().current | 1).map(|uuid| uuid & !1).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blank_volume_ends_with_zeroes_on_the_larger_disk() {
+        const MIB: usize = 1 << 20;
+        let dir = world::TestDir::new();
+        let path = dir.write_file("disk", vec![0xee; 8 * MIB]);
+        create_blank_volume(path.to_str().unwrap(), 6, 4 * MIB as u64, MIB as u64).unwrap();
+
+        let smaller = MetadataLayout::new(MetadataLocation::Internal, 4 * MIB as u64, LogStripes::default());
+        let end = smaller.unwrap().bitmap as usize;
+        assert!(base::bytes::is_zero(&std::fs::read(path).unwrap()[end - MIB..end]));
+    }
 }
