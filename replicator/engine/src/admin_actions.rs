@@ -2,7 +2,6 @@
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use base::Mono;
 use replicator_conf::request::{DeviceAction, ReplicatorReply};
 use replicator_peer::AdminAction;
 use replicator_wire::state::StateChangeReply;
@@ -30,14 +29,12 @@ pub(crate) enum AwaitedResult {
     Disconnected,
 }
 
-/// Whether a node that is returning as primary must consult its peer.
+/// How far a node that is returning as primary has come in consulting its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerConsultation {
-    /// Not needed, because this node was already running without the peer.
-    NotNeeded,
-    /// Needed. A connection exists or is being attempted.
+    /// A connection exists or is being attempted.
     ConnectionPending,
-    /// Needed. A connection attempt starts as soon as this node has declared that it wants to be primary.
+    /// A connection attempt starts as soon as this node has declared that it wants to be primary.
     ConnectionNotStarted,
 }
 
@@ -92,7 +89,6 @@ impl ReplicationEngine {
 
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
         let due = match peer {
-            PeerConsultation::NotNeeded => Mono::ZERO,
             PeerConsultation::ConnectionPending => {
                 connection.and_then(PeerConnection::awaits_peer_until).unwrap_or_default()
             }

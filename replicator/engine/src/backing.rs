@@ -147,12 +147,7 @@ pub(crate) fn prepare(
     let data_bytes = disk.geometry().size_bytes;
     let (superblock, layout) = apply_log(&blocking, meta_path, location, blocking.geometry().size_bytes)?;
 
-    let data_sectors = match location {
-        MetadataLocation::Internal => layout.data_sectors_max(),
-        // A larger bitmap would overwrite the metadata of the next index.
-        _ => layout.data_sectors_max().min(data_bytes / 512),
-    };
-
+    let data_sectors = data_sectors(&layout, data_bytes);
     if location != MetadataLocation::Internal && data_sectors < data_bytes / 512 {
         tracing::warn!(
             disk = %path, meta_disk = %meta_path, usable_sectors = data_sectors,
@@ -174,6 +169,11 @@ pub(crate) fn prepare(
     let size_probe =
         size_probe.map_err(|e| RequestRefusal::new(error_code::OPEN_DISK, format!("{path}: {e}")))?;
     Ok(BackingDisk { attachment, disk, metadata, file: data.file, uncached, size_probe, open_path: None })
+}
+
+/// The size of a disk's data area. External metadata may cover less than the disk, and cannot grow over the next index.
+pub(crate) fn data_sectors(layout: &MetadataLayout, disk_bytes: u64) -> u64 {
+    layout.data_sectors_max().min(disk_bytes / 512)
 }
 
 /// Marks the extents in the activity log as out of sync, unless that has been done. Returns the resulting superblock, and the layout.

@@ -63,14 +63,6 @@ pub trait ClusterInterface: Send + Sync {
     /// Whether this node holds a valid lease, and so may complete requests for a guarded resource. Called for each request; does
     /// not block.
     fn has_lease(&self) -> bool;
-    /// Describes a user of a device that would get I/O errors if the device's gate closed briefly. May block.
-    fn mount_on(&self, _minor: u32) -> Option<String> {
-        None
-    }
-    /// Pauses and flushes the users of the volumes on a device, whose gate is about to close briefly. May block.
-    fn pause_stacked(&self, _minor: u32) -> Result<(), ClusterError> {
-        Ok(())
-    }
     /// Reports an event to the cluster. Does not block.
     fn report_event(&self, event: ReplicaEvent);
 }

@@ -67,6 +67,9 @@ impl ReplicationEngine {
                 self.update_device(key, number);
                 self.report_changes(key);
             }
+            VolumeEvent::DiskGrew { layout, disk_bytes } => {
+                self.adopt_grown_disk(key, number, layout, disk_bytes)
+            }
             VolumeEvent::PeerGrew => self.growth_sender.notify(minor),
             VolumeEvent::Limited { sectors } => {
                 tracing::info!("block drbd{minor}: Peer sets u_size to {sectors} sectors");

@@ -25,7 +25,7 @@ use crate::integrity::IntegrityControl;
 use crate::options::without_unknown_digests;
 use crate::persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal};
-use crate::resize::{self, PeerGrowthReceiver};
+use crate::resize::{self, PeerGrowthReceiver, ResizeRequest};
 use crate::rollback_detection::RevisionStore;
 use crate::show::StatusStyle;
 use crate::suspensions::CallingProcess;
@@ -88,7 +88,6 @@ pub struct Replicator {
     paths: Arc<OpenPaths>,
     pub(crate) integrity: OnceLock<Arc<IntegrityControl>>,
     pub(crate) peer_growth_events: PeerGrowthReceiver,
-    pub(crate) resizing_primaries: resize::ResizingPrimaries,
 }
 
 impl fmt::Debug for Replicator {
@@ -182,7 +181,6 @@ impl Replicator {
             paths: OpenPaths::start()?,
             integrity: OnceLock::new(),
             peer_growth_events,
-            resizing_primaries: resize::ResizingPrimaries::default(),
         })
     }
 
@@ -252,7 +250,12 @@ impl Replicator {
             &ReplicatorRequest::Device {
                 minor,
                 action: DeviceAction::Resize { size_sectors, assume_peer_has_space, assume_clean },
-            } => self.resize(minor, Some(size_sectors), assume_clean, assume_peer_has_space),
+            } => self
+                .resize(
+                    minor,
+                    ResizeRequest { limit_sectors: size_sectors, assume_clean, assume_peer_has_space },
+                )
+                .map_or_else(|refused| refused.at(minor).to_reply(), |()| crate::requests::ok(String::new())),
             &ReplicatorRequest::Detach { minor, force: true } => self.force_detach_disk(minor),
             other => self.call_engine(other),
         };

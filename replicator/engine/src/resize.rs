@@ -1,49 +1,45 @@
-//! Online growth of disks.
+//! Online growth of disks. The node keeps its role, its connection and its users.
 //!
-//! Metadata at the end of a disk has to move. During the move, the node releases the device as a stopping daemon does:
-//! application I/O waits, and the node disconnects gracefully and then reconnects with the new size.
+//! ```text
+//!   read the disk's size ─▶ move the metadata ─▶ extend the checksums ─▶ offer the space to the peer ─▶ wait until the device has grown
+//! ```
+//!
+//! The checksums follow the metadata, because a pool's disk may get their new extents where the metadata was.
 
-use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use replicator_conf::request::{ReplicatorReply, ReplicatorRequest};
-use replicator_ondisk::SuperblockFlags;
-use replicator_peer::{AdminAction, DiskAttachment};
-use replicator_wire::ConnectionState;
+use block::BlockDevice;
+use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, SECTOR_BYTES, SuperblockFlags};
+use replicator_peer::{AdminAction, DiskAttachment, ResizeProgress};
+use replicator_wire::DiskState;
 
-use crate::admin_actions::PeerConsultation;
-use crate::backing;
+use crate::backing::data_sectors;
 use crate::engine::ReplicationEngine;
 use crate::error_code;
-use crate::persisted_config::PersistedConfig;
-use crate::replicator::{
-    CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT, Replicator, SLOW_OPERATION_TIMEOUT, wait,
-};
-use crate::requests::{RequestRefusal, ok};
+use crate::replicator::{CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT, Replicator};
+use crate::requests::RequestRefusal;
+use crate::resource::DiskChannels;
 
-/// Timeout for reconnecting after the metadata has moved.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The primaries that were demoted for a resize, by minor. Each has a deadline for becoming primary again. The deadline is `None`
-/// while the resize is in progress.
-#[derive(Default)]
-pub(crate) struct ResizingPrimaries(Mutex<BTreeMap<u32, Option<Instant>>>);
-
-impl ResizingPrimaries {
-    fn set(&self, minor: u32, until: Option<Instant>) {
-        base::lock(&self.0).insert(minor, until);
-    }
-}
+/// How long a resize may take. Its command must get the reply before it gives up.
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long a resize waits for a peer that answers only if its disk has grown.
+const SILENT_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The parameters of a resize.
 #[derive(Clone, Copy)]
-struct ResizeParameters {
-    /// The new value of the option `size`, in sectors.
-    limit: Option<u64>,
-    assume_clean: bool,
-    peer: PeerConsultation,
+pub(crate) struct ResizeRequest {
+    /// The new value of the option `size`, or 0 for no limit.
+    pub limit_sectors: u64,
+    pub assume_clean: bool,
+    pub assume_peer_has_space: bool,
+}
+
+/// An attached disk whose metadata and checksums have followed its growth.
+struct GrownDisk {
+    device: Arc<dyn BlockDevice>,
+    data_sectors: u64,
 }
 
 /// Reports that the peer's disk has grown. This node's disk may then have grown too.
@@ -65,14 +61,71 @@ pub(crate) fn peer_growth_channel() -> (PeerGrowthSender, PeerGrowthReceiver) {
     (PeerGrowthSender(sender), PeerGrowthReceiver(Mutex::new(Some(receiver))))
 }
 
+fn no_disk() -> RequestRefusal {
+    RequestRefusal::new(error_code::NO_DISK, "Device does not have a disk-config".into())
+}
+
+fn unfinished(reason: &str) -> RequestRefusal {
+    RequestRefusal::new(error_code::RESIZE_RESYNC, format!("the device has not grown yet: {reason}"))
+}
+
 impl ReplicationEngine {
+    fn usable_disk(&mut self, key: u32, number: u16) -> Result<&mut DiskChannels, RequestRefusal> {
+        let volume = self.volume(key, number).filter(|volume| volume.reported_state.disk > DiskState::Failed);
+
+        volume.and_then(|volume| volume.disk.as_mut()).ok_or_else(no_disk)
+    }
+
+    /// Returns the size of the data area once the metadata is at the end of `bytes`, and otherwise starts to move it there.
+    fn move_metadata(&mut self, key: u32, number: u16, bytes: u64) -> Result<Option<u64>, RequestRefusal> {
+        let disk = self.usable_disk(key, number)?;
+        if disk.bytes >= bytes {
+            return Ok(Some(data_sectors(&disk.layout, disk.bytes)));
+        }
+
+        // The state machine would take a size that is too large for a fault of the disk.
+        MetadataLayout::new(MetadataLocation::Internal, bytes, LogStripes::default()).map_err(|error| {
+            RequestRefusal::new(error_code::MD_INVALID, format!("{}: {error}", disk.path))
+        })?;
+
+        self.with_state_machine(key, |m, cx| m.grow_disk(cx, number, bytes));
+        Ok(None)
+    }
+
+    /// Handles [`replicator_peer::VolumeEvent::DiskGrew`].
+    pub fn adopt_grown_disk(&mut self, key: u32, number: u16, layout: MetadataLayout, bytes: u64) {
+        let Some(volume) = self.volume(key, number) else { return };
+        let minor = volume.minor;
+
+        if let Some(disk) = &mut volume.disk {
+            disk.set_layout(layout, bytes);
+        }
+        self.persisted_config().disk_bytes.insert(minor, bytes);
+    }
+
+    /// Lets the device use a disk's new space, unless that disk has been exchanged in the meantime.
+    fn extend_data_area(&mut self, key: u32, number: u16, grown: &GrownDisk) -> Result<u64, RequestRefusal> {
+        let disk = self.usable_disk(key, number)?;
+        if !Arc::ptr_eq(&disk.checksums.disk, &grown.device) {
+            return Err(no_disk());
+        }
+
+        disk.data_sectors = disk.data_sectors.max(grown.data_sectors);
+        Ok(disk.data_sectors)
+    }
+
     /// Limits a device to this many sectors of its disks; 0 means no limit.
-    pub fn limit(&mut self, minor: u32, sectors: u64) -> Result<(), RequestRefusal> {
-        let (key, number) = self.find_minor(minor)?;
+    fn set_limit(
+        &mut self,
+        key: u32,
+        number: u16,
+        sectors: u64,
+        capacity: u64,
+    ) -> Result<(), RequestRefusal> {
         let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;
-        let device = resource.state_machine.geometry(number).map_or(0, |geometry| geometry.size_bytes / 512);
+        let device =
+            resource.state_machine.geometry(number).map_or(0, |geometry| geometry.size_bytes / SECTOR_BYTES);
         let volume = resource.volumes.get_mut(&number).ok_or_else(RequestRefusal::unknown_minor)?;
-        let capacity = volume.disk.as_ref().map_or(u64::MAX, |disk| disk.data_sectors);
         if sectors > capacity {
             let message =
                 format!("--size: {sectors} sectors exceeds the disk's capacity of {capacity} sectors");
@@ -86,12 +139,50 @@ impl ReplicationEngine {
 
         volume.options.size_sectors = sectors;
         resource.configure();
-        self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::LimitSize));
         Ok(())
+    }
+
+    fn resize(
+        &mut self,
+        key: u32,
+        number: u16,
+        capacity: u64,
+        request: ResizeRequest,
+    ) -> Result<(), RequestRefusal> {
+        self.set_limit(key, number, request.limit_sectors, capacity)?;
+        self.with_state_machine(key, |m, cx| {
+            m.resize(cx, number, capacity, request.assume_clean);
+            if request.assume_peer_has_space {
+                m.run_admin_action(cx, number, AdminAction::PeerHasSpace);
+            }
+        });
+        Ok(())
+    }
+
+    /// The device's users know every size that the result reflects.
+    fn resize_progress(&mut self, key: u32, number: u16) -> Result<ResizeProgress, RequestRefusal> {
+        self.drain_outputs(key);
+        self.usable_disk(key, number)?;
+
+        let progress = self.resources.get(key as usize).and_then(|r| r.state_machine.resize_progress(number));
+        progress.ok_or_else(RequestRefusal::unknown_minor)
     }
 }
 
 impl Replicator {
+    fn call_volume<T: Send + 'static>(
+        &self,
+        minor: u32,
+        call: impl FnOnce(&mut ReplicationEngine, u32, u16) -> Result<T, RequestRefusal> + Send + 'static,
+    ) -> Result<T, RequestRefusal> {
+        self.engines.of_minor(minor).call(ENGINE_CALL_TIMEOUT, move |engine| {
+            engine.refresh_now();
+            let (key, number) = engine.find_minor(minor)?;
+
+            call(engine, key, number)
+        })?
+    }
+
     /// Grows a device on this node whenever its peer's disk has grown, for as long as the replicator exists. Calls `save_config` each
     /// time, because [`Replicator::persisted_config`] then has the new location of the metadata.
     pub fn follow_peer_resizes(
@@ -105,257 +196,115 @@ impl Replicator {
         let body = move || {
             for minor in receiver {
                 let Some(me) = me.upgrade() else { return };
-                let reply = me.resize(minor, me.current_limit(minor), false, false);
+                me.follow_peer_resize(minor);
                 save_config();
-
-                if reply.code != 0 {
-                    tracing::warn!(minor, error = %reply.stderr.trim(), "cannot resize the device after the peer's disk grew");
-                }
             }
         };
 
         task::detach("replica-grow", body)
     }
 
-    /// The limit that either node has set last. The stored configuration has only this node's own.
-    fn current_limit(&self, minor: u32) -> Option<u64> {
-        let limit = move |engine: &mut ReplicationEngine| {
-            let (key, number) = engine.find_minor(minor).ok()?;
-
-            Some(engine.volume(key, number)?.options.size_sectors).filter(|sectors| *sectors > 0)
+    fn follow_peer_resize(&self, minor: u32) {
+        let answer = |engine: &mut ReplicationEngine, key, number, capacity| {
+            engine.with_state_machine(key, |m, cx| m.follow_resize(cx, number, capacity));
+            Ok(())
         };
 
-        self.engines.of_minor(minor).call(ENGINE_CALL_TIMEOUT, limit).ok()?
+        let deadline = Instant::now() + RESIZE_TIMEOUT;
+        let result = self.grow_disk(minor, deadline, move |engine, key, number, capacity| {
+            answer(engine, key, number, Some(capacity))
+        });
+
+        if let Err(error) = result {
+            tracing::warn!(minor, %error, "cannot resize the device after the peer's disk grew");
+            // Without an answer, the peer's command ends at its timeout.
+            let _ = self.call_volume(minor, move |engine, key, number| answer(engine, key, number, None));
+        }
     }
 
-    /// Whether a device was demoted only for a resize, and is expected to become primary again.
-    pub fn regains_role(&self, minor: u32) -> bool {
-        let resizing_primaries = base::lock(&self.resizing_primaries.0);
-        resizing_primaries.get(&minor).is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
+    /// Grows a device into the new space on both disks, and returns when it has its new size.
+    pub(crate) fn resize(&self, minor: u32, request: ResizeRequest) -> Result<(), RequestRefusal> {
+        let deadline = Instant::now() + RESIZE_TIMEOUT;
+        let progress = self.grow_disk(minor, deadline, move |engine, key, number, capacity| {
+            engine.resize(key, number, capacity, request)?;
+            engine.resize_progress(key, number)
+        })?;
+
+        // A node without its peer has done its part.
+        if progress == ResizeProgress::Disconnected { Ok(()) } else { self.await_growth(minor, deadline) }
     }
 
-    /// Grows a device into the new space on its disk, up to `limit` sectors unless that is 0.
-    pub(crate) fn resize(
+    fn await_growth(&self, minor: u32, deadline: Instant) -> Result<(), RequestRefusal> {
+        let mut silent_since = None;
+
+        loop {
+            let progress = self.call_volume(minor, ReplicationEngine::resize_progress)?;
+            silent_since.take_if(|_| progress != ResizeProgress::AwaitingSilentPeer);
+
+            let reason = match progress {
+                ResizeProgress::Finished => return Ok(()),
+                ResizeProgress::PeerFailed => {
+                    return Err(unfinished("the peer cannot use its disk's new space; see the peer's log"));
+                }
+                ResizeProgress::AwaitingSilentPeer
+                    if silent_since.get_or_insert_with(Instant::now).elapsed() >= SILENT_PEER_TIMEOUT =>
+                {
+                    return Ok(());
+                }
+                ResizeProgress::AwaitingPeer | ResizeProgress::AwaitingSilentPeer => {
+                    "the peer has not answered"
+                }
+                ResizeProgress::Disconnected => "it will once the peer has reconnected",
+                ResizeProgress::Resyncing => "it will after the running resync or verify",
+            };
+            if Instant::now() >= deadline {
+                return Err(unfinished(reason));
+            }
+
+            std::thread::sleep(CONFLICT_RETRY_DELAY);
+        }
+    }
+
+    /// Prepares the local disk's new space, if there is any. Then calls `offer` with the size of the data area in sectors.
+    fn grow_disk<T: Send + 'static>(
         &self,
         minor: u32,
-        limit: Option<u64>,
-        assume_clean: bool,
-        assume_peer_has_space: bool,
-    ) -> ReplicatorReply {
-        // A connected peer reports its own size.
-        let is_connected = self.is_connected(minor);
-        let is_alone = assume_peer_has_space && !is_connected;
-        let peer =
-            if is_connected { PeerConsultation::ConnectionPending } else { PeerConsultation::NotNeeded };
+        deadline: Instant,
+        offer: impl FnOnce(&mut ReplicationEngine, u32, u16, u64) -> Result<T, RequestRefusal> + Send + 'static,
+    ) -> Result<T, RequestRefusal> {
+        let (path, device, uncached) = self.call_volume(minor, |engine, key, number| {
+            let disk = engine.usable_disk(key, number)?;
+            Ok((disk.path.clone(), Arc::clone(&disk.checksums.disk), disk.checksums.uncached.clone()))
+        })?;
 
-        let set_limit = |sectors| {
-            // Send the new limit after the handshake, because the handshake uses the smaller of the two nodes' limits.
-            let deadline = Instant::now() + RECONNECT_TIMEOUT;
-            while is_connected && sectors > 0 && !self.is_connected(minor) && Instant::now() < deadline {
-                std::thread::sleep(CONFLICT_RETRY_DELAY);
-            }
+        let geometry =
+            uncached.iter().try_for_each(|file| file.refresh().map(drop)).and_then(|()| device.refresh());
+        let bytes = geometry
+            .map_err(|e| RequestRefusal::new(error_code::OPEN_DISK, format!("{path}: {e}")))?
+            .size_bytes;
 
-            self.limit(minor, sectors)
-        };
-
-        self.apply_resize(minor, ResizeParameters { limit, assume_clean, peer })
-            .and_then(|()| limit.map_or(Ok(()), set_limit))
-            .and_then(|()| match is_alone {
-                true => self.submit_admin_action(minor, AdminAction::PeerHasSpace),
-                false => Ok(()),
-            })
-            .map_or_else(|refused| refused.at(minor).to_reply(), |()| ok(String::new()))
-    }
-
-    fn limit(&self, minor: u32, sectors: u64) -> Result<(), RequestRefusal> {
-        let limit = move |engine: &mut ReplicationEngine| engine.limit(minor, sectors);
-        self.engines
-            .of_minor(minor)
-            .call(ENGINE_CALL_TIMEOUT, limit)
-            .unwrap_or_else(|e| Err(RequestRefusal::new(error_code::NOMEM, e.to_string())))
-    }
-
-    fn apply_resize(&self, minor: u32, growth: ResizeParameters) -> Result<(), RequestRefusal> {
-        let config = self.persisted_config();
-        let find_volume = |name: &str| config.volumes(name).into_iter().find(|volume| volume.minor == minor);
-        let found = config
-            .resources()
-            .find_map(|(name, _)| find_volume(name).map(|volume| (name.to_owned(), volume)));
-        let (name, volume) = found.ok_or_else(RequestRefusal::unknown_minor)?;
-        let Some((disk, meta_disk, _)) = volume.disk else {
-            return Err(RequestRefusal::new(
-                error_code::NO_DISK,
-                "Device does not have a disk-config".into(),
-            ));
-        };
-
-        let old_bytes = self.disk_bytes(minor)?;
-        if !backing::has_grown(&self.registry, disk, old_bytes)? {
-            return Ok(());
-        }
-
-        let primaries: Vec<u32> = config
-            .volumes(&name)
-            .iter()
-            .map(|v| v.minor)
-            .filter(|other_minor| config.is_primary(*other_minor))
-            .collect();
-
-        self.prepare_guarded_users(&name, &primaries)?;
-        for other_minor in primaries.iter() {
-            self.resizing_primaries.set(*other_minor, None);
-        }
-
-        let grown = self.grow(&config, (&name, minor), growth, || {
-            backing::move_to_end(&self.registry, disk, meta_disk, old_bytes)
-        });
-
-        for other_minor in primaries.iter() {
-            self.resizing_primaries.set(*other_minor, Some(Instant::now() + RECONNECT_TIMEOUT));
-        }
-        grown
-    }
-
-    /// Refuses to resize a guarded resource under a mount, because its brief demotion closes the I/O gates. Pauses other users.
-    fn prepare_guarded_users(&self, name: &str, primaries: &[u32]) -> Result<(), RequestRefusal> {
-        let resource = name.to_owned();
-        let is_guarded = self.engines.of_resource(name).call(ENGINE_CALL_TIMEOUT, move |engine| {
-            engine.find(&resource).is_ok_and(|key| engine.resources[key as usize].is_guarded())
-        });
-        if !is_guarded.map_err(|e| RequestRefusal::new(error_code::NOMEM, e.to_string()))? {
-            return Ok(());
-        }
-
-        if let Some(user) = primaries.iter().find_map(|minor| self.cluster.mount_on(*minor)) {
-            let message = format!(
-                "cannot resize {name} while it is in use, because the cluster fences it during a resize; stop its users and retry: {user}"
-            );
-            return Err(RequestRefusal::new(error_code::RESIZE_RESYNC, message));
-        }
-
-        for minor in primaries {
-            let paused = self.cluster.pause_stacked(*minor);
-            paused.map_err(|e| {
-                RequestRefusal::new(
-                    error_code::RESIZE_RESYNC,
-                    format!("cannot pause the volumes on {name}: {e}"),
-                )
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Releases a device while `move_to_end` runs, and then restores it from `config`.
-    fn grow(
-        &self,
-        config: &PersistedConfig,
-        (name, minor): (&str, u32),
-        ResizeParameters { limit, assume_clean, peer }: ResizeParameters,
-        move_to_end: impl FnOnce() -> Result<(), RequestRefusal>,
-    ) -> Result<(), RequestRefusal> {
-        let resource_name = name.to_owned();
-        Self::reply_to_result(&wait(
-            &self.engines.of_resource(name),
-            SLOW_OPERATION_TIMEOUT,
-            move |engine| engine.disconnect_for_shutdown(&resource_name),
-        ))?;
-
-        // Force the detach regardless of the device's state, then wait for it to finish.
-        Self::reply_to_result(&self.call_engine(&ReplicatorRequest::Detach { minor, force: true }))?;
-        Self::reply_to_result(&self.call_engine(&ReplicatorRequest::Detach { minor, force: false }))?;
-        self.wait_for_scrubbers(false);
-
-        let moved = move_to_end();
-
-        // Restore the device even if the move failed.
-        self.persisted_config_mut().dual_primary_grants.clone_from(&config.dual_primary_grants);
-        let to_replay = config.requests.iter().filter(|request| match request {
-            ReplicatorRequest::Attach { minor: other_minor, .. } => *other_minor == minor,
-            ReplicatorRequest::Connect { resource, .. } => resource == name,
-            _ => false,
-        });
-
-        let (disks, connections): (Vec<_>, Vec<_>) =
-            to_replay.partition(|request| matches!(request, ReplicatorRequest::Attach { .. }));
-        let mut replies: Vec<ReplicatorReply> = disks.into_iter().map(|request| self.call(request)).collect();
-
-        if let Some(sectors) = limit {
-            // Set the limit before the handshake, or the nodes would use all their space. Ignore an error here, because the caller
-            // sets the limit again and reports any refusal.
-            let _ = self.limit(minor, sectors);
-        }
-
-        if assume_clean {
-            self.submit_admin_action(minor, AdminAction::GrowthIsClean)?;
-        }
-
-        let schedule_repromotions = |peer| {
-            for minor in
-                config.volumes(name).iter().map(|v| v.minor).filter(|minor| config.is_primary(*minor))
+        let data_sectors = loop {
+            match self
+                .call_volume(minor, move |engine, key, number| engine.move_metadata(key, number, bytes))?
             {
-                let schedule = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
-                if let Err(e) = self.engines.of_minor(minor).call(ENGINE_CALL_TIMEOUT, schedule) {
-                    tracing::error!(minor, error = %e, "cannot schedule the promotion after the resize");
+                Some(sectors) => break sectors,
+                None if Instant::now() >= deadline => {
+                    return Err(unfinished("its metadata is still moving; repeat the resize"));
                 }
+                None => std::thread::sleep(CONFLICT_RETRY_DELAY),
             }
         };
 
-        if !connections.is_empty() {
-            // The handshake must know of the return, so that it can notice a takeover.
-            schedule_repromotions(PeerConsultation::ConnectionNotStarted);
-        }
+        let extended = self.integrity.get().map(|control| control.extend(minor, data_sectors * SECTOR_BYTES));
+        let _guard = extended
+            .transpose()
+            .map_err(|error| unfinished(&format!("cannot extend its checksums: {error}")))?;
 
-        replies.extend(connections.into_iter().map(|request| self.call(request)));
-        schedule_repromotions(peer);
-        moved?;
-
-        replies.iter().try_for_each(Self::reply_to_result)
-    }
-
-    fn reply_to_result(reply: &ReplicatorReply) -> Result<(), RequestRefusal> {
-        if reply.code == 0 {
-            Ok(())
-        } else {
-            Err(RequestRefusal::new(error_code::RESIZE_RESYNC, reply.stderr.trim().to_owned()))
-        }
-    }
-
-    fn is_connected(&self, minor: u32) -> bool {
-        let call = move |engine: &mut ReplicationEngine| {
-            let (key, number) = engine.find_minor(minor).ok()?;
-            engine.resources.get(key as usize)?.state_machine.state(number)
-        };
-
-        let state = self.engines.of_minor(minor).call(ENGINE_CALL_TIMEOUT, call).ok().flatten();
-        state.is_some_and(|state| state.connection >= ConnectionState::Connected)
-    }
-
-    /// The size of the device's disk when it was opened.
-    fn disk_bytes(&self, minor: u32) -> Result<u64, RequestRefusal> {
-        let bytes = move |engine: &mut ReplicationEngine| {
-            let (key, number) = engine.find_minor(minor)?;
-            let volume = engine.resources.get(key as usize).and_then(|r| r.volumes.get(&number));
-            volume
-                .and_then(|v| v.disk.as_ref())
-                .map(|disk| disk.bytes)
-                .ok_or_else(RequestRefusal::unknown_minor)
-        };
-        self.engines
-            .of_minor(minor)
-            .call(ENGINE_CALL_TIMEOUT, bytes)
-            .unwrap_or_else(|e| Err(RequestRefusal::new(error_code::NOMEM, e.to_string())))
-    }
-
-    fn submit_admin_action(&self, minor: u32, action: AdminAction) -> Result<(), RequestRefusal> {
-        let call = move |engine: &mut ReplicationEngine| {
-            let (key, number) = engine.find_minor(minor)?;
-            engine.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, action));
-            Ok(())
-        };
-        self.engines
-            .of_minor(minor)
-            .call(ENGINE_CALL_TIMEOUT, call)
-            .unwrap_or_else(|e| Err(RequestRefusal::new(error_code::NOMEM, e.to_string())))
+        let grown = GrownDisk { device, data_sectors };
+        self.call_volume(minor, move |engine, key, number| {
+            let capacity = engine.extend_data_area(key, number, &grown)?;
+            offer(engine, key, number, capacity)
+        })
     }
 }
 

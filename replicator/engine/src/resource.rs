@@ -46,8 +46,8 @@ pub(crate) struct DiskChannels {
     pub cow: CowChannel,
     pub checksums: DiskChecksums,
     metadata: Rc<AbortableChannel>,
-    layout: MetadataLayout,
-    /// The disk's size when it was opened.
+    pub layout: MetadataLayout,
+    /// The disk's size when it was opened or last resized.
     pub bytes: u64,
     /// The size of the data area.
     pub data_sectors: u64,
@@ -96,6 +96,16 @@ impl DiskChannels {
         self.fail_in_flight();
         let channels = self.lower_channels.iter().cloned().chain(self.checksums.lower_channels());
         channels.map(|channel| (self.path.clone(), channel)).collect()
+    }
+
+    /// Follows the metadata of a disk that has grown to `bytes`.
+    pub fn set_layout(&mut self, layout: MetadataLayout, bytes: u64) {
+        self.layout = layout;
+        self.bytes = bytes;
+
+        if layout.location == MetadataLocation::Internal {
+            self.truncation.extend(layout.superblock + replicator_ondisk::BLOCK_BYTES);
+        }
     }
 
     pub fn configure(&self, policy: DiskPolicy) {

@@ -157,7 +157,7 @@ impl ReplicationEngine {
 
         self.write_revocation_record(minor);
 
-        // Otherwise, the next restart or resize would promote this node.
+        // Otherwise, the next restart would promote this node.
         self.persisted_config()
             .record_request(&ReplicatorRequest::Device { minor, action: DeviceAction::Secondary });
         self.fence_promoting_device(key, number, reason);

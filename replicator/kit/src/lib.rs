@@ -19,7 +19,7 @@ use replicator_ondisk::{
     SuperblockFlags,
 };
 use replicator_peer::{
-    CallContext, DiskAttachment, DiskToken, EngineAction, ReplicatedResource, VolumeConfig,
+    CallContext, DiskAttachment, DiskToken, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent,
 };
 use world::FaultDevice;
 use world::disk::InFlightPolicy;
@@ -88,6 +88,8 @@ pub struct SimReplica<L> {
     pub checksums: Option<SimChecksums>,
     /// The blocks that were corrupted, by offset: the value that each should have, and its wrong contents.
     pub corrupted: BTreeMap<u64, (u64, Vec<u8>)>,
+    /// Where the attached disk has its metadata.
+    layout: MetadataLayout,
     context: ChannelContext,
     channel: Rc<dyn Channel>,
     collector: Rc<CompletionCollector>,
@@ -99,10 +101,22 @@ pub struct SimReplica<L> {
     pub faults: Option<L>,
 }
 
-/// The layout of a disk's metadata.
+/// The layout of metadata at the end of a disk.
 pub fn layout(disk: &FaultDevice) -> MetadataLayout {
     MetadataLayout::new(MetadataLocation::Internal, disk.geometry().size_bytes, LogStripes::default())
         .unwrap()
+}
+
+/// The durable superblock that is nearest to the end of a disk, which may have grown since.
+fn find_superblock(disk: &FaultDevice) -> (Superblock, MetadataLayout) {
+    let mut block = [0; BLOCK_BYTES as usize];
+    let mut ends = (1..=disk.geometry().size_bytes / BLOCK_BYTES).rev().map(|blocks| blocks * BLOCK_BYTES);
+
+    ends.find_map(|end| {
+        disk.medium(end - BLOCK_BYTES, &mut block);
+        Superblock::decode(&block, MetadataLocation::Internal, end).ok()
+    })
+    .unwrap()
 }
 
 /// Executes a request synchronously on an otherwise idle disk.
@@ -160,25 +174,18 @@ pub fn create(disk: &FaultDevice) {
     execute_steps(disk, change::create(&Superblock::default(), &layout, layout.data_sectors_max()));
 }
 
-/// Reads the superblock of a detached disk. After a crash, first applies the activity log.
+/// Reads the superblock of a detached disk. First applies the activity log after a crash, and moves the metadata after a growth.
 fn recover(disk: &FaultDevice) -> Superblock {
-    let layout = layout(disk);
-    let read = |offset, len: u64| {
-        let mut bytes = vec![0; len as usize];
-        disk.medium(offset, &mut bytes);
-        bytes
-    };
+    let (found, layout) = find_superblock(disk);
+    let mut log = vec![0; layout.log_bytes() as usize];
+    disk.medium(layout.log, &mut log);
 
-    let superblock = || {
-        let block = read(layout.superblock, BLOCK_BYTES);
-        Superblock::decode(&block, MetadataLocation::Internal, disk.geometry().size_bytes).unwrap().0
-    };
-
-    let log = read(layout.log, layout.log_bytes());
-    let recovery =
-        change::recover(&superblock(), &layout, &replay(log.chunks(BLOCK_BYTES as usize))).unwrap();
+    let recovery = change::recover(&found, &layout, &replay(log.chunks(BLOCK_BYTES as usize))).unwrap();
     execute_steps(disk, recovery.steps);
-    superblock()
+
+    let (_, steps) = change::relocate(&find_superblock(disk).0, &layout, disk.geometry().size_bytes).unwrap();
+    execute_steps(disk, steps);
+    find_superblock(disk).0
 }
 
 impl<L: InjectedFaults> SimReplica<L> {
@@ -206,6 +213,7 @@ impl<L: InjectedFaults> SimReplica<L> {
             random: SeededRandom::new(seed),
             pool: Pool::default(),
             faults: None,
+            layout: layout(&disk),
             checksums: store.map(|store| SimChecksums::load(&disk, store)),
             corrupted: BTreeMap::new(),
             disk,
@@ -220,6 +228,7 @@ impl<L: InjectedFaults> SimReplica<L> {
     pub fn attach(&mut self, now: Mono) {
         let superblock =
             Superblock { checksum_stamp: self.checksums.is_some().into(), ..recover(&self.disk) };
+        self.layout = layout(&self.disk);
         let attachment = DiskAttachment {
             layout: layout(&self.disk),
             superblock,
@@ -269,7 +278,7 @@ impl<L: InjectedFaults> SimReplica<L> {
                     self.submit(DiskIoPurpose::Metadata(io.id), request);
                 }
                 EngineAction::Superblock { number, mut superblock, .. } => {
-                    let layout = layout(&self.disk);
+                    let layout = self.layout;
                     for faults in self.faults.iter() {
                         faults.distort(&mut superblock);
                     }
@@ -277,6 +286,10 @@ impl<L: InjectedFaults> SimReplica<L> {
                     let block = Buf::copy_of(&superblock.encode(&layout));
                     let request = Request::write(layout.superblock, Bufs::from_iter([block]), true);
                     self.submit(DiskIoPurpose::Superblock(number), request);
+                }
+                EngineAction::Event { event: VolumeEvent::DiskGrew { layout, .. }, .. } => {
+                    self.layout = layout;
+                    others.push(output);
                 }
                 other => others.push(other),
             }
@@ -297,7 +310,7 @@ impl<L: InjectedFaults> SimReplica<L> {
         request.push_frame(self.collector.clone(), self.purposes.len() as u64);
         self.purposes.push(purpose);
 
-        let layout = layout(&self.disk);
+        let layout = self.layout;
         if self.faults.as_ref().is_some_and(|faults| faults.skips(&self.resource, &layout, &request, is_data))
         {
             return request.complete(Ok(()));
@@ -316,17 +329,13 @@ impl<L: InjectedFaults> SimReplica<L> {
 
     /// The size of the disk's data area.
     pub fn data_bytes(&self) -> u64 {
-        layout(&self.disk).data_sectors_max() * 512
+        self.layout.data_sectors_max() * 512
     }
 
     /// Enlarges a detached disk and moves its metadata to the new end.
     pub fn grow(&self, bytes: u64) {
-        let superblock = recover(&self.disk);
-        let old = layout(&self.disk);
         self.disk.resize(bytes);
-
-        let (_, steps) = change::relocate(&superblock, &old, bytes).unwrap();
-        execute_steps(&self.disk, steps);
+        recover(&self.disk);
     }
 
     /// Applies the activity log of a detached disk.
@@ -430,14 +439,10 @@ impl<L: InjectedFaults> SimReplica<L> {
 
 /// Returns a predicate for whether a detached disk's metadata marks a block as out of sync.
 pub fn out_of_sync_predicate(disk: &FaultDevice) -> impl Fn(u64) -> bool + use<> {
-    let layout = layout(disk);
-    let mut block = vec![0; BLOCK_BYTES as usize];
+    let (superblock, layout) = find_superblock(disk);
     let mut bits = vec![0; layout.bitmap_bytes as usize];
-    disk.medium(layout.superblock, &mut block);
     disk.medium(layout.bitmap, &mut bits);
 
-    let (superblock, _) =
-        Superblock::decode(&block, MetadataLocation::Internal, disk.geometry().size_bytes).unwrap();
     let all = superblock.flags.has(SuperblockFlags::FULL_SYNC);
     move |block| all || bits[block as usize / 8] & (1 << (block % 8)) != 0
 }

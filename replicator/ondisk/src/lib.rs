@@ -28,6 +28,7 @@ mod generation;
 mod intent;
 mod layout;
 mod metadata;
+mod metadata_move;
 mod superblock;
 #[cfg(test)]
 mod tests;

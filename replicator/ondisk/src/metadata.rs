@@ -11,8 +11,7 @@
 //! of its extents, so [`AttachedMetadata::set`] and [`AttachedMetadata::clear`] need no reads for blocks that are being written.
 //!
 //! Before a detach or a demotion, call [`AttachedMetadata::start_flush`] until [`AttachedMetadata::is_flushed`] returns true. Only
-//! then write the superblock that records the change. Flush in the same way before a device grows. After [`crate::change::relocate`],
-//! the device's log is blank and a new `AttachedMetadata` takes over.
+//! then write the superblock that records the change.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -20,6 +19,7 @@ use std::ops::Range;
 use crate::activity_log::{BeginResult, ExtentRange, LogError, TransactionStep, UPDATES_MAX, WriteGrant};
 use crate::bitmap::{BitmapError, BitmapVersion, PageIo};
 use crate::intent::{WriteIntent, page_of};
+use crate::metadata_move::MetadataMove;
 use crate::superblock::MetadataBlock;
 use crate::{ActivityLog, BLOCK_BYTES, Bitmap, MetadataLayout};
 
@@ -56,6 +56,8 @@ enum MetadataIoPurpose {
     Load(u32),
     Save(Range<u32>),
     CountBits(u32),
+    MoveRead,
+    MoveWrite,
 }
 
 /// What a transaction waits for.
@@ -79,6 +81,7 @@ pub struct AttachedMetadata {
     transactions: VecDeque<(u32, Box<MetadataBlock>)>,
     in_flight: BTreeMap<MetadataIoId, MetadataIoPurpose>,
     next_id: u64,
+    moving: Option<MetadataMove>,
     has_failed: bool,
 }
 
@@ -102,6 +105,7 @@ impl AttachedMetadata {
             transactions: VecDeque::new(),
             in_flight: BTreeMap::new(),
             next_id: 0,
+            moving: None,
             has_failed: false,
         })
     }
@@ -183,6 +187,27 @@ impl AttachedMetadata {
         !self.has_failed && self.log.is_idle() && self.intent.is_empty() && self.bitmap.is_clean()
     }
 
+    /// Starts to move internal metadata to the end of a disk that has grown. All other metadata I/O waits until
+    /// [`AttachedMetadata::finish_move`]. The caller must not write the superblock until then, and must let a write in flight complete
+    /// before it calls [`AttachedMetadata::next_io`].
+    pub fn start_move(&mut self, old_bytes: u64, new_bytes: u64) {
+        self.moving = Some(MetadataMove::new(self.layout, old_bytes, new_bytes));
+    }
+
+    /// Whether a move has started, and has neither finished nor failed.
+    pub fn is_moving(&self) -> bool {
+        self.moving.is_some()
+    }
+
+    /// Switches to the new location once it is complete. Returns its layout and the disk's size.
+    pub fn finish_move(&mut self) -> Option<(MetadataLayout, u64)> {
+        let (layout, bytes) = self.moving.as_ref().filter(|_| self.in_flight.is_empty())?.result()?;
+
+        self.layout = layout;
+        self.moving = None;
+        Some((layout, bytes))
+    }
+
     /// Whether metadata I/O has failed. The disk must then be detached, and nothing more may be written to it.
     pub fn has_failed(&self) -> bool {
         self.has_failed
@@ -195,7 +220,12 @@ impl AttachedMetadata {
         }
 
         self.advance();
-        let (purpose, offset, kind) = if let Some((number, block)) = self.transactions.pop_front() {
+        let (purpose, offset, kind) = if let Some(moving) = &mut self.moving {
+            let (offset, kind) = self.in_flight.is_empty().then(|| moving.next_io())??;
+            let is_read = matches!(kind, MetadataIoKind::Read(_));
+
+            (if is_read { MetadataIoPurpose::MoveRead } else { MetadataIoPurpose::MoveWrite }, offset, kind)
+        } else if let Some((number, block)) = self.transactions.pop_front() {
             (
                 MetadataIoPurpose::Transaction,
                 self.layout.log_block(number),
@@ -237,6 +267,12 @@ impl AttachedMetadata {
                     self.bitmap.saved(page, Ok(()));
                 }
             }
+            MetadataIoPurpose::MoveRead => {
+                if self.moving.as_mut().is_some_and(|moving| moving.read_done(bytes).is_err()) {
+                    self.fail();
+                }
+            }
+            MetadataIoPurpose::MoveWrite => {}
             MetadataIoPurpose::CountBits(first) => self.bitmap.count_read_done(first, Ok(bytes)),
             MetadataIoPurpose::Load(page) => match bytes.try_into() {
                 Ok(block) => self.bitmap.loaded(page, Ok(block)),
@@ -248,6 +284,7 @@ impl AttachedMetadata {
     /// Abandons the disk in its current state, and fails everything that waits for it.
     pub fn fail(&mut self) {
         self.has_failed = true;
+        self.moving = None;
         self.log.fail();
         self.bitmap.fail();
     }

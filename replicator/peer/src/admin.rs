@@ -31,12 +31,8 @@ pub enum AdminAction {
         /// Clear the bitmap, because nothing differs from the copy.
         clear_bitmap: bool,
     },
-    /// Assume that the space by which both disks have grown is identical.
-    GrowthIsClean,
     /// Assume that the absent peer has at least as much space as this disk.
     PeerHasSpace,
-    /// Apply a changed `size` limit from the configuration.
-    LimitSize,
     /// Promote this former primary again once it is known that the peer did not take over. Wait until the given time for the peer to
     /// connect, even if the peer was already disconnected before the restart.
     Repromote(Mono),

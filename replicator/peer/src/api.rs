@@ -291,7 +291,7 @@ pub enum VolumeEvent {
     AdminResult(Result<(), StateChangeReply>),
     /// The peer has accepted or refused a graceful disconnect.
     DisconnectResult(Result<(), StateChangeReply>),
-    /// The peer is a primary that is disconnecting briefly, to restart its daemon or to grow its disk.
+    /// The peer is a primary that is disconnecting briefly, to restart its daemon.
     PeerRestarting,
     /// After a daemon restart, this node has become primary again, and its applications continue.
     Returned,
@@ -309,7 +309,14 @@ pub enum VolumeEvent {
         /// Its new size.
         sectors: u64,
     },
-    /// The peer's disk is larger than this node's.
+    /// The local disk's metadata has followed its growth. Later actions refer to the new layout.
+    DiskGrew {
+        /// Where the metadata is now.
+        layout: MetadataLayout,
+        /// The disk's size, metadata included.
+        disk_bytes: u64,
+    },
+    /// The peer's disk is larger than this node's. Check the local disk's size, and call [`crate::ReplicatedResource::follow_resize`].
     PeerGrew,
     /// The peer has set the option `size`, which limits how much of the disks is used.
     Limited {
@@ -363,6 +370,23 @@ pub enum VolumeEvent {
     /// The state machine has found a bug in itself, and has stopped as if its daemon had crashed. It fails all requests, releases its
     /// disk and does not connect, until the volume is removed.
     Stopped(Violation),
+}
+
+/// What a resize still waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResizeProgress {
+    /// The device is as large as both disks and the limit allow.
+    Finished,
+    /// The device grows only while the nodes are connected.
+    Disconnected,
+    /// The device grows after the running resync or verify.
+    Resyncing,
+    /// The peer is checking its disk.
+    AwaitingPeer,
+    /// The same for a peer that answers only if its disk has grown, such as DRBD.
+    AwaitingSilentPeer,
+    /// The peer cannot use its disk's new space.
+    PeerFailed,
 }
 
 /// What a node must remember about its peer, even without its disk.

@@ -47,8 +47,6 @@ pub struct Capabilities {
     pub exact_bitmaps: bool,
     /// It accepts a bitmap that is relative to its own generation in a full resync.
     pub rebased_bitmaps: bool,
-    /// It accepts OUT_OF_SYNC before a resync that exchanges no bitmaps.
-    pub early_out_of_sync: bool,
     /// It serves unreadable blocks again. DRBD considers such a resync finished.
     pub resync_retries: bool,
     /// As a source, it waits for the target's report that a resync has ended, and confirms it.
@@ -85,7 +83,6 @@ impl Capabilities {
             volume_announcements: is_plinth,
             exact_bitmaps: is_plinth,
             rebased_bitmaps: is_plinth,
-            early_out_of_sync: is_plinth,
             resync_retries: is_plinth,
             resync_confirmation: is_plinth,
             verify_chunks: is_plinth,
@@ -116,7 +113,6 @@ impl Capabilities {
         volume_announcements: false,
         exact_bitmaps: false,
         rebased_bitmaps: false,
-        early_out_of_sync: false,
         resync_retries: false,
         resync_confirmation: false,
         verify_chunks: false,

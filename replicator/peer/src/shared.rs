@@ -154,8 +154,10 @@ impl SharedState {
 
     /// Whether writes are sent to the peer.
     pub fn replicates_to_peer(&self) -> bool {
+        // At the start of the resync after a resize, the peer may not know yet that its disk is no longer up to date.
+        let connection = self.state.connection;
         let is_resyncing = self.state.peer_disk >= DiskState::Inconsistent
-            && (Conn::WFBitMapT..Conn::Ahead).contains(&self.state.connection);
+            && (connection == Conn::StartingSyncS || (Conn::WFBitMapT..Conn::Ahead).contains(&connection));
 
         self.has_up_to_date_peer() || is_resyncing
     }

@@ -23,7 +23,7 @@ pub enum DeviceOrigin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Serving,
-    /// All requests wait until the volume is primary again after a daemon restart or a resize.
+    /// All requests wait until the volume is primary again after a daemon restart.
     Restoring,
     /// All requests wait for the end of an automatic demotion.
     Demoting,

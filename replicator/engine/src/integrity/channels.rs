@@ -52,8 +52,8 @@ type CheckedChannel = (Rc<AbortableChannel>, Rc<dyn Channel>);
 
 /// The checksum layer of an attached disk, which may be off.
 pub(crate) struct DiskChecksums {
-    pub(super) disk: Arc<dyn BlockDevice>,
-    pub(super) uncached: Option<FileDevice>,
+    pub disk: Arc<dyn BlockDevice>,
+    pub uncached: Option<FileDevice>,
     plain: Rc<dyn Channel>,
     switch: Rc<SwitchChannel>,
     pub(super) open: Option<OpenChecksums>,

@@ -252,6 +252,29 @@ impl IntegrityControl {
         ))
     }
 
+    /// Makes a disk's checksums, if it has any, cover `data_bytes`. The engine must have that size before the guard is dropped.
+    pub fn extend(&self, minor: u32, data_bytes: u64) -> Result<MutexGuard<'_, ()>, IntegrityError> {
+        let guard = lock(&self.changing);
+        let (_, files) = self.files(minor)?;
+        let device = self.call(minor, move |engine, key, number| {
+            let disk = engine.volume(key, number)?.disk.as_ref()?;
+            let open = disk.checksums.open.as_ref().filter(|_| disk.data_sectors * 512 < data_bytes);
+
+            Some(open.map(|open| (open.device.clone(), open.scrubber.status().is_on_disk)))
+        })?;
+
+        match device.map(|(device, is_on_disk)| (device.placement(), device, is_on_disk)) {
+            None => {}
+            Some((None, device, _)) => files.extend(&device, data_bytes)?,
+            Some((Some(placement), device, true)) => {
+                DiskStore::at(&device.disk(), &placement)?.extend(&device, data_bytes)?;
+            }
+            // They are moving from the file to the disk.
+            Some((Some(_), _, false)) => return Err(IntegrityError::Busy),
+        }
+        Ok(guard)
+    }
+
     /// Puts the wanted settings into effect, and records a failure for the status.
     pub(super) fn apply_settings(&self, minor: u32, creation: StoreCreation) {
         let result = self.change(minor, creation, Option::unwrap_or_default);

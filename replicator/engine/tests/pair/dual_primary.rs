@@ -33,8 +33,6 @@ pub struct MockCluster {
     /// The peer's most recent incarnation that has ended.
     pub ended: Mutex<Option<NodeIncarnation>>,
     pub events: Mutex<Vec<ReplicaEvent>>,
-    /// The description of a mount on the device.
-    mount: Mutex<Option<String>>,
 }
 
 /// Returns the mocks for two nodes of one cluster.
@@ -54,7 +52,6 @@ pub fn mock_clusters() -> [Arc<MockCluster>; 2] {
             allows_unencrypted,
             ended,
             events,
-            mount: Mutex::default(),
         })
     })
 }
@@ -105,10 +102,6 @@ impl ClusterInterface for MockCluster {
 
     fn has_lease(&self) -> bool {
         self.has_lease.load(Ordering::Acquire)
-    }
-
-    fn mount_on(&self, _: u32) -> Option<String> {
-        self.mount.lock().unwrap().clone()
     }
 
     fn report_event(&self, event: ReplicaEvent) {
@@ -273,20 +266,22 @@ fn io_gate_stays_closed_until_all_user_threads_acknowledge() {
 }
 
 #[test]
-fn resize_is_refused_under_a_mount() {
+fn resize_keeps_the_users_of_a_guarded_resource() {
     let dir = tempfile::tempdir().unwrap();
     let clusters = mock_clusters();
     let [a, b] = two_primaries(dir.path(), &clusters);
-    let user = a.open();
+    let users = [a.open(), b.open()];
 
-    *clusters[0].mount.lock().unwrap() = Some("mounted at /mnt".into());
-    std::fs::File::options().write(true).open(&a.disk).unwrap().set_len(96 << 20).unwrap();
+    for node in [&a, &b] {
+        std::fs::File::options().write(true).open(&node.disk).unwrap().set_len(96 << 20).unwrap();
+    }
+    a.device(DeviceAction::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: true });
 
-    let action = DeviceAction::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false };
-    let reply = a.call(&ReplicatorRequest::Device { minor: a.minor, action });
-    assert!(reply.code != 0 && reply.stderr.contains("mounted at /mnt"), "{reply:?}");
+    for (value, user) in (1..).zip(users) {
+        user.write(95 << 20, &[value; 4096], true).unwrap();
+        assert_eq!([&a, &b].map(|node| node.bytes(95 << 20, 1)), [[value]; 2]);
+    }
 
-    user.write(0, &[1; 4096], true).unwrap();
     a.stop();
     b.stop();
 }

@@ -358,7 +358,6 @@ fn both_disks_grow_while_the_device_is_in_use() {
 
     let resize = DeviceAction::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false };
     a.device(resize.clone());
-    wait_for("the device grows", || size() != before);
     assert!(size() > before + (31 << 20));
 
     a.wait_for("the resync", synced);

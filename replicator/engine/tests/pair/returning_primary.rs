@@ -1,4 +1,4 @@
-//! A primary that returns after a daemon restart or a resize, while its peer may have taken over.
+//! A primary that returns after a daemon restart, while its peer may have taken over.
 
 use std::net::TcpListener;
 use std::path::Path;

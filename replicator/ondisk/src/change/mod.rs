@@ -10,6 +10,7 @@ mod relocate;
 
 pub use create::{create, finish, initial_steps, wipe};
 pub use recover::{LogRecovery, UnreadableLog, recover};
+pub(crate) use relocate::relocate_with_log;
 pub use relocate::{RelocateError, relocate};
 
 use crate::BLOCK_BYTES;
@@ -18,7 +19,7 @@ use crate::superblock::MetadataBlock;
 use crate::{MetadataLayout, Superblock};
 
 /// Maximum size of one copy step.
-const COPY_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// One step of a change. Offsets refer to the device that holds the metadata.
 #[derive(Clone, PartialEq, Eq)]

@@ -39,11 +39,7 @@ pub fn relocate(
     old: &MetadataLayout,
     device_bytes: u64,
 ) -> Result<(MetadataLayout, Vec<MetadataStep>), RelocateError> {
-    let new = MetadataLayout::new(MetadataLocation::Internal, device_bytes, old.stripes)?;
-    let max_sectors = new.data_sectors_max();
-    if new.superblock < old.superblock || max_sectors < found.size_sectors {
-        return Err(RelocateError::Data { device_bytes, max_sectors, sectors: found.size_sectors });
-    }
+    let new = grown_layout(found, old, device_bytes)?;
     if new == *old {
         return Ok((new, Vec::new()));
     }
@@ -51,6 +47,47 @@ pub fn relocate(
         return Err(RelocateError::LogNotApplied);
     }
 
+    Ok((new, move_steps(found, old, &new, blank_log(&new))))
+}
+
+/// Like [`relocate`], for a device that is in use. `log` has the contents of the activity log, which moves too.
+pub(crate) fn relocate_with_log(
+    found: &Superblock,
+    old: &MetadataLayout,
+    log: &[u8],
+    device_bytes: u64,
+) -> Result<(MetadataLayout, Vec<MetadataStep>), RelocateError> {
+    let new = grown_layout(found, old, device_bytes)?;
+    if new == *old {
+        return Ok((new, Vec::new()));
+    }
+
+    let blocks = (new.log..).step_by(BLOCK_BYTES as usize).zip(log.as_chunks().0);
+    let log = blocks.map(|(offset, block)| MetadataStep::Write { offset, block: Box::new(*block) });
+    Ok((new, move_steps(found, old, &new, log)))
+}
+
+fn grown_layout(
+    found: &Superblock,
+    old: &MetadataLayout,
+    device_bytes: u64,
+) -> Result<MetadataLayout, RelocateError> {
+    let new = MetadataLayout::new(MetadataLocation::Internal, device_bytes, old.stripes)?;
+    let max_sectors = new.data_sectors_max();
+    if new.superblock < old.superblock || max_sectors < found.size_sectors {
+        return Err(RelocateError::Data { device_bytes, max_sectors, sectors: found.size_sectors });
+    }
+
+    Ok(new)
+}
+
+/// `log` writes the new activity log.
+fn move_steps(
+    found: &Superblock,
+    old: &MetadataLayout,
+    new: &MetadataLayout,
+    mut log: impl Iterator<Item = MetadataStep>,
+) -> Vec<MetadataStep> {
     let mut steps = Vec::new();
     let is_disjoint = new.bitmap > old.superblock;
     if !is_disjoint {
@@ -58,9 +95,9 @@ pub fn relocate(
         steps.extend([superblock(&full_sync, old), MetadataStep::Flush]);
 
         let covers_old = |step: &MetadataStep| matches!(step, MetadataStep::Write { offset, .. } if *offset == old.superblock);
-        let (last, log): (Vec<MetadataStep>, Vec<MetadataStep>) = blank_log(&new).partition(covers_old);
-        steps.extend(log);
-        steps.extend([MetadataStep::Flush, superblock(&full_sync, &new), MetadataStep::Flush]);
+        let (last, first): (Vec<MetadataStep>, Vec<MetadataStep>) = log.by_ref().partition(covers_old);
+        steps.extend(first);
+        steps.extend([MetadataStep::Flush, superblock(&full_sync, new), MetadataStep::Flush]);
         steps.extend(last);
     }
 
@@ -69,15 +106,15 @@ pub fn relocate(
     steps.push(MetadataStep::Zero { offset: new.bitmap + len, len: new.bitmap_bytes - len });
 
     if is_disjoint {
-        steps.extend(blank_log(&new));
+        steps.extend(log);
     }
 
-    steps.extend([MetadataStep::Flush, superblock(found, &new), MetadataStep::Flush]);
+    steps.extend([MetadataStep::Flush, superblock(found, new), MetadataStep::Flush]);
     if is_disjoint {
         steps.extend([MetadataStep::Zero { offset: old.superblock, len: BLOCK_BYTES }, MetadataStep::Flush]);
     }
 
-    Ok((new, steps))
+    steps
 }
 
 /// Copies in an order that never overwrites a part before it has been read.

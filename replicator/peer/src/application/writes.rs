@@ -108,12 +108,9 @@ fn must_wait_for_resync_end(cx: &Context<'_>) -> bool {
     cx.facts().is_resync_end_unnoticed && cx.lacks_write_acks()
 }
 
-/// Whether the peer has received this node's bitmap or is receiving it, and must be told of each block that is marked later. The resync
-/// after a resize exchanges no bitmaps.
+/// Whether the peer has received this node's bitmap or is receiving it, and must be told of each block that is marked later.
 fn is_before_resync(cx: &Context<'_>) -> bool {
-    let connection = cx.state().connection;
-
-    connection == Conn::WFBitMapS || (connection == Conn::StartingSyncS && cx.peer().early_out_of_sync)
+    cx.state().connection == Conn::WFBitMapS
 }
 
 /// Whether a write must wait for the link.

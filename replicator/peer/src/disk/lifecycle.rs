@@ -10,7 +10,7 @@ use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
 use super::dirty_metadata::DirtyMetadata;
 use super::metadata_writes::{FullSyncMark, SuperblockWrites};
-use super::{AttachedDisk, DiskStage, LocalDisk, superblock};
+use super::{AttachedDisk, DiskStage, LocalDisk, growth, superblock};
 use crate::api::{DiskAttachment, EngineAction, VolumeEvent};
 use crate::context::Context;
 use crate::effect::Effect;
@@ -23,7 +23,8 @@ pub fn attach(cx: &mut Context<'_>, attachment: DiskAttachment) -> Result<(), Io
     let flags = attachment.superblock.flags;
 
     let limit = cx.config.size_sectors;
-    let blocks = cx.size.disk_offered(&attachment, limit).div_ceil(BLOCK_SECTORS);
+    let has_handshake_started = state.connection >= Conn::WFReportParams;
+    let blocks = cx.size.disk_offered(&attachment, limit, has_handshake_started).div_ceil(BLOCK_SECTORS);
     let mut metadata =
         AttachedMetadata::new(attachment.layout, blocks, cx.config.log_extents, cx.config.cached_pages)
             .map_err(|_| IoError::new(IoErrorKind::Unsupported))?;
@@ -52,7 +53,6 @@ pub fn attach(cx: &mut Context<'_>, attachment: DiskAttachment) -> Result<(), Io
     });
 
     // The disk may have been the source of a resync, and missed its end.
-    let has_handshake_started = state.connection >= Conn::WFReportParams;
     if !has_handshake_started && flags.has(SuperblockFlags::CONNECTED) {
         let has_bitmap_base = cx.disk.has_bitmap_base();
         cx.disk.generation.connection_lost(has_bitmap_base);
@@ -82,7 +82,8 @@ pub fn begin_detach(cx: &mut Context<'_>) {
 
 /// Takes the next step of a detach, once no request is in flight. Returns whether there was progress.
 pub fn advance_detach(cx: &mut Context<'_>) -> bool {
-    let Some(disk) = cx.disk.attached.as_ref().filter(|_| !cx.disk.has_io_in_flight()) else { return false };
+    let is_busy = cx.disk.has_io_in_flight() || cx.disk.is_moving_metadata();
+    let Some(disk) = cx.disk.attached.as_ref().filter(|_| !is_busy) else { return false };
 
     match disk.stage {
         DiskStage::InUse | DiskStage::Flushing => false,
@@ -180,11 +181,18 @@ pub fn metadata_done(cx: &mut Context<'_>, id: MetadataIoId, bytes: Option<&[u8]
     if disk.metadata.has_failed() {
         cx.emit(Effect::FailDisk);
     }
+
+    growth::finish_if_moved(cx);
     Ok(())
 }
 
 /// Submits the reads and writes that the bitmap and the activity log need.
 pub fn submit_metadata_io(cx: &mut Context<'_>) {
+    // A move copies the superblock too, so it waits for a write of that.
+    if cx.disk.is_moving_metadata() && cx.disk.metadata_in_flight > 0 {
+        return;
+    }
+
     while let Some(io) = cx.disk.attached.as_mut().and_then(|disk| disk.metadata.next_io()) {
         cx.submit_metadata(|volume| EngineAction::Metadata { volume, io });
     }

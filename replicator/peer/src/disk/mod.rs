@@ -10,6 +10,7 @@
 
 pub mod dirty_metadata;
 pub mod generations;
+pub mod growth;
 pub mod lifecycle;
 pub mod log;
 mod marks;
@@ -240,7 +241,9 @@ impl LocalDisk {
         let is_clean =
             |disk: &mut AttachedDisk| disk.dirty_metadata.is_none() && disk.metadata.bitmap().is_clean();
 
-        self.attached.as_mut().is_none_or(is_clean) && !self.is_superblock_pending()
+        self.attached.as_mut().is_none_or(is_clean)
+            && !self.is_superblock_pending()
+            && !self.is_moving_metadata()
     }
 
     // The bitmap.
@@ -274,6 +277,14 @@ impl LocalDisk {
         if let Some(disk) = &mut self.attached {
             disk.full_sync = FullSyncMark::Unrecorded;
             self.marks.set(0..disk.metadata.bitmap().blocks());
+        }
+    }
+
+    /// Marks the blocks of a growth. Until their bits are on stable storage, a crash marks all blocks.
+    pub fn mark_added_blocks(&mut self, blocks: Range<u64>) {
+        if let Some(disk) = &mut self.attached {
+            disk.full_sync = FullSyncMark::Unrecorded;
+            self.marks.set(blocks);
         }
     }
 

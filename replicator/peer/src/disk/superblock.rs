@@ -145,9 +145,16 @@ fn save(cx: &mut Context<'_>) {
     }
 }
 
-/// Writes the latest revision, unless a write is in flight.
+/// Writes the revision that has waited for a move of the metadata, if there is one.
+pub(super) fn resume_writes(cx: &mut Context<'_>) {
+    if cx.disk.has_unsaved_superblock() {
+        write_latest(cx);
+    }
+}
+
+/// Writes the latest revision, unless a write is in flight or the metadata is moving.
 fn write_latest(cx: &mut Context<'_>) {
-    let Some(disk) = &mut cx.disk.attached else { return };
+    let Some(disk) = cx.disk.attached.as_mut().filter(|disk| !disk.metadata.is_moving()) else { return };
     let Some(number) = disk.superblock_writes.begin() else { return };
     let superblock = Box::new(disk.superblock);
 

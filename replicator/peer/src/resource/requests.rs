@@ -9,13 +9,13 @@ use replicator_wire::{DiskState, ReplicaState};
 
 use super::ReplicatedResource;
 use crate::admin::{self, AdminAction};
-use crate::api::{CallContext, DiskAttachment, RoleRecovery, VolumeEvent};
-use crate::application;
-use crate::disk::{OutOfSyncBatch, lifecycle, superblock};
+use crate::api::{CallContext, DiskAttachment, ResizeProgress, RoleRecovery, VolumeEvent};
+use crate::disk::{OutOfSyncBatch, growth, lifecycle, superblock};
 use crate::negotiation::Change;
 use crate::repair::Requester;
 use crate::resync::SkipRequest;
 use crate::volume::Router;
+use crate::{application, sizes};
 
 impl ReplicatedResource {
     /// Routes a request whose caller waits for a reply, which even a stopped volume must give.
@@ -70,6 +70,28 @@ impl ReplicatedResource {
     /// Records which checksum file the volume's disk uses from now on, or 0 for none.
     pub fn set_checksum_stamp(&mut self, cx: &mut CallContext<'_>, volume: u16, stamp: u64) {
         self.run(cx, volume, |_, cx| superblock::set_checksum_stamp(cx, stamp));
+    }
+
+    /// Moves the metadata of an attached disk that now has `disk_bytes`. [`VolumeEvent::DiskGrew`] follows, unless the disk fails or an
+    /// earlier move is still running.
+    pub fn grow_disk(&mut self, cx: &mut CallContext<'_>, volume: u16, disk_bytes: u64) {
+        self.run(cx, volume, |_, cx| growth::begin(cx, disk_bytes));
+    }
+
+    /// Applies the configured size limit, and offers the peer a data area of `data_sectors`. With `assume_clean`, the new space is not
+    /// resynced.
+    pub fn resize(&mut self, cx: &mut CallContext<'_>, volume: u16, data_sectors: u64, assume_clean: bool) {
+        self.run(cx, volume, |_, cx| sizes::resize(cx, data_sectors, assume_clean));
+    }
+
+    /// Answers [`VolumeEvent::PeerGrew`] with the size of the local data area, or with `None` after a failure.
+    pub fn follow_resize(&mut self, cx: &mut CallContext<'_>, volume: u16, data_sectors: Option<u64>) {
+        self.run(cx, volume, |_, cx| sizes::follow_resize(cx, data_sectors));
+    }
+
+    /// What the last [`ReplicatedResource::resize`] still waits for.
+    pub fn resize_progress(&self, volume: u16) -> Option<ResizeProgress> {
+        Some(sizes::progress(&self.volumes.get(&volume)?.shared))
     }
 
     /// Starts to repair the suspect blocks in a byte range with the peer's copy.

@@ -21,12 +21,35 @@ pub struct KnownSizes {
     data: u64,
     /// The disk size and limit last reported to the peer.
     reported: (u64, u64),
-    /// The new space is assumed to be identical on both nodes.
+    /// The space of the next growth is assumed to be identical on both nodes.
     is_clean: bool,
     /// The peer reported new sizes, which apply once the nodes are connected and not resyncing.
     has_peer_update: bool,
     /// One node grew without the other, so the new space must be resynced.
     uneven_growth: Option<GrownNode>,
+    /// See [`SizesFlags::COORDINATES_GROWTH`].
+    peer_coordinates: bool,
+    /// Its answer since the last resize on this node.
+    peer_answer: Option<GrowthAnswer>,
+    /// The answer that the next report carries.
+    own_answer: Option<GrowthAnswer>,
+    /// What the peer has decided, until this node follows.
+    announced_growth: Option<Growth>,
+}
+
+/// A new size of the device.
+#[derive(Clone, Copy, Debug)]
+pub struct Growth {
+    pub sectors: u64,
+    /// The new space needs no resync.
+    pub is_clean: bool,
+}
+
+/// The result of checking a disk, because the other node's is larger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GrowthAnswer {
+    Followed,
+    Failed,
 }
 
 /// The node that grew alone.
@@ -51,14 +74,19 @@ impl KnownSizes {
     }
 
     /// Records an attached disk, and returns the device's provisional size.
-    pub fn attached(&mut self, attachment: &DiskAttachment, limit: u64) -> u64 {
+    pub fn attached(&mut self, attachment: &DiskAttachment, limit: u64, is_connected: bool) -> u64 {
         self.capacity = attachment.data_sectors;
         self.limit = limit;
 
+        // The disk may have failed before it could record a growth that the peer relies on.
+        let agreed = if is_connected { self.device } else { 0 };
         let recorded = attachment.superblock.size_sectors;
         if self.device == 0 || recorded > 0 {
-            self.device =
-                if recorded == 0 { min_limit(self.capacity, limit) } else { recorded.min(self.capacity) };
+            self.device = if recorded == 0 {
+                min_limit(self.capacity, limit)
+            } else {
+                recorded.max(agreed).min(self.capacity)
+            };
         }
         self.device
     }
@@ -93,20 +121,62 @@ impl KnownSizes {
         self.is_clean
     }
 
-    /// Records an administrator's assertion that the new space is identical on both disks.
-    pub fn assume_growth_clean(&mut self) {
-        self.is_clean = true;
-    }
-
     pub fn set_device(&mut self, sectors: u64) {
         self.device = sectors;
+        self.is_clean = false;
     }
 
-    /// Applies an administrator's size limit.
-    pub fn set_limit(&mut self, sectors: u64) {
+    pub fn extend_capacity(&mut self, sectors: u64) {
+        self.capacity = self.capacity.max(sectors);
+    }
+
+    /// Applies an administrator's resize.
+    pub fn resize(&mut self, limit: u64, assume_clean: bool) {
         // Report the sizes again. The peer then rechecks its disk, which may have grown since the last report.
-        self.limit = sectors;
+        self.limit = limit;
         self.reported = (0, 0);
+        self.peer_answer = None;
+        self.is_clean = assume_clean && self.can_grow();
+    }
+
+    /// The growth that both disks allow, if any.
+    pub fn possible_growth(&self) -> Option<Growth> {
+        let sectors = self.common_size().filter(|sectors| *sectors > self.device && self.peer > 0)?;
+
+        Some(Growth { sectors, is_clean: self.is_clean })
+    }
+
+    pub fn take_announced_growth(&mut self) -> Option<Growth> {
+        self.announced_growth.take().filter(|growth| growth.sectors > self.device)
+    }
+
+    pub fn capacity(&self) -> u64 {
+        self.capacity
+    }
+
+    /// Whether the local disk has space beyond the device.
+    pub fn can_grow(&self) -> bool {
+        self.local_size() > self.device
+    }
+
+    pub fn peer_coordinates(&self) -> bool {
+        self.peer_coordinates
+    }
+
+    pub fn peer_answer(&self) -> Option<GrowthAnswer> {
+        self.peer_answer
+    }
+
+    pub fn queue_answer(&mut self, answer: GrowthAnswer) {
+        self.own_answer = Some(answer).filter(|_| self.peer_coordinates);
+    }
+
+    pub fn owes_answer(&self) -> bool {
+        self.own_answer.is_some()
+    }
+
+    pub fn take_answer(&mut self) -> Option<GrowthAnswer> {
+        self.own_answer.take()
     }
 
     /// Returns the disk size to report to the peer, and remembers it.
@@ -122,7 +192,7 @@ impl KnownSizes {
 
     /// Whether the local disk has space beyond the device that the peer does not know of.
     pub fn has_unreported_growth(&self) -> bool {
-        self.reported != (self.local_size(), self.limit) && self.local_size() > self.device
+        self.reported != (self.local_size(), self.limit) && self.can_grow()
     }
 
     /// Records the peer's sizes. `peer_device` is the size of its data, or 0. Returns whether the limit has changed.
@@ -138,7 +208,7 @@ impl KnownSizes {
         self.peer = if peer_will_grow { self.device } else { sizes.disk.get() };
         self.peer_lacks_cache = sizes.flags.has(SizesFlags::NO_VOLATILE_CACHE);
         self.data = self.data.max(peer_device);
-        self.is_clean |= sizes.flags.has(SizesFlags::NO_RESYNC);
+        self.record_growth_flags(sizes);
 
         // During the handshake, the smaller limit applies. Once connected, the latest one does.
         let old_limit = self.limit;
@@ -146,6 +216,25 @@ impl KnownSizes {
         self.limit = if in_handshake { min_limit(old_limit, peer_limit) } else { peer_limit };
 
         self.limit != old_limit
+    }
+
+    fn record_growth_flags(&mut self, sizes: &Sizes) {
+        let is_clean = sizes.flags.has(SizesFlags::NO_RESYNC);
+        if sizes.flags.has(SizesFlags::GROWN) {
+            let is_clean = is_clean && self.announced_growth.is_none_or(|earlier| earlier.is_clean);
+            self.announced_growth = Some(Growth { sectors: sizes.current.get(), is_clean });
+        }
+
+        // A report from before the last growth says nothing about the next one.
+        let is_current = !(1..self.device).contains(&sizes.current.get());
+        self.is_clean |= is_clean && is_current && self.peer > self.device;
+
+        self.peer_coordinates = sizes.flags.has(SizesFlags::COORDINATES_GROWTH);
+        if sizes.flags.has(SizesFlags::GROWTH_FAILED) {
+            self.peer_answer = Some(GrowthAnswer::Failed);
+        } else if sizes.flags.has(SizesFlags::GROWTH_FOLLOWED) {
+            self.peer_answer = Some(GrowthAnswer::Followed);
+        }
     }
 
     /// Schedules a check for growth, because the peer's sizes were accepted.

@@ -2,6 +2,13 @@
 //! have grown and the nodes are connected. The new space is then resynced, unless it is known to be identical. The device never
 //! shrinks, unless neither node has data.
 //!
+//! ```text
+//!   move the metadata ─▶ resize ─▶ SIZES ─▶ PeerGrew ─▶ move the metadata ─▶ follow_resize ─▶ SIZES with the answer
+//! ```
+//!
+//! DRBD lets each node compute the new size, so the results differ if two reports cross. Between Plinth nodes, the one that resolves
+//! conflicts decides, and announces the size before anything that depends on it.
+//!
 //! If only one node grew before the connection was lost, the other follows at the next handshake, and a resync copies the new
 //! space.
 
@@ -13,13 +20,14 @@ use std::ops::Range;
 use replicator_wire::packet::{QueueLimits, Sizes, SizesFlags};
 use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, Extent, ReplicaState, Role, Sector};
 
-use self::known::{GrownNode, KnownSizes};
+use self::known::{GrownNode, Growth, GrowthAnswer, KnownSizes};
 use self::sector_size::SectorSize;
-use crate::api::{DisconnectReason, DiskAttachment, VolumeEvent};
+use crate::api::{DisconnectReason, DiskAttachment, ResizeProgress, VolumeEvent};
 use crate::capabilities::PACKET_BYTES_MAX;
 use crate::context::Context;
 use crate::disk::superblock;
 use crate::resync;
+use crate::shared::SharedState;
 use crate::sync_decision::ResyncDirection;
 use crate::units::{BLOCK_SECTORS, blocks};
 
@@ -32,8 +40,8 @@ pub struct DeviceSize {
 
 impl DeviceSize {
     /// Records a disk that is being attached. Returns the device's provisional size in sectors.
-    pub fn disk_offered(&mut self, attachment: &DiskAttachment, limit: u64) -> u64 {
-        self.known.attached(attachment, limit)
+    pub fn disk_offered(&mut self, attachment: &DiskAttachment, limit: u64, is_connected: bool) -> u64 {
+        self.known.attached(attachment, limit, is_connected)
     }
 
     pub fn sectors(&self) -> u64 {
@@ -79,11 +87,6 @@ impl DeviceSize {
         self.known.connection_lost();
     }
 
-    /// Records an administrator's assertion that the new space is identical on both disks.
-    pub fn assume_growth_clean(&mut self) {
-        self.known.assume_growth_clean();
-    }
-
     /// The direction of the resync that copies the new space, if only one node has grown.
     pub fn take_growth_resync(&mut self, local: Role, peer: Role) -> Option<ResyncDirection> {
         self.known.growth_resync_direction(local, peer)
@@ -95,12 +98,18 @@ fn has_consistent_data(cx: &Context<'_>) -> bool {
 }
 
 pub fn send(cx: &mut Context<'_>) {
+    report(cx, None);
+}
+
+/// Sends the sizes, and announces a growth that has just been applied.
+fn report(cx: &mut Context<'_>, announced: Option<Growth>) {
     let has_data = has_consistent_data(cx);
     let may_grow = cx.state().connection >= Conn::Connected || !cx.disk.has_agreed_size();
     let disk = cx.size.known.report(has_data, may_grow);
+    let answer = cx.size.known.take_answer();
 
     let known = cx.size.known;
-    let current = if has_data || !cx.peer().data_sizes { known.device() } else { 0 };
+    let current = if has_data || !cx.peer().data_sizes || announced.is_some() { known.device() } else { 0 };
     let lacks_cache = cx.disk.is_attached() && !cx.disk.has_volatile_cache();
     let sector = |number| Sector::new(number).unwrap_or_default();
 
@@ -111,7 +120,11 @@ pub fn send(cx: &mut Context<'_>) {
         max_request: PACKET_BYTES_MAX as u32,
         queue_order: 0,
         flags: SizesFlags::NONE
-            .with(SizesFlags::NO_RESYNC, known.is_growth_clean())
+            .with(SizesFlags::NO_RESYNC, announced.map_or(known.is_growth_clean(), |growth| growth.is_clean))
+            .with(SizesFlags::GROWN, announced.is_some())
+            .with(SizesFlags::COORDINATES_GROWTH, cx.peer().data_sizes)
+            .with(SizesFlags::GROWTH_FOLLOWED, answer == Some(GrowthAnswer::Followed))
+            .with(SizesFlags::GROWTH_FAILED, answer == Some(GrowthAnswer::Failed))
             .with(SizesFlags::NO_VOLATILE_CACHE, lacks_cache && cx.peer().data_sizes)
             .with(SizesFlags::ANY_SECTOR_SIZE, cx.peer().data_sizes),
         limits: QueueLimits {
@@ -200,8 +213,14 @@ fn set_size(cx: &mut Context<'_>, sectors: u64) {
     }
 }
 
-/// Reports growth of the local disk since the handshake, and grows the device. Returns whether it sent anything.
+/// Reports growth of the local disk since the handshake, and grows the device. Returns whether there was progress.
 pub fn advance(cx: &mut Context<'_>, owes_resync_confirmation: bool) -> bool {
+    // An answer that offers no new space changes nothing, so it need not wait for a resync.
+    let known = &cx.size.known;
+    if known.owes_answer() && !known.has_unreported_growth() && cx.state().connection >= Conn::Connected {
+        send(cx);
+    }
+
     // The new space is copied from the primary, so wait until a pending repromotion has finished.
     if cx.state().connection != Conn::Connected || cx.facts().is_repromoting {
         return false;
@@ -223,33 +242,57 @@ pub fn advance(cx: &mut Context<'_>, owes_resync_confirmation: bool) -> bool {
         send(cx);
     }
 
-    // A diskless node does not grow here, because it adopts the peer's device size.
-    if (has_grown || has_peer_update) && cx.disk.is_attached() {
-        grow(cx);
+    let growth = due_growth(cx, has_grown || has_peer_update, is_resync_ending);
+    if let Some(growth) = growth {
+        grow(cx, growth);
     }
-    has_grown
+    has_grown || growth.is_some()
 }
 
-/// Grows the device if both disks are larger than it.
-fn grow(cx: &mut Context<'_>) {
+/// The growth to apply now. `has_news` says whether either node has just reported its sizes.
+fn due_growth(cx: &mut Context<'_>, has_news: bool, is_resync_ending: bool) -> Option<Growth> {
     let state = cx.state();
-    let before = cx.size.known;
-    let Some(sectors) =
-        before.common_size().filter(|sectors| *sectors > before.device() && before.peer() > 0)
-    else {
-        return;
-    };
 
-    set_size(cx, sectors);
-    superblock::update(cx);
-    cx.notify(VolumeEvent::Grew { sectors });
-    if before.is_growth_clean() {
-        return;
+    // A diskless node does not grow here, because it adopts the peer's device size.
+    if !cx.disk.is_attached() {
+        return None;
+    }
+    if !cx.size.known.peer_coordinates() {
+        return cx.size.known.possible_growth().filter(|_| has_news);
+    }
+    if !cx.resolves_conflicts() {
+        return cx.size.known.take_announced_growth();
     }
 
+    // The peer must be able to follow at once, so it must not be about to start or to finish a resync.
+    let is_peer_ready = !is_resync_ending && state.disk.min(state.peer_disk) >= DiskState::Inconsistent;
+    cx.size.known.possible_growth().filter(|_| is_peer_ready && !cx.is_in_transition())
+}
+
+fn grow(cx: &mut Context<'_>, growth: Growth) {
+    let state = cx.state();
+    let before = cx.size.known;
+    let sectors = growth.sectors;
+    if sectors > before.capacity() {
+        return cx.protocol_error(format!(
+            "the peer's device has grown to {sectors} sectors, which the disk cannot hold"
+        ));
+    }
+
+    set_size(cx, sectors);
+    if !growth.is_clean {
+        cx.disk.mark_added_blocks(blocks(&(before.device()..sectors)));
+    }
+
+    superblock::update(cx);
+    if before.peer_coordinates() && cx.resolves_conflicts() {
+        report(cx, Some(growth));
+    }
+
+    cx.notify(VolumeEvent::Grew { sectors });
+
     // A disk that is attached later receives the new blocks together with all other blocks that it missed.
-    cx.disk.marks.set(blocks(&(before.device()..sectors)));
-    if state.disk.min(state.peer_disk) < DiskState::Inconsistent {
+    if growth.is_clean || state.disk.min(state.peer_disk) < DiskState::Inconsistent {
         return;
     }
 
@@ -261,11 +304,39 @@ fn grow(cx: &mut Context<'_>) {
     cx.change_state(ReplicaState { connection, ..state });
 }
 
-/// Applies an administrator's size limit. The peer is notified once no resync is running.
-pub fn apply_limit(cx: &mut Context<'_>) {
+/// Applies an administrator's resize, with the configured limit. The peer is notified once no resync is running.
+pub fn resize(cx: &mut Context<'_>, data_sectors: u64, assume_clean: bool) {
     let limit = cx.config.size_sectors;
 
-    cx.size.known.set_limit(limit);
+    cx.size.known.extend_capacity(data_sectors);
+    cx.size.known.resize(limit, assume_clean);
+}
+
+/// Tells the peer what the check of the local disk has found.
+pub fn follow_resize(cx: &mut Context<'_>, data_sectors: Option<u64>) {
+    let known = &mut cx.size.known;
+
+    known.extend_capacity(data_sectors.unwrap_or(0));
+    known.queue_answer(data_sectors.map_or(GrowthAnswer::Failed, |_| GrowthAnswer::Followed));
+}
+
+pub fn progress(shared: &SharedState) -> ResizeProgress {
+    let known = &shared.size.known;
+    let state = shared.state();
+    let has_common_space = known.possible_growth().is_some();
+
+    match known.peer_answer() {
+        _ if !known.can_grow() => ResizeProgress::Finished,
+        _ if state.connection < Conn::Connected => ResizeProgress::Disconnected,
+        _ if state.peer_disk < DiskState::Inconsistent => ResizeProgress::Finished,
+        Some(GrowthAnswer::Failed) => ResizeProgress::PeerFailed,
+        Some(GrowthAnswer::Followed) if !has_common_space => ResizeProgress::Finished,
+        _ if state.connection > Conn::Connected && (has_common_space || known.has_unreported_growth()) => {
+            ResizeProgress::Resyncing
+        }
+        _ if known.peer_coordinates() => ResizeProgress::AwaitingPeer,
+        _ => ResizeProgress::AwaitingSilentPeer,
+    }
 }
 
 /// Grows into the local disk's new space without the peer, which follows when it reconnects.

@@ -58,9 +58,7 @@ fn route_action(parts: &mut Parts, cx: &mut Context<'_>, action: AdminAction) {
             }
         }
 
-        AdminAction::GrowthIsClean => cx.size.assume_growth_clean(),
         AdminAction::PeerHasSpace => sizes::grow_without_peer(cx),
-        AdminAction::LimitSize => sizes::apply_limit(cx),
         AdminAction::Repromote(due) => parts.primary.schedule_return(cx, due),
     }
 

@@ -176,6 +176,29 @@ fn resize_survives_link_failures_and_crashes() {
 }
 
 #[test]
+fn resize_under_load_keeps_roles_and_replication() {
+    run_seeds_and(30, &[53, 215], |plan| SimPlan {
+        primaries: 1 + plan.seed as usize % 2,
+        resizes: 1 + plan.seed as u32 / 2 % 3,
+        assumes_clean: plan.seed % 5 == 0,
+        lags: plan.seed as u32 % 3,
+        ..plan
+    });
+}
+
+#[test]
+fn resize_under_load_survives_interruptions() {
+    run_seeds_and(20, &[263], |plan| SimPlan {
+        resizes: 4,
+        link_failures: u32::from(plan.seed % 4 < 2),
+        crashes: u32::from(plan.seed % 4 == 1),
+        blackouts: u32::from(plan.seed % 4 == 2),
+        disk_errors: u32::from(plan.seed % 4 == 3),
+        ..plan
+    });
+}
+
+#[test]
 fn online_verify_runs_concurrently_with_writes() {
     run_seeds(20, |plan| SimPlan {
         primaries: 1 + plan.seed as usize % 2,

@@ -73,6 +73,14 @@ flags! {
         FORCED = 1;
         /// The added space is assumed to be identical on both nodes.
         NO_RESYNC = 2;
+        /// The sender's device has just grown to `current`, and the receiver's must do the same.
+        GROWN = 0x0200;
+        /// The sender uses `GROWN` and the next two flags, one of which answers each report of a larger disk. Only sent to Plinth.
+        COORDINATES_GROWTH = 0x0400;
+        /// The sender has checked its disk, and uses all of it.
+        GROWTH_FOLLOWED = 0x0800;
+        /// The sender could not check its disk, or cannot use its new space.
+        GROWTH_FAILED = 0x1000;
         /// The sender's disk has no volatile cache. This is only a hint. Only sent to Plinth.
         NO_VOLATILE_CACHE = 0x2000;
         /// The sender accepts requests for 512-byte sectors, whatever its disk's sector size. Only sent to Plinth.

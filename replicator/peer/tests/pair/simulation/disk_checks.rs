@@ -29,7 +29,9 @@ impl PairSimulation {
         Invariant::DisksIdentical.check(a.is_same(b), || format!("{plan:?}: generations {a:?} and {b:?}"));
 
         let rest = EXTENTS * EXTENT..self.nodes[0].data_bytes().min(self.nodes[1].data_bytes());
-        for at in blocks().map(block_offset).chain(rest.step_by(BLOCK as usize)) {
+        for at in
+            blocks().map(block_offset).chain(rest.step_by(BLOCK as usize).filter(|_| !plan.assumes_clean))
+        {
             let [a, b] = self.nodes.each_ref().map(|node| node.read(at, BLOCK));
             Invariant::DisksIdentical
                 .check(a == b, || format!("{plan:?}: byte {at}: {:?} and {:?}", &a[..8], &b[..8]));

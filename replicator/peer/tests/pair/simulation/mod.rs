@@ -9,6 +9,7 @@ mod disk_faults;
 mod network;
 mod output;
 mod races;
+mod resizes;
 mod scenarios;
 mod split_brain;
 mod workload;
@@ -70,8 +71,12 @@ pub struct SimPlan {
     pub admin_actions: u32,
     /// The number of verify runs.
     pub verifies: u32,
-    /// Both disks grow.
+    /// Both disks grow while they are detached.
     pub grows: bool,
+    /// How often both disks grow while they are attached.
+    pub resizes: u32,
+    /// The space that those resizes add is not resynced.
+    pub assumes_clean: bool,
     /// Users also issue discards.
     pub discards: bool,
     /// State packets are sometimes duplicated.
@@ -108,6 +113,11 @@ impl SimPlan {
             > 0
             || self.flaps + self.timeouts > 0
             || self.grows
+    }
+
+    /// Whether nothing but resizes disturbs the users.
+    fn only_resizes(&self) -> bool {
+        self.resizes > 0 && !self.has_faults()
     }
 }
 
@@ -167,6 +177,11 @@ pub enum SimEvent {
     Attach(usize, u32),
     /// A disk grows.
     Grow(usize),
+    /// Both disks grow while they are attached.
+    EnlargeDisks,
+    CheckSize(usize, resizes::SizeCheck),
+    /// A resize waits for a device of this size.
+    AwaitResize(usize, u64),
     /// A paused resync or suspended I/O resumes.
     Resume(usize, AdminAction),
 }
@@ -385,6 +400,10 @@ impl PairSimulation {
         self.run_until_idle("all requests have completed");
         Invariant::ValidPackets
             .check(self.refused.is_empty(), || format!("{:?}: {:?}", self.plan, self.refused));
+
+        if self.plan.resizes > 0 {
+            self.check_resized();
+        }
         self.check_disks_identical();
 
         if (self.plan.admin_actions > 0 || self.plan.drbd) && !self.plan.checksums {
@@ -412,7 +431,7 @@ impl PairSimulation {
 
     fn schedule_faults(&mut self) {
         let plan = self.plan;
-        let all: [(u32, fn() -> SimEvent); 11] = [
+        let all: [(u32, fn() -> SimEvent); 12] = [
             (plan.link_failures, || SimEvent::LinkDown),
             (plan.crashes, || SimEvent::Crash),
             (plan.admin_actions, || SimEvent::AdminAction),
@@ -424,6 +443,7 @@ impl PairSimulation {
             (plan.grows.into(), if plan.seed % 4 < 2 { || SimEvent::Grow(0) } else { || SimEvent::Grow(1) }),
             (plan.corruptions, || SimEvent::Corrupt),
             (plan.checksums.into(), || SimEvent::Scrub),
+            (plan.resizes, || SimEvent::EnlargeDisks),
         ];
 
         for (count, event) in all {
@@ -581,6 +601,9 @@ impl PairSimulation {
             }
             SimEvent::Attach(..) => {}
             SimEvent::Grow(node) => self.grow(node),
+            SimEvent::EnlargeDisks => self.enlarge_disks(),
+            SimEvent::CheckSize(node, check) => self.check_size(node, check),
+            SimEvent::AwaitResize(node, bytes) => self.await_resize(node, bytes),
             SimEvent::AdminAction => self.random_admin_action(),
             SimEvent::Verify => self.verify_when_in_sync(),
             SimEvent::Resume(node, action) => self.resume(node, action),

@@ -3,7 +3,8 @@
 use plinth_replicator_peer::sync_decision::{SyncDecision, SyncVerdict};
 use plinth_replicator_peer::{DisconnectReason, EngineAction, VolumeEvent};
 use replicator_wire::{
-    BlockId, DataPacket, DiskState, Frame, MetaPacket, PacketHead, SocketKind, WireFormat,
+    BlockId, ConnectionState as Conn, DataPacket, DiskState, Frame, MetaPacket, PacketHead, SocketKind,
+    WireFormat,
 };
 use world::RandomExt;
 
@@ -17,6 +18,10 @@ impl PairSimulation {
             EngineAction::Data { packet, payload, .. } => {
                 let bytes = Vec::from_iter(payload.iter().map(|buf| &**buf)).concat();
                 self.check_packet(&packet, &bytes);
+                Invariant::WriteOnBothDisks
+                    .check(!(self.plan.only_resizes() && matches!(packet, DataPacket::OutOfSync(_))), || {
+                        format!("{:?}: {node} does not replicate a write during a resize", self.plan)
+                    });
                 self.send(1 - node, SimPacket::Data(packet, bytes));
             }
             EngineAction::Meta { packet, .. } => {
@@ -35,7 +40,7 @@ impl PairSimulation {
                 self.drop_connection();
                 self.is_up[1 - node] = false;
                 self.nodes[1 - node].call(self.time.now(), |r, cx| {
-                    r.disconnected(cx, replicator_wire::ConnectionState::WFConnection);
+                    r.disconnected(cx, Conn::WFConnection);
                     r.force_demote(cx);
                 });
 
@@ -63,6 +68,10 @@ impl PairSimulation {
     }
 
     fn handle_event(&mut self, node: usize, event: VolumeEvent) {
+        if self.plan.resizes > 0 {
+            self.observe_resize(node, &event);
+        }
+
         match event {
             VolumeEvent::AdminResult(Err(reason)) if self.plan.has_faults() => {
                 trace_event!(self, "{node} rejects the action: {reason:?}");
@@ -140,7 +149,10 @@ impl PairSimulation {
     fn check_handshake_decision(&mut self, node: usize, decision: &SyncDecision) {
         let plan = self.plan;
         let verdict = decision.verdict;
-        if verdict == Ok(SyncVerdict::Equal) && !plan.drbd && !plan.splits {
+        // A growth that has waited for this decision marks its new blocks immediately.
+        let is_growing = matches!(self.state(node).connection, Conn::StartingSyncS | Conn::StartingSyncT);
+
+        if verdict == Ok(SyncVerdict::Equal) && !is_growing && !plan.drbd && !plan.splits {
             let bits = self.nodes[node].resource.out_of_sync(0);
             Invariant::HandshakeAgreement.check(bits == Some(0), || {
                 format!("{plan:?}: {node} skips the resync, but {bits:?} blocks may differ")

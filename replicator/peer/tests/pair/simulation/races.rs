@@ -55,7 +55,7 @@ impl PairSimulation {
 
     fn limit_size(&mut self, node: usize, bytes: u64) {
         self.nodes[node].resource.configure(VolumeConfig { size_sectors: bytes / 512, ..self.config });
-        self.run_admin_action(node, AdminAction::LimitSize);
+        self.nodes[node].call(self.time.now(), |r, cx| r.resize(cx, 0, 0, false));
     }
 
     /// Grows both disks, but not the device. Returns the device's size.
