@@ -9,7 +9,6 @@ use clvm_metadata::Uuid;
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::persisted::PersistedGroup;
-use crate::table_swap::SuspendedVolumes;
 use crate::volumes::VolumeEngine;
 
 impl VolumeEngine {
@@ -38,57 +37,14 @@ impl VolumeEngine {
     /// # Errors
     /// One of those volumes, or any other volume on `pv`, is in use.
     pub fn release_volumes_on(&self, pv: &str) -> Result<(), VolumeError> {
-        self.release_unexported_volumes_on(pv, &|_| 0)
-    }
-
-    /// Like [`VolumeEngine::release_volumes_on`], but accepts a volume that only LUNs use, because they reopen it when it is
-    /// reactivated. `lun_count` returns the number of LUNs on a device.
-    ///
-    /// # Errors
-    /// A volume has another user, or is in a shared VG and in use.
-    pub fn release_unexported_volumes_on(
-        &self,
-        pv: &str,
-        lun_count: &dyn Fn(&str) -> usize,
-    ) -> Result<(), VolumeError> {
-        let mut exported = self.local_volumes_on(pv);
-        exported.retain(|name| lun_count(name) > 0 && lun_count(name) == self.users(name).len());
-
-        let mut others = self.on(pv);
-        others.retain(|name| !exported.contains(name));
-        self.refuse_if_used(&others)?;
+        self.refuse_if_used(&self.on(pv))?;
         self.release_waiting(&self.waiting_volumes_on(pv))?;
 
         for group in self.local_groups_on(pv) {
-            let mut lvs: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
-            lvs.retain(|lv| group.device_name(*lv).is_none_or(|name| !exported.contains(&name)));
+            let lvs: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
             self.check_unused(&group, &lvs)?;
         }
 
-        self.remove_block_devices(&exported)
-    }
-
-    /// The device names of the active volumes that [`VolumeEngine::fence_volumes_on`] would fence.
-    pub fn local_volumes_on(&self, pv: &str) -> Vec<String> {
-        let groups = self.local_groups_on(pv);
-        groups
-            .iter()
-            .flat_map(|group| group.requested_lvs.keys().filter_map(|lv| group.device_name(*lv)))
-            .collect()
-    }
-
-    /// Flushes those volumes. Fencing would otherwise discard the uncommitted mappings of thin volumes.
-    ///
-    /// # Errors
-    /// A disk has failed or does not respond.
-    pub fn flush_volumes_on(&self, pv: &str) -> Result<(), VolumeError> {
-        let _guard = self.changes.lock();
-
-        for group in self.local_groups_on(pv) {
-            for lv in group.requested_lvs.keys().filter_map(|lv| group.objects.active_lv(*lv)) {
-                SuspendedVolumes::default().add(&lv.outer)?;
-            }
-        }
         Ok(())
     }
 

@@ -191,7 +191,6 @@ impl VolumeHost for VolumeEnvironment {
         }
 
         target.on_device_added(&names);
-        context.state::<target_daemon::ServiceTargets>().release_logins(name);
 
         if let Some((manager, automatic)) =
             attachments::manager(&context).zip(attachments::automatic(&context))

@@ -13,7 +13,7 @@ use crate::config::config;
 use crate::manager::PoolManager;
 use crate::worker::WorkerState;
 
-/// How long a running pool may try to reopen its replica, as after a resize, before its monitor fails.
+/// How long a running pool may try to reopen its replica before its monitor fails.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a shared disk, which reports an error only after its own timeouts.
 const SHARED_REOPEN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -134,15 +134,6 @@ impl ClusterInterface for ReplicaClusterLink {
         group.as_ref().is_some_and(|group| group.has_lease())
     }
 
-    fn pause_stacked(&self, minor: u32) -> Result<(), replicator_engine::cluster::ClusterError> {
-        let Some(host) = self.host.upgrade() else { return Ok(()) };
-        host.pause_stacked(&crate::devices::device_name(minor))
-    }
-
-    fn mount_on(&self, minor: u32) -> Option<String> {
-        self.host.upgrade()?.mount_on(&crate::devices::device_name(minor))
-    }
-
     fn report_event(&self, event: ReplicaEvent) {
         self.send(WorkerInput::Replica(event));
     }

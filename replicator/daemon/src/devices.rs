@@ -175,7 +175,7 @@ pub(crate) fn update_offer(host: &dyn ReplicaHost, replicator: &Replicator, mino
     let mut volumes = resources.iter().flat_map(|resource| &resource.volumes);
     match volumes.find(|volume| volume.minor == minor) {
         Some(volume) if volume.state.role == Role::Primary => devices.offer(&device_name(minor)),
-        // The block device outlives the brief demotion for a resize.
+        // The block device outlives a restart of the daemon.
         Some(volume) if volume.is_resuming_primary => {}
         _ => devices.withdraw(&device_name(minor)),
     }

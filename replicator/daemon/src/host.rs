@@ -47,8 +47,6 @@ pub trait DeviceUsers {
     fn check_command(&self, request: &replicator_conf::request::ReplicatorRequest) -> Result<(), HostError>;
     /// Describes the first user of a device, such as a LUN.
     fn device_user(&self, device: &str) -> Option<String>;
-    /// Describes the first user of a device, or of a volume on it, that cannot reopen it. A LUN can, except in a shared VG.
-    fn mount_on(&self, device: &str) -> Option<String>;
     /// The automatic block devices, if the daemon manages attachments.
     fn automatic_devices(&self) -> Option<Arc<AutomaticDevices>>;
     /// Whether a device is attached to the kernel.
@@ -67,8 +65,6 @@ pub trait DeviceUsers {
     fn restore_attachment(&self, detached: &Attachment) -> bool;
     /// Detaches a device by force, and returns its former attachment unless that was automatic.
     fn revoke_attachment(&self, device: &str) -> Result<Option<Attachment>, HostError>;
-    /// Pauses the targets of the logical volumes on a device until the volumes are reactivated, and flushes the volumes.
-    fn pause_stacked(&self, device: &str) -> Result<(), HostError>;
     /// Prepares the logical volumes on a device for its demotion. Fails if one of them is in use.
     fn release_stacked(&self, device: &str) -> Result<(), HostError>;
     /// Discards what this node has cached of the devices that are stacked on `device`. Their users get I/O errors.

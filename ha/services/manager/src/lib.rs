@@ -45,7 +45,7 @@
 //! other's state.
 //!
 //! A portal's address agent does not fail when its network disappears, because that would stop the other portals. It keeps the
-//! address's lease, and a node attribute reports the link. While stock scripts or a resize rebuild a target's LUNs, a login hold
+//! address's lease, and a node attribute reports the link. While stock scripts rebuild a target's LUNs, a login hold
 //! makes initiators retry for up to 60 s.
 
 mod actions;

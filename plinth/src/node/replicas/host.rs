@@ -60,26 +60,6 @@ impl DeviceUsers for NodeContext {
         device_users::of(self, device).into_iter().next()
     }
 
-    fn mount_on(&self, device: &str) -> Option<String> {
-        let mounts = self.state::<gfs2_fs::MountManager>().users(&names_of(&self.registry, device));
-        let usage = mounts
-            .first()
-            .map(|user| format!("is in use by {user}"))
-            .or_else(|| self.attachment_in_use(device));
-
-        usage.map(|usage| format!("{device} {usage}")).or_else(|| {
-            let lun_count =
-                |name: &str| self.state::<RunningTarget>().users(&names_of(&self.registry, name)).len();
-            let released = volumes::running_engine(self)?.release_unexported_volumes_on(device, &lun_count);
-
-            for automatic in attachments::automatic(self).iter() {
-                automatic.end_holds();
-            }
-
-            released.err().map(|e| e.to_string())
-        })
-    }
-
     fn automatic_devices(&self) -> Option<Arc<AutomaticDevices>> {
         attachments::automatic(self)
     }
@@ -141,22 +121,6 @@ impl DeviceUsers for NodeContext {
             Some(Err(e)) if !e.is_not_attached() => Err(e.into()),
             _ => Ok(None),
         }
-    }
-
-    fn pause_stacked(&self, device: &str) -> Result<(), HostError> {
-        let Some(engine) = volumes::running_engine(self) else { return Ok(()) };
-        let Some(daemon) = self.state::<RunningTarget>().handle() else { return Ok(()) };
-
-        for volume in engine.local_volumes_on(device) {
-            for (target, _) in
-                names_of(&self.registry, &volume).iter().flat_map(|name| daemon.luns_backed_by(name))
-            {
-                self.state::<target_daemon::ServiceTargets>().hold_logins(&target, &volume);
-                daemon.drop_sessions(&target);
-            }
-        }
-
-        Ok(engine.flush_volumes_on(device)?)
     }
 
     fn release_stacked(&self, device: &str) -> Result<(), HostError> {

@@ -490,9 +490,6 @@ impl ReplicaAgent<'_> {
     }
 
     fn monitor(&self) -> Result<OcfCode, AgentOutcome> {
-        let regains = |v: &VolumeStatus| {
-            self.host.replicas().replicator().is_some_and(|replicator| replicator.regains_role(v.minor))
-        };
         // Connection attempts and promotions identify the peer too, so a recurring monitor need not resolve names.
         let identify_peer = || {
             self.is_probe
@@ -501,22 +498,13 @@ impl ReplicaAgent<'_> {
                     false
                 })
         };
-        let r = loop {
-            let Some(r) = self.status()? else {
-                // Identify the peer although the resource is down. A disconnected primary needs this node's consent to continue, and a
-                // group member consents only for resources whose peer it has identified.
-                if self.host.replicas().is_in_group() {
-                    identify_peer();
-                }
-                return Ok(OcfCode::NotRunning);
-            };
-
-            if r.role() == Role::Primary || !r.volumes.iter().any(regains) {
-                break r;
+        let Some(r) = self.status()? else {
+            // Identify the peer although the resource is down. A disconnected primary needs this node's consent to continue, and a
+            // group member consents only for resources whose peer it has identified.
+            if self.host.replicas().is_in_group() {
+                identify_peer();
             }
-
-            self.pause(POLL_INTERVAL * 5, "")
-                .map_err(|_| AgentOutcome::because(OcfCode::TimedOut, "the disk is still being resized"))?;
+            return Ok(OcfCode::NotRunning);
         };
         self.enable_fencing(identify_peer())?;
         self.attach_missing_disks(&r, self.take_missing_disks());
