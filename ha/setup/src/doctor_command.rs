@@ -68,6 +68,19 @@ fn failed_paths(root: &base::Root) -> Vec<Finding> {
     findings
 }
 
+/// The Ceph images of the pools in a cluster.conf.
+fn pool_images(cluster_conf: &str) -> Vec<String> {
+    let resources = ha_conf::rm::read(cluster_conf).into_iter().flat_map(|parsed| parsed.rm.resources);
+    let parameters = resources
+        .filter(|resource| resource.agent == crate::service::POOL_AGENT)
+        .flat_map(|pool| pool.parameters);
+
+    parameters
+        .filter(|(name, value)| name == "device" && remote::is_image(value))
+        .map(|(_, image)| image)
+        .collect()
+}
+
 /// Checks this host or its cluster. Returns the names of the hosts, and the findings with the worst first.
 pub fn examine(t: &Terminal<'_>, is_local: bool) -> Result<(Vec<String>, Vec<Finding>)> {
     let hosts = SetupHosts::new(t, None, Prompts::Forbidden);
@@ -81,7 +94,7 @@ pub fn examine(t: &Terminal<'_>, is_local: bool) -> Result<(Vec<String>, Vec<Fin
             Topology {
                 replicas: doctor::configured_replicas(&t.root)?,
                 floating,
-                images: crate::ceph::pool_images(&text),
+                images: pool_images(&text),
                 ..Topology::of_cluster(&conf, &host)
             }
         }

@@ -8,7 +8,6 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod apply;
-mod ceph;
 pub mod disk_command;
 mod disk_list;
 pub mod doctor;

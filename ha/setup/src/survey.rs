@@ -27,6 +27,8 @@ const KERNEL_SESSION_USERS: [(&str, &str); 7] = [
 
 /// How long another machine gets to answer for an address.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long Ceph gets to open and read an image.
+const CEPH_TIMEOUT: Duration = Duration::from_secs(8);
 /// The kernel waits 5 s before it checks an old neighbour entry again.
 const STALE_NEIGHBOUR_WAITS: u32 = 11;
 /// The services that need the same port or socket as one of the daemon's engines.
@@ -265,6 +267,18 @@ fn check_disks(root: &Root, findings: &mut Vec<Finding>) -> Result<()> {
     Ok(())
 }
 
+/// Reports the images that this host cannot read.
+fn check_images(images: &[String]) -> Vec<Finding> {
+    const FIX: &str = "install librbd1, ceph.conf and the client's keyring, and check the network to Ceph's monitors and OSDs";
+
+    let check = |image: &String| {
+        let error = remote::probe_image(image, 0, CEPH_TIMEOUT).err()?;
+        Some(Severity::Error.finding("ceph", format!("it cannot read {image}: {error}"), FIX))
+    };
+
+    crate::ports::concurrently(images, check).into_iter().flatten().collect()
+}
+
 /// Examines this host. It changes nothing.
 pub(crate) fn survey(root: &Root, request: &SurveyRequest) -> Result<HostSurvey> {
     let status = daemon::status(root)?;
@@ -273,7 +287,7 @@ pub(crate) fn survey(root: &Root, request: &SurveyRequest) -> Result<HostSurvey>
 
     check_kernel(&mut findings);
     check_conflicts(root, &engines, &request.engines, &mut findings);
-    findings.extend(crate::ceph::check_images(&request.images));
+    findings.extend(check_images(&request.images));
 
     if request.is_complete {
         check_disks(root, &mut findings)?;

@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agent;
+mod ceph_failover;
 mod ceph_path;
 mod config;
 mod disk_claim;
