@@ -71,6 +71,13 @@ impl Fence {
         self.shared.as_ref().is_some_and(usable)
     }
 
+    /// Whether a node is in the view without an incarnation. A fenced node stays there until it has discarded its state. This also holds
+    /// for a new member until its hello is delivered.
+    pub fn is_fenced_member(&self, node: NodeId) -> bool {
+        self.agreed_state()
+            .is_some_and(|(shared, view)| view.member(node).is_some() && !shared.members.contains_key(&node))
+    }
+
     /// Returns a member's current incarnation, if that incarnation is known to all members and has not been fenced. The results of
     /// this method and of [`Fence::awaiting_fence`] change only with delivered messages and quorate views. All members therefore get
     /// the same result at the same position in the total order.

@@ -40,6 +40,8 @@ impl ClusterSnapshot {
                           report: &ha_node::StatusReporter,
                           cx: &mut ha_node::Cx<'_>| {
             let condition = |one: &ha_node::api::NodeStatus| match one.standing {
+                // Its standing changes only with the next view. A member is awaited without a limit, and its stop may hang.
+                NodeStanding::Member if node.is_fenced_member(one.id) => Some((one.id, NodeCondition::Stale)),
                 NodeStanding::Member => Some((one.id, NodeCondition::Member)),
                 NodeStanding::Stale => Some((one.id, NodeCondition::Stale)),
                 NodeStanding::Absent => None,

@@ -56,6 +56,11 @@ impl Node {
         member.is_none_or(|m| incarnation.is_some_and(|last| last < m.incarnation))
     }
 
+    /// Whether `node` has been fenced, and is still in the view because it has not discarded its state yet.
+    pub fn is_fenced_member(&self, node: NodeId) -> bool {
+        self.fence.is_fenced_member(node)
+    }
+
     /// Whether the node is leaving the cluster.
     pub fn is_leaving(&self) -> bool {
         self.leave_stage != LeaveStage::Staying
