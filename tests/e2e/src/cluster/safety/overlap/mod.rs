@@ -7,6 +7,7 @@
 mod disks;
 mod fixture;
 mod gfs2_stack;
+mod hung_pools;
 mod pool_stack;
 mod replica_service;
 mod target_stack;
@@ -54,6 +55,7 @@ const CASES: &[Case] = &[
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let timeout = crate::LONG_TIMEOUT + OPERATOR_DELAY * 8 * registry.options.clusters.runs;
     crate::cluster::add(registry, CASES, timeout);
+    crate::cluster::add(registry, hung_pools::CASES, crate::LONG_TIMEOUT);
     crate::cluster::add(registry, replica_service::CASES, crate::LONG_TIMEOUT);
 }
 
