@@ -14,7 +14,7 @@ use plinth_replicator_engine::cluster::{
 };
 use reactor::Ring;
 use replicator_conf::HostAddress;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_conf::request::DeviceAction;
 use testkit::wait::{wait_for, wait_for_state};
 
 use super::{TestNode, ports, synced};
