@@ -22,7 +22,7 @@ impl PoolSetup {
         match self.client.definition(&self.name)? {
             Some(pool @ PoolDefinition { kind: PoolKind::Shared, .. }) => return self.delete_shared(pool),
             Some(PoolDefinition { kind: PoolKind::Replicated, target, .. }) => {
-                self.delete_replicated(Some(&target))?
+                self.delete_replicated(Some(&target))?;
             }
             None if self.is_being_deleted() && has_file => self.delete_replicated(None)?,
             None if self.is_being_deleted() => self.apply_here(Step::RemoveFile(self.deletion_marker()))?,

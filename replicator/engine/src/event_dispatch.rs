@@ -68,7 +68,7 @@ impl ReplicationEngine {
                 self.report_changes(key);
             }
             VolumeEvent::DiskGrew { layout, disk_bytes } => {
-                self.adopt_grown_disk(key, number, layout, disk_bytes)
+                self.adopt_grown_disk(key, number, layout, disk_bytes);
             }
             VolumeEvent::PeerGrew => self.growth_sender.notify(minor),
             VolumeEvent::Limited { sectors } => {

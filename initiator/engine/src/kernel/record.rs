@@ -116,7 +116,7 @@ impl SessionRecord {
         match session_config(&LoginSettings { connect: connect.clone(), ..self.login_settings() }) {
             Ok(_) => self.connect = connect,
             Err(error) => {
-                tracing::warn!(%error, "the node record is invalid, so its kernel session keeps its settings")
+                tracing::warn!(%error, "the node record is invalid, so its kernel session keeps its settings");
             }
         }
     }

@@ -290,7 +290,7 @@ impl Planner<'_> {
             TransferEdit::Commit(scope, completion) => self.commit_stream(scope, *completion)?,
             TransferEdit::Abort(receiver) => self.abort_stream(receiver.clone()),
             TransferEdit::RecordBackup(snapshot, is_complete) => {
-                self.record_backup(snapshot, *is_complete)?
+                self.record_backup(snapshot, *is_complete)?;
             }
         }
 

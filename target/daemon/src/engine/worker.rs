@@ -215,7 +215,7 @@ impl Worker {
             WorkerMessage::LoadReport { load, from } => self.load.record_peer_load(load, from),
             WorkerMessage::Wake { key, serial } => self.wake(key, serial, scsi::TaskInput::Woken),
             WorkerMessage::ReservationsKept { key, serial, result } => {
-                self.on_reservations_kept(key, serial, result)
+                self.on_reservations_kept(key, serial, result);
             }
             WorkerMessage::Persisted { key, serial, result } => {
                 self.wake(key, serial, scsi::TaskInput::Persisted(result));
