@@ -272,6 +272,9 @@ impl Node {
         if has_shrunk.get() && !may_be_dirty {
             self.announce_shrink(file).await?;
         }
+        if has_shrunk.get() {
+            self.await_raises(file).await?;
+        }
 
         let inode = self.attempt(context, |fs| fs.with_view(|view| self.inode(view, file))).await?;
         self.update_referenced(file, |state| {

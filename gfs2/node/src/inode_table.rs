@@ -91,6 +91,8 @@ pub(crate) struct InodeTable {
     pub invalidations: BTreeMap<u64, FileId>,
     /// Size notifications in flight, by number, with their outcome once it is known.
     pub resizes: BTreeMap<u64, Option<bool>>,
+    /// The files of the notifications in flight that raise a size.
+    pub raises: BTreeMap<u64, FileId>,
     /// For each file, the number of hole blocks that the kernel has cached and that a mapping may have dirtied.
     pub cached_hole_blocks: BTreeMap<FileId, u64>,
     /// The files whose opens allow writable mappings.

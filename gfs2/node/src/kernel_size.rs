@@ -239,8 +239,12 @@ impl Node {
         }
 
         let _hold = self.hold_glock(file);
-        let is_applied =
-            self.notify_kernel(file, |number| self.host.grow_size(number, file, new_size)).await?;
+        let raise = |number| {
+            self.files.borrow_mut().raises.insert(number, file);
+            self.host.grow_size(number, file, new_size);
+        };
+
+        let is_applied = self.notify_kernel(file, raise).await?;
         self.kernel_size(file, |size| {
             size.high = size.high.max(new_size);
             if is_applied && size.shrink_count == shrink_count {
@@ -249,6 +253,12 @@ impl Node {
         });
 
         Ok(is_applied)
+    }
+
+    /// Waits for the raises in flight. One that reached the kernel after a truncate's reply would restore the old size.
+    pub(crate) async fn await_raises(&self, file: FileId) -> Result<(), NodeError> {
+        self.until(WaitTopic::Growth, || self.files.borrow().raises.values().all(|other| *other != file))
+            .await
     }
 
     /// Runs `operation` at a moment when the kernel's size is not below the file's. Writeback stops at `i_size`, so the kernel must not
@@ -278,6 +288,10 @@ impl Node {
     }
 
     pub(crate) fn handle_resized(&self, number: u64, is_applied: bool) {
+        if self.files.borrow_mut().raises.remove(&number).is_some() {
+            self.tasks.wake(WaitTopic::Growth);
+        }
+
         if let Some(outcome) = self.files.borrow_mut().resizes.get_mut(&number) {
             *outcome = Some(is_applied);
             self.tasks.wake(WaitTopic::Number(number));
