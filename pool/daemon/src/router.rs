@@ -98,7 +98,7 @@ struct RouterState {
     members: BTreeSet<NodeId>,
     /// The latest pool format of the members that have sent something since the last change of membership.
     formats: HashMap<NodeId, u32>,
-    /// Those of them that read the additions to format 2.
+    /// The nodes whose latest message said that they read the additions to format 2. A node that is down stays listed.
     addition_readers: BTreeSet<NodeId>,
     pending: HashMap<u64, PendingRequest>,
 }
@@ -238,11 +238,11 @@ impl Router {
         None
     }
 
-    /// Whether every running node could still take over a pool after its metadata has borrowed data space.
-    pub fn members_read_borrowed_metadata(&self) -> bool {
+    /// Whether `nodes` and all members are known to open a pool whose metadata has borrowed data space.
+    pub fn all_read_borrowed_metadata(&self, nodes: &[NodeId]) -> bool {
         let state = lock(&self.state);
 
-        state.group.is_some() && state.members.is_subset(&state.addition_readers)
+        nodes.iter().chain(&state.members).all(|node| state.addition_readers.contains(node))
     }
 
     fn on_reply(&self, from: NodeId, id: u64, part: Option<(String, bool)>) {
@@ -283,7 +283,6 @@ impl Router {
         change(&mut state);
         state.pending.clear();
         state.formats.clear();
-        state.addition_readers.clear();
     }
 }
 
@@ -329,6 +328,7 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
 
     let mut state = lock(&manager.router().state);
     state.formats.insert(from, format.unwrap_or(1));
+    state.addition_readers.remove(&from);
     state.addition_readers.extend(reads_additions.then_some(from));
     drop(state);
 

@@ -13,7 +13,7 @@ use std::ops::Range;
 use clvm_thin::{LOST_BATCH_DEVICE, ReadOnlyCause};
 use pool_catalog::PoolResult;
 
-use crate::label::AreaRanges;
+use crate::label::{AreaRanges, BORROWED_METADATA};
 use crate::labels::Labels;
 use crate::layout::Layout;
 use crate::open_pool::OpenPool;
@@ -75,6 +75,11 @@ impl Layout {
 }
 
 impl OpenPool {
+    /// Whether the metadata has borrowed data space already.
+    pub fn has_grown_metadata(&self) -> bool {
+        self.labels().iter().any(|label| label.features.contains(BORROWED_METADATA))
+    }
+
     /// Lets [`OpenPool::tick`] enlarge the metadata. Release 0.4 cannot open the pool afterwards.
     pub fn allow_metadata_growth(&mut self) {
         self.growth.is_allowed = true;

@@ -43,6 +43,8 @@ pub(crate) struct ServedPool {
     name: String,
     worker: Arc<PoolWorker>,
     router: Arc<Router>,
+    /// The nodes in cluster.conf when the pool was opened.
+    cluster_nodes: Vec<base::NodeId>,
     mirrors: Mirrors,
     pub target: TargetFrontend,
     pub pool: OpenPool,
@@ -89,6 +91,7 @@ impl ServedPool {
             name: config.definition.name,
             worker: Arc::clone(worker),
             router: Arc::clone(router),
+            cluster_nodes: crate::members::cluster_nodes(&**host),
             mirrors: Mirrors::new(Arc::clone(worker), Arc::clone(listeners)),
             target,
             pool,
@@ -217,8 +220,10 @@ impl ServedPool {
     pub fn maintain(&mut self) -> PoolResult<bool> {
         self.mirrors.reconcile(self.pool.catalog());
 
+        // A node with release 0.4 could no longer take the pool over, even if it is only rebooting now.
         if !self.worker.config().definition.kind.is_clustered()
-            || self.router.members_read_borrowed_metadata()
+            || self.pool.has_grown_metadata()
+            || self.router.all_read_borrowed_metadata(&self.cluster_nodes)
         {
             self.pool.allow_metadata_growth();
         } else {
