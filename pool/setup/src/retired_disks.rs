@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use ha_setup::erasure::Erasure;
+use ha_setup::facts::DiskUsage;
 use ha_setup::steps::Step;
 use replicator_api::op::View;
 use replicator_wire::DiskState;
@@ -130,7 +131,18 @@ impl PoolSetup {
 
         let (_, [local, peer]) = self.replica()?;
         let node_of = |disk: &RetiredDisk| if disk.side == local.side { &local } else { &peer };
-        disks.retain(|disk| disk.is_checked || self.can_erase(node_of(disk), &disk.path));
+
+        // The operator may have put a listed disk back.
+        for disk in std::mem::take(&mut disks) {
+            let node = node_of(&disk);
+            let usage =
+                self.facts(node, disk.volume, Some(&disk.path)).ok().and_then(|facts| facts.disk.usage);
+            let is_member = matches!(usage, Some(DiskUsage::Own | DiskUsage::OtherVolume(_)));
+
+            if !is_member && (disk.is_checked || self.can_erase(node, &disk.path)) {
+                disks.push(disk);
+            }
+        }
 
         let volumes = Vec::from_iter(disks.iter().map(|disk| disk.volume));
         let erasures = Vec::from_iter(disks.iter().map(|disk| (node_of(disk), disk.path.clone())));
