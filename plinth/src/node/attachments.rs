@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use attach::AttachmentManager;
 use attach::api::{Attach, AttachRequest, Detach, DetachRequest, ListAttachments, ListDevices};
-use attach::{AttachOptions, AutomaticDevices};
+use attach::{AttachOptions, Attachment, AutomaticDevices};
+use base::shell_command;
+use block::BlockDevice;
 use control::{ControlRequest, Failure, Operation};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
@@ -23,14 +25,15 @@ use super::subsystem::Subsystem;
 /// The subsystem that manages attachments.
 pub struct Attachments;
 
+fn imported_disk_with_loss(context: &NodeContext, name: &str) -> Option<Arc<dyn BlockDevice>> {
+    let is_imported = remote::is_name(name) || name.starts_with("/dev/disk/");
+
+    context.registry.get(name).filter(|device| is_imported && device.write_loss().is_some())
+}
+
 /// Lets an imported disk's flushes succeed again, unless one of the writers that have lost data may remain.
 fn accept_loss_of_unused_disk(context: &NodeContext, name: &str) {
-    let is_imported = remote::is_name(name) || name.starts_with("/dev/disk/");
-    let Some(device) =
-        context.registry.get(name).filter(|device| is_imported && device.write_loss().is_some())
-    else {
-        return;
-    };
+    let Some(device) = imported_disk_with_loss(context, name) else { return };
 
     if device_users::of(context, name).is_empty() && super::remotes::users(context, name).is_empty() {
         tracing::warn!(device = %name, "accepting the disk's lost writes, because it was attached again");
@@ -146,6 +149,16 @@ impl Subsystem for Attachments {
         });
 
         problems.without_device.extend(waiting);
+
+        for Attachment { name, .. } in
+            status.attachments.iter().filter(|a| imported_disk_with_loss(context, &a.name).is_some())
+        {
+            let problem = format!(
+                "{name} has lost unflushed writes, so its flushes fail; to accept that, unmount it, run `{}`, and check its file system",
+                shell_command!("plinth detach --force {} && plinth attach {}", name, name)
+            );
+            problems.failures.push(problems.subjects.device(name, problem));
+        }
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

@@ -67,7 +67,7 @@ fn lun_on_a_thin_volume_survives_a_resize_needs_root() {
     drbdadm(&alice, "resize r0");
     write();
 
-    assert!(alice.log().contains("the PV was demoted"), "the replica is not guarded");
+    assert!(!alice.log().contains("the PV was demoted"), "the resize has interrupted the volume");
     wait_for("the PV to grow", || run(&alice, "pvs -o dev_size --units m").contains("67."));
 
     drop(disk);

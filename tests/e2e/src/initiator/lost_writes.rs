@@ -68,6 +68,9 @@ pub fn after_daemon_kill(env: &TargetEnv) -> Result<()> {
     restart(&mut node)?;
     ensure!(failed_flushes() == 2, "a flush has succeeded after a write was lost");
 
+    let status = node.plinth(&["status"])?.output()?;
+    ensure!(!status.ok() && status.text().contains("has lost unflushed writes"), "{}", status.text());
+
     node.kill()?;
     restart(&mut node)?;
     ensure!(failed_flushes() == 2, "a restart has forgotten the loss");
