@@ -86,9 +86,11 @@ pub fn check_shared(context: &NodeContext, device: &str) -> Result<(), CoverageE
 /// Checks that fencing would still reach this node's cluster mounts and shared groups with the cluster.conf `proposed`.
 pub fn check_proposal(context: &NodeContext, proposed: &str) -> Result<(), CoverageError> {
     // The cluster engine reports an invalid file.
-    let (Ok(proposed), Ok(current)) = (ha_conf::parse(proposed), ha_engine::configured(&context.root)) else {
-        return Ok(());
-    };
+    let Ok(proposed) = ha_conf::parse(proposed) else { return Ok(()) };
+
+    // The file on disk may be the proposal already.
+    let active = super::running::cluster::configuration(context);
+    let Some(current) = active.and_then(|text| ha_conf::parse(&text).ok()) else { return Ok(()) };
 
     let mut devices = context.state::<gfs2_fs::MountManager>().shared_devices();
     devices.extend(

@@ -86,13 +86,12 @@ fn usage(fixture: &OverlapFixture<'_>, pool: &PoolSpec) -> Result<Usage> {
     let output =
         fixture.hosts.shell(NODES[0], &format!("plinth pool show {} --json", pool.name))?.output()?;
     let shown: serde_json::Value = serde_json::from_str(&output.stdout).with_context(|| output.text())?;
+    let bytes = |field: &str| shown["usage"][field].as_u64().with_context(|| output.text());
 
-    let percent = |area: &str| {
-        let bytes =
-            |field: &str| shown["usage"][format!("{area}_{field}")].as_u64().with_context(|| output.text());
-        anyhow::Ok(bytes("used_bytes")? * 100 / bytes("bytes")?)
-    };
-    Ok(Usage { data_percent: percent("data")?, metadata_percent: percent("metadata")? })
+    Ok(Usage {
+        data_percent: bytes("used_bytes")? * 100 / bytes("size_bytes")?,
+        metadata_percent: bytes("metadata_used_bytes")? * 100 / bytes("metadata_bytes")?,
+    })
 }
 
 fn start(env: &ClusterEnv) -> Result<OverlapFixture<'_>> {
