@@ -95,7 +95,11 @@ impl FreshClones {
         let host = format!("round{round}");
         let (mut client, mut unwritten) = create_clones(fixture, &host, FRESH_CLONES)?;
 
-        fill(fixture, &mut client, &mut unwritten, FULL_PERCENT)?;
+        // Metadata that grows never reaches that percentage, so some clones are set aside for `churn`.
+        let mut fillers = unwritten.split_off(unwritten.len() / 2);
+        fill(fixture, &mut client, &mut fillers, FULL_PERCENT)?;
+
+        unwritten.extend(fillers);
         Ok(FreshClones { host, client, unwritten })
     }
 
@@ -119,8 +123,8 @@ impl FreshClones {
         drop(client);
 
         let script = format!(
-            "for n in $(seq {FRESH_CLONES}); do plinth volume unmap vat/{host}-$n --host {host}; plinth volume delete vat/{host}-$n; done
-             plinth host delete {host}"
+            "for n in $(seq {FRESH_CLONES}); do plinth volume unmap vat/{host}-$n --host {host}; plinth volume delete --yes vat/{host}-$n; done
+             plinth host delete --yes {host}"
         );
         run(fixture, &script)
     }

@@ -29,20 +29,20 @@ const COMMANDS: &[&str] = &[
     "plinth volume reserve $P/db$I && plinth volume reserve $P/db$I --off",
     "plinth volume map $P/db$I --host reader --read-only",
     "plinth volume unmap $P/db$I --host reader",
-    "plinth volume delete $P/new$I --snapshots",
+    "plinth volume delete --yes $P/new$I --snapshots",
     "plinth volume list $P && plinth volume show $P/db$I",
     "plinth snapshot create $P/db$I@short",
-    "plinth snapshot create $P/new$I@old && plinth snapshot rollback $P/new$I@old",
+    "plinth snapshot create $P/new$I@old && plinth snapshot rollback --yes $P/new$I@old",
     "plinth snapshot map $P/db$I@short --host reader && plinth snapshot unmap $P/db$I@short --host reader",
-    "plinth snapshot delete $P/db$I@short",
+    "plinth snapshot delete --yes $P/db$I@short",
     "plinth snapshot list $P",
-    "plinth snapshot schedule set $P/hourly --volume db$I --every 1h --keep 1 && plinth snapshot schedule delete $P/hourly",
+    "plinth snapshot schedule set $P/hourly --volume db$I --every 1h --keep 1 && plinth snapshot schedule delete --yes $P/hourly",
     "plinth backup $P/db$I /srv/stream$I; code=$?; rm -f /srv/stream$I; exit $code",
     "plinth host create host$I --initiator iqn.2026-11.org.plinth.e2e:host$I",
-    "plinth host update host$I --chap",
-    "plinth host delete host$I",
-    "plinth host disconnect app",
-    "plinth token create token$I --role admin && plinth token delete token$I",
+    "plinth host update --yes host$I --chap",
+    "plinth host delete --yes host$I",
+    "plinth host disconnect --yes app",
+    "plinth token create token$I --role admin && plinth token delete --yes token$I",
     "plinth pool list; plinth pool show $P; plinth pool audit $P",
     "plinth pool scrub $P",
     "plinth pool move $P $N",
@@ -59,10 +59,10 @@ const COMMANDS: &[&str] = &[
 
 /// Frees what the commands have allocated, so that the writers can go on.
 pub const CLEAN_UP: &str = "for i in 1 2 3; do
-        plinth volume reserve $P/db$i --off; plinth volume delete $P/new$i --snapshots; plinth volume delete $P/other$i --snapshots
+        plinth volume reserve $P/db$i --off; plinth volume delete --yes $P/new$i --snapshots; plinth volume delete --yes $P/other$i --snapshots
     done
     plinth snapshot list $P | grep -o 'db[0-9]@[^ ]*' | while read -r name; do
-        plinth snapshot unmap $P/$name --host reader; plinth snapshot delete $P/$name
+        plinth snapshot unmap $P/$name --host reader; plinth snapshot delete --yes $P/$name
     done; true";
 
 /// Counts how often each command has run, and how often it has succeeded.
