@@ -10,8 +10,8 @@ use ha_target::agents::{LUN_AGENT, POOL_AGENT};
 
 use super::context::NodeContext;
 use super::replicas;
+use super::running::target::RunningTarget;
 use super::running::{attachments, cluster, volumes};
-use super::target::RunningTarget;
 
 /// How long a GFS2 mount or unmount waits until its block device is claimed or released.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);

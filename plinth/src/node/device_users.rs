@@ -7,7 +7,7 @@ use base::lock;
 pub use remote::aliases as device_name_aliases;
 
 use super::context::{NodeContext, names_of};
-use super::target;
+use super::running::target::RunningTarget;
 
 type UserFinder = fn(&NodeContext, &str) -> Vec<String>;
 
@@ -37,7 +37,7 @@ pub fn of(context: &NodeContext, name: &str) -> Vec<String> {
     let names = names_of(&context.registry, name);
     let is_renamed =
         names.first().is_some_and(|name| lock(&context.state::<RenamedDevices>().0).contains(name));
-    let target = context.state::<target::RunningTarget>();
+    let target = context.state::<RunningTarget>();
 
     let luns = match context.registry.get(name) {
         Some(device) if is_renamed => target.users_of_device(&device),

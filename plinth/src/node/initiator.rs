@@ -23,9 +23,9 @@ use super::context::{NodeContext, names_of};
 use super::membership::Membership;
 use super::metrics::{Labels, counter, gauge};
 use super::running::attachments::{self, AttachmentManager};
+use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems, SessionSummary};
 use super::subsystem::{EnablingConfig, Subsystem};
-use super::target::RunningTarget;
 
 /// The subsystem that runs the initiator.
 pub struct Initiator;

@@ -16,10 +16,11 @@ use serde_json::Value;
 use super::context::NodeContext;
 use super::device_users::RemoteUserFinder;
 use super::metrics::gauge;
+use super::replicas;
+use super::running::target::RunningTarget;
 use super::running::{attachments, volumes};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use super::{replicas, target};
 
 /// The subsystem that manages remote disks.
 pub struct Remotes;
@@ -27,7 +28,7 @@ pub struct Remotes;
 /// The LUNs, file systems, replicas and volumes on a remote disk.
 pub(super) fn users(context: &NodeContext, name: &str) -> Vec<String> {
     let names = remote::aliases(name.to_owned());
-    let mut users = context.state::<target::RunningTarget>().users(&names);
+    let mut users = context.state::<RunningTarget>().users(&names);
     users.extend(context.state::<gfs2_fs::MountManager>().users(&names));
 
     users.extend(

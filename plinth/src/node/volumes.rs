@@ -22,11 +22,12 @@ use super::context::{NodeContext, names_of};
 use super::membership::Membership;
 use super::metrics::{Labels, gauge};
 use super::running::cluster::MembershipStatus;
+use super::running::target::RunningTarget;
 use super::running::volumes::running_engine;
 use super::running::{attachments, cluster};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use super::{exclusive_locks, locks, replicas, target};
+use super::{exclusive_locks, locks, replicas};
 
 /// How long an activation waits for its block devices. Other nodes wait 60 s for this node's reply.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(40);
@@ -181,7 +182,7 @@ impl VolumeHost for VolumeEnvironment {
         let Some(context) = self.0.upgrade() else { return };
         update_mapper_alias(&context, name);
 
-        let target = context.state::<target::RunningTarget>();
+        let target = context.state::<RunningTarget>();
         let names = names_of(&context.registry, name);
 
         if let Some(target) = target.handle() {
@@ -218,7 +219,7 @@ impl VolumeHost for VolumeEnvironment {
             return Some("a LUN that may not have been restored yet".to_owned());
         }
 
-        let target = context.state::<target::RunningTarget>().handle()?;
+        let target = context.state::<RunningTarget>().handle()?;
         let mut luns = target.device_paths().into_iter();
         let (target, lun, _) =
             luns.find(|(.., path)| attach::leads_to_volume(&context.root, &context.registry, path, name))?;

@@ -17,9 +17,9 @@ use web::{
 };
 
 use super::context::NodeContext;
+use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use super::target::RunningTarget;
 
 /// The running program, even if an upgrade has replaced its file.
 const PROGRAM: &str = "/proc/self/exe";

@@ -12,9 +12,9 @@ use prometheus_client::encoding::DescriptorEncoder;
 
 use super::context::NodeContext;
 use super::metrics::gauge;
+use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems, ServedCluster, WitnessView};
 use super::subsystem::{EnablingConfig, Subsystem};
-use super::target;
 
 /// The subsystem that runs the witness and storage fencing service.
 pub struct Witness;
@@ -29,7 +29,7 @@ type WitnessState = Mutex<WitnessService>;
 struct NoTarget;
 
 /// The node's target, as storage that can fence nodes.
-struct FenceableTarget(Arc<target::RunningTarget>);
+struct FenceableTarget(Arc<RunningTarget>);
 
 impl FenceableTarget {
     fn admission(&self) -> Result<target_daemon::Admission, NoTarget> {

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::SnapshotName;
 use crate::transaction::Planner;
 use crate::{Catalog, Change, ErrorKind, Extension, PoolResult, Snapshot};
 
@@ -37,11 +36,7 @@ impl Catalog {
 
 impl Planner<'_> {
     /// Records that a backup has begun or finished. An earlier complete backup of the snapshot remains valid.
-    pub fn record_backup(
-        &mut self,
-        SnapshotName { volume, name }: &SnapshotName,
-        is_complete: bool,
-    ) -> PoolResult {
+    pub fn record_backup(&mut self, volume: &str, name: &str, is_complete: bool) -> PoolResult {
         let snapshot = self.catalog.snapshot(volume, name)?;
         let begun = record(snapshot, false);
 

@@ -36,6 +36,8 @@ pub struct Quorum {
     resigned: Option<NodeId>,
     present: Vec<NodeId>,
     quorate: bool,
+    /// Quorum came only from the presence of all nodes, and the device has not voted since.
+    awaits_device: bool,
 }
 
 /// One partition's votes under one set of voters.
@@ -87,6 +89,7 @@ impl Quorum {
             resigned: None,
             present,
             quorate: false,
+            awaits_device: false,
         }
     }
 
@@ -321,9 +324,23 @@ impl Quorum {
         self.quorate = quorate;
         self.device = device;
 
+        let tie = self.rules.auto_tie_breaker;
+        let needs_device = |voters: &Voters| {
+            voters.device > 0 && !VoteCount::of(voters, members, false).has_enough_votes(tie)
+        };
+        let has_replaced_device =
+            self.history.attempts.iter().chain([&self.history.installed]).any(needs_device);
+        self.awaits_device =
+            quorate && !device && self.rules.device > 0 && (self.awaits_device || has_replaced_device);
+
         if quorate && let Some(latest) = self.history.attempts.pop() {
             self.history = VoterHistory { installed: latest, ..VoterHistory::default() };
         }
+    }
+
+    /// Whether the nodes have quorum only because all of them are present, and the device has yet to vote.
+    pub fn awaits_device(&self) -> bool {
+        self.awaits_device
     }
 
     /// Records that `node` is proven fenced, and returns true if quorum must be judged again. If `node` is a current member, the fence

@@ -12,9 +12,10 @@ use target_daemon::ServiceTargets;
 use target_daemon::tgtd::TargetHandle;
 
 use super::context::NodeContext;
+use super::running::target::RunningTarget;
 use super::running::{attachments, cluster};
 use super::subsystem::Subsystem;
-use super::target::{RunningTarget, Target};
+use super::target::Target;
 
 /// Creates this node's built-in agents for replicas, targets and LUNs.
 pub fn built_in(context: &Arc<NodeContext>) -> Vec<Arc<dyn BuiltInAgent>> {

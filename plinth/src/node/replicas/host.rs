@@ -12,8 +12,8 @@ use replicator_daemon::{DeviceUsers, Evicted, HostError, IncarnationSource, Repl
 
 use crate::node::context::{NodeContext, names_of};
 use crate::node::membership::Membership;
+use crate::node::running::target::RunningTarget;
 use crate::node::running::{attachments, cluster, volumes};
-use crate::node::target::RunningTarget;
 use crate::node::{device_users, pools};
 
 impl ReplicaHost for NodeContext {

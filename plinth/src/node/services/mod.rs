@@ -45,7 +45,7 @@ fn runner(context: &NodeContext) -> Option<Arc<Runner>> {
 
 /// Notices for LUNs whose resources run on this node while their target defers all logins.
 fn deferred_logins(context: &Arc<NodeContext>) -> Vec<String> {
-    let target = context.state::<super::target::RunningTarget>().handle();
+    let target = context.state::<super::running::target::RunningTarget>().handle();
     if target.is_none_or(|target| target.service_targets().is_empty()) {
         return Vec::new();
     }

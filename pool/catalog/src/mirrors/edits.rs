@@ -289,8 +289,8 @@ impl Planner<'_> {
             }
             TransferEdit::Commit(scope, completion) => self.commit_stream(scope, *completion)?,
             TransferEdit::Abort(receiver) => self.abort_stream(receiver.clone()),
-            TransferEdit::RecordBackup(snapshot, is_complete) => {
-                self.record_backup(snapshot, *is_complete)?;
+            TransferEdit::RecordBackup { volume, snapshot, is_complete } => {
+                self.record_backup(volume, snapshot, *is_complete)?;
             }
         }
 

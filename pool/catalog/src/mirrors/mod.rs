@@ -197,8 +197,15 @@ pub enum TransferEdit {
     Commit(TransferScope, Completion),
     /// Deletes the hidden devices.
     Abort(Receiver),
-    /// Records that a backup of a snapshot has begun, or with `true`, that it is complete.
-    RecordBackup(crate::api::SnapshotName, bool),
+    /// Records that a backup of a snapshot has begun or finished.
+    RecordBackup {
+        /// The snapshot's volume.
+        volume: String,
+        /// The snapshot's name.
+        snapshot: String,
+        /// The backup is on stable storage.
+        is_complete: bool,
+    },
 }
 
 impl Catalog {

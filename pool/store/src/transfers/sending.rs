@@ -1,7 +1,7 @@
 //! Produces a stream. The metadata names the changed chunks, and comparing only those with the base finds the changed blocks.
 
 use block::{IoError, IoErrorKind};
-use pool_catalog::api::{Edit, SnapshotName};
+use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{MirrorRole, TransferEdit};
 use pool_catalog::stream::{
     BATCH_BYTES_MAX, BATCH_EXTENTS_MAX, Batch, Completion, EXTENT_ALIGNMENT, Extent, StreamHeader,
@@ -67,8 +67,8 @@ impl OpenPool {
         if let (TransferScope::Backup { .. }, [volume]) = (scope, &header.volumes[..])
             && self.catalog.identified_snapshot(&volume.name, &header.snapshot, volume.id).is_some()
         {
-            let snapshot = SnapshotName { volume: volume.name.clone(), name: header.snapshot.clone() };
-            self.edit_transfer(TransferEdit::RecordBackup(snapshot, is_complete), frontend)?;
+            let (volume, snapshot) = (volume.name.clone(), header.snapshot.clone());
+            self.edit_transfer(TransferEdit::RecordBackup { volume, snapshot, is_complete }, frontend)?;
         }
 
         Ok(())

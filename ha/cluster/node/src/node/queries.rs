@@ -96,7 +96,13 @@ impl Node {
             format!("unfencing this node failed and is being retried: {reason}; check the device with `plinth fence --drill`")
         });
 
-        refusals.chain(unfence).collect()
+        let device = self.arbiter.quorum.awaits_device().then(|| {
+            "the cluster has started without the vote of its witness or quorum disk, and may not survive a node's failure until it \
+             has that vote; see `plinth cluster status`"
+                .to_owned()
+        });
+
+        refusals.chain(unfence).chain(device).collect()
     }
 
     /// Returns the node's counters since it started.

@@ -459,6 +459,7 @@ fn all_nodes_start_without_the_witness() {
 
         assert!(!c.install_view(&all[1..]) && !c.install_view(&all[..1]));
         assert!(c.install_view(&all));
+        assert!(c.install_view(&all) && c.0.values().all(Quorum::awaits_device));
     }
 }
 

@@ -19,6 +19,8 @@ pub const CASES: &[Case] = &[
 const DISK_BYTES: usize = 96 << 20;
 /// Covers the timeouts of a disk, a pool's stop and a promotion, one after the other.
 const TIMEOUT: Duration = Duration::from_secs(240);
+/// Keeps a loaded host from getting a node fenced.
+const TOKEN_MS_MIN: u32 = 5000;
 /// Starts a change of the pool, which waits for its disks.
 const START_CHANGE: &str = "setsid plinth volume create tank/late --size 4M </dev/null >/dev/null 2>&1 &";
 
@@ -32,7 +34,12 @@ fn start(env: &ClusterEnv) -> Result<OverlapFixture<'_>> {
 }
 
 fn replica_options(env: &ClusterEnv) -> String {
-    format!("--peer {} --witness {} --token {}", name(NODES[1]), name(WITNESS), env.options.token)
+    format!(
+        "--peer {} --witness {} --token {}",
+        name(NODES[1]),
+        name(WITNESS),
+        env.options.token.max(TOKEN_MS_MIN)
+    )
 }
 
 fn set_first_disks(fixture: &OverlapFixture<'_>, condition: DiskCondition) {
