@@ -135,8 +135,16 @@ impl PoolSetup {
         // The operator may have put a listed disk back.
         for disk in std::mem::take(&mut disks) {
             let node = node_of(&disk);
-            let usage =
-                self.facts(node, disk.volume, Some(&disk.path)).ok().and_then(|facts| facts.disk.usage);
+            let usage = match self.facts(node, disk.volume, Some(&disk.path)) {
+                Ok(facts) => facts.disk.usage,
+                Err(error) => {
+                    self.warn(format!(
+                        "{} on {} was not erased, because it is unknown whether the pool uses it: {error:#}",
+                        disk.path, node.host.name
+                    ));
+                    continue;
+                }
+            };
             let is_member = matches!(usage, Some(DiskUsage::Own | DiskUsage::OtherVolume(_)));
 
             if !is_member && (disk.is_checked || self.can_erase(node, &disk.path)) {
