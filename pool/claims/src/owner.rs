@@ -63,7 +63,7 @@ impl Heartbeat {
         read_block(disk, Heartbeat::offset(disk)).map(Heartbeat)
     }
 
-    /// Changes the block. Nobody interprets the time, so clocks may differ.
+    /// Writes a new heartbeat. Readers only compare its bytes, so the nodes' clocks may differ.
     pub fn beat(disk: &dyn OwnedDisk) -> PoolResult {
         let text = format!("{HEARTBEAT_SIGNATURE} {:?}", SystemTime::now());
 
