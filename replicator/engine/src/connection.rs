@@ -609,6 +609,9 @@ impl ReplicationEngine {
             DisconnectReason::StaleDisklessPrimary => (STALE_DISKLESS_PRIMARY.into(), true),
             DisconnectReason::PeerWritesLost => (PEER_WRITES_LOST.into(), true),
             DisconnectReason::OnlyCopyLost => (ONLY_COPY_LOST.into(), false),
+            DisconnectReason::AttachedBesideDisklessPeer => {
+                ("reconnecting, because this node has attached a disk and the peer has none".into(), false)
+            }
             DisconnectReason::ProtocolViolation(message) => (message.as_str().into(), false),
             DisconnectReason::Congested => {
                 ("writes exceed the link's bandwidth (on-congestion disconnect)".into(), true)

@@ -213,7 +213,7 @@ impl ReplicationEngine {
                     "disk-timeout expired; detaching the unresponsive disk, because the peer is up to date"
                 );
             }
-            self.with_state_machine(key, |m, cx| m.detach(cx, number, false));
+            self.with_state_machine(key, |m, cx| m.detach_hung_disk(cx, number));
         }
     }
 

@@ -258,6 +258,8 @@ pub enum DisconnectReason {
     StaleDisklessPrimary,
     /// The disk with newer data than the peer's was lost during the connection attempt.
     OnlyCopyLost,
+    /// A disk was attached, but the peer has none to compare it with. The next connection decides the disk's state.
+    AttachedBesideDisklessPeer,
     /// The peer is a primary that depends on this node's disk, which has lost writes. Retrying is pointless.
     PeerWritesLost,
     /// The peer's disk is smaller than the device, or its sectors are too large. Retrying is pointless.

@@ -238,6 +238,14 @@ impl Comparison {
             return cx.emit(resync::Step::TargetFinished);
         }
 
+        // There are no generations to compare with. Only the handshake checks whether a diskless peer may use this disk's data.
+        if old.disk == DiskState::Negotiating
+            && peer.disk <= DiskState::Failed
+            && cx.reports.peer_uuids().is_none()
+        {
+            return cx.disconnect(DisconnectReason::AttachedBesideDisklessPeer);
+        }
+
         let mut new = follow_peer(cx, peer, ReplicaState { peer: peer_role, peer_disk, ..old });
         let must_compare = needs_comparison(cx, peer, peer_disk);
 

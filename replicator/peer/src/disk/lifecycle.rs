@@ -155,11 +155,16 @@ pub fn handle_data_error(cx: &mut Context<'_>) {
 /// Gives up a failed disk. I/O continues with the peer's data, unless a primary waits for this disk (`is_awaited`).
 pub fn fail(cx: &mut Context<'_>, is_awaited: bool) {
     let state = cx.state();
-    let is_peer_outdated = state.connection < Conn::Connected && state.peer_disk == DiskState::Outdated;
+    // A diskless peer's disk may return, and would count as up to date beside this node.
+    let is_peer_behind = if state.connection < Conn::Connected {
+        state.peer_disk == DiskState::Outdated
+    } else {
+        state.peer_disk <= DiskState::Failed && cx.disk.has_bitmap_base()
+    };
     // A secondary can hold the only copy too, if it was demoted after writing without its peer.
     let has_newer_data = state.role == Role::Primary || cx.disk.has_bitmap_base();
 
-    cx.disk.has_lost_only_copy = is_awaited || is_peer_outdated && has_newer_data;
+    cx.disk.has_lost_only_copy = is_awaited || is_peer_behind && has_newer_data;
     if let Some(disk) = &mut cx.disk.attached {
         disk.stage = DiskStage::Failed;
         disk.metadata.fail();

@@ -325,8 +325,13 @@ impl LocalDisk {
         self.staleness = staleness;
     }
 
-    /// Forgets what a new state makes obsolete. Call it before the superblock is updated.
+    /// Records what a new state implies, and forgets what it makes obsolete. Call it before the superblock is updated.
     pub fn state_changed(&mut self, new: &ReplicaState) {
+        // A primary sends no writes to a node without a disk.
+        self.has_missed_writes |= new.disk <= DiskState::Failed
+            && new.peer == Role::Primary
+            && new.peer_disk == DiskState::UpToDate;
+
         let Some(disk) = &mut self.attached else { return };
 
         if new.disk == DiskState::UpToDate && new.peer_disk == DiskState::UpToDate {

@@ -53,6 +53,12 @@ impl ReplicatedResource {
         self.request(cx, volume, |router| router.detach(forced));
     }
 
+    /// Detaches a disk that no longer completes requests, provided that the peer keeps an up-to-date disk. Emits the same events as
+    /// [`Self::detach`].
+    pub fn detach_hung_disk(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.request(cx, volume, |router| router.detach_hung_disk());
+    }
+
     /// Submits an application request. It completes through [`EngineAction::Finish`].
     pub fn submit(&mut self, cx: &mut CallContext<'_>, volume: u16, request: Request) {
         if let Some(stopped) = self.volumes.get(&volume).filter(|volume| volume.violation().is_some()) {

@@ -83,6 +83,16 @@ impl Router<'_> {
         }
     }
 
+    pub fn detach_hung_disk(&mut self) -> Checked {
+        // The peer's consent would never come in these states, because leaving them needs the disk. The peer cannot give up its own disk
+        // in the meantime: it needs this node's consent, which is refused once this disk has failed.
+        let awaits_disk = self.parts.resync.owes_confirmation()
+            || matches!(self.cx.state.disk, DiskState::Attaching | DiskState::Negotiating);
+        let keeps_peer_disk = self.cx.has_up_to_date_peer() && !self.cx.facts().has_granted_detach;
+
+        self.detach(awaits_disk && keeps_peer_disk)
+    }
+
     pub fn demote_for_restart(&mut self) -> Checked {
         let is_connected = self.cx.state.connection >= Conn::Connected;
 

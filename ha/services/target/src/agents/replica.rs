@@ -312,29 +312,6 @@ impl ReplicaAgent<'_> {
         reattach_later(&**self.host, name, numbers);
     }
 
-    /// Tries again to attach the missing disks. A diskless peer never answers the announcement of a new disk, so the nodes disconnect
-    /// for the attach in that case. The resource has no primary then, and no data on either node.
-    fn retry_missing_disks(&self, resource: &ResourceStatus) -> Result<(), AgentOutcome> {
-        let name = self.replica.name();
-        let missing = self.take_missing_disks();
-        let lacks_both_disks = |v: &VolumeStatus| {
-            missing.contains(&v.number) && v.disk.is_none() && v.state.peer_disk == DiskState::Diskless
-        };
-        let must_reconnect = [resource.role(), resource.peer_role()] == [Role::Secondary; 2]
-            && resource.volumes.iter().any(lacks_both_disks);
-
-        let config = self.host.replicas().config();
-        let Some(connection) = config.connection(name).filter(|_| must_reconnect) else {
-            self.attach_missing_disks(resource, missing);
-            return Ok(());
-        };
-
-        let (local, peer) = (connection.local.clone(), connection.peer.clone());
-        self.request(&ReplicatorRequest::Disconnect { local, peer, force: true }).map_err(error)?;
-        self.attach_missing_disks(resource, missing);
-        self.host.connect_replica(name, self.replica.file()).map_err(error)
-    }
-
     fn take_missing_disks(&self) -> Vec<u16> {
         base::lock(&self.host.agent_state().missing_disks).remove(self.replica.name()).unwrap_or_default()
     }
@@ -544,7 +521,7 @@ impl ReplicaAgent<'_> {
             return Ok(OcfCode::NotRunning);
         };
         self.enable_fencing(identify_peer())?;
-        self.retry_missing_disks(&r)?;
+        self.attach_missing_disks(&r, self.take_missing_disks());
 
         if r.role() == Role::Primary {
             return Ok(OcfCode::Promoted);

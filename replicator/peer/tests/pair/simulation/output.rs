@@ -53,7 +53,12 @@ impl PairSimulation {
                 self.disconnected_gracefully =
                     reason == DisconnectReason::Requested && self.state(node).disk >= DiskState::Inconsistent;
 
-                if !matches!(reason, DisconnectReason::Requested | DisconnectReason::OnlyCopyLost) {
+                if !matches!(
+                    reason,
+                    DisconnectReason::Requested
+                        | DisconnectReason::OnlyCopyLost
+                        | DisconnectReason::AttachedBesideDisklessPeer
+                ) {
                     self.refused.push(reason);
                 }
 

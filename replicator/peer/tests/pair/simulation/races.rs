@@ -322,6 +322,62 @@ fn detach_of_the_source_at_the_end_of_a_resync_fails_no_write() {
 }
 
 #[test]
+fn source_whose_disk_hangs_before_it_confirms_the_end_of_a_resync_is_detached() {
+    let mut pair = PairSimulation::after_primary_has_resynced(0);
+    pair.nodes[1].disk.inject(Fault::whole_device(FaultScope::All, FaultEffect::Stall));
+    pair.run_until("the source has finished", |pair| pair.state(1).connection == Conn::Connected);
+
+    pair.nodes[1].call(pair.time.now(), |r, cx| r.detach_hung_disk(cx, 0));
+    pair.run_until("the disk is given up", |pair| pair.state(0).peer_disk == DiskState::Failed);
+    assert_eq!(pair.state(0).disk, DiskState::UpToDate);
+
+    pair.nodes[1].disk.clear_all();
+    assert!(pair.write(0, &[1; 512]));
+    pair.run_until("both are in sync", |pair| pair.is_in_sync());
+    assert_eq!(pair.nodes[1].read(0, 512), [1; 512]);
+}
+
+#[test]
+fn disk_that_is_attached_beside_a_diskless_peer_gets_its_state() {
+    for (returning, expected) in [(0, DiskState::UpToDate), (1, DiskState::Outdated)] {
+        let mut pair = PairSimulation::with_refusals(0);
+
+        // Node 1 misses a write. Each new incarnation cancels the simulation's own reattachment.
+        for node in [1, 0] {
+            pair.nodes[node].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+            pair.run_until("the disk is detached", |pair| pair.state(node).disk == DiskState::Diskless);
+            pair.incarnations[node] += 1;
+
+            if node == 1 {
+                assert!(pair.write(0, &[1; 512]));
+                pair.nodes[0].call(pair.time.now(), |r, cx| r.demote(cx, 0));
+            }
+            pair.run_until_idle("both know");
+        }
+
+        pair.time.after(Duration::ZERO, SimEvent::Attach(returning, pair.incarnations[returning]));
+        pair.run_until("the disk has its state", |pair| pair.state(returning).disk == expected);
+    }
+}
+
+#[test]
+fn node_that_has_lost_the_newer_disk_does_not_let_a_restarted_peer_use_the_older_one() {
+    let mut pair = PairSimulation::with_refusals(0);
+    pair.nodes[1].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+    pair.run_until("the disk is detached", |pair| pair.state(1).disk == DiskState::Diskless);
+    pair.incarnations[1] += 1;
+
+    assert!(pair.write(0, &[1; 512]) && pair.succeeds(Request::flush()));
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.demote(cx, 0));
+    pair.run_until_idle("both are secondary");
+
+    pair.nodes[0].disk.inject(Fault::whole_device(FaultScope::All, FaultEffect::Fail(IoErrorKind::Medium)));
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.detach(cx, 0, true));
+    pair.run_until("the disk has failed", |pair| pair.state(0).disk == DiskState::Diskless);
+    assert!(!pair.nodes[0].resource.can_connect());
+}
+
+#[test]
 fn reads_succeed_while_a_device_grows_after_a_resync_to_its_primary() {
     for node in 0..2 {
         let mut pair = PairSimulation::with_refusals(0);

@@ -233,7 +233,9 @@ impl ReplicaSim {
                     self.finish(cluster, node, request, result);
                 }
             }
-            EngineAction::Disconnect(DisconnectReason::OnlyCopyLost) => self.close_peer_link(cluster, node),
+            EngineAction::Disconnect(
+                DisconnectReason::OnlyCopyLost | DisconnectReason::AttachedBesideDisklessPeer,
+            ) => self.close_peer_link(cluster, node),
             EngineAction::Disconnect(
                 DisconnectReason::PeerWritesLost | DisconnectReason::StaleDisklessPrimary,
             ) => {
