@@ -4,11 +4,10 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 
 use block::IoError;
-use zerocopy::IntoBytes;
 
 use crate::executor::Io;
 use crate::format::{
-    BlockSet, LOST, Page, REGION_PAGES, UNKNOWN, VERSION_LOST, VERSION_UNWRITTEN, page_offset, seal, unseal,
+    BlockSet, LOST, Page, REGION_PAGES, UNKNOWN, VERSION_LOST, VERSION_UNWRITTEN, page_offset, unseal,
 };
 use crate::intents::Intents;
 use crate::state::{Counters, Mutation, State};
@@ -155,7 +154,11 @@ impl State {
             {
                 (Page::filled(UNKNOWN), true)
             }
-            _ => (Page::filled(LOST), false),
+            None => {
+                let salvaged = stored.and_then(|block| Page::salvage(index, block, self.salt));
+                (salvaged.unwrap_or_else(|| Page::filled(LOST)), false)
+            }
+            Some(_) => (Page::filled(LOST), false),
         };
 
         page.salt = self.salt.into();
@@ -253,19 +256,16 @@ impl Io {
 
     /// A failure makes the page's region dirty as a whole, because the stored page then declares too little.
     pub async fn write_page(&self, index: u64, durability: Durability) {
-        let claim =
-            self.wait_for(|state| {
-                let is_being_written =
-                    state.cache.busy.contains(&index) && state.cache.pages.contains_key(&index);
-                if is_being_written {
-                    return None;
-                }
+        let claim = self.wait_for(|state| {
+            let is_being_written =
+                state.cache.busy.contains(&index) && state.cache.pages.contains_key(&index);
+            if is_being_written {
+                return None;
+            }
 
-                let begun = state.begin_page_write(index, durability);
-                Some(begun.map(|(page, declared)| {
-                    (page.version, seal(page_offset(index), page.as_bytes()), declared)
-                }))
-            });
+            let begun = state.begin_page_write(index, durability);
+            Some(begun.map(|(page, declared)| (page.version, page.encode(index), declared)))
+        });
 
         let Some((version, block, declared)) = claim.await else { return };
         let fua = !matches!(durability, Durability::Cached);

@@ -273,6 +273,8 @@ pub(crate) struct Page {
     pub version: u8,
     /// See [`Header::salt`].
     pub salt: U32,
+    /// Confirms `damaged` and the page's position without the page's own CRC. Release 0.4 zeroes it.
+    damage_check: U32,
 }
 
 const _: () = assert!(size_of::<Page>() <= 4092 && size_of::<Map>() <= 4092);
@@ -291,6 +293,29 @@ pub(crate) enum Verdict {
 impl Page {
     pub fn filled(sum: u32) -> Page {
         Page { sums: [sum.into(); _], ..Page::new_zeroed() }
+    }
+
+    fn expected_damage_check(&self, index: u64) -> u32 {
+        checksum(index, &[self.damaged.as_bytes(), self.salt.as_bytes()].concat())
+    }
+
+    pub fn encode(mut self, index: u64) -> Buf {
+        self.damage_check = self.expected_damage_check(index).into();
+        seal(page_offset(index), self.as_bytes())
+    }
+
+    /// Returns what is left of a stored page that is torn or corrupt: its known damage, if the sector that lists it is intact.
+    pub fn salvage(index: u64, block: &[u8], salt: u32) -> Option<Page> {
+        let (stored, _) = Page::read_from_prefix(block.get(size_of::<U32>()..)?).ok()?;
+        if stored.salt != salt || stored.damage_check != stored.expected_damage_check(index) {
+            return None;
+        }
+
+        let mut page = Page { damaged: stored.damaged, ..Page::filled(LOST) };
+        for block in (0..PAGE_BLOCKS).filter(|block| stored.damaged.contains(*block)) {
+            page.sums[block as usize] = stored.sum(block).max(LOST).into();
+        }
+        Some(page)
     }
 
     pub fn sum(&self, block: u64) -> u32 {

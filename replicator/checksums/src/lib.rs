@@ -13,7 +13,8 @@
 //! 1. Data or checksums change only while their region is dirty in the stored map. It becomes clean only when both are durable.
 //! 2. A page that is corrupt or misplaced is in doubt, so it never condemns good data. So is a stale page of a clean region, because the map
 //!    has each page's version.
-//! 3. A block that is known to be damaged stays so until it is rewritten or accepted, even in a dirty region, unless its page is lost.
+//! 3. A block that is known to be damaged stays so until it is rewritten or accepted, even in a dirty region or a torn page.
+//!    Only the loss of the sector that lists it ends that.
 //! 4. A crash puts only declared blocks in doubt (intents.rs).
 //!
 //! # Design decisions

@@ -551,6 +551,27 @@ fn different_copy_is_taken_from_the_primary_or_after_an_accept() {
 }
 
 #[test]
+fn known_damage_survives_a_torn_or_corrupt_page() {
+    for sector in 0..7 {
+        let mut node = Node::new(1);
+        assert!([5, 6].into_iter().all(|block| node.succeeds(Access::Normal, write(block, 1))));
+
+        overwrite(&node.disk, 5 * BLOCK_BYTES, Buf::zeroed(BLOCK_BYTES as usize));
+        assert!(!node.succeeds(Access::Normal, read(5)));
+
+        node.make_clean();
+        overwrite(&node.store, page_offset(0) + sector * 512, Buf::copy_of(&[0xa5; 512]));
+        node.crash();
+
+        assert!(!node.succeeds(Access::Resolve, probe(&(5..6))), "sector {sector}");
+        assert!(!node.succeeds(Access::SoleCopy, read(5)), "sector {sector}");
+        assert!(node.succeeds(Access::SoleCopy, read(6)), "sector {sector}");
+        assert!(node.succeeds(Access::Repair(PeerCopy::Verified), write(5, 1)), "sector {sector}");
+        assert_eq!(node.run(Access::Verified, read(5)).bufs[0][0], 1);
+    }
+}
+
+#[test]
 fn stale_copy_cannot_undo_a_write_whose_checksum_was_lost_in_a_crash() {
     let mut node = Node::new(1);
     assert!(node.succeeds(Access::Normal, write(5, 1)));
