@@ -2,6 +2,9 @@
 //!
 //! Only the node daemon enables them, because only its block devices outlive it. Like the table of remote disks, the directory belongs
 //! to the whole process.
+//!
+//! If the file system is full, a journal's file stays too short, and the journal is only in memory. The next daemon then cannot check the
+//! unflushed writes, so it takes such a file for a loss.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -17,7 +20,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use base::{Root, lock};
 use sha2::{Digest, Sha256};
-use write_journal::{JournalMemory, WriteJournal};
+use write_journal::{HeapMemory, JournalMemory, WriteJournal};
 
 use sys::MappedFile;
 
@@ -101,36 +104,69 @@ impl JournalDirectory {
 
         // A disk that is still being removed may have the file open, and two journals must not share it.
         let mut leftovers = lock(&self.leftovers);
-        if !leftovers.remove(&path) && path.try_exists()? {
+        let is_inherited = leftovers.remove(&path);
+        if !is_inherited && path.try_exists()? {
             std::fs::remove_file(&path)?;
         }
 
         let file =
             File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
         let bytes = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
-        let mapping = MappedFile::new(file, bytes.clamp(INITIAL_BYTES, JOURNAL_BYTES_MAX))?;
+        let content = match MappedFile::new(&file, bytes.clamp(INITIAL_BYTES, JOURNAL_BYTES_MAX)) {
+            Ok(mapping) => Content::Mapped(mapping),
+            Err(error) => {
+                tracing::error!(
+                    ?disk,
+                    %error,
+                    "cannot store the write journal; if this daemon is killed, the disk's next flush fails"
+                );
+
+                file.set_len(0)?;
+                Content::Unstored(HeapMemory::new(INITIAL_BYTES / size_of::<AtomicU64>()))
+            }
+        };
         drop(leftovers);
 
-        let directory = Arc::clone(self);
-        Ok(WriteJournal::open(Box::new(JournalFile { directory, path, mapping, is_needed: true })))
+        let is_unknown = is_inherited && (bytes < INITIAL_BYTES || matches!(content, Content::Unstored(_)));
+        let memory = JournalFile { directory: Arc::clone(self), path, file, content, is_needed: true };
+        let mut journal = WriteJournal::open(Box::new(memory));
+        if is_unknown {
+            journal.record_unknown_loss();
+        }
+
+        Ok(journal)
     }
+}
+
+enum Content {
+    Mapped(MappedFile),
+    /// The file is empty.
+    Unstored(HeapMemory),
 }
 
 struct JournalFile {
     directory: Arc<JournalDirectory>,
     path: PathBuf,
-    mapping: MappedFile,
+    file: File,
+    content: Content,
     is_needed: bool,
 }
 
 impl JournalMemory for JournalFile {
     fn words(&self) -> &[AtomicU64] {
-        self.mapping.words()
+        match &self.content {
+            Content::Mapped(mapping) => mapping.words(),
+            Content::Unstored(memory) => memory.words(),
+        }
     }
 
     fn grow(&mut self) -> bool {
         let bytes = 2 * size_of_val(self.words());
-        bytes <= JOURNAL_BYTES_MAX && self.mapping.grow(bytes).is_ok()
+
+        match &mut self.content {
+            Content::Mapped(mapping) => bytes <= JOURNAL_BYTES_MAX && mapping.grow(&self.file, bytes).is_ok(),
+            Content::Unstored(_) => false,
+        }
     }
 
     fn remove(&mut self) {
@@ -141,7 +177,7 @@ impl JournalMemory for JournalFile {
 impl Drop for JournalFile {
     fn drop(&mut self) {
         let mut leftovers = lock(&self.directory.leftovers);
-        let is_replaced = self.mapping.file().metadata().is_ok_and(|metadata| metadata.nlink() == 0);
+        let is_replaced = self.file.metadata().is_ok_and(|metadata| metadata.nlink() == 0);
         if is_replaced {
             return;
         }
@@ -156,7 +192,12 @@ impl Drop for JournalFile {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
+
     use base::Mono;
+    use rustix::mount::{
+        FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount, fsopen,
+    };
 
     use super::*;
 
@@ -188,6 +229,29 @@ mod tests {
         assert_eq!(open(&start(true), "b").1, 0);
         assert_eq!(open(&start(false), "a").1, 0);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn journal_that_did_not_fit_is_inherited_as_a_loss_needs_root() {
+        let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC).unwrap();
+        fsconfig_set_string(&context, "size", "4k").unwrap();
+        fsconfig_create(&context).unwrap();
+        let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).unwrap();
+        let path = PathBuf::from(format!("/proc/self/fd/{}", mount.as_raw_fd()));
+        let start = || JournalDirectory::open(path.clone(), true).unwrap();
+
+        let first = start();
+        write(&mut open(&first, "unflushed").0, 512);
+        let (mut flushed, _) = open(&first, "flushed");
+        write(&mut flushed, 512);
+        flushed.discard_flushed(1);
+        drop(flushed);
+
+        let second = start();
+        assert_eq!(
+            ["unflushed", "flushed"].map(|disk| open(&second, disk).0.loss().is_some()),
+            [true, false]
+        );
     }
 
     #[test]

@@ -11,7 +11,6 @@ use std::sync::atomic::AtomicU64;
 use rustix::mm::{MapFlags, MremapFlags, ProtFlags, mmap, mremap, munmap};
 
 pub(crate) struct MappedFile {
-    file: File,
     address: *mut c_void,
     bytes: usize,
 }
@@ -26,26 +25,23 @@ fn extend(file: &File, bytes: usize) -> io::Result<()> {
 
 impl MappedFile {
     /// Maps the first `bytes` of `file`, which is extended if necessary.
-    pub fn new(file: File, bytes: usize) -> io::Result<MappedFile> {
-        extend(&file, bytes)?;
+    pub fn new(file: &File, bytes: usize) -> io::Result<MappedFile> {
+        extend(file, bytes)?;
 
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: the kernel chooses the address, so no existing mapping is replaced.
-        let address = unsafe { mmap(std::ptr::null_mut(), bytes, protection, MapFlags::SHARED, &file, 0) }?;
-        Ok(MappedFile { file, address, bytes })
+        let address = unsafe { mmap(std::ptr::null_mut(), bytes, protection, MapFlags::SHARED, file, 0) }?;
+        Ok(MappedFile { address, bytes })
     }
 
-    pub fn grow(&mut self, bytes: usize) -> io::Result<()> {
-        extend(&self.file, bytes)?;
+    /// `file` must be the mapped one.
+    pub fn grow(&mut self, file: &File, bytes: usize) -> io::Result<()> {
+        extend(file, bytes)?;
 
         // SAFETY: this is the whole mapping, and `&mut self` excludes references into it.
         self.address = unsafe { mremap(self.address, self.bytes, bytes, MremapFlags::MAYMOVE) }?;
         self.bytes = bytes;
         Ok(())
-    }
-
-    pub fn file(&self) -> &File {
-        &self.file
     }
 
     pub fn words(&self) -> &[AtomicU64] {

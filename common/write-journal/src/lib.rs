@@ -220,6 +220,11 @@ impl WriteJournal {
         self.extend_loss(if self.incomplete_writes > 0 { WHOLE_DISK } else { known });
     }
 
+    /// Records that any write may be lost, because the previous process could not store its journal.
+    pub fn record_unknown_loss(&mut self) {
+        self.extend_loss(WHOLE_DISK);
+    }
+
     fn extend_loss(&self, range: Range<u64>) {
         let Range { start, end } = enclosing_range(self.loss().unwrap_or_default(), range);
 

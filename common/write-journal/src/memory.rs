@@ -13,7 +13,7 @@ pub trait JournalMemory {
     fn remove(&mut self);
 }
 
-/// Memory of a fixed size, for simulated processes. Its clones share the content.
+/// Memory of a fixed size that ends with its process, unless that is simulated. Its clones share the content.
 #[derive(Clone, Debug)]
 pub struct HeapMemory(Rc<[AtomicU64]>);
 

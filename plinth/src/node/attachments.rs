@@ -61,9 +61,8 @@ impl Subsystem for Attachments {
             // A cluster node detaches the earlier daemon's block devices, and other nodes may have taken over its disks.
             let has_surviving_writers =
                 !manager.list().is_empty() && !super::membership::is_configured(&context.root);
-            if let Err(error) = journal_files::enable(&context.root, has_surviving_writers) {
-                tracing::error!(%error, "cannot open the write journals, so unflushed writes are not checked across a restart");
-            }
+            journal_files::enable(&context.root, has_surviving_writers)
+                .context("cannot open the directory of the write journals")?;
 
             manager.watch_files()?;
             let uses = Box::new(DeviceUses::new(Arc::downgrade(context)));
