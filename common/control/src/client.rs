@@ -49,7 +49,8 @@ pub enum CallError {
 
 impl CallError {
     fn invalid(op: &str, error: serde_json::Error) -> CallError {
-        CallError::Broken { op: op.to_owned(), source: error.into() }
+        let source = io::Error::new(io::ErrorKind::InvalidData, base::json_error(&error));
+        CallError::Broken { op: op.to_owned(), source }
     }
 }
 

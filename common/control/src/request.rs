@@ -51,7 +51,7 @@ impl<'a> ControlRequest<'a> {
     /// Takes and parses the request's arguments.
     pub fn body<T: DeserializeOwned>(&mut self) -> Result<T, Failure> {
         serde_json::from_value(self.body.take())
-            .map_err(|e| Failure::new(Failure::INVALID, format!("`{}`: {e}", self.op)))
+            .map_err(|e| Failure::new(Failure::INVALID, format!("`{}`: {}", self.op, base::json_error(&e))))
     }
 
     /// Sends a progress report to the client.

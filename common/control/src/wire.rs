@@ -49,7 +49,9 @@ pub fn read_line<T: for<'a> Deserialize<'a>>(reader: &mut impl BufRead) -> io::R
         ));
     }
 
-    serde_json::from_slice(&line).map(Some).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+    serde_json::from_slice(&line)
+        .map(Some)
+        .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, base::json_error(&e)))
 }
 
 /// Writes one line.

@@ -1,12 +1,15 @@
 //! Tests the control socket's client and server together.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_control::{CallError, ControlClient, ControlHandler, ControlServer, Failure, PeerCredentials};
+use plinth_control::{
+    CallError, ControlClient, ControlHandler, ControlRequest, ControlServer, Failure, PeerCredentials,
+};
 use serde_json::{Value, json};
 
 /// The operation `sleep` does not reply while the test holds this lock.
@@ -89,4 +92,13 @@ fn group_socket_has_group_ownership_and_mode() {
     let reply: Value =
         ControlClient::connect_to(&path).unwrap().call("echo", &json!(7), Duration::from_secs(20)).unwrap();
     assert_eq!(reply, json!(7));
+}
+
+#[test]
+fn invalid_arguments_are_not_quoted() {
+    let mut progress = |_| {};
+    let mut request = ControlRequest::new("login", json!({"secret": 314_159}), &mut progress);
+    let message = request.body::<BTreeMap<String, String>>().unwrap_err().to_string();
+
+    assert_eq!(message, "`login`: invalid type: integer, expected a string");
 }

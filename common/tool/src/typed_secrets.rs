@@ -1,7 +1,7 @@
 //! Keeps a password that was typed in the wrong place out of error messages. Parsers quote what they reject, and their messages
 //! end up in the logs of scripts and automation tools.
 //!
-//! There is one function for each family of parsers: clap, serde, and those that imitate the stock tools.
+//! There is one function for clap, and one for the parsers that imitate the stock tools. [`base::json_error`] does the same for serde.
 
 use std::path::Path;
 
@@ -40,21 +40,6 @@ pub fn usage_error(error: &clap::Error) -> String {
         _ => None,
     };
     stray.map_or_else(|| text.clone(), |word| text.replace(&format!("'{word}'"), &format!("'{MASK}'")))
-}
-
-/// Renders a JSON error without the offending value. Its type, the expected type and the position remain.
-pub fn json_error(error: &serde_json::Error) -> String {
-    let text = error.to_string();
-    let quotes_a_value =
-        ["invalid type: ", "invalid value: ", "unknown variant "].iter().any(|start| text.starts_with(start));
-
-    // The value may contain any text, so the expectation is searched from the end.
-    let end = text.rfind(", expected ").unwrap_or(text.len());
-    let (found, expected) = text.split_at(end);
-    match found.split_once(['`', '"']).filter(|_| quotes_a_value) {
-        Some((kind, _)) => format!("{}{expected}", kind.trim_end()),
-        None => text,
-    }
 }
 
 /// Masks the words of `command_line` that may be passwords, wherever `text` repeats them.
@@ -154,26 +139,6 @@ mod tests {
             assert!(!error(word).contains("hunter2"), "{}", error(word));
         }
         assert!(error("--pasword=hunter2").contains("'--pasword'"));
-    }
-
-    #[test]
-    fn json_error_names_the_types_but_no_value() {
-        let error = |text| json_error(&serde_json::from_str::<(String, Result<u8, ()>)>(text).unwrap_err());
-
-        assert_eq!(error("[314159]"), "invalid type: integer, expected a string at line 1 column 7");
-        for text in [
-            "[314159.5]",
-            r#""314159""#,
-            r#""a, expected `314159`""#,
-            r#"["", {"Ok": 314159}]"#,
-            r#"["", "314159"]"#,
-        ] {
-            assert!(
-                error(text).contains(", expected ") && !error(text).contains("314159"),
-                "{}",
-                error(text)
-            );
-        }
     }
 
     #[test]

@@ -8,9 +8,9 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use base::json_error;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tool::typed_secrets::json_error;
 
 use crate::api;
 

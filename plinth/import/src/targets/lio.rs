@@ -152,8 +152,8 @@ pub(super) fn convert(
     host_info: &HostInfo,
     plan: &mut ImportPlan,
 ) -> Result<TargetsConfModel> {
-    let saved: SaveConfig = serde_json::from_str(&input.text)
-        .map_err(|e| anyhow!("{}: {}", input.name, tool::typed_secrets::json_error(&e)))?;
+    let saved: SaveConfig =
+        serde_json::from_str(&input.text).map_err(|e| anyhow!("{}: {}", input.name, base::json_error(&e)))?;
 
     let mut conf = TargetsConfModel::default();
     saved.fabric_modules.iter().try_for_each(|module| lio_access::convert_discovery(module, &mut conf))?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::routing::MethodFilter;
+use base::json_error;
 use pool_catalog::api::{PAGE_ITEMS_MAX, PageRequest};
 use pool_catalog::{ErrorKind, PoolError, PoolResult, names};
 use pool_client::PoolClient;
@@ -13,7 +14,6 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tool::typed_secrets::json_error;
 
 use super::access::Access;
 use super::integers;
