@@ -4,6 +4,7 @@ use std::fs::{self, File};
 
 use anyhow::{Context, Result, ensure};
 use rustix::fs::syncfs;
+use testkit::command::TestCommand;
 
 use super::fixture::{Gfs2Cluster, assert_errno, open, pattern};
 use super::sys::SharedMapping;
@@ -11,6 +12,7 @@ use crate::cluster::ClusterEnv;
 
 /// The journal's timer never commits.
 const OPTIONS: &str = "commit=3600";
+const LOOP_CONTROL: &str = "/dev/loop-control";
 const FILES: u64 = 8;
 const FILE_BYTES: usize = 10_000;
 
@@ -53,6 +55,34 @@ fn changes_survive(
     gfs2.restart_daemons(&[1])
 }
 
+/// Without a loop device, some kernels give the daemon no way to detect sync(2). A mapping is then refused, because it could not be synced.
+fn undetected_sync_loses_nothing(gfs2: &mut Gfs2Cluster<'_>) -> Result<()> {
+    TestCommand::new("mount").args(["--bind", "/dev/null", LOOP_CONTROL]).success()?;
+    let mounted = gfs2.mount(&[1], OPTIONS);
+    TestCommand::new("umount").arg(LOOP_CONTROL).success()?;
+    mounted?;
+
+    let [written, replayed] = [1, 2].map(|id| gfs2.at(id).join("undetected"));
+    let mut expected = pattern(0, FILE_BYTES);
+    fs::write(&written, &expected)?;
+
+    let mut mapping = SharedMapping::new(&open(&written)?, FILE_BYTES, true);
+    match &mut mapping {
+        Ok(mapping) => {
+            expected = pattern(1, FILE_BYTES);
+            mapping.write(0, &expected)?;
+        }
+        Err(error) => ensure!(error.raw_os_error() == Some(libc::ENODEV), "mmap: {error}"),
+    }
+
+    rustix::fs::sync();
+    gfs2.cluster.kill(1)?;
+    drop(mapping);
+
+    ensure!(fs::read(replayed)? == expected, "the file is outdated");
+    gfs2.restart_daemons(&[1])
+}
+
 fn syncfs_reports_a_withdraw(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
     gfs2.mount(&[1], OPTIONS)?;
     let file = open(&gfs2.at(1).join("lost"))?;
@@ -78,6 +108,7 @@ pub fn all(env: &ClusterEnv) -> Result<()> {
         Ok(())
     };
     changes_survive(&mut gfs2, ("sync", OPTIONS), sync).context("sync")?;
+    undetected_sync_loses_nothing(&mut gfs2).context("sync without a loop device")?;
     syncfs_reports_a_withdraw(&gfs2).context("a withdrawn mount")?;
 
     gfs2.unmount_and_check(&[2])

@@ -10,6 +10,7 @@ mod full_pools;
 mod gfs2_stack;
 mod hung_pools;
 mod pool_stack;
+mod replaced_disks;
 mod replica_service;
 mod target_stack;
 
@@ -58,6 +59,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let timeout = crate::LONG_TIMEOUT + OPERATOR_DELAY * 8 * registry.options.clusters.runs;
     crate::cluster::add(registry, CASES, timeout);
     crate::cluster::add(registry, hung_pools::CASES, crate::LONG_TIMEOUT);
+    crate::cluster::add(registry, replaced_disks::CASES, crate::LONG_TIMEOUT);
     crate::cluster::add(registry, replica_service::CASES, crate::LONG_TIMEOUT);
 }
 
