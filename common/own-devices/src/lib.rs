@@ -8,6 +8,8 @@
 //! like a missing disk, and tries again later. A process without attachments is never refused.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod btrfs;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
@@ -57,7 +59,7 @@ pub fn check(path: impl AsRef<Path>) -> Result<(), DeviceWaiting> {
         return Ok(());
     }
 
-    let device = waiting.on_path(path.as_ref(), Path::new("/sys/dev/block"));
+    let device = waiting.on_path(path.as_ref(), Path::new("/"));
     device.map_or(Ok(()), |device| Err(DeviceWaiting { device: device.clone() }))
 }
 
@@ -72,8 +74,8 @@ struct WaitingDevices(BTreeMap<OsString, String>);
 
 impl WaitingDevices {
     /// Resolves `path` one component at a time, because even a lookup in a directory may read the directory's disk. The root of a
-    /// file system is always cached. `sysfs` lists the block devices by number.
-    fn on_path(&self, path: &Path, sysfs: &Path) -> Option<&String> {
+    /// file system is always cached. `system` has the directories `sys` and `proc`.
+    fn on_path(&self, path: &Path, system: &Path) -> Option<&String> {
         let mut resolved = PathBuf::new();
         let mut rest = std::path::absolute(path).ok()?;
         let mut links = 0;
@@ -90,7 +92,15 @@ impl WaitingDevices {
             let number =
                 if metadata.file_type().is_block_device() { metadata.rdev() } else { metadata.dev() };
             let number = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-            if let Some(device) = self.below(&sysfs.join(number)) {
+            if let Some(device) = self.below(&system.join("sys/dev/block").join(number)) {
+                return Some(device);
+            }
+
+            // btrfs gives each subvolume an anonymous device number.
+            if rustix::fs::major(metadata.dev()) == 0
+                && let Some(device) =
+                    btrfs::disks_of(&resolved, system).iter().find_map(|disk| self.below(disk))
+            {
                 return Some(device);
             }
 
@@ -150,17 +160,44 @@ mod tests {
     #[test]
     fn path_is_refused_before_a_lookup_in_a_waiting_file_system() {
         let dir = tempfile::tempdir().unwrap();
-        create_sysfs(dir.path());
+        let sysfs = dir.path().join("sys/dev/block");
+        create_sysfs(&sysfs);
 
         // /proc stands for a file system on the mapping.
         let number = fs::metadata("/proc").unwrap().dev();
         let number = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
         for (link, to) in [(&*number, "dm-0"), ("mount", "/proc"), ("chain", "mount"), ("cycle", "cycle")] {
-            symlink(to, dir.path().join(link)).unwrap();
+            symlink(to, sysfs.join(link)).unwrap();
         }
 
-        let is_waiting = |path| waiting().on_path(&dir.path().join(path), dir.path()).is_some();
+        let is_waiting = |path| waiting().on_path(&sysfs.join(path), dir.path()).is_some();
         assert_eq!(["/proc/absent/image", "chain/image", "loop30/../mount"].map(is_waiting), [true; 3]);
         assert_eq!(["loop30", "absent", "cycle"].map(is_waiting), [false; 3]);
+    }
+
+    #[test]
+    fn btrfs_depends_on_each_of_its_disks() {
+        let dir = tempfile::tempdir().unwrap();
+        let system = dir.path();
+        create_sysfs(&system.join("sys/class/block"));
+        fs::create_dir_all(system.join("proc/self")).unwrap();
+        fs::create_dir(system.join("sys/class/block/sdb")).unwrap();
+
+        for (uuid, disk) in [("waiting", "loop30"), ("waiting", "dm-0"), ("healthy", "sdb")] {
+            let devices = system.join("sys/fs/btrfs").join(uuid).join("devices");
+            fs::create_dir_all(&devices).unwrap();
+            symlink(system.join("sys/class/block").join(disk), devices.join(disk)).unwrap();
+        }
+
+        // /proc has an anonymous device number too.
+        let id = btrfs::mount_id(Path::new("/proc")).unwrap();
+        let is_waiting = |(kind, source)| {
+            let line = format!("{id} 1 0:99 / /proc rw shared:5 - {kind} /absent/{source} rw\n");
+            fs::write(system.join("proc/self/mountinfo"), line).unwrap();
+            waiting().on_path(Path::new("/proc/absent/image"), system).is_some()
+        };
+
+        assert_eq!([("btrfs", "dm-0"), ("btrfs", "loop30")].map(is_waiting), [true; 2]);
+        assert_eq!([("btrfs", "sdb"), ("tmpfs", "loop30")].map(is_waiting), [false; 2]);
     }
 }
