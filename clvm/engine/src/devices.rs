@@ -1,10 +1,11 @@
 //! Access to the devices that hold PVs: registry devices by name, and files and kernel devices by path.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 use base::lock;
@@ -12,7 +13,7 @@ use block::{BlockDevice, IoError, Registry};
 use clvm_metadata::Uuid;
 use clvm_store::DiskIdentity;
 use clvm_store::discovery::UnderlyingDevices;
-use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, ScanRules, scan_with_rules};
+use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, ScanRules, ScanWarning, scan_with_rules};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
 
 use crate::api::{CandidateDevice, DEVICE_IO_BYTES_MAX, DeviceRange};
@@ -149,6 +150,8 @@ pub(crate) struct PvDevices {
     /// Set while volumes are reactivated at startup. All waits for busy files then share one deadline, counted from the daemon's
     /// start.
     pub is_starting: AtomicBool,
+    /// The devices that have timed out, for each thread that is in [`PvDevices::skipping_hung`].
+    hung: Mutex<HashMap<ThreadId, HashSet<String>>>,
     /// The files and kernel devices that are still open, so that they can be reused. A disk can stay open and locked after it has
     /// been removed from a volume, because an I/O thread holds the old table until its next loop iteration.
     opened: Mutex<BTreeMap<DiskIdentity, Weak<dyn BlockDevice>>>,
@@ -161,6 +164,7 @@ impl PvDevices {
             host,
             started: Instant::now(),
             is_starting: AtomicBool::new(false),
+            hung: Mutex::default(),
             opened: Mutex::default(),
         }
     }
@@ -192,7 +196,12 @@ impl PvDevices {
         let underlying = self.underlying_devices();
         let mut seen = HashSet::new();
 
-        for name in names.filter(|name| !underlying.has(name)) {
+        let thread = thread::current().id();
+        let hung = lock(&self.hung).get(&thread).cloned().unwrap_or_default();
+        let (skipped, names): (Vec<_>, Vec<_>) =
+            names.filter(|name| !underlying.has(name)).partition(|name| hung.contains(*name));
+
+        for name in names {
             match self.registry.get(name) {
                 Some(device) if !seen.insert(address(&device)) => {}
                 Some(device) => devices.push(Arc::new(RegistryDevice { name: name.clone(), device })),
@@ -205,7 +214,28 @@ impl PvDevices {
             }
         }
 
-        scan_with_rules(devices, DEVICE_SCAN_TIMEOUT, rules)
+        let mut scan = scan_with_rules(devices, DEVICE_SCAN_TIMEOUT, rules);
+        let timed_out = |name: &String| ScanWarning::TimedOut(name.clone(), DEVICE_SCAN_TIMEOUT.as_secs());
+        scan.warnings.extend(skipped.into_iter().map(timed_out));
+
+        if let Some(hung) = lock(&self.hung).get_mut(&thread) {
+            hung.extend(scan.warnings.iter().filter_map(|warning| match warning {
+                ScanWarning::TimedOut(name, _) => Some(name.clone()),
+                _ => None,
+            }));
+        }
+        scan
+    }
+
+    /// Scans `names` concurrently, and then runs `work`, whose scans skip the devices that have timed out. All hung devices thus cost one
+    /// timeout, however often `work` scans them.
+    pub fn skipping_hung<'n>(&self, names: impl Iterator<Item = &'n String>, work: impl FnOnce()) {
+        let thread = thread::current().id();
+        lock(&self.hung).insert(thread, HashSet::new());
+
+        self.scan(names);
+        work();
+        lock(&self.hung).remove(&thread);
     }
 
     /// Whether `found` is the disk that `pv` has open. In the registry, the same name means the same disk, even if the device

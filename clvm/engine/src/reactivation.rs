@@ -102,6 +102,13 @@ impl VolumeEngine {
     /// Tries to activate the volumes that are waiting to be reactivated.
     pub(crate) fn reactivate_persisted(&self) {
         let pending = lock(&self.awaiting_reactivation).clone();
+        let devices =
+            Vec::from_iter(pending.iter().flat_map(|persisted| persisted.devices.values().cloned()));
+
+        self.devices.skipping_hung(devices.iter(), || self.reactivate_groups(pending));
+    }
+
+    fn reactivate_groups(&self, pending: Vec<PersistedGroup>) {
         for mut persisted in pending {
             // A PV that was missing has no saved device name, so scan for it.
             let log_scan_error = |e: &VolumeError| tracing::debug!(vg = %persisted.name, error = %e, "cannot scan for missing PVs");

@@ -14,7 +14,7 @@ use plinth_clvm_engine::api::{ActivateRequest, ClusterActivation, CommitRequest}
 
 use crate::node::{MIB, TestNode};
 
-fn linear(
+pub fn linear(
     name: &'static str,
     extents: u32,
 ) -> impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> ChangeResult {

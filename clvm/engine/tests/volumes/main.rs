@@ -5,6 +5,7 @@ mod clustered;
 mod clustered_races;
 mod disks;
 mod external_origins;
+mod hung_disks;
 mod live_changes;
 mod merges;
 mod mirrors;

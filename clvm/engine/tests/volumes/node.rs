@@ -166,8 +166,13 @@ impl TestNode {
 
     /// Simulates a daemon restart.
     pub fn restart(&mut self) {
+        self.restart_with(Arc::default());
+    }
+
+    /// Like [`Self::restart`], with the devices in `registry`.
+    pub fn restart_with(&mut self, registry: Arc<Registry>) {
         self.shut_down();
-        self.registry = Arc::default();
+        self.registry = registry;
         self.volumes = start(&self.test_dir, &self.registry, &self.host);
         self.volumes.restore();
     }
