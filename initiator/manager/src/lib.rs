@@ -12,6 +12,7 @@ mod open_iscsi;
 mod scanner;
 mod session_store;
 mod sessions;
+mod write_protection;
 
 pub use lifecycle::{INITIATOR_NAME_FILE, NotRunning, RunningInitiator, configuration_advice};
 pub use node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};

@@ -23,6 +23,7 @@ use super::session_store::SessionStore;
 use crate::kernel_path::{KernelPath, kernel_disk};
 use crate::node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
 use crate::open_iscsi::KernelSessions;
+use crate::write_protection::WriteProtection;
 
 /// How long a rescan waits for earlier disk events. An unresponsive disk of another session can delay them.
 const DISK_EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +39,7 @@ pub struct SessionManager {
     kernel: KernelPath,
     store: SessionStore,
     root: Root,
+    registry: Arc<block::Registry>,
     attachments: Box<dyn DiskAttachments>,
     services: Arc<dyn NodeServices>,
     /// The disk policy of each session.
@@ -62,11 +64,13 @@ struct DiskPolicy {
     scan: bool,
     /// The disks that have been attached before. A rescan skips them, so a manually detached disk stays detached.
     attached: BTreeSet<String>,
+    /// Locked while block devices are replaced, so that no rescan returns before they are back.
+    write_protection: Arc<Mutex<WriteProtection>>,
 }
 
 impl Default for DiskPolicy {
     fn default() -> DiskPolicy {
-        DiskPolicy { attach: true, scan: true, attached: BTreeSet::new() }
+        DiskPolicy { attach: true, scan: true, attached: BTreeSet::new(), write_protection: Arc::default() }
     }
 }
 
@@ -99,7 +103,7 @@ impl SessionManager {
         let membership = Arc::clone(&services);
         let events = sender.clone();
 
-        let mut initiator = Initiator::start(&reactor, registry, move |change| match change {
+        let mut initiator = Initiator::start(&reactor, Arc::clone(&registry), move |change| match change {
             // Handle this directly, so that it does not queue behind disks that are being attached.
             DiskChange::Fenced { incarnation } => membership.report_fenced(&incarnation),
             change => enqueue(&sender, DiskEvent::Change(change)),
@@ -112,6 +116,7 @@ impl SessionManager {
             initiator,
             store: SessionStore::open(&root),
             root,
+            registry,
             attachments,
             services,
             policies: Mutex::default(),
@@ -168,7 +173,7 @@ impl SessionManager {
 
         self.check_no_kernel_session(connect)?;
 
-        let policy = DiskPolicy { attach: *attach, scan: *scan, attached: BTreeSet::new() };
+        let policy = DiskPolicy { attach: *attach, scan: *scan, ..DiskPolicy::default() };
         let before = self.policies().insert(key(connect), policy);
         let sid = self.initiator.login_as(connect, self.services.incarnation()?).inspect_err(|e| {
             // The existing session keeps its policy.
@@ -261,7 +266,15 @@ impl SessionManager {
             tracing::warn!(session = sid, "the block devices are still being updated after a rescan");
         }
         let policy = self.policy_of(sid);
-        for disk in self.disks_of(sid)?.iter().filter(|d| !policy.attached.contains(&d.device)) {
+        let disks = self.disks_of(sid)?;
+        lock(&policy.write_protection).follow(
+            (&self.initiator, sid),
+            &disks,
+            &self.registry,
+            &*self.attachments,
+        );
+
+        for disk in disks.iter().filter(|d| !policy.attached.contains(&d.device)) {
             if let Some(Err(e)) = self.offer_and_attach(&disk.device, sid, policy.attach) {
                 tracing::error!(device = %disk.device, error = %e, "cannot attach the disk");
             }
@@ -293,6 +306,10 @@ impl SessionManager {
             self.change_policy(sid, |policy| {
                 policy.attached.insert(device.to_owned());
             });
+
+            if self.registry.get(device).is_some_and(|disk| disk.features().read_only) {
+                lock(&self.policy_of(sid).write_protection).protected.insert(device.to_owned());
+            }
         }
         attached
     }

@@ -254,6 +254,7 @@ impl Disk {
 
         let mut rescan = probe.attentions().luns;
         let mut found = None;
+        let was_write_protected = p.is_write_protected;
 
         if probe.is_full_probe() {
             match probe.result() {
@@ -277,6 +278,14 @@ impl Disk {
 
         p.schedule_access_poll(cx.now);
         let up = p.state == PathState::Up;
+
+        // A refresh probes only one path, but the disk is read-only only if all paths are.
+        if p.is_write_protected && !was_write_protected && !was_recovering {
+            for other in self.paths.iter_mut().filter(|other| other.is_usable() && !other.is_write_protected)
+            {
+                other.schedule_probe(cx.now, ProbeNeeded::All);
+            }
+        }
 
         if rescan {
             self.actions.push_back(DiskAction::Rescan(id));

@@ -93,6 +93,17 @@ fn write_succeeds_if_only_one_path_is_write_protected() {
 }
 
 #[test]
+fn refresh_finds_the_write_protection_of_a_disk_with_several_paths() {
+    let mut rig = rig(2);
+
+    for read_only in [true, false, true] {
+        rig.target.unit.update(&LuChange { read_only: Some(read_only), ..LuChange::default() }).unwrap();
+        rig.refresh();
+        assert_eq!(rig.disk.info().features.read_only, read_only);
+    }
+}
+
+#[test]
 fn busy_path_still_counts_as_an_alternative_path() {
     let mut rig = rig(2);
     rig.script.extend([with_status(Status::Busy), check_condition(0x2, 0x3a00)]);

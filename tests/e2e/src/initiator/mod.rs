@@ -63,6 +63,8 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("smoke::initiator", automatic_login_at_startup);
     registry
         .add_on_two_hosts("e2e::initiator::stuck_target_blocks_no_command", stuck_target_blocks_no_command);
+    registry
+        .add_on_two_hosts("e2e::initiator::rescan_follows_write_protection", rescan_follows_write_protection);
     registry.add_on_two_hosts("e2e::initiator::uses_open_iscsi_records", adopts_open_iscsi_database);
 }
 
@@ -98,6 +100,24 @@ fn file_system_survives_target_kills(env: &TargetEnv, intensity: LoadIntensity) 
 
     // The synced data is in the target's backing file, whose file system must be consistent.
     check_file_system(&env.scratch.join("survives/lun1.img"))
+}
+
+fn rescan_follows_write_protection(env: &TargetEnv) -> Result<()> {
+    let mut target = env.target("protection", &[portal(TARGET)], 8 * MIB, "")?;
+    let node = env.node("protection")?;
+    env.login(&node, PORTAL, &[])?;
+
+    let update = ["--mode", "logicalunit", "--op", "update", "--tid", "1", "--lun", "1", "--params"];
+    for expected in ["1", "0", "1"] {
+        target.admin(&[&update[..], &[&format!("readonly={expected}")]].concat())?;
+        node.iscsiadm_ok(&["-m", "session", "--rescan"])?;
+
+        let device = only(node.attached()?)?.device;
+        let found = TestCommand::new("blockdev").arg("--getro").arg(&device).success()?.stdout;
+        ensure!(found.trim() == expected, "readonly={expected}, but {} reports {found}", device.display());
+    }
+
+    node.logout(IQN, PORTAL)
 }
 
 fn replacement_timeout(env: &TargetEnv) -> Result<()> {
