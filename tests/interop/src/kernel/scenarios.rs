@@ -17,6 +17,8 @@ const SIZE_BYTES: u64 = 1 << 30;
 const GUEST_LIFETIME: Duration = Duration::from_secs(400);
 /// The timeout for two passes of the attach tests.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(600);
+/// The lifetime of a guest that serves a pool. It needs a minute of CPU time, and gets only a small share on a busy host.
+const POOL_TIMEOUT: Duration = Duration::from_secs(1500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The resources shared by all scenarios.
@@ -246,7 +248,7 @@ pub fn oldest_kernel() -> Result<()> {
 
     let plinth = crate::target::our_binary()?;
     let logs = testkit::suite::logs()?.join("oldest-kernel");
-    let config = GuestConfig { memory_mib: 1536, ..GuestConfig::new(ATTACH_TIMEOUT) };
+    let config = GuestConfig { memory_mib: 1536, ..GuestConfig::new(POOL_TIMEOUT) };
     let script = include_str!("../../guest/oldest_kernel.sh");
 
     Guest::boot_with(&image::prepare()?, &[("plinth", &plinth)], &logs, &values, script, &config)?.finish()
