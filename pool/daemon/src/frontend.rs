@@ -16,8 +16,8 @@ use target_control::backend::{Account, AuthSnapshot, LunLimits, LunSpec, Secret}
 use target_control::error::{MgmtError, TgtError};
 use target_control::pool_targets::{PoolExports, PoolTarget};
 use target_control::service_targets::{ServiceTarget, ServiceTargetOp, service_lun_spec};
-use target_daemon::HolderState;
 use target_daemon::tgtd::TargetHandle;
+use target_daemon::{HolderState, Keeper, KeepingPool};
 
 use crate::config::PoolConfig;
 use crate::host::PoolHost;
@@ -39,6 +39,7 @@ pub(crate) struct TargetFrontend {
     pub host: Arc<dyn PoolHost>,
     router: Arc<Router>,
     engine: TargetHandle,
+    keeper: Keeper,
     pool: PoolDefinition,
     config: PoolConfig,
     /// The target's number for each volume, and the state that its LUN was built from.
@@ -69,6 +70,7 @@ impl TargetFrontend {
         host: Arc<dyn PoolHost>,
         router: Arc<Router>,
         config: PoolConfig,
+        keeper: Keeper,
     ) -> PoolResult<TargetFrontend> {
         let pool = config.definition.clone();
         Arc::clone(&host).start_target_engine().map_err(|e| ErrorKind::Refused.error(format!("{e:#}")))?;
@@ -98,6 +100,7 @@ impl TargetFrontend {
             host,
             router,
             engine,
+            keeper,
             pool,
             config,
             luns: HashMap::new(),
@@ -302,6 +305,16 @@ impl Frontend for TargetFrontend {
             self.luns.insert(name.clone(), (Arc::clone(volume), slot));
         }
 
+        // A fence must wait for this pool before an initiator can reach its first volume.
+        let initiators = BTreeSet::from_iter(volumes.values().flat_map(|volume| volume.initiators.keys()));
+        let pool = KeepingPool {
+            name: self.pool.name.clone(),
+            is_clustered: self.pool.kind.is_clustered(),
+            initiators: initiators.into_iter().cloned().collect(),
+            keeper: Arc::clone(&self.keeper),
+        };
+        self.host.service_targets().keepers.set(&self.pool.target, pool);
+
         self.engine.export_pool(&self.pool.target, exports, devices).map_err(refused)
     }
 
@@ -360,7 +373,7 @@ impl Drop for TargetFrontend {
     fn drop(&mut self) {
         agents::before_close(&*self.host, &self.pool.target);
 
-        // Only a close waits for a hung disk without blocking the other targets.
+        // Only a close reports that commands are still in flight.
         let closed = loop {
             match self.engine.serve(&self.pool.target, &ServiceTargetOp::Closed) {
                 Err(MgmtError { error: TgtError::TargetActive, .. }) => {}
@@ -373,6 +386,5 @@ impl Drop for TargetFrontend {
         }
 
         self.host.service_targets().device_holders.forget(&self.pool.target);
-        self.host.service_targets().keepers.set(&self.pool.target, None);
     }
 }

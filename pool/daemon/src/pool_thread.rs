@@ -60,6 +60,9 @@ impl PoolThread {
             self.wait_to_reopen(jobs, &error);
         }
 
+        // While the pool was only offline, the fences of its hosts had to fail.
+        host.service_targets().keepers.remove(self.worker.name());
+
         self.drain(&**host, jobs);
         self.worker.probe.set_oldest(None);
         self.worker.set_state(WorkerState::Stopped);

@@ -13,7 +13,7 @@ use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolRequest};
 use serde_json::Value;
-use target_daemon::{KeptCallback, KeptState};
+use target_daemon::{Keeper, KeptCallback, KeptState};
 
 use crate::config::PoolConfig;
 use crate::in_doubt::InDoubtWrites;
@@ -208,8 +208,9 @@ impl PoolWorker {
     }
 
     /// See [`Work::Keep`].
-    pub fn keep(&self, state: KeptState, done: KeptCallback) {
-        self.enqueue(Work::Keep(state, done));
+    pub fn keeper(self: &Arc<Self>) -> Keeper {
+        let worker = Arc::clone(self);
+        Arc::new(move |state, done| worker.enqueue(Work::Keep(state, done)))
     }
 
     /// See [`Work::HandOver`].

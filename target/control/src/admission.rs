@@ -298,6 +298,11 @@ impl AdmissionTable {
         latest_refused.find(|last| login.is_covered_by(last))
     }
 
+    /// Whether any incarnation of this node has logged in.
+    pub fn has_admitted(&self, node: &NodeIncarnation) -> bool {
+        self.latest_incarnations.contains_key(&(node.cluster.clone(), node.node))
+    }
+
     /// Records that an incarnation was admitted. Returns true if it is later than any seen before.
     pub fn record_admitted(&mut self, login: &NodeIncarnation) -> bool {
         let key = (login.cluster.clone(), login.node);

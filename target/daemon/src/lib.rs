@@ -47,8 +47,8 @@ pub mod tgtd;
 
 pub use activity::{ActivityMonitor, LunActivity, TargetActivity};
 pub use engine::{
-    Admission, FenceError, HolderState, Keeper, Keepers, KeptCallback, KeptState, ServiceCluster,
-    ServiceTargets,
+    Admission, FenceError, HolderState, Keeper, Keepers, KeepingPool, KeptCallback, KeptState,
+    ServiceCluster, ServiceTargets,
 };
 
 /// The directory for the state of LUNs that are not clustered. Each file's name starts with the LUN's NAA designator.

@@ -77,12 +77,42 @@ impl MgmtSocket {
         &self.listener
     }
 
-    /// Accepts one client, reads its request, and replies with the result of `apply`. Clients with a different user or group than
-    /// the daemon, or that send no request, are dropped without an error. Returns true, after replying, if `apply` says that the
-    /// daemon must exit.
-    pub fn serve_one(&self, apply: &mut dyn FnMut(MgmtRequest) -> (MgmtResponse, bool)) -> io::Result<bool> {
+    /// Accepts one client, and reads its request. Returns `None` for a client that has a different user or group than the daemon, or
+    /// sends no valid request.
+    pub fn accept(&self) -> io::Result<Option<(MgmtClient, MgmtRequest)>> {
         let (stream, _) = self.listener.accept()?;
-        Ok(serve(&stream, apply).unwrap_or(false))
+        let is_own = rustix::net::sockopt::socket_peercred(&stream)
+            .is_ok_and(|peer| peer.uid == rustix::process::getuid() && peer.gid == rustix::process::getgid());
+        if !is_own {
+            return Ok(None);
+        }
+
+        let request = read_request(&mut DeadlineStream::new(&stream, CLIENT_TIMEOUT_SECONDS));
+        Ok(request.ok().map(|request| (MgmtClient(stream), request)))
+    }
+
+    /// Accepts one client, and replies with the result of `apply`. Returns true if `apply` says that the daemon must exit.
+    pub fn serve_one(&self, apply: &mut dyn FnMut(MgmtRequest) -> (MgmtResponse, bool)) -> io::Result<bool> {
+        let Some((client, request)) = self.accept()? else { return Ok(false) };
+        let (response, must_exit) = apply(request);
+
+        client.reply(&response);
+        Ok(must_exit)
+    }
+}
+
+/// A client that waits for its reply.
+#[derive(Debug)]
+pub struct MgmtClient(UnixStream);
+
+impl MgmtClient {
+    /// Sends the reply, unless the client has left.
+    pub fn reply(self, response: &MgmtResponse) {
+        if let Err(error) =
+            DeadlineStream::new(&self.0, CLIENT_TIMEOUT_SECONDS).write_all(&encode_response(response))
+        {
+            tracing::debug!(%error, "cannot reply to a management client");
+        }
     }
 }
 
@@ -92,26 +122,6 @@ fn take_lock(lock: &File, path: &Path) -> io::Result<()> {
         |_| io::Error::new(io::ErrorKind::AddrInUse, format!("another tgtd is using {}", path.display()));
     rustix::fs::flock(lock, FlockOperation::NonBlockingLockExclusive).map_err(taken)?;
     rustix::fs::fcntl_lock(lock, FlockOperation::NonBlockingLockExclusive).map_err(taken)
-}
-
-/// Serves one client: checks it, reads its request, applies it and replies. Returns true if the daemon must exit, whether or not
-/// the client read the reply.
-pub fn serve(
-    stream: &UnixStream,
-    apply: &mut dyn FnMut(MgmtRequest) -> (MgmtResponse, bool),
-) -> io::Result<bool> {
-    let peer = rustix::net::sockopt::socket_peercred(stream)?;
-    if peer.uid != rustix::process::getuid() || peer.gid != rustix::process::getgid() {
-        return Err(io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            "the management client belongs to another user",
-        ));
-    }
-
-    let request = read_request(&mut DeadlineStream::new(stream, CLIENT_TIMEOUT_SECONDS))?;
-    let (response, must_exit) = apply(request);
-    let written = DeadlineStream::new(stream, CLIENT_TIMEOUT_SECONDS).write_all(&encode_response(&response));
-    if must_exit { Ok(true) } else { written.map(|()| false) }
 }
 
 fn read_request(from: &mut impl Read) -> io::Result<MgmtRequest> {

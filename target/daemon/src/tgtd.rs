@@ -15,7 +15,7 @@ use service::{ShutdownReason, ShutdownSender};
 use target_control::backend::Portal;
 
 use crate::engine::{Admission, ServiceTargets};
-use crate::engine::{EngineBackend, EngineConfig, TargetEngine};
+use crate::engine::{EngineBackend, EngineConfig, PendingCloses, TargetEngine};
 use crate::ledger_driver::LedgerStore;
 use crate::metrics::UnitCollector;
 use crate::mgmt_socket::{self, MgmtSocket, PATH_VARIABLE};
@@ -214,65 +214,49 @@ fn sample_disks(root: &Root, signal: &task::StopSignal) {
     }
 }
 
-/// Applies a request. Also returns whether the daemon must exit after replying.
-fn apply(plane: &SharedControl, request: &MgmtRequest) -> (MgmtResponse, bool) {
-    let mut guard = lock(plane);
-    let plane = &mut *guard;
-    let (response, must_exit) = plane.manager.apply(request, &mut plane.backend);
-    if let Err(refusal) = &response
-        && !refusal.detail.is_empty()
-    {
-        tracing::warn!(error = %refusal, "management request refused");
-    }
+/// Runs `work` under the control plane's lock. The caller must pass the closes that it has begun to [`finish_closes`].
+fn begin_change<T>(plane: &SharedControl, work: impl FnOnce(&mut DaemonControl) -> T) -> (T, PendingCloses) {
+    let mut control = lock(plane);
+    let result = work(&mut control);
 
-    (response, must_exit)
+    (result, control.backend.take_pending_closes())
 }
 
-/// A handle to a daemon's control plane, for callers in the same process. It may outlive the daemon, and keeps none of its
-/// resources open.
-#[derive(Clone)]
-pub struct TargetHandle {
-    plane: Weak<Mutex<DaemonControl>>,
-    admission: Admission,
-    socket_path: PathBuf,
-}
-
-impl TargetHandle {
-    /// Applies a tgtadm request. A request to stop the daemon takes effect only if it arrives on the management socket, not through
-    /// this method.
-    pub fn apply(&self, request: &MgmtRequest) -> MgmtResponse {
-        let plane = self
-            .plane
-            .upgrade()
-            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
-        apply(&plane, request).0
+/// Waits for closed sessions and LUNs without the lock, so that no other request waits for their disks. Returns false after a timeout.
+fn finish_closes(plane: &SharedControl, mut closes: PendingCloses) -> bool {
+    if closes.is_empty() {
+        return true;
     }
 
-    /// Applies an operation to the target called `name`, which is a cluster service. A close fails with `TargetActive` if a disk
-    /// does not complete the commands of the target's sessions. The target is closed all the same.
-    pub fn serve(&self, name: &str, operation: &ServiceTargetOp) -> Result<(), MgmtError> {
-        let plane = self
-            .plane
-            .upgrade()
-            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+    let is_drained = closes.wait();
+    lock(plane).backend.release(&closes);
+    is_drained
+}
 
-        let mut guard = lock(&plane);
-        let DaemonControl { manager, backend } = &mut *guard;
-        if matches!(operation, ServiceTargetOp::Closed) {
-            let (result, drains) =
-                backend.with_deferred_drains(|backend| manager.serve(name, operation, backend));
+/// Runs `work` under the control plane's lock, and waits for the sessions and LUNs that it closes.
+fn change<T>(plane: &SharedControl, work: impl FnOnce(&mut DaemonControl) -> T) -> T {
+    let (result, closes) = begin_change(plane, work);
+    finish_closes(plane, closes);
 
-            // Other targets must not wait for this one's disks.
-            drop(guard);
-            result?;
-            return drains.into_iter().try_for_each(|replies| replies.wait().map(drop)).map_err(|_| {
-                MgmtError::new(
-                    TgtError::TargetActive,
-                    format!("a disk of {name} does not complete its commands"),
-                )
-            });
+    result
+}
+
+impl DaemonControl {
+    /// Applies a request. Also returns whether the daemon must exit after replying.
+    fn apply(&mut self, request: &MgmtRequest) -> (MgmtResponse, bool) {
+        let (response, must_exit) = self.manager.apply(request, &mut self.backend);
+        if let Err(refusal) = &response
+            && !refusal.detail.is_empty()
+        {
+            tracing::warn!(error = %refusal, "management request refused");
         }
 
+        (response, must_exit)
+    }
+
+    /// See [`TargetHandle::serve`].
+    fn serve(&mut self, name: &str, operation: &ServiceTargetOp) -> Result<(), MgmtError> {
+        let DaemonControl { manager, backend } = self;
         manager.serve(name, operation, backend)?;
 
         if !matches!(operation, ServiceTargetOp::Target(_) | ServiceTargetOp::NoTarget) {
@@ -299,15 +283,54 @@ impl TargetHandle {
             _ => Ok(()),
         }
     }
+}
+
+/// A handle to a daemon's control plane, for callers in the same process. It may outlive the daemon, and keeps none of its
+/// resources open.
+#[derive(Clone)]
+pub struct TargetHandle {
+    plane: Weak<Mutex<DaemonControl>>,
+    admission: Admission,
+    socket_path: PathBuf,
+}
+
+impl TargetHandle {
+    /// Applies a tgtadm request. A request to stop the daemon takes effect only if it arrives on the management socket, not through
+    /// this method.
+    pub fn apply(&self, request: &MgmtRequest) -> MgmtResponse {
+        let plane = self
+            .plane
+            .upgrade()
+            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+        change(&plane, |control| control.apply(request).0)
+    }
+
+    /// Applies an operation to the target called `name`, which is a cluster service. A close fails with `TargetActive` if a disk
+    /// does not complete the commands of the target's sessions. The target is closed all the same.
+    pub fn serve(&self, name: &str, operation: &ServiceTargetOp) -> Result<(), MgmtError> {
+        let plane = self
+            .plane
+            .upgrade()
+            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+
+        let (result, closes) = begin_change(&plane, |control| control.serve(name, operation));
+        if !finish_closes(&plane, closes) && matches!(operation, ServiceTargetOp::Closed) {
+            let reason = format!("a disk of {name} does not complete its commands");
+            return Err(MgmtError::new(TgtError::TargetActive, reason));
+        }
+
+        result
+    }
 
     /// Drops the sessions of the target called `name`, and waits for their tasks to end.
     pub fn drop_sessions(&self, name: &str) {
         let Some(plane) = self.plane.upgrade() else { return };
-        let backend = &mut lock(&plane).backend;
 
-        if let Some(tid) = backend.snapshot().target_by_name(name).map(|target| target.tid) {
-            backend.drop_sessions(tid, None);
-        }
+        change(&plane, |DaemonControl { backend, .. }| {
+            if let Some(tid) = backend.snapshot().target_by_name(name).map(|target| target.tid) {
+                backend.drop_sessions(tid, None);
+            }
+        });
     }
 
     /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
@@ -352,12 +375,13 @@ impl TargetHandle {
             .upgrade()
             .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
 
-        let DaemonControl { manager, backend } = &mut *lock(&plane);
-        backend.pool_devices = devices.into_iter().collect();
+        change(&plane, |DaemonControl { manager, backend }| {
+            backend.pool_devices = devices.into_iter().collect();
 
-        let result = manager.serve(name, &ServiceTargetOp::Export(Box::new(exports)), backend);
-        backend.pool_devices.clear();
-        result
+            let result = manager.serve(name, &ServiceTargetOp::Export(Box::new(exports)), backend);
+            backend.pool_devices.clear();
+            result
+        })
     }
 
     /// The activity of a target's LUNs, by number. `None` if the daemon has stopped.
@@ -504,7 +528,7 @@ impl TargetHandle {
         let targets: BTreeSet<_> = luns.map(|(_, tid, ..)| tid).collect();
 
         for tid in targets {
-            plane.backend.drop_sessions(tid, None);
+            plane.backend.drop_sessions_and_wait(tid);
         }
 
         plane.backend.reopen(name);
@@ -560,11 +584,46 @@ impl TargetHandle {
     }
 }
 
+/// Serves the next client of the management socket. Returns whether the daemon must exit.
+fn serve_client(socket: &MgmtSocket, plane: &SharedControl) -> io::Result<bool> {
+    let Some((client, request)) = socket.accept()? else { return Ok(false) };
+    let ((response, must_exit), closes) = begin_change(plane, |control| control.apply(&request));
+    let is_slow = !closes.is_empty() && !must_exit;
+
+    let plane = Arc::clone(plane);
+    let finish = move || {
+        finish_closes(&plane, closes);
+        client.reply(&response);
+    };
+
+    // The next client must not wait for this one's disks.
+    if is_slow {
+        detach_or_run(finish);
+    } else {
+        finish();
+    }
+    Ok(must_exit)
+}
+
+/// Runs `work` on a new thread, or on this one if none can be started.
+fn detach_or_run(work: impl FnOnce() + Send + 'static) {
+    let slot = Arc::new(Mutex::new(Some(work)));
+    let run = move || {
+        let work = base::lock(&slot).take();
+        work.into_iter().for_each(|work| work());
+    };
+
+    if let Err(error) = task::detach("lun-close", run.clone()) {
+        tracing::warn!(%error, "cannot start a thread; other management requests wait for this one");
+        run();
+    }
+}
+
 fn serve_management(socket: MgmtSocket, plane: SharedControl, shutdown: ShutdownSender) -> io::Result<()> {
     let body = move || {
         let mut failures = 0;
         let reason = loop {
-            match socket.serve_one(&mut |request| apply(&plane, &request)) {
+            match serve_client(&socket, &plane) {
                 Ok(false) => failures = 0,
                 Ok(true) => break ShutdownReason::Request,
                 Err(e) => {

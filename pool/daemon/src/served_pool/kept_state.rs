@@ -1,16 +1,14 @@
 //! Keeps the reservations and fences on the pool's disk current, so that a host that was fenced stays out after an import.
 
-use std::sync::Arc;
-
 use pool_catalog::PoolResult;
 use pool_catalog::api::Edit;
 use pool_client::operations::PoolKind;
-use target_daemon::{KeptCallback, KeptState};
+use target_daemon::KeptState;
 
 use super::ServedPool;
 
 impl ServedPool {
-    /// Brings the node and the disk into agreement, and follows changes from now on. The target must not be open yet.
+    /// Brings the node and the disk into agreement. The target must not be open yet.
     pub(super) fn start_keeping(&mut self, is_adopted: bool) -> PoolResult {
         let pool = self.worker.config().definition;
         if is_adopted {
@@ -23,9 +21,6 @@ impl ServedPool {
             self.maintenance_error = state.and_then(|state| self.pool.store_handover(state, false)).err();
         }
 
-        let worker = Arc::clone(&self.worker);
-        let keeper = move |state: KeptState, done: KeptCallback| worker.keep(state, done);
-        self.target.host.service_targets().keepers.set(&pool.target, Some(Arc::new(keeper)));
         Ok(())
     }
 

@@ -70,7 +70,8 @@ impl ServedPool {
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
         let mut members = Members::open(host, worker, router, first)?;
-        let mut target = TargetFrontend::create(Arc::clone(host), Arc::clone(router), config.clone())?;
+        let mut target =
+            TargetFrontend::create(Arc::clone(host), Arc::clone(router), config.clone(), worker.keeper())?;
 
         // Another host may see the same disk, and must be able to find out that it is in use.
         let is_local_disk =

@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use scsi::LogicalUnit;
 
 use super::admission::Admission;
+use super::closing::{CloseSeries, PendingCloses};
 use super::convert;
 use super::counters::EndedSessionTotals;
 use super::health::BackingFile;
@@ -28,10 +29,6 @@ use target_control::backend::{
 use target_control::error::{MgmtError, TgtError};
 use task::{ReplySender, reply_channel};
 
-/// How long to wait for unflushed writes when closing a backing store, or a series of them.
-const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Backing stores that are closed within this time of each other count as one series.
-const CLOSE_SERIES_GAP: Duration = Duration::from_millis(500);
 /// The size of tgt's null store, in bytes.
 const NULL_BYTES: u64 = 1 << 40;
 
@@ -51,17 +48,18 @@ pub struct EngineBackend {
     pub(crate) pool_devices: HashMap<String, Arc<dyn BlockDevice>>,
     sector_emulation: SectorEmulation,
     resize_forwarders: HashMap<LunHandle, Arc<ResizeForwarder>>,
-    /// When the current series of closes began, and when its last close ended.
-    close_series_times: (Instant, Instant),
-    /// Set during [`EngineBackend::with_deferred_drains`]. The mutex only keeps the backend `Sync`.
-    deferred_drains: Option<Mutex<Vec<WorkerReplies<()>>>>,
+    close_series: CloseSeries,
+    /// The current request's closes. The mutex only keeps the backend `Sync`.
+    pending_closes: Mutex<PendingCloses>,
+    /// The LUNs that any request has closed, but not yet released.
+    closing_units: HashMap<LunHandle, Arc<BackedUnit>>,
 }
 
 impl EngineBackend {
     pub(super) fn new(shared: Arc<EngineShared>) -> Self {
-        let now = Instant::now();
+        let close_series = CloseSeries::default();
         EngineBackend {
-            started: now,
+            started: Instant::now(),
             shared,
             listening: Vec::new(),
             service_only_portals: Vec::new(),
@@ -69,21 +67,10 @@ impl EngineBackend {
             pool_devices: HashMap::new(),
             sector_emulation: SectorEmulation::default(),
             resize_forwarders: HashMap::new(),
-            close_series_times: (now, now),
-            deferred_drains: None,
+            pending_closes: Mutex::new(PendingCloses::new(close_series.clone())),
+            close_series,
+            closing_units: HashMap::new(),
         }
-    }
-
-    /// Flushes a device before it is closed. The wait is bounded, because no other management request is served in the meantime.
-    fn flush_before_close(&mut self, device: &dyn BlockDevice) {
-        let now = Instant::now();
-        let (since, last) = &mut self.close_series_times;
-        if now.duration_since(*last) > CLOSE_SERIES_GAP {
-            *since = now;
-        }
-
-        device.flush_and_release(CLOSE_FLUSH_TIMEOUT.saturating_sub(now.duration_since(*since)));
-        *last = Instant::now();
     }
 
     /// The snapshot that currently decides logins.
@@ -141,16 +128,53 @@ impl EngineBackend {
         WorkerReplies { receiver: reply_rx, count: mailboxes.len() }
     }
 
-    /// Runs `change` without waiting for the sessions that it drops. The caller waits after it has released the control plane's lock.
-    pub(crate) fn with_deferred_drains<T>(
-        &mut self,
-        change: impl FnOnce(&mut Self) -> T,
-    ) -> (T, Vec<WorkerReplies<()>>) {
-        self.deferred_drains = Some(Mutex::default());
-        let result = change(self);
+    /// Takes the closes that the current request has begun. The caller releases the control plane's lock, waits for them, and then
+    /// calls [`EngineBackend::release`].
+    pub(crate) fn take_pending_closes(&mut self) -> PendingCloses {
+        std::mem::replace(
+            &mut *base::lock(&self.pending_closes),
+            PendingCloses::new(self.close_series.clone()),
+        )
+    }
 
-        let drains = self.deferred_drains.take().unwrap_or_default();
-        (result, drains.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner))
+    /// Frees the identities and disks of closed LUNs.
+    pub(crate) fn release(&mut self, closes: &PendingCloses) {
+        for (unit, _) in &closes.units {
+            self.shared.remove_from_index(unit);
+            self.shared.remove_unit(unit.handle);
+            self.closing_units.remove(&unit.handle);
+            self.resize_forwarders.remove(&unit.handle);
+            unit.release_binding();
+
+            let is_replaced =
+                || self.shared.units().iter().any(|new| new.target == unit.target && new.lun == unit.lun);
+            if base::lock(&unit.backing_file).is_some() && !unit.is_service && !is_replaced() {
+                lun_disks::release(&self.shared.config.root, &unit.target, unit.lun);
+            }
+        }
+    }
+
+    /// Finishes the current request's closes under the lock, because the request goes on to open a backing store that they may hold.
+    /// Those of hung LUNs stay pending.
+    fn finish_closes_early(&mut self) {
+        let mut closes = base::lock(&self.pending_closes).take_responsive();
+
+        closes.wait();
+        self.release(&closes);
+    }
+
+    /// Refuses a backing store whose previous LUN in `target` still has its state file, and may still write.
+    fn check_not_closing(&self, target: &str, spec: &LunSpec) -> Result<(), MgmtError> {
+        let Some(path) = spec.medium() else { return Ok(()) };
+
+        match self.closing_units.values().find(|unit| unit.target == target && self.shared.is_on(unit, &path))
+        {
+            Some(unit) => Err(MgmtError::invalid(format!(
+                "{path} still has commands of the deleted {} in flight; try again when it responds",
+                unit.name()
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn luns_backed_by(&self, name: &str) -> Vec<Arc<BackedUnit>> {
@@ -187,10 +211,15 @@ impl EngineBackend {
             return Ok(());
         }
 
-        self.drop_sessions(tid, None);
+        self.drop_sessions_and_wait(tid);
         self.replace_medium(&unit, spec)?;
         unit.lu.device_reopened();
         Ok(())
+    }
+
+    /// Drops a target's sessions, and waits for their tasks without releasing the control plane's lock.
+    pub fn drop_sessions_and_wait(&self, tid: Tid) {
+        self.query_workers(|reply| WorkerMessage::DropSessions { tid, sid: None, reply });
     }
 
     /// Updates all LUNs on the device called `name` to match the device's state.
@@ -345,7 +374,7 @@ impl EngineBackend {
         self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
 
         for old in old.iter() {
-            self.flush_before_close(&**old);
+            self.close_series.flush(&**old);
         }
 
         drop(old);
@@ -410,6 +439,9 @@ impl Backend for EngineBackend {
         let spec = &*lun_disks::resolve(&self.shared.config.root, target, configured)?;
         let config = convert::lu_config(spec);
         config.check().map_err(|e| MgmtError::invalid(e.to_string()))?;
+
+        self.finish_closes_early();
+        self.check_not_closing(target, spec)?;
 
         let device = self.open_device(spec)?;
         let empty_geometry = Geometry {
@@ -527,20 +559,12 @@ impl Backend for EngineBackend {
 
     fn close_lun(&mut self, handle: LunHandle) -> Result<(), MgmtError> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
-        self.query_workers(|reply| WorkerMessage::CloseUnit { unit: handle, reply });
-        self.shared.remove_from_index(&unit);
-        self.shared.remove_unit(handle);
-        for device in unit.device().iter() {
-            self.flush_before_close(&**device);
+        if self.closing_units.insert(handle, Arc::clone(&unit)).is_some() {
+            return Err(TgtError::NoLun.into());
         }
-        unit.release_binding();
 
-        let is_replaced =
-            || self.shared.units().iter().any(|new| new.target == unit.target && new.lun == unit.lun);
-        if base::lock(&unit.backing_file).is_some() && !unit.is_service && !is_replaced() {
-            lun_disks::release(&self.shared.config.root, &unit.target, unit.lun);
-        }
-        self.resize_forwarders.remove(&handle);
+        let replies = self.send_to_workers(|reply| WorkerMessage::CloseUnit { unit: handle, reply });
+        base::lock(&self.pending_closes).units.push((unit, replies));
         Ok(())
     }
 
@@ -598,10 +622,7 @@ impl Backend for EngineBackend {
 
     fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>) {
         let replies = self.send_to_workers(|reply| WorkerMessage::DropSessions { tid, sid, reply });
-        match &self.deferred_drains {
-            Some(drains) => base::lock(drains).push(replies),
-            None => drop(replies.wait()),
-        }
+        base::lock(&self.pending_closes).sessions.push(replies);
     }
 
     fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, MgmtError> {

@@ -21,6 +21,7 @@ mod admission;
 mod async_logout;
 mod backend;
 mod balance;
+mod closing;
 mod clustered_luns;
 mod connections;
 mod continuity;
@@ -60,8 +61,9 @@ use block::Registry;
 
 pub use admission::{Admission, FenceError};
 pub use backend::EngineBackend;
+pub(crate) use closing::PendingCloses;
 pub use device_holders::{DeviceHolders, HolderState};
-pub use pool_state::{Keeper, Keepers, KeptCallback, KeptState};
+pub use pool_state::{Keeper, Keepers, KeepingPool, KeptCallback, KeptState};
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};
 use shared::EngineShared;

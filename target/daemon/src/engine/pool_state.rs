@@ -2,9 +2,9 @@
 //!
 //! A pool's thread may be waiting for a LUN's tasks to end. A task that waits for the pool is therefore never busy, and can be aborted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use block::IoError;
 use scsi::{ScsiReply, Status};
@@ -14,8 +14,6 @@ use super::message::WorkerMessage;
 use super::worker::Worker;
 
 const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
-/// How long a fence waits for the pools. One whose disk hangs stores the fence later, and must not keep the others' hosts waiting.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What has changed.
 pub enum KeptState {
@@ -30,38 +28,66 @@ pub type KeptCallback = Box<dyn FnOnce(Result<(), IoError>) + Send>;
 /// Starts to store a change on a pool's disk, without blocking.
 pub type Keeper = Arc<dyn Fn(KeptState, KeptCallback) + Send + Sync>;
 
-/// The open pools, by their targets.
+/// A pool that keeps reservations and fences on its disk.
+pub struct KeepingPool {
+    /// The pool's name.
+    pub name: String,
+    /// Whether the pool is a service of this node's cluster.
+    pub is_clustered: bool,
+    /// The initiators that see one of its volumes.
+    pub initiators: BTreeSet<String>,
+    /// Stores a change.
+    pub keeper: Keeper,
+}
+
+/// The pools that have been open on this node and have not stopped, by their targets.
 #[derive(Default)]
-pub struct Keepers(Mutex<BTreeMap<String, Keeper>>);
+pub struct Keepers(Mutex<BTreeMap<String, KeepingPool>>);
 
 impl Keepers {
-    /// Adds or removes a pool.
-    pub fn set(&self, target: &str, keeper: Option<Keeper>) {
-        let mut all = base::lock(&self.0);
+    /// Adds or updates a pool.
+    pub fn set(&self, target: &str, pool: KeepingPool) {
+        base::lock(&self.0).insert(target.to_lowercase(), pool);
+    }
 
-        match keeper {
-            Some(keeper) => all.insert(target.to_lowercase(), keeper),
-            None => all.remove(&target.to_lowercase()),
-        };
+    /// Removes the pool `name`.
+    pub fn remove(&self, name: &str) {
+        base::lock(&self.0).retain(|_, pool| pool.name != name);
     }
 
     fn of(&self, target: &str) -> Option<Keeper> {
-        base::lock(&self.0).get(&target.to_lowercase()).cloned()
+        base::lock(&self.0).get(&target.to_lowercase()).map(|pool| Arc::clone(&pool.keeper))
     }
 
-    /// Waits until the pools have stored the node's fences. A pool that fails to do so tries again by itself.
-    pub(super) fn store_fences(&self, until: Instant) {
-        let (pending, all_done) = std::sync::mpsc::sync_channel::<()>(0);
-        let keepers = Vec::from_iter(base::lock(&self.0).values().cloned());
+    /// Waits until the selected pools have stored this node's fences. The error names those that have not. Every open pool also stores
+    /// them periodically.
+    pub(super) fn store_fences(
+        &self,
+        is_selected: impl Fn(&KeepingPool) -> bool,
+        until: Instant,
+    ) -> Result<(), Vec<String>> {
+        let mut pending: BTreeMap<String, Keeper> = base::lock(&self.0)
+            .values()
+            .filter(|pool| is_selected(pool))
+            .map(|pool| (pool.name.clone(), Arc::clone(&pool.keeper)))
+            .collect();
 
-        for keeper in keepers {
-            let pending = pending.clone();
-            keeper(KeptState::Fences, Box::new(move |_| drop(pending)));
+        let (sender, results) = std::sync::mpsc::sync_channel(pending.len());
+        for (name, keeper) in &pending {
+            let (name, sender) = (name.clone(), sender.clone());
+
+            // The fence may have timed out.
+            keeper(KeptState::Fences, Box::new(move |result| drop(sender.send((name, result)))));
         }
-        drop(pending);
+        drop(sender);
 
-        // This returns once all senders are dropped.
-        let _ = all_done.recv_timeout(until.saturating_duration_since(Instant::now()).min(FENCE_TIMEOUT));
+        while let Ok((name, result)) = results.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            if result.is_ok() {
+                pending.remove(&name);
+            }
+        }
+
+        if pending.is_empty() { Ok(()) } else { Err(pending.into_keys().collect()) }
     }
 }
 

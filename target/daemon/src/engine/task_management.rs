@@ -58,7 +58,8 @@ pub(super) struct PendingJobs {
     closing_units: Vec<(LunHandle, ReplySender<()>)>,
     /// LUNs whose sessions were dropped, but whose tasks have not ended yet.
     pub draining_luns: Vec<(LunHandle, Arc<CompletionGuard>)>,
-    closing_targets: Vec<(Tid, Option<u64>, ReplySender<()>)>,
+    /// Dropped sessions, by TSIH. Their target may have new sessions by the time that they end.
+    closing_targets: Vec<(Tid, Vec<u16>, ReplySender<()>)>,
 }
 
 impl PendingJobs {
@@ -560,14 +561,19 @@ impl Worker {
             self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.is_service), mode);
         }
 
-        self.jobs.closing_targets.push((tid, sid, reply));
+        let in_machine = self.machine.sessions().map(|s| (s.tid, s.tsih));
+        let remaining = in_machine
+            .chain(self.sessions.values().map(|s| (s.tid, s.tsih)))
+            .filter(|&(of, tsih)| of == tid && sid.is_none_or(|sid| sid == u64::from(tsih)));
+
+        self.jobs.closing_targets.push((tid, remaining.map(|(_, tsih)| tsih).collect(), reply));
         self.finish_pending_target_closes();
     }
 
     fn finish_pending_target_closes(&mut self) {
         let mut waiting = std::mem::take(&mut self.jobs.closing_targets);
-        waiting.retain(|(tid, sid, reply)| {
-            let is_selected = |of: Tid, tsih: u16| of == *tid && sid.is_none_or(|sid| sid == u64::from(tsih));
+        waiting.retain(|(tid, dropped, reply)| {
+            let is_selected = |of: Tid, tsih: u16| of == *tid && dropped.contains(&tsih);
             if self.machine.sessions().any(|s| is_selected(s.tid, s.tsih))
                 || self.sessions.values().any(|s| is_selected(s.tid, s.tsih))
             {

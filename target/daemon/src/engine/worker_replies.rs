@@ -1,7 +1,7 @@
 //! The outstanding replies to a request that went to all workers.
 
 use std::sync::mpsc::RecvTimeoutError;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use task::ReplyReceiver;
 
@@ -30,5 +30,20 @@ impl<T: 'static> WorkerReplies<T> {
         }
 
         Ok(replies)
+    }
+}
+
+impl WorkerReplies<()> {
+    /// Returns whether all running workers have replied by `deadline`. A later call continues the wait.
+    pub fn wait_until(&mut self, deadline: Instant) -> bool {
+        while self.count > 0 {
+            match self.receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                Ok(()) => self.count -= 1,
+                Err(RecvTimeoutError::Disconnected) => break,
+                Err(RecvTimeoutError::Timeout) => return false,
+            }
+        }
+
+        true
     }
 }

@@ -33,6 +33,9 @@ pub enum FenceError {
     /// The node still has commands in flight on these LUNs.
     #[error("node {} of cluster {} is not fenced yet: it still has commands in flight on {}; its logins are refused", .0.node, .0.cluster, summarize(.1))]
     CommandsInFlight(NodeIncarnation, Vec<String>),
+    /// The node sees volumes of these pools, whose disks do not have the fence.
+    #[error("node {} of cluster {} is not fenced yet: the fence is not on the disks of pool {}; its logins are refused; see `plinth pool list`", .0.node, .0.cluster, summarize(.1))]
+    NotInPools(NodeIncarnation, Vec<String>),
     /// The table's file cannot be written.
     #[error("{}: could not write the table of fenced nodes: {}", .0.display(), .1)]
     WriteFailed(PathBuf, IoError),

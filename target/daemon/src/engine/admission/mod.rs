@@ -16,6 +16,8 @@
 //!   causes a fenced node to be admitted.
 //! - If a LUN of this target can move to another node, a fence is confirmed only after all members of the target's cluster
 //!   enforce it too.
+//! - A fence is confirmed only after the pools in which the node sees a volume have it on their disks, because those disks may be
+//!   imported on a host that has no other record of it.
 
 mod error;
 mod store;
@@ -25,6 +27,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use base::NodeIncarnation;
+use base::text::same_name;
 use target_cluster::{FenceChange, FenceEntry};
 use target_control::admission::FencedNode;
 
@@ -32,8 +35,8 @@ pub use error::FenceError;
 pub(crate) use store::AdmissionStore;
 pub(crate) use target_control::admission::FenceParams;
 
-use crate::engine::EngineShared;
 use crate::engine::message::WorkerMessage;
+use crate::engine::{EngineShared, KeepingPool};
 use crate::ledger_driver::LedgerStore;
 
 /// The initial and maximum intervals for polling the commands still in flight.
@@ -99,7 +102,7 @@ impl Admission {
         let progress = self.drain(&fence, started + limit)?;
         table_write.wait(started + limit)?;
         self.admission_store.wait_for_predecessor(started + limit)?;
-        self.store_in_pools(started + limit);
+        self.store_in_pools(&fence, started + limit)?;
 
         if let Some((ledger, confirmation)) = ledger.zip(broadcast.transpose()?.flatten()) {
             ledger.await_fence(&confirmation, started + limit)?;
@@ -144,7 +147,6 @@ impl Admission {
         }
 
         table_write.wait(until)?;
-        self.store_in_pools(until);
         self.admission_store.wait_for_predecessor(until)
     }
 
@@ -154,10 +156,24 @@ impl Admission {
         self.admission_store.merge(nodes)?.wait(Instant::now() + ENFORCE_TIMEOUT)
     }
 
-    fn store_in_pools(&self, until: Instant) {
-        if let Some(services) = self.shared.upgrade().map(|shared| Arc::clone(&shared.config.services)) {
-            services.keepers.store_fences(until);
-        }
+    /// Waits only for the pools in which the node sees a volume, so that a hung pool does not delay the fences of other pools' hosts.
+    fn store_in_pools(&self, fence: &FenceParams, until: Instant) -> Result<(), FenceError> {
+        let services = Arc::clone(&self.shared.upgrade().ok_or(FenceError::ShutDown)?.config.services);
+        let initiators = self.admission_store.initiators_of(fence);
+        let is_fenced = |name: &String| {
+            initiators.as_ref().is_none_or(|all| all.iter().any(|own| same_name(own.as_str(), name)))
+        };
+
+        // A clustered pool may itself be waiting for the fence of a member.
+        let is_member = self.ledger_store().and_then(|ledger| ledger.cluster.name()).as_ref()
+            == Some(&fence.last.cluster);
+        let is_affected =
+            |pool: &KeepingPool| !(pool.is_clustered && is_member) && pool.initiators.iter().any(is_fenced);
+
+        services
+            .keepers
+            .store_fences(is_affected, until)
+            .map_err(|pools| FenceError::NotInPools(fence.last.clone(), pools))
     }
 
     fn ledger_store(&self) -> Option<Arc<LedgerStore>> {

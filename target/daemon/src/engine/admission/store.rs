@@ -1,5 +1,6 @@
 //! The daemon's table of fenced nodes, which logins are checked against, and the file that persists it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -10,8 +11,10 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use base::{NodeIncarnation, Root};
+use base::limits::{FENCED_INITIATORS_MAX, FENCED_NODES_MAX};
+use base::{NodeId, NodeIncarnation, Root};
 use block::IoError;
+use iscsi::name::IscsiName;
 use rustix::fs::FlockOperation;
 use target_cluster::FenceEntry;
 use target_control::admission::{AdmissionTable, FenceParams, FenceTableError, FencedNode, FencedReason};
@@ -32,6 +35,8 @@ const TABLE_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The table of fenced nodes and its state file.
 pub(crate) struct AdmissionStore {
     table: Arc<Mutex<AdmissionTable>>,
+    /// The names under which each node has logged in since this daemon started.
+    node_initiators: Mutex<BTreeMap<(String, NodeId), BTreeSet<IscsiName>>>,
     name: String,
     writer: StateWriter,
     refused: AtomicU64,
@@ -77,6 +82,7 @@ impl AdmissionStore {
 
         let store = AdmissionStore {
             table: Arc::new(Mutex::new(table)),
+            node_initiators: Mutex::default(),
             name,
             writer: StateWriter::start_reserved(dir)?,
             refused: AtomicU64::new(0),
@@ -165,6 +171,8 @@ impl AdmissionStore {
     /// Checks whether a login is admitted.
     pub fn admits(&self, login: &LoginInitiator) -> Result<(), FenceScope> {
         let mut table = self.table();
+        self.record_initiator(login);
+
         let verdict = table.admits(login.incarnation.as_ref(), &login.initiator);
         if verdict.is_err() {
             self.refused.fetch_add(1, Ordering::Relaxed);
@@ -179,6 +187,37 @@ impl AdmissionStore {
             FencedReason::Incarnation => FenceScope::Incarnation,
             FencedReason::Initiator => FenceScope::Initiator,
         })
+    }
+
+    fn record_initiator(&self, login: &LoginInitiator) {
+        let Some(NodeIncarnation { cluster, node, .. }) = &login.incarnation else { return };
+        let key = (cluster.clone(), *node);
+        let mut nodes = base::lock(&self.node_initiators);
+
+        if nodes.len() < FENCED_NODES_MAX || nodes.contains_key(&key) {
+            let names = nodes.entry(key).or_default();
+
+            // One name beyond the limit shows that the list is incomplete.
+            if names.len() <= FENCED_INITIATORS_MAX {
+                names.insert(login.initiator.clone());
+            }
+        }
+    }
+
+    /// All initiator names of a fenced node, or `None` if they are unknown.
+    pub fn initiators_of(&self, fence: &FenceParams) -> Option<BTreeSet<IscsiName>> {
+        let key = (fence.last.cluster.clone(), fence.last.node);
+        let seen = base::lock(&self.node_initiators).get(&key).cloned();
+
+        let mut names = match seen {
+            Some(names) if names.len() > FENCED_INITIATORS_MAX => return None,
+            Some(names) => names,
+            None if fence.initiators.is_empty() || self.table().has_admitted(&fence.last) => return None,
+            None => BTreeSet::new(),
+        };
+
+        names.extend(fence.initiators.iter().cloned());
+        Some(names)
     }
 
     /// If `incarnation` is fenced, returns the latest incarnation that the matching fence covers.
