@@ -193,6 +193,7 @@ mod tests {
             size_bytes: 0,
             missing: false,
             cluster_name: None,
+            medium: None,
         }];
 
         let targets = vec![TargetView { tid: 1, name: forged(), sessions: 0, units }];

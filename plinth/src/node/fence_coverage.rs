@@ -3,15 +3,22 @@
 //! `fence_plinth` stops the sessions that have declared the node's incarnation, and those with a listed initiator name. A kernel
 //! session of another initiator, or one that Plinth has adopted, declares none.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Mutex;
 
+use base::{NodeId, lock};
+use ha_conf::ClusterConf;
 use ha_engine::SetupError;
 use initiator_engine::api::Sid;
 use initiator_engine::kernel::undeclared_sessions;
 
 use super::context::NodeContext;
-use super::fence_reach::{UnreachedDisk, device_path, unreached_by_methods, unreached_disk};
+use super::fence_reach::{StorageFencing, UnreachedDisk, device_path, unreached_disk};
 use super::membership::Membership;
+use super::running::target::RunningTarget;
+use super::running::volumes::running_engine;
 
 /// Why a disk must not be shared with other nodes.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +73,7 @@ fn check_disk(context: &NodeContext, disk: &str) -> Result<(), CoverageError> {
 
 /// Like [`check_disk`], but `device` may also be an active logical volume, or `/dev/VG/` for a whole group.
 pub fn check_device(context: &NodeContext, device: &str) -> Result<(), CoverageError> {
-    let volumes = super::running::volumes::running_engine(context);
+    let volumes = running_engine(context);
     for pv in volumes.iter().flat_map(|engine| engine.pvs_of_group_with(device)) {
         check_disk(context, &pv)?;
     }
@@ -83,29 +90,70 @@ pub fn check_shared(context: &NodeContext, device: &str) -> Result<(), CoverageE
         .map_or(Ok(()), |disk| Err(disk.into()))
 }
 
-/// Checks that fencing would still reach this node's cluster mounts and shared groups with the cluster.conf `proposed`.
+/// The disks that [`check_shared_lun`] has admitted. Their LUNs may have been deleted since.
+#[derive(Default)]
+struct SharedLunDisks(Mutex<BTreeSet<String>>);
+
+/// Like [`check_shared`], for the disk of a clustered LUN.
+pub fn check_shared_lun(context: &NodeContext, disk: &str) -> Result<(), CoverageError> {
+    check_shared(context, disk)?;
+
+    lock(&context.state::<SharedLunDisks>().0).insert(disk.to_owned());
+    Ok(())
+}
+
+/// The devices of this node's cluster mounts, shared groups and clustered LUNs.
+pub fn shared_devices(context: &NodeContext) -> BTreeSet<String> {
+    let mut devices = BTreeSet::from_iter(context.state::<gfs2_fs::MountManager>().shared_devices());
+    devices.extend(running_engine(context).iter().flat_map(|engine| engine.shared_pvs()));
+
+    // Listing the LUNs delays the target's other requests, so nodes without clustered LUNs skip it.
+    let admitted = lock(&context.state::<SharedLunDisks>().0).clone();
+    let target = context.state::<RunningTarget>().handle().filter(|_| !admitted.is_empty());
+    let targets = target.and_then(|target| target.summary()).into_iter().flat_map(|summary| summary.targets);
+    let disks = targets.flat_map(|target| target.units).filter_map(|lun| lun.cluster_name.and(lun.medium));
+
+    devices.extend(disks.filter(|disk| admitted.contains(disk)));
+    devices
+}
+
+/// Checks the cluster.conf `proposed` for all nodes, as if they used the same disks as this one. Each member also checks its own disks
+/// when it votes, but nodes that are down or run release 0.4 do not.
 pub fn check_proposal(context: &NodeContext, proposed: &str) -> Result<(), CoverageError> {
     // The cluster engine reports an invalid file.
     let Ok(proposed) = ha_conf::parse(proposed) else { return Ok(()) };
 
+    check_change(context, &proposed, &Vec::from_iter(proposed.nodes.iter().map(|node| node.id)))
+}
+
+/// Checks that the fence methods that `proposed` gives to `nodes` still reach this node's shared devices.
+pub fn check_change(
+    context: &NodeContext,
+    proposed: &ClusterConf,
+    nodes: &[NodeId],
+) -> Result<(), CoverageError> {
     // The file on disk may be the proposal already.
     let active = super::running::cluster::configuration(context);
     let Some(current) = active.and_then(|text| ha_conf::parse(&text).ok()) else { return Ok(()) };
+    let devices = LazyCell::new(|| shared_devices(context));
 
-    let mut devices = context.state::<gfs2_fs::MountManager>().shared_devices();
-    devices.extend(
-        super::running::volumes::running_engine(context).iter().flat_map(|engine| engine.shared_pvs()),
-    );
+    for &id in nodes {
+        // A new node checks for itself.
+        let (Some(before), Some(after)) = (current.node(id), proposed.node(id)) else { continue };
+        let old = StorageFencing::of(&current, before);
+        let new = StorageFencing::of(proposed, after);
 
-    for node in &proposed.nodes {
-        // A new node checks for itself, and a gap that exists already must not block other changes.
-        let Some(before) = current.node(node.id) else { continue };
-        let mut covered =
-            devices.iter().filter(|device| unreached_by_methods(context, &current, before, device).is_none());
+        // Other changes must not wait for a hung disk or server.
+        if new == old {
+            continue;
+        }
 
-        if let Some(disk) = covered.find_map(|device| unreached_by_methods(context, &proposed, node, device))
-        {
-            return Err(CoverageError::Weakened(node.name.clone(), disk));
+        // Neither must a gap that exists already block them.
+        let newly_unreached = |device: &String| {
+            new.unreached(context, device).filter(|_| old.unreached(context, device).is_none())
+        };
+        if let Some(disk) = devices.iter().find_map(newly_unreached) {
+            return Err(CoverageError::Weakened(after.name.clone(), disk));
         }
     }
 

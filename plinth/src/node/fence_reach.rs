@@ -1,14 +1,14 @@
 //! Works out whether this node's storage fences stop its writes to a disk.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, ToSocketAddrs};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use base::Root;
 use ha_conf::{ClusterConf, ClusterNode, Parameters, SCSI_AGENT, STORAGE_AGENT, agent_name};
 use ha_engine::SetupError;
-use initiator_engine::api::DiskView;
+use ha_engine::witness::{Evidence, TargetPortal, is_fenced_portal};
+use initiator_engine::api::{DiskView, SessionView, Sid};
 
 use super::context::NodeContext;
 use super::initiator::RunningInitiator;
@@ -25,9 +25,9 @@ pub enum Gap {
     #[error("add a power switch to that method, or fence_scsi with this disk in `devices`")]
     NoDevice,
     #[error(
-        "if the disk's portal {0} is a Plinth server, add it to the `ipaddr` of fence_plinth, or if it is another address of a listed \
-         server, open that server's fencing port there; otherwise add a power switch to that method, or fence_scsi with this disk in \
-         `devices`"
+        "no server in the `ipaddr` of fence_plinth has confirmed that it serves the disk at {0}; if that is a Plinth server, list it \
+         there and check that its fencing port is open; if the path is down, restore it or log out of it; otherwise add a power switch \
+         to that method, or fence_scsi with this disk in `devices`"
     )]
     Portal(String),
     #[error(
@@ -46,19 +46,35 @@ pub struct UnreachedDisk {
     gap: Gap,
 }
 
-/// The target's end of an iSCSI path.
+/// An iSCSI path.
 #[derive(Clone, Debug)]
-struct Portal {
-    host: String,
+struct IscsiPath {
+    portal: TargetPortal,
     is_connected: bool,
 }
 
 /// How this node accesses a disk.
 enum Access {
-    /// Through Plinth's user-space initiator.
-    Imported(DiskView),
+    /// Through these sessions of Plinth's user-space initiator.
+    Imported(DiskView, Vec<SessionView>),
     /// Through these whole kernel disks, as directories in /sys. There are none for a file or a Ceph image.
     Direct(BTreeSet<PathBuf>),
+}
+
+/// One of the paths to a disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskPath {
+    /// A session of Plinth's user-space initiator.
+    Session(Sid),
+    /// A kernel disk's directory in /sys.
+    KernelDisk(PathBuf),
+}
+
+/// The fence methods that leave a node running, each with its name and its devices.
+#[derive(PartialEq)]
+pub struct StorageFencing {
+    cluster: String,
+    methods: Vec<(String, Vec<Parameters>)>,
 }
 
 /// Resolves the ways in which mount(8) names a device.
@@ -96,57 +112,63 @@ fn kernel_disks(context: &NodeContext, name: &str) -> BTreeSet<PathBuf> {
     whole_disks(&context.root.join("/sys/dev/block").join(number))
 }
 
-/// The portal of a kernel disk, if it is an iSCSI disk.
-fn kernel_portal(root: &Root, disk: &Path) -> Option<Portal> {
+/// The path of a kernel disk, if it is an iSCSI disk.
+fn kernel_path(root: &Root, disk: &Path) -> Option<IscsiPath> {
     let session = disk.iter().find_map(|part| part.to_str()?.strip_prefix("session"))?;
-    let connection = root.join(format!("/sys/class/iscsi_connection/connection{session}:0"));
-    let read = |name| Some(std::fs::read_to_string(connection.join(name)).ok()?.trim().to_owned());
+    let read = |path: String| Some(std::fs::read_to_string(root.join(path)).ok()?.trim().to_owned());
+    let connection = |name: &str| read(format!("/sys/class/iscsi_connection/connection{session}:0/{name}"));
+    let endpoint = |host, port| Some((connection(host)?, connection(port)?.parse().ok()?));
 
     // The kernel has a current address only while the connection is up.
-    let current = read("address");
-    Some(Portal { is_connected: current.is_some(), host: current.or_else(|| read("persistent_address"))? })
+    let current = endpoint("address", "port");
+    let is_connected = current.is_some();
+    let (host, port) = current.or_else(|| endpoint("persistent_address", "persistent_port"))?;
+    let target = read(format!("/sys/class/iscsi_session/session{session}/targetname"))?;
+
+    Some(IscsiPath { portal: TargetPortal { target, host, port }, is_connected })
 }
 
-fn addresses(host: &str) -> impl Iterator<Item = IpAddr> {
-    (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip().to_canonical())
+fn session_path(session: &SessionView) -> Option<IscsiPath> {
+    let target = session.connect.target.clone()?;
+    let portal = TargetPortal { target, host: session.current_host.clone(), port: session.current_port };
+
+    Some(IscsiPath { portal, is_connected: session.is_logged_in() })
 }
 
-/// Whether `host` is the `fence_plinth` server `server`. A server may have more addresses than cluster.conf lists.
-fn is_same_server(root: &Root, cluster: &str, server: &str, host: &str) -> bool {
-    let Some((listed, _)) = ha_conf::server(server) else { return false };
-
-    addresses(listed).any(|listed| addresses(host).any(|address| address == listed))
-        || ha_engine::witness::is_address_of(root, cluster, server, host)
-}
-
-/// Checks that a disk's portals belong to fence servers. One that is down cannot be asked, so the disk's other portals vouch for it.
-fn check_portals(portals: &[Portal], is_fence_server: impl Fn(&str) -> bool) -> Result<(), Gap> {
-    let is_any_connected = portals.iter().any(|portal| portal.is_connected);
-    let mut checked = portals.iter().filter(|portal| portal.is_connected || !is_any_connected);
-
-    match checked.find(|portal| !is_fence_server(&portal.host)) {
-        Some(portal) => Err(Gap::Portal(portal.host.clone())),
-        None if portals.is_empty() => Err(Gap::NoDevice),
+/// Checks that all of a disk's paths end at fence servers. One that is down counts too, because it returns by itself.
+fn check_paths(paths: &[IscsiPath], is_fenced: impl Fn(&IscsiPath) -> bool) -> Result<(), Gap> {
+    match paths.iter().find(|path| !is_fenced(path)) {
+        Some(IscsiPath { portal, .. }) => Err(Gap::Portal(format!("{} port {}", portal.host, portal.port))),
+        None if paths.is_empty() => Err(Gap::NoDevice),
         None => Ok(()),
     }
 }
 
 impl Access {
-    /// The portals of all paths, or none if a path is not iSCSI.
-    fn portals(&self, root: &Root) -> Vec<Portal> {
-        let portals: Option<_> = match self {
-            Access::Imported(disk) => disk
-                .paths
-                .iter()
-                .map(|path| {
-                    let host = path.portal.rsplit_once(':')?.0.trim_matches(['[', ']']);
-                    Some(Portal { host: host.to_owned(), is_connected: path.is_usable() })
-                })
-                .collect(),
-            Access::Direct(disks) => disks.iter().map(|disk| kernel_portal(root, disk)).collect(),
+    /// All paths, or none if a path is not iSCSI.
+    fn iscsi_paths(&self, root: &Root) -> Vec<IscsiPath> {
+        let paths: Option<_> = match self {
+            Access::Imported(_, sessions) => sessions.iter().map(session_path).collect(),
+            Access::Direct(disks) => disks.iter().map(|disk| kernel_path(root, disk)).collect(),
         };
 
-        portals.unwrap_or_default()
+        paths.unwrap_or_default()
+    }
+
+    /// Each path, with the access through that path alone.
+    fn split(self) -> Vec<(DiskPath, Access)> {
+        match self {
+            Access::Imported(disk, sessions) => sessions
+                .into_iter()
+                .map(|session| {
+                    (DiskPath::Session(session.sid), Access::Imported(disk.clone(), vec![session]))
+                })
+                .collect(),
+            Access::Direct(disks) => disks
+                .into_iter()
+                .map(|disk| (DiskPath::KernelDisk(disk.clone()), Access::Direct([disk].into())))
+                .collect(),
+        }
     }
 
     fn is_fibre_channel(&self) -> bool {
@@ -160,8 +182,8 @@ impl Access {
         let listed = ha_conf::reserved_disks(device);
 
         match self {
-            Access::Imported(_) if listed.is_empty() => agent_name(device) == SCSI_AGENT,
-            Access::Imported(disk) => {
+            Access::Imported(..) if listed.is_empty() => agent_name(device) == SCSI_AGENT,
+            Access::Imported(disk, _) => {
                 let names = listed.iter().map(|name| name.replacen("/by-id/wwn-0x", "/by-id/scsi-3", 1));
                 names.flat_map(|name| aliases(context, &name)).any(|name| disk.matches_name(&name))
             }
@@ -183,8 +205,14 @@ impl Access {
         }
     }
 
-    /// Checks that the devices of one fence method stop the writes.
-    fn check_method(&self, context: &NodeContext, cluster: &str, devices: &[Parameters]) -> Result<(), Gap> {
+    /// Checks that the devices of one fence method stop the writes. `evidence` is what a connected path needs.
+    fn check_method(
+        &self,
+        context: &NodeContext,
+        cluster: &str,
+        devices: &[Parameters],
+        evidence: Evidence,
+    ) -> Result<(), Gap> {
         let (storage, others): (Vec<_>, Vec<_>) =
             devices.iter().partition(|device| agent_name(device) == STORAGE_AGENT);
 
@@ -200,10 +228,12 @@ impl Access {
             return Err(gap);
         }
 
-        let servers =
-            storage.iter().filter_map(|device| device.get("ipaddr")).flat_map(|list| list.split(','));
-        check_portals(&self.portals(&context.root), |host| {
-            servers.clone().any(|server| is_same_server(&context.root, cluster, server.trim(), host))
+        let lists = storage.iter().filter_map(|device| device.get("ipaddr"));
+        let servers = Vec::from_iter(lists.flat_map(|list| list.split(',')).map(str::trim));
+
+        check_paths(&self.iscsi_paths(&context.root), |path| {
+            let evidence = if path.is_connected { evidence } else { Evidence::Recorded };
+            is_fenced_portal(&context.root, cluster, &servers, &path.portal, evidence)
         })
     }
 }
@@ -219,24 +249,8 @@ fn device_of_file(path: &Path) -> Option<String> {
     source.to_str().filter(|name| name.starts_with("/dev/")).map(str::to_owned)
 }
 
-/// Returns a fence method of this node that is not known to stop its writes to `device`, which is a disk, a file, an active logical
-/// volume, or `/dev/VG/` for a whole group.
-pub fn unreached_disk(context: &NodeContext, device: &str) -> Result<Option<UnreachedDisk>, SetupError> {
-    let Ok(Some(incarnation)) = context.state::<Membership>().for_session() else { return Ok(None) };
-    let conf = ha_engine::configured(&context.root)?;
-
-    Ok(conf.node(incarnation.node).and_then(|node| unreached_by_methods(context, &conf, node, device)))
-}
-
-/// Like [`unreached_disk`], for the fence methods that `conf` gives to `node`, if that node reaches the disk as this one does.
-pub fn unreached_by_methods(
-    context: &NodeContext,
-    conf: &ClusterConf,
-    node: &ClusterNode,
-    device: &str,
-) -> Option<UnreachedDisk> {
-    ha_manager::storage_methods(conf, node).next()?;
-
+/// The disks below `device` that need a fence.
+fn disks_below(context: &NodeContext, device: &str) -> Vec<Access> {
     let volumes = super::running::volumes::running_engine(context);
     let pvs_of = |name: String| volumes.iter().flat_map(move |engine| engine.pvs_of_group_with(&name));
     let holder = device_of_file(Path::new(device)).unwrap_or_else(|| device.to_owned());
@@ -245,30 +259,97 @@ pub fn unreached_by_methods(
         disks.push(holder);
     }
 
-    let (_, imported) = context.state::<RunningInitiator>().views();
-
-    for disk in disks {
+    let (sessions, imported) = context.state::<RunningInitiator>().views();
+    let access = |disk: String| {
         // A replica completes no request without a lease.
         let names = aliases(context, &disk);
         if names.iter().any(|name| name.starts_with("/dev/drbd")) {
-            continue;
+            return None;
         }
 
-        let view = imported.iter().find(|view| names.iter().any(|name| view.matches_name(name)));
-        let access =
-            view.cloned().map_or_else(|| Access::Direct(kernel_disks(context, &disk)), Access::Imported);
+        let Some(view) = imported.iter().find(|view| names.iter().any(|name| view.matches_name(name))) else {
+            return Some(Access::Direct(kernel_disks(context, &disk)));
+        };
 
-        for method in ha_manager::storage_methods(conf, node) {
-            let devices: Vec<_> =
-                method.devices.iter().filter_map(|device| conf.parameters(device).ok()).collect();
+        let used = sessions.iter().filter(|session| view.paths.iter().any(|path| path.sid == session.sid));
+        Some(Access::Imported(view.clone(), used.cloned().collect()))
+    };
 
-            if let Err(gap) = access.check_method(context, &conf.name, &devices) {
-                return Some(UnreachedDisk { method: method.name.clone(), disk: device.to_owned(), gap });
-            }
-        }
+    disks.into_iter().filter_map(access).collect()
+}
+
+/// Returns a fence method of this node that is not known to stop its writes to `device`, which is a disk, a file, an active logical
+/// volume, or `/dev/VG/` for a whole group.
+pub fn unreached_disk(context: &NodeContext, device: &str) -> Result<Option<UnreachedDisk>, SetupError> {
+    let Ok(Some(incarnation)) = context.state::<Membership>().for_session() else { return Ok(None) };
+    let conf = ha_engine::configured(&context.root)?;
+
+    Ok(conf
+        .node(incarnation.node)
+        .and_then(|node| StorageFencing::of(&conf, node).unreached(context, device)))
+}
+
+impl StorageFencing {
+    /// The methods that `conf` gives to `node`.
+    pub fn of(conf: &ClusterConf, node: &ClusterNode) -> StorageFencing {
+        let methods = ha_manager::storage_methods(conf, node).map(|method| {
+            let devices = method.devices.iter().filter_map(|device| conf.parameters(device).ok());
+            (method.name.clone(), devices.collect())
+        });
+
+        StorageFencing { cluster: conf.name.clone(), methods: methods.collect() }
     }
 
-    None
+    fn check(
+        &self,
+        context: &NodeContext,
+        device: &str,
+        access: &Access,
+        evidence: Evidence,
+    ) -> Option<UnreachedDisk> {
+        self.methods.iter().find_map(|(method, devices)| {
+            let gap = access.check_method(context, &self.cluster, devices, evidence).err()?;
+            Some(UnreachedDisk { method: method.clone(), disk: device.to_owned(), gap })
+        })
+    }
+
+    /// Like [`unreached_disk`], for a node that has these methods, and reaches the disk as this one does.
+    pub fn unreached(&self, context: &NodeContext, device: &str) -> Option<UnreachedDisk> {
+        self.methods.first()?;
+
+        disks_below(context, device)
+            .iter()
+            .find_map(|access| self.check(context, device, access, Evidence::Current))
+    }
+
+    /// The paths to `device` that a method does not reach, if their disk has another path that all methods reach.
+    pub fn unreached_paths(&self, context: &NodeContext, device: &str) -> Vec<(DiskPath, UnreachedDisk)> {
+        let mut found = Vec::new();
+        if self.methods.is_empty() {
+            return found;
+        }
+
+        for paths in
+            disks_below(context, device).into_iter().map(Access::split).filter(|paths| paths.len() > 1)
+        {
+            let check = |access| self.check(context, device, access, Evidence::Recorded);
+            let unreached = Vec::from_iter(
+                paths.iter().filter_map(|(path, access)| Some((path, access, check(access)?))),
+            );
+            if unreached.len() == paths.len() {
+                continue;
+            }
+
+            for (path, access, reason) in unreached {
+                // A path that is down is judged when it returns, because its server may be down too.
+                if access.iscsi_paths(&context.root).iter().all(|path| path.is_connected) {
+                    found.push((path.clone(), reason));
+                }
+            }
+        }
+
+        found
+    }
 }
 
 #[cfg(test)]
@@ -301,26 +382,16 @@ mod tests {
     #[test]
     fn storage_fence_reaches_a_kernel_disk_only_through_its_own_portals() {
         let directory = world::TestDir::new();
-        directory.write_file("/sys/class/iscsi_connection/connection1:0/address", "10.0.0.7\n");
+        directory.write_file("/sys/class/iscsi_connection/connection1:0/persistent_address", "10.0.0.7\n");
+        directory.write_file("/sys/class/iscsi_connection/connection1:0/persistent_port", "3260\n");
+        directory.write_file("/sys/class/iscsi_session/session1/targetname", "iqn.2001-04.com.example:a\n");
         let check = |disks: &[&str], server: &str| {
-            check_portals(&direct(disks).portals(directory.root()), |host| host == server)
+            check_paths(&direct(disks).iscsi_paths(directory.root()), |path| path.portal.host == server)
         };
 
         assert_eq!(check(&[ISCSI], "10.0.0.7"), Ok(()));
-        assert_eq!(check(&[ISCSI], "10.0.0.3"), Err(Gap::Portal("10.0.0.7".into())));
+        assert_eq!(check(&[ISCSI], "10.0.0.3"), Err(Gap::Portal("10.0.0.7 port 3260".into())));
         assert_eq!(check(&[ISCSI, SAS], "10.0.0.7"), Err(Gap::NoDevice));
         assert_eq!(check(&[], "10.0.0.7"), Err(Gap::NoDevice));
-    }
-
-    #[test]
-    fn failed_path_does_not_prevent_a_mount() {
-        let check = |paths: [(&str, bool); 2]| {
-            let portals = paths.map(|(host, is_connected)| Portal { host: host.into(), is_connected });
-            check_portals(&portals, |host| host == "san")
-        };
-
-        assert_eq!(check([("san", true), ("other", false)]), Ok(()));
-        assert_eq!(check([("san", true), ("other", true)]), Err(Gap::Portal("other".into())));
-        assert_eq!(check([("san", false), ("other", false)]), Err(Gap::Portal("other".into())));
     }
 }

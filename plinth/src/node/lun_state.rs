@@ -50,7 +50,7 @@ impl LedgerCluster for LunClusterLink {
     }
 
     fn check_fencing(&self, disk: &str) -> Result<(), ClusterUnavailable> {
-        Ok(super::fence_coverage::check_shared(&*self.context()?, disk)?)
+        Ok(super::fence_coverage::check_shared_lun(&*self.context()?, disk)?)
     }
 
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), ClusterUnavailable> {

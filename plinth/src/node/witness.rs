@@ -2,13 +2,16 @@
 //! as their witness (ha_engine::witness).
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::{NodeIncarnation, lock};
+use ha_agents::AddressLocality;
 use ha_engine::KEY_PATH;
-use ha_engine::witness::{Admission, AdmissionError, KEYS_DIR, WitnessService, is_configured};
+use ha_engine::witness::{Admission, AdmissionError, KEYS_DIR, PortalOwner, WitnessService, is_configured};
 use prometheus_client::encoding::DescriptorEncoder;
+use target_control::service_targets::covers;
 
 use super::context::NodeContext;
 use super::metrics::gauge;
@@ -57,6 +60,27 @@ impl Admission for FenceableTarget {
 
     fn check(&self) -> Result<(), AdmissionError> {
         Ok(self.admission().map(drop)?)
+    }
+
+    fn portal_owner(&self, target: &str, address: SocketAddr) -> Result<PortalOwner, AdmissionError> {
+        let Some(daemon) = self.0.handle() else { return Ok(PortalOwner::Other) };
+        let summary = daemon.summary().ok_or(NoTarget)?;
+        if !summary.targets.iter().any(|served| served.name.eq_ignore_ascii_case(target)) {
+            return Ok(PortalOwner::Other);
+        }
+        if !address.ip().is_loopback() && AddressLocality::of(address.ip())? != AddressLocality::Local {
+            return Ok(PortalOwner::Remote);
+        }
+
+        let services = daemon.service_targets().into_iter().map(|service| service.target);
+        let own = services.filter(|service| service.name.eq_ignore_ascii_case(target));
+        let mut portals = own.flat_map(|service| service.portals.clone()).chain(daemon.portals());
+
+        Ok(if portals.any(|portal| covers(portal.address, address)) {
+            PortalOwner::Server
+        } else {
+            PortalOwner::Other
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use testkit::wait::wait_for_value;
 use crate::rig::{Rig, mount_point, node_address, tool, unmount};
 
 const IQN: &str = "iqn.2026-01.com.example:shared";
-const KEY: &str = "a key of thirty-two bytes for it";
+pub const KEY: &str = "a key of thirty-two bytes for it";
 
 /// Starts three nodes, the third of which is an initiator. If `fence` is set, the storage at that address is their fence device.
 pub fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
@@ -88,7 +88,7 @@ fn wait_for_rejoin(rig: &Rig, old_incarnation: &str) -> Value {
 }
 
 /// Waits until the node sees `count` members and has quorum.
-fn wait_for_members(rig: &Rig, count: usize) {
+pub fn wait_for_members(rig: &Rig, count: usize) {
     wait_for_value(&format!("{count} members"), || {
         let status = rig.json(&["cluster", "status"])["cluster"].take();
         let nodes = status["nodes"].as_array()?;

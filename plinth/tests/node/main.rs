@@ -14,6 +14,7 @@ mod csync2;
 mod devices;
 mod diagnostics;
 mod disks;
+mod fence_coverage;
 mod fenced;
 mod health;
 mod imported_disks;

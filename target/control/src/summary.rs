@@ -50,6 +50,9 @@ pub struct UnitView {
     /// The name of a clustered LUN in its cluster. Only the daemon uses it.
     #[serde(skip)]
     pub cluster_name: Option<String>,
+    /// The name under which the backing store is opened. Only the daemon uses it.
+    #[serde(skip)]
+    pub medium: Option<String>,
 }
 
 impl ControlState {
@@ -67,6 +70,7 @@ impl ControlState {
                         path: lun.spec.path.clone(),
                         size_bytes: backend.lun_info(lun.handle).size,
                         missing: lun.missing,
+                        medium: lun.spec.medium().map(String::from),
                         cluster_name: lun.spec.lun_bsopts().find_map(|option| match option.split_once('=') {
                             Some(("cluster" | "shared", name)) => Some(name.to_owned()),
                             _ => None,

@@ -11,6 +11,7 @@ use ha_node::{Addresses, ConfJobKind, ConfigurationJob, ConfigurationRecord};
 use rustix::fs::{FlockOperation, flock};
 use state::write_durably;
 
+use super::ProposalCheck;
 use super::versioned_file::VersionedFile;
 
 /// The path, below the root, of the [`ConfigurationRecord`] that accompanies cluster.conf.
@@ -25,6 +26,8 @@ const QUEUED_JOBS_MAX: usize = 64;
 pub(super) enum ConfJobError {
     #[error(transparent)]
     Address(AddressProblem),
+    #[error(transparent)]
+    Objection(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
     Record(#[from] state::StateError),
     #[error("cannot install {}: {error}", path.display())]
@@ -102,10 +105,20 @@ impl ConfFiles {
     /// Starts the thread, which calls `on_done` after each job.
     pub fn start(
         self,
+        check: ProposalCheck,
         on_done: impl Fn(u64, Result<Addresses, ConfJobError>) + Send + 'static,
     ) -> io::Result<SyncSender<ConfigurationJob>> {
         let (sender, jobs): (_, Receiver<ConfigurationJob>) = sync_channel(QUEUED_JOBS_MAX);
-        let body = move || jobs.into_iter().for_each(|job| on_done(job.number, self.run_job(job.kind)));
+        let run = move |kind| {
+            // A node must accept a configuration that others already use.
+            if let ConfJobKind::Prepare { conf, is_new: true, .. } = &kind {
+                check(conf, self.me).map_err(ConfJobError::Objection)?;
+            }
+
+            self.run_job(kind)
+        };
+
+        let body = move || jobs.into_iter().for_each(|job| on_done(job.number, run(job.kind)));
         task::detach("cluster-conf", body)?;
         Ok(sender)
     }

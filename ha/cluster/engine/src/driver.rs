@@ -164,10 +164,18 @@ impl Driver {
             }));
         };
 
-        let conf_jobs = files.start(on_configured).map_err(SetupError::Thread)?;
         let NodeConfig { me, incarnation, key, .. } = &config;
-        let DaemonServices { watcher, agent, registry, attached_as, node_problem, uses_iscsi, disk_ids } =
-            services;
+        let DaemonServices {
+            watcher,
+            agent,
+            registry,
+            attached_as,
+            node_problem,
+            uses_iscsi,
+            disk_ids,
+            check_proposal,
+        } = services;
+        let conf_jobs = files.start(check_proposal, on_configured).map_err(SetupError::Thread)?;
         let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
 
         let device_context = quorum_device::QuorumDeviceContext {

@@ -103,6 +103,12 @@ impl FenceAgentError {
     }
 }
 
+/// Decides whether this node can agree to a new cluster.conf. It may block.
+pub type ProposalCheck = Box<
+    dyn Fn(&ha_conf::ClusterConf, base::NodeId) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
+        + Send,
+>;
+
 /// The services that the daemon provides to the cluster node.
 pub struct DaemonServices {
     /// Receives every cluster event.
@@ -120,6 +126,8 @@ pub struct DaemonServices {
     pub uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The disks that `fence_scsi` must cover if its `devices` parameter is not set.
     pub disk_ids: DiskIds,
+    /// Runs before this node votes for a new cluster.conf, and gets this node's ID.
+    pub check_proposal: ProposalCheck,
 }
 
 impl Default for DaemonServices {
@@ -133,6 +141,7 @@ impl Default for DaemonServices {
             node_problem: Arc::new(|| None),
             uses_iscsi: Arc::new(|| true),
             disk_ids: Box::new(|| None),
+            check_proposal: Box::new(|_, _| Ok(())),
         }
     }
 }

@@ -168,7 +168,7 @@ pub fn fuzz_witness(input: &[u8]) {
             WitnessRequest::StoreRecord { by, number, memory } => {
                 let _ = world.lease.store_record(world.now, by, number % 16, memory);
             }
-            WitnessRequest::Fence { .. } | WitnessRequest::Identify => {}
+            WitnessRequest::Fence { .. } | WitnessRequest::Identify | WitnessRequest::FindPortal { .. } => {}
         }
     }
 }

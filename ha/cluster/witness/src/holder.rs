@@ -203,7 +203,7 @@ impl VoteHolder {
                 self.next_request = now + RETRY_DELAY;
                 VoteOutcome::Failed(reason)
             }
-            WitnessReply::Done | WitnessReply::Identity(_) => {
+            WitnessReply::Done | WitnessReply::Identity(_) | WitnessReply::Portal(_) => {
                 self.next_request = now + RETRY_DELAY;
                 VoteOutcome::Failed("received a reply to a different request".into())
             }

@@ -1,5 +1,7 @@
 //! Requests and replies. A channel belongs to one cluster, so incarnations are sent without the cluster's name.
 
+use std::net::SocketAddr;
+
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use ha_fence::DeviceAction;
 use serde::{Deserialize, Serialize};
@@ -95,6 +97,24 @@ pub enum WitnessRequest {
     },
     /// Ask for [`WitnessReply::Identity`]. Since release 0.4.
     Identify,
+    /// Ask for [`WitnessReply::Portal`]. Since release 0.5.
+    FindPortal {
+        /// The name of an iSCSI target.
+        target: String,
+        /// The address at which the node reaches that target.
+        address: SocketAddr,
+    },
+}
+
+/// Whether a server's fences apply to a portal of a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PortalOwner {
+    /// The server has the target, and listens at that address.
+    Server,
+    /// The server has the target, but not the address. The address may still be translated to one of the server's.
+    Remote,
+    /// The server lacks the target, or does not listen at that port of its own address.
+    Other,
 }
 
 /// The reply to a request.
@@ -120,6 +140,8 @@ pub enum WitnessReply {
     },
     /// A random number that the server chose at its start.
     Identity(u64),
+    /// Whose portal it is.
+    Portal(PortalOwner),
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
@@ -152,6 +174,7 @@ impl WitnessRequest {
                 (1..=LEASE_MS_MAX).contains(&vote.lease_ms) && vote.handover_ms <= LEASE_MS_MAX
             }
             WitnessRequest::ReleaseVote { .. } | WitnessRequest::Identify => true,
+            WitnessRequest::FindPortal { target, .. } => target.len() <= INITIATOR_BYTES_MAX,
             WitnessRequest::StoreRecord { memory, .. } => memory.len() <= RECORD_BYTES_MAX,
         })
     }

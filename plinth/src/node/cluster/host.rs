@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use base::Root;
 use control::Failure;
-use ha_engine::{AttachedAs, DaemonServices, DiskIds, EventWatcher};
+use ha_engine::{AttachedAs, DaemonServices, DiskIds, EventWatcher, ProposalCheck};
 use ha_member::{MemberHost, Membership};
 
 use super::fence_agents;
@@ -36,6 +36,7 @@ impl MemberHost for DaemonHost<'_> {
             node_problem: Arc::new(|| health::verdict().node_problem().map(ToString::to_string)),
             uses_iscsi: uses_iscsi(context),
             disk_ids: disk_ids(context),
+            check_proposal: check_proposal(context),
         }
     }
 
@@ -82,4 +83,12 @@ fn uses_iscsi(context: &Arc<NodeContext>) -> Arc<dyn Fn() -> bool + Send + Sync>
 fn disk_ids(context: &NodeContext) -> DiskIds {
     let running = context.state::<initiator::RunningInitiator>();
     Box::new(move || running.engine().ok().map(initiator_engine::Initiator::disk_ids))
+}
+
+fn check_proposal(context: &Arc<NodeContext>) -> ProposalCheck {
+    let context = Arc::downgrade(context);
+    Box::new(move |proposed, me| {
+        let context = context.upgrade().ok_or("the node daemon is shutting down")?;
+        Ok(fence_coverage::check_change(&context, proposed, &[me])?)
+    })
 }

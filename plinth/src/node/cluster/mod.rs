@@ -3,6 +3,7 @@
 mod eviction;
 mod fence_agents;
 mod host;
+mod path_monitor;
 
 use std::fmt;
 use std::sync::Arc;
@@ -74,6 +75,7 @@ impl Subsystem for Cluster {
         }
 
         eviction::start(context)?;
+        path_monitor::start(context)?;
 
         // The message of a `SetupError` includes its cause.
         member.start(&DaemonHost(context)).map_err(Error::msg)
@@ -101,7 +103,9 @@ impl Subsystem for Cluster {
         }
 
         if request.op == JoinCluster::NAME {
-            eviction::start(context).map_err(|e| Failure::new(Failure::SYSTEM, e))?;
+            eviction::start(context)
+                .and_then(|()| path_monitor::start(context))
+                .map_err(|e| Failure::new(Failure::SYSTEM, e))?;
         }
 
         context.state::<ClusterMember>().serve(&DaemonHost(context), request)
@@ -127,6 +131,7 @@ impl Subsystem for Cluster {
             format!("this node was evicted from its cluster and has not rejoined yet: {}", e.reason)
         }));
         problems.failures.extend(context.state::<ClusterMember>().problems());
+        problems.failures.extend(path_monitor::problems(context));
         problems.missing.extend(cluster_key::problem(context));
 
         for (device, problem) in context.state::<ClusterMember>().outages() {

@@ -139,7 +139,10 @@ fn send_fence_request(
         WitnessReply::Refused(reason) | WitnessReply::Failed(reason) => {
             Err(FenceAgentError::Failed(format!("{server}: {reason}")))
         }
-        WitnessReply::Granted { .. } | WitnessReply::HeldByOther { .. } | WitnessReply::Identity(_) => {
+        WitnessReply::Granted { .. }
+        | WitnessReply::HeldByOther { .. }
+        | WitnessReply::Identity(_)
+        | WitnessReply::Portal(_) => {
             Err(FenceAgentError::Failed(format!("{server} sent a reply that does not match the request")))
         }
     }

@@ -1,6 +1,7 @@
 //! Handles requests from nodes that have authenticated with their cluster's key.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,13 +10,15 @@ use base::{Entropy as _, Mono, NodeId, NodeIncarnation, lock};
 use ha_fence::DeviceAction;
 use ha_witness::fenced::FencedIncarnations;
 use ha_witness::lease::VoteLease;
-use ha_witness::{VoteRequest, WitnessReply, WitnessRequest};
+use ha_witness::{PortalOwner, VoteRequest, WitnessReply, WitnessRequest};
 
 use super::vote_files::{self, UnreadableVote};
 use crate::enable_realtime;
 
 /// The cap on a fence request's timeout, regardless of what the client asks for.
 const FENCE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// The maximum number of concurrent portal queries. If they hang, fences must still find a worker thread.
+const PORTAL_QUERIES_MAX: usize = 16;
 
 /// An error from the storage that implements [`Admission`]. The error's text is sent to the node that made the request.
 pub type AdmissionError = Box<dyn std::error::Error + Send + Sync>;
@@ -37,6 +40,8 @@ pub trait Admission: Send + Sync {
     fn is_closed(&self, incarnation: &NodeIncarnation) -> Option<String>;
     /// Checks that there is storage on which a node could be fenced.
     fn check(&self) -> Result<(), AdmissionError>;
+    /// Finds out whether this storage is what an initiator reaches as `target` at `address`.
+    fn portal_owner(&self, target: &str, address: SocketAddr) -> Result<PortalOwner, AdmissionError>;
 }
 
 /// The result of handling a request.
@@ -52,6 +57,8 @@ pub(super) struct RequestHandler {
     fenced: Arc<Mutex<FencedIncarnations>>,
     votes: Arc<VoteTable>,
     identity: u64,
+    /// Each portal query in flight holds a reference.
+    portal_queries: Arc<()>,
 }
 
 impl RequestHandler {
@@ -62,6 +69,7 @@ impl RequestHandler {
             fenced: Arc::default(),
             votes: Arc::new(votes),
             identity: reactor::SystemEntropy.next_u64(),
+            portal_queries: Arc::default(),
         }
     }
 
@@ -76,9 +84,28 @@ impl RequestHandler {
         leases.iter().map(|(name, l)| (name.clone(), l.as_ref().ok().and_then(|l| l.holder(now)))).collect()
     }
 
+    fn find_portal(&self, target: String, address: SocketAddr) -> HandlerResult {
+        if Arc::strong_count(&self.portal_queries) > PORTAL_QUERIES_MAX {
+            return HandlerResult::Immediate(WitnessReply::Failed(
+                "too many portal queries are in progress".into(),
+            ));
+        }
+
+        let admission = Arc::clone(&self.admission);
+        let permit = Arc::clone(&self.portal_queries);
+
+        HandlerResult::Deferred(Box::new(move || {
+            let owner = admission.portal_owner(&target, address);
+            drop(permit);
+
+            owner.map_or_else(|error| WitnessReply::Failed(error.to_string()), WitnessReply::Portal)
+        }))
+    }
+
     pub fn handle(&self, now: Mono, cluster: &str, request: WitnessRequest) -> HandlerResult {
         match request {
             WitnessRequest::Identify => HandlerResult::Immediate(WitnessReply::Identity(self.identity)),
+            WitnessRequest::FindPortal { target, address } => self.find_portal(target, address),
             WitnessRequest::Fence { by, verb, last, initiators, limit_ms } => {
                 let admission = Arc::clone(&self.admission);
                 let fenced = Arc::clone(&self.fenced);

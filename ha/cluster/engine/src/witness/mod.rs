@@ -14,6 +14,7 @@ mod connection;
 mod fence_agent;
 mod handler;
 mod paths;
+mod portals;
 mod server;
 mod service;
 pub(crate) mod vote;
@@ -24,8 +25,9 @@ pub use client::{WitnessClient, WitnessClientError};
 pub(crate) use fence_agent::add_witness_addresses;
 pub use fence_agent::fence_plinth;
 pub use ha_local::served_keys::{KEYS_DIR, is_configured, read as read_keys};
+pub use ha_witness::PortalOwner;
 pub use handler::{Admission, AdmissionError};
-pub use paths::is_address_of;
+pub use portals::{Evidence, TargetPortal, is_fenced_portal};
 pub use server::{Server, WitnessServerStatus};
 
 /// The witness port, next to Corosync's 5405.

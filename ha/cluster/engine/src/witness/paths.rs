@@ -43,11 +43,11 @@ impl Answer {
 }
 
 /// Whether `host` leads to the same process as `server`, on the same port. It is false unless both answer.
-pub fn is_address_of(root: &Root, cluster: &str, server: &str, host: &str) -> bool {
-    let (Ok(key), Some((_, port))) = (crate::read_key(root), ha_conf::server(server)) else { return false };
-    let other = Answer::of(&format!("[{host}]:{}", port.unwrap_or(super::PORT)), cluster, &key);
+pub(super) fn is_address_of(key: &ClusterKey, cluster: &str, server: &str, host: &str) -> bool {
+    let Some((_, port)) = ha_conf::server(server) else { return false };
+    let other = Answer::of(&format!("[{host}]:{}", port.unwrap_or(super::PORT)), cluster, key);
 
-    matches!(other, Answer::Process(_)) && other == Answer::of(server, cluster, &key)
+    matches!(other, Answer::Process(_)) && other == Answer::of(server, cluster, key)
 }
 
 /// The addresses that lead to one witness. They are stored, because a node may start while the main address is unreachable.

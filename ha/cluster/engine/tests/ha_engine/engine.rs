@@ -165,6 +165,9 @@ fn group_members_receive_same_events_and_one_leaves() {
 struct NoStorage;
 
 impl Admission for NoStorage {
+    fn portal_owner(&self, _: &str, _: SocketAddr) -> Result<ha_witness::PortalOwner, AdmissionError> {
+        Ok(ha_witness::PortalOwner::Other)
+    }
     fn close(&self, _: &NodeIncarnation, _: &[String], _: Duration) -> Result<(), AdmissionError> {
         Err("this host has no storage".into())
     }

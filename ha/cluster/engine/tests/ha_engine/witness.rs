@@ -31,6 +31,9 @@ struct MockStorage {
 }
 
 impl Admission for MockStorage {
+    fn portal_owner(&self, _: &str, _: SocketAddr) -> Result<ha_witness::PortalOwner, AdmissionError> {
+        Ok(ha_witness::PortalOwner::Other)
+    }
     fn close(
         &self,
         last: &NodeIncarnation,

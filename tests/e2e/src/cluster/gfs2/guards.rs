@@ -246,12 +246,16 @@ fn weaker_fence_method(gfs2: &Gfs2Cluster<'_>) -> Result<()> {
         "<fencedevice name=\"device\" agent=\"fence_ifmib\"/><fencedevice name=\"former\"",
     );
 
-    gfs2.mount(&[1], "rw")?;
-    fs::write(&path, weaker)?;
-    assert_refused(&gfs2.on(1).run("cman_tool version -r")?, "cannot stop this node's writes")?;
+    for mounter in [1, 2] {
+        gfs2.mount(&[mounter], "rw")?;
+        fs::write(&path, &weaker)?;
+        assert_refused(&gfs2.on(1).run("cman_tool version -r")?, "cannot stop this node's writes")?;
 
-    fs::write(&path, current)?;
-    gfs2.unmount(&[1])
+        fs::write(&path, &current)?;
+        gfs2.unmount(&[mounter])?;
+    }
+
+    Ok(())
 }
 
 /// Runs all checks of the mount guards.

@@ -1,0 +1,117 @@
+//! Removes the paths that a shared disk gains after it was admitted, unless fencing reaches them too.
+//!
+//! The kernel's multipath driver asks nobody before it uses a new path, so the paths are polled.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base::lock;
+use initiator_local::operations::{Logout, LogoutRequest};
+use task::Worker;
+
+use crate::node::context::NodeContext;
+use crate::node::fence_coverage::shared_devices;
+use crate::node::fence_reach::{DiskPath, StorageFencing};
+use crate::node::membership::Membership;
+use crate::node::running::cluster;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct PathMonitor {
+    worker: Mutex<Option<Worker>>,
+    /// The paths that could not be removed.
+    problems: Mutex<BTreeSet<String>>,
+}
+
+/// Starts the monitor unless it is already running.
+pub fn start(context: &Arc<NodeContext>) -> io::Result<()> {
+    let monitor = context.state::<PathMonitor>();
+    let mut worker = lock(&monitor.worker);
+    if worker.is_some() {
+        return Ok(());
+    }
+
+    let context = Arc::downgrade(context);
+    let poll = move || {
+        let Some(context) = context.upgrade() else { return ControlFlow::Break(()) };
+        let problems = remove_unreached_paths(&context);
+
+        *lock(&context.state::<PathMonitor>().problems) = problems;
+        ControlFlow::Continue(())
+    };
+
+    *worker = Some(Worker::every("fence-paths", POLL_INTERVAL, poll)?);
+    Ok(())
+}
+
+/// Describes the paths that are still in use, although fencing does not reach them.
+pub fn problems(context: &NodeContext) -> BTreeSet<String> {
+    lock(&context.state::<PathMonitor>().problems).clone()
+}
+
+fn active_fencing(context: &NodeContext) -> Option<StorageFencing> {
+    let incarnation = context.state::<Membership>().for_session().ok()??;
+    let conf = ha_conf::parse(&cluster::configuration(context)?).ok()?;
+
+    Some(StorageFencing::of(&conf, conf.node(incarnation.node)?))
+}
+
+fn remove_unreached_paths(context: &NodeContext) -> BTreeSet<String> {
+    let mut problems = BTreeSet::new();
+    let devices = shared_devices(context);
+    let Some(fencing) = devices.first().and_then(|_| active_fencing(context)) else { return problems };
+
+    for (path, reason) in devices.iter().flat_map(|device| fencing.unreached_paths(context, device)) {
+        match remove(context, &path) {
+            Ok(true) => tracing::error!("removed a path to a shared disk, because {reason}"),
+            Ok(false) => {}
+            Err(error) => {
+                problems
+                    .insert(format!("cannot remove a path to a shared disk ({error:#}), although {reason}"));
+            }
+        }
+    }
+
+    problems
+}
+
+/// Returns whether the path was still in use.
+fn remove(context: &NodeContext, path: &DiskPath) -> anyhow::Result<bool> {
+    match path {
+        DiskPath::Session(sid) => {
+            let request = LogoutRequest { sid: *sid, force: false };
+            tool::request::<Logout>(&context.root, &request, tool::LONG_REQUEST_TIMEOUT)?;
+            Ok(true)
+        }
+        DiskPath::KernelDisk(disk) => Ok(take_offline(disk)?),
+    }
+}
+
+/// The session may belong to open-iscsi, so it stays. multipathd fails the path of a disk that is offline.
+fn take_offline(disk: &Path) -> io::Result<bool> {
+    let state = disk.join("device/state");
+    if std::fs::read_to_string(&state)?.trim() != "running" {
+        return Ok(false);
+    }
+
+    std::fs::write(state, "offline\n").map(|()| true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_kernel_disk_is_taken_offline_once() {
+        let directory = world::TestDir::new();
+        let state = directory.write_file("/sdb/device/state", "running\n");
+
+        assert_eq!([(); 2].map(|()| take_offline(&directory.path("/sdb")).unwrap()), [true, false]);
+        assert_eq!(std::fs::read_to_string(state).unwrap(), "offline\n");
+    }
+}
