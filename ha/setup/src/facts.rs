@@ -14,6 +14,7 @@ use disks::{Bindings, DataSearch, Disk, DiskIdentity, RawDisk, SEARCH_TIMEOUT};
 use ha_admin::{daemon, units};
 use ha_agents::AddressLocality;
 use ha_engine::witness::KEYS_DIR;
+use pool_claims::EarlierTarget;
 use replicator_ctl::admin;
 use replicator_ctl::contents::{self, DeviceContents};
 use replicator_engine::api;
@@ -175,7 +176,7 @@ pub struct DiskFacts {
     pub sector_bytes: u32,
     /// The target name of the pool that it holds.
     #[serde(default)]
-    pub pool_target: Option<String>,
+    pub earlier_target: EarlierTarget,
     /// A lasting name of the disk that the volume has so far, if that is another one.
     #[serde(default)]
     pub replaces: Option<String>,
@@ -389,14 +390,15 @@ fn gather_disk_facts(
     let mut pools = bound.filter(|user| user.pool().is_some_and(|name| name != request.name));
     let user = replicas.chain(pools.next()).next().map(ToString::to_string);
     let is_unused = user.is_none() && !request.is_served && !(is_own && host.replica.is_some());
-    let (server, pool_target) = if is_unused { examine_pool(current)? } else { (None, None) };
+    let (server, earlier_target) =
+        if is_unused { examine_pool(current)? } else { (None, EarlierTarget::None) };
 
     // drbd.conf cannot have one path twice.
     let is_name_taken = others.iter().any(|other| other.path == current);
     Ok(DiskFacts {
         renamed_to: Some(if is_name_taken { disks::stable_path(current) } else { current.to_owned() })
             .filter(|name| name != path),
-        pool_target,
+        earlier_target,
         replaces: own_name.filter(|_| !is_own).map(|name| disks::stable_path(&name)),
         usage: Some(match user.or(server) {
             Some(user) => DiskUsage::Other(user),
@@ -409,11 +411,10 @@ fn gather_disk_facts(
 }
 
 /// Returns who else serves the pool on a disk, and the pool's target.
-fn examine_pool(path: &str) -> anyhow::Result<(Option<String>, Option<String>)> {
+fn examine_pool(path: &str) -> anyhow::Result<(Option<String>, EarlierTarget)> {
     let disk = pool_claims::UnusedDisk(RawDisk::inspect(path)?);
 
-    // A disk with an unusable label can be overwritten.
-    Ok((pool_claims::describe_server(&disk, path)?, pool_claims::stored_target(&disk).ok().flatten()))
+    Ok((pool_claims::describe_server(&disk, path)?, EarlierTarget::read(&disk)))
 }
 
 fn gather_network_facts(facts: &mut HostFacts, request: &FactsRequest) -> io::Result<()> {

@@ -32,7 +32,7 @@ const fn disk(has_data: bool, has_metadata: bool) -> DiskFacts {
         identity: None,
         pv_uuid: None,
         sector_bytes: 512,
-        pool_target: None,
+        earlier_target: pool_claims::EarlierTarget::None,
         replaces: None,
     }
 }

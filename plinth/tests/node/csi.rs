@@ -358,6 +358,28 @@ fn node_releases_only_its_own_stale_luns() {
 }
 
 #[test]
+fn node_token_releases_luns_with_the_secret_in_the_nodes_record() {
+    let mut driver = Driver::start();
+    let access = capability(true, READ_WRITE_ONCE);
+    let id = driver.create("v", access.clone(), None).unwrap();
+    driver.attach(&id, NODE, access).unwrap();
+
+    let token = driver.rig.json(&["token", "create", "nodes", "--role", "node"]);
+    driver.rig.write("/token", token["secret"].as_str().unwrap());
+    driver.restart(&[]);
+
+    let rig = &driver.rig;
+    let volume = rig.json(&["volume", "show", &id]);
+    let record = ["iscsiadm", "-m", "node", "-T", volume["target"].as_str().unwrap(), "-p", "127.0.0.1"];
+    let secret = &secrets()["chap-secret"];
+    rig.run(&[&record[..], &["-o", "new"]].concat());
+    rig.run(&[&record[..], &["-o", "update", "-n", "node.session.auth.password", "-v", secret]].concat());
+
+    rig.run(&["volume", "unmap", &id, "--host", "worker1"]);
+    wait_for_value("the release", || rig.json(&["host", "stale-luns"])[0].is_null().then_some(()));
+}
+
+#[test]
 fn shared_volume_does_not_return_under_a_stale_lun() {
     let driver = Driver::start();
     let shared = capability(true, READ_WRITE_MANY);

@@ -1,7 +1,9 @@
 //! Decides what a caller may do. Its role says which kinds of request it may send, and its token's prefix says for which objects.
 
-use crate::api::{AccessEdit, Caller, Command, Credential, Edit, Query};
-use crate::{Catalog, ErrorKind, PoolError, PoolResult, Role, TokenScope, TokenTerms};
+use sha2::{Digest, Sha256};
+
+use crate::api::{AccessEdit, Caller, Command, Credential, Edit, LunRelease, Query};
+use crate::{Catalog, ErrorKind, PoolError, PoolResult, Role, Secret, TokenScope, TokenTerms};
 
 /// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +70,13 @@ impl Catalog {
             self.check_prefix(&grant, command)?;
         }
 
+        if let Command::Edit(Edit::ReleaseLuns(release)) | Command::Check(Edit::ReleaseLuns(release)) =
+            command
+            && grant.terms.needs_host_secret
+        {
+            self.check_host_secret(release)?;
+        }
+
         if let Command::Edit(Edit::Access(edit)) | Command::Check(Edit::Access(edit)) = command {
             match edit {
                 AccessEdit::CreateToken(..) => grant.check_delegation(&TokenScope::default())?,
@@ -113,6 +122,24 @@ impl Catalog {
 
         let terms = self.token_terms(&digest);
         Ok(Grant { name: format!("token {name} from {}", caller.name), role: token.role, scope, terms })
+    }
+
+    /// Checks that the caller could log in as the initiator. Anyone can if its host has no secret.
+    fn check_host_secret(&self, LunRelease { initiator, secret, .. }: &LunRelease) -> PoolResult {
+        let is_proven = self.host_of(&initiator.to_ascii_lowercase()).is_some_and(|(name, host)| {
+            // Comparing digests keeps the timing from revealing the secret.
+            let digest = |secret: &Secret| Sha256::digest(&secret.0);
+            let mut valid = host.secret.iter().chain(self.old_secrets(name)).map(digest);
+
+            host.secret.is_none()
+                || secret.as_ref().map(digest).is_some_and(|given| valid.any(|known| known == given))
+        });
+
+        is_proven.then_some(()).ok_or_else(|| {
+            ErrorKind::Forbidden.error(format!(
+                "this token can release the LUNs of {initiator:?} only with the CHAP secret of its host; use a token with the role operator"
+            ))
+        })
     }
 
     fn check_prefix(&self, grant: &Grant, command: &Command) -> PoolResult {

@@ -150,7 +150,7 @@ impl Planner<'_> {
     }
 
     /// Releases stale LUNs. A LUN that has been mapped again since the caller listed it stays bound.
-    pub fn release_luns(&mut self, LunRelease { initiator, luns, sequence }: &LunRelease) -> PoolResult {
+    pub fn release_luns(&mut self, LunRelease { initiator, luns, sequence, .. }: &LunRelease) -> PoolResult {
         let catalog = self.catalog;
         let initiator = names::initiator(initiator)?;
         let was_listed =

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Catalog, Extension};
+use crate::{Catalog, Extension, Role};
 
 /// What can follow a prefix. `@` starts the name of a snapshot.
 const SEPARATORS: [char; 4] = ['.', '_', '-', '@'];
@@ -25,12 +25,19 @@ pub struct TokenTerms {
     pub creator: Option<Creator>,
     /// In a name, the prefix must be followed by a separator, or by nothing.
     pub needs_separator: bool,
+    /// It releases a host's stale LUNs only together with that host's CHAP secret, because all nodes share it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_host_secret: bool,
 }
 
 impl TokenTerms {
     /// The terms of a new token.
-    pub fn new(creator: Option<Creator>, prefix: Option<&str>) -> TokenTerms {
-        TokenTerms { creator, needs_separator: prefix.is_some_and(|prefix| !prefix.ends_with(SEPARATORS)) }
+    pub fn new(creator: Option<Creator>, role: Role, prefix: Option<&str>) -> TokenTerms {
+        TokenTerms {
+            creator,
+            needs_separator: prefix.is_some_and(|prefix| !prefix.ends_with(SEPARATORS)),
+            needs_host_secret: role == Role::Node,
+        }
     }
 
     pub(crate) fn covers(&self, prefix: &str, name: &str) -> bool {

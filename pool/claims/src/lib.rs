@@ -4,10 +4,12 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod disk;
+mod earlier_target;
 mod owner;
 mod server;
 pub mod target_names;
 
 pub use disk::{OwnedDisk, UnusedDisk, usable_bytes};
+pub use earlier_target::EarlierTarget;
 pub use owner::{Heartbeat, Owner};
 pub use server::{PORTALS_MAX, answering_portal, describe_server, serving_host, stored_target};

@@ -128,7 +128,11 @@ impl PoolClient {
             None => {
                 let suffix = owner.map(|account| format!("_{account}")).unwrap_or_default();
                 let secret = format!("plinth_{}{suffix}", random_text(TOKEN_CHARS)?);
-                (token_digest(&secret), Some(Secret(secret)), TokenTerms::new(creator, prefix.as_deref()))
+                (
+                    token_digest(&secret),
+                    Some(Secret(secret)),
+                    TokenTerms::new(creator, role, prefix.as_deref()),
+                )
             }
         };
 

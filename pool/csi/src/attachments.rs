@@ -128,7 +128,8 @@ impl Controller {
             if Instant::now() >= deadline {
                 return Err(Status::failed_precondition(format!(
                     "node {host} has not released LUN {lun} of pool {pool}, so it may still have a device from an earlier \
-                     attachment; see the log of the driver on that node"
+                     attachment; see the log of the driver on that node, or if it has no such device, run `{}`",
+                    base::shell_command!("plinth host release-luns {}", host)
                 )));
             }
 

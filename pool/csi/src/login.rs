@@ -1,10 +1,11 @@
 //! Logs in to pools, with open-iscsi or with Plinth's initiator. All volumes of a pool share its sessions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use base::lock;
+use pool_catalog::Secret;
 use tonic::Status;
 
 use crate::CsiResult;
@@ -147,6 +148,14 @@ impl Logins {
         };
 
         if exists { record.log_in() } else { Ok(()) }
+    }
+
+    /// The CHAP secrets in the target's records. A node is told its secret only when it stages a volume.
+    pub fn stored_secrets(&self, target: &str) -> CsiResult<BTreeSet<Secret>> {
+        let records = self.iscsiadm.output(&["-m", "node", "-T", target, "--show"])?;
+        let secrets = records.lines().filter_map(|line| line.strip_prefix("node.session.auth.password = "));
+
+        Ok(secrets.filter(|secret| *secret != "<empty>").map(|secret| Secret(secret.to_owned())).collect())
     }
 
     /// Rescans the sessions of Plinth's user-space initiator to one target.

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use pool_catalog::api::{HostView, Outcome, PoolState, PoolView, VolumeView};
+use pool_catalog::api::{HostView, LunRelease, Outcome, PoolState, PoolView, VolumeView};
 use pool_client::rest::Method;
+use tonic::Code;
 
 use crate::CsiResult;
 use crate::ids;
@@ -91,11 +92,31 @@ impl Maintenance<'_> {
         self.fence_maps(pool, &stale.luns)?;
         self.remove_devices(&pool.target, &mut stale.luns)?;
 
+        stale.releases().into_iter().try_for_each(|release| self.send_release(pool, release))
+    }
+
+    /// Sends the node's secret only if the pool asks for it, which depends on the token.
+    fn send_release(&self, pool: &PoolView, mut release: LunRelease) -> CsiResult<()> {
         let path = format!("pools/{}/stale-luns/release", pool.name);
-        stale
-            .releases()
-            .iter()
-            .try_for_each(|release| self.api.send::<Outcome>(&Method::POST, &path, release).map(drop))
+        let send = |release: &LunRelease| self.api.send::<Outcome>(&Method::POST, &path, release).map(drop);
+        let is_denied =
+            |result: &CsiResult<()>| result.as_ref().is_err_and(|e| e.code() == Code::PermissionDenied);
+
+        let mut result = send(&release);
+        if !is_denied(&result) {
+            return result;
+        }
+
+        let secrets = self.node.initiator.logins.stored_secrets(&pool.target);
+        for secret in secrets.map_err(warn("cannot read this node's CHAP secret")).into_iter().flatten() {
+            release.secret = Some(secret);
+            result = send(&release);
+            if !is_denied(&result) {
+                break;
+            }
+        }
+
+        result
     }
 
     /// Fences the maps of detached volumes. It waits for no request, because a request may be waiting for their I/O.

@@ -1,10 +1,9 @@
 //! Runs the node's programs, and waits for their effects.
 
 use std::fmt;
-use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use service::program::Program;
+use service::program::{Program, ProgramOutput};
 use tonic::Status;
 
 use crate::CsiResult;
@@ -20,24 +19,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How a program has ended. It omits the arguments, which may be secret.
 pub struct ProgramExit {
     program: String,
-    status: ExitStatus,
-    /// The end of its output.
-    output: String,
+    output: ProgramOutput,
 }
 
 impl ProgramExit {
     pub fn code(&self) -> Option<i32> {
-        self.status.code()
+        self.output.status.code()
     }
 
     pub fn expect_success(&self) -> CsiResult<()> {
-        if self.status.success() { Ok(()) } else { Err(Status::internal(self.to_string())) }
+        if self.output.status.success() { Ok(()) } else { Err(Status::internal(self.to_string())) }
     }
 }
 
 impl fmt::Display for ProgramExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ended with {}: {}", self.program, self.status, self.output)
+        write!(
+            f,
+            "{} ended with {}: {}",
+            self.program,
+            self.output.status,
+            self.output.last(MESSAGE_BYTES_MAX).trim()
+        )
     }
 }
 
@@ -53,11 +56,7 @@ fn run_within(command: &[&str], limit: Duration) -> CsiResult<ProgramExit> {
     };
 
     let output = program.run().map_err(|error| Status::internal(error.to_string()))?;
-    Ok(ProgramExit {
-        program: (*path).to_owned(),
-        status: output.status,
-        output: output.last(MESSAGE_BYTES_MAX).trim().to_owned(),
-    })
+    Ok(ProgramExit { program: (*path).to_owned(), output })
 }
 
 /// Runs a command whose duration depends on the size of a volume.
@@ -94,7 +93,7 @@ impl HostCommand {
 
     pub fn output(&self, arguments: &[&str]) -> CsiResult<String> {
         let exit = self.start(arguments)?;
-        exit.expect_success().map(|()| exit.output)
+        exit.expect_success().map(|()| exit.output.first(usize::MAX).trim().to_owned())
     }
 }
 

@@ -307,7 +307,7 @@ impl PoolManager {
             self.check_not_served(&disk, path)?;
             check_unreplicated(&*host, path)?;
             if let Some(target) = target {
-                self.check_new_target(&disk, target)?;
+                self.check_new_target(&disk, path, target)?;
             }
             pool.uuid = claim_disk(&disk, path, matches!(action, DiskAction::Overwrite(_)))?;
         }

@@ -5,10 +5,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use base::shell_command;
+use disks::{ERASE_INTERVAL, RawDisk, Scan};
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_claims::{Heartbeat, Owner, answering_portal, describe_server, serving_host, target_names};
-use pool_client::operations::SharedDisk;
+use pool_claims::{
+    EarlierTarget, Heartbeat, Owner, UnusedDisk, answering_portal, describe_server, serving_host,
+    target_names,
+};
+use pool_client::operations::{EraseProgress, SharedDisk};
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
 
@@ -174,13 +178,12 @@ impl PoolManager {
     }
 
     /// Fails if the hosts of an earlier pool could reach a new one on `disk` that has this target.
-    pub(crate) fn check_new_target(&self, disk: &PoolDisk, target: &str) -> PoolResult {
+    pub(crate) fn check_new_target(&self, disk: &PoolDisk, path: &str, target: &str) -> PoolResult {
         let recorded =
             target_names::recorded(self.host()?.root()).map_err(|e| ErrorKind::Storage.error(e))?;
-        // A disk with an unusable label can be overwritten.
-        let stored = pool_claims::stored_target(disk).ok().flatten();
+        target_names::check_unused(target, &recorded)?;
 
-        target_names::check_unused(target, recorded.iter().chain(&stored))
+        EarlierTarget::read(disk).check(target, path)
     }
 
     /// Fails if a pool of this cluster is on `disk`.
@@ -246,9 +249,30 @@ impl PoolManager {
         }
 
         if let (None, Some(target)) = (adopt, chosen_target) {
-            self.check_new_target(&disk, target)?;
+            self.check_new_target(&disk, path, target)?;
         }
         Ok(disk)
+    }
+
+    pub(crate) fn verify_shared(&self, path: &str, from: u64) -> PoolResult<EraseProgress> {
+        let host = self.host()?;
+        let disk = match remote::is_name(path) || host.provides_device(path) {
+            true => PoolDisk::open_shared(&*host, path)?.raw()?,
+            false => RawDisk::inspect(path).map_err(|e| ErrorKind::Storage.error(e))?,
+        };
+
+        let end = disk.size_bytes();
+        let disk = UnusedDisk(disk);
+        if from == 0 && !disk.starts_blank()? {
+            return Ok(EraseProgress { position: end, end });
+        }
+
+        match disk.0.scan(from..end, ERASE_INTERVAL) {
+            Ok(Scan::BlankUpTo(position)) => Ok(EraseProgress { position, end }),
+            Ok(Scan::Data(offset)) => Err(ErrorKind::Refused
+                .error(format!("{path} contains data at offset {offset}; use --overwrite to destroy it"))),
+            Err(error) => Err(ErrorKind::Storage.error(format!("cannot read {path}: {error}"))),
+        }
     }
 
     /// Claims or formats a shared disk, and returns the pool's UUID.

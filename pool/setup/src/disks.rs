@@ -95,7 +95,12 @@ impl PoolSetup {
     }
 
     /// Checks the disks that a new pool will get after its first ones, before anything is changed.
-    pub(crate) fn check_further_disks(&self, pairs: &[[String; 2]], peer: Option<&str>) -> Result<()> {
+    pub(crate) fn check_further_disks(
+        &mut self,
+        pairs: &[[String; 2]],
+        peer: Option<&str>,
+        chosen_target: Option<&str>,
+    ) -> Result<()> {
         let hosts = Vec::from_iter([Host::local()].into_iter().chain(peer.map(Host::remote)));
 
         for (host, path) in pairs[1..].iter().flat_map(|pair| hosts.iter().zip(pair)) {
@@ -104,6 +109,11 @@ impl PoolSetup {
             }
             let facts = self.disk_facts(host, path)?;
             self.check_new_disk(host, path, &facts, None)?;
+            if let Some(chosen) = chosen_target {
+                facts.disk.earlier_target.check(chosen, path).with_context(|| host.name.clone())?;
+            }
+
+            self.verify_examined_disk(host, path, &facts.disk)?;
         }
 
         Ok(())
@@ -165,6 +175,8 @@ impl PoolSetup {
             let facts = self.disk_facts(&Host::local(), &pair[0])?;
             self.check_new_disk(&Host::local(), &pair[0], &facts, None)?;
         }
+
+        self.verify_local_disk(&pair[0])?;
 
         let disk = NewDisk { path: pair[0].clone(), overwrite: self.overwrite };
         self.manage_disk(&format!("format {}, and add it to the pool", pair[0]), DiskAction::Add(disk))
@@ -281,6 +293,8 @@ impl PoolSetup {
         for ((node, facts), path) in
             nodes.iter().zip(&facts).zip(pair).filter(|((_, facts), _)| facts.replica.is_none())
         {
+            self.verify_examined_disk(&node.host, path, &facts.disk)?;
+
             let identity = facts.disk.identity.clone();
             plan.add(
                 &node.host,

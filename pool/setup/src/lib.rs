@@ -15,6 +15,7 @@ mod retired_disks;
 mod setup;
 mod shared;
 mod target_name;
+mod verification;
 
 pub use creation::Replication;
 pub use replacement::DiskReplacement;

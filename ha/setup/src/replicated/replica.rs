@@ -126,9 +126,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Plans to read all of a disk on which samples have found no data, before any other step. The service would expose or overwrite it.
+    /// Plans to read all of a disk on which samples have found no data, before any other step.
     fn plan_verification(&mut self, node: &Node<'_>) {
-        if self.workload.exposes_unwritten_blocks() && node.facts.disk.may_have_data {
+        if node.facts.disk.may_have_data && !self.spec.assume_blank {
             let verification = Erasure::Verify { path: node.current_disk().to_owned(), from: 0 };
             self.plan.steps.insert(0, (node.host.clone(), Step::Erase(verification)));
         }
@@ -217,10 +217,15 @@ impl Planner<'_> {
 
     fn check_chosen_target(&self) -> Result<()> {
         let Some(chosen) = &self.spec.service.iqn else { return Ok(()) };
-        let facts = self.volumes.iter().flatten().map(|node| node.facts);
-        let earlier = facts.flat_map(|facts| facts.earlier_targets.iter().chain(&facts.disk.pool_target));
 
-        self.workload.check_earlier_targets(chosen, &Vec::from_iter(earlier))
+        for node in self.volumes.iter().flatten() {
+            self.workload.check_earlier_targets(chosen, &Vec::from_iter(&node.facts.earlier_targets))?;
+
+            let checked = node.facts.disk.earlier_target.check(chosen, node.current_disk());
+            checked.with_context(|| node.host.name.clone())?;
+        }
+
+        Ok(())
     }
 
     /// Plans to connect the replica and give it its first data. It ends up secondary.

@@ -2,6 +2,7 @@
 
 mod checksums;
 mod mirrors;
+mod new_disks;
 mod platforms;
 mod write_cache;
 
@@ -496,7 +497,8 @@ fn commands_work_through_the_api_with_the_role_of_their_token() {
     pool.refuses(&format!("host delete c/sessions --yes {admin}"), "invalid host name");
     pool.refuses(&format!("pool export tank --yes {admin}"), "run it on a storage node");
     pool.refuses("volume list --token-file /dev/null", "needs both");
-    assert_eq!(pool.run(&format!("host release-luns c --yes {node}"))["changed"], true);
+    pool.refuses(&format!("host release-luns c --yes {node}"), "only with the CHAP secret of its host");
+    assert_eq!(remote("host release-luns c --yes")["changed"], true);
 
     for object in [
         "snapshot schedule delete tank/daily",

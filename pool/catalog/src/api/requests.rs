@@ -429,6 +429,9 @@ pub struct LunRelease {
     pub luns: BTreeSet<u16>,
     /// The `sequence` from the list of stale LUNs. A LUN that was mapped again after that is unaffected.
     pub sequence: u64,
+    /// The CHAP secret of the initiator's host. A token with the role `node` needs it, if the host has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Secret>,
 }
 
 /// Snapshots to take at one instant.

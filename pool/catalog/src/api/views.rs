@@ -474,6 +474,7 @@ impl StaleLuns {
             initiator: self.initiator.clone(),
             luns: luns.iter().copied().collect(),
             sequence: self.sequence,
+            secret: None,
         };
         Vec::from_iter(self.luns.clone()).chunks(PAGE_ITEMS_MAX as usize).map(release).collect()
     }

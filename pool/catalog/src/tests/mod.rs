@@ -225,7 +225,12 @@ fn version_1_records_keep_their_encoding() {
 
 fn release(host: &str, luns: &[u16]) -> Edit {
     let initiator = format!("IQN.2001-04.com.example:{host}");
-    Edit::ReleaseLuns(LunRelease { initiator, luns: luns.iter().copied().collect(), sequence: u64::MAX })
+    Edit::ReleaseLuns(LunRelease {
+        initiator,
+        luns: luns.iter().copied().collect(),
+        sequence: u64::MAX,
+        secret: None,
+    })
 }
 
 #[test]
@@ -302,6 +307,7 @@ fn delayed_release_does_not_free_a_lun_that_was_mapped_again() {
         initiator: "iqn.2001-04.com.example:a".into(),
         luns: [1].into(),
         sequence: fixture.sequence,
+        secret: None,
     };
 
     let edits = [map, unmap, Edit::ReleaseLuns(delayed), release("a", &[1])];

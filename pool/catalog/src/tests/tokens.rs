@@ -136,7 +136,7 @@ fn token_expires_and_cannot_create_a_stronger_one() {
 fn prefix_ends_at_a_separator_unless_an_earlier_release_stored_it() {
     let scope = TokenScope { prefix: Some("web".into()), ..TokenScope::default() };
     let fixture = Fixture { has_format_2: true, ..Fixture::default() }.after(&[
-        token_with_terms("new", 1, scope.clone(), TokenTerms::new(None, Some("web"))),
+        token_with_terms("new", 1, scope.clone(), TokenTerms::new(None, Role::Admin, Some("web"))),
         token("old", 2, scope),
     ]);
 
@@ -148,7 +148,7 @@ fn prefix_ends_at_a_separator_unless_an_earlier_release_stored_it() {
 #[test]
 fn token_ends_with_its_creator() {
     let child = |name, digest, creator| {
-        let terms = TokenTerms::new(Some(Creator::Token([creator; 32])), None);
+        let terms = TokenTerms::new(Some(Creator::Token([creator; 32])), Role::Admin, None);
         token_with_terms(name, digest, TokenScope::default(), terms)
     };
     let edits = [
@@ -167,4 +167,33 @@ fn token_ends_with_its_creator() {
     assert_eq!(check(&fixture, 3, &Command::Activity), Ok(()));
     fixture.catalog.tokens.remove("first");
     assert_eq!(check(&fixture, 3, &Command::Activity), Err(ErrorKind::Login));
+}
+
+#[test]
+fn node_token_releases_only_the_luns_of_a_host_whose_secret_it_has() {
+    let secret = |host: &str| Some(Secret(format!("the-secret-of-{host}")));
+    let node_token = |name: &str, digest: u8, terms| {
+        let token = Token { digest: [digest; 32], role: Role::Node };
+        Edit::Access(AccessEdit::create_token(name, token, TokenScope::default(), terms))
+    };
+    let fixture = Fixture { has_format_2: true, ..Fixture::default() }.after(&[
+        node_token("new", 1, TokenTerms::new(None, Role::Node, None)),
+        node_token("old", 2, TokenTerms::default()),
+        host("a", ""),
+        host("no-chap", ""),
+        update("a", HostUpdate { secret: secret("a"), ..HostUpdate::default() }),
+    ]);
+
+    for (digest, host, secret, expected) in [
+        (1, "a", secret("a"), Ok(())),
+        (1, "a", secret("b"), Err(ErrorKind::Forbidden)),
+        (1, "a", None, Err(ErrorKind::Forbidden)),
+        (1, "deleted", None, Err(ErrorKind::Forbidden)),
+        (1, "no-chap", None, Ok(())),
+        (2, "a", None, Ok(())),
+    ] {
+        let initiator = format!("IQN.2001-04.com.example:{host}");
+        let release = LunRelease { initiator, luns: [1].into(), sequence: 0, secret };
+        assert_eq!(check(&fixture, digest, &Command::Edit(Edit::ReleaseLuns(release))), expected, "{host}");
+    }
 }

@@ -85,6 +85,10 @@ fn is_current(io: &dyn DiskIo, base: u64, label: &Label) -> bool {
     }
 }
 
+pub(super) fn has_pool_group(io: &dyn DiskIo) -> PoolResult<bool> {
+    Ok(group_on(scan(io, 0)?).is_some_and(|group| group.is_pool_owned()))
+}
+
 /// Reads and checks the label of the disk that starts at `base`.
 pub(super) fn current_label(io: &dyn DiskIo, base: u64) -> PoolResult<Option<Label>> {
     let claim = super::read_claim(io, base);

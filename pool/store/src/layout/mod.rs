@@ -68,6 +68,11 @@ pub fn read_label(io: &dyn DiskIo) -> PoolResult<Option<Label>> {
     group::current_label(io, 0)
 }
 
+/// Whether the disk's LVM metadata describes a pool, with or without a label.
+pub fn has_pool_group(io: &dyn DiskIo) -> PoolResult<bool> {
+    group::has_pool_group(io)
+}
+
 fn read_claim(io: &dyn DiskIo, base: u64) -> Option<String> {
     claim_owner(&read_range(io, &(base..base + SECTOR_BYTES)).ok()?)
 }
