@@ -2,9 +2,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use base::Root;
 use disks::{Disk, DiskIdentity, DiskUser, ERASE_INTERVAL, RawDisk, Scan};
-use pool_client::operations::{
-    ContinueErasure, DiskAction, DiskRequest, EraseProgress, ManageDisk, VerifyShared,
-};
+use pool_client::operations::{ContinueErasure, DiskAction, DiskRequest, EraseProgress, ManageDisk};
 use serde::{Deserialize, Serialize};
 
 /// What remains to be erased.
@@ -40,13 +38,6 @@ pub enum Erasure {
         /// The offset.
         from: u64,
     },
-    /// Like `Verify`, for a pool's shared disk, which only the daemon may be able to open.
-    VerifyShared {
-        /// The disk.
-        path: String,
-        /// The offset.
-        from: u64,
-    },
 }
 
 impl Erasure {
@@ -55,17 +46,13 @@ impl Erasure {
         let (Erasure::Unused { path, .. }
         | Erasure::OfPool { path, .. }
         | Erasure::Retired { path, .. }
-        | Erasure::Verify { path, .. }
-        | Erasure::VerifyShared { path, .. }) = self;
+        | Erasure::Verify { path, .. }) = self;
         path
     }
 
     /// Leaves out everything before `position`.
     pub(crate) fn skip_to(&mut self, position: u64) {
-        if let Erasure::Unused { from, .. }
-        | Erasure::Verify { from, .. }
-        | Erasure::VerifyShared { from, .. } = self
-        {
+        if let Erasure::Unused { from, .. } | Erasure::Verify { from, .. } = self {
             *from = position;
         }
     }
@@ -77,13 +64,6 @@ impl Erasure {
             Erasure::OfPool { path, replica } => erase_in_daemon(root, path, replica.clone()),
             Erasure::Retired { path, pool } => erase_retired(root, path, pool),
             Erasure::Verify { path, from } => return verify_blank(path, *from),
-            Erasure::VerifyShared { path, from } => {
-                return Ok(tool::request::<VerifyShared>(
-                    root,
-                    &(path.clone(), *from),
-                    tool::LONG_REQUEST_TIMEOUT,
-                )??);
-            }
         };
 
         progress.with_context(|| format!("cannot erase {}", self.path()))

@@ -186,7 +186,6 @@ impl InitOptions {
             token_ms: token,
             data: if self.keep_data { LocalData::Keep } else { LocalData::Discard },
             overwrite,
-            assume_blank: false,
         };
         spec.check().map(|()| spec)
     }

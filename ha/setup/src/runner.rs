@@ -61,21 +61,12 @@ pub struct Runner {
     pub warnings: Vec<String>,
     /// Also receives the steps. It receives the findings instead of `warnings`.
     pub observer: Option<Arc<dyn Observer>>,
-    /// The option that skips reading a whole disk, if the command has one.
-    pub quick_check_option: Option<&'static str>,
 }
 
 impl Runner {
     /// Starts a run.
     pub fn new(hosts: SetupHosts, options: RunOptions) -> Runner {
-        Runner {
-            hosts,
-            options,
-            steps: Vec::new(),
-            warnings: Vec::new(),
-            observer: None,
-            quick_check_option: None,
-        }
+        Runner { hosts, options, steps: Vec::new(), warnings: Vec::new(), observer: None }
     }
 
     fn notify(&self, host: &Host, description: &str, ratio: Option<f64>) {
@@ -145,11 +136,8 @@ impl Runner {
     }
 
     fn apply_step(&mut self, host: &Host, step: &Step, announce: &mut dyn FnMut(&ShownStep)) -> Result<()> {
-        let commands = match (step, self.quick_check_option) {
-            (Step::Erase(Erasure::Verify { .. } | Erasure::VerifyShared { .. }), Some(option)) => {
-                vec![format!("({}; {option} skips this)", step.description())]
-            }
-            (Step::Erase(_), _) => vec![format!("({})", step.description())],
+        let commands = match step {
+            Step::Erase(_) => vec![format!("({})", step.description())],
             _ => legacy::commands(step)?,
         };
         for command in commands {

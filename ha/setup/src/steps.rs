@@ -100,9 +100,7 @@ impl Step {
             Step::StartDaemon { .. } => "make plinthd run the configuration".to_owned(),
             Step::FormatQuorumDisk { path, .. } => format!("format the quorum disk {path}"),
             Step::WipeDisk { path, .. } => format!("erase {path}"),
-            Step::Erase(Erasure::Verify { path, .. } | Erasure::VerifyShared { path, .. }) => {
-                format!("check that all of {path} is blank")
-            }
+            Step::Erase(Erasure::Verify { path, .. }) => format!("check that all of {path} is blank"),
             Step::Erase(erasure) => format!("erase the old data on {}", erasure.path()),
             Step::RetireDisk(path) => format!("mark {path} as outdated"),
             Step::InvalidateDisk(path) => format!("mark all of {path} for a resync"),

@@ -109,11 +109,9 @@ impl PoolAction {
             PoolOperation::Create if self.options.len() == 1 => create(None)?,
             PoolOperation::Create => create(Some(replicated()?))?,
             PoolOperation::CreateShared => create(Some(failover(None)?))?,
-            PoolOperation::AddPeer => PoolProcedure::AddPeer(NewPeer {
-                failover: replicated()?,
-                overwrite: false,
-                assume_blank: false,
-            }),
+            PoolOperation::AddPeer => {
+                PoolProcedure::AddPeer(NewPeer { failover: replicated()?, overwrite: false })
+            }
             PoolOperation::Grow => PoolProcedure::Grow,
             PoolOperation::Move => PoolProcedure::Move(PoolMove { node: required("node")? }),
             PoolOperation::ReplaceDisk => PoolProcedure::ReplaceDisk(ReplacementDisk {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use block::{BlockDevice, Buf, IoError, IoErrorKind, Op};
 use disks::RawDisk;
 use pool_store::DiskIo;
-use pool_store::layout::{self, DiskContents};
 
 /// The number of disk bytes that one byte of DRBD's bitmap covers.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
@@ -62,12 +61,5 @@ impl DiskIo for UnusedDisk {
 
     fn pause(&self) {
         std::thread::yield_now();
-    }
-}
-
-impl UnusedDisk {
-    /// Whether the disk has neither a pool nor anything else at its start.
-    pub fn starts_blank(&self) -> pool_catalog::PoolResult<bool> {
-        Ok(layout::probe(self)? == DiskContents::Empty)
     }
 }

@@ -28,9 +28,6 @@ control::operations! {
     FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
     /// Fails if [`FormatShared`] would, and changes nothing.
     CheckShared = "pool.check_shared": SharedDisk => PoolResult<()>;
-    /// Reads a further part of a shared disk from an offset on, and fails if it holds data. A disk that does not start with zeroes
-    /// counts as completely read, because [`FormatShared`] recognizes it.
-    VerifyShared = "pool.verify_shared": (String, u64) => PoolResult<EraseProgress>;
     /// Returns the target name in the label of the pool on a shared disk, if it has one.
     StoredTarget = "pool.stored_target": String => PoolResult<Option<String>>;
     /// Examines these disks, or all of this host's, and describes the pools on them.

@@ -11,7 +11,7 @@ use pool_catalog::api::{Outcome, PoolDetails};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{
     CheckShared, ContinueErasure, FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk,
-    PoolDefinition, PoolKind, PoolRequest, SendCommand, StoredTarget, Transfer, VerifyShared, split_remote,
+    PoolDefinition, PoolKind, PoolRequest, SendCommand, StoredTarget, Transfer, split_remote,
 };
 use serde_json::Value;
 
@@ -201,9 +201,6 @@ impl PoolManager {
             }
             CheckShared::NAME => {
                 request.serve::<CheckShared>(|disk, _| Ok(self.check_shared(&disk).map(drop)))
-            }
-            VerifyShared::NAME => {
-                request.serve::<VerifyShared>(|(path, from), _| Ok(self.verify_shared(&path, from)))
             }
             StoredTarget::NAME => request.serve::<StoredTarget>(|path, _| {
                 let disk = self.host().and_then(|host| crate::disks::PoolDisk::open_shared(&*host, &path));

@@ -5,14 +5,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use base::shell_command;
-use disks::{ERASE_INTERVAL, RawDisk, Scan};
 use ha_conf::{ClusterNode, FenceKind, MethodDevice};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_claims::{
-    EarlierTarget, Heartbeat, Owner, UnusedDisk, answering_portal, describe_server, serving_host,
-    target_names,
+    EarlierTarget, Heartbeat, Owner, answering_portal, describe_server, serving_host, target_names,
 };
-use pool_client::operations::{EraseProgress, SharedDisk};
+use pool_client::operations::SharedDisk;
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
 
@@ -252,27 +250,6 @@ impl PoolManager {
             self.check_new_target(&disk, path, target)?;
         }
         Ok(disk)
-    }
-
-    pub(crate) fn verify_shared(&self, path: &str, from: u64) -> PoolResult<EraseProgress> {
-        let host = self.host()?;
-        let disk = match remote::is_name(path) || host.provides_device(path) {
-            true => PoolDisk::open_shared(&*host, path)?.raw()?,
-            false => RawDisk::inspect(path).map_err(|e| ErrorKind::Storage.error(e))?,
-        };
-
-        let end = disk.size_bytes();
-        let disk = UnusedDisk(disk);
-        if from == 0 && !disk.starts_blank()? {
-            return Ok(EraseProgress { position: end, end });
-        }
-
-        match disk.0.scan(from..end, ERASE_INTERVAL) {
-            Ok(Scan::BlankUpTo(position)) => Ok(EraseProgress { position, end }),
-            Ok(Scan::Data(offset)) => Err(ErrorKind::Refused
-                .error(format!("{path} contains data at offset {offset}; use --overwrite to destroy it"))),
-            Err(error) => Err(ErrorKind::Storage.error(format!("cannot read {path}: {error}"))),
-        }
     }
 
     /// Claims or formats a shared disk, and returns the pool's UUID.

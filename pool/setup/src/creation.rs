@@ -74,7 +74,6 @@ impl PoolSetup {
             quorum_disk: options.quorum_disk,
             token_ms: options.token,
             overwrite: self.overwrite,
-            assume_blank: self.assume_blank,
             ..ReplicatedSpec::default()
         })
     }
@@ -123,9 +122,6 @@ impl PoolSetup {
         if options.peer.is_none() {
             let action = if self.overwrite { DiskAction::Overwrite } else { DiskAction::Create };
             self.prepare_host(&disk.path, self.overwrite)?;
-            if self.existing()?.is_none() {
-                self.verify_local_disk(&disk.path)?;
-            }
             self.manage_disk(&format!("format {}, unless the pool exists", disk.path), action(disk))?;
         } else if self.existing()?.is_some_and(|pool| !pool.kind.is_clustered()) {
             bail!(ErrorKind::Exists.error(format!(
@@ -136,8 +132,6 @@ impl PoolSetup {
             self.complete(&self.spec(disk.target, pairs[..1].to_vec(), options)?)?;
         }
 
-        // The further disks of a new pool have been read above.
-        self.assume_blank |= is_new;
         for (index, pair) in pairs.iter().enumerate().skip(1) {
             if is_new && self.is_dry_run() {
                 self.runner.perform(&format!("add {} to the pool", pair[0]), || Ok(()))?;

@@ -96,7 +96,7 @@ impl PoolSetup {
 
     /// Checks the disks that a new pool will get after its first ones, before anything is changed.
     pub(crate) fn check_further_disks(
-        &mut self,
+        &self,
         pairs: &[[String; 2]],
         peer: Option<&str>,
         chosen_target: Option<&str>,
@@ -112,8 +112,6 @@ impl PoolSetup {
             if let Some(chosen) = chosen_target {
                 facts.disk.earlier_target.check(chosen, path).with_context(|| host.name.clone())?;
             }
-
-            self.verify_examined_disk(host, path, &facts.disk)?;
         }
 
         Ok(())
@@ -175,8 +173,6 @@ impl PoolSetup {
             let facts = self.disk_facts(&Host::local(), &pair[0])?;
             self.check_new_disk(&Host::local(), &pair[0], &facts, None)?;
         }
-
-        self.verify_local_disk(&pair[0])?;
 
         let disk = NewDisk { path: pair[0].clone(), overwrite: self.overwrite };
         self.manage_disk(&format!("format {}, and add it to the pool", pair[0]), DiskAction::Add(disk))
@@ -293,8 +289,6 @@ impl PoolSetup {
         for ((node, facts), path) in
             nodes.iter().zip(&facts).zip(pair).filter(|((_, facts), _)| facts.replica.is_none())
         {
-            self.verify_examined_disk(&node.host, path, &facts.disk)?;
-
             let identity = facts.disk.identity.clone();
             plan.add(
                 &node.host,

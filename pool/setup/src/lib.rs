@@ -15,7 +15,6 @@ mod retired_disks;
 mod setup;
 mod shared;
 mod target_name;
-mod verification;
 
 pub use creation::Replication;
 pub use replacement::DiskReplacement;

@@ -98,7 +98,6 @@ impl PoolSetup {
             more_disks: pairs,
             replaces_peer_disk,
             overwrite: self.overwrite,
-            assume_blank: self.assume_blank,
             ..ReplicatedSpec::default()
         })
     }
@@ -141,8 +140,6 @@ impl PoolSetup {
             let new = self.disk_facts(&ha_setup::steps::Host::local(), path)?.disk;
             pool_catalog::api::PoolDetails::check_new_disk(path, new.bytes, members[index].size_bytes)?;
         }
-
-        self.verify_local_disk(path)?;
 
         let request = self.disk_request(DiskAction::Replace(
             index,
@@ -273,8 +270,6 @@ impl PoolSetup {
             self.runner.perform("scrub the pool", scrub)?;
             return self.replace_disk(replacement, None);
         }
-
-        self.verify_examined_disk(&old.host, path, new)?;
 
         if let Some(retired) = &new.replaces {
             self.record_retired_disk(old, volume, retired)?;

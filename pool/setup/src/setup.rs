@@ -16,8 +16,6 @@ pub struct PoolSetup {
     pub name: String,
     /// Whether data on new disks may be destroyed.
     pub overwrite: bool,
-    /// Whether a new disk counts as blank if samples find no data.
-    pub assume_blank: bool,
     /// The format of a new pool, instead of the latest one that all of its nodes read.
     pub format: Option<u32>,
     /// How many disks a new pool gets after its first one.

@@ -97,6 +97,9 @@ impl PoolSetup {
             self.check_image_on_nodes(&path)?;
         }
 
+        // An empty update proves that the cluster accepts changes. Of two concurrent commands, it lets only one add its service.
+        self.apply_here(update_step(&mut draft)?)
+            .context("cannot update cluster.conf, so the disk was not changed")?;
         let request = SharedDisk {
             pool: name.clone(),
             path: path.clone(),
@@ -106,17 +109,6 @@ impl PoolSetup {
             chosen_target,
             format: self.format,
         };
-        if request.adopt.is_none() && self.needs_verification() {
-            self.verify_shared_disk(&request)?;
-
-            // That can take hours, during which cluster.conf may have changed.
-            draft = self.open_configuration()?;
-            check_unused(&draft, &service, &path)?;
-        }
-
-        // An empty update proves that the cluster accepts changes. Of two concurrent commands, it lets only one add its service.
-        self.apply_here(update_step(&mut draft)?)
-            .context("cannot update cluster.conf, so the disk was not changed")?;
         if self.is_dry_run() {
             self.client.call::<CheckShared>(&request)??;
         }

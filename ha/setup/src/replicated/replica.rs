@@ -126,9 +126,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Plans to read all of a disk on which samples have found no data, before any other step.
+    /// Plans to read all of a disk on which samples have found no data, before any other step. The service would expose or overwrite it.
     fn plan_verification(&mut self, node: &Node<'_>) {
-        if node.facts.disk.may_have_data && !self.spec.assume_blank {
+        if self.workload.exposes_unwritten_blocks() && node.facts.disk.may_have_data {
             let verification = Erasure::Verify { path: node.current_disk().to_owned(), from: 0 };
             self.plan.steps.insert(0, (node.host.clone(), Step::Erase(verification)));
         }

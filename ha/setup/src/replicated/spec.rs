@@ -100,8 +100,6 @@ pub struct ReplicatedSpec {
     pub data: LocalData,
     /// Whether other data may be destroyed.
     pub overwrite: bool,
-    /// Whether a disk counts as blank if samples find no data.
-    pub assume_blank: bool,
 }
 
 impl ReplicatedSpec {

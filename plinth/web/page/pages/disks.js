@@ -55,7 +55,6 @@ function replace(old) {
         disk: atLeastOne(values, 'disk', 'disk')[0],
         index,
         overwrite: values.flag('overwrite'),
-        assume_blank: values.flag('assume_blank') || undefined,
         ...(isReplicated && { node }),
       };
       const summary = properties([

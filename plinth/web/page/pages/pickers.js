@@ -104,12 +104,8 @@ export function pairBySize(sizes, peer, ids) {
   return sizes.map((_, index) => sortedIds[sortedIndexes.indexOf(index)]);
 }
 
-/** Reading a smaller disk takes at most a few minutes. */
-const LARGE_DISK_BYTES = 2 ** 36;
-
 /**
  * Makes the user agree to erase the selected disks that contain data. Selecting another such disk withdraws the agreement.
- * If none does, it offers to shorten the search for data on large disks.
  * @type {(values: Values, nodesByField: Record<string, Api.ClusterNode | undefined>) => Field | false}
  */
 export function overwriteField(values, nodesByField) {
@@ -118,14 +114,6 @@ export function overwriteField(values, nodesByField) {
     return disks.map(({ path }) => `${path} on ${node?.name}`);
   });
 
-  if (doomed.length > 0) {
-    const label = `Destroy the data on ${doomed.join(', ')}`;
-    return { name: 'overwrite', label, type: 'checkbox', required: true, attributes: { key: label } };
-  }
-
-  const hasLargeDisk = Object.entries(nodesByField).some(
-    ([field, node]) => node && values.list(field).some((id) => diskSize(node, id) > LARGE_DISK_BYTES),
-  );
-  const label = 'Only sample the disks for data. Reading all of them can take hours';
-  return hasLargeDisk && { name: 'assume_blank', label, type: 'checkbox' };
+  const label = `Destroy the data on ${doomed.join(', ')}`;
+  return doomed.length > 0 && { name: 'overwrite', label, type: 'checkbox', required: true, attributes: { key: label } };
 }

@@ -62,7 +62,6 @@ export function addDisks(pool) {
         disks,
         peer_disks: peer && pairBySize(sizes, nodeNamed(peer), values.list('peer_disks')),
         overwrite: values.flag('overwrite'),
-        assume_blank: values.flag('assume_blank') || undefined,
       });
     },
   });
@@ -149,7 +148,6 @@ export function replaceNode(pool) {
         node: peer,
         disks: pairBySize(sizes, nodeNamed(peer), values.list('disks')),
         overwrite: values.flag('overwrite'),
-        assume_blank: values.flag('assume_blank') || undefined,
       }),
   });
 }

@@ -40,7 +40,6 @@ export class Draft {
   witness = '';
   tokenMs = 0;
   overwrite = false;
-  assumeBlank = false;
   /** @type {Api.ClusterNode | undefined} */
   peer;
   /** @type {string[]} */
@@ -86,9 +85,9 @@ export class Draft {
       : { shared: true };
     const failover = this.layout === 'single' ? undefined : { addresses: this.addresses, ...copies };
 
-    const body = { failover, overwrite, assume_blank: this.assumeBlank || undefined };
-
-    return this.existing ? { path: path`pools/${name}/add-peer`, body } : { path: 'pools', body: { name, disks, ...body } };
+    return this.existing
+      ? { path: path`pools/${name}/add-peer`, body: { failover, overwrite } }
+      : { path: 'pools', body: { name, disks, overwrite, failover } };
   }
 
   /** @returns {Sparse<[string, Child]>} */
@@ -221,7 +220,6 @@ const disksStep = {
     const { local, replica, existing } = draft;
     draft.disks = existing ? [] : atLeastOne(values, 'disks', `disk on ${local.name}`);
     draft.overwrite = values.flag('overwrite');
-    draft.assumeBlank = values.flag('assume_blank');
 
     const sizes = existing?.disks.map(({ size_bytes }) => size_bytes) ?? draft.disks.map((id) => diskSize(local, id));
     draft.peerDisks = replica ? pairBySize(sizes, replica, values.list('peer_disks')) : [];

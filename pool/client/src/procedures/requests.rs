@@ -28,9 +28,6 @@ pub struct NewPool {
     /// Destroy existing data on the disks.
     #[serde(default)]
     pub overwrite: bool,
-    /// Only sample a new disk for data. Reading all of a large one can take hours.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub assume_blank: bool,
     /// The name of its iSCSI target, instead of a generated one.
     #[schemars(pattern(patterns::ISCSI_NAME))]
     pub iqn: Option<String>,
@@ -100,9 +97,6 @@ pub struct NewPeer {
     /// Destroy existing data on the peer's disks.
     #[serde(default)]
     pub overwrite: bool,
-    /// Only sample a new disk for data. Reading all of a large one can take hours.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub assume_blank: bool,
 }
 
 fn failover_to_peer(generator: &mut SchemaGenerator) -> Schema {
@@ -127,9 +121,6 @@ pub struct NewDisks {
     /// Destroy existing data on the disks.
     #[serde(default)]
     pub overwrite: bool,
-    /// Only sample a new disk for data. Reading all of a large one can take hours.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub assume_blank: bool,
 }
 
 /// Where a pool moves to.
@@ -154,9 +145,6 @@ pub struct ReplacementDisk {
     /// Destroy existing data on the new disk.
     #[serde(default)]
     pub overwrite: bool,
-    /// Only sample a new disk for data. Reading all of a large one can take hours.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub assume_blank: bool,
 }
 
 /// A peer that was reinstalled with the same name and address.
@@ -171,9 +159,6 @@ pub struct ReplacementNode {
     /// Destroy existing data on its disks.
     #[serde(default)]
     pub overwrite: bool,
-    /// Only sample a new disk for data. Reading all of a large one can take hours.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub assume_blank: bool,
 }
 
 /// A floating address to add.

@@ -26,9 +26,6 @@ pub enum Procedure {
         /// Destroy existing data on the disks
         #[arg(long)]
         overwrite: bool,
-        /// Only sample a new disk for data; reading all of a large one can take hours
-        #[arg(long, conflicts_with = "overwrite")]
-        assume_blank: bool,
         /// The format of its disks; release 0.3 reads only format 1
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=2), conflicts_with = "adopt")]
         format: Option<u32>,
@@ -51,9 +48,6 @@ pub enum Procedure {
         /// Destroy existing data on the peer's disk
         #[arg(long)]
         overwrite: bool,
-        /// Only sample a new disk for data; reading all of a large one can take hours
-        #[arg(long, conflicts_with = "overwrite")]
-        assume_blank: bool,
         #[command(flatten)]
         replication: Box<Replication>,
     },
@@ -70,9 +64,6 @@ pub enum Procedure {
         /// Destroy existing data on the disks
         #[arg(long)]
         overwrite: bool,
-        /// Only sample a new disk for data; reading all of a large one can take hours
-        #[arg(long, conflicts_with = "overwrite")]
-        assume_blank: bool,
     },
     /// Use the space that was added to the pool's disks
     Grow(Pool),
@@ -99,9 +90,6 @@ pub enum Procedure {
         /// Destroy existing data on the new disk
         #[arg(long)]
         overwrite: bool,
-        /// Only sample a new disk for data; reading all of a large one can take hours
-        #[arg(long, conflicts_with = "overwrite")]
-        assume_blank: bool,
     },
     /// Set up this node's peer again, after it was reinstalled with the same name and address
     ReplaceNode {
@@ -115,9 +103,6 @@ pub enum Procedure {
         /// Destroy existing data on its disk
         #[arg(long)]
         overwrite: bool,
-        /// Only sample a new disk for data; reading all of a large one can take hours
-        #[arg(long, conflicts_with = "overwrite")]
-        assume_blank: bool,
     },
     /// With `true`, the disk may be one of a replicated pool.
     #[command(skip)]
@@ -213,53 +198,36 @@ impl Procedure {
         names::check_pool(&pool.name)?;
 
         Ok(match procedure {
-            PoolProcedure::Create(api::NewPool {
-                name: _,
-                disks,
-                overwrite,
-                assume_blank,
-                iqn,
-                format,
-                failover,
-            }) => Procedure::Create {
-                new: NewPool { pool, disk: disks, iqn },
-                overwrite,
-                assume_blank,
-                format,
-                shared: failover.as_ref().is_some_and(|failover| failover.shared),
-                adopt: None,
-                force: false,
-                replication: replication(failover)?,
-            },
-            PoolProcedure::AddPeer(api::NewPeer { failover, overwrite, assume_blank }) => {
-                Procedure::AddPeer {
-                    pool,
+            PoolProcedure::Create(api::NewPool { name: _, disks, overwrite, iqn, format, failover }) => {
+                Procedure::Create {
+                    new: NewPool { pool, disk: disks, iqn },
                     overwrite,
-                    assume_blank,
-                    replication: replication(Some(failover))?,
+                    format,
+                    shared: failover.as_ref().is_some_and(|failover| failover.shared),
+                    adopt: None,
+                    force: false,
+                    replication: replication(failover)?,
                 }
             }
-            PoolProcedure::AddDisk(api::NewDisks { disks, peer_disks, overwrite, assume_blank }) => {
-                Procedure::AddDisk { pool, disk: disks, peer_disk: peer_disks, overwrite, assume_blank }
+            PoolProcedure::AddPeer(api::NewPeer { failover, overwrite }) => {
+                Procedure::AddPeer { pool, overwrite, replication: replication(Some(failover))? }
+            }
+            PoolProcedure::AddDisk(api::NewDisks { disks, peer_disks, overwrite }) => {
+                Procedure::AddDisk { pool, disk: disks, peer_disk: peer_disks, overwrite }
             }
             PoolProcedure::Grow => Procedure::Grow(pool),
             PoolProcedure::Move(api::PoolMove { node }) => Procedure::Move { pool, node },
-            PoolProcedure::ReplaceDisk(api::ReplacementDisk {
-                disk,
-                node,
-                index,
-                overwrite,
-                assume_blank,
-            }) => Procedure::ReplaceDisk {
-                pool,
-                disk,
-                old: index.map(|index| index.to_string()),
-                node,
-                overwrite,
-                assume_blank,
-            },
-            PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks, overwrite, assume_blank }) => {
-                Procedure::ReplaceNode { pool, node, disk: disks, overwrite, assume_blank }
+            PoolProcedure::ReplaceDisk(api::ReplacementDisk { disk, node, index, overwrite }) => {
+                Procedure::ReplaceDisk {
+                    pool,
+                    disk,
+                    old: index.map(|index| index.to_string()),
+                    node,
+                    overwrite,
+                }
+            }
+            PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks, overwrite }) => {
+                Procedure::ReplaceNode { pool, node, disk: disks, overwrite }
             }
             PoolProcedure::Upgrade => Procedure::Upgrade(pool),
             PoolProcedure::AddAddress(api::NewAddress { address }) => {
@@ -274,17 +242,6 @@ impl Procedure {
             }
             PoolProcedure::Delete => Procedure::Delete(pool),
         })
-    }
-
-    fn assumes_blank(&self) -> bool {
-        matches!(
-            self,
-            Procedure::Create { assume_blank: true, .. }
-                | Procedure::AddPeer { assume_blank: true, .. }
-                | Procedure::AddDisk { assume_blank: true, .. }
-                | Procedure::ReplaceDisk { assume_blank: true, .. }
-                | Procedure::ReplaceNode { assume_blank: true, .. }
-        )
     }
 
     /// The pool, and whether data may be overwritten.
@@ -316,21 +273,15 @@ impl PoolCommands<'_, '_, '_> {
             format: None,
             further_disks: 0,
             overwrite: false,
-            assume_blank: false,
             client: self.session.client.clone(),
-            runner: Runner {
-                observer,
-                quick_check_option: Some("--assume-blank"),
-                ..Runner::new(self.hosts(), *run)
-            },
+            runner: Runner { observer, ..Runner::new(self.hosts(), *run) },
         }
     }
 
     pub(super) fn run_procedure(&mut self, procedure: Procedure) -> Result<()> {
         let (pool, overwrite) = procedure.subject();
         let format = if let Procedure::Create { format, .. } = procedure { format } else { None };
-        let mut setup =
-            PoolSetup { format, overwrite, assume_blank: procedure.assumes_blank(), ..self.setup(pool) };
+        let mut setup = PoolSetup { format, overwrite, ..self.setup(pool) };
 
         for question in &self.questions(&pool.name, &procedure)? {
             if !pool.run.dry_run {
@@ -466,7 +417,7 @@ impl PoolCommands<'_, '_, '_> {
                     DiskReplacement { node: node.as_deref(), old: old.as_deref(), path: &absolute(&disk)? },
                 )?;
             }
-            Procedure::ReplaceNode { pool: Pool { name, .. }, node, disk, overwrite, .. } => {
+            Procedure::ReplaceNode { pool: Pool { name, .. }, node, disk, overwrite } => {
                 if overwrite {
                     self.check_no_known_damage(&name)?;
                 }

@@ -36,7 +36,6 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
         Procedure::Create {
             new: NewPool { pool, disk, iqn },
             overwrite,
-            assume_blank,
             format,
             shared,
             adopt: None,
@@ -48,35 +47,29 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
                 name: pool.name,
                 disks: disk,
                 overwrite,
-                assume_blank,
                 iqn,
                 format,
                 failover,
             })
         }
-        Procedure::AddPeer { overwrite, assume_blank, replication, .. } => {
+        Procedure::AddPeer { overwrite, replication, .. } => {
             let failover = failover(*replication, false, &[])
                 .ok_or_else(|| ErrorKind::Invalid.error("expected --peer"))?;
-            PoolProcedure::AddPeer(api::NewPeer { failover, overwrite, assume_blank })
+            PoolProcedure::AddPeer(api::NewPeer { failover, overwrite })
         }
-        Procedure::AddDisk { disk, peer_disk, overwrite, assume_blank, .. } => {
-            PoolProcedure::AddDisk(api::NewDisks {
-                disks: disk,
-                peer_disks: peer_disk,
-                overwrite,
-                assume_blank,
-            })
+        Procedure::AddDisk { disk, peer_disk, overwrite, .. } => {
+            PoolProcedure::AddDisk(api::NewDisks { disks: disk, peer_disks: peer_disk, overwrite })
         }
         Procedure::Grow(_) => PoolProcedure::Grow,
         Procedure::Move { node, .. } => PoolProcedure::Move(api::PoolMove { node }),
-        Procedure::ReplaceDisk { disk, old, node, overwrite, assume_blank, .. } => {
+        Procedure::ReplaceDisk { disk, old, node, overwrite, .. } => {
             let index = old.map(|old| old.parse()).transpose();
             let index =
                 index.map_err(|_| ErrorKind::Invalid.error("with --api, --old must be the disk's number"))?;
-            PoolProcedure::ReplaceDisk(api::ReplacementDisk { disk, node, index, overwrite, assume_blank })
+            PoolProcedure::ReplaceDisk(api::ReplacementDisk { disk, node, index, overwrite })
         }
-        Procedure::ReplaceNode { node, disk, overwrite, assume_blank, .. } => {
-            PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks: disk, overwrite, assume_blank })
+        Procedure::ReplaceNode { node, disk, overwrite, .. } => {
+            PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks: disk, overwrite })
         }
         Procedure::Upgrade(_) => PoolProcedure::Upgrade,
         Procedure::Delete(_) => PoolProcedure::Delete,
