@@ -188,9 +188,9 @@ pub fn bind(root: &Root, user: &DiskUser, path: &str, current: &str, is_exclusiv
 
     let has_own_identity = disk.has_own_identity(&Disk::all());
     // The disk with the same serial number may only be absent for now.
-    let had_twin = Bindings::load(root)?
-        .of(user)
-        .is_some_and(|old| old.sample.is_some() && old.identity.matches(&disk.identity));
+    let bindings = Bindings::load(root)?;
+    let old = bindings.of(user).filter(|old| old.identity.matches(&disk.identity));
+    let had_twin = old.is_some_and(|old| old.sample.is_some());
     let needs_sample = matches!(user, DiskUser::Lun(..)) && (!has_own_identity || had_twin);
 
     let wwid = disk.udev_property(if disk.path.starts_with("/dev/nvme") { "ID_WWN" } else { "ID_SERIAL" });
@@ -199,7 +199,11 @@ pub fn bind(root: &Root, user: &DiskUser, path: &str, current: &str, is_exclusiv
         user: user.clone(),
         path: path.to_owned(),
         last_name: current.to_owned(),
-        sample: needs_sample.then(|| ContentSample::take(&disk)).flatten(),
+        sample: needs_sample
+            .then(|| {
+                ContentSample::take(&disk).or_else(|| old.filter(|old| old.path == path)?.sample.clone())
+            })
+            .flatten(),
         identity: disk.identity,
         is_exclusive,
         multipath_wwid,

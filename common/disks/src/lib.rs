@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod bindings;
+mod bounded_read;
 mod contents;
 mod holders;
 mod host_rules;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::bounded_read::read_within;
 use crate::contents::{DataSearch, RawDisk};
 use crate::inventory::{Disk, attribute};
 
@@ -15,6 +16,8 @@ const AREA_BYTES: u64 = 128 << 10;
 const BLOCK_BYTES: usize = 4096;
 /// How long a disk that is blank in those areas is searched for data elsewhere.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Long enough for a hard disk to spin up.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// A disk is accepted if more than this share of its sample is unchanged.
 const ACCEPTED_PERCENT: usize = 50;
 /// A sample is renewed earlier, so that the last writes before a crash do not get the disk refused.
@@ -59,8 +62,8 @@ fn written_sectors(disk: &Disk) -> Option<u64> {
     attribute(&Path::new("/sys/dev/block").join(&disk.number), "stat")?.split(' ').nth(6)?.parse().ok()
 }
 
-fn read_area(file: &File, disk: &Disk, offset: u64) -> Option<Vec<Option<u32>>> {
-    let mut area = vec![0; disk.size_bytes.saturating_sub(offset).min(AREA_BYTES) as usize];
+fn read_area(file: &File, size_bytes: u64, offset: u64) -> Option<Vec<Option<u32>>> {
+    let mut area = vec![0; size_bytes.saturating_sub(offset).min(AREA_BYTES) as usize];
     file.read_exact_at(&mut area, offset).ok()?;
 
     Some(
@@ -78,13 +81,16 @@ fn instance(disk: &Disk) -> [Option<String>; 3] {
 }
 
 impl ContentSample {
-    /// Reads the start of a disk, and the area at `offset`. `None` if the disk is unreadable.
+    /// Reads the start of a disk, and the area at `offset`. `None` if the disk is unreadable or hangs.
     fn read(disk: &Disk, offset: Option<u64>) -> Option<ContentSample> {
-        let file = File::open(&disk.path).ok()?;
-        let mut blocks = Vec::new();
-        for offset in AREA_OFFSETS.into_iter().chain(offset) {
-            blocks.extend(read_area(&file, disk, offset)?);
-        }
+        let (path, size_bytes) = (disk.path.clone(), disk.size_bytes);
+        let blocks = read_within(&disk.path, READ_TIMEOUT, move || {
+            let file = File::open(path).ok()?;
+            let areas =
+                AREA_OFFSETS.into_iter().chain(offset).map(|offset| read_area(&file, size_bytes, offset));
+
+            areas.collect::<Option<Vec<_>>>().map(|areas| areas.concat())
+        })?;
 
         Some(ContentSample {
             instance: instance(disk),
@@ -102,7 +108,10 @@ impl ContentSample {
         }
 
         let written_sectors = written_sectors(disk);
-        match RawDisk::inspect(&disk.path).ok()?.find_data(SEARCH_TIMEOUT).ok()? {
+        let path = disk.path.clone();
+        let search = move || RawDisk::inspect(&path).ok()?.find_data(SEARCH_TIMEOUT).ok();
+
+        match read_within(&disk.path, READ_TIMEOUT, search)? {
             DataSearch::Found(offset) => ContentSample::read(disk, Some(offset)),
             search => {
                 let is_complete = search == DataSearch::Blank;

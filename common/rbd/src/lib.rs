@@ -23,4 +23,4 @@ pub use address::{AddressError, ImageAddress};
 pub use device::Device;
 pub use fence_log::FenceLog;
 pub use lock::OtherClients;
-pub use queries::probe;
+pub use queries::{probe, probe_blocklisting};

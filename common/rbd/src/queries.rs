@@ -36,3 +36,8 @@ pub fn probe(address: &ImageAddress, offset: u64, timeout: Duration) -> io::Resu
 
     with_client(address, timeout, move |client| client.read_image(&image, offset))
 }
+
+/// Succeeds if this host's client may blocklist another one, as a failover requires.
+pub fn probe_blocklisting(address: &ImageAddress, timeout: Duration) -> io::Result<()> {
+    with_client(address, timeout, |client| client.try_blocklisting())
+}

@@ -575,6 +575,11 @@ impl PoolClient {
         }
     }
 
+    /// Blocklists an address that no client can have, for a second.
+    pub fn try_blocklisting(&self) -> io::Result<()> {
+        self.0.blocklist("0.0.0.1:0/1", 1)
+    }
+
     pub fn append(&self, object: &CStr, bytes: &[u8]) -> io::Result<()> {
         // SAFETY: the pool is open, and the string and the bytes outlive the call.
         let code =

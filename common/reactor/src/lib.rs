@@ -42,7 +42,7 @@ mod zero_copy;
 
 pub use blocking::BlockingDevice;
 pub use entropy::SystemEntropy;
-pub use file::{FileDevice, FileError, FileOptions, TAKEOVER_TIMEOUT};
+pub use file::{FileDevice, FileError, FileOptions, TAKEOVER_TIMEOUT, file_size};
 pub use handle::Handle;
 pub use mailbox::{Mailbox, MailboxFull, MailboxSender};
 pub use reactor_thread::{Handler, HandlerRef, ReactorCallError, ReactorContext, ReactorThread};

@@ -23,7 +23,9 @@ pub use disk::{RemoteDisk, RemoteDiskStatus};
 pub use error::{NotShareable, RemoteError, RemoteErrorReason};
 #[cfg(feature = "fuzzing")]
 pub use name::fuzz_name;
-pub use name::{check, check_shared, common_name, fence_log, is_image, is_name, is_same, probe_image};
+pub use name::{
+    check, check_shared, common_name, fence_log, is_image, is_name, is_same, probe_blocklisting, probe_image,
+};
 pub use table::{
     CLOSE_TIMEOUT, OPEN_TIMEOUT, aliases, all, close_all, close_unhealthy_disks, find,
     images_with_stale_writes, open, open_for_pool, wait_closed,

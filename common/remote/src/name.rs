@@ -34,6 +34,11 @@ pub fn probe_image(name: &str, offset: u64, timeout: Duration) -> io::Result<()>
     rbd::probe(&image_address(name)?, offset, timeout)
 }
 
+/// Succeeds if this host's client for a Ceph image may blocklist another one.
+pub fn probe_blocklisting(name: &str, timeout: Duration) -> io::Result<()> {
+    rbd::probe_blocklisting(&image_address(name)?, timeout)
+}
+
 /// The log of fences in the object `object`, next to the Ceph image `name`.
 pub fn fence_log(name: &str, object: &str) -> io::Result<rbd::FenceLog> {
     Ok(rbd::FenceLog { address: image_address(name)?, object: object.to_owned() })

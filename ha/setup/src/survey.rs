@@ -267,13 +267,23 @@ fn check_disks(root: &Root, findings: &mut Vec<Finding>) -> Result<()> {
     Ok(())
 }
 
-/// Reports the images that this host cannot read.
+/// Reports the images that this host cannot read or take over.
 fn check_images(images: &[String]) -> Vec<Finding> {
-    const FIX: &str = "install librbd1, ceph.conf and the client's keyring, and check the network to Ceph's monitors and OSDs";
+    const FIX: &str = "check the image's name, Ceph's health and the network to it, and that librbd1, ceph.conf and the client's keyring are installed";
+    const GRANT: &str = "give the client `mon 'profile rbd'` with `ceph auth caps`";
 
     let check = |image: &String| {
-        let error = remote::probe_image(image, 0, CEPH_TIMEOUT).err()?;
-        Some(Severity::Error.finding("ceph", format!("it cannot read {image}: {error}"), FIX))
+        if let Err(error) = remote::probe_image(image, 0, CEPH_TIMEOUT) {
+            return Some(Severity::Error.finding("ceph", format!("it cannot read {image}: {error}"), FIX));
+        }
+
+        let error = remote::probe_blocklisting(image, CEPH_TIMEOUT).err()?;
+        let fix = if error.kind() == std::io::ErrorKind::PermissionDenied { GRANT } else { FIX };
+        Some(Severity::Error.finding(
+            "ceph",
+            format!("it cannot take {image} over from a failed node: {error}"),
+            fix,
+        ))
     };
 
     crate::ports::concurrently(images, check).into_iter().flatten().collect()

@@ -81,6 +81,13 @@ impl PoolSetup {
             );
         }
 
+        let resources = tool::query::<replicator_api::op::View>(&self.root())?;
+        ensure!(
+            !disks.is_empty() || !resources.iter().any(|other| other.name == name && other.has_split_brain()),
+            "the pool has a split brain with {node}; see `{}` to discard that node's data, or give it new disks with --disk",
+            shell_command!("plinth replica explain {}", name)
+        );
+
         let has_new_paths = !disks.is_empty();
         let mut paths = if has_new_paths { disks } else { peer.disks.clone() };
         if count > 1 {

@@ -314,6 +314,14 @@ pub struct EventLine {
 }
 
 impl ResourceStatus {
+    /// Whether the last connection ended because each node has data that the other lacks.
+    pub fn has_split_brain(&self) -> bool {
+        self.connection.as_ref().is_some_and(|connection| {
+            connection.state == ConnectionState::StandAlone
+                && connection.disconnect_kind == Some(DisconnectKind::SplitBrain)
+        })
+    }
+
     /// Whether both nodes are connected and have the same data, and no I/O is waiting.
     pub fn is_healthy(&self) -> bool {
         let is_volume_healthy = |v: &VolumeStatus| {

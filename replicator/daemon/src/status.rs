@@ -39,6 +39,8 @@ pub fn problem(resource: &ResourceStatus) -> String {
                 "is diskless on this node: once the disk works, run `{}`",
                 shell_command!("drbdadm attach {}", operand)
             )
+        } else if resource.has_split_brain() {
+            "has a split brain, and cannot fail over until you discard one node's data".to_owned()
         } else if resource.connection_state() == ConnectionState::StandAlone {
             format!(
                 "is not connected: unless it has a split brain, run `{}`",

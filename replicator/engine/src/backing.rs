@@ -3,7 +3,6 @@
 //! These functions block. They run on a control socket thread, never on the reactor.
 
 use std::fs::File;
-use std::io::{Seek, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -227,7 +226,7 @@ pub(crate) fn has_grown(registry: &Registry, path: &str, old_bytes: u64) -> Resu
         // Only query the size, because the disk is in use.
         None => (own_devices::check(path).map_err(Into::into))
             .and_then(|()| File::open(path))
-            .and_then(|mut file| file.seek(SeekFrom::End(0)))
+            .and_then(reactor::file_size)
             .map_err(|e| RequestRefusal::new(error_code::OPEN_DISK, format!("{path}: {e}")))?,
     };
     Ok(current_bytes > old_bytes)

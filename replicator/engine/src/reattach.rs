@@ -1,5 +1,6 @@
 //! Gives restored devices their disks. The daemon's start waits neither for a disk that is missing nor for one that hangs.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,15 +23,55 @@ fn may_appear_later(disk: &str) -> bool {
 }
 
 impl Replicator {
-    /// Replays an attach request. Other failures than a missing disk are retried until `until`. If the disk does not respond, the
-    /// device stays diskless until it does.
-    pub(crate) fn reattach(
+    /// Replays attach requests concurrently, so that all hung disks share one timeout. Other failures than a missing disk are retried
+    /// until `until`. If a disk does not respond, its device stays diskless until it does.
+    pub(crate) fn reattach_all<'r>(
+        self: &Arc<Self>,
+        requests: &'r [ReplicatorRequest],
+        until: Instant,
+    ) -> Vec<(&'r ReplicatorRequest, ReplicatorReply)> {
+        let mut started = Vec::new();
+        for request in requests {
+            if let ReplicatorRequest::Attach { minor, disk, meta_disk, .. } = request {
+                started.push((
+                    request,
+                    minor,
+                    disk,
+                    self.start_reattach(*minor, (disk, meta_disk), request, until),
+                ));
+            }
+        }
+
+        let deadline = until.max(Instant::now()) + ATTACH_WAIT;
+        let mut replies = Vec::new();
+        for (request, minor, disk, pending) in started {
+            let reply = match pending
+                .map(|reply| reply.recv_timeout(deadline.saturating_duration_since(Instant::now())))
+            {
+                Ok(Ok(reply)) => reply,
+                Ok(Err(_)) => {
+                    tracing::warn!(minor, %disk, "the disk does not respond; continuing without it until it does");
+                    self.persisted_config_mut().record_request(request);
+                    ok(String::new())
+                }
+                Err(error) => {
+                    RequestRefusal::new(error_code::NOMEM, format!("cannot start a thread: {error}"))
+                        .to_reply()
+                }
+            };
+
+            replies.push((request, reply));
+        }
+        replies
+    }
+
+    fn start_reattach(
         self: &Arc<Self>,
         minor: u32,
         (disk, meta_disk): (&str, &MetaDisk),
         request: &ReplicatorRequest,
         until: Instant,
-    ) -> ReplicatorReply {
+    ) -> io::Result<task::ReplyReceiver<ReplicatorReply>> {
         let is_late = match meta_disk {
             MetaDisk::Internal => may_appear_later(disk),
             MetaDisk::Dedicated(meta) | MetaDisk::Indexed(meta, _) => {
@@ -52,16 +93,7 @@ impl Replicator {
             sender.send(reply);
         };
 
-        if let Err(error) = task::detach("replica-attach", body) {
-            let message = format!("cannot start a thread: {error}");
-            return RequestRefusal::new(error_code::NOMEM, message).to_reply();
-        }
-
-        replies.recv_timeout(until.saturating_duration_since(Instant::now()) + ATTACH_WAIT).unwrap_or_else(|_| {
-            tracing::warn!(minor, %disk, "the disk does not respond; continuing without it until it does");
-            self.persisted_config_mut().record_request(request);
-            ok(String::new())
-        })
+        task::detach("replica-attach", body).map(|()| replies)
     }
 
     fn attach_when_available(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {

@@ -679,19 +679,26 @@ impl Replicator {
 
                 crate::requests::ok(String::new())
             }
-            ReplicatorRequest::Attach { minor, disk, meta_disk, .. } => {
-                self.reattach(*minor, (disk, meta_disk), request, until)
-            }
             other => self.retry_call_until(other, until),
         };
 
-        // Promote last, because a returning primary needs a connection to consult its peer.
+        let creates = |request: &&ReplicatorRequest| {
+            matches!(request, ReplicatorRequest::NewResource { .. } | ReplicatorRequest::NewMinor { .. })
+        };
         let promotes = |request: &&ReplicatorRequest| {
             matches!(request, ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. })
         };
-        let (last, first): (Vec<_>, Vec<_>) = config.requests.iter().partition(promotes);
-        let replies = first.into_iter().chain(last).map(|request| (request, replay(request)));
-        let failed = replies.filter(|(_, reply)| reply.code != 0);
+        let others =
+            config.requests.iter().filter(|request| !matches!(request, ReplicatorRequest::Attach { .. }));
+        let (creations, others): (Vec<_>, Vec<_>) = others.partition(creates);
+        let (promotions, connections): (Vec<_>, Vec<_>) = others.into_iter().partition(promotes);
+
+        let mut replies = Vec::from_iter(creations.into_iter().map(|request| (request, replay(request))));
+        replies.extend(self.reattach_all(&config.requests, until));
+
+        // Promote last, because a returning primary needs a connection to consult its peer.
+        replies.extend(connections.into_iter().chain(promotions).map(|request| (request, replay(request))));
+        let failed = replies.into_iter().filter(|(_, reply)| reply.code != 0);
 
         failed.map(|(request, reply)| RestoreFailure::new(config, request, &reply.stderr)).collect()
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use replicator_ondisk::{BLOCK_BYTES, MetadataLocation, SECTOR_BYTES};
 use replicator_peer::DiskAttachment;
-use rustix::fs::{AtFlags, SeekFrom, StatxFlags};
+use rustix::fs::{AtFlags, StatxFlags};
 
 /// A descriptor of a local disk, used only to query its size.
 #[derive(Clone, Debug)]
@@ -30,9 +30,9 @@ impl SizeProbe {
     }
 
     /// The current size. Does not block, because it uses only what the kernel has cached.
-    fn bytes(&self) -> rustix::io::Result<u64> {
+    fn bytes(&self) -> std::io::Result<u64> {
         if self.is_block_device {
-            return rustix::fs::seek(&*self.file, SeekFrom::End(0));
+            return reactor::file_size(&*self.file);
         }
 
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;

@@ -20,7 +20,10 @@ use crate::generation::{ComparisonRules, NodeGenerations, compare};
 use crate::primary::ResyncCause;
 use crate::reports::{self, LastPrimary};
 use crate::resync::{self, Resync};
-use crate::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict, VolumeReport, decide};
+use crate::state_rules::FencingPolicy;
+use crate::sync_decision::{
+    ConnectRefusal, ResyncDirection, SyncDecision, SyncVerdict, VolumeReport, decide,
+};
 use crate::{application, sizes};
 
 /// Blocks per word of DRBD's bitmap.
@@ -412,6 +415,16 @@ fn apply_decision(cx: &mut Context<'_>, mut decision: SyncDecision, peer_role: R
     cx.notify(VolumeEvent::HandshakeDecided(Box::new(decision)));
     if let Some(corrected) = decision.comparison.corrected_local {
         superblock::update_generations(cx, |local| *local = corrected);
+    }
+
+    // With fencing, each node takes the other's data for outdated, and a failover would drop the writes that only the peer has.
+    let state = cx.state();
+    if decision.verdict == Err(ConnectRefusal::SplitBrain)
+        && cx.config.rules.fencing != FencingPolicy::DontCare
+        && state.role == Role::Secondary
+        && state.disk > DiskState::Outdated
+    {
+        cx.change_state(ReplicaState { disk: DiskState::Outdated, ..state });
     }
 
     match decision.verdict.inspect_err(|refusal| cx.disconnect(DisconnectReason::Refused(*refusal))).ok()? {

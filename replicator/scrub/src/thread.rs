@@ -285,7 +285,7 @@ impl<'a> Thread<'a> {
         }
 
         if new.lost_pages > old.lost_pages {
-            tracing::error!(disk = %self.name, pages = new.lost_pages - old.lost_pages, "parts of the checksums are corrupt; rebuilding them");
+            tracing::error!(disk = %self.name, pages = new.lost_pages - old.lost_pages, "parts of the checksums are corrupt, or could not be read or written; rebuilding them");
         }
 
         if (new.detected, new.read_errors, new.lost_pages) != (old.detected, old.read_errors, old.lost_pages)

@@ -37,6 +37,7 @@ use crate::Ring;
 use changes::ChangeCounter;
 use channel::FileChannel;
 use disk::DiskRef;
+pub use properties::file_size;
 use properties::{IoPaths, QueueLimits};
 
 /// How to open a file.
@@ -266,7 +267,7 @@ impl FileDevice {
             rotational: limits.rotational,
         };
 
-        let size = size_of(file.as_fd()).map_err(fail)?;
+        let size = file_size(file.as_fd()).map_err(fail)?;
         let io_paths = if options.direct {
             IoPaths::direct(&file, &meta)
         } else {
@@ -385,10 +386,6 @@ fn round_down_to_block(size: u64, block: u32) -> u64 {
     size - size % u64::from(block)
 }
 
-fn size_of(fd: impl AsFd) -> io::Result<u64> {
-    Ok(rustix::fs::seek(fd, rustix::fs::SeekFrom::End(0))?)
-}
-
 impl Drop for FileShared {
     /// Unlocks explicitly, because a ring that is shutting down may keep the file open for a while.
     fn drop(&mut self) {
@@ -495,7 +492,7 @@ impl BlockDevice for FileDevice {
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
-        let size = size_of(&*self.0.fd)
+        let size = file_size(&*self.0.fd)
             .map_err(|e| IoError { errno: e.raw_os_error(), ..IoError::new(IoErrorKind::Other) })?;
         let size = round_down_to_block(size, self.0.options.block_bytes);
         let old = self.0.size.swap(size, Ordering::AcqRel);

@@ -2,12 +2,29 @@
 
 use std::fs::{File, Metadata};
 use std::io::{self, IoSliceMut};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
+use rustix::fs::{AtFlags, FileType, SeekFrom, StatxFlags, seek, statx};
 use rustix::io::{Errno, ReadWriteFlags};
+use rustix::ioctl::{Getter, Opcode, ioctl, opcode};
 
 use super::IoPath;
+
+/// The size of a file or block device. For a block device, lseek(2) would wait for a zeroing or discard that hangs.
+///
+/// # Errors
+/// The descriptor has no size.
+pub fn file_size(fd: impl AsFd) -> io::Result<u64> {
+    const BLKGETSIZE64: Opcode = opcode::read::<usize>(0x12, 114);
+
+    // SAFETY: the kernel writes one `u64`.
+    let of_device = || unsafe { ioctl(&fd, Getter::<BLKGETSIZE64, u64>::new()) };
+    let kind = statx(&fd, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?.stx_mode;
+    let is_device = FileType::from_raw_mode(kind.into()) == FileType::BlockDevice;
+
+    Ok(if is_device { of_device()? } else { seek(&fd, SeekFrom::End(0))? })
+}
 
 /// The I/O paths for reads, and for writes without FUA.
 #[derive(Clone, Copy, Debug)]

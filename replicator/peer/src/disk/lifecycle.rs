@@ -6,7 +6,7 @@
 use base::invariant::{Checked, require};
 use block::{IoError, IoErrorKind};
 use replicator_ondisk::{AttachedMetadata, MetadataIoId, SuperblockFlags};
-use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
+use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, Uuid};
 
 use super::dirty_metadata::DirtyMetadata;
 use super::metadata_writes::{FullSyncMark, SuperblockWrites};
@@ -31,9 +31,18 @@ pub fn attach(cx: &mut Context<'_>, attachment: DiskAttachment) -> Result<(), Io
     metadata.bitmap().start_bit_count();
     cx.size.disk_attached(&attachment, state.role);
 
-    let (mut recorded_state, peer_disk) = superblock::disk_states(&attachment.superblock, &cx.config.rules);
+    let (mut recorded_state, mut peer_disk) =
+        superblock::disk_states(&attachment.superblock, &cx.config.rules);
+    let current = Uuid(attachment.superblock.current);
+    let is_sole_copy =
+        cx.disk.sole_generations.take().is_some_and(|all| all.iter().any(|uuid| uuid.is_same(current)));
+
     if cx.disk.has_missed_writes {
         recorded_state = recorded_state.min(DiskState::Outdated);
+    } else if is_sole_copy
+        && (recorded_state, state.peer_disk) == (DiskState::Consistent, DiskState::Outdated)
+    {
+        (recorded_state, peer_disk) = (DiskState::UpToDate, DiskState::Outdated);
     }
 
     cx.disk.has_lost_only_copy = false;
@@ -165,6 +174,9 @@ pub fn fail(cx: &mut Context<'_>, is_awaited: bool) {
     let has_newer_data = state.role == Role::Primary || cx.disk.has_bitmap_base();
 
     cx.disk.has_lost_only_copy = is_awaited || is_peer_behind && has_newer_data;
+    cx.disk.sole_generations =
+        cx.disk.recorded_generations().filter(|_| state.connection < Conn::WFReportParams && is_peer_behind);
+
     if let Some(disk) = &mut cx.disk.attached {
         disk.stage = DiskStage::Failed;
         disk.metadata.fail();

@@ -80,6 +80,8 @@ pub struct LocalDisk {
     log_waiters: usize,
     /// Data was written while this node was diskless, so the next disk is outdated regardless of its metadata.
     has_missed_writes: bool,
+    /// The generations of a disk that failed while the peer was fenced, possibly before it could record that. A connection ends this.
+    sole_generations: Option<[Uuid; 3]>,
     /// The failed disk held the only copy of the data that applications have seen.
     has_lost_only_copy: bool,
     staleness: PeerStaleness,
@@ -312,6 +314,14 @@ impl LocalDisk {
         self.has_missed_writes
     }
 
+    /// The generations that the attached disk may have recorded. No write has completed in a current one that is still unsaved.
+    pub fn recorded_generations(&self) -> Option<[Uuid; 3]> {
+        self.uuids().map(|uuids| match self.has_unsaved_superblock() {
+            true => [uuids.current, uuids.bitmap, uuids.history[0]],
+            false => [uuids.current; 3],
+        })
+    }
+
     pub fn has_lost_only_copy(&self) -> bool {
         self.has_lost_only_copy
     }
@@ -331,6 +341,8 @@ impl LocalDisk {
         self.has_missed_writes |= new.disk <= DiskState::Failed
             && new.peer == Role::Primary
             && new.peer_disk == DiskState::UpToDate;
+
+        self.sole_generations.take_if(|_| new.connection >= Conn::WFReportParams);
 
         let Some(disk) = &mut self.attached else { return };
 

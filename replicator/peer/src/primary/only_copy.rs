@@ -42,19 +42,12 @@ impl PrimaryRole {
             return false;
         }
 
-        // The disk may still record the previous generation. No write has completed in the current one then.
-        let generations = if cx.disk.has_unsaved_superblock() {
-            [uuids.current, uuids.bitmap, uuids.history[0]]
-        } else {
-            [uuids.current; 3]
-        };
-
         self.awaits_only_copy = true;
         set_staleness(
             cx,
             PeerStaleness {
                 data: true,
-                only_copy: Some(generations.map(|uuid| uuid.0)),
+                only_copy: cx.disk.recorded_generations().map(|generations| generations.map(|uuid| uuid.0)),
                 ..cx.disk.staleness()
             },
         );

@@ -37,6 +37,11 @@ fn is_retryable(failure: &Failure) -> bool {
     failure.operation == Operation::Start && !failure.forgiven && failure.severity != Severity::Fatal
 }
 
+/// Whether a resource has asked to run elsewhere, as a pool does while its node cannot reach Ceph.
+fn has_left_node(failure: &Failure) -> bool {
+    failure.operation == Operation::Monitor && !failure.forgiven && failure.severity == Severity::Hard
+}
+
 /// Returns the services that must start after `service` because of mandatory order constraints, directly or indirectly.
 fn dependents(rm: &Rm, service: usize) -> BTreeSet<usize> {
     let mut found = BTreeSet::new();
@@ -107,7 +112,7 @@ impl Manager {
         let mut due = Vec::new();
         for ((name, node), failures) in &replicated.state.failures {
             let has_failed = *node == self.me
-                && failures.iter().any(is_retryable)
+                && failures.iter().any(|failure| is_retryable(failure) || has_left_node(failure))
                 && failures.iter().all(|failure| failure.operation != Operation::Stop);
             let Some(index) = self.catalog.resource(name).filter(|_| has_failed) else { continue };
 

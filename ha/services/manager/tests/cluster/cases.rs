@@ -425,3 +425,15 @@ fn failed_start_is_retried_when_the_replica_below_is_promoted_again() {
     restart_replica(&mut world);
     assert_eq!((world.nodes_running("fs"), world.status(0).problems), (vec![1], vec![]));
 }
+
+#[test]
+fn pool_that_has_left_its_only_node_is_tried_there_again() {
+    let mut world = start(1, &primitive("tank", "").replace("ocf:x:y", "ocf:plinth:pool"));
+    world.script_result("tank", "monitor", OcfCode::NotInstalled, 5);
+    world.run_for(ms(12_000));
+    assert!(world.count("stop (\"tank\"") > 0);
+
+    world.script.clear();
+    world.run_for(MINUTE);
+    assert_eq!(world.nodes_running("tank"), [1]);
+}

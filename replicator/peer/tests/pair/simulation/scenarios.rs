@@ -344,3 +344,56 @@ fn skipping_the_initial_sync_does_not_declare_a_diskless_peer_up_to_date() {
     pair.run_until_idle("the disk is back");
     pair.check_disks_identical();
 }
+
+/// Returns a connected pair with fencing, whose primary is node 0.
+fn with_fencing() -> PairSimulation {
+    let mut pair = PairSimulation::new(SimPlan { admin_actions: 1, disk_errors: 1, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    pair.is_primary = [false; 2];
+    pair
+}
+
+#[test]
+fn secondary_with_a_split_brain_is_outdated_and_can_still_be_chosen() {
+    for loser in 0..2 {
+        let mut pair = with_fencing();
+        pair.cut_link();
+
+        // The administrator forces one node after the other.
+        for node in 0..2 {
+            pair.nodes[node].call(pair.time.now(), |r, cx| {
+                r.mark_peer_fenced(cx);
+                r.promote(cx, 0, true);
+            });
+            pair.run_until("the promotion", |pair| pair.state(node).role == Role::Primary);
+
+            let data = Bufs::from_iter([Buf::copy_of(&[1 + node as u8; 512])]);
+            assert!(pair.succeeds_on(node, Request::write(0, data, true)));
+            pair.nodes[node].call(pair.time.now(), |r, cx| r.demote(cx, 0));
+        }
+
+        pair.is_link_down = false;
+        pair.run_until("the refusal", |pair| !pair.refused.is_empty() && pair.is_up == [false; 2]);
+        assert!((0..2).any(|node| pair.state(node).disk == DiskState::Outdated));
+
+        pair.refused.clear();
+        pair.discard_my_data = Some(loser);
+        pair.run_until("the resync", |pair| pair.is_in_sync());
+        assert_eq!(pair.nodes[loser].read(0, 512), [2 - loser as u8; 512]);
+    }
+}
+
+#[test]
+fn disk_that_fails_in_a_failover_returns_up_to_date() {
+    let mut pair = with_fencing();
+    pair.nodes[0].call(pair.time.now(), |r, cx| r.demote(cx, 0));
+    pair.run_until_idle("both are secondary");
+    pair.cut_link();
+
+    pair.nodes[1].disk.inject(Fault::whole_device(FaultScope::All, FaultEffect::Fail(IoErrorKind::Medium)));
+    pair.nodes[1].call(pair.time.now(), |r, cx| r.mark_peer_fenced(cx));
+    pair.run_until("the disk has failed", |pair| pair.state(1).disk == DiskState::Diskless);
+
+    pair.run_until("the disk is back", |pair| pair.state(1).disk > DiskState::Negotiating);
+    assert_eq!((pair.state(1).disk, pair.state(1).peer_disk), (DiskState::UpToDate, DiskState::Outdated));
+}

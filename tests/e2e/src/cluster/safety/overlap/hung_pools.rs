@@ -1,11 +1,14 @@
 //! Tests that the hung disks of a pool are reported, and affect no other pool.
 
+use std::fs::File;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use rustix::fs::{FallocateFlags, fallocate};
+use testkit::loop_device::LoopDevice;
 use testkit::wait::until;
 
-use super::disks::DiskCondition;
+use super::disks::{DataDisk, DiskCondition};
 use super::fixture::{NODES, OverlapFixture, WITNESS};
 use crate::cluster::tutorials::hosts::name;
 use crate::cluster::{Case, ClusterEnv};
@@ -14,6 +17,7 @@ pub const CASES: &[Case] = &[
     ("e2e::hung_pools::pool_with_a_hung_disk_is_unhealthy", 2, hung_pool_is_unhealthy),
     ("e2e::hung_pools::no_node_is_fenced_for_a_hung_pool", 2, other_pool_keeps_serving),
     ("e2e::hung_pools::pool_leaves_a_fenced_node_that_cannot_stop", 2, pool_leaves_a_node_that_cannot_stop),
+    ("e2e::hung_pools::size_query_does_not_wait_for_a_hung_zeroing", 2, size_is_known_during_a_zeroing),
 ];
 
 const DISK_BYTES: usize = 96 << 20;
@@ -137,4 +141,34 @@ chmod +x /etc/init.d/stuck"#;
     fixture.hosts.ok(NODES[1], "touch /run/stuck.hangs")?;
     fixture.hosts.ok(NODES[0], "pcs resource disable stuck-clone")?;
     wait_for_success(&fixture, &format!("plinth pool list | grep '^vat .* {first} '"))
+}
+
+/// The replicator asks for the size of each disk once a second, on the thread that all pools share.
+fn size_is_known_during_a_zeroing(env: &ClusterEnv) -> Result<()> {
+    let path = env.scratch.at().join("hung");
+    let disk = DataDisk::mount(&path, DISK_BYTES)?;
+    let device = LoopDevice::attach(&path, &[])?;
+    let file = File::options().write(true).open(device.path())?;
+    let in_flight = format!("/sys/block/{}/inflight", device.path().trim_start_matches("/dev/"));
+
+    // The file cannot zero a range, so the kernel writes zeroes, which hang.
+    disk.set(DiskCondition::Hung);
+    let bytes = std::thread::scope(|scope| {
+        scope.spawn(|| fallocate(&file, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, 0, 4096));
+
+        let hangs = || {
+            Ok((std::fs::read_to_string(&in_flight)?.split_whitespace().nth(1) != Some("0")).then_some(()))
+        };
+        let size = until(TIMEOUT, "the zeroing to hang", hangs).and_then(|()| {
+            let query = scope.spawn(|| reactor::file_size(&file));
+            until(TIMEOUT, "the size", || Ok(query.is_finished().then_some(())))?;
+            Ok(query.join().map_err(|_| anyhow::anyhow!("the query panicked"))??)
+        });
+
+        disk.set(DiskCondition::Working);
+        size
+    })?;
+
+    ensure!(bytes == DISK_BYTES as u64, "the size is {bytes}");
+    Ok(())
 }
