@@ -1,5 +1,6 @@
 //! A minimal byte-level initiator that can send anything to a target, including PDUs that no conforming initiator would send.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -68,6 +69,16 @@ impl Pdu {
         bytes.resize(bytes.len().next_multiple_of(4), 0);
         bytes
     }
+}
+
+/// A command for [`RawInitiator::pipeline`].
+pub struct ScsiCommand {
+    /// The command descriptor block.
+    pub cdb: Vec<u8>,
+    /// The data to write.
+    pub data_out: Vec<u8>,
+    /// The number of bytes to read.
+    pub read_bytes: u32,
 }
 
 /// The result of a command.
@@ -226,6 +237,19 @@ impl RawInitiator {
         data_out: &[u8],
         read_bytes: u32,
     ) -> Result<u32> {
+        let pdu = self.command_pdu(attribute, lun, cdb, data_out, read_bytes)?;
+        self.send(&pdu).map(|()| self.tag)
+    }
+
+    /// Builds the next command's PDU.
+    fn command_pdu(
+        &mut self,
+        attribute: u8,
+        lun: u8,
+        cdb: &[u8],
+        data_out: &[u8],
+        read_bytes: u32,
+    ) -> Result<Pdu> {
         self.tag = self.tag.wrapping_add(1);
         let flags = 0x80
             | attribute
@@ -243,8 +267,7 @@ impl RawInitiator {
         pdu.head[32..32 + cdb.len()].copy_from_slice(cdb);
         pdu.data = data_out[..data_out.len().min(SEGMENT_BYTES)].to_vec();
         self.cmd_sn = self.cmd_sn.wrapping_add(1);
-        self.send(&pdu)?;
-        Ok(self.tag)
+        Ok(pdu)
     }
 
     /// Runs a command to completion.
@@ -255,35 +278,56 @@ impl RawInitiator {
         data_out: &[u8],
         read_bytes: u32,
     ) -> Result<CommandResult> {
-        let tag = self.start(lun, cdb, data_out, read_bytes)?;
-        let mut data = vec![0; read_bytes as usize];
+        let command = ScsiCommand { cdb: cdb.to_vec(), data_out: data_out.to_vec(), read_bytes };
+        self.pipeline(lun, &[command])?.pop().context("no result")
+    }
 
-        loop {
+    /// Sends all commands together, and returns their results in the same order. They must fit in the target's command window.
+    pub fn pipeline(&mut self, lun: u8, commands: &[ScsiCommand]) -> Result<Vec<CommandResult>> {
+        let mut bytes = Vec::new();
+        let mut pending = BTreeMap::new();
+        let mut results = Vec::new();
+
+        for (index, ScsiCommand { cdb, data_out, read_bytes }) in commands.iter().enumerate() {
+            bytes.extend(self.command_pdu(1, lun, cdb, data_out, *read_bytes)?.bytes());
+            pending.insert(self.tag, index);
+            results.push(CommandResult { status: 0, sense: None, data: vec![0; *read_bytes as usize] });
+        }
+        self.send_bytes(&bytes)?;
+
+        while !pending.is_empty() {
             let pdu = self.receive()?;
-            match pdu.opcode() {
-                DATA_IN if pdu.field_u32(16) == tag => {
+            let tag = pdu.field_u32(16);
+
+            match (pdu.opcode(), pending.get(&tag).copied()) {
+                (DATA_IN, Some(index)) => {
                     let at = pdu.field_u32(40) as usize;
-                    let to = data
+                    let to = results[index]
+                        .data
                         .get_mut(at..at + pdu.data.len())
                         .context("Data-In beyond the requested length")?;
 
                     to.copy_from_slice(&pdu.data);
                     if pdu.head[1] & 1 != 0 {
-                        return Ok(CommandResult { status: pdu.head[3], sense: None, data });
+                        results[index].status = pdu.head[3];
+                        pending.remove(&tag);
                     }
                 }
-                R2T if pdu.field_u32(16) == tag => self.data_out(&pdu, data_out)?,
-                RESPONSE if pdu.field_u32(16) == tag => {
+                (R2T, Some(index)) => self.data_out(&pdu, &commands[index].data_out)?,
+                (RESPONSE, Some(index)) => {
                     ensure!(pdu.head[2] == 0, "iSCSI response {:#04x}", pdu.head[2]);
+                    results[index].status = pdu.head[3];
                     // Fixed-format sense data (SPC-4 4.5.3) follows a two-byte length.
-                    let sense = pdu.data.get(2..16).map(|s| (s[2] & 0xf, s[12], s[13]));
-                    return Ok(CommandResult { status: pdu.head[3], sense, data });
+                    results[index].sense = pdu.data.get(2..16).map(|s| (s[2] & 0xf, s[12], s[13]));
+                    pending.remove(&tag);
                 }
-                NOP_IN => self.pong(&pdu)?,
-                REJECT => bail!("rejected, reason {:#04x}", pdu.head[2]),
-                other => bail!("unexpected opcode {other:#04x}"),
+                (NOP_IN, _) => self.pong(&pdu)?,
+                (REJECT, _) => bail!("rejected, reason {:#04x}", pdu.head[2]),
+                (other, _) => bail!("unexpected opcode {other:#04x}"),
             }
         }
+
+        Ok(results)
     }
 
     /// Runs a command without data-out. Repeats the command if a logical unit reset aborts it, or if it fails with the reset's unit

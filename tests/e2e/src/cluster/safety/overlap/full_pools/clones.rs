@@ -2,130 +2,103 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use super::super::fixture::{NODES, OverlapFixture};
-use super::writer::{discard, initiator, login, write};
-use super::{COMMAND_TIMEOUT, VAT, usage};
+use super::super::fixture::OverlapFixture;
+use super::chunk_io::{self, DEPTH_MAX};
+use super::pools::{VAT, create_host, run_script};
 use crate::raw_initiator::RawInitiator;
 
-const TEMPLATE_CHUNKS: u32 = 1024;
+const TEMPLATE_CHUNKS: u32 = 2048;
+const TEMPLATE_LUN: u8 = 99;
 /// A leaf that was filled in order has this many mappings.
 const LEAF_CHUNKS: usize = 126;
-const PERMANENT_CLONES: u8 = 100;
-/// The clones that each round creates again.
-const FRESH_CLONES: u8 = 32;
-/// The use of metadata below which the pool has room for the fresh clones, in percent.
-const PERMANENT_PERCENT: u64 = 84;
-const FULL_PERCENT: u64 = 93;
+/// Enough to fill metadata that does not grow.
+const PERMANENT_CLONES: u8 = 50;
+/// The clones that each round creates again. Together, their leaves exceed the free metadata and its reserve.
+const FRESH_CLONES: u8 = 12;
+/// The permanent clones stop at this use of the metadata, in percent. The ballast adds to it.
+const PERMANENT_PERCENT: u64 = 91;
 
-fn run(fixture: &OverlapFixture<'_>, script: &str) -> Result<()> {
-    fixture.hosts.shell(NODES[0], &format!("set -e; {script}"))?.limit(COMMAND_TIMEOUT).success().map(drop)
-}
-
-/// Creates the host `name`, and `count` clones of the template for it. Returns its session and their LUNs.
-fn create_clones(fixture: &OverlapFixture<'_>, name: &str, count: u8) -> Result<(RawInitiator, Vec<u8>)> {
+/// Creates the host `name`, and clones of the template as its LUNs 1 to `count`. Returns its session.
+fn create_clones(fixture: &OverlapFixture<'_>, name: &str, count: u8) -> Result<RawInitiator> {
+    create_host(fixture, name)?;
     let script = format!(
-        "plinth host create {name} --no-chap --initiator {}
-         for n in $(seq {count}); do plinth volume clone vat/template@base vat/{name}-$n --host {name}; done",
-        initiator(name)
+        "for n in $(seq {count}); do
+             plinth volume clone vat/template@base vat/{name}-$n; plinth volume map vat/{name}-$n --host {name} --lun $n
+         done"
     );
-    run(fixture, &script)?;
+    run_script(fixture, &script)?;
 
-    let mut client = login(&VAT, name, 1)?;
-    let report_luns = [0xa0, 0, 0, 0, 0, 0, 0, 0, 0x10, 0, 0, 0];
-    let report = client.command(0, &report_luns, &[], 0x1000)?.expect_good()?;
-
-    let luns: Vec<u8> = report.chunks(8).skip(1).map(|entry| entry[1]).filter(|&lun| lun > 0).collect();
-    luns.iter().try_for_each(|&lun| client.clear_unit_attentions(lun))?;
-    Ok((client, luns))
+    let mut client = chunk_io::login(&VAT, name, 1)?;
+    (1..=count).try_for_each(|lun| client.clear_unit_attentions(lun))?;
+    Ok(client)
 }
 
 fn unshare_leaves(client: &mut RawInitiator, lun: u8) -> Result<()> {
-    for chunk in (0..TEMPLATE_CHUNKS).step_by(LEAF_CHUNKS) {
-        write(client, lun, chunk, 1, true)?;
-    }
-    Ok(())
-}
+    let writes = (0..TEMPLATE_CHUNKS).step_by(LEAF_CHUNKS).map(|chunk| chunk_io::write(chunk, 1, 1, true));
 
-/// Writes to the clones in `luns` until `percent` of the metadata are in use. Removes those clones from the list.
-fn fill(
-    fixture: &OverlapFixture<'_>,
-    client: &mut RawInitiator,
-    luns: &mut Vec<u8>,
-    percent: u64,
-) -> Result<()> {
-    while usage(fixture, &VAT)?.metadata_percent < percent
-        && let Some(lun) = luns.pop()
-    {
-        unshare_leaves(client, lun)?;
-    }
-    Ok(())
+    chunk_io::submit(client, lun, &Vec::from_iter(writes)).map(drop)
 }
 
 /// Creates the template and the permanent clones.
 pub fn create_template(fixture: &OverlapFixture<'_>) -> Result<()> {
     let size = TEMPLATE_CHUNKS / 16;
-    run(
-        fixture,
-        &format!(
-            "plinth volume create vat/template --size {size}M; plinth volume map vat/template --host app --lun 99"
-        ),
-    )?;
+    let script = format!(
+        "plinth volume create vat/template --size {size}M; plinth volume map vat/template --host filler --lun {TEMPLATE_LUN}"
+    );
+    run_script(fixture, &script)?;
 
-    let mut client = login(&VAT, "app", 99)?;
-    client.clear_unit_attentions(99)?;
-    (0..TEMPLATE_CHUNKS).try_for_each(|chunk| write(&mut client, 99, chunk, 1, false).map(drop))?;
-    run(fixture, "plinth snapshot create vat/template@base")?;
+    let mut client = chunk_io::login(&VAT, "filler", TEMPLATE_LUN)?;
+    let writes = Vec::from_iter((0..TEMPLATE_CHUNKS).map(|chunk| chunk_io::write(chunk, 1, 1, false)));
+    for batch in writes.chunks(DEPTH_MAX) {
+        chunk_io::submit(&mut client, TEMPLATE_LUN, batch)?;
+    }
+    run_script(fixture, "plinth snapshot create vat/template@base")?;
 
-    let (mut client, mut luns) = create_clones(fixture, "permanent", PERMANENT_CLONES)?;
-    fill(fixture, &mut client, &mut luns, PERMANENT_PERCENT)
+    let mut client = create_clones(fixture, "permanent", PERMANENT_CLONES)?;
+    for lun in 1..=PERMANENT_CLONES {
+        if VAT.status(fixture)?.metadata_percent >= PERMANENT_PERCENT {
+            break;
+        }
+        unshare_leaves(&mut client, lun)?;
+    }
+    Ok(())
 }
 
-/// One round's clones, some of which still share all of their metadata.
+/// One round's clones, which still share all of their metadata.
 pub struct FreshClones {
     host: String,
     client: RawInitiator,
-    unwritten: Vec<u8>,
 }
 
 impl FreshClones {
-    /// Creates the clones, and fills the metadata.
     pub fn create(fixture: &OverlapFixture<'_>, round: u64) -> Result<FreshClones> {
         let host = format!("round{round}");
-        let (mut client, mut unwritten) = create_clones(fixture, &host, FRESH_CLONES)?;
 
-        // Metadata that grows never reaches that percentage, so some clones are set aside for `churn`.
-        let mut fillers = unwritten.split_off(unwritten.len() / 2);
-        fill(fixture, &mut client, &mut fillers, FULL_PERCENT)?;
-
-        unwritten.extend(fillers);
-        Ok(FreshClones { host, client, unwritten })
+        Ok(FreshClones { client: create_clones(fixture, &host, FRESH_CLONES)?, host })
     }
 
-    /// Writes to each remaining clone, and discards it again. Together, these writes need more metadata than is free.
+    /// Writes to each clone, and discards it again, as short-lived virtual machines do.
     pub fn churn(&mut self) -> Result<()> {
-        let first = self.unwritten.pop().context("no clone is left")?;
-        unshare_leaves(&mut self.client, first)?;
-
         // Let the pool start a commit, which a hung disk may block.
         std::thread::sleep(Duration::from_secs(1));
 
-        for &lun in &self.unwritten {
+        for lun in 1..=FRESH_CLONES {
             unshare_leaves(&mut self.client, lun)?;
-            discard(&mut self.client, lun, 0, TEMPLATE_CHUNKS)?;
+            chunk_io::submit(&mut self.client, lun, &[chunk_io::discard(0, TEMPLATE_CHUNKS)])?;
         }
         Ok(())
     }
 
     pub fn delete(self, fixture: &OverlapFixture<'_>) -> Result<()> {
-        let FreshClones { host, client, .. } = self;
+        let FreshClones { host, client } = self;
         drop(client);
 
         let script = format!(
             "for n in $(seq {FRESH_CLONES}); do plinth volume unmap vat/{host}-$n --host {host}; plinth volume delete --yes vat/{host}-$n; done
              plinth host delete --yes {host}"
         );
-        run(fixture, &script)
+        run_script(fixture, &script)
     }
 }

@@ -1,179 +1,48 @@
-//! Two busy replicated pools, one with full data and one with full metadata, under random commands and faults.
+//! Two busy replicated pools that are 90 to 100% full, under random commands and faults.
 //!
-//! In each round, an operator runs commands on either node while disks hang, hosts lose power, or the site is shut down. Afterwards,
-//! every command must have ended, and all I/O must continue without a repair and with every acknowledged write.
+//! In each round, one operator per pool runs commands on either node: first without faults, and then while disks hang, hosts lose
+//! power, or the site is shut down. Every command must end, and all I/O must continue without a repair and with every acknowledged write.
 
+mod ballast;
+mod chunk_io;
 mod clones;
+mod events;
 mod operator;
+mod pools;
 mod writer;
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
-use base::Entropy;
+use anyhow::{Context, Result, anyhow, ensure};
 use base::random::SeededRandom;
-use interop::star_network::NON_MEMBER;
+use base::{Entropy, lock};
+use interop::star_network::{Host, NON_MEMBER};
 use testkit::wait::until;
 
+use self::ballast::{Ballast, FULL_PERCENT};
 use self::clones::FreshClones;
-use self::operator::Operator;
+use self::events::EventKind;
+use self::operator::{COMMANDS, Operator};
+use self::pools::{POOLS, run_script};
 use self::writer::Writer;
-use super::fixture::{Fault, NODES, OverlapFixture, WITNESS};
-use super::{FaultSchedule, inject, intervene};
+use super::fixture::{NODES, OverlapFixture};
+use super::intervene;
 use crate::cluster::ClusterEnv;
 use crate::cluster::tutorials::hosts::name;
 
-/// How long a command may take, including the time for which a fault blocks it.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 /// How long the pools may take to serve again after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// The length of a round without faults.
-const QUIET_ROUND: Duration = Duration::from_secs(20);
-/// A pool starts with the disks a and b. The operator may add c, and replace b with d.
-const DISKS: [char; 4] = ['a', 'b', 'c', 'd'];
-const SMALL_DISK_MIB: usize = 64;
-
-struct PoolSpec {
-    name: &'static str,
-    address: Ipv4Addr,
-    spare_address: Ipv4Addr,
-    first_disk_mib: usize,
-    writers: u8,
-    volume_mib: usize,
-    /// The longest pause of a writer after a flush.
-    pause_ms: u64,
-}
-
-/// Its volumes are much larger than its disks.
-const TANK: PoolSpec = PoolSpec {
-    name: "tank",
-    address: Ipv4Addr::new(10, 79, 0, 80),
-    spare_address: Ipv4Addr::new(10, 79, 0, 90),
-    first_disk_mib: 64,
-    writers: 8,
-    volume_mib: 48,
-    pause_ms: 20,
-};
-
-/// Clones fill its metadata.
-const VAT: PoolSpec = PoolSpec {
-    name: "vat",
-    address: Ipv4Addr::new(10, 79, 0, 81),
-    spare_address: Ipv4Addr::new(10, 79, 0, 91),
-    first_disk_mib: 144,
-    writers: 3,
-    volume_mib: 4,
-    pause_ms: 100,
-};
-
-const POOLS: [&PoolSpec; 2] = [&TANK, &VAT];
-
-impl PoolSpec {
-    fn target(&self) -> String {
-        format!("iqn.2026-11.org.plinth.e2e:{}", self.name)
-    }
-}
-
-struct Usage {
-    data_percent: u64,
-    metadata_percent: u64,
-}
-
-fn usage(fixture: &OverlapFixture<'_>, pool: &PoolSpec) -> Result<Usage> {
-    let output =
-        fixture.hosts.shell(NODES[0], &format!("plinth pool show {} --json", pool.name))?.output()?;
-    let shown: serde_json::Value = serde_json::from_str(&output.stdout).with_context(|| output.text())?;
-    let bytes = |field: &str| shown["usage"][field].as_u64().with_context(|| output.text());
-
-    Ok(Usage {
-        data_percent: bytes("used_bytes")? * 100 / bytes("size_bytes")?,
-        metadata_percent: bytes("metadata_used_bytes")? * 100 / bytes("metadata_bytes")?,
-    })
-}
-
-fn start(env: &ClusterEnv) -> Result<OverlapFixture<'_>> {
-    let disks = POOLS.into_iter().flat_map(|pool| {
-        DISKS.map(|disk| {
-            (
-                format!("srv/{}-{disk}", pool.name),
-                if disk == 'a' { pool.first_disk_mib } else { SMALL_DISK_MIB } << 20,
-            )
-        })
-    });
-    let disks: Vec<(String, usize)> = disks.collect();
-    let disks: Vec<(&str, usize)> = disks.iter().map(|(path, bytes)| (path.as_str(), *bytes)).collect();
-    let fixture = OverlapFixture::with_disks(env, &disks)?;
-
-    for host in NODES.into_iter().chain([WITNESS]) {
-        fixture.hosts.ok(host, "systemctl enable --now plinthd")?;
-    }
-
-    let run =
-        |script: &str| fixture.hosts.shell(NODES[0], script)?.limit(COMMAND_TIMEOUT).success().map(drop);
-    let (peer, witness, token) = (name(NODES[1]), name(WITNESS), env.options.token);
-    for pool @ PoolSpec { name, address, .. } in POOLS {
-        run(&format!(
-            "plinth pool create {name} --disk /srv/{name}-a --disk /srv/{name}-b --peer {peer} --witness {witness} --address {address} \
-             --iqn {} --token {token}",
-            pool.target()
-        ))?;
-    }
-
-    for host in ["app", "reader"] {
-        run(&format!("plinth host create {host} --no-chap --initiator {}", writer::initiator(host)))?;
-    }
-    for PoolSpec { name, writers, volume_mib, .. } in POOLS {
-        run(&format!(
-            "set -e; for n in $(seq {writers}); do
-                 plinth volume create {name}/db$n --size {volume_mib}M; plinth volume map {name}/db$n --host app --lun $n
-             done"
-        ))?;
-    }
-
-    fixture.sync().map(|()| fixture)
-}
-
-/// What goes wrong in a round.
-#[derive(Debug)]
-enum Event {
-    Nothing,
-    SiteShutdown,
-    Faults(FaultSchedule),
-}
-
-impl Event {
-    fn choose(random: &mut SeededRandom, token: Duration) -> Event {
-        let kind = random.below(8);
-        let [node, other] = [0; 2].map(|_| NODES[random.below(2) as usize]);
-        let power_loss = if random.below(2) == 0 { Fault::PowerLossOfAll } else { Fault::PowerLoss(other) };
-
-        // Mostly the second disk hangs, because the write log on the first one then keeps filling.
-        let disk = DISKS.len() * random.below(2) as usize + usize::from(random.below(4) > 0);
-        let hung = |host, end| (Fault::HungDisk(host, disk), Duration::ZERO, end);
-        let hang = token * (1 + random.below(6) as u32);
-
-        match kind {
-            0 => Event::Nothing,
-            1 => Event::SiteShutdown,
-            2 => Event::Faults(vec![hung(node, hang)]),
-            3 => Event::Faults(vec![hung(NODES[0], hang), hung(NODES[1], hang)]),
-            4 => Event::Faults(vec![(power_loss, hang / 2, hang)]),
-            _ => Event::Faults(vec![hung(node, hang + token / 2), (power_loss, hang, hang + token)]),
-        }
-    }
-
-    fn run(&self, fixture: &OverlapFixture<'_>, random: &mut SeededRandom) -> Result<()> {
-        match self {
-            Event::Nothing => std::thread::sleep(QUIET_ROUND),
-            Event::SiteShutdown => fixture.restart_site(random)?,
-            Event::Faults(schedule) => inject(fixture, schedule, random)?,
-        }
-        Ok(())
-    }
-}
+/// How long commands may stop a host's I/O if there is no fault.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the operators work before each round's faults.
+const FAULT_FREE_PERIOD: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// A use at which every command has enough space. A mirror's destination receives nothing above 95%.
+const ROOMY_PERCENT: u64 = 94;
 
 fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -182,9 +51,18 @@ fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
 struct Soak<'a> {
     fixture: &'a OverlapFixture<'a>,
     writers: Vec<Writer>,
+    ballasts: [Mutex<Ballast>; 2],
     /// Increasing this makes each writer read its whole volume.
     audit: AtomicU64,
     stop: AtomicBool,
+}
+
+/// The state that only the thread of the rounds uses.
+struct History {
+    operators: [Operator; 2],
+    events: BTreeMap<EventKind, u32>,
+    longest_pause: Duration,
+    longest_recovery: Duration,
 }
 
 impl Soak<'_> {
@@ -192,23 +70,28 @@ impl Soak<'_> {
         let show = |host| {
             self.fixture.hosts.shell(host, "plinth status; plinth pool list; drbdadm status")?.output()
         };
-        let state =
+        let nodes =
             NODES.map(|host| show(host).map_or_else(|error| format!("{error:#}"), |output| output.text()));
 
-        anyhow!("{error:#}\n{}", state.join("\n"))
+        let writers = self.writers.iter().map(|writer| {
+            let progress = writer.progress();
+            let (pause, error) = (progress.flushed_at.elapsed(), progress.last_error);
+            format!(
+                "{}/db{}: last flush {pause:.0?} ago; last error {error:?}\n",
+                writer.pool.name, writer.lun
+            )
+        });
+
+        anyhow!("{error:#}\n{}{}", String::from_iter(writers), nodes.join("\n"))
     }
 
-    /// Waits until every writer has verified its volume, and has written and flushed again.
+    /// Waits until every writer has verified its volume, and has written again.
     fn await_audit(&self) -> Result<()> {
         let audit = self.audit.fetch_add(1, Ordering::Relaxed) + 1;
 
         until(RECOVERY_TIMEOUT, "all I/O continues", || {
-            anyhow::ensure!(!self.stop.load(Ordering::Relaxed), "a writer has failed");
-            Ok(self
-                .writers
-                .iter()
-                .all(|writer| writer.audited.load(Ordering::Relaxed) == audit)
-                .then_some(()))
+            ensure!(!self.stop.load(Ordering::Relaxed), "a writer has failed");
+            Ok(self.writers.iter().all(|writer| writer.progress().audited == audit).then_some(()))
         })
     }
 
@@ -226,98 +109,224 @@ impl Soak<'_> {
         })
     }
 
-    fn round(&self, seed: u64, operator: &mut Operator) -> Result<()> {
-        let fixture = self.fixture;
-        let mut random = SeededRandom::new(seed);
-        let event = Event::choose(&mut random, Duration::from_millis(fixture.hosts.env.options.token.into()));
-
-        let mut clones = FreshClones::create(fixture, seed)?;
-        println!("seed {seed}: {event:?}");
-        for pool in POOLS {
-            let Usage { data_percent, metadata_percent } = usage(fixture, pool)?;
-            println!(
-                "{} has used {data_percent}% of its data, and {metadata_percent}% of its metadata",
-                pool.name
-            );
+    fn keep_full(&self, ballast: &Mutex<Ballast>) {
+        while !self.stop.load(Ordering::Relaxed) {
+            // This fails while the pool is offline, which is for the audits to judge.
+            let _ = lock(ballast).sample_and_refill(self.fixture);
+            std::thread::sleep(SAMPLE_INTERVAL);
         }
-
-        let has_ended = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let commands = scope.spawn(|| {
-                let mut random = SeededRandom::new(!seed);
-                while !has_ended.load(Ordering::Relaxed) {
-                    operator.run_command(fixture, &mut random)?;
-                }
-                Ok(())
-            });
-
-            // The clones' data does not matter, and most events end their session.
-            scope.spawn(|| {
-                clones.churn().inspect_err(|error| println!("the clones' host has stopped: {error:#}"))
-            });
-
-            let result = event.run(fixture, &mut random);
-            has_ended.store(true, Ordering::Relaxed);
-            result.and(join(commands))
-        })?;
-
-        self.await_audit()?;
-        self.await_redundancy()?;
-
-        for pool in POOLS {
-            fixture.hosts.ok(NODES[0], &format!("P={}; {}", pool.name, operator::CLEAN_UP))?;
-        }
-        clones.delete(fixture)
     }
 
-    fn rounds(&self) -> Result<()> {
+    /// Brings a pool's use to `percent`, and returns the node that serves it.
+    fn fill(&self, ballast: &Mutex<Ballast>, percent: u64) -> Result<Host> {
+        let mut ballast = lock(ballast);
+        let pool = ballast.pool;
+        ballast.adjust(&pool.status(self.fixture)?, percent)?;
+
+        let status = pool.status(self.fixture)?;
+        let (data, metadata, node) = (status.data_percent(), status.metadata_percent, name(status.node));
+        println!("{} on {node} uses {data}% of its data space and {metadata}% of its metadata", pool.name);
+
+        ensure!(data >= FULL_PERCENT, "{} cannot be filled", pool.name);
+        Ok(status.node)
+    }
+
+    /// Lets the operators work until `work` returns, and waits for their last commands.
+    fn operate_during(&self, operators: &mut [Operator; 2], work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let has_ended = &AtomicBool::new(false);
+
+        std::thread::scope(|scope| {
+            let threads = operators.each_mut().map(|operator| {
+                scope.spawn(move || {
+                    while !has_ended.load(Ordering::Relaxed) {
+                        operator.run_random_command(self.fixture)?;
+                    }
+                    Ok(())
+                })
+            });
+
+            let result = work();
+            has_ended.store(true, Ordering::Relaxed);
+            result.and(threads.into_iter().try_for_each(join))
+        })
+    }
+
+    /// Runs commands without faults. Returns the longest pause of a writer.
+    fn operate_without_faults(&self, operators: &mut [Operator; 2]) -> Result<Duration> {
+        let mut longest = Duration::ZERO;
+
+        std::thread::scope(|scope| {
+            let commands = scope.spawn(|| {
+                self.operate_during(operators, || {
+                    std::thread::sleep(FAULT_FREE_PERIOD);
+                    Ok(())
+                })?;
+                self.await_audit()
+            });
+
+            while !commands.is_finished() {
+                for writer in &self.writers {
+                    longest = longest.max(writer.progress().flushed_at.elapsed());
+                    ensure!(longest < PAUSE_TIMEOUT, "commands have stopped the I/O of {}", writer.pool.name);
+                }
+                std::thread::sleep(Duration::from_millis(100));
+            }
+
+            join(commands).map(|()| longest)
+        })
+    }
+
+    fn clean_up(&self, operators: &[Operator; 2]) -> Result<()> {
+        self.await_redundancy()?;
+        operators.iter().try_for_each(|operator| operator.clean_up(self.fixture))
+    }
+
+    fn round(&self, seed: u64, history: &mut History) -> Result<()> {
+        let mut random = SeededRandom::new(seed);
+        let kind = EventKind::of_seed(seed);
+        println!("seed {seed}: {kind:?}");
+
+        let pause = self.operate_without_faults(&mut history.operators)?;
+        history.longest_pause = history.longest_pause.max(pause);
+        self.await_redundancy()?;
+
+        let mut clones = FreshClones::create(self.fixture, seed)?;
+        let mut serving = NODES;
+        for (index, pool) in POOLS.iter().enumerate() {
+            let percent = pool.fill_percents[random.below(pool.fill_percents.len() as u64) as usize];
+            serving[index] = self.fill(&self.ballasts[index], percent)?;
+        }
+
+        std::thread::scope(|scope| {
+            // The clones' data does not matter, and most events end their session.
+            scope.spawn(|| match clones.churn() {
+                Ok(()) => println!("the clones' host has finished"),
+                Err(error) => println!("the clones' host has stopped: {error:#}"),
+            });
+
+            let mut ended = Instant::now();
+            self.operate_during(&mut history.operators, || {
+                kind.run(self.fixture, serving, &mut random).map(|()| ended = Instant::now())
+            })?;
+
+            self.await_audit()
+                .map(|()| history.longest_recovery = history.longest_recovery.max(ended.elapsed()))
+        })?;
+
+        *history.events.entry(kind).or_default() += 1;
+        self.clean_up(&history.operators)?;
+        clones.delete(self.fixture)
+    }
+
+    /// Requires success of the commands that have not had any, so that none is in the test only to be refused.
+    fn run_remaining_commands(&self, operators: &mut [Operator; 2]) -> Result<()> {
+        self.ballasts.iter().try_for_each(|ballast| self.fill(ballast, ROOMY_PERCENT).map(drop))?;
+
+        for &command in COMMANDS {
+            let has_succeeded =
+                |operator: &Operator| operator.counts.get(command).is_some_and(|count| count.successes > 0);
+
+            if !operators.iter().any(has_succeeded) {
+                until(RECOVERY_TIMEOUT, command, || {
+                    Ok(operators[0].run(self.fixture, command)?.then_some(()))
+                })?;
+                self.await_audit()?;
+                self.clean_up(operators)?;
+            }
+        }
+
+        Ok(())
+    }
+
+    fn rounds(&self, history: &mut History) -> Result<()> {
         let options = &self.fixture.hosts.env.options;
-        let mut operator = Operator::default();
 
         self.await_audit()?;
         for seed in options.seed..options.seed + u64::from(options.runs) {
-            self.round(seed, &mut operator).with_context(|| format!("seed {seed}"))?;
+            self.round(seed, history).with_context(|| format!("seed {seed}"))?;
         }
+        self.run_remaining_commands(&mut history.operators)?;
 
         // A scrub fails if the nodes' disks differ.
-        self.fixture.hosts.ok(NODES[0], "plinth pool scrub tank --wait && plinth pool scrub vat --wait")?;
-        self.await_audit()?;
+        run_script(self.fixture, "plinth pool scrub tank --wait; plinth pool scrub vat --wait")?;
+        self.ballasts.iter().try_for_each(|ballast| lock(ballast).verify())?;
+        self.await_audit()
+    }
 
-        let sum = |counter: fn(&Writer) -> &AtomicU64| {
-            self.writers.iter().map(|writer| counter(writer).load(Ordering::Relaxed)).sum::<u64>()
-        };
-        let (durable, refused) = (sum(|writer| &writer.durable), sum(|writer| &writer.refused));
-        anyhow::ensure!(durable > 0 && refused > 0, "the pools were not both busy and full");
+    fn print_summary(&self, history: &History, duration: Duration) {
+        let mut commands = 0;
+        for command in COMMANDS {
+            let counts = || history.operators.iter().filter_map(|operator| operator.counts.get(command));
+            let runs: u32 = counts().map(|count| count.runs).sum();
+            let successes: u32 = counts().map(|count| count.successes).sum();
 
-        operator.print_counts();
+            println!("{successes:3} of {runs:3} succeeded: {command:.120}");
+            commands += runs;
+        }
+
+        let History { events, longest_pause, longest_recovery, .. } = history;
         println!(
-            "{} rounds; {durable} durable writes, none lost; {refused} writes refused for lack of space",
-            options.runs
+            "{} rounds with {commands} commands in {duration:.0?}: {events:?}",
+            events.values().sum::<u32>()
         );
-        Ok(())
+        println!("longest pause without faults {longest_pause:.1?}; longest recovery {longest_recovery:.1?}");
+
+        for (pool, ballast) in POOLS.iter().zip(&self.ballasts) {
+            let writers = self.writers.iter().filter(|writer| writer.pool.name == pool.name);
+            let (durable, refused) =
+                writers.map(Writer::progress).fold((0, 0), |(durable, refused), progress| {
+                    (durable + progress.durable, refused + progress.refused)
+                });
+
+            lock(ballast).print_summary();
+            println!("{}: {durable} durable writes, and {refused} refused for lack of space", pool.name);
+        }
+    }
+
+    fn run(&self) -> Result<()> {
+        let seed = self.fixture.hosts.env.options.seed;
+        let mut history = History {
+            operators: [Operator::new(POOLS[0], !seed), Operator::new(POOLS[1], !seed >> 1)],
+            events: BTreeMap::new(),
+            longest_pause: Duration::ZERO,
+            longest_recovery: Duration::ZERO,
+        };
+
+        clones::create_template(self.fixture)?;
+        self.ballasts.iter().try_for_each(|ballast| self.fill(ballast, ROOMY_PERCENT).map(drop))?;
+
+        let started = Instant::now();
+        let stop = || self.stop.store(true, Ordering::Relaxed);
+
+        std::thread::scope(|scope| {
+            let spawn = |writer| {
+                scope.spawn(move || Writer::run(writer, &self.audit, &self.stop).inspect_err(|_| stop()))
+            };
+            let writers: Vec<_> = self.writers.iter().map(spawn).collect();
+            for ballast in &self.ballasts {
+                scope.spawn(move || self.keep_full(ballast));
+            }
+
+            let result = self.rounds(&mut history).map_err(|error| self.describe(&error));
+            stop();
+
+            self.print_summary(&history, started.elapsed());
+            writers.into_iter().try_for_each(join).and(result)
+        })
     }
 }
 
 pub fn run(env: &ClusterEnv) -> Result<()> {
-    let fixture = start(env)?;
-    let writers =
-        POOLS.into_iter().flat_map(|pool| (1..=pool.writers).map(|lun| Writer::new(pool, lun))).collect();
-    let soak = &Soak { fixture: &fixture, writers, audit: AtomicU64::new(0), stop: AtomicBool::new(false) };
+    let fixture = pools::start(env)?;
+    let writers = POOLS.into_iter().flat_map(|pool| (1..=pool.writers).map(|lun| Writer::new(pool, lun)));
+    let soak = Soak {
+        fixture: &fixture,
+        writers: writers.collect(),
+        ballasts: POOLS.map(|pool| Mutex::new(Ballast::new(pool))),
+        audit: AtomicU64::new(0),
+        stop: AtomicBool::new(false),
+    };
 
     // Threads inherit the client's network namespace.
-    env.star.run_in_namespace(NON_MEMBER, || {
-        clones::create_template(&fixture)?;
-
-        std::thread::scope(|scope| {
-            let stop = || soak.stop.store(true, Ordering::Relaxed);
-            let spawn = |writer| {
-                scope.spawn(move || Writer::run(writer, &soak.audit, &soak.stop).inspect_err(|_| stop()))
-            };
-            let threads: Vec<_> = soak.writers.iter().map(spawn).collect();
-
-            let result = soak.rounds().map_err(|error| soak.describe(&error));
-            stop();
-            threads.into_iter().try_for_each(join).and(result)
-        })
-    })
+    env.star.run_in_namespace(NON_MEMBER, || soak.run())
 }
