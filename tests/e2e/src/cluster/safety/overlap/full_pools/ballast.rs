@@ -8,7 +8,7 @@ use super::pools::{BALLAST_LUN, PoolSpec, PoolStatus};
 use crate::raw_initiator::RawInitiator;
 
 /// Below this use of the data space, the ballast grows in the middle of a round.
-const REFILL_PERCENT: u64 = 94;
+const REFILL_PERCENT: u64 = 93;
 /// A pool counts as full from this use on.
 pub const FULL_PERCENT: u64 = 90;
 

@@ -1,5 +1,6 @@
 //! Keeps a pool's metadata nearly full. The first write to a part of a clone copies a leaf of the template's mappings.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -15,20 +16,26 @@ const TEMPLATE_LUN: u8 = 99;
 const LEAF_CHUNKS: usize = 126;
 /// Enough to fill metadata that does not grow.
 const PERMANENT_CLONES: u8 = 50;
-/// The clones that each round creates again. Together, their leaves exceed the free metadata and its reserve.
-const FRESH_CLONES: u8 = 12;
-/// The permanent clones stop at this use of the metadata, in percent. The ballast adds to it.
-const PERMANENT_PERCENT: u64 = 91;
+/// The permanent clones stop at this use of the metadata, in percent, so that the pool still accepts new clones.
+const PERMANENT_PERCENT: u64 = 84;
+/// The clones that each round creates again.
+const FRESH_CLONES: u8 = 15;
+/// The first of them are written and discarded. Together, their leaves exceed the free metadata. The others fill the metadata beforehand.
+const CHURNED_CLONES: u8 = 10;
+const FULL_PERCENT: u64 = 93;
+
+/// Runs `script` with each number from 1 to `count` as $0, several at a time.
+fn run_for_each(fixture: &OverlapFixture<'_>, count: u8, script: &str) -> Result<()> {
+    run_script(fixture, &format!("seq {count} | xargs -P 4 -n 1 sh -c '{script}'"))
+}
 
 /// Creates the host `name`, and clones of the template as its LUNs 1 to `count`. Returns its session.
 fn create_clones(fixture: &OverlapFixture<'_>, name: &str, count: u8) -> Result<RawInitiator> {
     create_host(fixture, name)?;
     let script = format!(
-        "for n in $(seq {count}); do
-             plinth volume clone vat/template@base vat/{name}-$n; plinth volume map vat/{name}-$n --host {name} --lun $n
-         done"
+        "plinth volume clone vat/template@base vat/{name}-$0 && plinth volume map vat/{name}-$0 --host {name} --lun $0"
     );
-    run_script(fixture, &script)?;
+    run_for_each(fixture, count, &script)?;
 
     let mut client = chunk_io::login(&VAT, name, 1)?;
     (1..=count).try_for_each(|lun| client.clear_unit_attentions(lun))?;
@@ -39,6 +46,22 @@ fn unshare_leaves(client: &mut RawInitiator, lun: u8) -> Result<()> {
     let writes = (0..TEMPLATE_CHUNKS).step_by(LEAF_CHUNKS).map(|chunk| chunk_io::write(chunk, 1, 1, true));
 
     chunk_io::submit(client, lun, &Vec::from_iter(writes)).map(drop)
+}
+
+/// Writes to these clones until `percent` of the metadata are in use.
+fn fill(
+    fixture: &OverlapFixture<'_>,
+    client: &mut RawInitiator,
+    luns: RangeInclusive<u8>,
+    percent: u64,
+) -> Result<()> {
+    for lun in luns {
+        if VAT.status(fixture)?.metadata_percent >= percent {
+            break;
+        }
+        unshare_leaves(client, lun)?;
+    }
+    Ok(())
 }
 
 /// Creates the template and the permanent clones.
@@ -57,16 +80,10 @@ pub fn create_template(fixture: &OverlapFixture<'_>) -> Result<()> {
     run_script(fixture, "plinth snapshot create vat/template@base")?;
 
     let mut client = create_clones(fixture, "permanent", PERMANENT_CLONES)?;
-    for lun in 1..=PERMANENT_CLONES {
-        if VAT.status(fixture)?.metadata_percent >= PERMANENT_PERCENT {
-            break;
-        }
-        unshare_leaves(&mut client, lun)?;
-    }
-    Ok(())
+    fill(fixture, &mut client, 1..=PERMANENT_CLONES, PERMANENT_PERCENT)
 }
 
-/// One round's clones, which still share all of their metadata.
+/// One round's clones, most of which still share all of their metadata.
 pub struct FreshClones {
     host: String,
     client: RawInitiator,
@@ -75,8 +92,10 @@ pub struct FreshClones {
 impl FreshClones {
     pub fn create(fixture: &OverlapFixture<'_>, round: u64) -> Result<FreshClones> {
         let host = format!("round{round}");
+        let mut client = create_clones(fixture, &host, FRESH_CLONES)?;
 
-        Ok(FreshClones { client: create_clones(fixture, &host, FRESH_CLONES)?, host })
+        fill(fixture, &mut client, CHURNED_CLONES + 1..=FRESH_CLONES, FULL_PERCENT)?;
+        Ok(FreshClones { host, client })
     }
 
     /// Writes to each clone, and discards it again, as short-lived virtual machines do.
@@ -84,7 +103,7 @@ impl FreshClones {
         // Let the pool start a commit, which a hung disk may block.
         std::thread::sleep(Duration::from_secs(1));
 
-        for lun in 1..=FRESH_CLONES {
+        for lun in 1..=CHURNED_CLONES {
             unshare_leaves(&mut self.client, lun)?;
             chunk_io::submit(&mut self.client, lun, &[chunk_io::discard(0, TEMPLATE_CHUNKS)])?;
         }
@@ -96,9 +115,9 @@ impl FreshClones {
         drop(client);
 
         let script = format!(
-            "for n in $(seq {FRESH_CLONES}); do plinth volume unmap vat/{host}-$n --host {host}; plinth volume delete --yes vat/{host}-$n; done
-             plinth host delete --yes {host}"
+            "plinth volume unmap vat/{host}-$0 --host {host} && plinth volume delete --yes vat/{host}-$0"
         );
-        run_script(fixture, &script)
+        run_for_each(fixture, FRESH_CLONES, &script)?;
+        run_script(fixture, &format!("plinth host delete --yes {host}"))
     }
 }

@@ -39,13 +39,22 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long commands may stop a host's I/O if there is no fault.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the operators work before each round's faults.
-const FAULT_FREE_PERIOD: Duration = Duration::from_secs(10);
+const FAULT_FREE_PERIOD: Duration = Duration::from_secs(20);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// A use at which every command has enough space. A mirror's destination receives nothing above 95%.
-const ROOMY_PERCENT: u64 = 94;
+const ROOMY_PERCENT: u64 = 93;
 
 fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// The commands that have not succeeded yet.
+fn remaining_commands(operators: &[Operator; 2]) -> Vec<&'static str> {
+    let has_succeeded = |command| {
+        operators.iter().filter_map(|operator| operator.counts.get(command)).any(|count| count.successes > 0)
+    };
+
+    COMMANDS.iter().copied().filter(|&command| !has_succeeded(command)).collect()
 }
 
 struct Soak<'a> {
@@ -178,7 +187,12 @@ impl Soak<'_> {
 
     fn clean_up(&self, operators: &[Operator; 2]) -> Result<()> {
         self.await_redundancy()?;
-        operators.iter().try_for_each(|operator| operator.clean_up(self.fixture))
+
+        std::thread::scope(|scope| {
+            let threads =
+                operators.each_ref().map(|operator| scope.spawn(|| operator.clean_up(self.fixture)));
+            threads.into_iter().try_for_each(join)
+        })
     }
 
     fn round(&self, seed: u64, history: &mut History) -> Result<()> {
@@ -220,21 +234,22 @@ impl Soak<'_> {
 
     /// Requires success of the commands that have not had any, so that none is in the test only to be refused.
     fn run_remaining_commands(&self, operators: &mut [Operator; 2]) -> Result<()> {
-        self.ballasts.iter().try_for_each(|ballast| self.fill(ballast, ROOMY_PERCENT).map(drop))?;
-
-        for &command in COMMANDS {
-            let has_succeeded =
-                |operator: &Operator| operator.counts.get(command).is_some_and(|count| count.successes > 0);
-
-            if !operators.iter().any(has_succeeded) {
-                until(RECOVERY_TIMEOUT, command, || {
-                    Ok(operators[0].run(self.fixture, command)?.then_some(()))
-                })?;
-                self.await_audit()?;
-                self.clean_up(operators)?;
+        for operator in [1, 0, 1, 0] {
+            if remaining_commands(operators).is_empty() {
+                break;
             }
+
+            self.ballasts.iter().try_for_each(|ballast| self.fill(ballast, ROOMY_PERCENT).map(drop))?;
+            for command in remaining_commands(operators) {
+                operators[operator].run(self.fixture, command)?;
+            }
+
+            self.await_audit()?;
+            self.clean_up(operators)?;
         }
 
+        let remaining = remaining_commands(operators);
+        ensure!(remaining.is_empty(), "these commands fail even without faults: {remaining:#?}");
         Ok(())
     }
 

@@ -14,6 +14,9 @@ use crate::cluster::tutorials::hosts::name;
 /// The exit code for invalid arguments, which means that this file has a mistake.
 const USAGE_ERROR: i32 = 2;
 
+/// Keeps an outage from using up the commands.
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+
 const GROW: &str = "plinth pool grow $P --yes";
 /// Every so many commands are a growth, because it races with the I/O in flight.
 const GROW_INTERVAL: u64 = 4;
@@ -103,7 +106,10 @@ impl Operator {
             0 => GROW,
             _ => self.remaining.swap_remove(self.random.below(self.remaining.len() as u64) as usize),
         };
-        self.run(fixture, command).map(drop)
+        if !self.run(fixture, command)? {
+            std::thread::sleep(FAILURE_PAUSE);
+        }
+        Ok(())
     }
 
     /// Runs one command, and returns whether it has succeeded. It may fail if the pool is full or a fault is active, but it must end.
@@ -116,10 +122,7 @@ impl Operator {
         let line = format!("{}; set -e; {command}", self.next_variables());
 
         // This fails while the host has no power.
-        let Ok(shell) = fixture.hosts.shell(host, &line) else {
-            std::thread::sleep(Duration::from_millis(500));
-            return Ok(false);
-        };
+        let Ok(shell) = fixture.hosts.shell(host, &line) else { return Ok(false) };
         let started = Instant::now();
         let output = shell.limit(COMMAND_TIMEOUT).output()?;
 
