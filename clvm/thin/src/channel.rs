@@ -303,6 +303,13 @@ impl ChannelState {
         MetadataJob::Commit { split, generation: self.pool.read().next_generation() }
     }
 
+    /// Keeps a request from completing until the volume's current mappings are committed.
+    pub fn await_commit(&self, split: usize) {
+        let generation = self.pool.read().generation_of_mappings(self.volume);
+
+        self.queue_job(split, MetadataJob::AwaitCommit { split, generation });
+    }
+
     fn queue_job(&self, split: usize, job: MetadataJob) {
         self.add_pending_op(split);
         self.jobs.borrow_mut().push_back(job);

@@ -260,7 +260,7 @@ impl PoolState {
     }
 
     /// Whether a block's release is not on stable storage yet.
-    fn is_freed(&self, at: u64) -> bool {
+    pub fn is_freed(&self, at: u64) -> bool {
         self.current.freed.contains(at) || self.committing.freed.contains(at)
     }
 

@@ -22,6 +22,7 @@
 //! 2. Until its mapping is committed, each overwrite of a patched block is a patch too. Overlapping ones run one after the other.
 //! 3. Any other change to such a block, and any change to a whole block, waits for the commit.
 //! 4. A patch is appended only while its block is still mapped and uncommitted, because its base may be reused after that.
+//!    If a discard has unmapped the block, the write waits for the commit instead.
 //! 5. A half is reused only when all of its earlier writes have finished.
 //! 6. Replay leaves committed blocks alone, because overwrites may have followed their records.
 //! 7. Replay maps a whole block only if it matches its checksum.
@@ -57,6 +58,7 @@ pub(crate) enum Mutation {
     ReorderOverwrites,
     OverwriteWholeBlock,
     AppendUnmappedPatch,
+    TrustVolatileDiscard,
     ReuseBusyHalf,
     ReplayCommittedBlock,
     SkipVerification,

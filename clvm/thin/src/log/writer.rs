@@ -363,10 +363,23 @@ impl ChannelState {
             self.send_batch(batch, slot, durable_bytes, patch_bytes);
         }
         for key in unneeded {
-            self.end_logged_op(key, Ok(()));
+            self.skip_record(key);
         }
 
         Ok(())
+    }
+
+    /// Does without the patch of an overwrite whose block has been committed or discarded meanwhile.
+    fn skip_record(&self, key: usize) {
+        let LoggedWrite { part, record, .. } = self.writer().writes.borrow()[key];
+
+        // Until the discard is committed, replay would rebuild the block from its earlier patches alone.
+        let is_discard_volatile = self.pool.read().is_freed(record.data);
+        if is_discard_volatile && !Mutation::TrustVolatileDiscard.is_active() {
+            self.await_commit(part.split);
+        }
+
+        self.end_logged_op(key, Ok(()));
     }
 
     /// Writes a batch's parity blocks to the start of `out`, and returns their records.

@@ -285,12 +285,28 @@ fn patch_of_an_unmapped_block_is_not_appended() {
         scenario.start(0, Request::flush());
         for _ in 0..3 {
             idle.completions.run();
+            idle.notifications.dispatch();
             scenario.host.run_for_a_while();
         }
         assert_eq!(scenario.completed(), 2);
 
         scenario.fail_over();
         assert_eq!(scenario.read(4096), 0, "wrong data");
+    });
+}
+
+#[test]
+fn overwrite_that_races_with_a_discard_is_not_reverted() {
+    check_rule(Mutation::TrustVolatileDiscard, |scenario| {
+        scenario.run(fua(write(0, 1, 4096)));
+
+        // The discard runs before the thread appends the overwrite's patch.
+        scenario.host.submit(&*scenario.channels[0], fua(write(0, 2, 4096)));
+        scenario.start(0, Request::new(Op::Discard, 0, CHUNK));
+        assert_eq!(scenario.completed(), 2);
+
+        scenario.lose_power();
+        assert_ne!(scenario.read(0), 1, "wrong data");
     });
 }
 
