@@ -57,6 +57,9 @@ pub struct ClusterOptions {
     /// Seed of the first round of overlapping failures; `--runs` sets the number of rounds
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
+    /// Keep starting rounds for this many minutes in the test of two full pools, even after `--runs`
+    #[arg(long, default_value_t = 0)]
+    pub minutes: u64,
     /// Run the GFS2 POSIX suite, random workloads and lock tests on a clustered volume on a shared LUN instead of a file
     #[arg(long)]
     pub on_volume: bool,

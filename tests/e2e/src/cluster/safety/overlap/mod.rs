@@ -55,7 +55,10 @@ const CASES: &[Case] = &[
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    let timeout = crate::LONG_TIMEOUT + OPERATOR_DELAY * 8 * registry.options.clusters.runs;
+    let options = &registry.options.clusters;
+    let timeout =
+        crate::LONG_TIMEOUT + OPERATOR_DELAY * 8 * options.runs + Duration::from_secs(options.minutes * 60);
+
     crate::cluster::add(registry, CASES, timeout);
     crate::cluster::add(registry, hung_pools::CASES, crate::LONG_TIMEOUT);
     crate::cluster::add(registry, replica_service::CASES, crate::LONG_TIMEOUT);

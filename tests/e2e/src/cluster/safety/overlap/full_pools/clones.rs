@@ -64,7 +64,7 @@ fn fill(
     Ok(())
 }
 
-/// Creates the template and the permanent clones.
+/// Creates the volume and the snapshot that all clones share.
 pub fn create_template(fixture: &OverlapFixture<'_>) -> Result<()> {
     let size = TEMPLATE_CHUNKS / 16;
     let script = format!(
@@ -77,8 +77,10 @@ pub fn create_template(fixture: &OverlapFixture<'_>) -> Result<()> {
     for batch in writes.chunks(DEPTH_MAX) {
         chunk_io::submit(&mut client, TEMPLATE_LUN, batch)?;
     }
-    run_script(fixture, "plinth snapshot create vat/template@base")?;
+    run_script(fixture, "plinth snapshot create vat/template@base")
+}
 
+pub fn create_permanent_clones(fixture: &OverlapFixture<'_>) -> Result<()> {
     let mut client = create_clones(fixture, "permanent", PERMANENT_CLONES)?;
     fill(fixture, &mut client, 1..=PERMANENT_CLONES, PERMANENT_PERCENT)
 }

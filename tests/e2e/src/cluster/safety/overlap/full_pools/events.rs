@@ -38,6 +38,11 @@ impl EventKind {
         Self::ALL[(seed % Self::ALL.len() as u64) as usize]
     }
 
+    /// Whether the power fails after a hung disk has blocked commits.
+    pub fn leaves_long_write_log(self) -> bool {
+        matches!(self, EventKind::HungDiskThenPowerCut | EventKind::HungDiskThenPowerCutOfAll)
+    }
+
     /// Injects the faults, and returns when they have ended.
     pub fn run(
         self,

@@ -204,7 +204,10 @@ impl Soak<'_> {
         history.longest_pause = history.longest_pause.max(pause);
         self.await_redundancy()?;
 
-        let mut clones = FreshClones::create(self.fixture, seed)?;
+        // Clones take long to create and delete, so most rounds do without them.
+        let has_clones = kind.leaves_long_write_log() || seed.is_multiple_of(4);
+        let mut clones = has_clones.then(|| FreshClones::create(self.fixture, seed)).transpose()?;
+
         let mut serving = NODES;
         for (index, pool) in POOLS.iter().enumerate() {
             let percent = pool.fill_percents[random.below(pool.fill_percents.len() as u64) as usize];
@@ -213,10 +216,11 @@ impl Soak<'_> {
 
         std::thread::scope(|scope| {
             // The clones' data does not matter, and most events end their session.
-            scope.spawn(|| match clones.churn() {
-                Ok(()) => println!("the clones' host has finished"),
-                Err(error) => println!("the clones' host has stopped: {error:#}"),
-            });
+            if let Some(clones) = &mut clones {
+                scope.spawn(|| {
+                    clones.churn().inspect_err(|error| println!("the clones' host has stopped: {error:#}"))
+                });
+            }
 
             let mut ended = Instant::now();
             self.operate_during(&mut history.operators, || {
@@ -229,7 +233,7 @@ impl Soak<'_> {
 
         *history.events.entry(kind).or_default() += 1;
         self.clean_up(&history.operators)?;
-        clones.delete(self.fixture)
+        clones.map_or(Ok(()), |clones| clones.delete(self.fixture))
     }
 
     /// Requires success of the commands that have not had any, so that none is in the test only to be refused.
@@ -241,7 +245,9 @@ impl Soak<'_> {
 
             self.ballasts.iter().try_for_each(|ballast| self.fill(ballast, ROOMY_PERCENT).map(drop))?;
             for command in remaining_commands(operators) {
-                operators[operator].run(self.fixture, command)?;
+                // A backup works only on the serving node.
+                let host = POOLS[operator].status(self.fixture)?.node;
+                operators[operator].run(self.fixture, host, command)?;
             }
 
             self.await_audit()?;
@@ -257,9 +263,14 @@ impl Soak<'_> {
         let options = &self.fixture.hosts.env.options;
 
         self.await_audit()?;
-        for seed in options.seed..options.seed + u64::from(options.runs) {
+
+        let end = Instant::now() + Duration::from_secs(options.minutes * 60);
+        let mut seed = options.seed;
+        while seed < options.seed + u64::from(options.runs) || Instant::now() < end {
             self.round(seed, history).with_context(|| format!("seed {seed}"))?;
+            seed += 1;
         }
+
         self.run_remaining_commands(&mut history.operators)?;
 
         // A scrub fails if the nodes' disks differ.
@@ -307,7 +318,13 @@ impl Soak<'_> {
             longest_recovery: Duration::ZERO,
         };
 
+        // The template is only on the first disk, so that writes to its clones continue while the second one hangs.
         clones::create_template(self.fixture)?;
+        run_script(
+            self.fixture,
+            "for P in tank vat; do plinth pool add-disk $P --disk /srv/$P-b --yes; done",
+        )?;
+        clones::create_permanent_clones(self.fixture)?;
         self.ballasts.iter().try_for_each(|ballast| self.fill(ballast, ROOMY_PERCENT).map(drop))?;
 
         let started = Instant::now();

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use base::Entropy;
 use base::random::SeededRandom;
+use interop::star_network::Host;
 
 use super::super::fixture::{NODES, OverlapFixture};
 use super::pools::{COMMAND_TIMEOUT, POOLS, PoolSpec};
@@ -106,19 +107,20 @@ impl Operator {
             0 => GROW,
             _ => self.remaining.swap_remove(self.random.below(self.remaining.len() as u64) as usize),
         };
-        if !self.run(fixture, command)? {
+        let host = NODES[self.random.below(2) as usize];
+
+        if !self.run(fixture, host, command)? {
             std::thread::sleep(FAILURE_PAUSE);
         }
         Ok(())
     }
 
     /// Runs one command, and returns whether it has succeeded. It may fail if the pool is full or a fault is active, but it must end.
-    pub fn run(&mut self, fixture: &OverlapFixture<'_>, command: &'static str) -> Result<bool> {
+    pub fn run(&mut self, fixture: &OverlapFixture<'_>, host: Host, command: &'static str) -> Result<bool> {
         if command == GROW {
             self.enlarge_disks(fixture)?;
         }
 
-        let host = NODES[self.random.below(2) as usize];
         let line = format!("{}; set -e; {command}", self.next_variables());
 
         // This fails while the host has no power.

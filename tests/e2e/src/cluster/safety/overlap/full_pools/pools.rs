@@ -12,7 +12,7 @@ use crate::cluster::tutorials::hosts::name;
 
 /// How long a command may take, including the time for which a fault blocks it.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
-/// A pool starts with the disks a and b. The operator may add c, and exchange b and d.
+/// A pool starts with the disk a, and gets b during the setup. The operator may add c, and exchange b and d.
 const DISKS: [char; 4] = ['a', 'b', 'c', 'd'];
 const SMALL_DISK_MIB: usize = 64;
 pub const BALLAST_LUN: u8 = 50;
@@ -135,7 +135,7 @@ pub fn start(env: &ClusterEnv) -> Result<OverlapFixture<'_>> {
     let (peer, witness, token) = (name(NODES[1]), name(WITNESS), env.options.token);
     for pool @ PoolSpec { name, address, .. } in POOLS {
         let script = format!(
-            "plinth pool create {name} --disk /srv/{name}-a --disk /srv/{name}-b --peer {peer} --witness {witness} --address {address} \
+            "plinth pool create {name} --disk /srv/{name}-a --peer {peer} --witness {witness} --address {address} \
              --iqn {} --token {token}",
             pool.target()
         );
