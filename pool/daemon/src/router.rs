@@ -245,6 +245,15 @@ impl Router {
         nodes.iter().chain(&state.members).all(|node| state.addition_readers.contains(node))
     }
 
+    /// Remembers what a node's latest message says that it reads.
+    fn record_abilities(&self, node: NodeId, format: Option<u32>, reads_additions: bool) {
+        let mut state = lock(&self.state);
+
+        state.formats.insert(node, format.unwrap_or(1));
+        state.addition_readers.remove(&node);
+        state.addition_readers.extend(reads_additions.then_some(node));
+    }
+
     fn on_reply(&self, from: NodeId, id: u64, part: Option<(String, bool)>) {
         let mut state = lock(&self.state);
         let Some(pending) = state.pending.get_mut(&id) else { return };
@@ -326,11 +335,7 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };
 
-    let mut state = lock(&manager.router().state);
-    state.formats.insert(from, format.unwrap_or(1));
-    state.addition_readers.remove(&from);
-    state.addition_readers.extend(reads_additions.then_some(from));
-    drop(state);
+    manager.router().record_abilities(from, format, reads_additions);
 
     let (pool, request) = match body {
         Body::Request { pool, request } if pool.is_empty() && !request.is_null() => {
@@ -362,5 +367,46 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
         Err(e) => reply(Err(ErrorKind::Refused.error(format!(
             "upgrade the node that serves pool {pool}: it does not support this request: {e}"
         )))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
+
+    fn set_members(router: &Router, members: &[NodeId]) {
+        router.reset(|state| state.members = members.iter().copied().collect());
+        router.record_abilities(NODES[0], Some(LATEST_FORMAT), true);
+    }
+
+    #[test]
+    fn metadata_does_not_grow_while_a_node_of_release_0_4_reboots() {
+        let router = Router::default();
+        set_members(&router, &NODES);
+        router.record_abilities(NODES[1], Some(2), false);
+        assert!(!router.all_read_borrowed_metadata(&NODES));
+
+        set_members(&router, &NODES[..1]);
+        assert!(!router.all_read_borrowed_metadata(&NODES), "it may return with the same release");
+
+        set_members(&router, &NODES);
+        router.record_abilities(NODES[1], Some(LATEST_FORMAT), true);
+        assert!(router.all_read_borrowed_metadata(&NODES));
+    }
+
+    #[test]
+    fn upgraded_node_allows_metadata_growth_until_it_is_downgraded() {
+        let router = Router::default();
+        set_members(&router, &NODES);
+        router.record_abilities(NODES[1], Some(LATEST_FORMAT), true);
+
+        set_members(&router, &NODES[..1]);
+        assert!(router.all_read_borrowed_metadata(&NODES));
+
+        set_members(&router, &NODES);
+        router.record_abilities(NODES[1], Some(2), false);
+        assert!(!router.all_read_borrowed_metadata(&NODES));
     }
 }
