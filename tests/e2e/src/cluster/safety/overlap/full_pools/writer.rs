@@ -37,7 +37,7 @@ pub struct Progress {
     pub durable: u64,
     /// How many writes the pool has refused because it was full.
     pub refused: u64,
-    /// The last audit for which the writer has read its whole volume, and has then made a write durable.
+    /// The last audit for which the writer has read its whole volume, and has then written and flushed.
     pub audited: u64,
     /// When a flush last completed.
     pub flushed_at: Instant,
@@ -177,7 +177,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns whether a write has become durable.
+    /// Returns whether a flush has completed, and a write has become durable.
     fn run_batch(
         &self,
         client: &mut RawInitiator,
@@ -187,6 +187,7 @@ impl Writer {
         let batch = model.begin_batch(random);
         let results = chunk_io::submit(client, self.lun, &Vec::from_iter(batch.iter().map(Change::command)))?;
 
+        let has_flush = batch.iter().any(|change| matches!(change, Change::Flush));
         let progress = &mut *lock(&self.progress);
         let mut durable = Vec::new();
         let mut unflushed = Vec::new();
@@ -215,7 +216,7 @@ impl Writer {
         }
 
         progress.durable += durable.len() as u64;
-        Ok(!durable.is_empty())
+        Ok(has_flush && !durable.is_empty())
     }
 
     /// Checks each sector separately, because a write may be torn between sectors.
