@@ -48,8 +48,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    fn invalid(op: &str, error: serde_json::Error) -> CallError {
-        let source = io::Error::new(io::ErrorKind::InvalidData, base::json_error(&error));
+    fn invalid(op: &str, error: &serde_json::Error) -> CallError {
+        let source = io::Error::new(io::ErrorKind::InvalidData, base::json_error(error));
         CallError::Broken { op: op.to_owned(), source }
     }
 }
@@ -112,10 +112,10 @@ impl ControlClient {
         timeout: Duration,
         mut progress: impl FnMut(Value),
     ) -> Result<O::Reply, CallError> {
-        let body = O::encode_request(request).map_err(|error| CallError::invalid(O::NAME, error))?;
+        let body = O::encode_request(request).map_err(|error| CallError::invalid(O::NAME, &error))?;
         let reply = self.exchange(O::NAME, body, timeout, &mut progress)?;
 
-        O::decode_reply(reply).map_err(|error| CallError::invalid(O::NAME, error))
+        O::decode_reply(reply).map_err(|error| CallError::invalid(O::NAME, &error))
     }
 
     /// Sends the request `op` with `body`. `timeout` applies to each line of the reply.
@@ -136,10 +136,10 @@ impl ControlClient {
         timeout: Duration,
         mut progress: impl FnMut(Value),
     ) -> Result<T, CallError> {
-        let body = serde_json::to_value(body).map_err(|error| CallError::invalid(op, error))?;
+        let body = serde_json::to_value(body).map_err(|error| CallError::invalid(op, &error))?;
         let reply = self.exchange(op, body, timeout, &mut progress)?;
 
-        serde_json::from_value(reply).map_err(|error| CallError::invalid(op, error))
+        serde_json::from_value(reply).map_err(|error| CallError::invalid(op, &error))
     }
 
     fn exchange(

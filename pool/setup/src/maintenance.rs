@@ -24,7 +24,7 @@ impl PoolSetup {
         let (file, nodes) = self.replica()?;
         let name = &file.replica.name;
 
-        let mut capacity = u64::MAX;
+        let mut capacities = Vec::new();
         for node in &nodes {
             let facts = self.facts(node, volume, Some(&node.disks[volume]))?;
             ensure!(
@@ -34,7 +34,18 @@ impl PoolSetup {
                 shell_command!("plinth replica explain {}", name)
             );
 
-            capacity = capacity.min(facts.disk.capacity());
+            capacities.push((facts.disk.capacity(), node));
+        }
+
+        capacities.sort_by_key(|(capacity, _)| *capacity);
+        let [(capacity, smaller), (larger_capacity, larger)] = capacities[..] else {
+            unreachable!("a replica has two nodes")
+        };
+        if capacity + GROWTH_BYTES_MIN <= larger_capacity {
+            self.warn(format!(
+                "{} on {} is smaller than the disk on {}; enlarge it too",
+                smaller.disks[volume], smaller.host.name, larger.host.name
+            ));
         }
 
         let is_complete = |bytes| bytes + GROWTH_BYTES_MIN > capacity;

@@ -94,6 +94,7 @@ impl Ceph {
             ("client.admin", "allow *", "allow *"),
             ("osd.0", "allow profile osd", "allow *"),
             ("client.san", "profile rbd", "profile rbd"),
+            ("client.reader", "allow r", "profile rbd"),
         ];
 
         for (name, monitors, osds) in keys {

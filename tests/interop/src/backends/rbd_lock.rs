@@ -1,5 +1,6 @@
 //! Tests the lock that a pool takes on a Ceph image, and the log of `fence_ceph`, with clients in this process.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
@@ -21,9 +22,21 @@ pub fn run(ceph: &Ceph) -> Result<()> {
         })?;
     }
 
+    step("a client that may not blocklist is recognized", || {
+        ceph.network().namespace.run_inside(|| blocklist_permission(&ceph.name("bare")))
+    })?;
+
     step("a fenced node cannot fence its peer", || {
         ceph.network().namespace.run_inside(|| mutual_fence(&ceph.name("bare")))
     })
+}
+
+fn blocklist_permission(name: &str) -> Result<()> {
+    rbd::probe_blocklisting(&name.parse()?, WAIT_TIMEOUT)?;
+
+    let refused = rbd::probe_blocklisting(&name.replace("id=san", "id=reader").parse()?, WAIT_TIMEOUT);
+    ensure!(refused.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied), "{refused:?}");
+    Ok(())
 }
 
 fn mutual_fence(name: &str) -> Result<()> {
