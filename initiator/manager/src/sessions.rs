@@ -172,6 +172,7 @@ impl SessionManager {
         }
 
         self.check_no_kernel_session(connect)?;
+        self.services.check_session(connect)?;
 
         let policy = DiskPolicy { attach: *attach, scan: *scan, ..DiskPolicy::default() };
         let before = self.policies().insert(key(connect), policy);

@@ -11,10 +11,13 @@ use std::sync::Mutex;
 use base::{NodeId, lock};
 use ha_conf::ClusterConf;
 use ha_engine::SetupError;
+use ha_engine::witness::TargetPortal;
 use initiator_engine::api::Sid;
 use initiator_engine::kernel::undeclared_sessions;
+use initiator_manager::RunningInitiator;
 
 use super::context::NodeContext;
+use super::fence_changes::PendingChanges;
 use super::fence_reach::{StorageFencing, UnreachedDisk, device_path, unreached_disk};
 use super::membership::Membership;
 use super::running::target::RunningTarget;
@@ -32,6 +35,10 @@ pub enum CoverageError {
     Unreached(#[from] UnreachedDisk),
     #[error("a shared disk is in use, and after this change, on node {0}, {1}")]
     Weakened(String, UnreachedDisk),
+    #[error("cluster.conf is being changed, and afterwards, {0}")]
+    Changing(UnreachedDisk),
+    #[error("a shared disk is in use, and with this session, {0}")]
+    NewPath(UnreachedDisk),
     #[error("cannot check whether fencing stops this node's writes to {0}: {1}")]
     Configuration(String, SetupError),
 }
@@ -85,9 +92,35 @@ pub fn check_device(context: &NodeContext, device: &str) -> Result<(), CoverageE
 pub fn check_shared(context: &NodeContext, device: &str) -> Result<(), CoverageError> {
     check_device(context, device)?;
 
-    unreached_disk(context, device)
-        .map_err(|cause| CoverageError::Configuration(device.to_owned(), cause))?
-        .map_or(Ok(()), |disk| Err(disk.into()))
+    let unreadable = |cause| CoverageError::Configuration(device.to_owned(), cause);
+    let changes = context.state::<PendingChanges>();
+
+    changes.admit(device, || {
+        // The pending methods come first, because they may be installed at any moment.
+        let active =
+            super::running::cluster::configuration(context).and_then(|text| ha_conf::parse(&text).ok());
+        let pending = active.and_then(|active| changes.fencing_after(active.version));
+
+        if let Some(disk) = unreached_disk(context, device).map_err(unreadable)? {
+            return Err(disk.into());
+        }
+
+        pending
+            .and_then(|fencing| fencing.unreached(context, device))
+            .map_or(Ok(()), |disk| Err(CoverageError::Changing(disk)))
+    })
+}
+
+/// Checks a user-space session before its login, which may add a path to a shared device.
+pub fn check_session(context: &NodeContext, portal: &TargetPortal) -> Result<(), CoverageError> {
+    // Other logins must not wait for the users of the devices.
+    let (sessions, _) = context.state::<RunningInitiator>().views();
+    let is_further = sessions.iter().any(|session| session.connect.target.as_ref() == Some(&portal.target));
+    let Some(fencing) = is_further.then(|| StorageFencing::active(context)).flatten() else { return Ok(()) };
+
+    let unreached =
+        shared_devices(context).iter().find_map(|device| fencing.unreached_session(context, device, portal));
+    unreached.map_or(Ok(()), |disk| Err(CoverageError::NewPath(disk)))
 }
 
 /// The disks that [`check_shared_lun`] has admitted. Their LUNs may have been deleted since.
@@ -102,7 +135,7 @@ pub fn check_shared_lun(context: &NodeContext, disk: &str) -> Result<(), Coverag
     Ok(())
 }
 
-/// The devices of this node's cluster mounts, shared groups and clustered LUNs.
+/// The devices of this node's cluster mounts, shared groups and clustered LUNs, including those that are starting.
 pub fn shared_devices(context: &NodeContext) -> BTreeSet<String> {
     let mut devices = BTreeSet::from_iter(context.state::<gfs2_fs::MountManager>().shared_devices());
     devices.extend(running_engine(context).iter().flat_map(|engine| engine.shared_pvs()));
@@ -114,6 +147,7 @@ pub fn shared_devices(context: &NodeContext) -> BTreeSet<String> {
     let disks = targets.flat_map(|target| target.units).filter_map(|lun| lun.cluster_name.and(lun.medium));
 
     devices.extend(disks.filter(|disk| admitted.contains(disk)));
+    devices.extend(context.state::<PendingChanges>().starting_devices(&devices));
     devices
 }
 
@@ -126,8 +160,17 @@ pub fn check_proposal(context: &NodeContext, proposed: &str) -> Result<(), Cover
     check_change(context, &proposed, &Vec::from_iter(proposed.nodes.iter().map(|node| node.id)))
 }
 
+/// Checks `proposed` before the node `me`, which is this one, votes for it.
+pub fn check_vote(context: &NodeContext, proposed: &ClusterConf, me: NodeId) -> Result<(), CoverageError> {
+    let fencing = proposed.node(me).map(|node| StorageFencing::of(proposed, node)).unwrap_or_default();
+
+    context
+        .state::<PendingChanges>()
+        .vote(proposed.version, fencing, || check_change(context, proposed, &[me]))
+}
+
 /// Checks that the fence methods that `proposed` gives to `nodes` still reach this node's shared devices.
-pub fn check_change(
+fn check_change(
     context: &NodeContext,
     proposed: &ClusterConf,
     nodes: &[NodeId],

@@ -9,9 +9,9 @@ use ha_conf::{ClusterConf, ClusterNode, Parameters, SCSI_AGENT, STORAGE_AGENT, a
 use ha_engine::SetupError;
 use ha_engine::witness::{Evidence, TargetPortal, is_fenced_portal};
 use initiator_engine::api::{DiskView, SessionView, Sid};
+use initiator_manager::RunningInitiator;
 
 use super::context::NodeContext;
-use super::initiator::RunningInitiator;
 use super::membership::Membership;
 use super::running::attachments::aliases;
 
@@ -71,7 +71,7 @@ pub enum DiskPath {
 }
 
 /// The fence methods that leave a node running, each with its name and its devices.
-#[derive(PartialEq)]
+#[derive(Default, PartialEq)]
 pub struct StorageFencing {
     cluster: String,
     methods: Vec<(String, Vec<Parameters>)>,
@@ -290,6 +290,14 @@ pub fn unreached_disk(context: &NodeContext, device: &str) -> Result<Option<Unre
 }
 
 impl StorageFencing {
+    /// This node's methods, if it is a cluster member.
+    pub fn active(context: &NodeContext) -> Option<StorageFencing> {
+        let incarnation = context.state::<Membership>().for_session().ok()??;
+        let conf = ha_conf::parse(&super::running::cluster::configuration(context)?).ok()?;
+
+        Some(StorageFencing::of(&conf, conf.node(incarnation.node)?))
+    }
+
     /// The methods that `conf` gives to `node`.
     pub fn of(conf: &ClusterConf, node: &ClusterNode) -> StorageFencing {
         let methods = ha_manager::storage_methods(conf, node).map(|method| {
@@ -320,6 +328,29 @@ impl StorageFencing {
         disks_below(context, device)
             .iter()
             .find_map(|access| self.check(context, device, access, Evidence::Current))
+    }
+
+    /// Like [`Self::unreached`], for a further user-space session to the target of a disk that the methods reach so far.
+    pub fn unreached_session(
+        &self,
+        context: &NodeContext,
+        device: &str,
+        portal: &TargetPortal,
+    ) -> Option<UnreachedDisk> {
+        let check = |access: &Access| self.check(context, device, access, Evidence::Recorded);
+
+        disks_below(context, device).iter().find_map(|access| {
+            let Access::Imported(disk, sessions) = access else { return None };
+            let existing =
+                sessions.iter().find(|session| session.connect.target.as_ref() == Some(&portal.target))?;
+            let new = SessionView {
+                current_host: portal.host.clone(),
+                current_port: portal.port,
+                ..existing.clone()
+            };
+
+            check(&Access::Imported(disk.clone(), vec![new])).filter(|_| check(access).is_none())
+        })
     }
 
     /// The paths to `device` that a method does not reach, if their disk has another path that all methods reach.

@@ -1,7 +1,7 @@
 //! Connects the iSCSI initiator (initiator/manager) to the node's other subsystems.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -9,7 +9,8 @@ use attach::Attachment;
 use base::{NodeIncarnation, Root};
 use block::Registry;
 use control::{ControlRequest, Failure, Operation};
-use initiator_engine::api::{InitiatorError, PathView, SessionView};
+use ha_engine::witness::TargetPortal;
+use initiator_engine::api::{ConnectParams, InitiatorError, InitiatorErrorKind, PathView, SessionView};
 use initiator_local::operations::{ListDisks, ListSessions};
 pub use initiator_manager::RunningInitiator;
 use initiator_manager::{
@@ -56,6 +57,7 @@ impl Subsystem for Initiator {
         let manager = attachments::manager(context)
             .context("the attachments subsystem must start before the initiator")?;
         let services = Services {
+            context: Arc::downgrade(context),
             registry: Arc::clone(&context.registry),
             membership: context.state(),
             target: context.state(),
@@ -152,6 +154,7 @@ impl Subsystem for Initiator {
 }
 
 struct Services {
+    context: Weak<NodeContext>,
     registry: Arc<Registry>,
     membership: Arc<Membership>,
     target: Arc<RunningTarget>,
@@ -161,6 +164,16 @@ struct Services {
 impl NodeServices for Services {
     fn incarnation(&self) -> Result<Option<NodeIncarnation>, InitiatorError> {
         self.membership.for_session()
+    }
+
+    fn check_session(&self, connect: &ConnectParams) -> Result<(), InitiatorError> {
+        let Some((context, target)) = self.context.upgrade().zip(connect.target.clone()) else {
+            return Ok(());
+        };
+        let portal = TargetPortal { target, host: connect.host.clone(), port: connect.port };
+
+        super::fence_coverage::check_session(&context, &portal)
+            .map_err(|error| InitiatorError { kind: InitiatorErrorKind::Other, message: error.to_string() })
     }
 
     fn report_fenced(&self, incarnation: &NodeIncarnation) {

@@ -26,6 +26,7 @@ mod control;
 mod daemon;
 mod device_users;
 mod exclusive_locks;
+mod fence_changes;
 mod fence_coverage;
 mod fence_reach;
 mod file_systems;

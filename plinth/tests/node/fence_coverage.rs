@@ -18,11 +18,13 @@ fn assert_refused(rig: &Rig, line: &str, reason: &str) {
 }
 
 /// Initiators cannot tell the disks of these servers apart.
-fn server(options: &[&str]) -> Rig {
+fn server(target: &str, options: &[&str]) -> Rig {
     let mut rig = Rig::new();
     let image = rig.image("disk.img", 64);
-    let lun = format!("<backing-store {image}>\n scsi_id shared\n scsi_sn shared\n</backing-store>");
-    rig.write("/etc/tgt/targets.conf", &format!("<target {IQN}>\n{lun}\n</target>\n"));
+    let lun = format!(
+        "<backing-store {image}>\n scsi_id shared\n scsi_sn shared\n naa 6001405000000000000000000000beef\n</backing-store>"
+    );
+    rig.write("/etc/tgt/targets.conf", &format!("<target {target}>\n{lun}\n</target>\n"));
     if !options.is_empty() {
         rig.write("/etc/cluster/keys/mycluster", KEY);
     }
@@ -40,7 +42,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Fixture {
         let service = format!("127.0.0.1:{}", reserve_port());
-        let storage = server(&["--witness", &service]);
+        let storage = server(IQN, &["--witness", &service]);
         let fixture = Fixture { nodes: cluster(reserve_port(), Some(&service)), storage };
 
         let node = fixture.node();
@@ -119,7 +121,7 @@ fn member_rejects_fence_methods_that_would_uncover_its_clustered_lun() {
 #[test]
 fn path_to_another_target_on_the_fence_servers_address_is_refused_or_removed() {
     let mut fixture = Fixture::new();
-    let mut other = server(&[]);
+    let mut other = server(IQN, &[]);
     let reason = format!("serves the disk at 127.0.0.1 port {}", other.port);
 
     fixture.log_in(&other);
@@ -134,7 +136,17 @@ fn path_to_another_target_on_the_fence_servers_address_is_refused_or_removed() {
     fixture.node().run(&words(&fixture.new_lun()));
 
     other.start(&[]);
-    fixture.iscsiadm(&other, "--login");
+    let login = format!("iscsiadm -m node -T {IQN} -p 127.0.0.1:{} --login", other.port);
+    assert_refused(fixture.node(), &login, &reason);
+
+    // Only the disk's identity shows that a target with another name is a further path.
+    let renamed = server(&format!("{IQN}2"), &[]);
+    for arguments in ["-o new", "-o update -n node.plinth.attach -v No", "--login"] {
+        fixture
+            .node()
+            .run(&words(&format!("iscsiadm -m node -T {IQN}2 -p 127.0.0.1:{} {arguments}", renamed.port)));
+    }
+
     fixture.node().wait_for_log("removed a path to a shared disk");
     fixture.wait_for_paths(&[(&fixture.storage, "active")]);
 

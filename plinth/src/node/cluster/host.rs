@@ -89,6 +89,6 @@ fn check_proposal(context: &Arc<NodeContext>) -> ProposalCheck {
     let context = Arc::downgrade(context);
     Box::new(move |proposed, me| {
         let context = context.upgrade().ok_or("the node daemon is shutting down")?;
-        Ok(fence_coverage::check_change(&context, proposed, &[me])?)
+        Ok(fence_coverage::check_vote(&context, proposed, me)?)
     })
 }

@@ -16,8 +16,6 @@ use task::Worker;
 use crate::node::context::NodeContext;
 use crate::node::fence_coverage::shared_devices;
 use crate::node::fence_reach::{DiskPath, StorageFencing};
-use crate::node::membership::Membership;
-use crate::node::running::cluster;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,17 +52,12 @@ pub fn problems(context: &NodeContext) -> BTreeSet<String> {
     lock(&context.state::<PathMonitor>().problems).clone()
 }
 
-fn active_fencing(context: &NodeContext) -> Option<StorageFencing> {
-    let incarnation = context.state::<Membership>().for_session().ok()??;
-    let conf = ha_conf::parse(&cluster::configuration(context)?).ok()?;
-
-    Some(StorageFencing::of(&conf, conf.node(incarnation.node)?))
-}
-
 fn remove_unreached_paths(context: &NodeContext) -> BTreeSet<String> {
     let mut problems = BTreeSet::new();
     let devices = shared_devices(context);
-    let Some(fencing) = devices.first().and_then(|_| active_fencing(context)) else { return problems };
+    let Some(fencing) = devices.first().and_then(|_| StorageFencing::active(context)) else {
+        return problems;
+    };
 
     for (path, reason) in devices.iter().flat_map(|device| fencing.unreached_paths(context, device)) {
         match remove(context, &path) {
