@@ -1,6 +1,6 @@
 //! Removes the paths that a shared disk gains after it was admitted, unless fencing reaches them too.
 //!
-//! The kernel's multipath driver asks nobody before it uses a new path, so the paths are polled.
+//! The kernel's multipath driver uses a new path immediately, so the paths are polled.
 
 use std::collections::BTreeSet;
 use std::io;

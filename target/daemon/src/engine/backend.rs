@@ -154,7 +154,7 @@ impl EngineBackend {
         }
     }
 
-    /// Finishes the current request's closes under the lock, because the request goes on to open a backing store that they may hold.
+    /// Finishes the current request's closes under the lock, because the request then opens a backing store that they may hold.
     /// Those of hung LUNs stay pending.
     fn finish_closes_early(&mut self) {
         let mut closes = base::lock(&self.pending_closes).take_responsive();
