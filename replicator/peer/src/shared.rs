@@ -10,7 +10,7 @@ use crate::pacing::{ApplicationLoad, CompetingIo};
 use crate::range_locks::RangeLocks;
 use crate::reports::Reports;
 use crate::sizes::DeviceSize;
-use crate::state_rules::{UNCONFIGURED_STATE, is_suspended};
+use crate::state_rules::{FencingPolicy, UNCONFIGURED_STATE, is_suspended};
 use crate::units::SECTOR_BYTES;
 
 /// What one part knows and others depend on. The router copies these after each transition.
@@ -174,7 +174,13 @@ impl SharedState {
 
     /// Whether the disk with the newest data is gone. Applications would continue with the peer's stale data if the nodes connected.
     pub fn lacks_only_copy(&self) -> bool {
-        self.disk.has_lost_only_copy() || self.facts.awaits_only_copy
+        // With fencing, the peer's disk is only Consistent until it connects. Beside a diskless node, it would become UpToDate.
+        let would_vouch_for_stale_peer = self.disk.staleness().data
+            && self.state.disk <= DiskState::Failed
+            && self.state.role == Role::Secondary
+            && self.config.rules.fencing != FencingPolicy::DontCare;
+
+        self.disk.has_lost_only_copy() || self.facts.awaits_only_copy || would_vouch_for_stale_peer
     }
 
     /// Whether the volume can report its generations, which requires that the whole bitmap has been counted.

@@ -236,6 +236,28 @@ fn diskless_promotion_on_older_data_needs_force() {
 }
 
 #[test]
+fn stale_disk_does_not_become_up_to_date_beside_a_peer_that_detached_the_newer_one() {
+    // This plan has fencing.
+    let mut pair = PairSimulation::new(SimPlan { admin_actions: 1, disk_errors: 1, ..SimPlan::new(0) });
+    pair.connect_and_promote();
+    pair.is_primary = [false; 2];
+    pair.cut_link();
+    assert!(pair.write(BLOCK, &[1; 512]));
+
+    pair.nodes[0].call(pair.time.now(), |r, cx| {
+        r.demote(cx, 0);
+        r.detach(cx, 0, true);
+    });
+    pair.run_until("the disk is detached", |pair| pair.state(0).disk == DiskState::Diskless);
+
+    assert!(pair.nodes[0].call(pair.time.now(), |r, _| r.lacks_only_copy()));
+
+    pair.is_link_down = false;
+    pair.run_until("the nodes connect", |pair| pair.state(1).connection >= Conn::Connected);
+    assert!(pair.state(0).disk > DiskState::Failed, "they connected without the newer disk");
+}
+
+#[test]
 fn target_is_outdated_if_a_secondary_source_could_be_promoted_without_fencing_it() {
     // This plan has fencing.
     let mut pair = PairSimulation::new(SimPlan { admin_actions: 1, ..SimPlan::new(0) });
