@@ -74,6 +74,10 @@ impl ReplicaClusterLink {
         self.send(WorkerInput::Claim(resource.to_owned()));
     }
 
+    pub fn is_peer_member(&self, resource: &str) -> bool {
+        self.peers.is_peer_member(resource)
+    }
+
     pub fn is_in_group(&self) -> bool {
         self.group.read().unwrap_or_else(PoisonError::into_inner).is_some()
     }

@@ -119,6 +119,11 @@ impl ReplicaManager {
         self.link().is_some_and(|link| link.is_in_group())
     }
 
+    /// Whether a resource's peer has been identified, and is running in this node's cluster now.
+    pub fn is_peer_member(&self, resource: &str) -> bool {
+        self.link().is_some_and(|link| link.is_peer_member(resource))
+    }
+
     /// Requests the cluster's verdict before promoting a disconnected secondary, just as a primary does after losing its peer.
     pub fn claim(&self, resource: &str) {
         for link in self.link().iter() {

@@ -56,6 +56,8 @@ pub struct PeerResolver {
     last_resolved: Mutex<BTreeMap<String, (HostAddress, NodeId)>>,
     /// For each node, the latest incarnation that is known to have ended.
     ended: Mutex<BTreeMap<NodeId, NodeIncarnation>>,
+    /// The current members of the replicas' group.
+    members: Mutex<Vec<NodeId>>,
     /// The peers outside this cluster for which a warning has been logged.
     foreign_peers: Mutex<BTreeMap<String, HostAddress>>,
 }
@@ -67,6 +69,7 @@ impl PeerResolver {
             incarnation,
             last_resolved: Mutex::default(),
             ended: Mutex::default(),
+            members: Mutex::default(),
             foreign_peers: Mutex::default(),
         }
     }
@@ -106,6 +109,12 @@ impl PeerResolver {
     /// Whether [`PeerResolver::find`] has found a node at this address.
     pub fn is_known_peer(&self, resource: &str, peer: &HostAddress) -> bool {
         lock(&self.last_resolved).get(resource).is_some_and(|(address, _)| address == peer)
+    }
+
+    /// Whether the peer that [`PeerResolver::find`] has found for a resource is running in the cluster now.
+    pub fn is_peer_member(&self, resource: &str) -> bool {
+        let node = lock(&self.last_resolved).get(resource).map(|(_, node)| *node);
+        node.is_some_and(|node| lock(&self.members).contains(&node))
     }
 
     /// The two nodes' addresses on the cluster's other networks. `None` unless the resource uses one of the cluster's networks, because a
@@ -237,12 +246,14 @@ impl PeerResolver {
         lock(&self.ended).get(&node).cloned()
     }
 
-    /// Records the ended incarnations that a cluster event implies.
+    /// Records the members and the ended incarnations that a cluster event implies.
     pub fn handle_group_event(&self, event: &GroupEvent) {
         match event {
             GroupEvent::Fenced(fenced) => self.record_ended(fenced.clone()),
             // If a node joins as a new incarnation, all of its earlier ones have ended.
             GroupEvent::Members(members) => {
+                *lock(&self.members) = members.all.to_vec();
+
                 for joined in members.joined.iter() {
                     let incarnation = Incarnation(joined.incarnation.0.saturating_sub(1));
                     self.record_ended(NodeIncarnation {

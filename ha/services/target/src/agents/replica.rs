@@ -369,10 +369,15 @@ impl ReplicaAgent<'_> {
 
         self.enable_fencing(false)?;
         let until = self.until.min(self.started + self.replica.peer_wait_timeout());
+
+        // After a forced split brain, each disk says that the other is outdated. Only a connection shows that, so a peer that is
+        // running is always worth the wait.
+        let is_identified = matches!(self.has_cluster_peer(), Ok(true));
         let can_run_alone = |r: &ResourceStatus| {
-            all_volumes(r, |v| {
-                v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated
-            })
+            !(is_identified && self.host.replicas().is_peer_member(self.replica.name()))
+                && all_volumes(r, |v| {
+                    v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated
+                })
         };
 
         while Instant::now() < until
