@@ -46,7 +46,9 @@ impl ChangeFeed {
             }
         }
 
-        queue.changes.push_back(change);
+        if change != DiskChange::PathHeld || !queue.changes.contains(&change) {
+            queue.changes.push_back(change);
+        }
         self.not_empty.notify_one();
     }
 

@@ -108,7 +108,9 @@ pub(crate) struct PathEntry {
     /// Commands in flight.
     commands: u32,
     /// Whether the LUN is gone or has been replaced. The path is removed after its last command.
-    leaving: bool,
+    pub leaving: bool,
+    /// Set while the path waits to be admitted.
+    pub hold: Option<u64>,
 }
 
 /// A disk's state machine and its registered block device.
@@ -411,8 +413,15 @@ impl InitiatorEngine {
             None => self.add_disk(sid, connect, info, identity, &alias),
         };
 
-        let path =
-            PathEntry { session, disk, lun: info.lun, alias: alias.clone(), commands: 0, leaving: false };
+        let path = PathEntry {
+            session,
+            disk,
+            lun: info.lun,
+            alias: alias.clone(),
+            commands: 0,
+            leaving: false,
+            hold: None,
+        };
         let path = self.paths.insert(path) as u32;
         let device = Arc::clone(&self.disks[disk as usize].device);
         if device.name() != alias {
@@ -421,12 +430,22 @@ impl InitiatorEngine {
         }
 
         let has_stale_writes = self.take_stale_writes(disk, target);
+        let is_held = known.is_some() && self.holds_paths_of(session);
         self.with_path(path, |disk, cx, path| {
-            disk.add_path(cx, path, info.clone());
+            if is_held {
+                disk.add_unused_path(path, info);
+            } else {
+                disk.add_path(cx, path, info.clone());
+            }
+
             if has_stale_writes {
                 disk.expect_stale_writes(cx, path);
             }
         });
+
+        if is_held {
+            self.hold_path(path);
+        }
         path
     }
 

@@ -67,6 +67,10 @@ pub(crate) struct InitiatorEngine {
     /// The targets that may still execute an earlier process's writes. A target is removed once a scan has created the disks for
     /// all of its LUNs.
     pub inherited_targets: BTreeSet<String>,
+    /// Whether the watcher admits held paths. Otherwise, none is held.
+    pub checks_paths: bool,
+    /// The serial number of the last held path.
+    pub last_hold: u64,
     /// The LUNs that may still execute the writes of removed disks.
     pub stale_luns: VecDeque<StaleLun>,
     pub inbox: Rc<DeviceInbox>,
@@ -148,6 +152,8 @@ impl InitiatorEngine {
             identities: HashMap::new(),
             resets: Slab::new(),
             inherited_targets: BTreeSet::new(),
+            checks_paths: false,
+            last_hold: 0,
             stale_luns: VecDeque::new(),
             inbox: Rc::default(),
             scans: 0,

@@ -19,6 +19,7 @@ use crate::api::{
 use crate::change_feed::ChangeFeed;
 use crate::config;
 use crate::event_loop::InitiatorEngine;
+use crate::held_paths::HeldPath;
 use crate::login_markers::LoginMarkers;
 use crate::raw_commands::{COMMAND_TIMEOUT_MAX, RawCommand, RawResponse};
 use crate::resolve::{LookupError, resolve_with_timeout};
@@ -51,6 +52,8 @@ pub enum DiskChange {
         /// permanently.
         fenced: bool,
     },
+    /// A path waits to be admitted. See [`Initiator::enable_path_checks`].
+    PathHeld,
     /// A target rejects this node because its incarnation was fenced. All sessions of that incarnation have ended or are ending.
     Fenced {
         /// The latest incarnation that any of those sessions used.
@@ -123,6 +126,21 @@ impl Initiator {
         let (markers, leftover_targets) = LoginMarkers::open(root);
         self.markers = markers;
         self.call_engine(move |engine| engine.inherited_targets = leftover_targets)
+    }
+
+    /// Leaves a cluster node's further or moved path to a disk unused until [`Initiator::admit_path`]. Call this before the first login.
+    pub fn enable_path_checks(&self) -> Result<(), InitiatorError> {
+        self.call_engine(|engine| engine.checks_paths = true)
+    }
+
+    /// The paths that wait to be admitted.
+    pub fn held_paths(&self) -> Result<Vec<HeldPath>, InitiatorError> {
+        self.call_engine(|engine| engine.held_paths())
+    }
+
+    /// Lets a held path carry commands, unless its session has moved since the path was listed.
+    pub fn admit_path(&self, path: HeldPath) -> Result<(), InitiatorError> {
+        self.call_engine(move |engine| engine.admit_path(&path))
     }
 
     /// Makes the ISIDs depend on the host at `root`, if that host asks for it. Call this before the first login.

@@ -24,6 +24,7 @@ mod config;
 mod disks;
 mod event_loop;
 mod handle;
+mod held_paths;
 mod imported_device;
 mod incarnation;
 pub mod kernel;
@@ -35,6 +36,7 @@ mod sessions;
 mod sockets;
 
 pub use handle::{DiskChange, Initiator};
+pub use held_paths::HeldPath;
 pub use initiator_api as api;
 pub use login_markers::has_ever_logged_in;
 pub use raw_commands::{RawCommand, RawResponse};

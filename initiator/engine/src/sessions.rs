@@ -8,6 +8,7 @@ use initiator_disk::{LunScan, UnitInfo};
 use initiator_session::{
     ConnId, LoginFailure, Session, SessionAction, SessionConfig, SessionContext, SessionEndReason,
 };
+use iscsi::address::TargetAddress;
 use iscsi::discovery::SendTargetsResponse;
 use iscsi::pdu::LoginStatus;
 use smallvec::SmallVec;
@@ -50,6 +51,8 @@ pub(crate) struct SessionEntry {
     /// Whether the session is in the full feature phase.
     pub up: bool,
     pub was_up: bool,
+    /// The address at which the session was last up.
+    last_portal: Option<TargetAddress>,
     /// Whether the session has been down for the replacement timeout.
     pub is_recovery_timed_out: bool,
     /// The number of connection attempts since the session was last up.
@@ -109,6 +112,7 @@ impl InitiatorEngine {
             sockets: SmallVec::new(),
             up: false,
             was_up: false,
+            last_portal: None,
             is_recovery_timed_out: false,
             attempts: 0,
             tcp_connected: false,
@@ -279,8 +283,16 @@ impl InitiatorEngine {
         }
 
         let paths: Vec<u32> = entry.luns.iter().filter_map(|u| u.path).collect();
+        let portal = Some(entry.state_machine.info().current);
+        let has_moved = std::mem::replace(&mut entry.last_portal, portal) != entry.last_portal;
+
         for path in paths {
-            self.with_path(path, |disk, cx, path| disk.path_up(cx, path));
+            let is_held = self.paths.get(path as usize).is_some_and(|path| path.hold.is_some());
+            if is_held || has_moved && self.holds_paths_of(key) {
+                self.hold_path(path);
+            } else {
+                self.with_path(path, |disk, cx, path| disk.path_up(cx, path));
+            }
         }
 
         // LUNs may have been added, removed or resized in the meantime.

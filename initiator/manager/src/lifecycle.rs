@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use base::{NodeIncarnation, Root, lock, shell_command};
 use control::{ControlRequest, Done, Failure, Operation};
 use initiator_engine::Initiator as Engine;
-use initiator_engine::api::{DiskView, SessionView};
+use initiator_engine::api::{DiskView, InitiatorError, SessionView};
 use initiator_local::operations::{
     Discover, KernelLogin, ListDisks, ListSessions, Login, Logout, NO_ENGINE, Rescan, failure_of,
 };
@@ -127,6 +127,13 @@ impl RunningInitiator {
     /// Returns the engine.
     pub fn engine(&self) -> Result<&Engine, NotRunning> {
         self.sessions().map(SessionManager::engine).ok_or(NotRunning)
+    }
+
+    /// Admits the held paths that fencing reaches, and returns why the others stay unused.
+    pub fn admit_paths(&self) -> Vec<InitiatorError> {
+        let admit =
+            |sessions: &SessionManager| sessions.admit_paths(None).unwrap_or_else(|error| vec![error]);
+        self.sessions().map(admit).unwrap_or_default()
     }
 
     /// Whether any automatic session is still on its first login attempt.

@@ -6,7 +6,8 @@ use std::time::Duration;
 use attach::Attachment;
 use base::{NodeIncarnation, Root};
 use block::Registry;
-use initiator_engine::api::{ConnectParams, InitiatorError};
+use initiator_engine::HeldPath;
+use initiator_engine::api::InitiatorError;
 use reactor::ReactorThread;
 
 /// The parts of the daemon that the sessions use.
@@ -27,8 +28,8 @@ pub struct NodeResources {
 pub trait NodeServices: Send + Sync {
     /// The incarnation with which a session logs in, or `None` outside a cluster. Fails while the node is not allowed to log in.
     fn incarnation(&self) -> Result<Option<NodeIncarnation>, InitiatorError>;
-    /// Fails if a user-space session would add a path to a shared disk that fencing does not reach.
-    fn check_session(&self, connect: &ConnectParams) -> Result<(), InitiatorError>;
+    /// Fails if the path leads to a shared disk, and fencing does not reach it.
+    fn check_path(&self, path: &HeldPath) -> Result<(), InitiatorError>;
     /// Reports that a target has refused `incarnation` because it is fenced. Must not block.
     fn report_fenced(&self, incarnation: &NodeIncarnation);
     /// Offers a new disk to this node's own iSCSI target, whose LUNs may be waiting for the disk as their backing store.

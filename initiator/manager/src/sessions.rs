@@ -110,6 +110,7 @@ impl SessionManager {
         })?;
 
         initiator.identify_host(&root)?;
+        initiator.enable_path_checks().map_err(std::io::Error::other)?;
         initiator.enable_login_markers(&root).map_err(std::io::Error::other)?;
         let sessions = Arc::new(SessionManager {
             kernel: KernelPath::new(root.clone(), initiator.clone(), Arc::clone(&services)),
@@ -172,7 +173,6 @@ impl SessionManager {
         }
 
         self.check_no_kernel_session(connect)?;
-        self.services.check_session(connect)?;
 
         let policy = DiskPolicy { attach: *attach, scan: *scan, ..DiskPolicy::default() };
         let before = self.policies().insert(key(connect), policy);
@@ -182,6 +182,14 @@ impl SessionManager {
                 self.policies().insert(key(connect), before);
             }
         })?;
+
+        // A session of the previous daemon stays, because its other disks may be mounted.
+        let is_new = RecordSessionKey::of(connect).is_some_and(|key| !self.store.keys().contains(&key));
+        if let Some(refusal) = self.admit_paths(Some(sid))?.pop().filter(|_| is_new) {
+            self.logout(sid, true)?;
+            return Err(refusal);
+        }
+
         self.store.add(connect);
         let mut reply = LoginReply { sid, attached: Vec::new(), problems: Vec::new() };
         for disk in self.disks_of(sid)? {
@@ -192,6 +200,22 @@ impl SessionManager {
             }
         }
         Ok(reply)
+    }
+
+    /// Admits the held paths that fencing reaches, of one session or of all. Returns why the others stay unused.
+    pub fn admit_paths(&self, sid: Option<Sid>) -> Result<Vec<InitiatorError>, InitiatorError> {
+        let mut refusals = Vec::new();
+
+        for path in
+            self.initiator.held_paths()?.into_iter().filter(|path| sid.is_none_or(|sid| sid == path.sid))
+        {
+            match self.services.check_path(&path) {
+                Ok(()) => self.initiator.admit_path(path)?,
+                Err(refusal) => refusals.push(refusal),
+            }
+        }
+
+        Ok(refusals)
     }
 
     /// A session of the previous daemon is exempt, because its disks may be mounted.
@@ -460,6 +484,12 @@ impl SessionManager {
                 // A different disk may appear under the same name. Before the detach, a rescan would take the old attachment for it.
                 for policy in self.policies().values_mut() {
                     policy.attached.remove(&device);
+                }
+            }
+            // The node's path monitor reports a refused path, and checks it again.
+            DiskChange::PathHeld => {
+                if let Err(error) = self.admit_paths(None) {
+                    tracing::error!(%error, "cannot check a new path to a disk");
                 }
             }
             // Already handled in the engine's callback.

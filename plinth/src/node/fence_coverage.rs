@@ -11,14 +11,13 @@ use std::sync::Mutex;
 use base::{NodeId, lock};
 use ha_conf::ClusterConf;
 use ha_engine::SetupError;
-use ha_engine::witness::TargetPortal;
+use initiator_engine::HeldPath;
 use initiator_engine::api::Sid;
 use initiator_engine::kernel::undeclared_sessions;
-use initiator_manager::RunningInitiator;
 
 use super::context::NodeContext;
 use super::fence_changes::PendingChanges;
-use super::fence_reach::{StorageFencing, UnreachedDisk, device_path, unreached_disk};
+use super::fence_reach::{StorageFencing, UnreachedDisk, device_path, is_on_imported_disk, unreached_disk};
 use super::membership::Membership;
 use super::running::target::RunningTarget;
 use super::running::volumes::running_engine;
@@ -37,8 +36,8 @@ pub enum CoverageError {
     Weakened(String, UnreachedDisk),
     #[error("cluster.conf is being changed, and afterwards, {0}")]
     Changing(UnreachedDisk),
-    #[error("a shared disk is in use, and with this session, {0}")]
-    NewPath(UnreachedDisk),
+    #[error("session {0} is not used as a path to a shared disk, because {1}")]
+    NewPath(Sid, UnreachedDisk),
     #[error("cannot check whether fencing stops this node's writes to {0}: {1}")]
     Configuration(String, SetupError),
 }
@@ -111,16 +110,18 @@ pub fn check_shared(context: &NodeContext, device: &str) -> Result<(), CoverageE
     })
 }
 
-/// Checks a user-space session before its login, which may add a path to a shared device.
-pub fn check_session(context: &NodeContext, portal: &TargetPortal) -> Result<(), CoverageError> {
-    // Other logins must not wait for the users of the devices.
-    let (sessions, _) = context.state::<RunningInitiator>().views();
-    let is_further = sessions.iter().any(|session| session.connect.target.as_ref() == Some(&portal.target));
-    let Some(fencing) = is_further.then(|| StorageFencing::active(context)).flatten() else { return Ok(()) };
+/// Checks a path of the user-space initiator before its first command.
+pub fn check_path(context: &NodeContext, path: &HeldPath) -> Result<(), CoverageError> {
+    let Some(fencing) = StorageFencing::active(context).filter(StorageFencing::has_methods) else {
+        return Ok(());
+    };
 
-    let unreached =
-        shared_devices(context).iter().find_map(|device| fencing.unreached_session(context, device, portal));
-    unreached.map_or(Ok(()), |disk| Err(CoverageError::NewPath(disk)))
+    // The users of the devices may be waiting for this very path, so they are asked only if it might have to be refused.
+    let unreached = fencing.unreached_session(context, path).filter(|_| {
+        shared_devices(context).iter().any(|device| is_on_imported_disk(context, device, &path.device))
+    });
+
+    unreached.map_or(Ok(()), |disk| Err(CoverageError::NewPath(path.sid, disk)))
 }
 
 /// The disks that [`check_shared_lun`] has admitted. Their LUNs may have been deleted since.

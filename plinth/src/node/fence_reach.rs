@@ -8,7 +8,8 @@ use base::Root;
 use ha_conf::{ClusterConf, ClusterNode, Parameters, SCSI_AGENT, STORAGE_AGENT, agent_name};
 use ha_engine::SetupError;
 use ha_engine::witness::{Evidence, TargetPortal, is_fenced_portal};
-use initiator_engine::api::{DiskView, SessionView, Sid};
+use initiator_engine::HeldPath;
+use initiator_engine::api::{DiskView, SessionView};
 use initiator_manager::RunningInitiator;
 
 use super::context::NodeContext;
@@ -59,15 +60,6 @@ enum Access {
     Imported(DiskView, Vec<SessionView>),
     /// Through these whole kernel disks, as directories in /sys. There are none for a file or a Ceph image.
     Direct(BTreeSet<PathBuf>),
-}
-
-/// One of the paths to a disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DiskPath {
-    /// A session of Plinth's user-space initiator.
-    Session(Sid),
-    /// A kernel disk's directory in /sys.
-    KernelDisk(PathBuf),
 }
 
 /// The fence methods that leave a node running, each with its name and its devices.
@@ -153,22 +145,6 @@ impl Access {
         };
 
         paths.unwrap_or_default()
-    }
-
-    /// Each path, with the access through that path alone.
-    fn split(self) -> Vec<(DiskPath, Access)> {
-        match self {
-            Access::Imported(disk, sessions) => sessions
-                .into_iter()
-                .map(|session| {
-                    (DiskPath::Session(session.sid), Access::Imported(disk.clone(), vec![session]))
-                })
-                .collect(),
-            Access::Direct(disks) => disks
-                .into_iter()
-                .map(|disk| (DiskPath::KernelDisk(disk.clone()), Access::Direct([disk].into())))
-                .collect(),
-        }
     }
 
     fn is_fibre_channel(&self) -> bool {
@@ -278,6 +254,12 @@ fn disks_below(context: &NodeContext, device: &str) -> Vec<Access> {
     disks.into_iter().filter_map(access).collect()
 }
 
+/// Whether `device` lies on the user-space initiator's disk `disk`.
+pub fn is_on_imported_disk(context: &NodeContext, device: &str, disk: &str) -> bool {
+    let is_disk = |access: &Access| matches!(access, Access::Imported(view, _) if view.device == disk);
+    disks_below(context, device).iter().any(is_disk)
+}
+
 /// Returns a fence method of this node that is not known to stop its writes to `device`, which is a disk, a file, an active logical
 /// volume, or `/dev/VG/` for a whole group.
 pub fn unreached_disk(context: &NodeContext, device: &str) -> Result<Option<UnreachedDisk>, SetupError> {
@@ -330,52 +312,47 @@ impl StorageFencing {
             .find_map(|access| self.check(context, device, access, Evidence::Current))
     }
 
-    /// Like [`Self::unreached`], for a further user-space session to the target of a disk that the methods reach so far.
-    pub fn unreached_session(
-        &self,
-        context: &NodeContext,
-        device: &str,
-        portal: &TargetPortal,
-    ) -> Option<UnreachedDisk> {
-        let check = |access: &Access| self.check(context, device, access, Evidence::Recorded);
-
-        disks_below(context, device).iter().find_map(|access| {
-            let Access::Imported(disk, sessions) = access else { return None };
-            let existing =
-                sessions.iter().find(|session| session.connect.target.as_ref() == Some(&portal.target))?;
-            let new = SessionView {
-                current_host: portal.host.clone(),
-                current_port: portal.port,
-                ..existing.clone()
-            };
-
-            check(&Access::Imported(disk.clone(), vec![new])).filter(|_| check(access).is_none())
-        })
+    /// Whether any method leaves the node running.
+    pub fn has_methods(&self) -> bool {
+        !self.methods.is_empty()
     }
 
-    /// The paths to `device` that a method does not reach, if their disk has another path that all methods reach.
-    pub fn unreached_paths(&self, context: &NodeContext, device: &str) -> Vec<(DiskPath, UnreachedDisk)> {
-        let mut found = Vec::new();
-        if self.methods.is_empty() {
-            return found;
-        }
+    /// Like [`Self::unreached`], for one path of the user-space initiator.
+    pub fn unreached_session(&self, context: &NodeContext, path: &HeldPath) -> Option<UnreachedDisk> {
+        let (sessions, disks) = context.state::<RunningInitiator>().views();
+        let session = sessions.into_iter().find(|session| session.sid == path.sid);
+        let disk = disks.into_iter().find(|disk| disk.device == path.device);
 
-        for paths in
-            disks_below(context, device).into_iter().map(Access::split).filter(|paths| paths.len() > 1)
-        {
-            let check = |access| self.check(context, device, access, Evidence::Recorded);
-            let unreached = Vec::from_iter(
-                paths.iter().filter_map(|(path, access)| Some((path, access, check(access)?))),
-            );
-            if unreached.len() == paths.len() {
+        // A path that cannot be examined counts as one that no method reaches.
+        let access = match disk.zip(session) {
+            Some((disk, session)) => Access::Imported(disk, vec![session]),
+            None => Access::Direct(BTreeSet::new()),
+        };
+
+        self.check(context, &path.device, &access, Evidence::Recorded)
+    }
+
+    /// The kernel's paths to `device` that a method does not reach, if their disk has another path that all methods reach. Each is a
+    /// directory in /sys.
+    pub fn unreached_paths(&self, context: &NodeContext, device: &str) -> Vec<(PathBuf, UnreachedDisk)> {
+        let mut found = Vec::new();
+
+        for access in disks_below(context, device) {
+            let Access::Direct(paths) = access else { continue };
+            if paths.len() < 2 {
                 continue;
             }
 
-            for (path, access, reason) in unreached {
-                // A path that is down is judged when it returns, because its server may be down too.
-                if access.iscsi_paths(&context.root).iter().all(|path| path.is_connected) {
-                    found.push((path.clone(), reason));
-                }
+            let check = |path: &PathBuf| {
+                let alone = Access::Direct([path.clone()].into());
+                Some((path.clone(), self.check(context, device, &alone, Evidence::Recorded)?))
+            };
+            let unreached = Vec::from_iter(paths.iter().filter_map(check));
+
+            // A path that is down is judged when it returns, because its server may be down too.
+            let is_up = |path: &Path| kernel_path(&context.root, path).is_none_or(|path| path.is_connected);
+            if unreached.len() < paths.len() {
+                found.extend(unreached.into_iter().filter(|(path, _)| is_up(path)));
             }
         }
 

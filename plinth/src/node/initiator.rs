@@ -9,8 +9,8 @@ use attach::Attachment;
 use base::{NodeIncarnation, Root};
 use block::Registry;
 use control::{ControlRequest, Failure, Operation};
-use ha_engine::witness::TargetPortal;
-use initiator_engine::api::{ConnectParams, InitiatorError, InitiatorErrorKind, PathView, SessionView};
+use initiator_engine::HeldPath;
+use initiator_engine::api::{InitiatorError, InitiatorErrorKind, PathView, SessionView};
 use initiator_local::operations::{ListDisks, ListSessions};
 pub use initiator_manager::RunningInitiator;
 use initiator_manager::{
@@ -166,13 +166,10 @@ impl NodeServices for Services {
         self.membership.for_session()
     }
 
-    fn check_session(&self, connect: &ConnectParams) -> Result<(), InitiatorError> {
-        let Some((context, target)) = self.context.upgrade().zip(connect.target.clone()) else {
-            return Ok(());
-        };
-        let portal = TargetPortal { target, host: connect.host.clone(), port: connect.port };
+    fn check_path(&self, path: &HeldPath) -> Result<(), InitiatorError> {
+        let Some(context) = self.context.upgrade() else { return Ok(()) };
 
-        super::fence_coverage::check_session(&context, &portal)
+        super::fence_coverage::check_path(&context, path)
             .map_err(|error| InitiatorError { kind: InitiatorErrorKind::Other, message: error.to_string() })
     }
 

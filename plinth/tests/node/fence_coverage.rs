@@ -119,7 +119,7 @@ fn member_rejects_fence_methods_that_would_uncover_its_clustered_lun() {
 }
 
 #[test]
-fn path_to_another_target_on_the_fence_servers_address_is_refused_or_removed() {
+fn path_to_another_target_on_the_fence_servers_address_is_refused() {
     let mut fixture = Fixture::new();
     let mut other = server(IQN, &[]);
     let reason = format!("serves the disk at 127.0.0.1 port {}", other.port);
@@ -141,13 +141,10 @@ fn path_to_another_target_on_the_fence_servers_address_is_refused_or_removed() {
 
     // Only the disk's identity shows that a target with another name is a further path.
     let renamed = server(&format!("{IQN}2"), &[]);
-    for arguments in ["-o new", "-o update -n node.plinth.attach -v No", "--login"] {
-        fixture
-            .node()
-            .run(&words(&format!("iscsiadm -m node -T {IQN}2 -p 127.0.0.1:{} {arguments}", renamed.port)));
-    }
+    let iscsiadm = format!("iscsiadm -m node -T {IQN}2 -p 127.0.0.1:{}", renamed.port);
+    fixture.node().run(&words(&format!("{iscsiadm} -o new")));
 
-    fixture.node().wait_for_log("removed a path to a shared disk");
+    assert_refused(fixture.node(), &format!("{iscsiadm} --login"), "is not used as a path to a shared disk");
     fixture.wait_for_paths(&[(&fixture.storage, "active")]);
 
     // A path that was confirmed earlier needs no reply.

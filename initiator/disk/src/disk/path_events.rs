@@ -88,6 +88,16 @@ impl Disk {
         self.pump(cx);
     }
 
+    /// Adds a path that carries no command until [`Disk::path_up`].
+    pub fn add_unused_path(&mut self, path: PathId, info: &UnitInfo) {
+        let mut new = DiskPath::new(path, info.lun, info.access, self.config.queue_depth);
+        new.is_write_protected = info.features.read_only;
+        new.state = PathState::Down;
+
+        self.paths.retain(|p| p.id != path);
+        self.paths.push(new);
+    }
+
     /// Handles the recovery of a path's session.
     pub fn path_up(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
         let Some(p) = self.path_mut(path) else { return };

@@ -1,6 +1,7 @@
 //! Removes the paths that a shared disk gains after it was admitted, unless fencing reaches them too.
 //!
-//! The kernel's multipath driver uses a new path immediately, so the paths are polled.
+//! The kernel's multipath driver uses a new path immediately, so its paths are polled. The user-space initiator holds a new path until
+//! it is admitted. One that was refused is checked again here, because its server may only have been unreachable.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,19 +11,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
-use initiator_local::operations::{Logout, LogoutRequest};
+use initiator_manager::RunningInitiator;
 use task::Worker;
 
 use crate::node::context::NodeContext;
 use crate::node::fence_coverage::shared_devices;
-use crate::node::fence_reach::{DiskPath, StorageFencing};
+use crate::node::fence_reach::StorageFencing;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct PathMonitor {
     worker: Mutex<Option<Worker>>,
-    /// The paths that could not be removed.
+    /// The paths that were refused, or could not be removed.
     problems: Mutex<BTreeSet<String>>,
 }
 
@@ -37,7 +38,9 @@ pub fn start(context: &Arc<NodeContext>) -> io::Result<()> {
     let context = Arc::downgrade(context);
     let poll = move || {
         let Some(context) = context.upgrade() else { return ControlFlow::Break(()) };
-        let problems = remove_unreached_paths(&context);
+        let refusals = context.state::<RunningInitiator>().admit_paths();
+        let mut problems = remove_unreached_paths(&context);
+        problems.extend(refusals.into_iter().map(|refusal| refusal.message));
 
         *lock(&context.state::<PathMonitor>().problems) = problems;
         ControlFlow::Continue(())
@@ -47,7 +50,7 @@ pub fn start(context: &Arc<NodeContext>) -> io::Result<()> {
     Ok(())
 }
 
-/// Describes the paths that are still in use, although fencing does not reach them.
+/// Describes the paths that fencing does not reach.
 pub fn problems(context: &NodeContext) -> BTreeSet<String> {
     lock(&context.state::<PathMonitor>().problems).clone()
 }
@@ -55,17 +58,19 @@ pub fn problems(context: &NodeContext) -> BTreeSet<String> {
 fn remove_unreached_paths(context: &NodeContext) -> BTreeSet<String> {
     let mut problems = BTreeSet::new();
     let devices = shared_devices(context);
-    let Some(fencing) = devices.first().and_then(|_| StorageFencing::active(context)) else {
+    let Some(fencing) =
+        devices.first().and_then(|_| StorageFencing::active(context)).filter(StorageFencing::has_methods)
+    else {
         return problems;
     };
 
     for (path, reason) in devices.iter().flat_map(|device| fencing.unreached_paths(context, device)) {
-        match remove(context, &path) {
+        match take_offline(&path) {
             Ok(true) => tracing::error!("removed a path to a shared disk, because {reason}"),
             Ok(false) => {}
             Err(error) => {
                 problems
-                    .insert(format!("cannot remove a path to a shared disk ({error:#}), although {reason}"));
+                    .insert(format!("cannot remove a path to a shared disk ({error}), although {reason}"));
             }
         }
     }
@@ -73,19 +78,8 @@ fn remove_unreached_paths(context: &NodeContext) -> BTreeSet<String> {
     problems
 }
 
-/// Returns whether the path was still in use.
-fn remove(context: &NodeContext, path: &DiskPath) -> anyhow::Result<bool> {
-    match path {
-        DiskPath::Session(sid) => {
-            let request = LogoutRequest { sid: *sid, force: false };
-            tool::request::<Logout>(&context.root, &request, tool::LONG_REQUEST_TIMEOUT)?;
-            Ok(true)
-        }
-        DiskPath::KernelDisk(disk) => Ok(take_offline(disk)?),
-    }
-}
-
-/// The session may belong to open-iscsi, so it stays. multipathd fails the path of a disk that is offline.
+/// Returns whether the path was still in use. The session may belong to open-iscsi, so it stays. multipathd fails the path of a disk
+/// that is offline.
 fn take_offline(disk: &Path) -> io::Result<bool> {
     let state = disk.join("device/state");
     if std::fs::read_to_string(&state)?.trim() != "running" {
