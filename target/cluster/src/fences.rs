@@ -6,8 +6,8 @@
 //! sends its whole table when a node joins.
 //!
 //! Invariants:
-//! 1. A fence is confirmed once every member has persisted and enforced it, and every failed server of a LUN has itself been
-//!    fenced.
+//! 1. A fence is confirmed once every member has persisted and enforced it, and has stored it in its pools, and every failed server of
+//!    a LUN has itself been fenced.
 //! 2. While a member has entries that it has not enforced, it does not open a LUN, and does not persist the ledger for the first time.
 //!    A member sends its table before it transfers the ledger. The node with the latest ledger therefore has every confirmed fence, so
 //!    invariant 3 of the crate covers fences too.
@@ -186,6 +186,22 @@ pub(crate) fn is_fence_message(bytes: &[u8]) -> bool {
     bytes.first() == Some(&VERSION)
 }
 
+/// Identifies a member's request for confirmations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FenceRequestId {
+    origin: NodeId,
+    request: u64,
+}
+
+/// A confirmation that this node owes.
+struct DueConfirmation {
+    /// The revision of the table that must be enforced first.
+    revision: u64,
+    id: FenceRequestId,
+    /// The fence that this node's pools must store first. The requesting node sees to its own pools.
+    for_pools: Option<FencedNode>,
+}
+
 /// A local change that is not confirmed yet.
 struct PendingFenceChange {
     /// The nodes that have not confirmed the change. `None` until its message is delivered.
@@ -209,8 +225,7 @@ pub(crate) struct FenceReplicator {
     members: BTreeSet<NodeId>,
     last_request: u64,
     pending: BTreeMap<u64, PendingFenceChange>,
-    /// Unsent confirmations, as table revision, requesting node and request number. Each is sent once its revision is enforced.
-    pending_confirmations: VecDeque<(u64, NodeId, u64)>,
+    pending_confirmations: VecDeque<DueConfirmation>,
 }
 
 impl FenceReplicator {
@@ -375,7 +390,11 @@ impl FenceReplicator {
                     }
                 }
 
-                self.pending_confirmations.extend(request.map(|request| (self.revision, from, request)));
+                self.pending_confirmations.extend(request.map(|request| DueConfirmation {
+                    revision: self.revision,
+                    id: FenceRequestId { origin: from, request },
+                    for_pools: (from != me && entry.rejoined.is_none()).then_some(entry.closed),
+                }));
                 if self.pending_confirmations.len() > PENDING_MAX {
                     self.pending_confirmations.pop_front();
                 }
@@ -395,6 +414,11 @@ impl FenceReplicator {
         self.enforced = self.enforcing.take().unwrap_or(self.enforced);
     }
 
+    /// Tells the requesting node that this node has done its part.
+    pub fn confirm(&self, id: FenceRequestId, outputs: &mut VecDeque<LedgerAction>) {
+        self.send(&FenceMessage::Enforced { origin: id.origin.0, request: id.request }, outputs);
+    }
+
     /// Fails all pending requests, because this node has left the group.
     pub fn handle_group_left(&mut self) {
         self.members.clear();
@@ -412,10 +436,14 @@ impl FenceReplicator {
             outputs.push_back(LedgerAction::Enforce(self.table.clone()));
         }
 
-        while self.pending_confirmations.front().is_some_and(|due| due.0 <= self.enforced)
-            && let Some((_, origin, request)) = self.pending_confirmations.pop_front()
+        while self.pending_confirmations.front().is_some_and(|due| due.revision <= self.enforced)
+            && let Some(DueConfirmation { id, for_pools, .. }) = self.pending_confirmations.pop_front()
         {
-            self.send(&FenceMessage::Enforced { origin: origin.0, request }, outputs);
+            // This is a step of its own, so that a hung pool delays only the fences of its hosts, and keeps no LUN from opening.
+            match for_pools {
+                Some(fence) => outputs.push_back(LedgerAction::StoreInPools(fence, id)),
+                None => self.confirm(id, outputs),
+            }
         }
 
         // Confirm nothing until the ledger is persisted. Until then, the state file of a node that has left may still be chosen as the

@@ -56,6 +56,7 @@ fn run(machine: &mut LedgerMachine, posted: &Mutex<Vec<LedgerEvent>>, event: Led
                     assert!(table.is_valid(), "the state machine stored an invalid fence table");
                     Some(LedgerEvent::Enforced)
                 }
+                LedgerAction::StoreInPools(_, id) => Some(LedgerEvent::StoredInPools(id)),
                 LedgerAction::Abort(lun_id, _, round) => Some(LedgerEvent::Done(lun_id, round)),
                 LedgerAction::DropSessions(_) => Some(LedgerEvent::SessionsDropped),
                 LedgerAction::Released | LedgerAction::LeaveGroup => None,

@@ -34,7 +34,7 @@ mod resume;
 mod state_machine;
 mod wire;
 
-pub use fences::{FenceChange, FenceEntry, FenceTable};
+pub use fences::{FenceChange, FenceEntry, FenceRequestId, FenceTable};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use ledger::{LedgerError, UNITS_MAX};

@@ -10,7 +10,7 @@ use scsi::AbortScope;
 use scsi::cluster::ClusterRequest;
 use target_control::admission::FencedNode;
 
-use crate::fences::{FenceChange, FenceReplicator, FenceTable, is_fence_message};
+use crate::fences::{FenceChange, FenceReplicator, FenceRequestId, FenceTable, is_fence_message};
 use crate::ledger::{Ledger, LedgerError};
 use crate::local_luns::{LocalLunId, LocalLuns, OpenLunRequest};
 use crate::resume::StateFileComparison;
@@ -59,6 +59,8 @@ pub enum LedgerEvent {
     TargetStarted(Vec<FencedNode>),
     /// [`LedgerAction::Enforce`] has finished.
     Enforced,
+    /// [`LedgerAction::StoreInPools`] has succeeded.
+    StoredInPools(FenceRequestId),
 }
 
 /// An action that the driver must perform. Actions are performed in order.
@@ -70,6 +72,9 @@ pub enum LedgerAction {
     Store(PersistedLedger),
     /// Persist the table, make the target refuse the listed nodes and drain their commands, and then report [`LedgerEvent::Enforced`].
     Enforce(FenceTable),
+    /// Wait until the pools in which the node sees a volume have stored its fence, and then report [`LedgerEvent::StoredInPools`]. If they
+    /// do not, report nothing: the requesting node asks again.
+    StoreInPools(FencedNode, FenceRequestId),
     /// Abort tasks of a LUN, and report [`LedgerEvent::Done`] with the given round once they have ended.
     Abort(LocalLunId, AbortScope, u64),
     /// Drop the sessions that use a LUN without sending any response, and report [`LedgerEvent::SessionsDropped`] once none of its tasks is
@@ -187,6 +192,7 @@ impl LedgerMachine {
             LedgerEvent::TargetStarted(target_fences) => {
                 self.fences.target_started(target_fences, &mut self.servers.outputs);
             }
+            LedgerEvent::StoredInPools(id) => self.fences.confirm(id, &mut self.servers.outputs),
             LedgerEvent::Enforced => {
                 self.fences.handle_enforced();
                 self.servers.awaits_fences = !self.fences.is_enforced();

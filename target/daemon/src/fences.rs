@@ -65,4 +65,10 @@ impl FenceStore {
         let target = lock(&self.target).clone();
         target.map_or(Ok(()), |target| target.enforce(&table.entries))
     }
+
+    /// Waits until the target's pools have stored an enforced fence.
+    pub fn await_pools(&self, node: &FencedNode) -> Result<(), FenceError> {
+        let target = lock(&self.target).clone();
+        target.map_or(Ok(()), |target| target.await_pools(node))
+    }
 }

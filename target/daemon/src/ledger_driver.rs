@@ -639,6 +639,17 @@ impl LedgerDriver {
                     enforce(&self.store, &table);
                 }
             }
+            LedgerAction::StoreInPools(node, id) => {
+                let ledger = Arc::clone(&self.store);
+                let confirm = move || match ledger.fences.await_pools(&node) {
+                    Ok(()) => send_input(&ledger.inbox, DriverInput::Event(LedgerEvent::StoredInPools(id))),
+                    Err(error) => tracing::error!(%error, "cannot confirm another node's fence"),
+                };
+
+                if let Err(error) = spawn("units-pools", confirm) {
+                    tracing::error!(%error, "cannot confirm another node's fence");
+                }
+            }
             LedgerAction::LeaveGroup => {
                 if let Some(membership_period) = self.membership_period.take() {
                     membership_period.has_ended.store(true, Ordering::Release);

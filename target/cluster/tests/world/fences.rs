@@ -103,6 +103,31 @@ fn fences_that_are_not_stored_or_not_shared_are_detected() {
 }
 
 #[test]
+fn fence_is_not_confirmed_before_another_members_pool_has_stored_it() {
+    let mut world = Simulation::new(1, 2, None);
+    for member in 0..2 {
+        world.start(member);
+    }
+    world.run_until_idle();
+
+    let (sender, results) = std::sync::mpsc::channel();
+    let on_result = Box::new(move |result| sender.send(result).unwrap());
+    world.daemon(1).hung_pool = Some(Vec::new());
+    world.post(0, LedgerEvent::Fence(FenceChange::Close(fenced_node(7, 5)), Some(on_result)));
+    world.run_until_idle();
+
+    assert_eq!(entry(&world, 1, 7), Some(fenced_node(7, 5)));
+    assert!(results.try_recv().is_err());
+
+    for id in world.daemon(1).hung_pool.take().unwrap() {
+        world.post(1, LedgerEvent::StoredInPools(id));
+    }
+    world.run_until_idle();
+
+    assert!(matches!(results.try_recv(), Ok(Ok(()))));
+}
+
+#[test]
 fn unfence_reaches_a_member_that_was_down() {
     let mut world = Simulation::new(1, 2, None);
     for member in 0..2 {

@@ -13,8 +13,8 @@ use ha_node::group::{GroupEvent, GroupMembers, MESSAGE_BYTES_MAX};
 use scsi::cluster::{ClusterRequest, ClusterVerdict};
 use scsi::*;
 use target_cluster::{
-    FenceTable, LedgerAction, LedgerError, LedgerEvent, LedgerFile, LedgerMachine, LocalLunId,
-    OpenLunRequest, PersistedLedger,
+    FenceRequestId, FenceTable, LedgerAction, LedgerError, LedgerEvent, LedgerFile, LedgerMachine,
+    LocalLunId, OpenLunRequest, PersistedLedger,
 };
 use world::RandomExt;
 
@@ -119,6 +119,8 @@ pub struct SimulatedDaemon {
     outbox: VecDeque<Vec<u8>>,
     storing: Option<PersistedLedger>,
     enforcing: Option<FenceTable>,
+    /// If set, a pool hangs, and these fences wait for it.
+    pub hung_pool: Option<Vec<FenceRequestId>>,
     /// The daemon is in the group, or believes that it is.
     has_joined: bool,
     /// The daemon was evicted, and has not been notified yet.
@@ -299,6 +301,7 @@ impl Simulation {
             outbox,
             storing,
             enforcing,
+            hung_pool: None,
             has_joined,
             has_pending_eviction,
             lun,
@@ -565,6 +568,12 @@ impl Simulation {
                 return;
             }
             LedgerAction::Enforce(table) => return daemon.enforcing = Some(table),
+            LedgerAction::StoreInPools(_, id) => {
+                return match &mut daemon.hung_pool {
+                    Some(waiting) => waiting.push(id),
+                    None => self.post(node, LedgerEvent::StoredInPools(id)),
+                };
+            }
             LedgerAction::Released | LedgerAction::LeaveGroup => {
                 (daemon.has_joined, daemon.has_pending_eviction, daemon.inbox, daemon.outbox) =
                     Default::default();

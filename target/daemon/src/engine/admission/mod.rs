@@ -45,8 +45,8 @@ const DRAIN_POLL_BACKOFF: (Duration, Duration) = (Duration::from_micros(500), Du
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unfence waits for the other members, which apply it later if they miss it.
 const UNFENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a fence from another node of the cluster waits for this node's pools.
-const POOL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a fence from another node of the cluster waits for this node's pools. After that, the other node must ask again.
+const POOL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One worker's progress in enforcing a fence.
 #[derive(Debug, Default)]
@@ -149,15 +149,18 @@ impl Admission {
         }
 
         table_write.wait(until)?;
-
-        // No LUN of this node opens before this returns, so a pool whose disk hangs must store the fences later.
-        let pools_until = Instant::now() + POOL_TIMEOUT;
-        let mut fences = entries.iter().flat_map(|entry| entry.closed.fence_requests());
-        if let Err(error) = fences.try_for_each(|fence| self.store_in_pools(&fence, pools_until)) {
-            tracing::warn!(%error, "a pool has not stored another node's fence yet");
-        }
-
         self.admission_store.wait_for_predecessor(until)
+    }
+
+    /// Waits until this node's pools have stored a fence that [`Admission::enforce`] has applied.
+    pub(crate) fn await_pools(&self, node: &FencedNode) -> Result<(), FenceError> {
+        let until = Instant::now() + POOL_TIMEOUT;
+
+        match node.fence_requests().into_iter().try_for_each(|fence| self.store_in_pools(&fence, until)) {
+            // A target that has shut down serves no pool.
+            Err(FenceError::ShutDown) => Ok(()),
+            result => result,
+        }
     }
 
     /// Durably refuses the logins of nodes that were fenced at another target, before that target's LUNs move here. The entries must be
