@@ -176,7 +176,7 @@ impl SharedState {
     pub fn lacks_only_copy(&self) -> bool {
         // With fencing, the peer's disk is only Consistent until it connects. Beside a diskless node, it would become UpToDate.
         let would_vouch_for_stale_peer = self.disk.staleness().data
-            && self.state.disk <= DiskState::Failed
+            && !self.disk.is_in_use()
             && self.state.role == Role::Secondary
             && self.config.rules.fencing != FencingPolicy::DontCare;
 
