@@ -112,7 +112,7 @@ pub static GROUPS: &[Group] = &[
             subcommand_only(
                 "init-script",
                 "start or stop a service such as cman or tgtd",
-                ha_pcs::init_script,
+                crate::commands::init_script,
             ),
             subcommand_only("keygen", "generate the cluster key", ha_ctl::keygen),
             subcommand_only("rotate-key", "replace the key of a running cluster", ha_pcs::rotate_key),
@@ -319,7 +319,9 @@ pub static GROUPS: &[Group] = &[
             tool("ccs", "edit and distribute the cluster configuration, and start nodes", ha_pcs::ccs),
             tool("ccs_tool", "edit the cluster configuration", ha_ctl::ccs_tool),
             tool("ccs_config_validate", "validate the cluster configuration", ha_ctl::ccs_config_validate),
-            tool("mkqdisk", "create and list quorum disks", ha_ctl::mkqdisk),
+            tool("mkqdisk", "create and list quorum disks", |args| {
+                ha_ctl::mkqdisk(args, |root, path| Ok(replicator_guard::check_writable(root, path)?))
+            }),
             tool("fence_tool", "show and manage the fence domain", ha_ctl::fence_tool),
             tool("fence_node", "fence a node immediately", ha_ctl::fence_node),
             tool(
@@ -425,7 +427,9 @@ static INTERNAL: &[Command] = &[
     subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
     subcommand_only(ha_setup::LISTENER_COMMAND, "", ha_setup::listener_main),
     subcommand_only(ha_ctl::LOCK_GUARD_COMMAND, "", ha_ctl::lock_guard),
-    subcommand_only(ha_runner::guard::process::COMMAND, "", ha_runner::guard::process::main),
+    subcommand_only(ha_runner::guard::process::COMMAND, "", |args| {
+        ha_runner::guard::process::main(args, clvm_daemon::VOLUME_AGENT)
+    }),
     subcommand_only("check-tgtd-upgrade", "", target_ctl::check_upgrade),
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
     subcommand_only(clvm_helper::COMMAND, "", clvm_ctl::admin::helper_main),

@@ -2,6 +2,7 @@
 //! clvmd: it connects the engine to the other nodes and to the lock manager.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod agent;
 mod block_devices;
 mod cluster;
 mod lock_daemon_stub;
@@ -10,6 +11,7 @@ mod requests;
 mod status;
 mod volume_service;
 
+pub use agent::VOLUME_AGENT;
 pub use block_devices::{ActivatedVolumes, BlockDeviceHost};
 pub use cluster::{ClusterHost, ClusterMembership};
 pub use lock_daemon_stub::run_placeholder;

@@ -1,12 +1,10 @@
 //! The handlers of the control socket's volume operations.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use base::Root;
-use clvm_backup::api::{Backup, Restore};
-use clvm_backup::serve;
-use clvm_engine::VolumeError;
 use clvm_engine::api::{self, StringList};
+use clvm_engine::{VolumeEngine, VolumeError};
 use control::{ControlRequest, Done, Failure, Operation};
 use serde_json::Value;
 
@@ -29,8 +27,6 @@ pub const OPERATIONS: &[&str] = &[
     api::SuspendedMillis::NAME,
     api::AwaitCluster::NAME,
     api::ListUnderlyingDevices::NAME,
-    Backup::NAME,
-    Restore::NAME,
 ];
 
 /// The operations that read-only clients may use. Reporting commands must find the PVs and VGs, so these clients may read LVM
@@ -48,25 +44,46 @@ fn failure(VolumeError { is_busy, message, .. }: VolumeError) -> Failure {
 }
 
 impl VolumeService {
+    fn running_engine(&self) -> Result<Arc<VolumeEngine>, Failure> {
+        self.engine().ok_or_else(|| Failure::new(api::REFUSED, "the node daemon is shutting down"))
+    }
+
+    /// Even a failed change may have activated or deactivated volumes.
+    fn finish_change(
+        &self,
+        engine: &Arc<VolumeEngine>,
+        devices: &dyn BlockDeviceHost,
+        result: Result<Vec<String>, VolumeError>,
+    ) -> Result<Vec<String>, Failure> {
+        self.maintenance.update(engine);
+        devices.finish_change(None);
+        result.map_err(failure)
+    }
+
+    /// Runs a job of another subsystem that may change volumes. The job returns its warnings.
+    ///
+    /// # Errors
+    /// The job has failed, or the service has stopped.
+    pub fn change(
+        &self,
+        devices: &dyn BlockDeviceHost,
+        job: impl FnOnce(&Arc<VolumeEngine>) -> Result<Vec<String>, VolumeError>,
+    ) -> Result<Vec<String>, Failure> {
+        let engine = self.running_engine()?;
+        self.finish_change(&engine, devices, job(&engine))
+    }
+
     /// Handles one of [`OPERATIONS`].
     ///
     /// # Errors
     /// The request is invalid or was refused, or the service has stopped.
     pub fn handle(
         &self,
-        root: &Root,
         devices: &dyn BlockDeviceHost,
         request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
-        let engine =
-            self.engine().ok_or_else(|| Failure::new(api::REFUSED, "the node daemon is shutting down"))?;
-
-        // Even a failed change may have activated or deactivated volumes.
-        let after_change = |result: Result<Vec<String>, VolumeError>| {
-            self.maintenance.update(&engine);
-            devices.finish_change(None);
-            result.map_err(failure)
-        };
+        let engine = self.running_engine()?;
+        let after_change = |result| self.finish_change(&engine, devices, result);
 
         match request.op {
             api::ListDevices::NAME => request.serve::<api::ListDevices>(|(), _| Ok(engine.devices())),
@@ -130,16 +147,6 @@ impl VolumeService {
             }),
             api::Deactivate::NAME => request.serve::<api::Deactivate>(|volumes, _| {
                 after_change(engine.deactivate_cluster_wide(&volumes)).map(StringList)
-            }),
-            Backup::NAME => request.serve::<Backup>(|job, request| {
-                after_change(serve::backup(&engine, root, &job, &mut |socket| {
-                    request.report_progress(socket);
-                }))
-            }),
-            Restore::NAME => request.serve::<Restore>(|job, request| {
-                after_change(serve::restore(&engine, root, &job, &mut |socket| {
-                    request.report_progress(socket);
-                }))
             }),
             _ => Err(request.unknown()),
         }

@@ -109,9 +109,9 @@ pub fn fence_tool(args: &[OsString]) -> i32 {
     Terminal::run("fence_tool", args, fence_tool::run)
 }
 
-/// Runs `mkqdisk`, which creates and lists quorum disks.
-pub fn mkqdisk(args: &[OsString]) -> i32 {
-    Terminal::run("mkqdisk", args, mkqdisk::run)
+/// Runs `mkqdisk`, which creates and lists quorum disks. It overwrites no disk that `check` refuses.
+pub fn mkqdisk(args: &[OsString], check: mkqdisk::DiskCheck) -> i32 {
+    Terminal::run("mkqdisk", args, |args, t| mkqdisk::run(args, check, t))
 }
 
 /// Runs `rg_test`, which checks the services in a cluster.conf.

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use base::NodeId;
+use base::{NodeId, Root};
 use ha_admin::quorum_disk::OpenQuorumDisk;
 use ha_conf::qdisk::{Header, SlotState, StatusBlock};
 use ha_engine::block_devices;
@@ -27,8 +27,11 @@ const USAGE: &str =
     --json             Print JSON
 ";
 
+/// Fails if the storage above the cluster owns the disk at this path.
+pub type DiskCheck = fn(&Root, &str) -> Result<()>;
+
 /// Runs the command and returns its exit code.
-pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+pub fn run(args: &[String], check: DiskCheck, t: &mut Terminal<'_>) -> i32 {
     if args.iter().any(|a| a == "--help") {
         t.print(USAGE);
         return 0;
@@ -60,7 +63,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             1
         }
         (Some(device), Some(label)) => {
-            create_quorum_disk(Path::new(device), label, t).unwrap_or_else(|error| {
+            create_quorum_disk(Path::new(device), label, check, t).unwrap_or_else(|error| {
                 t.print_stderr(&format!("mkqdisk: {error:#}\n"));
                 EXIT_FAILED
             })
@@ -72,10 +75,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-fn create_quorum_disk(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
+fn create_quorum_disk(path: &Path, label: &str, check: DiskCheck, t: &mut Terminal<'_>) -> Result<i32> {
     let device_name = path.display();
-    replicator_guard::check_writable(&t.root, &path.to_string_lossy())
-        .map_err(|error| anyhow::anyhow!("{device_name}: {error}"))?;
+    check(&t.root, &path.to_string_lossy()).map_err(|error| anyhow::anyhow!("{device_name}: {error}"))?;
     let disk = OpenQuorumDisk::open_to_format(path, label)?;
 
     let answer = t.prompt(&format!(

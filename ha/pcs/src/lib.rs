@@ -20,7 +20,6 @@ mod csync2;
 mod fencing;
 mod host;
 mod host_info;
-mod init_script;
 mod key_rotation;
 mod live_cluster;
 mod membership;
@@ -101,9 +100,20 @@ pub fn crm_verify(args: &[OsString]) -> i32 {
     Terminal::run("crm_verify", args, corosync::verify)
 }
 
-/// The entry point of `plinth init-script`.
-pub fn init_script(args: &[OsString]) -> i32 {
-    Terminal::run("plinth init-script", args, init_script::run)
+/// Runs `start` on a host that may have only corosync's files, and may still need the cluster's key from another node.
+///
+/// # Errors
+/// The files cannot be adopted, no node has the key, or `start` has failed.
+pub fn start_with_stock_files(
+    hosts: &host::Hosts,
+    root: &base::Root,
+    warnings: &mut Vec<String>,
+    start: impl FnOnce() -> error::Result,
+) -> error::Result {
+    corosync_files::adopt(root, warnings, || {
+        setup::sync::obtain_key(hosts, root)?;
+        start()
+    })
 }
 
 /// For the fuzzer: parses `line` as a request from another host and as the arguments of `ccs` and `pcs cluster setup`. Returns the

@@ -4,17 +4,19 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
 use std::time::Duration;
 
 use attach::usage::DeviceUsage;
 use base::NodeIncarnation;
+use clvm_backup::api::{Backup, Restore};
+use clvm_backup::serve;
 use clvm_daemon::{
     ActivatedVolumes, BlockDeviceHost, ClusterHost, ClusterMembership, VolumeService, VolumeStatus,
 };
 use clvm_engine::api::ActiveVolume;
 use clvm_engine::{HostError, JoinError, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost};
-use control::{ControlRequest, Failure};
+use control::{ControlRequest, Failure, Operation};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
@@ -363,7 +365,9 @@ impl Subsystem for LogicalVolumes {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        clvm_daemon::OPERATIONS
+        static ALL: LazyLock<Vec<&str>> =
+            LazyLock::new(|| [clvm_daemon::OPERATIONS, &[Backup::NAME, Restore::NAME]].concat());
+        &ALL
     }
 
     fn views(&self) -> &'static [&'static str] {
@@ -375,11 +379,21 @@ impl Subsystem for LogicalVolumes {
         context: &Arc<NodeContext>,
         request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
-        context.state::<VolumeService>().handle(
-            &context.root,
-            &VolumeEnvironment(Arc::downgrade(context)),
-            request,
-        )
+        let service = context.state::<VolumeService>();
+        let devices = VolumeEnvironment(Arc::downgrade(context));
+        let root = &context.root;
+
+        match request.op {
+            Backup::NAME => request.serve::<Backup>(|job, request| {
+                let mut report = |socket| request.report_progress(socket);
+                service.change(&devices, |engine| serve::backup(engine, root, &job, &mut report))
+            }),
+            Restore::NAME => request.serve::<Restore>(|job, request| {
+                let mut report = |socket| request.report_progress(socket);
+                service.change(&devices, |engine| serve::restore(engine, root, &job, &mut report))
+            }),
+            _ => service.handle(&devices, request),
+        }
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {

@@ -24,7 +24,8 @@ impl TestHost {
 
     /// Runs mkqdisk and returns its output without the version banner.
     fn mkqdisk(&self, line: &str, input: &str) -> CommandOutput {
-        let (code, out, err) = self.run_with(mkqdisk::run, &format!("mkqdisk {line}"), input);
+        let (code, out, err) =
+            self.run_with(|args, t| mkqdisk::run(args, |_, _| Ok(()), t), &format!("mkqdisk {line}"), input);
         let head = format!("mkqdisk v{} (plinth)\n\n", env!("CARGO_PKG_VERSION"));
         (code, out.strip_prefix(&head).unwrap_or(&out).to_owned(), err)
     }

@@ -51,24 +51,27 @@ const LOGGED_CHARS: usize = 400;
 
 type Attacher = Box<dyn Fn(&str, Duration) -> Result<(), String> + Send + Sync>;
 
+/// What the programs of this node's agents run with.
 pub struct AgentEnvironment {
+    /// The node's root directory.
     pub root: Root,
     /// The path of the daemon's executable. After an upgrade, the file at this path is the new release.
     program: io::Result<PathBuf>,
     is_prepared: Mutex<bool>,
     /// Only a daemon has one.
-    pub attacher: OnceLock<Attacher>,
+    pub(crate) attacher: OnceLock<Attacher>,
 }
 
 /// The result of a program that exited normally.
 pub struct ProgramExit {
-    pub code: i32,
+    pub(crate) code: i32,
+    /// The standard output.
     pub out: String,
-    pub err: String,
+    pub(crate) err: String,
 }
 
 impl AgentEnvironment {
-    pub fn new(root: &Root) -> AgentEnvironment {
+    pub(crate) fn new(root: &Root) -> AgentEnvironment {
         // Agents run in `/`, so the path must be absolute.
         let root = std::path::absolute(root.dir()).map_or_else(|_| root.clone(), Root::new);
         AgentEnvironment {
@@ -80,7 +83,7 @@ impl AgentEnvironment {
     }
 
     /// Creates the directories that OCF agents expect.
-    pub fn prepare(&self) -> StepResult<()> {
+    pub(crate) fn prepare(&self) -> StepResult<()> {
         let mut is_prepared = base::lock(&self.is_prepared);
         if *is_prepared {
             return Ok(());
@@ -106,7 +109,7 @@ impl AgentEnvironment {
         Ok(())
     }
 
-    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         let is_daemon_only = |name: &OsString| {
             DAEMON_ENV_PREFIXES.iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
@@ -133,7 +136,7 @@ impl AgentEnvironment {
     }
 
     /// Sets the variables that an OCF agent always receives, even for `meta-data`.
-    pub fn set_ocf_variables(&self, command: &mut Command, agent: &str) {
+    pub(crate) fn set_ocf_variables(&self, command: &mut Command, agent: &str) {
         let mut components = agent.rsplit(':');
         command.env("OCF_RESOURCE_TYPE", components.next().unwrap_or_default());
         command.envs(components.next().map(|provider| ("OCF_RESOURCE_PROVIDER", provider)));
@@ -156,7 +159,7 @@ impl AgentEnvironment {
         }
     }
 
-    pub fn set_call_variables(&self, command: &mut Command, call: &AgentCall) {
+    pub(crate) fn set_call_variables(&self, command: &mut Command, call: &AgentCall) {
         self.set_ocf_variables(command, &call.agent);
         let call_meta = [
             ("globally_unique", "false".to_owned()),
@@ -217,7 +220,7 @@ impl ProgramExit {
     }
 
     /// Builds the outcome with the agent's exit reason. A failure without a reason uses the last line of output.
-    pub fn outcome(&self, call: &AgentCall, code: OcfCode) -> AgentOutcome {
+    pub(crate) fn outcome(&self, call: &AgentCall, code: OcfCode) -> AgentOutcome {
         let is_monitor_result =
             call.operation == Operation::Monitor && matches!(code, OcfCode::NotRunning | OcfCode::Promoted);
         let has_failed = code != OcfCode::Ok && !is_monitor_result;

@@ -23,14 +23,14 @@ mod instance_lock;
 mod kind;
 mod metadata;
 mod mysql;
-mod parameters;
+pub mod parameters;
 mod process;
 mod scripts;
 mod start_marker;
 mod stock;
 mod sys;
 mod systemd;
-mod volumes;
+mod volume_agent;
 
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -40,15 +40,16 @@ pub use address::links_without_carrier;
 pub use address::locality::AddressLocality;
 use base::Root;
 pub use catalog::{DescribeError, describe, is_installed, list, providers, standards};
+pub use environment::{AgentEnvironment, ProgramExit, run_to_exit};
 use ha_conf::rm::Operation;
 pub use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 pub use metadata::{MetadataError, OcfAction, OcfMetadata, OcfParameter};
 pub use start_marker::StartMarker;
 pub use stock::host::{HostProgram, find_program};
 pub use stock::plinth_equivalent;
+pub use volume_agent::{HEARTBEAT_LVM_AGENT, VolumeAgent};
 
 use crate::address::AddressAgent;
-use crate::environment::AgentEnvironment;
 use crate::instance_lock::InstanceLocks;
 use crate::kind::AgentKind;
 
@@ -90,16 +91,18 @@ type OutcomeHook = Box<dyn Fn(&AgentCall, AgentOutcome) -> AgentOutcome + Send +
 
 struct AgentBackends {
     built_in: Vec<Arc<dyn BuiltInAgent>>,
+    volumes: VolumeAgent,
     addresses: AddressAgent,
     agent_environment: AgentEnvironment,
 }
 
 impl Agents {
     /// Creates the agents. Those in `built_in` take precedence over all others.
-    pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltInAgent>>) -> Agents {
+    pub fn new(root: &Root, volumes: VolumeAgent, built_in: Vec<Arc<dyn BuiltInAgent>>) -> Agents {
         sys::cloexec_inherited_fds();
         let backends = AgentBackends {
             built_in,
+            volumes,
             addresses: AddressAgent::default(),
             agent_environment: AgentEnvironment::new(root),
         };
@@ -221,7 +224,7 @@ impl AgentBackends {
             Err(e) => scripts::handle_missing_agent(environment, call, &e.to_string()),
             Ok(AgentKind::Address) => self.addresses.run(call),
             Ok(AgentKind::Filesystem) => filesystem::run(environment, call, deadline),
-            Ok(AgentKind::Volumes) => volumes::run(environment, call, deadline),
+            Ok(AgentKind::Volumes) => (self.volumes.run)(environment, call, deadline),
             Ok(AgentKind::Service) => scripts::service(environment, call),
             Ok(AgentKind::Script) => scripts::script(environment, call, deadline),
             Ok(AgentKind::Program(_, script)) if mysql::replaces(&environment.root, &script, call) => {

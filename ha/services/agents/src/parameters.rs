@@ -9,6 +9,7 @@ use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 /// The result of a step. `Err` holds an outcome that ends the call early.
 pub type StepResult<T = AgentOutcome> = Result<T, AgentOutcome>;
 
+/// An error on this node.
 pub fn error(reason: impl Display) -> AgentOutcome {
     AgentOutcome::because(OcfCode::Error, &reason.to_string())
 }
@@ -18,6 +19,7 @@ pub fn config_error(reason: impl Display) -> AgentOutcome {
     AgentOutcome::because(OcfCode::NotConfigured, &reason.to_string())
 }
 
+/// The outcome of a promotion, or a similar call, for an agent without roles.
 pub fn roles_unsupported(call: &AgentCall) -> AgentOutcome {
     AgentOutcome::because(
         OcfCode::Unimplemented,
@@ -25,6 +27,7 @@ pub fn roles_unsupported(call: &AgentCall) -> AgentOutcome {
     )
 }
 
+/// Whether the call is the first monitor, which finds resources that are running already.
 pub fn is_probe(call: &AgentCall) -> bool {
     call.operation == Operation::Monitor && call.interval_ms == 0
 }
@@ -38,14 +41,17 @@ pub fn nonempty_parameter<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str
     value(&call.parameters, name)
 }
 
+/// Looks up a meta attribute. An empty value counts as unset.
 pub fn meta<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
     value(&call.meta, name)
 }
 
+/// Looks up a parameter that must be set.
 pub fn required<'c>(call: &'c AgentCall, name: &str) -> StepResult<&'c str> {
     nonempty_parameter(call, name).ok_or_else(|| config_error(format!("missing required parameter {name}")))
 }
 
+/// Reads a Boolean parameter.
 pub fn flag(call: &AgentCall, name: &str, default: bool) -> StepResult<bool> {
     let read = |text| {
         base::parse_bool(text)
@@ -54,6 +60,7 @@ pub fn flag(call: &AgentCall, name: &str, default: bool) -> StepResult<bool> {
     nonempty_parameter(call, name).map_or(Ok(default), read)
 }
 
+/// Reads a numeric parameter.
 pub fn number<T: FromStr>(call: &AgentCall, name: &str, default: T) -> StepResult<T> {
     let read = |text: &str| {
         text.parse().map_err(|_| config_error(format!("invalid {name} '{text}': expected a number")))

@@ -70,7 +70,7 @@ impl Subsystem for Services {
             let cluster = Box::new(move || super::running::cluster::engine(&*weak.upgrade()?).ok());
             let root = context.root.clone();
 
-            let agents = Agents::new(&context.root, built_in(context))
+            let agents = Agents::new(&context.root, clvm_daemon::VOLUME_AGENT, built_in(context))
                 .with_attacher(move |name, limit| {
                     let request = AttachRequest { name: name.to_owned(), ..AttachRequest::default() };
                     tool::request::<Attach>(&root, &request, limit)

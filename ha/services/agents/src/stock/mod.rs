@@ -21,7 +21,7 @@ use crate::catalog::{DescribeError, describe_by_name, is_installed};
 use crate::metadata::OcfMetadata;
 use crate::parameters::{StepResult, config_error, error, flag, instance, nonempty_parameter};
 use crate::start_marker::StartMarker;
-use crate::{AgentBackends, scripts, volumes};
+use crate::{AgentBackends, scripts, volume_agent};
 
 /// Parameters that the cluster or the OCF shell functions read, and that no metadata lists.
 const UNLISTED_PARAMETERS: [&str; 3] = ["OCF_CHECK_LEVEL", "trace_ra", "trace_file"];
@@ -77,7 +77,7 @@ const STOCK_AGENTS: &[StockAgent] = {
         agent("ocf:heartbeat:LVM-activate", Plinth("ocf:plinth:LVM-activate"), ForPlinthVolumes),
         agent("ocf:heartbeat:iSCSITarget", Plinth("ocf:plinth:iSCSITarget"), ForPlinthTargets),
         agent("ocf:heartbeat:iSCSILogicalUnit", Plinth("ocf:plinth:iSCSILogicalUnit"), ForPlinthTargets),
-        agent(volumes::HEARTBEAT_LVM_AGENT, Lvm, ForPlinthVolumes),
+        agent(volume_agent::HEARTBEAT_LVM_AGENT, Lvm, ForPlinthVolumes),
         agent("ocf:heartbeat:lvmlockd", Lvmlockd, WithoutKernelDlm),
         agent("ocf:heartbeat:clvm", Clvm, WithoutKernelDlm),
         // Version 4.12 of the script does not recognize its own rule in the output of iptables 1.8.9, and never unblocks the port.
@@ -236,11 +236,11 @@ impl StockAgent {
             Replacement::Plinth(name) => {
                 Ok(backends.run_by_name(&AgentCall { agent: name.into(), ..call.clone() }, deadline))
             }
-            Replacement::Lvm => volumes::run(environment, call, deadline),
+            Replacement::Lvm => (backends.volumes.run)(environment, call, deadline),
             Replacement::Lvmlockd => scripts::service(environment, call),
             Replacement::Clvm => {
                 if call.operation == Operation::Start && flag(call, "activate_vgs", true)? {
-                    volumes::activate_clustered_groups(environment, call, deadline)?;
+                    (backends.volumes.activate_clustered_groups)(environment, call, deadline)?;
                 }
                 scripts::service(environment, call)
             }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use base::Root;
 use ha_conf::rm::Operation;
-use plinth_ha_agents::{AgentCall, Agents, OcfCode};
+use plinth_ha_agents::{AgentCall, Agents, OcfCode, VolumeAgent};
 use testkit::command::write_script;
 
 /// The timeout for events that must happen.
@@ -49,7 +49,7 @@ impl Node {
     fn new() -> Node {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
-        Node { agents: Agents::new(&root, Vec::new()), root, _dir: dir }
+        Node { agents: Agents::new(&root, VolumeAgent::NONE, Vec::new()), root, _dir: dir }
     }
 
     /// Writes a script that runs in the root directory.

@@ -6,7 +6,7 @@ use ha_conf::rm::ResourceType;
 const MANUAL: &str = include_str!("../../../../../docs/reference/resource-agents.md");
 const ADDRESS: &str = include_str!("../../src/address/spec.rs");
 const FILESYSTEM: &str = include_str!("../../src/filesystem.rs");
-const VOLUMES: &str = include_str!("../../src/volumes.rs");
+const VOLUMES: &str = include_str!("../../../../../clvm/daemon/src/agent.rs");
 const TARGET: &str = include_str!("../../../target/src/agents/parameters.rs");
 
 #[test]

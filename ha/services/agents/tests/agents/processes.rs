@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use base::Root;
 use ha_conf::rm::Operation::{Monitor, Start, Stop};
-use plinth_ha_agents::{AgentCall, AgentOutcome, Agents, BuiltInAgent, OcfCode};
+use plinth_ha_agents::{AgentCall, AgentOutcome, Agents, BuiltInAgent, OcfCode, VolumeAgent};
 use testkit::wait::wait_for;
 
 use crate::{AGENT, Node, OCF, agent_call};
@@ -60,7 +60,7 @@ fn started_service_outlives_daemon_but_pending_start_does_not() {
     const NAME: &str = "processes::started_service_outlives_daemon_but_pending_start_does_not";
 
     if let Some(root) = std::env::var_os("AS_DAEMON_OF") {
-        let agents = Agents::new(&Root::new(root), Vec::new());
+        let agents = Agents::new(&Root::new(root), VolumeAgent::NONE, Vec::new());
         return (0..2).for_each(|_| assert_eq!(agents.run(&agent_call(Start, AGENT, &[])).code, OcfCode::Ok));
     }
 
@@ -109,7 +109,8 @@ impl BuiltInAgent for BlockingAgent {
 fn stop_does_not_overtake_timed_out_start() {
     let node = Node::new();
     let (sender, waiting) = channel();
-    let agents = Agents::new(&node.root, vec![Arc::new(BlockingAgent(Mutex::new(waiting)))]);
+    let agents =
+        Agents::new(&node.root, VolumeAgent::NONE, vec![Arc::new(BlockingAgent(Mutex::new(waiting)))]);
     let run_with_short_timeout =
         |operation| agents.run(&AgentCall { timeout_ms: 20, ..agent_call(operation, "service", &[]) }).code;
 
@@ -134,7 +135,7 @@ fn only_start_waits_for_pending_dependency() {
     let polls = Arc::new(Mutex::new(0));
     let counted = polls.clone();
 
-    let agents = Agents::new(&node.root, Vec::new()).with_start_delay(move |_| {
+    let agents = Agents::new(&node.root, VolumeAgent::NONE, Vec::new()).with_start_delay(move |_| {
         let mut polls = counted.lock().unwrap();
         *polls += 1;
         *polls < 3

@@ -1,7 +1,7 @@
 //! Tests of the input that agents receive and of how their results are interpreted.
 
 use ha_conf::rm::Operation::{Monitor, Promote, Start, Stop};
-use plinth_ha_agents::{AgentCall, Agents, OcfCode};
+use plinth_ha_agents::{AgentCall, Agents, OcfCode, VolumeAgent};
 
 use crate::{AGENT, Node, OCF, agent_call, pairs};
 
@@ -153,7 +153,7 @@ fn started_services_are_remembered_across_daemon_restart() {
         ["service:a/b".to_owned(), "service:a%2fb".into(), "..".into(), "ä".repeat(400), "ä".repeat(401)];
 
     let code = |operation, name: &String| {
-        let agents = Agents::new(&node.root, Vec::new());
+        let agents = Agents::new(&node.root, VolumeAgent::NONE, Vec::new());
         agents.run(&AgentCall { resource: name.clone(), ..agent_call(operation, "service", &[]) }).code
     };
 
@@ -173,13 +173,10 @@ fn started_services_are_remembered_across_daemon_restart() {
 #[test]
 fn invalid_parameters_are_reported_and_do_not_fail_stop() {
     let node = Node::new();
-    let volumes = "ocf:plinth:LVM-activate";
     for (agent, parameters, expected) in [
         ("ip", &[][..], "missing required parameter address"),
         ("ip", &[("address", "192.0.2.300")], "invalid address '192.0.2.300'"),
         ("ocf:plinth:IPaddr2", &[("ip", "224.0.0.1")], "expected an IPv4 or IPv6 host address"),
-        (volumes, &[], "missing required parameter vgname"),
-        ("lvm", &[("vg_name", "--all")], "invalid vg_name '--all'"),
     ] {
         let (code, reason) = node.run_agent(Start, agent, parameters);
         assert!(

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use base::Root;
 use control::ControlClient;
-use ha_agents::{AgentCall, AgentOutcome, Agents, OcfCode};
+use ha_agents::{AgentCall, AgentOutcome, Agents, OcfCode, VolumeAgent};
 use ha_conf::rm::Operation;
 use ha_manager::{GuardPlan, StopSequence};
 use ha_services_api::StopLun;
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STOP_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs the guard and returns its exit code.
-pub fn main(arguments: &[OsString]) -> i32 {
+pub fn main(arguments: &[OsString], volumes: VolumeAgent) -> i32 {
     let [_, root] = arguments else { return 2 };
     let root = Root::new(std::path::PathBuf::from(root));
     let files = GuardFiles::of(&root);
@@ -40,7 +40,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         }
     };
 
-    let has_stopped = watch(files, &GuardAgents::new(&root), || reset_host(&root));
+    let has_stopped = watch(files, &GuardAgents::new(&root, volumes), || reset_host(&root));
 
     service::logging::flush();
     i32::from(!has_stopped)
@@ -53,8 +53,8 @@ struct GuardAgents {
 }
 
 impl GuardAgents {
-    fn new(root: &Root) -> Arc<GuardAgents> {
-        Arc::new(GuardAgents { root: root.clone(), own: Agents::new(root, Vec::new()) })
+    fn new(root: &Root, volumes: VolumeAgent) -> Arc<GuardAgents> {
+        Arc::new(GuardAgents { root: root.clone(), own: Agents::new(root, volumes, Vec::new()) })
     }
 
     fn run(&self, call: &AgentCall) -> AgentOutcome {
@@ -286,7 +286,7 @@ mod tests {
         }
 
         let is_reset = Cell::new(false);
-        watch(files, &GuardAgents::new(&root), || is_reset.set(true));
+        watch(files, &GuardAgents::new(&root, VolumeAgent::NONE), || is_reset.set(true));
 
         (fs::read_to_string(script.with_extension("calls")).unwrap_or_default(), is_reset.get())
     }
@@ -321,7 +321,7 @@ mod tests {
         files.write_lease(Lease { expiry: clock::now(), daemon: daemon.id() }).unwrap();
 
         let is_reset = Cell::new(false);
-        watch(files, &GuardAgents::new(directory.root()), || is_reset.set(true));
+        watch(files, &GuardAgents::new(directory.root(), VolumeAgent::NONE), || is_reset.set(true));
 
         assert!(is_reset.get());
         assert_eq!(daemon.wait().unwrap().signal(), Some(Signal::KILL.as_raw()));

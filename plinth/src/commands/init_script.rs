@@ -1,25 +1,23 @@
 //! `plinth init-script`: the actions of the services that plinthd replaces, such as cman and tgtd. The package's units with those
 //! names run this command. `stop` stops only the service's own part, and leaves plinthd running.
 
+use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 
 use base::Root;
 use clvm_ctl::admin as volumes;
 use clvm_helper::SetClusteredActive;
+use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
+use ha_admin::error::{Error, NOT_RUNNING, Result, refuse};
+use ha_admin::protocol::Hosts;
+use ha_admin::{daemon, files, units};
 use ha_runner::operations::Suspend;
 use initiator_adm::admin as sessions;
 use initiator_local::db::Database;
 use replicator_ctl::admin as replicas;
 use target_ctl::admin as target;
 use tool::Terminal;
-
-use crate::arguments::strs;
-use crate::corosync_files;
-use crate::error::{Error, NOT_RUNNING, Result, refuse};
-use crate::host::{Hosts, daemon, files, units};
-use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
-use crate::setup::sync::obtain_key;
 
 const USAGE: &str = "Usage: plinth init-script SERVICE start|stop|restart|reload|status
 
@@ -72,12 +70,12 @@ impl Part {
 
     fn start(self, root: &Root, hosts: &Hosts, warnings: &mut Vec<String>) -> Result {
         match self {
-            Part::Membership | Part::Locks | Part::Services => corosync_files::adopt(root, warnings, || {
-                obtain_key(hosts, root)?;
-
-                if self == Part::Services { daemon::join(root) } else { daemon::join_membership(root) }
-                    .map(drop)
-            }),
+            Part::Membership | Part::Locks | Part::Services => {
+                ha_pcs::start_with_stock_files(hosts, root, warnings, || {
+                    if self == Part::Services { daemon::join(root) } else { daemon::join_membership(root) }
+                        .map(drop)
+                })
+            }
             Part::QuorumDisk => match ha_engine::configured(root).map_err(|e| e.to_string())?.quorumd {
                 Some(_) => Part::Membership.start(root, hosts, warnings),
                 None => refuse("cluster.conf has no quorumd element"),
@@ -218,10 +216,14 @@ fn stop_target(root: &Root) -> Result {
 }
 
 /// Runs the command and returns its exit code.
-pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth init-script", args, run)
+}
+
+fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let root = t.root.clone();
     let hosts = Hosts::new(t);
-    let words = strs(&args[1..]);
+    let words = Vec::from_iter(args[1..].iter().map(String::as_str));
     let mut warnings = Vec::new();
     let result = match (words.first().and_then(|service| Part::of(service)), &words[..]) {
         (_, ["-h" | "--help"]) => {

@@ -9,15 +9,17 @@ use clvm_helper::{
     Activate, ActivationMode, ChangeTags, Deactivate, GetSystemId, GroupSummary, HelperError, InspectGroup,
     IsActive, IsIdleExclusive, Locking, Request, SetClusteredActive, StartLockspace, TakeOver, Volumes,
 };
-use ha_conf::rm::Operation;
-use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
-
-use crate::environment::{AgentEnvironment, run_to_exit};
-use crate::parameters::{
+use ha_agents::parameters::{
     StepResult, config_error, error, flag, is_probe, meta, nonempty_parameter, required, roles_unsupported,
 };
+use ha_agents::{
+    AgentCall, AgentEnvironment, AgentOutcome, HEARTBEAT_LVM_AGENT, OcfCode, VolumeAgent, run_to_exit,
+};
+use ha_conf::rm::Operation;
 
-pub const HEARTBEAT_LVM_AGENT: &str = "ocf:heartbeat:LVM";
+/// The agent, for the service manager.
+pub const VOLUME_AGENT: VolumeAgent = VolumeAgent { run, activate_clustered_groups };
+
 /// How long a shared activation waits for another node to convert its exclusive lock.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(15);
 const SHARING_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -77,7 +79,7 @@ fn checked_name<'n>(label: &str, name: &'n str) -> StepResult<&'n str> {
     Ok(name)
 }
 
-pub fn run(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) -> StepResult {
+fn run(environment: &AgentEnvironment, call: &AgentCall, deadline: Instant) -> StepResult {
     let (dialect, group, volume) = match call.agent.as_str() {
         "lvm" => (LvmDialect::Rgmanager, "vg_name", "lv_name"),
         HEARTBEAT_LVM_AGENT => (LvmDialect::HeartbeatLvm, "volgrpname", "lvname"),
@@ -142,8 +144,7 @@ fn send<R: Request>(
     })
 }
 
-/// Autoactivates the volumes of all clustered groups on this node, as the start of `clvm` does.
-pub fn activate_clustered_groups(
+fn activate_clustered_groups(
     environment: &AgentEnvironment,
     call: &AgentCall,
     deadline: Instant,
@@ -354,5 +355,38 @@ impl LvmAgent<'_> {
             self.send(ChangeTags { target, add: Vec::new(), remove: vec![owner_tag.to_owned()] })?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ha_agents::Agents;
+
+    use super::*;
+
+    #[test]
+    fn invalid_parameters_are_reported_and_do_not_fail_stop() {
+        let agents = Agents::new(&base::Root::new("/nonexistent"), VOLUME_AGENT, Vec::new());
+
+        for (agent, parameters, expected) in [
+            ("ocf:plinth:LVM-activate", vec![], "missing required parameter vgname"),
+            ("lvm", vec![("vg_name".to_owned(), "--all".to_owned())], "invalid vg_name '--all'"),
+        ] {
+            let run = |operation| {
+                agents.run(&AgentCall {
+                    resource: "r".into(),
+                    agent: agent.into(),
+                    operation,
+                    parameters: parameters.clone(),
+                    meta: Vec::new(),
+                    interval_ms: 0,
+                    timeout_ms: 20_000,
+                })
+            };
+
+            let start = run(Operation::Start);
+            assert!(start.code == OcfCode::NotConfigured && start.reason.contains(expected), "{start:?}");
+            assert_eq!(run(Operation::Stop).code, OcfCode::Ok);
+        }
     }
 }
