@@ -3,7 +3,7 @@
 //!
 //! # Design decisions
 //!
-//! - **Fast path** (`fast_path.rs`). A cached READ of up to 64 KiB (unless it is zero-copy) or a small WRITE to memory creates no
+//! - **Fast path** (`engine/executor/fast_path.rs`). A cached READ of up to 64 KiB (unless it is zero-copy) or a small WRITE to memory creates no
 //!   task. The reply is sent while the data is still in the CPU cache. The fast path never rejects or waits: it leaves unusual
 //!   cases to the slow path, so each rule is implemented only once. Implementing `read_now` is optional; gates, linear and thin
 //!   volumes, replicas and checksums pass it through.
@@ -21,16 +21,16 @@
 //! - **Buffers are not registered** with the ring, although files are. Large O_DIRECT buffers already use transparent huge pages
 //!   (`block::PageReserve`), so registration would save only a microsecond and require locked memory.
 //! - **Workers** spin for at most 50 µs before sleeping, and only if recent idle periods were short. Busy workers pass sessions to
-//!   idle ones (`engine/balance.rs`). A session moves only with nothing in flight, and never misses a broadcast to all workers
-//!   (`engine/session_migration.rs`).
+//!   idle ones (`engine/worker/balance.rs`). A session moves only with nothing in flight, and never misses a broadcast to all workers
+//!   (`engine/worker/session_migration.rs`).
 //! - **The control plane** handles one request at a time and needs no runtime. The management socket and signals each have a
 //!   thread, and a child process serves metrics. Other threads reach a session only through messages.
 //! - **LUN state** (reservations, unit attentions, mode parameters) is behind a mutex in `scsi::LogicalUnit`. Each change
 //!   increments an atomic epoch, so a nexus that passed its checks in the current epoch needs no lock.
 //! - **Writes from different sessions are ordered** (`scsi/src/range_lock.rs`), and a delayed write starts only after the target
-//!   has confirmed that its initiator is still running (`engine/late_writes.rs`). Otherwise a write could outlive the power fencing
+//!   has confirmed that its initiator is still running (`engine/executor/late_writes.rs`). Otherwise a write could outlive the power fencing
 //!   of its node. The servers of a shared LUN poll each other for such writes (`scsi/src/shared_writes.rs`).
-//! - **Aborting other nexuses' tasks** involves every worker (`engine/task_management.rs`). Other initiators receive TASK ABORTED,
+//! - **Aborting other nexuses' tasks** involves every worker (`engine/executor/task_management.rs`). Other initiators receive TASK ABORTED,
 //!   because a node resets a LUN after each lost session and would otherwise stall every initiator that shares the LUN.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use block::BlockDevice;
 
-use super::shared::BackedUnit;
+use super::units::BackedUnit;
 use super::worker_replies::{WORKER_REPLY_TIMEOUT, WorkerReplies};
 
 /// How long to wait for unflushed writes when closing a backing store, or a series of them.

@@ -1,16 +1,15 @@
-//! Clustered LUNs, whose state the cluster persists ([`crate::ledger_driver`]): how they are configured, and what workers do on behalf
-//! of other nodes.
+//! Clustered LUNs, whose state the cluster persists ([`crate::ledger_driver`]): how they are configured, and how the cluster's operations
+//! reach the workers.
 
-use std::sync::{Arc, MutexGuard, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use target_cluster::{NAME_BYTES_MAX, is_name};
-use target_session::{CloseMode, SessionId};
 
-use super::message::WorkerMessage;
-use super::shared::{BackedUnit, EngineShared};
-use super::worker::Worker;
-use crate::ledger_driver::{CompletionGuard, LunOperation, LunRegistration};
+use super::executor::ExecutorMessage;
+use super::mailboxes::send_blocking;
+use super::shared::EngineShared;
+use super::units::BackedUnit;
+use crate::ledger_driver::{CompletionGuard, LunOperation};
 use target_control::backend::{LunHandle, LunSpec, StoreType, TargetSnapshot};
 use target_control::error::{MgmtError, TgtError};
 
@@ -28,18 +27,6 @@ fn parse_cluster_option(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtErro
         (Some(_), Some(_)) => {
             Err(MgmtError::invalid("invalid bsopts: expected only one cluster=NAME or shared=NAME"))
         }
-    }
-}
-
-impl BackedUnit {
-    pub fn registration(&self) -> MutexGuard<'_, Option<LunRegistration>> {
-        base::lock(&self.registration)
-    }
-
-    /// Releases the LUN to other nodes, once none of its tasks is running.
-    pub fn release_binding(&self) {
-        let registration = self.registration().take();
-        drop(registration);
     }
 }
 
@@ -103,7 +90,7 @@ impl EngineShared {
 
     /// Whether a target has a clustered LUN whose commands this node would not answer.
     pub fn has_unserved_clustered_lun(&self, target: &TargetSnapshot) -> bool {
-        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
+        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.units.get(handle));
         self.config.ledger_store.as_ref().is_some_and(|ledger| ledger.is_used())
             && units.any(|unit| {
                 unit.registration().as_ref().is_some_and(|registration| !registration.accepts_logins())
@@ -121,45 +108,16 @@ fn dispatch_operation(
 
     // An abort goes to only one worker, which forwards it to the others.
     let workers = if matches!(operation, LunOperation::DropSessions) { usize::MAX } else { 1 };
-    let _broadcast_guard = shared.broadcast_lock();
+    let _broadcast_guard = shared.mailboxes.broadcast_lock();
 
-    for mailbox in shared.mailboxes().iter().take(workers) {
-        let mut message = WorkerMessage::LunOperation {
+    for mailbox in shared.mailboxes.all().iter().take(workers) {
+        let message = ExecutorMessage::LunOperation {
             unit: *unit,
             operation: operation.clone(),
             completion: Arc::clone(completion),
-        };
-        while let Some(full) = mailbox.send(message).err().filter(|_| mailbox.is_open()) {
-            message = full.0;
-            std::thread::sleep(Duration::from_millis(1));
         }
-    }
-}
-
-impl Worker {
-    pub fn execute_lun_operation(
-        &mut self,
-        unit: LunHandle,
-        operation: LunOperation,
-        completion: Arc<CompletionGuard>,
-    ) {
-        match operation {
-            LunOperation::Abort(victims) => self.abort_for_cluster(unit, victims, completion),
-            LunOperation::DropSessions => {
-                let affected =
-                    self.sessions.iter().filter(|(_, s)| s.luns.iter().any(|p| p.unit.handle == unit));
-                for id in affected.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
-                    self.end_session(id, true, CloseMode::Drop);
-                }
-
-                // Include background work that outlives its command.
-                let tasks: Vec<usize> =
-                    self.tasks.iter().filter(|(_, t)| t.is_on(unit)).map(|(key, _)| key).collect();
-                self.end_tasks(&tasks);
-                self.jobs.draining_luns.push((unit, completion));
-                self.finish_pending_lun_closes();
-            }
-        }
+        .into();
+        send_blocking(mailbox, message);
     }
 }
 

@@ -4,7 +4,7 @@
 //!  control thread ── Backend ──▶ WorkerMessage ──▶ ┌ Worker 0 ───────┐ ┌ Worker 1 ─────────┐ ...   one per core
 //!        ▲                                         │ Ring            │ │                   │
 //!        └─────────── replies ◀────────────────────│ SessionMachine  │◀┼── WorkerMessage ──┤  task management, moved connections
-//!                                                  │ tasks           │ │                   │
+//!                                                  │ Executor        │ │                   │
 //!                                                  └─────────────────┘ └───────────────────┘
 //! ```
 //!
@@ -15,39 +15,29 @@
 //! - A request never waits for another thread, except for task management, reservation commands that abort tasks, and persisting
 //!   a reservation.
 //!
-//! The threads share [`shared::EngineShared`]: the snapshot that decides logins, the LUN table and the session table.
+//! The threads share [`shared::EngineShared`]: the snapshot that decides logins, the LUN table and the session table. A
+//! [`worker`] speaks iSCSI, and its [`executor`] runs the tasks without knowing the transport.
 
 mod admission;
-mod async_logout;
 mod backend;
-mod balance;
 mod closing;
 mod clustered_luns;
-mod connections;
-mod continuity;
 mod convert;
 mod counters;
 mod device_holders;
 mod directory;
-mod fast_path;
-mod fence;
-mod health;
-mod identity;
-mod late_writes;
+mod executor;
+mod keepers;
 pub(crate) mod lun_disks;
+mod mailboxes;
 mod message;
 mod name_conflicts;
-mod pool_state;
-mod publish;
-mod replaced_sessions;
 mod sector_emulation;
 mod service_targets;
-mod session_migration;
 mod shared;
 mod state_writer;
-mod task_management;
-mod tasks;
 mod throttle;
+mod units;
 mod worker;
 mod worker_replies;
 
@@ -63,7 +53,7 @@ pub use admission::{Admission, FenceError};
 pub use backend::EngineBackend;
 pub(crate) use closing::PendingCloses;
 pub use device_holders::{DeviceHolders, HolderState};
-pub use pool_state::{Keeper, Keepers, KeepingPool, KeptCallback, KeptState};
+pub use keepers::{Keeper, Keepers, KeepingPool, KeptCallback, KeptState};
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};
 use shared::EngineShared;
@@ -171,18 +161,15 @@ impl TargetEngine {
             };
             let worker = reactor_thread.install(THREAD_START_TIMEOUT, make)?;
 
-            mailboxes.push(
-                worker
-                    .call(THREAD_START_TIMEOUT, |worker| worker.sender.clone())
-                    .map_err(io::Error::other)?,
-            );
+            mailboxes
+                .push(worker.call(THREAD_START_TIMEOUT, |worker| worker.sender()).map_err(io::Error::other)?);
 
             if index == 0 && self.shared.config.reactor.is_some() {
                 self.hosted_worker = Some(worker);
             }
         }
 
-        self.shared.set_mailboxes(mailboxes);
+        self.shared.mailboxes.set(mailboxes);
         Ok(())
     }
 
@@ -210,7 +197,7 @@ impl TargetEngine {
         self.hosted_worker.iter().for_each(drain_and_remove_worker);
         owned_threads.iter().for_each(ReactorThread::join);
 
-        for unit in self.shared.units().iter() {
+        for unit in self.shared.units.all().iter() {
             unit.release_binding();
         }
 

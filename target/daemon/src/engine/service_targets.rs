@@ -1,4 +1,4 @@
-//! The workers' handling of targets that are cluster services ([`target_control::service_targets`]).
+//! The engine's handling of targets that are cluster services ([`target_control::service_targets`]).
 //!
 //! If such a target has a problem on this node, another node may soon take it over, so the problem is never reported to an
 //! initiator. A login is told to retry, and a session is ended by a TCP reset without any PDU. A PDU would make the initiator
@@ -6,37 +6,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use block::{IoError, IoErrorKind};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use scsi::NexusId;
-use target_control::backend::TargetSnapshot;
-use target_control::error::MgmtError;
-use target_control::service_targets::covers;
-use target_session::{CloseMode, SessionId};
 
-use super::backend::EngineBackend;
-use super::message::WorkerMessage;
-use super::shared::{BackedUnit, EngineShared};
-use super::worker::{Worker, with_machine};
+use super::device_holders::DeviceHolders;
+use super::keepers::Keepers;
+use super::units::BackedUnit;
 
-/// The listen backlog.
-const BACKLOG: i32 = 1024;
-/// How long logins are deferred after a device has refused a request because another node owns the device. Only a new request can
-/// detect that the device is usable again. Usually, the service is stopped on this node before the period ends.
-const LOGIN_DEFER_PERIOD: Duration = Duration::from_secs(3);
 /// The limit of a login hold, so that a LUN that never returns does not block its target's other LUNs.
 /// It is half of open-iscsi's default `replacement_timeout`.
 const LOGIN_HOLD_TIMEOUT: Duration = Duration::from_secs(60);
-/// The portal group tag of a service's portal, as the node's own targets see it. The service has its own tag for the portal.
-const PORTAL_GROUP: u16 = 1;
-
 /// The interface to the node's cluster. No method blocks.
 pub trait ServiceCluster: Send + Sync {
     /// Whether this node currently holds a valid lease.
@@ -58,9 +40,9 @@ pub struct ServiceTargets {
     /// Each session's target, and the local and peer addresses of its first connection.
     sessions: Mutex<BTreeMap<u64, (String, SocketAddr, SocketAddr)>>,
     /// The initiators that may have devices for a pool's volumes.
-    pub device_holders: super::DeviceHolders,
+    pub device_holders: DeviceHolders,
     /// The pools that keep reservations and fences on their disks.
-    pub keepers: super::Keepers,
+    pub keepers: Keepers,
 }
 
 impl fmt::Debug for ServiceTargets {
@@ -130,6 +112,11 @@ impl ServiceTargets {
         self.cluster.read().unwrap_or_else(PoisonError::into_inner).as_ref().is_none_or(|c| c.has_lease())
     }
 
+    /// Whether this node holds the lease that a service's LUN needs. The volumes of a pool on one host need none.
+    pub(super) fn has_lease_for(&self, unit: &BackedUnit) -> bool {
+        self.has_lease() || unit.is_pool_volume && unit.registration().is_none()
+    }
+
     /// Records a new session with these addresses, or the end of a session if `addresses` is `None`.
     pub(super) fn record_session(
         &self,
@@ -149,130 +136,6 @@ impl ServiceTargets {
             cluster.sessions_changed(target);
         }
     }
-}
-
-impl EngineShared {
-    /// Whether this node holds the lease that a service's LUN needs. The volumes of a pool on one host need none.
-    pub fn has_lease_for(&self, unit: &BackedUnit) -> bool {
-        self.config.services.has_lease() || unit.is_pool_volume && unit.registration().is_none()
-    }
-
-    /// Whether a session on this service target would end at its first request. Each time a session ends that way, the initiator
-    /// resets the LUN through its other path, which aborts the tasks of all hosts.
-    pub fn is_service_unavailable(&self, target: &TargetSnapshot) -> bool {
-        let now = reactor::clock::now().as_nanos();
-        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
-        target.service.is_some() && units.any(|unit| now < unit.taken_over_until.load(Ordering::Acquire))
-    }
-}
-
-impl Worker {
-    /// Ends a session as `mode` says. A service's session is reset instead, without any PDU.
-    pub fn end_session(&mut self, id: SessionId, is_service: bool, mode: CloseMode) {
-        if !is_service {
-            return with_machine!(self, close_session, id, mode);
-        }
-
-        let connections = self.machine.session(id).into_iter().flat_map(|s| &s.connections);
-        for conn in connections.filter_map(|c| self.conn(c.id)) {
-            // A reset leaves no state in the kernel, even if the address is gone. A socket that cannot be reset is shut down
-            // below.
-            let _ = rustix::net::connect_unspec(&*conn.handle);
-        }
-
-        with_machine!(self, close_session, id, CloseMode::Drop);
-    }
-
-    /// Ends a task and its session instead of reporting the error, if the error concerns this node rather than the disk. Returns
-    /// whether it did.
-    pub fn suppress_node_local_error(&mut self, key: usize, error: IoError) -> bool {
-        let Some(running) = self.tasks.get(key).filter(|running| running.session_lun.unit.is_service) else {
-            return false;
-        };
-
-        let is_node_local =
-            matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
-        if running.is_unmapped() || !is_node_local && self.shared.has_lease_for(&running.session_lun.unit) {
-            return false;
-        }
-
-        if error.kind == IoErrorKind::Fenced {
-            running
-                .session_lun
-                .unit
-                .taken_over_until
-                .store((self.now + LOGIN_DEFER_PERIOD).as_nanos(), Ordering::Release);
-        }
-
-        self.end_session(running.session, true, CloseMode::Drop);
-        self.end_tasks(&[key]);
-        true
-    }
-}
-
-impl EngineBackend {
-    pub(crate) fn has_reservations(&self, unit: target_control::backend::LunHandle) -> bool {
-        self.shared.unit(unit).is_some_and(|unit| unit.lu.has_reservations())
-    }
-
-    pub(crate) fn save_reservations(&self, target: &str) -> Result<(), MgmtError> {
-        let snapshot = self.shared.snapshot();
-        let luns = snapshot.target_by_name(target).into_iter().flat_map(|target| &target.luns);
-
-        luns.filter_map(|&(_, handle)| self.shared.unit(handle))
-            .try_for_each(|unit| self.shared.save_reservations(&unit))
-    }
-
-    /// Listens on each service portal in `wanted` that no existing listener covers. Closes the service-only listeners that are not in
-    /// `wanted`.
-    pub fn listen_for_services(&mut self, wanted: &[SocketAddr]) -> Result<(), MgmtError> {
-        for address in self
-            .service_only_portals
-            .extract_if(.., |listener| !wanted.contains(listener))
-            .collect::<Vec<_>>()
-        {
-            self.query_workers(|reply| WorkerMessage::Unlisten { address, reply });
-        }
-
-        for &address in wanted {
-            if self
-                .listening
-                .iter()
-                .chain(&self.service_only_portals)
-                .any(|listener| covers(*listener, address))
-            {
-                continue;
-            }
-
-            let socket = listen_freebind(address).map_err(|e| {
-                let advice = "use the service's addresses as its portals, or use another port";
-                MgmtError::invalid(format!("cannot listen on portal {address}: {e}; {advice}"))
-            })?;
-
-            self.listen_on_first_worker(socket, address, PORTAL_GROUP);
-            self.service_only_portals.push(address);
-        }
-
-        Ok(())
-    }
-}
-
-/// Listens on an address that may not be assigned yet.
-fn listen_freebind(address: SocketAddr) -> io::Result<OwnedFd> {
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    sockopt::set_socket_reuseaddr(&socket, true)?;
-
-    if address.is_ipv4() {
-        sockopt::set_ip_freebind(&socket, true)?;
-    } else {
-        sockopt::set_ipv6_v6only(&socket, true)?;
-        sockopt::set_ipv6_freebind(&socket, true)?;
-    }
-
-    rustix::net::bind(&socket, &address)?;
-    rustix::net::listen(&socket, BACKLOG)?;
-    Ok(socket)
 }
 
 #[cfg(test)]

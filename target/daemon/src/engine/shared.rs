@@ -2,90 +2,23 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
-use block::{BlockDevice, Geometry, ResizeWatcher};
-use reactor::MailboxSender;
-use scsi::LogicalUnit;
+use target_control::backend::{Snapshot, TargetSnapshot};
 use target_session::{RegisterOutcome, SessionKey, SessionLocation};
 use task::StopSignal;
 
 use super::EngineConfig;
 use super::admission::AdmissionStore;
-use super::counters::EndedSessionTotals;
-use super::health::BackingFile;
-use super::identity::{IdentityIndex, LunIdentity};
+use super::mailboxes::Mailboxes;
 use super::message::WorkerMessage;
 use super::state_writer::StateWriter;
-use super::throttle::Throttle;
-use crate::ledger_driver::LunRegistration;
-use target_control::backend::{LunHandle, Snapshot};
+use super::units::{BackingFile, UnitTable};
 
 /// How often the sizes of backing files are checked, so that a LUN grows with its file automatically.
 const SIZE_POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// A LUN and its backing store.
-pub(crate) struct BackedUnit {
-    pub handle: LunHandle,
-    /// The LUN's number in its target.
-    pub lun: u64,
-    pub lu: Arc<LogicalUnit>,
-    /// `None` if there is no medium (a controller, or an ejected LUN without a path).
-    pub device: Mutex<Option<Arc<dyn BlockDevice>>>,
-    /// `None` unless the device was opened by a local path.
-    pub backing_file: Mutex<Option<BackingFile>>,
-    pub throttle: Throttle,
-    pub ended_session_totals: EndedSessionTotals,
-    /// The disk identity that initiators see. `None` while it has no backing store.
-    pub identity: Mutex<Option<LunIdentity>>,
-    pub target: String,
-    /// Set if the cluster persists the LUN's state.
-    pub registration: Mutex<Option<LunRegistration>>,
-    /// Whether the LUN's target is a cluster service.
-    pub is_service: bool,
-    pub is_pool_volume: bool,
-    /// Until this time, in nanoseconds, the device is considered taken over by another node.
-    pub taken_over_until: AtomicU64,
-    /// When the device was last opened, in nanoseconds.
-    pub opened_at: AtomicU64,
-}
-
-impl BackedUnit {
-    /// The LUN's name in messages.
-    pub fn name(&self) -> String {
-        format!("{} lun {}", self.target, self.lun)
-    }
-
-    pub fn device(&self) -> Option<Arc<dyn BlockDevice>> {
-        base::lock(&self.device).clone()
-    }
-}
-
-/// The handle of the LUN to which a worker is submitting a request, or 0. It has its own cache line, because it is written twice
-/// per request.
-#[derive(Default)]
-#[repr(align(64))]
-pub(crate) struct SubmittingLun(AtomicU64);
-
-impl SubmittingLun {
-    #[inline]
-    pub fn set(&self, unit: Option<LunHandle>) {
-        self.0.store(unit.map_or(0, |unit| unit.0), Ordering::Relaxed);
-    }
-}
-
-/// Forwards a device's new size to its LUN.
-pub(crate) struct ResizeForwarder(pub std::sync::Weak<LogicalUnit>);
-
-impl ResizeWatcher for ResizeForwarder {
-    fn resized(&self, geometry: Geometry) {
-        if let Some(lu) = self.0.upgrade() {
-            lu.resized(geometry);
-        }
-    }
-}
 
 #[derive(Default)]
 pub(crate) struct SessionTable {
@@ -145,22 +78,15 @@ impl SessionTable {
 /// The configuration and tables that all workers and the control plane share.
 pub(crate) struct EngineShared {
     pub config: EngineConfig,
-    mailboxes: OnceLock<Vec<MailboxSender<WorkerMessage>>>,
-    broadcast_lock: RwLock<()>,
+    pub mailboxes: Arc<Mailboxes<WorkerMessage>>,
     snapshot: RwLock<Arc<Snapshot>>,
-    units: RwLock<HashMap<LunHandle, Arc<BackedUnit>>>,
+    pub units: Arc<UnitTable>,
     sessions: Mutex<SessionTable>,
     pub name_conflicts: Mutex<super::name_conflicts::NameConflicts>,
-    pub identities: IdentityIndex,
     /// The number of connections per worker, for placing the next connection.
     pub load: Vec<AtomicUsize>,
-    next_nexus: AtomicU64,
-    next_handle: AtomicU64,
-    pub writer: StateWriter,
     /// The table of fenced nodes.
     pub admission: Arc<AdmissionStore>,
-    /// For each worker, the LUN to whose device it is submitting a request. Submission can block if the backing store hangs.
-    pub submitting_lun: Vec<SubmittingLun>,
     size_watcher: Mutex<Option<task::Worker>>,
 }
 
@@ -168,43 +94,19 @@ impl EngineShared {
     pub fn new(config: EngineConfig, threads: usize) -> io::Result<Self> {
         let writer = StateWriter::start(config.root.join(crate::RESERVATIONS_DIR))?;
         let admission = Arc::new(AdmissionStore::open(&config.root, config.control_port)?);
+        let units = Arc::new(UnitTable::new(Arc::clone(&config.registry), writer, threads));
+
         Ok(EngineShared {
             config,
-            mailboxes: OnceLock::new(),
-            broadcast_lock: RwLock::default(),
+            mailboxes: Arc::new(Mailboxes::new()),
             snapshot: RwLock::default(),
-            units: RwLock::default(),
+            units,
             sessions: Mutex::default(),
             name_conflicts: Mutex::default(),
-            identities: IdentityIndex::default(),
             load: (0..threads).map(|_| AtomicUsize::new(0)).collect(),
-            next_nexus: AtomicU64::new(1),
-            next_handle: AtomicU64::new(1),
-            writer,
             admission,
-            submitting_lun: (0..threads).map(|_| SubmittingLun::default()).collect(),
             size_watcher: Mutex::default(),
         })
-    }
-
-    pub fn set_mailboxes(&self, mailboxes: Vec<MailboxSender<WorkerMessage>>) {
-        // Set only once, when the engine starts.
-        let _ = self.mailboxes.set(mailboxes);
-    }
-
-    /// The workers' message queues, by worker number.
-    pub fn mailboxes(&self) -> &[MailboxSender<WorkerMessage>] {
-        self.mailboxes.get().map_or(&[], Vec::as_slice)
-    }
-
-    /// Held while posting a broadcast that must reach every session. No session moves in the meantime.
-    pub fn broadcast_lock(&self) -> RwLockReadGuard<'_, ()> {
-        self.broadcast_lock.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Held while a session moves. `None` if another thread holds [`EngineShared::broadcast_lock`].
-    pub fn try_block_broadcasts(&self) -> Option<RwLockWriteGuard<'_, ()>> {
-        self.broadcast_lock.try_write().ok()
     }
 
     pub fn snapshot(&self) -> Arc<Snapshot> {
@@ -215,39 +117,16 @@ impl EngineShared {
         *self.snapshot.write().unwrap_or_else(PoisonError::into_inner) = snapshot;
     }
 
-    pub fn unit(&self, handle: LunHandle) -> Option<Arc<BackedUnit>> {
-        self.units.read().unwrap_or_else(PoisonError::into_inner).get(&handle).cloned()
-    }
-
-    pub fn units(&self) -> Vec<Arc<BackedUnit>> {
-        self.units.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
-    }
-
-    pub fn add_unit(&self, unit: Arc<BackedUnit>) {
-        self.units.write().unwrap_or_else(PoisonError::into_inner).insert(unit.handle, unit);
-    }
-
-    pub fn remove_unit(&self, handle: LunHandle) -> Option<Arc<BackedUnit>> {
-        self.units.write().unwrap_or_else(PoisonError::into_inner).remove(&handle)
-    }
-
-    /// The names of the LUNs on which these workers are blocked.
-    pub fn luns_blocking_workers(&self, workers: &[usize]) -> Vec<String> {
-        let handles =
-            workers.iter().filter_map(|&w| self.submitting_lun.get(w)).map(|s| s.0.load(Ordering::Relaxed));
-        handles.filter_map(|handle| self.unit(LunHandle(handle))).map(|unit| unit.name()).collect()
-    }
-
     pub fn sessions(&self) -> MutexGuard<'_, SessionTable> {
         base::lock(&self.sessions)
     }
 
-    pub fn new_nexus(&self) -> scsi::NexusId {
-        scsi::NexusId(self.next_nexus.fetch_add(1, Ordering::Relaxed))
-    }
-
-    pub fn new_handle(&self) -> LunHandle {
-        LunHandle(self.next_handle.fetch_add(1, Ordering::Relaxed))
+    /// Whether a session on this service target would end at its first request. Each time a session ends that way, the initiator
+    /// resets the LUN through its other path, which aborts the tasks of all hosts.
+    pub fn is_service_unavailable(&self, target: &TargetSnapshot) -> bool {
+        let now = reactor::clock::now().as_nanos();
+        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.units.get(handle));
+        target.service.is_some() && units.any(|unit| now < unit.taken_over_until.load(Ordering::Acquire))
     }
 
     /// The worker with the fewest connections.
@@ -264,7 +143,7 @@ impl EngineShared {
                 let Some(shared) = weak.upgrade() else { return };
                 base::lock(&shared.name_conflicts).expire(std::time::Instant::now());
 
-                for unit in shared.units() {
+                for unit in shared.units.all() {
                     let backing_file = base::lock(&unit.backing_file).clone();
                     backing_file.iter().for_each(BackingFile::check);
 
@@ -292,6 +171,19 @@ impl EngineShared {
     /// Stops polling the sizes. Does not wait for a check in progress, because a backing store may hang.
     pub fn stop_watching(&self) {
         *base::lock(&self.size_watcher) = None;
+    }
+}
+
+// TEMPORARY
+impl EngineShared {
+    pub fn mailboxes(&self) -> &[reactor::MailboxSender<WorkerMessage>] {
+        self.mailboxes.all()
+    }
+    pub fn broadcast_lock(&self) -> std::sync::RwLockReadGuard<'_, ()> {
+        self.mailboxes.broadcast_lock()
+    }
+    pub fn luns_blocking_workers(&self, workers: &[usize]) -> Vec<String> {
+        self.units.luns_blocking_workers(workers)
     }
 }
 

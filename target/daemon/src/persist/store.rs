@@ -19,7 +19,6 @@ use std::path::{Path, PathBuf};
 use base::Root;
 use state::{DecodeError, Stored, checksum};
 
-use super::writer::StoreOperation;
 use super::{PersistError, STATE_DIR};
 use target_control::{ControlState, PendingChange, SavedState, StateDelta};
 
@@ -28,6 +27,9 @@ const MODE: u32 = 0o600;
 const BYTES_MAX: u64 = 256 << 20;
 /// The change log may always grow to this size, even if the state file is smaller.
 const CHANGE_LOG_ALLOWANCE: u64 = 64 << 10;
+
+/// An operation on the store.
+pub(super) type StoreOperation = Box<dyn FnOnce(&mut ConfigStore) -> Result<(), PersistError> + Send>;
 
 /// A daemon's state file and change log.
 #[derive(Debug)]

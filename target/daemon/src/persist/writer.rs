@@ -10,14 +10,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvErr
 use std::time::Duration;
 
 use super::PersistError;
-use super::store::{ConfigStore, io_failure};
+use super::store::{ConfigStore, StoreOperation, io_failure};
 use target_control::{ControlState, PendingChange, SavedState};
 
 /// How long a change waits for the disk.
 pub(super) const CONFIG_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An operation on the store.
-pub(super) type StoreOperation = Box<dyn FnOnce(&mut ConfigStore) -> Result<(), PersistError> + Send>;
 type StoreWriteResult = (ConfigStore, Result<(), PersistError>);
 
 struct StoreWrite {

@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use target_session::{CloseMode, SessionId};
-
-use super::backend::EngineBackend;
-use super::message::WorkerMessage;
-use super::worker::Worker;
+use super::EngineBackend;
+use crate::engine::message::WorkerMessage;
 use target_control::backend::{Portal, Snapshot, TargetSnapshot, Tid};
 
 impl EngineBackend {
@@ -27,7 +24,7 @@ impl EngineBackend {
 
             let target_groups =
                 Some(port_groups(target.portals())).filter(|target_groups| !target_groups.is_empty());
-            let units = new.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
+            let units = new.iter().filter_map(|&(_, handle)| self.shared.units.get(handle));
             for unit in units {
                 unit.lu.set_port_groups(target_groups.as_ref().unwrap_or(&groups));
             }
@@ -58,7 +55,7 @@ impl EngineBackend {
             if previous
                 .is_some_and(|t| t.name == new.name && (t.luns != new.luns || t.mappings != new.mappings))
             {
-                let remaining = new.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
+                let remaining = new.luns.iter().filter_map(|&(_, handle)| self.shared.units.get(handle));
                 for unit in remaining {
                     unit.lu.luns_changed();
                 }
@@ -81,30 +78,4 @@ fn port_groups(portals: &[Portal]) -> Vec<u16> {
     groups.sort_unstable();
     groups.dedup();
     groups
-}
-
-impl Worker {
-    /// Updates these targets' sessions to match the snapshot: adds and removes LUNs, and closes the sessions of deleted targets.
-    pub fn refresh_sessions(&mut self, targets: &[Tid]) {
-        let snapshot = self.shared.snapshot();
-        let affected = self.sessions.iter().filter(|(_, state)| targets.contains(&state.tid));
-        let ids: Vec<SessionId> = affected.map(|(id, _)| *id).collect();
-        for id in ids {
-            let Some(mut state) = self.sessions.remove(&id) else { continue };
-            match state.target(&snapshot) {
-                Some(target) => {
-                    if self.update_session_luns(&mut state, target) && target.is_pool() {
-                        for lun in state.luns.iter() {
-                            lun.unit.lu.luns_changed_for(state.nexus.id);
-                        }
-                    }
-                }
-                None => self.end_session(id, state.is_service, CloseMode::DropNow),
-            }
-
-            self.sessions.insert(id, state);
-        }
-
-        self.expire_unmapped_tasks();
-    }
 }

@@ -1,6 +1,9 @@
 //! The engine's implementation of the control plane's backend.
 
-use std::collections::{BTreeMap, HashMap};
+mod publish;
+mod services;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
@@ -15,12 +18,14 @@ use super::admission::Admission;
 use super::closing::{CloseSeries, PendingCloses};
 use super::convert;
 use super::counters::EndedSessionTotals;
-use super::health::BackingFile;
+use super::executor::ExecutorMessage;
 use super::lun_disks;
+use super::mailboxes::send_blocking;
 use super::message::WorkerMessage;
 use super::sector_emulation::{SectorEmulation, device_number};
-use super::shared::{BackedUnit, EngineShared, ResizeForwarder};
+use super::shared::EngineShared;
 use super::throttle::Throttle;
+use super::units::{BackedUnit, BackingFile, ResizeForwarder};
 use super::worker_replies::{WORKER_REPLY_TIMEOUT, WorkerReplies};
 use target_control::backend::{
     Backend, DeviceType, LunChange, LunHandle, LunInfo, LunSpec, NexusStats, SessionView, Snapshot,
@@ -38,10 +43,10 @@ const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Performs the control plane's operations on the engine's workers and LUNs.
 pub struct EngineBackend {
     started: Instant,
-    pub(super) shared: Arc<EngineShared>,
-    pub(super) listening: Vec<SocketAddr>,
+    shared: Arc<EngineShared>,
+    listening: Vec<SocketAddr>,
     /// The addresses that the daemon listens on only for cluster services.
-    pub(super) service_only_portals: Vec<SocketAddr>,
+    service_only_portals: Vec<SocketAddr>,
     /// The addresses of the most recently opened portal that could not be bound, because another program is using them.
     busy_portals: Vec<SocketAddr>,
     /// The volumes that a pool is adding, by path. They are not in the registry, so that nothing else on this node can open them.
@@ -86,9 +91,14 @@ impl EngineBackend {
     /// Each LUN's statistics by session, with ended sessions summed as session 0. Unused LUNs are omitted.
     pub(crate) fn all_stats(&self) -> HashMap<LunHandle, Vec<NexusStats>> {
         let mut all: HashMap<LunHandle, Vec<NexusStats>> = HashMap::new();
-        let ended =
-            self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.ended_session_totals.view()?)));
-        let active = self.query_workers(|reply| WorkerMessage::AllStats { reply }).into_iter().flatten();
+        let ended = self
+            .shared
+            .units
+            .all()
+            .into_iter()
+            .filter_map(|u| Some((u.handle, u.ended_session_totals.view()?)));
+        let active =
+            self.query_workers(|reply| ExecutorMessage::AllStats { reply }.into()).into_iter().flatten();
         for (unit, stats) in ended.chain(active) {
             all.entry(unit).or_default().push(stats);
         }
@@ -96,11 +106,19 @@ impl EngineBackend {
         all
     }
 
+    /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
+    pub fn request_logout(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
+        let connections: Arc<BTreeSet<_>> = Arc::new(connections.iter().copied().collect());
+        self.query_workers(|reply| WorkerMessage::RequestLogout {
+            connections: Arc::clone(&connections),
+            reply,
+        })
+        .into_iter()
+        .sum()
+    }
+
     /// Sends a request to every worker and collects the replies.
-    pub(super) fn query_workers<T: 'static>(
-        &self,
-        make_request: impl Fn(ReplySender<T>) -> WorkerMessage,
-    ) -> Vec<T> {
+    fn query_workers<T: 'static>(&self, make_request: impl Fn(ReplySender<T>) -> WorkerMessage) -> Vec<T> {
         self.send_to_workers(make_request).wait().unwrap_or_else(|received| received)
     }
 
@@ -108,20 +126,12 @@ impl EngineBackend {
         &self,
         make_request: impl Fn(ReplySender<T>) -> WorkerMessage,
     ) -> WorkerReplies<T> {
-        let mailboxes = self.shared.mailboxes();
+        let mailboxes = self.shared.mailboxes.all();
         let (reply, reply_rx) = reply_channel(mailboxes.len().max(1));
-        let broadcast_guard = self.shared.broadcast_lock();
+        let broadcast_guard = self.shared.mailboxes.broadcast_lock();
 
         for mailbox in mailboxes {
-            let mut message = make_request(reply.clone());
-            while let Err(full) = mailbox.send(message) {
-                if !mailbox.is_open() {
-                    break;
-                }
-
-                message = full.0;
-                std::thread::sleep(Duration::from_millis(1));
-            }
+            send_blocking(mailbox, make_request(reply.clone()));
         }
 
         drop((reply, broadcast_guard));
@@ -140,14 +150,14 @@ impl EngineBackend {
     /// Frees the identities and disks of closed LUNs.
     pub(crate) fn release(&mut self, closes: &PendingCloses) {
         for (unit, _) in &closes.units {
-            self.shared.remove_from_index(unit);
-            self.shared.remove_unit(unit.handle);
+            self.shared.units.remove_from_index(unit);
+            self.shared.units.remove(unit.handle);
             self.closing_units.remove(&unit.handle);
             self.resize_forwarders.remove(&unit.handle);
             unit.release_binding();
 
             let is_replaced =
-                || self.shared.units().iter().any(|new| new.target == unit.target && new.lun == unit.lun);
+                || self.shared.units.all().iter().any(|new| new.target == unit.target && new.lun == unit.lun);
             if base::lock(&unit.backing_file).is_some() && !unit.is_service && !is_replaced() {
                 lun_disks::release(&self.shared.config.root, &unit.target, unit.lun);
             }
@@ -167,7 +177,10 @@ impl EngineBackend {
     fn check_not_closing(&self, target: &str, spec: &LunSpec) -> Result<(), MgmtError> {
         let Some(path) = spec.medium() else { return Ok(()) };
 
-        match self.closing_units.values().find(|unit| unit.target == target && self.shared.is_on(unit, &path))
+        match self
+            .closing_units
+            .values()
+            .find(|unit| unit.target == target && self.shared.units.is_on(unit, &path))
         {
             Some(unit) => Err(MgmtError::invalid(format!(
                 "{path} still has commands of the deleted {} in flight; try again when it responds",
@@ -178,19 +191,24 @@ impl EngineBackend {
     }
 
     fn luns_backed_by(&self, name: &str) -> Vec<Arc<BackedUnit>> {
-        self.shared.units().into_iter().filter(|unit| self.shared.is_on(unit, name)).collect()
+        self.shared.units.all().into_iter().filter(|unit| self.shared.units.is_on(unit, name)).collect()
     }
 
     /// Whether a LUN has a regular file open.
     pub fn is_on_file(&self, lun: LunHandle) -> bool {
         self.shared
-            .unit(lun)
+            .units
+            .get(lun)
             .is_some_and(|unit| base::lock(&unit.backing_file).as_ref().is_some_and(BackingFile::is_regular))
     }
 
     /// Whether a LUN has `device` open.
     pub fn has_open(&self, lun: LunHandle, device: &Arc<dyn BlockDevice>) -> bool {
-        self.shared.unit(lun).and_then(|unit| unit.device()).is_some_and(|open| Arc::ptr_eq(&open, device))
+        self.shared
+            .units
+            .get(lun)
+            .and_then(|unit| unit.device())
+            .is_some_and(|open| Arc::ptr_eq(&open, device))
     }
 
     /// If a LUN's device has left the registry, drops the sessions of its target, and opens the device that now has the same name.
@@ -200,7 +218,7 @@ impl EngineBackend {
         lun: LunHandle,
         spec: &LunSpec,
     ) -> Result<(), MgmtError> {
-        let unit = self.shared.unit(lun).ok_or(TgtError::NoLun)?;
+        let unit = self.shared.units.get(lun).ok_or(TgtError::NoLun)?;
         let registry = &self.shared.config.registry;
         let is_open = |name: &str| registry.get(name).is_some_and(|device| self.has_open(lun, &device));
         let is_file = base::lock(&unit.backing_file).is_some();
@@ -236,7 +254,7 @@ impl EngineBackend {
         self.sync_with_device(name);
         for unit in self.luns_backed_by(name) {
             unit.restart_continuity();
-            self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
+            self.query_workers(|reply| ExecutorMessage::ReopenUnit { unit: unit.handle, reply }.into());
             unit.lu.device_reopened();
         }
     }
@@ -371,7 +389,7 @@ impl EngineBackend {
         let old = set(None);
 
         *base::lock(&unit.backing_file) = None;
-        self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
+        self.query_workers(|reply| ExecutorMessage::ReopenUnit { unit: unit.handle, reply }.into());
 
         for old in old.iter() {
             self.close_series.flush(&**old);
@@ -387,7 +405,7 @@ impl EngineBackend {
         })?;
 
         if let Some(device) = &device {
-            self.shared.identify(unit, spec)?;
+            self.shared.units.identify(unit, spec)?;
             lun_disks::bind(&self.shared.config.root, &unit.target, configured, spec);
             self.watch_path(unit, spec);
             unit.lu.resized(device.geometry());
@@ -400,7 +418,7 @@ impl EngineBackend {
 
         // The LUN is still offline. Fail the commands that a rate limit has delayed in the meantime, because they were not meant
         // for the new medium.
-        self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, reply });
+        self.query_workers(|reply| ExecutorMessage::ReopenUnit { unit: unit.handle, reply }.into());
         Ok(())
     }
 }
@@ -454,14 +472,15 @@ impl Backend for EngineBackend {
 
         let (geometry, features) =
             device.as_ref().map_or((empty_geometry, Features::default()), |d| (d.geometry(), d.features()));
-        let same_disk = spec.medium().filter(|_| device.is_some()).and_then(|p| self.shared.on_disk(&p));
+        let same_disk =
+            spec.medium().filter(|_| device.is_some()).and_then(|p| self.shared.units.on_disk(&p));
         let lu = match same_disk {
             Some(other) => LogicalUnit::on_same_device(&other, config, geometry, features),
             None => LogicalUnit::new(config, geometry, features),
         };
 
         let unit = BackedUnit {
-            handle: self.shared.new_handle(),
+            handle: self.shared.units.new_handle(),
             lun: spec.lun,
             lu,
             device: Mutex::new(device.clone()),
@@ -481,7 +500,7 @@ impl Backend for EngineBackend {
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
 
         if let Some(device) = &device {
-            self.shared.identify(&unit, spec)?;
+            self.shared.units.identify(&unit, spec)?;
             lun_disks::bind(&self.shared.config.root, target, configured, spec);
             self.watch_path(&unit, spec);
             sync_lun_with_device(&unit, &**device);
@@ -494,12 +513,12 @@ impl Backend for EngineBackend {
             unit.report_continuity();
         }
 
-        self.shared.add_unit(unit);
+        self.shared.units.add(unit);
         Ok(handle)
     }
 
     fn update_lun(&mut self, handle: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), MgmtError> {
-        let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
+        let unit = self.shared.units.get(handle).ok_or(TgtError::NoLun)?;
 
         // Bringing a LUN online reopens its device if the device is missing or has lost writes.
         let needs_reopen = || unit.device().is_none_or(|device| device.write_loss().is_some());
@@ -513,6 +532,7 @@ impl Backend for EngineBackend {
 
         if matches!(change, LunChange::ScsiId(_) | LunChange::ScsiSn(_)) {
             self.shared
+                .units
                 .identify(&unit, &*lun_disks::resolve(&self.shared.config.root, &unit.target, spec)?)?;
         }
 
@@ -543,9 +563,9 @@ impl Backend for EngineBackend {
     }
 
     fn accept_loss(&mut self, handle: LunHandle) {
-        let Some(unit) = self.shared.unit(handle) else { return };
+        let Some(unit) = self.shared.units.get(handle) else { return };
         let Some(device) = unit.device().filter(|device| device.write_loss().is_some()) else { return };
-        let others = self.shared.units().into_iter().filter(|other| other.handle != handle);
+        let others = self.shared.units.all().into_iter().filter(|other| other.handle != handle);
         for other in others.filter(|other| other.shares_backing_disk(&unit)) {
             other.lu.record_unreported_loss();
         }
@@ -554,22 +574,24 @@ impl Backend for EngineBackend {
     }
 
     fn is_busy(&self, handle: LunHandle) -> bool {
-        self.query_workers(|reply| WorkerMessage::CountTasks { unit: handle, reply }).iter().any(|&n| n > 0)
+        self.query_workers(|reply| ExecutorMessage::CountTasks { unit: handle, reply }.into())
+            .iter()
+            .any(|&n| n > 0)
     }
 
     fn close_lun(&mut self, handle: LunHandle) -> Result<(), MgmtError> {
-        let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
+        let unit = self.shared.units.get(handle).ok_or(TgtError::NoLun)?;
         if self.closing_units.insert(handle, Arc::clone(&unit)).is_some() {
             return Err(TgtError::NoLun.into());
         }
 
-        let replies = self.send_to_workers(|reply| WorkerMessage::CloseUnit { unit: handle, reply });
+        let replies = self.send_to_workers(|reply| ExecutorMessage::CloseUnit { unit: handle, reply }.into());
         base::lock(&self.pending_closes).units.push((unit, replies));
         Ok(())
     }
 
     fn lun_info(&self, handle: LunHandle) -> LunInfo {
-        let Some(unit) = self.shared.unit(handle) else { return LunInfo::default() };
+        let Some(unit) = self.shared.units.get(handle) else { return LunInfo::default() };
         let config = unit.lu.config();
         LunInfo {
             size: unit.device().map_or(0, |d| d.geometry().size_bytes),
@@ -582,12 +604,12 @@ impl Backend for EngineBackend {
 
     fn lun_stats(&self, handle: LunHandle) -> Vec<NexusStats> {
         let mut all: Vec<NexusStats> = self
-            .query_workers(|reply| WorkerMessage::UnitStats { unit: handle, reply })
+            .query_workers(|reply| ExecutorMessage::UnitStats { unit: handle, reply }.into())
             .into_iter()
             .flatten()
             .collect();
 
-        all.extend(self.shared.unit(handle).and_then(|unit| unit.ended_session_totals.view()));
+        all.extend(self.shared.units.get(handle).and_then(|unit| unit.ended_session_totals.view()));
         all.sort_by_key(|s| s.sid);
         all
     }
@@ -713,18 +735,10 @@ impl EngineBackend {
 
     /// Passes a listening socket to the first worker, which accepts all connections and assigns each to the worker with the
     /// fewest connections.
-    pub(super) fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
-        let Some(mailbox) = self.shared.mailboxes().first() else { return };
+    fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
+        let Some(mailbox) = self.shared.mailboxes.all().first() else { return };
         let (reply, done) = reply_channel(1);
-        let mut message = WorkerMessage::Listen { socket, address, tag, reply };
-        while let Err(full) = mailbox.send(message) {
-            if !mailbox.is_open() {
-                break;
-            }
-
-            message = full.0;
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        send_blocking(mailbox, WorkerMessage::Listen { socket, address, tag, reply });
 
         if done.recv_timeout(WORKER_REPLY_TIMEOUT).is_err() {
             tracing::error!(%address, "the reactor did not start listening");

@@ -24,9 +24,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use state::{Stored, UpgradeError};
 
-use super::convert;
-use super::shared::{BackedUnit, EngineShared};
-use super::state_writer::{StateWriter, WriteCallback};
+use super::{BackedUnit, UnitTable};
+use crate::engine::convert;
+use crate::engine::keepers::KeptState;
+use crate::engine::state_writer::WriteCallback;
 use target_control::backend::{DeviceType, LunHandle, LunSpec, StoreType};
 use target_control::error::MgmtError;
 
@@ -192,24 +193,14 @@ impl BackedUnit {
     }
 
     /// The LUN's reservations, as its pool keeps them.
-    pub fn kept_state(&self) -> Option<super::KeptState> {
+    pub fn kept_state(&self) -> Option<KeptState> {
         let LunIdentity { naa, medium, .. } = self.identity().clone()?;
         let unit = Arc::clone(&self.lu);
         let text = move || {
             unit.has_durable_state().then(|| String::from_utf8_lossy(&to_bytes(&unit, medium)).into_owned())
         };
 
-        Some(super::KeptState::Reservations(base::hex::encode(&naa), Box::new(text)))
-    }
-
-    /// Persists the LUN's state, and calls `done` when it is durable.
-    pub fn persist(&self, writer: &StateWriter, done: WriteCallback) {
-        let Some(LunIdentity { file, medium, .. }) = self.identity().clone() else {
-            return done(Err(IoErrorKind::Gone.into()));
-        };
-
-        let unit = Arc::clone(&self.lu);
-        writer.write(&file, Box::new(move || to_bytes(&unit, medium)), done);
+        Some(KeptState::Reservations(base::hex::encode(&naa), Box::new(text)))
     }
 }
 
@@ -222,10 +213,20 @@ fn to_bytes(unit: &LogicalUnit, medium: Option<String>) -> Vec<u8> {
     })
 }
 
-impl EngineShared {
+impl UnitTable {
+    /// Persists a LUN's state, and calls `done` when it is durable.
+    pub fn persist(&self, unit: &BackedUnit, done: WriteCallback) {
+        let Some(LunIdentity { file, medium, .. }) = unit.identity().clone() else {
+            return done(Err(IoErrorKind::Gone.into()));
+        };
+
+        let unit = Arc::clone(&unit.lu);
+        self.writer.write(&file, Box::new(move || to_bytes(&unit, medium)), done);
+    }
+
     /// An existing LUN that is backed by the disk at `path`.
     pub fn on_disk(&self, path: &str) -> Option<Arc<LogicalUnit>> {
-        let disk = canonical_disk_name(path, &self.config.registry);
+        let disk = canonical_disk_name(path, &self.registry);
         let index = self.identities.lock();
         index.by_disk.get(&disk)?.iter().find_map(|m| m.unit.upgrade())
     }
@@ -234,7 +235,7 @@ impl EngineShared {
     pub fn is_on(&self, unit: &BackedUnit, path: &str) -> bool {
         unit.identity()
             .as_ref()
-            .is_some_and(|own_identity| own_identity.disk == canonical_disk_name(path, &self.config.registry))
+            .is_some_and(|own_identity| own_identity.disk == canonical_disk_name(path, &self.registry))
     }
 
     /// Assigns a LUN's identity and loads its persisted state, when the LUN is new or its disk or identifiers have changed. On
@@ -243,7 +244,7 @@ impl EngineShared {
     pub fn identify(&self, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
         let disk = match &spec.medium() {
             _ if spec.device_type != DeviceType::Disk => return Ok(()),
-            Some(path) => canonical_disk_name(path, &self.config.registry),
+            Some(path) => canonical_disk_name(path, &self.registry),
             // tgt's null store is a disk without a path.
             None if spec.store == StoreType::Null => format!("nothing behind {}", unit.name()),
             None => return Ok(()),
@@ -347,7 +348,7 @@ impl EngineShared {
 
     /// This LUN and all others that initiators see as the same disk.
     pub fn luns_of_same_disk(&self, unit: LunHandle) -> Arc<[LunHandle]> {
-        let Some(own_identity) = self.unit(unit).and_then(|u| u.identity().clone()) else {
+        let Some(own_identity) = self.get(unit).and_then(|u| u.identity().clone()) else {
             return [unit].into();
         };
 

@@ -10,8 +10,9 @@ use std::sync::atomic::Ordering;
 use reactor::{Handle, ReactorContext, net};
 use target_session::{ConnId, ConnectionHandover, PeerInfo, RxBatch, TxBatch};
 
-use super::message::WorkerMessage;
-use super::worker::{Listener, Worker, with_machine};
+use super::Worker;
+use super::transport::{ConnectionSocket, with_machine};
+use crate::engine::message::WorkerMessage;
 
 /// Maximum number of segments in one send.
 const SEGMENTS_MAX: usize = 512;
@@ -30,11 +31,12 @@ pub(super) fn conn_of(token: u64) -> ConnId {
     ConnId(token >> SLOT_BITS << 32 | token & ((1 << SLOT_BITS) - 1))
 }
 
-/// A connection's socket.
-pub(super) struct ConnectionSocket {
-    pub id: ConnId,
-    pub handle: Rc<Handle>,
-    pub peer: PeerInfo,
+/// A listening socket of this worker.
+pub(super) struct Listener {
+    address: SocketAddr,
+    tag: u16,
+    handle: Rc<Handle>,
+    open: bool,
 }
 
 impl Worker {
@@ -44,10 +46,6 @@ impl Worker {
 
     fn conn_token(&self, id: ConnId) -> u64 {
         self.token(id.0 >> 32 << SLOT_BITS | id.index() as u64)
-    }
-
-    pub fn conn(&self, id: ConnId) -> Option<&ConnectionSocket> {
-        self.conns.get(id.index()).and_then(Option::as_ref).filter(|c| c.id == id)
     }
 
     pub fn listen(&mut self, socket: OwnedFd, address: SocketAddr, tag: u16) {
@@ -80,7 +78,7 @@ impl Worker {
         }
 
         self.paused_listeners.clear();
-        for conn in self.conns.iter().flatten() {
+        for conn in self.transport.conns.iter().flatten() {
             net::shutdown(&*conn.handle);
         }
     }
@@ -95,7 +93,7 @@ impl Worker {
             Err(e) => {
                 tracing::warn!(portal = %listener.address, error = %e, "cannot accept a connection");
                 // Out of descriptors or memory: retrying immediately would only spin the CPU.
-                self.paused_listeners.push((self.now + ACCEPT_RETRY_DELAY, index));
+                self.paused_listeners.push((self.transport.now + ACCEPT_RETRY_DELAY, index));
                 return;
             }
         }
@@ -105,7 +103,7 @@ impl Worker {
 
     /// Resumes accepting on the listeners whose pause after a failure has expired.
     pub fn resume_accepting(&mut self) {
-        while let Some(at) = self.paused_listeners.iter().position(|&(when, _)| when <= self.now) {
+        while let Some(at) = self.paused_listeners.iter().position(|&(when, _)| when <= self.transport.now) {
             let (_, index) = self.paused_listeners.swap_remove(at);
             if let Some(listener) = self.listeners.get(index).filter(|l| l.open) {
                 self.ring.accept(&listener.handle, self.token(index as u64));
@@ -128,19 +126,19 @@ impl Worker {
         if to == self.index {
             self.accept_connection(socket, peer);
         } else {
-            self.send(to, WorkerMessage::Connection { socket, peer });
+            self.shared.mailboxes.send(to, WorkerMessage::Connection { socket, peer });
         }
     }
 
     pub fn accept_connection(&mut self, socket: OwnedFd, peer: PeerInfo) {
-        match with_machine!(self, accept, peer) {
+        match with_machine!(self.transport, accept, peer) {
             Ok(id) => self.add_conn(id, Handle::new(&self.ring, socket), peer),
             Err(e) => tracing::warn!(peer = %peer.peer, error = %e, "connection refused"),
         }
     }
 
     pub fn adopt(&mut self, socket: Arc<OwnedFd>, peer: PeerInfo, transfer: ConnectionHandover) {
-        match with_machine!(self, adopt, peer, transfer) {
+        match with_machine!(self.transport, adopt, peer, transfer) {
             Ok(id) => self.add_conn(id, Handle::new(&self.ring, socket), peer),
             Err(e) => tracing::warn!(peer = %peer.peer, error = %e, "connection refused"),
         }
@@ -148,16 +146,16 @@ impl Worker {
 
     pub fn add_conn(&mut self, id: ConnId, handle: Rc<Handle>, peer: PeerInfo) {
         let index = id.index();
-        if self.conns.len() <= index {
-            self.conns.resize_with(index + 1, || None);
+        if self.transport.conns.len() <= index {
+            self.transport.conns.resize_with(index + 1, || None);
         }
 
         // The slot's previous connection was evicted for this one, and its close has not been reported yet.
-        if let Some(other) = self.conns[index].as_ref().map(|c| c.id) {
+        if let Some(other) = self.transport.conns[index].as_ref().map(|c| c.id) {
             self.close(other);
         }
 
-        self.conns[index] = Some(ConnectionSocket { id, handle, peer });
+        self.transport.conns[index] = Some(ConnectionSocket { id, handle, peer });
         if let Some(load) = self.shared.load.get(self.index as usize) {
             load.fetch_add(1, Ordering::Relaxed);
         }
@@ -165,20 +163,20 @@ impl Worker {
         self.rearm.push(id);
     }
 
-    pub fn remove_conn(&mut self, id: ConnId) -> Option<ConnectionSocket> {
-        self.conn(id)?;
+    pub(super) fn remove_conn(&mut self, id: ConnId) -> Option<ConnectionSocket> {
+        self.transport.conn(id)?;
         if let Some(load) = self.shared.load.get(self.index as usize) {
             load.fetch_sub(1, Ordering::Relaxed);
         }
 
-        self.conns.get_mut(id.index()).and_then(Option::take)
+        self.transport.conns.get_mut(id.index()).and_then(Option::take)
     }
 
     /// Moves a connection to the worker that runs its session.
     pub fn hand_over(&mut self, id: ConnId, thread: u32) {
-        let Some(transfer) = self.machine.extract(id) else { return };
+        let Some(transfer) = self.transport.machine.extract(id) else { return };
         let Some(conn) = self.remove_conn(id) else { return };
-        self.send(
+        self.shared.mailboxes.send(
             thread,
             WorkerMessage::Adopt { socket: conn.handle.shared_fd(), peer: conn.peer, transfer },
         );
@@ -192,7 +190,7 @@ impl Worker {
     }
 
     pub fn received(&mut self, id: ConnId, batch: RxBatch, result: io::Result<usize>) {
-        let Some(conn) = self.conn(id) else { return };
+        let Some(conn) = self.transport.conn(id) else { return };
         match result {
             Ok(n) => {
                 // A reset also reads as the end of the stream once a send has reported it, but leaves the socket without a peer.
@@ -200,16 +198,16 @@ impl Worker {
                     self.record_orderly_close(id);
                 }
 
-                with_machine!(self, rx_store, id, batch, n);
+                with_machine!(self.transport, rx_store, id, batch, n);
                 if !self.run_fast_path(id) {
-                    with_machine!(self, pump, id);
+                    with_machine!(self.transport, pump, id);
                 }
 
                 self.balance();
             }
             Err(e) => {
                 tracing::debug!(peer = %conn.peer.peer, error = %e, "receive failed");
-                with_machine!(self, conn_failed, id);
+                with_machine!(self.transport, conn_failed, id);
             }
         }
 
@@ -219,6 +217,7 @@ impl Worker {
     /// Records that an initiator has closed a connection, if that was the only one of a session.
     fn record_orderly_close(&self, id: ConnId) {
         let session = self
+            .transport
             .machine
             .sessions()
             .find(|session| matches!(&session.connections[..], [only] if only.id == id));
@@ -234,12 +233,12 @@ impl Worker {
     }
 
     pub fn sent(&mut self, id: ConnId, batch: TxBatch, result: io::Result<usize>) {
-        let Some(conn) = self.conn(id) else { return };
+        let Some(conn) = self.transport.conn(id) else { return };
         match result {
-            Ok(n) => with_machine!(self, tx_done, id, batch, n),
+            Ok(n) => with_machine!(self.transport, tx_done, id, batch, n),
             Err(e) => {
                 tracing::debug!(peer = %conn.peer.peer, error = %e, "send failed");
-                with_machine!(self, conn_failed, id);
+                with_machine!(self.transport, conn_failed, id);
             }
         }
 
@@ -264,15 +263,15 @@ impl Worker {
             return;
         }
 
-        let Some(handle) = self.conn(id).map(|c| Rc::clone(&c.handle)) else { return };
-        let Some(batch) = with_machine!(self, take_rx, id) else { return };
+        let Some(handle) = self.transport.conn(id).map(|c| Rc::clone(&c.handle)) else { return };
+        let Some(batch) = with_machine!(self.transport, take_rx, id) else { return };
         self.ring.receive(&handle, self.conn_token(id), batch);
     }
 
     /// Sends what is ready synchronously. Returns false unless all of it was sent.
     pub fn send_now(&mut self, id: ConnId) -> bool {
-        let Some(handle) = self.conn(id).map(|c| Rc::clone(&c.handle)) else { return false };
-        let Some(batch) = with_machine!(self, take_tx, id, SEGMENTS_MAX, SEND_BYTES_MAX) else {
+        let Some(handle) = self.transport.conn(id).map(|c| Rc::clone(&c.handle)) else { return false };
+        let Some(batch) = with_machine!(self.transport, take_tx, id, SEGMENTS_MAX, SEND_BYTES_MAX) else {
             return false;
         };
 
@@ -284,8 +283,10 @@ impl Worker {
     }
 
     fn send_ready(&mut self, id: ConnId) {
-        let Some(handle) = self.conn(id).map(|c| Rc::clone(&c.handle)) else { return };
-        let Some(batch) = with_machine!(self, take_tx, id, SEGMENTS_MAX, SEND_BYTES_MAX) else { return };
+        let Some(handle) = self.transport.conn(id).map(|c| Rc::clone(&c.handle)) else { return };
+        let Some(batch) = with_machine!(self.transport, take_tx, id, SEGMENTS_MAX, SEND_BYTES_MAX) else {
+            return;
+        };
         self.ring.send(&handle, self.conn_token(id), batch);
     }
 }

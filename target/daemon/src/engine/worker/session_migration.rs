@@ -6,27 +6,22 @@
 //! ```
 //!
 //! A broadcast to all workers (a fence, a reset, a LUN removal) must find each session on one of them. Broadcasts are posted
-//! under the lock [`broadcast_lock`](super::shared::EngineShared::broadcast_lock). A session leaves only while that lock is free
+//! under the lock [`broadcast_lock`](crate::engine::mailboxes::Mailboxes::broadcast_lock). A session leaves only while that lock is free
 //! and its worker's queue is empty. So either the old worker handles the broadcast before the session leaves, or the new worker
 //! receives it after the session.
 
-use std::cell::RefCell;
-use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
 use reactor::Handle;
-use scsi::{ItNexusLun, Nexus};
-use target_session::{ConnId, MigrationReadiness, PeerInfo, SessionHandover, SessionId};
+use target_session::{ConnId, MigrationReadiness, SessionId};
 
-use super::counters::IoCounters;
-use super::late_writes::Liveness;
-use super::message::WorkerMessage;
-use super::shared::BackedUnit;
-use super::tasks::{SessionLun, SessionOwner, WorkerSession};
-use super::worker::{Worker, with_machine};
+use super::Worker;
+use super::transport::with_machine;
+use crate::engine::executor::{SessionLun, required};
+use crate::engine::message::{MigratingSession, WorkerMessage};
 
 /// Maximum time for which a session's receives are paused for a move.
 const MIGRATION_PAUSE_MAX: Duration = Duration::from_millis(20);
@@ -41,25 +36,6 @@ pub(super) struct PendingMigration {
     is_paused: bool,
 }
 
-/// All of a worker's state for a session, in transit.
-pub(crate) struct MigratingSession {
-    handover: SessionHandover,
-    socket: Arc<OwnedFd>,
-    peer: PeerInfo,
-    nexus: Nexus,
-    is_service: bool,
-    last_work_total: u64,
-    luns: Vec<MigratingLun>,
-}
-
-/// A [`SessionLun`] in a form that can be sent to another thread.
-struct MigratingLun {
-    lun: u64,
-    unit: Arc<BackedUnit>,
-    itl: RefCell<ItNexusLun>,
-    counters: RefCell<Option<Box<IoCounters>>>,
-}
-
 impl Worker {
     /// Whether a session can move. It must not leave the thread that owns its devices, because each request would then have to be
     /// forwarded to that thread.
@@ -70,22 +46,20 @@ impl Worker {
 
         let uses_local_device = |session_lun: &Rc<SessionLun>| {
             session_lun.counters.borrow().is_some()
-                && names.iter().any(|name| self.shared.is_on(&session_lun.unit, name))
+                && names.iter().any(|name| self.shared.units.is_on(&session_lun.unit, name))
         };
 
-        self.machine.migratable_conn(id).is_some()
-            && self.sessions.get(&id).is_some_and(|s| !s.luns.iter().any(uses_local_device))
+        self.transport.machine.migratable_conn(id).is_some()
+            && self.executor.session(id).is_some_and(|s| !s.luns.iter().any(uses_local_device))
     }
 
     /// Moves a session to worker `to`, if an opportunity arises before `until`.
     pub fn start_migration(&mut self, session: SessionId, to: u32, until: Mono) {
-        self.pending_migration = self.machine.migratable_conn(session).map(|conn| PendingMigration {
-            session,
-            conn,
-            to,
-            until,
-            is_paused: false,
-        });
+        self.pending_migration = self
+            .transport
+            .machine
+            .migratable_conn(session)
+            .map(|conn| PendingMigration { session, conn, to, until, is_paused: false });
     }
 
     /// Whether receives on a connection are paused for a move.
@@ -96,9 +70,10 @@ impl Worker {
             return false;
         };
 
-        if !migration.is_paused && self.machine.leaving(migration.session) != MigrationReadiness::No {
+        if !migration.is_paused && self.transport.machine.leaving(migration.session) != MigrationReadiness::No
+        {
             migration.is_paused = true;
-            migration.until = self.now + MIGRATION_PAUSE_MAX;
+            migration.until = self.transport.now + MIGRATION_PAUSE_MAX;
         }
 
         migration.is_paused
@@ -110,8 +85,8 @@ impl Worker {
             return false;
         };
 
-        let is_finished = match is_paused.then(|| self.machine.leaving(session)) {
-            _ if until <= self.now => true,
+        let is_finished = match is_paused.then(|| self.transport.machine.leaving(session)) {
+            _ if until <= self.transport.now => true,
             Some(MigrationReadiness::Now) => self.migrate_out(session, conn, to).is_some(),
             Some(MigrationReadiness::No) => true,
             Some(MigrationReadiness::AfterDrain) | None => false,
@@ -126,28 +101,25 @@ impl Worker {
 
     fn migrate_out(&mut self, id: SessionId, conn: ConnId, to: u32) -> Option<()> {
         let shared = Arc::clone(&self.shared);
-        let mailbox = shared.mailboxes().get(to as usize)?;
-        let _broadcasts_blocked = shared.try_block_broadcasts().filter(|_| self.mailbox.is_empty())?;
+        let mailbox = shared.mailboxes.all().get(to as usize)?;
+        let _broadcasts_blocked =
+            shared.mailboxes.try_block_broadcasts().filter(|_| self.mailbox.is_empty())?;
 
-        // A background task holds a reference to its LUN state, and prevents the move.
-        self.sessions
-            .get(&id)
-            .filter(|state| state.luns.iter().all(|session_lun| Rc::strong_count(session_lun) == 1))?;
-        self.conn(conn)?;
+        self.executor.session(id).filter(|state| state.is_movable())?;
+        self.transport.conn(conn)?;
 
-        let handover = self.machine.migrate_out(id)?;
-        let state = self.sessions.remove(&id)?;
-        let conn = self.remove_conn(conn)?;
-        let luns = state.luns.into_iter().filter_map(Rc::into_inner);
-        let luns = luns
-            .map(|SessionLun { lun, unit, itl, counters, .. }| MigratingLun { lun, unit, itl, counters })
-            .collect();
+        let handover = self.transport.machine.migrate_out(id)?;
+        let state = required(self.executor.take_session(id), "a moving session is in the executor")?;
+        let conn = required(self.remove_conn(conn), "a moving session has its connection")?;
 
         let key = Arc::clone(&handover.info().key);
-        let socket = conn.handle.shared_fd();
-        let WorkerSession { nexus, is_service, last_work_total, .. } = state;
-        let migrating =
-            MigratingSession { handover, socket, peer: conn.peer, nexus, is_service, last_work_total, luns };
+        let migrating = MigratingSession {
+            handover,
+            socket: conn.handle.shared_fd(),
+            peer: conn.peer,
+            state: state.into_movable(),
+            work_total: self.load.take_work_total(id),
+        };
 
         // Hold the session table's lock while sending. Then, if a login finds the session on the new worker, the login reaches that
         // worker after the session does.
@@ -165,35 +137,19 @@ impl Worker {
 
     /// Takes over a session from another worker.
     pub fn migrate_in(&mut self, migrating: MigratingSession) {
-        let MigratingSession { handover, socket, peer, nexus, is_service, last_work_total, luns } = migrating;
-        let tid = handover.info().tid;
-        let tsih = handover.info().tsih;
-        let incarnation = handover.info().incarnation.clone();
-
+        let MigratingSession { handover, socket, peer, state, work_total } = migrating;
+        let info = handover.info();
         tracing::debug!(
-            target = %nexus.target.name,
-            session = tsih,
-            initiator = %nexus.initiator.name,
+            target = %info.key.target,
+            session = info.tsih,
+            initiator = %info.key.initiator,
             reactor = self.index,
             "session moved to another reactor"
         );
 
-        let owner = Rc::new(SessionOwner {
-            initiator: Arc::clone(&nexus.initiator),
-            incarnation,
-            liveness: Liveness::default(),
-        });
-
-        let restore_lun = |MigratingLun { lun, unit, itl, counters }| {
-            Rc::new(SessionLun { lun, unit, owner: Rc::clone(&owner), itl, counters })
-        };
-        let luns = luns.into_iter().map(restore_lun).collect();
-        let (session, conn) = with_machine!(self, migrate_in, handover);
-
-        self.sessions.insert(
-            session,
-            WorkerSession { tid, nexus, tsih, is_service, is_replaced: false, owner, luns, last_work_total },
-        );
+        let (session, conn) = with_machine!(self.transport, migrate_in, handover);
+        self.executor.adopt_session(session, state);
+        self.load.record_work_total(session, work_total);
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }
 }

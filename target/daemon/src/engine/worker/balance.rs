@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use base::Mono;
-use target_session::{SessionId, SessionStats};
+use target_session::{IdMap, SessionId, SessionStats};
 
-use super::message::WorkerMessage;
-use super::worker::Worker;
+use super::Worker;
+use crate::engine::message::WorkerMessage;
 
 /// The interval between load checks.
 const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,6 +28,8 @@ pub(super) struct LoadTracker {
     load_permille: u64,
     /// The lowest load reported since the last check, and the worker that reported it.
     lowest_peer_load: Option<(u64, u32)>,
+    /// Each session's total work at the last check that found the worker busy.
+    work_totals: IdMap<SessionId, u64>,
 }
 
 impl LoadTracker {
@@ -42,6 +44,16 @@ impl LoadTracker {
         self.sampled_at = now;
         self.idle_time = total_idle;
         self.load_permille = 1000u64.saturating_sub(idle as u64);
+    }
+
+    /// Forgets a session that has ended or is moving, and returns its total work at the last check.
+    pub fn take_work_total(&mut self, session: SessionId) -> u64 {
+        self.work_totals.remove(&session).unwrap_or(0)
+    }
+
+    /// Records a session's total work, and returns the increase since the last check.
+    pub fn record_work_total(&mut self, session: SessionId, total: u64) -> u64 {
+        total.saturating_sub(self.work_totals.insert(session, total).unwrap_or(0))
     }
 
     /// Records another worker's load.
@@ -75,26 +87,26 @@ impl Worker {
     /// Checks the load if a check is due. Called for each input.
     #[inline]
     pub fn balance(&mut self) {
-        if self.now.since(self.last_balance_check) >= LOAD_CHECK_INTERVAL {
+        if self.transport.now.since(self.last_balance_check) >= LOAD_CHECK_INTERVAL {
             self.check_load_balance();
         }
     }
 
     #[cold]
     fn check_load_balance(&mut self) {
-        self.last_balance_check = self.now;
-        self.load.sample_load(self.now, self.ring.total_idle_time());
+        self.last_balance_check = self.transport.now;
+        self.load.sample_load(self.transport.now, self.ring.total_idle_time());
 
         let lowest = self.load.lowest_peer_load.take();
-        let workers = self.shared.mailboxes().len() as u32;
+        let workers = self.shared.mailboxes.all().len() as u32;
         if self.load.load_permille < BUSY_LOAD_THRESHOLD || workers == 1 || self.pending_migration.is_some() {
             return;
         }
 
         let mut active = Vec::new();
-        for (&id, state) in &mut self.sessions {
-            let total_work = self.machine.session(id).map_or(0, |info| work_total(&info.stats));
-            let since = total_work.saturating_sub(std::mem::replace(&mut state.last_work_total, total_work));
+        for (id, _) in self.executor.sessions() {
+            let total_work = self.transport.machine.session(id).map_or(0, |info| work_total(&info.stats));
+            let since = self.load.record_work_total(id, total_work);
             active.extend(Some((id, since)).filter(|_| since > 0));
         }
 
@@ -104,7 +116,7 @@ impl Worker {
                 .find(|&id| self.can_migrate(id))
         {
             // Send no load requests now. Otherwise, the next check could move a session based on loads from before this move.
-            return self.start_migration(session, to, self.now + LOAD_CHECK_INTERVAL);
+            return self.start_migration(session, to, self.transport.now + LOAD_CHECK_INTERVAL);
         }
 
         if active.len() > 1 {
@@ -118,8 +130,8 @@ impl Worker {
     /// Reports this worker's load to worker `from`.
     pub fn report_load(&mut self, from: u32) {
         // After a long time without input, the average covers a long period and says little about the current load.
-        let is_recent = self.now.since(self.load.sampled_at) < LOAD_CHECK_INTERVAL * 4;
-        self.load.sample_load(self.now, self.ring.total_idle_time());
+        let is_recent = self.transport.now.since(self.load.sampled_at) < LOAD_CHECK_INTERVAL * 4;
+        self.load.sample_load(self.transport.now, self.ring.total_idle_time());
 
         if is_recent {
             self.try_send_to(
@@ -131,7 +143,7 @@ impl Worker {
 
     /// Sends a message, or drops it if the queue is full. Load balancing messages are not worth waiting for.
     fn try_send_to(&self, to: u32, message: WorkerMessage) {
-        let _ = self.shared.mailboxes().get(to as usize).map(|mailbox| mailbox.send(message));
+        let _ = self.shared.mailboxes.all().get(to as usize).map(|mailbox| mailbox.send(message));
     }
 }
 

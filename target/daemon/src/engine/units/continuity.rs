@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::Mono;
 use scsi::ContinuitySource;
 
-use super::shared::BackedUnit;
+use super::BackedUnit;
 
 #[derive(Debug)]
 struct UnitContinuity(Weak<BackedUnit>);

@@ -4,20 +4,15 @@
 //! that LUN. The logical unit delays the successor until then.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use scsi::Nexus;
-use target_session::SessionId;
 
-use super::tasks::SessionLun;
-use super::worker::Worker;
+use super::session::SessionLun;
+use super::{Executor, Transport};
 
-/// How long a login waits for the commands of the session that it replaces. It is well below the login timeouts of initiators.
-pub(super) const REINSTATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-
-impl Worker {
+impl<T: Transport> Executor<T> {
     /// Marks the sessions that `successor` replaces, before it gets its LUNs. A login runs on the worker of the session that it replaces.
-    pub fn mark_replaced_sessions(&mut self, successor: &Nexus) {
+    pub(super) fn mark_replaced_sessions(&mut self, successor: &Nexus) {
         let mut replaced = Vec::new();
         for (&id, state) in &mut self.sessions {
             if state.nexus.initiator == successor.initiator && state.nexus.target == successor.target {
@@ -37,7 +32,7 @@ impl Worker {
     }
 
     /// If the session has been replaced, detaches it from the LUNs on which it has no command.
-    pub fn release_idle_luns(&mut self, session: SessionId) {
+    pub(super) fn release_idle_luns(&mut self, session: T::SessionId) {
         let Some(state) = self.sessions.get_mut(&session).filter(|state| state.is_replaced) else { return };
         let commands = self.tasks.iter().filter(|(_, task)| task.session == session && task.id.is_some());
         let is_idle = |session_lun: &mut Rc<SessionLun>| {

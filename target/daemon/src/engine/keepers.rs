@@ -1,19 +1,10 @@
 //! Passes reservations and fences to the pools, which keep a copy on their disks for the case that their nodes are lost.
-//!
-//! A pool's thread may be waiting for a LUN's tasks to end. A task that waits for the pool is therefore never busy, and can be aborted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use block::IoError;
-use scsi::{ScsiReply, Status};
-use target_session::CloseMode;
-
-use super::message::WorkerMessage;
-use super::worker::Worker;
-
-const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
 
 /// What has changed.
 pub enum KeptState {
@@ -55,7 +46,7 @@ impl Keepers {
         base::lock(&self.0).retain(|_, pool| pool.name != name);
     }
 
-    fn of(&self, target: &str) -> Option<Keeper> {
+    pub(super) fn of(&self, target: &str) -> Option<Keeper> {
         base::lock(&self.0).get(&target.to_lowercase()).map(|pool| Arc::clone(&pool.keeper))
     }
 
@@ -88,56 +79,5 @@ impl Keepers {
         }
 
         if pending.is_empty() { Ok(()) } else { Err(pending.into_keys().collect()) }
-    }
-}
-
-/// Whether a command may have changed a LUN's reservations.
-pub(super) fn changes_reservations(opcode: u8, reply: &ScsiReply) -> bool {
-    opcode == PERSISTENT_RESERVE_OUT && reply.status == Status::Good
-}
-
-impl Worker {
-    /// Has a task's pool store the LUN's reservations. Returns whether the task's reply must wait for that.
-    pub(super) fn keep_reservations(&self, key: usize) -> bool {
-        let Some(running) = self.tasks.get(key) else { return false };
-        let unit = &running.session_lun.unit;
-        let Some((keeper, state)) =
-            self.shared.config.services.keepers.of(&unit.target).zip(unit.kept_state())
-        else {
-            return false;
-        };
-
-        // Without APTPL, the pool only drops what it has stored earlier.
-        if !unit.lu.has_durable_state() {
-            keeper(state, Box::new(drop));
-            return false;
-        }
-
-        let (mailbox, serial) = (self.sender.clone(), running.serial);
-        let done = move |result| {
-            if mailbox.send(WorkerMessage::ReservationsKept { key, serial, result }).is_err() {
-                tracing::error!(
-                    "cannot deliver the result of storing a reservation: the reactor's mailbox is full"
-                );
-            }
-        };
-
-        keeper(state, Box::new(done));
-        true
-    }
-
-    /// Ends a task whose reply was held back.
-    pub(super) fn on_reservations_kept(&mut self, key: usize, serial: u64, result: Result<(), IoError>) {
-        let Some(running) = self.tasks.get_mut(key).filter(|task| task.serial == serial) else { return };
-        let Some(reply) = running.held_reply.take() else { return };
-        let session = running.session;
-
-        if result.is_ok() {
-            return self.finish(key, *reply);
-        }
-
-        // The change is in effect, but not durable, so neither status would be true.
-        self.end_session(session, true, CloseMode::Drop);
-        self.end_tasks(&[key]);
     }
 }
