@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::backend::{Account, Secret};
+use super::backend::{Account, Backend, Secret};
 use super::error::{MgmtError, TgtError};
 use super::initiator_access::InitiatorAccount;
 use super::{ControlState, Tid};
@@ -89,11 +89,12 @@ impl AccountBindings {
 }
 
 impl ControlState {
-    pub(super) fn account(&self, user: &str) -> Option<&Arc<Account>> {
-        self.conf.accounts.iter().find(|a| a.user == user)
-    }
-
-    pub(super) fn account_request(&mut self, op: Op, request: &MgmtRequest) -> MgmtResponse {
+    pub(super) fn account_request(
+        &mut self,
+        op: Op,
+        request: &MgmtRequest,
+        backend: &dyn Backend,
+    ) -> MgmtResponse {
         let user = || {
             let at = request
                 .payload
@@ -103,7 +104,7 @@ impl ControlState {
         };
 
         match op {
-            Op::Show => return Ok(self.show_accounts()),
+            Op::Show => return Ok(self.report(backend).show_accounts()),
             Op::New => {
                 let (user, rest) = user()?.split_once(',').ok_or(TgtError::InvalidRequest)?;
                 let password = rest
@@ -133,7 +134,7 @@ impl ControlState {
             ));
         }
 
-        if let Some(existing) = self.account(user) {
+        if let Some(existing) = self.conf.account(user) {
             // A batch repeats an account for each target that needs it.
             let same = self.transaction.base_revision.is_some() && existing.password.0 == password;
             return if same { Ok(()) } else { Err(TgtError::UserExists.into()) };
@@ -187,7 +188,7 @@ impl ControlState {
         outgoing: bool,
         change: fn(&mut AccountBindings, &str, bool) -> Result<(), MgmtError>,
     ) -> Result<(), MgmtError> {
-        let known = self.account(user).is_some();
+        let known = self.conf.account(user).is_some();
         let bindings =
             if tid == TID_ALL { &mut self.conf.discovery } else { &mut self.target_mut(tid)?.bindings };
 
@@ -206,7 +207,7 @@ impl ControlState {
             None => &self.conf.discovery,
         };
 
-        let secret = |user: &String| self.account(user).map(|a| &a.password);
+        let secret = |user: &String| self.conf.account(user).map(|a| &a.password);
         let Some(outgoing_user) = &bindings.outgoing else { return String::new() };
         let same = bindings.incoming.iter().find(|user| secret(user) == secret(outgoing_user));
         same.map_or(String::new(), |incoming_user| {
@@ -214,19 +215,5 @@ impl ControlState {
                 "{incoming_user} and {outgoing_user} have the same password, which CHAP forbids; logins with mutual authentication will be refused\n"
             )
         })
-    }
-
-    fn show_accounts(&self) -> String {
-        let mut out = String::new();
-        if !self.conf.accounts.is_empty() {
-            out.push_str("Account list:\n");
-        }
-
-        for account in &self.conf.accounts {
-            out.push_str("    ");
-            out.push_str(&account.user);
-            out.push('\n');
-        }
-        out
     }
 }

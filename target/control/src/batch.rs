@@ -13,9 +13,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::ControlState;
-use super::backend::{Backend, SessionView, TargetSnapshot};
+use super::backend::Backend;
+use super::change::PersistFn;
 use super::error::{MgmtError, TgtError};
-use super::transaction::PersistFn;
 use crate::mgmt::{MgmtRequest, MgmtResponse, Mode, Op, verb};
 
 /// Maximum number of passes over a batch's groups. Failed groups are retried only if another group succeeded in the last pass.
@@ -111,7 +111,7 @@ impl ControlState {
         persist: PersistFn<'_>,
     ) -> Result<BatchResult, MgmtError> {
         let previous_revision = self.revision;
-        let before = self.published.clone();
+        let before = self.publisher.clone();
         self.transaction.base_revision = Some(batch.base_revision);
 
         let done = self.change(backend, persist, |control, backend| {
@@ -122,7 +122,8 @@ impl ControlState {
 
         self.transaction.base_revision = None;
         let (failed, warnings) = done?;
-        let sessions = self.excluded_sessions(batch, &before, backend);
+        let forced = if batch.force { &batch.listed[..] } else { &[] };
+        let sessions = self.publisher.excluded_sessions(&before, forced, backend);
         let excluded = sessions.iter().map(|(target, session)| ExcludedSession {
             target: target.name.clone(),
             initiator: session.initiator.clone(),
@@ -223,47 +224,11 @@ impl ControlState {
             Arc::make_mut(target).from_file = true;
         }
     }
-
-    /// Finds the sessions whose initiators could no longer log in. Checks the targets whose ACL, portals or accounts changed. With
-    /// `force`, also checks all targets in `Batch::listed`.
-    fn excluded_sessions(
-        &self,
-        batch: &Batch,
-        before: &[(Arc<super::Target>, Arc<TargetSnapshot>)],
-        backend: &dyn Backend,
-    ) -> Vec<(Arc<TargetSnapshot>, SessionView)> {
-        let counts = backend.session_counts();
-        let mut found = Vec::new();
-
-        for (_, new) in self.published.iter().filter(|(_, t)| counts.contains_key(&t.name)) {
-            let old =
-                before.binary_search_by_key(&new.tid, |(t, _)| t.tid).ok().and_then(|at| before.get(at));
-            let old = old.map(|(_, old)| old).filter(|old| old.name == new.name);
-            let portals = new.params.portals();
-
-            let changed = old.is_some_and(|old| {
-                old.auth != new.auth
-                    || old.initiator_auth != new.initiator_auth
-                    || old.acl != new.acl
-                    || old.params.portals() != portals
-            });
-
-            let is_forced = batch.force && batch.listed.contains(&new.name);
-            if !changed && !is_forced {
-                continue;
-            }
-
-            let sessions = backend.sessions(new.tid).into_iter().filter(|s| !new.would_admit(s));
-            found.extend(sessions.map(|s| (Arc::clone(new), s)));
-        }
-
-        found
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::backend::{ConnectionView, Tid};
+    use super::super::backend::{ConnectionView, SessionView, TargetSnapshot, Tid};
     use super::super::fake_backend::FakeBackend;
     use super::*;
 

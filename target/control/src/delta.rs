@@ -53,7 +53,7 @@ impl StateDelta {
     pub(super) fn between(before: &ControlConfig, after: &ControlConfig) -> StateDelta {
         let system = after.system.saved();
         let discovery = after.discovery.saved();
-        let portals = after.saved_portals();
+        let portals = after.portals.saved();
         let (removed_accounts, accounts) = accounts(&before.accounts, &after.accounts);
 
         let mut delta = StateDelta {
@@ -61,7 +61,7 @@ impl StateDelta {
             removed_accounts,
             accounts,
             discovery: (discovery != before.discovery.saved()).then_some(discovery),
-            portals: (portals != before.saved_portals()).then_some(portals),
+            portals: (portals != before.portals.saved()).then_some(portals),
             ..StateDelta::default()
         };
 

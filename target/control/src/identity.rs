@@ -8,7 +8,7 @@
 
 use sha2::{Digest, Sha256};
 
-use super::backend::LunSpec;
+use super::lun_spec::LunSpec;
 
 /// The T10 vendor that tgt uses in designators.
 const VENDOR: &str = "IET     ";
@@ -34,7 +34,7 @@ pub(super) fn shared_disk_serial(name: &str) -> String {
 }
 
 /// The serial number of a LUN whose target is a cluster service. It does not depend on the node, the path or any ordering.
-pub(super) fn service_lun_serial(target: &str, lun: u64) -> String {
+fn service_lun_serial(target: &str, lun: u64) -> String {
     hex16(&[b"service", target.to_lowercase().as_bytes(), &lun.to_be_bytes()])
 }
 
@@ -63,4 +63,15 @@ pub(super) fn complete(spec: &mut LunSpec, instance: &[u8; 16], target: &str) {
     }
 
     spec.identity = identity;
+}
+
+/// Completes the identity of a LUN whose target is a cluster service.
+pub(super) fn with_service_identity(mut spec: LunSpec, target: &str) -> LunSpec {
+    spec.is_service = true;
+    if !spec.scsi_sn_given {
+        spec.scsi_sn = service_lun_serial(target, spec.lun);
+    }
+
+    complete(&mut spec, &[0; 16], target);
+    spec
 }

@@ -7,8 +7,7 @@ use std::net::SocketAddr;
 use base::limits::LUNS_PER_TARGET_MAX;
 use base::text::same_name;
 
-use super::backend::Portal;
-use super::service_targets::covers;
+use super::portal_address::{Portal, TAG_MAX, covers};
 
 /// The target parameter that lists its portals.
 pub const PORTALS_PARAMETER: &str = "Portals";
@@ -27,7 +26,7 @@ pub const NO_INITIATORS: &str = "none";
 pub(super) fn portals(text: &str) -> Option<Vec<Portal>> {
     let portal = |word: &str| {
         let (address, tag) = word.split_once('/').unwrap_or((word, "1"));
-        let tag = tag.parse().ok().filter(|tag| (1..=super::portals::TAG_MAX).contains(tag))?;
+        let tag = tag.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag))?;
         Some(Portal { address: address.parse().ok()?, tag })
     };
     list(text, portal)

@@ -8,7 +8,7 @@
 //!          └────────── MgmtResponse ◀────────┴──────────── Snapshot after a change ─────────┘
 //! ```
 //!
-//! [`ControlState`] is a plain struct owned by one thread. A request, or a batch of requests, changes it atomically ([`transaction`]).
+//! [`ControlState`] is a plain struct owned by one thread. A request, or a batch of requests, changes it atomically (`change`).
 //! Invariants:
 //!
 //! - A refused request has changed nothing.
@@ -26,6 +26,7 @@ pub mod acl;
 pub mod admission;
 pub mod backend;
 pub mod batch;
+mod change;
 pub mod config;
 mod delta;
 pub mod dry_run;
@@ -35,17 +36,20 @@ pub mod fake_backend;
 mod identity;
 pub mod initiator_access;
 mod inspect;
-mod json;
 pub mod lun_params;
+mod lun_spec;
 mod luns;
 pub mod mgmt;
 mod mode_page;
 pub mod pool_targets;
+mod portal_address;
+mod portal_set;
 mod portals;
+mod publisher;
+mod report;
+mod restore;
 mod saved_state;
 pub mod service_targets;
-mod show;
-mod stat;
 pub mod strtol;
 pub mod summary;
 mod system;
@@ -60,18 +64,19 @@ use std::sync::Arc;
 
 use crate::mgmt::{MgmtRequest, MgmtResponse, Mode, Op, verb};
 use accounts::AccountBindings;
-use backend::{
-    Account, AuthSnapshot, Backend, LunHandle, LunSpec, Portal, Redirect, Snapshot, TargetSnapshot, Tid,
-};
+use backend::{Account, Backend, LunHandle, LunSpec, Redirect, Tid};
 use error::{MgmtError, TgtError};
+use portal_set::PortalSet;
+use publisher::Publisher;
+use report::Report;
 use target_params::TargetParams;
 use transaction::ConfigTransaction;
 
+pub use change::{PendingChange, PersistFn};
 pub use delta::StateDelta;
 pub use inspect::InspectReply;
 pub use luns::{check_lun_options, check_lun_parameter};
 pub use targets::{check_target_name, check_target_parameter, target_parameters};
-pub use transaction::{PendingChange, PersistFn};
 
 pub use saved_state::{
     RestoreError, SavedAcl, SavedBindings, SavedLun, SavedState, SavedSystem, SavedTarget,
@@ -92,9 +97,7 @@ pub struct ControlState {
     persistent: bool,
     /// Verbose logging is on.
     debug: bool,
-    /// The targets as last published to the engine, sorted by target ID.
-    published: Vec<(Arc<Target>, Arc<TargetSnapshot>)>,
-    generation: u64,
+    publisher: Publisher,
 }
 
 /// All state that requests can change. Cloning is cheap, because targets and LUNs are shared.
@@ -104,16 +107,21 @@ struct ControlConfig {
     /// Newest first, as tgt lists them.
     accounts: Vec<Arc<Account>>,
     discovery: AccountBindings,
-    /// Newest first, as tgt lists them.
-    portals: Vec<Portal>,
-    /// The portals that `lld stop` closed and `lld start` reopens.
-    stopped_portals: Vec<Portal>,
-    /// Saved portals whose address did not exist at startup.
-    absent_portals: Vec<Portal>,
+    portals: PortalSet,
     system: SystemParams,
     /// SCSI hosts bound to targets. This is a leftover from drivers that had hosts; iSCSI has none.
     hosts: Vec<(u32, Tid)>,
     created: u64,
+}
+
+impl ControlConfig {
+    fn target(&self, tid: Tid) -> Result<&Target, MgmtError> {
+        self.targets.get(&tid).map(|t| &**t).ok_or_else(|| no_target(tid))
+    }
+
+    fn account(&self, user: &str) -> Option<&Arc<Account>> {
+        self.accounts.iter().find(|a| a.user == user)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +146,7 @@ struct Target {
     /// The target is or was in targets.conf, and is deleted once the file no longer lists it. Targets that tgtadm created stay.
     from_file: bool,
     /// Set if the target is a cluster service.
-    service: Option<Arc<service_targets::ServiceTarget>>,
+    service: Option<Arc<backend::ServiceTarget>>,
     ready: bool,
     /// The value of `ready` after a restart. Stopping the service first takes the system offline and then all targets, but the next
     /// start must restore the state that the targets had before.
@@ -148,6 +156,23 @@ struct Target {
     acl: acl::Acl,
     redirect: Redirect,
     luns: BTreeMap<u64, Arc<Lun>>,
+}
+
+impl Target {
+    /// Refuses a management request if the target is a cluster service.
+    fn reject_if_service(&self) -> Result<(), MgmtError> {
+        let Some(service) = &self.service else { return Ok(()) };
+        if let Some(pool) = &service.pool {
+            let advice = "change it with `plinth volume` or `plinth host`";
+            // tgtadm prints the reason only for this error number.
+            return Err(MgmtError::new(
+                TgtError::Unknown,
+                format!("{} belongs to pool {}; {advice}", self.name, pool.name),
+            ));
+        }
+
+        Err(MgmtError::invalid(format!("{} is a cluster service; change it in cluster.conf", self.name)))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -181,9 +206,7 @@ impl ControlState {
                 targets: BTreeMap::new(),
                 accounts: Vec::new(),
                 discovery: AccountBindings::default(),
-                portals: Vec::new(),
-                stopped_portals: Vec::new(),
-                absent_portals: Vec::new(),
+                portals: PortalSet::default(),
                 system: SystemParams {
                     online: true,
                     driver_ready: true,
@@ -200,8 +223,7 @@ impl ControlState {
             revision: 0,
             persistent: false,
             debug: false,
-            published: Vec::new(),
-            generation: 0,
+            publisher: Publisher::default(),
         }
     }
 
@@ -276,11 +298,11 @@ impl ControlState {
             Mode::Portal => self.portal_request(op, request, backend),
             Mode::Lld => self.driver_request(op, request, backend),
             Mode::Session => match op {
-                Op::Stats => self.stat_session(request.sid, backend),
+                Op::Stats => self.report(backend).stat_session(request.sid),
                 _ => Err(TgtError::InvalidRequest.into()),
             },
             Mode::Connection => self.connection_request(op, request, backend),
-            Mode::Account => self.account_request(op, request),
+            Mode::Account => self.account_request(op, request, backend),
             Mode::Plinth => self.plinth_request(request, backend),
         }
     }
@@ -309,20 +331,20 @@ impl ControlState {
                 self.saved().to_json().map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
             }
             (verb::INSPECT, name) => self.inspect(name, backend),
-            (verb::STAT_TEXT, arguments) => self.stat_extended(arguments, request, backend),
-            (verb::JSON, arguments) => self.json(arguments, request, backend),
+            (verb::STAT_TEXT, arguments) => self.report(backend).stat_extended(arguments, request),
+            (verb::JSON, arguments) => self.report(backend).json(arguments, request),
             _ => Err(MgmtError::invalid(format!("unknown request: {}", request.payload))),
         }
     }
 
-    fn target(&self, tid: Tid) -> Result<&Target, MgmtError> {
-        self.conf.targets.get(&tid).map(|t| &**t).ok_or_else(|| no_target(tid))
+    fn report<'a>(&'a self, backend: &'a dyn Backend) -> Report<'a> {
+        Report::new(&self.conf, self.debug, backend)
     }
 
     /// Returns the target for modification, copying it first if an earlier state still shares it.
     fn target_mut(&mut self, tid: Tid) -> Result<&mut Target, MgmtError> {
         let target = self.conf.targets.get_mut(&tid).ok_or_else(|| no_target(tid))?;
-        service_targets::reject_service_target(target)?;
+        target.reject_if_service()?;
         self.transaction.check_revision(target, self.revision)?;
 
         let target = Arc::make_mut(target);
@@ -332,86 +354,7 @@ impl ControlState {
 
     /// Publishes the state to the engine.
     pub fn publish(&mut self, backend: &mut dyn Backend) {
-        self.publish_without(&[], backend);
-    }
-
-    /// Publishes the state without the `hidden` targets. Unchanged targets reuse their previous snapshot.
-    fn publish_without(&mut self, hidden: &[Tid], backend: &mut dyn Backend) {
-        self.generation += 1;
-        let shown = self.conf.targets.values().filter(|t| !hidden.contains(&t.tid));
-        self.published = shown
-            .map(|target| {
-                let before = self.published.binary_search_by_key(&target.tid, |(t, _)| t.tid);
-                let before = before.ok().and_then(|at| self.published.get(at));
-                let snapshot = match before.filter(|(same, _)| Arc::ptr_eq(same, target)) {
-                    Some((_, snapshot)) => Arc::clone(snapshot),
-                    None => Arc::new(self.target_snapshot(target)),
-                };
-
-                (Arc::clone(target), snapshot)
-            })
-            .collect();
-
-        backend.publish(Arc::new(Snapshot {
-            generation: self.generation,
-            online: self.conf.system.online && self.conf.system.driver_ready,
-            targets: self.published.iter().map(|(_, snapshot)| Arc::clone(snapshot)).collect(),
-            discovery: self.auth(&self.conf.discovery),
-            portals: self.conf.portals.clone(),
-        }));
-    }
-
-    fn target_snapshot(&self, t: &Target) -> TargetSnapshot {
-        TargetSnapshot {
-            tid: t.tid,
-            name: t.name.clone(),
-            ready: t.ready,
-            params: t.params.clone(),
-            auth: t.service.as_ref().map_or_else(|| self.auth(&t.bindings), |served| served.auth.clone()),
-            initiator_auth: t
-                .params
-                .per_initiator_accounts()
-                .iter()
-                .map(|initiator_account| self.initiator_auth(initiator_account))
-                .chain(
-                    t.service
-                        .iter()
-                        .flat_map(|service| &service.pool)
-                        .flat_map(|pool| pool.initiators.clone()),
-                )
-                .collect(),
-            mappings: t.luns.values().filter_map(|lun| Some((lun.spec.lun, lun.mapping.clone()?))).collect(),
-            service: t.service.clone(),
-            acl: Arc::new(t.acl.clone()),
-            redirect: (!t.redirect.address.is_empty() && t.redirect.permanent.is_some())
-                .then(|| t.redirect.clone()),
-            luns: t.luns.iter().map(|(number, lun)| (*number, lun.handle)).collect(),
-        }
-    }
-
-    /// An initiator's own authentication requirements. If its account does not exist, its logins are refused.
-    fn initiator_auth(
-        &self,
-        initiator_account: &initiator_access::InitiatorAccount,
-    ) -> (String, AuthSnapshot) {
-        let incoming = vec![initiator_account.incoming.clone()];
-        (
-            initiator_account.initiator.clone(),
-            self.auth(&AccountBindings {
-                incoming,
-                outgoing: initiator_account.outgoing.clone(),
-                required: true,
-            }),
-        )
-    }
-
-    fn auth(&self, bindings: &AccountBindings) -> AuthSnapshot {
-        let account = |user: &String| self.account(user).map(|a| Account::clone(a));
-        AuthSnapshot {
-            incoming: bindings.incoming.iter().filter_map(account).collect(),
-            outgoing: bindings.outgoing.as_ref().and_then(account),
-            required: bindings.required,
-        }
+        self.publisher.publish(&self.conf, &[], backend);
     }
 }
 

@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 
 use serde_json::Value as Json;
 
-use super::backend::{LunSpec, ModePage};
 use super::error::MgmtError;
+use super::lun_spec::{LunSpec, ModePage};
 use super::strtol::atoi;
 
 /// The syntax and valid range of a parameter's value.
@@ -344,7 +344,7 @@ impl LunChange {
 
 #[cfg(test)]
 mod tests {
-    use super::super::backend::DeviceType;
+    use super::super::lun_spec::DeviceType;
     use super::*;
     use crate::fake_backend::table_with_one_more;
 

@@ -25,8 +25,8 @@ impl ControlState {
             Op::New => self.new_lun(request, backend)?,
             Op::Delete => self.delete_lun(request.tid, request.lun, backend)?,
             Op::Update => self.update_lun(request, backend)?,
-            Op::Stats if request.sid != 0 => return self.stat_session(request.sid, backend),
-            Op::Stats => return self.stat_lun(request.tid, request.lun, backend),
+            Op::Stats if request.sid != 0 => return self.report(backend).stat_session(request.sid),
+            Op::Stats => return self.report(backend).stat_lun(request.tid, request.lun),
             _ => return Err(TgtError::Unsupported.into()),
         }
         Ok(String::new())
@@ -34,7 +34,7 @@ impl ControlState {
 
     fn new_lun(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         let number = request.lun;
-        let target = self.target(request.tid)?;
+        let target = self.conf.target(request.tid)?;
         if target.luns.contains_key(&number) {
             return Err(TgtError::LunExists.into());
         }
@@ -59,7 +59,7 @@ impl ControlState {
         }
 
         identity::complete(&mut spec, &self.instance, &name);
-        let handle = self.open_logical_unit(request.tid, &name, &spec, backend)?;
+        let handle = self.transaction.open_logical_unit(request.tid, &name, &spec, backend)?;
         let lun = Lun::new(spec, handle, false);
         self.target_mut(request.tid)?.luns.insert(number, Arc::new(lun));
         Ok(())
@@ -73,7 +73,7 @@ impl ControlState {
         let mut spec = LunSpec::new(0, DeviceType::Controller);
         identity::complete(&mut spec, &self.instance, &target.name);
 
-        let handle = self.open_logical_unit(target.tid, &target.name, &spec, backend)?;
+        let handle = self.transaction.open_logical_unit(target.tid, &target.name, &spec, backend)?;
         target.luns.insert(0, Arc::new(Lun::new(spec, handle, false)));
         Ok(())
     }
@@ -92,14 +92,14 @@ impl ControlState {
         }
 
         self.target_mut(tid)?.luns.remove(&number);
-        self.defer_close_unit(unit);
+        self.transaction.defer_close_unit(unit);
         Ok(())
     }
 
     fn update_lun(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         let number = request.lun;
-        let target = self.target(request.tid)?;
-        super::service_targets::reject_service_target(target)?;
+        let target = self.conf.target(request.tid)?;
+        target.reject_if_service()?;
 
         let name = target.name.clone();
         let lun = target.luns.get(&number).cloned();
@@ -143,9 +143,9 @@ impl ControlState {
         }
 
         for (change, before, after) in &steps {
-            self.update_unit(lun.handle, change, (before, after), backend)?;
+            self.transaction.update_unit(lun.handle, change, (before, after), backend)?;
             if *change == LunChange::Online(true) && !before.online {
-                self.defer_accept_loss(lun.handle);
+                self.transaction.defer_accept_loss(lun.handle);
             }
         }
 

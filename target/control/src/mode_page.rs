@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::backend::ModePage;
 use super::error::MgmtError;
+use super::lun_spec::ModePage;
 use super::strtol::strtol;
 
 /// Maximum size of a mode page.

@@ -5,22 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::acl::Acl;
-use super::backend::{AuthSnapshot, Backend, LunChange, LunSpec, Tid};
+use super::backend::{AuthSnapshot, Backend, LunChange, LunSpec};
 use super::error::MgmtError;
 use super::{ControlState, Lun, Target};
 
-/// What distinguishes a pool's target from other service targets.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PoolTarget {
-    /// The pool's name.
-    pub name: String,
-    /// False for a pool on one host, which does not depend on the cluster.
-    pub is_clustered: bool,
-    /// Initiators may also log in at the node's own addresses, as they did before the pool had a peer.
-    pub accepts_node_addresses: bool,
-    /// The initiators that may log in, and how each authenticates.
-    pub initiators: BTreeMap<String, AuthSnapshot>,
-}
+pub use super::backend::PoolTarget;
 
 /// Changes to a pool's target.
 #[derive(Clone, Debug, Default)]
@@ -32,15 +21,6 @@ pub struct PoolExports {
 }
 
 impl ControlState {
-    /// Ends the sessions whose initiator or secret the published target no longer admits.
-    pub(super) fn end_revoked_sessions(&self, tid: Tid, backend: &mut dyn Backend) {
-        for (_, target) in self.published.iter().filter(|(_, target)| target.tid == tid) {
-            for session in backend.sessions(tid).iter().filter(|session| !target.would_admit(session)) {
-                backend.drop_sessions(tid, Some(session.sid));
-            }
-        }
-    }
-
     /// Closes the LUNs that an export has removed from `old`. Because the export is already published, their commands end with an error.
     /// Closing them earlier would abort the commands without a reply, and the initiators would reset their sessions.
     pub(super) fn close_unexported(
@@ -49,7 +29,7 @@ impl ControlState {
         exports: &PoolExports,
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
-        let luns = &self.target(old.tid)?.luns;
+        let luns = &self.conf.target(old.tid)?.luns;
         let mut removed = exports
             .luns
             .keys()
@@ -80,7 +60,7 @@ impl ControlState {
             let handle = match previous.filter(|lun| lun.spec.identity == spec.identity) {
                 Some(lun) => {
                     // The engine takes both limits from the specification.
-                    self.update_unit(
+                    self.transaction.update_unit(
                         lun.handle,
                         &LunChange::IopsLimit(spec.limits.iops),
                         (&lun.spec, spec),
@@ -88,7 +68,7 @@ impl ControlState {
                     )?;
                     lun.handle
                 }
-                None => self.open_logical_unit(old.tid, &old.name, spec, backend)?,
+                None => self.transaction.open_logical_unit(old.tid, &old.name, spec, backend)?,
             };
 
             target.luns.insert(number, Arc::new(Lun::new(LunSpec::clone(spec), handle, false)));

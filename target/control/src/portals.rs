@@ -1,18 +1,16 @@
 //! Portals, and their syntax on tgtd's command line and in requests.
 
 use super::ControlState;
-use super::backend::{Backend, Portal};
+use super::backend::Backend;
 use super::error::{MgmtError, TgtError};
+use super::portal_address::TAG_MAX;
 use crate::mgmt::{MgmtRequest, MgmtResponse, Op};
 
 /// The default iSCSI port.
 pub const PORT_DEFAULT: u16 = 3260;
-const PORTALS_MAX: usize = 256;
 
 /// The default portal group tag.
 const TAG_DEFAULT: u16 = 1;
-/// The highest portal group tag. In a SCSI target port number, the bits above the tag identify the cluster node.
-pub(super) const TAG_MAX: u16 = 4095;
 
 /// One item of `portal=host:port[,tag],nop_interval=5,...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +28,7 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> MgmtResponse {
         match op {
-            Op::Show => return Ok(self.show_portals()),
+            Op::Show => return Ok(self.report(backend).show_portals()),
             Op::New => self.apply_portal_text(portal_text(request)?, backend)?,
             Op::Delete => self.delete_portals(portal_text(request)?)?,
             _ => return Err(TgtError::InvalidRequest.into()),
@@ -45,9 +43,17 @@ impl ControlState {
 
     /// Opens the iSCSI port on all addresses if there is no portal yet, and publishes the state.
     pub fn start_default_portal(&mut self, backend: &mut dyn Backend) -> Result<(), MgmtError> {
-        self.change(backend, &mut |_| Ok(()), |control, backend| match control.conf.portals.is_empty() {
-            true => control.open_portal(None, PORT_DEFAULT, TAG_DEFAULT, backend),
-            false => Ok(()),
+        self.change(backend, &mut |_| Ok(()), |control, backend| {
+            match control.conf.portals.open().is_empty() {
+                true => control.conf.portals.add(
+                    None,
+                    PORT_DEFAULT,
+                    TAG_DEFAULT,
+                    &mut control.transaction,
+                    backend,
+                ),
+                false => Ok(()),
+            }
         })?;
 
         self.publish(backend);
@@ -61,43 +67,8 @@ impl ControlState {
                 PortalOption::NopInterval(n) => self.conf.system.nop_interval = n,
                 PortalOption::NopCount(n) => self.conf.system.nop_count = n,
                 PortalOption::Portal { host, port, tag } => {
-                    self.open_portal(Some(&host), port, tag, backend)?;
+                    self.conf.portals.add(Some(&host), port, tag, &mut self.transaction, backend)?;
                 }
-            }
-        }
-
-        Ok(())
-    }
-
-    pub(super) fn open_portal(
-        &mut self,
-        host: Option<&str>,
-        port: u16,
-        tag: u16,
-        backend: &mut dyn Backend,
-    ) -> Result<(), MgmtError> {
-        if self.conf.portals.len() >= PORTALS_MAX {
-            return Err(MgmtError::invalid(format!("too many portals: the limit is {PORTALS_MAX}")));
-        }
-
-        let opened = self.listen(host, port, tag, backend)?;
-        for closed in [&mut self.conf.stopped_portals, &mut self.conf.absent_portals] {
-            closed.retain(|portal| !opened.contains(&portal.address));
-        }
-
-        for address in opened {
-            self.conf.portals.insert(0, Portal { address, tag });
-        }
-
-        for &address in backend.busy_portals() {
-            if self
-                .conf
-                .portals
-                .iter()
-                .chain(&self.conf.absent_portals)
-                .all(|portal| portal.address != address)
-            {
-                self.conf.absent_portals.push(Portal { address, tag });
             }
         }
 
@@ -107,21 +78,7 @@ impl ControlState {
     fn delete_portals(&mut self, text: &str) -> Result<(), MgmtError> {
         for word in parse(text)? {
             let PortalOption::Portal { host, port, .. } = word else { continue };
-            let same = |p: &Portal| p.address.port() == port && p.address.ip().to_string() == host;
-            if let Some(at) = self.conf.absent_portals.iter().position(same) {
-                self.conf.absent_portals.remove(at);
-                continue;
-            }
-
-            let at = self
-                .conf
-                .portals
-                .iter()
-                .position(same)
-                .ok_or_else(|| MgmtError::invalid(format!("portal {host}:{port} does not exist")))?;
-
-            let portal = self.conf.portals.remove(at);
-            self.defer_close_portal(portal);
+            self.conf.portals.remove(&host, port, &mut self.transaction)?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The serialized configuration, which `--persist` writes, `tgt-admin` reads, and a restart restores.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base::SharedSort;
@@ -8,12 +8,9 @@ use base::stored::{self, DecodeError, Stored, UpgradeError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::backend::{Account, Backend, DeviceType, LunSpec, Portal, Redirect};
-use super::error::{MgmtError, TgtError};
-use super::transaction::ConfigTransaction;
-use super::{
-    AccountBindings, ControlConfig, ControlState, Lun, SystemParams, Target, Tid, identity, luns, targets,
-};
+use super::backend::{Account, Backend, LunSpec, Portal, Redirect};
+use super::error::MgmtError;
+use super::{AccountBindings, ControlConfig, ControlState, Lun, SystemParams, Target, Tid, identity};
 
 /// The format version that [`SavedState::to_json`] writes, because the tools of release 0.1 can read only this version.
 const FIRST_VERSION: u32 = 1;
@@ -191,160 +188,6 @@ impl ControlState {
     pub fn saved_for_next_start(&self) -> SavedState {
         self.conf.saved(ReadySelector::NextStart)
     }
-
-    /// Restores `saved` into a state that has no targets yet, and returns warnings. A LUN whose device cannot be opened stays
-    /// configured but offline, and a portal whose address does not exist stays configured. Any other problem is an error, after
-    /// which the state must not be used.
-    pub fn restore(
-        &mut self,
-        saved: &SavedState,
-        backend: &mut dyn Backend,
-    ) -> Result<Vec<String>, RestoreError> {
-        let mut warnings = Vec::new();
-        self.conf.system.online = saved.system.online;
-        self.conf.system.isns_server.clone_from(&saved.system.isns_server);
-        self.conf.system.isns_port = saved.system.isns_port;
-        self.conf.system.isns_access_control = saved.system.isns_access_control;
-
-        let mut users = BTreeSet::new();
-        for account in &saved.accounts {
-            if !users.insert(account.user.as_str()) {
-                return Err(RestoreError::Inconsistent(format!("duplicate account {}", account.user)));
-            }
-            self.conf.accounts.push(Arc::new(account.clone()));
-        }
-
-        self.conf.discovery = self.load_bindings("discovery", &saved.discovery)?;
-        for portal in saved.portals.iter().rev() {
-            if self.conf.portals.iter().any(|p| p.address == portal.address) {
-                continue;
-            }
-
-            let host = portal.address.ip().to_string();
-            match backend.open_portal(Some(&host), portal.address.port(), portal.tag) {
-                Ok(_) => self.conf.portals.insert(0, *portal),
-                Err(refusal) => {
-                    warnings.push(format!("portal {}: {refusal}", portal.address));
-                    self.conf.absent_portals.push(*portal);
-                }
-            }
-        }
-
-        let mut names = BTreeSet::new();
-        for target in &saved.targets {
-            if !names.insert(target.name.as_str()) {
-                return Err(RestoreError::Inconsistent(format!("duplicate target {}", target.name)));
-            }
-            self.restore_target(target, backend, &mut warnings)?;
-        }
-
-        self.transaction = ConfigTransaction::default();
-        self.publish(backend);
-        Ok(warnings)
-    }
-
-    fn restore_target(
-        &mut self,
-        saved: &SavedTarget,
-        backend: &mut dyn Backend,
-        warnings: &mut Vec<String>,
-    ) -> Result<(), RestoreError> {
-        let invalid = |reason: &str| {
-            RestoreError::Inconsistent(format!("target {} ({}): {reason}", saved.tid, saved.name))
-        };
-        targets::check_target_name(&saved.name).map_err(|e| invalid(&e.detail))?;
-
-        if saved.tid <= 0 || self.conf.targets.contains_key(&saved.tid) {
-            return Err(invalid("the tid is a duplicate or not greater than 0"));
-        }
-
-        let mut target = self.empty_target(saved.tid, &saved.name);
-        target.ready = saved.ready;
-        target.ready_after_restart = saved.ready;
-        target.from_file = saved.from_file;
-        target.params.nop_interval = saved.nop_interval;
-        target.params.nop_count = saved.nop_count;
-
-        for (key, value) in &saved.params {
-            if !target.params.set(key, value) {
-                return Err(invalid(&format!("invalid parameter {key}={value}")));
-            }
-        }
-
-        target.bindings = self.load_bindings(&saved.name, &saved.bindings)?;
-        let rules = saved.acl.addresses.iter().try_for_each(|a| target.acl.add_address(a));
-        let rules = rules.and_then(|()| saved.acl.names.iter().try_for_each(|n| target.acl.add_name(n)));
-        rules.map_err(|_| invalid("duplicate access rule"))?;
-        target.redirect = saved.redirect.clone();
-
-        for SavedLun(spec) in &saved.luns {
-            let controller = spec.device_type == DeviceType::Controller;
-            if controller != (spec.lun == 0) || target.luns.contains_key(&spec.lun) {
-                return Err(invalid(&format!(
-                    "LUN {} is a duplicate or has the wrong device type",
-                    spec.lun
-                )));
-            }
-
-            luns::check_spec(spec).map_err(|e| invalid(&format!("LUN {}: {}", spec.lun, e.detail)))?;
-            let lun = self.restore_lun(&target.name, target.tid, spec, backend, warnings)?;
-            target.luns.insert(spec.lun, Arc::new(lun));
-        }
-
-        if !target.luns.contains_key(&0) {
-            let result = self.add_controller(&mut target, backend);
-            result.map_err(|refusal| RestoreError::Engine {
-                object: format!("{} LUN 0", saved.name),
-                refusal,
-            })?;
-        }
-
-        self.conf.targets.insert(saved.tid, Arc::new(target));
-        Ok(())
-    }
-
-    pub(super) fn restore_lun(
-        &self,
-        target: &str,
-        tid: Tid,
-        saved: &LunSpec,
-        backend: &mut dyn Backend,
-        warnings: &mut Vec<String>,
-    ) -> Result<Lun, RestoreError> {
-        let mut spec = saved.clone();
-        identity::complete(&mut spec, &self.instance, target);
-
-        let refusal = match backend.open_lun(tid, target, &spec) {
-            Ok(handle) => return Ok(Lun::new(spec, handle, false)),
-            Err(refusal) => refusal,
-        };
-
-        let path = spec.path.as_deref().unwrap_or("no path");
-        warnings.push(format!(
-            "cannot open {target} LUN {} ({path}): {refusal}; the LUN stays offline",
-            spec.lun
-        ));
-
-        let offline_spec = LunSpec { path: None, online: false, ..spec.clone() };
-        let handle = backend.open_lun(tid, target, &offline_spec).map_err(|refusal| {
-            RestoreError::Engine { object: format!("{target} LUN {}", spec.lun), refusal }
-        })?;
-
-        Ok(Lun::new(spec, handle, true))
-    }
-
-    fn load_bindings(&self, owner: &str, saved: &SavedBindings) -> Result<AccountBindings, RestoreError> {
-        let users = saved.incoming.iter().chain(&saved.outgoing);
-        for user in users {
-            if !self.conf.accounts.iter().any(|a| a.user == *user) {
-                let reason = TgtError::NoUser;
-                return Err(RestoreError::Inconsistent(format!("{owner}: {reason} {user}")));
-            }
-        }
-
-        let required = saved.required && saved.incoming.is_empty();
-        Ok(AccountBindings { incoming: saved.incoming.clone(), outgoing: saved.outgoing.clone(), required })
-    }
 }
 
 /// Selects which value of `ready` a saved target has.
@@ -375,13 +218,9 @@ impl ControlConfig {
             system: self.system.saved(),
             accounts: self.accounts.iter().map(|a| Account::clone(a)).collect(),
             discovery: self.discovery.saved(),
-            portals: self.saved_portals(),
+            portals: self.portals.saved(),
             targets: targets.iter().map(all).collect(),
         }
-    }
-
-    pub(super) fn saved_portals(&self) -> Vec<Portal> {
-        self.portals.iter().chain(&self.stopped_portals).chain(&self.absent_portals).copied().collect()
     }
 }
 
@@ -419,6 +258,39 @@ impl Target {
             redirect: self.redirect.clone(),
             luns: luns.map(|l| SavedLun(l.spec.clone())).collect(),
         }
+    }
+}
+
+impl Lun {
+    /// Opens a saved LUN. If its backing store cannot be opened, the LUN is offline.
+    pub(super) fn restore(
+        instance: &[u8; 16],
+        target: &str,
+        tid: Tid,
+        saved: &LunSpec,
+        backend: &mut dyn Backend,
+        warnings: &mut Vec<String>,
+    ) -> Result<Lun, RestoreError> {
+        let mut spec = saved.clone();
+        identity::complete(&mut spec, instance, target);
+
+        let refusal = match backend.open_lun(tid, target, &spec) {
+            Ok(handle) => return Ok(Lun::new(spec, handle, false)),
+            Err(refusal) => refusal,
+        };
+
+        let path = spec.path.as_deref().unwrap_or("no path");
+        warnings.push(format!(
+            "cannot open {target} LUN {} ({path}): {refusal}; the LUN stays offline",
+            spec.lun
+        ));
+
+        let offline_spec = LunSpec { path: None, online: false, ..spec.clone() };
+        let handle = backend.open_lun(tid, target, &offline_spec).map_err(|refusal| {
+            RestoreError::Engine { object: format!("{target} LUN {}", spec.lun), refusal }
+        })?;
+
+        Ok(Lun::new(spec, handle, true))
     }
 }
 

@@ -4,43 +4,22 @@
 //! them. tgtadm shows them but cannot change them. Their LUNs' identities do not depend on this installation.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base::limits::{LUNS_PER_TARGET_MAX, TARGETS_MAX};
 use base::text::same_name;
 
-use super::backend::{AuthSnapshot, Backend, DeviceType, LunSpec, Portal, Tid};
+use super::backend::{Backend, DeviceType, LunSpec, Tid};
 use super::error::{MgmtError, TgtError};
-use super::pool_targets::{PoolExports, PoolTarget};
+use super::pool_targets::PoolExports;
 use super::target_params::TargetParams;
 use super::{ControlState, Lun, Target, identity, initiator_access, luns, targets};
 
+pub use super::backend::ServiceTarget;
+pub use super::portal_address::covers;
+
 /// The first automatically assigned target ID. It is high because tgt-admin assigns IDs from 1 and does not see these targets.
 const FIRST_TID: Tid = 100_001;
-
-/// A cluster service's target, without its LUNs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServiceTarget {
-    /// The target's iSCSI name.
-    pub name: String,
-    /// The target ID. `None` assigns one automatically.
-    pub tid: Option<Tid>,
-    /// Address rules.
-    pub addresses: Vec<String>,
-    /// Name rules.
-    pub initiators: Vec<String>,
-    /// The target's accounts, which no other target shares.
-    pub auth: AuthSnapshot,
-    /// The target's own portals. If there are none, it is reachable wherever the daemon listens.
-    pub portals: Vec<Portal>,
-    /// The portals on which other nodes serve the target at the same time. Discovery lists these too.
-    pub remote_portals: Vec<Portal>,
-    /// Parameters in the form that `tgtadm --mode target --op update` takes.
-    pub parameters: Vec<(String, String)>,
-    /// Set if a storage pool defines the target.
-    pub pool: Option<PoolTarget>,
-}
 
 impl ServiceTarget {
     /// Validates the target, as far as that is possible without a daemon.
@@ -51,23 +30,6 @@ impl ServiceTarget {
         }
 
         self.configure_target(&mut Target::empty(1, &self.name, TargetParams::new(0, 0)))
-    }
-
-    /// Whether the target may move to another node, and therefore needs a lease.
-    pub fn is_clustered(&self) -> bool {
-        self.pool.as_ref().is_none_or(|pool| pool.is_clustered)
-    }
-
-    /// Whether a connection to the address `local` may log in.
-    pub fn allows_local_address(&self, local: SocketAddr) -> bool {
-        self.portals.is_empty()
-            || self.portal_group(local).is_some()
-            || self.pool.as_ref().is_some_and(|pool| pool.accepts_node_addresses)
-    }
-
-    /// The tag of the target's own portal that accepts connections to `local`.
-    pub fn portal_group(&self, local: SocketAddr) -> Option<u16> {
-        initiator_access::portal_group_tag_for(&self.portals, local)
     }
 
     fn configure_target(&self, target: &mut Target) -> Result<(), MgmtError> {
@@ -101,15 +63,6 @@ impl ServiceTarget {
     }
 }
 
-/// Whether a listener on `portal` receives connections to `address`.
-pub fn covers(portal: SocketAddr, address: SocketAddr) -> bool {
-    let listener = portal.ip();
-    let destination = address.ip().to_canonical();
-    portal.port() == address.port()
-        && (listener == destination
-            || listener.is_unspecified() && listener.is_ipv4() == destination.is_ipv4())
-}
-
 /// Builds a LUN of the target `target` from tgtadm's creation options (`path=...,bstype=...`) and parameters (`key=value`).
 pub fn service_lun_spec(
     target: &str,
@@ -129,17 +82,7 @@ pub fn service_lun_spec(
         change.apply(&mut spec);
     }
 
-    Ok(with_service_identity(spec, target))
-}
-
-fn with_service_identity(mut spec: LunSpec, target: &str) -> LunSpec {
-    spec.is_service = true;
-    if !spec.scsi_sn_given {
-        spec.scsi_sn = identity::service_lun_serial(target, spec.lun);
-    }
-
-    identity::complete(&mut spec, &[0; 16], target);
-    spec
+    Ok(identity::with_service_identity(spec, target))
 }
 
 /// An operation on a cluster service's target. All operations are idempotent.
@@ -185,21 +128,6 @@ fn disconnect<'a>(tid: Tid, initiators: impl Iterator<Item = &'a str>, backend: 
 
 fn is_controller(lun: &Lun) -> bool {
     lun.spec.device_type == DeviceType::Controller
-}
-
-/// Refuses a management request for a target that is a cluster service.
-pub(super) fn reject_service_target(target: &Target) -> Result<(), MgmtError> {
-    let Some(service) = &target.service else { return Ok(()) };
-    if let Some(pool) = &service.pool {
-        let advice = "change it with `plinth volume` or `plinth host`";
-        // tgtadm prints the reason only for this error number.
-        return Err(MgmtError::new(
-            TgtError::Unknown,
-            format!("{} belongs to pool {}; {advice}", target.name, pool.name),
-        ));
-    }
-
-    Err(MgmtError::invalid(format!("{} is a cluster service; change it in cluster.conf", target.name)))
 }
 
 impl ControlState {
@@ -277,7 +205,7 @@ impl ControlState {
             }
             ServiceTargetOp::Export(exports) => {
                 if exports.initiators.is_some() {
-                    self.end_revoked_sessions(target.tid, backend);
+                    self.publisher.end_revoked_sessions(target.tid, backend);
                 }
                 self.close_unexported(&target, exports, backend)?;
             }
@@ -299,7 +227,7 @@ impl ControlState {
 
     fn remove_service_target(&mut self, target: &Target) {
         self.conf.targets.remove(&target.tid);
-        self.defer_target_teardown(target);
+        self.transaction.defer_target_teardown(target);
     }
 
     fn create_service_target(
@@ -339,8 +267,8 @@ impl ControlState {
         target: &Target,
         backend: &mut dyn Backend,
     ) -> Result<Arc<Lun>, MgmtError> {
-        let spec = with_service_identity(LunSpec::new(0, DeviceType::Controller), &target.name);
-        let handle = self.open_logical_unit(target.tid, &target.name, &spec, backend)?;
+        let spec = identity::with_service_identity(LunSpec::new(0, DeviceType::Controller), &target.name);
+        let handle = self.transaction.open_logical_unit(target.tid, &target.name, &spec, backend)?;
         Ok(Arc::new(Lun::new(spec, handle, false)))
     }
 
@@ -352,7 +280,7 @@ impl ControlState {
     ) -> Result<(), MgmtError> {
         let Some(lun) = target.luns.get(&number).filter(|lun| !is_controller(lun)) else { return Ok(()) };
         let controller = (number == 0).then(|| self.open_service_controller(target, backend)).transpose()?;
-        self.defer_close_unit(lun.handle);
+        self.transaction.defer_close_unit(lun.handle);
 
         self.update_service_target(target.tid, |target| {
             target.luns.remove(&number);
@@ -379,9 +307,9 @@ impl ControlState {
             None => {}
         }
 
-        let handle = self.open_logical_unit(target.tid, &target.name, spec, backend)?;
+        let handle = self.transaction.open_logical_unit(target.tid, &target.name, spec, backend)?;
         if let Some(controller) = existing {
-            self.defer_close_unit(controller.handle);
+            self.transaction.defer_close_unit(controller.handle);
         }
 
         let lun = Arc::new(Lun::new(spec.clone(), handle, false));
@@ -392,8 +320,10 @@ impl ControlState {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use super::*;
-    use crate::backend::{Account, ConnectionView, Secret, SessionView};
+    use crate::backend::{Account, AuthSnapshot, ConnectionView, PoolTarget, Secret, SessionView};
     use crate::fake_backend::FakeBackend;
     use crate::mgmt::{MgmtRequest, Mode, Op};
 

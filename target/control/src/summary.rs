@@ -80,8 +80,8 @@ impl ControlState {
             }
         });
         TargetSummary {
-            portals: self.conf.portals.iter().map(|p| p.address.to_string()).collect(),
-            failed_portals: self.conf.absent_portals.iter().map(|p| p.address.to_string()).collect(),
+            portals: self.conf.portals.open().iter().map(|p| p.address.to_string()).collect(),
+            failed_portals: self.conf.portals.absent().iter().map(|p| p.address.to_string()).collect(),
             targets: targets.collect(),
             fenced: Vec::new(),
         }
@@ -89,7 +89,7 @@ impl ControlState {
 
     /// The portals on which the target could not listen.
     pub fn absent_portals(&self) -> Vec<crate::backend::Portal> {
-        self.conf.absent_portals.clone()
+        self.conf.portals.absent().to_vec()
     }
 
     /// The paths of the backing stores that could not be opened.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::backend::Backend;
 use super::error::{MgmtError, TgtError};
-use super::{ControlState, DRIVER, Portal};
+use super::{ControlState, DRIVER};
 use crate::mgmt::{MgmtRequest, MgmtResponse, Op};
 
 impl ControlState {
@@ -15,8 +15,8 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> MgmtResponse {
         match op {
-            Op::Show => Ok(self.show_system(backend)),
-            Op::Stats => Ok(self.stat_system(backend)),
+            Op::Show => Ok(self.report(backend).show_system()),
+            Op::Stats => Ok(self.report(backend).stat_system()),
             Op::Update => self.update_system(&request.payload, backend),
             // Stopping the service takes the system offline first. The configuration is restored at the next start.
             Op::Delete if self.persistent && !self.conf.system.online => Ok(String::new()),
@@ -73,7 +73,7 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> MgmtResponse {
         match op {
-            Op::Show => return Ok(self.show_drivers()),
+            Op::Show => return Ok(self.report(backend).show_drivers()),
             Op::Start => self.start_driver(backend)?,
             Op::Stop => self.stop_driver()?,
             _ => {
@@ -98,17 +98,7 @@ impl ControlState {
             return Ok(());
         }
 
-        for portal in std::mem::take(&mut self.conf.stopped_portals).into_iter().rev() {
-            let host = portal.address.ip().to_string();
-            let opened = self.listen(Some(&host), portal.address.port(), portal.tag, backend);
-            let opened = opened.map_err(|refusal| MgmtError::new(TgtError::Unknown, refusal.detail))?;
-            let tag = portal.tag;
-
-            for address in opened {
-                self.conf.portals.insert(0, Portal { address, tag });
-            }
-        }
-
+        self.conf.portals.start(&mut self.transaction, backend)?;
         self.conf.system.driver_ready = true;
         Ok(())
     }
@@ -121,11 +111,7 @@ impl ControlState {
             return Err(TgtError::DriverActive.into());
         }
 
-        for portal in std::mem::take(&mut self.conf.portals) {
-            self.defer_close_portal(portal);
-            self.conf.stopped_portals.push(portal);
-        }
-
+        self.conf.portals.stop(&mut self.transaction);
         self.conf.system.driver_ready = false;
         Ok(())
     }

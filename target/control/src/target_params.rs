@@ -1,7 +1,7 @@
 //! The iSCSI keys of a target that tgtadm can set, with tgt's defaults, limits and output format, and the NOP settings.
 
-use super::backend::Portal;
 use super::initiator_access::{self, InitiatorAccount};
+use super::portal_address::Portal;
 use super::strtol::strtol;
 
 /// How a key's value is parsed and printed.

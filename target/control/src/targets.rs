@@ -1,6 +1,5 @@
 //! Creates, deletes, binds and updates targets.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use base::limits::TARGETS_MAX;
@@ -35,15 +34,15 @@ impl ControlState {
                 self.bind_host(op == Op::Bind, request, backend)?;
             }
             Op::Bind => {
-                self.target(request.tid)?;
+                self.conf.target(request.tid)?;
                 AclRules::parse(&request.payload)?.check_can_match()?;
                 self.change_acl(request, Acl::add_address, Acl::add_name)?;
             }
             Op::Unbind => self.change_acl(request, Acl::remove_address, Acl::remove_name)?,
             Op::Update => self.update_target(request)?,
-            Op::Show if request.tid < 0 => return Ok(self.show_targets(backend)),
-            Op::Show => return self.show_target_params(request.tid),
-            Op::Stats => return self.stat_target(request.tid, backend),
+            Op::Show if request.tid < 0 => return Ok(self.report(backend).show_targets()),
+            Op::Show => return self.report(backend).show_target_params(request.tid),
+            Op::Stats => return self.report(backend).stat_target(request.tid),
             _ => return Err(TgtError::InvalidRequest.into()),
         }
         Ok(String::new())
@@ -97,8 +96,8 @@ impl ControlState {
     }
 
     fn delete_target(&mut self, tid: Tid, force: bool, backend: &dyn Backend) -> Result<(), MgmtError> {
-        super::service_targets::reject_service_target(self.target(tid)?)?;
-        self.transaction.check_revision(self.target(tid)?, self.revision)?;
+        self.conf.target(tid)?.reject_if_service()?;
+        self.transaction.check_revision(self.conf.target(tid)?, self.revision)?;
 
         let sessions = backend.sessions(tid).len();
         if sessions > 0 && !force {
@@ -109,7 +108,7 @@ impl ControlState {
         }
 
         let target = self.conf.targets.remove(&tid).ok_or(TgtError::NoTarget)?;
-        self.defer_target_teardown(&target);
+        self.transaction.defer_target_teardown(&target);
         self.conf.hosts.retain(|(_, bound)| *bound != tid);
         Ok(())
     }
@@ -145,7 +144,7 @@ impl ControlState {
         let host = request.host_no;
         let at = self.conf.hosts.iter().position(|(h, _)| *h == host);
         if bind {
-            self.target(request.tid)?;
+            self.conf.target(request.tid)?;
             if at.is_some() || self.conf.hosts.len() >= TARGETS_MAX {
                 return Err(TgtError::BindingExists.into());
             }
@@ -183,10 +182,10 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> MgmtResponse {
         match op {
-            Op::Show => self.show_connections(request.tid, backend),
-            Op::Stats => self.stat_connection(request.sid, request.cid, backend),
+            Op::Show => self.report(backend).show_connections(request.tid),
+            Op::Stats => self.report(backend).stat_connection(request.sid, request.cid),
             Op::Delete => {
-                self.target(request.tid)?;
+                self.conf.target(request.tid)?;
                 backend.drop_connection(request.tid, request.sid, request.cid)?;
                 Ok(String::new())
             }
@@ -338,9 +337,4 @@ impl<'a> AclRules<'a> {
             _ => Ok(()),
         }
     }
-}
-
-/// Formats an address as tgt prints it.
-pub(super) fn address_text(address: IpAddr) -> String {
-    address.to_canonical().to_string()
 }

@@ -4,7 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use base::glob::matches;
 
-use super::ConfigFileSource;
+use super::files::ConfigFileSource;
 
 const ALTERNATIVES_MAX: usize = 256;
 const MATCHES_MAX: usize = 4096;

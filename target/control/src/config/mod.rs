@@ -15,6 +15,7 @@
 //! tgt-admin ignores unknown options, but this parser rejects them. Every error names the file and line, and says what was expected.
 
 mod encoding;
+mod files;
 mod glob;
 mod grammar;
 mod model;
@@ -26,8 +27,11 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use model::{ALLOW_IN_USE, AccountConf, LocatedValue, StoreConf, TargetConf, TargetsConf};
-pub use source::{BYTES_MAX, ConfigFileSource};
+pub use crate::lun_spec::ALLOW_IN_USE;
+pub use files::ConfigFileSource;
+pub use model::{StoreConf, TargetConf, TargetsConf};
+pub use normalize::{AccountConf, LocatedValue};
+pub use source::BYTES_MAX;
 
 /// A location in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]

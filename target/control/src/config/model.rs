@@ -5,34 +5,17 @@ use std::path::Path;
 
 use base::SharedSort;
 
-use super::normalize::{address, addresses, login, number, on_off, size, split_list, value, yes_no};
+use super::normalize::{
+    AccountConf, LocatedValue, address, addresses, login, number, on_off, size, split_list, value, yes_no,
+};
 use super::tree::{ConfigBlock, ConfigEntry, ConfigSetting};
 use super::{ConfigError, SourceLocation};
 use crate::initiator_access::{LunMapping, MappedLun, OTHER_INITIATORS};
 use crate::lun_params::LUN_DIRECTIVES;
+use crate::lun_spec::ALLOW_IN_USE;
 use crate::{
     check_lun_options, check_lun_parameter, check_target_name, check_target_parameter, target_parameters,
 };
-
-/// An option's value and its location.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocatedValue {
-    /// The value.
-    pub text: String,
-    /// The location in the file.
-    pub at: SourceLocation,
-}
-
-/// A CHAP account.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AccountConf {
-    /// CHAP name.
-    pub user: String,
-    /// CHAP secret.
-    pub password: String,
-    /// The location in the file.
-    pub at: SourceLocation,
-}
 
 /// The contents of targets.conf and the files that it includes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -165,8 +148,6 @@ pub(super) const TARGET_OPTIONS: [&str; 8] = [
 ];
 
 const DRIVER: &str = "iscsi";
-/// The backing store option that allows opening a device that is already in use.
-pub const ALLOW_IN_USE: &str = "allow-in-use";
 
 /// Builds the configuration, and returns it with any warnings.
 pub(super) fn build(entries: &[ConfigEntry]) -> Result<(TargetsConf, Vec<String>), ConfigError> {

@@ -4,8 +4,28 @@ use std::net::IpAddr;
 
 use super::grammar::{first_word, unescape, unquote};
 use super::tree::ConfigSetting;
-use super::{AccountConf, ConfigError, LocatedValue, SourceLocation};
+use super::{ConfigError, SourceLocation};
 use crate::lun_params::{LunParameter, ParameterKind};
+
+/// An option's value and its location.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocatedValue {
+    /// The value.
+    pub text: String,
+    /// The location in the file.
+    pub at: SourceLocation,
+}
+
+/// A CHAP account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccountConf {
+    /// CHAP name.
+    pub user: String,
+    /// CHAP secret.
+    pub password: String,
+    /// The location in the file.
+    pub at: SourceLocation,
+}
 
 /// Boolean options other than LUN parameters, with their canonical words.
 const BOOLEAN_OPTIONS: [(&str, [&str; 2]); 2] =

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::encoding::DecodedText;
+use super::files::ConfigFileSource;
 use super::grammar::{included, without_comment};
 use super::{ConfigError, SourceLocation, glob};
 
@@ -14,20 +15,6 @@ const FILES_MAX: usize = 4096;
 /// Maximum total size of all files, in bytes.
 pub const BYTES_MAX: usize = 16 << 20;
 const LINES_MAX: usize = 1 << 20;
-
-/// Access to the configuration files.
-pub trait ConfigFileSource {
-    /// Reads a whole file.
-    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
-    /// Whether `path` is a directory.
-    fn is_dir(&self, path: &Path) -> bool;
-    /// Lists the names in a directory.
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Maps the absolute path of an include to its actual location.
-    fn absolute(&self, path: &Path) -> PathBuf {
-        path.to_owned()
-    }
-}
 
 /// A line without comments, trimmed and not empty.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,16 +1,17 @@
 //! What `--op show` prints, byte for byte as tgt does.
 
 use std::fmt::Write;
+use std::net::IpAddr;
 
 use base::SharedSort;
 use serde_json::Value;
 
-use super::backend::{Backend, LunInfo, LunSpec, OpenFlags, SessionView, StoreType};
-use super::error::MgmtError;
-use super::lun_params::{LUN_PARAMETERS, LunParameter};
-use super::targets::address_text;
-use super::{AccountBindings, ControlState, DRIVER, Lun, Target, Tid};
+use super::Report;
+use crate::backend::{Backend, LunInfo, LunSpec, OpenFlags, SessionView, StoreType};
+use crate::error::MgmtError;
+use crate::lun_params::{LUN_PARAMETERS, LunParameter};
 use crate::mgmt::MgmtResponse;
+use crate::{AccountBindings, DRIVER, Lun, Target, Tid};
 
 const TAB1: &str = "    ";
 const TAB2: &str = "        ";
@@ -45,12 +46,31 @@ pub(super) fn flags_text(flags: OpenFlags) -> &'static str {
     }
 }
 
-impl ControlState {
+/// Formats an address as tgt prints it.
+pub(super) fn address_text(address: IpAddr) -> String {
+    address.to_canonical().to_string()
+}
+
+impl Report<'_> {
+    pub fn show_accounts(&self) -> String {
+        let mut out = String::new();
+        if !self.conf.accounts.is_empty() {
+            out.push_str("Account list:\n");
+        }
+
+        for account in &self.conf.accounts {
+            out.push_str("    ");
+            out.push_str(&account.user);
+            out.push('\n');
+        }
+        out
+    }
+
     fn driver_state(&self) -> &'static str {
         if self.conf.system.driver_ready { "ready" } else { "stopped" }
     }
 
-    pub(super) fn show_system(&self, backend: &dyn Backend) -> String {
+    pub fn show_system(&self) -> String {
         let mut out = String::new();
         line!(out, "System:");
         line!(out, "{TAB1}State: {}", ready(self.conf.system.online));
@@ -58,7 +78,7 @@ impl ControlState {
         line!(out, "LLDs:\n{TAB1}{DRIVER}: {}", self.driver_state());
         line!(out, "Backing stores:");
 
-        for store in backend.stores() {
+        for store in self.backend.stores() {
             let flags = if store == StoreType::Rdwr { " (bsoflags sync:direct)" } else { "" };
             line!(out, "{TAB1}{}{flags}", store.name());
         }
@@ -81,7 +101,7 @@ impl ControlState {
         out
     }
 
-    pub(super) fn show_drivers(&self) -> String {
+    pub fn show_drivers(&self) -> String {
         let mut out = format!("LLDs:\n{TAB1}{DRIVER}: {}\n", self.driver_state());
         let mut targets: Vec<_> = self.conf.targets.values().collect();
         targets.shared_sort_by_key(|t| t.created);
@@ -92,24 +112,24 @@ impl ControlState {
         out
     }
 
-    pub(super) fn show_portals(&self) -> String {
+    pub fn show_portals(&self) -> String {
         let mut out = String::new();
-        for p in &self.conf.portals {
+        for p in self.conf.portals.open() {
             line!(out, "Portal: {},{}", p.address, p.tag);
         }
         out
     }
 
-    pub(super) fn show_targets(&self, backend: &dyn Backend) -> String {
+    pub fn show_targets(&self) -> String {
         let mut out = String::new();
         for target in self.conf.targets.values() {
-            show_target(&mut out, target, backend);
+            show_target(&mut out, target, self.backend);
         }
         out
     }
 
-    pub(super) fn show_target_params(&self, tid: Tid) -> MgmtResponse {
-        let target = self.target(tid)?;
+    pub fn show_target_params(&self, tid: Tid) -> MgmtResponse {
+        let target = self.conf.target(tid)?;
         let mut out = String::new();
         let redirect = &target.redirect;
         if redirect.address.is_empty() {
@@ -131,11 +151,11 @@ impl ControlState {
         Ok(out)
     }
 
-    pub(super) fn show_connections(&self, tid: Tid, backend: &dyn Backend) -> Result<String, MgmtError> {
-        self.target(tid)?;
+    pub fn show_connections(&self, tid: Tid) -> Result<String, MgmtError> {
+        self.conf.target(tid)?;
         let mut out = String::new();
 
-        for session in backend.sessions(tid) {
+        for session in self.backend.sessions(tid) {
             for connection in &session.connections {
                 line!(out, "Session: {}\n{TAB1}Connection: {}", session.sid, connection.cid);
                 line!(out, "{TAB2}Initiator: {}", session.initiator);

@@ -2,17 +2,18 @@
 
 use serde_json::{Value, json};
 
-use super::backend::{Backend, IoStats, LunSpec, NexusStats, SessionView, StoreType};
-use super::error::{MgmtError, TgtError};
-use super::lun_params::{LUN_PARAMETERS, LunParameter, ParameterOrigin};
-use super::show::flags_text;
-use super::{AccountBindings, ControlState, Lun, Target};
+use super::Report;
+use super::show::{address_text, flags_text};
+use crate::backend::{Backend, IoStats, LunSpec, NexusStats, Portal, SessionView, StoreType};
+use crate::error::{MgmtError, TgtError};
+use crate::lun_params::{LUN_PARAMETERS, LunParameter, ParameterOrigin};
 use crate::mgmt::{MgmtRequest, MgmtResponse, TID_ALL};
+use crate::{AccountBindings, Lun, Target};
 
-impl ControlState {
+impl Report<'_> {
     /// Returns the JSON output for `operation`, which is a mode and an operation, as in `target show`.
-    pub(super) fn json(&self, operation: &str, request: &MgmtRequest, backend: &dyn Backend) -> MgmtResponse {
-        let requested_target = || self.target(request.tid);
+    pub fn json(&self, operation: &str, request: &MgmtRequest) -> MgmtResponse {
+        let requested_target = || self.conf.target(request.tid);
         let chosen = || -> Result<Vec<&Target>, MgmtError> {
             if request.tid == TID_ALL {
                 Ok(self.conf.targets.values().map(|t| &**t).collect())
@@ -22,22 +23,22 @@ impl ControlState {
         };
 
         let value = match operation {
-            "system show" => self.json_system(backend),
-            "target show" => chosen()?.into_iter().map(|t| show_target(t, backend)).collect(),
-            "system stat" => self.conf.targets.values().flat_map(|t| stat_target(t, backend)).collect(),
-            "target stat" => chosen()?.into_iter().flat_map(|t| stat_target(t, backend)).collect(),
+            "system show" => self.json_system(),
+            "target show" => chosen()?.into_iter().map(|t| show_target(t, self.backend)).collect(),
+            "system stat" => self.conf.targets.values().flat_map(|t| stat_target(t, self.backend)).collect(),
+            "target stat" => chosen()?.into_iter().flat_map(|t| stat_target(t, self.backend)).collect(),
             "lu stat" => {
                 self.lun_handle(request.tid, request.lun)?;
-                stat_target(requested_target()?, backend).filter(|s| s["lun"] == request.lun).collect()
+                stat_target(requested_target()?, self.backend).filter(|s| s["lun"] == request.lun).collect()
             }
             "portal show" => {
-                let portal = |p: &super::Portal| json!({ "address": p.address.to_string(), "tag": p.tag });
-                self.conf.portals.iter().map(portal).collect()
+                let portal = |p: &Portal| json!({ "address": p.address.to_string(), "tag": p.tag });
+                self.conf.portals.open().iter().map(portal).collect()
             }
             "account show" => self.conf.accounts.iter().map(|a| Value::from(a.user.as_str())).collect(),
-            "connection show" => backend.sessions(requested_target()?.tid).iter().map(session).collect(),
+            "connection show" => self.backend.sessions(requested_target()?.tid).iter().map(session).collect(),
             "session stat" | "connection stat" => {
-                let all = self.conf.targets.values().flat_map(|t| backend.sessions(t.tid));
+                let all = self.conf.targets.values().flat_map(|t| self.backend.sessions(t.tid));
                 let found: Vec<_> = all.filter(|s| s.sid == request.sid).map(|s| session(&s)).collect();
                 found.into_iter().next().ok_or(TgtError::NoSession)?
             }
@@ -49,13 +50,13 @@ impl ControlState {
             .map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
     }
 
-    fn json_system(&self, backend: &dyn Backend) -> Value {
+    fn json_system(&self) -> Value {
         json!({
             "state": if self.conf.system.online { "ready" } else { "offline" },
             "debug": self.debug,
             "driver": if self.conf.system.driver_ready { "ready" } else { "stopped" },
             "targets": self.conf.targets.len(),
-            "backing_stores": backend.stores().into_iter().map(StoreType::name).collect::<Vec<_>>(),
+            "backing_stores": self.backend.stores().into_iter().map(StoreType::name).collect::<Vec<_>>(),
             "device_types": ["disk", "controller"],
             "discovery": bindings(&self.conf.discovery),
         })
@@ -67,10 +68,10 @@ fn bindings(b: &AccountBindings) -> Value {
 }
 
 fn session(s: &SessionView) -> Value {
-    let connection = |c: &super::backend::ConnectionView| {
+    let connection = |c: &crate::backend::ConnectionView| {
         json!({
             "cid": c.cid,
-            "address": super::targets::address_text(c.address),
+            "address": address_text(c.address),
             "rx_bytes": c.stats.rx_bytes,
             "tx_bytes": c.stats.tx_bytes,
             "data_out_pdus": c.stats.data_out_pdus,
@@ -98,7 +99,7 @@ fn show_target(t: &Target, backend: &dyn Backend) -> Value {
     json!({
         "tid": t.tid,
         "name": t.name,
-        "driver": super::DRIVER,
+        "driver": crate::DRIVER,
         "state": if t.ready { "ready" } else { "offline" },
         "nop_interval": t.params.nop_interval,
         "nop_count": t.params.nop_count,

@@ -2,51 +2,52 @@
 
 use std::fmt::Write;
 
-use super::backend::{Backend, ConnectionStats, LunHandle, NexusStats, SessionView};
-use super::error::{MgmtError, TgtError};
-use super::{ControlState, Target, Tid};
+use super::Report;
+use crate::backend::{Backend, ConnectionStats, LunHandle, NexusStats, SessionView};
+use crate::error::{MgmtError, TgtError};
 use crate::mgmt::{MgmtRequest, MgmtResponse, TID_ALL};
+use crate::{Target, Tid};
 
 const HEADER: &str =
     "tgt lun sid rd_subm(bytes,cmds) rd_done(bytes,cmds) wr_subm(bytes,cmds) wr_done(bytes,cmds) errs\n";
 const CONNECTION_HEADER: &str =
     "sid cid rxdata_octets txdata_octets dataout_pdus datain_pdus cmd_pdus rsp_pdus\n";
 
-impl ControlState {
-    pub(super) fn stat_system(&self, backend: &dyn Backend) -> String {
+impl Report<'_> {
+    pub fn stat_system(&self) -> String {
         let mut out = HEADER.to_owned();
         for t in self.conf.targets.values() {
-            target_lines(&mut out, t, backend);
+            target_lines(&mut out, t, self.backend);
         }
         out
     }
 
-    pub(super) fn stat_target(&self, tid: Tid, backend: &dyn Backend) -> MgmtResponse {
+    pub fn stat_target(&self, tid: Tid) -> MgmtResponse {
         let mut out = HEADER.to_owned();
-        target_lines(&mut out, self.target(tid)?, backend);
+        target_lines(&mut out, self.conf.target(tid)?, self.backend);
         Ok(out)
     }
 
-    pub(super) fn stat_lun(&self, tid: Tid, number: u64, backend: &dyn Backend) -> MgmtResponse {
+    pub fn stat_lun(&self, tid: Tid, number: u64) -> MgmtResponse {
         let handle = self.lun_handle(tid, number)?;
         let mut out = HEADER.to_owned();
-        lun_lines(&mut out, tid, number, handle, backend);
+        lun_lines(&mut out, tid, number, handle, self.backend);
         Ok(out)
     }
 
     pub(super) fn lun_handle(&self, tid: Tid, number: u64) -> Result<LunHandle, MgmtError> {
-        let lun = self.target(tid)?.luns.get(&number);
+        let lun = self.conf.target(tid)?.luns.get(&number);
         lun.map(|l| l.handle)
             .ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("LUN {number} does not exist")))
     }
 
-    pub(super) fn stat_session(&self, sid: u64, backend: &dyn Backend) -> MgmtResponse {
-        let (target, session) = self.find_session(sid, backend)?;
+    pub fn stat_session(&self, sid: u64) -> MgmtResponse {
+        let (target, session) = self.find_session(sid)?;
         let mut out = HEADER.to_owned();
 
         for (number, lun) in &target.luns {
             let is_session = |n: &NexusStats| n.sid == sid;
-            let stats = backend.lun_stats(lun.handle).into_iter().find(is_session).unwrap_or_default();
+            let stats = self.backend.lun_stats(lun.handle).into_iter().find(is_session).unwrap_or_default();
             nexus_line(&mut out, target.tid, *number, sid, &stats);
         }
 
@@ -61,41 +62,36 @@ impl ControlState {
         Ok(out)
     }
 
-    pub(super) fn stat_connection(&self, sid: u64, cid: u32, backend: &dyn Backend) -> MgmtResponse {
-        let (_, session) = self.find_session(sid, backend)?;
+    pub fn stat_connection(&self, sid: u64, cid: u32) -> MgmtResponse {
+        let (_, session) = self.find_session(sid)?;
         let connection = session.connections.iter().find(|c| c.cid == cid).ok_or(TgtError::NoConnection)?;
         let mut out = CONNECTION_HEADER.to_owned();
         connection_line(&mut out, sid, cid, &connection.stats);
         Ok(out)
     }
 
-    fn find_session(&self, sid: u64, backend: &dyn Backend) -> Result<(&Target, SessionView), MgmtError> {
+    fn find_session(&self, sid: u64) -> Result<(&Target, SessionView), MgmtError> {
         self.conf
             .targets
             .values()
-            .find_map(|t| backend.sessions(t.tid).into_iter().find(|s| s.sid == sid).map(|s| (&**t, s)))
+            .find_map(|t| self.backend.sessions(t.tid).into_iter().find(|s| s.sid == sid).map(|s| (&**t, s)))
             .ok_or_else(|| MgmtError::new(TgtError::NoSession, format!("session {sid} does not exist")))
     }
 
     /// Rates, latencies and limits of the objects that `mode` and the request's fields select.
-    pub(super) fn stat_extended(
-        &self,
-        mode: &str,
-        request: &MgmtRequest,
-        backend: &dyn Backend,
-    ) -> MgmtResponse {
+    pub fn stat_extended(&self, mode: &str, request: &MgmtRequest) -> MgmtResponse {
         let mut out = String::new();
         match mode {
             "lu" => {
                 self.lun_handle(request.tid, request.lun)?;
-                extended_lun(&mut out, self.target(request.tid)?, request.lun, backend);
+                extended_lun(&mut out, self.conf.target(request.tid)?, request.lun, self.backend);
             }
             "target" if request.tid != TID_ALL => {
-                extended_target(&mut out, self.target(request.tid)?, backend);
+                extended_target(&mut out, self.conf.target(request.tid)?, self.backend);
             }
             "target" | "system" => {
                 for t in self.conf.targets.values() {
-                    extended_target(&mut out, t, backend);
+                    extended_target(&mut out, t, self.backend);
                 }
             }
             _ => {
