@@ -12,10 +12,11 @@ use pool_catalog::{Catalog, ErrorKind, Extension, Handover, Host, LunAccess, Poo
 use pool_client::operations::PoolDefinition;
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
-use target_control::backend::{Account, AuthSnapshot, LunLimits, LunSpec, Secret};
+use target_control::backend::{Account, AuthSnapshot, LunLimits, Secret};
 use target_control::error::{MgmtError, TgtError};
-use target_control::pool_targets::{PoolExports, PoolTarget};
-use target_control::service_targets::{ServiceTarget, ServiceTargetOp, service_lun_spec};
+use target_control::initiator_access::MappedLun;
+use target_control::pool_targets::{PoolExports, PoolLun, PoolTarget, VolumeExport};
+use target_control::service_targets::{ServiceTarget, ServiceTargetOp};
 use target_daemon::tgtd::TargetHandle;
 use target_daemon::{HolderState, Keeper, KeepingPool};
 
@@ -153,31 +154,22 @@ impl TargetFrontend {
             .unwrap_or(u64::MAX)
     }
 
-    fn lun_spec(&self, path: &str, volume: &ExportedVolume, slot: u64) -> PoolResult<LunSpec> {
-        let ExportedVolume { wwn, limits, sectors, .. } = volume;
-        let state =
-            if self.pool.kind.is_clustered() { format!(",bsopts=cluster={wwn}") } else { String::new() };
-        let options = format!("path={path},blocksize={}{state}", sectors.logical_bytes);
-        let mut parameters = vec![format!("scsi_sn={wwn}")];
-        parameters.extend(volume.is_write_through.then(|| "write-cache=off".to_owned()));
-        let spec = service_lun_spec(&self.pool.target, slot, &options, &parameters).map_err(refused)?;
-
-        let entry = |(name, LunAccess { lun, is_read_only }): (&String, &LunAccess)| {
-            format!("{name}/{lun}{}", if *is_read_only { "/ro" } else { "" })
+    fn pool_lun(&self, path: &str, volume: &ExportedVolume, slot: u64) -> PoolResult<PoolLun> {
+        let mapped_lun = |(name, access): (&String, &LunAccess)| {
+            (name.clone(), MappedLun { lun: access.lun.into(), read_only: access.is_read_only })
         };
-        Ok(LunSpec {
-            naa: Some(wwn.clone()),
-            lbppbe: sectors
-                .physical_bytes
-                .checked_div(sectors.logical_bytes)
-                .and_then(u32::checked_ilog2)
-                .map(|exponent| exponent as u8),
-            thin_provisioning: true,
-            is_pool_volume: true,
-            limits: LunLimits { iops: limits.iops, bytes_per_second: limits.bytes_per_second },
-            initiators: Some(volume.initiators.iter().map(entry).collect::<Vec<_>>().join(" ")),
-            ..spec
-        })
+
+        let export = VolumeExport {
+            path: path.to_owned(),
+            wwn: volume.wwn.clone(),
+            is_clustered: self.pool.kind.is_clustered(),
+            logical_bytes: volume.sectors.logical_bytes,
+            physical_bytes: volume.sectors.physical_bytes,
+            is_write_through: volume.is_write_through,
+            limits: LunLimits { iops: volume.limits.iops, bytes_per_second: volume.limits.bytes_per_second },
+            mapping: volume.initiators.iter().map(mapped_lun).collect(),
+        };
+        PoolLun::new(&self.pool.target, slot, export).map_err(refused)
     }
 
     /// Deletes the stored reservations of volumes that no longer exist.
@@ -299,7 +291,7 @@ impl Frontend for TargetFrontend {
             };
 
             let path = format!("pool:{}/{name}", self.pool.name);
-            exports.luns.insert(slot, Some(self.lun_spec(&path, volume, slot)?));
+            exports.luns.insert(slot, Some(self.pool_lun(&path, volume, slot)?));
             devices.push((path, Arc::clone(&volume.device) as Arc<dyn BlockDevice>));
             self.slots.insert(slot);
             self.luns.insert(name.clone(), (Arc::clone(volume), slot));

@@ -2,6 +2,7 @@
 //!
 //! Each setting is a single space-separated value, so that it is set, saved and dumped like any other parameter.
 
+use std::fmt;
 use std::net::SocketAddr;
 
 use base::limits::LUNS_PER_TARGET_MAX;
@@ -130,6 +131,26 @@ impl LunMapping {
     /// The initiators that the mapping names.
     pub fn initiators(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
+    }
+}
+
+impl FromIterator<(String, MappedLun)> for LunMapping {
+    fn from_iter<I: IntoIterator<Item = (String, MappedLun)>>(initiators: I) -> Self {
+        LunMapping(initiators.into_iter().map(|(name, mapped_lun)| (name, Some(mapped_lun))).collect())
+    }
+}
+
+/// Formats the mapping in the syntax of [`LunMapping::parse`].
+impl fmt::Display for LunMapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let entry = |(name, mapped_lun): &(String, Option<MappedLun>)| match mapped_lun {
+            Some(MappedLun { lun, read_only }) => {
+                format!("{name}/{lun}{}", if *read_only { "/ro" } else { "" })
+            }
+            None => format!("{name}/none"),
+        };
+
+        f.write_str(&Vec::from_iter(self.0.iter().map(entry)).join(" "))
     }
 }
 

@@ -171,6 +171,9 @@ pub struct LunSpec {
     /// The LUN is a volume of a storage pool.
     #[serde(skip)]
     pub is_pool_volume: bool,
+    /// The name under which the cluster stores the state of a pool's volume. Other LUNs have it in `bsopts`.
+    #[serde(skip)]
+    pub cluster_name: Option<String>,
 }
 
 impl LunSpec {
@@ -215,6 +218,18 @@ impl LunSpec {
     /// The bsopts entries that apply to the LUN itself rather than to Ceph.
     pub fn lun_bsopts(&self) -> impl Iterator<Item = &str> {
         self.options().filter(|(is_ceph_option, _)| !is_ceph_option).map(|(_, word)| word)
+    }
+
+    /// The LUN's name in the cluster, and whether several nodes serve it concurrently. A valid LUN has at most one.
+    pub fn cluster_names(&self) -> impl Iterator<Item = (&str, bool)> {
+        let in_bsopts =
+            self.lun_bsopts().filter_map(|option| match option.split_once('=').unwrap_or((option, "")) {
+                ("cluster", name) => Some((name, false)),
+                ("shared", name) => Some((name, true)),
+                _ => None,
+            });
+
+        self.cluster_name.iter().map(|name| (name.as_str(), false)).chain(in_bsopts)
     }
 
     /// Warnings about unknown bsopts entries. They are not errors, because tgt accepts anything.

@@ -181,6 +181,16 @@ pub fn check_lun_parameter(word: &str) -> Result<(), MgmtError> {
     check_change(&parse_change(word, &spec)?, &spec)
 }
 
+/// Validates the number of a LUN whose target is a cluster service.
+pub(super) fn check_service_number(lun: u64) -> Result<(), MgmtError> {
+    if lun >= LUNS_PER_TARGET_MAX as u64 {
+        let reason = format!("invalid LUN {lun}: expected 0 to {}", LUNS_PER_TARGET_MAX - 1);
+        return Err(MgmtError::invalid(reason));
+    }
+
+    Ok(())
+}
+
 /// Rejects values that no request could have set, but that a state file may contain.
 pub(super) fn check_spec(spec: &LunSpec) -> Result<(), MgmtError> {
     let controller = spec.device_type == DeviceType::Controller;

@@ -55,12 +55,17 @@ impl ModePage {
     /// Returns the caching page from `given`, or the default caching page, with its write cache bit set from the boolean text `on`.
     pub(super) fn write_cache(on: &str, given: &[ModePage]) -> Result<ModePage, MgmtError> {
         let on = base::parse_bool(on).ok_or_else(|| MgmtError::invalid("write-cache must be on or off"))?;
+        Ok(Self::with_write_cache(on, given))
+    }
+
+    /// The caching page of `given`, or else the default one, with the write cache on or off.
+    pub(super) fn with_write_cache(on: bool, given: &[ModePage]) -> ModePage {
         let mut page =
             given.iter().find(|p| p.code() == (CACHING_PAGE, 0)).cloned().unwrap_or_else(Self::caching);
         if let Some(first) = page.data.first_mut() {
             *first = if on { *first | WCE } else { *first & !WCE };
         }
-        Ok(page)
+        page
     }
 
     /// The default caching page.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::limits::{LUNS_PER_TARGET_MAX, TARGETS_MAX};
+use base::limits::TARGETS_MAX;
 use base::text::same_name;
 
 use super::backend::{Backend, DeviceType, LunSpec, Tid};
@@ -70,10 +70,7 @@ pub fn service_lun_spec(
     options: &str,
     parameters: &[String],
 ) -> Result<LunSpec, MgmtError> {
-    if lun >= LUNS_PER_TARGET_MAX as u64 {
-        let reason = format!("invalid LUN {lun}: expected 0 to {}", LUNS_PER_TARGET_MAX - 1);
-        return Err(MgmtError::invalid(reason));
-    }
+    luns::check_service_number(lun)?;
 
     let mut spec = luns::parse_new(lun, options)?;
     for word in parameters {

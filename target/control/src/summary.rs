@@ -71,10 +71,7 @@ impl ControlState {
                         size_bytes: backend.lun_info(lun.handle).size,
                         missing: lun.missing,
                         medium: lun.spec.medium().map(String::from),
-                        cluster_name: lun.spec.lun_bsopts().find_map(|option| match option.split_once('=') {
-                            Some(("cluster" | "shared", name)) => Some(name.to_owned()),
-                            _ => None,
-                        }),
+                        cluster_name: lun.spec.cluster_names().next().map(|(name, _)| name.to_owned()),
                     })
                     .collect(),
             }

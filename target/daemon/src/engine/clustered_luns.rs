@@ -13,16 +13,19 @@ use crate::ledger_driver::{CompletionGuard, LunOperation};
 use target_control::backend::{LunHandle, LunSpec, StoreType, TargetSnapshot};
 use target_control::error::{MgmtError, TgtError};
 
-/// Parses `cluster=NAME` or `shared=NAME` in bsopts into the LUN's cluster-wide name, and whether several nodes serve it
-/// concurrently.
-fn parse_cluster_option(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
-    let mut named = spec.lun_bsopts().map(|option| option.split_once('=').unwrap_or((option, "")));
-    let mut named = named.by_ref().filter(|(key, _)| ["cluster", "shared"].contains(key));
+fn option_key(is_shared: bool) -> &'static str {
+    if is_shared { "shared" } else { "cluster" }
+}
+
+/// The LUN's validated cluster-wide name, and whether several nodes serve it concurrently.
+fn cluster_name(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
+    let mut named = spec.cluster_names();
     match (named.next(), named.next()) {
         (None, _) => Ok(None),
-        (Some((key, name)), None) if is_name(name) => Ok(Some((name, key == "shared"))),
-        (Some((key, name)), None) => Err(MgmtError::invalid(format!(
-            "invalid bsopts {key}={name}: expected a name of 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores"
+        (Some((name, is_shared)), None) if is_name(name) => Ok(Some((name, is_shared))),
+        (Some((name, is_shared)), None) => Err(MgmtError::invalid(format!(
+            "invalid bsopts {}={name}: expected a name of 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores",
+            option_key(is_shared)
         ))),
         (Some(_), Some(_)) => {
             Err(MgmtError::invalid("invalid bsopts: expected only one cluster=NAME or shared=NAME"))
@@ -33,11 +36,9 @@ fn parse_cluster_option(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtErro
 impl EngineShared {
     /// Registers a new LUN with the cluster, if its specification asks for that.
     pub fn attach_to_cluster(self: &Arc<Self>, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
-        let Some((name, is_shared)) = parse_cluster_option(spec)? else { return Ok(()) };
-        let refusal = |reason: &str| {
-            let key = if is_shared { "shared" } else { "cluster" };
-            MgmtError::invalid(format!("bsopts {key}={name}: {reason}"))
-        };
+        let Some((name, is_shared)) = cluster_name(spec)? else { return Ok(()) };
+        let refusal =
+            |reason: &str| MgmtError::invalid(format!("bsopts {}={name}: {reason}", option_key(is_shared)));
 
         let ledger = self
             .config
@@ -72,7 +73,7 @@ impl EngineShared {
                 && !remote::is_name(path)
                 && self.config.registry.get(path).is_none()
         };
-        match (parse_cluster_option(spec)?, spec.medium()) {
+        match (cluster_name(spec)?, spec.medium()) {
             (Some((name, true)), Some(path)) if remote::is_name(&path) && path.starts_with("nbd") => {
                 Err(MgmtError::invalid(format!(
                     "bsopts shared={name}: a write from one node's broken connection to {path} could still overwrite another \
@@ -129,8 +130,7 @@ mod tests {
     fn bsopts_select_clustered_or_shared_lun() {
         let read = |options: &str| {
             let spec = LunSpec { bsopts: Some(options.into()), ..LunSpec::default() };
-            parse_cluster_option(&spec)
-                .map(|found| found.map(|(name, is_shared)| (name.to_owned(), is_shared)))
+            cluster_name(&spec).map(|found| found.map(|(name, is_shared)| (name.to_owned(), is_shared)))
         };
 
         assert_eq!(read("allow-in-use:clusters=x"), Ok(None));

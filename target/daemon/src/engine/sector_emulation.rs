@@ -41,10 +41,8 @@ impl SectorEmulation {
         }
 
         // Another node's write to the rest of a sector could be undone.
-        let has_other_writers = device.common().is_some_and(|disk| disk.is_concurrent)
-            || spec
-                .lun_bsopts()
-                .any(|option| option.starts_with("cluster=") || option.starts_with("shared="));
+        let has_other_writers =
+            device.common().is_some_and(|disk| disk.is_concurrent) || spec.cluster_names().next().is_some();
         if has_other_writers {
             return Err(MgmtError::invalid(format!(
                 "{}: several nodes can write to this disk, so the block size must be at least its sector size of {sector_bytes} bytes",
