@@ -327,9 +327,6 @@ impl ControlState {
 
     fn plinth_request(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> MgmtResponse {
         match request.payload.split_once(' ').unwrap_or((&request.payload, "")) {
-            (verb::STATE, "") => {
-                self.saved().to_json().map_err(|e| MgmtError::new(TgtError::Unknown, e.to_string()))
-            }
             (verb::INSPECT, name) => self.inspect(name, backend),
             (verb::STAT_TEXT, arguments) => self.report(backend).stat_extended(arguments, request),
             (verb::JSON, arguments) => self.report(backend).json(arguments, request),

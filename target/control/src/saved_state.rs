@@ -4,16 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base::SharedSort;
-use base::stored::{self, DecodeError, Stored, UpgradeError};
+use base::stored::{Stored, UpgradeError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::backend::{Account, Backend, LunSpec, Portal, Redirect};
 use super::error::MgmtError;
 use super::{AccountBindings, ControlConfig, ControlState, Lun, SystemParams, Target, Tid, identity};
-
-/// The format version that [`SavedState::to_json`] writes, because the tools of release 0.1 can read only this version.
-const FIRST_VERSION: u32 = 1;
 
 /// The whole configuration, including secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,8 +125,13 @@ impl Stored for SavedState {
     const VERSION: u32 = 2;
 
     fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
-        if version == FIRST_VERSION { Ok(fields) } else { Err(UpgradeError::UnknownVersion(version)) }
+        migrate_saved_state(version, fields)
     }
+}
+
+/// The fields that version 2 adds have defaults.
+fn migrate_saved_state(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
+    if version == 1 { Ok(fields) } else { Err(UpgradeError::UnknownVersion(version)) }
 }
 
 impl SavedState {
@@ -152,29 +154,6 @@ impl SavedState {
     /// Looks up a target by name.
     pub fn target(&self, name: &str) -> Option<&SavedTarget> {
         self.targets.iter().find(|t| t.name == name)
-    }
-
-    /// Serializes in release 0.1's format, omitting the fields that were added later.
-    pub fn to_json(&self) -> serde_json::Result<String> {
-        let mut state = self.clone();
-        state.discovery.required = false;
-
-        for target in &mut state.targets {
-            target.from_file = false;
-            target.bindings.required = false;
-        }
-
-        let mut value = serde_json::to_value(state)?;
-        if let Some(fields) = value.as_object_mut() {
-            fields.insert("version".to_owned(), FIRST_VERSION.into());
-        }
-
-        serde_json::to_string_pretty(&value)
-    }
-
-    /// Parses the format of this or an earlier release.
-    pub fn from_json(text: &str) -> Result<Self, DecodeError> {
-        stored::from_bytes(text.as_bytes())
     }
 }
 

@@ -412,8 +412,8 @@ fn json_output_is_valid_and_omits_secrets() {
     assert!(query(&mut d, "stat-text lu").unwrap().contains("All initiators"));
     assert!(query(&mut d, "json zork").is_err() && query(&mut d, "zork").is_err());
 
-    let state = query(&mut d, "state").unwrap();
-    assert_eq!(SavedState::from_json(&state).unwrap(), d.control.saved());
+    let state = query(&mut d, "inspect").unwrap();
+    assert_eq!(serde_json::from_str::<InspectReply>(&state).unwrap().state, d.control.saved());
     assert!(state.contains("hush"));
 }
 
@@ -422,7 +422,7 @@ fn any_request() -> impl Strategy<Value = MgmtRequest> {
         ".{0,40}",
         "(targetname=iqn[.a-c]{0,2})|(user=[ab],password=p)|(user=[ab])|(initiator-name=[ab])",
         "(initiator-address=(ALL|1.2.3.4))|(path=/(x|missing))|(targetOps (online=[01],|path=/[xy],|scsi_sn=[ab],){0,3})",
-        "(portalOps portal=127.0.0.1:[1-3],)|(state=(ready|offline))|(stat-text lu)|(json (lu stat|target show))|state",
+        "(portalOps portal=127.0.0.1:[1-3],)|(state=(ready|offline))|(stat-text lu)|(json (lu stat|target show))|inspect",
     ];
 
     let number = prop_oneof![0u32..9, Just(0x504cu32), any::<u32>()];

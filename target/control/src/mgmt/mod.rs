@@ -62,8 +62,6 @@ pub enum Op {
 
 /// The payloads of [`Mode::Plinth`]. The header fields select the object, as they do in tgt's requests.
 pub mod verb {
-    /// Returns the whole configuration as JSON, including secrets. The tools of release 0.1 use this.
-    pub const STATE: &str = "state";
     /// Returns the state needed for planning ([`InspectReply`](crate::InspectReply)) as JSON. If a space and a target name follow, only
     /// that target's LUNs are included.
     pub const INSPECT: &str = "inspect";

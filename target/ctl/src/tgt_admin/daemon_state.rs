@@ -18,8 +18,6 @@ pub(super) const NO_LUNS: &str = "/";
 pub(super) enum ApplyMode {
     /// Many steps are applied as one change.
     Batch,
-    /// Step by step. The daemon is Plinth 0.1, which reports its whole state, including secrets.
-    Steps,
     /// Step by step. The daemon is a stock tgtd, so only its text output is known.
     Stock,
 }
@@ -45,21 +43,16 @@ impl DaemonState {
         control_plane: &dyn ControlPlane,
         name: Option<&str>,
     ) -> Result<DaemonState, ConnectionFailure> {
-        let query = |verb: &str| {
-            let request =
-                MgmtRequest { payload: verb.to_owned(), ..MgmtRequest::new(Mode::Plinth, Op::Plinth) };
-            control_plane.send_request(&request)
-        };
-
-        let parse_error = |e: &dyn std::fmt::Display| {
+        let parse_error = |e: serde_json::Error| {
             let text = format!("tgt-admin: cannot parse the daemon's state: {e}");
             ConnectionFailure { text, code: EINVAL }
         };
 
         let inspect = name.map_or(verb::INSPECT.to_owned(), |name| format!("{} {name}", verb::INSPECT));
-        if let ClientReply::Text(text) = query(&inspect)? {
+        let request = MgmtRequest { payload: inspect, ..MgmtRequest::new(Mode::Plinth, Op::Plinth) };
+        if let ClientReply::Text(text) = control_plane.send_request(&request)? {
             let InspectReply { revision, pid, persistent, sessions, state: saved } =
-                serde_json::from_str(&text).map_err(|e| parse_error(&e))?;
+                serde_json::from_str(&text).map_err(parse_error)?;
             return Ok(DaemonState {
                 saved,
                 apply_mode: ApplyMode::Batch,
@@ -71,15 +64,16 @@ impl DaemonState {
         }
 
         let shown = text(control_plane, Mode::Target, Op::Show, "")?;
-        let (saved, apply_mode) = match query(verb::STATE)? {
-            ClientReply::Text(text) => {
-                (SavedState::from_json(&text).map_err(|e| parse_error(&e))?, ApplyMode::Steps)
-            }
-            ClientReply::Refused { .. } => (Self::from_stock(control_plane, &shown)?, ApplyMode::Stock),
-        };
-
+        let saved = Self::from_stock(control_plane, &shown)?;
         let sessions = sessions(&shown);
-        Ok(DaemonState { saved, apply_mode, sessions, revision: 0, persistent: false, pid: None })
+        Ok(DaemonState {
+            saved,
+            apply_mode: ApplyMode::Stock,
+            sessions,
+            revision: 0,
+            persistent: false,
+            pid: None,
+        })
     }
 
     fn from_stock(control_plane: &dyn ControlPlane, shown: &str) -> Result<SavedState, ConnectionFailure> {

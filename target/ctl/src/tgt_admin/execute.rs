@@ -29,7 +29,7 @@ impl Invocation<'_, '_> {
         current: &DaemonState,
         forced: &mut ForcedPaths,
     ) -> Result<Option<i32>, EarlyExit> {
-        let is_stepwise = current.apply_mode != ApplyMode::Batch;
+        let is_stepwise = current.apply_mode == ApplyMode::Stock;
         let prints = self.options.pretend || self.options.verbose;
         if prints && (self.options.pretend || !is_stepwise) {
             let steps = plan.groups.iter().flat_map(|g| &g.steps).filter(|s| !s.is_repeat);

@@ -315,7 +315,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
 
             // Another invocation may be about to change the state, or to remove a file that it has just created.
             let needs_lock =
-                current.apply_mode != ApplyMode::Batch || plan.creates_files() || !plan.problems.is_empty();
+                current.apply_mode == ApplyMode::Stock || plan.creates_files() || !plan.problems.is_empty();
             if needs_lock && lock.is_none() {
                 lock = Some(self.control_plane.lock_exclusive()?);
                 continue;
@@ -411,12 +411,13 @@ impl<'a, 'b> Invocation<'a, 'b> {
         Err(EarlyExit::err(text, 1))
     }
 
-    /// Fails, and so stops the service, if a target would otherwise run with outdated rules.
-    fn apply_edited_access_rules(&mut self, restored: &DaemonState) -> Result<(), EarlyExit> {
-        let configured = self.configured_access();
-        let last_start = self.last_start();
-
-        for target in restored.saved.targets.iter().filter(|_| last_start.is_none()) {
+    /// Revokes the access that targets.conf excludes, at a start that has no record of the previous one. See [`service_start`].
+    fn migrate_unrecorded_access(
+        &mut self,
+        configured: &ConfiguredAccess,
+        restored: &DaemonState,
+    ) -> Result<(), EarlyExit> {
+        for target in &restored.saved.targets {
             if configured.restricted(target).is_some() {
                 let name = &target.name;
                 self.apply_access_rules(name, |planner| planner.restrict(name))?;
@@ -424,6 +425,18 @@ impl<'a, 'b> Invocation<'a, 'b> {
                     "tgt-admin: revoked the access to {name} that targets.conf excludes; to grant what it adds, reload the service\n"
                 ));
             }
+        }
+
+        Ok(())
+    }
+
+    /// Fails, and so stops the service, if a target would otherwise run with outdated rules.
+    fn apply_edited_access_rules(&mut self, restored: &DaemonState) -> Result<(), EarlyExit> {
+        let configured = self.configured_access();
+        let last_start = self.last_start();
+
+        if last_start.is_none() {
+            self.migrate_unrecorded_access(&configured, restored)?;
         }
 
         for name in

@@ -284,7 +284,7 @@ impl Planner<'_> {
         stores: &mut BackingStoreChecker<'_>,
         known: &mut KnownAccounts,
     ) -> Result<Vec<PlanStep>, Vec<String>> {
-        if self.current.apply_mode != ApplyMode::Batch {
+        if self.current.apply_mode == ApplyMode::Stock {
             stores.mark_releasing(old);
         }
 
@@ -350,7 +350,7 @@ impl Planner<'_> {
 
     /// Whether the target came from a configuration file. This is assumed for a stock daemon, which does not track it.
     fn is_from_config(&self, target: &SavedTarget) -> bool {
-        target.from_file || self.current.apply_mode != ApplyMode::Batch
+        target.from_file || self.current.apply_mode == ApplyMode::Stock
     }
 
     /// The steps that remove a target. One that is in use needs `--force` or a reload.
@@ -479,19 +479,16 @@ impl Planner<'_> {
         let builder = self.step_builder;
         let user = &login.user;
         let saved = &self.current.saved;
-        let bound = saved.targets.iter().map(|t| (Some(t), &t.bindings));
+        let bound = saved.targets.iter().map(|t| (Some(t.tid), &t.bindings));
 
         let mut steps = vec![
             builder.delete_account(user).at(&login.at),
             builder.new_account(user, &Secret(login.password.clone())).at(&login.at),
         ];
 
-        let mut open = Vec::new();
-        for (target, bindings) in std::iter::once((None, &saved.discovery)).chain(bound) {
-            let tid = target.map(|t| t.tid);
+        for (tid, bindings) in std::iter::once((None, &saved.discovery)).chain(bound) {
             if bindings.incoming.contains(user) {
                 steps.push(builder.account(true, tid, user, false));
-                open.extend(target.filter(|t| t.ready));
             }
 
             if bindings.outgoing.as_ref() == Some(user) {
@@ -499,12 +496,6 @@ impl Planner<'_> {
             }
         }
 
-        if self.current.apply_mode == ApplyMode::Steps {
-            // In Plinth 0.1, a target admits everyone from the moment its last account is deleted until that account is
-            // bound again. Take the target offline for that time.
-            let state = |to: &'static str| open.iter().map(move |t| builder.target_state(t.tid, None, to));
-            steps = state("offline").chain(steps).chain(state("ready")).collect();
-        }
         steps
     }
 

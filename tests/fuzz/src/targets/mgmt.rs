@@ -95,14 +95,15 @@ fn apply(control: &mut ControlState, backend: &mut FakeBackend, request: &MgmtRe
 /// Checks that the accepted state can be saved and restored unchanged.
 fn assert_state_round_trips(control: &ControlState) {
     let state = control.saved();
-    let json = state.to_json();
-    let Ok(json) = json else { panic!("{json:?}") };
-    let read = SavedState::from_json(&json);
+    let bytes = base::stored::to_bytes(&state);
+    let Ok(bytes) = bytes else { panic!("{bytes:?}") };
+    let json = String::from_utf8_lossy(&bytes);
+    let read = base::stored::from_bytes::<SavedState>(&bytes);
     let Ok(read) = read else { panic!("{read:?}: {json}") };
     let mut again = ControlState::new(INSTANCE);
 
     let mut backend = FakeBackend::default();
     let restored = again.restore(&read, &mut backend);
     assert!(restored.is_ok(), "{restored:?}: {json}");
-    assert_eq!(again.saved().to_json().ok(), Some(json));
+    assert_eq!(again.saved(), state);
 }

@@ -47,10 +47,14 @@ struct PersistedLunState {
 impl Stored for PersistedLunState {
     const VERSION: u32 = 1;
 
-    /// In the unversioned format, the LUN's state was the whole file.
     fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
-        Ok(Map::from_iter([("medium".to_owned(), Value::Null), ("unit".to_owned(), Value::Object(fields))]))
+        Ok(migrate_unversioned_state(fields))
     }
+}
+
+/// In the unversioned format, the LUN's state was the whole file.
+fn migrate_unversioned_state(fields: Map<String, Value>) -> Map<String, Value> {
+    Map::from_iter([("medium".to_owned(), Value::Null), ("unit".to_owned(), Value::Object(fields))])
 }
 
 /// A LUN's identity and the name of its state file.
