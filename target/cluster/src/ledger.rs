@@ -7,10 +7,10 @@ use ha_node::group::GroupMembers;
 use scsi::cluster::NodePath;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{JoiningMembers, LedgerVersion, PersistedLedger, PersistedUnit, UnitOperation, is_name};
+use crate::wire::{
+    JoiningMembers, LedgerVersion, PersistedLedger, PersistedUnit, UNITS_MAX, UnitOperation, is_name,
+};
 
-/// Maximum number of LUNs in a cluster's ledger.
-pub const UNITS_MAX: usize = 1024;
 /// Maximum number of registrations across all LUNs.
 const REGISTRATIONS_MAX: usize = 32 * 1024;
 /// Maximum number of unfinished rounds per LUN, and also of range locks per LUN.

@@ -24,6 +24,8 @@
 //! 5. A node that was fenced at one member's target is refused by every later server of a LUN. See the module `fences`.
 //! 6. A command on a shared LUN does not overtake a fenced initiator's write on another node. See [`scsi::shared_writes`].
 
+mod events;
+mod fence_table;
 mod fences;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
@@ -34,14 +36,16 @@ mod resume;
 mod state_machine;
 mod wire;
 
-pub use fences::{FenceChange, FenceEntry, FenceRequestId, FenceTable};
+pub use events::{
+    EventSender, FenceRequestId, LedgerAction, LedgerEvent, LocalLunId, OpenLunRequest, ResultCallback,
+};
+pub use fence_table::{FenceChange, FenceEntry, FenceTable};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use ledger::{LedgerError, UNITS_MAX};
-pub use local_luns::{LocalLunId, OpenLunRequest};
+pub use ledger::LedgerError;
 pub use report::{LedgerReport, NodeReport, UnitReport};
-pub use state_machine::{EventSender, LedgerAction, LedgerEvent, LedgerMachine, ResultCallback};
-pub use wire::{InvalidLedger, InvalidUnit, LedgerFile, NAME_BYTES_MAX, PersistedLedger, is_name};
+pub use state_machine::LedgerMachine;
+pub use wire::{InvalidLedger, InvalidUnit, LedgerFile, NAME_BYTES_MAX, PersistedLedger, UNITS_MAX, is_name};
 
 /// The name of the cluster group that carries this crate's messages.
 pub const GROUP: &str = "units";

@@ -12,30 +12,9 @@ use scsi::cluster::{
 use scsi::shared_writes::POLL_RANGE;
 use scsi::{AbortScope, LogicalUnit, NexusId, ResetKind, Waker};
 
+use crate::events::{EventSender, LedgerAction, LedgerEvent, LocalLunId, OpenLunRequest, ResultCallback};
 use crate::ledger::{Ledger, LedgerError, LedgerLock, LedgerUnit};
-use crate::state_machine::{EventSender, LedgerAction, LedgerEvent, ResultCallback};
 use crate::wire::{GROUPS_MAX, LedgerMessage, UnitOperation};
-
-/// Identifies a local LUN from opening to closing. The driver chooses the number, and never reuses it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LocalLunId(pub u64);
-
-/// A request for this node to serve a LUN.
-pub struct OpenLunRequest {
-    /// The LUN's ID in events and actions.
-    pub lun_id: LocalLunId,
-    /// The LUN's name in the cluster. It is unique among this node's LUNs.
-    pub name: String,
-    /// Whether other nodes may serve the LUN at the same time.
-    pub is_shared: bool,
-    /// The logical unit, already connected to the cluster by [`LogicalUnit::attach_to_cluster`].
-    pub unit: Arc<LogicalUnit>,
-    /// Set while the LUN has its cluster state and may respond to commands.
-    pub is_served: Arc<AtomicBool>,
-    /// Called once, as soon as the LUN is served, has to wait, or is refused. A refusal does not cancel the request: until the LUN is
-    /// closed, the node keeps waiting for its turn to serve it.
-    pub on_result: ResultCallback,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LocalLunState {

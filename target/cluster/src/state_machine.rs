@@ -2,17 +2,15 @@
 //! node's own LUNs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use base::NodeId;
 use ha_node::group::{GroupEvent, GroupMembers};
-use scsi::AbortScope;
-use scsi::cluster::ClusterRequest;
-use target_control::admission::FencedNode;
 
-use crate::fences::{FenceChange, FenceReplicator, FenceRequestId, FenceTable, is_fence_message};
+use crate::events::{EventSender, LedgerAction, LedgerEvent};
+use crate::fence_table::FenceTable;
+use crate::fences::{FenceReplicator, is_fence_message};
 use crate::ledger::{Ledger, LedgerError};
-use crate::local_luns::{LocalLunId, LocalLuns, OpenLunRequest};
+use crate::local_luns::LocalLuns;
 use crate::resume::StateFileComparison;
 use crate::wire::{
     JoiningMembers, LedgerFile, LedgerFileStatus, LedgerMessage, LedgerVersion, PersistedLedger,
@@ -25,66 +23,6 @@ const CHUNK_BYTES: usize = 96 * 1024;
 const TRANSFER_BYTES_MAX: usize = 64 << 20;
 /// Each buffered event counts as at least this many bytes toward [`TRANSFER_BYTES_MAX`].
 const EVENT_BYTES_MIN: usize = 256;
-
-/// Callback that receives the result of an administrator's request.
-pub type ResultCallback = Box<dyn FnOnce(Result<(), LedgerError>) + Send>;
-
-/// Queues an event for [`LedgerMachine::handle`]. Can be called from any thread, and never blocks.
-pub type EventSender = Arc<dyn Fn(LedgerEvent) + Send + Sync>;
-
-/// An input to the state machine.
-pub enum LedgerEvent {
-    /// An event from the cluster group.
-    Group(GroupEvent),
-    /// The state from [`LedgerAction::Store`] is durable.
-    Stored,
-    /// Start serving a LUN as soon as that is allowed.
-    Open(OpenLunRequest),
-    /// This node has stopped serving the LUN, and none of its tasks is running. The callback runs once the other nodes have been
-    /// notified.
-    Close(LocalLunId, ResultCallback),
-    /// A request from a LUN.
-    LunRequest(LocalLunId, ClusterRequest),
-    /// This node has finished its part of the given round.
-    Done(LocalLunId, u64),
-    /// [`LedgerAction::DropSessions`] has finished.
-    SessionsDropped,
-    /// Delete the persisted state of the named LUN.
-    DeleteState(String, ResultCallback),
-    /// Use the latest state file among the current members, without waiting for absent nodes.
-    Accept,
-    /// This node's target has fenced or unfenced a node. The callback runs once every member has enforced the change.
-    Fence(FenceChange, Option<ResultCallback>),
-    /// This node's target has started, and has these fences in its own file.
-    TargetStarted(Vec<FencedNode>),
-    /// [`LedgerAction::Enforce`] has finished.
-    Enforced,
-    /// [`LedgerAction::StoreInPools`] has succeeded.
-    StoredInPools(FenceRequestId),
-}
-
-/// An action that the driver must perform. Actions are performed in order.
-#[derive(Debug, PartialEq, Eq)]
-pub enum LedgerAction {
-    /// Send a message to the group.
-    Send(Vec<u8>),
-    /// Replace the state file, however long that takes, and then report [`LedgerEvent::Stored`].
-    Store(PersistedLedger),
-    /// Persist the table, make the target refuse the listed nodes and drain their commands, and then report [`LedgerEvent::Enforced`].
-    Enforce(FenceTable),
-    /// Wait until the pools in which the node sees a volume have stored its fence, and then report [`LedgerEvent::StoredInPools`]. If they
-    /// do not, report nothing: the requesting node asks again.
-    StoreInPools(FencedNode, FenceRequestId),
-    /// Abort tasks of a LUN, and report [`LedgerEvent::Done`] with the given round once they have ended.
-    Abort(LocalLunId, AbortScope, u64),
-    /// Drop the sessions that use a LUN without sending any response, and report [`LedgerEvent::SessionsDropped`] once none of its tasks is
-    /// running.
-    DropSessions(LocalLunId),
-    /// Notify the group that this node has released its sessions and locks after [`GroupEvent::Evicted`].
-    Released,
-    /// Leave the group. This node has released its sessions and locks. The state machine can be reused for a later membership.
-    LeaveGroup,
-}
 
 /// An incoming ledger transfer.
 struct LedgerTransfer {

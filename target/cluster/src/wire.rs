@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 /// The first byte of a message. All nodes ignore messages of another version, so a later release may use a new version only once
 /// all members have sent a message of that version.
 const VERSION: u8 = 1;
+/// Maximum number of LUNs in a cluster's ledger.
+pub const UNITS_MAX: usize = 1024;
 /// Maximum length of a LUN's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Maximum number of portal groups per node.
@@ -98,7 +100,7 @@ impl PersistedLedger {
     pub fn check(&self) -> Result<(), InvalidLedger> {
         if self.ledger_holders.is_empty()
             || self.ledger_holders.len() > NODES_MAX
-            || self.units.len() > crate::UNITS_MAX
+            || self.units.len() > UNITS_MAX
         {
             return Err(InvalidLedger::Size);
         }
