@@ -3,22 +3,33 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use base::{Root, lock};
-use target_cluster::FenceTable;
+use target_cluster::{FenceEntry, FenceTable};
 use target_control::admission::FencedNode;
 
-use crate::{Admission, FenceError};
+use crate::fence_error::FenceError;
 
 /// The table's file, relative to the root.
 const FILE: &str = "/var/lib/plinth/cluster/fences.json";
+
+/// A target that enforces fences. The calls block.
+pub(crate) trait FenceTarget: Send + Sync {
+    /// The fences that the target has persisted itself.
+    fn fenced_nodes(&self) -> Vec<FencedNode>;
+    /// Refuses the nodes that were fenced at any target of this cluster, and waits until their commands have ended. Does nothing
+    /// if the target has shut down.
+    fn enforce(&self, entries: &[FenceEntry]) -> Result<(), FenceError>;
+    /// Waits until this node's pools have stored a fence that [`FenceTarget::enforce`] has applied.
+    fn await_pools(&self, node: &FencedNode) -> Result<(), FenceError>;
+}
 
 /// The replicated fence table's file, and the target that enforces it.
 pub(crate) struct FenceStore {
     path: PathBuf,
     /// The fencing handle of the most recently started target.
-    target: Mutex<Option<Admission>>,
+    target: Mutex<Option<Arc<dyn FenceTarget>>>,
 }
 
 impl FenceStore {
@@ -26,13 +37,13 @@ impl FenceStore {
         FenceStore { path: root.join(FILE), target: Mutex::default() }
     }
 
-    pub fn set_target(&self, admission: Admission) {
-        *lock(&self.target) = Some(admission);
+    pub fn set_target(&self, target: Arc<dyn FenceTarget>) {
+        *lock(&self.target) = Some(target);
     }
 
     /// The fences that the target has persisted itself.
     pub fn target_fences(&self) -> Vec<FencedNode> {
-        lock(&self.target).iter().flat_map(Admission::closed).collect()
+        lock(&self.target).iter().flat_map(|target| target.fenced_nodes()).collect()
     }
 
     /// A table without entries.

@@ -27,8 +27,7 @@ use target_cluster::{
     LocalLunId, OpenLunRequest, PersistedLedger, ResultCallback,
 };
 
-use crate::Admission;
-use crate::fences::FenceStore;
+use crate::fences::{FenceStore, FenceTarget};
 use crate::ledger_error::{ClusterUnavailable, LedgerStoreError, UnconfirmedReason};
 
 /// The state file, relative to the root.
@@ -176,8 +175,8 @@ impl LedgerStore {
     }
 
     /// Reports that the node's target has started. The target must refuse all fenced nodes before it serves any clustered LUN.
-    pub(crate) fn target_started(&self, admission: Admission) {
-        self.fences.set_target(admission);
+    pub(crate) fn target_started(&self, target: Arc<dyn FenceTarget>) {
+        self.fences.set_target(target);
         send_input(&self.inbox, DriverInput::TargetStarted);
     }
 

@@ -36,6 +36,7 @@
 
 mod activity;
 pub mod engine;
+mod fence_error;
 mod fences;
 pub mod ledger_driver;
 pub mod ledger_error;

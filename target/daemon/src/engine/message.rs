@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use target_control::admission::FenceParams;
 use target_control::backend::{SessionView, Tid};
 use target_session::{ConnectionHandover, PeerInfo, SessionHandover};
 use task::ReplySender;
 
-use super::admission::{FenceParams, FenceProgress};
 use super::executor::{ExecutorMessage, MovableSession};
 
 /// All of a worker's state for a session, in transit.
@@ -20,6 +20,19 @@ pub(crate) struct MigratingSession {
     pub state: MovableSession,
     /// The session's total work at the last load check.
     pub work_total: u64,
+}
+
+/// One worker's progress in enforcing a fence.
+#[derive(Debug, Default)]
+pub(crate) struct FenceProgress {
+    /// The number of the fenced node's sessions that were found.
+    pub sessions: usize,
+    /// The number of those sessions' commands.
+    pub commands: usize,
+    /// Whether all of those sessions and commands have ended.
+    pub is_drained: bool,
+    /// The LUNs that still have commands running.
+    pub busy_luns: Vec<String>,
 }
 
 /// A message to a worker.

@@ -19,6 +19,7 @@
 //! [`worker`] speaks iSCSI, and its [`executor`] runs the tasks without knowing the transport.
 
 mod admission;
+mod admission_store;
 mod backend;
 mod closing;
 mod clustered_luns;
@@ -49,7 +50,8 @@ use std::time::Duration;
 use base::Root;
 use block::Registry;
 
-pub use admission::{Admission, FenceError};
+pub use crate::fence_error::FenceError;
+pub use admission::Admission;
 pub use backend::EngineBackend;
 pub(crate) use closing::PendingCloses;
 pub use device_holders::{DeviceHolders, HolderState};
@@ -57,7 +59,6 @@ pub use keepers::{Keeper, Keepers, KeepingPool, KeptCallback, KeptState};
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};
 use shared::EngineShared;
-use state_writer::StateWriter;
 use worker::Worker;
 
 /// How long a thread may take to start.
@@ -146,7 +147,7 @@ impl TargetEngine {
 
         engine.shared.watch_sizes();
         for ledger in engine.shared.config.ledger_store.iter() {
-            ledger.target_started(engine.admission());
+            ledger.target_started(Arc::new(engine.admission()));
         }
         Ok(engine)
     }

@@ -11,7 +11,7 @@ use target_session::{RegisterOutcome, SessionKey, SessionLocation};
 use task::StopSignal;
 
 use super::EngineConfig;
-use super::admission::AdmissionStore;
+use super::admission_store::AdmissionStore;
 use super::mailboxes::Mailboxes;
 use super::message::WorkerMessage;
 use super::state_writer::StateWriter;
@@ -171,19 +171,6 @@ impl EngineShared {
     /// Stops polling the sizes. Does not wait for a check in progress, because a backing store may hang.
     pub fn stop_watching(&self) {
         *base::lock(&self.size_watcher) = None;
-    }
-}
-
-// TEMPORARY
-impl EngineShared {
-    pub fn mailboxes(&self) -> &[reactor::MailboxSender<WorkerMessage>] {
-        self.mailboxes.all()
-    }
-    pub fn broadcast_lock(&self) -> std::sync::RwLockReadGuard<'_, ()> {
-        self.mailboxes.broadcast_lock()
-    }
-    pub fn luns_blocking_workers(&self, workers: &[usize]) -> Vec<String> {
-        self.units.luns_blocking_workers(workers)
     }
 }
 

@@ -1,10 +1,11 @@
 //! One worker's part in enforcing a fence. See [`crate::engine::admission`].
 
+use target_control::admission::FenceParams;
 use target_session::{CloseMode, SessionId};
 
 use super::Worker;
 use super::transport::with_machine;
-use crate::engine::admission::{FenceParams, FenceProgress};
+use crate::engine::message::FenceProgress;
 
 impl Worker {
     /// Drops the sessions that `fence` matches, and reports the sessions and commands that have not ended yet. Logins that match the

@@ -19,9 +19,6 @@
 //! - A fence is confirmed only after the pools in which the node sees a volume have it on their disks, because those disks may be
 //!   imported on a host that has no other record of it.
 
-mod error;
-mod store;
-
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -29,14 +26,14 @@ use std::time::{Duration, Instant};
 use base::NodeIncarnation;
 use base::text::same_name;
 use target_cluster::{FenceChange, FenceEntry};
-use target_control::admission::FencedNode;
+use target_control::admission::{FenceParams, FencedNode};
 
-pub use error::FenceError;
-pub(crate) use store::AdmissionStore;
-pub(crate) use target_control::admission::FenceParams;
-
-use crate::engine::message::WorkerMessage;
-use crate::engine::{EngineShared, KeepingPool};
+use super::admission_store::AdmissionStore;
+use super::keepers::KeepingPool;
+use super::message::{FenceProgress, WorkerMessage};
+use super::shared::EngineShared;
+use crate::fence_error::FenceError;
+use crate::fences::FenceTarget;
 use crate::ledger_driver::LedgerStore;
 
 /// The initial and maximum intervals for polling the commands still in flight.
@@ -47,19 +44,6 @@ const ENFORCE_TIMEOUT: Duration = Duration::from_secs(10);
 const UNFENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a fence from another node of the cluster waits for this node's pools. After that, the other node must ask again.
 const POOL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// One worker's progress in enforcing a fence.
-#[derive(Debug, Default)]
-pub(crate) struct FenceProgress {
-    /// The number of the fenced node's sessions that were found.
-    pub sessions: usize,
-    /// The number of those sessions' commands.
-    pub commands: usize,
-    /// Whether all of those sessions and commands have ended.
-    pub is_drained: bool,
-    /// The LUNs that still have commands running.
-    pub busy_luns: Vec<String>,
-}
 
 /// A cloneable handle for fencing and unfencing nodes. All calls block the calling thread. The handle may outlive the daemon, and
 /// keeps none of its resources open.
@@ -136,31 +120,6 @@ impl Admission {
         }
 
         Ok(())
-    }
-
-    /// Refuses the nodes that were fenced at any target of this cluster, and waits until their commands have ended. Does nothing
-    /// if the target has shut down.
-    pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), FenceError> {
-        let until = Instant::now() + ENFORCE_TIMEOUT;
-        let Some(table_write) = self.admission_store.add(entries) else { return Ok(()) };
-
-        for fence in entries.iter().flat_map(|entry| entry.closed.fence_requests()) {
-            self.drain(&Arc::new(fence), until)?;
-        }
-
-        table_write.wait(until)?;
-        self.admission_store.wait_for_predecessor(until)
-    }
-
-    /// Waits until this node's pools have stored a fence that [`Admission::enforce`] has applied.
-    pub(crate) fn await_pools(&self, node: &FencedNode) -> Result<(), FenceError> {
-        let until = Instant::now() + POOL_TIMEOUT;
-
-        match node.fence_requests().into_iter().try_for_each(|fence| self.store_in_pools(&fence, until)) {
-            // A target that has shut down serves no pool.
-            Err(FenceError::ShutDown) => Ok(()),
-            result => result,
-        }
     }
 
     /// Durably refuses the logins of nodes that were fenced at another target, before that target's LUNs move here. The entries must be
@@ -241,9 +200,9 @@ impl Admission {
     /// Sends the fence to every thread once, and collects their progress.
     fn sweep(&self, fence: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
         let shared = self.shared.upgrade().ok_or(FenceError::ShutDown)?;
-        let mailboxes = shared.mailboxes();
+        let mailboxes = shared.mailboxes.all();
         let (reply, replies) = task::reply_channel(mailboxes.len().max(1));
-        let broadcast_guard = shared.broadcast_lock();
+        let broadcast_guard = shared.mailboxes.broadcast_lock();
 
         for (index, mailbox) in mailboxes.iter().enumerate() {
             let mut message = WorkerMessage::Fence { fence: Arc::clone(fence), index, reply: reply.clone() };
@@ -255,7 +214,7 @@ impl Admission {
                 if Instant::now() >= until {
                     return Err(FenceError::CommandsInFlight(
                         fence.last.clone(),
-                        shared.luns_blocking_workers(&[index]),
+                        shared.units.luns_blocking_workers(&[index]),
                     ));
                 }
 
@@ -281,7 +240,7 @@ impl Admission {
                     total.busy_luns.extend(part.busy_luns);
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    total.busy_luns.extend(shared.luns_blocking_workers(&pending_workers));
+                    total.busy_luns.extend(shared.units.luns_blocking_workers(&pending_workers));
                     return Err(FenceError::CommandsInFlight(fence.last.clone(), total.busy_luns));
                 }
                 Err(RecvTimeoutError::Disconnected) => return Err(FenceError::WorkerExited),
@@ -289,5 +248,33 @@ impl Admission {
         }
 
         Ok(total)
+    }
+}
+
+impl FenceTarget for Admission {
+    fn fenced_nodes(&self) -> Vec<FencedNode> {
+        self.closed()
+    }
+
+    fn enforce(&self, entries: &[FenceEntry]) -> Result<(), FenceError> {
+        let until = Instant::now() + ENFORCE_TIMEOUT;
+        let Some(table_write) = self.admission_store.add(entries) else { return Ok(()) };
+
+        for fence in entries.iter().flat_map(|entry| entry.closed.fence_requests()) {
+            self.drain(&Arc::new(fence), until)?;
+        }
+
+        table_write.wait(until)?;
+        self.admission_store.wait_for_predecessor(until)
+    }
+
+    fn await_pools(&self, node: &FencedNode) -> Result<(), FenceError> {
+        let until = Instant::now() + POOL_TIMEOUT;
+
+        match node.fence_requests().into_iter().try_for_each(|fence| self.store_in_pools(&fence, until)) {
+            // A target that has shut down serves no pool.
+            Err(FenceError::ShutDown) => Ok(()),
+            result => result,
+        }
     }
 }

@@ -20,8 +20,8 @@ use target_cluster::FenceEntry;
 use target_control::admission::{AdmissionTable, FenceParams, FenceTableError, FencedNode, FencedReason};
 use target_session::{FenceScope, LoginInitiator};
 
-use super::FenceError;
-use crate::engine::StateWriter;
+use super::state_writer::StateWriter;
+use crate::fence_error::FenceError;
 
 const STATE_DIR: &str = "/var/lib/plinth";
 /// Maximum number of bytes read from the state file. No valid table is this large.
