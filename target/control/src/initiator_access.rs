@@ -2,13 +2,13 @@
 //!
 //! Each setting is a single space-separated value, so that it is set, saved and dumped like any other parameter.
 
+use std::fmt;
 use std::net::SocketAddr;
 
 use base::limits::LUNS_PER_TARGET_MAX;
 use base::text::same_name;
 
-use super::backend::Portal;
-use super::service_targets::covers;
+use super::portal_address::{Portal, TAG_MAX, covers};
 
 /// The target parameter that lists its portals.
 pub const PORTALS_PARAMETER: &str = "Portals";
@@ -27,7 +27,7 @@ pub const NO_INITIATORS: &str = "none";
 pub(super) fn portals(text: &str) -> Option<Vec<Portal>> {
     let portal = |word: &str| {
         let (address, tag) = word.split_once('/').unwrap_or((word, "1"));
-        let tag = tag.parse().ok().filter(|tag| (1..=super::portals::TAG_MAX).contains(tag))?;
+        let tag = tag.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag))?;
         Some(Portal { address: address.parse().ok()?, tag })
     };
     list(text, portal)
@@ -131,6 +131,26 @@ impl LunMapping {
     /// The initiators that the mapping names.
     pub fn initiators(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
+    }
+}
+
+impl FromIterator<(String, MappedLun)> for LunMapping {
+    fn from_iter<I: IntoIterator<Item = (String, MappedLun)>>(initiators: I) -> Self {
+        LunMapping(initiators.into_iter().map(|(name, mapped_lun)| (name, Some(mapped_lun))).collect())
+    }
+}
+
+/// Formats the mapping in the syntax of [`LunMapping::parse`].
+impl fmt::Display for LunMapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let entry = |(name, mapped_lun): &(String, Option<MappedLun>)| match mapped_lun {
+            Some(MappedLun { lun, read_only }) => {
+                format!("{name}/{lun}{}", if *read_only { "/ro" } else { "" })
+            }
+            None => format!("{name}/none"),
+        };
+
+        f.write_str(&Vec::from_iter(self.0.iter().map(entry)).join(" "))
     }
 }
 

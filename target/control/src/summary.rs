@@ -71,17 +71,14 @@ impl ControlState {
                         size_bytes: backend.lun_info(lun.handle).size,
                         missing: lun.missing,
                         medium: lun.spec.medium().map(String::from),
-                        cluster_name: lun.spec.lun_bsopts().find_map(|option| match option.split_once('=') {
-                            Some(("cluster" | "shared", name)) => Some(name.to_owned()),
-                            _ => None,
-                        }),
+                        cluster_name: lun.spec.cluster_names().next().map(|(name, _)| name.to_owned()),
                     })
                     .collect(),
             }
         });
         TargetSummary {
-            portals: self.conf.portals.iter().map(|p| p.address.to_string()).collect(),
-            failed_portals: self.conf.absent_portals.iter().map(|p| p.address.to_string()).collect(),
+            portals: self.conf.portals.open().iter().map(|p| p.address.to_string()).collect(),
+            failed_portals: self.conf.portals.absent().iter().map(|p| p.address.to_string()).collect(),
             targets: targets.collect(),
             fenced: Vec::new(),
         }
@@ -89,7 +86,7 @@ impl ControlState {
 
     /// The portals on which the target could not listen.
     pub fn absent_portals(&self) -> Vec<crate::backend::Portal> {
-        self.conf.absent_portals.clone()
+        self.conf.portals.absent().to_vec()
     }
 
     /// The paths of the backing stores that could not be opened.

@@ -1,29 +1,31 @@
-//! Clustered LUNs, whose state the cluster persists ([`crate::ledger_driver`]): how they are configured, and what workers do on behalf
-//! of other nodes.
+//! Clustered LUNs, whose state the cluster persists ([`crate::ledger_driver`]): how they are configured, and how the cluster's operations
+//! reach the workers.
 
-use std::sync::{Arc, MutexGuard, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use target_cluster::{NAME_BYTES_MAX, is_name};
-use target_session::{CloseMode, SessionId};
 
-use super::message::WorkerMessage;
-use super::shared::{BackedUnit, EngineShared};
-use super::worker::Worker;
-use crate::ledger_driver::{CompletionGuard, LunOperation, LunRegistration};
+use super::executor::ExecutorMessage;
+use super::mailboxes::send_blocking;
+use super::shared::EngineShared;
+use super::units::BackedUnit;
+use crate::ledger_driver::{CompletionGuard, LunOperation};
 use target_control::backend::{LunHandle, LunSpec, StoreType, TargetSnapshot};
 use target_control::error::{MgmtError, TgtError};
 
-/// Parses `cluster=NAME` or `shared=NAME` in bsopts into the LUN's cluster-wide name, and whether several nodes serve it
-/// concurrently.
-fn parse_cluster_option(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
-    let mut named = spec.lun_bsopts().map(|option| option.split_once('=').unwrap_or((option, "")));
-    let mut named = named.by_ref().filter(|(key, _)| ["cluster", "shared"].contains(key));
+fn option_key(is_shared: bool) -> &'static str {
+    if is_shared { "shared" } else { "cluster" }
+}
+
+/// The LUN's validated cluster-wide name, and whether several nodes serve it concurrently.
+fn cluster_name(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
+    let mut named = spec.cluster_names();
     match (named.next(), named.next()) {
         (None, _) => Ok(None),
-        (Some((key, name)), None) if is_name(name) => Ok(Some((name, key == "shared"))),
-        (Some((key, name)), None) => Err(MgmtError::invalid(format!(
-            "invalid bsopts {key}={name}: expected a name of 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores"
+        (Some((name, is_shared)), None) if is_name(name) => Ok(Some((name, is_shared))),
+        (Some((name, is_shared)), None) => Err(MgmtError::invalid(format!(
+            "invalid bsopts {}={name}: expected a name of 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores",
+            option_key(is_shared)
         ))),
         (Some(_), Some(_)) => {
             Err(MgmtError::invalid("invalid bsopts: expected only one cluster=NAME or shared=NAME"))
@@ -31,26 +33,12 @@ fn parse_cluster_option(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtErro
     }
 }
 
-impl BackedUnit {
-    pub fn registration(&self) -> MutexGuard<'_, Option<LunRegistration>> {
-        base::lock(&self.registration)
-    }
-
-    /// Releases the LUN to other nodes, once none of its tasks is running.
-    pub fn release_binding(&self) {
-        let registration = self.registration().take();
-        drop(registration);
-    }
-}
-
 impl EngineShared {
     /// Registers a new LUN with the cluster, if its specification asks for that.
     pub fn attach_to_cluster(self: &Arc<Self>, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
-        let Some((name, is_shared)) = parse_cluster_option(spec)? else { return Ok(()) };
-        let refusal = |reason: &str| {
-            let key = if is_shared { "shared" } else { "cluster" };
-            MgmtError::invalid(format!("bsopts {key}={name}: {reason}"))
-        };
+        let Some((name, is_shared)) = cluster_name(spec)? else { return Ok(()) };
+        let refusal =
+            |reason: &str| MgmtError::invalid(format!("bsopts {}={name}: {reason}", option_key(is_shared)));
 
         let ledger = self
             .config
@@ -85,7 +73,7 @@ impl EngineShared {
                 && !remote::is_name(path)
                 && self.config.registry.get(path).is_none()
         };
-        match (parse_cluster_option(spec)?, spec.medium()) {
+        match (cluster_name(spec)?, spec.medium()) {
             (Some((name, true)), Some(path)) if remote::is_name(&path) && path.starts_with("nbd") => {
                 Err(MgmtError::invalid(format!(
                     "bsopts shared={name}: a write from one node's broken connection to {path} could still overwrite another \
@@ -103,7 +91,7 @@ impl EngineShared {
 
     /// Whether a target has a clustered LUN whose commands this node would not answer.
     pub fn has_unserved_clustered_lun(&self, target: &TargetSnapshot) -> bool {
-        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
+        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.units.get(handle));
         self.config.ledger_store.as_ref().is_some_and(|ledger| ledger.is_used())
             && units.any(|unit| {
                 unit.registration().as_ref().is_some_and(|registration| !registration.accepts_logins())
@@ -121,45 +109,16 @@ fn dispatch_operation(
 
     // An abort goes to only one worker, which forwards it to the others.
     let workers = if matches!(operation, LunOperation::DropSessions) { usize::MAX } else { 1 };
-    let _broadcast_guard = shared.broadcast_lock();
+    let _broadcast_guard = shared.mailboxes.broadcast_lock();
 
-    for mailbox in shared.mailboxes().iter().take(workers) {
-        let mut message = WorkerMessage::LunOperation {
+    for mailbox in shared.mailboxes.all().iter().take(workers) {
+        let message = ExecutorMessage::LunOperation {
             unit: *unit,
             operation: operation.clone(),
             completion: Arc::clone(completion),
-        };
-        while let Some(full) = mailbox.send(message).err().filter(|_| mailbox.is_open()) {
-            message = full.0;
-            std::thread::sleep(Duration::from_millis(1));
         }
-    }
-}
-
-impl Worker {
-    pub fn execute_lun_operation(
-        &mut self,
-        unit: LunHandle,
-        operation: LunOperation,
-        completion: Arc<CompletionGuard>,
-    ) {
-        match operation {
-            LunOperation::Abort(victims) => self.abort_for_cluster(unit, victims, completion),
-            LunOperation::DropSessions => {
-                let affected =
-                    self.sessions.iter().filter(|(_, s)| s.luns.iter().any(|p| p.unit.handle == unit));
-                for id in affected.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
-                    self.end_session(id, true, CloseMode::Drop);
-                }
-
-                // Include background work that outlives its command.
-                let tasks: Vec<usize> =
-                    self.tasks.iter().filter(|(_, t)| t.is_on(unit)).map(|(key, _)| key).collect();
-                self.end_tasks(&tasks);
-                self.jobs.draining_luns.push((unit, completion));
-                self.finish_pending_lun_closes();
-            }
-        }
+        .into();
+        send_blocking(mailbox, message);
     }
 }
 
@@ -171,8 +130,7 @@ mod tests {
     fn bsopts_select_clustered_or_shared_lun() {
         let read = |options: &str| {
             let spec = LunSpec { bsopts: Some(options.into()), ..LunSpec::default() };
-            parse_cluster_option(&spec)
-                .map(|found| found.map(|(name, is_shared)| (name.to_owned(), is_shared)))
+            cluster_name(&spec).map(|found| found.map(|(name, is_shared)| (name.to_owned(), is_shared)))
         };
 
         assert_eq!(read("allow-in-use:clusters=x"), Ok(None));
