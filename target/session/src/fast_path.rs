@@ -10,16 +10,15 @@ use std::ops::Range;
 use block::{FastRead, Pool};
 use iscsi::pdu::{
     BHS_LEN, DIGEST_LEN, RequestPdu, Residual, ResponsePdu, ScsiCommand, ScsiResponse, ScsiResponseCode,
-    TaskAttribute,
+    TargetSequenceNumbers, TaskAttribute,
 };
 use iscsi::serial::Serial;
 use scsi::Status;
 
-use crate::api::{ConnId, MachineContext, SessionId};
+use crate::api::SessionId;
 use crate::conn::{Conn, ConnectionPhase};
 use crate::rx::DIRECT_MIN;
 use crate::session::{CmdSnVerdict, Session, SessionKind, TargetSessionState};
-use crate::state_machine::SessionMachine;
 use crate::tx::{DataInPlan, Payload, TxItem, TxItemKind};
 
 /// Minimum Data-In size for a zero-copy page loan. Each lent segment costs two system calls, so smaller segments are cheaper to copy.
@@ -29,7 +28,7 @@ const LENT_SEGMENT_MIN: u32 = 64 * 1024;
 const BATCHED_READS: u32 = 4;
 const BATCHED_BYTES_MAX: u32 = 1 << 20;
 /// After this many consecutive commands have fallen back to the slow path, the rest of the receive skips the fast path.
-const DECLINED_MAX: u32 = 4;
+pub(crate) const DECLINED_MAX: u32 = 4;
 
 /// The sessions' LUNs, for the fast path. A command either completes with GOOD and all bytes transferred, or is declined.
 pub trait FastPathUnits {
@@ -48,7 +47,7 @@ pub trait FastPathUnits {
 
 /// The outcome for the next PDU.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FastPathOutcome {
+pub(crate) enum FastPathOutcome {
     Completed,
     /// The PDU has not fully arrived yet.
     Missing,
@@ -60,52 +59,8 @@ enum FastPathOutcome {
     Other,
 }
 
-impl SessionMachine {
-    /// Processes the received bytes, and completes commands through `units` where possible. Returns true if it stopped early because
-    /// `bytes_max` bytes, or a few large reads, are queued for sending. The caller must then call this method or
-    /// [`SessionMachine::pump`] again.
-    pub fn pump_fast_path(
-        &mut self,
-        cx: &mut MachineContext<'_>,
-        id: ConnId,
-        units: &mut dyn FastPathUnits,
-        bytes_max: usize,
-    ) -> bool {
-        let mut declined = 0;
-        while declined < DECLINED_MAX {
-            let Some(conn) = self.conns.get_mut(id) else { return false };
-            let session = conn.session.and_then(|session| self.sessions.get_mut(session));
-            let Some(session) = session.filter(|session| is_steady_state(conn, session)) else { break };
-            let (next, any) = serve_commands(conn, session, cx.pool, units, bytes_max);
-            if any {
-                declined = 0;
-                self.request_transmit(id);
-            }
-
-            match next {
-                FastPathOutcome::Full => return true,
-                FastPathOutcome::Missing => return false,
-                FastPathOutcome::Declined => declined += 1,
-                FastPathOutcome::Other | FastPathOutcome::Completed => break,
-            }
-
-            loop {
-                if !self.step(cx, id) {
-                    return false;
-                }
-                if self.conns.get(id).is_none_or(|conn| conn.rx.is_between_pdus()) {
-                    break;
-                }
-            }
-        }
-
-        self.pump(cx, id);
-        false
-    }
-}
-
 /// Whether the session can use the fast path: a new command would not have to wait, and its reply need not be retained for recovery.
-fn is_steady_state(conn: &Conn, session: &Session) -> bool {
+pub(crate) fn is_steady_state(conn: &Conn, session: &Session) -> bool {
     (conn.phase, session.kind, session.state)
         == (ConnectionPhase::Full, SessionKind::Normal, TargetSessionState::LoggedIn)
         && !conn.rx.is_input_suspended
@@ -118,7 +73,7 @@ fn is_steady_state(conn: &Conn, session: &Session) -> bool {
 }
 
 /// Answers consecutive commands. Returns why it stopped, and whether it answered any.
-fn serve_commands(
+pub(crate) fn serve_commands(
     conn: &mut Conn,
     session: &mut Session,
     pool: &Pool,
@@ -236,11 +191,7 @@ fn serve_next_command(
 
     conn.tx.push(item);
     conn.rx.staging.consume(head + pdu.data_len as usize);
-    conn.pdus_in += 1;
-
-    if pdu.exp_stat_sn.within(conn.acked, conn.stat_sn.minus(1)) {
-        conn.acked = pdu.exp_stat_sn;
-    }
+    conn.retained.acknowledge(pdu.exp_stat_sn, conn.stat_sn.minus(1));
 
     session.exp_cmd_sn = session.exp_cmd_sn.next();
     let stats = &mut session.info.stats;
@@ -268,7 +219,7 @@ fn good_response(command: &ScsiCommand) -> iscsi::pdu::Bhs {
         status: Status::Good as u8,
         itt: command.itt,
         snack_tag: 0,
-        sn: Conn::placeholder_numbers(),
+        sn: TargetSequenceNumbers::default(),
         exp_data_sn: Serial(0),
         bidi_residual: Residual::None,
         residual: Residual::None,

@@ -5,11 +5,14 @@
 //! completions and time, and takes out bytes and [`TargetAction`]s.
 //!
 //! ```text
-//!   bytes ─▶ rx ─▶ login ─▶ login_session ─▶ session          TargetAction::Execute ─▶ engine ─▶ task_done ─▶ reply
-//!             └──▶ full_feature ─▶ command ─▶ write_data ───────────┘                                           │
-//!                   ├────▶ tmf, text, logout, nop                                                               ▼
-//!                   └────▶ error_recovery (SNACK, reassign)                 bytes ◀──────── tx ◀──────── queued PDUs
+//!   bytes ─▶ rx ─▶ login ─▶ session                           TargetAction::Execute ─▶ engine ─▶ task_done ─▶ reply
+//!             └──▶ command ─▶ task_order ─▶ write_buffers ─▶ write_data ─┘                                      │
+//!             └──▶ tmf, text, logout, nop                                                                       ▼
+//!             └──▶ retention (SNACK, reassign)                      bytes ◀──────── tx ◀──────── queued PDUs
 //! ```
+//!
+//! Each of those parts owns its state, and returns what must happen next. Only `state_machine` starts and ends tasks,
+//! connections and sessions.
 //!
 //! Buffers move out for an operation, and come back with its completion. The batches from [`SessionMachine::take_rx`] and
 //! [`SessionMachine::take_tx`] return through [`SessionMachine::rx_done`] and [`SessionMachine::tx_done`]. A command's data leaves with
@@ -28,22 +31,20 @@
 //!   that holds it.
 
 mod api;
-mod close;
-mod command;
 mod conn;
-mod error_recovery;
 mod fast_path;
-mod full_feature;
+mod keepalive;
 mod login;
-mod login_session;
-mod migration;
+mod retention;
 mod rx;
 mod session;
 mod slots;
+mod stalls;
 mod state_machine;
 mod task;
 mod task_order;
 mod text;
+mod timers;
 mod tmf;
 mod tx;
 mod unauthenticated;
@@ -52,6 +53,6 @@ mod write_data;
 
 pub use api::*;
 pub use fast_path::FastPathUnits;
-pub use migration::{MigrationReadiness, SessionHandover};
+
 pub use session::IdMap;
-pub use state_machine::SessionMachine;
+pub use state_machine::{MigrationReadiness, SessionHandover, SessionMachine};

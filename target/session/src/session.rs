@@ -7,18 +7,26 @@
 //! The command window (RFC 7143 4.2.2.1) is `MaxCmdSN = ExpCmdSN - 1 + (queue - commands in flight)`. This bounds the commands in
 //! flight. MaxCmdSN never decreases, because an arriving command increments both ExpCmdSN and the number of commands in flight.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::Mono;
 use iscsi::pdu::{RequestPdu, TargetSequenceNumbers, TmfRequest};
 use iscsi::serial::Serial;
 use smallvec::SmallVec;
 
-use crate::api::{ConnId, SessionId, SessionInfo, TargetLogin, TaskId, TmfId};
+use crate::api::{ConnId, SessionId, SessionInfo, SessionKey, TargetLogin, TaskId, TmfId};
+use crate::retention::OrphanedResponses;
+use crate::slots::SlotTable;
+use crate::task::{Task, Tasks};
 use crate::task_order::TaskOrder;
-use crate::tx::TxItem;
+use crate::timers::{TimerKind, Timers};
+use crate::write_buffers::SessionBuffers;
+
+/// Seconds without progress after which the target repeats an R2T for missing data (recovery levels above 0).
+pub(crate) const RECOVERY_R2T_SECONDS: u64 = 5;
 
 /// A multiplicative hash. Use it only if a peer cannot cause large numbers of collisions. One peer's task tags are safe keys, because
 /// few exist at a time. Numbers that peers do not choose are also safe.
@@ -105,13 +113,10 @@ pub(crate) struct Session {
     pub order: TaskOrder,
     /// Task set management functions that wait for the commands before them to arrive.
     pub barriers: Vec<(ConnId, TmfRequest)>,
-    pub write_bytes: usize,
-    /// The thread's buffer space that is reserved for this session's commands.
-    pub reserved_bytes: usize,
+    pub buffers: SessionBuffers,
     /// When write data last arrived.
     pub data_at: Mono,
-    /// Commands whose R2Ts wait for buffer space.
-    pub waiting: VecDeque<TaskId>,
+
     /// Task management functions and other aborts in progress.
     pub jobs: Vec<TmfId>,
     /// Logins that wait for this session to end.
@@ -119,7 +124,7 @@ pub(crate) struct Session {
     /// When those logins stop waiting for the session's tasks.
     pub replace_by: Mono,
     /// Responses of lost connections, for a reassignment (recovery level 2).
-    pub orphans: Vec<TxItem>,
+    pub orphans: OrphanedResponses,
     pub announced: bool,
     pub logged_out: bool,
     /// The number of logins that are about to add a connection.
@@ -156,14 +161,13 @@ impl Session {
             held_bytes: 0,
             order: TaskOrder::default(),
             barriers: Vec::new(),
-            write_bytes: 0,
-            reserved_bytes: 0,
+            buffers: SessionBuffers::default(),
             data_at: Mono::ZERO,
-            waiting: VecDeque::new(),
+
             jobs: Vec::new(),
             successors: SmallVec::new(),
             replace_by: Mono::NEVER,
-            orphans: Vec::new(),
+            orphans: OrphanedResponses::default(),
             announced: false,
             logged_out: false,
             pending_connection_logins: 0,
@@ -222,18 +226,103 @@ impl Session {
 
     /// The bytes held on behalf of the peer, excluding those of the session's tasks and connections.
     pub fn held_bytes(&self) -> usize {
-        self.held_bytes + self.orphans.iter().map(|o| o.payload.len()).sum::<usize>()
+        self.held_bytes + self.orphans.held_bytes()
     }
 
     pub fn recovery_level(&self) -> u8 {
         self.info.params.error_recovery_level
+    }
+
+    /// Ensures that a timer fires no later than the session's next deadline.
+    pub fn arm(&mut self, timers: &mut Timers) {
+        let due = self.close_by.min(self.retain_until).min(self.recover_at).min(self.replace_by);
+        if due < self.timer_at {
+            self.timer_at = due;
+            timers.add(due, TimerKind::Session(self.id));
+        }
+    }
+
+    /// Arms the timer that re-requests missing data (recovery levels above 0).
+    pub fn arm_data_retry(&mut self, now: Mono, tasks: &Tasks, timers: &mut Timers) {
+        if self.recovery_level() == 0
+            || self.recover_at != Mono::NEVER
+            || self.state != TargetSessionState::LoggedIn
+        {
+            return;
+        }
+
+        if self.tasks.values().any(|t| tasks.get(*t).is_some_and(|t| t.write.has_outstanding_r2t())) {
+            self.recover_at = now + Duration::from_secs(RECOVERY_R2T_SECONDS);
+            self.arm(timers);
+        }
+    }
+}
+
+/// The sessions of a thread, by ID and by key.
+pub(crate) struct Sessions {
+    slots: SlotTable<SessionId, Session>,
+    by_key: HashMap<Arc<SessionKey>, SessionId>,
+}
+
+impl Sessions {
+    pub fn new() -> Self {
+        Sessions { slots: SlotTable::new(), by_key: HashMap::new() }
+    }
+
+    pub fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    #[inline]
+    pub fn get(&self, id: SessionId) -> Option<&Session> {
+        self.slots.get(id)
+    }
+
+    #[inline]
+    pub fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
+        self.slots.get_mut(id)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Session> {
+        self.slots.iter()
+    }
+
+    /// The session that a login with `key` joins or replaces.
+    pub fn find(&self, key: &SessionKey) -> Option<SessionId> {
+        self.by_key.get(key).copied()
+    }
+
+    /// Adds a session. A normal session takes over its key.
+    pub fn insert_with(&mut self, make: impl FnOnce(SessionId) -> Session) -> SessionId {
+        self.slots.insert_with(|id| {
+            let session = make(id);
+            if session.kind == SessionKind::Normal {
+                self.by_key.insert(Arc::clone(&session.info.key), id);
+            }
+            session
+        })
+    }
+
+    /// Removes a session. Its key stays taken until [`Sessions::release_key`].
+    pub fn remove(&mut self, id: SessionId) -> Option<Session> {
+        self.slots.remove(id)
+    }
+
+    pub fn release_key(&mut self, key: &SessionKey) {
+        self.by_key.remove(key);
+    }
+
+    /// The tasks of a session that satisfy `filter`.
+    pub fn tasks_of(&self, id: SessionId, tasks: &Tasks, filter: impl Fn(&Task) -> bool) -> Vec<TaskId> {
+        let Some(s) = self.get(id) else { return Vec::new() };
+        s.tasks.values().copied().filter(|t| tasks.get(*t).is_some_and(&filter)).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{SessionKey, SessionStats};
+    use crate::api::SessionStats;
     use iscsi::params::SessionParams;
 
     fn session(exp: u32, queue_max: u32) -> Session {

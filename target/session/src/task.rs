@@ -12,6 +12,7 @@ use iscsi::pdu::Tag;
 use iscsi::serial::Serial;
 
 use crate::api::{ConnId, SessionId, TaskId};
+use crate::slots::SlotTable;
 use crate::write_data::WriteData;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,3 +67,6 @@ pub(crate) struct Task {
     /// When the task's data last made progress.
     pub last_data: base::Mono,
 }
+
+/// The tasks of all sessions of a thread.
+pub(crate) type Tasks = SlotTable<TaskId, Task>;

@@ -11,9 +11,9 @@ use base::Mono;
 use scsi::Attribute;
 use smallvec::SmallVec;
 
-use crate::api::{MachineContext, SessionId, TaskId};
-use crate::state_machine::{SessionMachine, TimerKind};
-use crate::task::{Task, TaskState};
+use crate::api::{SessionId, TaskId};
+use crate::task::{Task, TaskState, Tasks};
+use crate::timers::{TimerKind, Timers};
 
 /// The ordering state of one session.
 #[derive(Default)]
@@ -58,67 +58,43 @@ impl TaskOrder {
 
         !self.dormant.is_empty()
     }
-}
 
-impl SessionMachine {
-    pub(crate) fn arm_dormant_timer(&mut self, now: Mono, session: SessionId) {
-        if self.sessions.get_mut(session).is_some_and(|s| !std::mem::replace(&mut s.order.has_timer, true)) {
-            self.add_timer(now, TimerKind::Order(session));
+    /// Arms the timer that calls [`TaskOrder::take_enabled`].
+    pub fn arm(&mut self, now: Mono, session: SessionId, timers: &mut Timers) {
+        if !std::mem::replace(&mut self.has_timer, true) {
+            timers.add(now, TimerKind::Order(session));
         }
     }
 
-    /// Aborts the commands that are dormant behind `id`, if its reply reports a reset or a cleared task set.
-    ///
-    /// The unit attention can be reported before the abort request reaches this thread. The dormant commands were also in the aborted
-    /// task set. Without this step they would run, although the command before them has failed.
-    pub(crate) fn abort_dormant_after_reset(
+    /// Takes the dormant commands that have nothing left to wait for. `session_tasks` are all commands of the session.
+    pub fn take_enabled(
         &mut self,
-        cx: &mut MachineContext<'_>,
-        id: TaskId,
-        sense: &[u8],
-    ) {
-        let Some(task) = self.tasks.get(id).filter(|_| reports_aborted_task_set(sense)) else { return };
-        let session = task.session;
-        let lun = task.lun;
-        let victims =
-            self.tasks_of(session, |t| t.state == TaskState::Dormant && iscsi::lun::same(t.lun, lun));
-
-        for victim in victims {
-            if let Some(task) = self.tasks.get_mut(victim) {
-                task.owes_status = true;
-            }
-            self.abort_task(cx, victim);
-        }
-    }
-
-    /// Enables the dormant commands that have nothing left to wait for.
-    pub(crate) fn enable_dormant_tasks(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
-        let Some(s) = self.sessions.get_mut(session) else { return };
-        s.order.has_timer = false;
+        session_tasks: impl Iterator<Item = TaskId>,
+        tasks: &Tasks,
+    ) -> Vec<TaskId> {
+        self.has_timer = false;
 
         let mut ahead = LunBarriers::default();
-        let tasks = s.tasks.values().filter_map(|id| self.tasks.get(*id));
-        for task in tasks.filter(|task| !matches!(task.state, TaskState::Held | TaskState::Dormant)) {
+        let session_tasks = session_tasks.filter_map(|id| tasks.get(id));
+        for task in session_tasks.filter(|task| !matches!(task.state, TaskState::Held | TaskState::Dormant)) {
             ahead.add(task);
         }
 
         let mut enabled = Vec::new();
-        s.order.dormant.retain(|id| {
-            let waits = self.tasks.get(*id).is_some_and(|task| ahead.add(task));
+        self.dormant.retain(|id| {
+            let waits = tasks.get(*id).is_some_and(|task| ahead.add(task));
             if !waits {
                 enabled.push(*id);
             }
             waits
         });
 
-        for id in enabled {
-            self.enable_task(cx, id);
-        }
+        enabled
     }
 }
 
 /// Whether sense data are a unit attention for a target reset, a logical unit reset or CLEAR TASK SET (SPC-4 4.5).
-fn reports_aborted_task_set(sense: &[u8]) -> bool {
+pub(crate) fn reports_aborted_task_set(sense: &[u8]) -> bool {
     const UNIT_ATTENTION: u8 = 6;
 
     let (key, code) = match *sense {

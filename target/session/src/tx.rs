@@ -44,6 +44,12 @@ impl Payload {
     }
 }
 
+impl From<Vec<u8>> for Payload {
+    fn from(bytes: Vec<u8>) -> Self {
+        if bytes.is_empty() { Payload::None } else { Payload::Bytes(bytes) }
+    }
+}
+
 /// How a reply is split into Data-In PDUs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DataInPlan {

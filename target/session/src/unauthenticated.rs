@@ -52,7 +52,14 @@ impl UnauthenticatedConns {
         (origin, self.arrivals)
     }
 
-    pub fn remove(&mut self, (origin, number): UnauthenticatedKey) {
+    /// Stops counting a connection, because it has logged in or ended.
+    pub fn untrack(&mut self, key: &mut Option<UnauthenticatedKey>) {
+        if let Some(key) = key.take() {
+            self.remove(key);
+        }
+    }
+
+    fn remove(&mut self, (origin, number): UnauthenticatedKey) {
         let Some(conns) = self.by_origin.get_mut(&origin) else { return };
         self.count -= usize::from(conns.remove(&number).is_some());
 

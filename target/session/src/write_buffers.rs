@@ -9,41 +9,99 @@
 //!   otherwise ──▶ waiting              └── no progress for a while, and others are waiting: the session is closed
 //! ```
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use base::Mono;
 
 use crate::api::*;
-use crate::session::{Session, TargetSessionState};
-use crate::state_machine::{SessionMachine, TimerKind};
-use crate::task::TaskState;
+use crate::task::{Task, Tasks};
+use crate::timers::{TimerKind, Timers};
 
-/// If other sessions are waiting for buffers, a session that holds buffers is closed after this long without progress.
-const BUFFER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks for such sessions.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// One session's share of the write buffers.
+#[derive(Default)]
+pub(crate) struct SessionBuffers {
+    /// The bytes that count against the session's limit.
+    write_bytes: usize,
+    /// The thread's buffer space that is reserved for this session's commands.
+    reserved_bytes: usize,
+    /// Commands whose R2Ts wait for buffer space.
+    waiting: VecDeque<TaskId>,
+}
+
+impl SessionBuffers {
+    #[inline]
+    pub fn has_waiters(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Grants nothing more, because the session is ending.
+    pub fn clear_waiters(&mut self) {
+        self.waiting.clear();
+    }
+}
+
 /// The thread's write buffer space, shared by all of its sessions.
 pub(crate) struct WriteBufferBudget {
+    bytes_max: usize,
+    session_bytes_max: usize,
     /// Bytes reserved for commands.
     reserved: usize,
     /// Sessions with commands that wait.
     waiting: Vec<SessionId>,
     serving: bool,
-    pub next_stall_check: Mono,
-}
-
-impl Default for WriteBufferBudget {
-    fn default() -> Self {
-        WriteBufferBudget { reserved: 0, waiting: Vec::new(), serving: false, next_stall_check: Mono::NEVER }
-    }
+    next_stall_check: Mono,
 }
 
 impl WriteBufferBudget {
-    /// Whether the thread can immediately grant `len` bytes to a command. Assumes that the command is within its session's limit.
+    pub fn new(config: &MachineConfig) -> Self {
+        WriteBufferBudget {
+            bytes_max: config.write_bytes_max,
+            session_bytes_max: config.session_write_bytes_max,
+            reserved: 0,
+            waiting: Vec::new(),
+            serving: false,
+            next_stall_check: Mono::NEVER,
+        }
+    }
+
+    /// Reserves space for a write that has just been enabled. Returns false if the write must wait for it.
     #[inline]
-    pub fn is_free(&self, len: usize, config: &MachineConfig) -> bool {
-        self.waiting.is_empty() && self.fits(len, config)
+    pub fn admit(&mut self, s: &mut SessionBuffers, task: &mut Task, now: Mono) -> bool {
+        let len = task.write.len();
+        let bytes = len as usize;
+        task.since = now;
+
+        let fits_session = s.waiting.is_empty() && s.write_bytes + bytes <= self.session_bytes_max;
+        if fits_session && self.waiting.is_empty() && self.fits(bytes) {
+            task.write.granted = len;
+            task.budget = bytes;
+            task.reserved_bytes = bytes;
+            self.reserve_bytes(s, bytes);
+        } else {
+            // Unsolicited data arrives without a grant, so it counts against the session while the task waits.
+            task.budget = task.write.unsolicited_len() as usize;
+            task.waits_for_buffer = true;
+            s.waiting.push_back(task.id);
+        }
+        s.write_bytes += task.budget;
+
+        !task.waits_for_buffer
+    }
+
+    /// Releases the space of a command that has ended.
+    #[inline]
+    pub fn release(&mut self, s: &mut SessionBuffers, task: &Task) {
+        s.write_bytes -= task.budget;
+        s.reserved_bytes -= task.reserved_bytes;
+        self.reserved -= task.reserved_bytes;
+
+        if task.waits_for_buffer {
+            s.waiting.retain(|t| *t != task.id);
+        }
     }
 
     /// Whether any session is waiting.
@@ -52,88 +110,58 @@ impl WriteBufferBudget {
         !self.waiting.is_empty()
     }
 
-    fn fits(&self, len: usize, config: &MachineConfig) -> bool {
-        self.reserved == 0 || self.reserved + len <= config.write_bytes_max
-    }
-
-    /// Reserves `len` bytes for a command of `session`.
-    #[inline]
-    pub fn reserve_bytes(&mut self, session: &mut Session, len: usize) {
-        session.reserved_bytes += len;
-        self.reserved += len;
-    }
-
-    /// Releases `len` reserved bytes.
-    #[inline]
-    pub fn release(&mut self, session: &mut Session, len: usize) {
-        session.reserved_bytes -= len;
-        self.reserved -= len;
-    }
-}
-
-/// The result of trying to reserve space for a session's next command.
-enum ReserveOutcome {
-    Reserved(TaskId),
-    /// Other sessions must release space first.
-    Blocked,
-    /// No command is waiting, or the session itself must release space first.
-    None,
-}
-
-impl SessionMachine {
-    /// Queues a session whose commands wait for buffer space, and grants what is available.
-    pub(crate) fn request_buffer_credit(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
-        if !self.write_budget.waiting.contains(&session) {
-            self.write_budget.waiting.push(session);
+    pub fn add_waiter(&mut self, session: SessionId) {
+        if !self.waiting.contains(&session) {
+            self.waiting.push(session);
         }
-        self.grant_buffer_credit(cx);
     }
 
-    fn grant_buffer_credit(&mut self, cx: &mut MachineContext<'_>) {
-        if std::mem::replace(&mut self.write_budget.serving, true) {
-            return;
-        }
-
-        loop {
-            let held = |id: &SessionId| self.sessions.get(*id).map_or(0, |s| s.reserved_bytes);
-            let Some(least) = self.write_budget.waiting.iter().copied().min_by_key(held) else { break };
-            match self.reserve_for_next_task(cx.now, least) {
-                ReserveOutcome::Reserved(task) => self.advance_task(cx, task),
-                ReserveOutcome::None => self.write_budget.waiting.retain(|id| *id != least),
-                ReserveOutcome::Blocked => {
-                    self.arm_stall_check(cx.now);
-                    break;
-                }
-            }
-        }
-
-        self.write_budget.serving = false;
+    pub fn remove_waiter(&mut self, session: SessionId) {
+        self.waiting.retain(|id| *id != session);
     }
 
-    fn reserve_for_next_task(&mut self, now: Mono, session: SessionId) -> ReserveOutcome {
-        let Some(s) = self.sessions.get_mut(session).filter(|s| s.state == TargetSessionState::LoggedIn)
-        else {
-            return ReserveOutcome::None;
-        };
+    /// Starts a round of grants. Returns false if one is already in progress.
+    pub fn begin_granting(&mut self) -> bool {
+        !std::mem::replace(&mut self.serving, true)
+    }
 
+    pub fn end_granting(&mut self) {
+        self.serving = false;
+    }
+
+    /// The waiting session that holds the least space.
+    pub fn next_waiter<'a>(
+        &self,
+        share_of: impl Fn(SessionId) -> Option<&'a SessionBuffers>,
+    ) -> Option<SessionId> {
+        self.waiting.iter().copied().min_by_key(|id| share_of(*id).map_or(0, |s| s.reserved_bytes))
+    }
+
+    /// Tries to reserve space for a session's oldest waiting command.
+    pub fn reserve_for_next_task(
+        &mut self,
+        s: &mut SessionBuffers,
+        tasks: &mut Tasks,
+        now: Mono,
+    ) -> ReserveOutcome {
         let Some(&id) = s.waiting.front() else { return ReserveOutcome::None };
-        let Some(task) = self.tasks.get_mut(id) else {
+        let Some(task) = tasks.get_mut(id) else {
             s.waiting.pop_front();
-            return self.reserve_for_next_task(now, session);
+            return self.reserve_for_next_task(s, tasks, now);
         };
 
         let len = task.write.len();
         let more = (len as usize).saturating_sub(task.budget);
-        if s.write_bytes + more > self.config.session_write_bytes_max {
+        if s.write_bytes + more > self.session_bytes_max {
             return ReserveOutcome::None;
         }
-        if !self.write_budget.fits(len as usize, &self.config) {
+        if !self.fits(len as usize) {
             return ReserveOutcome::Blocked;
         }
 
         s.waiting.pop_front();
         s.write_bytes += more;
-        self.write_budget.reserve_bytes(s, len as usize);
+        self.reserve_bytes(s, len as usize);
         task.budget += more;
         task.reserved_bytes = len as usize;
         task.since = now;
@@ -143,82 +171,39 @@ impl SessionMachine {
         ReserveOutcome::Reserved(id)
     }
 
-    fn arm_stall_check(&mut self, now: Mono) {
-        if self.write_budget.next_stall_check == Mono::NEVER {
-            self.write_budget.next_stall_check = now + STALL_CHECK_INTERVAL;
-            self.add_timer(self.write_budget.next_stall_check, TimerKind::BufferStallCheck);
+    pub fn arm_stall_check(&mut self, now: Mono, timers: &mut Timers) {
+        if self.next_stall_check == Mono::NEVER {
+            self.next_stall_check = now + STALL_CHECK_INTERVAL;
+            timers.add(self.next_stall_check, TimerKind::BufferStallCheck);
         }
     }
 
-    /// Closes stalled sessions that hold buffer space while others wait.
-    pub(crate) fn on_stall_check_timer(&mut self, cx: &mut MachineContext<'_>) {
-        self.write_budget.next_stall_check = Mono::NEVER;
-        self.grant_buffer_credit(cx);
-
-        while !self.write_budget.waiting.is_empty() {
-            let Some((session, _)) = self.longest_stalled_session(cx.now) else {
-                return self.arm_stall_check(cx.now);
-            };
-            self.abort_session(
-                cx,
-                session,
-                "the session held write buffers without progress while other sessions waited",
-            );
+    /// Disarms the stall check if it was armed for `at`. Returns whether it was.
+    pub fn take_stall_check(&mut self, at: Mono) -> bool {
+        let is_due = self.next_stall_check == at;
+        if is_due {
+            self.next_stall_check = Mono::NEVER;
         }
+        is_due
     }
 
-    /// Frees `bytes` of the thread's buffers by closing sessions that hold buffers without making progress, longest stalled
-    /// first.
-    pub fn reclaim_buffers(&mut self, cx: &mut MachineContext<'_>, bytes: usize) {
-        let mut freed = 0;
-        while freed < bytes
-            && let Some((session, held)) = self.longest_stalled_session(cx.now)
-        {
-            freed += held;
-            self.abort_session(
-                cx,
-                session,
-                "the session held buffers without progress while other sessions needed them",
-            );
-        }
+    #[inline]
+    fn fits(&self, len: usize) -> bool {
+        self.reserved == 0 || self.reserved + len <= self.bytes_max
     }
 
-    /// The session that has been stuck the longest, and the bytes that it holds.
-    fn longest_stalled_session(&self, now: Mono) -> Option<(SessionId, usize)> {
-        let stuck = self
-            .sessions
-            .iter()
-            .filter(|s| s.state != TargetSessionState::Ending)
-            .filter_map(|s| self.stall_info(s));
-
-        let stuck = stuck
-            .filter(|(since, ..)| now.since(*since) >= BUFFER_STALL_TIMEOUT)
-            .min_by_key(|(since, ..)| *since);
-        stuck.map(|(_, id, held)| (id, held))
+    #[inline]
+    fn reserve_bytes(&mut self, s: &mut SessionBuffers, len: usize) {
+        s.reserved_bytes += len;
+        self.reserved += len;
     }
+}
 
-    /// If a session is not sending requested data or not reading its replies, returns when the stall began, the session's ID, and
-    /// the bytes that it holds.
-    fn stall_info(&self, s: &Session) -> Option<(Mono, SessionId, usize)> {
-        let tasks = s.tasks.values().filter_map(|t| self.tasks.get(*t));
-        let silent = tasks.filter(|t| t.state == TaskState::ReceivingData && t.write.expects_data_out());
-        let mut since = None;
-        let mut held = 0;
-
-        for task in silent {
-            held += task.reserved_bytes;
-            since = Some(since.map_or(task.since, |since: Mono| since.min(task.since)));
-        }
-
-        // Data for any command counts as progress, because the other commands wait their turn.
-        let mut since = since.map(|since| since.max(s.data_at));
-        for conn in s.conns.iter().filter_map(|c| self.conns.get(*c)) {
-            if let Some(unread) = conn.tx.since {
-                held += conn.tx.queued_bytes();
-                since = Some(since.map_or(unread, |since| since.min(unread)));
-            }
-        }
-
-        since.map(|since| (since, s.id, held))
-    }
+/// The result of trying to reserve space for a session's next command.
+pub(crate) enum ReserveOutcome {
+    Reserved(TaskId),
+    /// Other sessions must release space first.
+    Blocked,
+    /// No command is waiting, or the session itself must release space first.
+    None,
 }

@@ -1,18 +1,18 @@
 //! The full feature phase (RFC 7143 7, 8.1 S5): handles each initiator PDU, in CmdSN order.
 
 use iscsi::pdu::{
-    LogoutReason, LogoutRequest, LogoutResponse, LogoutResponsePdu, NopIn, NopOut, PduError, RejectReason,
-    RequestPdu, ResponsePdu, Tag,
+    LogoutReason, LogoutRequest, LogoutResponse, PduError, RejectReason, RequestPdu, ResponsePdu, Tag,
+    TextRequest,
 };
 use iscsi::serial::Serial;
 
 use crate::api::*;
-use crate::conn::{Conn, ConnectionPhase};
+use crate::conn::CloseReason;
 use crate::rx::SegmentSink;
 use crate::session::{CmdSnVerdict, OutOfOrderItem};
-use crate::state_machine::{CloseReason, SessionMachine};
-use crate::tmf::{TmfJob, TmfKind};
-use crate::tx::Payload;
+use crate::state_machine::SessionMachine;
+use crate::text::{TextContext, TextRequestError};
+use crate::tmf::TmfKind;
 
 /// Maximum bytes per session in PDUs that wait for their CmdSN. PDUs wait only if the session has several connections, and only
 /// briefly.
@@ -20,7 +20,7 @@ const HELD_BYTES_MAX: usize = 256 * 1024;
 
 impl SessionMachine {
     /// Handles a header, and decides where the data segment goes.
-    pub(crate) fn on_full_feature_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
+    pub(super) fn on_full_feature_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         if let Some(s) = conn.session.and_then(|s| self.sessions.get_mut(s)) {
             s.info.stats.pdus_in += 1;
@@ -29,15 +29,14 @@ impl SessionMachine {
         let request = match RequestPdu::parse(conn.rx.bhs()) {
             Ok(request) => request,
             Err(error @ PduError::UnknownOpcode(_)) => {
-                let bhs = *conn.rx.bhs();
-                self.count_format_error(id);
-                self.reject(id, &bhs, error.reject_reason());
+                conn.count_format_error(&mut self.sessions);
+                conn.reject(error.reject_reason(), &mut self.actions);
                 return;
             }
             Err(error) => {
                 // RFC 7143 7.7: a format error ends the connection.
                 tracing::debug!(conn = %id, %error, "malformed PDU");
-                self.count_format_error(id);
+                conn.count_format_error(&mut self.sessions);
                 self.protocol_error(cx, id, error.reject_reason(), "malformed PDU");
                 return;
             }
@@ -45,17 +44,13 @@ impl SessionMachine {
 
         conn.rx.request = Some(request);
         if let Some(sn) = exp_stat_sn(&request) {
-            self.acknowledge(id, sn);
+            conn.retained.acknowledge(sn, conn.stat_sn);
         }
 
         match &request {
             RequestPdu::ScsiCommand(pdu) => self.command_header(cx, id, pdu),
             RequestPdu::DataOut(pdu) => self.data_out_header(id, pdu),
-            RequestPdu::NopOut(_) | RequestPdu::Text(_) => {
-                if let Some(conn) = self.conns.get_mut(id) {
-                    conn.rx.sink = SegmentSink::Gather;
-                }
-            }
+            RequestPdu::NopOut(_) | RequestPdu::Text(_) => conn.rx.sink = SegmentSink::Gather,
             RequestPdu::Login(_) => {
                 self.protocol_error(
                     cx,
@@ -69,7 +64,7 @@ impl SessionMachine {
     }
 
     /// Handles a complete PDU. `intact` says whether its data digest is correct.
-    pub(crate) fn on_full_feature_pdu(
+    pub(super) fn on_full_feature_pdu(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
@@ -81,20 +76,33 @@ impl SessionMachine {
         match &request {
             RequestPdu::ScsiCommand(pdu) => return self.command_pdu(cx, id, pdu, sink, intact),
             RequestPdu::DataOut(pdu) => return self.data_out_pdu(cx, id, pdu, sink, intact),
-            RequestPdu::Snack(pdu) => return self.snack(cx, id, pdu),
+
             _ => {}
         }
 
-        let Some(conn) = self.conns.get(id) else { return };
-        let bhs = *conn.rx.bhs();
+        let Some(conn) = self.conns.get_mut(id) else { return };
         let Some(session) = conn.session else { return };
         let Some(s) = self.sessions.get_mut(session) else { return };
+
+        if let RequestPdu::Snack(pdu) = &request {
+            if !conn.retains_responses {
+                return self.protocol_error(
+                    cx,
+                    id,
+                    RejectReason::CommandNotSupported,
+                    "SNACK at error recovery level 0",
+                );
+            }
+
+            let task = s.tasks.get(&pdu.itt.0).and_then(|task| self.tasks.get(*task));
+            return conn.answer_snack(pdu, task, &mut self.actions);
+        }
 
         if !intact {
             if s.recovery_level() == 0 {
                 self.protocol_error(cx, id, RejectReason::DataDigestError, "data digest error");
             } else {
-                self.reject(id, &bhs, RejectReason::DataDigestError);
+                conn.reject(RejectReason::DataDigestError, &mut self.actions);
             }
             return;
         }
@@ -125,18 +133,16 @@ impl SessionMachine {
     }
 
     /// Handles a PDU whose CmdSN is due.
-    pub(crate) fn deliver(
+    pub(super) fn deliver(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
         request: RequestPdu,
         data: Vec<u8>,
     ) {
-        if self.conns.get(id).is_none_or(|c| c.phase != ConnectionPhase::Full) {
-            return;
-        }
+        let Some(conn) = self.conns.live_mut(id) else { return };
         match request {
-            RequestPdu::NopOut(pdu) => self.nop_out(id, &pdu, data),
+            RequestPdu::NopOut(pdu) => conn.answer_nop_out(&pdu, data, &mut self.actions),
             RequestPdu::Text(pdu) => self.text_request(cx, id, &pdu, &data),
             RequestPdu::Tmf(pdu) => self.task_management(cx, id, pdu),
             RequestPdu::Logout(pdu) => self.logout(cx, id, &pdu),
@@ -144,114 +150,100 @@ impl SessionMachine {
         }
     }
 
-    /// Handles a NOP-Out (RFC 7143 11.18). A ping is echoed. A reply to the target's NOP-In needs no handling, because its arrival has
-    /// already reset the ping timer.
-    fn nop_out(&mut self, id: ConnId, pdu: &NopOut, mut data: Vec<u8>) {
-        let Some(conn) = self.conns.get(id).filter(|_| !pdu.itt.is_reserved()) else { return };
-        data.truncate(conn.format.max_segment as usize);
+    /// Handles a Text Request whose CmdSN is due.
+    fn text_request(&mut self, cx: &mut MachineContext<'_>, id: ConnId, pdu: &TextRequest, data: &[u8]) {
+        let Some(conn) = self.conns.get_mut(id) else { return };
+        let Some(session) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
+        if pdu.ttt.is_reserved() {
+            let ttt = conn.next_ping_tag();
+            conn.text.start(pdu.itt, ttt);
+        }
 
-        let data = if data.is_empty() { Payload::None } else { Payload::Bytes(data) };
-        let response = NopIn {
-            lun: 0,
-            itt: pdu.itt,
-            ttt: Tag::RESERVED,
-            sn: Conn::placeholder_numbers(),
-            data_len: data.len() as u32,
+        let max_segment = &mut conn.format.max_segment;
+        let mut context = TextContext { session, peer: conn.peer, directory: &*cx.directory, max_segment };
+        let (reason, detail) = match conn.text.on_request(&mut context, pdu, data) {
+            Ok((response, data)) => return conn.reply(&ResponsePdu::Text(response), data, &mut self.actions),
+            Err(TextRequestError::UnknownExchange) => {
+                (RejectReason::InvalidPduField, "Text Request for an unknown exchange")
+            }
+            Err(TextRequestError::ResponseIncomplete) => (
+                RejectReason::ProtocolError,
+                "expected an empty Text Request while the response is incomplete",
+            ),
+            Err(TextRequestError::Invalid(error)) => {
+                tracing::debug!(conn = %id, error, "invalid Text Request");
+                conn.count_format_error(&mut self.sessions);
+                (RejectReason::ProtocolError, "invalid Text Request")
+            }
         };
 
-        self.reply(id, &ResponsePdu::NopIn(response), data);
+        self.protocol_error(cx, id, reason, detail);
     }
 
     /// RFC 7143 11.14.
     fn logout(&mut self, cx: &mut MachineContext<'_>, id: ConnId, pdu: &LogoutRequest) {
         let Some(session) = self.conns.get(id).and_then(|c| c.session) else { return };
         let Some(s) = self.sessions.get(session) else { return };
-        let of_cid = |c: &&ConnId| {
-            self.conns.get(**c).is_some_and(|c| c.cid == pdu.cid && c.phase == ConnectionPhase::Full)
-        };
-        let named = s.conns.iter().find(of_cid).copied();
+        let named = self.conns.live_of(s).find(|c| c.cid == pdu.cid).map(|c| c.id);
 
-        let level = s.recovery_level();
-        match (pdu.reason, named) {
-            (LogoutReason::CloseSession, _) => {
-                let tasks = self.tasks_of(session, |_| true);
-                self.stop_reading(id);
-                self.start_job(
-                    cx,
-                    session,
-                    TmfKind::Logout { conn: id, itt: pdu.itt, closes: None },
-                    tasks,
-                    false,
-                );
+        let response = match (pdu.reason, named) {
+            (LogoutReason::CloseSession, _) | (LogoutReason::CloseConnection, Some(_)) => {
+                let closes = named.filter(|_| pdu.reason == LogoutReason::CloseConnection);
+                let tasks = self
+                    .sessions
+                    .tasks_of(session, &self.tasks, |t| closes.is_none_or(|conn| t.conn == conn));
+                if let Some(conn) = self.conns.get_mut(closes.unwrap_or(id)) {
+                    conn.rx.is_input_suspended = true;
+                }
+
+                self.start_job(cx, session, TmfKind::Logout { conn: id, itt: pdu.itt, closes }, tasks, false);
+                return;
             }
-            (LogoutReason::CloseConnection, Some(closes)) => {
-                let tasks = self.tasks_of(session, |t| t.conn == closes);
-                self.stop_reading(closes);
-                let kind = TmfKind::Logout { conn: id, itt: pdu.itt, closes: Some(closes) };
-                self.start_job(cx, session, kind, tasks, false);
+            (LogoutReason::CloseConnection, None) => LogoutResponse::CidNotFound,
+            (LogoutReason::RemoveForRecovery, _) if s.recovery_level() < 2 => {
+                LogoutResponse::RecoveryNotSupported
             }
-            (LogoutReason::CloseConnection, None) => {
-                self.logout_response(id, pdu.itt, LogoutResponse::CidNotFound);
-            }
-            (LogoutReason::RemoveForRecovery, _) if level < 2 => {
-                self.logout_response(id, pdu.itt, LogoutResponse::RecoveryNotSupported);
-            }
-            (LogoutReason::RemoveForRecovery, Some(lost)) if lost == id => {
-                self.logout_response(id, pdu.itt, LogoutResponse::CleanupFailed);
-            }
+            (LogoutReason::RemoveForRecovery, Some(lost)) if lost == id => LogoutResponse::CleanupFailed,
             (LogoutReason::RemoveForRecovery, lost) => {
                 if let Some(lost) = lost {
                     self.end_conn(cx, lost, CloseReason::Recovery);
                 }
-                self.logout_response(id, pdu.itt, LogoutResponse::Success);
+                LogoutResponse::Success
             }
             (LogoutReason::Other(_), _) => {
-                if let Some(conn) = self.conns.get(id) {
-                    let bhs = *conn.rx.bhs();
-                    self.reject(id, &bhs, RejectReason::InvalidPduField);
+                if let Some(conn) = self.conns.get_mut(id) {
+                    conn.reject(RejectReason::InvalidPduField, &mut self.actions);
                 }
+                return;
             }
-        }
-    }
-
-    fn stop_reading(&mut self, id: ConnId) {
-        if let Some(conn) = self.conns.get_mut(id) {
-            conn.rx.is_input_suspended = true;
-        }
-    }
-
-    fn logout_response(&mut self, id: ConnId, itt: Tag, response: LogoutResponse) {
-        let session = self.conns.get(id).and_then(|c| c.session).and_then(|s| self.sessions.get(s));
-        let Some(s) = session else { return };
-        let pdu = LogoutResponsePdu {
-            response,
-            itt,
-            sn: Conn::placeholder_numbers(),
-            time2wait: s.info.params.time2wait,
-            time2retain: s.info.params.time2retain,
         };
 
-        self.reply(id, &ResponsePdu::Logout(pdu), Payload::None);
+        if let Some((conn, s)) = self.conns.get_mut(id).zip(self.sessions.get(session)) {
+            conn.send_logout_response(pdu.itt, response, &s.info.params, &mut self.actions);
+        }
     }
 
     /// Completes a logout, once its tasks have ended.
-    pub(crate) fn logout_done(
+    pub(super) fn logout_done(
         &mut self,
         cx: &mut MachineContext<'_>,
-        job: &TmfJob,
+        session: SessionId,
         conn: ConnId,
         itt: Tag,
         closes: Option<ConnId>,
     ) {
-        self.logout_response(conn, itt, LogoutResponse::Success);
+        if let Some((conn, s)) = self.conns.get_mut(conn).zip(self.sessions.get(session)) {
+            conn.send_logout_response(itt, LogoutResponse::Success, &s.info.params, &mut self.actions);
+        }
+
         match closes {
             None => {
-                if let Some(s) = self.sessions.get_mut(job.session) {
+                if let Some(s) = self.sessions.get_mut(session) {
                     s.logged_out = true;
                 }
 
                 self.end_conn(cx, conn, CloseReason::Clean);
-                self.session_down(cx, job.session);
+                self.session_down(cx, session);
             }
             Some(closes) => self.end_conn(cx, closes, CloseReason::Clean),
         }

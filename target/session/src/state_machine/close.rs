@@ -4,25 +4,24 @@ use std::time::Duration;
 
 use base::Mono;
 use iscsi::params::TaskReporting;
-use iscsi::pdu::{AsyncEvent as AsyncCode, AsyncMessage, NopIn, ResponsePdu, Tag};
+use iscsi::pdu::AsyncEvent as AsyncCode;
 
 use crate::api::*;
-use crate::conn::{Conn, ConnectionPhase};
-use crate::session::{OutOfOrderItem, SessionKind, TargetSessionState};
-use crate::state_machine::{CloseReason, SessionMachine};
+use crate::conn::{CloseReason, ConnectionPhase};
+use crate::session::{OutOfOrderItem, RECOVERY_R2T_SECONDS, Session, SessionKind, TargetSessionState};
+use crate::state_machine::SessionMachine;
 use crate::task::TaskState;
+use crate::text::TextState;
 use crate::tmf::TmfKind;
 use crate::tx::Payload;
 
 /// Seconds that a closing connection has to send its queued data.
 const DRAIN_TIMEOUT_SECONDS: u64 = 2;
-/// Seconds without progress after which the target repeats an R2T for missing data (recovery levels above 0).
-const RECOVERY_R2T_SECONDS: u64 = 5;
 
 impl SessionMachine {
     /// Ends a connection: stops reading from it and removes it from its session. Depending on `close_reason`, the connection is closed
     /// immediately or after its queued data has been sent.
-    pub(crate) fn end_conn(&mut self, cx: &mut MachineContext<'_>, id: ConnId, close_reason: CloseReason) {
+    pub(super) fn end_conn(&mut self, cx: &mut MachineContext<'_>, id: ConnId, close_reason: CloseReason) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let previous_phase = conn.phase;
         conn.phase = ConnectionPhase::Closing;
@@ -36,11 +35,14 @@ impl SessionMachine {
             _ => {}
         }
 
-        if previous_phase == ConnectionPhase::Login {
-            self.login_ended(id);
+        // A login that ends no longer waits for the session that it replaces.
+        let key =
+            conn.login.as_ref().and_then(|l| l.key()).filter(|_| previous_phase == ConnectionPhase::Login);
+        if let Some(s) = key.and_then(|key| self.sessions.find(key)).and_then(|s| self.sessions.get_mut(s)) {
+            s.successors.retain(|c| *c != id);
         }
 
-        self.untrack_unauthenticated(id);
+        self.unauthenticated_conns.untrack(&mut conn.unauthenticated_key);
         if previous_phase != ConnectionPhase::Closing {
             self.detach(cx, id, close_reason);
         }
@@ -50,15 +52,15 @@ impl SessionMachine {
             matches!(close_reason, CloseReason::Clean | CloseReason::Protocol(_)) && !conn.tx.is_idle();
         if drains {
             conn.close_by = conn.close_by.min(cx.now + Duration::from_secs(DRAIN_TIMEOUT_SECONDS));
-            self.arm_conn(id);
-            self.request_transmit(id);
+            conn.arm(&self.config, &mut self.timers);
+            conn.request_transmit(&mut self.actions);
         } else {
             self.close_now(cx, id);
         }
     }
 
     /// Frees a connection.
-    pub(crate) fn close_now(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
+    pub(super) fn close_now(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.remove(id) else { return };
         self.actions.push_back(TargetAction::Close(id));
 
@@ -73,7 +75,7 @@ impl SessionMachine {
     /// Takes a connection out of its session (RFC 7143 7.1.4, 8.2).
     fn detach(&mut self, cx: &mut MachineContext<'_>, id: ConnId, close_reason: CloseReason) {
         let Some(conn) = self.conns.get_mut(id) else { return };
-        conn.text = None;
+        conn.text = TextState::default();
 
         let arriving = conn.rx.arriving.take();
         let Some(session) = conn.session else { return };
@@ -102,72 +104,47 @@ impl SessionMachine {
 
         s.held_bytes -= freed;
         if keeps_tasks {
-            self.retain_orphans(id, session);
+            s.orphans.adopt(&mut conn.retained, &mut conn.tx);
         } else {
-            for task in self.tasks_of(session, |t| t.conn == id) {
+            for task in self.sessions.tasks_of(session, &self.tasks, |t| t.conn == id) {
                 self.abort_task(cx, task);
             }
         }
 
-        let Some(s) = self.sessions.get(session).filter(|s| s.state == TargetSessionState::LoggedIn) else {
+        let Some(s) = self.sessions.get_mut(session).filter(|s| s.state == TargetSessionState::LoggedIn)
+        else {
             return;
         };
 
-        let live =
-            s.conns.iter().any(|c| self.conns.get(*c).is_some_and(|c| c.phase == ConnectionPhase::Full));
+        let live = self.conns.live_of(s).next().is_some();
         if !live && s.pending_connection_logins > 0 {
             // A login is about to replace the connection.
-        } else if !live && keeps_tasks {
-            self.session_failed(cx, session);
+        } else if !live && keeps_tasks && s.info.params.time2retain > 0 {
+            let seconds = u64::from(s.info.params.time2wait) + u64::from(s.info.params.time2retain);
+            s.state = TargetSessionState::Failed;
+            s.retain_until = cx.now + Duration::from_secs(seconds);
+            s.arm(&mut self.timers);
         } else if !live || (level < 2 && !clean) {
             // Below level 2, the only recovery is session recovery (RFC 7143 7.1.1).
             self.session_down(cx, session);
         }
     }
 
-    /// Takes a session down if the login that was to replace its last connection has failed.
-    pub(crate) fn fail_session_if_no_conns(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
-        let Some(s) = self
-            .sessions
-            .get(id)
-            .filter(|s| s.state == TargetSessionState::LoggedIn && s.pending_connection_logins == 0)
-        else {
-            return;
-        };
-        if !s.conns.iter().any(|c| self.conns.get(*c).is_some_and(|c| c.phase == ConnectionPhase::Full)) {
-            self.session_down(cx, id);
-        }
-    }
-
-    fn session_failed(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
-        let Some(s) = self.sessions.get_mut(id) else { return };
-        let p = &s.info.params;
-        if p.time2retain == 0 {
-            self.session_down(cx, id);
-            return;
-        }
-
-        let seconds = u64::from(p.time2wait) + u64::from(p.time2retain);
-        s.state = TargetSessionState::Failed;
-        s.retain_until = cx.now + Duration::from_secs(seconds);
-        self.arm_session(id);
-    }
-
     /// Takes a session down: its tasks are aborted and its connections closed.
-    pub(crate) fn session_down(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
+    pub(super) fn session_down(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let Some(s) = self.sessions.get_mut(id).filter(|s| s.state != TargetSessionState::Ending) else {
             return;
         };
 
         s.state = TargetSessionState::Ending;
-        s.waiting.clear();
+        s.buffers.clear_waiters();
         s.barriers.clear();
         s.close_by = Mono::NEVER;
         s.retain_until = Mono::NEVER;
         s.recover_at = Mono::NEVER;
 
         let conns = s.conns.clone();
-        for task in self.tasks_of(id, |_| true) {
+        for task in self.sessions.tasks_of(id, &self.tasks, |_| true) {
             self.abort_task(cx, task);
         }
 
@@ -181,7 +158,7 @@ impl SessionMachine {
     }
 
     /// Takes a session and its connections down immediately, discarding unsent data.
-    pub(crate) fn abort_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, reason: &'static str) {
+    pub(super) fn abort_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, reason: &'static str) {
         for conn in self.sessions.get(id).map(|s| s.conns.clone()).unwrap_or_default() {
             self.end_conn(cx, conn, CloseReason::Dropped(reason));
         }
@@ -189,10 +166,9 @@ impl SessionMachine {
     }
 
     /// Frees a session that is down, once it has no tasks or connections left.
-    pub(crate) fn free_session_if_drained(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
-        let is_drained = |s: &&crate::session::Session| {
-            s.state == TargetSessionState::Ending && s.tasks.is_empty() && s.conns.is_empty()
-        };
+    pub(super) fn free_session_if_drained(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
+        let is_drained =
+            |s: &&Session| s.state == TargetSessionState::Ending && s.tasks.is_empty() && s.conns.is_empty();
         if self.sessions.get(id).filter(is_drained).is_none() {
             return;
         }
@@ -201,15 +177,15 @@ impl SessionMachine {
         let mut successors = s.successors;
 
         for job in s.jobs {
-            if let Some(TmfKind::Login { conn, .. }) = self.jobs.remove(job).map(|j| j.kind) {
+            if let Some(TmfKind::Login { conn, .. }) = self.jobs.cancel(job) {
                 successors.push(conn);
             }
         }
 
         // The key of a replaced session belongs to its successor.
-        let is_registered = self.by_key.get(&s.info.key) == Some(&id);
+        let is_registered = self.sessions.find(&s.info.key) == Some(id);
         if is_registered {
-            self.by_key.remove(&s.info.key);
+            self.sessions.release_key(&s.info.key);
             cx.directory.unregister_session(&s.info.key, s.info.tsih);
         }
 
@@ -258,11 +234,7 @@ impl SessionMachine {
         };
 
         let drop = mode == CloseMode::DropNow;
-        let conns = s.conns.clone();
-        let live: Vec<ConnId> = conns
-            .into_iter()
-            .filter(|c| self.conns.get(*c).is_some_and(|c| c.phase == ConnectionPhase::Full))
-            .collect();
+        let live: Vec<ConnId> = self.conns.live_of(s).map(|c| c.id).collect();
 
         for &conn in &live {
             if let Some(c) = self.conns.get_mut(conn).filter(|_| drop) {
@@ -270,26 +242,15 @@ impl SessionMachine {
             }
         }
 
-        if let Some(&first) = live.first() {
-            self.send_event(first, code, 0, (0, parameter2, parameter3), Payload::None);
+        if let Some(first) = live.first().and_then(|c| self.conns.get_mut(*c)) {
+            first.send_event(code, 0, (0, parameter2, parameter3), Payload::None, &mut self.actions);
         }
 
         if drop {
             self.session_down(cx, id);
         } else {
-            self.arm_session(id);
+            s.arm(&mut self.timers);
         }
-    }
-
-    /// Tells a session that one of its connections is dropped (RFC 7143 11.9.1, event 2).
-    pub(crate) fn announce_drop(&mut self, id: ConnId) {
-        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Full) else { return };
-        conn.tx.clear_unsent();
-
-        let cid = conn.cid;
-        let session = conn.session.and_then(|s| self.sessions.get(s));
-        let Some(time2wait) = session.map(|s| s.info.params.time2wait) else { return };
-        self.send_event(id, AsyncCode::ConnectionDrop, 0, (cid, time2wait, 0), Payload::None);
     }
 
     /// Sends an asynchronous message on a session.
@@ -298,8 +259,7 @@ impl SessionMachine {
             return;
         };
 
-        let live = |c: &&ConnId| self.conns.get(**c).is_some_and(|c| c.phase == ConnectionPhase::Full);
-        let conns: Vec<ConnId> = s.conns.iter().filter(live).copied().collect();
+        let conns: Vec<ConnId> = self.conns.live_of(s).map(|c| c.id).collect();
 
         match event {
             AsyncEvent::Scsi { lun, sense } => {
@@ -307,101 +267,66 @@ impl SessionMachine {
                 let mut data = (sense.len() as u16).to_be_bytes().to_vec();
                 data.extend_from_slice(&sense);
 
-                if let Some(&first) = conns.first() {
-                    self.send_event(first, AsyncCode::Scsi, lun, (0, 0, 0), Payload::Bytes(data));
+                if let Some(first) = conns.first().and_then(|c| self.conns.get_mut(*c)) {
+                    first.send_event(
+                        AsyncCode::Scsi,
+                        lun,
+                        (0, 0, 0),
+                        Payload::Bytes(data),
+                        &mut self.actions,
+                    );
                 }
             }
             AsyncEvent::TasksTerminated { lun }
                 if s.info.params.task_reporting == TaskReporting::FastAbort =>
             {
                 for conn in conns {
-                    self.send_event(conn, AsyncCode::TasksTerminated, lun, (0, 0, 0), Payload::None);
+                    if let Some(conn) = self.conns.get_mut(conn) {
+                        conn.send_event(
+                            AsyncCode::TasksTerminated,
+                            lun,
+                            (0, 0, 0),
+                            Payload::None,
+                            &mut self.actions,
+                        );
+                    }
                 }
             }
             AsyncEvent::TasksTerminated { .. } => {}
         }
     }
 
-    fn send_event(&mut self, id: ConnId, event: AsyncCode, lun: u64, p: (u16, u16, u16), data: Payload) {
-        let message = AsyncMessage {
-            event,
-            vendor_code: 0,
-            lun,
-            sn: Conn::placeholder_numbers(),
-            parameter1: p.0,
-            parameter2: p.1,
-            parameter3: p.2,
-            data_len: data.len() as u32,
-        };
-        self.reply(id, &ResponsePdu::Async(message), data);
-    }
-
-    /// The connection's next deadline.
-    pub(crate) fn conn_deadline(&self, id: ConnId) -> Mono {
-        let Some(conn) = self.conns.get(id) else { return Mono::NEVER };
-        let stall = Duration::from_secs(self.config.tx_stall_seconds_max);
-        let stalled = conn.tx.since.map_or(Mono::NEVER, |since| since + stall);
-
-        match conn.phase {
-            ConnectionPhase::Login => conn.login_by.min(stalled),
-            ConnectionPhase::Closing => conn.close_by.min(stalled),
-            ConnectionPhase::Full => stalled.min(self.next_ping_deadline(conn)),
+    /// Sends a NOP-In ping on a connection. The caller decides what a missing answer means.
+    pub fn send_ping(&mut self, id: ConnId) {
+        if let Some(conn) = self.conns.live_mut(id) {
+            conn.send_ping(&mut self.actions);
         }
     }
 
-    fn next_ping_deadline(&self, conn: &Conn) -> Mono {
-        let target = conn.session.and_then(|s| self.sessions.get(s)).and_then(|s| s.target.as_ref());
-        match target.map(|t| t.nop_interval) {
-            None | Some(0) => Mono::NEVER,
-            Some(seconds) => conn.last_rx.max(conn.last_ping) + Duration::from_secs(u64::from(seconds)),
-        }
-    }
-
-    /// Handles a connection's expired deadline.
-    pub(crate) fn handle_conn_deadline(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
-        if self.conn_deadline(id) > cx.now {
-            return;
-        }
-
-        let stall = Duration::from_secs(self.config.tx_stall_seconds_max);
+    /// Handles a connection's expired deadlines.
+    pub(super) fn on_conn_timeout(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
-        if conn.tx.since.is_some_and(|since| since + stall <= cx.now) {
-            self.end_conn(cx, id, CloseReason::Dropped("send timed out: the initiator is not reading"));
+        if conn.send_deadline(&self.config) <= cx.now {
+            return self.end_conn(
+                cx,
+                id,
+                CloseReason::Dropped("send timed out: the initiator is not reading"),
+            );
+        }
+        if conn.phase_deadline() > cx.now {
             return;
         }
 
         match conn.phase {
             ConnectionPhase::Login => self.end_conn(cx, id, CloseReason::Dropped("login timed out")),
             ConnectionPhase::Closing => self.close_now(cx, id),
-            ConnectionPhase::Full => self.ping(cx, id),
+            ConnectionPhase::Full if conn.keepalive.try_ping(cx.now) => conn.send_ping(&mut self.actions),
+            ConnectionPhase::Full => self.end_conn(cx, id, CloseReason::Dropped("NOP-In timed out")),
         }
-    }
-
-    /// Sends a NOP-In ping (RFC 7143 11.19), or drops the connection if too many are unanswered.
-    fn ping(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
-        let Some(conn) = self.conns.get_mut(id) else { return };
-        let target = conn.session.and_then(|s| self.sessions.get(s)).and_then(|s| s.target.as_ref());
-        let count = target.map_or(0, |t| t.nop_count);
-        if conn.pings >= count.max(1) {
-            self.end_conn(cx, id, CloseReason::Dropped("NOP-In timed out"));
-            return;
-        }
-
-        conn.pings += 1;
-        conn.last_ping = cx.now;
-        self.send_ping(id);
-    }
-
-    /// Sends a NOP-In ping on a connection. The caller decides what a missing answer means.
-    pub fn send_ping(&mut self, id: ConnId) {
-        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Full) else { return };
-        let ttt = conn.next_ping_tag();
-        let pdu = NopIn { lun: 0, itt: Tag::RESERVED, ttt, sn: Conn::placeholder_numbers(), data_len: 0 };
-        self.send_unnumbered(id, &ResponsePdu::NopIn(pdu), Payload::None);
     }
 
     /// Handles a session's expired deadlines.
-    pub(crate) fn on_session_timeout(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
+    pub(super) fn on_session_timeout(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let Some(s) = self.sessions.get_mut(id) else { return };
         if s.replace_by <= cx.now {
             return self.admit_successors(cx, id);
@@ -413,9 +338,9 @@ impl SessionMachine {
 
         if s.recover_at <= cx.now {
             s.recover_at = Mono::NEVER;
-            for task in
-                self.tasks_of(id, |t| t.state == TaskState::ReceivingData && t.write.has_outstanding_r2t())
-            {
+            for task in self.sessions.tasks_of(id, &self.tasks, |t| {
+                t.state == TaskState::ReceivingData && t.write.has_outstanding_r2t()
+            }) {
                 let retry_delay = Duration::from_secs(RECOVERY_R2T_SECONDS);
                 let Some(t) = self.tasks.get_mut(task) else { continue };
                 if cx.now.since(t.last_data) >= retry_delay {
@@ -425,22 +350,9 @@ impl SessionMachine {
                 }
             }
 
-            self.arm_data_retry_timer(cx, id);
-        }
-    }
-
-    /// Arms the timer that re-requests missing data (recovery levels above 0).
-    pub(crate) fn arm_data_retry_timer(&mut self, cx: &MachineContext<'_>, id: SessionId) {
-        let Some(s) = self.sessions.get(id) else { return };
-        if s.recovery_level() == 0 || s.recover_at != Mono::NEVER || s.state != TargetSessionState::LoggedIn {
-            return;
-        }
-
-        let waits =
-            s.tasks.values().any(|t| self.tasks.get(*t).is_some_and(|t| t.write.has_outstanding_r2t()));
-        if let Some(s) = self.sessions.get_mut(id).filter(|_| waits) {
-            s.recover_at = cx.now + Duration::from_secs(RECOVERY_R2T_SECONDS);
-            self.arm_session(id);
+            if let Some(s) = self.sessions.get_mut(id) {
+                s.arm_data_retry(cx.now, &self.tasks, &mut self.timers);
+            }
         }
     }
 }

@@ -2,26 +2,21 @@
 //! 11.7, 11.8).
 
 use base::limits::{IMMEDIATE_COMMANDS_PER_SESSION_MAX, TRANSFER_BYTES_MAX};
-use iscsi::pdu::{
-    Ahs, DataOut, RejectReason, Residual, ResponsePdu, ScsiCommand, ScsiResponse, ScsiResponseCode, Tag,
-    TaskAttribute,
-};
+use iscsi::pdu::{Ahs, DataOut, RejectReason, ScsiCommand, TaskAttribute};
 use iscsi::serial::Serial;
 use scsi::{Attribute, DataIn, ScsiReply, Status};
 
 use crate::api::*;
-use crate::conn::{Conn, ConnectionPhase};
-use crate::error_recovery::r2t;
+use crate::conn::CloseReason;
 use crate::rx::SegmentSink;
 use crate::session::{CmdSnVerdict, OutOfOrderItem, Session, SessionKind, TargetSessionState};
-use crate::state_machine::{CloseReason, SessionMachine};
+use crate::state_machine::SessionMachine;
 use crate::task::{Task, TaskState};
-use crate::tx::{DataInPlan, Payload, TxItem, TxItemKind, segments_of};
 use crate::write_data::{DataOutError, DataOutHandling, WriteData};
 
 impl SessionMachine {
     /// Handles the header of a SCSI Command, and decides where its immediate data goes.
-    pub(crate) fn command_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId, pdu: &ScsiCommand) {
+    pub(super) fn command_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId, pdu: &ScsiCommand) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
         if s.kind == SessionKind::Discovery {
@@ -36,13 +31,12 @@ impl SessionMachine {
 
         if pdu.immediate && s.immediate >= IMMEDIATE_COMMANDS_PER_SESSION_MAX {
             conn.rx.request = None;
-            let bhs = *conn.rx.bhs();
-            self.reject(id, &bhs, RejectReason::ImmediateCommandReject);
+            conn.reject(RejectReason::ImmediateCommandReject, &mut self.actions);
             return;
         }
 
         let Ok(ahs) = Ahs::parse(conn.rx.ahs()) else {
-            self.count_format_error(id);
+            conn.count_format_error(&mut self.sessions);
             self.protocol_error(cx, id, RejectReason::InvalidPduField, "invalid additional header segment");
             return;
         };
@@ -56,7 +50,7 @@ impl SessionMachine {
     }
 
     /// Handles a complete SCSI Command.
-    pub(crate) fn command_pdu(
+    pub(super) fn command_pdu(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
@@ -66,7 +60,6 @@ impl SessionMachine {
     ) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let Some(task_id) = conn.rx.arriving.take() else { return };
-        let bhs = *conn.rx.bhs();
         let Some(session) = conn.session else { return };
         let Some(s) = self.sessions.get_mut(session) else { return };
 
@@ -76,7 +69,7 @@ impl SessionMachine {
                 self.protocol_error(cx, id, RejectReason::DataDigestError, "data digest error");
             } else {
                 // The command counts as not received, and the initiator sends it again (RFC 7143 7.8).
-                self.reject(id, &bhs, RejectReason::DataDigestError);
+                conn.reject(RejectReason::DataDigestError, &mut self.actions);
             }
             return;
         }
@@ -90,7 +83,7 @@ impl SessionMachine {
         let is_tag_in_use = s.tasks.contains_key(&pdu.itt.0);
         if is_tag_in_use {
             self.tasks.remove(task_id);
-            self.reject(id, &bhs, RejectReason::TaskInProgress);
+            conn.reject(RejectReason::TaskInProgress, &mut self.actions);
             self.consume_cmd_sn(cx, session, pdu.cmd_sn, pdu.immediate, OutOfOrderItem::Aborted);
             return;
         }
@@ -120,7 +113,7 @@ impl SessionMachine {
     }
 
     /// Consumes the CmdSN of a PDU that is not a command. If the number is not due yet, `held` is queued until it is.
-    pub(crate) fn consume_cmd_sn(
+    pub(super) fn consume_cmd_sn(
         &mut self,
         cx: &mut MachineContext<'_>,
         session: SessionId,
@@ -145,7 +138,7 @@ impl SessionMachine {
     }
 
     /// Delivers all held PDUs whose CmdSN is now due.
-    pub(crate) fn deliver_held(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
+    pub(super) fn deliver_held(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
         loop {
             let Some(s) = self.sessions.get_mut(session) else { return };
             if s.held.is_empty() && s.barriers.is_empty() {
@@ -160,7 +153,17 @@ impl SessionMachine {
             }
         }
 
-        self.run_due_tmfs(cx, session);
+        // Task management functions wait for the commands before them, so they run last.
+        loop {
+            let Some(s) = self.sessions.get_mut(session) else { return };
+            let exp = s.exp_cmd_sn;
+            let Some(at) = s.barriers.iter().position(|(_, p)| p.cmd_sn.precedes_or_equals(exp)) else {
+                return;
+            };
+
+            let (conn, pdu) = s.barriers.remove(at);
+            self.abort_set(cx, conn, session, &pdu);
+        }
     }
 
     /// Starts a command whose CmdSN is due.
@@ -175,48 +178,26 @@ impl SessionMachine {
         if s.order.admit(task) {
             self.enable_task(cx, id);
         } else {
-            let session = task.session;
-            self.arm_dormant_timer(cx.now, session);
+            s.order.arm(cx.now, s.id, &mut self.timers);
         }
     }
 
     /// Enables a command that no longer waits for another one.
-    pub(crate) fn enable_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
+    pub(super) fn enable_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
         task.state = TaskState::ReceivingData;
 
-        let len = task.write.len();
-        if len > 0 {
-            let bytes = len as usize;
-            task.since = cx.now;
-
-            let fits_session =
-                s.waiting.is_empty() && s.write_bytes + bytes <= self.config.session_write_bytes_max;
-            if fits_session && self.write_budget.is_free(bytes, &self.config) {
-                task.write.granted = len;
-                task.budget = bytes;
-                task.reserved_bytes = bytes;
-                self.write_budget.reserve_bytes(s, bytes);
-            } else {
-                // Unsolicited data arrives without a grant, so it counts against the session while the task waits.
-                task.budget = task.write.unsolicited_len() as usize;
-                task.waits_for_buffer = true;
-                s.waiting.push_back(id);
-            }
-            s.write_bytes += task.budget;
-
-            if task.waits_for_buffer {
-                let session = task.session;
-                self.request_buffer_credit(cx, session);
-            }
+        if task.write.len() > 0 && !self.write_budget.admit(&mut s.buffers, task, cx.now) {
+            self.write_budget.add_waiter(task.session);
+            self.grant_buffer_credit(cx);
         }
 
         self.advance_task(cx, id);
     }
 
     /// Runs a command, fails it, or requests more data, depending on the state of its data.
-    pub(crate) fn advance_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
+    pub(super) fn advance_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id).filter(|t| t.state == TaskState::ReceivingData) else {
             return;
         };
@@ -241,39 +222,15 @@ impl SessionMachine {
             return;
         }
 
-        self.send_r2ts(cx, id);
-    }
-
-    /// Sends the R2Ts that are currently allowed.
-    fn send_r2ts(&mut self, cx: &MachineContext<'_>, id: TaskId) {
-        let Some(task) = self.tasks.get_mut(id) else { return };
-        let Some(s) = self.sessions.get(task.session) else { return };
-        let params = &s.info.params;
-        let Some(conn) = self.conns.get_mut(task.conn).filter(|c| c.phase == ConnectionPhase::Full) else {
-            return;
-        };
-
-        let outstanding_max = u32::from(params.max_outstanding_r2t).min(OUTSTANDING_R2T_MAX);
-        let mut sent = false;
-        while let Some((ttt, range)) =
-            task.write.next_r2t(params.max_burst_len, outstanding_max, |n| transfer_tag(id, n))
-        {
-            let mut bhs = [0; 48];
-            r2t(task.lun, task.itt, ttt, range).encode(&mut bhs);
-            conn.tx.push(TxItem::single(bhs, Payload::None, conn.stat_sn));
-            sent = true;
-        }
-
-        if sent {
-            let conn = task.conn;
-            let session = task.session;
-            self.request_transmit(conn);
-            self.arm_data_retry_timer(cx, session);
+        let Some(s) = self.sessions.get_mut(task.session) else { return };
+        let Some(conn) = self.conns.live_mut(task.conn) else { return };
+        if conn.send_r2ts(task, &s.info.params, &mut self.actions) {
+            s.arm_data_retry(cx.now, &self.tasks, &mut self.timers);
         }
     }
 
     /// Handles the header of a Data-Out, and decides where its data goes.
-    pub(crate) fn data_out_header(&mut self, id: ConnId, pdu: &DataOut) {
+    pub(super) fn data_out_header(&mut self, id: ConnId, pdu: &DataOut) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get_mut(s)) else { return };
         let recovers = s.recovery_level() > 0;
@@ -298,7 +255,7 @@ impl SessionMachine {
     }
 
     /// Handles a complete Data-Out.
-    pub(crate) fn data_out_pdu(
+    pub(super) fn data_out_pdu(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
@@ -306,15 +263,13 @@ impl SessionMachine {
         sink: SegmentSink,
         intact: bool,
     ) {
-        let Some(conn) = self.conns.get(id) else { return };
-        let bhs = *conn.rx.bhs();
+        let Some(conn) = self.conns.get_mut(id) else { return };
 
         if !intact {
-            self.reject(id, &bhs, RejectReason::DataDigestError);
+            conn.reject(RejectReason::DataDigestError, &mut self.actions);
         }
 
-        let Some(s) = self.conns.get(id).and_then(|c| c.session).and_then(|s| self.sessions.get_mut(s))
-        else {
+        let Some(s) = conn.session.and_then(|s| self.sessions.get_mut(s)) else {
             return;
         };
         let recovers = s.recovery_level() > 0;
@@ -351,8 +306,10 @@ impl SessionMachine {
             _ => return,
         }
 
-        if self.conns.get(task.conn).is_some_and(|c| c.phase == ConnectionPhase::Full) {
-            self.send_reply(id, reply);
+        if let Some(conn) = self.conns.live_mut(task.conn)
+            && let Some(s) = self.sessions.get_mut(task.session)
+        {
+            conn.send_reply(task, reply, &mut s.info.stats, &mut self.actions);
             self.release_task(cx, id);
             return;
         }
@@ -370,80 +327,9 @@ impl SessionMachine {
         }
     }
 
-    /// Queues the PDUs of a reply.
-    pub(crate) fn send_reply(&mut self, id: TaskId, reply: ScsiReply) {
-        let Some(task) = self.tasks.get(id) else { return };
-        let Some(conn) = self.conns.get_mut(task.conn) else { return };
-        let Some(s) = self.sessions.get_mut(task.session) else { return };
-        s.info.stats.responses += 1;
-
-        let expected = task.expected_in.max(task.expected_out);
-        let residual = Residual::of(expected, reply.transfer_len);
-        let payload = match reply.data_in {
-            DataIn::None => Payload::None,
-            DataIn::Bytes(b) => Payload::Bytes(b),
-            DataIn::Bufs(b) => Payload::Bufs(b),
-        };
-        let total = u32::try_from(payload.len()).unwrap_or(u32::MAX).min(task.expected_in);
-
-        // RFC 7143 11.7.3: Data-In carries the status only if it is GOOD or CONDITION MET, without sense data.
-        let status_in_data =
-            total > 0 && reply.sense.is_none() && matches!(reply.status, Status::Good | Status::ConditionMet);
-
-        if total > 0 {
-            let status = status_in_data.then_some((reply.status as u8, residual));
-            let max_burst = conn.format.max_burst;
-            let plan = DataInPlan { itt: task.itt, total, max_burst, at: 0, end: total, data_sn: 0, status };
-            let stat_sn = if status_in_data { conn.next_stat_sn() } else { conn.stat_sn };
-
-            conn.tx.push(TxItem {
-                kind: TxItemKind::Data(plan),
-                payload,
-                stat_sn,
-                retain: conn.retains_responses,
-                skip_digests: false,
-            });
-        }
-
-        if status_in_data {
-            let conn = task.conn;
-            self.request_transmit(conn);
-        } else {
-            let sense = reply.sense.filter(|_| reply.status == Status::CheckCondition);
-            let data = sense.map_or(Payload::None, |sense| {
-                let mut data = (sense.len() as u16).to_be_bytes().to_vec();
-                data.extend_from_slice(&sense);
-                data.truncate(conn.format.max_segment as usize);
-                Payload::Bytes(data)
-            });
-
-            let sent = if total > 0 { segments_of(total, conn.format) } else { 0 };
-            let pdu = ScsiResponse {
-                response: ScsiResponseCode::Completed,
-                status: reply.status as u8,
-                itt: task.itt,
-                snack_tag: 0,
-                sn: Conn::placeholder_numbers(),
-                exp_data_sn: Serial(sent.wrapping_add(task.write.r2ts())),
-                bidi_residual: Residual::None,
-                residual,
-                data_len: data.len() as u32,
-            };
-
-            let conn = task.conn;
-            self.reply(conn, &ResponsePdu::Scsi(pdu), data);
-        }
-    }
-
-    /// The tasks of a session that satisfy `filter`.
-    pub(crate) fn tasks_of(&self, session: SessionId, filter: impl Fn(&Task) -> bool) -> Vec<TaskId> {
-        let Some(s) = self.sessions.get(session) else { return Vec::new() };
-        s.tasks.values().copied().filter(|t| self.tasks.get(*t).is_some_and(&filter)).collect()
-    }
-
     /// Aborts a task. Returns true if the task has ended by the time this returns. Otherwise it ends when the engine reports that it
     /// has stopped.
-    pub(crate) fn abort_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) -> bool {
+    pub(super) fn abort_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) -> bool {
         let Some(task) = self.tasks.get_mut(id) else { return true };
         match task.state {
             TaskState::Executing => {
@@ -472,15 +358,17 @@ impl SessionMachine {
 
     /// Frees an aborted task. If another nexus aborted it, sends TASK ABORTED first (SAM-5 5.6 with TAS=1).
     fn release_aborted(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
-        let conn = self.tasks.get(id).filter(|t| t.owes_status).and_then(|t| self.conns.get(t.conn));
-        if conn.is_some_and(|c| c.phase == ConnectionPhase::Full) {
+        if let Some(task) = self.tasks.get(id).filter(|t| t.owes_status)
+            && let Some(conn) = self.conns.live_mut(task.conn)
+            && let Some(s) = self.sessions.get_mut(task.session)
+        {
             let reply = ScsiReply {
                 status: Status::TaskAborted,
                 sense: None,
                 data_in: DataIn::None,
                 transfer_len: 0,
             };
-            self.send_reply(id, reply);
+            conn.send_reply(task, reply, &mut s.info.stats, &mut self.actions);
         }
 
         self.release_task(cx, id);
@@ -508,50 +396,34 @@ impl SessionMachine {
             s.active -= 1;
         }
 
-        s.write_bytes -= task.budget;
-        self.write_budget.release(s, task.reserved_bytes);
-        if task.waits_for_buffer {
-            s.waiting.retain(|t| *t != id);
-        }
-        let session_awaits_credit = !s.waiting.is_empty() && s.state == TargetSessionState::LoggedIn;
+        self.write_budget.release(&mut s.buffers, &task);
+        let session_awaits_credit = s.buffers.has_waiters() && s.state == TargetSessionState::LoggedIn;
 
         let has_dormant_tasks = s.order.remove(&task);
         if has_dormant_tasks {
-            self.arm_dormant_timer(cx.now, task.session);
+            s.order.arm(cx.now, s.id, &mut self.timers);
         }
 
         if session_awaits_credit || (task.reserved_bytes > 0 && self.write_budget.has_waiters()) {
-            self.request_buffer_credit(cx, task.session);
+            self.write_budget.add_waiter(task.session);
+            self.grant_buffer_credit(cx);
         }
 
         self.on_task_ended(cx, task.session, id);
     }
 
     /// Rejects the current PDU and ends the connection.
-    pub(crate) fn protocol_error(
+    pub(super) fn protocol_error(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
         reason: RejectReason,
         detail: &'static str,
     ) {
-        let Some(conn) = self.conns.get(id) else { return };
-        let bhs = *conn.rx.bhs();
-        self.reject(id, &bhs, reason);
+        let Some(conn) = self.conns.get_mut(id) else { return };
+        conn.reject(reason, &mut self.actions);
         self.end_conn(cx, id, CloseReason::Protocol(detail));
     }
-}
-
-/// Maximum outstanding R2Ts per command, regardless of the negotiated value. The target transfer tag has only 6 bits for the R2T
-/// number, and these bits must differ among the outstanding R2Ts.
-const OUTSTANDING_R2T_MAX: u32 = 32;
-
-/// The target transfer tag of an R2T. A command is looked up by its initiator task tag. The transfer tag only has to distinguish the
-/// command's R2Ts from each other, and from the R2Ts of earlier commands with the same task tag. It consists of the slot (20 bits),
-/// the generation (6 bits) and the R2T number (6 bits). It is never 0xffffffff, because there are far fewer than 2^20 slots.
-fn transfer_tag(id: TaskId, r2t_sn: u32) -> Tag {
-    let (index, generation) = crate::slots::SlotId::parts(id);
-    Tag((index as u32 & 0xf_ffff) | ((generation & 0x3f) << 20) | (r2t_sn << 26))
 }
 
 /// The CDB's length according to its operation code (SPC-4 4.2.5.1), capped at the bytes received.

@@ -1,62 +1,47 @@
-//! The state machine's own state, and the methods that the engine calls. The protocol rules are in the sibling modules.
+//! The state machine, which connects the parts and is called by the engine. Each submodule handles one kind of event.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, VecDeque};
-use std::sync::Arc;
+mod buffer_credit;
+mod close;
+mod command;
+mod full_feature;
+mod login;
+mod migration;
+mod receive;
+mod task_management;
+
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use base::Mono;
-use iscsi::pdu::{Bhs, RejectReason, ResponsePdu};
-use iscsi::serial::Serial;
+use iscsi::pdu::AsyncEvent as AsyncCode;
 
 use crate::api::*;
-use crate::conn::{Conn, ConnectionPhase};
-use crate::session::Session;
+use crate::conn::{Actions, CloseReason, Conn, ConnectionPhase, Conns};
+use crate::session::{Session, Sessions};
 use crate::slots::SlotTable;
-use crate::task::Task;
-use crate::tmf::TmfJob;
-use crate::tx::{Payload, TxItem};
+use crate::task::Tasks;
+use crate::timers::{TimerKind, Timers};
+use crate::tmf::TmfJobs;
+use crate::tx::Payload;
 use crate::unauthenticated::{PeerOrigin, UnauthenticatedConns};
 use crate::write_buffers::WriteBufferBudget;
+
+pub use migration::{MigrationReadiness, SessionHandover};
 
 /// Maximum number of batches retained for reuse.
 const SPARE_BATCHES: usize = 64;
 
-/// Why a connection ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CloseReason {
-    /// Logged out.
-    Clean,
-    /// Logged out "for recovery", or replaced by a new connection of the same CID.
-    Recovery,
-    /// The socket failed or was closed by the peer.
-    ConnectionLost,
-    /// Dropped immediately.
-    Dropped(&'static str),
-    /// The peer violated the protocol, or was told that the connection ends. Queued data is still sent.
-    Protocol(&'static str),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum TimerKind {
-    Conn(ConnId),
-    Session(SessionId),
-    Order(SessionId),
-    BufferStallCheck,
-}
-
 /// All connections and sessions of one thread.
 pub struct SessionMachine {
-    pub(crate) config: MachineConfig,
-    pub(crate) actions: VecDeque<TargetAction>,
-    pub(crate) conns: SlotTable<ConnId, Conn>,
-    pub(crate) sessions: SlotTable<SessionId, Session>,
-    pub(crate) tasks: SlotTable<TaskId, Task>,
-    pub(crate) jobs: SlotTable<TmfId, TmfJob>,
-    pub(crate) by_key: HashMap<Arc<SessionKey>, SessionId>,
-    pub(crate) unauthenticated_conns: UnauthenticatedConns,
-    pub(crate) write_budget: WriteBufferBudget,
-    timers: BinaryHeap<Reverse<(Mono, TimerKind)>>,
+    config: MachineConfig,
+    actions: Actions,
+    conns: Conns,
+    sessions: Sessions,
+    tasks: Tasks,
+    jobs: TmfJobs,
+    unauthenticated_conns: UnauthenticatedConns,
+    write_budget: WriteBufferBudget,
+    timers: Timers,
     spare_batches: Vec<TxBatch>,
 }
 
@@ -64,17 +49,17 @@ impl SessionMachine {
     /// Creates a state machine without connections.
     pub fn new(config: MachineConfig) -> Self {
         SessionMachine {
-            config,
             actions: VecDeque::new(),
             conns: SlotTable::new(),
-            sessions: SlotTable::new(),
+            sessions: Sessions::new(),
             tasks: SlotTable::new(),
-            jobs: SlotTable::new(),
-            by_key: HashMap::new(),
+            jobs: TmfJobs::new(),
+
             unauthenticated_conns: UnauthenticatedConns::default(),
-            write_budget: WriteBufferBudget::default(),
-            timers: BinaryHeap::new(),
+            write_budget: WriteBufferBudget::new(&config),
+            timers: Timers::default(),
             spare_batches: Vec::new(),
+            config,
         }
     }
 
@@ -114,15 +99,12 @@ impl SessionMachine {
             );
         }
 
-        let id = self.conns.insert_with(|_| Conn::new(peer, cx.now, login_by));
-        let key = self.unauthenticated_conns.add(origin, id, cx.now);
-
-        if let Some(conn) = self.conns.get_mut(id) {
-            conn.unauthenticated_key = Some(key);
-        }
-
-        self.arm_conn(id);
-        Ok(id)
+        Ok(self.conns.insert_with(|id| {
+            let mut conn = Conn::new(id, peer, cx.now, login_by);
+            conn.unauthenticated_key = Some(self.unauthenticated_conns.add(origin, id, cx.now));
+            conn.arm(&self.config, &mut self.timers);
+            conn
+        }))
     }
 
     /// Adopts a connection that another thread's state machine has handed over.
@@ -155,24 +137,19 @@ impl SessionMachine {
     /// Removes a connection after [`TargetAction::Handover`]. Its ID becomes invalid.
     pub fn extract(&mut self, id: ConnId) -> Option<ConnectionHandover> {
         let conn = self.conns.get(id)?;
-        if conn.phase != ConnectionPhase::Login || !conn.login.as_ref().is_some_and(|l| l.needs_handover()) {
+        if conn.phase != ConnectionPhase::Login
+            || conn.login.as_ref().is_none_or(|l| l.handover_thread().is_none())
+        {
             return None;
         }
 
-        self.untrack_unauthenticated(id);
-        let conn = self.conns.remove(id)?;
+        let mut conn = self.conns.remove(id)?;
+        self.unauthenticated_conns.untrack(&mut conn.unauthenticated_key);
         let mut login = conn.login?;
         let (mut bytes, responses_sent) = login.take_raw();
 
         bytes.extend_from_slice(&conn.rx.unread());
         Some(ConnectionHandover { bytes, responses_sent, deadline: conn.login_by })
-    }
-
-    /// Stops counting a connection as unauthenticated, because it has logged in or ended.
-    pub(crate) fn untrack_unauthenticated(&mut self, id: ConnId) {
-        if let Some(key) = self.conns.get_mut(id).and_then(|c| c.unauthenticated_key.take()) {
-            self.unauthenticated_conns.remove(key);
-        }
     }
 
     /// Reports that the socket has failed. [`TargetAction::Close`] follows.
@@ -182,7 +159,15 @@ impl SessionMachine {
 
     /// Drops a connection.
     pub fn drop_connection(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
-        self.announce_drop(id);
+        // RFC 7143 11.9.1, event 2.
+        if let Some(conn) = self.conns.live_mut(id) {
+            conn.tx.clear_unsent();
+            if let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) {
+                let parameters = (conn.cid, s.info.params.time2wait, 0);
+                conn.send_event(AsyncCode::ConnectionDrop, 0, parameters, Payload::None, &mut self.actions);
+            }
+        }
+
         self.end_conn(cx, id, CloseReason::Protocol("dropped by a management request"));
     }
 
@@ -215,7 +200,7 @@ impl SessionMachine {
 
         if conn.tx.since.is_none() {
             conn.tx.since = Some(cx.now);
-            self.arm_conn(id);
+            conn.arm(&self.config, &mut self.timers);
         }
         Some(batch)
     }
@@ -224,13 +209,8 @@ impl SessionMachine {
     /// the unsent remainder first.
     pub fn tx_done(&mut self, cx: &mut MachineContext<'_>, id: ConnId, batch: TxBatch, n: usize) {
         let Some(conn) = self.conns.get_mut(id) else { return };
-        let unacked = &mut conn.unacked;
-        let bytes = &mut conn.unacked_bytes;
-
-        let spare = conn.tx.done(batch, n, |item| {
-            *bytes += item.payload.len();
-            unacked.push_back(item);
-        });
+        let spare = conn.tx.done(batch, n, |item| conn.retained.push(item));
+        conn.retained.trim();
 
         self.spare_batches.extend(spare.filter(|_| self.spare_batches.len() < SPARE_BATCHES));
         if conn.tx.is_idle() {
@@ -239,85 +219,17 @@ impl SessionMachine {
             conn.tx.since = Some(cx.now);
         }
 
-        if conn.unacked.is_empty() {
-            // The usual case: nothing is retained at recovery level 0.
-        } else {
-            self.trim_unacked(id);
-        }
-
-        self.after_send(cx, id);
-    }
-
-    fn after_send(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
-        let Some(conn) = self.conns.get(id) else { return };
         if !conn.tx.is_idle() {
-            self.request_transmit(id);
+            conn.request_transmit(&mut self.actions);
         } else if conn.phase == ConnectionPhase::Closing {
-            self.close_now(cx, id);
-            return;
-        } else if conn.phase == ConnectionPhase::Login {
-            self.login_sent(id);
-        }
-
-        self.resume(id);
-    }
-
-    /// Queues a PDU that consumes a StatSN.
-    pub(crate) fn reply(&mut self, id: ConnId, pdu: &ResponsePdu, payload: Payload) {
-        let Some(conn) = self.conns.get_mut(id) else { return };
-        let mut bhs: Bhs = [0; 48];
-        pdu.encode(&mut bhs);
-
-        let mut item = TxItem::single(bhs, payload, conn.next_stat_sn());
-        item.retain = conn.retains_responses;
-        conn.tx.push(item);
-        self.request_transmit(id);
-    }
-
-    /// Queues a PDU that carries the next StatSN without consuming it.
-    pub(crate) fn send_unnumbered(&mut self, id: ConnId, pdu: &ResponsePdu, payload: Payload) {
-        let Some(conn) = self.conns.get_mut(id) else { return };
-        let mut bhs: Bhs = [0; 48];
-        pdu.encode(&mut bhs);
-
-        let item = TxItem::single(bhs, payload, conn.stat_sn);
-        conn.tx.push(item);
-        self.request_transmit(id);
-    }
-
-    /// Queues a Reject of the PDU whose header is `bhs` (RFC 7143 11.17).
-    pub(crate) fn reject(&mut self, id: ConnId, bhs: &Bhs, reason: RejectReason) {
-        let pdu = iscsi::pdu::Reject {
-            reason,
-            sn: Conn::placeholder_numbers(),
-            data_sn: Serial(0),
-            data_len: bhs.len() as u32,
-        };
-        self.reply(id, &ResponsePdu::Reject(pdu), Payload::Bytes(bhs.to_vec()));
-    }
-
-    pub(crate) fn request_transmit(&mut self, id: ConnId) {
-        if let Some(conn) = self.conns.get_mut(id)
-            && !conn.transmit_requested
-            && conn.tx.ready()
+            return self.close_now(cx, id);
+        } else if conn.phase == ConnectionPhase::Login
+            && let Some(thread) = conn.login.as_ref().and_then(|l| l.handover_thread())
         {
-            conn.transmit_requested = true;
-            self.actions.push_back(TargetAction::Transmit(id));
+            self.actions.push_back(TargetAction::Handover { conn: id, thread });
         }
-    }
 
-    pub(crate) fn count_digest_error(&mut self, id: ConnId) {
-        let session = self.conns.get(id).and_then(|c| c.session);
-        if let Some(s) = session.and_then(|s| self.sessions.get_mut(s)) {
-            s.info.stats.digest_errors += 1;
-        }
-    }
-
-    pub(crate) fn count_format_error(&mut self, id: ConnId) {
-        let session = self.conns.get(id).and_then(|c| c.session);
-        if let Some(s) = session.and_then(|s| self.sessions.get_mut(s)) {
-            s.info.stats.format_errors += 1;
-        }
+        conn.resume(&self.config, &mut self.actions);
     }
 
     /// Returns the next action for the engine.
@@ -345,60 +257,41 @@ impl SessionMachine {
 
     /// The latest time at which [`SessionMachine::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        self.timers.peek().map_or(Mono::NEVER, |Reverse((at, _))| *at)
+        self.timers.next_deadline()
     }
 
     /// Handles all expired timers.
     pub fn tick(&mut self, cx: &mut MachineContext<'_>) {
-        while let Some(&Reverse((at, timer))) = self.timers.peek() {
-            if at > cx.now {
-                return;
-            }
-
-            self.timers.pop();
+        while let Some((at, timer)) = self.timers.pop_expired(cx.now) {
             match timer {
                 TimerKind::Conn(id) => {
                     let Some(conn) = self.conns.get_mut(id).filter(|c| c.timer_at == at) else { continue };
                     conn.timer_at = Mono::NEVER;
-                    self.handle_conn_deadline(cx, id);
-                    self.arm_conn(id);
+                    self.on_conn_timeout(cx, id);
+
+                    if let Some(conn) = self.conns.get_mut(id) {
+                        conn.arm(&self.config, &mut self.timers);
+                    }
                 }
                 TimerKind::Session(id) => {
                     let Some(s) = self.sessions.get_mut(id).filter(|s| s.timer_at == at) else { continue };
                     s.timer_at = Mono::NEVER;
                     self.on_session_timeout(cx, id);
-                    self.arm_session(id);
+
+                    if let Some(s) = self.sessions.get_mut(id) {
+                        s.arm(&mut self.timers);
+                    }
                 }
-                TimerKind::Order(id) => self.enable_dormant_tasks(cx, id),
-                TimerKind::BufferStallCheck if self.write_budget.next_stall_check == at => {
+                TimerKind::Order(id) => {
+                    let Some(s) = self.sessions.get_mut(id) else { continue };
+                    for task in s.order.take_enabled(s.tasks.values().copied(), &self.tasks) {
+                        self.enable_task(cx, task);
+                    }
+                }
+                TimerKind::BufferStallCheck if self.write_budget.take_stall_check(at) => {
                     self.on_stall_check_timer(cx);
                 }
                 TimerKind::BufferStallCheck => {}
-            }
-        }
-    }
-
-    pub(crate) fn add_timer(&mut self, at: Mono, timer: TimerKind) {
-        self.timers.push(Reverse((at, timer)));
-    }
-
-    /// Ensures that a timer fires no later than the connection's next deadline.
-    pub(crate) fn arm_conn(&mut self, id: ConnId) {
-        let due = self.conn_deadline(id);
-        if let Some(conn) = self.conns.get_mut(id)
-            && due < conn.timer_at
-        {
-            conn.timer_at = due;
-            self.timers.push(Reverse((due, TimerKind::Conn(id))));
-        }
-    }
-
-    pub(crate) fn arm_session(&mut self, id: SessionId) {
-        if let Some(s) = self.sessions.get_mut(id) {
-            let due = s.close_by.min(s.retain_until).min(s.recover_at).min(s.replace_by);
-            if due < s.timer_at {
-                s.timer_at = due;
-                self.timers.push(Reverse((due, TimerKind::Session(id))));
             }
         }
     }

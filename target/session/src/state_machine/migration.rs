@@ -11,6 +11,8 @@ use iscsi::serial::Serial;
 
 use crate::api::{ConnId, MachineContext, PeerInfo, SessionId, SessionInfo, TargetLogin};
 use crate::conn::{Conn, ConnectionPhase};
+use crate::keepalive::Keepalive;
+use crate::retention::RetainedResponses;
 use crate::session::{Session, SessionKind, TargetSessionState};
 use crate::state_machine::SessionMachine;
 use crate::task::TaskState;
@@ -72,11 +74,11 @@ impl SessionMachine {
             && (conn.rx.is_between_pdus()
                 && !conn.rx.receive_in_flight
                 && !conn.rx.is_input_suspended
-                && conn.text.is_none())
+                && conn.text.is_idle())
             && s.tasks.values().copied().all(executes);
 
         let is_logging_in =
-            |conn: &Conn| conn.login.as_ref().is_some_and(|login| login.key.as_ref() == Some(&s.info.key));
+            |conn: &Conn| conn.login.as_ref().is_some_and(|login| login.key() == Some(&s.info.key));
 
         match is_quiet {
             true if !s.tasks.is_empty() || !conn.tx.is_idle() => MigrationReadiness::AfterDrain,
@@ -91,7 +93,7 @@ impl SessionMachine {
         let conn = self.migratable_conn(id).filter(|_| self.leaving(id) == MigrationReadiness::Now)?;
         let s = self.sessions.remove(id)?;
         let conn = self.conns.remove(conn)?;
-        self.by_key.remove(&s.info.key);
+        self.sessions.release_key(&s.info.key);
 
         Some(SessionHandover {
             info: s.info,
@@ -103,7 +105,7 @@ impl SessionMachine {
             format: conn.format,
             max_recv_segment: conn.max_recv_segment,
             stat_sn: conn.stat_sn,
-            acked: conn.acked,
+            acked: conn.retained.acked(),
             ping_tag: conn.ping_tag,
             unread: conn.rx.unread(),
         })
@@ -114,37 +116,32 @@ impl SessionMachine {
     pub fn migrate_in(&mut self, cx: &mut MachineContext<'_>, moved: SessionHandover) -> (SessionId, ConnId) {
         let SessionHandover { mut info, target, exp_cmd_sn, queue_max, peer, unread, .. } = moved;
         let SessionHandover { cid, format, max_recv_segment, stat_sn, acked, ping_tag, .. } = moved;
-        let new = Conn::new(peer, cx.now, Mono::NEVER);
-
-        let conn = Conn {
+        let conn = self.conns.insert_with(|id| Conn {
             phase: ConnectionPhase::Full,
             cid,
             format,
             max_recv_segment,
             stat_sn,
-            acked,
+            retained: RetainedResponses::new(acked),
+            keepalive: Keepalive::new(target.as_deref(), cx.now),
             ping_tag,
-            ..new
-        };
-
-        let conn = self.conns.insert_with(|_| conn);
+            ..Conn::new(id, peer, cx.now, Mono::NEVER)
+        });
         for known in info.connections.iter_mut() {
             known.id = conn;
         }
 
-        let key = Arc::clone(&info.key);
         let session = self.sessions.insert_with(|id| {
             let new = Session::new(id, SessionKind::Normal, info, target, exp_cmd_sn, queue_max);
             Session { conns: smallvec::smallvec![conn], announced: true, ..new }
         });
 
-        self.by_key.insert(key, session);
         if let Some(conn) = self.conns.get_mut(conn) {
             conn.session = Some(session);
             conn.rx.staging.append(cx.pool, &unread);
+            conn.arm(&self.config, &mut self.timers);
         }
 
-        self.arm_conn(conn);
         (session, conn)
     }
 }
