@@ -1,7 +1,7 @@
 //! Asymmetric logical unit access (SPC-4 5.15): target port groups, their states, and the commands that each state allows.
 //!
 //! Each portal group is a target port group with one target port, whose relative identifier is the portal group tag. The
-//! high-availability layer changes states with [`LogicalUnit::set_access_state`] (implicit). If allowed, an initiator changes
+//! high-availability layer changes states with [`LogicalUnit::set_access_state`](crate::LogicalUnit::set_access_state) (implicit). If allowed, an initiator changes
 //! them with SET TARGET PORT GROUPS (explicit).
 //!
 //! ```text
@@ -11,12 +11,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::cdb::{ParameterDataBuilder, be16, be32, flag, u8_at};
-use crate::logical_unit::LogicalUnitState;
-use crate::opcodes::{CommandEntry, MediumAccess, UNIT_ANY_TIME};
-use crate::sense::{Asc, CommandError, Sense, SenseKey};
-use crate::task::{CommandContext, HandlerOutcome};
-use crate::{LogicalUnit, LuConfig, NexusId};
+use crate::LuConfig;
+use crate::cdb::{ParameterDataBuilder, be16, u8_at};
+use crate::sense::{Asc, Sense, SenseKey};
 
 /// Maximum number of target port groups per LUN. Further portal groups have no state of their own, and are active/optimized.
 pub const PORT_GROUPS_MAX: usize = 1024;
@@ -121,6 +118,32 @@ impl Alua {
         }
     }
 
+    /// Replaces the groups. Those that remain keep their state.
+    pub(crate) fn set_groups(&mut self, groups: &[u16]) {
+        self.groups.retain(|g, _| groups.contains(g));
+        for &g in groups {
+            self.add_group(g);
+        }
+    }
+
+    /// Sets a group's state on behalf of the high-availability layer. Returns whether the state changed.
+    pub(crate) fn set_implicitly(&mut self, group: u16, to: AccessState, preferred: bool) -> bool {
+        self.add_group(group);
+        if let Some(g) = self.groups.get_mut(&group) {
+            g.preferred = preferred;
+        }
+
+        self.set(group, to, AluaStatusCode::Implicit)
+    }
+
+    pub(crate) fn set_modes(&mut self, implicit: bool, explicit: bool) {
+        (self.implicit, self.explicit) = (implicit, explicit);
+    }
+
+    pub(crate) fn allows_explicit_changes(&self) -> bool {
+        self.explicit
+    }
+
     /// This node's groups.
     pub(crate) fn groups(&self) -> Vec<u16> {
         self.groups.keys().copied().collect()
@@ -154,7 +177,7 @@ impl Alua {
     }
 
     /// The parameter data of REPORT TARGET PORT GROUPS (SPC-4 6.37).
-    fn report(&self, config: &LuConfig, extended: bool) -> Vec<u8> {
+    pub(crate) fn report(&self, config: &LuConfig, extended: bool) -> Vec<u8> {
         // T_SUP, U_SUP, S_SUP, AN_SUP, AO_SUP.
         const SUPPORTED: u8 = 0x80 | 0x08 | 0x04 | 0x02 | 0x01;
 
@@ -193,7 +216,7 @@ impl Alua {
     }
 
     /// Applies a SET TARGET PORT GROUPS parameter list atomically (SPC-4 6.45). Returns whether a state changed.
-    fn set_explicitly(&mut self, config: &LuConfig, list: &[u8]) -> Result<bool, Sense> {
+    pub(crate) fn set_explicitly(&mut self, config: &LuConfig, list: &[u8]) -> Result<bool, Sense> {
         let descriptors = list.get(4..).unwrap_or_default();
         if !descriptors.len().is_multiple_of(4) || list.len() < 4 {
             return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
@@ -221,130 +244,6 @@ impl Alua {
         }
         Ok(changed)
     }
-}
-
-impl LogicalUnit {
-    /// Sets the portal groups through which the LUN is reached. Each is both a target port and a target port group. New groups start
-    /// as active/optimized, and the state of removed groups is discarded.
-    pub fn set_port_groups(&self, groups: &[u16]) {
-        let mut state = self.lock();
-        state.reservations.lock().set_ports(groups.to_vec());
-        state.alua.groups.retain(|g, _| groups.contains(g));
-
-        for &g in groups {
-            state.alua.add_group(g);
-        }
-
-        drop(state);
-        self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
-        self.advance_epoch();
-    }
-
-    /// Sets a target port group's state. If it changed, every nexus gets a unit attention.
-    pub fn set_access_state(&self, group: u16, to: AccessState, preferred: bool) {
-        let mut state = self.lock();
-        state.alua.add_group(group);
-
-        let changed = state.alua.set(group, to, AluaStatusCode::Implicit);
-        if let Some(g) = state.alua.groups.get_mut(&group) {
-            g.preferred = preferred;
-        }
-
-        if changed {
-            state.raise(Asc::ALUA_STATE_CHANGED, None);
-        }
-
-        drop(state);
-        if changed {
-            self.advance_epoch();
-        }
-    }
-
-    /// The state of a target port group.
-    pub fn access_state(&self, group: u16) -> AccessState {
-        self.lock().alua.state(group)
-    }
-
-    /// Sets whether the LUN reports implicit state changes, and whether initiators may change states explicitly.
-    pub fn set_access_modes(&self, implicit: bool, explicit: bool) {
-        let mut state = self.lock();
-        state.alua.implicit = implicit;
-        state.alua.explicit = explicit;
-        state.raise(Asc::INQUIRY_DATA_CHANGED, None);
-        drop(state);
-        self.advance_epoch();
-    }
-
-    fn set_target_port_groups(&self, by: NexusId, list: &[u8]) -> Result<(), Sense> {
-        let mut state = self.lock();
-        if !state.alua.explicit {
-            return Err(Sense::field_bit(1, 4));
-        }
-
-        let LogicalUnitState { alua, config, .. } = &mut *state;
-        let changed = alua.set_explicitly(config, list)?;
-        if changed {
-            state.raise(Asc::ALUA_STATE_CHANGED, Some(by));
-        }
-
-        drop(state);
-        if changed {
-            self.advance_epoch();
-        }
-        Ok(())
-    }
-}
-
-/// This module's commands.
-pub(crate) const COMMANDS: &[CommandEntry] = &[
-    CommandEntry {
-        opcode: 0xa3,
-        service_action: Some(0x0a),
-        name: "REPORT TARGET PORT GROUPS",
-        usage: &[0xa3, 0xea, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
-        access: MediumAccess::Always,
-        needs: UNIT_ANY_TIME,
-        timeout_seconds: 10,
-        handler: report,
-    },
-    CommandEntry {
-        opcode: 0xa4,
-        service_action: Some(0x0a),
-        name: "SET TARGET PORT GROUPS",
-        usage: &[0xa4, 0x0a, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
-        access: MediumAccess::Write,
-        needs: UNIT_ANY_TIME,
-        timeout_seconds: 10,
-        handler: set,
-    },
-];
-
-fn report(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    let cdb = call.cdb();
-
-    // PARAMETER DATA FORMAT: length only, or extended header.
-    if u8_at(cdb, 1) >> 5 > 1 {
-        return Err(Sense::field_bit(1, 7).into());
-    }
-
-    let extended = flag(cdb, 1, 5);
-    let allocation_len = be32(cdb, 6);
-    let state = call.unit().lock();
-    let bytes = state.alua.report(&state.config, extended);
-
-    drop(state);
-    Ok(HandlerOutcome::Data { bytes, allocation_len })
-}
-
-fn set(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    let len = be32(call.cdb(), 6) as usize;
-    let list = call.parameter_list(len, 4 + 4 * PORT_GROUPS_MAX)?;
-    if list.is_empty() {
-        return Ok(HandlerOutcome::Good);
-    }
-
-    call.unit().set_target_port_groups(call.attached.nexus.id, &list)?;
-    Ok(HandlerOutcome::Good)
 }
 
 #[cfg(test)]
@@ -409,7 +308,7 @@ mod tests {
 
     #[test]
     fn access_states_are_consistent_with_command_table() {
-        for e in crate::opcodes::table() {
+        for e in crate::commands::table() {
             let cdb = [e.opcode, e.service_action.map_or(0, |action| action as u8)];
             let passes = |state: AccessState| state.admit(&cdb).is_ok();
             assert!(!e.needs.ignores_attention || passes(AccessState::Unavailable), "{}", e.name);

@@ -6,7 +6,7 @@ use base::Mono;
 use block::{Bufs, Extent, IoError, Pool};
 use smallvec::SmallVec;
 
-use crate::LogicalUnit;
+use crate::buffers::total;
 
 /// The ID of an I_T nexus, unique for the lifetime of the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -122,7 +122,7 @@ impl IoOp {
     /// The bytes that the operation changes, if any.
     pub fn changes(&self) -> Option<std::ops::Range<u64>> {
         let (offset, len) = match self {
-            IoOp::Write { offset, bufs, .. } => (*offset, crate::read_write::total(bufs)),
+            IoOp::Write { offset, bufs, .. } => (*offset, total(bufs)),
             IoOp::Discard { offset, len } | IoOp::WriteZeroes { offset, len, .. } => (*offset, *len),
             IoOp::Read { .. } | IoOp::Flush | IoOp::Map { .. } => return None,
         };
@@ -137,35 +137,6 @@ pub enum AbortScope {
     All,
     /// The tasks of these nexuses.
     Nexuses(Vec<NexusId>),
-}
-
-/// What a task needs the engine to do next.
-#[derive(Debug)]
-pub enum TaskStep {
-    /// Run `op` on the LUN in `on`, or on the task's own LUN if that is `None`; resume with [`TaskInput::Io`].
-    Io {
-        /// Another LUN (third-party copy).
-        on: Option<Arc<LogicalUnit>>,
-        /// The operation.
-        op: IoOp,
-    },
-    /// Abort tasks of this LUN on every thread and wait until they have ended; resume with [`TaskInput::Aborted`].
-    Abort(AbortScope),
-    /// Persist the LUN's state ([`LogicalUnit::durable_state`]); resume with [`TaskInput::Persisted`].
-    Persist,
-    /// The command is about to start an operation that continues without its initiator. Resume with [`TaskInput::Woken`] once the
-    /// initiator is known to be running, or else with a failed [`TaskInput::Io`].
-    Confirm,
-    /// Wait until the waker that the task created is called; resume with [`TaskInput::Woken`].
-    Wait,
-    /// Sleep until this time; resume with [`TaskInput::Woken`].
-    Pause(Mono),
-    /// Send this reply, and continue in the background; resume with [`TaskInput::Replied`].
-    Reply(ScsiReply),
-    /// Send this reply; the task has finished.
-    Done(ScsiReply),
-    /// A task that has already replied has finished.
-    Finished,
 }
 
 /// What a task is resumed with.

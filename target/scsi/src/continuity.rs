@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use base::Mono;
 
-use crate::LogicalUnit;
 use crate::cdb::ParameterDataBuilder;
 
 pub(crate) const PAGE: u8 = 0xe7;
@@ -21,14 +20,6 @@ pub trait ContinuitySource: Send + Sync + fmt::Debug {
     fn intact_since(&self) -> Mono;
     /// Returns the wall clock's time since 1970, at the monotonic time `now`.
     fn wall_clock(&self, now: Mono) -> Duration;
-}
-
-impl LogicalUnit {
-    /// Gives the LUN a cache continuity page. Call this once, before the LUN has a nexus.
-    pub fn report_continuity(&self, source: Box<dyn ContinuitySource>) {
-        let is_first = self.continuity.set(source).is_ok();
-        debug_assert!(is_first, "the LUN already has a continuity source");
-    }
 }
 
 /// Builds the page. The LUN must not be locked, because the source may read its configuration.

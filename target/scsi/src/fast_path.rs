@@ -8,10 +8,10 @@ use std::sync::LazyLock;
 use base::Mono;
 use block::{Channel, FastRead};
 
+use crate::handler::check_cdb;
 use crate::nexus::ItNexusLun;
 use crate::range_lock::ByteRange;
-use crate::read_write::{LbaRange, check_no_protection, has_fua_bit};
-use crate::task::check_cdb;
+use crate::transfer::{LbaRange, check_no_protection, has_fua_bit};
 
 /// Maximum transfer size on the fast path. Longer transfers would delay the thread's other sessions.
 pub const FAST_PATH_BYTES_MAX: u32 = 1 << 20;
@@ -22,7 +22,7 @@ static FAST_PATH_OPCODES: LazyLock<[[(u8, u128); 3]; 2]> = LazyLock::new(|| {
     let refused = |opcode: u8| {
         let is_refused = |bit: &u128| {
             let cdb = (bit | u128::from(opcode)).to_le_bytes();
-            crate::opcodes::find(&cdb)
+            crate::commands::find(&cdb)
                 .is_none_or(|entry| check_cdb(entry, &cdb).and(check_no_protection(&cdb)).is_err())
         };
         (opcode, (8..128).map(|at| 1 << at).filter(is_refused).sum())

@@ -17,8 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use base::limits::{COMMANDS_PER_SESSION_MAX, IMMEDIATE_COMMANDS_PER_SESSION_MAX, REGISTRATIONS_MAX};
 use block::{IoError, IoErrorKind};
 
-use crate::nexus::AttachedNexus;
-use crate::{InitiatorPort, IoOp, TaskInput, TaskStep};
+use crate::InitiatorPort;
 
 /// The number of flushes that an initiator can send before it receives a reply: a session's command window (RFC 7143 4.2.2.1).
 const PIPELINED_FLUSHES_MAX: u32 = COMMANDS_PER_SESSION_MAX + IMMEDIATE_COMMANDS_PER_SESSION_MAX;
@@ -36,6 +35,10 @@ impl FlushErrorCount {
         self.count.load(Ordering::Acquire)
     }
 
+    pub(crate) fn latest_loss(&self) -> u64 {
+        self.latest_loss.load(Ordering::Acquire)
+    }
+
     /// Counts a failure, and returns the new total.
     pub(crate) fn add(&self) -> u64 {
         // A flush that sees the new count must also see that it is a loss.
@@ -46,7 +49,7 @@ impl FlushErrorCount {
         count
     }
 
-    fn add_error(&self, error: IoError) -> u64 {
+    pub(crate) fn add_error(&self, error: IoError) -> u64 {
         match error.kind {
             IoErrorKind::Fenced | IoErrorKind::Frozen => self.count.fetch_add(1, Ordering::AcqRel) + 1,
             _ => self.add(),
@@ -82,8 +85,12 @@ impl ReportedFlushErrors {
         self.verifies_writes.store(true, Ordering::Relaxed);
     }
 
+    pub(crate) fn verifies_writes(&self) -> bool {
+        self.verifies_writes.load(Ordering::Relaxed)
+    }
+
     /// Records the start of a flush. Returns the number of failures reported to the nexus so far.
-    fn flush(&self) -> u64 {
+    pub(crate) fn flush(&self) -> u64 {
         let reported = self.reported_failures.load(Ordering::Acquire);
         if self.delivered_failures.load(Ordering::Relaxed) != reported
             && self.flushes.fetch_add(1, Ordering::Relaxed) >= PIPELINED_FLUSHES_MAX
@@ -93,7 +100,7 @@ impl ReportedFlushErrors {
         reported
     }
 
-    fn record_reported(&self, count: u64) {
+    pub(crate) fn record_reported(&self, count: u64) {
         if self.reported_failures.fetch_max(count, Ordering::AcqRel) < count {
             self.flushes.store(0, Ordering::Relaxed);
         }
@@ -101,7 +108,7 @@ impl ReportedFlushErrors {
 
     /// Marks failure number `count`, which is a failed write, as reported. Does nothing unless all earlier failures have been
     /// reported. A write's error covers only that write's blocks, so it cannot serve as the report of an earlier failure.
-    fn report_newest_failure(&self, count: u64) {
+    pub(crate) fn report_newest_failure(&self, count: u64) {
         if self.reported_failures.load(Ordering::Acquire) == count - 1 {
             self.record_reported(count);
         }
@@ -135,69 +142,5 @@ impl FlushErrorsByPort {
     /// Returns how many of the LUN's failures a new nexus of `port` already knows of.
     pub(crate) fn record_connect(&mut self, port: &InitiatorPort, count: u64) -> u64 {
         self.0.remove(port).unwrap_or(count)
-    }
-}
-
-/// What a task's operation forces to stable storage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DurableOperation {
-    /// The operation's own data (FUA).
-    Write,
-    /// All data. `reported_failures` is the number of failures reported to the nexus when the flush began.
-    Flush { reported_failures: u64 },
-}
-
-impl DurableOperation {
-    /// Classifies a task's step. Returns `None` unless the step forces data to stable storage on the task's own LUN.
-    pub(crate) fn of(attached: &AttachedNexus, step: &TaskStep) -> Option<DurableOperation> {
-        match step {
-            TaskStep::Io { on: None, op: IoOp::Flush } => {
-                Some(DurableOperation::Flush { reported_failures: attached.reported_failures.flush() })
-            }
-            TaskStep::Io { on: None, op: IoOp::Write { fua: true, .. } } => Some(DurableOperation::Write),
-            _ => None,
-        }
-    }
-
-    /// Counts a failure that has not been reported to any nexus, including the nexus that issued the operation.
-    pub(crate) fn record_unreported_failure(self, attached: &AttachedNexus, error: IoError) {
-        if !self.fails_alone(error) {
-            attached.unit.failures.add_error(error);
-        }
-    }
-
-    /// Whether the error says nothing about other writes. A full pool refuses a write before it takes any of its data.
-    fn fails_alone(self, error: IoError) -> bool {
-        error.kind == IoErrorKind::Unsupported
-            || self == DurableOperation::Write && error.kind == IoErrorKind::NoSpace
-    }
-
-    /// Accounts for the operation's result, and turns a successful flush into an error if the nexus has missed a failure.
-    pub(crate) fn account_result(self, attached: &AttachedNexus, input: TaskInput) -> TaskInput {
-        let TaskInput::Io { result, bufs, extents } = input else { return input };
-        let failures = &attached.unit.failures;
-        let result = match (self, result) {
-            (_, Err(e)) if self.fails_alone(e) => Err(e),
-            (DurableOperation::Flush { .. }, Err(e)) => {
-                attached.reported_failures.record_reported(failures.add_error(e));
-                Err(e)
-            }
-            (DurableOperation::Write, Err(e)) => {
-                attached.reported_failures.report_newest_failure(failures.add_error(e));
-                Err(e)
-            }
-            (DurableOperation::Flush { reported_failures: reported }, Ok(())) => {
-                let count = failures.count();
-                attached.reported_failures.record_reported(count);
-
-                let verifies_writes = attached.reported_failures.verifies_writes.load(Ordering::Relaxed);
-                let relevant =
-                    if verifies_writes { failures.latest_loss.load(Ordering::Acquire) } else { count };
-                if reported >= relevant { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
-            }
-            (DurableOperation::Write, Ok(())) => Ok(()),
-        };
-
-        TaskInput::Io { result, bufs, extents }
     }
 }

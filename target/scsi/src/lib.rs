@@ -9,58 +9,59 @@
 //! A [`Task`] is a sans-IO state machine: it requests one operation at a time, and is resumed with the result. The engine owns
 //! the channels, buffers and threads. A plain READ or WRITE that its device completes synchronously needs no task. See
 //! [`ItNexusLun::try_fast_read`].
+//!
+//! The modules form layers. `task` runs the handlers in `commands`, which are written against `handler` and `context`. They act on
+//! a `logical_unit`, which is made of parts that know nothing of it, such as `reservation`, `alua` and `range_lock`.
 
 pub mod alua;
 mod api;
-mod atomic;
-mod cache;
-mod capacity;
+mod buffers;
 mod cdb;
-pub mod cluster;
 mod commands;
 mod config;
+mod context;
 mod continuity;
-mod copy;
-mod diagnostics;
+mod copy_parameters;
+mod copy_results;
 mod fast_path;
 mod flush_errors;
-mod inquiry;
+mod handler;
+mod inventory;
 mod lifecycle;
 mod limits;
 mod logical_unit;
 mod missing_lun;
-mod mode_commands;
-mod mode_pages;
 mod nexus;
-mod opcodes;
 mod page_loans;
-mod primary;
-mod provisioning;
 mod range_lock;
-mod read_write;
 mod reinstatement;
-mod removable;
-mod report_supported;
-mod sanitize;
+mod sanitize_state;
 mod sense;
-pub mod shared_writes;
+mod step;
 mod task;
+mod transfer;
 mod unit_attention;
-mod verify;
 
 pub mod reservation;
 
-pub use api::*;
+pub use api::{
+    AbortScope, Attribute, Command, DataIn, InitiatorPort, IoOp, Nexus, NexusId, ScsiReply, Status,
+    StepContext, TargetPort, TaskInput, Waker,
+};
+pub use commands::command_name;
+pub use config::mode_pages::parse_mode_page;
 pub use config::{ConfigError, IDENTITY_MAX, LuChange, LuConfig, LuKind, ModePage};
 pub use continuity::ContinuitySource;
 pub use fast_path::{FAST_PATH_BYTES_MAX, blocks_of};
+pub use inventory::LunInventory;
 pub use lifecycle::ResetKind;
 pub use logical_unit::LogicalUnit;
+pub use logical_unit::cluster::{self, shared_writes};
 pub use missing_lun::no_such_lun;
-pub use mode_pages::parse_mode_page;
+
 pub use nexus::ItNexusLun;
-pub use opcodes::command_name;
-pub use task::{LunInventory, Task};
+pub use step::TaskStep;
+pub use task::Task;
 
 #[cfg(test)]
 mod tests;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use block::{Features, Geometry};
 
+use crate::commands::inquiry;
 use crate::config::ConfigError;
 use crate::flush_errors::ReportedFlushErrors;
-use crate::inquiry;
 use crate::logical_unit::NexusEntry;
 use crate::nexus::{AttachedNexus, ItNexusLun};
 use crate::sense::Asc;
@@ -69,7 +69,7 @@ impl LogicalUnit {
         state.alua.add_group(nexus.target.portal_group);
         drop(state);
         self.advance_epoch();
-        self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
+        self.submit_to_cluster(crate::logical_unit::cluster::ClusterRequest::Refresh);
 
         let attached = AttachedNexus::new(Arc::clone(self), nexus.clone(), reported, predecessor);
         ItNexusLun { attached: Arc::new(attached) }
@@ -106,7 +106,7 @@ impl LogicalUnit {
         drop(state);
         reservations.lock().detach(nexus);
         reservations.advance_epoch();
-        self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
+        self.submit_to_cluster(crate::logical_unit::cluster::ClusterRequest::Refresh);
     }
 
     /// Changes a running LUN. If the change is refused, nothing changes. After turning the write cache off, the caller must flush
@@ -145,7 +145,7 @@ impl LogicalUnit {
         self.set_write_through(!new.write_cache);
         drop(state);
         self.advance_epoch();
-        self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
+        self.submit_to_cluster(crate::logical_unit::cluster::ClusterRequest::Refresh);
         Ok(())
     }
 

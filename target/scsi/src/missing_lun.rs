@@ -1,8 +1,8 @@
 //! Commands to a LUN that has no logical unit (SPC-4 6.6.2, SAM-5 5.11).
 
 use crate::cdb::{be16, u8_at};
-use crate::inquiry::no_device_inquiry_data;
-use crate::primary::luns_reply;
+use crate::commands::inquiry::no_device_inquiry_data;
+use crate::commands::primary::luns_reply;
 use crate::sense::{Asc, CommandError, Sense};
 use crate::{Command, DataIn, LunInventory, ScsiReply, Status};
 

@@ -8,15 +8,6 @@ use crate::page_loans::InitiatorHostId;
 use crate::range_lock::ByteRange;
 use crate::{LogicalUnit, Nexus, NexusId};
 
-/// Counts the nexuses of a disk. The low 32 bits count those that exist now, and the high 32 bits count all that have ever
-/// attached.
-#[derive(Debug, Default)]
-pub(crate) struct NexusCount(AtomicU64);
-
-impl NexusCount {
-    const ONE_NEXUS: u64 = 1 << 32 | 1;
-}
-
 /// A nexus attached to a LUN, shared by the nexus's tasks.
 #[derive(Debug)]
 pub(crate) struct AttachedNexus {
@@ -27,7 +18,7 @@ pub(crate) struct AttachedNexus {
     /// The flush failures that were reported to the nexus.
     pub(crate) reported_failures: Arc<ReportedFlushErrors>,
     pub(crate) host: InitiatorHostId,
-    /// The value of the disk's [`NexusCount`] just after this nexus attached. `None` if the disk had other nexuses at that time.
+    /// The value of the disk's [`NexusCount`](crate::logical_unit::NexusCount) just after this nexus attached. `None` if the disk had other nexuses at that time.
     count_if_sole: Option<u64>,
     /// The nexus that this one has replaced, if that still had commands on the LUN.
     pub(crate) predecessor: Option<NexusId>,
@@ -35,7 +26,7 @@ pub(crate) struct AttachedNexus {
 
 impl Drop for AttachedNexus {
     fn drop(&mut self) {
-        self.unit.nexus_count().0.fetch_sub(1, Ordering::SeqCst);
+        self.unit.nexus_count().detach();
     }
 }
 
@@ -48,13 +39,8 @@ impl AttachedNexus {
     ) -> Self {
         let passed_epochs = [AtomicU64::new(0), AtomicU64::new(0)];
         let host = InitiatorHostId::of(&nexus.initiator.name);
-        let count = unit
-            .nexus_count()
-            .0
-            .fetch_add(NexusCount::ONE_NEXUS, Ordering::SeqCst)
-            .wrapping_add(NexusCount::ONE_NEXUS);
+        let count_if_sole = unit.nexus_count().attach();
 
-        let count_if_sole = (count as u32 == 1).then_some(count);
         AttachedNexus {
             unit,
             nexus,
@@ -68,7 +54,7 @@ impl AttachedNexus {
 
     #[inline]
     fn is_sole_nexus(&self) -> bool {
-        self.count_if_sole.is_some_and(|count| count == self.unit.nexus_count().0.load(Ordering::SeqCst))
+        self.count_if_sole.is_some_and(|count| count == self.unit.nexus_count().value())
     }
 
     /// Whether a read of `range` has to wait for a write by another nexus.

@@ -151,16 +151,13 @@ impl std::fmt::Debug for RangeLock {
     }
 }
 
-impl crate::LogicalUnit {
-    /// Lets commands overtake the writes of other nexuses, as other targets do. For testing initiators and fences.
-    pub fn disable_write_order(&self) {
-        self.ranges.lock().is_unordered = true;
-    }
-}
-
 impl RangeLock {
     fn lock(&self) -> MutexGuard<'_, RangeLockTable> {
         base::lock(&self.table)
+    }
+
+    pub(crate) fn disable_write_order(&self) {
+        self.lock().is_unordered = true;
     }
 
     /// Acquires `range`, or queues for it. If the request is queued, the returned flag is false, and the task is woken once when the

@@ -12,10 +12,7 @@ use super::{
     InvalidReservations, PersistentReservation, Registrant, ReservationAttention, ReservationError,
     ReservationType, Reservations, TargetPortId,
 };
-use crate::cluster::{ClusterRequest, ClusterVerdict, PendingVerdict, retry_later};
-use crate::sense::CommandError;
-use crate::task::{CommandContext, CommandJob, HandlerOutcome};
-use crate::{InitiatorPort, LogicalUnit, NexusId, TaskInput, TaskStep};
+use crate::{InitiatorPort, NexusId};
 
 /// Maximum number of registrations of a clustered LUN. Even with the longest names, they fit into one cluster message.
 pub const REGISTRATIONS_MAX: usize = 512;
@@ -148,6 +145,68 @@ impl Reservations {
         }
     }
 
+    /// Tries the command `cdb` of the nexus `by` on a copy. If it changes anything, returns the proposal, and unsettles the state.
+    pub(crate) fn propose_to_cluster(
+        &mut self,
+        by: NexusId,
+        cdb: &[u8],
+        command: impl FnOnce(&mut Reservations) -> Result<(), ReservationError>,
+    ) -> Result<Option<ReservationProposal>, ReservationError> {
+        let mut next = self.scratch_copy();
+        command(&mut next)?;
+
+        let registry = next.registry();
+        let changes = next.legacy != self.legacy || registry != self.registry();
+        let Some(clustered) = self.cluster_state.as_mut().filter(|_| changes) else { return Ok(None) };
+
+        clustered.is_unsettled = true;
+        let cause = match cdb {
+            [0x5f, action, ..] if action & 0x1f == 0x03 => ChangeCause::Clear,
+            [0x5f, action, ..] if action & 0x1f == 0x04 => ChangeCause::Preempt,
+            [0x5f, action, ..] if action & 0x1f == 0x05 => ChangeCause::PreemptAndAbort,
+            _ => ChangeCause::Other,
+        };
+
+        Ok(Some(ReservationProposal {
+            base: clustered.number,
+            by,
+            cause,
+            registry,
+            reserves: next.legacy.is_some(),
+        }))
+    }
+
+    /// Installs the state that the cluster agreed on as `number`. Returns the unit attentions to raise.
+    pub(crate) fn install(
+        &mut self,
+        number: u64,
+        registry: &ReservationRegistry,
+        reserver: Option<LegacyHolder>,
+        change: Option<(ChangeCause, Option<NexusId>)>,
+    ) -> Vec<(NexusId, ReservationAttention)> {
+        let (cause, by) = change.unwrap_or((ChangeCause::Other, None));
+        let mut attentions = self.transition_registry(registry, cause);
+
+        attentions.retain(|&(id, _)| change.is_some() && Some(id) != by);
+        self.legacy = match reserver {
+            Some(LegacyHolder::Local(id)) => self.attached.iter().any(|n| n.id == id).then_some(id),
+            Some(LegacyHolder::Remote) => Some(REMOTE_NEXUS),
+            None => None,
+        };
+
+        for clustered in self.cluster_state.iter_mut() {
+            (clustered.number, clustered.is_unsettled) = (number, true);
+        }
+
+        attentions
+    }
+
+    pub(crate) fn mark_settled(&mut self) {
+        if let Some(clustered) = &mut self.cluster_state {
+            clustered.is_unsettled = false;
+        }
+    }
+
     fn registry(&self) -> ReservationRegistry {
         let registration = |r: &Registrant| Registration {
             initiator: r.initiator.name.clone(),
@@ -233,121 +292,5 @@ impl Reservations {
         }
 
         attentions
-    }
-}
-
-impl LogicalUnit {
-    /// Installs the state that the cluster agreed on as `number`. `change` gives the kind of command that caused the change, and the
-    /// command's nexus if that nexus is on this node. Returns the nexuses whose tasks must be aborted.
-    pub fn install(
-        &self,
-        number: u64,
-        (registry, reserver): (&ReservationRegistry, Option<LegacyHolder>),
-        change: Option<(ChangeCause, Option<NexusId>)>,
-    ) -> Vec<NexusId> {
-        let shared = Arc::clone(&self.lock().reservations);
-        let mut r = shared.lock();
-        let (cause, by) = change.unwrap_or((ChangeCause::Other, None));
-        let mut attentions = r.transition_registry(registry, cause);
-
-        attentions.retain(|&(id, _)| change.is_some() && Some(id) != by);
-        r.legacy = match reserver {
-            Some(LegacyHolder::Local(id)) => r.attached.iter().any(|n| n.id == id).then_some(id),
-            Some(LegacyHolder::Remote) => Some(REMOTE_NEXUS),
-            None => None,
-        };
-
-        for clustered in r.cluster_state.iter_mut() {
-            (clustered.number, clustered.is_unsettled) = (number, true);
-        }
-
-        drop(r);
-        shared.advance_epoch();
-        shared.raise_attentions(&attentions);
-        attentions.retain(|&(_, attention)| {
-            cause == ChangeCause::PreemptAndAbort && attention == ReservationAttention::RegistrationsPreempted
-        });
-
-        attentions.into_iter().map(|(id, _)| id).collect()
-    }
-
-    /// Records that everything installed so far is durable and known to all nodes.
-    pub fn mark_committed(&self) {
-        let shared = Arc::clone(&self.lock().reservations);
-        for clustered in shared.lock().cluster_state.iter_mut() {
-            clustered.is_unsettled = false;
-        }
-
-        shared.discard_pending();
-    }
-}
-
-/// Executes a reservation command from its CDB and parameter list.
-pub(super) type ReservationHandler =
-    fn(&mut Reservations, &CommandContext<'_>, &[u8]) -> Result<(), ReservationError>;
-
-/// Proposes a command's result until the cluster agrees or the command is refused.
-pub(super) struct ProposalJob {
-    command: ReservationHandler,
-    data: Vec<u8>,
-    pending_verdict: Option<PendingVerdict>,
-}
-
-impl ProposalJob {
-    pub(super) fn job(command: ReservationHandler, data: Vec<u8>) -> HandlerOutcome {
-        HandlerOutcome::Job(Box::new(ProposalJob { command, data, pending_verdict: None }))
-    }
-
-    fn propose(&mut self, call: &CommandContext<'_>) -> Result<TaskStep, CommandError> {
-        let shared = Arc::clone(&call.unit().lock().reservations);
-        let mut current = shared.lock();
-        if current.wait_if_busy(call.cx.waker) {
-            return Ok(TaskStep::Wait);
-        }
-
-        let mut next = current.scratch_copy();
-        (self.command)(&mut next, call, &self.data)?;
-
-        let registry = next.registry();
-        let changes = next.legacy != current.legacy || registry != current.registry();
-        let (true, Some(link), Some(clustered)) =
-            (changes, call.unit().cluster_link.get(), &mut current.cluster_state)
-        else {
-            return Ok(TaskStep::Done(call.good_reply()));
-        };
-
-        clustered.is_unsettled = true;
-        let cause = match call.cdb() {
-            [0x5f, action, ..] if action & 0x1f == 0x03 => ChangeCause::Clear,
-            [0x5f, action, ..] if action & 0x1f == 0x04 => ChangeCause::Preempt,
-            [0x5f, action, ..] if action & 0x1f == 0x05 => ChangeCause::PreemptAndAbort,
-            _ => ChangeCause::Other,
-        };
-
-        let base = clustered.number;
-        let by = call.attached.nexus.id;
-        let reserves = next.legacy.is_some();
-        drop(current);
-
-        let proposal = ReservationProposal { base, by, cause, registry, reserves };
-        self.pending_verdict =
-            Some(link.submit((call.cx.waker)(), |callback| ClusterRequest::Reserve(proposal, callback)));
-
-        Ok(TaskStep::Wait)
-    }
-}
-
-impl CommandJob for ProposalJob {
-    fn step(&mut self, call: &mut CommandContext<'_>, _: TaskInput) -> Result<TaskStep, CommandError> {
-        let Some(pending) = &self.pending_verdict else { return self.propose(call) };
-        match pending.verdict() {
-            None => Ok(TaskStep::Wait),
-            Some(ClusterVerdict::Committed) => Ok(TaskStep::Done(call.good_reply())),
-            Some(ClusterVerdict::Full) => Err(ReservationError::NoRegistrationResources.into()),
-            Some(ClusterVerdict::Retry) => {
-                self.pending_verdict = None;
-                Ok(retry_later(call.cx))
-            }
-        }
     }
 }

@@ -26,13 +26,11 @@
 
 mod aptpl;
 pub(crate) mod clustered;
-mod commands;
 mod conflicts;
 mod invariants;
 mod pending;
 mod pr_in;
 mod pr_out;
-pub(crate) mod shared_disk;
 mod transport_id;
 
 #[cfg(test)]
@@ -45,7 +43,7 @@ use base::text::same_name;
 use crate::{InitiatorPort, Nexus, NexusId};
 
 pub use aptpl::{AptplImage, ImageError, InvalidRegistration};
-pub(crate) use commands::COMMANDS;
+
 pub use conflicts::{CdbSelector, ConflictRule, RULES, conflicts};
 pub use invariants::InvalidReservations;
 pub use transport_id::{TransportId, TransportIdError};
@@ -305,6 +303,29 @@ impl Reservations {
             self.legacy = None;
             self.epoch += 1;
         }
+    }
+
+    /// Detaches nexuses that move to another set of reservations. Their SCSI-2 reservation ends.
+    pub(crate) fn detach_nexuses(&mut self, ids: &[NexusId]) -> Vec<Nexus> {
+        let detached: Vec<Nexus> = self.attached.iter().filter(|n| ids.contains(&n.id)).cloned().collect();
+        for id in ids.iter() {
+            self.detach(*id);
+        }
+        detached
+    }
+
+    /// Whether an initiator has reserved the LUN or registered a key.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.reserved() || !self.registrants.is_empty()
+    }
+
+    /// Acts as if the initiators had set APTPL.
+    pub(crate) fn force_aptpl(&mut self) {
+        self.aptpl = true;
+    }
+
+    pub(crate) fn ports(&self) -> &[u16] {
+        &self.groups
     }
 
     /// Handles a LUN reset. SCSI-2 reservations end, but persistent ones stay (SPC-4 5.12.1).

@@ -31,7 +31,7 @@ impl std::fmt::Debug for PendingReservation {
 impl Reservations {
     /// Applies a change, or leaves it pending if it must be persisted. In that case, [`Reservations::commit`] or
     /// [`Reservations::discard_pending`] must follow.
-    pub(super) fn propose(
+    pub(crate) fn propose(
         &mut self,
         change: impl FnOnce(&mut Self) -> Result<ReservationEffect, ReservationError>,
     ) -> Result<ReservationEffect, ReservationError> {
@@ -44,7 +44,7 @@ impl Reservations {
     }
 
     /// Returns whether a change is pending. If so, registers a waker that is called when the change finishes.
-    pub(super) fn wait_if_busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
+    pub(crate) fn wait_if_busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
         let busy = self.pending.next.is_some()
             || self.cluster_state.as_ref().is_some_and(|clustered| clustered.is_unsettled);
         if busy {
@@ -55,7 +55,7 @@ impl Reservations {
 
     /// Makes the pending change effective, now that it is durable. Returns the sessions that lost their registration, and the
     /// tasks to wake.
-    pub(super) fn commit(&mut self, ticket: u64) -> (Vec<NexusId>, Vec<Waker>) {
+    pub(crate) fn commit(&mut self, ticket: u64) -> (Vec<NexusId>, Vec<Waker>) {
         let Some(next) = self.pending.next.take() else { return Default::default() };
         let before = self.exchange(next);
         self.epoch += 1;
@@ -67,13 +67,13 @@ impl Reservations {
     }
 
     /// Discards a change that could not be written. The state on disk is now unknown, so the next command writes it again.
-    pub(super) fn discard_pending(&mut self) -> Vec<Waker> {
+    pub(crate) fn discard_pending(&mut self) -> Vec<Waker> {
         self.has_stored_registrations |= self.pending.next.take().is_some();
         std::mem::take(&mut self.pending.waiting)
     }
 
     /// The state to persist, including the pending change.
-    pub(super) fn image_to_persist(&mut self) -> Option<AptplImage> {
+    pub(crate) fn image_to_persist(&mut self) -> Option<AptplImage> {
         let Some(next) = self.pending.next.take() else { return self.image() };
         let current = self.exchange(next);
         let image = self.image();

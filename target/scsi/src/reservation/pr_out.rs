@@ -499,7 +499,7 @@ impl Reservations {
     }
 
     /// The number of the latest change, if it must be persisted and is not durable yet.
-    pub(super) fn unwritten(&self) -> Option<u64> {
+    pub(crate) fn unwritten(&self) -> Option<u64> {
         (self.durable != self.change && (self.aptpl || self.has_stored_registrations)).then_some(self.change)
     }
 }

@@ -4,13 +4,12 @@ use block::IoErrorKind;
 use proptest::prelude::*;
 
 use super::*;
-use crate::opcodes;
 
 /// Generates a CDB from the command table with random values, mostly in defined fields, or entirely random bytes.
 fn cdb() -> impl Strategy<Value = Vec<u8>> {
     let listed = (any::<prop::sample::Index>(), prop::collection::vec(any::<u8>(), 16), 0..10u8).prop_map(
         |(index, noise, mode)| {
-            let table: Vec<_> = opcodes::table().collect();
+            let table: Vec<_> = crate::commands::table().collect();
             let usage = table[index.index(table.len())].usage;
             let mut c: Vec<u8> = usage
                 .iter()
