@@ -6,8 +6,9 @@ use base::Mono;
 use block::{Bufs, IoError, IoErrorKind, Op};
 use initiator_scsi::CompletedCommand;
 
+use super::command_kind::CommandKind;
 use super::disposition::{Disposition, evaluate_outcome};
-use super::job::{CommandKind, JobOrigin};
+use super::job::JobOrigin;
 use super::path::{DiskPath, PathState, ProbeNeeded};
 use super::path_events::{LOST_COMMAND_DELAY, PROBE_TOKEN_BIT};
 use super::retained_writes::WriteId;
@@ -78,7 +79,16 @@ impl Disk {
 
         let newest_before = self.retained.newest();
         if is_continuity_page {
-            self.on_continuity_page(cx.now, key, &completed.received());
+            if let Some(oldest) = self.retained.oldest_sent_at()
+                && self.is_current_verification(&self.jobs[key])
+            {
+                self.jobs[key].is_cache_intact |= self.target_clock.on_continuity_page(
+                    cx.now,
+                    &completed.received(),
+                    oldest,
+                    &mut self.journal,
+                );
+            }
         } else if disposition == Disposition::Done {
             self.retain_write(cx, key, &completed.bufs);
         }
@@ -112,7 +122,7 @@ impl Disk {
 
         if volatile || (!self.retained.is_empty() && is_enforced(SafetyRule::RetainDurable)) {
             if self.retained.is_empty() {
-                self.writes_retained_since = cx.now;
+                self.auto_flush.restart_timer(cx.now);
             }
 
             let id = WriteId { number: job.number, sent_at: job.sent_at };
@@ -344,14 +354,14 @@ impl Disk {
         let is_user_flush = job.origin == JobOrigin::User && !job.needs_flush;
         self.retained.discard_flushed(covered_index);
         self.journal.discard_flushed(covered_index);
-        self.writes_retained_since = now;
+        self.auto_flush.restart_timer(now);
         self.repeated_verifications = 0;
         self.resolved_index = self.resolved_index.max(covered_index);
 
         let lost =
-            is_user_flush && (must_fail || self.has_unreported_loss) && is_enforced(SafetyRule::FailInDoubt);
+            is_user_flush && (must_fail || self.loss.is_pending()) && is_enforced(SafetyRule::FailInDoubt);
 
-        if is_user_flush && self.has_unreported_loss {
+        if is_user_flush && self.loss.is_pending() {
             self.fail_pending_flushes();
         }
 
@@ -410,7 +420,7 @@ impl Disk {
             let number = job.number;
             let span = job.chunk_span();
             let stale = StaleWrite { number, span, path: path.id, session: job.session, since: cx.now };
-            self.add_stale_write(stale);
+            self.order.stale.add(stale);
         }
     }
 

@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use base::Mono;
 use initiator_scsi::vpd;
-
-use super::Disk;
-use super::job::RequestJob;
+use write_journal::WriteJournal;
 
 /// Exceeds any uptime of this host, so that the offset between the clocks is never negative.
 const CLOCK_BIAS: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -19,7 +17,7 @@ const CLOCK_BIAS: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// A virtual machine's clock stops while the machine is paused, so its writes look newer than they are. The target's clock reveals such
 /// a pause.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ClockReference(Duration);
+struct ClockReference(Duration);
 
 impl ClockReference {
     fn new(local: Mono, target: Duration) -> ClockReference {
@@ -32,44 +30,51 @@ impl ClockReference {
     }
 }
 
-impl Disk {
-    /// Records the clock that a probe has read. The reference must stay older than every write that may need it.
-    pub(super) fn note_target_clock(&mut self, now: Mono, clock: Option<Duration>) {
-        let is_idle = self.retained.is_empty() && self.commands_in_flight == 0;
-        if let Some(target) = clock.filter(|_| is_idle || self.clock_reference.is_none()) {
-            self.set_clock_reference(ClockReference::new(now, target));
+/// Relates the target's clock to this host's. The reference is mirrored in the journal, and must stay older than every write that may
+/// need it.
+#[derive(Debug, Default)]
+pub(super) struct TargetClock(Option<ClockReference>);
+
+impl TargetClock {
+    /// Takes over the reference of the earlier process, which is older than its writes.
+    pub(super) fn inherited(journal: &WriteJournal) -> Self {
+        TargetClock(journal.clock_offset().map(ClockReference))
+    }
+
+    /// Records the clock that a probe has read. `is_idle` says that no write is retained or in flight.
+    pub(super) fn on_probe(
+        &mut self,
+        now: Mono,
+        target: Duration,
+        is_idle: bool,
+        journal: &mut WriteJournal,
+    ) {
+        if is_idle || self.0.is_none() {
+            self.set(ClockReference::new(now, target), journal);
         }
     }
 
-    fn set_clock_reference(&mut self, reference: ClockReference) {
-        self.clock_reference = Some(reference);
-        self.journal.set_clock_offset(Some(reference.0));
-    }
-
-    /// Takes over the reference of the earlier process, which is older than its writes.
-    pub(super) fn inherit_clock_reference(&mut self) {
-        self.clock_reference = self.journal.clock_offset().map(ClockReference);
-    }
-
-    /// Handles the LUN's reply to the query.
-    pub(super) fn on_continuity_page(&mut self, now: Mono, key: usize, page: &[u8]) {
-        let Some(continuity) = vpd::cache_continuity(page) else { return };
-        let (Some(reference), Some(oldest)) = (self.clock_reference, self.retained.oldest_sent_at()) else {
-            return;
-        };
-
+    /// Returns whether the LUN's continuity `page` vouches for all writes that were sent since `oldest`.
+    pub(super) fn on_continuity_page(
+        &mut self,
+        now: Mono,
+        page: &[u8],
+        oldest: Mono,
+        journal: &mut WriteJournal,
+    ) -> bool {
+        let (Some(continuity), Some(reference)) = (vpd::cache_continuity(page), self.0) else { return false };
         let current = ClockReference::new(now, continuity.clock);
         let age = now.since(oldest).saturating_add(reference.missed_time(current));
-        if age <= continuity.intact_for && self.is_current_verification(&self.jobs[key]) {
-            self.jobs[key].is_cache_intact = true;
-            self.set_clock_reference(current);
+
+        let is_intact = age <= continuity.intact_for;
+        if is_intact {
+            self.set(current, journal);
         }
+        is_intact
     }
 
-    /// Handles the end of the query, successful or not.
-    pub(super) fn on_continuity_query_done(&mut self, job: &RequestJob) {
-        if !job.is_cache_intact {
-            self.read_back_retained_writes();
-        }
+    fn set(&mut self, reference: ClockReference, journal: &mut WriteJournal) {
+        self.0 = Some(reference);
+        journal.set_clock_offset(Some(reference.0));
     }
 }

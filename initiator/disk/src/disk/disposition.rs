@@ -3,7 +3,7 @@
 use block::{IoError, IoErrorKind};
 use initiator_scsi::{CommandOutcome, Sense, SenseKey, Status};
 
-use super::job::CommandKind;
+use super::command_kind::CommandKind;
 use crate::PathAccessState;
 
 /// What a command's outcome means for its request.

@@ -12,9 +12,10 @@ use initiator_scsi::cdb::{self, Cdb};
 use initiator_scsi::{CommandData, parameter_data, vpd};
 use write_journal::JournalTicket;
 
+use super::byte_span::ByteSpan;
+use super::command_kind::CommandKind;
 use super::retained_writes::RetainedExtent;
 use super::unsupported::UnsupportedFeatures;
-use super::write_order::ByteSpan;
 use crate::{PathId, UnitInfo};
 
 /// The maximum READ or WRITE size if the LUN reports no limit. Other initiators send no larger commands by default.
@@ -47,25 +48,6 @@ impl JobOrigin {
     pub(super) fn is_verification(self) -> bool {
         matches!(self, JobOrigin::ContinuityQuery | JobOrigin::ReadBack(_))
     }
-}
-
-/// The kind of command that executes a chunk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CommandKind {
-    Read,
-    Write {
-        fua: bool,
-    },
-    Sync,
-    Unmap,
-    WriteSame {
-        unmap: bool,
-    },
-    /// WRITE of a buffer of zeroes.
-    Zeroes,
-    Status,
-    /// INQUIRY for the cache continuity page.
-    Continuity,
 }
 
 /// Records how a request's buffers were narrowed for a chunk.

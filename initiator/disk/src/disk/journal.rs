@@ -6,7 +6,8 @@ use initiator_scsi::CommandData;
 use write_journal::{JournalTicket, WriteJournal};
 
 use super::Disk;
-use super::job::CommandKind;
+use super::command_kind::CommandKind;
+use super::continuity::TargetClock;
 
 impl Disk {
     /// Starts to use `journal`, and takes over the writes and the loss that an earlier process has left in it. Call this before the
@@ -16,10 +17,10 @@ impl Disk {
 
         journal.inherit(|write| self.retained.push_inherited(write));
         self.journal = journal;
-        self.inherit_clock_reference();
+        self.target_clock = TargetClock::inherited(&self.journal);
 
         if self.journal.loss().is_some() {
-            self.report_loss();
+            self.actions.extend(self.loss.record(self.retained.newest()));
         }
     }
 
@@ -30,12 +31,12 @@ impl Disk {
 
     /// Whether a loss has failed a flush, and the journal still has it for the next process.
     pub fn has_reported_loss(&self) -> bool {
-        !self.has_unreported_loss && self.journal.loss().is_some()
+        !self.loss.is_pending() && self.journal.loss().is_some()
     }
 
     /// Forgets the lost writes, because they have been rewritten or their loss was accepted.
     pub fn forget_loss(&mut self) {
-        self.has_unreported_loss = false;
+        self.loss.clear();
         self.journal.clear_loss();
     }
 

@@ -22,11 +22,16 @@
 //! (SAM-5 5.14), and that a session delivers responses in order. With several connections or paths, flushes may complete in any order.
 //! A successful flush therefore takes effect only after all flushes sent before it have completed ([`completion`]).
 
+mod auto_flush;
+mod byte_span;
+mod command_kind;
 mod completion;
 mod continuity;
 mod disposition;
 mod job;
 mod journal;
+mod loss_report;
+mod lun_reset;
 mod path;
 mod path_events;
 mod retained_writes;
@@ -47,7 +52,11 @@ use write_journal::WriteJournal;
 
 use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskConfig, DiskContext, PathView, UnitInfo};
-use job::{CommandKind, JobOrigin, RequestJob};
+use auto_flush::AutoFlush;
+use command_kind::CommandKind;
+use continuity::TargetClock;
+use job::{JobOrigin, RequestJob};
+use loss_report::LossReport;
 use path::{DiskPath, PathState, select_path};
 use retained_writes::RetainedWriteLog;
 use unsupported::UnsupportedFeatures;
@@ -91,7 +100,7 @@ pub struct Disk {
     unverified_extents: Vec<retained_writes::RetainedExtent>,
     /// The verification's jobs that have not been sent yet.
     verifications: VecDeque<usize>,
-    clock_reference: Option<continuity::ClockReference>,
+    target_clock: TargetClock,
     /// The number of times that the LUN's cache was, or may have been, lost.
     epoch: u64,
     /// The number of verifications that a further cache loss has undone. The count restarts when a request succeeds.
@@ -99,17 +108,10 @@ pub struct Disk {
     /// Whether anything was verified since the last cache loss.
     has_verified_since_loss: bool,
     /// The index of the newest resolved write in `retained`. Every write up to this index is either on stable storage, or was
-    /// discarded and recorded in `has_unreported_loss`.
+    /// discarded and recorded in `loss`.
     resolved_index: u64,
-    /// Whether acknowledged writes may have been lost, and no flush has reported that yet. If so, the next flush fails.
-    has_unreported_loss: bool,
-    /// The index of the newest retained write at the latest loss.
-    loss_index: u64,
-    /// The start of the automatic flush timer: the first retained write or the last flush, whichever is later.
-    writes_retained_since: Mono,
-    /// Whether an internal flush is in progress.
-    flushing: bool,
-    resets: stale_writes::ResetState,
+    loss: LossReport,
+    auto_flush: AutoFlush,
 }
 
 impl Disk {
@@ -137,16 +139,13 @@ impl Disk {
             recovery_phase: RecoveryPhase::default(),
             unverified_extents: Vec::new(),
             verifications: VecDeque::new(),
-            clock_reference: None,
+            target_clock: TargetClock::default(),
             epoch: 0,
             repeated_verifications: 0,
             has_verified_since_loss: false,
             resolved_index: 0,
-            has_unreported_loss: false,
-            loss_index: 0,
-            writes_retained_since: Mono::ZERO,
-            flushing: false,
-            resets: stale_writes::ResetState::default(),
+            loss: LossReport::default(),
+            auto_flush: AutoFlush::default(),
         }
     }
 
@@ -173,7 +172,7 @@ impl Disk {
             Op::Flush => {
                 !self.info.features.volatile_cache
                     && self.resolved_index == self.retained.newest()
-                    && !self.has_unreported_loss
+                    && !self.loss.is_pending()
             }
             _ if request.len == 0 => true,
             Op::Discard => !self.info.features.discard,
@@ -227,7 +226,7 @@ impl Disk {
                 }
                 // Wait for the reset to finish. Otherwise, it would abort the verification, and the LUN would then report the reset as
                 // another cache loss.
-                RecoveryPhase::Draining if self.is_resetting() => return,
+                RecoveryPhase::Draining if self.order.stale.is_resetting() => return,
                 RecoveryPhase::Draining => {
                     self.start_verification();
                     continue;
@@ -265,7 +264,7 @@ impl Disk {
 
         // A write may have gone stale since this one was queued.
         let is_behind_stale_write =
-            || command_kind != CommandKind::Sync && self.order.conflicts_with_stale_write(number, &span);
+            || command_kind != CommandKind::Sync && self.order.stale.blocks(number, &span);
         if number != 0 && (is_behind_stale_write() || !self.reserve_retention_memory(cx.pool, key)) {
             self.ready.pop_front();
             self.blocked_writes.push_back(key);
@@ -333,10 +332,11 @@ impl Disk {
 
         match job.origin {
             JobOrigin::User => self.actions.push_back(DiskAction::Finish { request: job.request, result }),
-            JobOrigin::Flush => self.flushing = false,
+            JobOrigin::Flush => self.auto_flush.on_finished(),
             // The verification will restart, or already has.
             _ if !self.is_current_verification(&job) => {}
-            JobOrigin::ContinuityQuery => self.on_continuity_query_done(&job),
+            JobOrigin::ContinuityQuery if job.is_cache_intact => {}
+            JobOrigin::ContinuityQuery => self.read_back_retained_writes(),
             JobOrigin::ReadBack(extent) => self.on_read_back(extent, &job.request, result),
         }
     }
@@ -388,7 +388,9 @@ impl Disk {
         }
 
         // If a user's flush has just failed, the loss has been reported.
-        self.has_unreported_loss &= !is_loss_reported;
+        if is_loss_reported {
+            self.loss.clear();
+        }
         self.starved_since = None;
     }
 

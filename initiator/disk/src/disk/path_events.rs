@@ -110,7 +110,7 @@ impl Disk {
         self.last_recovered_at = cx.now;
 
         if !is_enforced(SafetyRule::OutliveLogins) {
-            self.order.stale.retain(|write| write.path != path);
+            self.order.stale.forget_path(path);
             self.recheck_blocked_writes();
         }
 
@@ -179,7 +179,10 @@ impl Disk {
 
     /// Adopts the size and features that the LUN reports.
     fn adopt_info(&mut self, now: Mono, mut info: UnitInfo) {
-        self.note_target_clock(now, info.continuity_clock);
+        if let Some(clock) = info.continuity_clock {
+            let is_idle = self.retained.is_empty() && self.commands_in_flight == 0;
+            self.target_clock.on_probe(now, clock, is_idle, &mut self.journal);
+        }
 
         // A standby path does not report the size.
         if info.geometry.size_bytes == 0 && self.info.geometry.size_bytes != 0 {
@@ -335,7 +338,7 @@ impl Disk {
 
     /// Returns the latest time at which [`Disk::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        let mut at = self.auto_flush_deadline();
+        let mut at = self.auto_flush.deadline(&self.retained);
         for p in &self.paths {
             if p.paused_until != Mono::ZERO {
                 at = at.min(p.paused_until);
@@ -356,7 +359,8 @@ impl Disk {
             at = at.min(since.max(self.last_recovered_at) + NOT_READY_TIMEOUT);
         }
 
-        at.min(self.stale_writes_deadline())
+        let waiting = self.blocked_writes.iter().chain(&self.ready).map(|key| &self.jobs[*key]);
+        at.min(self.order.stale.deadline(waiting, &self.paths))
     }
 
     /// Runs the timers that are due.
@@ -367,9 +371,9 @@ impl Disk {
             }
         }
 
-        if self.auto_flush_deadline() <= cx.now {
+        if self.auto_flush.deadline(&self.retained) <= cx.now {
             // If the flush fails, the next attempt must wait too.
-            self.writes_retained_since = cx.now;
+            self.auto_flush.restart_timer(cx.now);
             self.start_internal_flush();
         }
 

@@ -14,7 +14,7 @@ use base::limits::REACTOR_BUFFER_BYTES_MAX;
 use block::{Buf, Op, Pool};
 use write_journal::InheritedWrite;
 
-use super::write_order::ByteSpan;
+use super::byte_span::ByteSpan;
 use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The maximum memory for one disk's retained writes.

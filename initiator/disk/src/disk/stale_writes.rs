@@ -19,14 +19,16 @@
 //! If the target rejects the reset, a stale write expires after [`STALE_WRITE_EXPIRY`], on the assumption that neither the
 //! network nor the target still holds the command by then.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use base::Mono;
 
-use super::Disk;
+use super::byte_span::ByteSpan;
+use super::job::RequestJob;
 use super::path::DiskPath;
-use super::write_order::ByteSpan;
-use crate::{DiskAction, DiskContext, PathId, ResetOutcome};
+use crate::safety_rules::{SafetyRule, is_enforced};
+use crate::{DiskAction, PathId, ResetOutcome};
 
 /// The time after which a stale write expires if a reset is not possible. It is twice the usual command timeout of initiators.
 const STALE_WRITE_EXPIRY: Duration = Duration::from_secs(60);
@@ -62,9 +64,10 @@ impl StaleWrite {
     }
 }
 
-/// The state of the LUN resets that terminate stale writes.
+/// The stale writes of a disk, and the LUN resets that terminate them.
 #[derive(Debug, Default)]
-pub(super) struct ResetState {
+pub(super) struct StaleWrites {
+    writes: Vec<StaleWrite>,
     /// The token of the latest reset.
     serial: u64,
     /// The path for the next reset, and the time since which the other paths are suspended.
@@ -77,10 +80,25 @@ pub(super) struct ResetState {
     refused: bool,
 }
 
-impl Disk {
+impl StaleWrites {
+    pub(super) fn is_empty(&self) -> bool {
+        self.writes.is_empty()
+    }
+
+    /// Whether a write must wait for a stale write, which may be a previous attempt of this write or of an earlier write.
+    pub(super) fn blocks(&self, number: u64, span: &ByteSpan) -> bool {
+        is_enforced(SafetyRule::WaitForStaleWrites)
+            && self.writes.iter().any(|stale| stale.number <= number && stale.span.overlaps(span))
+    }
+
+    /// Assumes that the writes of `path` have ended. Only a test that disables a safety rule does that.
+    pub(super) fn forget_path(&mut self, path: PathId) {
+        self.writes.retain(|write| write.path != path);
+    }
+
     /// Records a write that the target may still execute.
-    pub(super) fn add_stale_write(&mut self, stale: StaleWrite) {
-        let writes = &mut self.order.stale;
+    pub(super) fn add(&mut self, stale: StaleWrite) {
+        let writes = &mut self.writes;
         if writes.len() >= STALE_WRITES_MAX {
             let start = writes.iter().map(|write| write.span.start).min().unwrap_or(0);
             let end = writes.iter().map(|write| write.span.end).max().unwrap_or(0);
@@ -92,66 +110,101 @@ impl Disk {
         writes.push(stale);
     }
 
-    /// Records that the target may still execute writes of an earlier `Disk` for this LUN. Those writes were sent on the session that
-    /// the current session of `path` replaces.
-    pub fn expect_stale_writes(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
-        let span = ByteSpan { start: 0, end: u64::MAX };
-        self.add_stale_write(StaleWrite { number: 0, span, path, session: 0, since: cx.now });
+    /// Drops the writes that have expired. Returns whether there were any.
+    pub(super) fn expire(&mut self, now: Mono) -> bool {
+        let before = self.writes.len();
+        if self.refused {
+            self.writes.retain(|write| now < write.since + STALE_WRITE_EXPIRY);
+        }
+
+        self.writes.len() < before
     }
 
-    /// Whether the target may still execute stale writes of this disk.
-    pub fn has_stale_writes(&self) -> bool {
-        !self.order.stale.is_empty()
+    /// Resets the LUN if one of the `waiting` jobs waits for a stale write. Returns true if this resumes suspended paths.
+    pub(super) fn drive_reset<'a>(
+        &mut self,
+        now: Mono,
+        waiting: impl Iterator<Item = &'a RequestJob>,
+        paths: &mut [DiskPath],
+        actions: &mut VecDeque<DiskAction>,
+    ) -> bool {
+        if self.in_flight_since.is_some() {
+            return false;
+        }
+
+        let is_due = self.reset_deadline(waiting, paths).is_some_and(|at| at <= now);
+        let Some(path) = self.reset_path(paths).filter(|_| is_due) else {
+            return self.select_reset_path(None, paths);
+        };
+        self.quiesce_for_reset(now, path, paths, actions);
+        false
     }
 
-    /// Drops expired stale writes, and resets the LUN if a request is waiting for a stale write. While stale writes exist, this
-    /// runs after every step. Returns true if more commands can now be sent.
-    pub(super) fn expire_stale_writes(&mut self, now: Mono) -> bool {
-        let before = self.order.stale.len();
-        if self.resets.refused {
-            self.order.stale.retain(|write| now < write.since + STALE_WRITE_EXPIRY);
+    /// Handles the result of a reset. Returns false if that reset is not the one in flight.
+    pub(super) fn on_reset_done(
+        &mut self,
+        now: Mono,
+        token: u64,
+        outcome: ResetOutcome,
+        paths: &mut [DiskPath],
+        actions: &mut VecDeque<DiskAction>,
+    ) -> bool {
+        if token != self.serial {
+            return false;
         }
 
-        let any_expired = self.order.stale.len() < before;
-        if any_expired {
-            self.recheck_blocked_writes();
-        }
+        let Some(requested_at) = self.in_flight_since.take() else { return false };
+        let chosen = self.selected_path.map(|c| c.0);
+        self.select_reset_path(None, paths);
+        self.refused = outcome == ResetOutcome::Refused;
 
-        if self.resets.in_flight_since.is_some() {
-            return any_expired;
-        }
+        self.not_before = match outcome {
+            ResetOutcome::Done => now,
+            ResetOutcome::Refused => now + RESET_REJECTED_DELAY,
+            ResetOutcome::NoResponse => now + RESET_LOST_DELAY,
+        };
 
-        match self.lun_reset_deadline().filter(|at| *at <= now).and(self.reset_path()) {
-            Some(path) => {
-                self.quiesce_for_reset(now, path);
-                any_expired
+        if outcome == ResetOutcome::Done {
+            self.writes.retain(|write| write.arrival_deadline(paths) > requested_at);
+
+            // The reset also aborted the commands on other paths, which will get no response.
+            for p in paths.iter().filter(|p| Some(p.id) != chosen && p.is_usable() && p.commands > 0) {
+                actions.push_back(DiskAction::Abort { path: p.id, lun: p.lun });
             }
-            None => self.select_reset_path(None) || any_expired,
         }
+
+        true
     }
 
     /// Suspends the other paths, and resets the LUN once their commands have finished or taken too long.
-    fn quiesce_for_reset(&mut self, now: Mono, path: PathId) {
-        let since = match self.resets.selected_path {
+    fn quiesce_for_reset(
+        &mut self,
+        now: Mono,
+        path: PathId,
+        paths: &mut [DiskPath],
+        actions: &mut VecDeque<DiskAction>,
+    ) {
+        let since = match self.selected_path {
             Some((chosen, since)) if chosen == path => since,
             _ => now,
         };
 
-        self.select_reset_path(Some((path, since)));
-        if self.other_paths_busy(path) && now < since + RESET_DRAIN_TIMEOUT {
+        self.select_reset_path(Some((path, since)), paths);
+        let are_others_busy = paths.iter().any(|p| p.id != path && p.is_usable() && p.commands > 0);
+        if are_others_busy && now < since + RESET_DRAIN_TIMEOUT {
             return;
         }
 
-        let Some(lun) = self.lun(path) else { return };
-        self.resets.in_flight_since = Some(now);
-        self.resets.serial += 1;
-        self.actions.push_back(DiskAction::Reset { path, lun, token: self.resets.serial });
+        let Some(lun) = paths.iter().find(|p| p.id == path).map(|p| p.lun) else { return };
+        self.in_flight_since = Some(now);
+        self.serial += 1;
+        actions.push_back(DiskAction::Reset { path, lun, token: self.serial });
     }
 
     /// Sets the path for the reset, and suspends the others. Returns true if this resumes suspended paths.
-    fn select_reset_path(&mut self, chosen: Option<(PathId, Mono)>) -> bool {
-        let before = std::mem::replace(&mut self.resets.selected_path, chosen);
-        for p in self.paths.iter_mut() {
+    fn select_reset_path(&mut self, chosen: Option<(PathId, Mono)>, paths: &mut [DiskPath]) -> bool {
+        let before = std::mem::replace(&mut self.selected_path, chosen);
+        for p in paths.iter_mut() {
             p.is_suspended = chosen.is_some_and(|c| c.0 != p.id);
         }
 
@@ -159,90 +212,58 @@ impl Disk {
     }
 
     /// Returns the path for a reset. The choice does not change as long as that path works.
-    fn reset_path(&self) -> Option<PathId> {
+    fn reset_path(&self, paths: &[DiskPath]) -> Option<PathId> {
         let is_usable = |p: &&DiskPath| p.is_usable();
-        let chosen = self.resets.selected_path.map(|c| c.0);
-        let current = self.paths.iter().filter(is_usable).find(|p| Some(p.id) == chosen);
-        current.or_else(|| self.paths.iter().filter(is_usable).min_by_key(|p| p.access)).map(|p| p.id)
-    }
-
-    fn other_paths_busy(&self, path: PathId) -> bool {
-        self.paths.iter().any(|p| p.id != path && p.is_usable() && p.commands > 0)
+        let chosen = self.selected_path.map(|c| c.0);
+        let current = paths.iter().filter(is_usable).find(|p| Some(p.id) == chosen);
+        current.or_else(|| paths.iter().filter(is_usable).min_by_key(|p| p.access)).map(|p| p.id)
     }
 
     /// Whether a reset is in flight or imminent, so that a command sent now would be aborted.
     pub(super) fn is_resetting(&self) -> bool {
-        self.resets.in_flight_since.is_some() || self.resets.selected_path.is_some()
+        self.in_flight_since.is_some() || self.selected_path.is_some()
     }
 
     /// Returns the time at which the LUN should be reset, or `None` if a reset is in flight or no request is waiting for a stale
     /// write.
-    fn lun_reset_deadline(&self) -> Option<Mono> {
-        if self.resets.in_flight_since.is_some() || self.order.stale.is_empty() {
+    fn reset_deadline<'a>(
+        &self,
+        mut waiting: impl Iterator<Item = &'a RequestJob>,
+        paths: &[DiskPath],
+    ) -> Option<Mono> {
+        if self.in_flight_since.is_some() || self.writes.is_empty() {
             return None;
         }
 
-        let is_blocked = |key: &usize| {
-            let job = &self.jobs[*key];
-            job.number != 0 && self.order.conflicts_with_stale_write(job.number, &job.span())
-        };
-        if !self.blocked_writes.iter().chain(&self.ready).any(is_blocked) {
+        if !waiting.any(|job| job.number != 0 && self.blocks(job.number, &job.span())) {
             return None;
         }
 
-        let arrived = self.order.stale.iter().map(|write| write.arrival_deadline(&self.paths)).max()?;
-        Some(arrived.max(self.resets.not_before))
+        let arrived = self.writes.iter().map(|write| write.arrival_deadline(paths)).max()?;
+        Some(arrived.max(self.not_before))
     }
 
-    /// Returns the latest time at which [`Disk::expire_stale_writes`] must run.
-    pub(super) fn stale_writes_deadline(&self) -> Mono {
-        if self.order.stale.is_empty() {
+    /// Returns the latest time at which [`StaleWrites::expire`] and [`StaleWrites::drive_reset`] must run.
+    pub(super) fn deadline<'a>(
+        &self,
+        waiting: impl Iterator<Item = &'a RequestJob>,
+        paths: &[DiskPath],
+    ) -> Mono {
+        if self.writes.is_empty() {
             return Mono::NEVER;
         }
 
-        let mut at = match (self.lun_reset_deadline(), self.resets.selected_path) {
+        let mut at = match (self.reset_deadline(waiting, paths), self.selected_path) {
             // The reset waits for a working path.
-            (Some(_), _) if self.reset_path().is_none() => Mono::NEVER,
+            (Some(_), _) if self.reset_path(paths).is_none() => Mono::NEVER,
             (Some(due), Some((_, since))) => due.max(since + RESET_DRAIN_TIMEOUT),
             (Some(due), None) => due,
             (None, _) => Mono::NEVER,
         };
 
-        if self.resets.refused {
-            at = self.order.stale.iter().map(|write| write.since + STALE_WRITE_EXPIRY).fold(at, Mono::min);
+        if self.refused {
+            at = self.writes.iter().map(|write| write.since + STALE_WRITE_EXPIRY).fold(at, Mono::min);
         }
         at
-    }
-
-    /// Handles the result of [`DiskAction::Reset`].
-    pub fn reset_done(&mut self, cx: &mut DiskContext<'_>, token: u64, outcome: ResetOutcome) {
-        if token != self.resets.serial {
-            return;
-        }
-
-        let Some(requested_at) = self.resets.in_flight_since.take() else { return };
-        let chosen = self.resets.selected_path.map(|c| c.0);
-        self.select_reset_path(None);
-        self.resets.refused = outcome == ResetOutcome::Refused;
-
-        self.resets.not_before = match outcome {
-            ResetOutcome::Done => cx.now,
-            ResetOutcome::Refused => cx.now + RESET_REJECTED_DELAY,
-            ResetOutcome::NoResponse => cx.now + RESET_LOST_DELAY,
-        };
-
-        if outcome == ResetOutcome::Done {
-            let paths = &self.paths;
-            self.order.stale.retain(|write| write.arrival_deadline(paths) > requested_at);
-
-            // The reset also aborted the commands on other paths, which will get no response.
-            for p in self.paths.iter().filter(|p| Some(p.id) != chosen && p.is_usable() && p.commands > 0) {
-                self.actions.push_back(DiskAction::Abort { path: p.id, lun: p.lun });
-            }
-
-            self.recheck_blocked_writes();
-        }
-
-        self.pump(cx);
     }
 }

@@ -1,6 +1,6 @@
 //! Tracks the features that a LUN turned out not to support, regardless of what it advertises.
 
-use super::job::CommandKind;
+use super::command_kind::CommandKind;
 use crate::UnitInfo;
 
 /// The features whose commands the LUN has rejected.

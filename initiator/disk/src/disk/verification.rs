@@ -16,25 +16,20 @@
 //! unflushed data is read back and compared. If it is intact, a flush makes it durable as usual. Data that differs was either lost
 //! or overwritten by another host. The two cases look the same, so the next flush fails.
 
-use std::time::Duration;
-
 use base::Mono;
 use block::{IoError, Op, Pool, Request};
 
 use super::Disk;
+use super::byte_span::ByteSpan;
 use super::job::{JobOrigin, RequestJob};
 use super::path::ProbeNeeded;
 use super::retained_writes::{RetainedExtent, RetainedWrite, WriteContent};
-use super::write_order::ByteSpan;
-use crate::{DiskAction, PathId};
+use crate::PathId;
 
 /// The maximum number of verification reads in flight.
 const READS_MAX: usize = 8;
 /// The maximum size of a verification read. Only a write of zeroes can be larger.
 const READ_BYTES_MAX: u64 = 1 << 20;
-/// How long a write is retained before the disk flushes automatically. It bounds what a target's power failure can lose, and the time
-/// in which another host's write can be mistaken for a loss.
-const AUTO_FLUSH_DELAY: Duration = Duration::from_secs(2);
 /// The retained writes count as lost if more than this many verifications are repeated before a request succeeds.
 const REPEATS_MAX: u32 = 32;
 
@@ -109,17 +104,7 @@ impl Disk {
     /// Makes the next flush fail.
     pub(super) fn record_loss(&mut self) {
         self.journal.record_loss();
-        self.report_loss();
-    }
-
-    /// Tells the engine of a loss, unless it has just been told about the same writes.
-    pub(super) fn report_loss(&mut self) {
-        let has_newer_writes =
-            std::mem::replace(&mut self.loss_index, self.retained.newest()) != self.retained.newest();
-
-        if !std::mem::replace(&mut self.has_unreported_loss, true) || has_newer_writes {
-            self.actions.push_back(DiskAction::WritesLost);
-        }
+        self.actions.extend(self.loss.record(self.retained.newest()));
     }
 
     pub(super) fn start_verification(&mut self) {
@@ -235,18 +220,9 @@ impl Disk {
         false
     }
 
-    /// Returns the latest time at which the disk flushes automatically.
-    pub(super) fn auto_flush_deadline(&self) -> Mono {
-        if self.retained.is_empty() || self.flushing {
-            Mono::NEVER
-        } else {
-            self.writes_retained_since + AUTO_FLUSH_DELAY
-        }
-    }
-
     /// Starts an internal flush, unless one is in progress.
     pub(super) fn start_internal_flush(&mut self) {
-        if !std::mem::replace(&mut self.flushing, true) {
+        if self.auto_flush.try_start() {
             let key = self.jobs.insert(RequestJob::new(Request::flush(), JobOrigin::Flush, 0));
             self.ready.push_front(key);
         }
@@ -257,6 +233,6 @@ impl Disk {
         for (_, job) in &mut self.jobs {
             job.must_fail |= job.request.op == Op::Flush && job.origin == JobOrigin::User;
         }
-        self.has_unreported_loss = false;
+        self.loss.clear();
     }
 }

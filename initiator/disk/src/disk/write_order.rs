@@ -6,21 +6,9 @@
 //!
 //! A write also never overtakes a *stale write*: a write from a lost path that the target may still execute ([`super::stale_writes`]).
 
-use super::stale_writes::StaleWrite;
+use super::byte_span::ByteSpan;
+use super::stale_writes::StaleWrites;
 use crate::safety_rules::{SafetyRule, is_enforced};
-
-/// A byte range of the device.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ByteSpan {
-    pub(super) start: u64,
-    pub(super) end: u64,
-}
-
-impl ByteSpan {
-    pub(super) fn overlaps(&self, other: &ByteSpan) -> bool {
-        self.start < other.end && other.start < self.end
-    }
-}
 
 #[derive(Clone, Copy, Debug)]
 struct UnfinishedWrite {
@@ -34,7 +22,7 @@ struct UnfinishedWrite {
 pub(super) struct WriteOrder {
     last_number: u64,
     unfinished: Vec<UnfinishedWrite>,
-    pub(super) stale: Vec<StaleWrite>,
+    pub(super) stale: StaleWrites,
 }
 
 impl WriteOrder {
@@ -59,12 +47,6 @@ impl WriteOrder {
     pub(super) fn must_wait(&self, number: u64, span: &ByteSpan) -> bool {
         let earlier = |write: &UnfinishedWrite| write.number < number && write.span.overlaps(span);
         (is_enforced(SafetyRule::OrderWrites) && self.unfinished.iter().any(earlier))
-            || self.conflicts_with_stale_write(number, span)
-    }
-
-    /// Whether this write must wait for a stale write. The stale write may be a previous attempt of this write or of an earlier write.
-    pub(super) fn conflicts_with_stale_write(&self, number: u64, span: &ByteSpan) -> bool {
-        is_enforced(SafetyRule::WaitForStaleWrites)
-            && self.stale.iter().any(|stale| stale.number <= number && stale.span.overlaps(span))
+            || self.stale.blocks(number, span)
     }
 }
