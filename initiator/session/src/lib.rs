@@ -7,6 +7,8 @@
 //!                └──────── timers: tmf (aborts) ◀───────┴▶ full_feature, tmf, text (everything else)
 //! ```
 //!
+//! `session` connects the parts, which know nothing of it: `conn`, `login`, `rx`, `tx`, `tasks`, `tmf` and `reconnect`.
+//!
 //! Buffers are moved out for an operation, and returned on its completion. The batches from [`Session::take_rx`] and
 //! [`Session::take_tx`] come back through [`Session::rx_done`] and [`Session::tx_done`], even after [`SessionAction::Close`].
 //!
@@ -17,20 +19,15 @@
 //!   connection.
 
 mod api;
-mod command;
 mod conn;
-mod full_feature;
 mod login;
-mod recovery;
+mod reconnect;
 mod rx;
 mod session;
 mod tasks;
-mod text;
-mod timers;
 mod tmf;
 mod tx;
 
 pub use api::*;
 pub use login::{Login, LoginResult, LoginStep};
-pub use recovery::REDIRECTS_MAX;
-pub use session::Session;
+pub use session::{REDIRECTS_MAX, Session};

@@ -20,9 +20,7 @@ use iscsi::pdu::{
 use iscsi::serial::Serial;
 use iscsi::text::{DuplicateKeyPolicy, OutgoingText, Text, TextAccumulator, TextLimits, TextWriter};
 
-use crate::conn::ConnectionPhase;
-use crate::tasks::TagUse;
-use crate::{ConnId, LoginFailure, Session, SessionConfig, SessionContext, SessionPurpose};
+use crate::{LoginFailure, SessionConfig, SessionPurpose};
 
 /// A login in progress.
 pub(crate) struct LoginState {
@@ -57,7 +55,7 @@ pub enum LoginStep {
     Redirect(TargetAddress, bool),
 }
 
-fn protocol_error(reason: impl std::fmt::Display) -> LoginFailure {
+pub(crate) fn protocol_error(reason: impl std::fmt::Display) -> LoginFailure {
     LoginFailure::Protocol(reason.to_string())
 }
 
@@ -130,7 +128,7 @@ impl LoginState {
         })
     }
 
-    fn result(&self) -> LoginResult {
+    pub fn result(&self) -> LoginResult {
         let declared = self.negotiator.declared();
 
         LoginResult {
@@ -148,7 +146,7 @@ impl LoginState {
     }
 
     /// Builds the next request and its text.
-    fn request(&mut self, config: &SessionConfig, cid: u16, cmd_sn: Serial) -> (LoginRequest, Vec<u8>) {
+    pub fn request(&mut self, config: &SessionConfig, cid: u16, cmd_sn: Serial) -> (LoginRequest, Vec<u8>) {
         let (data, continues) = self.outgoing.next_segment(RECV_LEN_DEFAULT);
         let data = data.to_vec();
         let next = match self.stage {
@@ -176,7 +174,7 @@ impl LoginState {
     }
 
     /// Handles a Login Response.
-    fn response(
+    pub fn response(
         &mut self,
         entropy: &mut dyn Entropy,
         p: &LoginResponse,
@@ -370,68 +368,5 @@ impl Login {
     /// Whether another attempt could succeed after [`crate::ChapCredentials::disable_sha256`].
     pub fn may_blame_sha256(&self, failure: &LoginFailure) -> bool {
         self.state.may_blame_sha256(failure)
-    }
-}
-
-impl Session {
-    /// Starts the login on a newly established connection.
-    pub(crate) fn begin_login(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
-        let itt = TagUse::Login.tag(self.next_tag_number());
-        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase == ConnectionPhase::Opening)
-        else {
-            return;
-        };
-
-        c.phase = ConnectionPhase::Login;
-        c.last_rx = cx.now;
-        c.last_tx = cx.now;
-
-        let existing_session = (!c.leading).then_some((&self.params, self.tsih));
-        match LoginState::new(&self.config, existing_session, itt) {
-            Ok(login) => {
-                c.login = Some(Box::new(login));
-                self.login_request(conn);
-            }
-            Err(failure) => self.login_failed(cx, conn, failure),
-        }
-    }
-
-    fn login_request(&mut self, conn: ConnId) {
-        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
-        let Some(login) = &mut c.login else { return };
-        let (pdu, data) = login.request(&self.config, c.cid, self.cmd_sn);
-        self.stats.login_cmd_pdus += 1;
-        self.send(conn, &RequestPdu::Login(pdu), data);
-    }
-
-    /// Handles a PDU that arrives before the full feature phase.
-    pub(crate) fn login_pdu(
-        &mut self,
-        cx: &mut SessionContext<'_>,
-        conn: ConnId,
-        pdu: &ResponsePdu,
-        data: &[u8],
-    ) {
-        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
-        let Some(login) = &mut c.login else { return };
-        let ResponsePdu::Login(p) = pdu else {
-            self.login_failed(
-                cx,
-                conn,
-                protocol_error(format!("unexpected {:?} PDU during the login", pdu.opcode())),
-            );
-            return;
-        };
-
-        c.exp_stat_sn = p.sn.stat_sn.next();
-        match login.response(cx.entropy, p, data) {
-            Ok(LoginStep::Send) => self.login_request(conn),
-            Ok(LoginStep::Redirect(to, permanent)) => self.redirected(cx, conn, to, permanent),
-            Ok(LoginStep::Done) => {
-                let negotiated = login.result();
-                self.logged_in(cx, conn, negotiated, p.sn);
-            }
-            Err(failure) => self.login_failed(cx, conn, failure),
-        }
     }
 }

@@ -8,16 +8,13 @@
 //! Read data goes into the command's buffers. Small amounts are copied from the staging buffer, and the rest of a large segment
 //! is received directly into the command's buffer.
 
-use block::Buf;
-use block::RxBatch;
+use block::{Buf, Pool, RxBatch};
 use iscsi::digest::Crc32c;
-use iscsi::params::{DigestKind, RECV_LEN_DEFAULT};
 use iscsi::pdu::{BHS_LEN, DIGEST_LEN, ResponsePdu, SegmentLengths, Tag};
 use iscsi::staging::StagingBuffer;
 
-use crate::conn::ConnectionPhase;
-use crate::tasks::LentBufferId;
-use crate::{ConnId, LoginFailure, Session, SessionContext};
+use crate::api::SessionStats;
+use crate::tasks::{LentBufferId, TaskTable};
 
 /// If at least this many bytes of a data segment remain, they are received directly into the command's buffer.
 const DIRECT_MIN: u32 = 16 * 1024;
@@ -36,7 +33,7 @@ pub(crate) enum SegmentSink {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum RxStage {
+pub(crate) enum RxStage {
     #[default]
     Header,
     Data,
@@ -59,134 +56,88 @@ pub(crate) struct Rx {
     gathered: Vec<u8>,
 }
 
-impl Session {
-    /// Returns the buffers for the next receive, or `None` if a receive is pending or the connection must not be read.
-    pub fn take_rx(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) -> Option<RxBatch> {
-        let c = self.conns.iter_mut().find(|c| c.id == conn)?;
-        if c.rx.is_batch_lent || !matches!(c.phase, ConnectionPhase::Login | ConnectionPhase::Full) {
-            return None;
-        }
+impl Rx {
+    #[inline]
+    pub fn stage(&self) -> RxStage {
+        self.stage
+    }
 
-        let rx = &mut c.rx;
+    /// Provides the buffers for a receive.
+    #[inline]
+    pub fn begin_receive(&mut self, pool: &Pool, tasks: &mut TaskTable) -> RxBatch {
         let mut direct = None;
 
-        if let (RxStage::Data, SegmentSink::Task { itt, at }) = (rx.stage, rx.sink)
-            && rx.remaining >= DIRECT_MIN
-            && let Some(task) = self.tasks.live(itt)
-            && let Some((buf, lent_id)) = task.lend_rx_buffer(at, rx.remaining, DIRECT_MIN)
+        if let (RxStage::Data, SegmentSink::Task { itt, at }) = (self.stage, self.sink)
+            && self.remaining >= DIRECT_MIN
+            && let Some(task) = tasks.live(itt)
+            && let Some((buf, lent_id)) = task.lend_rx_buffer(at, self.remaining, DIRECT_MIN)
         {
-            rx.direct = Some((itt, lent_id));
+            self.direct = Some((itt, lent_id));
             direct = Some(buf);
         }
 
-        rx.is_batch_lent = true;
-        let staging = rx.staging.lend_free_space(cx.pool, direct.is_some());
-        Some(RxBatch { direct, staging })
+        self.is_batch_lent = true;
+        let staging = self.staging.lend_free_space(pool, direct.is_some());
+        RxBatch { direct, staging }
     }
 
-    /// Takes back a batch from [`Session::take_rx`] with `n` received bytes. 0 means the end of the stream.
-    pub fn rx_done(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, batch: RxBatch, n: usize) {
-        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
-        if !c.rx.is_batch_lent {
-            return;
-        }
-
-        c.rx.is_batch_lent = false;
-        let mut staged = n;
-        let is_staging_only = batch.direct.is_none();
-
-        if let Some(buf) = batch.direct {
-            staged -= self.return_direct_buffer(conn, buf, n);
-        }
-
-        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
-        if c.phase == ConnectionPhase::Dead {
-            self.free_dead_conns();
-            return;
-        }
-
-        c.rx.staging.return_buffer(batch.staging, staged, is_staging_only);
-        if n == 0 {
-            self.on_connection_lost(
-                cx,
-                conn,
-                "the target closed the connection",
-                LoginFailure::ConnectionLost,
-            );
-            return;
-        }
-
-        c.last_rx = cx.now;
-        self.stats.rx_bytes += n as u64;
-
-        if let Err(reason) = self.pump(cx, conn) {
-            self.on_connection_lost(cx, conn, &reason, LoginFailure::Protocol(reason.clone().into_owned()));
-        }
-    }
-
-    /// Gives a buffer back to its command after a receive of `n` bytes. Returns how many of those bytes went into the buffer.
-    fn return_direct_buffer(&mut self, conn: ConnId, buf: Buf, n: usize) -> usize {
-        let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return 0 };
-        let Some((itt, lent_id)) = c.rx.direct.take() else { return 0 };
-        let rx = &mut c.rx;
+    /// Gives a buffer back to its command after a receive of `n` bytes. Returns how many of those bytes went into the buffer, and the
+    /// command if it only waited for this buffer to complete.
+    #[inline]
+    pub fn return_direct_buffer(
+        &mut self,
+        buf: Buf,
+        n: usize,
+        digest: bool,
+        tasks: &mut TaskTable,
+    ) -> (usize, Option<Tag>) {
+        let Some((itt, lent_id)) = self.direct.take() else { return (0, None) };
         let got = n.min(buf.len());
 
-        if c.params.data_digest == DigestKind::Crc32c {
-            rx.crc.update(&buf[..got]);
+        if digest {
+            self.crc.update(&buf[..got]);
         }
 
-        rx.remaining = rx.remaining.saturating_sub(got as u32);
-        if let SegmentSink::Task { at, .. } = &mut rx.sink {
+        self.remaining = self.remaining.saturating_sub(got as u32);
+        if let SegmentSink::Task { at, .. } = &mut self.sink {
             *at += got as u32;
         }
 
-        if let Some(task) = self.tasks.get_mut(itt) {
-            task.return_rx_buffer(buf, lent_id);
-            if task.lent == 0 && task.outcome.is_some() {
-                self.finish(itt);
-            }
-        }
-        got
+        let Some(task) = tasks.get_mut(itt) else { return (got, None) };
+        task.return_rx_buffer(buf, lent_id);
+        (got, (task.lent == 0 && task.outcome.is_some()).then_some(itt))
     }
 
-    /// Processes all received bytes.
-    fn pump(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) -> Result<(), DropReason> {
-        loop {
-            let Some(index) = self.conns.iter().position(|c| c.id == conn) else { return Ok(()) };
-            let more = match (self.conns[index].phase, self.conns[index].rx.stage) {
-                (ConnectionPhase::Dead, _) => return Ok(()),
-                (_, RxStage::Header) => self.on_header(cx, index)?,
-                (_, RxStage::Data) => self.on_data(index),
-                (_, RxStage::Trailer) => self.on_trailer(cx, index)?,
-            };
-            if !more {
-                return Ok(());
-            }
-        }
-    }
-
+    /// Takes the staging buffer back with `n` received bytes.
     #[inline]
-    fn on_header(&mut self, cx: &mut SessionContext<'_>, index: usize) -> Result<bool, DropReason> {
-        let conn = &mut self.conns[index];
-        let rx = &mut conn.rx;
-        let bytes = rx.staging.bytes();
-        let Some(bhs) = bytes.first_chunk::<BHS_LEN>() else { return Ok(false) };
+    pub fn return_staging_buffer(&mut self, buf: Buf, n: usize, is_staging_only: bool) {
+        self.staging.return_buffer(buf, n, is_staging_only);
+    }
+
+    /// Reads the next header, if it has arrived. Returns it with the length of its data segment, which must not exceed `max`.
+    #[inline]
+    pub fn read_header(
+        &mut self,
+        has_digest: bool,
+        max: u32,
+        stats: &mut SessionStats,
+    ) -> Result<Option<(ResponsePdu, u32)>, DropReason> {
+        let bytes = self.staging.bytes();
+        let Some(bhs) = bytes.first_chunk::<BHS_LEN>() else { return Ok(None) };
         let frame = SegmentLengths::of(bhs);
-        let has_digest =
-            conn.params.header_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full;
+
         let digest = if has_digest { DIGEST_LEN } else { 0 };
-        let Some(header) = bytes.get(..BHS_LEN + digest) else { return Ok(false) };
+        let Some(header) = bytes.get(..BHS_LEN + digest) else { return Ok(None) };
 
         // No target sends additional header segments, so they are not read.
         if digest > 0 && iscsi::digest::header(bhs, &[]) != header[BHS_LEN..] {
             // The length cannot be trusted either, so the next PDU cannot be located (RFC 7143 7.8).
-            self.stats.digest_errors += 1;
+            stats.digest_errors += 1;
             return Err("header digest error".into());
         }
 
         let pdu = ResponsePdu::parse(bhs).map_err(|error| error.to_string())?;
-        let full = conn.phase == ConnectionPhase::Full;
-        let max = if full { conn.params.max_recv_len } else { RECV_LEN_DEFAULT };
+
         if frame.data_len > max {
             let len = frame.data_len;
             return Err(format!(
@@ -195,117 +146,93 @@ impl Session {
             .into());
         }
 
-        rx.staging.consume(BHS_LEN + digest);
-        rx.remaining = frame.data_len;
-        rx.crc = Crc32c::new();
-        rx.gathered.clear();
-        rx.sink = SegmentSink::Gather;
-        rx.frame = Some((frame, pdu));
-
-        if conn.phase == ConnectionPhase::Full
-            && let ResponsePdu::DataIn(p) = &pdu
-        {
-            let sink = self.data_in_header(index, p)?;
-            self.conns[index].rx.sink = sink;
-        }
-
-        if frame.data_len > 0 {
-            self.conns[index].rx.stage = RxStage::Data;
-            return Ok(true);
-        }
-
-        self.on_pdu(cx, index)?;
-        Ok(true)
+        self.staging.consume(BHS_LEN + digest);
+        self.remaining = frame.data_len;
+        self.crc = Crc32c::new();
+        self.gathered.clear();
+        self.sink = SegmentSink::Gather;
+        self.frame = Some((frame, pdu));
+        Ok(Some((pdu, frame.data_len)))
     }
 
+    /// Continues with the data segment, which goes to `sink`.
     #[inline]
-    fn on_data(&mut self, index: usize) -> bool {
-        let conn = &mut self.conns[index];
-        let rx = &mut conn.rx;
-        let bytes = rx.staging.bytes();
-        let n = bytes.len().min(rx.remaining as usize);
+    pub fn begin_data(&mut self, sink: SegmentSink) {
+        self.sink = sink;
+        self.stage = RxStage::Data;
+    }
+
+    /// Passes the received part of the data segment to its sink. Returns whether the segment is complete.
+    #[inline]
+    pub fn read_data(&mut self, digest: bool, tasks: &mut TaskTable) -> bool {
+        let bytes = self.staging.bytes();
+        let n = bytes.len().min(self.remaining as usize);
         if n > 0 {
             let bytes = &bytes[..n];
-            if conn.params.data_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full {
-                rx.crc.update(bytes);
+            if digest {
+                self.crc.update(bytes);
             }
 
-            match &mut rx.sink {
-                SegmentSink::Gather => rx.gathered.extend_from_slice(bytes),
+            match &mut self.sink {
+                SegmentSink::Gather => self.gathered.extend_from_slice(bytes),
                 SegmentSink::Task { itt, at } => {
-                    if let Some(task) = self.tasks.live(*itt) {
+                    if let Some(task) = tasks.live(*itt) {
                         task.store(*at, bytes);
                     }
                     *at += n as u32;
                 }
             }
 
-            rx.staging.consume(n);
-            rx.remaining -= n as u32;
+            self.staging.consume(n);
+            self.remaining -= n as u32;
         }
 
-        if rx.remaining == 0 {
-            rx.stage = RxStage::Trailer;
+        if self.remaining == 0 {
+            self.stage = RxStage::Trailer;
         }
 
-        rx.remaining == 0
+        self.remaining == 0
     }
 
+    /// Reads the padding and the data digest. Returns whether they have arrived.
     #[inline]
-    fn on_trailer(&mut self, cx: &mut SessionContext<'_>, index: usize) -> Result<bool, DropReason> {
-        let conn = &mut self.conns[index];
-        let digest = conn.params.data_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full;
-        let rx = &mut conn.rx;
-        let pad = rx.frame.as_ref().map_or(0, |(frame, _)| frame.padding());
+    pub fn read_trailer(&mut self, digest: bool, stats: &mut SessionStats) -> Result<bool, DropReason> {
+        let pad = self.frame.as_ref().map_or(0, |(frame, _)| frame.padding());
         let len = pad + if digest { DIGEST_LEN } else { 0 };
 
         if len > 0 {
-            let Some(trailer) = rx.staging.bytes().get(..len) else { return Ok(false) };
+            let Some(trailer) = self.staging.bytes().get(..len) else { return Ok(false) };
             if digest {
-                rx.crc.update(&trailer[..pad]);
-                if rx.crc.finish() != trailer[pad..] {
+                self.crc.update(&trailer[..pad]);
+                if self.crc.finish() != trailer[pad..] {
                     // At error recovery level 0, this requires session recovery (RFC 7143 7.8).
-                    self.stats.digest_errors += 1;
+                    stats.digest_errors += 1;
                     return Err("data digest error".into());
                 }
             }
 
-            rx.staging.consume(len);
+            self.staging.consume(len);
         }
 
-        self.on_pdu(cx, index)?;
         Ok(true)
     }
 
-    /// Dispatches a completely received PDU.
+    /// Takes the PDU that is complete, and continues with the next header.
     #[inline]
-    fn on_pdu(&mut self, cx: &mut SessionContext<'_>, index: usize) -> Result<(), DropReason> {
-        let conn = &mut self.conns[index];
-        conn.rx.stage = RxStage::Header;
+    pub fn take_pdu(&mut self) -> Option<ResponsePdu> {
+        self.stage = RxStage::Header;
+        self.frame.take().map(|(_, pdu)| pdu)
+    }
 
-        let Some((_, pdu)) = conn.rx.frame.take() else { return Ok(()) };
-        let id = conn.id;
-        let phase = conn.phase;
-        if phase == ConnectionPhase::Full
-            && let ResponsePdu::DataIn(p) = &pdu
-        {
-            return self.data_in(index, p);
+    /// Takes the data segment that went to [`SegmentSink::Gather`].
+    pub fn take_gathered(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.gathered)
+    }
+
+    /// Reuses the memory of a data segment, unless a long text has made it large.
+    pub fn return_gathered(&mut self, data: Vec<u8>) {
+        if data.capacity() <= DIRECT_MIN as usize {
+            self.gathered = data;
         }
-
-        let data = std::mem::take(&mut conn.rx.gathered);
-        let result = if phase == ConnectionPhase::Full {
-            self.on_full_feature_pdu(cx, index, &pdu, &data)
-        } else {
-            self.login_pdu(cx, id, &pdu, &data);
-            Ok(())
-        };
-
-        // Reuse the memory, unless a long text has made it large.
-        if let Some(conn) = self.conns.iter_mut().find(|c| c.id == id)
-            && data.capacity() <= DIRECT_MIN as usize
-        {
-            conn.rx.gathered = data;
-        }
-        result
     }
 }

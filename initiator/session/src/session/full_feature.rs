@@ -18,11 +18,11 @@ use crate::{ConnId, Session, SessionAction, SessionContext};
 const PING_REPLIES_MAX: u32 = 256;
 
 /// The longest Time2Wait that is honoured, so that a target that requests hours does not make its disks unavailable for hours.
-pub(crate) const TIME2WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(60);
+pub(super) const TIME2WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
 impl Session {
     /// Handles any PDU except Data-In.
-    pub(crate) fn on_full_feature_pdu(
+    pub(super) fn on_full_feature_pdu(
         &mut self,
         cx: &mut SessionContext<'_>,
         index: usize,
@@ -77,7 +77,7 @@ impl Session {
     /// Checks and advances StatSN. At error recovery level 0, a gap is an error, because the missing PDU is lost (RFC 7143
     /// 4.2.2.2).
     #[inline]
-    pub(crate) fn advance_stat_sn(&mut self, index: usize, stat_sn: Serial) -> Result<(), DropReason> {
+    pub(super) fn advance_stat_sn(&mut self, index: usize, stat_sn: Serial) -> Result<(), DropReason> {
         let conn = &mut self.conns[index];
         if stat_sn != conn.exp_stat_sn {
             return Err(format!("received StatSN {}, expected {}", stat_sn.0, conn.exp_stat_sn.0).into());
@@ -90,7 +90,7 @@ impl Session {
     /// Applies ExpCmdSN and MaxCmdSN (RFC 7143 4.2.2.1). The window does not shrink if another connection has already delivered a
     /// newer MaxCmdSN.
     #[inline]
-    pub(crate) fn update_cmd_window(&mut self, sn: TargetSequenceNumbers) -> Result<(), DropReason> {
+    pub(super) fn update_cmd_window(&mut self, sn: TargetSequenceNumbers) -> Result<(), DropReason> {
         if self.cmd_sn.precedes(sn.exp_cmd_sn) {
             return Err(
                 format!("ExpCmdSN {} is ahead of the next CmdSN {}", sn.exp_cmd_sn.0, self.cmd_sn.0).into()
@@ -139,7 +139,7 @@ impl Session {
     }
 
     /// Sends a ping, or answers one.
-    pub(crate) fn nop_out(&mut self, conn: ConnId, itt: Tag, ttt: Tag, lun: u64) {
+    pub(super) fn nop_out(&mut self, conn: ConnId, itt: Tag, ttt: Tag, lun: u64) {
         self.stats.noop_tx_pdus += 1;
         let cmd_sn = self.cmd_sn;
         let exp_stat_sn = Serial(0);
@@ -153,7 +153,7 @@ impl Session {
     }
 
     /// Queues a PDU. Its ExpStatSN and length are filled in when it is sent.
-    pub(crate) fn send(&mut self, conn: ConnId, pdu: &RequestPdu, data: Vec<u8>) {
+    pub(super) fn send(&mut self, conn: ConnId, pdu: &RequestPdu, data: Vec<u8>) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         let mut bhs = [0; 48];
         pdu.encode(&mut bhs);
@@ -229,7 +229,7 @@ impl Session {
             }
             AsyncEvent::ConnectionDrop | AsyncEvent::SessionDrop => {
                 self.is_ended_by_target = true;
-                self.wait_until = cx.now + seconds(p.parameter2).min(TIME2WAIT_MAX);
+                self.reconnect.wait_until(cx.now + seconds(p.parameter2).min(TIME2WAIT_MAX));
                 return Err(
                     "the target announced that it is dropping the connection (asynchronous message)".into()
                 );

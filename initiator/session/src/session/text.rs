@@ -18,7 +18,7 @@ use crate::{ConnId, Session, SessionAction, SessionContext};
 const RESPONSES_MAX: u32 = 32 * 1024;
 
 /// A text exchange in progress.
-pub(crate) struct TextExchange {
+pub(super) struct TextExchange {
     conn: ConnId,
     itt: Tag,
     discovery: bool,
@@ -29,7 +29,7 @@ pub(crate) struct TextExchange {
 
 impl Session {
     /// Sends SendTargets=All.
-    pub(crate) fn discover(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
+    pub(super) fn discover(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
         let mut out = TextWriter::new();
         out.pair(Key::SendTargets.name(), "All");
         self.start_text_exchange(cx, conn, true, &out);
@@ -37,7 +37,7 @@ impl Session {
 
     /// Handles a negotiation request (RFC 7143 11.9.1 event 4). The initiator has nothing to change, so it declares its current
     /// MaxRecvDataSegmentLength again.
-    pub(crate) fn renegotiate(&mut self, cx: &mut SessionContext<'_>, index: usize) {
+    pub(super) fn renegotiate(&mut self, cx: &mut SessionContext<'_>, index: usize) {
         if self.exchange.is_some() {
             return;
         }
@@ -87,7 +87,7 @@ impl Session {
     }
 
     /// Handles a Text Response, which may be only a part of the reply.
-    pub(crate) fn text_response(
+    pub(super) fn text_response(
         &mut self,
         cx: &mut SessionContext<'_>,
         index: usize,

@@ -9,15 +9,14 @@ use std::time::Duration;
 use base::{Mono, NodeIncarnation};
 use initiator_scsi::{CommandOutcome, CompletedCommand};
 use iscsi::address::TargetAddress;
-
 use iscsi::pdu::{
     LoginStatus, LogoutReason, LogoutRequest, LogoutResponse, LogoutResponsePdu, RequestPdu,
     TargetSequenceNumbers,
 };
 use iscsi::serial::Serial;
 
+use super::full_feature::TIME2WAIT_MAX;
 use crate::conn::ConnectionPhase;
-use crate::full_feature::TIME2WAIT_MAX;
 use crate::login::LoginResult;
 use crate::rx::DropReason;
 use crate::session::SessionPhase;
@@ -27,11 +26,6 @@ use crate::{ConnId, LoginFailure, Session, SessionAction, SessionContext, Sessio
 
 /// The maximum number of consecutive redirections. A longer chain is treated as a loop.
 pub const REDIRECTS_MAX: u32 = 8;
-/// A session that was up for this long counts as healthy.
-const HEALTHY_UPTIME: Duration = Duration::from_millis(500);
-/// For this long after a healthy session is lost, the retry delay does not grow, because a clustered target fails over within that
-/// time.
-const FAST_RECONNECT_PERIOD: Duration = Duration::from_secs(2);
 
 impl Session {
     /// Reports that a connection attempt failed, with the system's error message `reason`.
@@ -84,7 +78,7 @@ impl Session {
     }
 
     /// Handles a connection that has reached the full feature phase.
-    pub(crate) fn logged_in(
+    pub(super) fn logged_in(
         &mut self,
         cx: &mut SessionContext<'_>,
         conn: ConnId,
@@ -112,7 +106,7 @@ impl Session {
         self.replacement_at = Mono::NEVER;
         self.is_ended_by_target = false;
         self.down_reason = None;
-        self.up_since = cx.now;
+        self.reconnect.on_session_up(cx.now);
 
         if self.is_discovery() {
             self.discover(cx, conn);
@@ -127,7 +121,7 @@ impl Session {
     }
 
     /// Opens the session's next connection, if another one is allowed.
-    pub(crate) fn add_connection(&mut self, cx: &mut SessionContext<'_>) {
+    pub(super) fn add_connection(&mut self, cx: &mut SessionContext<'_>) {
         self.add_connection_at = Mono::NEVER;
         let open_count = self.conns.iter().filter(|c| c.phase != ConnectionPhase::Dead).count();
         if self.phase == SessionPhase::Up
@@ -139,7 +133,7 @@ impl Session {
     }
 
     /// Repeats the login at another address (RFC 7143 11.13.5 class 1).
-    pub(crate) fn redirected(
+    pub(super) fn redirected(
         &mut self,
         cx: &mut SessionContext<'_>,
         conn: ConnId,
@@ -171,7 +165,7 @@ impl Session {
     }
 
     /// Handles a connection that failed before the full feature phase.
-    pub(crate) fn login_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, failure: LoginFailure) {
+    pub(super) fn login_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, failure: LoginFailure) {
         let Some(c) = self.conns.iter().find(|c| c.id == conn && c.phase != ConnectionPhase::Dead) else {
             return;
         };
@@ -223,31 +217,20 @@ impl Session {
         }
     }
 
-    /// Returns how long the session has been down, or `None` outside `FAST_RECONNECT_PERIOD`.
-    pub(crate) fn fast_reconnect_elapsed(&self, now: Mono) -> Option<Duration> {
-        self.lost_at.map(|at| now.since(at)).filter(|since| *since < FAST_RECONNECT_PERIOD)
-    }
+    /// Pauses until the next attempt, which goes to the configured portal.
 
-    /// Schedules the next attempt with exponential backoff. Jitter avoids retrying in step with other initiators that lost the
-    /// same target.
     fn schedule_retry(&mut self, cx: &mut SessionContext<'_>) {
-        let (first, longest) = self.config.timeouts.retry;
-        let ns = u64::try_from(self.retry_delay.as_nanos()).unwrap_or(u64::MAX);
-        let delay = Duration::from_nanos(ns / 2 + cx.entropy.below((ns / 2).max(1)));
-
-        if self.fast_reconnect_elapsed(cx.now).is_none() {
-            self.retry_delay = self.retry_delay.saturating_mul(2).clamp(first, longest.max(first));
-        }
+        self.reconnect.schedule(cx.now, cx.entropy, &self.config.timeouts);
 
         self.phase = SessionPhase::Pausing;
-        self.retry_at = (cx.now + delay).max(self.wait_until);
+
         self.current = self.config.portal.clone();
         self.redirects = 0;
     }
 
     /// Handles a failed connection, or a protocol violation on it. `login_failure` is reported if the connection has not reached the
     /// full feature phase.
-    pub(crate) fn on_connection_lost(
+    pub(super) fn on_connection_lost(
         &mut self,
         cx: &mut SessionContext<'_>,
         conn: ConnId,
@@ -272,17 +255,13 @@ impl Session {
     }
 
     /// Handles the loss of the session, and starts its recovery.
-    pub(crate) fn on_session_lost(&mut self, cx: &mut SessionContext<'_>, reason: String) {
+    pub(super) fn on_session_lost(&mut self, cx: &mut SessionContext<'_>, reason: String) {
         if self.is_discovery() {
             self.on_discovery_interrupted(cx, LoginFailure::ConnectionLost);
             return;
         }
 
-        if cx.now.since(self.up_since) > HEALTHY_UPTIME.min(self.config.timeouts.retry.1) {
-            // The session was healthy, so this is a new failure and not a failed recovery.
-            self.retry_delay = self.config.timeouts.retry.0 / 2;
-            self.lost_at = Some(cx.now);
-        }
+        self.reconnect.on_session_lost(cx.now, &self.config.timeouts);
 
         self.close_all();
         self.actions.push_back(SessionAction::Down { reason: reason.clone() });
@@ -293,7 +272,7 @@ impl Session {
     }
 
     /// Retries an interrupted discovery like an initial login.
-    pub(crate) fn on_discovery_interrupted(&mut self, cx: &mut SessionContext<'_>, failure: LoginFailure) {
+    pub(super) fn on_discovery_interrupted(&mut self, cx: &mut SessionContext<'_>, failure: LoginFailure) {
         self.close_all();
         self.drop_commands();
         self.attempts += 1;
@@ -320,7 +299,7 @@ impl Session {
             self.actions.push_back(SessionAction::Completed { token: queued.token, completed });
         }
 
-        self.drop_tmfs();
+        self.tmfs.fail_all(&mut self.actions);
         self.exchange = None;
         self.requested_logout_deadline = None;
         self.next_timeout_check = Mono::NEVER;
@@ -332,13 +311,13 @@ impl Session {
     }
 
     /// Ends the session.
-    pub(crate) fn end_session(&mut self, end: SessionEndReason) {
+    pub(super) fn end_session(&mut self, end: SessionEndReason) {
         if self.phase == SessionPhase::Ended {
             return;
         }
 
         self.phase = SessionPhase::Ended;
-        self.retry_at = Mono::NEVER;
+        self.reconnect.cancel();
         self.replacement_at = Mono::NEVER;
         self.close_all();
         self.drop_commands();
@@ -347,7 +326,7 @@ impl Session {
     }
 
     /// Once all commands have completed, reports the session's end or starts the logout that the target requested.
-    pub(crate) fn run_idle_steps(&mut self) {
+    pub(super) fn run_idle_steps(&mut self) {
         if !self.tasks.is_empty() {
             return;
         }
@@ -377,7 +356,7 @@ impl Session {
     }
 
     /// Sends the Logout Request that closes the whole session.
-    pub(crate) fn send_logout(&mut self, cx: &mut SessionContext<'_>) {
+    pub(super) fn send_logout(&mut self, cx: &mut SessionContext<'_>) {
         let Some(conn) = self.first_logged_in_conn() else { return };
         self.requested_logout_deadline = None;
         self.add_connection_at = Mono::NEVER;
@@ -394,7 +373,7 @@ impl Session {
     }
 
     /// Handles the Logout Response.
-    pub(crate) fn logged_out(
+    pub(super) fn logged_out(
         &mut self,
         cx: &mut SessionContext<'_>,
         p: &LogoutResponsePdu,
@@ -410,7 +389,7 @@ impl Session {
         if self.is_local_logout {
             self.end_session(SessionEndReason::LoggedOut);
         } else {
-            self.wait_until = cx.now + Duration::from_secs(p.time2wait.into()).min(TIME2WAIT_MAX);
+            self.reconnect.wait_until(cx.now + Duration::from_secs(p.time2wait.into()).min(TIME2WAIT_MAX));
             self.on_session_lost(cx, "logged out at the target's request".into());
         }
         Ok(())

@@ -1,7 +1,15 @@
-//! The session's state and its main entry points for the engine. The protocol logic is in the sibling modules.
+//! The session's state and its main entry points for the engine. The protocol logic is in the submodules.
+
+mod command;
+mod full_feature;
+mod login;
+mod receive;
+mod recovery;
+mod task_management;
+mod text;
+mod timers;
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use base::Mono;
 use initiator_scsi::Command;
@@ -10,13 +18,16 @@ use iscsi::params::SessionParams;
 use iscsi::serial::Serial;
 
 use crate::conn::{Conn, ConnectionPhase};
+use crate::reconnect::Reconnect;
 use crate::tasks::{COMMANDS_MAX, TaskTable};
-use crate::text::TextExchange;
-use crate::tmf::{QueuedTmf, SentTmf};
+use crate::tmf::TmfQueue;
 use crate::{
     ConnId, InitiatorSessionState, SessionAction, SessionConfig, SessionContext, SessionEndReason,
     SessionPurpose, SessionStats, SessionStatus, TxBatch,
 };
+use text::TextExchange;
+
+pub use recovery::REDIRECTS_MAX;
 
 /// The maximum number of send batches that are kept for reuse.
 const SPARE_BATCHES: usize = 8;
@@ -28,7 +39,7 @@ const SPARE_BATCHES: usize = 8;
 ///      └───────────────┴──────────────── logout, permanently refused ────────────▶ Ended
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SessionPhase {
+enum SessionPhase {
     /// The leading connection is connecting or logging in.
     Opening,
     /// Waiting between two attempts.
@@ -42,7 +53,7 @@ pub(crate) enum SessionPhase {
 }
 
 /// A command that is waiting for space in the command window.
-pub(crate) struct QueuedCommand {
+struct QueuedCommand {
     pub token: u64,
     pub command: Command,
     pub deadline: Mono,
@@ -50,59 +61,50 @@ pub(crate) struct QueuedCommand {
 
 /// The sans-IO state machine of one iSCSI initiator session and its connections.
 pub struct Session {
-    pub(crate) config: SessionConfig,
-    pub(crate) actions: VecDeque<SessionAction>,
-    pub(crate) phase: SessionPhase,
-    pub(crate) conns: Vec<Conn>,
-    pub(crate) tasks: TaskTable,
-    pub(crate) commands_max: usize,
-    pub(crate) queued_commands: VecDeque<QueuedCommand>,
-    pub(crate) cmd_sn: Serial,
-    pub(crate) max_cmd_sn: Serial,
-    pub(crate) stats: SessionStats,
+    config: SessionConfig,
+    actions: VecDeque<SessionAction>,
+    phase: SessionPhase,
+    conns: Vec<Conn>,
+    tasks: TaskTable,
+    commands_max: usize,
+    queued_commands: VecDeque<QueuedCommand>,
+    cmd_sn: Serial,
+    max_cmd_sn: Serial,
+    stats: SessionStats,
 
-    pub(crate) params: SessionParams,
-    pub(crate) tsih: u16,
-    pub(crate) target_alias: Option<String>,
-    pub(crate) portal_group: Option<u16>,
+    params: SessionParams,
+    tsih: u16,
+    target_alias: Option<String>,
+    portal_group: Option<u16>,
     /// The address to which connections are currently made.
-    pub(crate) current: TargetAddress,
+    current: TargetAddress,
 
     /// When to check for timed-out commands. No command's deadline is earlier.
-    pub(crate) next_timeout_check: Mono,
-    /// The task management function in flight.
-    pub(crate) tmf: Option<SentTmf>,
-    /// The task management functions that are queued behind it.
-    pub(crate) tmfs: VecDeque<QueuedTmf>,
-    pub(crate) exchange: Option<TextExchange>,
+    next_timeout_check: Mono,
+    tmfs: TmfQueue,
+    exchange: Option<TextExchange>,
 
     /// Whether the session has ever been up.
-    pub(crate) was_up: bool,
-    pub(crate) up_since: Mono,
-    pub(crate) attempts: u32,
-    pub(crate) redirects: u32,
-    pub(crate) retry_delay: Duration,
-    /// The time at which the session was last lost after being healthy.
-    pub(crate) lost_at: Option<Mono>,
-    /// When the next attempt is due, while pausing.
-    pub(crate) retry_at: Mono,
-    /// The earliest time for the next attempt, as requested by the target.
-    pub(crate) wait_until: Mono,
-    pub(crate) replacement_at: Mono,
+    was_up: bool,
+    reconnect: Reconnect,
+    attempts: u32,
+    redirects: u32,
+
+    replacement_at: Mono,
     /// The time at which an additional connection is retried.
-    pub(crate) add_connection_at: Mono,
+    add_connection_at: Mono,
     /// The maximum number of connections to attempt.
-    pub(crate) connection_limit: u16,
+    connection_limit: u16,
     /// If the target requested a logout, the deadline for sending it. Meanwhile, no new commands are sent.
-    pub(crate) requested_logout_deadline: Option<Mono>,
+    requested_logout_deadline: Option<Mono>,
     /// Whether the target requested a logout or dropped the session.
-    pub(crate) is_ended_by_target: bool,
+    is_ended_by_target: bool,
     /// Whether this side requested the logout, which then ends the session.
-    pub(crate) is_local_logout: bool,
-    pub(crate) logout_deadline: Mono,
-    pub(crate) end_reason: Option<SessionEndReason>,
+    is_local_logout: bool,
+    logout_deadline: Mono,
+    end_reason: Option<SessionEndReason>,
     /// The reason why the session is not logged in.
-    pub(crate) down_reason: Option<String>,
+    down_reason: Option<String>,
 
     /// Whether the last connection attempt uses the short fast-reconnect timeout instead of the login timeout.
     has_short_connect_timeout: bool,
@@ -120,7 +122,7 @@ impl Session {
         let mut session = Session {
             commands_max: config.commands_max.clamp(1, COMMANDS_MAX) as usize,
             current: config.portal.clone(),
-            retry_delay: config.timeouts.retry.0,
+            reconnect: Reconnect::new(&config.timeouts),
             connection_limit: config.connections.max(1),
             config,
             actions: VecDeque::new(),
@@ -136,17 +138,15 @@ impl Session {
             target_alias: None,
             portal_group: None,
             next_timeout_check: Mono::NEVER,
-            tmf: None,
-            tmfs: VecDeque::new(),
+            tmfs: TmfQueue::default(),
             exchange: None,
             was_up: false,
-            up_since: Mono::ZERO,
+
             attempts: 0,
             redirects: 0,
-            lost_at: None,
+
             has_short_connect_timeout: false,
-            retry_at: Mono::NEVER,
-            wait_until: Mono::ZERO,
+
             replacement_at: Mono::NEVER,
             add_connection_at: Mono::NEVER,
             requested_logout_deadline: None,
@@ -166,7 +166,7 @@ impl Session {
     }
 
     /// Asks the engine for a new connection.
-    pub(crate) fn open_connection(&mut self, cx: &SessionContext<'_>, leading: bool) {
+    fn open_connection(&mut self, cx: &SessionContext<'_>, leading: bool) {
         let id = ConnId(self.next_conn);
         self.next_conn = self.next_conn.wrapping_add(1);
         self.next_cid = if leading { 0 } else { self.next_cid.wrapping_add(1) };
@@ -176,6 +176,7 @@ impl Session {
         // During a failover, the SYN may go to the host that previously had the address, and TCP retransmits it only after a
         // second. A short timeout starts a new attempt sooner.
         let short_timeout = self
+            .reconnect
             .fast_reconnect_elapsed(cx.now)
             .filter(|_| leading)
             .map(|since| (since / 8).max(self.config.timeouts.retry.0 / 2));
@@ -256,7 +257,7 @@ impl Session {
     }
 
     /// Returns a batch's buffers to their commands, and keeps the batch for reuse.
-    pub(crate) fn return_tx_buffers(&mut self, conn: ConnId, mut batch: TxBatch) {
+    fn return_tx_buffers(&mut self, conn: ConnId, mut batch: TxBatch) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         if !batch.bufs.is_empty() {
             let mut finished = smallvec::SmallVec::<[_; 8]>::new();
@@ -274,7 +275,7 @@ impl Session {
     }
 
     #[inline]
-    pub(crate) fn request_transmit(&mut self, conn: ConnId) {
+    fn request_transmit(&mut self, conn: ConnId) {
         if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn)
             && !c.is_transmit_pending
             && c.tx.ready()
@@ -285,22 +286,22 @@ impl Session {
     }
 
     /// Removes the dead connections whose batches have all been returned.
-    pub(crate) fn free_dead_conns(&mut self) {
+    fn free_dead_conns(&mut self) {
         self.conns.retain(|c| !c.can_be_freed());
     }
 
     /// Returns a number for the tag of a task that is not a SCSI command.
-    pub(crate) fn next_tag_number(&mut self) -> u16 {
+    fn next_tag_number(&mut self) -> u16 {
         self.next_tag_number = self.next_tag_number.wrapping_add(1);
         self.next_tag_number
     }
 
     /// Returns the oldest connection in the full feature phase.
-    pub(crate) fn first_logged_in_conn(&self) -> Option<ConnId> {
+    fn first_logged_in_conn(&self) -> Option<ConnId> {
         self.conns.iter().find(|c| c.phase == ConnectionPhase::Full).map(|c| c.id)
     }
 
-    pub(crate) fn is_discovery(&self) -> bool {
+    fn is_discovery(&self) -> bool {
         self.config.purpose == SessionPurpose::Discovery
     }
 

@@ -53,7 +53,7 @@ impl Session {
 
     /// Sends queued commands while the window allows it.
     #[inline]
-    pub(crate) fn fill_window(&mut self) {
+    pub(super) fn fill_window(&mut self) {
         while !self.queued_commands.is_empty() && self.can_send_command() {
             let Some(QueuedCommand { token, command, deadline }) = self.queued_commands.pop_front() else {
                 return;
@@ -100,7 +100,7 @@ impl Session {
 
     /// Records a command's outcome. It completes now, or when its last buffer is returned.
     #[inline]
-    pub(crate) fn record_outcome(&mut self, itt: Tag, outcome: CommandOutcome) {
+    pub(super) fn record_outcome(&mut self, itt: Tag, outcome: CommandOutcome) {
         let Some(task) = self.tasks.live(itt) else { return };
         let conn = task.conn;
         let has_all_buffers = task.lent == 0;
@@ -117,7 +117,7 @@ impl Session {
 
     /// Completes a command that has its outcome and all of its buffers.
     #[inline]
-    pub(crate) fn finish(&mut self, itt: Tag) {
+    pub(super) fn finish(&mut self, itt: Tag) {
         let Some(mut task) = self.tasks.remove(itt) else { return };
         let outcome = task.outcome.take().unwrap_or(CommandOutcome::ConnectionLost { sent: true });
         self.complete(task.token, outcome, task.into_bufs());
@@ -141,7 +141,7 @@ impl Session {
 
     /// Validates a Data-In header, and returns the destination for its data.
     #[inline]
-    pub(crate) fn data_in_header(&mut self, index: usize, p: &DataIn) -> Result<SegmentSink, DropReason> {
+    pub(super) fn data_in_header(&mut self, index: usize, p: &DataIn) -> Result<SegmentSink, DropReason> {
         let is_in_order = self.params.data_pdu_in_order && self.params.data_sequence_in_order;
         let conn = self.conns[index].id;
         let task = self.task_of(conn, p.itt, "Data-In")?;
@@ -170,7 +170,7 @@ impl Session {
 
     /// Handles a Data-In PDU whose data has been received.
     #[inline]
-    pub(crate) fn data_in(&mut self, index: usize, p: &DataIn) -> Result<(), DropReason> {
+    pub(super) fn data_in(&mut self, index: usize, p: &DataIn) -> Result<(), DropReason> {
         self.stats.datain_pdus += 1;
         let Some(task) = self.tasks.live(p.itt) else { return Ok(()) };
         if p.data_len > 0 && !task.record_data_in_range(p.offset, p.offset + p.data_len) {
@@ -191,7 +191,7 @@ impl Session {
     }
 
     /// Handles a SCSI Response.
-    pub(crate) fn scsi_response(
+    pub(super) fn scsi_response(
         &mut self,
         index: usize,
         p: &ScsiResponse,
@@ -214,7 +214,7 @@ impl Session {
     }
 
     /// Handles a Ready To Transfer (R2T).
-    pub(crate) fn r2t(&mut self, index: usize, p: &R2t) -> Result<(), DropReason> {
+    pub(super) fn r2t(&mut self, index: usize, p: &R2t) -> Result<(), DropReason> {
         self.stats.r2t_pdus += 1;
         let max_burst = self.params.max_burst_len;
         let max_r2ts = self.params.max_outstanding_r2t;

@@ -32,16 +32,15 @@ impl Session {
             return Mono::NEVER;
         }
 
-        let mut due =
-            self.next_timeout_check.min(self.retry_at).min(self.replacement_at).min(self.add_connection_at);
-        due = due.min(self.logout_deadline);
+        let mut due = self
+            .next_timeout_check
+            .min(self.reconnect.deadline())
+            .min(self.replacement_at)
+            .min(self.add_connection_at);
+        due = due.min(self.logout_deadline).min(self.tmfs.deadline());
 
         if self.phase == SessionPhase::Up {
             due = due.min(self.requested_logout_deadline.unwrap_or(Mono::NEVER));
-        }
-
-        if let Some(tmf) = &self.tmf {
-            due = due.min(tmf.deadline);
         }
 
         if let Some(exchange) = &self.exchange {
@@ -70,8 +69,8 @@ impl Session {
             self.actions.push_back(SessionAction::ReplacementTimedOut);
         }
 
-        if self.retry_at <= cx.now {
-            self.retry_at = Mono::NEVER;
+        if self.reconnect.deadline() <= cx.now {
+            self.reconnect.cancel();
             self.phase = SessionPhase::Opening;
             self.open_connection(cx, true);
         }
@@ -94,9 +93,7 @@ impl Session {
             }
         }
 
-        if self.tmf.is_some_and(|e| e.deadline <= cx.now)
-            && let Err(reason) = self.on_tmf_timeout(cx)
-        {
+        if let Err(reason) = self.check_tmf_timeout(cx) {
             self.on_session_lost(cx, reason.into_owned());
         }
 
