@@ -44,7 +44,7 @@ impl Stored for CheckpointState {
             fields.get("position").and_then(Value::as_u64).ok_or(UpgradeError::MissingField("position"))?;
         let saved_state =
             fields.get("sha256").and_then(Value::as_str).ok_or(UpgradeError::MissingField("checksum"))?;
-        let hash = Sha256::restore_legacy_hash_state(saved_state, position)
+        let hash = Sha256::migrate_hash_state(saved_state, position)
             .ok_or(UpgradeError::InvalidField("checksum"))?;
 
         fields.insert("sha256".into(), hash.serialize_hash_state().into());

@@ -79,7 +79,7 @@ impl Sha256 {
 
     /// Restores a state that release 0.1 saved, in the internal format of its SHA-256 library. That format has the hash words
     /// and the block count (little-endian), the length of the partial block, and the partial block padded with zeroes.
-    pub fn restore_legacy_hash_state(saved: &str, len: u64) -> Option<Sha256> {
+    pub fn migrate_hash_state(saved: &str, len: u64) -> Option<Sha256> {
         let bytes = hex::decode(saved).filter(|bytes| bytes.len() == 32 + 8 + BLOCK)?;
         let (words, bytes) = bytes.split_at(32);
         let (blocks, rest) = bytes.split_first_chunk()?;
@@ -119,8 +119,7 @@ mod tests {
                 hash.update(&data[..cut]);
 
                 let legacy_state = sha2::Sha256::new().chain_update(&data[..cut]).serialize();
-                let earlier =
-                    Sha256::restore_legacy_hash_state(&hex::encode(&legacy_state), cut as u64).unwrap();
+                let earlier = Sha256::migrate_hash_state(&hex::encode(&legacy_state), cut as u64).unwrap();
                 assert_eq!(earlier.serialize_hash_state(), hash.serialize_hash_state());
 
                 let mut hash = Sha256::restore_hash_state(&hash.serialize_hash_state(), cut as u64).unwrap();
@@ -143,7 +142,7 @@ mod tests {
             [(&*saved, 64), (&saved[..64], 70), (&saved[..10], 70), ("", 0), ("é", 0), (&saved[1..], 70)]
         {
             assert!(Sha256::restore_hash_state(text, len).is_none(), "{text} {len}");
-            assert!(Sha256::restore_legacy_hash_state(text, len).is_none(), "{text} {len}");
+            assert!(Sha256::migrate_hash_state(text, len).is_none(), "{text} {len}");
         }
     }
 }
