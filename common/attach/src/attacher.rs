@@ -5,29 +5,25 @@
 //! callers wait, with a timeout. Meanwhile, the list of attachments shows the attachment's previous state.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use base::Root;
 use block::BlockDevice;
-use reactor::{HandlerRef, ReactorThread};
+use reactor::ReactorThread;
 
+use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, kernel_version};
 use crate::device_names::is_volume_or_replica;
 use crate::helper::holder_client::HolderClient;
-use crate::record::{AttachmentRecord, Origin};
+use crate::record::{AttachmentRecord, DIR, Origin};
 use crate::resize::ResizeThread;
-use crate::usage::DeviceUsage;
-use crate::{AttachError, AttachOptions, Attachment, Backend, fuse, nbd, ublk, usage};
+use crate::usage::{self, DeviceUsage};
+use crate::{AttachError, AttachOptions, Attachment, Backend, fuse, nbd, ublk};
 
-/// The directory with the attachment records and the helper's socket.
-pub const DIR: &str = "/run/plinth/attach";
 /// The maximum number of attachments.
 const ATTACHMENTS_MAX: usize = 512;
-/// The timeout for a job on the reactor.
-pub const REACTOR_JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a caller waits for another caller that is working on the same attachment.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a device may stay open before it counts as in use. The grace period is needed because udev briefly opens every new device
@@ -37,41 +33,13 @@ const UDEV_PROBE_GRACE: Duration = Duration::from_secs(2);
 /// The timeout for a device's final flush.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The resources that all backends share.
-#[derive(Clone, Debug)]
-pub struct BackendResources {
-    pub dir: PathBuf,
-    pub holder: HolderClient,
-    pub resizes: ResizeThread,
-    pub fuse: HandlerRef<fuse::FuseServer>,
-    pub nbd: HandlerRef<nbd::NbdServer>,
-    pub ublk: HandlerRef<ublk::UblkServer>,
-}
-
-/// An attached device of any backend.
-pub trait AttachedDevice: fmt::Debug + Send {
-    /// The attachment's record.
-    fn record(&self) -> &AttachmentRecord;
-    /// The record, for changes that do not affect the kernel's block device.
-    fn record_mut(&mut self) -> &mut AttachmentRecord;
-    /// Whether the attachment is waiting for its device.
-    fn is_waiting(&self) -> bool;
-    /// Resumes serving requests with `device`.
-    fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError>;
-    /// Whether another program has removed the kernel's block device.
-    fn is_removed(&self) -> bool;
-    /// Detaches the device from the kernel. Without `force`, an error leaves it unchanged. `timeout` applies to the final
-    /// flush, which only a served, explicit attachment gets. An idle block device has no cached writes, so without the flush, a hung or
-    /// failed device cannot keep its automatic attachment from being removed.
-    fn detach(&mut self, force: bool, timeout: Duration) -> Result<(), AttachError>;
-    /// Waits until the requests in flight have completed or `deadline` has passed. Leaves all remaining requests to the next daemon.
-    fn hand_over(&mut self, deadline: Instant);
-}
-
 #[derive(Debug)]
 pub struct AttacherShared {
     reactor: ReactorThread,
-    resources: BackendResources,
+    resources: BackendResources<()>,
+    fuse: fuse::FuseResources,
+    nbd: nbd::NbdResources,
+    ublk: ublk::UblkResources,
     table: Mutex<AttachmentTable>,
     changed: Condvar,
 }
@@ -148,10 +116,11 @@ impl AttacherShared {
             holder: HolderClient::new(&dir),
             dir,
             resizes: ResizeThread::start()?,
-            fuse: fuse::start(reactor)?,
-            nbd: nbd::start(reactor)?,
-            ublk: ublk::start(reactor)?,
+            server: (),
         };
+        let fuse = resources.with_server(fuse::start(reactor)?);
+        let nbd = resources.with_server(nbd::start(reactor)?);
+        let ublk = resources.with_server(ublk::start(reactor)?);
 
         let mut inherited = resources.holder.inherited()?;
         let mut table = AttachmentTable::default();
@@ -160,9 +129,9 @@ impl AttacherShared {
             let fds = inherited.remove(&record.id);
             let path = record.path.clone();
             let attached: Option<Box<dyn AttachedDevice>> = match record.backend {
-                Backend::Fuse => fuse::LoopDevice::inherit(&resources, record, fds).map(|d| Box::new(d) as _),
-                Backend::Nbd => nbd::NbdDevice::inherit(&resources, record).map(|d| Box::new(d) as _),
-                Backend::Ublk => ublk::UblkDevice::inherit(&resources, record)?.map(|d| Box::new(d) as _),
+                Backend::Fuse => fuse::LoopDevice::inherit(&fuse, record, fds).map(|d| Box::new(d) as _),
+                Backend::Nbd => nbd::NbdDevice::inherit(&nbd, record).map(|d| Box::new(d) as _),
+                Backend::Ublk => ublk::UblkDevice::inherit(&ublk, record)?.map(|d| Box::new(d) as _),
             };
 
             match (attached, path) {
@@ -180,6 +149,9 @@ impl AttacherShared {
         Ok(AttacherShared {
             reactor: reactor.clone(),
             resources,
+            fuse,
+            nbd,
+            ublk,
             table: Mutex::new(table),
             changed: Condvar::new(),
         })
@@ -272,9 +244,9 @@ impl AttacherShared {
         };
 
         let attached: Box<dyn AttachedDevice> = match record.backend {
-            Backend::Fuse => Box::new(fuse::LoopDevice::attach(&self.resources, record, device)?),
-            Backend::Nbd => Box::new(nbd::NbdDevice::attach(&self.resources, record, device)?),
-            Backend::Ublk => Box::new(ublk::UblkDevice::attach(&self.resources, record, device)?),
+            Backend::Fuse => Box::new(fuse::LoopDevice::attach(&self.fuse, record, device)?),
+            Backend::Nbd => Box::new(nbd::NbdDevice::attach(&self.nbd, record, device)?),
+            Backend::Ublk => Box::new(ublk::UblkDevice::attach(&self.ublk, &self.nbd, record, device)?),
         };
 
         let view = view(&*attached);
@@ -412,13 +384,6 @@ fn view(attached: &dyn AttachedDevice) -> Attachment {
 /// NBD resumes I/O, although slowly, whereas FUSE fails requests.
 fn best_backend() -> Backend {
     if kernel_version() >= (6, 9) || !nbd::is_available() { Backend::Fuse } else { Backend::Nbd }
-}
-
-/// The major and minor version of the running kernel.
-pub fn kernel_version() -> (u32, u32) {
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 /// Returns why this process cannot attach any device, if it cannot.

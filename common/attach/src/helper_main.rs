@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 use std::io::Write as _;
 
-use crate::helper::{COMMAND, fd_holder, loop_jobs};
+use crate::fd_holder;
+use crate::helper::{COMMAND, loop_jobs};
 
 /// Runs the helper and returns its exit code. The first argument is its name. The binary's main function calls this.
 pub fn run_helper(arguments: &[OsString]) -> i32 {

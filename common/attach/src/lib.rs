@@ -24,8 +24,10 @@
 pub mod api;
 mod attacher;
 mod automatic;
+mod backend;
 mod device_names;
 mod errno;
+mod fd_holder;
 mod fuse;
 pub mod helper;
 mod helper_main;
@@ -55,14 +57,14 @@ use block::BlockDevice;
 use reactor::ReactorThread;
 use serde::{Deserialize, Serialize};
 
-pub use automatic::{AutomaticDevices, AutomaticHost, ExistingAttachment, LunUse};
+pub use automatic::{AutomaticDevices, AutomaticHost, LunUse};
 pub use device_names::{
     is_replica_name, is_volume_or_replica, leads_to_volume, mapper_name, names_of, registered_name,
     update_alias,
 };
 pub use helper_main::run_helper;
 pub use links::DiskLinks;
-pub use manager::{AttachmentError, AttachmentManager, ForceDetachError};
+pub use manager::{AttachmentError, AttachmentManager, ExistingAttachment, ForceDetachError};
 #[cfg(feature = "fuzzing")]
 pub use nbd::fuzz_nbd;
 pub use udev::is_volume_device;
@@ -135,7 +137,7 @@ pub struct AutomaticAttachments {
 impl AutomaticAttachments {
     /// Reads the attachment records.
     pub fn load(root: &Root) -> AutomaticAttachments {
-        let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR))
+        let records = record::AttachmentRecord::load_all(&root.join(record::DIR))
             .inspect_err(|e| tracing::error!(error = %e, "cannot read the attachment records"));
         let automatic = records.ok().map(|all| all.into_iter().filter(|record| record.origin.is_automatic()));
         AutomaticAttachments { names: automatic.map(|all| all.map(|record| record.name).collect()) }
@@ -163,7 +165,7 @@ pub fn fragile_devices(root: &Root) -> Result<Vec<PathBuf>, AttachError> {
 }
 
 fn load_valid_records(root: &Root) -> Result<Vec<record::AttachmentRecord>, AttachError> {
-    record::AttachmentRecord::load_valid(&root.join(attacher::DIR))
+    record::AttachmentRecord::load_valid(&root.join(record::DIR))
         .map_err(|e| AttachError::system("read the attachment records", e))
 }
 
@@ -290,7 +292,7 @@ mod tests {
     fn any_attachment_may_be_automatic_if_a_record_is_unreadable() {
         let temporary = tempfile::tempdir().unwrap();
         let root = Root::new(temporary.path());
-        let dir = root.join(attacher::DIR);
+        let dir = root.join(record::DIR);
         let may_be_automatic = || ["a", "b"].map(|name| AutomaticAttachments::load(&root).may_contain(name));
 
         assert_eq!(may_be_automatic(), [false, false]);

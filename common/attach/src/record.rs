@@ -10,6 +10,9 @@ use state::{Stored, UpgradeError};
 
 use crate::Backend;
 
+/// The directory with the attachment records and the helper's socket.
+pub const DIR: &str = "/run/plinth/attach";
+
 /// The end of the ID of a guard record. See [`AttachmentRecord::save_guard`].
 const GUARD_SUFFIX: &str = ".guard";
 

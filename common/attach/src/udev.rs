@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::Root;
 use service::program::Program;
 
-use crate::attacher::DIR;
+use crate::record::DIR;
 
 /// The size limit of the loop device of a volume or replica. It exceeds the size of any device, so it only serves as a mark. Unlike the tag, it is
 /// visible in sysfs, and the kernel sets it before it sends the first uevent.

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use base::{lock, shell_command};
 use block::BlockDevice;
 
-use crate::{AttachError, AttachOptions, Attachment, AttachmentError, AttachmentManager};
+use crate::{AttachError, AttachOptions, Attachment, AttachmentError, AttachmentManager, ExistingAttachment};
 pub use plan::LunUse;
 use plan::{Action, SkipReason};
 
@@ -44,17 +44,6 @@ pub trait AutomaticHost: Send + Sync {
     fn backing_devices(&self) -> BTreeSet<String>;
     /// Whether the replicated device `name` is holding back its requests.
     fn is_suspended(&self, name: &str) -> bool;
-}
-
-/// What happens to a device's automatic block device when the device gets a substitute.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExistingAttachment {
-    /// It is detached by force, so its users get I/O errors.
-    Revoke,
-    /// It continues on the registry's device if this daemon is serving it, and is revoked otherwise.
-    KeepIfServed,
-    /// It resumes on the substitute if it is waiting for its device, and is revoked otherwise.
-    Resume,
 }
 
 /// The state of one device that is offered, or has a block device.

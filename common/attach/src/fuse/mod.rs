@@ -24,7 +24,7 @@ use fuse::wire::KernelOffer;
 use fuse::{DetachedMount, FileSystem};
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 
-use crate::attacher::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
+use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
 use crate::helper::job_runner::{self, HelperJob};
 use crate::loop_identity::LoopIdentity;
 use crate::record::AttachmentRecord;
@@ -33,6 +33,7 @@ use crate::sys::clone_fuse;
 use crate::udev::{VOLUME_ID_PREFIX, VOLUME_SIZE_LIMIT};
 use crate::{AttachError, Backend};
 use file::DeviceFile;
+
 pub use fuse::FuseServer;
 
 /// The timeout for the I/O that attaching causes (the kernel reads the partition table).
@@ -41,6 +42,8 @@ const ATTACH_IO_TIMEOUT: Duration = Duration::from_secs(20);
 const ABORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for kernel operations that do not wait for a device.
 const KERNEL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub type FuseResources = BackendResources<HandlerRef<FuseServer>>;
 
 /// Starts the FUSE server on `reactor`.
 pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<FuseServer>> {
@@ -52,7 +55,7 @@ pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<FuseServer>> {
 pub struct LoopDevice {
     record: AttachmentRecord,
     mounted: DetachedMount,
-    resources: BackendResources,
+    resources: FuseResources,
     /// `None` while the attachment is waiting for its device.
     session: Option<FuseSession>,
     /// `None` until the loop device exists.
@@ -81,7 +84,7 @@ impl FuseSession {
 impl LoopDevice {
     /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
-        resources: &BackendResources,
+        resources: &FuseResources,
         mut record: AttachmentRecord,
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
@@ -171,7 +174,7 @@ impl LoopDevice {
     /// Takes over an earlier daemon's attachment, which then waits for its device. If the attachment cannot be resumed, removes
     /// it and returns `None`.
     pub fn inherit(
-        resources: &BackendResources,
+        resources: &FuseResources,
         record: AttachmentRecord,
         fds: Option<Vec<Arc<OwnedFd>>>,
     ) -> Option<Self> {
@@ -238,7 +241,7 @@ impl LoopDevice {
         let device = crate::probe::with_probe(device, &self.record.name);
         let read_only = self.record.read_only;
 
-        let added = self.resources.fuse.call(REACTOR_JOB_TIMEOUT, move |server| {
+        let added = self.resources.server.call(REACTOR_JOB_TIMEOUT, move |server| {
             server.add(fd, resend, |ring, connection| {
                 let file = DeviceFile::open(device, read_only, started, ring, connection);
                 file.map(|file| Rc::new(file) as Rc<dyn FileSystem>)
@@ -351,7 +354,7 @@ impl AttachedDevice for LoopDevice {
         let Some(session) = self.session.take() else { return };
         let fuse = Arc::clone(&session.fuse);
         let timeout = deadline.saturating_duration_since(Instant::now());
-        if self.resources.fuse.call(timeout, move |server| server.retire(&fuse)).is_err() {
+        if self.resources.server.call(timeout, move |server| server.retire(&fuse)).is_err() {
             return;
         }
 

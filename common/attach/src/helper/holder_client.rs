@@ -27,12 +27,12 @@ const FDS_MAX: usize = 4;
 const HOLDER_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One message on the socket.
-pub(super) struct HolderPacket {
+pub(crate) struct HolderPacket {
     pub text: String,
     pub fds: Vec<OwnedFd>,
 }
 
-pub(super) fn send(socket: impl AsFd, text: &str, fds: &[impl AsFd]) -> io::Result<()> {
+pub(crate) fn send(socket: impl AsFd, text: &str, fds: &[impl AsFd]) -> io::Result<()> {
     let fds: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -45,7 +45,7 @@ pub(super) fn send(socket: impl AsFd, text: &str, fds: &[impl AsFd]) -> io::Resu
 }
 
 /// Receives the next packet. Returns `None` at end of file.
-pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<HolderPacket>> {
+pub(crate) fn receive(socket: impl AsFd) -> io::Result<Option<HolderPacket>> {
     let mut bytes = vec![0; PACKET_BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);

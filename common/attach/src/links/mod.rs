@@ -22,8 +22,8 @@ use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv,
 use serde::{Deserialize, Serialize};
 use state::Stored;
 
-use crate::attacher::DIR;
 use crate::loop_identity::LoopIdentity;
+use crate::record::DIR;
 use crate::udev::Udev;
 use names::{links_for, partition_links};
 

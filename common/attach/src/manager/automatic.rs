@@ -10,7 +10,18 @@ use block::BlockDevice;
 use super::{AttachmentError, AttachmentManager};
 use crate::helper::job_runner::{self, HelperJob};
 use crate::record::Origin;
-use crate::{AttachError, AttachOptions, Attacher, Attachment, ExistingAttachment};
+use crate::{AttachError, AttachOptions, Attacher, Attachment};
+
+/// What happens to a device's automatic block device when the device gets a substitute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExistingAttachment {
+    /// It is detached by force, so its users get I/O errors.
+    Revoke,
+    /// It continues on the registry's device if this daemon is serving it, and is revoked otherwise.
+    KeepIfServed,
+    /// It resumes on the substitute if it is waiting for its device, and is revoked otherwise.
+    Resume,
+}
 
 /// How long the helper may take to open or close a claimed device.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);

@@ -29,6 +29,8 @@ use crate::helper::job_runner::HelperJob;
 use crate::{AttachError, AttachOptions, Attacher, Attachment, DiskLinks};
 use device_locks::DeviceLocks;
 
+pub use automatic::ExistingAttachment;
+
 /// How long to wait for unflushed data when a file is closed.
 const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -160,7 +162,7 @@ impl AttachmentManager {
         registry: Arc<Registry>,
     ) -> std::io::Result<AttachmentManager> {
         let attacher = Attacher::start(reactor, root)?;
-        let luns_file = root.join(crate::attacher::DIR).join("luns");
+        let luns_file = root.join(crate::record::DIR).join("luns");
         let luns = lun_moves::KnownLuns::load(luns_file, |name| attacher.0.get(name).is_some());
 
         let manager = AttachmentManager {

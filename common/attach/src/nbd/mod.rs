@@ -24,14 +24,15 @@ use reactor::{HandlerRef, ReactorThread};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt};
 
-use crate::attacher::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
+use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
 use crate::record::AttachmentRecord;
 use crate::resize::SizeWatcher;
 use crate::{AttachError, Backend, helper};
 use driver::{NbdDeviceConfig, NbdDriver};
+use server::ConnectionConfig;
+
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_nbd;
-use server::ConnectionConfig;
 pub use server::NbdServer;
 
 /// How long requests wait for the next daemon: a month.
@@ -40,6 +41,8 @@ const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 const DISCONNECT_DETECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The socket buffer size, enough for a large request.
 const SOCKET_BYTES: usize = 4 << 20;
+
+pub type NbdResources = BackendResources<HandlerRef<NbdServer>>;
 
 /// Starts the NBD server on `reactor`.
 pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<NbdServer>> {
@@ -58,7 +61,7 @@ pub fn is_available() -> bool {
 pub struct NbdDevice {
     record: AttachmentRecord,
     index: u32,
-    resources: BackendResources,
+    resources: NbdResources,
     /// `None` while the attachment is waiting for its device.
     session: Option<NbdSession>,
 }
@@ -90,7 +93,7 @@ fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
 impl NbdDevice {
     /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
-        resources: &BackendResources,
+        resources: &NbdResources,
         mut record: AttachmentRecord,
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
@@ -125,7 +128,7 @@ impl NbdDevice {
     }
 
     /// Takes over an earlier daemon's attachment, if its NBD device still exists.
-    pub fn inherit(resources: &BackendResources, record: AttachmentRecord) -> Option<Self> {
+    pub fn inherit(resources: &NbdResources, record: AttachmentRecord) -> Option<Self> {
         let path = record.path.clone().unwrap_or_default();
         let index = path.to_str().and_then(|p| p.strip_prefix("/dev/nbd")).and_then(|n| n.parse().ok());
         match index {
@@ -177,7 +180,7 @@ fn flags(read_only: bool, features: Features) -> u64 {
 
 /// Starts serving the requests from the socket `server_end` with `device`.
 fn serve(
-    resources: &BackendResources,
+    resources: &NbdResources,
     record: &AttachmentRecord,
     server_end: OwnedFd,
     device: &Arc<dyn BlockDevice>,
@@ -191,7 +194,7 @@ fn serve(
         _alive: alive,
     };
 
-    let added = resources.nbd.call(REACTOR_JOB_TIMEOUT, move |server| server.add(config));
+    let added = resources.server.call(REACTOR_JOB_TIMEOUT, move |server| server.add(config));
     let opened = added
         .map_err(|e| AttachError::system("reach the reactor that serves devices", io::Error::other(e)))?;
     opened.map_err(|e| AttachError::system(&format!("open {}", record.name), io::Error::other(e)))?;
@@ -201,7 +204,7 @@ fn serve(
 
 /// Serves `device` read-only on a new socket, until the returned end of that socket is closed.
 pub fn serve_reads(
-    resources: &BackendResources,
+    resources: &NbdResources,
     record: &AttachmentRecord,
     device: &Arc<dyn BlockDevice>,
 ) -> Result<OwnedFd, AttachError> {
@@ -212,7 +215,7 @@ pub fn serve_reads(
 
 /// Propagates later changes of the device's size to the kernel.
 fn follow_resizes(
-    resources: &BackendResources,
+    resources: &NbdResources,
     record: &AttachmentRecord,
     index: u32,
     device: &Arc<dyn BlockDevice>,
@@ -303,7 +306,7 @@ impl AttachedDevice for NbdDevice {
         let Some(session) = self.session.take() else { return };
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let socket = Arc::clone(&session.socket);
-        if self.resources.nbd.call(remaining(), move |server| server.retire(&socket)).is_ok() {
+        if self.resources.server.call(remaining(), move |server| server.retire(&socket)).is_ok() {
             let _ = session.ended.recv_timeout(remaining());
         }
     }

@@ -24,14 +24,16 @@ use health::{FailureScope, Probe, ProbeSubject};
 use reactor::{HandlerRef, ReactorThread};
 
 use crate::AttachError;
-use crate::attacher::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, kernel_version};
+use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, kernel_version};
 use crate::helper::job_runner::{self, HelperJob};
+use crate::nbd::NbdResources;
 use crate::record::AttachmentRecord;
 use crate::resize::SizeWatcher;
 use crate::udev::{UBLK_DISK_MARK, UBLK_VOLUME_MARK, VOLUME_ID_PREFIX};
 use abi::ControlOp;
-pub use server::UblkServer;
 use sys::{CONTROL_PATH, UblkControl};
+
+pub use server::UblkServer;
 
 /// The oldest supported kernel. Older drivers recover and delete devices differently.
 const KERNEL_MIN: (u32, u32) = (6, 12);
@@ -44,6 +46,8 @@ const DETACH_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The key of the next queue in the server.
 static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
+
+pub type UblkResources = BackendResources<HandlerRef<UblkServer>>;
 
 /// Starts the ublk server on `reactor`.
 pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<UblkServer>> {
@@ -128,7 +132,7 @@ pub struct UblkDevice {
     key: u64,
     /// Whether the kernel sends its requests to that queue.
     is_recovered: bool,
-    resources: BackendResources,
+    resources: UblkResources,
     /// `None` while the attachment is waiting for its device.
     session: Option<UblkSession>,
 }
@@ -141,11 +145,7 @@ struct UblkSession {
 }
 
 impl UblkDevice {
-    fn new(
-        resources: &BackendResources,
-        record: AttachmentRecord,
-        identity: UblkIdentity,
-    ) -> io::Result<Self> {
+    fn new(resources: &UblkResources, record: AttachmentRecord, identity: UblkIdentity) -> io::Result<Self> {
         let disk_sequence = read_attribute(identity.index, "diskseq")?;
         let key = NEXT_KEY.fetch_add(1, Ordering::Relaxed);
         Ok(UblkDevice {
@@ -161,7 +161,8 @@ impl UblkDevice {
 
     /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
-        resources: &BackendResources,
+        resources: &UblkResources,
+        nbd: &NbdResources,
         mut record: AttachmentRecord,
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
@@ -173,7 +174,7 @@ impl UblkDevice {
         require_driver()?;
         record.resends = true;
 
-        let mut attached = Self::create(resources, record, device)?;
+        let mut attached = Self::create(resources, nbd, record, device)?;
         if let Err(e) = attached.resume(device) {
             if let Err(e) = attached.detach(true, KERNEL_CALL_TIMEOUT) {
                 tracing::error!(device = %attached.record.name, error = %e, "cannot remove the ublk device of a failed attach");
@@ -187,7 +188,8 @@ impl UblkDevice {
 
     /// Creates the block device and its record.
     fn create(
-        resources: &BackendResources,
+        resources: &UblkResources,
+        nbd: &NbdResources,
         mut record: AttachmentRecord,
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
@@ -198,7 +200,7 @@ impl UblkDevice {
         let params =
             serde_json::json!(abi::device_params(&device.geometry(), features, mark)[..]).to_string();
 
-        let socket = crate::nbd::serve_reads(resources, &record, device)?;
+        let socket = crate::nbd::serve_reads(nbd, &record, device)?;
         let mut job = HelperJob::start(&["ublk-create", &owner.to_string(), &params], Some(&socket))
             .map_err(&setup_error)?;
         drop(socket);
@@ -224,7 +226,7 @@ impl UblkDevice {
     }
 
     /// Takes over an earlier daemon's attachment. If it cannot be resumed, removes it and returns `None`.
-    pub fn inherit(resources: &BackendResources, record: AttachmentRecord) -> io::Result<Option<Self>> {
+    pub fn inherit(resources: &UblkResources, record: AttachmentRecord) -> io::Result<Option<Self>> {
         let index =
             record.path.as_deref().and_then(|path| path.to_str()?.strip_prefix("/dev/ublkb")?.parse().ok());
         let Some((index, owner)) = index.zip(owner_of(&record)) else {
@@ -255,7 +257,7 @@ impl UblkDevice {
         job: impl FnOnce(&mut UblkServer, u64) -> T + Send + 'static,
     ) -> Result<T, AttachError> {
         let key = self.key;
-        let result = self.resources.ublk.call(REACTOR_JOB_TIMEOUT, move |server| job(server, key));
+        let result = self.resources.server.call(REACTOR_JOB_TIMEOUT, move |server| job(server, key));
         result.map_err(|e| AttachError::system("reach the reactor that serves devices", io::Error::other(e)))
     }
 
@@ -284,7 +286,7 @@ impl UblkDevice {
     /// Call this only after the device has been stopped.
     fn close_queue(&self) {
         let key = self.key;
-        self.resources.ublk.post_unbounded(move |server| server.close(key));
+        self.resources.server.post_unbounded(move |server| server.close(key));
     }
 
     /// Propagates later changes of the device's size to the kernel, or reports a health problem while the sizes differ.
@@ -356,7 +358,7 @@ impl AttachedDevice for UblkDevice {
         // A call that has timed out still runs, but a waiting attachment must not be served.
         let connected = connected.inspect_err(|_| {
             let key = self.key;
-            self.resources.ublk.post_unbounded(move |server| server.disconnect(key));
+            self.resources.server.post_unbounded(move |server| server.disconnect(key));
         });
 
         connected?.map_err(failed(&format!("open {}", self.record.name)))?;
@@ -407,7 +409,7 @@ impl AttachedDevice for UblkDevice {
     fn hand_over(&mut self, deadline: Instant) {
         let Some(session) = self.session.take() else { return };
         let key = self.key;
-        self.resources.ublk.post_unbounded(move |server| server.disconnect(key));
+        self.resources.server.post_unbounded(move |server| server.disconnect(key));
         let _ = session.ended.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     }
 }

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{SocketFlags, accept_with};
 
-use super::holder_client::{HolderPacket, receive, send};
+use crate::helper::holder_client::{HolderPacket, receive, send};
 use crate::record::AttachmentRecord;
 use crate::{idle_devices, self_use};
 
