@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use crate::ring::{FileTable, Ring};
+use crate::file_table::FileTable;
 
 /// A descriptor for use with a ring. If the ring's file table has a free slot, the descriptor is registered there, so that operations
 /// need not take a file reference. Operations in flight keep their handle alive, so its number is never reused while they run.
@@ -18,10 +18,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Registers `fd` with `ring`.
-    pub fn new(ring: &Ring, fd: impl Into<Arc<OwnedFd>>) -> Rc<Handle> {
-        let fd = fd.into();
-        let table = ring.file_table();
+    pub(crate) fn register(table: &Rc<FileTable>, fd: Arc<OwnedFd>) -> Rc<Handle> {
         let slot = table.insert(fd.as_raw_fd());
         Rc::new(Handle { fd, slot, table: Rc::downgrade(table), has_set_nonblocking: Cell::new(false) })
     }

@@ -6,8 +6,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::Ring;
-
 /// A ring's eventfd, which all of its mailboxes share.
 #[derive(Debug)]
 pub(crate) struct WakeFd {
@@ -84,12 +82,11 @@ impl<T> fmt::Debug for MailboxFull<T> {
 }
 
 impl<T> Mailbox<T> {
-    /// Creates a mailbox for at most `capacity` messages on `ring`. [`crate::Event::Woken`] signals that messages may be waiting.
-    pub fn new(ring: &Ring, capacity: usize) -> Self {
+    pub(crate) fn waking(wake: &Arc<WakeFd>, capacity: usize) -> Self {
         Mailbox(Arc::new(MailboxShared {
             queue: Mutex::new(Some(VecDeque::new())),
             capacity,
-            wake: Arc::clone(ring.wake_fd()),
+            wake: Arc::clone(wake),
         }))
     }
 

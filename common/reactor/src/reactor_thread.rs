@@ -15,18 +15,17 @@
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::fmt;
-use std::io;
 use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use base::Mono;
 
-use crate::relay::{RelayMessage, RelayTable};
+use crate::relay_table::{RelayMessage, RelayTable};
 use crate::{Event, Mailbox, MailboxFull, MailboxSender, Ring, clock};
 
 /// The number of low token bits that a handler may use freely.
@@ -76,7 +75,7 @@ pub struct ReactorContext {
     reactor: ReactorThread,
     ring: Rc<Ring>,
     handler_slots: RefCell<Vec<HandlerSlot>>,
-    pub(crate) relay_table: RelayTable,
+    relay_table: RelayTable,
     /// Whether messages may be waiting.
     has_messages: Cell<bool>,
     stopping: Cell<bool>,
@@ -312,7 +311,7 @@ impl ReactorContext {
             }
             while let Some(message) = relay_mailbox.try_recv() {
                 made_progress = true;
-                self.relay_table.handle_message(self, message);
+                self.relay_table.handle_message(&self.ring, message);
             }
         }
 

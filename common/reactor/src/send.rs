@@ -7,7 +7,7 @@ use block::{Segment, TxBatch};
 use rustix::io::Errno;
 
 use crate::Handle;
-use crate::slot::{Message, vector};
+use crate::message::{Message, vector};
 use crate::zero_copy::LoanedPipe;
 
 /// Sends as much as fits in the socket's buffer, and returns the number of bytes sent.

@@ -7,8 +7,8 @@ use block::FastRead;
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::residency::ResidencyWindow;
-use super::{FileShared, IoPath};
 use crate::Ring;
+use crate::open_file::{FileShared, IoPath};
 use crate::zero_copy::LOAN_BYTES_MIN;
 
 /// The largest read that the fast path copies. For larger reads, the slow path is 10% faster with libiscsi, whose commands arrive one

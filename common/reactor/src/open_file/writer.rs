@@ -19,7 +19,7 @@ use rustix::thread::{CpuSet, Pid, gettid, sched_getcpu, sched_setaffinity};
 use super::job::FileJob;
 use super::workers::FileQueue;
 use crate::MailboxSender;
-use crate::ring::OffloadResult;
+use crate::offload::OffloadResult;
 
 /// How long one write may take before the reactor thread continues.
 const WRITE_WAIT_TIMEOUT: Duration = Duration::from_millis(1);

@@ -19,7 +19,7 @@ use base::limits::{FILE_THREADS_MAX, THREADS_PER_FILE_MAX};
 use block::IoErrorKind;
 
 use super::job::FileJob;
-use crate::ring::OffloadResult;
+use crate::offload::OffloadResult;
 use crate::{MailboxSender, clock};
 
 /// How long an idle thread waits before it exits.

@@ -28,7 +28,7 @@ pub fn file_size(fd: impl AsFd) -> io::Result<u64> {
 
 /// The I/O paths for reads, and for writes without FUA.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct IoPaths {
+pub(crate) struct IoPaths {
     pub reads: IoPath,
     pub writes: IoPath,
     /// Whether cached pages can be spliced into a pipe without taking a lock that a blocked write may hold.

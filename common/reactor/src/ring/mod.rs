@@ -1,5 +1,8 @@
 //! The io_uring wrapper: submits operations, waits, and delivers completions.
 
+pub(crate) mod file_io;
+mod slot;
+
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
@@ -9,18 +12,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
-use block::{ChannelContext, CompletionQueue, DetachedBuf, NotifyReceiver, Pool, RxBatch, TxBatch};
+use block::{ChannelContext, CompletionQueue, NotifyReceiver, Pool, RxBatch, TxBatch};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
 
 use crate::clock;
-use crate::file::job::FileJob;
-use crate::file::writer::WriterThread;
-use crate::file::{channel, workers};
+use crate::file_table::FileTable;
 use crate::handle::Handle;
 use crate::mailbox::{Mailbox, WakeFd};
-use crate::slot::{FileOp, Message, Slot, SocketAddress, vector};
+use crate::message::{Message, SocketAddress, vector};
+use crate::offload::OffloadResult;
+use crate::open_file::job::FileJob;
+use crate::open_file::workers;
+use crate::open_file::writer::WriterThread;
 use crate::zero_copy::PipePool;
+use file_io::FileOp;
+use slot::Slot;
 
 /// The longest time that a thread spins for work before it sleeps, in nanoseconds.
 pub const SPIN_NS_MAX: u64 = 50_000;
@@ -81,31 +88,6 @@ pub enum Event {
     Woken,
 }
 
-/// The ring's table of registered files.
-pub(crate) struct FileTable {
-    ring: Rc<RefCell<IoUring>>,
-    free: RefCell<Vec<u32>>,
-}
-
-impl FileTable {
-    pub fn insert(&self, fd: RawFd) -> Option<u32> {
-        let slot = self.free.borrow_mut().pop()?;
-        match self.ring.borrow().submitter().register_files_update(slot, &[fd]) {
-            Ok(_) => Some(slot),
-            Err(_) => {
-                self.free.borrow_mut().push(slot);
-                None
-            }
-        }
-    }
-
-    pub fn remove(&self, slot: u32) {
-        if self.ring.borrow().submitter().register_files_update(slot, &[-1]).is_ok() {
-            self.free.borrow_mut().push(slot);
-        }
-    }
-}
-
 impl Event {
     /// Returns the operation's token, or `None` for [`Event::Woken`].
     pub fn token(&self) -> Option<u64> {
@@ -118,17 +100,6 @@ impl Event {
             Event::Woken => None,
         }
     }
-}
-
-/// Buffers that move between threads. The usual single buffer needs no allocation.
-pub(crate) type DetachedBufs = smallvec::SmallVec<[DetachedBuf; 1]>;
-
-/// Another thread's result for a parked request, with the request's buffers and the extents that [`block::Op::Map`] found.
-pub(crate) struct OffloadResult {
-    pub key: u64,
-    pub bufs: DetachedBufs,
-    pub extents: Vec<block::Extent>,
-    pub result: Result<(), block::IoError>,
 }
 
 /// One thread's io_uring. It is not `Send`, so only the thread that creates it can use it.
@@ -168,13 +139,8 @@ impl Ring {
         crate::kernel_support::check(&ring)?;
 
         let ring = Rc::new(RefCell::new(ring));
-        let table_size = file_table_size();
-        let free = match ring.borrow().submitter().register_files_sparse(table_size) {
-            Ok(()) => (0..table_size).rev().collect(),
-            Err(_) => Vec::new(),
-        };
 
-        let files = Rc::new(FileTable { ring: Rc::clone(&ring), free: RefCell::new(free) });
+        let files = Rc::new(FileTable::new(&ring));
         let wake = Arc::new(WakeFd::new()?);
         let waker = Arc::clone(&wake);
 
@@ -255,14 +221,6 @@ impl Ring {
     /// Returns the total time that the thread has waited for work, spinning or asleep.
     pub fn total_idle_time(&self) -> Duration {
         Duration::from_nanos(self.total_idle_ns.get())
-    }
-
-    pub(crate) fn file_table(&self) -> &Rc<FileTable> {
-        &self.files
-    }
-
-    pub(crate) fn wake_fd(&self) -> &Arc<WakeFd> {
-        &self.wake
     }
 
     /// Accepts the next connection on a listening socket.
@@ -372,8 +330,8 @@ impl Ring {
         self.pipes.zero_copy_zeroes(len)
     }
 
-    pub(crate) fn submit_file(&self, op: Box<FileOp>) {
-        let entry = channel::entry(&op);
+    fn submit_file(&self, op: Box<FileOp>) {
+        let entry = file_io::entry(&op);
         self.push(entry, Slot::File(op));
     }
 
@@ -630,7 +588,7 @@ impl Ring {
                 self.events.borrow_mut().push_back(Event::Connected { token, result });
             }
             Slot::Poll { token, .. } => self.events.borrow_mut().push_back(Event::Ready { token }),
-            Slot::File(op) => channel::completed(self, op, result),
+            Slot::File(op) => file_io::completed(self, op, result),
             Slot::Wake { .. } => {
                 self.wake.clear();
                 self.arm_wake();
@@ -710,6 +668,20 @@ impl Ring {
     }
 }
 
+impl Handle {
+    /// Registers `fd` with `ring`.
+    pub fn new(ring: &Ring, fd: impl Into<Arc<OwnedFd>>) -> Rc<Handle> {
+        Handle::register(&ring.files, fd.into())
+    }
+}
+
+impl<T> Mailbox<T> {
+    /// Creates a mailbox for at most `capacity` messages on `ring`. [`crate::Event::Woken`] signals that messages may be waiting.
+    pub fn new(ring: &Ring, capacity: usize) -> Self {
+        Mailbox::waking(&ring.wake, capacity)
+    }
+}
+
 impl Drop for Ring {
     /// Cancels all operations and waits for them, so that the kernel cannot write to freed memory.
     fn drop(&mut self) {
@@ -752,7 +724,7 @@ impl Drop for Ring {
 }
 
 /// Returns how an operation refers to its file: by its slot in the ring's file table, or by its descriptor.
-pub(crate) fn target(handle: &Handle) -> (types::Fd, squeue::Flags) {
+fn target(handle: &Handle) -> (types::Fd, squeue::Flags) {
     match handle.slot() {
         Some(slot) => (types::Fd(slot as RawFd), squeue::Flags::FIXED_FILE),
         None => (types::Fd(handle.raw()), squeue::Flags::empty()),
@@ -775,12 +747,6 @@ fn build() -> io::Result<IoUring> {
             .build(SQ_ENTRIES)
     })
     .or_else(|_| IoUring::builder().setup_cqsize(CQ_ENTRIES).build(SQ_ENTRIES))
-}
-
-/// Returns half of the process's descriptor limit, clamped to a reasonable range.
-fn file_table_size() -> u32 {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(1024);
-    (limit / 2).clamp(16, 16 * 1024) as u32
 }
 
 fn check(result: i32) -> io::Result<i32> {

@@ -1,10 +1,4 @@
-//! The resources that an operation owns while it is in flight in the kernel.
-
-use std::rc::Rc;
-
-use block::{Buf, Request, RxBatch, TxBatch};
-
-use crate::Handle;
+//! Socket messages and addresses in the format of the kernel.
 
 /// A message header and its iovecs, at a stable address.
 pub(crate) struct Message {
@@ -68,73 +62,5 @@ impl SocketAddress {
             SocketAddress::V6(a) => size_of_val(a),
         };
         bytes as libc::socklen_t
-    }
-}
-
-/// A file read or write in flight, with the state needed to continue after a short transfer.
-pub(crate) struct FileOp {
-    pub request: Request,
-    /// The number of bytes transferred so far.
-    pub done: u64,
-    pub vectors: Vec<libc::iovec>,
-    /// An aligned bounce buffer, used if the request's buffers are not aligned for O_DIRECT.
-    pub bounce: Option<Buf>,
-    pub file: Rc<crate::file::channel::ChannelFile>,
-}
-
-/// What a slot of the ring's table holds. The fields that are never read keep memory and files alive.
-pub(crate) enum Slot {
-    Accept {
-        token: u64,
-        handle: Rc<Handle>,
-    },
-    Receive {
-        token: u64,
-        batch: RxBatch,
-        message: Option<Box<Message>>,
-        handle: Rc<Handle>,
-    },
-    Send {
-        token: u64,
-        batch: TxBatch,
-        message: Box<Message>,
-        handle: Rc<Handle>,
-    },
-    /// A zero-copy batch that is waiting for space in the socket's buffer.
-    Writable {
-        token: u64,
-        batch: TxBatch,
-        handle: Rc<Handle>,
-    },
-    Connect {
-        token: u64,
-        _address: Box<SocketAddress>,
-        handle: Rc<Handle>,
-    },
-    Poll {
-        token: u64,
-        handle: Rc<Handle>,
-    },
-    File(Box<FileOp>),
-    /// The read of the wake-up counter.
-    Wake {
-        _counter: Box<[u8; 8]>,
-    },
-    /// The cancellation of another operation.
-    Cancel,
-}
-
-impl Slot {
-    /// Whether this is an operation on `wanted` that ends with an event.
-    pub fn uses(&self, wanted: &Rc<Handle>) -> bool {
-        match self {
-            Slot::Accept { handle, .. }
-            | Slot::Receive { handle, .. }
-            | Slot::Send { handle, .. }
-            | Slot::Writable { handle, .. }
-            | Slot::Connect { handle, .. }
-            | Slot::Poll { handle, .. } => Rc::ptr_eq(handle, wanted),
-            Slot::File(_) | Slot::Wake { .. } | Slot::Cancel => false,
-        }
     }
 }

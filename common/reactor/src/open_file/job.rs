@@ -11,7 +11,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use smallvec::SmallVec;
 
 use super::FileShared;
-use crate::ring::{DetachedBufs, OffloadResult};
+use crate::offload::{DetachedBufs, OffloadResult};
 
 /// The size of each write if a range can only be zeroed by writing.
 const ZEROES_BYTES: usize = 256 * 1024;
