@@ -4,7 +4,36 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use crate::DiskChange;
+use base::NodeIncarnation;
+
+use crate::api::Sid;
+
+/// A change that the initiator reports to its watcher.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskChange {
+    /// A disk was added to the registry.
+    Added {
+        /// The disk's name in the registry.
+        device: String,
+        /// The session through which the disk was found.
+        sid: Sid,
+    },
+    /// A disk was removed from the registry, because its last path was logged out.
+    Removed {
+        /// The disk's former name.
+        device: String,
+        /// Whether the node incarnation that the disk belonged to has ended. If so, the disk's remaining users get errors
+        /// permanently.
+        fenced: bool,
+    },
+    /// A path waits to be admitted. See [`Initiator::enable_path_checks`](crate::Initiator::enable_path_checks).
+    PathHeld,
+    /// A target rejects this node because its incarnation was fenced. All sessions of that incarnation have ended or are ending.
+    Fenced {
+        /// The latest incarnation that any of those sessions used.
+        incarnation: NodeIncarnation,
+    },
+}
 
 /// The queue between the engine and the watcher's thread. If a disk appears and disappears before the watcher sees it, neither change
 /// is reported. The queue therefore holds at most two changes per disk.

@@ -16,14 +16,14 @@ use reactor::{HandlerRef, ReactorCallError, ReactorThread, SystemEntropy};
 use crate::api::{
     ConnectParams, DiscoveredTarget, DiskView, InitiatorError, InitiatorErrorKind, SessionView, Sid,
 };
-use crate::change_feed::ChangeFeed;
+use crate::change_feed::{ChangeFeed, DiskChange};
 use crate::config;
 use crate::event_loop::InitiatorEngine;
-use crate::held_paths::HeldPath;
+use crate::event_loop::held_paths::HeldPath;
+use crate::event_loop::raw_commands::{COMMAND_TIMEOUT_MAX, RawCommand, RawResponse};
+use crate::event_loop::sessions::SCAN_TIMEOUT;
 use crate::login_markers::LoginMarkers;
-use crate::raw_commands::{COMMAND_TIMEOUT_MAX, RawCommand, RawResponse};
 use crate::resolve::{LookupError, resolve_with_timeout};
-use crate::sessions::SCAN_TIMEOUT;
 
 /// The timeout for a request to the engine's thread.
 const ENGINE_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,33 +33,6 @@ const RESIZE_TIMEOUT: Duration = Duration::from_secs(5);
 const INCARNATION_END_TIMEOUT: Duration = Duration::from_secs(60);
 /// The approximate maximum delay between two login attempts.
 const LOGIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-
-/// A change that the initiator reports to its watcher.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DiskChange {
-    /// A disk was added to the registry.
-    Added {
-        /// The disk's name in the registry.
-        device: String,
-        /// The session through which the disk was found.
-        sid: Sid,
-    },
-    /// A disk was removed from the registry, because its last path was logged out.
-    Removed {
-        /// The disk's former name.
-        device: String,
-        /// Whether the node incarnation that the disk belonged to has ended. If so, the disk's remaining users get errors
-        /// permanently.
-        fenced: bool,
-    },
-    /// A path waits to be admitted. See [`Initiator::enable_path_checks`].
-    PathHeld,
-    /// A target rejects this node because its incarnation was fenced. All sessions of that incarnation have ended or are ending.
-    Fenced {
-        /// The latest incarnation that any of those sessions used.
-        incarnation: NodeIncarnation,
-    },
-}
 
 /// A handle to the iSCSI initiator engine. Its methods block until the engine replies.
 #[derive(Clone, Debug)]
@@ -125,7 +98,7 @@ impl Initiator {
     pub fn enable_login_markers(&mut self, root: &Root) -> Result<(), InitiatorError> {
         let (markers, leftover_targets) = LoginMarkers::open(root);
         self.markers = markers;
-        self.call_engine(move |engine| engine.inherited_targets = leftover_targets)
+        self.call_engine(move |engine| engine.stale_luns.inherit(leftover_targets))
     }
 
     /// Leaves a cluster node's further or moved path to a disk unused until [`Initiator::admit_path`]. Call this before the first login.

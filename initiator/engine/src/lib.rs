@@ -21,22 +21,16 @@
 pub mod bench;
 mod change_feed;
 mod config;
-mod disks;
 mod event_loop;
 mod handle;
-mod held_paths;
-mod imported_device;
-mod incarnation;
 pub mod kernel;
 mod login_markers;
-mod raw_commands;
 mod resolve;
-mod session_status;
-mod sessions;
-mod sockets;
+mod stale_luns;
 
-pub use handle::{DiskChange, Initiator};
-pub use held_paths::HeldPath;
+pub use change_feed::DiskChange;
+pub use event_loop::held_paths::HeldPath;
+pub use event_loop::raw_commands::{RawCommand, RawResponse};
+pub use handle::Initiator;
 pub use initiator_api as api;
 pub use login_markers::has_ever_logged_in;
-pub use raw_commands::{RawCommand, RawResponse};

@@ -25,8 +25,8 @@ use super::sysfs::{self, SysfsSession};
 use super::transport::{Event, Events, HostParameter, Parameter, StopMode, Transport, TransportError};
 use crate::api::{ConnectParams, InitiatorError};
 use crate::config;
+use crate::event_loop::sessions::host_text;
 use crate::resolve::{LookupError, resolve_with_timeout};
-use crate::sessions::host_text;
 
 /// How long a lookup may take if an earlier one has succeeded. The resolver may be waiting for the session's own disk.
 const REPEATED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -207,8 +207,11 @@ impl Connection {
         address: SocketAddr,
         deadline: Instant,
     ) -> io::Result<Result<OwnedFd, Interruption>> {
-        let socket =
-            crate::sockets::client_socket(address, self.connect.source, self.connect.device.as_deref())?;
+        let socket = crate::event_loop::sockets::client_socket(
+            address,
+            self.connect.source,
+            self.connect.device.as_deref(),
+        )?;
         sockopt::set_tcp_nodelay(&socket, true)?;
         rustix::io::ioctl_fionbio(&socket, true)?;
 

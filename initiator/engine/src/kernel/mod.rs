@@ -29,7 +29,7 @@ use self::record::{SessionRecord, sessions_of_incarnations};
 use self::supervisor::{Ending, SessionState, Supervisor};
 use self::transport::{Events, Transport, TransportError};
 use crate::api::{ConnectParams, InitiatorError, InitiatorErrorKind, SessionView, Sid};
-use crate::session_status::COUNTER_NAMES;
+use crate::event_loop::session_status::COUNTER_NAMES;
 use crate::{Initiator, config};
 pub use record::{NodeSettings, devices_of_incarnations, is_own_session, sessions_without_daemon};
 pub use recovery::{RECOVERY_COMMAND, recovery_main};
@@ -367,7 +367,9 @@ impl KernelInitiator {
 
         let result = supervisor.and_then(|mut supervisor| match supervisor.log_in() {
             Ok(()) => self.supervise(supervisor, None),
-            Err(AttemptError::Login(failure)) => Err(crate::sessions::login_error(&failure, true)),
+            Err(AttemptError::Login(failure)) => {
+                Err(crate::event_loop::sessions::login_error(&failure, true))
+            }
             Err(cause) => Err(other_error(cause)),
         });
         if result.is_err() {

@@ -11,7 +11,7 @@ use super::connection::session_config;
 use super::recovery_protocol::LoginSettings;
 use super::sysfs::SysfsSession;
 use crate::api::{ConnectParams, InitiatorError, InitiatorErrorKind, SessionView, Sid};
-use crate::session_status::without_secrets;
+use crate::event_loop::session_status::without_secrets;
 
 const DIRECTORY: &str = "/run/plinth/kernel-sessions";
 

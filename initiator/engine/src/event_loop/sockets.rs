@@ -15,7 +15,7 @@ use initiator_session::{ConnId, RxBatch, TxBatch};
 use iscsi::address::{Host, TargetAddress};
 use reactor::{Event, Handle, ReactorContext, Ring, net};
 
-use crate::event_loop::{InitiatorEngine, with_session};
+use super::{InitiatorEngine, with_session};
 use crate::resolve::{LookupError, resolve_async};
 
 /// The maximum number of segments per send.
@@ -61,6 +61,16 @@ impl SessionSocket {
             (_, Some(handle)) => net::abort_connection(&**handle),
             (_, None) => {}
         }
+    }
+
+    pub fn local_address(&self) -> Option<IpAddr> {
+        net::local(&**self.handle.as_ref()?).ok().map(|a| a.ip())
+    }
+
+    /// The session, connection, ring token and handle of the socket in `slot`, if it is open.
+    fn if_open(&self, token_range: u8, slot: u32) -> Option<(u32, ConnId, u64, Rc<Handle>)> {
+        let handle = self.handle.as_ref().filter(|_| matches!(self.state, SocketState::Open))?;
+        Some((self.session, self.id, token(token_range, slot, self.serial), Rc::clone(handle)))
     }
 }
 
@@ -253,7 +263,7 @@ impl InitiatorEngine {
 
     /// Closes a connection that the session no longer needs.
     pub fn close(&mut self, session: u32, id: ConnId) {
-        let Some(slot) = self.slot_index_of(session, id) else { return };
+        let Some(slot) = self.sessions.get(session as usize).and_then(|s| s.socket_slot(id)) else { return };
         let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
         socket.abort(&self.ring);
         socket.state = SocketState::Closed;
@@ -285,11 +295,6 @@ impl InitiatorEngine {
                 self.release_socket(slot);
             }
         }
-    }
-
-    pub fn slot_index_of(&self, session: u32, id: ConnId) -> Option<u32> {
-        let entry = self.sessions.get(session as usize)?;
-        entry.sockets.iter().find(|&&(conn, _)| conn == id).map(|&(_, slot)| slot)
     }
 
     fn on_received(&mut self, slot: u32, batch: RxBatch, result: io::Result<usize>) {
@@ -349,14 +354,9 @@ impl InitiatorEngine {
         any
     }
 
-    fn open_socket(&self, slot: u32) -> Option<(u32, ConnId, u64, Rc<Handle>)> {
-        let socket = self.sockets.get(slot as usize).filter(|s| matches!(s.state, SocketState::Open))?;
-        let handle = Rc::clone(socket.handle.as_ref()?);
-        Some((socket.session, socket.id, token(self.token_range, slot, socket.serial), handle))
-    }
-
     fn start_receive(&mut self, slot: u32) {
-        let Some((session, id, token, handle)) = self.open_socket(slot) else { return };
+        let open = self.sockets.get(slot as usize).and_then(|s| s.if_open(self.token_range, slot));
+        let Some((session, id, token, handle)) = open else { return };
         let Some(batch) = with_session!(self, session, take_rx, id).flatten() else { return };
         self.ring.receive(&handle, token, batch);
 
@@ -366,7 +366,8 @@ impl InitiatorEngine {
     }
 
     fn send_ready(&mut self, slot: u32) {
-        let Some((session, id, token, handle)) = self.open_socket(slot) else { return };
+        let open = self.sockets.get(slot as usize).and_then(|s| s.if_open(self.token_range, slot));
+        let Some((session, id, token, handle)) = open else { return };
         let batch = with_session!(self, session, take_tx, id, SEGMENTS_MAX, SEND_BYTES_MAX).flatten();
         let Some(batch) = batch else { return };
         self.ring.send(&handle, token, batch);
@@ -374,14 +375,6 @@ impl InitiatorEngine {
         if let Some(socket) = self.sockets.get_mut(slot as usize) {
             socket.sending = true;
         }
-    }
-
-    /// Returns a session's source address.
-    pub fn local_address(&self, session: u32) -> Option<IpAddr> {
-        let entry = self.sessions.get(session as usize)?;
-        let &(_, slot) = entry.sockets.first()?;
-        let handle = self.sockets.get(slot as usize)?.handle.as_ref()?;
-        net::local(&**handle).ok().map(|a| a.ip())
     }
 }
 

@@ -11,7 +11,16 @@
 //! serves as the command's token. Calling a state machine schedules it for polling, so its actions are run before the loop iteration
 //! ends.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+mod disks;
+pub(crate) mod held_paths;
+mod imported_device;
+mod incarnation;
+pub(crate) mod raw_commands;
+pub(crate) mod session_status;
+pub(crate) mod sessions;
+pub(crate) mod sockets;
+
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -23,12 +32,13 @@ use initiator_scsi::{Command, CommandOutcome, CompletedCommand};
 use reactor::{DeviceInbox, Event, Handler, HandlerRef, ReactorContext, Ring, SystemEntropy};
 use slab::Slab;
 
+use self::disks::{DiskEntry, DiskIdentity, PathEntry};
+use self::raw_commands::RawResponse;
+use self::sessions::SessionEntry;
+use self::sockets::SessionSocket;
 use crate::api::InitiatorError;
 use crate::change_feed::ChangeFeed;
-use crate::disks::{DiskEntry, DiskIdentity, PathEntry, StaleLun};
-use crate::raw_commands::RawResponse;
-use crate::sessions::SessionEntry;
-use crate::sockets::SessionSocket;
+use crate::stale_luns::StaleLuns;
 
 /// The originator of a command in flight.
 pub(crate) enum CommandOwner {
@@ -64,15 +74,12 @@ pub(crate) struct InitiatorEngine {
     pub identities: HashMap<DiskIdentity, u32>,
     /// The LUN resets in flight, each with the key of the requesting disk and that disk's token.
     pub resets: Slab<(u32, u64)>,
-    /// The targets that may still execute an earlier process's writes. A target is removed once a scan has created the disks for
-    /// all of its LUNs.
-    pub inherited_targets: BTreeSet<String>,
+
     /// Whether the watcher admits held paths. Otherwise, none is held.
     pub checks_paths: bool,
     /// The serial number of the last held path.
     pub last_hold: u64,
-    /// The LUNs that may still execute the writes of removed disks.
-    pub stale_luns: VecDeque<StaleLun>,
+    pub stale_luns: StaleLuns,
     pub inbox: Rc<DeviceInbox>,
     /// The number of the latest scan.
     pub scans: u64,
@@ -151,10 +158,10 @@ impl InitiatorEngine {
             disks: Slab::new(),
             identities: HashMap::new(),
             resets: Slab::new(),
-            inherited_targets: BTreeSet::new(),
+
             checks_paths: false,
             last_hold: 0,
-            stale_luns: VecDeque::new(),
+            stale_luns: StaleLuns::default(),
             inbox: Rc::default(),
             scans: 0,
             events: Vec::new(),

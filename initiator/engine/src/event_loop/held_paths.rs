@@ -5,9 +5,9 @@
 
 use initiator_disk::Disk;
 
+use super::InitiatorEngine;
 use crate::DiskChange;
 use crate::api::Sid;
-use crate::event_loop::InitiatorEngine;
 
 /// A path that waits for [`crate::Initiator::admit_path`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,9 +12,9 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use base::NodeIncarnation;
 
+use super::{InitiatorEngine, with_session};
 use crate::DiskChange;
 use crate::api::{InitiatorError, InitiatorErrorKind};
-use crate::event_loop::{InitiatorEngine, with_session};
 
 impl InitiatorEngine {
     /// Moves the sessions that were created outside the cluster into `incarnation`, so that the storage can fence them. Their disks stay.

@@ -17,18 +17,14 @@ use iscsi::pdu::{TmfFunction, TmfResponse};
 use reactor::{LocalChannel, ServedDevice};
 use sha2::{Digest, Sha256};
 
+use super::imported_device::ImportedDevice;
+use super::sessions::SessionLun;
+use super::{CommandOwner, InitiatorEngine, with_disk, with_session};
 use crate::DiskChange;
 use crate::api::{ConnectParams, DiskView, PathView as ApiPathView, UnitView};
-use crate::event_loop::{CommandOwner, InitiatorEngine, with_disk, with_session};
-use crate::imported_device::ImportedDevice;
-use crate::sessions::SessionLun;
 
 /// Peripheral device type of a disk (SPC-4 6.4.2).
 const DEVICE_TYPE_DISK: u8 = 0;
-
-/// The maximum length of `stale_luns`, the list of LUNs whose disks were removed with stale writes. Beyond it, the oldest entry is
-/// dropped.
-const STALE_LUNS_MAX: usize = 4096;
 
 /// The prefixes of stock tgt's default designators, which are followed by the target and LUN numbers.
 const TGT_DESIGNATOR_PREFIXES: [&str; 2] = ["360000000000000000e", "1IET     0"];
@@ -91,12 +87,6 @@ impl DiskIdentity {
 /// Derives [`DiskView::id`] from a LUN's identity. Cluster members compare the results, so the function must not change.
 fn disk_id(lun_key: &str) -> u64 {
     Sha256::digest(lun_key).iter().take(8).fold(0, |id, &byte| id << 8 | u64::from(byte))
-}
-
-/// A LUN that may still execute writes of a disk that has been removed.
-pub(crate) struct StaleLun {
-    lun_key: String,
-    pub target: String,
 }
 
 /// A path to a disk: one LUN in one session.
@@ -296,7 +286,7 @@ impl InitiatorEngine {
         if scanned.failed.is_empty()
             && let Some(target) = &connect.target
         {
-            self.inherited_targets.remove(target);
+            self.stale_luns.on_scan_complete(target);
         }
 
         if let Some(entry) = self.sessions.get_mut(session as usize) {
@@ -429,7 +419,7 @@ impl InitiatorEngine {
             let _ = self.registry.insert(&alias, device);
         }
 
-        let has_stale_writes = self.take_stale_writes(disk, target);
+        let has_stale_writes = self.stale_luns.take(&self.disks[disk as usize].lun_key, target);
         let is_held = known.is_some() && self.holds_paths_of(session);
         self.with_path(path, |disk, cx, path| {
             if is_held {
@@ -447,15 +437,6 @@ impl InitiatorEngine {
             self.hold_path(path);
         }
         path
-    }
-
-    /// Returns whether an earlier disk for this LUN, or an earlier process, left writes that `target` may still execute. The LUN
-    /// is removed from `stale_luns`, because `disk` tracks its stale writes from now on.
-    fn take_stale_writes(&mut self, disk: u32, target: &str) -> bool {
-        let lun_key = &self.disks[disk as usize].lun_key;
-        let before = self.stale_luns.len();
-        self.stale_luns.retain(|stale| stale.lun_key != *lun_key);
-        self.stale_luns.len() < before || self.inherited_targets.contains(target)
     }
 
     fn add_disk(
@@ -603,8 +584,7 @@ impl InitiatorEngine {
         }
 
         if entry.state_machine.has_stale_writes() {
-            self.stale_luns.truncate(STALE_LUNS_MAX - 1);
-            self.stale_luns.push_front(StaleLun { lun_key: entry.lun_key.clone(), target });
+            self.stale_luns.add(entry.lun_key.clone(), target);
         }
 
         if self.disks.iter().all(|(_, other)| other.id != entry.id) {

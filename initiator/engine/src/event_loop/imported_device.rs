@@ -12,7 +12,7 @@ use block::{
 };
 use reactor::{HandlerRef, ServedDevice};
 
-use crate::event_loop::InitiatorEngine;
+use super::InitiatorEngine;
 
 #[derive(Debug)]
 pub(crate) struct ImportedDevice {

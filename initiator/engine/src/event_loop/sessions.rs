@@ -13,8 +13,8 @@ use iscsi::discovery::SendTargetsResponse;
 use iscsi::pdu::LoginStatus;
 use smallvec::SmallVec;
 
+use super::{CommandOwner, InitiatorEngine, with_disk, with_session};
 use crate::api::{ConnectParams, DiscoveredTarget, InitiatorError, InitiatorErrorKind, Sid};
-use crate::event_loop::{CommandOwner, InitiatorEngine, with_disk, with_session};
 
 /// How long the LUNs of a new or rescanned session may take to respond.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -90,6 +90,11 @@ impl SessionEntry {
             && current.port == connect.port
             && current.iface == connect.iface
             && current.qualifier == connect.qualifier
+    }
+
+    /// The slot of a connection's socket.
+    pub fn socket_slot(&self, id: ConnId) -> Option<u32> {
+        self.sockets.iter().find(|&&(conn, _)| conn == id).map(|&(_, slot)| slot)
     }
 }
 
@@ -228,12 +233,12 @@ impl InitiatorEngine {
         match action {
             SessionAction::Completed { token, completed } => self.completed(key, token, completed),
             SessionAction::Transmit(conn) => {
-                if let Some(slot) = self.slot_index_of(key, conn) {
+                if let Some(slot) = self.sessions.get(key as usize).and_then(|s| s.socket_slot(conn)) {
                     self.sockets_to_transmit.push(slot);
                 }
             }
             SessionAction::Resume(conn) => {
-                if let Some(slot) = self.slot_index_of(key, conn) {
+                if let Some(slot) = self.sessions.get(key as usize).and_then(|s| s.socket_slot(conn)) {
                     self.sockets_to_rearm.push(slot);
                 }
             }
@@ -534,10 +539,8 @@ impl InitiatorEngine {
 
     /// Whether `target` has neither a session nor stale writes that it may still execute.
     pub fn is_target_unused(&self, target: &str) -> bool {
-        let is_target = |other: Option<&str>| other == Some(target);
-        !self.sessions.iter().any(|(_, s)| is_target(s.connect.target.as_deref()))
-            && !self.stale_luns.iter().any(|lun| is_target(Some(&lun.target)))
-            && !self.inherited_targets.contains(target)
+        !self.sessions.iter().any(|(_, s)| s.connect.target.as_deref() == Some(target))
+            && !self.stale_luns.has_target(target)
     }
 }
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status};
 
+use super::{CommandOwner, InitiatorEngine, with_disk};
 use crate::api::{InitiatorError, InitiatorErrorKind, Sid};
-use crate::event_loop::{CommandOwner, InitiatorEngine, with_disk};
 
 /// The maximum amount of data that a command sends or receives.
 pub(crate) const BYTES_MAX: usize = 64 * 1024;

@@ -3,9 +3,9 @@
 use initiator_session::{InitiatorSessionState, SessionStats, SessionStatus};
 use iscsi::params::ConnectionParams;
 
+use super::InitiatorEngine;
+use super::sessions::{SessionEntry, host_text};
 use crate::api::{Account, ConnectParams, SessionView};
-use crate::event_loop::InitiatorEngine;
-use crate::sessions::{SessionEntry, host_text};
 
 impl InitiatorEngine {
     /// Returns the status of every session except discovery sessions.
@@ -27,7 +27,10 @@ impl InitiatorEngine {
             current_host: host_text(&info.current.host),
             current_port: info.current.port,
             group: info.portal_group.map_or(entry.connect.group, i32::from),
-            local: self.local_address(key),
+            local: entry
+                .sockets
+                .first()
+                .and_then(|&(_, slot)| self.sockets.get(slot as usize)?.local_address()),
             connection_state: connection_state(info.state, entry).to_owned(),
             session_state: session_state(info.state).to_owned(),
             internal_state: if info.state == InitiatorSessionState::Failed { "REOPEN" } else { "NO CHANGE" }
