@@ -5,10 +5,9 @@ use std::ops::Range;
 use base::Mono;
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
-use crate::application;
-use crate::context::Context;
-use crate::disk::superblock;
-use crate::effect::Effect;
+use crate::effect::{ApplicationStep, Effect};
+use crate::shared::context::Context;
+use crate::shared::disk::superblock;
 
 /// An administrative action on a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +42,7 @@ pub enum AdminAction {
 pub fn change_state_and_reply(cx: &mut Context<'_>, new: ReplicaState) {
     cx.change_state(new);
     cx.emit(Effect::Reply(Ok(())));
-    cx.emit(application::Step::Thaw);
+    cx.emit(ApplicationStep::Thaw);
 }
 
 /// Returns the state in which I/O is suspended or resumed.
@@ -105,6 +104,6 @@ pub fn peer_fenced(cx: &mut Context<'_>, peer_disk: DiskState) {
     let disk = if state.disk == DiskState::Consistent { DiskState::UpToDate } else { state.disk };
 
     cx.change_state(ReplicaState { disk, peer_disk, suspended_fencing: false, ..state });
-    cx.emit(application::Step::Thaw);
-    cx.emit(application::Step::ContinueWithoutPeer);
+    cx.emit(ApplicationStep::Thaw);
+    cx.emit(ApplicationStep::ContinueWithoutPeer);
 }

@@ -13,18 +13,17 @@ use replicator_wire::{
 };
 
 use crate::api::{DisconnectReason, PeerStaleness, VolumeEvent};
-use crate::context::Context;
-use crate::disk::{generations, superblock};
-use crate::effect::Effect;
+use crate::effect::{ApplicationStep, ComparisonStep, Effect, ResyncCause, ResyncStep};
 use crate::generation::{ComparisonRules, NodeGenerations, compare};
-use crate::primary::ResyncCause;
-use crate::reports::{self, LastPrimary};
-use crate::resync::{self, Resync};
+use crate::resync::Resync;
+use crate::shared::context::Context;
+use crate::shared::disk::{generations, superblock};
+use crate::shared::reports::{self, LastPrimary};
+use crate::shared::sizes;
 use crate::state_rules::FencingPolicy;
 use crate::sync_decision::{
     ConnectRefusal, ResyncDirection, SyncDecision, SyncVerdict, VolumeReport, decide,
 };
-use crate::{application, sizes};
 
 /// Blocks per word of DRBD's bitmap.
 const WORD_BLOCKS: u64 = 64;
@@ -39,25 +38,14 @@ pub enum Comparison {
     DryRunFinished,
 }
 
-/// Where this part continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Sends this node's sizes, generations and state.
-    Introduce,
-    /// The same, after a new generation if one is due.
-    Open,
-    /// Sends this node's sizes and state, as a node without a disk does.
-    OpenWithoutDisk,
-}
-
-pub fn step(cx: &mut Context<'_>, step: Step) {
+pub fn step(cx: &mut Context<'_>, step: ComparisonStep) {
     // The peer may lack some writes, so the generations must not look equal.
-    if step == Step::Open && cx.disk.generation.is_due() && cx.disk.is_attached() {
+    if step == ComparisonStep::Open && cx.disk.generation.is_due() && cx.disk.is_attached() {
         generations::start(cx);
     }
 
     sizes::send(cx);
-    if step != Step::OpenWithoutDisk {
+    if step != ComparisonStep::OpenWithoutDisk {
         reports::send_uuids(cx);
     }
     reports::send_state(cx);
@@ -73,7 +61,7 @@ pub fn start(cx: &mut Context<'_>) {
         disk: cx.local_disk_state(),
         ..cx.state()
     });
-    cx.emit(Step::Open);
+    cx.emit(ComparisonStep::Open);
 }
 
 /// Tells a connected peer that this node now has the volume.
@@ -115,7 +103,7 @@ pub fn start_late(cx: &mut Context<'_>) -> bool {
     cx.disk.record_state(state.disk);
     cx.disk.generation.handshake_started();
     cx.change_state(ReplicaState { connection: Conn::WFReportParams, disk: DiskState::Attaching, ..state });
-    cx.emit(Step::OpenWithoutDisk);
+    cx.emit(ComparisonStep::OpenWithoutDisk);
     true
 }
 
@@ -132,7 +120,7 @@ pub fn announce_attached_disk(cx: &mut Context<'_>) -> bool {
     // The peer replies with its current generations.
     cx.reports.set_peer_uuids(None);
     cx.change_state(ReplicaState { disk: DiskState::Negotiating, ..state });
-    cx.emit(Step::Introduce);
+    cx.emit(ComparisonStep::Introduce);
     true
 }
 
@@ -238,7 +226,7 @@ impl Comparison {
 
         if Resync::is_target_report(&old, peer, peer_disk) {
             cx.change_state(ReplicaState { peer: peer_role, ..old });
-            return cx.emit(resync::Step::TargetFinished);
+            return cx.emit(ResyncStep::TargetFinished);
         }
 
         // There are no generations to compare with. Only the handshake checks whether a diskless peer may use this disk's data.
@@ -282,10 +270,10 @@ impl Comparison {
         }
 
         cx.change_state(new);
-        cx.emit(application::Step::RecheckConflicts);
-        cx.emit(application::Step::Thaw);
+        cx.emit(ApplicationStep::RecheckConflicts);
+        cx.emit(ApplicationStep::Thaw);
         if old.connection == Conn::WFReportParams {
-            cx.emit(application::Step::RecheckFlushes);
+            cx.emit(ApplicationStep::RecheckFlushes);
         }
     }
 }
@@ -305,7 +293,7 @@ fn follow_peer(cx: &mut Context<'_>, peer: &ReplicaState, mut new: ReplicaState)
     } else if peer.connection == Conn::Ahead && new.connection != Conn::Behind {
         // The next resync is a new one, so its handler must run again.
         new.connection = Conn::Behind;
-        cx.emit(resync::Step::Prepare);
+        cx.emit(ResyncStep::Prepare);
     }
 
     new
@@ -455,7 +443,7 @@ fn prepare_resync(
     });
     let differs_only_by_crash = is_same_generation && cx.disk.has_just_crashed() && !peer_has_changes;
 
-    cx.emit(resync::Step::EvaluateFallback(
+    cx.emit(ResyncStep::EvaluateFallback(
         survivor_has_all && differs_only_by_crash && cx.local_disk_state() >= DiskState::Consistent,
     ));
     if direction == ResyncDirection::Target {
@@ -465,7 +453,7 @@ fn prepare_resync(
             peer_role,
         }));
     }
-    cx.emit(resync::Step::Prepare);
+    cx.emit(ResyncStep::Prepare);
 }
 
 /// Marks the blocks that must be copied although neither bitmap has them.

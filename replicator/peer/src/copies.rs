@@ -11,7 +11,7 @@ use replicator_wire::packet::{CopyWrite, DataHead};
 use twox_hash::XxHash3_64;
 
 use crate::buffer_copy;
-use crate::context::Context;
+use crate::shared::context::Context;
 use crate::units::SECTOR_BYTES;
 
 /// A CRC would not do: all data whose blocks end with their own CRC has the same one.

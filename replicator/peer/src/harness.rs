@@ -10,11 +10,11 @@ use replicator_wire::{
 };
 
 use crate::api::{ConnectionParameters, EngineAction, VolumeConfig};
-use crate::context::Context;
 use crate::effect::Effect;
 use crate::generation::ComparisonRules;
 use crate::link::LinkState;
 use crate::shared::SharedState;
+use crate::shared::context::Context;
 use crate::sync_decision::SplitBrainPolicies;
 
 pub const PLINTH: ComparisonRules =

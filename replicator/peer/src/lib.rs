@@ -15,9 +15,9 @@
 //! | [`resync`] | how differing blocks are copied, from the bitmap exchange to the end |
 //! | [`verify`], [`repair`] | how both disks are compared, and how a damaged block is replaced |
 //! | [`primary`] | whether a primary's applications may continue after a restart or a lost disk |
-//! | [`disk`], [`sizes`] | the local disk from attach to detach, its metadata, and the device's size |
+//! | [`shared::disk`], [`shared::sizes`] | the local disk from attach to detach, its metadata, and the device's size |
 //!
-//! A part cannot reach another part. It works on its own state and on a [`context::Context`], and leaves the rest to effects, so
+//! A part cannot reach another part. It works on its own state and on a [`shared::context::Context`], and leaves the rest to effects, so
 //! a test can run it without a volume.
 //! [`capabilities`] lists what differs between peers.
 //!
@@ -39,7 +39,7 @@
 //! - After a daemon restart, a former primary suspends I/O until it has consulted its peer, and stays secondary if the peer may
 //!   have written. It then removes the block devices on top, in an order that survives another crash
 //!   (replicator/engine/src/revocation.rs).
-//! - With protocol C and one primary, an epoch lasts until a flush is needed (epoch_batch.rs). DRBD ends it at the first completed
+//! - With protocol C and one primary, an epoch lasts until a flush is needed (epochs/batch.rs). DRBD ends it at the first completed
 //!   write.
 //! - A failing disk is detached only if the peer has the data.
 //! - Outdated data stays Outdated when the node connects to a diskless peer. DRBD marks it UpToDate and serves stale data.
@@ -55,11 +55,8 @@ mod application;
 mod buffer_copy;
 mod capabilities;
 mod comparison;
-mod context;
 mod copies;
-mod disk;
 mod effect;
-mod epoch_batch;
 pub mod epochs;
 pub mod generation;
 pub mod handshake;
@@ -73,12 +70,10 @@ mod peer_io;
 mod primary;
 mod range_locks;
 mod repair;
-mod reports;
 mod resource;
 mod resync;
 mod sequence;
 mod shared;
-mod sizes;
 pub mod state_rules;
 pub mod sync_decision;
 mod units;
@@ -87,6 +82,6 @@ mod volume;
 
 pub use admin::AdminAction;
 pub use api::*;
-pub use disk::OutOfSyncBatch;
-pub use resource::ReplicatedResource;
+pub use resource::{ReplicatedResource, VolumeSet};
 pub use resync::{SkipProgress, SkipRequest, SkipTicket};
+pub use shared::disk::OutOfSyncBatch;

@@ -1,5 +1,7 @@
 //! The connection state that all volumes of a resource share.
 
+use std::time::Duration;
+
 use base::Mono;
 use replicator_wire::{MetaPacket, Protocol};
 
@@ -48,6 +50,11 @@ impl LinkState {
     /// Whether the peer cannot be asked for the result of a write.
     pub fn lacks_write_acks(&self) -> bool {
         self.parameters.protocol != Protocol::C && !self.capabilities.write_acks
+    }
+
+    /// When the peer has left all requests unanswered for `timeout`.
+    pub fn request_deadline(&self, timeout: Option<Duration>) -> Option<Mono> {
+        Some(self.last_progress_at? + timeout?)
     }
 
     /// Counts a ping, and returns the action that sends it.

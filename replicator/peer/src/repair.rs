@@ -15,12 +15,11 @@ use checksums::{Access, PeerCopy, is_mismatch};
 use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, DpFlags, Extent, Role};
 
-use crate::application;
-use crate::context::Context;
-use crate::effect::Effect;
-use crate::operation::{ReadKey, RepairKey, Table, WriteKey};
+use crate::effect::{ApplicationStep, Effect, RepairStep, Requester};
+use crate::operation::{RepairKey, Table};
 use crate::range_locks::{RangeLockKind, overlap};
 use crate::shared::SharedState;
+use crate::shared::context::Context;
 use crate::units::{BLOCK_BYTES, BLOCK_SECTORS, extent};
 
 /// Set in a repair's request ID. A Plinth peer then also offers stale data. Other peers treat it as an ordinary read.
@@ -30,22 +29,6 @@ const DISK_ERRORS_MAX: u8 = 3;
 
 pub fn is_repair_id(id: BlockId) -> bool {
     id.to_u64() & REPAIR_FLAG != 0
-}
-
-/// Where this part continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    StartBlock(RepairKey),
-    /// Gives up the current block.
-    SkipBlock(RepairKey),
-}
-
-/// Who waits for a repair.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Requester {
-    Scrubber,
-    Read(ReadKey),
-    Write(WriteKey),
 }
 
 #[derive(Debug)]
@@ -129,10 +112,10 @@ impl Repairs {
         self.start_block(cx, key)
     }
 
-    pub fn step(&mut self, cx: &mut Context<'_>, step: Step) -> Checked {
+    pub fn step(&mut self, cx: &mut Context<'_>, step: RepairStep) -> Checked {
         match step {
-            Step::StartBlock(key) => self.start_block(cx, key),
-            Step::SkipBlock(key) => self.finish_block(cx, key, false),
+            RepairStep::StartBlock(key) => self.start_block(cx, key),
+            RepairStep::SkipBlock(key) => self.finish_block(cx, key, false),
         }
     }
 
@@ -167,10 +150,10 @@ impl Repairs {
         match requester {
             Requester::Scrubber => {}
             Requester::Read(key) => {
-                cx.emit(application::Step::RetryRead { key, has_failed_repair: has_failed });
+                cx.emit(ApplicationStep::RetryRead { key, has_failed_repair: has_failed });
             }
-            Requester::Write(key) if has_failed => cx.emit(application::Step::RefuseWrite(key)),
-            Requester::Write(key) => cx.emit(application::Step::BeginWrite(key)),
+            Requester::Write(key) if has_failed => cx.emit(ApplicationStep::RefuseWrite(key)),
+            Requester::Write(key) => cx.emit(ApplicationStep::BeginWrite(key)),
         }
         Ok(())
     }
@@ -245,7 +228,7 @@ impl Repairs {
             _ => return self.finish_block(cx, key, result.is_ok()),
         }
 
-        cx.emit(Step::StartBlock(key));
+        cx.emit(RepairStep::StartBlock(key));
         Ok(())
     }
 
@@ -290,7 +273,7 @@ impl Repairs {
     /// Continues the repairs that were waiting for the lost peer.
     pub fn connection_lost(&mut self, cx: &mut Context<'_>) {
         for key in self.0.keys_where(BlockRepair::waits_for_peer) {
-            cx.emit(Step::SkipBlock(key));
+            cx.emit(RepairStep::SkipBlock(key));
         }
     }
 

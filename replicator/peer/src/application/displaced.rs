@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use super::Waiter;
+use crate::effect::Waiter;
 use crate::operation::WriteKey;
 use crate::range_locks::overlap;
 

@@ -8,12 +8,13 @@ use block::{IoErrorKind, Request};
 use replicator_wire::packet::DataHead;
 use replicator_wire::{DataPacket, DpFlags, Extent, Protocol, Role};
 
-use super::{ApplicationIo, Step, WaitReason, Waiter, refuses_unacked_write};
-use crate::context::Context;
-use crate::disk::generations;
-use crate::effect::Effect;
+use super::wait_queues::WaitReason;
+use super::{ApplicationIo, refuses_unacked_write};
+use crate::effect::{ApplicationStep, Effect, Waiter};
 use crate::epochs::WriteEpoch;
 use crate::operation::{EMPTY_WRITE_ID, FlushKey};
+use crate::shared::context::Context;
+use crate::shared::disk::generations;
 
 /// Why a flush does not cover the peer's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,7 +128,7 @@ impl ApplicationIo {
 
         if !is_ok {
             cx.emit(Effect::FailDisk);
-            cx.emit(Step::Resume(Waiter::Flush(key)));
+            cx.emit(ApplicationStep::Resume(Waiter::Flush(key)));
             return Ok(());
         }
 

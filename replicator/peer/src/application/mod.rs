@@ -6,7 +6,7 @@
 //!   flush ─────────────────────────────────────────────▶ disk and barrier ─▶ completed  (flushes)
 //! ```
 //!
-//! A request that cannot proceed waits in [`wait_queues`] or behind a [`displaced`] write, and continues with a [`Step`].
+//! A request that cannot proceed waits in [`wait_queues`] or behind a [`displaced`] write, and continues with a [`ApplicationStep`].
 
 mod displaced;
 mod flushes;
@@ -27,58 +27,10 @@ use self::split::SplitWrite;
 use self::wait_queues::{WaitQueues, WaitReason};
 use self::writes::Write;
 use crate::api::{InFlightCounts, VolumeEvent, WriteTiming};
-use crate::context::Context;
+use crate::effect::{ApplicationStep, Waiter};
 use crate::operation::{FlushKey, OperationId, ReadKey, SplitKey, Table, WriteKey};
 use crate::shared::SharedState;
-
-/// A request that has started.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Waiter {
-    Write(WriteKey),
-    Read(ReadKey),
-    Flush(FlushKey),
-}
-
-/// Where this part continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Continues a request at the stage that it had reached.
-    Resume(Waiter),
-
-    BeginWrite(WriteKey),
-    LockWrite(WriteKey),
-    TransmitWrite(WriteKey),
-    /// Submits a write that the peer does not get.
-    SubmitWriteLocally(WriteKey),
-    SettleWrite(WriteKey),
-    FinishWrite(WriteKey),
-    CompleteWrite(WriteKey),
-    /// Fails a write whose partial block could not be repaired.
-    RefuseWrite(WriteKey),
-    SubmitPart(SplitKey),
-
-    LockRead(ReadKey),
-    StartRead(ReadKey),
-    RetryRead {
-        key: ReadKey,
-        has_failed_repair: bool,
-    },
-    RecoverRead(ReadKey, IoError),
-
-    /// Resumes the requests that were suspended.
-    Thaw,
-    /// Schedules that for the end of the event.
-    Wake,
-    /// Fails the requests that have not started.
-    FailHeld,
-    /// The peer is gone, and the state says whether this node may continue.
-    ContinueWithoutPeer,
-    ResumeAdmitted,
-    ResumeDelayed,
-    /// Rechecks the writes that wait for a peer write.
-    RecheckConflicts,
-    RecheckFlushes,
-}
+use crate::shared::context::Context;
 
 /// The applications' requests in flight.
 #[derive(Debug, Default)]
@@ -192,36 +144,42 @@ impl ApplicationIo {
         Ok(())
     }
 
-    pub fn step(&mut self, cx: &mut Context<'_>, step: Step) -> Checked {
+    pub fn step(&mut self, cx: &mut Context<'_>, step: ApplicationStep) -> Checked {
         match step {
-            Step::Resume(Waiter::Write(key)) if self.writes.get(key)?.has_begun() => {
+            ApplicationStep::Resume(Waiter::Write(key)) if self.writes.get(key)?.has_begun() => {
                 self.settle_write(cx, key)?;
             }
-            Step::Resume(Waiter::Write(key)) | Step::BeginWrite(key) => self.begin_write(cx, key)?,
-            Step::Resume(Waiter::Read(key)) | Step::StartRead(key) => self.start_read(cx, key)?,
-            Step::Resume(Waiter::Flush(key)) => self.settle_flush(cx, key)?,
+            ApplicationStep::Resume(Waiter::Write(key)) | ApplicationStep::BeginWrite(key) => {
+                self.begin_write(cx, key)?
+            }
+            ApplicationStep::Resume(Waiter::Read(key)) | ApplicationStep::StartRead(key) => {
+                self.start_read(cx, key)?
+            }
+            ApplicationStep::Resume(Waiter::Flush(key)) => self.settle_flush(cx, key)?,
 
-            Step::LockWrite(key) => self.lock_write(cx, key)?,
-            Step::TransmitWrite(key) => self.transmit_write(cx, key)?,
-            Step::SubmitWriteLocally(key) => self.submit_write(cx, key, None)?,
-            Step::SettleWrite(key) => self.settle_write(cx, key)?,
-            Step::FinishWrite(key) => self.finish_write(cx, key)?,
-            Step::CompleteWrite(key) => self.complete_write(cx, key)?,
-            Step::RefuseWrite(key) => self.refuse_write(cx, key)?,
-            Step::SubmitPart(key) => self.submit_next_part(cx, key)?,
+            ApplicationStep::LockWrite(key) => self.lock_write(cx, key)?,
+            ApplicationStep::TransmitWrite(key) => self.transmit_write(cx, key)?,
+            ApplicationStep::SubmitWriteLocally(key) => self.submit_write(cx, key, None)?,
+            ApplicationStep::SettleWrite(key) => self.settle_write(cx, key)?,
+            ApplicationStep::FinishWrite(key) => self.finish_write(cx, key)?,
+            ApplicationStep::CompleteWrite(key) => self.complete_write(cx, key)?,
+            ApplicationStep::RefuseWrite(key) => self.refuse_write(cx, key)?,
+            ApplicationStep::SubmitPart(key) => self.submit_next_part(cx, key)?,
 
-            Step::LockRead(key) => self.lock_read(cx, key)?,
-            Step::RetryRead { key, has_failed_repair } => self.retry_read(cx, key, has_failed_repair)?,
-            Step::RecoverRead(key, error) => self.recover_read(cx, key, error)?,
+            ApplicationStep::LockRead(key) => self.lock_read(cx, key)?,
+            ApplicationStep::RetryRead { key, has_failed_repair } => {
+                self.retry_read(cx, key, has_failed_repair)?
+            }
+            ApplicationStep::RecoverRead(key, error) => self.recover_read(cx, key, error)?,
 
-            Step::Thaw => self.thaw(cx)?,
-            Step::Wake => self.waiters.schedule_wakeup(),
-            Step::FailHeld => self.fail_held(cx),
-            Step::ContinueWithoutPeer => self.continue_without_peer(cx),
-            Step::ResumeAdmitted => _ = self.resume_admitted_writes(cx)?,
-            Step::ResumeDelayed => _ = self.resume_delayed_writes(cx),
-            Step::RecheckConflicts => _ = self.resume_all(cx, WaitReason::PeerWrite),
-            Step::RecheckFlushes => _ = self.resume_all(cx, WaitReason::PeerEpoch),
+            ApplicationStep::Thaw => self.thaw(cx)?,
+            ApplicationStep::Wake => self.waiters.schedule_wakeup(),
+            ApplicationStep::FailHeld => self.fail_held(cx),
+            ApplicationStep::ContinueWithoutPeer => self.continue_without_peer(cx),
+            ApplicationStep::ResumeAdmitted => _ = self.resume_admitted_writes(cx)?,
+            ApplicationStep::ResumeDelayed => _ = self.resume_delayed_writes(cx),
+            ApplicationStep::RecheckConflicts => _ = self.resume_all(cx, WaitReason::PeerWrite),
+            ApplicationStep::RecheckFlushes => _ = self.resume_all(cx, WaitReason::PeerEpoch),
         }
 
         Ok(())
@@ -232,7 +190,7 @@ impl ApplicationIo {
         let has_any = self.waiters.has_any(reason);
 
         while let Some(waiter) = self.waiters.pop(reason) {
-            cx.emit(Step::Resume(waiter));
+            cx.emit(ApplicationStep::Resume(waiter));
         }
         has_any
     }
@@ -253,7 +211,7 @@ impl ApplicationIo {
             Err(error) => cx.finish(request, Err(error)),
         }
 
-        cx.emit(Step::Thaw);
+        cx.emit(ApplicationStep::Thaw);
         Ok(())
     }
 
@@ -273,7 +231,7 @@ impl ApplicationIo {
         let is_due = !cx.is_frozen() && self.waiters.take_wakeup();
 
         if is_due {
-            cx.emit(Step::Thaw);
+            cx.emit(ApplicationStep::Thaw);
         }
         is_due
     }
@@ -284,8 +242,8 @@ impl ApplicationIo {
 
         for waiter in &unblocked {
             cx.emit(match *waiter {
-                Waiter::Read(key) => Step::LockRead(key),
-                waiter => Step::Resume(waiter),
+                Waiter::Read(key) => ApplicationStep::LockRead(key),
+                waiter => ApplicationStep::Resume(waiter),
             });
         }
         !unblocked.is_empty()
@@ -305,7 +263,7 @@ impl ApplicationIo {
     /// Resumes the requests that were waiting for the peer.
     fn continue_without_peer(&mut self, cx: &mut Context<'_>) {
         for key in self.reads.keys_where(Read::waits_for_peer) {
-            cx.emit(Step::StartRead(key));
+            cx.emit(ApplicationStep::StartRead(key));
         }
         for read in self.reads.values_mut() {
             read.record_peer_loss();
@@ -322,7 +280,7 @@ impl ApplicationIo {
             Waiter::Flush(_) => true,
         });
         for waiter in waiters {
-            cx.emit(Step::Resume(waiter));
+            cx.emit(ApplicationStep::Resume(waiter));
         }
     }
 

@@ -12,14 +12,14 @@ use checksums::{Access, is_mismatch};
 use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, DataPacket, Extent};
 
-use super::{ApplicationIo, Step, WaitReason, Waiter};
+use super::ApplicationIo;
+use super::wait_queues::WaitReason;
 use crate::api::VolumeEvent;
 use crate::buffer_copy;
-use crate::context::Context;
-use crate::effect::Effect;
+use crate::effect::{ApplicationStep, Effect, Requester, Waiter};
 use crate::operation::{Key, ReadKey};
 use crate::range_locks::RangeLockKind;
-use crate::repair::Requester;
+use crate::shared::context::Context;
 use crate::units::{SECTOR_BYTES, extent};
 
 /// How often a read is repeated after a repair.
@@ -164,7 +164,7 @@ impl ApplicationIo {
         }
 
         cx.emit(Effect::DataError);
-        cx.emit(Step::RecoverRead(key, error));
+        cx.emit(ApplicationStep::RecoverRead(key, error));
         Ok(())
     }
 

@@ -3,11 +3,12 @@
 use base::invariant::{Checked, require};
 use block::{IoError, Op, Request};
 
-use super::{ApplicationIo, Step};
+use super::ApplicationIo;
 use crate::buffer_copy;
 use crate::capabilities::PACKET_BYTES_MAX;
-use crate::context::Context;
+use crate::effect::ApplicationStep;
 use crate::operation::SplitKey;
+use crate::shared::context::Context;
 
 /// The largest part that carries no data.
 const RANGE_BYTES_MAX: u64 = 4 * PACKET_BYTES_MAX;
@@ -50,7 +51,7 @@ impl ApplicationIo {
         split.in_flight -= 1;
         split.result = split.result.and(result);
 
-        cx.emit(Step::SubmitPart(key));
+        cx.emit(ApplicationStep::SubmitPart(key));
         Ok(())
     }
 
@@ -79,7 +80,7 @@ impl ApplicationIo {
         split.in_flight += 1;
         self.new_write(cx, part, Some(key))?;
 
-        cx.emit(Step::SubmitPart(key));
+        cx.emit(ApplicationStep::SubmitPart(key));
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use block::Request;
 
-use super::Waiter;
+use crate::effect::Waiter;
 
 /// What a request in flight is waiting for.
 #[derive(Clone, Copy, Debug)]

@@ -7,14 +7,15 @@ use block::{IoError, IoErrorKind, Request};
 use replicator_wire::packet::BlockAck;
 use replicator_wire::{DiskState, Role, Seq, UuidFlags};
 
+use super::ApplicationIo;
+use super::wait_queues::WaitReason;
 use super::writes::{Conflict, Write, WriteStatus};
-use super::{ApplicationIo, Step, WaitReason, Waiter};
-use crate::context::Context;
-use crate::disk::generations;
-use crate::effect::Effect;
+use crate::effect::{ApplicationStep, Effect, Waiter};
 use crate::operation::{Key, WriteKey};
 use crate::range_locks::RangeLockKind;
-use crate::reports;
+use crate::shared::context::Context;
+use crate::shared::disk::generations;
+use crate::shared::reports;
 use crate::units::{SECTOR_BYTES, blocks, extent};
 
 /// Given that a write has failed on the peer, whether the peer has yet to report which disk stays up to date.
@@ -76,7 +77,7 @@ impl ApplicationIo {
         }
 
         cx.emit(Effect::DataError);
-        cx.emit(Step::SettleWrite(key));
+        cx.emit(ApplicationStep::SettleWrite(key));
         Ok(())
     }
 
@@ -213,7 +214,7 @@ impl ApplicationIo {
         }
 
         while let Some(Waiter::Write(key)) = self.waiters.pop(WaitReason::PeerState) {
-            cx.emit(Step::FinishWrite(key));
+            cx.emit(ApplicationStep::FinishWrite(key));
         }
         true
     }
@@ -267,7 +268,7 @@ impl ApplicationIo {
         let is_only_on_peer = write.disk == WriteStatus::Failed && write.is_on_peer();
         if is_only_on_peer && cx.has_data() && cx.has_up_to_date_peer() {
             cx.emit(Effect::FailDisk);
-            cx.emit(Step::CompleteWrite(key));
+            cx.emit(ApplicationStep::CompleteWrite(key));
             return Ok(());
         }
 

@@ -9,20 +9,20 @@ use block::{Bufs, CopyHint, Op, Request};
 use replicator_wire::packet::{DataHead, RangeWrite};
 use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, DpFlags, Protocol, Seq};
 
-use super::{ApplicationIo, Step, WaitReason, Waiter, refuses_unacked_write};
+use super::wait_queues::WaitReason;
+use super::{ApplicationIo, refuses_unacked_write};
 use crate::api::DisconnectReason;
-use crate::context::Context;
-use crate::disk::generations;
-use crate::disk::log::Admission;
-use crate::effect::Effect;
+use crate::effect::{ApplicationStep, Effect, Requester, ResyncStep, Waiter};
 use crate::epochs::WriteEpoch;
 use crate::link::LinkState;
 use crate::operation::{Key, SplitKey, WriteKey};
 use crate::range_locks::RangeLockKind;
-use crate::repair::Requester;
-use crate::shared::SharedState;
+use crate::shared::context::Context;
+use crate::shared::disk::generations;
+use crate::shared::disk::log::Admission;
+use crate::shared::{SharedState, reports};
 use crate::units::{BLOCK_BYTES, BLOCK_SECTORS, SECTOR_BYTES, blocks, extent};
-use crate::{buffer_copy, copies, reports, resync};
+use crate::{buffer_copy, copies, resync};
 
 /// The status of a write on the local disk or on the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -269,7 +269,7 @@ impl ApplicationIo {
                 Admission::Queued => return Ok(()),
                 Admission::Failed => {
                     cx.emit(Effect::FailDisk);
-                    cx.emit(Step::LockWrite(key));
+                    cx.emit(ApplicationStep::LockWrite(key));
                     return Ok(());
                 }
             }
@@ -289,8 +289,8 @@ impl ApplicationIo {
             cx.emit(Effect::FailDisk);
         }
 
-        cx.emit(Step::LockWrite(key));
-        cx.emit(Step::ResumeAdmitted);
+        cx.emit(ApplicationStep::LockWrite(key));
+        cx.emit(ApplicationStep::ResumeAdmitted);
         Ok(true)
     }
 
@@ -300,8 +300,8 @@ impl ApplicationIo {
             && !must_delay_write(cx)
             && let Some(waiter) = self.waiters.pop(WaitReason::Link)
         {
-            cx.emit(Step::Resume(waiter));
-            cx.emit(Step::ResumeDelayed);
+            cx.emit(ApplicationStep::Resume(waiter));
+            cx.emit(ApplicationStep::ResumeDelayed);
             return true;
         }
 
@@ -360,8 +360,8 @@ impl ApplicationIo {
         match resync::congestion(cx) {
             Some(policy) if policy.disconnects => cx.disconnect(DisconnectReason::Congested),
             Some(_) => {
-                cx.emit(resync::Step::GoAhead);
-                cx.emit(Step::TransmitWrite(key));
+                cx.emit(ResyncStep::GoAhead);
+                cx.emit(ApplicationStep::TransmitWrite(key));
                 return Ok(());
             }
             None => {}
@@ -393,7 +393,7 @@ impl ApplicationIo {
         let is_marked = cx.disk.mark_written_blocks(blocks(&write.sectors));
         if !is_marked {
             cx.emit(Effect::FailDisk);
-            cx.emit(Step::SubmitWriteLocally(key));
+            cx.emit(ApplicationStep::SubmitWriteLocally(key));
             return Ok(());
         }
 

@@ -1,7 +1,10 @@
 //! The one rule for requests that cross: see [`super`].
 
-use replicator_wire::StateChange;
 use replicator_wire::state::StateChangeReply;
+use replicator_wire::{ConnectionState as Conn, MetaPacket, StateChange};
+
+use crate::api::EngineAction;
+use crate::capabilities::Capabilities;
 
 /// What a request is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,6 +12,27 @@ pub enum Scope {
     Volume(u16),
     /// A disconnect, which concerns every volume.
     Connection,
+}
+
+impl Scope {
+    /// An old peer uses the packets of a volume's state change for the connection too.
+    pub fn of_request(volume: u16, change: StateChange, peer: &Capabilities) -> Scope {
+        let is_disconnect =
+            matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting | Conn::Connected));
+
+        if is_disconnect && !peer.connection_changes { Scope::Connection } else { Scope::Volume(volume) }
+    }
+
+    /// The action that answers a request of this scope.
+    pub fn reply(self, reply: StateChangeReply, peer: &Capabilities) -> EngineAction {
+        match self {
+            Scope::Volume(volume) => EngineAction::Meta { volume, packet: MetaPacket::StateChgReply(reply) },
+            Scope::Connection if peer.connection_changes => {
+                EngineAction::Meta { volume: 0, packet: MetaPacket::ConnStChgReply(reply) }
+            }
+            Scope::Connection => EngineAction::Meta { volume: 0, packet: MetaPacket::StateChgReply(reply) },
+        }
+    }
 }
 
 impl Scope {

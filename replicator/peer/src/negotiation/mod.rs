@@ -29,11 +29,11 @@ use replicator_wire::{
 };
 
 use crate::api::VolumeEvent;
-use crate::context::Context;
-use crate::effect::Effect;
-use crate::shared::{Facts, SharedState};
+use crate::effect::{Effect, ResyncStep};
+use crate::primary;
+use crate::shared::context::Context;
+use crate::shared::{Facts, SharedState, reports};
 use crate::state_rules::{check, check_state_transition, sanitize_state};
-use crate::{primary, reports, resync};
 
 /// A change that an administrator requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ fn would_refuse_writes(cx: &Context<'_>, change: StateChange) -> bool {
 fn start_agreed_operation(cx: &mut Context<'_>, connection: Option<Conn>, blocks: Range<u64>) {
     match connection {
         Some(Conn::StartingSyncS | Conn::StartingSyncT) => {
-            cx.emit(resync::Step::Prepare);
+            cx.emit(ResyncStep::Prepare);
             cx.mark_all_out_of_sync();
         }
         Some(connection @ (Conn::VerifyS | Conn::VerifyT)) => {
@@ -181,7 +181,7 @@ fn refuse(cx: &mut Context<'_>, reply: StateChangeReply) {
     cx.emit(Effect::Reply(Err(reply)));
 
     // A resync may have started for another reason, and its SYNC_UUID have waited for this reply.
-    cx.emit(resync::Step::ResumeEarlyUuid);
+    cx.emit(ResyncStep::ResumeEarlyUuid);
 }
 
 impl Negotiation {

@@ -13,8 +13,8 @@ use replicator_wire::packet::BlockRequest;
 use replicator_wire::{DataPacket, Extent};
 
 use super::PeerIo;
-use crate::context::Context;
 use crate::operation::{DISK_LOSS_PROBE_ID, EpochFlushKey, InternalFlush};
+use crate::shared::context::Context;
 
 #[derive(Debug)]
 pub struct EpochFlush {

@@ -19,19 +19,13 @@ use self::reads::PeerRead;
 use self::superseded::SupersededWrites;
 use self::write_queues::PeerWriteQueues;
 use self::writes::PeerWrite;
-pub use self::writes::PeerWriteOp;
-use crate::context::Context;
+use crate::effect::PeerIoStep;
 use crate::epochs::ReceivedEpochs;
 use crate::operation::{EpochFlushKey, PeerReadKey, PeerWriteKey, Table};
 use crate::sequence::SeenSequences;
+use crate::shared::context::Context;
 
-/// Where this part continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    AdvanceWrite(PeerWriteKey),
-    /// Reports a write that has failed on the disk, now that the disk's state is known.
-    ReportFailedWrite(PeerWriteKey),
-}
+pub use self::writes::PeerWriteOp;
 
 /// The peer's requests in flight.
 #[derive(Debug, Default)]
@@ -66,10 +60,10 @@ impl PeerIo {
         self.queues.is_full()
     }
 
-    pub fn step(&mut self, cx: &mut Context<'_>, step: Step) -> Checked {
+    pub fn step(&mut self, cx: &mut Context<'_>, step: PeerIoStep) -> Checked {
         match step {
-            Step::AdvanceWrite(key) => self.advance_write(cx, key),
-            Step::ReportFailedWrite(key) => self.report_failed_write(cx, key),
+            PeerIoStep::AdvanceWrite(key) => self.advance_write(cx, key),
+            PeerIoStep::ReportFailedWrite(key) => self.report_failed_write(cx, key),
         }
     }
 

@@ -7,10 +7,10 @@ use replicator_wire::packet::{BlockRequest, DataHead};
 use replicator_wire::{DataPacket, DpFlags, MetaPacket, Seq};
 
 use super::PeerIo;
-use crate::context::Context;
 use crate::operation::{DISK_LOSS_PROBE_ID, PeerReadKey};
 use crate::range_locks::RangeLockKind;
 use crate::repair::is_repair_id;
+use crate::shared::context::Context;
 use crate::units::sectors;
 
 #[derive(Debug)]

@@ -8,8 +8,8 @@ use base::invariant::Checked;
 use replicator_wire::MetaPacket;
 
 use super::PeerIo;
-use crate::context::Context;
 use crate::operation::{InternalFlush, PeerWriteKey, WriteKey};
+use crate::shared::context::Context;
 
 /// Superseded peer writes that have not been acknowledged yet.
 #[derive(Debug, Default)]

@@ -12,15 +12,15 @@ use block::{Bufs, Op, Request};
 use replicator_wire::packet::{BlockAck, CopyWrite, DataHead};
 use replicator_wire::{ConnectionState as Conn, DiskState, DpFlags, MetaPacket, Role, Seq};
 
-use super::{PeerIo, Step};
-use crate::context::Context;
+use super::PeerIo;
 use crate::copies::PendingCopy;
-use crate::effect::Effect;
+use crate::effect::{ApplicationStep, Effect, PeerIoStep};
 use crate::epochs::WriteEpoch;
 use crate::operation::{OperationId, PeerWriteKey, WriteKey};
 use crate::range_locks::{RangeLockKind, overlap};
+use crate::shared::context::Context;
+use crate::shared::reports;
 use crate::units::{blocks, sectors};
-use crate::{application, reports};
 
 /// The operation of a peer write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -301,7 +301,7 @@ impl PeerIo {
         }
 
         cx.ranges.release(key, &write.sectors());
-        cx.emit(application::Step::RecheckConflicts);
+        cx.emit(ApplicationStep::RecheckConflicts);
         if write.is_stale() {
             self.remove_write(key).map(drop)
         } else {
@@ -321,7 +321,7 @@ impl PeerIo {
         // A write that was never submitted, because the disk is being detached, is not a disk error.
         if !is_ok && write.is_at_disk() {
             cx.emit(Effect::DataError);
-            cx.emit(Step::ReportFailedWrite(key));
+            cx.emit(PeerIoStep::ReportFailedWrite(key));
             return Ok(());
         }
 
@@ -354,7 +354,7 @@ impl PeerIo {
             }
         }
 
-        cx.emit(application::Step::RecheckConflicts);
+        cx.emit(ApplicationStep::RecheckConflicts);
         Ok(())
     }
 
@@ -382,7 +382,7 @@ fn resume(cx: &mut Context<'_>, writes: Vec<PeerWriteKey>) -> bool {
     let has_any = !writes.is_empty();
 
     for key in writes {
-        cx.emit(Step::AdvanceWrite(key));
+        cx.emit(PeerIoStep::AdvanceWrite(key));
     }
     has_any
 }

@@ -10,13 +10,13 @@ use base::invariant::{Checked, ensure};
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
 use self::io_policy::IoPolicy;
-pub use self::only_copy::refuses_diskless_promotion;
 use self::returning::PrimaryReturn;
-pub use self::returning::ResyncCause;
-use crate::application;
-use crate::context::Context;
+use crate::effect::ApplicationStep;
+use crate::shared::context::Context;
 use crate::shared::{Facts, SharedState};
 use crate::state_rules::is_suspended;
+
+pub use self::only_copy::refuses_diskless_promotion;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ForcedDemotion {
@@ -39,7 +39,7 @@ pub struct PrimaryRole {
 
 fn wake_if(cx: &mut Context<'_>, has_wait_ended: bool) {
     if has_wait_ended {
-        cx.emit(application::Step::Wake);
+        cx.emit(ApplicationStep::Wake);
     }
 }
 
@@ -95,7 +95,7 @@ impl PrimaryRole {
         let is_in_doubt = state.disk == DiskState::UpToDate && state.peer_disk > DiskState::Outdated;
 
         self.demote(cx, if is_in_doubt { DiskState::Consistent } else { state.disk });
-        cx.emit(application::Step::ContinueWithoutPeer);
+        cx.emit(ApplicationStep::ContinueWithoutPeer);
     }
 
     /// All application requests fail, including those already submitted to the disk.
@@ -103,7 +103,7 @@ impl PrimaryRole {
         self.demotion = ForcedDemotion::Draining;
         cx.disk.unflushed.request_drain();
 
-        cx.emit(application::Step::FailHeld);
+        cx.emit(ApplicationStep::FailHeld);
         cx.change_state(ReplicaState {
             role: Role::Secondary,
             disk,
@@ -111,7 +111,7 @@ impl PrimaryRole {
             suspended_no_data: false,
             ..cx.state()
         });
-        cx.emit(application::Step::Thaw);
+        cx.emit(ApplicationStep::Thaw);
     }
 
     /// Returns whether a demotion was due.
@@ -172,11 +172,7 @@ mod tests {
         let effects = harness.outputs(|cx| primary.force_demote(cx)).effects;
         assert_eq!(
             effects[..3],
-            [
-                application::Step::FailHeld.into(),
-                Effect::ChangeState(demoted),
-                application::Step::Thaw.into()
-            ]
+            [ApplicationStep::FailHeld.into(), Effect::ChangeState(demoted), ApplicationStep::Thaw.into()]
         );
     }
 }

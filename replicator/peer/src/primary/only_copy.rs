@@ -5,10 +5,11 @@
 
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, Uuid};
 
-use super::{ForcedDemotion, PrimaryReturn, PrimaryRole};
+use super::returning::PrimaryReturn;
+use super::{ForcedDemotion, PrimaryRole};
 use crate::api::{DisconnectReason, PeerStaleness, RoleRecovery, VolumeEvent};
-use crate::context::Context;
-use crate::disk::superblock::set_staleness;
+use crate::shared::context::Context;
+use crate::shared::disk::superblock::set_staleness;
 
 /// Whether a promotion would serve the peer's older data in place of a detached disk's. Forcing it gives up that disk's data.
 pub fn refuses_diskless_promotion(cx: &mut Context<'_>, is_forced: bool) -> bool {

@@ -14,8 +14,8 @@ use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, Uu
 
 use super::PrimaryRole;
 use crate::api::{RoleRecovery, VolumeEvent};
-use crate::context::Context;
-use crate::{application, resync};
+use crate::effect::{ApplicationStep, ResyncCause, ResyncStep};
+use crate::shared::context::Context;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PrimaryReturn {
@@ -29,15 +29,6 @@ pub enum PrimaryReturn {
     Attempted,
     /// The node stays secondary until it is promoted explicitly.
     Abandoned(RoleRecovery),
-}
-
-/// What the comparison of the generations says about the data that this node is about to receive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ResyncCause {
-    /// Both disks have the same generation, and differ only in the writes that a crash interrupted.
-    pub is_same_generation: bool,
-    pub discards_local_data: bool,
-    pub peer_role: Role,
 }
 
 impl PrimaryReturn {
@@ -114,7 +105,7 @@ impl PrimaryRole {
             self.request_decided(cx, Ok(()));
         } else {
             self.returning = PrimaryReturn::Scheduled(due);
-            cx.emit(resync::Step::HostSurvived);
+            cx.emit(ResyncStep::HostSurvived);
         }
     }
 
@@ -154,7 +145,7 @@ impl PrimaryRole {
             Ok(()) if cx.state().role == Role::Primary => {
                 self.returning = PrimaryReturn::No;
                 cx.notify(VolumeEvent::Returned);
-                cx.emit(application::Step::Thaw);
+                cx.emit(ApplicationStep::Thaw);
             }
             Err(StateChangeReply::TWO_PRIMARIES) => self.abandon_return(cx, RoleRecovery::Manual),
             Ok(()) | Err(_) => {}
@@ -173,8 +164,8 @@ impl PrimaryRole {
         cx.notify(VolumeEvent::ReturnAbandoned(recovery));
 
         // Suspended I/O could otherwise resume after a later promotion.
-        cx.emit(application::Step::FailHeld);
-        cx.emit(application::Step::Thaw);
+        cx.emit(ApplicationStep::FailHeld);
+        cx.emit(ApplicationStep::Thaw);
     }
 
     /// Abandons the return, if this volume is waiting for one.

@@ -9,8 +9,8 @@ use replicator_wire::{ConnectionState as Conn, DataPacket, Extent, MetaPacket};
 
 use super::ReplicatedResource;
 use crate::api::{CallContext, ConnectionParameters, DisconnectReason, DiskToken, EngineAction};
-use crate::application;
 use crate::comparison::{self, Comparison};
+use crate::effect::ApplicationStep;
 use crate::link::LinkState;
 use crate::negotiation::crossing::Scope;
 use crate::operation::EPOCH_PROBE_ID;
@@ -25,7 +25,7 @@ impl ReplicatedResource {
         if self.lacks_only_copy() {
             return self.actions.push_back(EngineAction::Disconnect(DisconnectReason::OnlyCopyLost));
         }
-        if let Some(violation) = self.volumes.values().find_map(ReplicatedVolume::violation) {
+        if let Some(violation) = self.volumes.all().values().find_map(ReplicatedVolume::violation) {
             return self.protocol_error(violation.to_string());
         }
 
@@ -67,18 +67,18 @@ impl ReplicatedResource {
                 self.run(cx, volume, |_, cx| comparison::volume_announced(cx));
             }
             DataPacket::UnplugRemote | DataPacket::DelayProbe(_) | DataPacket::SyncParam(_) => {}
-            DataPacket::StateChgReq(change) if self.scope_of_request(volume, change) == Scope::Connection => {
+            DataPacket::StateChgReq(change) if Scope::of_request(volume, change, &link.capabilities) == Scope::Connection => {
                 self.request_received(cx, Scope::Connection, change);
             }
 
-            _ if !self.volumes.contains_key(&volume) => self.protocol_error(format!(
+            _ if !self.volumes.all().contains_key(&volume) => self.protocol_error(format!(
                 "received a packet for volume {volume}, which is not configured on this node; see `drbdadm adjust`"
             )),
             DataPacket::StateChgReq(change) => self.request_received(cx, Scope::Volume(volume), change),
             _ => {
                 self.with_volume(cx, volume, |router| router.data_packet(packet, payload));
 
-                if is_dry_run && self.volumes.values().all(|volume| volume.parts.comparison == Comparison::DryRunFinished) {
+                if is_dry_run && self.volumes.all().values().all(|volume| volume.parts.comparison == Comparison::DryRunFinished) {
                     self.actions.push_back(EngineAction::Disconnect(DisconnectReason::Tentative));
                 }
             }
@@ -120,7 +120,9 @@ impl ReplicatedResource {
 
     /// Completes a disk request.
     pub fn disk_done(&mut self, cx: &mut CallContext<'_>, volume: u16, token: DiskToken, request: Request) {
-        if let Some(stopped) = self.volumes.get_mut(&volume).filter(|volume| volume.violation().is_some()) {
+        if let Some(stopped) =
+            self.volumes.all_mut().get_mut(&volume).filter(|volume| volume.violation().is_some())
+        {
             return stopped.drain(&mut self.actions, Some((token.0, request)));
         }
 
@@ -150,7 +152,9 @@ impl ReplicatedResource {
         volume: u16,
         event: impl FnOnce(&mut Router<'_>) -> Checked,
     ) {
-        if let Some(stopped) = self.volumes.get_mut(&volume).filter(|volume| volume.violation().is_some()) {
+        if let Some(stopped) =
+            self.volumes.all_mut().get_mut(&volume).filter(|volume| volume.violation().is_some())
+        {
             return stopped.drain(&mut self.actions, None);
         }
 
@@ -164,30 +168,23 @@ impl ReplicatedResource {
     pub fn tick(&mut self, cx: &mut CallContext<'_>) {
         self.check_request_timeout(cx.now);
 
-        if self.batch_deadline().is_some_and(|at| at <= cx.now) {
-            let barrier = self.link.as_mut().and_then(|link| link.sent.close());
-            self.actions.extend(barrier.map(EngineAction::barrier));
+        if let Some(link) = &mut self.link
+            && link.sent.batch_deadline().is_some_and(|at| at <= cx.now)
+        {
+            self.actions.extend(link.sent.close().map(EngineAction::barrier));
         }
 
         self.each_volume(cx, |router| router.tick());
     }
 
-    pub(super) fn batch_deadline(&self) -> Option<Mono> {
-        self.link.as_ref()?.sent.batch_deadline()
-    }
-
-    /// When the peer's request timeout expires.
-    pub(super) fn peer_request_deadline(&self) -> Option<Mono> {
-        Some(self.link.as_ref()?.last_progress_at? + self.request_timeout?)
-    }
-
     /// A peer whose disk hangs still answers pings, but blocks all I/O on this node.
     fn check_request_timeout(&mut self, now: Mono) {
-        let has_expired = self.peer_request_deadline().is_some_and(|at| at <= now);
-        let Some(link) = self.link.as_mut().filter(|_| has_expired) else { return };
+        let has_expired =
+            |link: &&mut LinkState| link.request_deadline(self.request_timeout).is_some_and(|at| at <= now);
+        let Some(link) = self.link.as_mut().filter(has_expired) else { return };
         link.last_progress_at = None;
 
-        if link.sent.newest().is_some() || self.volumes.values().any(ReplicatedVolume::waits_for_peer) {
+        if link.sent.newest().is_some() || self.volumes.all().values().any(ReplicatedVolume::waits_for_peer) {
             let seconds = self.request_timeout.unwrap_or_default().as_secs();
             self.protocol_error(format!(
                 "the peer did not reply to any request for {seconds} s (ko-count * timeout)"
@@ -198,7 +195,7 @@ impl ReplicatedResource {
     // This node's epochs.
 
     fn own_epoch_ended(&mut self, cx: &mut CallContext<'_>) {
-        self.each_volume(cx, |router| router.run(|_, cx| cx.emit(application::Step::RecheckFlushes)));
+        self.each_volume(cx, |router| router.run(|_, cx| cx.emit(ApplicationStep::RecheckFlushes)));
     }
 
     fn epoch_acked(&mut self, cx: &mut CallContext<'_>, ack: BarrierAck) {
@@ -216,7 +213,7 @@ impl ReplicatedResource {
     /// Sends a probe read if the peer will not acknowledge an epoch. The reply shows that the peer has flushed that epoch.
     pub(super) fn send_flush_probe(&mut self) {
         if let Some(link) = &mut self.link
-            && let Some(&volume) = self.volumes.keys().next()
+            && let Some(&volume) = self.volumes.all().keys().next()
             && link.sent.needs_flush_probe()
             && let Some(extent) = Extent::new(0, 4096)
         {
@@ -252,7 +249,7 @@ impl ReplicatedResource {
             let is_flushed = |link: &&mut LinkState| {
                 link.received.is_flushing()
                     && link.flushes == 0
-                    && self.volumes.values().all(|volume| volume.violation().is_none())
+                    && self.volumes.all().values().all(|volume| volume.violation().is_none())
             };
             let Some(ack) = self.link.as_mut().filter(is_flushed).and_then(|link| link.received.durable())
             else {

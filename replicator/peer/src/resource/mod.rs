@@ -4,39 +4,39 @@ mod events;
 mod negotiation;
 mod queries;
 mod requests;
+mod volume_set;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+use std::ops::Deref;
 use std::time::Duration;
 
 use base::invariant::Checked;
 use replicator_wire::{Algorithm, Protocol};
 
-use crate::api::{
-    CallContext, DisconnectReason, EngineAction, PeerStaleness, RoleRecovery, VolumeConfig, VolumeEvent,
-};
+use crate::api::{CallContext, DisconnectReason, EngineAction, PeerStaleness, VolumeConfig, VolumeEvent};
 use crate::capabilities::Capabilities;
 use crate::comparison;
-use crate::context::Context;
 use crate::link::LinkState;
 use crate::negotiation::crossing::CrossingRequests;
 use crate::negotiation::disconnect::DisconnectNegotiation;
+use crate::shared::context::Context;
 use crate::sync_decision::SplitBrainPolicies;
 use crate::volume::{Parts, ReplicatedVolume, Router};
+
+pub use volume_set::VolumeSet;
 
 /// The state machine of one resource.
 ///
 /// After each request or event, call [`ReplicatedResource::poll_output`] until it returns `None`.
 #[derive(Default)]
 pub struct ReplicatedResource {
-    volumes: BTreeMap<u16, ReplicatedVolume>,
+    volumes: VolumeSet,
     link: Option<LinkState>,
     /// ko-count times timeout: how long the peer may leave all requests unanswered.
     request_timeout: Option<Duration>,
     actions: VecDeque<EngineAction>,
     disconnect: DisconnectNegotiation,
     crossing: CrossingRequests,
-    /// A volume may be waiting to become primary again.
-    is_returning: bool,
 }
 
 impl ReplicatedResource {
@@ -47,7 +47,7 @@ impl ReplicatedResource {
 
     /// Adds a diskless volume.
     pub fn add(&mut self, config: VolumeConfig) {
-        self.volumes.insert(config.number, ReplicatedVolume::new(config));
+        self.volumes.all_mut().insert(config.number, ReplicatedVolume::new(config));
     }
 
     /// Announces a volume that was just added, so that its handshake starts as soon as a connected peer has it too.
@@ -57,26 +57,26 @@ impl ReplicatedResource {
 
     /// Restores what [`crate::VolumeEvent::StalenessChanged`] last reported for a volume that was just added.
     pub fn restore_staleness(&mut self, volume: u16, staleness: PeerStaleness) {
-        if let Some(volume) = self.volumes.get_mut(&volume) {
+        if let Some(volume) = self.volumes.all_mut().get_mut(&volume) {
             volume.shared.disk.restore_staleness(staleness);
         }
     }
 
     /// Removes a diskless volume.
     pub fn remove(&mut self, volume: u16) {
-        self.volumes.remove(&volume);
+        self.volumes.all_mut().remove(&volume);
     }
 
     /// Changes a volume's configuration. The size of the activity log takes effect at the next attach.
     pub fn configure(&mut self, config: VolumeConfig) {
-        if let Some(volume) = self.volumes.get_mut(&config.number) {
+        if let Some(volume) = self.volumes.all_mut().get_mut(&config.number) {
             volume.shared.config = config;
         }
     }
 
     /// Sets whether the connection's options allow two primaries and online verify.
     pub fn allow(&mut self, two_primaries: bool, verifies: bool) {
-        for volume in self.volumes.values_mut() {
+        for volume in self.volumes.all_mut().values_mut() {
             volume.shared.config.rules.two_primaries = two_primaries;
             volume.shared.config.rules.verifies = verifies;
         }
@@ -129,10 +129,7 @@ impl ReplicatedResource {
         volume: u16,
         event: impl FnOnce(&mut Router<'_>) -> Checked<T>,
     ) -> Option<T> {
-        let result = self.volumes.get_mut(&volume)?.handle(cx, self.link.as_mut(), &mut self.actions, event);
-
-        self.advance_return(cx);
-        result
+        self.volumes.route(cx, self.link.as_mut(), &mut self.actions, volume, event)
     }
 
     /// The same for an event that is one transition.
@@ -146,42 +143,15 @@ impl ReplicatedResource {
     }
 
     fn each_volume(&mut self, cx: &mut CallContext<'_>, mut event: impl FnMut(&mut Router<'_>) -> Checked) {
-        self.visit_volumes(cx, &mut event);
-        self.advance_return(cx);
+        self.volumes.route_to_all(cx, self.link.as_mut(), &mut self.actions, &mut event);
     }
+}
 
-    fn visit_volumes(&mut self, cx: &mut CallContext<'_>, event: &mut dyn FnMut(&mut Router<'_>) -> Checked) {
-        for volume in self.volumes.values_mut() {
-            volume.handle(cx, self.link.as_mut(), &mut self.actions, &mut *event);
-        }
-    }
+impl Deref for ReplicatedResource {
+    type Target = VolumeSet;
 
-    /// Promotes a former primary's volumes once all of them can return. If one cannot, all stay secondary.
-    fn advance_return(&mut self, cx: &mut CallContext<'_>) {
-        if !self.is_returning {
-            return;
-        }
-
-        let has_stopped_volume = self.volumes.values().any(|volume| volume.violation().is_some());
-        let mut is_blocked = has_stopped_volume;
-        self.visit_volumes(cx, &mut |router| {
-            router.run(|parts, cx| {
-                parts.primary.cancel_return_if_peer_is_primary(cx);
-                is_blocked |=
-                    parts.primary.is_return_undecided(cx) || parts.primary.abandoned_return().is_some();
-            })
-        });
-        if !is_blocked {
-            self.visit_volumes(cx, &mut |router| router.advance_return());
-        }
-
-        let abandoned = self.volumes.values().find_map(|volume| volume.parts.primary.abandoned_return());
-        if let Some(recovery) = has_stopped_volume.then_some(RoleRecovery::Manual).or(abandoned) {
-            self.visit_volumes(cx, &mut |router| {
-                router.run(|parts, cx| parts.primary.cancel_return(cx, recovery))
-            });
-        }
-        self.is_returning = self.volumes.values().any(|volume| volume.parts.primary.is_waiting_to_return());
+    fn deref(&self) -> &VolumeSet {
+        &self.volumes
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use block::Bufs;
 use replicator_wire::state::StateChangeReply;
-use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, MetaPacket, Role, StateChange};
+use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, Role, StateChange};
 
 use super::ReplicatedResource;
 use crate::api::{CallContext, DisconnectReason, EngineAction, VolumeEvent};
@@ -34,20 +34,8 @@ impl ReplicatedResource {
             return self.notify(0, VolumeEvent::DisconnectResult(Ok(())));
         }
 
-        let effects = self.disconnect.request(&self.volumes);
+        let effects = self.disconnect.request(self.volumes.all());
         self.apply_disconnect_effects(effects);
-    }
-
-    /// An old peer uses the packets of a volume's state change for the connection too.
-    pub(super) fn scope_of_request(&self, volume: u16, change: StateChange) -> Scope {
-        let is_disconnect =
-            matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting | Conn::Connected));
-
-        if is_disconnect && !self.peer().connection_changes {
-            Scope::Connection
-        } else {
-            Scope::Volume(volume)
-        }
     }
 
     pub(super) fn scope_of_reply(&self, volume: u16) -> Scope {
@@ -59,7 +47,8 @@ impl ReplicatedResource {
     }
 
     pub(super) fn request_received(&mut self, cx: &mut CallContext<'_>, scope: Scope, change: StateChange) {
-        let own_volumes = self.volumes.iter().filter(|(_, volume)| volume.parts.negotiation.awaits_consent());
+        let own_volumes =
+            self.volumes.all().iter().filter(|(_, volume)| volume.parts.negotiation.awaits_consent());
         let own_disconnect = self.disconnect.awaits_reply().then_some(Scope::Connection);
         let unanswered = own_volumes.map(|(number, _)| Scope::Volume(*number)).chain(own_disconnect);
         let resolves_conflicts = self.link.as_ref().is_some_and(|link| link.parameters.resolves_conflicts);
@@ -71,12 +60,12 @@ impl ReplicatedResource {
 
         match (admission, scope) {
             (Admission::Deferred, _) => {}
-            (Admission::Refuse(reply), _) => self.send_reply(scope, reply),
+            (Admission::Refuse(reply), _) => self.actions.push_back(scope.reply(reply, self.peer())),
             (Admission::Decide, Scope::Volume(volume)) => {
                 self.run(cx, volume, |parts, cx| parts.negotiation.request_received(cx, change));
             }
             (Admission::Decide, Scope::Connection) => {
-                let effects = self.disconnect.request_received(&self.volumes, change);
+                let effects = self.disconnect.request_received(self.volumes.all(), change);
                 self.apply_disconnect_effects(effects);
             }
         }
@@ -88,7 +77,7 @@ impl ReplicatedResource {
                 _ = self.run(cx, volume, |parts, cx| parts.negotiation.reply_received(cx, reply));
             }
             Scope::Connection => {
-                let effects = self.disconnect.reply_received(&self.volumes, reply);
+                let effects = self.disconnect.reply_received(self.volumes.all(), reply);
                 self.apply_disconnect_effects(effects);
             }
         }
@@ -96,16 +85,6 @@ impl ReplicatedResource {
         for (scope, change) in self.crossing.take() {
             self.request_received(cx, scope, change);
         }
-    }
-
-    fn send_reply(&mut self, scope: Scope, reply: StateChangeReply) {
-        self.actions.push_back(match scope {
-            Scope::Volume(volume) => EngineAction::Meta { volume, packet: MetaPacket::StateChgReply(reply) },
-            Scope::Connection if self.peer().connection_changes => {
-                EngineAction::Meta { volume: 0, packet: MetaPacket::ConnStChgReply(reply) }
-            }
-            Scope::Connection => EngineAction::Meta { volume: 0, packet: MetaPacket::StateChgReply(reply) },
-        });
     }
 
     fn send_connection_request(&mut self, change: StateChange) {
@@ -134,7 +113,9 @@ impl ReplicatedResource {
                     connection: Some(Conn::Connected),
                     ..StateChange::default()
                 }),
-                DisconnectEffect::Reply(reply) => self.send_reply(Scope::Connection, reply),
+                DisconnectEffect::Reply(reply) => {
+                    self.actions.push_back(Scope::Connection.reply(reply, self.peer()));
+                }
                 DisconnectEffect::Finish(result) => {
                     self.notify(0, VolumeEvent::DisconnectResult(result));
                     self.actions.extend(

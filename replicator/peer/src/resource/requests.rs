@@ -9,13 +9,13 @@ use replicator_wire::{DiskState, ReplicaState};
 
 use super::ReplicatedResource;
 use crate::admin::{self, AdminAction};
-use crate::api::{CallContext, DiskAttachment, ResizeProgress, RoleRecovery, VolumeEvent};
-use crate::disk::{OutOfSyncBatch, growth, lifecycle, superblock};
+use crate::api::{CallContext, DiskAttachment, RoleRecovery, VolumeEvent};
+use crate::effect::{ApplicationStep, Requester};
 use crate::negotiation::Change;
-use crate::repair::Requester;
 use crate::resync::SkipRequest;
+use crate::shared::disk::{OutOfSyncBatch, growth, lifecycle, superblock};
+use crate::shared::sizes;
 use crate::volume::Router;
-use crate::{application, sizes};
 
 impl ReplicatedResource {
     /// Routes a request whose caller waits for a reply, which even a stopped volume must give.
@@ -59,9 +59,9 @@ impl ReplicatedResource {
         self.request(cx, volume, |router| router.detach_hung_disk());
     }
 
-    /// Submits an application request. It completes through [`EngineAction::Finish`].
+    /// Submits an application request. It completes through [`EngineAction::Finish`](crate::api::EngineAction::Finish).
     pub fn submit(&mut self, cx: &mut CallContext<'_>, volume: u16, request: Request) {
-        if let Some(stopped) = self.volumes.get(&volume).filter(|volume| volume.violation().is_some()) {
+        if let Some(stopped) = self.volumes.all().get(&volume).filter(|volume| volume.violation().is_some()) {
             return stopped.fail_request(&mut self.actions, request);
         }
 
@@ -93,11 +93,6 @@ impl ReplicatedResource {
     /// Answers [`VolumeEvent::PeerGrew`] with the size of the local data area, or with `None` after a failure.
     pub fn follow_resize(&mut self, cx: &mut CallContext<'_>, volume: u16, data_sectors: Option<u64>) {
         self.run(cx, volume, |_, cx| sizes::follow_resize(cx, data_sectors));
-    }
-
-    /// What the last [`ReplicatedResource::resize`] still waits for.
-    pub fn resize_progress(&self, volume: u16) -> Option<ResizeProgress> {
-        Some(sizes::progress(&self.volumes.get(&volume)?.shared))
     }
 
     /// Starts to repair the suspect blocks in a byte range with the peer's copy.
@@ -142,7 +137,10 @@ impl ReplicatedResource {
 
     /// Performs an administrative action on a volume. [`crate::VolumeEvent::AdminResult`] follows.
     pub fn run_admin_action(&mut self, cx: &mut CallContext<'_>, volume: u16, action: AdminAction) {
-        self.is_returning |= matches!(action, AdminAction::Repromote(_));
+        if matches!(action, AdminAction::Repromote(_)) {
+            self.volumes.expect_return();
+        }
+
         self.request(cx, volume, |router| router.admin_action(action));
     }
 
@@ -161,7 +159,7 @@ impl ReplicatedResource {
         self.run(cx, volume, |_, cx| {
             let new = admin::suspend_io(cx, suspended);
             cx.change_state(new);
-            cx.emit(application::Step::Thaw);
+            cx.emit(ApplicationStep::Thaw);
         });
     }
 

@@ -14,9 +14,10 @@ use std::time::Duration;
 use base::Mono;
 use replicator_wire::{ConnectionState as Conn, DiskState, Protocol, ReplicaState};
 
-use super::{Resync, Step};
+use super::Resync;
 use crate::api::CongestionPolicy;
-use crate::context::Context;
+use crate::effect::ResyncStep;
+use crate::shared::context::Context;
 
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(64);
@@ -90,7 +91,7 @@ impl Resync {
         self.prepare();
 
         cx.change_state(ReplicaState { connection: Conn::Ahead, ..cx.state() });
-        cx.emit(Step::CancelUnstartedRequests);
+        cx.emit(ResyncStep::CancelUnstartedRequests);
     }
 
     /// Starts the resync of the marked blocks once the link has drained. Returns whether it has started.

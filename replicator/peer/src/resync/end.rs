@@ -21,12 +21,12 @@
 
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
-use super::{Resync, Step};
+use super::Resync;
 use crate::api::VolumeEvent;
-use crate::context::Context;
-use crate::disk::{generations, superblock};
-use crate::effect::Effect;
-use crate::reports;
+use crate::effect::{Effect, ResyncStep};
+use crate::shared::context::Context;
+use crate::shared::disk::{generations, superblock};
+use crate::shared::reports;
 use crate::state_rules::FencingPolicy;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -113,7 +113,7 @@ impl Resync {
             disk: DiskState::UpToDate,
             ..cx.state()
         });
-        cx.emit(Step::AnnounceEnd { as_target: true });
+        cx.emit(ResyncStep::AnnounceEnd { as_target: true });
     }
 
     /// This disk stays inconsistent without these blocks. They are retried if the source allows it, because many disk errors are transient.
@@ -184,7 +184,7 @@ impl Resync {
             peer_disk: DiskState::UpToDate,
             ..cx.state()
         });
-        cx.emit(Step::AnnounceEnd { as_target: false });
+        cx.emit(ResyncStep::AnnounceEnd { as_target: false });
     }
 
     // What both nodes do at their end.

@@ -9,7 +9,7 @@ use replicator_wire::DataPacket;
 use replicator_wire::bitmap::{BitmapDecoder, BitmapEncoder, BitmapError as DecodeError};
 use replicator_wire::wire_format::BITMAP_PACKET_MAX;
 
-use crate::disk::BitmapMarks;
+use crate::shared::disk::BitmapMarks;
 
 /// How many runs are gathered before a packet is built. No packet can hold more.
 const RUNS_MAX: usize = 20_000;

@@ -25,48 +25,21 @@ use base::invariant::Checked;
 use replicator_wire::ConnectionState as Conn;
 
 use self::ahead::AheadBackoff;
-pub use self::ahead::congestion;
 use self::end::ResyncEnd;
 use self::exchange::BitmapExchange;
 use self::fallback::ResyncFallback;
 use self::source::Source;
-pub use self::source::SourceRequestKind;
 use self::start::Preparation;
 use self::target::Target;
 use self::unused_blocks::UnusedBlocks;
-pub use self::unused_blocks::{SkipProgress, SkipRequest, SkipTicket};
-use crate::context::Context;
-use crate::disk::superblock;
-use crate::operation::FetchKey;
+use crate::effect::ResyncStep;
 use crate::shared::Facts;
+use crate::shared::context::Context;
+use crate::shared::disk::superblock;
 
-/// Where this part continues, and what other parts tell it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// A new resync is about to start.
-    Prepare,
-    /// The link is congested.
-    GoAhead,
-    /// Handles the source's SYNC_UUID, if it has arrived early.
-    ResumeEarlyUuid,
-    CancelUnstartedRequests,
-    FetchFailed(FetchKey),
-    /// The target has reported that it has everything.
-    TargetFinished,
-    /// Completes the end of a resync, after the state change.
-    AnnounceEnd {
-        as_target: bool,
-    },
-
-    /// The host and its disk's cache have survived the daemon's crash.
-    HostSurvived,
-    /// The nodes have decided on a resync. The value says whether the disks differ only in writes that never completed.
-    EvaluateFallback(bool),
-    /// The source has blocks that this disk lacks.
-    DiscardFallback,
-    /// A write has failed on this disk. It may have changed the peer's blocks after the peer computed their digest.
-    DistrustDigests,
-}
+pub use self::ahead::congestion;
+pub use self::source::SourceRequestKind;
+pub use self::unused_blocks::{SkipProgress, SkipRequest, SkipTicket};
 
 /// This node's side of a resync, in either role.
 #[derive(Debug, Default)]
@@ -124,20 +97,22 @@ impl Resync {
         self.target.next_deadline().into_iter().chain(self.ahead.next_deadline()).min()
     }
 
-    pub fn step(&mut self, cx: &mut Context<'_>, step: Step) -> Checked {
+    pub fn step(&mut self, cx: &mut Context<'_>, step: ResyncStep) -> Checked {
         match step {
-            Step::Prepare => self.prepare(),
-            Step::GoAhead => self.go_ahead(cx),
-            Step::ResumeEarlyUuid => self.resume_early_uuid(cx),
-            Step::CancelUnstartedRequests => self.source.cancel_unstarted(cx)?,
-            Step::FetchFailed(key) => self.target.fetch_failed(cx, key)?,
-            Step::TargetFinished => self.target_finished(cx),
-            Step::AnnounceEnd { as_target } => self.announce_end(cx, as_target),
+            ResyncStep::Prepare => self.prepare(),
+            ResyncStep::GoAhead => self.go_ahead(cx),
+            ResyncStep::ResumeEarlyUuid => self.resume_early_uuid(cx),
+            ResyncStep::CancelUnstartedRequests => self.source.cancel_unstarted(cx)?,
+            ResyncStep::FetchFailed(key) => self.target.fetch_failed(cx, key)?,
+            ResyncStep::TargetFinished => self.target_finished(cx),
+            ResyncStep::AnnounceEnd { as_target } => self.announce_end(cx, as_target),
 
-            Step::HostSurvived => self.fallback.record_host_survived(),
-            Step::EvaluateFallback(differs_only_by_crash) => self.fallback.evaluate(differs_only_by_crash),
-            Step::DiscardFallback => self.fallback.discard(),
-            Step::DistrustDigests => self.source.set_stale_digests(true),
+            ResyncStep::HostSurvived => self.fallback.record_host_survived(),
+            ResyncStep::EvaluateFallback(differs_only_by_crash) => {
+                self.fallback.evaluate(differs_only_by_crash)
+            }
+            ResyncStep::DiscardFallback => self.fallback.discard(),
+            ResyncStep::DistrustDigests => self.source.set_stale_digests(true),
         }
 
         Ok(())

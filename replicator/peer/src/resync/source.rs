@@ -19,11 +19,11 @@ use replicator_wire::{
 
 use crate::api::VolumeEvent;
 use crate::buffer_copy;
-use crate::context::Context;
 use crate::effect::Effect;
 use crate::operation::{SourceKey, Table};
 use crate::pacing::CompetingIo;
 use crate::range_locks::RangeLockKind;
+use crate::shared::context::Context;
 use crate::units::{BLOCK_BYTES, blocks, sectors, whole_blocks};
 
 /// The maximum number of outstanding requests. Beyond it, the peer's packets are not read.

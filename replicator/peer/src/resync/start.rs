@@ -12,13 +12,13 @@ use replicator_wire::bitmap::BitmapEncoder;
 use replicator_wire::wire_format::BITMAP_PACKET_MAX;
 use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, Extent, ReplicaState, Uuid};
 
+use super::Resync;
 use super::exchange::SendStep;
-use super::{Resync, Step};
 use crate::api::VolumeEvent;
-use crate::context::Context;
-use crate::disk::generations;
-use crate::effect::Effect;
+use crate::effect::{Effect, ResyncStep};
 use crate::operation::InternalFlush;
+use crate::shared::context::Context;
+use crate::shared::disk::generations;
 use crate::units::{blocks, sectors};
 
 /// The state of the `BeforeResync` notification, for which the engine runs a handler.
@@ -98,7 +98,7 @@ impl Resync {
             Conn::StartingSyncS => return self.try_start_source(cx, has_stale_peer_writes),
             Conn::StartingSyncT => {
                 cx.change_state(ReplicaState { connection: Conn::WFSyncUUID, ..cx.state() });
-                cx.emit(Step::ResumeEarlyUuid);
+                cx.emit(ResyncStep::ResumeEarlyUuid);
                 return true;
             }
             Conn::WFBitMapS => self.start_sending(cx),

@@ -16,12 +16,12 @@ use replicator_wire::packet::{BlockAck, BlockRequest, DataHead};
 use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DpFlags, Extent, MetaPacket};
 
 use super::pass::{FetchLimits, ResyncRun};
-use super::{Step, sparse};
+use super::sparse;
 use crate::buffer_copy;
-use crate::context::Context;
-use crate::effect::Effect;
+use crate::effect::{Effect, ResyncStep};
 use crate::operation::{FetchKey, InternalFlush, Key, Table};
 use crate::range_locks::RangeLockKind;
+use crate::shared::context::Context;
 use crate::units::{BLOCK_BYTES, SECTOR_BYTES, extent, sectors};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -340,7 +340,7 @@ impl Target {
             }
             Err(_) => {
                 cx.emit(Effect::FailDisk);
-                cx.emit(Step::FetchFailed(key));
+                cx.emit(ResyncStep::FetchFailed(key));
                 Ok(())
             }
         }

@@ -10,8 +10,8 @@ use replicator_ondisk::bitmap::PAGE_BITS;
 use replicator_wire::ConnectionState as Conn;
 
 use super::Resync;
-use crate::context::Context;
 use crate::shared::SharedState;
+use crate::shared::context::Context;
 use crate::units::BLOCK_BYTES;
 
 /// The number of bitmap pages that are loaded ahead.

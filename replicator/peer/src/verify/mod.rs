@@ -24,11 +24,11 @@ use replicator_wire::{
 use self::progress::OnlineVerify;
 use crate::api::VolumeEvent;
 use crate::buffer_copy;
-use crate::context::Context;
-use crate::disk::superblock;
 use crate::effect::Effect;
 use crate::operation::{Key, Table, VerifyKey};
 use crate::range_locks::RangeLockKind;
+use crate::shared::context::Context;
+use crate::shared::disk::superblock;
 use crate::units::{blocks, extent, sectors};
 
 /// The number of blocks that one digest covers in the first comparison.

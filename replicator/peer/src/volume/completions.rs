@@ -5,9 +5,9 @@ use block::{IoErrorKind, Request};
 use replicator_ondisk::MetadataIoId;
 
 use super::Router;
-use crate::disk::{lifecycle, superblock};
 use crate::effect::Effect;
 use crate::operation::{InternalFlush, OperationId};
+use crate::shared::disk::{lifecycle, superblock};
 
 impl Router<'_> {
     pub fn disk_done(&mut self, owner: OperationId, request: Request) -> Checked {

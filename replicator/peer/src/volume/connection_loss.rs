@@ -4,11 +4,11 @@ use base::invariant::Checked;
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
 use super::Router;
-use crate::application;
 use crate::comparison::Comparison;
-use crate::disk::generations;
+use crate::effect::ApplicationStep;
 use crate::link::LinkState;
 use crate::negotiation::disconnect::DisconnectTerms;
+use crate::shared::disk::generations;
 use crate::state_rules::FencingPolicy;
 
 impl Router<'_> {
@@ -55,8 +55,8 @@ impl Router<'_> {
 
         self.run(|parts, cx| {
             parts.repairs.connection_lost(cx);
-            cx.emit(application::Step::Thaw);
-            cx.emit(application::Step::ContinueWithoutPeer);
+            cx.emit(ApplicationStep::Thaw);
+            cx.emit(ApplicationStep::ContinueWithoutPeer);
         })
     }
 

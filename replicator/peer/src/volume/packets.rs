@@ -6,13 +6,15 @@ use replicator_wire::packet::{BlockAck, BlockRequest, DataHead, RangeWrite, Size
 use replicator_wire::{ConnectionState as Conn, DataPacket, Digest, DpFlags, MetaPacket, ReplicaState, Seq};
 
 use super::{Parts, Router};
-use crate::context::Context;
+use crate::comparison;
+use crate::effect::ApplicationStep;
 use crate::operation::{DISK_LOSS_PROBE_ID, EMPTY_WRITE_ID};
 use crate::peer_io::PeerWriteOp;
 use crate::repair::is_repair_id;
 use crate::resync::SourceRequestKind;
+use crate::shared::context::Context;
+use crate::shared::sizes;
 use crate::units::{blocks, sectors};
-use crate::{application, comparison, sizes};
 
 fn head_of(write: &RangeWrite) -> DataHead {
     DataHead { extent: write.extent, id: write.id, seq: write.seq, flags: write.flags }
@@ -162,7 +164,7 @@ impl Router<'_> {
         self.parts.peer_io.write_received(&mut self.cx, head, op, data);
         self.sequence_peer_writes()?;
 
-        self.run(|_, cx| cx.emit(application::Step::RecheckConflicts))
+        self.run(|_, cx| cx.emit(ApplicationStep::RecheckConflicts))
     }
 
     fn sequence_peer_writes(&mut self) -> Checked {

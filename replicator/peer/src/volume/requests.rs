@@ -6,11 +6,11 @@ use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
 use super::{Parts, Router};
 use crate::admin::{self, AdminAction, change_state_and_reply};
-use crate::context::Context;
-use crate::disk::generations;
 use crate::effect::Effect;
 use crate::negotiation::Change;
-use crate::sizes;
+use crate::shared::context::Context;
+use crate::shared::disk::generations;
+use crate::shared::sizes;
 use crate::units::blocks;
 
 fn route_action(parts: &mut Parts, cx: &mut Context<'_>, action: AdminAction) {

@@ -4,11 +4,12 @@ use base::invariant::{Checked, Violation};
 use replicator_wire::{ConnectionState as Conn, Role};
 
 use super::Parts;
-use crate::context::Context;
-use crate::disk::{dirty_metadata, generations, lifecycle, log};
-use crate::effect::Effect;
+use crate::comparison;
+use crate::effect::{ApplicationStep, Effect};
 use crate::operation::OperationId;
-use crate::{application, comparison, reports, sizes};
+use crate::shared::context::Context;
+use crate::shared::disk::{dirty_metadata, generations, lifecycle, log};
+use crate::shared::{reports, sizes};
 
 /// A volume during one event.
 pub struct Router<'a> {
@@ -100,8 +101,8 @@ impl<'a> Router<'a> {
             Effect::DataError => lifecycle::handle_data_error(cx),
             Effect::LogDiscarded => parts.application.forget_log(),
 
-            Effect::ThawRequests => parts.application.step(cx, application::Step::Thaw)?,
-            Effect::WakeRequests => parts.application.step(cx, application::Step::Wake)?,
+            Effect::ThawRequests => parts.application.step(cx, ApplicationStep::Thaw)?,
+            Effect::WakeRequests => parts.application.step(cx, ApplicationStep::Wake)?,
             Effect::ResyncEnded => parts.application.record_resync_end(),
             Effect::StartRepair(bytes, requester) => parts.repairs.start(cx, &bytes, requester)?,
             Effect::OvertakeRepairs(sectors) => parts.repairs.overtake(&sectors),

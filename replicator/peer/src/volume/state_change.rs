@@ -5,9 +5,10 @@ use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
 use super::Router;
 use crate::api::VolumeEvent;
-use crate::disk::{generations, lifecycle, superblock};
+use crate::effect::ApplicationStep;
+use crate::shared::disk::{generations, lifecycle, superblock};
+use crate::shared::reports;
 use crate::state_rules::{FencingPolicy, StateRules, sanitize_state};
-use crate::{application, reports};
 
 struct Transition {
     old: ReplicaState,
@@ -181,6 +182,6 @@ impl Router<'_> {
         self.change_state(ReplicaState { disk: DiskState::Diskless, ..self.cx.state })?;
 
         self.cx.disk.unflushed.discard();
-        self.run(|_, cx| cx.emit(application::Step::ResumeAdmitted))
+        self.run(|_, cx| cx.emit(ApplicationStep::ResumeAdmitted))
     }
 }

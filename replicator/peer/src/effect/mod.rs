@@ -1,5 +1,7 @@
 //! What a part asks of the other parts.
 
+mod steps;
+
 use std::ops::Range;
 
 use replicator_wire::state::StateChangeReply;
@@ -7,8 +9,10 @@ use replicator_wire::{ConnectionState, DataPacket, MetaPacket, ReplicaState};
 
 use crate::api::VolumeEvent;
 use crate::operation::WriteKey;
-use crate::primary::ResyncCause;
-use crate::{application, comparison, peer_io, repair, resync};
+
+pub use steps::{
+    ApplicationStep, ComparisonStep, PeerIoStep, RepairStep, Requester, ResyncCause, ResyncStep, Waiter,
+};
 
 /// The router applies a transition's effects in order, after the transition has returned. An effect's own effects precede the next
 /// one, as with nested calls.
@@ -17,11 +21,11 @@ use crate::{application, comparison, peer_io, repair, resync};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     // Steps, with which a part continues.
-    Application(application::Step),
-    PeerIo(peer_io::Step),
-    Comparison(comparison::Step),
-    Resync(resync::Step),
-    Repair(repair::Step),
+    Application(ApplicationStep),
+    PeerIo(PeerIoStep),
+    Comparison(ComparisonStep),
+    Resync(ResyncStep),
+    Repair(RepairStep),
 
     // The state.
     ChangeState(ReplicaState),
@@ -58,7 +62,7 @@ pub enum Effect {
     WakeRequests,
     ResyncEnded,
     /// Repairs these bytes, and then continues the request.
-    StartRepair(Range<u64>, repair::Requester),
+    StartRepair(Range<u64>, Requester),
     /// A write changes these sectors, so the peer's earlier copy of them must not repair anything.
     OvertakeRepairs(Range<u64>),
     /// Continues a write that has lost a conflict, depending on whether the peer's write has completed.
@@ -66,9 +70,9 @@ pub enum Effect {
 }
 
 macro_rules! steps {
-    ($($part:ident => $variant:ident,)*) => {$(
-        impl From<$part::Step> for Effect {
-            fn from(step: $part::Step) -> Effect {
+    ($($step:ident => $variant:ident,)*) => {$(
+        impl From<$step> for Effect {
+            fn from(step: $step) -> Effect {
                 Effect::$variant(step)
             }
         }
@@ -76,9 +80,9 @@ macro_rules! steps {
 }
 
 steps! {
-    application => Application,
-    peer_io => PeerIo,
-    comparison => Comparison,
-    resync => Resync,
-    repair => Repair,
+    ApplicationStep => Application,
+    PeerIoStep => PeerIo,
+    ComparisonStep => Comparison,
+    ResyncStep => Resync,
+    RepairStep => Repair,
 }

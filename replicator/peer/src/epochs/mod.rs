@@ -4,14 +4,17 @@
 //! has completed to the application. The receiver acknowledges the barrier once all the epoch's writes are durable. Until then
 //! the sender remembers what it sent, because a peer that fails may lose those writes.
 //!
-//! A *batched* epoch stays open longer, at most until the next flush; see epoch_batch.rs.
+//! A *batched* epoch stays open longer, at most until the next flush; see batch.rs.
+
+mod batch;
 
 use std::collections::VecDeque;
 
 use base::Mono;
 use replicator_wire::packet::{BarrierAck, BarrierId};
 
-use crate::epoch_batch::{EpochBatch, flush_cost};
+use self::batch::EpochBatch;
+pub(crate) use self::batch::flush_cost;
 
 /// An epoch number, counted from the start of the connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

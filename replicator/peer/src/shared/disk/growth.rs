@@ -6,7 +6,7 @@ use replicator_ondisk::{MetadataLayout, MetadataLocation};
 
 use super::{LocalDisk, superblock};
 use crate::api::VolumeEvent;
-use crate::context::Context;
+use crate::shared::context::Context;
 
 impl LocalDisk {
     pub fn is_moving_metadata(&self) -> bool {

@@ -11,7 +11,7 @@ use replicator_wire::{BlockId, DataPacket, Extent, MetaPacket, Protocol, Replica
 
 use crate::api::{ConnectionParameters, DisconnectReason, DiskToken, EngineAction, VolumeEvent};
 use crate::capabilities::Capabilities;
-use crate::effect::Effect;
+use crate::effect::{Effect, ResyncStep};
 use crate::link::LinkState;
 use crate::operation::{InternalFlush, OperationId};
 use crate::shared::SharedState;
@@ -59,7 +59,7 @@ impl Context<'_> {
     /// Marks all blocks as out of sync.
     pub fn mark_all_out_of_sync(&mut self) {
         self.disk.mark_all_out_of_sync();
-        self.emit(crate::resync::Step::DiscardFallback);
+        self.emit(ResyncStep::DiscardFallback);
     }
 
     // The connection.

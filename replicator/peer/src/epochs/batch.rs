@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::Mono;
 
-use crate::epochs::WriteEpoch;
+use super::WriteEpoch;
 
 /// An epoch closes if none of its writes has completed for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(20);

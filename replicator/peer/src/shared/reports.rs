@@ -6,7 +6,8 @@ use replicator_wire::{
     ConnectionState as Conn, DataPacket, DiskState, ReplicaState, Role, Seq, UuidFlags, Uuids,
 };
 
-use crate::context::Context;
+use crate::effect::ResyncStep;
+use crate::shared::context::Context;
 use crate::units::extent;
 
 /// The node that was primary most recently, as far as this node has seen.
@@ -155,7 +156,7 @@ pub fn send_out_of_sync(cx: &mut Context<'_>, sectors: &Range<u64>) {
 
 /// Tells a resync target that a write has failed on this disk. It would otherwise finish with data that this disk does not have.
 pub fn report_failed_write(cx: &mut Context<'_>, sectors: &Range<u64>) {
-    cx.emit(crate::resync::Step::DistrustDigests);
+    cx.emit(ResyncStep::DistrustDigests);
 
     if matches!(cx.state().connection, Conn::SyncSource | Conn::PausedSyncS) && cx.peer().out_of_sync {
         send_out_of_sync(cx, sectors);

@@ -6,8 +6,8 @@ use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role, Uu
 
 use super::{AttachedDisk, DiskStage};
 use crate::api::{EngineAction, PeerStaleness, VolumeEvent};
-use crate::context::Context;
 use crate::effect::Effect;
+use crate::shared::context::Context;
 use crate::state_rules::{FencingPolicy, StateRules};
 
 pub(super) fn uuids_of(superblock: &Superblock) -> Uuids {

@@ -24,10 +24,10 @@ use self::known::{GrownNode, Growth, GrowthAnswer, KnownSizes};
 use self::sector_size::SectorSize;
 use crate::api::{DisconnectReason, DiskAttachment, ResizeProgress, VolumeEvent};
 use crate::capabilities::PACKET_BYTES_MAX;
-use crate::context::Context;
-use crate::disk::superblock;
-use crate::resync;
+use crate::effect::ResyncStep;
 use crate::shared::SharedState;
+use crate::shared::context::Context;
+use crate::shared::disk::superblock;
 use crate::sync_decision::ResyncDirection;
 use crate::units::{BLOCK_SECTORS, blocks};
 
@@ -300,7 +300,7 @@ fn grow(cx: &mut Context<'_>, growth: Growth) {
         if state.role == state.peer { cx.resolves_conflicts() } else { state.role == Role::Primary };
     let connection = if is_source { Conn::StartingSyncS } else { Conn::StartingSyncT };
 
-    cx.emit(resync::Step::Prepare);
+    cx.emit(ResyncStep::Prepare);
     cx.change_state(ReplicaState { connection, ..state });
 }
 

@@ -1,15 +1,21 @@
-//! What all parts of a volume may read, and the resources that they share.
+//! What all parts of a volume may read, and the resources that they share: the local [`disk`], the device's [`sizes`], and the
+//! [`reports`] that the nodes have exchanged. Each keeps its state private, and changes it in functions of a [`context::Context`].
+
+pub mod context;
+pub mod disk;
+pub mod reports;
+pub mod sizes;
 
 use base::Mono;
 use block::{Features, Geometry, IoError, IoErrorKind};
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
+use self::disk::LocalDisk;
+use self::reports::Reports;
+use self::sizes::DeviceSize;
 use crate::api::VolumeConfig;
-use crate::disk::LocalDisk;
 use crate::pacing::{ApplicationLoad, CompetingIo};
 use crate::range_locks::RangeLocks;
-use crate::reports::Reports;
-use crate::sizes::DeviceSize;
 use crate::state_rules::{FencingPolicy, UNCONFIGURED_STATE, is_suspended};
 use crate::units::SECTOR_BYTES;
 

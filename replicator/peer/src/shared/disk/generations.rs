@@ -3,8 +3,8 @@
 use replicator_wire::{ConnectionState as Conn, DiskState, Uuid, Uuids};
 
 use super::superblock::update_generations;
-use crate::context::Context;
 use crate::generation::RESYNC_STEP;
+use crate::shared::context::Context;
 
 fn push_history(uuids: &mut Uuids, old: Uuid) {
     uuids.history = [old, uuids.history[0]];

@@ -13,7 +13,7 @@ use replicator_ondisk::bitmap::BitmapVersion;
 use replicator_wire::Role;
 
 use super::superblock;
-use crate::context::Context;
+use crate::shared::context::Context;
 
 /// What must still be persisted before the superblock may say "secondary".
 #[derive(Debug)]

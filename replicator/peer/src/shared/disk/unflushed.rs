@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use replicator_ondisk::AttachedMetadata;
 
-use crate::epoch_batch::flush_cost;
+use crate::epochs::flush_cost;
 use crate::epochs::{SentEpochs, WriteEpoch};
 use crate::units::BLOCK_BYTES;
 

@@ -12,9 +12,9 @@ use super::dirty_metadata::DirtyMetadata;
 use super::metadata_writes::{FullSyncMark, SuperblockWrites};
 use super::{AttachedDisk, DiskStage, LocalDisk, growth, superblock};
 use crate::api::{DiskAttachment, EngineAction, VolumeEvent};
-use crate::context::Context;
 use crate::effect::Effect;
 use crate::operation::InternalFlush;
+use crate::shared::context::Context;
 use crate::units::BLOCK_SECTORS;
 
 /// Attaches a disk. Its state follows from its superblock and, if connected, from the peer.

@@ -274,7 +274,7 @@ impl LocalDisk {
         ensure(is_cleared || !self.can_fail(), "a pinned bitmap page is in memory")
     }
 
-    /// Use [`crate::context::Context::mark_all_out_of_sync`], which also tells the resync.
+    /// Use [`crate::shared::context::Context::mark_all_out_of_sync`], which also tells the resync.
     pub fn mark_all_out_of_sync(&mut self) {
         if let Some(disk) = &mut self.attached {
             disk.full_sync = FullSyncMark::Unrecorded;

@@ -10,9 +10,9 @@ use base::Mono;
 use replicator_ondisk::activity_log::BeginResult;
 
 use super::LocalDisk;
-use crate::context::Context;
 use crate::epochs::{SentEpochs, WriteEpoch};
 use crate::operation::{InternalFlush, WriteKey};
+use crate::shared::context::Context;
 
 /// A region keeps its write intent for one or two of these periods after its last write.
 const INTENT_PERIOD: Duration = Duration::from_secs(10);
