@@ -1,5 +1,5 @@
 //! Commands that are atomic with respect to all other commands (SBC-3 5.2 COMPARE AND WRITE, 5.10 ORWRITE; SBC-4 5.48 WRITE ATOMIC).
-//! They lock their range exclusively. A read that detects a concurrent atomic command is repeated (see [`crate::read_write`]).
+//! They lock their range exclusively. A read that detects a concurrent atomic command is repeated (see [`crate::transfer`]).
 
 use block::{Buf, Bufs, Pool};
 

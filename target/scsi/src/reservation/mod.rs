@@ -22,7 +22,7 @@
 //!
 //! A registration belongs to an initiator port (name and ISID) and a target port (target and portal group), not to a session. It
 //! outlives the session, and applies again when the same port reconnects (SPC-4 5.12.4). Several targets may export one disk, and
-//! then share its reservations ([`shared_disk`]).
+//! then share its reservations ([`crate::logical_unit::shared_disk`]).
 
 mod aptpl;
 pub(crate) mod clustered;

@@ -1,7 +1,7 @@
 //! Third-party copy (SPC-4 5.16): EXTENDED COPY(LID1), RECEIVE COPY RESULTS, and the vital product data that describe them.
 //!
 //! ```text
-//!  parameter list ──▶ copy_parameters : checked, LUNs resolved ──▶ [`job`]: piece by piece: read, write ──▶ status
+//!  parameter list ──▶ copy_parameters:  checked, LUNs resolved ──▶ [`job`]: piece by piece: read, write ──▶ status
 //!                                                                  └──▶ [`results`]: what RECEIVE COPY RESULTS reports
 //! ```
 //!
