@@ -3,7 +3,9 @@
 use sha2::{Digest, Sha256};
 
 use crate::api::{AccessEdit, Caller, Command, Credential, Edit, LunRelease, Query};
-use crate::{Catalog, ErrorKind, PoolError, PoolResult, Role, Secret, TokenScope, TokenTerms};
+use crate::{
+    Catalog, Creator, ErrorKind, Extension, PoolError, PoolResult, Role, Secret, TokenScope, TokenTerms,
+};
 
 /// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +57,27 @@ impl Grant {
 }
 
 impl Catalog {
+    /// The terms of the token with this digest.
+    pub fn token_terms(&self, digest: &[u8; 32]) -> TokenTerms {
+        let stored = self.extensions.iter().find_map(|extension| match extension {
+            Extension::TokenTerms(of, terms) if of == digest => Some(terms.clone()),
+            _ => None,
+        });
+
+        stored.unwrap_or_default()
+    }
+
+    /// A token's digest, followed by those of the token that has created it, of that one's creator, and so on.
+    pub(crate) fn token_lineage(&self, digest: [u8; 32]) -> impl Iterator<Item = [u8; 32]> {
+        let creator = |digest: &[u8; 32]| match self.token_terms(digest).creator {
+            Some(Creator::Token(creator)) => Some(creator),
+            _ => None,
+        };
+
+        // Only a corrupt catalog has a cycle.
+        std::iter::successors(Some(digest), creator).take(self.tokens.len() + 1)
+    }
+
     /// Checks that a caller may send a command at the Unix time `now`. The reply must be filtered with [`Grant::covers`].
     pub fn authorize(&self, caller: &Caller, command: &Command, now: u64) -> PoolResult<Grant> {
         let grant = self.authenticate(caller, now)?;

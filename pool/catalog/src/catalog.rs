@@ -1,189 +1,15 @@
-//! A pool's records. They are stored with postcard, so a new field needs a new [`Change`] variant and a new journal version,
-//! or an [`Extension`].
+//! The catalog of all records, and the changes that the journal stores.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::mirrors::{Mirror, PartialStream, Receiver};
+use crate::records::{
+    AuditEntry, Host, LunBinding, Schedule, Snapshot, Token, TokenScope, Volume, VolumeExtras,
+};
 use crate::{AUDIT_ENTRIES_MAX, ErrorKind, Extension, PoolResult};
-
-/// A volume's rate limits, over all of its hosts. 0 means unlimited.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct Limits {
-    /// Reads and writes per second.
-    pub iops: u64,
-    /// Bytes read and written per second.
-    pub bytes_per_second: u64,
-}
-
-/// A thin volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Volume {
-    /// The random part of its SCSI identity, which never changes.
-    pub id: u64,
-    /// Its device in the thin pool. A rollback replaces the device.
-    pub device: u32,
-    /// Its size.
-    pub size_bytes: u64,
-    /// The creation time, in Unix seconds.
-    pub created: u64,
-    /// What it was cloned from, as `VOLUME` or `VOLUME@SNAPSHOT`.
-    pub source: Option<String>,
-    /// Its rate limits.
-    pub limits: Limits,
-    /// The LUN of the mappings that [`VolumeExtras::luns`] does not list.
-    pub lun: u16,
-    /// The hosts and groups that see it, each with whether its access is read-only.
-    pub mappings: BTreeMap<String, bool>,
-    /// These are stored as a [`Change::VolumeExtras`] after the record, unless they have their defaults.
-    #[serde(skip)]
-    pub extras: VolumeExtras,
-}
-
-/// The properties of a volume that need format 2.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeExtras {
-    /// The LUNs of the mappings that do not have [`Volume::lun`].
-    pub luns: BTreeMap<String, u16>,
-    /// Its labels.
-    pub labels: BTreeMap<String, String>,
-    /// It has held data at some time. This can lag behind the first write, so also check its allocation.
-    pub was_written: bool,
-    /// It reports no write cache, so hosts send no flushes.
-    pub is_write_through: bool,
-}
-
-/// What an initiator's device for a LUN refers to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LunBinding {
-    /// The volume's ID, or `None` if a rollback has replaced the contents that the initiator knows.
-    pub volume: Option<u64>,
-    /// The transaction that last gave the initiator access.
-    pub sequence: u64,
-}
-
-/// A point-in-time copy of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Snapshot {
-    /// Its device in the thin pool.
-    pub device: u32,
-    /// The volume's size at the time.
-    pub size_bytes: u64,
-    /// The creation time, in Unix seconds.
-    pub created: u64,
-    /// The transaction that created it. Unlike the time, this never decreases.
-    pub sequence: u64,
-    /// The schedule that created it, and may delete it.
-    pub schedule: Option<String>,
-}
-
-/// A secret that is hidden in logs.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(transparent)]
-pub struct Secret(pub String);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
-    }
-}
-
-/// A client of the pool.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Host {
-    /// Its iSCSI names, in lowercase.
-    pub initiators: BTreeSet<String>,
-    /// Its groups. A group exists while it has a member.
-    pub groups: BTreeSet<String>,
-    /// Its CHAP secret. The CHAP user is the host's name.
-    pub secret: Option<Secret>,
-}
-
-/// Periodic atomic snapshots of some volumes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
-    /// The volumes.
-    pub volumes: BTreeSet<String>,
-    /// The interval. Runs are due at its multiples in Unix time.
-    pub every_seconds: u64,
-    /// How many snapshots of each volume are retained.
-    pub keep: u32,
-    /// The time of the last run, or of the schedule's creation.
-    pub last_run: u64,
-}
-
-/// What an API token may do. Each role includes the previous one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Role {
-    /// Lists pools, volumes, snapshots, schedules and hosts.
-    Viewer,
-    /// Releases stale LUNs. This is for the CSI driver on a Kubernetes node.
-    Node,
-    /// Changes volumes, mappings, snapshots and schedules.
-    Operator,
-    /// Changes hosts and tokens, and reads the audit log.
-    Admin,
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Role::Viewer => "viewer",
-            Role::Node => "node",
-            Role::Operator => "operator",
-            Role::Admin => "admin",
-        })
-    }
-}
-
-/// An API token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Token {
-    /// The token's SHA-256 digest.
-    pub digest: [u8; 32],
-    /// Its role.
-    pub role: Role,
-}
-
-/// Where, for what and how long a token is valid. By default, it is valid without limits, but only in the pools that store it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct TokenScope {
-    /// New pools get the token.
-    pub is_cluster_wide: bool,
-    /// It may do what a superuser of the web UI may do.
-    pub is_superuser: bool,
-    /// It may use only the objects whose names start with this.
-    pub prefix: Option<String>,
-    /// The Unix time from which it is refused.
-    pub expires: Option<u64>,
-}
-
-impl TokenScope {
-    /// Whether the token is valid for everything in the cluster that its role permits.
-    pub fn is_unrestricted(&self) -> bool {
-        self.is_cluster_wide && self.prefix.is_none()
-    }
-}
-
-/// A change that someone made to the pool.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct AuditEntry {
-    /// The number of the transaction.
-    pub sequence: u64,
-    /// The time, in Unix seconds.
-    pub time: u64,
-    /// Who made the change.
-    pub caller: String,
-    /// What was changed.
-    pub action: String,
-}
 
 /// Stores a record under a name, or removes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -265,7 +91,8 @@ impl Change {
         for change in changes {
             records.push(match change {
                 Change::Extension(extension, is_present) => {
-                    Cow::Owned(Change::carrier(extension, *is_present)?)
+                    let (key, id) = extension.to_carrier(*is_present)?;
+                    Cow::Owned(Change::ReceivedId(key, id))
                 }
                 other => Cow::Borrowed(other),
             });
@@ -281,6 +108,14 @@ impl Change {
         let (records, rest): (Vec<Change>, _) = postcard::take_from_bytes(bytes).ok()?;
 
         Some((records.into_iter().map(Change::unwrapped).collect(), rest))
+    }
+
+    /// The extensions of later releases stay in their stored form, and so are retained.
+    fn unwrapped(self) -> Change {
+        let Change::ReceivedId(key, id) = &self else { return self };
+        let is_present = id.is_some();
+
+        Extension::from_carrier(key, *id).map_or(self, |extension| Change::Extension(extension, is_present))
     }
 }
 
@@ -474,6 +309,24 @@ impl Catalog {
         };
 
         self.snapshots.get(&(volume.to_owned(), name.to_owned())).ok_or_else(missing)
+    }
+
+    /// Looks up a mirror.
+    pub fn mirror(&self, name: &str) -> PoolResult<&Mirror> {
+        self.mirrors.get(name).ok_or_else(|| {
+            ErrorKind::NotFound.error(format!("mirror {name:?} does not exist; see `plinth mirror list`"))
+        })
+    }
+
+    /// The ID of a snapshot's contents.
+    pub fn snapshot_id(&self, volume: &str, name: &str) -> PoolResult<u64> {
+        let own = self.volume(volume)?.id_of(self.snapshot(volume, name)?);
+        Ok(self.received_ids.get(&(volume.to_owned(), name.to_owned())).copied().unwrap_or(own))
+    }
+
+    /// Looks up a snapshot that must have the contents `id`.
+    pub fn identified_snapshot(&self, volume: &str, name: &str, id: u64) -> Option<&Snapshot> {
+        self.snapshot(volume, name).ok().filter(|_| self.snapshot_id(volume, name) == Ok(id))
     }
 
     /// A volume's snapshots.

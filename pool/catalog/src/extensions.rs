@@ -1,7 +1,7 @@
 //! Records that an earlier release retains without understanding them.
 //!
-//! A new kind of [`Change`] needs a new journal version, and a node that has not been upgraded could then no longer take the pool over.
-//! An extension is therefore stored as the [`Change::ReceivedId`] of a volume that cannot exist: the snapshot's name is the extension in
+//! A new kind of [`Change`](crate::Change) needs a new journal version, and a node that has not been upgraded could then no longer take the pool over.
+//! An extension is therefore stored as the `Change::ReceivedId` of a volume that cannot exist: the snapshot's name is the extension in
 //! JSON, and the ID is the version of that encoding.
 //!
 //! An earlier release may change the catalog without updating its extensions. So each one names the exact state that it belongs to.
@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::transaction::Planner;
-use crate::{Change, ErrorKind, PoolResult, Secret, TokenTerms};
+use crate::{ErrorKind, PoolResult, Secret, TokenTerms};
 
 const CARRIER_VOLUME: &str = "@extension";
 const VERSION: u64 = 1;
@@ -56,37 +55,19 @@ pub struct Handover {
     pub fences: Vec<String>,
 }
 
-impl Change {
-    /// The stored form of an extension's change.
-    pub(crate) fn carrier(extension: &Extension, is_present: bool) -> PoolResult<Change> {
-        let text = serde_json::to_string(extension)
+impl Extension {
+    /// The key and the ID of the record that adds or removes it.
+    pub(crate) fn to_carrier(&self, is_present: bool) -> PoolResult<((String, String), Option<u64>)> {
+        let text = serde_json::to_string(self)
             .map_err(|e| ErrorKind::Storage.error(format!("cannot encode the catalog: {e}")))?;
 
-        Ok(Change::ReceivedId((CARRIER_VOLUME.to_owned(), text), is_present.then_some(VERSION)))
+        Ok(((CARRIER_VOLUME.to_owned(), text), is_present.then_some(VERSION)))
     }
 
-    /// The inverse of [`Change::carrier`]. The extensions of later releases stay in their stored form, and so are retained.
-    pub(crate) fn unwrapped(self) -> Change {
-        match &self {
-            Change::ReceivedId((volume, text), id @ (None | Some(VERSION))) if volume == CARRIER_VOLUME => {
-                let is_present = id.is_some();
-                serde_json::from_str(text).map_or(self, |extension| Change::Extension(extension, is_present))
-            }
-            _ => self,
-        }
-    }
-}
+    /// The inverse of [`Extension::to_carrier`], if this release knows the extension.
+    pub(crate) fn from_carrier((volume, text): &(String, String), id: Option<u64>) -> Option<Extension> {
+        let is_carrier = volume == CARRIER_VOLUME && matches!(id, None | Some(VERSION));
 
-impl Planner<'_> {
-    /// Makes `new` the only extensions that match `is_replaced`.
-    pub fn replace_extensions(&mut self, is_replaced: impl Fn(&Extension) -> bool, new: &[Extension]) {
-        let stored = &self.catalog.extensions;
-
-        for old in stored.iter().filter(|old| is_replaced(old) && !new.contains(old)) {
-            self.change(Change::Extension(old.clone(), false));
-        }
-        for added in new.iter().filter(|added| !stored.contains(added)) {
-            self.change(Change::Extension(added.clone(), true));
-        }
+        is_carrier.then(|| serde_json::from_str(text).ok())?
     }
 }

@@ -18,13 +18,17 @@ mod fuzz;
 mod labels;
 mod luns;
 mod mappings;
+mod mirror_edits;
+mod mirror_role;
 pub mod mirrors;
 pub mod names;
+mod records;
 mod rename;
 mod rotation;
 mod sectors;
 mod snapshots;
 pub mod stream;
+mod stream_edits;
 #[cfg(test)]
 mod tests;
 mod token_terms;
@@ -33,16 +37,16 @@ mod volumes;
 
 pub use authorization::Grant;
 pub use backups::BACKUP_SNAPSHOT_PREFIX;
-pub use catalog::{
-    AuditEntry, Catalog, Change, Host, Limits, LunBinding, Role, Schedule, Secret, Snapshot, Token,
-    TokenScope, Volume, VolumeExtras,
-};
+pub use catalog::{Catalog, Change};
 pub use error::{ErrorKind, PoolError, PoolResult};
 pub use extensions::{Extension, Handover};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use mappings::LunAccess;
-pub use sectors::SectorSizes;
+pub use records::{
+    AuditEntry, Host, Limits, LunBinding, Role, Schedule, Secret, SectorSizes, Snapshot, Token, TokenScope,
+    Volume, VolumeExtras,
+};
 pub use token_terms::{Creator, TokenTerms};
 pub use transaction::{NewDevice, PlanContext, Transaction, plan};
 

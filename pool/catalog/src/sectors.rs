@@ -4,30 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
 use crate::transaction::Planner;
-use crate::{Catalog, Change, ErrorKind, Extension, PoolResult};
-
-/// The sector sizes that hosts see.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct SectorSizes {
-    /// The unit in which hosts address the volume.
-    pub logical_bytes: u32,
-    /// The unit to which hosts align their writes.
-    pub physical_bytes: u32,
-}
+use crate::{Catalog, Change, ErrorKind, Extension, PoolResult, SectorSizes};
 
 impl SectorSizes {
-    /// The sizes of a new volume, which every kind of host accepts.
-    pub const DEFAULT: SectorSizes = SectorSizes { logical_bytes: 512, physical_bytes: 4096 };
-
-    /// The default physical size with another logical one.
-    pub fn with_logical(logical_bytes: u32) -> SectorSizes {
-        SectorSizes { logical_bytes, ..SectorSizes::DEFAULT }
-    }
-
     fn record(self, volume_id: u64) -> Extension {
         Extension::Sectors(volume_id, self.logical_bytes, self.physical_bytes)
     }

@@ -8,7 +8,7 @@ use std::fmt;
 use base64ct::{Base64, Encoding};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::mirrors::MirrorRole;
+use crate::mirror_role::MirrorRole;
 use crate::{
     ErrorKind, PoolError, PoolResult, SIZE_STEP_BYTES, SNAPSHOT_GROUP_MAX, Secret, VOLUME_BYTES_MAX, names,
 };

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Catalog, Extension, Role};
+use crate::Role;
 
 /// What can follow a prefix. `@` starts the name of a snapshot.
 const SEPARATORS: [char; 4] = ['.', '_', '-', '@'];
@@ -43,28 +43,5 @@ impl TokenTerms {
     pub(crate) fn covers(&self, prefix: &str, name: &str) -> bool {
         name.strip_prefix(prefix)
             .is_some_and(|rest| !self.needs_separator || rest.is_empty() || rest.starts_with(SEPARATORS))
-    }
-}
-
-impl Catalog {
-    /// The terms of the token with this digest.
-    pub fn token_terms(&self, digest: &[u8; 32]) -> TokenTerms {
-        let stored = self.extensions.iter().find_map(|extension| match extension {
-            Extension::TokenTerms(of, terms) if of == digest => Some(terms.clone()),
-            _ => None,
-        });
-
-        stored.unwrap_or_default()
-    }
-
-    /// A token's digest, followed by those of the token that has created it, of that one's creator, and so on.
-    pub(crate) fn token_lineage(&self, digest: [u8; 32]) -> impl Iterator<Item = [u8; 32]> {
-        let creator = |digest: &[u8; 32]| match self.token_terms(digest).creator {
-            Some(Creator::Token(creator)) => Some(creator),
-            _ => None,
-        };
-
-        // Only a corrupt catalog has a cycle.
-        std::iter::successors(Some(digest), creator).take(self.tokens.len() + 1)
     }
 }

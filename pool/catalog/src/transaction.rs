@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use base::Entropy;
 
 use crate::api::Edit;
-use crate::{Catalog, Change, ErrorKind, PoolResult, SectorSizes, Volume};
+use crate::{Catalog, Change, ErrorKind, Extension, PoolResult, SectorSizes, Volume};
 
 /// A thin device that must exist before a transaction is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct PlanContext<'a> {
     pub sequence: u64,
     /// The initiators that may have devices. Only the edits that give such a device other contents need them.
     pub device_holders: &'a BTreeSet<String>,
-    /// Whether every node that can serve the pool reads the records of format 2.
+    /// Whether the pool has format 2.
     pub has_format_2: bool,
     /// Whether new volumes report a write cache by default.
     pub disks_have_cache: bool,
@@ -112,6 +112,18 @@ impl Planner<'_> {
         self.transaction.changes.push(change);
     }
 
+    /// Makes `new` the only extensions that match `is_replaced`.
+    pub fn replace_extensions(&mut self, is_replaced: impl Fn(&Extension) -> bool, new: &[Extension]) {
+        let stored = &self.catalog.extensions;
+
+        for old in stored.iter().filter(|old| is_replaced(old) && !new.contains(old)) {
+            self.change(Change::Extension(old.clone(), false));
+        }
+        for added in new.iter().filter(|added| !stored.contains(added)) {
+            self.change(Change::Extension(added.clone(), true));
+        }
+    }
+
     pub fn new_device(&mut self, origin: Option<u32>) -> u32 {
         let id = (self.context.unused_device)();
         self.transaction.devices.push(NewDevice { id, origin });
@@ -138,7 +150,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Refuses records that would keep a node with release 0.3 from taking over the pool.
+    /// Refuses the records that format 1 does not have.
     fn check_format(&self) -> PoolResult {
         if self.context.has_format_2 {
             return Ok(());

@@ -11,18 +11,15 @@
 //! 3. A destination's history advances only with its own clock, so no request can shorten it.
 //! 4. The second site sends data only between a promotion and the end of the failback.
 
-mod edits;
-mod receiving;
 mod settings;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use crate::mirror_role::MirrorRole;
 use crate::stream::{Completion, StreamHeader, TransferScope};
-use crate::{Catalog, ErrorKind, PoolResult, Secret};
+use crate::{ErrorKind, PoolResult, Secret};
 pub use settings::{
     DEFAULT_PORT, IncomingSettings, MirrorSettings, MirrorUrl, OutgoingSettings, key_bytes, new_key,
 };
@@ -30,52 +27,7 @@ pub use settings::{
 /// The maximum number of mirrors in a pool, and also of unfinished restores.
 pub const MIRRORS_MAX: usize = 64;
 /// Starts the names of a mirror's snapshots.
-const COPY_PREFIX: &str = "mirror-";
-
-/// What one site does in a mirror.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum MirrorRole {
-    /// It sends its volumes.
-    Source,
-    /// It is the former source, and fetches the changes of the promoted copy.
-    FailingBack,
-    /// It receives the volumes.
-    Destination,
-    /// It is the former destination, and its hosts may write.
-    Promoted,
-    /// It was promoted, accepts no more writes, and sends its final copy.
-    HandingBack,
-}
-
-impl MirrorRole {
-    /// Whether the other site's data replaces this site's.
-    pub fn is_receiving(self) -> bool {
-        matches!(self, MirrorRole::Destination | MirrorRole::FailingBack | MirrorRole::HandingBack)
-    }
-
-    /// Fails unless the other site may fetch this site's data.
-    pub fn check_sending(self) -> PoolResult {
-        if matches!(self, MirrorRole::Destination | MirrorRole::FailingBack) {
-            return Err(ErrorKind::Refused.error(
-                "the other site's copy is not promoted, so there is nothing to fail back; see `plinth mirror promote`",
-            ));
-        }
-        Ok(())
-    }
-}
-
-impl fmt::Display for MirrorRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            MirrorRole::Source => "source",
-            MirrorRole::FailingBack => "failing back",
-            MirrorRole::Destination => "destination",
-            MirrorRole::Promoted => "promoted",
-            MirrorRole::HandingBack => "handing back",
-        })
-    }
-}
+pub(crate) const COPY_PREFIX: &str = "mirror-";
 
 /// Snapshots of all of a mirror's volumes from one instant. Times are in Unix seconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,24 +158,4 @@ pub enum TransferEdit {
         /// The backup is on stable storage.
         is_complete: bool,
     },
-}
-
-impl Catalog {
-    /// Looks up a mirror.
-    pub fn mirror(&self, name: &str) -> PoolResult<&Mirror> {
-        self.mirrors.get(name).ok_or_else(|| {
-            ErrorKind::NotFound.error(format!("mirror {name:?} does not exist; see `plinth mirror list`"))
-        })
-    }
-
-    /// The ID of a snapshot's contents.
-    pub fn snapshot_id(&self, volume: &str, name: &str) -> PoolResult<u64> {
-        let own = self.volume(volume)?.id_of(self.snapshot(volume, name)?);
-        Ok(self.received_ids.get(&(volume.to_owned(), name.to_owned())).copied().unwrap_or(own))
-    }
-
-    /// Looks up a snapshot that must have the contents `id`.
-    pub fn identified_snapshot(&self, volume: &str, name: &str, id: u64) -> Option<&crate::Snapshot> {
-        self.snapshot(volume, name).ok().filter(|_| self.snapshot_id(volume, name) == Ok(id))
-    }
 }

@@ -142,7 +142,7 @@ impl OutgoingSettings {
 
 impl MirrorSettings {
     /// Checks the settings, and returns the target age if they determine it.
-    pub(super) fn check(&self) -> PoolResult<Option<u64>> {
+    pub(crate) fn check(&self) -> PoolResult<Option<u64>> {
         match self {
             MirrorSettings::Outgoing(OutgoingSettings {
                 url,

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{
+use crate::error::check_limit;
+use crate::mirrors::{
     COPY_PREFIX, MIRRORS_MAX, Mirror, MirrorCopy, MirrorRole, MirrorSettings, PartialStream, Receiver,
 };
-use crate::error::check_limit;
 use crate::stream::{Completion, StreamHeader, TransferScope, invalid};
 use crate::transaction::Planner;
 use crate::{
@@ -129,7 +129,7 @@ impl Planner<'_> {
         Ok(targets)
     }
 
-    pub(super) fn begin_stream(&mut self, scope: &TransferScope, header: &StreamHeader) -> PoolResult {
+    pub(crate) fn begin_stream(&mut self, scope: &TransferScope, header: &StreamHeader) -> PoolResult {
         let catalog = self.catalog;
         let receiver = scope.receiver()?;
         let targets = self.stream_targets(scope, header)?;
@@ -164,13 +164,13 @@ impl Planner<'_> {
         Ok(())
     }
 
-    pub(super) fn abort_stream(&mut self, receiver: Receiver) {
+    pub(crate) fn abort_stream(&mut self, receiver: Receiver) {
         if self.catalog.streams.contains_key(&receiver) {
             self.change(Change::Stream(receiver, None));
         }
     }
 
-    pub(super) fn commit_stream(&mut self, scope: &TransferScope, completion: Completion) -> PoolResult {
+    pub(crate) fn commit_stream(&mut self, scope: &TransferScope, completion: Completion) -> PoolResult {
         let catalog = self.catalog;
         let receiver = scope.receiver()?;
         let now = self.context.now;

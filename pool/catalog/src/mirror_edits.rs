@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{
+use crate::error::check_limit;
+use crate::mirrors::{
     COPY_PREFIX, MIRRORS_MAX, Mirror, MirrorCopy, MirrorEdit, MirrorRole, MirrorSettings, Receiver,
     TransferEdit, key_bytes,
 };
-use crate::error::check_limit;
 use crate::stream::TransferScope;
 use crate::transaction::Planner;
 use crate::{Change, ErrorKind, PoolResult, Secret, names};
@@ -20,7 +20,7 @@ impl Mirror {
     }
 
     /// Adds the newest copy to the history, regardless of its interval.
-    pub(super) fn retain_newest(&mut self) {
+    pub(crate) fn retain_newest(&mut self) {
         let newest = self.copies().last().filter(|copy| !self.history.contains(copy)).cloned();
         self.history.extend(newest);
     }
@@ -28,7 +28,7 @@ impl Mirror {
 
 impl Planner<'_> {
     /// Stores a mirror's record, and deletes the snapshots of the copies that it no longer lists.
-    pub(super) fn put_mirror(&mut self, name: &str, new: Mirror) {
+    pub(crate) fn put_mirror(&mut self, name: &str, new: Mirror) {
         let old = self.catalog.mirrors.get(name);
         if old != Some(&new) {
             if let Some(old) = old {
@@ -284,7 +284,7 @@ impl Planner<'_> {
                     .catalog
                     .streams
                     .get(receiver)
-                    .map(|stream| super::PartialStream { position: *position, ..stream.clone() });
+                    .map(|stream| crate::mirrors::PartialStream { position: *position, ..stream.clone() });
                 self.change(Change::Stream(receiver.clone(), stream));
             }
             TransferEdit::Commit(scope, completion) => self.commit_stream(scope, *completion)?,
