@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use base::invariant::Violation;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,12 @@ impl ErrorKind {
     /// Creates an error of this kind.
     pub fn error(self, message: impl Display) -> PoolError {
         PoolError { kind: self, message: message.to_string() }
+    }
+}
+
+impl From<Violation> for PoolError {
+    fn from(violation: Violation) -> PoolError {
+        ErrorKind::Storage.error(violation)
     }
 }
 

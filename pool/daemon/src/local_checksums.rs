@@ -2,13 +2,12 @@
 use std::time::Duration;
 
 use base::shell_command;
-use pool_catalog::api::Command;
+use pool_catalog::api::typed;
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{COMMAND_TIMEOUT, PoolKind};
-use scrub::{IntegrityAction, IntegrityStatus};
+use scrub::IntegrityAction;
 
 use crate::integrity::files;
-use crate::local_pools::own_request;
 use crate::manager::PoolManager;
 
 impl PoolManager {
@@ -19,12 +18,9 @@ impl PoolManager {
                 && worker.wait_until_online(Duration::ZERO).is_ok()
         });
 
-        let request = own_request(name, Command::Integrity(IntegrityAction::Status));
-
         // A pool whose disk has died must remain removable.
         let status =
-            is_served.then(|| serde_json::from_value::<IntegrityStatus>(self.send(request).ok()?).ok());
-        let status = status.flatten();
+            is_served.then(|| self.send(name, typed::Integrity(IntegrityAction::Status)).ok()).flatten();
         let files = files(&*self.host()?, name);
         let is_enabled = files.settings().ok().flatten().is_none_or(|settings| settings.enabled);
         if status.is_none()

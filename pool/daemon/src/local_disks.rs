@@ -5,26 +5,21 @@
 use std::time::Duration;
 
 use base::shell_command;
-use pool_catalog::api::{Command, DiskChange, Outcome, PoolDetails, Query};
+use pool_catalog::api::{DiskChange, PoolDetails, typed};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_client::operations::{DISKS_MAX, EraseProgress, NewDisk, PoolKind};
 use pool_store::layout::{self, DiskContents};
 
 use crate::disks::PoolDisk;
 use crate::erasure;
-use crate::local_pools::{is_same_file, own_request};
+use crate::local_pools::is_same_file;
 use crate::manager::PoolManager;
 
 const _: () = assert!(DISKS_MAX == pool_store::DISKS_MAX);
 
 impl PoolManager {
-    fn send_own<T: serde::de::DeserializeOwned>(&self, name: &str, command: Command) -> PoolResult<T> {
-        serde_json::from_value(self.send(own_request(name, command))?)
-            .map_err(|e| ErrorKind::Storage.error(e))
-    }
-
     fn change_disks(&self, name: &str, change: DiskChange) -> PoolResult<bool> {
-        self.send_own::<Outcome>(name, Command::Disks(change)).map(|outcome| outcome.changed)
+        self.send(name, typed::Disks(change)).map(|outcome| outcome.changed)
     }
 
     /// The state of a local pool whose disks can be changed.
@@ -35,7 +30,7 @@ impl PoolManager {
             return Err(pool_client::unknown_pool(name));
         }
 
-        let details: PoolDetails = self.send_own(name, Command::Query(Query::Pool))?;
+        let details = self.send(name, typed::Pool)?;
         if details.format == Some(1) {
             return Err(ErrorKind::Refused.error(format!(
                 "pool {name} has format 1; run `{}` first",

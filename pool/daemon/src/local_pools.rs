@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use base::lock;
 use disks::DiskUser;
-use pool_catalog::api::{AccessEdit, AccessRecords, Caller, Command, Credential, Edit, Query};
-use pool_catalog::{ErrorKind, PoolResult, Role, names};
+use pool_catalog::api::{AccessEdit, Edit, typed};
+use pool_catalog::{ErrorKind, PoolResult, names};
 use pool_claims::target_names;
 use pool_client::operations::{
-    COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind, PoolRequest,
+    COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind,
 };
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
@@ -86,11 +86,6 @@ fn config((name, pool): (String, LocalPool)) -> PoolConfig {
         format,
         is_imported: false,
     }
-}
-
-pub(crate) fn own_request(pool: &str, command: Command) -> PoolRequest {
-    let caller = Caller { name: "plinthd".to_owned(), credential: Credential::Role(Role::Admin) };
-    PoolRequest { pool: pool.to_owned(), caller, command }
 }
 
 fn remove_checksums(files: &ChecksumFiles) -> PoolResult {
@@ -361,12 +356,10 @@ impl PoolManager {
     /// Opens a pool that the file does not list yet, and deletes its tokens, because it may have missed revocations.
     fn revoke_tokens(&self, config: &PoolConfig) -> PoolResult {
         self.start_worker(config.clone())?.wait_until_online(COMMAND_TIMEOUT)?;
-        let send = |command| self.send(own_request(&config.definition.name, command));
-        let records: AccessRecords = serde_json::from_value(send(Command::Query(Query::Access))?)
-            .map_err(|e| ErrorKind::Storage.error(e))?;
+        let name = &config.definition.name;
 
-        for token in records.tokens.into_keys() {
-            send(Command::Edit(Edit::Access(AccessEdit::DeleteToken(token))))?;
+        for token in self.send(name, typed::Access)?.tokens.into_keys() {
+            self.send(name, typed::Edit(Edit::Access(AccessEdit::DeleteToken(token))))?;
         }
 
         Ok(())
@@ -448,7 +441,7 @@ impl PoolManager {
 
         self.check_undamaged(name)?;
         // The cluster stores reservations elsewhere.
-        self.send(own_request(name, Command::CheckUnreserved))?;
+        self.send(name, typed::CheckUnreserved)?;
         self.stop_worker(name, COMMAND_TIMEOUT)?;
 
         // The disks are opened exclusively, so the worker must have released them.
@@ -476,7 +469,7 @@ impl PoolManager {
         }
 
         // Retiring comes first, because it fails if the pool has volumes, and prevents new ones.
-        self.send(own_request(name, Command::Edit(Edit::Retire(true))))?;
+        self.send(name, typed::Edit(Edit::Retire(true)))?;
         let Some(pool) = self.remove_local(name)? else { return Ok(false) };
         remove_checksums(&integrity::files(&*self.host()?, name))?;
         target_names::release(self.host()?.root(), &pool.target).map_err(|e| ErrorKind::Storage.error(e))?;

@@ -5,10 +5,12 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use base::invariant::require;
 use base::{SharedSort, lock};
 use control::{ControlRequest, Failure, Operation};
-use pool_catalog::api::{Outcome, PoolDetails};
-use pool_catalog::{ErrorKind, PoolResult};
+use pool_catalog::api::typed::{Reply, Request};
+use pool_catalog::api::{Caller, Credential, Outcome, PoolDetails};
+use pool_catalog::{ErrorKind, PoolResult, Role};
 use pool_client::operations::{
     CheckShared, ContinueErasure, FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk,
     PoolDefinition, PoolKind, PoolRequest, SendCommand, StoredTarget, Transfer, split_remote,
@@ -21,6 +23,23 @@ use crate::mirrors::Listeners;
 use crate::pool_thread;
 use crate::router::{Destination, Router, RouterHost};
 use crate::worker::{PoolWorker, released, wait_for_reply};
+
+/// A pool's reply, by where it comes from.
+enum RoutedReply {
+    Local(Box<Reply>),
+    /// The other node may run another release, so its reply reaches the client unchanged.
+    Forwarded(Value),
+}
+
+impl RoutedReply {
+    fn into_json(self) -> PoolResult<Value> {
+        match self {
+            RoutedReply::Local(reply) => serde_json::to_value(reply)
+                .map_err(|e| ErrorKind::Storage.error(format!("cannot encode the reply: {e}"))),
+            RoutedReply::Forwarded(json) => Ok(json),
+        }
+    }
+}
 
 /// Starts and stops this node's pools, and routes commands to pools on any node.
 pub struct PoolManager {
@@ -145,12 +164,28 @@ impl PoolManager {
             .collect()
     }
 
-    fn forward(&self, address: &str, request: &PoolRequest) -> PoolResult<Value> {
+    fn forward(&self, address: &str, request: &PoolRequest) -> PoolResult<RoutedReply> {
         self.router.start(&self.this)?;
-        self.router.forward(address, serde_json::to_value(request).map_err(|e| ErrorKind::Storage.error(e))?)
+        let request = serde_json::to_value(request).map_err(|e| ErrorKind::Storage.error(e))?;
+
+        self.router.forward(address, request).map(RoutedReply::Forwarded)
     }
 
-    pub(crate) fn send(&self, request: PoolRequest) -> PoolResult<Value> {
+    /// Sends a request in the daemon's own name.
+    pub(crate) fn send<R: Request>(&self, pool: &str, request: R) -> PoolResult<R::Reply> {
+        let caller = Caller { name: "plinthd".to_owned(), credential: Credential::Role(Role::Admin) };
+
+        match self.route(PoolRequest { pool: pool.to_owned(), caller, command: request.into() })? {
+            RoutedReply::Local(reply) => {
+                Ok(require(R::from_reply(*reply), "a reply belongs to its command")?)
+            }
+            RoutedReply::Forwarded(json) => {
+                serde_json::from_value(json).map_err(|e| ErrorKind::Storage.error(e))
+            }
+        }
+    }
+
+    fn route(&self, request: PoolRequest) -> PoolResult<RoutedReply> {
         let name = request.pool.clone();
         if let Some((pool, _)) = split_remote(&name) {
             return self.forward(&name, &PoolRequest { pool: pool.to_owned(), ..request });
@@ -160,7 +195,7 @@ impl PoolManager {
             let (reply, replies) = sync_channel(1);
             // The caller may have timed out.
             worker.submit(request, Box::new(move |result| drop(reply.send(result))));
-            return wait_for_reply(&name, &replies);
+            return wait_for_reply(&name, &replies).map(|reply| RoutedReply::Local(Box::new(reply)));
         }
 
         match self.definitions()?.iter().find(|pool| pool.name == name) {
@@ -178,7 +213,9 @@ impl PoolManager {
         match request.op {
             ListPools::NAME => request.serve::<ListPools>(|(), _| Ok(self.definitions())),
             ListRemotePools::NAME => request.serve::<ListRemotePools>(|(), _| Ok(self.remote_pools())),
-            SendCommand::NAME => request.serve::<SendCommand>(|body, _| Ok(self.send(body))),
+            SendCommand::NAME => {
+                request.serve::<SendCommand>(|body, _| Ok(self.route(body).and_then(RoutedReply::into_json)))
+            }
             Transfer::NAME => request.serve::<Transfer>(|(pool, mut session, step), _| {
                 let reply = match self.worker(&pool) {
                     Some(worker) => worker.transfer(&mut session, step),

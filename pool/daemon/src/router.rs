@@ -11,6 +11,7 @@ use std::time::Duration;
 use base::{Entropy, NodeId, lock, shell_command};
 use ha_engine::Group;
 use ha_node::group::{GroupEvent, GroupSendError, MESSAGE_BYTES_MAX};
+use pool_catalog::api::typed::Reply;
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{LATEST_FORMAT, split_remote};
 use reactor::SystemEntropy;
@@ -129,7 +130,7 @@ fn unserved(address: &str) -> PoolError {
     })
 }
 
-fn send_reply(group: &Group, id: u64, reply: &PoolResult<Value>) -> PoolResult {
+fn send_reply(group: &Group, id: u64, reply: &PoolResult<impl Serialize>) -> PoolResult {
     let text = serde_json::to_string(reply).map_err(|e| ErrorKind::Storage.error(e))?;
     let mut rest = text.as_str();
     while !rest.is_empty() {
@@ -357,7 +358,7 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
 
     // A queued job must not keep this node in the group.
     let group = Arc::downgrade(group);
-    let reply = move |reply| {
+    let reply = move |reply: PoolResult<Reply>| {
         if let Some(group) = group.upgrade() {
             send_reply(&group, id, &reply).unwrap_or_else(warn);
         }

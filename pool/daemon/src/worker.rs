@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use base::lock;
 use health::{FailureScope, Probe, ProbeSubject, Verdict};
 use pool_catalog::api::PoolDetails;
+use pool_catalog::api::typed::Reply;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{COMMAND_TIMEOUT, PoolDefinition, PoolRequest};
-use serde_json::Value;
 use target_daemon::{Keeper, KeptCallback, KeptState};
 
 use crate::config::PoolConfig;
@@ -24,7 +24,7 @@ const ALLOCATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval of schedules' checks and of health updates.
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(crate) type ReplyFn = Box<dyn FnOnce(PoolResult<Value>) + Send>;
+pub(crate) type ReplyFn = Box<dyn FnOnce(PoolResult<Reply>) + Send>;
 
 /// A request, and where its result goes.
 pub(crate) enum Work {

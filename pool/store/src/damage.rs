@@ -7,7 +7,8 @@ use pool_catalog::api::{Damage, DamagePage, DamageSearch};
 
 use crate::disk_set::disk_base;
 use crate::journal::JOURNAL_BYTES;
-use crate::open_pool::OpenPool;
+use crate::storage::Storage;
+use crate::thin_devices::ThinDevices;
 
 /// The number of metadata leaves that one request reads.
 const STEPS_MAX: usize = 2000;
@@ -20,17 +21,25 @@ fn within<'a>(ranges: &'a [Range<u64>], area: &Range<u64>) -> impl Iterator<Item
     rest.map(move |range| range.start.max(start)..range.end.min(end)).take_while(|part| !part.is_empty())
 }
 
-impl OpenPool {
+/// The sorted parts of the disks that are known to be corrupt.
+#[derive(Default)]
+pub(crate) struct KnownDamage(Vec<Range<u64>>);
+
+impl KnownDamage {
+    pub fn replace(&mut self, ranges: &[Range<u64>]) {
+        self.0 = ranges.to_vec();
+    }
+
     /// The first chunk of a device, from `next` on, that has known damage.
-    pub(crate) fn find_damage(&self, device: u32, mut next: u64) -> PoolResult<Option<u64>> {
+    pub fn first_chunk(&self, thin: &ThinDevices, device: u32, mut next: u64) -> PoolResult<Option<u64>> {
         let is_damaged = |data: u64| {
-            self.thin.pool.is_lost(data..data + 1)
-                || self.thin.disk_ranges(data, 1).any(|area| within(&self.damaged, &area).next().is_some())
+            thin.pool.is_lost(data..data + 1)
+                || thin.disk_ranges(data, 1).any(|area| within(&self.0, &area).next().is_some())
         };
-        let has_damage = !self.damaged.is_empty() || self.thin.pool.is_lost(0..u64::MAX);
+        let has_damage = !self.0.is_empty() || thin.pool.is_lost(0..u64::MAX);
 
         while next != u64::MAX && has_damage {
-            let delta = self.thin.delta(device, None, next)?;
+            let delta = thin.delta(device, None, next)?;
             if let Some((chunk, _)) = delta.blocks.iter().find(|(_, [data, _])| data.is_some_and(is_damaged))
             {
                 return Ok(Some(*chunk));
@@ -41,60 +50,66 @@ impl OpenPool {
 
         Ok(None)
     }
+}
 
-    /// Continues a search.
-    pub fn locate_damage(&self, DamageSearch { ranges, from }: &DamageSearch) -> PoolResult<DamagePage> {
-        let mut items = Vec::new();
-        if *from == (0, 0) {
-            let areas = &self.thin.areas;
-            let journal = self.layout.journal_offset()?;
-            let headers =
-                (0..self.io.count()).map(disk_base).map(|base| base..base + journal + JOURNAL_BYTES);
+/// Continues a search.
+pub(crate) fn locate(
+    storage: &Storage,
+    DamageSearch { ranges, from }: &DamageSearch,
+) -> PoolResult<DamagePage> {
+    let thin = storage.thin();
+    let mut items = Vec::new();
+    if *from == (0, 0) {
+        let areas = &thin.areas;
+        let journal = storage.layout().journal_offset()?;
+        let headers =
+            (0..storage.disks().count()).map(disk_base).map(|base| base..base + journal + JOURNAL_BYTES);
 
-            let others = [&areas.metadata, &areas.metadata_copy, &areas.log].into_iter().flatten().cloned();
+        let others = [&areas.metadata, &areas.metadata_copy, &areas.log].into_iter().flatten().cloned();
 
-            for area in &Vec::from_iter(headers.chain(others)) {
-                items.extend(within(ranges, area).map(|part| Damage {
-                    volume: None,
-                    offset: part.start,
+        for area in &Vec::from_iter(headers.chain(others)) {
+            items.extend(within(ranges, area).map(|part| Damage {
+                volume: None,
+                offset: part.start,
+                bytes: part.end - part.start,
+            }));
+        }
+    }
+
+    let volumes = storage.catalog().volumes.iter().map(|(name, volume)| (volume.device, name.clone()));
+    let snapshots = storage
+        .catalog()
+        .snapshots
+        .iter()
+        .map(|((volume, name), snapshot)| (snapshot.device, format!("{volume}@{name}")));
+
+    let devices = std::collections::BTreeMap::from_iter(volumes.chain(snapshots));
+    let mut steps = 0;
+
+    for (device, name) in devices.range(from.0..) {
+        let mut next = if *device == from.0 { from.1 } else { 0 };
+        while next != u64::MAX {
+            if steps == STEPS_MAX || items.len() >= PAGE_ITEMS {
+                return Ok(DamagePage { items, next: Some((*device, next)) });
+            }
+
+            let delta = thin.delta(*device, None, next)?;
+            for (chunk, area) in delta
+                .blocks
+                .iter()
+                .filter_map(|(chunk, [data, _])| Some((chunk, thin.disk_ranges((*data)?, 1).next()?)))
+            {
+                items.extend(within(ranges, &area).map(|part| Damage {
+                    volume: Some(name.clone()),
+                    offset: chunk * thin.chunk_bytes + part.start - area.start,
                     bytes: part.end - part.start,
                 }));
             }
+
+            next = delta.end;
+            steps += 1;
         }
-
-        let volumes = self.catalog.volumes.iter().map(|(name, volume)| (volume.device, name.clone()));
-        let snapshots = self
-            .catalog
-            .snapshots
-            .iter()
-            .map(|((volume, name), snapshot)| (snapshot.device, format!("{volume}@{name}")));
-
-        let devices = std::collections::BTreeMap::from_iter(volumes.chain(snapshots));
-        let mut steps = 0;
-
-        for (device, name) in devices.range(from.0..) {
-            let mut next = if *device == from.0 { from.1 } else { 0 };
-            while next != u64::MAX {
-                if steps == STEPS_MAX || items.len() >= PAGE_ITEMS {
-                    return Ok(DamagePage { items, next: Some((*device, next)) });
-                }
-
-                let delta = self.thin.delta(*device, None, next)?;
-                for (chunk, area) in delta.blocks.iter().filter_map(|(chunk, [data, _])| {
-                    Some((chunk, self.thin.disk_ranges((*data)?, 1).next()?))
-                }) {
-                    items.extend(within(ranges, &area).map(|part| Damage {
-                        volume: Some(name.clone()),
-                        offset: chunk * self.thin.chunk_bytes + part.start - area.start,
-                        bytes: part.end - part.start,
-                    }));
-                }
-
-                next = delta.end;
-                steps += 1;
-            }
-        }
-
-        Ok(DamagePage { items, next: None })
     }
+
+    Ok(DamagePage { items, next: None })
 }

@@ -10,13 +10,24 @@ use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::disk::{DiskIo, io_error};
 use crate::disk_set::{DISKS_MAX, disk_base, split};
-use crate::label::{AreaRanges, Areas, BORROWED_METADATA, JOURNAL, Label, Segment};
-use crate::layout::{log_bytes, metadata_bytes};
+use crate::label::{AreaRanges, Areas, BORROWED_METADATA, JOURNAL, LOG_BYTES_MAX, Label, Segment};
 use crate::ranges::{subtract, take, total_bytes, translate};
 
 const MIB: u64 = 1 << 20;
 /// A disk's metadata borrows no further extent once it has this many, so that its label has space for the disk to grow.
 const METADATA_SEGMENTS_MAX: usize = 24;
+/// The thin metadata's size limits, in MiB. The upper one is the kernel's.
+const METADATA_MIB: (u64, u64) = (4, 16_192);
+
+/// The size of the thin metadata for disks of this total size.
+pub(crate) fn metadata_bytes(disk_bytes: u64) -> u64 {
+    (disk_bytes / 128 / MIB).clamp(METADATA_MIB.0, METADATA_MIB.1) * MIB
+}
+
+/// The size of the write log for a first disk of this size. A full half of it forces a commit.
+pub(crate) fn log_bytes(disk_bytes: u64) -> u64 {
+    (disk_bytes / 256 / MIB * MIB).clamp(MIB, LOG_BYTES_MAX)
+}
 
 /// The labels, by disk. There is at least one.
 #[derive(Clone, Debug)]

@@ -13,32 +13,29 @@
 //! 4. If the outcome of a commit is unknown, no volume completes I/O until the pool has been reopened.
 //! 5. The pool opens only with all of its disks, and not with one that has missed a change of the labels' generation.
 
-mod allocation;
 mod copies;
 mod damage;
 mod disk;
 mod disk_set;
+mod editor;
 mod exports;
 mod fairness;
+mod frontend;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
-mod handover;
 mod journal;
 mod label;
 mod labels;
 pub mod layout;
 mod log_access;
-mod lost_writes;
-mod members;
 mod metadata_growth;
 mod offline;
 mod open_pool;
 mod queries;
 mod ranges;
-mod redundancy;
 mod replacement;
-mod sectors;
 mod space;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod thin_devices;
@@ -47,11 +44,9 @@ mod written;
 
 pub use disk::{DiskIo, PinnedDisk};
 pub use disk_set::{DISKS_MAX, DiskSet, MemberDisk, disk_base};
-pub use exports::ExportedVolume;
+pub use frontend::{ExportedVolume, Frontend};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use label::{Label, Service};
-pub use members::NewMember;
 pub use offline::{CheckReport, OfflinePool, Salvage};
-pub use open_pool::{Frontend, OpenPool};
-pub use queries::to_reply;
+pub use open_pool::{NewMember, OpenPool};

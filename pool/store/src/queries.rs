@@ -1,29 +1,27 @@
 //! The replies to queries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::shell_command;
 use base::text::escape_unprintable;
 use clvm_thin::ReadOnlyCause;
+use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{
     AccessRecords, DiskView, HostView, Identity, MappingView, MirrorView, Page, PageRequest, PoolDetails,
-    PoolUsage, Query, ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView, typed,
+    PoolUsage, Query, ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView,
 };
 use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
-use pool_catalog::{AuditEntry, ErrorKind, Grant, Host, PoolResult, Snapshot, Volume};
-use serde_json::Value;
+use pool_catalog::{AuditEntry, Grant, Host, PoolError, PoolResult, Snapshot, Volume};
 
 use crate::disk::BLOCK_BYTES;
-use crate::open_pool::{Frontend, OpenPool};
+use crate::frontend::Frontend;
+use crate::replacement::DiskReplacer;
 use crate::space::CountBudget;
+use crate::storage::Storage;
+use crate::transfers::Transfers;
 
 /// From this usage of data or metadata on, the pool reports a problem.
 const WARNING_PERCENT: u64 = 80;
-
-/// Converts the reply to `Q` to JSON.
-pub fn to_reply<Q: typed::Request>(reply: Q::Reply) -> PoolResult<Value> {
-    serde_json::to_value(reply).map_err(|e| ErrorKind::Storage.error(format!("cannot encode the reply: {e}")))
-}
 
 /// Earlier releases stored the text of requests without escaping it.
 fn printable(entry: &AuditEntry) -> AuditEntry {
@@ -33,12 +31,19 @@ fn printable(entry: &AuditEntry) -> AuditEntry {
     AuditEntry { caller, action, ..*entry }
 }
 
-impl OpenPool {
-    /// The pool's usage and problems. Does no I/O.
+/// Read-only access to the parts that queries describe.
+pub(crate) struct Views<'a> {
+    pub storage: &'a Storage,
+    pub replacer: &'a DiskReplacer,
+    pub transfers: &'a Transfers,
+    pub schedule_errors: &'a BTreeMap<String, PoolError>,
+}
+
+impl Views<'_> {
     pub fn details(&self) -> PoolDetails {
-        let status = self.thin.status();
-        let catalog = &self.catalog;
-        let name = self.layout.name();
+        let status = self.storage.thin().status();
+        let catalog = self.storage.catalog();
+        let name = self.storage.layout().name();
         let mut problems = Vec::new();
         let is_metadata_full = status.read_only == Some(ReadOnlyCause::Full);
 
@@ -57,12 +62,12 @@ impl OpenPool {
             }
         }
 
-        let reserved = self.reserved_chunks();
+        let reserved = self.storage.thin().reserved_chunks();
         if reserved > 0 && status.data.0 < status.data.1 && status.data.0 + reserved >= status.data.1 {
             problems.push(format!("all of its free space is reserved, so other volumes cannot get new space; see `plinth volume reserve` and `{}`", shell_command!("plinth pool grow {}", name)));
         }
 
-        problems.extend(self.lost_writes_problem());
+        problems.extend(self.storage.thin().lost_writes_problem(name));
         problems.extend(status.read_only.filter(|_| !is_metadata_full).map(|cause| cause.to_string()));
         problems.extend(
             self.schedule_errors
@@ -78,9 +83,9 @@ impl OpenPool {
         }));
 
         let usage = PoolUsage {
-            size_bytes: status.data.1 * self.thin.chunk_bytes,
-            used_bytes: status.data.0 * self.thin.chunk_bytes,
-            reserved_bytes: self.reserved_chunks() * self.thin.chunk_bytes,
+            size_bytes: status.data.1 * self.storage.thin().chunk_bytes,
+            used_bytes: status.data.0 * self.storage.thin().chunk_bytes,
+            reserved_bytes: self.storage.thin().reserved_chunks() * self.storage.thin().chunk_bytes,
             provisioned_bytes: catalog
                 .volumes
                 .values()
@@ -90,15 +95,17 @@ impl OpenPool {
             volumes: catalog.volumes.len() as u64,
             snapshots: catalog.snapshots.len() as u64,
             hosts: catalog.hosts.len() as u64,
-            reclaiming: !self.thin.garbage.is_empty() || self.thin.pool.pending_discards() > 0,
+            reclaiming: !self.storage.thin().garbage().is_empty()
+                || self.storage.thin().pool.pending_discards() > 0,
         };
 
         PoolDetails {
-            format: Some(1 + u32::from(self.layout.labels.is_some())),
-            uuid: self.uuid(),
-            sector_bytes: self.layout.block_bytes().unwrap_or_default(),
+            format: Some(1 + u32::from(self.storage.layout().labels.is_some())),
+            uuid: self.storage.layout().uuid(),
+            sector_bytes: self.storage.layout().block_bytes().unwrap_or_default(),
             disks: self
-                .layout
+                .storage
+                .layout()
                 .disk_bytes()
                 .into_iter()
                 .enumerate()
@@ -111,24 +118,21 @@ impl OpenPool {
     }
 
     fn disk_view(&self, index: usize, size_bytes: u64) -> DiskView {
-        let replacement = self.replacement.as_ref().filter(|replacement| replacement.index == index);
-
         DiskView {
             size_bytes,
-            copied_bytes: replacement.map(|replacement| replacement.position.min(size_bytes)),
+            copied_bytes: self.replacer.position(index).map(|position| position.min(size_bytes)),
             ..DiskView::default()
         }
     }
 
-    /// Answers an authorized query. Lists have only what the caller may see.
-    pub fn query(&self, query: &Query, grant: &Grant, frontend: &dyn Frontend) -> PoolResult<Value> {
-        let catalog = &self.catalog;
-        let pool = || self.layout.name().to_owned();
+    pub fn query(&self, query: &Query, grant: &Grant, frontend: &dyn Frontend) -> PoolResult<Reply> {
+        let catalog = self.storage.catalog();
+        let pool = || self.storage.layout().name().to_owned();
         let budget = &mut CountBudget::new(frontend.now());
 
-        match query {
-            Query::Pool => to_reply::<typed::Pool>(self.details()),
-            Query::Volume(name) => to_reply::<typed::Volume>(self.volume_view(
+        Ok(match query {
+            Query::Pool => Reply::Pool(self.details()),
+            Query::Volume(name) => Reply::Volume(self.volume_view(
                 name,
                 catalog.volume(name)?,
                 frontend.target()?,
@@ -136,14 +140,14 @@ impl OpenPool {
                 budget,
             )?),
             Query::Volumes(page) => {
-                to_reply::<typed::Volumes>(self.volume_page(page, |name, _| grant.covers(name), frontend)?)
+                Reply::Volumes(self.volume_page(page, |name, _| grant.covers(name), frontend)?)
             }
             Query::LabeledVolumes(selector, page) => {
                 let is_selected =
                     |name: &str, volume: &Volume| grant.covers(name) && volume.has_label(selector);
-                to_reply::<typed::LabeledVolumes>(self.volume_page(page, is_selected, frontend)?)
+                Reply::LabeledVolumes(self.volume_page(page, is_selected, frontend)?)
             }
-            Query::Snapshot(key) => to_reply::<typed::Snapshot>(self.snapshot_view(
+            Query::Snapshot(key) => Reply::Snapshot(self.snapshot_view(
                 &key.volume,
                 &key.name,
                 catalog.snapshot(&key.volume, &key.name)?,
@@ -161,11 +165,11 @@ impl OpenPool {
                     .into_iter()
                     .filter(|((volume, _), _)| grant.covers(volume))
                     .map(|record @ ((volume, name), _)| (format!("{volume}@{name}"), record));
-                to_reply::<typed::Snapshots>(Page::select(records, page, |_, ((volume, name), snapshot)| {
+                Reply::Snapshots(Page::select(records, page, |_, ((volume, name), snapshot)| {
                     self.snapshot_view(volume, name, snapshot, target.clone(), budget)
                 })?)
             }
-            Query::Schedules(page) => to_reply::<typed::Schedules>(Page::select(
+            Query::Schedules(page) => Reply::Schedules(Page::select(
                 catalog.schedules.clone().into_iter().filter(|(name, schedule)| {
                     grant.covers(name) && schedule.volumes.iter().all(|volume| grant.covers(volume))
                 }),
@@ -185,12 +189,12 @@ impl OpenPool {
                 },
             )?),
             Query::Mirrors(page) => {
-                to_reply::<typed::Mirrors>(Page::of_mirrors(self.mirror_views(frontend.now()), page)?)
+                Reply::Mirrors(Page::of_mirrors(self.mirror_views(frontend.now()), page)?)
             }
-            Query::MirrorRecord(name) => to_reply::<typed::MirrorRecord>(catalog.mirrors.get(name).cloned()),
+            Query::MirrorRecord(name) => Reply::MirrorRecord(catalog.mirrors.get(name).cloned()),
             Query::Hosts => {
                 let sessions = frontend.sessions()?;
-                to_reply::<typed::Hosts>(
+                Reply::Hosts(
                     catalog
                         .hosts
                         .iter()
@@ -199,9 +203,9 @@ impl OpenPool {
                         .collect::<Vec<_>>(),
                 )
             }
-            Query::StaleLuns(page) => to_reply::<typed::StaleLuns>(self.stale_luns(page, grant)?),
-            Query::Access => to_reply::<typed::Access>(self.access_records(grant)),
-            Query::Identity => to_reply::<typed::Identity>(Identity {
+            Query::StaleLuns(page) => Reply::StaleLuns(self.stale_luns(page, grant)?),
+            Query::Access => Reply::Access(self.access_records(grant)),
+            Query::Identity => Reply::Identity(Identity {
                 name: grant.name.clone(),
                 role: grant.role,
                 is_unrestricted: grant.scope.is_unrestricted(),
@@ -212,9 +216,9 @@ impl OpenPool {
                     .audit
                     .iter()
                     .map(|entry| (format!("{:020} {}", entry.sequence, entry.action), entry));
-                to_reply::<typed::Audit>(Page::select(records, page, |_, entry| Ok(printable(entry)))?)
+                Reply::Audit(Page::select(records, page, |_, entry| Ok(printable(entry)))?)
             }
-        }
+        })
     }
 
     fn volume_page(
@@ -226,7 +230,8 @@ impl OpenPool {
         let target = frontend.target()?;
         let sessions = frontend.sessions()?;
         let budget = &mut CountBudget::new(frontend.now());
-        let selected = self.catalog.volumes.iter().filter(|(name, volume)| is_selected(name, volume));
+        let selected =
+            self.storage.catalog().volumes.iter().filter(|(name, volume)| is_selected(name, volume));
 
         Page::select(selected.map(|(name, volume)| (name.clone(), volume)), page, |name, volume| {
             self.volume_view(name, volume, target.clone(), &sessions, budget)
@@ -234,7 +239,7 @@ impl OpenPool {
     }
 
     fn access_records(&self, grant: &Grant) -> AccessRecords {
-        let mut hosts = self.catalog.hosts.clone();
+        let mut hosts = self.storage.catalog().hosts.clone();
         if grant.scope.prefix.is_some() {
             hosts.retain(|name, _| grant.covers(name));
             return AccessRecords { hosts, ..AccessRecords::default() };
@@ -242,39 +247,46 @@ impl OpenPool {
 
         AccessRecords {
             hosts,
-            tokens: self.catalog.tokens.clone(),
-            token_scopes: self.catalog.token_scopes.clone(),
+            tokens: self.storage.catalog().tokens.clone(),
+            token_scopes: self.storage.catalog().token_scopes.clone(),
             token_terms: self
-                .catalog
+                .storage
+                .catalog()
                 .tokens
                 .iter()
-                .map(|(name, token)| (name.clone(), self.catalog.token_terms(&token.digest)))
+                .map(|(name, token)| (name.clone(), self.storage.catalog().token_terms(&token.digest)))
                 .collect(),
-            accepts_cluster_tokens: self.has_format_2() && grant.scope.is_cluster_wide,
+            accepts_cluster_tokens: self.storage.has_format_2() && grant.scope.is_cluster_wide,
         }
     }
 
     fn stale_luns(&self, page: &PageRequest, grant: &Grant) -> PoolResult<Page<StaleLuns>> {
         // Each Kubernetes node polls for its own initiator, so the others are skipped before the expensive part.
         let search = page.search.as_deref().unwrap_or_default();
-        let is_visible =
-            |initiator: &&String| grant.covers(self.catalog.host_of(initiator).map_or("", |(host, _)| host));
-        let initiators =
-            self.catalog.bindings.keys().filter(|initiator| initiator.contains(search)).filter(is_visible);
-        let records = initiators.map(|initiator| (initiator.clone(), self.catalog.stale_luns(initiator)));
+        let is_visible = |initiator: &&String| {
+            grant.covers(self.storage.catalog().host_of(initiator).map_or("", |(host, _)| host))
+        };
+        let initiators = self
+            .storage
+            .catalog()
+            .bindings
+            .keys()
+            .filter(|initiator| initiator.contains(search))
+            .filter(is_visible);
+        let records =
+            initiators.map(|initiator| (initiator.clone(), self.storage.catalog().stale_luns(initiator)));
 
         Page::select(records.filter(|(_, luns)| !luns.is_empty()), page, |initiator, luns| {
             Ok(StaleLuns {
-                pool: self.layout.name().to_owned(),
+                pool: self.storage.layout().name().to_owned(),
                 initiator: initiator.to_owned(),
-                host: self.catalog.host_of(initiator).map(|(name, _)| name.clone()),
+                host: self.storage.catalog().host_of(initiator).map(|(name, _)| name.clone()),
                 luns,
-                sequence: self.journal.sequence(),
+                sequence: self.storage.sequence(),
             })
         })
     }
 
-    /// The mirrors, without what only their connections know.
     pub fn mirror_views(&self, now: u64) -> Vec<MirrorView> {
         let view = |(name, mirror): (&String, &Mirror)| {
             let (address, every_seconds, keep, bytes_per_second) = match &mirror.settings {
@@ -287,17 +299,14 @@ impl OpenPool {
             };
 
             let receiver = Receiver::Mirror(name.clone());
-            let transfer = self.catalog.streams.get(&receiver).map(|stream| TransferView {
-                position: self
-                    .receptions
-                    .get(&receiver)
-                    .map_or(stream.position, |reception| reception.position),
+            let transfer = self.storage.catalog().streams.get(&receiver).map(|stream| TransferView {
+                position: self.transfers.position(&receiver).unwrap_or(stream.position),
                 size_bytes: stream.header.end(),
                 ..TransferView::default()
             });
 
             MirrorView {
-                pool: self.layout.name().to_owned(),
+                pool: self.storage.layout().name().to_owned(),
                 name: name.clone(),
                 role: mirror.role,
                 volumes: mirror.local_volumes(),
@@ -315,7 +324,7 @@ impl OpenPool {
                 problem: None,
             }
         };
-        self.catalog.mirrors.iter().map(view).collect()
+        self.storage.catalog().mirrors.iter().map(view).collect()
     }
 
     fn volume_view(
@@ -326,29 +335,29 @@ impl OpenPool {
         sessions: &BTreeSet<String>,
         budget: &mut CountBudget,
     ) -> PoolResult<VolumeView> {
-        let used_bytes = self.thin.used_bytes(volume.device)?;
+        let used_bytes = self.storage.thin().used_bytes(volume.device)?;
 
         Ok(VolumeView {
-            pool: self.layout.name().to_owned(),
+            pool: self.storage.layout().name().to_owned(),
             name: name.to_owned(),
             size_bytes: volume.size_bytes,
             used_bytes,
-            exclusive_bytes: self.exclusive_bytes(volume.device, budget)?,
-            reserved: self.catalog.reservations.contains(name),
+            exclusive_bytes: self.storage.exclusive_bytes(volume.device, budget)?,
+            reserved: self.storage.catalog().reservations.contains(name),
             created: volume.created,
             source: volume.source.clone(),
             limits: volume.limits,
-            wwn: self.wwn(volume),
+            wwn: self.storage.exports().wwn(volume.id),
             target,
             lun: volume.lun,
             portals,
             mappings: self.mapping_views(volume),
-            connected: self.catalog.connected_hosts(volume, sessions),
-            snapshots: self.catalog.snapshots_of(name).count() as u64,
+            connected: self.storage.catalog().connected_hosts(volume, sessions),
+            snapshots: self.storage.catalog().snapshots_of(name).count() as u64,
             labels: volume.extras.labels.clone(),
             written: volume.extras.was_written || used_bytes > 0,
             write_cache: !volume.extras.is_write_through,
-            sectors: Some(self.sector_sizes(name)?),
+            sectors: Some(self.storage.sector_sizes(name)?),
         })
     }
 
@@ -357,8 +366,8 @@ impl OpenPool {
             host: host.clone(),
             lun: Some(volume.lun_of(host)),
             read_only: *read_only,
-            group: !self.catalog.hosts.contains_key(host),
-            chap: self.catalog.members(host).iter().any(|(_, host)| host.secret.is_some()),
+            group: !self.storage.catalog().hosts.contains_key(host),
+            chap: self.storage.catalog().members(host).iter().any(|(_, host)| host.secret.is_some()),
         };
 
         volume.mappings.iter().map(view).collect()
@@ -372,18 +381,18 @@ impl OpenPool {
         (target, portals): (String, Vec<String>),
         budget: &mut CountBudget,
     ) -> PoolResult<SnapshotView> {
-        let export = self.catalog.snapshot_exports.get(&format!("{volume}@{name}"));
+        let export = self.storage.catalog().snapshot_exports.get(&format!("{volume}@{name}"));
 
         Ok(SnapshotView {
-            pool: self.layout.name().to_owned(),
+            pool: self.storage.layout().name().to_owned(),
             volume: volume.to_owned(),
             name: name.to_owned(),
             size_bytes: snapshot.size_bytes,
-            used_bytes: self.thin.used_bytes(snapshot.device)?,
-            exclusive_bytes: self.exclusive_bytes(snapshot.device, budget)?,
+            used_bytes: self.storage.thin().used_bytes(snapshot.device)?,
+            exclusive_bytes: self.storage.exclusive_bytes(snapshot.device, budget)?,
             created: snapshot.created,
             schedule: snapshot.schedule.clone(),
-            wwn: self.wwn_of_id(self.catalog.volume(volume)?.id_of(snapshot)),
+            wwn: self.storage.exports().wwn(self.storage.catalog().volume(volume)?.id_of(snapshot)),
             target,
             portals,
             mappings: export.map(|export| self.mapping_views(export)).unwrap_or_default(),
@@ -391,17 +400,18 @@ impl OpenPool {
     }
 
     fn host_view(&self, name: &str, host: &Host, sessions: &BTreeSet<String>, grant: &Grant) -> HostView {
-        let pool = self.layout.name();
+        let pool = self.storage.layout().name();
         HostView {
             name: name.to_owned(),
             initiators: host.initiators.clone(),
             groups: host.groups.clone(),
             chap: host.secret.is_some(),
-            has_old_secret: self.catalog.old_secrets(name).next().is_some(),
+            has_old_secret: self.storage.catalog().old_secrets(name).next().is_some(),
             secret: None,
             pools: vec![pool.to_owned()],
             volumes: self
-                .catalog
+                .storage
+                .catalog()
                 .volumes_of(name, host)
                 .filter(|(volume, _)| grant.covers(volume))
                 .map(|(volume, _)| format!("{pool}/{volume}"))

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use base::invariant::ensure;
 use block::{
     BlockDevice, Channel, ChannelContext, CompletionHandler, CompletionQueue, Features, Geometry, IoError,
     IoErrorKind, Op, Request, ResizeWatcher,
@@ -21,10 +22,9 @@ use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use crate::copies::Copies;
 use crate::disk::{BLOCK_BYTES, io_error};
 use crate::disk_set::MemberDisk;
-use crate::label::Label;
 use crate::labels::Labels;
-use crate::open_pool::OpenPool;
 use crate::ranges::{take, total_bytes};
+use crate::storage::Storage;
 
 /// The volumes' I/O pauses while this much is copied.
 const STEP_BYTES: u64 = 4 << 20;
@@ -106,13 +106,13 @@ impl BlockDevice for Follower {
     }
 }
 
-pub(crate) struct Replacement {
-    pub index: usize,
+struct Replacement {
+    index: usize,
     old: MemberDisk,
     new: MemberDisk,
     follower: Arc<FollowerState>,
     /// Everything before this offset is on the new disk, except for the first block.
-    pub position: u64,
+    position: u64,
 }
 
 fn new_disk_error(error: IoError) -> PoolError {
@@ -135,6 +135,20 @@ impl Replacement {
         Ok(())
     }
 
+    fn copy_step(&self, storage: &Storage) -> PoolResult<u64> {
+        if let Some(error) = self.follower.error.get() {
+            return Err(new_disk_error(*error));
+        }
+
+        let (mut used, end) = storage.allocation(self.index, self.position, STEP_RANGES)?;
+        let part = take(&mut used, STEP_BYTES);
+        if total_bytes(&part) > 0 {
+            storage.thin().suspended(|| self.copy(&part))?;
+        }
+
+        Ok(used.first().map_or(end, |rest| rest.start))
+    }
+
     fn flush(&self) -> PoolResult {
         self.new.io.flush().map_err(new_disk_error)?;
 
@@ -155,9 +169,20 @@ impl Replacement {
     }
 }
 
-impl OpenPool {
-    pub(crate) fn check_no_replacement(&self) -> PoolResult {
-        match &self.replacement {
+/// The replacement that is in progress, if any.
+#[derive(Default)]
+pub(crate) struct DiskReplacer {
+    current: Option<Replacement>,
+}
+
+impl DiskReplacer {
+    /// How far a disk has been copied, if it is being replaced.
+    pub fn position(&self, index: usize) -> Option<u64> {
+        self.current.as_ref().filter(|current| current.index == index).map(|current| current.position)
+    }
+
+    pub fn check_idle(&self) -> PoolResult {
+        match &self.current {
             Some(Replacement { index, .. }) => Err(ErrorKind::InUse.error(format!(
                 "disk {index} is being replaced; repeat `plinth pool replace-disk` to finish that"
             ))),
@@ -165,30 +190,11 @@ impl OpenPool {
         }
     }
 
-    /// Checks that `new` can replace a disk, and returns that disk's label.
-    pub fn check_replacement(&self, index: usize, new: &MemberDisk, bytes: u64) -> PoolResult<&Label> {
-        let label = self.check_new_disk(new)?.all().get(index);
-        let label =
-            label.ok_or_else(|| ErrorKind::NotFound.error(format!("the pool has no disk {index}")))?;
-        if bytes < label.bytes {
-            return Err(ErrorKind::Refused.error(format!(
-                "the new disk has {bytes} usable bytes, but the pool needs {}",
-                label.bytes
-            )));
-        }
+    pub fn begin(&mut self, storage: &mut Storage, index: usize, new: MemberDisk) -> PoolResult {
+        ensure(self.current.is_none(), "one disk is replaced at a time")?;
 
-        Ok(label)
-    }
-
-    fn use_disk(&mut self, index: usize, disk: MemberDisk) -> PoolResult {
-        self.io.put(index, disk).map_err(|error| self.fail(error))?;
-        self.thin.reload_tables().map_err(|error| self.fail(error))
-    }
-
-    /// Starts to copy a disk to one that has passed [`OpenPool::check_replacement`] and [`crate::layout::claim_as_replacement`].
-    pub fn begin_replacement(&mut self, index: usize, new: MemberDisk) -> PoolResult {
-        let old = self
-            .io
+        let old = storage
+            .disks()
             .member(index)
             .ok_or_else(|| ErrorKind::NotFound.error(format!("the pool has no disk {index}")))?;
 
@@ -198,77 +204,59 @@ impl OpenPool {
             Arc::new(Copies::of_disks(vec![Arc::clone(&old.device), Arc::new(following)]));
         let io = old.io.open(Arc::clone(&device)).map_err(io_error)?.into();
 
-        self.use_disk(index, MemberDisk { device, io })?;
-        self.replacement = Some(Replacement { index, old, new, follower, position: BLOCK_BYTES });
+        storage.use_disk(index, MemberDisk { device, io })?;
+        self.current = Some(Replacement { index, old, new, follower, position: BLOCK_BYTES });
         Ok(())
     }
 
-    fn copy_step(&self, replacement: &Replacement) -> PoolResult<u64> {
-        if let Some(error) = replacement.follower.error.get() {
-            return Err(new_disk_error(*error));
-        }
-
-        let (mut used, end) = self.allocation(replacement.index, replacement.position, STEP_RANGES)?;
-        let part = take(&mut used, STEP_BYTES);
-        if total_bytes(&part) > 0 {
-            self.thin.suspended(|| replacement.copy(&part))?;
-        }
-
-        Ok(used.first().map_or(end, |rest| rest.start))
-    }
-
     /// Runs a step of the replacement. An error cancels it.
-    fn advance_replacement(
+    fn advance(
         &mut self,
-        step: fn(&OpenPool, &Replacement) -> PoolResult<u64>,
+        storage: &mut Storage,
+        step: fn(&Replacement, &Storage) -> PoolResult<u64>,
     ) -> PoolResult<bool> {
         let mut replacement =
-            self.replacement.take().ok_or_else(|| ErrorKind::NotFound.error("no disk is being replaced"))?;
+            self.current.take().ok_or_else(|| ErrorKind::NotFound.error("no disk is being replaced"))?;
 
-        match step(self, &replacement) {
+        match step(&replacement, storage) {
             Ok(position) => replacement.position = position,
             Err(error) => {
-                self.use_disk(replacement.index, replacement.old)?;
+                storage.use_disk(replacement.index, replacement.old)?;
                 return Err(error);
             }
         }
 
         let is_copied = replacement.position == u64::MAX;
-        self.replacement = Some(replacement);
+        self.current = Some(replacement);
         Ok(is_copied)
     }
 
-    /// Copies a bounded part, and returns whether only the first block remains.
-    pub fn continue_replacement(&mut self) -> PoolResult<bool> {
-        self.advance_replacement(OpenPool::copy_step)
+    pub fn copy_step(&mut self, storage: &mut Storage) -> PoolResult<bool> {
+        self.advance(storage, Replacement::copy_step)
     }
 
-    /// Copies the first block if only that remains, and returns whether both disks are identical. The caller should record the new disk at once,
-    /// because an abandoned copy looks like the pool from now on.
-    pub fn complete_replacement(&mut self) -> PoolResult<bool> {
-        self.advance_replacement(|pool, replacement| {
+    pub fn complete(&mut self, storage: &mut Storage) -> PoolResult<bool> {
+        self.advance(storage, |replacement, storage| {
             if replacement.position == u64::MAX && !replacement.is_complete() {
-                pool.thin.suspended(|| replacement.complete())?;
+                storage.thin().suspended(|| replacement.complete())?;
             }
 
             Ok(replacement.position)
         })
     }
 
-    /// Stops writing to the new disk. The caller must not have recorded it.
-    pub fn cancel_replacement(&mut self) -> PoolResult {
-        let Some(replacement) = self.replacement.take() else { return Ok(()) };
-        self.use_disk(replacement.index, replacement.old)
+    pub fn cancel(&mut self, storage: &mut Storage) -> PoolResult {
+        let Some(replacement) = self.current.take() else { return Ok(()) };
+        storage.use_disk(replacement.index, replacement.old)
     }
 
-    /// Stops using the old disk of a complete replacement.
-    pub fn finish_replacement(&mut self) -> PoolResult {
-        let replacement = self.replacement.take_if(|replacement| replacement.is_complete());
+    pub fn finish(&mut self, storage: &mut Storage) -> PoolResult {
+        let replacement = self.current.take_if(|replacement| replacement.is_complete());
         let Replacement { index, new, .. } =
             replacement.ok_or_else(|| ErrorKind::Refused.error("no disk has been copied completely"))?;
 
-        self.use_disk(index, new)?;
-        self.write_labels(Labels::outdate_copies)
+        storage.use_disk(index, new)?;
+        storage.write_labels(Labels::outdate_copies)
     }
 }
 

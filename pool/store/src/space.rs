@@ -6,11 +6,13 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::invariant::require;
 use base::shell_command;
 use clvm_thin::Reservation;
-use pool_catalog::{Change, ErrorKind, PoolResult, Transaction, Volume};
+use pool_catalog::{Catalog, Change, ErrorKind, PoolResult, Transaction, Volume};
 
-use crate::open_pool::OpenPool;
+use crate::layout::Layout;
+use crate::thin_devices::ThinDevices;
 
 /// The number of metadata leaves that one request or background step reads.
 const STEPS_MAX: u64 = 64;
@@ -37,6 +39,15 @@ struct Counting {
     returned: u64,
 }
 
+impl Counting {
+    fn begin(thin: &ThinDevices, device: u32, now: u64) -> Counting {
+        let count = Count { chunks: 0, steps: 0, generation: thin.pool.generation(), time: now };
+        let returned = thin.pool.reservations().get(&device).map_or(0, |reservation| reservation.returned);
+
+        Counting { device, count, next: 0, returned }
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct SpaceCounts {
     counts: RefCell<BTreeMap<u32, Count>>,
@@ -56,26 +67,48 @@ impl CountBudget {
     }
 }
 
-impl OpenPool {
-    fn begin_count(&self, device: u32, now: u64) -> Counting {
-        let count = Count { chunks: 0, steps: 0, generation: self.thin.pool.generation(), time: now };
-        let returned =
-            self.thin.pool.reservations().get(&device).map_or(0, |reservation| reservation.returned);
+fn reserving_volumes(catalog: &Catalog) -> impl Iterator<Item = &Volume> {
+    catalog.reservations.iter().filter_map(|name| catalog.volumes.get(name))
+}
 
-        Counting { device, count, next: 0, returned }
+fn chunks(thin: &ThinDevices, volume: &Volume) -> u64 {
+    volume.size_bytes / thin.chunk_bytes
+}
+
+/// Fails unless reservations can get `needed` more chunks, and `metadata_blocks` in all.
+fn check_reservable(thin: &ThinDevices, needed: u64, metadata_blocks: u64) -> PoolResult {
+    let (used, total) = thin.status().data;
+    let available = total.saturating_sub(used + thin.reserved_chunks());
+    if needed > available {
+        let [needed, available] = [needed, available].map(|chunks| (chunks * thin.chunk_bytes) >> 20);
+        return Err(ErrorKind::NoSpace.error(format!(
+                "reservations would need {needed} MiB more, but only {available} MiB are free; free space, run `plinth pool grow`, or use `plinth volume reserve --off`"
+            )));
     }
 
+    let held: u64 = thin.pool.reservations().values().map(Reservation::metadata_blocks).sum();
+    let (used, total) = thin.status().metadata;
+    if needed > 0 && used + metadata_blocks > total + held {
+        return Err(ErrorKind::NoSpace.error(
+                "the pool's metadata is too full for the reservations; delete snapshots, run `plinth pool grow`, or use `plinth volume reserve --off`",
+            ));
+    }
+
+    Ok(())
+}
+
+impl SpaceCounts {
     /// Returns whether the count is complete.
-    fn continue_count(&self, counting: &mut Counting, steps: u64) -> PoolResult<bool> {
+    fn continue_count(&self, thin: &ThinDevices, counting: &mut Counting, steps: u64) -> PoolResult<bool> {
         for _ in 0..steps {
             let (chunks, next) =
-                self.thin.run(|pool, io| pool.exclusive_blocks(counting.device, counting.next, io))?;
+                thin.run(|pool, io| pool.exclusive_blocks(counting.device, counting.next, io))?;
             counting.count.chunks += chunks;
             counting.count.steps += 1;
             counting.next = next;
 
             if next == u64::MAX {
-                self.space.counts.borrow_mut().insert(counting.device, counting.count);
+                self.counts.borrow_mut().insert(counting.device, counting.count);
                 return Ok(true);
             }
         }
@@ -84,102 +117,101 @@ impl OpenPool {
     }
 
     /// What deleting a device would free. A large one is counted in the background, and gets its previous result.
-    pub(crate) fn exclusive_bytes(&self, device: u32, budget: &mut CountBudget) -> PoolResult<Option<u64>> {
-        let known = || self.space.counts.borrow().get(&device).copied();
+    pub fn exclusive_bytes(
+        &self,
+        thin: &ThinDevices,
+        device: u32,
+        budget: &mut CountBudget,
+    ) -> PoolResult<Option<u64>> {
+        let known = || self.counts.borrow().get(&device).copied();
         let is_small = known().is_none_or(|count| count.steps <= STEPS_MAX);
         let is_due = known().is_none_or(|count| {
-            count.generation != self.thin.pool.generation()
+            count.generation != thin.pool.generation()
                 && (is_small || count.time.abs_diff(budget.now) >= RECOUNT_SECONDS)
         });
 
         if is_due {
-            let mut counting = self.begin_count(device, budget.now);
+            let mut counting = Counting::begin(thin, device, budget.now);
             let steps = if is_small { budget.steps.min(STEPS_MAX) } else { 0 };
-            let is_complete = self.continue_count(&mut counting, steps)?;
+            let is_complete = self.continue_count(thin, &mut counting, steps)?;
             if !is_complete {
-                self.space.wanted.borrow_mut().insert(device);
+                self.wanted.borrow_mut().insert(device);
             }
 
             budget.steps -= counting.count.steps;
         }
 
-        Ok(known().map(|count| count.chunks * self.thin.chunk_bytes))
-    }
-
-    fn reserving_volumes(&self) -> impl Iterator<Item = &Volume> {
-        self.catalog.reservations.iter().filter_map(|name| self.catalog.volumes.get(name))
-    }
-
-    fn chunks(&self, volume: &Volume) -> u64 {
-        volume.size_bytes / self.thin.chunk_bytes
+        Ok(known().map(|count| count.chunks * thin.chunk_bytes))
     }
 
     /// Counts the reserving volumes again, because they may share less than before.
-    pub(crate) fn recount_reservations(&mut self) {
-        self.space.wanted.borrow_mut().extend(self.reserving_volumes().map(|volume| volume.device));
+    pub fn recount_reservations(&mut self, catalog: &Catalog) {
+        self.wanted.borrow_mut().extend(reserving_volumes(catalog).map(|volume| volume.device));
     }
 
     /// Takes the count in progress, or begins the next one that is wanted.
-    fn take_next_count(&mut self, now: u64) -> Option<Counting> {
-        if let Some(counting) = self.space.current.take() {
+    fn take_next_count(&mut self, thin: &ThinDevices, now: u64) -> Option<Counting> {
+        if let Some(counting) = self.current.take() {
             return Some(counting);
         }
 
-        let device = self.space.wanted.borrow_mut().pop_first()?;
-        Some(self.begin_count(device, now))
+        let device = self.wanted.borrow_mut().pop_first()?;
+        Some(Counting::begin(thin, device, now))
     }
 
     /// Continues the background counts. Returns whether more remain.
-    pub(crate) fn count_step(&mut self, now: u64) -> PoolResult<bool> {
-        let Some(mut counting) = self.take_next_count(now) else { return Ok(false) };
-        let is_deleted = !self.catalog.devices().any(|device| device == counting.device);
+    pub fn count_step(&mut self, thin: &ThinDevices, catalog: &Catalog, now: u64) -> PoolResult<bool> {
+        let Some(mut counting) = self.take_next_count(thin, now) else { return Ok(false) };
+        let is_deleted = !catalog.devices().any(|device| device == counting.device);
         if is_deleted {
             return Ok(true);
         }
 
-        if !self.continue_count(&mut counting, STEPS_MAX)? {
-            self.space.current = Some(counting);
+        if !self.continue_count(thin, &mut counting, STEPS_MAX)? {
+            self.current = Some(counting);
             return Ok(true);
         }
 
-        if let Some(volume) = self.reserving_volumes().find(|volume| volume.device == counting.device) {
+        if let Some(volume) = reserving_volumes(catalog).find(|volume| volume.device == counting.device) {
             // A discard may have freed chunks that were already counted.
             let update = |old: Reservation| {
                 let freed = old.returned.saturating_sub(counting.returned);
                 let owned = counting.count.chunks.saturating_sub(freed);
-                Reservation { blocks: self.chunks(volume).saturating_sub(owned), ..old }
+                Reservation { blocks: chunks(thin, volume).saturating_sub(owned), ..old }
             };
-            self.thin.pool.update_reservation(volume.device, |old| old.map(update));
+            thin.pool.update_reservation(volume.device, |old| old.map(update));
         }
 
-        Ok(!self.space.wanted.borrow().is_empty())
+        Ok(!self.wanted.borrow().is_empty())
     }
 
     /// Gives a pool that was just opened its reservations. Large volumes seem to share nothing until they have been counted.
-    pub(crate) fn restore_reservations(&mut self) -> PoolResult {
-        for volume in self.reserving_volumes() {
-            let used = self.thin.used_bytes(volume.device)? / self.thin.chunk_bytes;
-            let size = self.chunks(volume);
+    pub fn restore_reservations(&mut self, thin: &ThinDevices, catalog: &Catalog) -> PoolResult {
+        for volume in reserving_volumes(catalog) {
+            let used = thin.used_bytes(volume.device)? / thin.chunk_bytes;
+            let size = chunks(thin, volume);
             let reservation = Reservation { blocks: size.saturating_sub(used), returned: 0, size };
-            self.thin.pool.update_reservation(volume.device, |_| Some(reservation));
+            thin.pool.update_reservation(volume.device, |_| Some(reservation));
         }
 
-        self.recount_reservations();
+        self.recount_reservations(catalog);
         for _ in 0..OPENING_COUNTS_MAX {
-            self.count_step(0)?;
+            self.count_step(thin, catalog, 0)?;
         }
 
         Ok(())
     }
 
-    pub(crate) fn reserved_chunks(&self) -> u64 {
-        self.thin.pool.reservations().values().map(|reservation| reservation.blocks).sum()
-    }
-
     /// The chunks that each reserving volume's device would need after a transaction, in addition to its current reservation. Fails if the
     /// pool lacks them.
-    pub(crate) fn plan_reservations(&self, transaction: &Transaction) -> PoolResult<BTreeMap<u32, u64>> {
-        let mut names = self.catalog.reservations.clone();
+    pub fn plan_reservations(
+        &self,
+        thin: &ThinDevices,
+        catalog: &Catalog,
+        layout: &Layout,
+        transaction: &Transaction,
+    ) -> PoolResult<BTreeMap<u32, u64>> {
+        let mut names = catalog.reservations.clone();
         let mut changed = BTreeMap::new();
         for change in &transaction.changes {
             match change {
@@ -190,103 +222,87 @@ impl OpenPool {
             }
         }
 
-        if !names.is_empty() && self.layout.labels.is_none() {
+        if !names.is_empty() && layout.labels.is_none() {
             return Err(ErrorKind::Refused.error(format!(
                 "reservations need format 2; run `{}` first",
-                shell_command!("plinth pool upgrade {}", self.layout.name())
+                shell_command!("plinth pool upgrade {}", layout.name())
             )));
         }
 
-        let current = self.thin.pool.reservations();
+        let current = thin.pool.reservations();
         let mut additions = BTreeMap::new();
         let mut needed = 0;
         let mut metadata_blocks = 0;
         for name in &names {
-            let namesake = self.catalog.volumes.get(name);
+            let namesake = catalog.volumes.get(name);
             let Some(volume) = changed.get(name).copied().or(namesake) else { continue };
             // A renamed volume keeps what it holds.
-            let old = namesake.or_else(|| self.catalog.volumes.values().find(|old| old.id == volume.id));
+            let old = namesake.or_else(|| catalog.volumes.values().find(|old| old.id == volume.id));
             let held = old.and_then(|old| current.get(&old.device)).map(|reservation| reservation.blocks);
             let is_copied = transaction.devices.iter().any(|new| new.origin == Some(volume.device));
 
             let addition = match (old.filter(|old| old.device == volume.device), held) {
                 // A replaced device frees what it owned, and the new one owns nothing.
-                (None, _) => self.chunks(volume),
-                (Some(_), _) if is_copied => self.chunks(volume),
-                (Some(old), Some(_)) => self.chunks(volume) - self.chunks(old),
+                (None, _) => chunks(thin, volume),
+                (Some(_), _) if is_copied => chunks(thin, volume),
+                (Some(old), Some(_)) => {
+                    require(chunks(thin, volume).checked_sub(chunks(thin, old)), "a device never shrinks")?
+                }
                 (Some(_), None) => {
-                    let mut counting = self.begin_count(volume.device, 0);
-                    self.continue_count(&mut counting, u64::MAX)?;
-                    self.chunks(volume).saturating_sub(counting.count.chunks)
+                    let mut counting = Counting::begin(thin, volume.device, 0);
+                    self.continue_count(thin, &mut counting, u64::MAX)?;
+                    chunks(thin, volume).saturating_sub(counting.count.chunks)
                 }
             };
 
             needed += match old.zip(held) {
                 Some((old, _)) if old.device != volume.device => {
-                    self.chunks(volume).saturating_sub(self.chunks(old))
+                    chunks(thin, volume).saturating_sub(chunks(thin, old))
                 }
-                Some((_, held)) => self.chunks(volume).min(held + addition).saturating_sub(held),
+                Some((_, held)) => chunks(thin, volume).min(held + addition).saturating_sub(held),
                 None => addition,
             };
             additions.insert(volume.device, addition);
 
-            let size = self.chunks(volume);
+            let size = chunks(thin, volume);
             let blocks = size.min(held.unwrap_or(0) + addition);
             metadata_blocks += Reservation { blocks, returned: 0, size }.metadata_blocks();
         }
 
-        self.check_reservable(needed, metadata_blocks).map(|()| additions)
+        check_reservable(thin, needed, metadata_blocks).map(|()| additions)
     }
 
-    /// Fails unless reservations can get `needed` more chunks, and `metadata_blocks` in all.
-    fn check_reservable(&self, needed: u64, metadata_blocks: u64) -> PoolResult {
-        let (used, total) = self.thin.status().data;
-        let available = total.saturating_sub(used + self.reserved_chunks());
-        if needed > available {
-            let [needed, available] =
-                [needed, available].map(|chunks| (chunks * self.thin.chunk_bytes) >> 20);
-            return Err(ErrorKind::NoSpace.error(format!(
-                "reservations would need {needed} MiB more, but only {available} MiB are free; free space, run `plinth pool grow`, or use `plinth volume reserve --off`"
-            )));
-        }
-
-        let held: u64 = self.thin.pool.reservations().values().map(Reservation::metadata_blocks).sum();
-        let (used, total) = self.thin.status().metadata;
-        if needed > 0 && used + metadata_blocks > total + held {
-            return Err(ErrorKind::NoSpace.error(
-                "the pool's metadata is too full for the reservations; delete snapshots, run `plinth pool grow`, or use `plinth volume reserve --off`",
-            ));
-        }
-
-        Ok(())
-    }
-
-    /// Applies the result of [`OpenPool::plan_reservations`], after the transaction is committed and before its volumes resume.
-    pub(crate) fn apply_reservations(&mut self, additions: &BTreeMap<u32, u64>) {
-        for device in self.thin.pool.reservations().into_keys() {
+    /// Applies the result of [`SpaceCounts::plan_reservations`], after the transaction is committed and before its volumes resume.
+    pub fn apply_reservations(
+        &mut self,
+        thin: &ThinDevices,
+        catalog: &Catalog,
+        additions: &BTreeMap<u32, u64>,
+    ) {
+        for device in thin.pool.reservations().into_keys() {
             if !additions.contains_key(&device) {
-                self.thin.pool.update_reservation(device, |_| None);
+                thin.pool.update_reservation(device, |_| None);
             }
         }
 
-        for volume in self.reserving_volumes() {
+        for volume in reserving_volumes(catalog) {
             let addition = additions.get(&volume.device).copied().unwrap_or(0);
-            self.thin.pool.update_reservation(volume.device, |old| {
+            thin.pool.update_reservation(volume.device, |old| {
                 let old = old.unwrap_or_default();
-                let size = self.chunks(volume);
+                let size = chunks(thin, volume);
                 Some(Reservation { blocks: size.min(old.blocks + addition), size, ..old })
             });
         }
 
         // A snapshot invalidates what has been counted of its volume.
         let has_addition = |device: u32| additions.get(&device).is_some_and(|chunks| *chunks > 0);
-        if let Some(counting) = self.space.current.take_if(|counting| has_addition(counting.device)) {
-            self.space.wanted.borrow_mut().insert(counting.device);
+        if let Some(counting) = self.current.take_if(|counting| has_addition(counting.device)) {
+            self.wanted.borrow_mut().insert(counting.device);
         }
     }
 
     /// Forgets the counts of deleted devices.
-    pub(crate) fn forget_counts(&mut self) {
-        self.space.counts.get_mut().retain(|device, _| !self.thin.garbage.contains(device));
+    pub fn forget_counts(&mut self, thin: &ThinDevices) {
+        self.counts.get_mut().retain(|device, _| !thin.garbage().contains(device));
     }
 }

@@ -2,23 +2,44 @@
 
 use pool_catalog::{Change, ErrorKind, PoolResult, Volume};
 
-use crate::open_pool::OpenPool;
+use crate::storage::Storage;
 
-impl OpenPool {
-    fn needs_written_mark(&self, volume: &Volume) -> PoolResult<bool> {
-        Ok(self.has_format_2() && !volume.extras.was_written && self.thin.used_bytes(volume.device)? > 0)
+fn needs_mark(storage: &Storage, volume: &Volume) -> PoolResult<bool> {
+    Ok(storage.has_format_2() && !volume.extras.was_written && storage.thin().used_bytes(volume.device)? > 0)
+}
+
+/// Adds the mark to the records of an edit, which may unmap a volume or replace its device before the next tick.
+pub(crate) fn add_marks(storage: &Storage, changes: &mut [Change]) -> PoolResult {
+    for change in changes {
+        if let Change::Volume(name, Some(new)) = change
+            && let Some(old) = storage.catalog().volumes.get(name)
+            && needs_mark(storage, old)?
+        {
+            new.extras.was_written = true;
+        }
     }
 
+    Ok(())
+}
+
+/// Adds the marks in the background.
+#[derive(Default)]
+pub(crate) struct WrittenMarks {
+    /// The transaction after which the catalog had no space for them.
+    refused_at: Option<u64>,
+}
+
+impl WrittenMarks {
     /// Marks the mapped volumes that have received their first write.
-    pub(crate) fn mark_written_volumes(&mut self) -> PoolResult {
-        if self.marks_refused_at == Some(self.journal.sequence()) {
+    pub fn update(&mut self, storage: &mut Storage) -> PoolResult {
+        if self.refused_at == Some(storage.sequence()) {
             return Ok(());
         }
 
         let mut changes = Vec::new();
-        for (name, volume) in self.exported.keys().filter_map(|name| self.catalog.volumes.get_key_value(name))
-        {
-            if self.needs_written_mark(volume)? {
+        let mapped = storage.exports().devices();
+        for (name, volume) in mapped.filter_map(|(name, _)| storage.catalog().volumes.get_key_value(name)) {
+            if needs_mark(storage, volume)? {
                 let mut volume = volume.clone();
                 volume.extras.was_written = true;
                 changes.push(Change::Volume(name.clone(), Some(volume)));
@@ -29,27 +50,13 @@ impl OpenPool {
             return Ok(());
         }
 
-        match self.commit(&changes) {
+        match storage.commit(&changes) {
             // A full catalog must not stop the other background work. Only another transaction can make space in it.
             Err(error) if error.kind == ErrorKind::Limit => {
-                self.marks_refused_at = Some(self.journal.sequence());
+                self.refused_at = Some(storage.sequence());
                 Ok(())
             }
             result => result.map(drop),
         }
-    }
-
-    /// Adds the mark to the records of an edit, which may unmap a volume or replace its device before the next tick.
-    pub(crate) fn add_written_marks(&self, changes: &mut [Change]) -> PoolResult {
-        for change in changes {
-            if let Change::Volume(name, Some(new)) = change
-                && let Some(old) = self.catalog.volumes.get(name)
-                && self.needs_written_mark(old)?
-            {
-                new.extras.was_written = true;
-            }
-        }
-
-        Ok(())
     }
 }

@@ -14,6 +14,9 @@ use crate::mirrors::Mirror;
 pub trait Request: Into<Command> {
     /// The reply.
     type Reply: Serialize + DeserializeOwned;
+
+    /// Unwraps a reply, unless it belongs to another command.
+    fn from_reply(reply: Reply) -> Option<Self::Reply>;
 }
 
 impl From<Query> for Command {
@@ -23,7 +26,16 @@ impl From<Query> for Command {
 }
 
 macro_rules! requests {
-    ($($kind:ident::$name:ident $(($($field:ident: $type:ty),+))? => $reply:ty;)+) => {$(
+    ($($kind:ident::$name:ident $(($($field:ident: $type:ty),+))? => $reply:ty;)+) => {
+        /// The reply to any command. Its JSON is that of its contents, so only the sender of the command can decode it.
+        #[derive(Serialize)]
+        #[serde(untagged)]
+        pub enum Reply {$(
+            #[doc = concat!("The reply to [`", stringify!($name), "`].")]
+            $name($reply),
+        )+}
+
+        $(
         #[doc = concat!("See [`", stringify!($kind), "::", stringify!($name), "`].")]
         #[derive(Clone, Debug)]
         pub struct $name $(($(pub $type),+))?;
@@ -36,8 +48,13 @@ macro_rules! requests {
 
         impl Request for $name {
             type Reply = $reply;
+
+            fn from_reply(reply: Reply) -> Option<$reply> {
+                if let Reply::$name(reply) = reply { Some(reply) } else { None }
+            }
         }
-    )+};
+        )+
+    };
 }
 
 requests! {

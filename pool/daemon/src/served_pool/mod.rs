@@ -6,13 +6,13 @@ mod kept_state;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, Timing, typed};
+use pool_catalog::api::typed::Reply;
+use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, Timing};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_client::operations::{PoolKind, PoolRequest};
-use pool_store::{Frontend, OpenPool, Service, to_reply};
+use pool_store::{Frontend, OpenPool, Service};
 use replicator_wire::DiskState;
 use scrub::{Allocation, IntegrityAction};
-use serde_json::Value;
 use target_control::service_targets::ServiceTargetOp;
 
 use crate::frontend::TargetFrontend;
@@ -254,13 +254,13 @@ impl ServedPool {
     pub fn execute(
         &mut self,
         PoolRequest { pool: name, caller, command }: &PoolRequest,
-    ) -> PoolResult<Value> {
+    ) -> PoolResult<Reply> {
         self.target.check_lease()?;
         self.pool.check()?;
         let grant = self.pool.catalog().authorize(caller, command, self.target.now())?;
         let caller = base::text::escape_unprintable(&grant.name);
 
-        match command {
+        Ok(match command {
             Command::Query(Query::Pool) => {
                 let mut details =
                     PoolDetails { node: node_name(), portals: self.target.target()?.1, ..self.details() };
@@ -274,13 +274,13 @@ impl ServedPool {
                     }
                 }
 
-                to_reply::<typed::Pool>(details)
+                Reply::Pool(details)
             }
             Command::Query(Query::Mirrors(page)) => {
-                to_reply::<typed::Mirrors>(Page::of_mirrors(self.details().mirrors, page)?)
+                Reply::Mirrors(Page::of_mirrors(self.details().mirrors, page)?)
             }
             Command::SyncMirror(request) => {
-                to_reply::<typed::SyncMirror>(self.mirrors.sync(self.pool.catalog(), request)?)
+                Reply::SyncMirror(self.mirrors.sync(self.pool.catalog(), request)?)
             }
             Command::Integrity(action) => {
                 // Damage that the pool can repair must not show in the result of a scrub.
@@ -295,15 +295,13 @@ impl ServedPool {
                     result => result,
                 };
 
-                to_reply::<typed::Integrity>(status?)
+                Reply::Integrity(status?)
             }
-            Command::LocateDamage(search) => {
-                to_reply::<typed::LocateDamage>(self.pool.locate_damage(search)?)
-            }
-            Command::Query(query) => self.pool.query(query, &grant, &self.target),
+            Command::LocateDamage(search) => Reply::LocateDamage(self.pool.locate_damage(search)?),
+            Command::Query(query) => self.pool.query(query, &grant, &self.target)?,
             Command::Check(edit) => {
                 let transaction = self.pool.plan(edit, &mut self.target)?;
-                to_reply::<typed::Check>(Outcome { changed: !transaction.changes.is_empty() })
+                Reply::Check(Outcome { changed: !transaction.changes.is_empty() })
             }
             Command::Edit(edit) => {
                 let changed = self.pool.edit(edit, Some(&caller), &mut self.target)?;
@@ -313,7 +311,7 @@ impl ServedPool {
                     self.mirrors.reconcile(self.pool.catalog());
                 }
 
-                to_reply::<typed::Edit>(Outcome { changed })
+                Reply::Edit(Outcome { changed })
             }
             Command::Activity => {
                 let [disk, peer] =
@@ -321,18 +319,12 @@ impl ServedPool {
                 let mut volumes = self.target.volume_activity()?;
                 volumes.retain(|name, _| grant.covers(name));
 
-                to_reply::<typed::Activity>(PoolActivity { node: node_name(), disk, peer, volumes })
+                Reply::Activity(PoolActivity { node: node_name(), disk, peer, volumes })
             }
-            Command::CheckUnreserved => {
-                self.target.check_unreserved().and_then(to_reply::<typed::CheckUnreserved>)
-            }
-            Command::Upgrade(is_dry_run) => {
-                to_reply::<typed::Upgrade>(Outcome { changed: self.upgrade(*is_dry_run)? })
-            }
-            Command::Grow => to_reply::<typed::Grow>(Outcome { changed: self.grow()? }),
-            Command::Disks(change) => {
-                to_reply::<typed::Disks>(Outcome { changed: self.change_disks(change)? })
-            }
+            Command::CheckUnreserved => self.target.check_unreserved().map(Reply::CheckUnreserved)?,
+            Command::Upgrade(is_dry_run) => Reply::Upgrade(Outcome { changed: self.upgrade(*is_dry_run)? }),
+            Command::Grow => Reply::Grow(Outcome { changed: self.grow()? }),
+            Command::Disks(change) => Reply::Disks(Outcome { changed: self.change_disks(change)? }),
             Command::Disconnect(host) => {
                 tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
                 self.pool.suspend_metadata_growth();
@@ -341,8 +333,8 @@ impl ServedPool {
                 let initiators = members.iter().flat_map(|(_, host)| host.initiators.clone()).collect();
                 self.target.serve(&ServiceTargetOp::Disconnect(initiators))?;
 
-                to_reply::<typed::Disconnect>(Outcome { changed: !members.is_empty() })
+                Reply::Disconnect(Outcome { changed: !members.is_empty() })
             }
-        }
+        })
     }
 }

@@ -147,6 +147,13 @@ impl Layout {
         Ok(Layout { group: derive_group(&labels)?, labels: Some(labels), needs_rewrite: true })
     }
 
+    /// This layout with more metadata, from at most `bytes_max` of the `free` chunks. It is `None` if they are of no use.
+    pub fn with_more_metadata(&self, free: &Range<u64>, bytes_max: u64) -> PoolResult<Option<Layout>> {
+        let labels = self.labels.as_ref().and_then(|labels| labels.with_more_metadata(free, bytes_max));
+
+        labels.map(Layout::of_labels).transpose()
+    }
+
     /// Reads the layout of the pool on `count` disks.
     pub fn find(io: &dyn DiskIo, count: usize) -> PoolResult<Option<Layout>> {
         let Some(first) = current_label(io, 0)? else {

@@ -14,7 +14,6 @@ use clvm_metadata::{SECTOR_BYTES, Uuid};
 use pool_catalog::{Change, ErrorKind, PoolError, PoolResult, SIZE_STEP_BYTES};
 
 pub(crate) use self::group::{Layout, has_lvm_metadata, scan_recording, write_pv};
-pub(crate) use self::planning::{log_bytes, metadata_bytes};
 use crate::disk::{BLOCK_BYTES, DiskIo, io_error, patch, read_range};
 use crate::disk_set::DiskSet;
 use crate::journal::Journal;

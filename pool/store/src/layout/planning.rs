@@ -21,27 +21,15 @@ use super::{
 use crate::disk::BLOCK_BYTES;
 use crate::disk_set::{disk_base, split};
 use crate::journal::JOURNAL_BYTES;
-use crate::label::{JOURNAL, LOG_BYTES_MAX};
-use crate::labels::Labels;
+use crate::label::JOURNAL;
+use crate::labels::{Labels, metadata_bytes};
 use crate::ranges::{cut, subtract, total_bytes};
 
 const RESERVED_LV: &str = "_reserved";
 /// Holds two texts with the maximum number of volumes.
 const LVM_METADATA_BYTES: u64 = (4 << 20) - BLOCK_BYTES;
-/// The thin metadata's size limits, in extents. The upper one is the kernel's.
-const METADATA_EXTENTS: (u64, u64) = (4, 16_192);
 /// A new pool has at most this many chunks, so that the largest metadata leaves space for snapshots.
 const CHUNKS_MAX: u64 = 1 << 27;
-
-/// The size of the thin metadata for disks of this total size.
-pub(crate) fn metadata_bytes(disk_bytes: u64) -> u64 {
-    (disk_bytes / 128 / EXTENT_BYTES).clamp(METADATA_EXTENTS.0, METADATA_EXTENTS.1) * EXTENT_BYTES
-}
-
-/// The size of the write log for a first disk of this size. A full half of it forces a commit.
-pub(crate) fn log_bytes(disk_bytes: u64) -> u64 {
-    (disk_bytes / 256 / EXTENT_BYTES * EXTENT_BYTES).clamp(EXTENT_BYTES, LOG_BYTES_MAX)
-}
 
 fn metadata_extents(disk_bytes: u64) -> u32 {
     (metadata_bytes(disk_bytes) / EXTENT_BYTES) as u32

@@ -12,7 +12,7 @@ fn begin(
     snapshot: &str,
     since: Option<&str>,
 ) -> PoolResult<TransferSession> {
-    let volume = pool.catalog.volumes.keys().next().unwrap().clone();
+    let volume = pool.catalog().volumes.keys().next().unwrap().clone();
     let scope = TransferScope::Backup { volume, snapshot: snapshot.into(), since: since.map(Into::into) };
     let mut session = scope.into();
 
@@ -47,5 +47,5 @@ fn snapshot_of_an_unfinished_backup_is_no_base() {
     begin(&mut node, &mut pool, "last", Some("first")).unwrap();
 
     node.edit(&mut pool, &delete_volume("new")).unwrap();
-    assert_eq!(pool.catalog.extensions, BTreeSet::new());
+    assert_eq!(pool.catalog().extensions, BTreeSet::new());
 }

@@ -44,7 +44,7 @@ fn sequential_writes_spread_over_all_disks() {
 
     for index in 0..3 {
         let (used, _) = pool.allocation(index, 20 << 20, 100).unwrap();
-        let used = crate::ranges::subtract(used, pool.thin.areas.log.clone());
+        let used = crate::ranges::subtract(used, pool.storage.thin().areas.log.clone());
 
         // Up to 64 further chunks are zeroed in advance, the first of them before the other disks were added.
         let chunks = crate::ranges::total_bytes(&used) / CHUNK;
@@ -79,7 +79,7 @@ fn check_tells_repairable_damage_from_lost_data() {
     assert_eq!((report.objects, salvaged.0.len()), (2, 125));
 
     let io = node.handle(&*node.disk);
-    io.write(pool.thin.areas.metadata[0].start, &[0x5a; 4096]).unwrap();
+    io.write(pool.storage.thin().areas.metadata[0].start, &[0x5a; 4096]).unwrap();
     io.write(checksums::LABEL_OFFSETS[0], &[0x5a; 4096]).unwrap();
     let (report, salvaged) = check(&node);
     assert_eq!(

@@ -7,7 +7,7 @@ use pool_catalog::{Change, Secret};
 use super::redundancy::{fill, populated, verify};
 use super::*;
 use crate::label::BORROWED_METADATA;
-use crate::metadata_growth::BORROWED_DEVICE;
+use crate::thin_devices::BORROWED_DEVICE;
 
 const MIB: u64 = 1 << 20;
 const CLONES: u64 = 32;
@@ -33,9 +33,9 @@ fn with_clones() -> (Node, OpenPool) {
 
 /// Fills the metadata with empty devices.
 fn fill_metadata(pool: &OpenPool) {
-    let (used, total) = pool.thin.status().metadata;
+    let (used, total) = pool.storage.thin().status().metadata;
     let messages = Vec::from_iter((100_000..).take((total - used) as usize).map(PoolMessage::CreateThin));
-    let refusal = pool.thin.run(|pool, io| pool.execute_messages(&messages, io)).unwrap_err();
+    let refusal = pool.storage.thin().run(|pool, io| pool.execute_messages(&messages, io)).unwrap_err();
     assert_eq!(refusal.kind, ErrorKind::NoSpace);
 }
 
@@ -51,7 +51,7 @@ fn metadata_mib(pool: &OpenPool) -> u64 {
 fn check_borrowed(pool: &OpenPool) {
     let grown_mib = metadata_mib(pool) - 4;
 
-    assert_eq!(pool.thin.used_bytes(BORROWED_DEVICE).unwrap(), 2 * grown_mib * MIB);
+    assert_eq!(pool.storage.thin().used_bytes(BORROWED_DEVICE).unwrap(), 2 * grown_mib * MIB);
     assert!(pool.labels().iter().all(|label| label.features.contains(BORROWED_METADATA) == (grown_mib > 0)));
 }
 
@@ -126,7 +126,7 @@ fn write_waits_until_the_metadata_has_grown() {
     node.crash(true);
 
     let pool = node.open().unwrap();
-    assert!(!pool.layout.needs_rewrite);
+    assert!(!pool.storage.layout().needs_rewrite);
     check_borrowed(&pool);
     verify(&node, "vm0", 0..254);
 }
@@ -137,7 +137,7 @@ fn waiting_write_fails_if_the_metadata_cannot_grow() {
     pool.allow_metadata_growth();
     pool.tick(&mut node.target).unwrap();
 
-    let (used, total) = pool.thin.status().data;
+    let (used, total) = pool.storage.thin().status().data;
     for chunk in 1000..1000 + total - used - 8 {
         write(&node, "db", chunk).unwrap();
     }
@@ -165,7 +165,7 @@ fn growth_survives_a_crash_at_any_request() {
 
             pool.allow_metadata_growth();
             node.fail_after(requests);
-            let result = pool.grow_metadata(0);
+            let result = pool.growth.grow(&mut pool.storage, 0);
             node.crash(true);
 
             let pool = node.open().unwrap();
@@ -185,13 +185,13 @@ fn metadata_grows_if_the_write_log_of_an_earlier_release_does_not_fit() {
     fill_metadata(&pool);
 
     // That release could log more than fitted. To get such a log, the writes first have space that the labels then lack.
-    let mut areas = pool.thin.areas.clone();
+    let mut areas = pool.storage.thin().areas.clone();
     let end = areas.data.last().unwrap().end;
     areas.metadata.push(end - 8 * MIB..end - 4 * MIB);
     areas.metadata_copy.push(end - 4 * MIB..end);
-    pool.thin.areas = areas;
-    pool.thin.reload_tables().unwrap();
-    pool.thin.run(clvm_thin::Pool::grow).unwrap();
+    pool.storage.thin_mut().areas = areas;
+    pool.storage.thin().reload_tables().unwrap();
+    pool.storage.thin().run(clvm_thin::Pool::grow).unwrap();
 
     // Each write changes two leaves, and all of them fit in half of the log.
     let offset = 126 * CHUNK - 4096;
@@ -213,15 +213,15 @@ fn full_catalog_refuses_new_records_but_keeps_working() {
     let (mut node, mut pool) = populated(2, true);
     node.edit(&mut pool, &new_volume("log", MIB)).unwrap();
     let filler = Host { secret: Some(Secret("s".repeat(3900 << 10))), ..Host::default() };
-    pool.commit(&[Change::Host("filler".into(), Some(filler))]).unwrap();
+    pool.storage.commit(&[Change::Host("filler".into(), Some(filler))]).unwrap();
 
-    let devices = pool.thin.stored_ids().unwrap();
+    let devices = pool.storage.thin().stored_ids().unwrap();
     assert_eq!(node.edit(&mut pool, &new_snapshot("db", "second")).unwrap_err().kind, ErrorKind::Limit);
-    assert_eq!(pool.thin.stored_ids().unwrap(), devices);
+    assert_eq!(pool.storage.thin().stored_ids().unwrap(), devices);
 
     fill(&node, "log", 0..1);
     pool.tick(&mut node.target).unwrap();
-    assert!(pool.catalog.volumes["log"].extras.was_written);
+    assert!(pool.catalog().volumes["log"].extras.was_written);
 
     node.edit(&mut pool, &Edit::Rollback(snapshot_name("db", "first"))).unwrap();
     node.edit(&mut pool, &delete_volume("db")).unwrap();

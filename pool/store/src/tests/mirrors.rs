@@ -77,7 +77,7 @@ impl Site {
     }
 
     fn mirror(&self) -> &Mirror {
-        &self.pool.catalog.mirrors["m"]
+        &self.pool.catalog().mirrors["m"]
     }
 
     fn set_mapped(&mut self, is_mapped: bool) -> PoolResult {
@@ -95,7 +95,8 @@ impl Site {
 
     fn contents(&self) -> [u32; 2] {
         VOLUMES.map(|name| {
-            let device = self.pool.thin.device(self.pool.catalog.volumes[name].device, VOLUME_BYTES);
+            let device =
+                self.pool.storage.thin().device(self.pool.catalog().volumes[name].device, VOLUME_BYTES);
             crc32c::crc32c(&self.node.handle(&*device).read(0, USED_BYTES as usize).unwrap())
         })
     }
@@ -286,10 +287,14 @@ impl Simulation {
             while pool.reclaim().unwrap() {}
 
             assert!(
-                pool.catalog.streams.is_empty()
-                    && pool.catalog.received_ids.keys().all(|key| pool.catalog.snapshots.contains_key(key))
+                pool.catalog().streams.is_empty()
+                    && pool
+                        .catalog()
+                        .received_ids
+                        .keys()
+                        .all(|key| pool.catalog().snapshots.contains_key(key))
             );
-            assert_eq!(pool.thin.stored_ids().unwrap(), pool.catalog.devices().collect());
+            assert_eq!(pool.storage.thin().stored_ids().unwrap(), pool.catalog().devices().collect());
         }
     }
 }
@@ -352,7 +357,7 @@ fn failback_invalidates_the_devices_of_hosts_that_were_cut_off() {
         own.sites[0].node.target.holders = vec![is_cut_off.then_some("iqn.a"); 2].into();
         own.replicate().unwrap();
 
-        let binding = own.sites[0].pool.catalog.bindings["iqn.a"][&1];
+        let binding = own.sites[0].pool.catalog().bindings["iqn.a"][&1];
         assert_eq!(binding.volume.is_none(), is_cut_off);
     }
 }
@@ -420,21 +425,21 @@ fn the_key_cannot_shorten_the_history_or_reach_other_volumes() {
         destination.transfer(own_session, request).unwrap_err();
     }
 
-    assert_eq!((&destination.mirror().history, destination.pool.catalog.snapshots.len()), (&first, 4));
+    assert_eq!((&destination.mirror().history, destination.pool.catalog().snapshots.len()), (&first, 4));
     for _ in 0..2 {
         own.sites[1].node.target.now += 100;
         own.replicate().unwrap();
     }
 
-    assert!(own.sites[1].pool.catalog.snapshot("db", &first[0].name).is_err());
+    assert!(own.sites[1].pool.catalog().snapshot("db", &first[0].name).is_err());
 }
 
 /// The address of the first chunk of the volume db.
 fn first_chunk(site: &Site) -> u64 {
-    let device = site.pool.catalog.volumes["db"].device;
-    let data = site.pool.thin.delta(device, None, 0).unwrap().blocks[&0][0].unwrap();
+    let device = site.pool.catalog().volumes["db"].device;
+    let data = site.pool.storage.thin().delta(device, None, 0).unwrap().blocks[&0][0].unwrap();
 
-    site.pool.thin.disk_ranges(data, 1).next().unwrap().start
+    site.pool.storage.thin().disk_ranges(data, 1).next().unwrap().start
 }
 
 #[test]

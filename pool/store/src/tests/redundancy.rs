@@ -30,7 +30,7 @@ pub(super) fn populated(seed: u64, has_label: bool) -> (Node, OpenPool) {
 
 fn used_blocks(pool: &OpenPool) -> BTreeSet<u64> {
     let mut blocks = BTreeSet::new();
-    for index in 0..pool.io.count() {
+    for index in 0..pool.storage.disks().count() {
         let mut from = 0;
         while from != u64::MAX {
             let used;
@@ -62,7 +62,7 @@ fn pool_opens_with_any_one_metadata_block_corrupt() {
             io: Rc::new(node.handle(&**disk)),
         };
         let io = DiskSet::new(node.disks().map(raw).collect()).unwrap();
-        let areas = pool.thin.areas.clone();
+        let areas = pool.storage.thin().areas.clone();
         let is_in = |area: &[std::ops::Range<u64>], offset| area.iter().any(|range| range.contains(&offset));
         let is_metadata = |offset: &u64| {
             let is_log_start = areas.log[0].start == *offset;
@@ -105,7 +105,7 @@ fn upgrade_survives_a_crash_at_any_request() {
         fill(&node, "db", 5..7);
         assert!(!(pool.upgrade(false, &mut node.target).unwrap() && is_finished));
 
-        let metadata = pool.thin.areas.metadata[0].start;
+        let metadata = pool.storage.thin().areas.metadata[0].start;
         node.handle(&*node.disk).write(metadata, &vec![0; 1 << 20]).unwrap();
         node.crash(false);
         node.open().unwrap();
@@ -172,7 +172,7 @@ fn label_does_not_claim_a_reformatted_disk() {
 fn superblock_copy_catches_up_after_an_interrupted_commit() {
     let (mut node, pool) = populated(2, true);
     let io = node.handle(&*node.disk);
-    let [first, second, ..] = pool.thin.areas.each().map(|ranges| ranges[0].start);
+    let [first, second, ..] = pool.storage.thin().areas.each().map(|ranges| ranges[0].start);
 
     let stale = io.read(second, 4096).unwrap();
     fill(&node, "db", 5..7);

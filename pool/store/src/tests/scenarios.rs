@@ -51,11 +51,13 @@ fn deletion_frees_full_metadata() {
     assert_eq!(refusal.unwrap().kind, ErrorKind::NoSpace);
 
     // Use up the rest, as writes would.
-    while let Some(id) = Some(pool.thin.unused_id()).filter(|_| pool.thin.status().read_only.is_none()) {
-        drop(pool.thin.create(&[pool_catalog::NewDevice { id, origin: None }]));
+    while let Some(id) =
+        Some(pool.storage.thin_mut().unused_id()).filter(|_| pool.storage.thin().status().read_only.is_none())
+    {
+        drop(pool.storage.thin_mut().create(&[pool_catalog::NewDevice { id, origin: None }]));
     }
 
-    pool.thin.garbage.clear();
+    pool.storage.thin_mut().forget_garbage();
     assert_eq!(node.volume("v").write(CHUNK, &[2; 4096]).unwrap_err().kind, IoErrorKind::NoSpace);
 
     for number in 0..16 {
@@ -69,11 +71,11 @@ fn deletion_frees_full_metadata() {
 #[test]
 fn one_corrupt_catalog_copy_is_repaired_and_two_are_refused() {
     let (mut node, pool) = pool_with_volume();
-    let start = pool.layout.journal_offset().unwrap();
+    let start = pool.storage.layout().journal_offset().unwrap();
     let [first, second] = [start, start + JOURNAL_BYTES / 2];
     for offset in [first, second, first + 8192, second + 8192] {
         node.disk.lower.inject_bit_rot(offset, 4096);
-        assert_eq!(node.open().unwrap().catalog, pool.catalog);
+        assert_eq!(node.open().unwrap().catalog(), pool.catalog());
     }
 
     for copy in [first, second].iter() {
@@ -115,8 +117,8 @@ fn volume_stays_marked_as_written_after_a_discard_and_a_crash() {
 
     node.crash(true);
     let pool = node.open().unwrap();
-    let volumes = ["db", "new"].map(|name| &pool.catalog.volumes[name]);
-    assert_eq!(volumes.map(|volume| pool.thin.used_bytes(volume.device).unwrap()), [0, 0]);
+    let volumes = ["db", "new"].map(|name| &pool.catalog().volumes[name]);
+    assert_eq!(volumes.map(|volume| pool.storage.thin().used_bytes(volume.device).unwrap()), [0, 0]);
     assert_eq!(volumes.map(|volume| volume.extras.was_written), [true, false]);
 }
 
@@ -135,12 +137,12 @@ fn renamed_volume_keeps_its_device_and_its_reservation() {
     node.edit(&mut pool, &Edit::CreateVolume(new)).unwrap();
 
     let device = Arc::clone(&node.target.volumes["v"].device);
-    let reserved = pool.reserved_chunks();
+    let reserved = pool.storage.thin().reserved_chunks();
     let rename = pool_catalog::api::VolumeRename { name: "a".into(), wwn: None };
     node.edit(&mut pool, &Edit::RenameVolume("v".into(), rename)).unwrap();
 
     assert!(Arc::ptr_eq(&device, &node.target.volumes["a"].device));
-    assert_eq!(pool.reserved_chunks(), reserved);
+    assert_eq!(pool.storage.thin().reserved_chunks(), reserved);
 }
 
 #[test]
@@ -155,7 +157,7 @@ fn rollback_unmaps_a_host_that_was_cut_off_and_notices_a_late_one() {
     node.target.holders = vec![Some("iqn.a"); 2].into();
     node.edit(&mut pool, &rollback).unwrap();
     assert!(node.target.volumes.is_empty());
-    assert_eq!(node.open().unwrap().catalog.bindings["iqn.a"][&1].volume, None);
+    assert_eq!(node.open().unwrap().catalog().bindings["iqn.a"][&1].volume, None);
 }
 
 #[test]
@@ -182,8 +184,8 @@ fn volume_that_the_target_refuses_is_not_created() {
     let (mut node, mut pool) = pool_with_volume();
     node.target.luns_max = 1;
     assert_eq!(node.edit(&mut pool, &new_volume("w", 1)).unwrap_err().kind, ErrorKind::Refused);
-    assert_eq!(pool.thin.garbage.len(), 1);
-    assert_eq!(Vec::from_iter(node.open().unwrap().catalog.volumes.keys()), ["v"]);
+    assert_eq!(pool.storage.thin().garbage().len(), 1);
+    assert_eq!(Vec::from_iter(node.open().unwrap().catalog().volumes.keys()), ["v"]);
 }
 
 #[test]

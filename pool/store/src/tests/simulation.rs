@@ -153,7 +153,7 @@ impl Simulation {
 
     fn edit(&mut self) -> Result<(), Interrupted> {
         let edit = self.random_edit();
-        let before = Box::new(self.pool.catalog.clone());
+        let before = Box::new(self.pool.catalog().clone());
         let exports = self.node.target.volumes.clone();
 
         match self.node.edit(&mut self.pool, &edit) {
@@ -164,7 +164,7 @@ impl Simulation {
                     !result.is_err_and(|e| matches!(e.kind, ErrorKind::Storage | ErrorKind::Unavailable)),
                     "{edit} failed"
                 );
-                assert_eq!(self.pool.catalog, *before, "{edit} was refused, but took effect");
+                assert_eq!(*self.pool.catalog(), *before, "{edit} was refused, but took effect");
             }
         }
 
@@ -174,8 +174,8 @@ impl Simulation {
             }
             (Some(Mutation::AcknowledgeBeforeCommit), Edit::CreateSnapshot(_)) => {
                 for (name, export) in &exports {
-                    let record = self.pool.catalog.unit(name).unwrap();
-                    let thin = self.pool.thin.device(record.device, record.size_bytes);
+                    let record = self.pool.catalog().unit(name).unwrap();
+                    let thin = self.pool.storage.thin().device(record.device, record.size_bytes);
                     export.device.exchange(crate::disk::whole_table(thin).unwrap());
                 }
             }
@@ -242,7 +242,7 @@ impl Simulation {
         }
 
         match interrupted {
-            Interrupted::Edit(edit, before) if self.pool.catalog != *before => {
+            Interrupted::Edit(edit, before) if *self.pool.catalog() != *before => {
                 self.model = self.model.after(&edit);
             }
             Interrupted::Write(name, slot, value) => {
@@ -252,14 +252,14 @@ impl Simulation {
         }
 
         if self.mutation == Some(Mutation::ForgetGarbage) {
-            self.pool.thin.garbage.clear();
+            self.pool.storage.thin_mut().forget_garbage();
         }
 
         while self.pool.reclaim().unwrap() {}
 
         assert_eq!(
-            self.pool.thin.stored_ids().unwrap(),
-            self.pool.catalog.devices().collect(),
+            self.pool.storage.thin().stored_ids().unwrap(),
+            self.pool.catalog().devices().collect(),
             "orphaned device"
         );
 
@@ -291,7 +291,7 @@ impl Simulation {
     }
 
     fn check_contents(&mut self) {
-        let catalog = &self.pool.catalog;
+        let catalog = self.pool.catalog();
         let mut records = catalog.volumes.clone();
 
         for ((volume, name), snapshot) in &catalog.snapshots {
@@ -306,7 +306,8 @@ impl Simulation {
         assert_eq!(Vec::from_iter(records.keys()), Vec::from_iter(self.model.0.keys()), "wrong objects");
         for ((name, record), object) in records.iter().zip(self.model.0.values_mut()) {
             assert_eq!(record.size_bytes, object.size_bytes);
-            let device = self.node.handle(&*MappedVolume::new(self.pool.thin.table(record).unwrap()));
+            let device =
+                self.node.handle(&*MappedVolume::new(self.pool.storage.thin().table(record).unwrap()));
 
             for (offset, (latest, others)) in OFFSETS.into_iter().zip(&mut object.values) {
                 let actual = device.read(offset, 4096).unwrap()[0];
@@ -358,7 +359,7 @@ fn run(seed: u64, mutation: Option<Mutation>) {
     }
 
     let Simulation { mut node, mut pool, .. } = simulation;
-    for (volume, name) in pool.catalog.snapshots.clone().into_keys() {
+    for (volume, name) in pool.catalog().snapshots.clone().into_keys() {
         node.edit(
             &mut pool,
             &Edit::UnmapSnapshot(snapshot_name(&volume, &name), vec!["a".into(), "b".into()]),

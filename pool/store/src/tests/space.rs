@@ -21,10 +21,11 @@ fn fill_pool(node: &Node) {
 #[test]
 fn exclusive_space_is_what_a_deletion_frees() {
     let (mut node, mut pool) = populated(2, true);
-    let exclusive =
-        |pool: &OpenPool, device| pool.exclusive_bytes(device, &mut CountBudget::new(0)).unwrap().unwrap();
-    let volume = pool.catalog.volumes["db"].device;
-    let snapshot = pool.catalog.snapshot("db", "first").unwrap().device;
+    let exclusive = |pool: &OpenPool, device| {
+        pool.storage.exclusive_bytes(device, &mut CountBudget::new(0)).unwrap().unwrap()
+    };
+    let volume = pool.catalog().volumes["db"].device;
+    let snapshot = pool.catalog().snapshot("db", "first").unwrap().device;
     assert_eq!([exclusive(&pool, volume), exclusive(&pool, snapshot)], [3 * CHUNK, CHUNK]);
 
     let used = pool.details().usage.used_bytes;

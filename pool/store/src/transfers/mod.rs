@@ -4,48 +4,101 @@ mod receiving;
 mod sending;
 mod verifying;
 
-use pool_catalog::api::Edit;
-use pool_catalog::mirrors::{Mirror, TransferEdit};
-use pool_catalog::stream::{TransferReply, TransferRequest, TransferScope, TransferSession};
-use pool_catalog::{ErrorKind, PoolError, PoolResult};
+use std::collections::BTreeMap;
 
-use crate::open_pool::{Frontend, OpenPool};
-pub(crate) use receiving::Reception;
+use pool_catalog::api::Edit;
+use pool_catalog::mirrors::{Mirror, Receiver, TransferEdit};
+use pool_catalog::stream::{TransferReply, TransferRequest, TransferScope, TransferSession};
+use pool_catalog::{Catalog, ErrorKind, PoolError, PoolResult};
+
+use crate::damage::KnownDamage;
+use crate::disk::DiskIo;
+use crate::editor::Editor;
+use crate::frontend::Frontend;
+use crate::storage::Storage;
+
+/// A restore that has sent nothing for this long was killed, and its space is freed.
+const RESTORE_IDLE_SECONDS: u64 = 3600;
+
+/// The progress of a stream since the pool was opened.
+struct Reception {
+    token: u64,
+    position: u64,
+    last_checkpoint: u64,
+    /// The snapshot that the changes apply to has corrupt blocks.
+    has_damaged_base: bool,
+    /// The hidden device that was written last.
+    handle: Option<(u32, Box<dyn DiskIo>)>,
+}
+
+/// The streams that this pool is receiving. A sender's progress is in its session.
+#[derive(Default)]
+pub(crate) struct Transfers {
+    receptions: BTreeMap<Receiver, Reception>,
+}
+
+impl Transfers {
+    /// How much of a stream has been written, which may be more than is durable.
+    pub fn position(&self, receiver: &Receiver) -> Option<u64> {
+        self.receptions.get(receiver).map(|reception| reception.position)
+    }
+
+    /// Forgets the streams that have ended, and returns a restore that will never finish.
+    pub fn find_abandoned(&mut self, catalog: &Catalog, now: u64) -> Option<Receiver> {
+        self.receptions.retain(|receiver, _| catalog.streams.contains_key(receiver));
+
+        let is_idle = |reception: &Reception| now.abs_diff(reception.last_checkpoint) > RESTORE_IDLE_SECONDS;
+        let is_abandoned = |receiver: &&Receiver| {
+            matches!(receiver, Receiver::Restore(_)) && self.receptions.get(receiver).is_none_or(is_idle)
+        };
+        catalog.streams.keys().find(is_abandoned).cloned()
+    }
+
+    pub fn step<'a>(
+        &'a mut self,
+        storage: &'a mut Storage,
+        damage: &'a KnownDamage,
+        frontend: &'a mut dyn Frontend,
+    ) -> TransferStep<'a> {
+        TransferStep { receptions: &mut self.receptions, storage, damage, frontend }
+    }
+}
+
+/// Lives for one request.
+pub(crate) struct TransferStep<'a> {
+    receptions: &'a mut BTreeMap<Receiver, Reception>,
+    storage: &'a mut Storage,
+    damage: &'a KnownDamage,
+    frontend: &'a mut dyn Frontend,
+}
 
 fn out_of_order() -> PoolError {
     ErrorKind::Invalid.error("the request is not valid at this stage of the transfer")
 }
 
-impl OpenPool {
+impl TransferStep<'_> {
     fn scoped_mirror(&self, scope: &TransferScope) -> PoolResult<Option<&Mirror>> {
         let TransferScope::Mirror(name, key) = scope else { return Ok(None) };
-        match self.catalog.mirrors.get(name) {
+        match self.storage.catalog().mirrors.get(name) {
             Some(mirror) if mirror.key == *key => Ok(Some(mirror)),
             _ => Err(ErrorKind::Login.error("the mirror was deleted, or has a new key")),
         }
     }
 
-    fn edit_transfer(&mut self, edit: TransferEdit, frontend: &mut dyn Frontend) -> PoolResult<bool> {
-        self.edit(&Edit::Transfer(edit), None, frontend)
+    fn editor(&mut self) -> Editor<'_> {
+        Editor::new(self.storage, self.frontend)
     }
 
-    /// Performs a step of a transfer.
-    pub fn transfer(
+    fn edit_transfer(&mut self, edit: TransferEdit) -> PoolResult<bool> {
+        self.editor().perform(&Edit::Transfer(edit), None)
+    }
+
+    pub fn perform(
         &mut self,
         session: &mut TransferSession,
         request: TransferRequest,
-        frontend: &mut dyn Frontend,
     ) -> PoolResult<TransferReply> {
-        self.without_metadata_growth(frontend.now(), |pool| pool.perform_transfer(session, request, frontend))
-    }
-
-    fn perform_transfer(
-        &mut self,
-        session: &mut TransferSession,
-        request: TransferRequest,
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult<TransferReply> {
-        self.check()?;
+        self.storage.check()?;
         let mirror = self.scoped_mirror(&session.scope)?;
 
         match request {
@@ -61,26 +114,26 @@ impl OpenPool {
                 return Ok(TransferReply::Status(mirror.role, copies));
             }
             TransferRequest::Offer { copies, hands_over } => {
-                return self.offer(session, &copies, hands_over, frontend);
+                return self.offer(session, &copies, hands_over);
             }
             TransferRequest::Seek(position) => {
-                let is_aligned = position.is_multiple_of(self.thin.chunk_bytes);
+                let is_aligned = position.is_multiple_of(self.storage.thin().chunk_bytes);
                 match &mut session.sending {
                     Some((_, current)) if is_aligned => *current = position,
                     _ => return Err(out_of_order()),
                 }
             }
-            TransferRequest::Read => return self.read_batch(session, frontend),
+            TransferRequest::Read => return self.read_batch(session),
             TransferRequest::Confirm => {
                 let (header, _) = session.sending.take().ok_or_else(out_of_order)?;
-                self.record_backup(&session.scope, &header, true, frontend)?;
-                self.confirm(&session.scope, &[header.snapshot], frontend)?;
+                self.record_backup(&session.scope, &header, true)?;
+                self.confirm(&session.scope, &[header.snapshot])?;
             }
             TransferRequest::Begin(header) => {
-                return self.begin(session, header, frontend).map(TransferReply::Position);
+                return self.begin(session, header).map(TransferReply::Position);
             }
-            TransferRequest::Write(batch) => self.write_batch(session, &batch, frontend)?,
-            TransferRequest::Commit(completion) => self.commit_stream(session, completion, frontend)?,
+            TransferRequest::Write(batch) => self.write_batch(session, &batch)?,
+            TransferRequest::Commit(completion) => self.commit_stream(session, completion)?,
             TransferRequest::FindDamage(position) => {
                 return self.find_damaged_unit(session, position).map(TransferReply::Position);
             }
@@ -91,10 +144,10 @@ impl OpenPool {
                 return self.resend(session, position).map(TransferReply::Batch);
             }
             TransferRequest::Patch(batch) => self.patch_unit(session, &batch)?,
-            TransferRequest::Abort if session.sending.is_some() => self.drop_pending(session, frontend)?,
+            TransferRequest::Abort if session.sending.is_some() => self.drop_pending(session)?,
             TransferRequest::Abort => {
                 let (receiver, _, _) = self.reception(session)?;
-                self.edit_transfer(TransferEdit::Abort(receiver), frontend)?;
+                self.edit_transfer(TransferEdit::Abort(receiver))?;
             }
         }
 

@@ -1,31 +1,19 @@
 //! Writes a stream to hidden devices, reads it back, and records how much of it is durable.
 
+use base::invariant::require;
 use block::{IoError, IoErrorKind};
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{MirrorRole, PartialStream, Receiver, TransferEdit};
 use pool_catalog::stream::{Batch, Completion, StreamHeader, TransferScope, TransferSession, invalid};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
+use super::{Reception, TransferStep};
 use crate::disk::{DiskIo, io_error};
-use crate::open_pool::{Frontend, OpenPool};
 
 /// A failover repeats at most this much of a transfer.
 const CHECKPOINT_SECONDS: u64 = 5;
-/// A restore that has sent nothing for this long was killed, and its space is freed.
-const RESTORE_IDLE_SECONDS: u64 = 3600;
 /// From this usage on, a stream is refused, so that the rest remains for the pool's hosts.
 const USED_PERCENT_MAX: u64 = 95;
-
-/// The progress of a stream since the pool was opened.
-pub(crate) struct Reception {
-    token: u64,
-    pub position: u64,
-    last_checkpoint: u64,
-    /// The snapshot that the changes apply to has corrupt blocks.
-    has_damaged_base: bool,
-    /// The hidden device that was written last.
-    handle: Option<(u32, Box<dyn DiskIo>)>,
-}
 
 pub(super) fn no_space() -> PoolError {
     ErrorKind::NoSpace.error(format!(
@@ -51,7 +39,7 @@ pub(super) fn apply(device: &dyn DiskIo, batch: &Batch, mut data: &[u8]) -> Resu
     Ok(())
 }
 
-impl OpenPool {
+impl TransferStep<'_> {
     fn reject_base(&mut self, receiver: &Receiver) -> PoolError {
         if let Some(reception) = self.receptions.get_mut(receiver) {
             reception.has_damaged_base = true;
@@ -59,7 +47,11 @@ impl OpenPool {
 
         let advice = match receiver {
             Receiver::Mirror(name)
-                if self.catalog.mirror(name).is_ok_and(|mirror| mirror.role == MirrorRole::Destination) =>
+                if self
+                    .storage
+                    .catalog()
+                    .mirror(name)
+                    .is_ok_and(|mirror| mirror.role == MirrorRole::Destination) =>
             {
                 "the next transfer sends all data again"
             }
@@ -73,7 +65,7 @@ impl OpenPool {
 
     /// Whether the sender must not build on the receiver's copies.
     pub(super) fn needs_full_stream(&self, receiver: &Receiver) -> bool {
-        self.catalog.streams.get(receiver).is_some_and(|stream| {
+        self.storage.catalog().streams.get(receiver).is_some_and(|stream| {
             stream.header.is_full()
                 || self.receptions.get(receiver).is_some_and(|reception| reception.has_damaged_base)
         })
@@ -82,7 +74,7 @@ impl OpenPool {
     /// The stream that a session has claimed, and its position.
     pub(super) fn reception(&self, session: &TransferSession) -> PoolResult<(Receiver, &PartialStream, u64)> {
         let receiver = session.scope.receiver()?;
-        match (self.catalog.streams.get(&receiver), self.receptions.get(&receiver)) {
+        match (self.storage.catalog().streams.get(&receiver), self.receptions.get(&receiver)) {
             (Some(stream), Some(reception)) if session.token == Some(reception.token) => {
                 Ok((receiver, stream, reception.position))
             }
@@ -91,15 +83,10 @@ impl OpenPool {
         }
     }
 
-    pub(super) fn begin(
-        &mut self,
-        session: &mut TransferSession,
-        header: StreamHeader,
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult<u64> {
+    pub(super) fn begin(&mut self, session: &mut TransferSession, header: StreamHeader) -> PoolResult<u64> {
         let receiver = session.scope.receiver()?;
         header.check()?;
-        if !self.allows_sectors(header.block_bytes, frontend)? {
+        if !self.storage.allows_sectors(header.block_bytes, self.frontend)? {
             return Err(ErrorKind::Refused.error(format!(
                 "a node is down or runs an older release, which would not serve the volumes with their sectors of {} bytes; upgrade and start Plinth on all nodes of the cluster",
                 header.block_bytes
@@ -107,7 +94,8 @@ impl OpenPool {
         }
 
         let is_other_copy = self
-            .catalog
+            .storage
+            .catalog()
             .streams
             .get(&receiver)
             .is_some_and(|stream| stream.header.snapshot != header.snapshot);
@@ -116,25 +104,27 @@ impl OpenPool {
             .is_some_and(|mirror| mirror.role == MirrorRole::Destination && mirror.base.is_some())
             && self.needs_full_stream(&receiver);
         if is_other_copy && has_hidden_copies {
-            self.edit_transfer(TransferEdit::Abort(receiver), frontend)?;
+            self.edit_transfer(TransferEdit::Abort(receiver))?;
             return Err(ErrorKind::Unavailable
                 .error("the sender has abandoned the copy that repairs this one; try again"));
         }
 
-        let is_new = self.edit_transfer(TransferEdit::Begin(session.scope.clone(), header), frontend)?;
+        let is_new = self.edit_transfer(TransferEdit::Begin(session.scope.clone(), header))?;
         let written = match self.receptions.remove(&receiver) {
             Some(previous) if !is_new => Some(previous.position),
             _ => None,
         };
-        let position = written.unwrap_or(self.catalog.streams[&receiver].position);
+        let stream =
+            require(self.storage.catalog().streams.get(&receiver), "a stream that has begun has a record")?;
+        let position = written.unwrap_or(stream.position);
 
-        let token = *session.token.insert(frontend.entropy().next_u64());
+        let token = *session.token.insert(self.frontend.entropy().next_u64());
         self.receptions.insert(
             receiver,
             Reception {
                 token,
                 position,
-                last_checkpoint: frontend.now(),
+                last_checkpoint: self.frontend.now(),
                 handle: None,
                 has_damaged_base: false,
             },
@@ -143,8 +133,8 @@ impl OpenPool {
         // A restore must not fail only after hours because its volume is in use.
         if matches!(session.scope, TransferScope::Restore { .. }) {
             let commit = Edit::Transfer(TransferEdit::Commit(session.scope.clone(), Completion::default()));
-            if let Err(error) = self.plan(&commit, frontend) {
-                self.edit_transfer(TransferEdit::Abort(session.scope.receiver()?), frontend)?;
+            if let Err(error) = self.editor().plan(&commit) {
+                self.edit_transfer(TransferEdit::Abort(session.scope.receiver()?))?;
                 return Err(error);
             }
         }
@@ -153,25 +143,20 @@ impl OpenPool {
     }
 
     pub(super) fn check_space_to_receive(&self) -> PoolResult {
-        let status = self.thin.status();
+        let status = self.storage.thin().status();
         let is_nearly_full =
             [status.data, status.metadata].iter().any(|(used, total)| used * 100 >= total * USED_PERCENT_MAX);
 
         if !is_nearly_full {
             Ok(())
-        } else if self.thin.garbage.is_empty() {
+        } else if self.storage.thin().garbage().is_empty() {
             Err(no_space())
         } else {
             Err(ErrorKind::Unavailable.error("the receiving pool is freeing space; try again"))
         }
     }
 
-    pub(super) fn write_batch(
-        &mut self,
-        session: &TransferSession,
-        batch: &Batch,
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult {
+    pub(super) fn write_batch(&mut self, session: &TransferSession, batch: &Batch) -> PoolResult {
         let (receiver, stream, position) = self.reception(session)?;
         let (index, data) = batch.unpack(&stream.header, position)?;
         let device = *stream.devices.get(index).ok_or_else(super::out_of_order)?;
@@ -181,10 +166,12 @@ impl OpenPool {
             self.check_space_to_receive()?;
         }
 
-        let reception = self.receptions.get_mut(&receiver).ok_or_else(super::out_of_order)?;
+        let reception = require(self.receptions.get_mut(&receiver), "a claimed stream has a reception")?;
         let handle = match reception.handle.take() {
             Some((open, handle)) if open == device => handle,
-            _ => self.io.open(self.thin.device(device, size_bytes)).map_err(io_error)?,
+            _ => {
+                self.storage.disks().open(self.storage.thin().device(device, size_bytes)).map_err(io_error)?
+            }
         };
 
         match apply(&*handle, batch, &data) {
@@ -198,12 +185,12 @@ impl OpenPool {
         reception.position = batch.end;
         reception.handle = Some((device, handle));
 
-        let is_checkpoint_due = frontend.now().abs_diff(reception.last_checkpoint) >= CHECKPOINT_SECONDS;
+        let is_checkpoint_due = self.frontend.now().abs_diff(reception.last_checkpoint) >= CHECKPOINT_SECONDS;
         if is_checkpoint_due {
-            reception.last_checkpoint = frontend.now();
+            reception.last_checkpoint = self.frontend.now();
             // The data must be durable first, because a transfer resumes at the recorded position after a failover.
             self.flush_stream()?;
-            self.edit_transfer(TransferEdit::Checkpoint(receiver, batch.end), frontend)?;
+            self.edit_transfer(TransferEdit::Checkpoint(receiver, batch.end))?;
         }
 
         Ok(())
@@ -211,15 +198,10 @@ impl OpenPool {
 
     /// If this fails, the positions in memory may be ahead of the data.
     fn flush_stream(&mut self) -> PoolResult {
-        self.flush().inspect_err(|_| self.receptions.clear())
+        self.storage.flush().inspect_err(|_| self.receptions.clear())
     }
 
-    pub(super) fn commit_stream(
-        &mut self,
-        session: &TransferSession,
-        completion: Completion,
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult {
+    pub(super) fn commit_stream(&mut self, session: &TransferSession, completion: Completion) -> PoolResult {
         let (receiver, stream, position) = self.reception(session)?;
         if position != stream.header.end() {
             return Err(invalid(format!("it ends at {position} of {} bytes", stream.header.end())));
@@ -227,11 +209,12 @@ impl OpenPool {
 
         for (device, volume) in stream.devices.iter().zip(&stream.header.volumes) {
             let is_incremental = volume.base.is_some();
-            if is_incremental && self.find_damage(*device, 0)?.is_some() {
+            if is_incremental && self.damage.first_chunk(self.storage.thin(), *device, 0)?.is_some() {
                 return Err(self.reject_base(&receiver));
             }
         }
 
+        // The commit makes the hidden devices current, so their data must be durable first.
         self.flush_stream()?;
 
         let caller = match &session.scope {
@@ -239,27 +222,9 @@ impl OpenPool {
             _ => None,
         };
         let commit = Edit::Transfer(TransferEdit::Commit(session.scope.clone(), completion));
-        self.edit(&commit, caller, frontend)?;
+        self.editor().perform(&commit, caller)?;
 
         self.receptions.remove(&receiver);
-        Ok(())
-    }
-
-    /// Frees what unfinished restores have left.
-    pub(crate) fn expire_streams(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
-        self.receptions.retain(|receiver, _| self.catalog.streams.contains_key(receiver));
-
-        let is_abandoned = |receiver: &&Receiver| {
-            matches!(receiver, Receiver::Restore(_))
-                && self.receptions.get(receiver).is_none_or(|reception| {
-                    frontend.now().abs_diff(reception.last_checkpoint) > RESTORE_IDLE_SECONDS
-                })
-        };
-        let abandoned = self.catalog.streams.keys().find(is_abandoned).cloned();
-        if let Some(receiver) = abandoned {
-            self.edit_transfer(TransferEdit::Abort(receiver), frontend)?;
-        }
-
         Ok(())
     }
 }

@@ -9,9 +9,8 @@ use pool_catalog::stream::{
 };
 use pool_catalog::{ErrorKind, PoolResult};
 
-use super::out_of_order;
+use super::{TransferStep, out_of_order};
 use crate::disk::io_error;
-use crate::open_pool::{Frontend, OpenPool};
 
 /// The number of metadata comparisons for one batch.
 const DELTA_STEPS_MAX: usize = 256;
@@ -37,20 +36,15 @@ impl Changes {
     }
 }
 
-impl OpenPool {
+impl TransferStep<'_> {
     /// Records that the receiver has `copies`.
-    pub(super) fn confirm(
-        &mut self,
-        scope: &TransferScope,
-        copies: &[String],
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult {
+    pub(super) fn confirm(&mut self, scope: &TransferScope, copies: &[String]) -> PoolResult {
         let TransferScope::Mirror(name, _) = scope else { return Ok(()) };
 
-        let pending = self.catalog.mirror(name)?.pending.as_ref();
+        let pending = self.storage.catalog().mirror(name)?.pending.as_ref();
         let is_received = pending.is_some_and(|pending| copies.contains(&pending.name));
         if is_received {
-            self.edit_transfer(TransferEdit::Confirm(name.clone()), frontend)?;
+            self.edit_transfer(TransferEdit::Confirm(name.clone()))?;
         }
 
         Ok(())
@@ -62,13 +56,12 @@ impl OpenPool {
         scope: &TransferScope,
         header: &StreamHeader,
         is_complete: bool,
-        frontend: &mut dyn Frontend,
     ) -> PoolResult {
         if let (TransferScope::Backup { .. }, [volume]) = (scope, &header.volumes[..])
-            && self.catalog.identified_snapshot(&volume.name, &header.snapshot, volume.id).is_some()
+            && self.storage.catalog().identified_snapshot(&volume.name, &header.snapshot, volume.id).is_some()
         {
             let (volume, snapshot) = (volume.name.clone(), header.snapshot.clone());
-            self.edit_transfer(TransferEdit::RecordBackup { volume, snapshot, is_complete }, frontend)?;
+            self.edit_transfer(TransferEdit::RecordBackup { volume, snapshot, is_complete })?;
         }
 
         Ok(())
@@ -76,18 +69,14 @@ impl OpenPool {
 
     /// Deletes the offered copy, so that the next attempt takes a new one. The receiver must have answered `Begin`, which proves that
     /// no earlier attempt can commit it.
-    pub(super) fn drop_pending(
-        &mut self,
-        session: &mut TransferSession,
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult {
+    pub(super) fn drop_pending(&mut self, session: &mut TransferSession) -> PoolResult {
         let (header, _) = session.sending.take().ok_or_else(out_of_order)?;
         if let (TransferScope::Mirror(name, _), Some(mirror)) =
             (&session.scope, self.scoped_mirror(&session.scope)?)
             && !mirror.role.is_receiving()
             && mirror.pending.as_ref().is_some_and(|pending| pending.name == header.snapshot)
         {
-            self.edit_transfer(TransferEdit::DropPending(name.clone()), frontend)?;
+            self.edit_transfer(TransferEdit::DropPending(name.clone()))?;
         }
 
         Ok(())
@@ -98,16 +87,15 @@ impl OpenPool {
         session: &mut TransferSession,
         copies: &[String],
         hands_over: bool,
-        frontend: &mut dyn Frontend,
     ) -> PoolResult<TransferReply> {
-        self.confirm(&session.scope, copies, frontend)?;
+        self.confirm(&session.scope, copies)?;
 
         let (header, is_current, completion) = match &session.scope {
             TransferScope::Mirror(name, _) => {
                 let edit = Edit::Transfer(TransferEdit::TakeCopy(name.clone(), hands_over));
-                let is_new = self.edit(&edit, hands_over.then_some("the other site"), frontend)?;
+                let is_new = self.editor().perform(&edit, hands_over.then_some("the other site"))?;
 
-                let mirror = self.catalog.mirror(name)?;
+                let mirror = self.storage.catalog().mirror(name)?;
                 let copy = mirror.copies().last();
                 let copy = copy.ok_or_else(|| ErrorKind::Refused.error("the mirror has no copy to send"))?;
                 let base = mirror.base.as_ref().map(|base| &base.name).filter(|base| copies.contains(base));
@@ -124,10 +112,10 @@ impl OpenPool {
             TransferScope::Backup { volume, snapshot, since } => {
                 let header = self.header([(volume.clone(), volume.clone())], snapshot, since.as_ref())?;
                 if let Some(base) = since {
-                    self.catalog.check_backup_base(volume, base)?;
+                    self.storage.catalog().check_backup_base(volume, base)?;
                 }
 
-                self.record_backup(&session.scope, &header, false, frontend)?;
+                self.record_backup(&session.scope, &header, false)?;
                 (header, false, Completion::default())
             }
             TransferScope::Restore { .. } => return Err(out_of_order()),
@@ -147,26 +135,26 @@ impl OpenPool {
         let mut header = StreamHeader {
             snapshot: snapshot.to_owned(),
             taken: 0,
-            block_bytes: self.layout.block_bytes()?,
+            block_bytes: self.storage.layout().block_bytes()?,
             volumes: Vec::new(),
         };
 
         for (name, local) in volumes {
-            let record = self.catalog.snapshot(&local, snapshot)?;
-            let id = self.catalog.snapshot_id(&local, snapshot)?;
+            let record = self.storage.catalog().snapshot(&local, snapshot)?;
+            let id = self.storage.catalog().snapshot_id(&local, snapshot)?;
             if let Some(base) = base
-                && self.catalog.snapshot(&local, base)?.size_bytes > record.size_bytes
+                && self.storage.catalog().snapshot(&local, base)?.size_bytes > record.size_bytes
             {
                 return Err(ErrorKind::Refused
                     .error(format!("snapshot {base} is larger than {snapshot}, so it cannot be its base")));
             }
 
             let base = match base {
-                Some(base) => Some((base.clone(), self.catalog.snapshot_id(&local, base)?)),
+                Some(base) => Some((base.clone(), self.storage.catalog().snapshot_id(&local, base)?)),
                 None => None,
             };
             header.taken = record.created;
-            header.block_bytes = self.sector_sizes(&local)?.logical_bytes;
+            header.block_bytes = self.storage.sector_sizes(&local)?.logical_bytes;
             header.volumes.push(StreamVolume { name, size_bytes: record.size_bytes, id, base });
         }
 
@@ -187,7 +175,8 @@ impl OpenPool {
         };
 
         let device = |snapshot: &str, id| {
-            let found = self.catalog.identified_snapshot(&name, snapshot, id).map(|found| found.device);
+            let found =
+                self.storage.catalog().identified_snapshot(&name, snapshot, id).map(|found| found.device);
             found.ok_or_else(|| {
                 ErrorKind::NotFound
                     .error(format!("snapshot {name}@{snapshot} was deleted during the transfer"))
@@ -199,11 +188,7 @@ impl OpenPool {
         Ok((name, snapshot, base))
     }
 
-    pub(super) fn read_batch(
-        &mut self,
-        session: &mut TransferSession,
-        frontend: &mut dyn Frontend,
-    ) -> PoolResult<TransferReply> {
+    pub(super) fn read_batch(&mut self, session: &mut TransferSession) -> PoolResult<TransferReply> {
         let (header, position) = session.sending.as_mut().ok_or_else(out_of_order)?;
         let Some((index, offset)) = header.locate(*position) else { return Ok(TransferReply::Done) };
         let (name, device, base) = self.offered_devices(&session.scope, header, index)?;
@@ -212,7 +197,7 @@ impl OpenPool {
         let Changes { extents, data } = match self.read_chunks(&chunks) {
             Err(error) if error.kind == IoErrorKind::Medium => {
                 // The next copy may lack the damage, if a host has overwritten it.
-                self.drop_pending(session, frontend)?;
+                self.drop_pending(session)?;
                 return Err(ErrorKind::Storage.error(format!(
                     "volume {name} is damaged after offset {offset}; see `plinth pool integrity status`"
                 )));
@@ -233,14 +218,14 @@ impl OpenPool {
         offset: u64,
         size_bytes: u64,
     ) -> PoolResult<(Vec<ChangedChunk>, u64)> {
-        let chunk_bytes = self.thin.chunk_bytes;
+        let chunk_bytes = self.storage.thin().chunk_bytes;
         let mut chunks = Vec::new();
         let mut data_bytes = 0;
         let mut next = offset / chunk_bytes;
         let end = size_bytes / chunk_bytes;
 
         for _ in 0..DELTA_STEPS_MAX {
-            let delta = self.thin.delta(device, base, next)?;
+            let delta = self.storage.thin().delta(device, base, next)?;
             for (chunk, mappings) in delta.blocks.into_iter().take_while(|(chunk, _)| *chunk < end) {
                 let is_batch_full =
                     data_bytes >= BATCH_BYTES_MAX as u64 || chunks.len() >= BATCH_EXTENTS_MAX / 2;
@@ -264,7 +249,7 @@ impl OpenPool {
     }
 
     fn read_chunks(&self, chunks: &[ChangedChunk]) -> Result<Changes, IoError> {
-        let chunk_bytes = self.thin.chunk_bytes;
+        let chunk_bytes = self.storage.thin().chunk_bytes;
         let mut changes = Changes::default();
 
         // The chunks of a run are consecutive in the pool, or unmapped, in the snapshot and likewise in the base.
@@ -277,10 +262,10 @@ impl OpenPool {
                 continue;
             };
 
-            let data = self.thin.read_chunks(new, run.len() as u64)?;
+            let data = self.storage.thin().read_chunks(new, run.len() as u64)?;
 
             // If the base is unreadable, whole chunks are sent.
-            let previous = old.and_then(|old| self.thin.read_chunks(old, run.len() as u64).ok());
+            let previous = old.and_then(|old| self.storage.thin().read_chunks(old, run.len() as u64).ok());
             let step = if previous.is_some() { EXTENT_ALIGNMENT } else { chunk_bytes };
             for (at, part) in (0..).step_by(step as usize).zip(data.chunks(step as usize)) {
                 let is_unchanged = match &previous {

@@ -4,10 +4,9 @@ use block::{IoError, IoErrorKind};
 use pool_catalog::stream::{Batch, Extent, TransferSession, UNIT_BYTES, UnitDigests, invalid};
 use pool_catalog::{ErrorKind, PoolResult};
 
-use super::out_of_order;
 use super::receiving::{apply, no_space};
+use super::{TransferStep, out_of_order};
 use crate::disk::{DiskIo, io_error};
-use crate::open_pool::OpenPool;
 
 /// The number of units that one request reads.
 const UNITS_MAX: usize = 16;
@@ -21,7 +20,7 @@ struct Unit {
     size_bytes: u64,
 }
 
-impl OpenPool {
+impl TransferStep<'_> {
     fn unit(&self, session: &TransferSession, position: u64) -> PoolResult<Unit> {
         let header = match &session.sending {
             Some((header, _)) => header,
@@ -40,16 +39,16 @@ impl OpenPool {
 
     /// The inner error is that of a data chunk.
     fn read_unit(&self, device: u32, offset: u64) -> PoolResult<Result<Vec<u8>, IoError>> {
-        let chunk_bytes = self.thin.chunk_bytes;
+        let chunk_bytes = self.storage.thin().chunk_bytes;
         let end = (offset + UNIT_BYTES) / chunk_bytes;
         let mut unit = vec![0; UNIT_BYTES as usize];
         let mut next = offset / chunk_bytes;
 
         while next < end {
-            let delta = self.thin.delta(device, None, next)?;
+            let delta = self.storage.thin().delta(device, None, next)?;
             for (chunk, [data, _]) in delta.blocks.range(..end) {
                 let Some(data) = *data else { continue };
-                match self.thin.read_chunks(data, 1) {
+                match self.storage.thin().read_chunks(data, 1) {
                     Ok(bytes) => {
                         unit[(chunk * chunk_bytes - offset) as usize..][..bytes.len()]
                             .copy_from_slice(&bytes);
@@ -67,7 +66,7 @@ impl OpenPool {
 
     pub(super) fn digests(&self, session: &TransferSession, position: u64) -> PoolResult<UnitDigests> {
         let Unit { device, offset: first, size_bytes } = self.unit(session, position)?;
-        let chunk_bytes = self.thin.chunk_bytes;
+        let chunk_bytes = self.storage.thin().chunk_bytes;
         let mut digests = UnitDigests { units: std::collections::BTreeMap::new(), end: position };
         let mut offset = first;
 
@@ -77,7 +76,7 @@ impl OpenPool {
             }
 
             // Skip to the unit that has the next mapping, or in which this leaf ends.
-            let delta = self.thin.delta(device, None, offset / chunk_bytes)?;
+            let delta = self.storage.thin().delta(device, None, offset / chunk_bytes)?;
             let next_chunk = delta.blocks.keys().next().copied().unwrap_or(delta.end);
             offset = size_bytes.min(next_chunk.saturating_mul(chunk_bytes) / UNIT_BYTES * UNIT_BYTES);
             if offset == size_bytes {
@@ -102,8 +101,9 @@ impl OpenPool {
         while position < end {
             let Unit { device, offset, size_bytes } = self.unit(session, position)?;
             let damaged = self
-                .find_damage(device, offset / self.thin.chunk_bytes)?
-                .map(|chunk| chunk * self.thin.chunk_bytes);
+                .damage
+                .first_chunk(self.storage.thin(), device, offset / self.storage.thin().chunk_bytes)?
+                .map(|chunk| chunk * self.storage.thin().chunk_bytes);
             if let Some(damaged) = damaged.filter(|damaged| *damaged < size_bytes) {
                 return Ok(position + damaged / UNIT_BYTES * UNIT_BYTES - offset);
             }
@@ -144,8 +144,9 @@ impl OpenPool {
         let Unit { device, offset, size_bytes } = self.unit(session, batch.start)?;
         self.check_space_to_receive()?;
 
-        tracing::warn!(pool = %self.layout.name(), offset, "replacing a damaged part of a received copy");
-        let volume = self.io.open(self.thin.device(device, size_bytes)).map_err(io_error)?;
+        tracing::warn!(pool = %self.storage.layout().name(), offset, "replacing a damaged part of a received copy");
+        let volume =
+            self.storage.disks().open(self.storage.thin().device(device, size_bytes)).map_err(io_error)?;
         apply(&*volume, batch, &data)
             .map_err(|error| if error.kind == IoErrorKind::NoSpace { no_space() } else { io_error(error) })
     }

@@ -5,16 +5,16 @@ use std::ops::Range;
 use clvm_thin::PoolDevice;
 use pool_catalog::PoolResult;
 
+use super::Storage;
 use crate::disk::BLOCK_BYTES;
 use crate::disk_set::{disk_base, split};
 use crate::layout::scan_recording;
-use crate::open_pool::OpenPool;
 use crate::ranges::{locate, push};
 
 /// The number of bitmaps that one request examines.
 const STEPS_MAX: usize = 64;
 
-impl OpenPool {
+impl Storage {
     /// What a disk uses before its first area, which starts at `end`.
     fn used_before_areas(&self, index: usize, end: u64) -> Vec<Range<u64>> {
         let base = disk_base(index);

@@ -7,19 +7,20 @@ use clvm_map::MappedVolume;
 use clvm_thin::PoolDevice;
 use pool_catalog::{Change, ErrorKind, NewDevice, PoolResult};
 
+use super::Storage;
 use crate::disk::{BLOCK_BYTES, DiskIo, drain, io_error};
 use crate::disk_set::split;
+use crate::frontend::Frontend;
 use crate::journal::Journal;
 use crate::label::{JOURNAL, Label};
-use crate::labels::Labels;
-use crate::layout::{erase, erase_checksums, erase_log, log_bytes};
-use crate::open_pool::{Frontend, OpenPool};
+use crate::labels::{Labels, log_bytes};
+use crate::layout::{erase, erase_checksums, erase_log};
 use crate::ranges::{locate, push, subtract, take, total_bytes};
 
 /// First writes pause while this many metadata blocks are copied.
 const COPY_STEP_BLOCKS: u64 = 64;
 
-impl OpenPool {
+impl Storage {
     /// Finds free chunks in few runs. They are taken from the ends of the runs, where writes allocate last.
     fn find_free_chunks(&self, count: u64) -> PoolResult<Vec<Range<u64>>> {
         let total = self.thin.status().data.1;
@@ -150,21 +151,19 @@ impl OpenPool {
     fn start_log(&mut self, first_epoch: u64) -> PoolResult {
         self.thin.start_log(first_epoch)?;
 
-        for (name, export) in &self.exported {
+        for (name, device) in self.exports.devices() {
             let table = self.thin.table(self.catalog.volume(name)?)?;
 
-            drain(&*self.io, [&export.device], MappedVolume::suspend);
-            export.device.exchange(table);
-            export.device.resume();
+            drain(&*self.io, [device], MappedVolume::suspend);
+            device.exchange(table);
+            device.resume();
         }
 
         Ok(())
     }
 
-    /// Records the damaged addresses, and rewrites the blocks that hold metadata with a second copy, or nothing.
-    pub fn handle_damage(&mut self, damaged: &[Range<u64>], frontend: &mut dyn Frontend) -> PoolResult {
-        self.check()?;
-        self.damaged = damaged.to_vec();
+    /// Rewrites the damaged blocks that hold metadata with a second copy, or nothing.
+    pub fn repair(&mut self, damaged: &[Range<u64>], frontend: &mut dyn Frontend) -> PoolResult {
         if self.layout.labels.is_none() {
             return Ok(());
         }

@@ -1,14 +1,13 @@
 //! Reports the writes that the replay of the write log could not recover.
 
 use clvm_thin::{LostWrites, Pool, Replay};
-use pool_catalog::PoolResult;
+use pool_catalog::{Catalog, PoolResult};
 
-use crate::open_pool::OpenPool;
+use super::ThinDevices;
 
-impl OpenPool {
-    pub(crate) fn report_replay(&self) {
-        let Replay { mapped_blocks, lost, unreadable_log_blocks, has_lost_batch } = &self.thin.replay;
-        let pool = self.layout.name();
+impl ThinDevices {
+    pub fn report_replay(&self, pool: &str, catalog: &Catalog) {
+        let Replay { mapped_blocks, lost, unreadable_log_blocks, has_lost_batch } = &self.replay;
 
         if *mapped_blocks > 0 {
             tracing::info!(%pool, chunks = mapped_blocks, "replayed the write log");
@@ -20,30 +19,29 @@ impl OpenPool {
         }
 
         for &(device, chunk) in lost {
-            let volume = self
-                .catalog
+            let volume = catalog
                 .volumes
                 .iter()
                 .find(|(_, volume)| volume.device == device)
                 .map_or("deleted", |(name, _)| name);
-            let offset = chunk.saturating_mul(self.thin.chunk_bytes);
+            let offset = chunk.saturating_mul(self.chunk_bytes);
             tracing::error!(%pool, %volume, offset, "cannot replay the last writes to a chunk; reads of it fail");
         }
     }
 
-    pub(crate) fn recount_lost_writes(&mut self) -> PoolResult {
-        self.thin.lost = self.thin.run(Pool::lost_writes)?;
+    pub fn recount_lost_writes(&mut self) -> PoolResult {
+        self.lost = self.run(Pool::lost_writes)?;
 
         // Marks that concern no volume any more would still keep other programs from opening the pool.
-        if self.thin.lost == LostWrites::default() && self.thin.pool.is_lost(0..u64::MAX) {
-            self.thin.run(Pool::accept_lost_writes)?;
+        if self.lost == LostWrites::default() && self.pool.is_lost(0..u64::MAX) {
+            self.run(Pool::accept_lost_writes)?;
         }
         Ok(())
     }
 
-    pub(crate) fn lost_writes_problem(&self) -> Option<String> {
-        let LostWrites { blocks, has_lost_batch } = &self.thin.lost;
-        let accept = base::shell_command!("plinth pool integrity accept {}", self.layout.name());
+    pub fn lost_writes_problem(&self, pool: &str) -> Option<String> {
+        let LostWrites { blocks, has_lost_batch } = &self.lost;
+        let accept = base::shell_command!("plinth pool integrity accept {}", pool);
 
         match (has_lost_batch, blocks.len()) {
             (true, _) => Some(format!(
@@ -56,15 +54,14 @@ impl OpenPool {
         }
     }
 
-    /// Makes the volumes readable without their lost writes. Returns whether there were any.
-    pub fn accept_lost_writes(&mut self) -> PoolResult<bool> {
-        self.check()?;
-        if !self.thin.pool.is_lost(0..u64::MAX) {
+    /// Returns whether there were any.
+    pub fn accept_lost_writes(&mut self, pool: &str) -> PoolResult<bool> {
+        if !self.pool.is_lost(0..u64::MAX) {
             return Ok(false);
         }
 
-        tracing::warn!(pool = %self.layout.name(), "accepting the loss of writes");
-        self.thin.run(Pool::accept_lost_writes)?;
+        tracing::warn!(%pool, "accepting the loss of writes");
+        self.run(Pool::accept_lost_writes)?;
         self.recount_lost_writes().map(|()| true)
     }
 }

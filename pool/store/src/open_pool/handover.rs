@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use pool_catalog::{Change, Extension, Handover, PoolResult};
 
-use crate::open_pool::{Frontend, OpenPool};
+use super::OpenPool;
+use crate::frontend::Frontend;
 
 fn reservations_record(wwn: String, text: String) -> Handover {
     Handover { reservations: [(wwn, text)].into(), fences: Vec::new() }
@@ -18,7 +19,7 @@ fn fences_record(fences: Vec<String>) -> Handover {
 
 impl OpenPool {
     fn handover_records(&self) -> impl Iterator<Item = &Handover> {
-        self.catalog.extensions.iter().filter_map(|extension| match extension {
+        self.catalog().extensions.iter().filter_map(|extension| match extension {
             Extension::Handover(record) => Some(record),
             _ => None,
         })
@@ -41,7 +42,7 @@ impl OpenPool {
         }
 
         self.check()?;
-        self.commit(&changes).map(drop)
+        self.storage.commit(&changes).map(drop)
     }
 
     /// All that is stored, if there is any record.
@@ -85,12 +86,12 @@ impl OpenPool {
             return Ok(());
         }
 
-        let existing = BTreeSet::from_iter(self.catalog.units().map(|(_, volume)| self.wwn(volume)));
+        let existing = BTreeSet::from_iter(self.catalog().units().map(|(_, volume)| self.wwn(volume)));
         self.replace_records(|record| record.reservations.keys().any(|wwn| !existing.contains(wwn)), [])
     }
 
     /// Passes the stored state to the node, before any volume is exported.
-    pub(crate) fn offer_handover(&self, frontend: &mut dyn Frontend) -> PoolResult {
-        self.handover().map_or(Ok(()), |handover| frontend.take_over(&self.wwn_prefix, &handover))
+    pub(super) fn offer_handover(&self, frontend: &mut dyn Frontend) -> PoolResult {
+        self.handover().map_or(Ok(()), |handover| frontend.take_over(self.wwn_prefix(), &handover))
     }
 }

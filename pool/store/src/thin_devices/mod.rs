@@ -1,11 +1,14 @@
 //! The thin pool's devices: their creation, and the deletion of those that the catalog no longer refers to.
 
+mod lost_writes;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::invariant::ensure;
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
 use clvm_map::{MappedVolume, MappingTable};
 use clvm_metadata::SECTOR_BYTES;
@@ -13,23 +16,24 @@ use clvm_thin::{
     Delta, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, Pool, PoolIoFn, PoolIoRequest, PoolMessage,
     PoolMessageError, PoolOpenError, PoolOptions, PoolStatus, ReadOnlyCause, Replay, ThinVolume, WriteLog,
 };
-use pool_catalog::{Catalog, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
+use pool_catalog::{Catalog, Change, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
 
 use crate::copies::{Copies, is_bad};
 use crate::disk::{BLOCK_BYTES, DiskIo, drain, io_error, whole_table};
 use crate::disk_set::{DiskSet, split};
 use crate::fairness::{FairVolume, Scheduler};
+use crate::frontend::Frontend;
 use crate::label::AreaRanges;
 use crate::layout::Layout;
 use crate::log_access::LogAccess;
-use crate::metadata_growth::BORROWED_DEVICE;
-use crate::open_pool::Frontend;
-use crate::ranges::translate;
+use crate::ranges::{locate, merged, translate};
 
 /// The write log's index among the mapped volumes.
 const LOG_VOLUME: usize = 2;
 /// IDs from this one on hold the parts of large devices that are being deleted.
 const FIRST_SPARE_ID: u32 = 1 << 23;
+/// The thin device that maps the borrowed chunks, under their own numbers.
+pub(crate) const BORROWED_DEVICE: u32 = LOST_BATCH_DEVICE - 1;
 /// The devices that the catalog does not list.
 const HIDDEN_DEVICES: [u32; 3] = [LOST_BLOCKS_DEVICE, LOST_BATCH_DEVICE, BORROWED_DEVICE];
 /// Each disk supplies this much new space before the next one takes its turn.
@@ -38,6 +42,8 @@ const RUN_BYTES: u64 = 256 << 10;
 const DISCARD_STEP_RANGES: usize = 32;
 /// The number of concurrent discards while volumes have I/O, which may have to wait for them.
 const YIELDING_DISCARDS_MAX: usize = 2;
+/// The number of undiscarded ranges at which deletions pause.
+const DISCARD_BACKLOG_MAX: usize = 64 << 10;
 
 pub(crate) struct ThinDevices {
     io: Rc<DiskSet>,
@@ -46,14 +52,14 @@ pub(crate) struct ThinDevices {
     /// The metadata, the data and, in format 2, the write log.
     volumes: Vec<Arc<MappedVolume>>,
     /// What the write log had when the pool was opened.
-    pub replay: Replay,
+    replay: Replay,
     /// The losses that affected a volume at the last tick.
-    pub lost: LostWrites,
+    lost: LostWrites,
     pub areas: AreaRanges,
     pub chunk_bytes: u64,
     existing: BTreeSet<u32>,
     /// The existing devices that the committed catalog does not refer to.
-    pub garbage: BTreeSet<u32>,
+    garbage: BTreeSet<u32>,
     last_id: u32,
 }
 
@@ -175,6 +181,25 @@ fn settle_superblock(io: &DiskSet, areas: &AreaRanges, must_exist: bool) -> Pool
     io.flush().map_err(io_error)
 }
 
+/// The sorted runs of chunks that hold borrowed metadata or its copy.
+fn borrowed_chunks(areas: &AreaRanges, chunk_bytes: u64) -> Vec<Range<u64>> {
+    let mut runs = Vec::new();
+
+    for first in areas.borrowed_metadata() {
+        let position = locate(&areas.metadata, first.start).into_iter();
+        let bytes = first.end - first.start;
+        let copies = position.flat_map(|part| translate(&areas.metadata_copy, part.start, bytes));
+
+        for range in copies.chain([first]) {
+            let start = locate(&areas.data, range.start).map(|part| part.start / chunk_bytes);
+            runs.extend(start.map(|start| start..start + (range.end - range.start) / chunk_bytes));
+        }
+    }
+
+    runs.sort_unstable_by_key(|run| run.start);
+    merged(runs)
+}
+
 impl ThinDevices {
     /// Changes the layout if replay needs more metadata space.
     pub fn open(
@@ -235,9 +260,23 @@ impl ThinDevices {
         Ok(devices)
     }
 
+    /// Keeps the volumes from allocating the chunks that these areas have borrowed, and frees any others.
+    pub fn claim_borrowed_chunks(&self, areas: &AreaRanges) -> PoolResult {
+        let runs = borrowed_chunks(areas, self.chunk_bytes);
+
+        self.run(|pool, io| {
+            let has_never_grown = runs.is_empty() && pool.mapped_blocks(BORROWED_DEVICE, io)?.is_none();
+            if has_never_grown { Ok(()) } else { pool.claim_exactly(BORROWED_DEVICE, &runs, io) }
+        })
+    }
+
+    pub fn disks(&self) -> &DiskSet {
+        &self.io
+    }
+
     /// Starts to use the write log of areas that have just got one.
     pub fn start_log(&mut self, first_epoch: u64) -> PoolResult {
-        debug_assert_eq!(self.volumes.len(), LOG_VOLUME, "a pool has one log");
+        ensure(self.volumes.len() == LOG_VOLUME, "a pool has one write log")?;
 
         let log = MappedVolume::new(self.io.table(&self.areas.log)?);
         self.volumes.push(Arc::clone(&log));
@@ -293,6 +332,10 @@ impl ThinDevices {
         Ok(self.run(|pool, io| pool.mapped_blocks(device, io))?.unwrap_or(0).saturating_mul(self.chunk_bytes))
     }
 
+    pub fn reserved_chunks(&self) -> u64 {
+        self.pool.reservations().values().map(|reservation| reservation.blocks).sum()
+    }
+
     pub fn unused_id(&mut self) -> u32 {
         loop {
             self.last_id = self.last_id % (FIRST_SPARE_ID - 1) + 1;
@@ -306,7 +349,7 @@ impl ThinDevices {
     pub fn create(&mut self, devices: &[NewDevice]) -> PoolResult {
         let mut messages = Vec::new();
         for &NewDevice { id, origin } in devices {
-            self.existing.insert(id);
+            ensure(self.existing.insert(id), "a new device has an unused ID")?;
             self.garbage.insert(id);
             messages.push(match origin {
                 Some(origin) => PoolMessage::CreateSnap { volume: id, origin },
@@ -317,9 +360,32 @@ impl ThinDevices {
         if messages.is_empty() { Ok(()) } else { self.run(|pool, io| pool.execute_messages(&messages, io)) }
     }
 
-    /// Deletes a bounded amount of garbage, if there is any.
-    pub fn reclaim(&mut self) -> PoolResult {
-        let Some(&id) = self.garbage.last() else { return Ok(()) };
+    /// Whether all devices exist that these records refer to.
+    pub fn has_devices_of(&self, changes: &[Change]) -> bool {
+        changes.iter().flat_map(Change::devices).all(|device| self.existing.contains(device))
+    }
+
+    /// Follows a commit. The devices of the old records become garbage, unless a new record refers to them.
+    pub fn update_garbage(&mut self, old: &[Change], new: &[Change]) {
+        self.garbage.extend(old.iter().flat_map(Change::devices));
+
+        for device in new.iter().flat_map(Change::devices) {
+            self.garbage.remove(device);
+        }
+    }
+
+    pub fn garbage(&self) -> &BTreeSet<u32> {
+        &self.garbage
+    }
+
+    /// The device that [`ThinDevices::delete_step`] should work on now.
+    pub fn next_deletion(&self) -> Option<u32> {
+        // Discards are much slower than deletions, and the space is free without them.
+        self.garbage.last().copied().filter(|_| self.pool.pending_discards() < DISCARD_BACKLOG_MAX)
+    }
+
+    /// Deletes a bounded part of a device. The rest stays garbage under other IDs.
+    pub fn delete_step(&mut self, id: u32) -> PoolResult {
         let parts = self.run(|pool, io| pool.delete_incrementally(id, FIRST_SPARE_ID, io))?;
 
         for ids in [&mut self.existing, &mut self.garbage] {
@@ -429,6 +495,12 @@ impl ThinDevices {
 
         self.run(Pool::grow)?;
         self.commit()
+    }
+
+    /// Leaks the garbage until the pool is opened again.
+    #[cfg(test)]
+    pub fn forget_garbage(&mut self) {
+        self.garbage.clear();
     }
 
     /// The devices in the thin metadata.

@@ -1,16 +1,18 @@
-//! Adds and grows a pool's disks.
+//! Adds, grows and replaces a pool's disks.
 
+use base::invariant::ensure;
 use base::{Entropy, shell_command};
 use checksums::LABEL_OFFSETS;
 use clvm_metadata::Uuid;
 use pool_catalog::{ErrorKind, PoolResult};
 
-use crate::disk::{DiskIo, io_error};
+use super::OpenPool;
+use crate::disk::io_error;
 use crate::disk_set::{DISKS_MAX, MemberDisk, disk_base};
+use crate::frontend::Frontend;
 use crate::label::Label;
 use crate::labels::Labels;
 use crate::layout::{self, Layout};
-use crate::open_pool::{Frontend, OpenPool};
 
 /// A disk that is formatted for a pool, but is not a member yet.
 pub struct NewMember(Labels);
@@ -25,41 +27,24 @@ impl NewMember {
 impl OpenPool {
     /// The labels of the disks. A pool of format 1 has none.
     pub fn labels(&self) -> &[Label] {
-        self.layout.labels.as_ref().map_or(&[], Labels::all)
-    }
-
-    /// The pool's UUID.
-    pub fn uuid(&self) -> String {
-        self.layout.uuid()
-    }
-
-    /// After a failure, the disks' generations are unknown, so the pool must be opened again.
-    pub(crate) fn write_labels(&mut self, write: fn(&mut Labels, &dyn DiskIo) -> PoolResult) -> PoolResult {
-        let result = self.layout.labels.as_mut().map_or(Ok(()), |labels| write(labels, &*self.io));
-
-        result.map_err(|error| self.fail(error))
+        self.storage.labels()
     }
 
     /// Makes the copies of a disk that exist now, such as a failed one or a clone, unusable with the pool's other disks.
     pub fn outdate_copies(&mut self) -> PoolResult {
-        self.check()?;
+        self.storage.check()?;
 
-        self.write_labels(Labels::outdate_copies)
+        self.storage.write_labels(Labels::outdate_copies)
     }
 
     /// Notes that the pool is no longer served at its portals. The next generation stores that.
     pub fn clear_portals(&mut self) {
-        self.service.portals.clear();
-        if let Some(labels) = &mut self.layout.labels {
-            labels.update(|label| label.service.portals.clear());
-        }
+        self.storage.clear_portals();
     }
 
     /// Notes that both copies of a replicated disk have its current label. The next generation stores that.
     pub fn mark_paired(&mut self, index: usize) {
-        if let Some(labels) = &mut self.layout.labels {
-            labels.mark_paired(index);
-        }
+        self.storage.mark_paired(index);
     }
 
     /// Writes a generation after the last write, and stores that it is paired if the replicated disks are still in sync.
@@ -72,14 +57,14 @@ impl OpenPool {
         for index in 0..self.labels().len() {
             self.mark_paired(index);
         }
-        self.write_labels(Labels::write)
+        self.storage.write_labels(Labels::write)
     }
 
     /// Fails unless a further or a new disk with this sector size can be used.
-    pub(crate) fn check_new_disk(&self, disk: &MemberDisk) -> PoolResult<&Labels> {
-        self.check()?;
-        let name = self.layout.name();
-        let Some(labels) = &self.layout.labels else {
+    fn check_new_disk(&self, disk: &MemberDisk) -> PoolResult<&Labels> {
+        self.storage.check()?;
+        let name = self.storage.layout().name();
+        let Some(labels) = &self.storage.layout().labels else {
             return Err(ErrorKind::Refused.error(format!(
                 "pool {name} has format 1; run `{}` first",
                 shell_command!("plinth pool upgrade {}", name)
@@ -94,7 +79,7 @@ impl OpenPool {
             )));
         }
 
-        self.check_no_replacement().map(|()| labels)
+        self.replacer.check_idle().map(|()| labels)
     }
 
     /// Formats the first `bytes` of a disk as the pool's next one. The disk stays claimed until [`OpenPool::add_member`].
@@ -132,39 +117,85 @@ impl OpenPool {
 
     /// Starts to allocate space on a disk that was just formatted. The first disk's label commits that.
     pub fn add_member(&mut self, disk: MemberDisk, NewMember(labels): NewMember) -> PoolResult {
-        let index = self.io.count();
-        debug_assert_eq!(labels.all().len(), index + 1, "the pool has changed since the disk was formatted");
+        let index = self.storage.disks().count();
+        ensure(
+            labels.all().len() == index + 1,
+            "the pool has the disks that it had when the new one was formatted",
+        )?;
 
         let layout = Layout::of_labels(labels)?;
-        self.io.put(index, disk)?;
-        self.layout = layout;
-        self.write_labels(Labels::outdate_copies)?;
+        self.storage.disks().put(index, disk)?;
+        self.storage.commit_layout(layout, Labels::outdate_copies)?;
 
-        layout::release_claim(&*self.io, disk_base(index))
-            .and_then(|()| self.thin.grow(self.layout.areas()?))
-            .map_err(|error| self.fail(error))
+        // The claim goes only after the commit, so that a disk which has not become a member can be formatted again.
+        layout::release_claim(self.storage.disks(), disk_base(index))
+            .and_then(|()| self.use_new_areas())
+            .map_err(|error| self.storage.fail(error))
     }
 
     /// Extends the pool over the first `bytes` of a disk. Returns whether it has grown.
     pub fn grow(&mut self, index: usize, bytes: u64, frontend: &mut dyn Frontend) -> PoolResult<bool> {
-        self.check().and_then(|()| self.check_no_replacement())?;
+        self.storage.check().and_then(|()| self.replacer.check_idle())?;
 
-        let has_grown = match self.layout.labels.clone() {
+        let has_grown = match self.storage.layout().labels.clone() {
             Some(mut labels) => {
                 let has_grown = labels.extend(index, bytes);
                 if has_grown {
                     labels.check_size()?;
-                    self.layout = Layout::of_labels(labels)?;
-                    self.write_labels(Labels::write)?;
+                    self.storage.commit_layout(Layout::of_labels(labels)?, Labels::write)?;
                 }
                 has_grown
             }
-            None => {
-                let result = self.layout.grow_unlabeled(&*self.io, bytes, frontend.now(), frontend.entropy());
-                result.map_err(|error| self.fail(error))?
-            }
+            None => self.storage.grow_unlabeled(bytes, frontend)?,
         };
 
-        self.thin.grow(self.layout.areas()?).map(|()| has_grown)
+        self.use_new_areas().map(|()| has_grown)
+    }
+
+    fn use_new_areas(&mut self) -> PoolResult {
+        let areas = self.storage.layout().areas()?;
+
+        self.storage.thin_mut().grow(areas)
+    }
+
+    /// Checks that `new` can replace a disk, and returns that disk's label.
+    pub fn check_replacement(&self, index: usize, new: &MemberDisk, bytes: u64) -> PoolResult<&Label> {
+        let label = self.check_new_disk(new)?.all().get(index);
+        let label =
+            label.ok_or_else(|| ErrorKind::NotFound.error(format!("the pool has no disk {index}")))?;
+        if bytes < label.bytes {
+            return Err(ErrorKind::Refused.error(format!(
+                "the new disk has {bytes} usable bytes, but the pool needs {}",
+                label.bytes
+            )));
+        }
+
+        Ok(label)
+    }
+
+    /// Starts to copy a disk to one that has passed [`OpenPool::check_replacement`] and [`crate::layout::claim_as_replacement`].
+    pub fn begin_replacement(&mut self, index: usize, new: MemberDisk) -> PoolResult {
+        self.replacer.begin(&mut self.storage, index, new)
+    }
+
+    /// Copies a bounded part, and returns whether only the first block remains.
+    pub fn continue_replacement(&mut self) -> PoolResult<bool> {
+        self.replacer.copy_step(&mut self.storage)
+    }
+
+    /// Copies the first block if only that remains, and returns whether both disks are identical. The caller should record the new disk at once,
+    /// because an abandoned copy looks like the pool from now on.
+    pub fn complete_replacement(&mut self) -> PoolResult<bool> {
+        self.replacer.complete(&mut self.storage)
+    }
+
+    /// Stops writing to the new disk. The caller must not have recorded it.
+    pub fn cancel_replacement(&mut self) -> PoolResult {
+        self.replacer.cancel(&mut self.storage)
+    }
+
+    /// Stops using the old disk of a complete replacement.
+    pub fn finish_replacement(&mut self) -> PoolResult {
+        self.replacer.finish(&mut self.storage)
     }
 }

@@ -3,11 +3,12 @@
 use pool_catalog::api::Edit;
 use pool_catalog::{ErrorKind, PoolResult, SectorSizes};
 
-use crate::open_pool::{Frontend, OpenPool};
+use super::Storage;
+use crate::frontend::Frontend;
 
-impl OpenPool {
+impl Storage {
     /// What release 0.4 reports for every volume: the pool's logical size, and the largest physical size of its disks.
-    fn pool_sector_sizes(&self) -> PoolResult<SectorSizes> {
+    pub(super) fn pool_sector_sizes(&self) -> PoolResult<SectorSizes> {
         let logical_bytes = self.layout.block_bytes()?;
         let disks = (0..self.io.count()).filter_map(|index| self.io.member(index));
         let physical_bytes =
@@ -17,12 +18,12 @@ impl OpenPool {
     }
 
     /// The sector sizes of `VOLUME` or `VOLUME@SNAPSHOT`.
-    pub(crate) fn sector_sizes(&self, name: &str) -> PoolResult<SectorSizes> {
+    pub fn sector_sizes(&self, name: &str) -> PoolResult<SectorSizes> {
         self.catalog.sector_sizes(name).map_or_else(|| self.pool_sector_sizes(), Ok)
     }
 
     /// Makes the sector sizes of an earlier release's volumes independent of the disks.
-    pub(crate) fn store_missing_sector_sizes(&mut self) -> PoolResult {
+    pub fn migrate_sector_sizes(&mut self) -> PoolResult {
         let changes = self.catalog.missing_sector_changes(self.pool_sector_sizes()?);
         if changes.is_empty() {
             return Ok(());
@@ -36,7 +37,7 @@ impl OpenPool {
     }
 
     /// Whether every node that can take the pool over would serve a volume with logical sectors of `bytes` correctly.
-    pub(crate) fn allows_sectors(&self, bytes: u32, frontend: &dyn Frontend) -> PoolResult<bool> {
+    pub fn allows_sectors(&self, bytes: u32, frontend: &dyn Frontend) -> PoolResult<bool> {
         let pool_bytes = self.layout.block_bytes()?;
 
         Ok(bytes == pool_bytes
@@ -45,7 +46,7 @@ impl OpenPool {
     }
 
     /// The sector sizes that `edit` gives a volume without a source.
-    pub(crate) fn new_sector_sizes(&self, edit: &Edit, frontend: &dyn Frontend) -> PoolResult<SectorSizes> {
+    pub fn new_sector_sizes(&self, edit: &Edit, frontend: &dyn Frontend) -> PoolResult<SectorSizes> {
         let creates_one = matches!(edit, Edit::CreateVolume(new) if new.source.is_none());
         if !creates_one || self.allows_sectors(SectorSizes::DEFAULT.logical_bytes, frontend)? {
             return Ok(SectorSizes::DEFAULT);

@@ -1,0 +1,242 @@
+//! An open pool, which hands each request to the part that is responsible for it.
+//!
+//! ```text
+//!   Editor   Transfers   MetadataGrowth   DiskReplacer   WrittenMarks   KnownDamage   Views
+//!      └──────────┴────────────┴─── Storage: layout, journal, ThinDevices, SpaceCounts, Exports
+//! ```
+
+mod handover;
+mod members;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use pool_catalog::api::typed::Reply;
+use pool_catalog::api::{DamagePage, DamageSearch, Edit, MirrorView, PoolDetails, Query};
+use pool_catalog::mirrors::TransferEdit;
+use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
+use pool_catalog::{Catalog, Grant, PoolError, PoolResult, Transaction, Volume};
+
+pub use self::members::NewMember;
+use crate::damage::{self, KnownDamage};
+use crate::disk_set::DiskSet;
+use crate::editor::Editor;
+use crate::frontend::Frontend;
+use crate::label::{BORROWED_METADATA, Service};
+use crate::metadata_growth::MetadataGrowth;
+use crate::queries::Views;
+use crate::replacement::DiskReplacer;
+use crate::storage::Storage;
+use crate::transfers::Transfers;
+use crate::written::WrittenMarks;
+
+/// A pool that this node serves. One thread owns it.
+pub struct OpenPool {
+    pub(crate) storage: Storage,
+    pub(crate) growth: MetadataGrowth,
+    replacer: DiskReplacer,
+    transfers: Transfers,
+    marks: WrittenMarks,
+    damage: KnownDamage,
+    /// Why the last run of each schedule failed.
+    schedule_errors: BTreeMap<String, PoolError>,
+}
+
+impl OpenPool {
+    /// Recovers the pool on its disks, and exports its volumes.
+    pub fn open(disks: DiskSet, service: Service, frontend: &mut dyn Frontend) -> PoolResult<OpenPool> {
+        let mut pool = OpenPool {
+            storage: Storage::open(disks, service, frontend)?,
+            growth: MetadataGrowth::default(),
+            replacer: DiskReplacer::default(),
+            transfers: Transfers::default(),
+            marks: WrittenMarks::default(),
+            damage: KnownDamage::default(),
+            schedule_errors: BTreeMap::new(),
+        };
+
+        // The target needs the reservations and fences before it serves any volume.
+        pool.offer_handover(frontend)?;
+        pool.storage.migrate_sector_sizes()?;
+        pool.storage.export_all(frontend)?;
+        Ok(pool)
+    }
+
+    /// The committed catalog.
+    pub fn catalog(&self) -> &Catalog {
+        self.storage.catalog()
+    }
+
+    /// The start of the NAA designators of this pool's volumes.
+    pub fn wwn_prefix(&self) -> &str {
+        self.storage.exports().wwn_prefix()
+    }
+
+    /// A volume's NAA designator, in hexadecimal.
+    pub fn wwn(&self, volume: &Volume) -> String {
+        self.storage.exports().wwn(volume.id)
+    }
+
+    /// Whether a volume has had I/O within the last two ticks, so that background work should yield.
+    pub fn has_clients(&self) -> bool {
+        self.storage.thin().scheduler.has_clients()
+    }
+
+    /// Fails if the pool must be closed and opened again.
+    pub fn check(&self) -> PoolResult {
+        self.storage.check()
+    }
+
+    /// Fails all further I/O to the volumes, and waits for the requests in flight.
+    pub fn fence(&self) {
+        self.storage.fence();
+    }
+
+    /// Puts all completed writes and discards on stable storage.
+    pub fn flush(&self) -> PoolResult {
+        self.storage.flush()
+    }
+
+    /// Checks an edit, and returns what it would do.
+    pub fn plan(&mut self, edit: &Edit, frontend: &mut dyn Frontend) -> PoolResult<Transaction> {
+        Editor::new(&mut self.storage, frontend).plan(edit)
+    }
+
+    /// Performs an edit, and records `caller` in the audit log. Returns whether anything has changed.
+    pub fn edit(
+        &mut self,
+        edit: &Edit,
+        caller: Option<&str>,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<bool> {
+        self.growth.pause_during(&mut self.storage, frontend.now(), |storage| {
+            Editor::new(storage, frontend).perform(edit, caller)
+        })
+    }
+
+    /// Performs a step of a transfer.
+    pub fn transfer(
+        &mut self,
+        session: &mut TransferSession,
+        request: TransferRequest,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<TransferReply> {
+        self.growth.pause_during(&mut self.storage, frontend.now(), |storage| {
+            self.transfers.step(storage, &self.damage, frontend).perform(session, request)
+        })
+    }
+
+    /// Runs the schedules that are due, and commits discards so that their space is returned. Call it a few times per second.
+    pub fn tick(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
+        self.storage.thin().scheduler.tick();
+
+        // A failure is reported last, so that it does not hold up the work that frees space.
+        let growth = self.growth.grow(&mut self.storage, frontend.now());
+
+        let due = self.catalog().schedules.iter().filter(|(_, schedule)| schedule.is_due(frontend.now()));
+        let due: Vec<String> = due.map(|(name, _)| name.clone()).collect();
+
+        self.schedule_errors.clear();
+        for name in due {
+            if let Err(error) = self.edit(&Edit::RunSchedule(name.clone()), None, frontend) {
+                self.schedule_errors.insert(name, error);
+            }
+        }
+
+        if let Some(restore) = self.transfers.find_abandoned(self.storage.catalog(), frontend.now()) {
+            self.edit(&Edit::Transfer(TransferEdit::Abort(restore)), None, frontend)?;
+        }
+
+        self.check()?;
+        self.storage.thin().commit()?;
+        self.storage.thin_mut().recount_lost_writes()?;
+        self.marks.update(&mut self.storage).and(growth.map(drop))
+    }
+
+    /// Frees some space of deleted volumes and snapshots. Returns whether more remains.
+    pub fn reclaim(&mut self) -> PoolResult<bool> {
+        self.storage.reclaim()
+    }
+
+    /// Frees or counts some space. Returns whether more work remains.
+    pub fn work_in_background(&mut self, now: u64) -> PoolResult<bool> {
+        self.storage.work_in_background(now)
+    }
+
+    /// Updates the list of volumes in the LVM metadata. Returns whether volumes may have changed since the last call.
+    pub fn update_lvm_metadata(&mut self, frontend: &mut dyn Frontend) -> PoolResult<bool> {
+        self.storage.update_lvm_metadata(frontend)
+    }
+
+    /// Converts the pool to format 2, and returns whether it had format 1.
+    pub fn upgrade(&mut self, is_dry_run: bool, frontend: &mut dyn Frontend) -> PoolResult<bool> {
+        self.storage.upgrade(is_dry_run, frontend)
+    }
+
+    /// Whether the metadata has borrowed data space already.
+    pub fn has_grown_metadata(&self) -> bool {
+        self.labels().iter().any(|label| label.features.contains(BORROWED_METADATA))
+    }
+
+    /// Lets [`OpenPool::tick`] enlarge the metadata. Release 0.4 cannot open the pool afterwards.
+    pub fn allow_metadata_growth(&mut self) {
+        self.growth.allow();
+    }
+
+    /// Ends that. Writes wait for the next tick if the metadata is full, so call this before waiting for a volume's requests.
+    pub fn suspend_metadata_growth(&mut self) {
+        self.growth.suspend(self.storage.thin());
+    }
+
+    /// Records the damaged addresses, and repairs the pool's own blocks among them.
+    pub fn handle_damage(&mut self, damaged: &[Range<u64>], frontend: &mut dyn Frontend) -> PoolResult {
+        self.check()?;
+
+        self.damage.replace(damaged);
+        self.storage.repair(damaged, frontend)
+    }
+
+    /// Continues a search for the volumes and snapshots that have damage.
+    pub fn locate_damage(&self, search: &DamageSearch) -> PoolResult<DamagePage> {
+        damage::locate(&self.storage, search)
+    }
+
+    /// Makes the volumes readable without their lost writes. Returns whether there were any.
+    pub fn accept_lost_writes(&mut self) -> PoolResult<bool> {
+        self.check()?;
+
+        let name = self.storage.layout().name().to_owned();
+        self.storage.thin_mut().accept_lost_writes(&name)
+    }
+
+    /// Lists at most `ranges_max` ranges of a disk that are in use from an offset on, and where that description ends.
+    pub fn allocation(
+        &self,
+        index: usize,
+        from: u64,
+        ranges_max: usize,
+    ) -> PoolResult<(Vec<Range<u64>>, u64)> {
+        self.storage.allocation(index, from, ranges_max)
+    }
+
+    fn views(&self) -> Views<'_> {
+        let OpenPool { storage, replacer, transfers, schedule_errors, .. } = self;
+
+        Views { storage, replacer, transfers, schedule_errors }
+    }
+
+    /// The pool's usage and problems. Does no I/O.
+    pub fn details(&self) -> PoolDetails {
+        self.views().details()
+    }
+
+    /// The mirrors, without what only their connections know.
+    pub fn mirror_views(&self, now: u64) -> Vec<MirrorView> {
+        self.views().mirror_views(now)
+    }
+
+    /// Answers an authorized query. Lists have only what the caller may see.
+    pub fn query(&self, query: &Query, grant: &Grant, frontend: &dyn Frontend) -> PoolResult<Reply> {
+        self.views().query(query, grant, frontend)
+    }
+}
