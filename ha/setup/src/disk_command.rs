@@ -1,7 +1,7 @@
 //! `plinth disk`.
 use std::ffi::OsString;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use base::text::escape_unprintable;
 use clap::{Parser, Subcommand};
 use ha_admin::ssh::Prompts;
@@ -72,9 +72,7 @@ fn list(is_local: bool, json: bool, t: &mut Terminal<'_>) -> Result<i32> {
         true => ha_engine::configured(&t.root)?.nodes.iter().map(|node| hosts.host(&node.name)).collect(),
         false => vec![Host::local()],
     };
-    let replies = hosts.map(&nodes, |node| {
-        hosts.call::<Vec<DiskView>>(node, &SetupRequest::ListDisks)?.context("it does not have this release")
-    });
+    let replies = hosts.map(&nodes, |node| hosts.call::<Vec<DiskView>>(node, &SetupRequest::ListDisks));
 
     let mut all = Vec::new();
     let mut is_complete = true;

@@ -1,7 +1,7 @@
 //! Checks a set of hosts, and the connections between them.
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use base::shell_command;
 use ha_admin::ssh::SshError;
 use ha_conf::ClusterConf;
@@ -115,13 +115,9 @@ impl Topology {
         })
     }
 
-    /// Surveys all members. Fails unless each is reachable and has this release.
+    /// Surveys all members. Fails unless each is reachable.
     pub fn survey_all(&self, hosts: &SetupHosts) -> Result<Vec<HostSurvey>> {
-        let survey = |member: &Member| {
-            hosts.call(&member.host, &self.survey_request(member))?.with_context(|| {
-                format!("{} has an earlier release of Plinth; upgrade it first", member.host.name)
-            })
-        };
+        let survey = |member: &Member| hosts.call(&member.host, &self.survey_request(member));
 
         hosts.map(&self.members, survey).into_iter().collect()
     }
@@ -210,15 +206,15 @@ impl Report {
     }
 
     /// Returns a host's reply, or reports why there is none.
-    pub(crate) fn reply<R>(&mut self, member: &Member, reply: Result<Option<R>>) -> Option<R> {
+    pub(crate) fn reply<R>(&mut self, member: &Member, reply: Result<R>) -> Option<R> {
         let finding = match reply {
-            Ok(Some(reply)) => return Some(reply),
-            Ok(None) => Severity::Warning.finding(
-                "release",
-                "it was not checked, because it does not have this release",
-                "install this release of Plinth",
-            ),
+            Ok(reply) => return Some(reply),
             Err(error) => match error.downcast_ref() {
+                Some(SshError::NotInstalled { .. }) => Severity::Warning.finding(
+                    "release",
+                    "it was not checked, because it does not have this release",
+                    "install this release of Plinth",
+                ),
                 Some(SshError::Unreachable { host, reason }) => Severity::Error.finding(
                     "ssh",
                     format!("root cannot log in: {reason}"),

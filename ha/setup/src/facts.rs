@@ -1,4 +1,4 @@
-//! Gathers the facts about a host that plans depend on. It changes nothing. Release 0.3 omits the fields that have a default.
+//! Gathers the facts about a host that plans depend on. It changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -29,8 +29,6 @@ use crate::steps::{DaemonState, Host, Plan, Step};
 pub(crate) const CLUSTER_CONF: &str = ha_engine::CONF_PATH;
 pub(crate) const DRBD_CONF: &str = "/etc/drbd.conf";
 pub(crate) const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
-/// The path at which release 0.3 stores a new cluster.conf until the cluster has adopted it.
-pub(crate) const PENDING_CLUSTER_CONF: &str = "/etc/cluster/cluster.conf.next";
 /// An empty targets.conf, which makes the daemon start the target engine at startup.
 pub(crate) const EMPTY_TARGETS_CONF: &str =
     "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
@@ -106,7 +104,7 @@ pub struct HostFacts {
     pub resources: String,
     /// The state of the resource's disk, if the resource is up.
     pub replica: Option<DiskState>,
-    /// Whether the resource is up without a disk. Earlier releases omit this field from their replies.
+    /// Whether the resource is up without a disk.
     #[serde(default)]
     pub is_diskless: bool,
     /// The usable size of the replica.
@@ -127,7 +125,7 @@ pub struct HostFacts {
     /// The host's addresses.
     #[serde(default)]
     pub interfaces: Vec<InterfaceAddress>,
-    /// The latest pool format that the host reads. Release 0.3 reads format 1.
+    /// The latest pool format that the host reads. The commands of release 0.4 take a host without it for one that reads only format 1.
     #[serde(default)]
     pub pool_format: Option<u32>,
     /// The target names that the host has recorded of pools that were not deleted.
@@ -159,7 +157,7 @@ pub struct DiskFacts {
     /// The name to use instead of the requested one.
     #[serde(default)]
     pub renamed_to: Option<String>,
-    /// What it is configured for.
+    /// What it is configured for, unless no disk was requested.
     #[serde(default)]
     pub usage: Option<DiskUsage>,
     /// Its identity, if it is a kernel disk.
@@ -196,29 +194,6 @@ pub enum DiskUsage {
 }
 
 impl HostFacts {
-    /// What the requested disk, `path`, is configured for. `ip` is the host's address in the resource `name`.
-    pub fn disk_usage(&self, name: &str, ip: IpAddr, path: &str) -> anyhow::Result<DiskUsage> {
-        if let Some(usage) = &self.disk.usage {
-            return Ok(usage.clone());
-        }
-
-        // Release 0.3 knows disks only by their paths.
-        let is_user = |side: &replicator_conf::HostSection| {
-            (side.address.ip.parse() == Ok(ip) || side.matches_name(&self.host))
-                && side.volumes.iter().any(|volume| volume.disk == path)
-        };
-        Ok(
-            match resource_file::parse(DRBD_CONF, &self.resources)?
-                .into_iter()
-                .find(|resource| resource.hosts.iter().any(is_user))
-            {
-                Some(resource) if resource.name == name => DiskUsage::Own,
-                Some(resource) => DiskUsage::Other(format!("replica {}", resource.name)),
-                None => DiskUsage::Unused,
-            },
-        )
-    }
-
     /// Plans to write a file, unless it exists.
     pub(crate) fn plan_file(&self, plan: &mut Plan, host: &Host, path: &str, text: &str, mode: u32) {
         if !self.files.contains_key(path) {
@@ -267,9 +242,7 @@ pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostF
         earlier_targets: pool_claims::target_names::recorded(root)?,
         ..HostFacts::default()
     };
-    for path in
-        [CLUSTER_CONF, PENDING_CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &resource_file::path(&request.name)]
-    {
+    for path in [CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &resource_file::path(&request.name)] {
         if let Some(bytes) = read(root, path)? {
             facts.files.insert(path.to_owned(), ha_conf::text(&bytes).map_err(|e| anyhow!("{path}: {e}"))?);
         }

@@ -11,7 +11,6 @@ use ha_conf::rm::Resource;
 use tool::{ExitError, Terminal, arguments};
 
 use crate::hosts::SetupHosts;
-use crate::legacy;
 use crate::quoting::is_safe;
 use crate::replicated::{self, Advice, LocalData, ReplicatedSpec, ServicePlan, Workload};
 use crate::runner::{RunOptions, Runner};
@@ -30,9 +29,6 @@ enum Command {
     /// Set up a cluster of this host and a peer, with a replicated disk and a target that fails over together with its addresses.
     /// Anything that already exists is kept
     Init(Box<InitOptions>),
-    /// Run one step of `plinth ha init` on behalf of a host with release 0.3
-    #[command(hide = true)]
-    Step,
 }
 
 #[derive(Clone, Debug, Parser)]
@@ -216,18 +212,14 @@ impl InitOptions {
 /// Runs `plinth ha` and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth ha", args, |args, t| {
-        let (name, result) = match arguments::<Arguments>(args, t) {
-            Ok(Arguments { command: Command::Init(options) }) => {
-                let spec = options.spec().map_err(exit_with(2));
-                ("plinth ha init", spec.and_then(|spec| init(&options, &spec, t).map_err(exit_with(1))))
-            }
-            Ok(Arguments { command: Command::Step }) => {
-                ("plinth ha step", legacy::serve(t).map_err(exit_with(1)))
-            }
+        let options = match arguments::<Arguments>(args, t) {
+            Ok(Arguments { command: Command::Init(options) }) => options,
             Err(code) => return code,
         };
 
-        t.finish(name, result.map(|()| 0))
+        let spec = options.spec().map_err(exit_with(2));
+        let result = spec.and_then(|spec| init(&options, &spec, t).map_err(exit_with(1)));
+        t.finish("plinth ha init", result.map(|()| 0))
     })
 }
 

@@ -14,7 +14,7 @@ use crate::facts::{self, FactsRequest, HostFacts};
 use crate::ports::{self, Endpoint};
 use crate::steps::{Host, Step};
 use crate::survey::{self, SurveyRequest};
-use crate::{apply, disk_list, inventory, legacy};
+use crate::{apply, disk_list, inventory};
 
 /// A request to a host. Its error is part of a successful [`Reply`], so a failed one means that the host does not know the request.
 #[derive(Clone, Serialize, Deserialize)]
@@ -66,6 +66,11 @@ impl HostRequest for SetupRequest {
     }
 }
 
+/// A host does not know a request.
+#[derive(Debug, thiserror::Error)]
+#[error("the host runs an earlier release")]
+pub(crate) struct UnknownRequest;
+
 /// Reaches the hosts of a procedure.
 pub struct SetupHosts {
     hosts: Hosts,
@@ -88,21 +93,16 @@ impl SetupHosts {
         Host { name: name.to_owned(), is_local: self.hosts.is_local(name) }
     }
 
-    /// Returns `None` if the host runs an earlier release.
-    pub(crate) fn call<R: DeserializeOwned>(&self, host: &Host, request: &SetupRequest) -> Result<Option<R>> {
+    pub(crate) fn call<R: DeserializeOwned>(&self, host: &Host, request: &SetupRequest) -> Result<R> {
         let invalid = |_| SshError::InvalidReply(host.name.clone());
         if host.is_local {
-            return Ok(Some(serde_json::from_value(request.clone().run(self.root())?).map_err(invalid)?));
+            return Ok(serde_json::from_value(request.clone().run(self.root())?).map_err(invalid)?);
         }
 
-        match self.hosts.send(&host.name, request).and_then(RemoteCommand::reply::<Reply>) {
-            Ok(Ok(reply)) => serde_json::from_value::<Result<R, String>>(reply)
-                .map_err(invalid)?
-                .map(Some)
-                .map_err(anyhow::Error::msg),
-            Ok(Err(_)) | Err(SshError::NotInstalled { .. }) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        let reply = self.hosts.send(&host.name, request).and_then(RemoteCommand::reply::<Reply>)?;
+        let reply = reply.map_err(|_| UnknownRequest)?;
+
+        serde_json::from_value::<Result<R, String>>(reply).map_err(invalid)?.map_err(anyhow::Error::msg)
     }
 
     /// Calls `request` for each item: concurrently, unless ssh may prompt.
@@ -115,21 +115,19 @@ impl SetupHosts {
 
     /// Gathers the facts about a host.
     pub fn facts(&self, host: &Host, request: FactsRequest) -> Result<HostFacts> {
-        let facts = self.call(host, &SetupRequest::GatherFacts(request.clone())).transpose();
-        let facts = facts.unwrap_or_else(|| legacy::gather_facts(&self.hosts.ssh, &host.name, request));
+        let facts = self.call(host, &SetupRequest::GatherFacts(request));
 
         if host.is_local { facts } else { facts.with_context(|| host.name.clone()) }
     }
 
     /// The pool on an unused disk. The host's daemon reads the disk, so this returns even if the disk hangs.
     pub fn find_pool(&self, host: &Host, path: &str) -> Result<Option<FoundPool>> {
-        let found: Option<Vec<FoundPool>> = self.call(host, &SetupRequest::FindPool(path.to_owned()))?;
+        let mut found: Vec<FoundPool> = self.call(host, &SetupRequest::FindPool(path.to_owned()))?;
 
-        Ok(found.context("the host runs an earlier release")?.pop())
+        Ok(found.pop())
     }
 
     pub(crate) fn apply(&self, host: &Host, step: &Step) -> Result<()> {
-        let done = self.call(host, &SetupRequest::Apply(Box::new(step.clone()))).transpose();
-        done.unwrap_or_else(|| legacy::apply(&self.hosts.ssh, &host.name, step.clone()))
+        self.call(host, &SetupRequest::Apply(Box::new(step.clone())))
     }
 }

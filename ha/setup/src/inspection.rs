@@ -25,16 +25,12 @@ impl SetupHosts {
 
     /// The disks of a host.
     pub fn disks(&self, host: &Host) -> Result<Vec<NodeDisk>> {
-        let node: Option<Node> =
-            self.call(host, &SetupRequest::Inventory).with_context(|| host.name.clone())?;
-        Ok(node.with_context(|| format!("{} does not have this release of Plinth", host.name))?.disks)
+        Ok(self.call::<Node>(host, &SetupRequest::Inventory).with_context(|| host.name.clone())?.disks)
     }
 
     /// Forgets a host's missing disk.
     pub fn forget_disk(&self, host: &Host, path: &str) -> Result<()> {
-        let reply: Option<Vec<String>> =
-            self.call(host, &SetupRequest::ForgetMissingDisk(path.to_owned()))?;
-        reply.map(drop).with_context(|| format!("{} does not have this release of Plinth", host.name))
+        self.call::<Vec<String>>(host, &SetupRequest::ForgetMissingDisk(path.to_owned())).map(drop)
     }
 
     /// Examines and checks each host, concurrently.

@@ -2,14 +2,14 @@
 use std::fmt;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use pool_client::operations::EraseProgress;
 use serde::Serialize;
 use tool::Progress;
 
+use crate::equivalent_commands;
 use crate::erasure::Erasure;
-use crate::hosts::{SetupHosts, SetupRequest};
-use crate::legacy;
+use crate::hosts::{SetupHosts, SetupRequest, UnknownRequest};
 use crate::steps::{Host, Plan, Step};
 use crate::survey::{Finding, Severity};
 
@@ -136,11 +136,7 @@ impl Runner {
     }
 
     fn apply_step(&mut self, host: &Host, step: &Step, announce: &mut dyn FnMut(&ShownStep)) -> Result<()> {
-        let commands = match step {
-            Step::Erase(_) => vec![format!("({})", step.description())],
-            _ => legacy::commands(step)?,
-        };
-        for command in commands {
+        for command in equivalent_commands::commands(step)? {
             let shown = ShownStep { host: host.name.clone(), command };
             announce(&shown);
             self.steps.push(shown);
@@ -159,14 +155,15 @@ impl Runner {
 
         let result = loop {
             let reply = self.hosts.call::<EraseProgress>(host, &SetupRequest::Erase(erasure.clone()));
-            match reply.and_then(|reply| {
-                reply.context("the host's release cannot erase a whole disk; upgrade Plinth there")
-            }) {
+            match reply {
                 Ok(progress) if !progress.is_complete() => {
                     bar.of(progress.end);
                     bar.at(progress.position);
                     self.notify(host, description, Some(progress.position as f64 / progress.end as f64));
                     erasure.skip_to(progress.position);
+                }
+                Err(error) if error.is::<UnknownRequest>() => {
+                    break Err(anyhow!("the host's release cannot erase a whole disk; upgrade Plinth there"));
                 }
                 result => break result.map(drop),
             }

@@ -7,10 +7,10 @@ use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
 use replicator_ctl::admin::ReplicaChange;
 
+use crate::equivalent_commands;
 use crate::erasure::Erasure;
 use crate::facts::{self, CLUSTER_CONF, DRBD_CONF, DiskFacts, DiskUsage, HostFacts};
 use crate::ha_init::InitOptions;
-use crate::legacy;
 use crate::networks::{self, InterfaceAddress};
 use crate::replicated::{self, Advice, AllFacts, LocalData, ReplicatedSpec, ServicePlan, Workload};
 use crate::resource_file::ResourceFile;
@@ -63,7 +63,7 @@ fn index(host: &Host) -> usize {
 
 fn shown(steps: &[(Host, Step)]) -> Vec<String> {
     let lines = steps.iter().flat_map(|(host, step)| {
-        legacy::commands(step)
+        equivalent_commands::commands(step)
             .unwrap()
             .into_iter()
             .map(|text| format!("{} {text}", ["Local", "Peer", "Witness"][index(host)]))
@@ -119,6 +119,7 @@ impl SimulatedHosts {
                 Step::WriteFile { path, text, .. } => {
                     if path.starts_with("/etc/drbd.d/") {
                         facts.resources.clone_from(&text);
+                        facts.disk.usage = Some(DiskUsage::Own);
                     }
                     facts.files.insert(path, text);
                 }
@@ -135,11 +136,12 @@ impl SimulatedHosts {
                     facts.engines = Some(engines);
                     facts.serves = vec!["san".into()];
                 }
-                Step::WipeDisk { .. } => facts.disk = EMPTY,
+                Step::WipeDisk { .. } => facts.disk = DiskFacts { usage: facts.disk.usage.take(), ..EMPTY },
                 Step::Replica(_, ReplicaChange::CreateMetadata) => {
                     facts.disk = DiskFacts {
                         is_consistent: false,
                         start_is_used: facts.disk.start_is_used,
+                        usage: facts.disk.usage.take(),
                         ..REPLICATED
                     }
                 }
@@ -273,7 +275,7 @@ fn old_data_is_erased_unless_it_is_kept_or_the_sync_overwrites_it() {
 #[test]
 fn reinstalled_host_gets_config_and_data_from_its_peer() {
     let mut hosts = SimulatedHosts::after([EMPTY; 2], "");
-    hosts.0[1].disk = REPLICATED;
+    hosts.0[1].disk = DiskFacts { usage: Some(DiskUsage::Own), ..REPLICATED };
     hosts.0[1].keys.insert(ha_engine::KEY_PATH.into(), vec![9; 32]);
     hosts.0[0] = SimulatedHosts::with([USED; 2]).0[0].clone();
     assert!(hosts.plan("--keep-data").unwrap_err().to_string().contains("omit --keep-data"));
@@ -305,10 +307,14 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
     let mut hosts = SimulatedHosts::after([EMPTY; 2], "");
     for facts in &mut hosts.0[..2] {
         facts.resources = facts.files["/etc/drbd.d/san.res"].clone();
-        facts.disk = EMPTY;
+        facts.disk = DiskFacts { usage: Some(DiskUsage::Other("replica san/0".into())), ..EMPTY };
     }
 
     assert!(hosts.plan("--name two").unwrap_err().to_string().contains("already used by another resource"));
+    for facts in &mut hosts.0[..2] {
+        facts.disk = EMPTY;
+    }
+
     let mut spec = options("--name two").spec().unwrap();
     spec.disk = "/dev/sdc".into();
     spec.service.addresses = vec!["10.0.0.6".parse().unwrap()];
@@ -435,6 +441,9 @@ fn invalid_setup_is_rejected_before_any_step() {
     old_witness.0[2].keys.insert("/etc/cluster/keys/san".into(), vec![1; 32]);
 
     let created = SimulatedHosts::after([EMPTY; 2], "");
+    let mut other_disk = SimulatedHosts::after([EMPTY; 2], "");
+    other_disk.0[1].disk.usage = Some(DiskUsage::Unused);
+
     for (hosts, more, expected) in [
         (&fresh, "--name a/b", "--name"),
         (&fresh, "--witness 10.0.0.2", "third host"),
@@ -447,7 +456,7 @@ fn invalid_setup_is_rejected_before_any_step() {
         (&foreign, "", "must contain the line"),
         (&old_witness, "--witness san1", "stop plinthd there, and delete /etc/cluster/keys/san"),
         (&created, "--address 10.0.0.6", "different addresses"),
-        (&created, "--peer-disk /dev/sdc", "other hosts or disks"),
+        (&other_disk, "--peer-disk /dev/sdc", "other hosts or disks"),
         (&created, "--witness san1", "does not use this witness or quorum disk"),
     ] {
         let message = hosts.plan(more).unwrap_err().to_string();
@@ -482,7 +491,7 @@ fn diskless_replica_is_attached_even_after_an_interrupted_run() {
 fn printed_files_contain_no_passwords() {
     let text = r#"<fencedevice passwd="SECRET"/><params incoming_password="a SECRET" incoming_accounts='u:SECRET'/>
         net { shared-secret "SECRET"; } <totem token="500"/>"#;
-    let shown = legacy::commands(&Step::UpdateCluster(text.into())).unwrap().concat();
+    let shown = equivalent_commands::commands(&Step::UpdateCluster(text.into())).unwrap().concat();
     assert!(!shown.contains("SECRET") && shown.contains("token=\"500\""), "{shown}");
 }
 

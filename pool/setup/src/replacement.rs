@@ -223,21 +223,15 @@ impl PoolSetup {
         let replica = file.volume(volume);
 
         let request = FactsRequest { is_replacement: true, ..self.facts_request(volume, Some(path)) };
-        let mut own = self.runner.hosts.facts(&old.host, request.clone())?;
-        let usage = own.disk_usage(&name, old.ip, path)?;
-        match &usage {
-            DiskUsage::Other(user) => bail!("another resource uses {path}: {user}"),
-            DiskUsage::OtherVolume(other) => bail!("{path} is already disk {other} of the pool"),
-            DiskUsage::Own if own.replica.is_some() => {
+        let own = self.runner.hosts.facts(&old.host, request)?;
+        match &own.disk.usage {
+            Some(DiskUsage::Other(user)) => bail!("another resource uses {path}: {user}"),
+            Some(DiskUsage::OtherVolume(other)) => bail!("{path} is already disk {other} of the pool"),
+            Some(DiskUsage::Own) if own.replica.is_some() => {
                 if !self.erase_retired_disks()? {
                     self.warn(format!("the pool already uses {path}, so nothing was changed"));
                 }
                 return Ok(());
-            }
-            // Release 0.3 has assumed that the disk is the attached one.
-            _ if own.disk.usage.is_none() => {
-                own.disk =
-                    self.runner.hosts.facts(&old.host, FactsRequest { name: String::new(), ..request })?.disk;
             }
             _ => {}
         }
@@ -246,7 +240,7 @@ impl PoolSetup {
         let new = &own.disk;
         // An interrupted run leaves metadata, but no data.
         let is_resumed =
-            usage == DiskUsage::Own && new.has_metadata && !new.is_consistent && !new.start_is_used;
+            new.usage == Some(DiskUsage::Own) && new.has_metadata && !new.is_consistent && !new.start_is_used;
         ensure!(
             own.engines.is_some(),
             "plinthd is not running on {}; start it, or see `plinth pool replace-node`",

@@ -42,8 +42,7 @@ impl Planner<'_> {
         };
         let mut draft = open_draft(&cluster.text(&|_| Vec::new(), &mut drop)?)?;
 
-        // A node with release 0.3 reports no interfaces, and could not read the witness's alternative addresses.
-        if uses_storage_networks && self.nodes.iter().all(|node| !node.facts.interfaces.is_empty()) {
+        if uses_storage_networks {
             let nodes = self
                 .nodes
                 .each_ref()

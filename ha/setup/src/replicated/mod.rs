@@ -13,7 +13,7 @@ use self::cluster::PlannedCluster;
 use self::planner::{Node, Planner};
 pub use self::spec::{Advice, LocalData, ReplicatedSpec, Workload};
 use crate::doctor::{self, Topology};
-use crate::facts::{DiskUsage, FactsRequest, HostFacts, PENDING_CLUSTER_CONF};
+use crate::facts::{DiskUsage, FactsRequest, HostFacts};
 pub use crate::quoting::check_disk_path;
 use crate::resource_file::{self, ResourceFile};
 use crate::runner::Runner;
@@ -132,22 +132,20 @@ pub(crate) fn plan(
     let local_name = names::local_node_name(local, peer, local_ip);
     names::check_names(spec, [(&local_name, local), (&spec.peer, peer)])?;
 
-    let node = |volume: usize, index: usize, host, ip| -> Result<Node<'_>> {
+    let node = |volume: usize, index: usize, host, ip| {
         let facts = &volume.checked_sub(1).map_or(&facts.nodes, |more| &facts.more_volumes[more])[index];
         let disk = spec.disks()[volume][index];
         let has_file = facts.files.contains_key(&resource_file::path(&spec.service.name));
-        let has_replica = has_file
-            && facts.disk.has_metadata
-            && facts.disk_usage(&spec.service.name, ip, disk)? == DiskUsage::Own;
+        let has_replica = has_file && facts.disk.has_metadata && facts.disk.usage == Some(DiskUsage::Own);
 
-        Ok(Node { host, facts, ip, volume, disk, has_replica })
+        Node { host, facts, ip, volume, disk, has_replica }
     };
 
     let mut volumes = Vec::new();
     for volume in 0..=spec.more_disks.len() {
         volumes.push([
-            node(volume, 0, Host { name: local_name.clone(), is_local: true }, local_ip)?,
-            node(volume, 1, Host::remote(&spec.peer), peer_ip)?,
+            node(volume, 0, Host { name: local_name.clone(), is_local: true }, local_ip),
+            node(volume, 1, Host::remote(&spec.peer), peer_ip),
         ]);
     }
 
@@ -170,9 +168,6 @@ pub(crate) fn plan(
         None => planner.plan_new_service(&cluster, &resource)?,
     }
 
-    if local.files.contains_key(PENDING_CLUSTER_CONF) {
-        planner.plan.add(&nodes[0].host, Step::RemoveFile(PENDING_CLUSTER_CONF.into()));
-    }
     planner.plan.add(&nodes[0].host, Step::WaitForService(spec.service.name.clone()));
     Ok(ServicePlan { plan: planner.plan, existing, cluster, resource })
 }

@@ -88,10 +88,10 @@ impl Planner<'_> {
         let disk = node.current_disk();
         let advice = self.workload.advice();
 
-        match facts.disk_usage(name, node.ip, node.disk)? {
-            DiskUsage::Other(user) => bail!("{disk} is already used by another resource: {user}"),
-            DiskUsage::OtherVolume(volume) => bail!("{disk} is already disk {volume} of {name}"),
-            DiskUsage::Unused | DiskUsage::Own => {}
+        match &facts.disk.usage {
+            Some(DiskUsage::Other(user)) => bail!("{disk} is already used by another resource: {user}"),
+            Some(DiskUsage::OtherVolume(volume)) => bail!("{disk} is already disk {volume} of {name}"),
+            Some(DiskUsage::Unused | DiskUsage::Own) | None => {}
         }
         self.workload.check_size(facts.disk.bytes).with_context(|| disk.to_owned())?;
         ensure!(facts.replica.is_none(), "resource {name} is up with another disk than {disk}");
