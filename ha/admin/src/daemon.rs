@@ -1,29 +1,24 @@
 //! Starts this host's daemon, and makes it join or leave its cluster.
 
-use std::ffi::OsStr;
-use std::path::Path;
 use std::time::Duration;
 
-use crate::error::is_not_in_cluster;
 use base::Root;
-use base::root::ROOT_VARIABLE;
 use control::{CallError, Failure};
 use ha_engine::operations::{ConfigureCluster, GetClusterStatus, JOINED, JoinCluster, LeaveCluster};
 use ha_manager::api::AdminRequest;
 use ha_node::api::{ClusterStatus, ConfigureRequest, LeaveRequest};
 use ha_runner::operations::{Administer, Suspend};
 use serde::{Deserialize, Serialize};
-use service::program::{Program, ProgramOutput};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
 use super::units;
-use crate::error::{Error, Result, refuse};
+use crate::error::{Error, Result, is_not_in_cluster, refuse};
+pub use crate::program::{output_of, run};
 
 /// The timeout of `--wait` without a value.
 pub const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long a daemon may take to start an engine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
-const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 /// The parts of the daemon's status that setup uses.
 #[derive(Debug, Serialize, Deserialize)]
@@ -90,31 +85,6 @@ pub fn status(root: &Root) -> Result<Option<DaemonStatus>> {
 /// The cluster's status, or `None` if the node has not joined.
 pub fn cluster(root: &Root) -> Result<Option<ClusterStatus>> {
     if_running(tool::query::<GetClusterStatus>(root))
-}
-
-/// Runs a program for the node at `root`.
-pub fn output_of(root: &Root, path: &Path, arguments: &[&str]) -> Result<ProgramOutput> {
-    let variables: &[(&str, &OsStr)] = &[(ROOT_VARIABLE, root.dir().as_os_str())];
-    let variables = if root.is_system() { &[] } else { variables };
-    let limit = DEFAULT_WAIT_TIMEOUT;
-    let output_bytes_max = OUTPUT_BYTES_MAX as u64;
-
-    Ok(Program { path, arguments, variables, input: "", limit, output_bytes_max }
-        .run()
-        .map_err(|e| e.to_string())?)
-}
-
-/// Runs a program, and fails unless it exits with 0.
-pub fn run(root: &Root, path: &Path, arguments: &[&str]) -> Result {
-    let output = output_of(root, path, arguments)?;
-    if output.status.success() {
-        return Ok(());
-    }
-
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let text = output.first(OUTPUT_BYTES_MAX);
-    let command = base::ShellCommand::from_words([name]).args(arguments);
-    refuse(format!("`{command}` failed ({}): {}", output.status, text.trim()))
 }
 
 /// Starts the daemon unless it is running. Returns whether it was started.

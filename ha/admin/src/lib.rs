@@ -8,6 +8,7 @@ pub mod files;
 pub mod names;
 pub mod new_cluster;
 pub mod node;
+mod program;
 pub mod protocol;
 pub mod quorum_disk;
 pub mod ssh;

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use base::Root;
 
-use super::daemon;
 use crate::error::{Result, refuse};
+use crate::program;
 
 /// The units with stock names that are active while the node is in its cluster.
 const CLUSTER_UNITS: [&str; 4] = ["cman", "corosync", "rgmanager", "pacemaker"];
@@ -26,7 +26,7 @@ pub fn has_systemd(root: &Root) -> bool {
 
 /// Runs systemctl, and fails if it does.
 pub fn systemctl(root: &Root, arguments: &[&str]) -> Result {
-    daemon::run(root, Path::new("systemctl"), arguments)
+    program::run(root, Path::new("systemctl"), arguments)
 }
 
 /// Applies `verb` to the cluster units that belong to Plinth. Another package's units are never touched.
@@ -36,7 +36,7 @@ fn apply_to_cluster_units(root: &Root, verb: &str) -> Result {
         Ok(())
     } else {
         // The init scripts only call these units, and enabling each of them would reload systemd twice.
-        daemon::run(
+        program::run(
             root,
             Path::new("env"),
             &[&["SYSTEMCTL_SKIP_SYSV=1", "systemctl", verb], &units[..]].concat(),

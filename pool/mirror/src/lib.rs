@@ -7,6 +7,7 @@
 //! Either end may be behind a [`Link`]. The pools keep all durable state, so a transfer is resumed by starting it again.
 
 mod driver;
+mod endpoint;
 mod file;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
@@ -16,7 +17,8 @@ mod salvage;
 mod tests;
 mod verification;
 
-pub use driver::{Endpoint, LocalEndpoint, replicate, status, unexpected_reply};
+pub use driver::{replicate, status};
+pub use endpoint::{Endpoint, LocalEndpoint, unexpected_reply};
 pub use file::{StreamReader, StreamWriter};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;

@@ -20,7 +20,7 @@ use sha2::{Digest, Sha256};
 use snow::{HandshakeState, TransportState};
 
 use crate::MESSAGE_BYTES_MAX;
-use crate::driver::Endpoint;
+use crate::endpoint::Endpoint;
 
 const GREETING: [u8; 9] = *b"PLINTHMR\x01";
 /// Follows each message. Release 0.3 has revision 0: it sends none, and ignores it.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use pool_catalog::PoolResult;
 use pool_catalog::stream::{TransferReply, TransferRequest, UNIT_BYTES, UnitDigests};
 
-use crate::driver::{Endpoint, unexpected_reply};
+use crate::endpoint::{Endpoint, unexpected_reply};
 
 /// Whether a transfer compares the whole copy with its source, which reads both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use ha_conf::rm::{self, Operation};
 use ha_manager::agent::AgentCall;
 
 use super::parameters::{self, ParameterError, value_in};
-use super::stock::{STOCK_LUN_AGENT, STOCK_TARGET_AGENT, script_can_run};
+use super::scripts::{STOCK_LUN_AGENT, STOCK_TARGET_AGENT, script_can_run};
 use super::{LUN_AGENT, TARGET_AGENT};
 
 /// A target or LUN whose parameters are invalid.

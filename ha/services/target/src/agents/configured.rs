@@ -6,8 +6,10 @@ use std::sync::{Arc, Mutex};
 use base::{Root, lock};
 use ha_agents::plinth_equivalent;
 use ha_conf::rm::{Resource, Rm};
+use target_daemon::ServiceTargets;
 
-use super::{LUN_AGENT, POOL_AGENT, TARGET_AGENT, TargetHost, is_built_in_target};
+use super::scripts::is_built_in_target;
+use super::{LUN_AGENT, POOL_AGENT, TARGET_AGENT};
 
 #[derive(Debug, PartialEq, Eq)]
 struct ConfiguredTarget {
@@ -68,23 +70,28 @@ impl ConfiguredTargets {
     }
 }
 
-/// Returns the current configuration, and passes the target names to the target engine.
-pub fn refresh(host: &dyn TargetHost) -> Arc<ConfiguredTargets> {
-    let text = host.cluster_conf();
-    let state = host.agent_state();
-    let mut last = lock(&state.config.0);
+impl ConfigCache {
+    /// Returns the targets of the cluster.conf `text`, and passes their names to the target engine.
+    pub fn refresh(
+        &self,
+        root: &Root,
+        text: Option<String>,
+        services: &ServiceTargets,
+    ) -> Arc<ConfiguredTargets> {
+        let mut last = lock(&self.0);
 
-    // If the text is invalid, keep the targets of the last valid text. They may still be running, because the service manager stops no
-    // services while the text is invalid.
-    if let Some(text) = text.filter(|text| *text != last.0)
-        && let Ok(parsed) = ha_conf::rm::read(&text)
-    {
-        let configured = ConfiguredTargets::of(host.root(), &parsed.rm);
-        host.service_targets().set_names(configured.0.keys().map(String::as_str));
-        *last = (text, Arc::new(configured));
+        // If the text is invalid, keep the targets of the last valid text. They may still be running, because the service manager stops no
+        // services while the text is invalid.
+        if let Some(text) = text.filter(|text| *text != last.0)
+            && let Ok(parsed) = ha_conf::rm::read(&text)
+        {
+            let configured = ConfiguredTargets::of(root, &parsed.rm);
+            services.set_names(configured.0.keys().map(String::as_str));
+            *last = (text, Arc::new(configured));
+        }
+
+        Arc::clone(&last.1)
     }
-
-    Arc::clone(&last.1)
 }
 
 #[cfg(test)]

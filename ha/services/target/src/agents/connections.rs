@@ -2,39 +2,27 @@
 //! target's next owner can reset the stale connections ([`super::tickle`]). Nothing waits for these lists, because a late list only
 //! delays an initiator.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::limits::TARGETS_MAX;
-use base::lock;
-use ha_engine::Group;
 use ha_node::group::{GroupEvent, GroupSendError};
 use serde::{Deserialize, Serialize};
 use target_control::service_targets::ServiceTargetOp;
 use target_daemon::ServiceCluster;
-use task::Worker;
 
-use super::{TargetHost, tickle};
+use super::TargetHost;
+use super::connection_tracker::{CONNECTIONS_MAX, ConnectionTracker, ConnectionUpdate, VERSION};
+use super::tickle::ConnectionAddresses;
 
 const GROUP: &str = "targets";
-/// The version of [`ConnectionUpdate`] messages.
-const VERSION: u32 = 1;
-/// The maximum number of connections reported per target, so that they fit in one message.
-const CONNECTIONS_MAX: usize = 1000;
 /// The maximum number of drain messages queued for the target.
 const DRAINS_MAX: usize = 64;
 /// The minimum interval between a node's updates.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// The retry delay while the cluster is unavailable, and the timeout for passing a message to the cluster thread.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-
-/// A connection's target and initiator addresses.
-pub type ConnectionAddresses = (SocketAddr, SocketAddr);
 
 /// Why sessions could not be asked to log out.
 #[derive(Debug, thiserror::Error)]
@@ -52,13 +40,6 @@ pub enum DrainError {
     Encode(serde_json::Error),
 }
 
-#[derive(Serialize, Deserialize)]
-struct ConnectionUpdate {
-    version: u32,
-    target: String,
-    connections: Vec<ConnectionAddresses>,
-}
-
 /// Reports that a load balancer is draining the real server that has these connections.
 #[derive(Serialize, Deserialize)]
 struct DrainNotice {
@@ -67,47 +48,10 @@ struct DrainNotice {
     connections: Vec<ConnectionAddresses>,
 }
 
-#[derive(Default)]
-struct ConnectionLists {
-    /// The last reported connections of each target.
-    reported: BTreeMap<String, Vec<ConnectionAddresses>>,
-    /// The targets that are open on this node. If a target had stale connections, its entry holds the worker that tickles them.
-    open: BTreeMap<String, Option<Worker>>,
-    /// The open targets whose connection list needs to be sent.
-    changed: BTreeSet<String>,
-}
-
-#[derive(Default)]
-pub struct ConnectionTracker {
-    is_listening: AtomicBool,
-    group: RwLock<Option<Arc<Group>>>,
-    lists: Mutex<ConnectionLists>,
-    has_changes: Condvar,
-}
-
-impl ServiceCluster for ConnectionTracker {
-    fn has_lease(&self) -> bool {
-        self.group
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .as_ref()
-            .is_some_and(|group| group.has_lease())
-    }
-
-    fn sessions_changed(&self, target: &str) {
-        let mut lists = lock(&self.lists);
-        // Ignore changes while a target is closing, because the next node needs the list from before the close.
-        if lists.open.contains_key(target) {
-            lists.changed.insert(target.to_owned());
-            self.has_changes.notify_one();
-        }
-    }
-}
-
 /// Keeps this node in the group whenever it is a cluster member.
 pub fn listen(host: &Arc<dyn TargetHost>) -> io::Result<()> {
     let tracker = Arc::clone(&host.agent_state().connections);
-    if tracker.is_listening.swap(true, Ordering::AcqRel) {
+    if tracker.swap_listening(true) {
         return Ok(());
     }
 
@@ -118,37 +62,25 @@ pub fn listen(host: &Arc<dyn TargetHost>) -> io::Result<()> {
         task::detach(name, move || body(&tracker, &host))
     };
 
-    thread("targets-say", ConnectionTracker::publish_updates)
-        .and_then(|()| thread("targets-hear", ConnectionTracker::receive_events))
-        .inspect_err(|_| tracker.is_listening.store(false, Ordering::Release))
+    thread("targets-say", publish_updates)
+        .and_then(|()| thread("targets-hear", receive_events))
+        .inspect_err(|_| _ = tracker.swap_listening(false))
 }
 
 /// Call this before opening a target. It resets each of the target's previous connections as soon as this node has the
 /// connection's service address.
 pub fn before_open(host: &dyn TargetHost, target: &str) {
-    let tracker = Arc::clone(&host.agent_state().connections);
-    let mut lists = lock(&tracker.lists);
-    let old = lists.reported.get(target).cloned().unwrap_or_default();
-    let tickler = tickle::start(old).unwrap_or_else(|e| {
-        tracing::warn!(%target, error = %e, "cannot start resetting stale connections; initiators must detect the failover on their own");
-        None
-    });
-
-    lists.open.insert(target.to_owned(), tickler);
+    host.agent_state().connections.open(target);
 }
 
 /// Call this before closing a target. It stops the target's tickles and connection reports.
 pub fn before_close(host: &dyn TargetHost, target: &str) {
-    let tracker = Arc::clone(&host.agent_state().connections);
-    let mut lists = lock(&tracker.lists);
-    lists.open.remove(target);
-    lists.changed.remove(target);
+    host.agent_state().connections.close(target);
 }
 
 /// Asks the sessions with these connections to log out, on whichever node they are.
 pub fn drain(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> Result<(), DrainError> {
-    let group = host.agent_state().connections.group.read().unwrap_or_else(PoisonError::into_inner).clone();
-    let Some(group) = group else {
+    let Some(group) = host.agent_state().connections.group() else {
         return if drain_locally(host, connections) > 0 { Ok(()) } else { Err(DrainError::Unreachable) };
     };
 
@@ -197,91 +129,67 @@ fn handle_drain_notice(drain_queue: &SyncSender<Vec<ConnectionAddresses>>, bytes
     }
 }
 
-impl ConnectionTracker {
-    fn set_group(&self, group: Option<Arc<Group>>) {
-        *self.group.write().unwrap_or_else(PoisonError::into_inner) = group;
-    }
+fn receive_events(tracker: &ConnectionTracker, host: &Weak<dyn TargetHost>) {
+    let drain_queue = start_drain_worker(host.clone());
+    while let Some(joined) = host.upgrade().map(|host| host.join_group(GROUP)) {
+        let Some(group) = joined.map(Arc::new) else {
+            std::thread::sleep(RETRY_DELAY);
+            continue;
+        };
 
-    fn receive_events(&self, host: &Weak<dyn TargetHost>) {
-        let drain_queue = start_drain_worker(host.clone());
-        while let Some(joined) = host.upgrade().map(|host| host.join_group(GROUP)) {
-            let Some(group) = joined.map(Arc::new) else {
-                std::thread::sleep(RETRY_DELAY);
-                continue;
-            };
-
-            self.set_group(Some(Arc::clone(&group)));
-            while let Some(event) = group.next(Duration::MAX) {
-                match event {
-                    GroupEvent::Message { bytes, .. } => {
-                        self.record_update(&bytes);
-                        handle_drain_notice(&drain_queue, &bytes);
-                    }
-                    GroupEvent::Members(members) if !members.joined.is_empty() => {
-                        let mut lists = lock(&self.lists);
-                        lists.changed = lists.open.keys().cloned().collect();
-                        self.has_changes.notify_one();
-                    }
-                    GroupEvent::Evicted { .. } => {
-                        for host in host.upgrade().iter() {
-                            close_all(&**host);
-                        }
-                        group.released();
-                    }
-                    _ => {}
+        tracker.set_group(Some(Arc::clone(&group)));
+        while let Some(event) = group.next(Duration::MAX) {
+            match event {
+                GroupEvent::Message { bytes, .. } => {
+                    tracker.record_update(&bytes);
+                    handle_drain_notice(&drain_queue, &bytes);
                 }
+                GroupEvent::Members(members) if !members.joined.is_empty() => {
+                    tracker.resend_all();
+                }
+                GroupEvent::Evicted { .. } => {
+                    for host in host.upgrade().iter() {
+                        close_all(&**host);
+                    }
+                    group.released();
+                }
+                _ => {}
             }
-
-            self.set_group(None);
         }
-    }
 
-    fn record_update(&self, bytes: &[u8]) {
-        let Some(mut message) = serde_json::from_slice::<ConnectionUpdate>(bytes)
-            .ok()
-            .filter(|message| message.version == VERSION)
-        else {
+        tracker.set_group(None);
+    }
+}
+
+fn publish_updates(tracker: &ConnectionTracker, host: &Weak<dyn TargetHost>) {
+    loop {
+        let changed = tracker.take_changed();
+        let Some(services) = host.upgrade().map(|host| host.service_targets()) else {
             return;
         };
 
-        message.connections.truncate(CONNECTIONS_MAX);
-        let reported = &mut lock(&self.lists).reported;
-        if reported.len() < TARGETS_MAX || reported.contains_key(&message.target) {
-            reported.insert(message.target, message.connections);
-        }
-    }
+        for target in changed {
+            let mut connections = services.connections(&target);
+            connections.truncate(CONNECTIONS_MAX);
 
-    fn publish_updates(&self, host: &Weak<dyn TargetHost>) {
-        loop {
-            let lists = self.has_changes.wait_while(lock(&self.lists), |lists| lists.changed.is_empty());
-            let changed = std::mem::take(&mut lists.unwrap_or_else(PoisonError::into_inner).changed);
-            let Some(services) = host.upgrade().map(|host| host.service_targets()) else {
-                return;
+            let group = tracker.group();
+
+            // Skipping is safe, because all lists are sent again when this node joins the group.
+            let Some(group) = group.filter(|_| tracker.is_open(&target)) else {
+                continue;
             };
 
-            for target in changed {
-                let mut connections = services.connections(&target);
-                connections.truncate(CONNECTIONS_MAX);
-
-                let group = self.group.read().unwrap_or_else(PoisonError::into_inner).clone();
-
-                // Skipping is safe, because all lists are sent again when this node joins the group.
-                let Some(group) = group.filter(|_| lock(&self.lists).open.contains_key(&target)) else {
-                    continue;
-                };
-
-                let message = ConnectionUpdate { version: VERSION, target, connections };
-                match serde_json::to_vec(&message).map(|bytes| group.send(&bytes, RETRY_DELAY)) {
-                    Ok(Ok(())) => {}
-                    Ok(Err(_)) => self.sessions_changed(&message.target),
-                    Err(e) => {
-                        tracing::error!(target = %message.target, error = %e, "cannot encode the connection list");
-                    }
+            let message = ConnectionUpdate { version: VERSION, target, connections };
+            match serde_json::to_vec(&message).map(|bytes| group.send(&bytes, RETRY_DELAY)) {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => tracker.sessions_changed(&message.target),
+                Err(e) => {
+                    tracing::error!(target = %message.target, error = %e, "cannot encode the connection list");
                 }
             }
-
-            std::thread::sleep(UPDATE_INTERVAL_MIN);
         }
+
+        std::thread::sleep(UPDATE_INTERVAL_MIN);
     }
 }
 
@@ -298,6 +206,8 @@ fn close_all(host: &dyn TargetHost) {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use super::*;
 
     #[test]
@@ -313,30 +223,5 @@ mod tests {
 
         let queued: Vec<ConnectionAddresses> = busy_target.try_iter().flatten().collect();
         assert_eq!(queued, Vec::from_iter((0..DRAINS_MAX as u16).map(addresses)));
-    }
-
-    #[test]
-    fn latest_valid_connection_list_wins_and_largest_fits_a_message() {
-        let longest_address: SocketAddr =
-            "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
-        let message = |version, count| {
-            let message = ConnectionUpdate {
-                version,
-                target: "t".repeat(223),
-                connections: vec![(longest_address, longest_address); count],
-            };
-            serde_json::to_vec(&message).unwrap()
-        };
-
-        assert!(message(VERSION, CONNECTIONS_MAX).len() <= ha_node::group::MESSAGE_BYTES_MAX);
-        let tracker = ConnectionTracker::default();
-
-        for bytes in
-            [message(VERSION, 5), message(VERSION, 2), message(VERSION + 1, 3), b"{".to_vec(), Vec::new()]
-        {
-            tracker.record_update(&bytes);
-        }
-
-        assert_eq!(lock(&tracker.lists).reported.values().map(Vec::len).collect::<Vec<_>>(), [2]);
     }
 }

@@ -7,13 +7,13 @@ use replicator_daemon::{HostError, ReplicaHost};
 use target_daemon::ServiceTargets;
 use target_daemon::tgtd::TargetHandle;
 
-use super::configured::ConfigCache;
-use super::connections::ConnectionTracker;
+use super::configured::{ConfigCache, ConfiguredTargets};
+use super::connection_tracker::ConnectionTracker;
 
 /// The state that all agents of a daemon share.
 #[derive(Default)]
 pub struct AgentState {
-    pub(super) config: ConfigCache,
+    config: ConfigCache,
     pub(super) connections: Arc<ConnectionTracker>,
     /// For each replica, the volumes that it was started without. Their disks may only be late.
     pub(super) missing_disks: std::sync::Mutex<std::collections::BTreeMap<String, Vec<u16>>>,
@@ -42,4 +42,11 @@ pub trait TargetHost: ReplicaHost {
     fn can_attach(&self) -> bool;
     /// Attaches a device to the kernel, and returns the path of its block device.
     fn attach(&self, device: &str) -> Result<PathBuf, HostError>;
+}
+
+/// Returns the current targets, and passes their names to the target engine.
+pub(super) fn refresh_targets(host: &dyn TargetHost) -> Arc<ConfiguredTargets> {
+    let text = host.cluster_conf();
+
+    host.agent_state().config.refresh(host.root(), text, &host.service_targets())
 }

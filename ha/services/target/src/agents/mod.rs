@@ -8,12 +8,14 @@
 
 mod check;
 mod configured;
+mod connection_tracker;
 mod connections;
 mod host;
 mod hung_disks;
 mod parameters;
 mod portals;
 mod replica;
+mod scripts;
 mod stock;
 mod target;
 mod tickle;
@@ -26,13 +28,14 @@ use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use replicator_daemon::services;
 
 pub use self::check::{InvalidResource, check};
-pub use self::connections::{ConnectionAddresses, DrainError, before_close, before_open, drain};
+pub use self::connections::{DrainError, before_close, before_open, drain};
 pub use self::host::{AgentState, TargetHost};
 pub use self::hung_disks::StopSupervisor;
 pub use self::parameters::value_in;
 pub use self::portals::read as read_portals;
 pub use self::replica::with_device;
-pub use self::stock::is_built_in_target;
+pub use self::scripts::is_built_in_target;
+pub use self::tickle::ConnectionAddresses;
 
 /// The agent for a target that runs as a cluster service.
 pub const TARGET_AGENT: &str = "ocf:plinth:iSCSITarget";
@@ -44,13 +47,13 @@ pub const POOL_AGENT: &str = "ocf:plinth:pool";
 
 /// Prepares this node to take over targets: it learns their names, and receives their connection lists.
 pub fn join_target_group(host: &Arc<dyn TargetHost>) -> std::io::Result<()> {
-    configured::refresh(&**host);
+    host::refresh_targets(&**host);
     connections::listen(host)
 }
 
 /// Creates this node's built-in agents.
 pub fn built_in(host: &Arc<dyn TargetHost>) -> Vec<Arc<dyn BuiltInAgent>> {
-    configured::refresh(&**host);
+    host::refresh_targets(&**host);
     vec![Arc::new(StorageAgents { host: Arc::downgrade(host), targets: Mutex::default() })]
 }
 

@@ -9,49 +9,13 @@
 use std::sync::Arc;
 
 use ha_agents::{HostProgram, find_program};
-use ha_conf::rm::{Operation, Resource};
+use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome};
 
-use super::parameters::{parameter_value, value_in};
-use super::{POOL_AGENT, TARGET_AGENT, TargetHost, configured, error};
-
-/// The stock agent for a target.
-pub const STOCK_TARGET_AGENT: &str = "ocf:heartbeat:iSCSITarget";
-/// The stock agent for a LUN.
-pub const STOCK_LUN_AGENT: &str = "ocf:heartbeat:iSCSILogicalUnit";
-/// Each implementation with its tool, in the order in which the scripts look for a default.
-const IMPLEMENTATIONS: [(&str, &str); 4] =
-    [("iet", "ietadm"), ("tgt", "tgtadm"), ("lio", "lio_node"), ("lio-t", "targetcli")];
-
-type Parameters = [(String, String)];
-
-fn has_program(name: &str) -> bool {
-    find_program(name) != HostProgram::Missing
-}
-
-/// The implementation that a script would use, or `None` if its tool is missing.
-fn implementation(parameters: &Parameters, has_program: fn(&str) -> bool) -> Option<&'static str> {
-    let requested = value_in(parameters, "implementation");
-    let is_usable = |(name, tool): &(&str, &str)| requested.is_none_or(|r| r == *name) && has_program(tool);
-    IMPLEMENTATIONS.into_iter().find(is_usable).map(|(name, _)| name)
-}
-
-fn is_runnable_with(parameters: &Parameters, has_program: fn(&str) -> bool) -> bool {
-    implementation(parameters, has_program)
-        .is_some_and(|name| name != "tgt" || value_in(parameters, "tid").is_some())
-}
-
-/// Whether the stock script could run a target with these parameters on this node, if it is installed.
-pub fn script_can_run(parameters: &Parameters) -> bool {
-    is_runnable_with(parameters, has_program)
-}
-
-/// Whether `resource` is a target that the built-in agent runs on this node.
-pub fn is_built_in_target(root: &base::Root, resource: &Resource) -> bool {
-    [TARGET_AGENT, POOL_AGENT].contains(&resource.agent.as_str())
-        || resource.agent == STOCK_TARGET_AGENT
-            && !(ha_agents::is_installed(root, STOCK_TARGET_AGENT) && script_can_run(&resource.parameters))
-}
+use super::error;
+use super::host::{TargetHost, refresh_targets};
+use super::parameters::parameter_value;
+use super::scripts::{STOCK_LUN_AGENT, STOCK_TARGET_AGENT, has_program, implementation, script_can_run};
 
 /// See [`ha_agents::BuiltInAgent::replaces_script`].
 pub fn replaces_script(host: &dyn TargetHost, call: &AgentCall) -> bool {
@@ -59,7 +23,7 @@ pub fn replaces_script(host: &dyn TargetHost, call: &AgentCall) -> bool {
     let name = parameter_value(call, if is_target { "iqn" } else { "target_iqn" }).unwrap_or_default();
     let running = host.target_engine().map(|engine| engine.service_targets()).unwrap_or_default();
     running.iter().any(|view| base::text::same_name(&view.target.name, name))
-        || match configured::refresh(host).is_built_in(name) {
+        || match refresh_targets(host).is_built_in(name) {
             Some(is_built_in) => is_built_in,
             None if is_target => !script_can_run(&call.parameters),
             None => implementation(&call.parameters, has_program).is_none(),
@@ -89,7 +53,7 @@ fn login_holder(target: &str, lun: Option<u64>) -> String {
 /// See [`ha_agents::BuiltInAgent::prepare_script`].
 pub fn prepare_script(host: Arc<dyn TargetHost>, call: &AgentCall) -> Result<(), AgentOutcome> {
     let Some((target, lun)) = scripted_resource(call) else { return Ok(()) };
-    let configured = configured::refresh(&*host);
+    let configured = refresh_targets(&*host);
     let needed = configured.luns(target);
     let services = host.service_targets();
     let hold = |lun| services.hold_logins(target, &login_holder(target, lun));
@@ -125,28 +89,5 @@ pub fn prepare_script(host: Arc<dyn TargetHost>, call: &AgentCall) -> Result<(),
 pub fn finish_script(host: &dyn TargetHost, call: &AgentCall) {
     if let Some((target, lun)) = scripted_resource(call).filter(|_| call.operation == Operation::Start) {
         host.service_targets().release_logins(&login_holder(target, lun));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn script_needs_its_tool_and_tgt_also_needs_a_tid() {
-        let can_run = |words: &str, has_program| {
-            let pairs = words.split(' ').filter_map(|word| word.split_once('='));
-            is_runnable_with(
-                &Vec::from_iter(pairs.map(|(name, value)| (name.into(), value.into()))),
-                has_program,
-            )
-        };
-
-        let only_tgt: fn(&str) -> bool = |tool| tool == "tgtadm";
-        let with_lio: fn(&str) -> bool = |tool| tool == "tgtadm" || tool == "targetcli";
-        assert!(can_run("tid=1", only_tgt) && can_run("implementation=tgt tid=1", with_lio));
-        assert!(can_run("implementation=lio-t", with_lio) && can_run("", |tool| tool == "targetcli"));
-        assert!(!can_run("implementation=lio-t tid=1", only_tgt) && !can_run("tid=1", |_| false));
-        assert!(!can_run("", with_lio) && !can_run("implementation=tgt", only_tgt));
     }
 }

@@ -13,7 +13,8 @@ use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use target_control::service_targets::{ServiceTargetOp, ServiceTargetView};
 use target_daemon::tgtd::TargetHandle;
 
-use super::configured::{self, ConfiguredTargets};
+use super::configured::ConfiguredTargets;
+use super::host::refresh_targets;
 use super::parameters::{self, ParameterError};
 use super::{TARGET_AGENT, TargetHost, connections, error, portals, replica};
 
@@ -33,7 +34,7 @@ pub fn run(
 ) -> Result<AgentOutcome, AgentOutcome> {
     let not_configured =
         |cause: ParameterError| AgentOutcome::because(OcfCode::NotConfigured, &cause.to_string());
-    let configured = configured::refresh(&**host);
+    let configured = refresh_targets(&**host);
 
     // Even a node that runs no target must receive the connection lists.
     connections::listen(host).map_err(error)?;

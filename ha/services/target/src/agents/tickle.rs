@@ -13,7 +13,8 @@ use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto};
 use task::{StopSignal, Worker};
 
-use super::connections::ConnectionAddresses;
+/// A connection's target and initiator addresses.
+pub type ConnectionAddresses = (SocketAddr, SocketAddr);
 
 /// When to tickle each connection, in milliseconds after this node acquires its local address. Repeats are needed because the
 /// peer may initially still send to the old host.
