@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base::Root;
-use control::{CallError, Failure};
+use control::CallError;
 use ha_engine::operations::{ConfigureCluster, GetClusterStatus, JOINED, JoinCluster, LeaveCluster};
 use ha_manager::api::AdminRequest;
 use ha_node::api::{ClusterStatus, ConfigureRequest, LeaveRequest};
@@ -156,11 +156,9 @@ pub fn join_membership(root: &Root) -> Result<bool> {
 /// Like [`join_membership`], and lets the node run services.
 pub fn join(root: &Root) -> Result<bool> {
     let has_joined = join_membership(root)?;
-    match tool::request::<Suspend>(root, &Some(false), SHORT_REQUEST_TIMEOUT) {
-        // A daemon of the previous release cannot suspend its services.
-        Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => Ok(has_joined),
-        result => Ok(result.map(|_| has_joined)?),
-    }
+
+    tool::request::<Suspend>(root, &Some(false), SHORT_REQUEST_TIMEOUT)?;
+    Ok(has_joined)
 }
 
 /// Whether an administrator has stopped the service manager on this node.

@@ -50,7 +50,7 @@ pub struct NodeFacts {
     pub key: Option<Vec<u8>>,
     /// The cluster that it has joined or is joining.
     pub cluster: Option<ClusterStatus>,
-    /// Its service manager has not started yet, or has actions to finish. Release 0.3 does not report this.
+    /// Its service manager has not started yet, or has actions to finish.
     #[serde(default)]
     pub has_pending_services: bool,
     /// The requested names that it cannot resolve.

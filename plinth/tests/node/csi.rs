@@ -55,14 +55,14 @@ impl Drop for Driver {
 
 impl Driver {
     fn start() -> Driver {
-        Driver::with_format("2")
+        Driver::with_format(2)
     }
 
-    fn with_format(format: &str) -> Driver {
+    fn with_format(format: u32) -> Driver {
         let mut rig = Rig::new();
         rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2001-04.com.example:worker1\n");
         rig.start(&["--web", "0"]);
-        rig.run(&["pool", "create", "tank", "--disk", &rig.image("disk", 512), "--format", format]);
+        rig.create_pool(&rig.image("disk", 512), format);
 
         rig.write(
             "/token",
@@ -401,7 +401,7 @@ fn shared_volume_does_not_return_under_a_stale_lun() {
 
 #[test]
 fn shared_volume_of_format_1_returns_only_after_the_release_of_its_lun() {
-    let driver = Driver::with_format("1");
+    let driver = Driver::with_format(1);
     let shared = capability(true, READ_WRITE_MANY);
     let id = driver.create("v", shared.clone(), None).unwrap();
 

@@ -94,6 +94,17 @@ impl Rig {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("{args:?}: {e}: {}", text(&output)))
     }
 
+    /// Creates the pool tank in one of the formats, and returns it as JSON.
+    pub fn create_pool(&self, disk: &str, format: u32) -> Value {
+        let mut command = self.command(&["pool", "create", "tank", "--disk", disk, "--json"]);
+        let output = command.envs((format == 1).then_some(("PLINTH_TEST_FORMAT_1", "1"))).output().unwrap();
+        assert!(output.status.success(), "{}\n{}", text(&output), self.log());
+
+        let pool: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(pool["format"], format);
+        pool
+    }
+
     /// Waits for `text` in the log, which a separate thread of the daemon writes.
     pub fn wait_for_log(&self, text: &str) {
         testkit::wait::wait_for_state(text, || self.log(), |log| log.contains(text));

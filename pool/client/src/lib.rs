@@ -78,7 +78,7 @@ fn all_pages<T>(fetch: impl Fn(PageRequest) -> PoolResult<Page<T>>) -> PoolResul
 fn call_error(error: CallError) -> PoolError {
     match error {
         CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => {
-            ErrorKind::Refused.error("the running daemon is too old for pools; run `plinth restart`")
+            ErrorKind::Refused.error("the running daemon is too old for this command; run `plinth restart`")
         }
         other => ErrorKind::Unavailable.error(other),
     }

@@ -127,7 +127,7 @@ pub struct SharedDisk {
     /// The target's name, if the operator has chosen it.
     #[serde(default)]
     pub chosen_target: Option<String>,
-    /// The format. By default, the node that first serves the pool chooses the latest one that all nodes read.
+    /// Formats the disk now, in this format. Otherwise, the node that first serves the pool does, in the latest one.
     #[serde(default)]
     pub format: Option<u32>,
 }
@@ -150,7 +150,7 @@ pub struct DiskRequest {
     pub pool: String,
     /// The operation.
     pub action: DiskAction,
-    /// The format of a new pool. By default, a local pool gets the latest one, and a replica gets format 1.
+    /// The format of a new pool, instead of the latest one. Without it, release 0.4 gives a replica format 1.
     #[serde(default)]
     pub format: Option<u32>,
     /// How many disks a new pool will get after its first one.

@@ -86,11 +86,8 @@ impl PoolRoutes<'_> {
         let changed = |_: Value| Outcome { changed: true };
         match edit {
             Edit::CreateVolume(new) => {
-                let existed = api.get::<Value>(&self.volume(&new.name)?).is_ok();
-                let reply: Value = api.send(&Method::POST, &self.path("volumes"), new)?;
-
-                // The reply of release 0.3 lacks this field.
-                Ok(Outcome { changed: reply["changed"].as_bool().unwrap_or(!existed) })
+                names::check("volume", &new.name)?;
+                api.send(&Method::POST, &self.path("volumes"), new)
             }
             Edit::UpdateVolume(name, update) => {
                 api.send(&Method::PATCH, &self.volume(name)?, update).map(changed)

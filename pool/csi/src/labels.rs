@@ -18,7 +18,7 @@ const LABELS: [(&str, &str); 4] = [
 ];
 
 impl Controller {
-    /// This is separate from the creation, because pools from release 0.3 refuse labels but must keep providing volumes.
+    /// This is separate from the creation, because pools of format 1 refuse labels but must keep providing volumes.
     pub fn label(&self, id: &VolumeId, parameters: &StringMap) -> CsiResult<()> {
         let label = |(parameter, label): &(&str, &str)| {
             Some(((*label).to_owned(), parameters.get(*parameter)?.clone()))
@@ -30,7 +30,7 @@ impl Controller {
 
         let update = serde_json::json!({ "labels": labels });
         match self.api.send::<IgnoredAny>(&Method::PATCH, &id.api_path(), &update) {
-            Err(status) if matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition) => {
+            Err(status) if status.code() == Code::FailedPrecondition => {
                 tracing::warn!(volume = %id, error = status.message(), "cannot label a volume; see `plinth pool upgrade`");
                 Ok(())
             }

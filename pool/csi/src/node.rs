@@ -172,10 +172,9 @@ impl NodeService {
         let mounted = directory.mount()?.and_then(|mount| mount.disk().ok());
         directory.unmount()?;
 
-        // Release 0.3 staged volumes without a record.
         let records = directory.records()?;
-        if let Some(disk) = mounted.filter(|disk| records.is_empty() && disk.is_kernel_iscsi()) {
-            disk.remove()?;
+        if records.is_empty() {
+            migrate_unrecorded_staging(mounted)?;
         }
 
         for id in &records {
@@ -374,6 +373,11 @@ impl NodeService {
         let _guard = self.lock_request(required("the volume path", path)?)?;
         volume_stats(&Mount::at(path)?.ok_or_else(|| not_mounted(path))?)
     }
+}
+
+/// Removes the disk that was mounted without a record, as release 0.3 staged volumes.
+fn migrate_unrecorded_staging(mounted: Option<Disk>) -> CsiResult<()> {
+    mounted.filter(Disk::is_kernel_iscsi).map_or(Ok(()), |disk| disk.remove())
 }
 
 /// A clone can be larger than its source, and a volume can be expanded while it is detached.

@@ -14,7 +14,7 @@ use clap::{Args, Subcommand};
 use pool_catalog::api::{DiskView, Outcome, PoolState, PoolView, typed};
 use pool_catalog::{AuditEntry, ErrorKind, PoolResult};
 use pool_client::PoolClient;
-use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition};
+use pool_client::operations::{DiskAction, DiskRequest, LATEST_FORMAT, PoolDefinition};
 use replicator_ctl::integrity::{IntegrityCommand, ScrubArguments};
 use tool::{Terminal, WaitOptions, size, time};
 
@@ -55,8 +55,6 @@ enum Command {
     Format {
         name: String,
         device: String,
-        #[arg(long)]
-        format: Option<u32>,
     },
     /// Close a pool's disk, as a step of `plinth pool add-peer`
     #[command(hide = true)]
@@ -126,11 +124,11 @@ impl PoolCommands<'_, '_, '_> {
             Command::Export(Pool { name }) => self.export(&name),
             Command::Release(Pool { name }) => self.manage(&name, DiskAction::Release).map(drop),
             Command::Erase { name, disk } => self.manage(&name, DiskAction::EraseReplica(disk)).map(drop),
-            Command::Format { name, device, format } => Ok(self
+            Command::Format { name, device } => Ok(self
                 .session
                 .client
                 .manage_disk(&DiskRequest {
-                    format,
+                    format: Some(LATEST_FORMAT),
                     ..DiskRequest::new(&name, DiskAction::FormatReplica(device))
                 })
                 .map(drop)?),

@@ -236,7 +236,7 @@ impl PoolManager {
                 PoolDisk::open_former_replica(&*self.host()?, disk)?.erase(pool)
             }
             DiskAction::FormatReplica(device) => PoolDisk::open_replica(&*self.host()?, device)?
-                .format_replica(pool, format.unwrap_or(1), *further_disks),
+                .format_replica(pool, format.unwrap_or(LATEST_FORMAT), *further_disks),
         }
     }
 

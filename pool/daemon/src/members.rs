@@ -15,8 +15,6 @@ use crate::disk_names;
 use crate::disks::PoolDisk;
 use crate::host::PoolHost;
 use crate::integrity::{DiskPlace, PoolIntegrity};
-use crate::router::Router;
-
 use crate::worker::{PoolWorker, released};
 
 const _: () = assert!(IntegrityStatus::DISK_STRIDE == checksums::Placement::DISK_BYTES_MAX);
@@ -107,19 +105,8 @@ pub(crate) fn cluster_nodes(host: &dyn PoolHost) -> Vec<base::NodeId> {
     Vec::from_iter(conf.iter().flat_map(|conf| &conf.nodes).map(|node| node.id))
 }
 
-/// The latest pool format that every node of the cluster is known to read.
-pub(crate) fn readable_format(host: &dyn PoolHost, router: &Router) -> u32 {
-    router.readable_format(&cluster_nodes(host)).map_or(1, |format| format.min(LATEST_FORMAT))
-}
-
 /// Formats the first disk if it is only claimed. Returns whether the pool has yet to be marked as clustered.
-fn prepare_first(
-    host: &dyn PoolHost,
-    config: &PoolConfig,
-    router: &Router,
-    path: &str,
-    disk: &PoolDisk,
-) -> PoolResult<bool> {
+fn prepare_first(host: &dyn PoolHost, config: &PoolConfig, path: &str, disk: &PoolDisk) -> PoolResult<bool> {
     let name = &config.definition.name;
     let kind = config.definition.kind;
 
@@ -127,10 +114,9 @@ fn prepare_first(
         DiskContents::Claimed(uuid)
             if config.uuid.as_ref() == Some(&uuid) && disk_names::is_member(disk, &uuid, 0) =>
         {
-            let readable =
-                if kind == PoolKind::Shared { readable_format(host, router) } else { LATEST_FORMAT };
             config.check_lease(host)?;
-            disk.format(name, &uuid, config.format.unwrap_or(readable), config.further_disks).map(|()| false)
+            disk.format(name, &uuid, config.format.unwrap_or(LATEST_FORMAT), config.further_disks)
+                .map(|()| false)
         }
         DiskContents::Pool { is_clustered: true, .. } if !kind.is_clustered() => {
             Err(ErrorKind::Storage.error(format!("{path} belongs to a cluster")))
@@ -153,11 +139,10 @@ impl Members {
     pub fn open(
         host: &Arc<dyn PoolHost>,
         worker: &Arc<PoolWorker>,
-        router: &Router,
         first: (String, Rc<PoolDisk>),
     ) -> PoolResult<Members> {
         let config = worker.config();
-        let joins_cluster = prepare_first(&**host, &config, router, &first.0, &first.1)?;
+        let joins_cluster = prepare_first(&**host, &config, &first.0, &first.1)?;
 
         let count = layout::read_label(&*first.1)?.map_or(1, |label| label.members.len());
         let mut found = vec![first];

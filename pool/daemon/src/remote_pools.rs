@@ -1,5 +1,5 @@
 //! Reaches the unreplicated pools of other nodes. The router addresses such a pool as `POOL@NODE`, and the list of a node's pools as
-//! `@NODE`. A node of release 0.3 declines both, because it has no pool of such a name.
+//! `@NODE`.
 //!
 //! Each node also announces its list, and the others store it. While the node is down, they thus know which pools miss a change.
 
@@ -121,7 +121,7 @@ impl PoolManager {
             match listed.or_else(|| announced.remove(&node)) {
                 Some(names) => found.pools.extend(names.iter().map(|pool| format!("{pool}@{node}"))),
                 None => {
-                    found.unreached.push(format!("node {node} (it is down, cut off, or runs release 0.3)"));
+                    found.unreached.push(format!("node {node} (it is down or cut off)"));
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Forwards commands to the node that serves a pool. A request goes to all members of a cluster group. The serving node replies, and
 //! the others decline, so no node needs to know where a pool is.
 //!
-//! An announcement is sent as a request for a pool without a name, which release 0.3 merely declines.
+//! An announcement is sent as a request for a pool without a name.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -59,7 +59,7 @@ struct Message {
     /// A random number that pairs a request with its replies.
     id: u64,
     body: Body,
-    /// The latest pool format that the sender reads. Release 0.3 omits it.
+    /// The latest pool format that the sender reads. Without it, release 0.4 would create shared pools of format 1.
     #[serde(default)]
     format: Option<u32>,
     /// Whether the sender reads the additions to format 2: borrowed metadata, and each volume's sector sizes. Release 0.4 omits it.

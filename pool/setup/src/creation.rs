@@ -111,7 +111,6 @@ impl PoolSetup {
         let paths = [vec![disk.path.clone()], std::mem::take(&mut disk.more_paths)].concat();
         let pairs = pair_disks(&paths, &options.peer_disk)?;
         self.further_disks = pairs.len() as u32 - 1;
-        ensure!(self.format != Some(1) || pairs.len() == 1, "several disks need format 2");
 
         let is_replicated = options.peer.is_some();
         let is_new = self.existing()?.is_none();

@@ -35,7 +35,7 @@ struct PoolWorkload {
     target: String,
     /// Whether hosts may still use the address of the node that had the pool alone.
     accepts_node_addresses: bool,
-    format: Option<u32>,
+    format: u32,
     further_disks: u32,
 }
 
@@ -66,7 +66,7 @@ impl Workload for PoolWorkload {
 
     fn format(&self, name: &str, device: &str) -> Option<Step> {
         Some(Step::PoolDisk(DiskRequest {
-            format: self.format,
+            format: Some(self.format),
             further_disks: self.further_disks,
             ..DiskRequest::new(name, DiskAction::FormatReplica(device.to_owned()))
         }))
@@ -98,40 +98,13 @@ impl ReplicaNode {
 }
 
 impl PoolSetup {
-    /// Chooses the format of a new pool, and refuses a peer that cannot read that of an existing one.
-    fn workload(&mut self, spec: &ReplicatedSpec) -> Result<PoolWorkload> {
+    fn workload(&self, spec: &ReplicatedSpec) -> Result<PoolWorkload> {
         spec.check()?;
-        let readable = self
-            .runner
-            .hosts
-            .facts(&Host::remote(&spec.peer), FactsRequest::default())?
-            .pool_format
-            .unwrap_or(1)
-            .min(LATEST_FORMAT);
-        let existing = match self.existing()? {
-            Some(_) if readable < LATEST_FORMAT => self.client.pool(&self.name)?.format,
-            _ => None,
-        };
-
-        let format = existing.or(self.format).unwrap_or(readable);
-        ensure!(
-            format <= readable,
-            "{} cannot read pools of format {format}; upgrade Plinth there",
-            spec.peer
-        );
-        if readable < LATEST_FORMAT {
-            self.warn(format!(
-                "{} runs an older release, so the pool has format {format}; see `plinth pool upgrade`",
-                spec.peer
-            ));
-        }
-
-        ensure!(format > 1 || self.further_disks == 0, "several disks need format 2");
 
         Ok(PoolWorkload {
             target: crate::target_name::for_new_pool(&spec.service)?,
             accepts_node_addresses: spec.data.is_kept(),
-            format: Some(format),
+            format: self.format.unwrap_or(LATEST_FORMAT),
             further_disks: self.further_disks,
         })
     }

@@ -16,7 +16,7 @@ pub struct PoolSetup {
     pub name: String,
     /// Whether data on new disks may be destroyed.
     pub overwrite: bool,
-    /// The format of a new pool, instead of the latest one that all of its nodes read.
+    /// The format of a new pool, instead of the latest one. Only tests set it.
     pub format: Option<u32>,
     /// How many disks a new pool gets after its first one.
     pub further_disks: u32,

@@ -39,9 +39,9 @@ impl Pool {
         rig.start(daemon_options);
 
         let disk = rig.image("disk", 64);
-        let field = |line: &str, name: &str| rig.json(&words(line))[name].as_str().unwrap().to_owned();
-        let target = field(&format!("pool create tank --disk {disk} --format {format}"), "target");
-        let secret = field("host create a --initiator iqn.2001-04.com.example:a", "secret");
+        let target = rig.create_pool(&disk, format)["target"].as_str().unwrap().to_owned();
+        let host = rig.json(&words("host create a --initiator iqn.2001-04.com.example:a"));
+        let secret = host["secret"].as_str().unwrap().to_owned();
 
         rig.run(&words("host create b --no-chap --initiator iqn.2001-04.com.example:b"));
         Pool { rig, disk, target, secret }

@@ -283,9 +283,9 @@ pub enum AccessEdit {
     UpdateHost(String, HostUpdate),
     /// Deletes a host that has no mappings of its own.
     DeleteHost(String),
-    /// Creates a token.
+    /// Creates a token with the default scope. Only release 0.4 sends this.
     CreateToken(String, Token),
-    /// Creates a token that does not have the default scope.
+    /// Creates a token with the default terms.
     CreateScopedToken(String, Token, TokenScope),
     /// Creates a token that does not have the default terms.
     CreateTokenWithTerms(String, Token, TokenScope, TokenTerms),
@@ -294,12 +294,10 @@ pub enum AccessEdit {
 }
 
 impl AccessEdit {
-    /// Creates a token, if possible with a request that earlier releases understand.
+    /// Creates a token, if possible with a request that release 0.4 understands.
     pub fn create_token(name: &str, token: Token, scope: TokenScope, terms: TokenTerms) -> AccessEdit {
         if terms != TokenTerms::default() {
             AccessEdit::CreateTokenWithTerms(name.to_owned(), token, scope, terms)
-        } else if scope == TokenScope::default() {
-            AccessEdit::CreateToken(name.to_owned(), token)
         } else {
             AccessEdit::CreateScopedToken(name.to_owned(), token, scope)
         }

@@ -125,13 +125,13 @@ pub struct PoolView {
 /// The part of a [`PoolView`] that only the serving node knows.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct PoolDetails {
-    /// The format of its disks. Release 0.3 omits it.
+    /// The format of its disks.
     #[serde(default)]
     pub format: Option<u32>,
-    /// The pool's UUID. Release 0.3 omits it.
+    /// The pool's UUID.
     #[serde(default)]
     pub uuid: String,
-    /// The sector size of its volumes. Release 0.3 omits it.
+    /// The sector size of its volumes.
     #[serde(default)]
     pub sector_bytes: u32,
     /// See [`PoolView::disks`].

@@ -31,8 +31,8 @@ pub struct NewPool {
     /// The name of its iSCSI target, instead of a generated one.
     #[schemars(pattern(patterns::ISCSI_NAME))]
     pub iqn: Option<String>,
-    /// The format of its disks, instead of the latest one that its nodes read.
-    #[schemars(range(min = 1, max = LATEST_FORMAT))]
+    /// The format of its disks. New pools always have the latest one.
+    #[schemars(range(min = LATEST_FORMAT, max = LATEST_FORMAT))]
     pub format: Option<u32>,
     /// Makes it highly available.
     pub failover: Option<Failover>,
@@ -407,8 +407,8 @@ impl PoolProcedure {
                 check_disk_count(disks)?;
                 iqn.as_deref().map_or(Ok(()), names::check_target)?;
                 require(
-                    format.is_none_or(|format| (1..=LATEST_FORMAT).contains(&format)),
-                    &format!("invalid format: expected 1 to {LATEST_FORMAT}"),
+                    format.is_none_or(|format| format == LATEST_FORMAT),
+                    &format!("invalid format: expected {LATEST_FORMAT}"),
                 )?;
                 failover.as_ref().map_or(Ok(()), Failover::check)
             }

@@ -139,7 +139,6 @@ impl PoolCommands<'_, '_, '_> {
         self.run_procedure(Procedure::Create {
             new,
             overwrite: false,
-            format: None,
             shared: true,
             adopt: Some(uuid),
             force,

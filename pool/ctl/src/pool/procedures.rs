@@ -17,6 +17,9 @@ use super::PoolCommands;
 use crate::operands::pool_name;
 use crate::session::joined;
 
+/// If this variable is set, a new pool gets format 1. It lets the tests check that such pools are served and upgraded.
+const TEST_FORMAT_1: &str = "PLINTH_TEST_FORMAT_1";
+
 #[derive(Debug, Subcommand)]
 pub enum Procedure {
     /// Create a pool on this host, or with --peer or --shared, a pool that fails over
@@ -26,9 +29,6 @@ pub enum Procedure {
         /// Destroy existing data on the disks
         #[arg(long)]
         overwrite: bool,
-        /// The format of its disks; release 0.3 reads only format 1
-        #[arg(long, value_parser = clap::value_parser!(u32).range(1..=2), conflicts_with = "adopt")]
-        format: Option<u32>,
         /// All nodes of this cluster reach the disk under this name: it is a shared LUN, or rbd:POOL/IMAGE
         #[arg(long, group = "failover", requires = "address", conflicts_with_all = ["witness", "quorum_disk", "peer_disk", "token"])]
         shared: bool,
@@ -198,11 +198,10 @@ impl Procedure {
         names::check_pool(&pool.name)?;
 
         Ok(match procedure {
-            PoolProcedure::Create(api::NewPool { name: _, disks, overwrite, iqn, format, failover }) => {
+            PoolProcedure::Create(api::NewPool { name: _, disks, overwrite, iqn, format: _, failover }) => {
                 Procedure::Create {
                     new: NewPool { pool, disk: disks, iqn },
                     overwrite,
-                    format,
                     shared: failover.as_ref().is_some_and(|failover| failover.shared),
                     adopt: None,
                     force: false,
@@ -280,7 +279,8 @@ impl PoolCommands<'_, '_, '_> {
 
     pub(super) fn run_procedure(&mut self, procedure: Procedure) -> Result<()> {
         let (pool, overwrite) = procedure.subject();
-        let format = if let Procedure::Create { format, .. } = procedure { format } else { None };
+        let is_new = matches!(procedure, Procedure::Create { adopt: None, .. });
+        let format = self.session.t.variable(TEST_FORMAT_1).filter(|_| is_new).map(|_| 1);
         let mut setup = PoolSetup { format, overwrite, ..self.setup(pool) };
 
         for question in &self.questions(&pool.name, &procedure)? {

@@ -36,7 +36,6 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
         Procedure::Create {
             new: NewPool { pool, disk, iqn },
             overwrite,
-            format,
             shared,
             adopt: None,
             force: false,
@@ -48,7 +47,7 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
                 disks: disk,
                 overwrite,
                 iqn,
-                format,
+                format: None,
                 failover,
             })
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use pool_catalog::api::DiskChange;
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::operations::{LATEST_FORMAT, PoolKind};
+use pool_client::operations::PoolKind;
 use pool_store::layout;
 use reactor::SystemEntropy;
 use replicator_wire::DiskState;
@@ -12,7 +12,7 @@ use replicator_wire::DiskState;
 use super::{Replacement, ServedPool};
 use crate::disk_names;
 use crate::disks::PoolDisk;
-use crate::members::{Member, open_raw, readable_format};
+use crate::members::{Member, open_raw};
 
 /// A clone or a detached disk that is older than this does not fit the pool's other disks.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(60);
@@ -174,18 +174,13 @@ impl ServedPool {
             return Err(ErrorKind::Unavailable.error("a copy is not up to date; see `plinth pool show`"));
         }
 
-        let host = &*self.target.host;
-        let is_shared = self.worker.config().definition.kind == PoolKind::Shared;
-        self.members.first().integrity.check_upgrade(host)?;
-        if is_shared && readable_format(host, &self.router) < LATEST_FORMAT {
-            return Err(ErrorKind::Refused.error("a node is down or runs an older release; upgrade and start Plinth on all nodes of the cluster"));
-        }
+        self.members.first().integrity.check_upgrade(&*self.target.host)?;
 
         let changed = self.pool.upgrade(is_dry_run, &mut self.target)?;
         if !is_dry_run {
             self.members.follow(&*self.target.host, self.pool.labels());
             // A shared pool gets its checksums when it is opened.
-            self.needs_reopening = is_shared;
+            self.needs_reopening = self.worker.config().definition.kind == PoolKind::Shared;
         }
 
         Ok(changed)

@@ -69,7 +69,7 @@ impl ServedPool {
         is_adopted: bool,
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
-        let mut members = Members::open(host, worker, router, first)?;
+        let mut members = Members::open(host, worker, first)?;
         let mut target =
             TargetFrontend::create(Arc::clone(host), Arc::clone(router), config.clone(), worker.keeper())?;
 

@@ -140,7 +140,7 @@ impl StackUnderTest for PoolStack {
         let token = fixture.hosts.env.options.token;
         let commands = format!(
             "set -e
-            plinth pool create tank --disk /srv/a --format 1 --peer {peer} --witness {witness} --address {ADDRESS} --iqn {IQN} --token {token}
+            PLINTH_TEST_FORMAT_1=1 plinth pool create tank --disk /srv/a --peer {peer} --witness {witness} --address {ADDRESS} --iqn {IQN} --token {token}
             plinth host create app --no-chap --initiator iqn.2026-11.org.plinth.e2e:1
             plinth volume create tank/db --size 48M
             plinth volume map tank/db --host app --lun 1"
