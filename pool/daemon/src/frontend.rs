@@ -342,8 +342,10 @@ impl Frontend for TargetFrontend {
     }
 
     fn all_nodes_know_sector_sizes(&self) -> bool {
+        // A node that is down may have been downgraded since, and would then serve the volume with the wrong sectors.
         !self.pool.kind.is_clustered()
-            || self.router.all_know_sector_sizes(&crate::members::cluster_nodes(&*self.host))
+            || self.router.wait_for_members(&crate::members::cluster_nodes(&*self.host))
+                && self.router.all_nodes_run(ha_node::Release::V0_5)
     }
 
     fn expects_reconnects(&self) -> bool {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use base::{Entropy, NodeId, lock, shell_command};
 use ha_engine::Group;
+use ha_node::Release;
 use ha_node::group::{GroupEvent, GroupSendError, MESSAGE_BYTES_MAX};
 use pool_catalog::api::typed::Reply;
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
@@ -50,8 +51,8 @@ const PART_BYTES: usize = MESSAGE_BYTES_MAX / 4;
 const REPLY_BYTES_MAX: usize = 16 << 20;
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
-const FORMAT_ATTEMPTS: usize = 50;
-const FORMAT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MEMBER_POLLS: usize = 50;
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Serialize, Deserialize)]
 struct Message {
@@ -62,9 +63,6 @@ struct Message {
     /// The latest pool format that the sender reads. Without it, release 0.4 would create shared pools of format 1.
     #[serde(default)]
     format: Option<u32>,
-    /// Whether the sender reads the additions to format 2: borrowed metadata, and each volume's sector sizes. Release 0.4 omits it.
-    #[serde(default)]
-    reads_additions: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -97,10 +95,6 @@ struct RouterState {
     /// Set while this node is an active member.
     group: Option<Arc<Group>>,
     members: BTreeSet<NodeId>,
-    /// The latest pool format of the members that have sent something since the last change of membership.
-    formats: HashMap<NodeId, u32>,
-    /// The nodes whose latest message said that they read the additions to format 2. A node that is down stays listed.
-    addition_readers: BTreeSet<NodeId>,
     pending: HashMap<u64, PendingRequest>,
 }
 
@@ -112,7 +106,7 @@ pub(crate) struct Router {
 }
 
 fn send(group: &Group, id: u64, body: Body) -> PoolResult {
-    let message = Message { version: VERSION, id, body, format: Some(LATEST_FORMAT), reads_additions: true };
+    let message = Message { version: VERSION, id, body, format: Some(LATEST_FORMAT) };
     let bytes = serde_json::to_vec(&message).map_err(|e| ErrorKind::Invalid.error(e))?;
     group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
         GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),
@@ -212,47 +206,26 @@ impl Router {
         }
     }
 
-    /// Whether all of these nodes reply, and serve each volume with its own sector sizes.
-    pub fn all_know_sector_sizes(&self, nodes: &[NodeId]) -> bool {
-        self.readable_format(nodes).is_some()
-            && nodes.iter().all(|node| lock(&self.state).addition_readers.contains(node))
+    /// Whether every node in cluster.conf is known to run at least `release`. One that is down counts with its last known release.
+    pub fn all_nodes_run(&self, release: Release) -> bool {
+        let group = lock(&self.state).group.clone();
+
+        group.is_some_and(|group| group.cluster_version().all_nodes >= release)
     }
 
-    /// The latest pool format that all of these nodes read. It is unknown if one of them does not reply.
-    pub fn readable_format(&self, nodes: &[NodeId]) -> Option<u32> {
-        for _ in 0..FORMAT_ATTEMPTS {
+    /// Waits a few seconds until this node is active and all of `nodes` are members. Returns whether that is so.
+    pub fn wait_for_members(&self, nodes: &[NodeId]) -> bool {
+        for _ in 0..MEMBER_POLLS {
             let state = lock(&self.state);
-            let known: Option<Vec<&u32>> = nodes.iter().map(|node| state.formats.get(node)).collect();
-            if let Some(formats) = known {
-                return formats.into_iter().copied().min();
+            if state.group.is_some() && nodes.iter().all(|node| state.members.contains(node)) {
+                return true;
             }
 
-            // Each member declines this. After an error, the next attempt sends it again.
-            let group = state.group.clone();
             drop(state);
-            if let Some(group) = group {
-                drop(send(&group, 0, Body::Request { pool: String::new(), request: Value::Null }));
-            }
-            std::thread::sleep(FORMAT_RETRY_DELAY);
+            std::thread::sleep(MEMBER_POLL_INTERVAL);
         }
 
-        None
-    }
-
-    /// Whether `nodes` and all members are known to open a pool whose metadata has borrowed data space.
-    pub fn all_read_borrowed_metadata(&self, nodes: &[NodeId]) -> bool {
-        let state = lock(&self.state);
-
-        nodes.iter().chain(&state.members).all(|node| state.addition_readers.contains(node))
-    }
-
-    /// Remembers what a node's latest message says that it reads.
-    fn record_abilities(&self, node: NodeId, format: Option<u32>, reads_additions: bool) {
-        let mut state = lock(&self.state);
-
-        state.formats.insert(node, format.unwrap_or(1));
-        state.addition_readers.remove(&node);
-        state.addition_readers.extend(reads_additions.then_some(node));
+        false
     }
 
     fn on_reply(&self, from: NodeId, id: u64, part: Option<(String, bool)>) {
@@ -292,7 +265,6 @@ impl Router {
         let mut state = lock(&self.state);
         change(&mut state);
         state.pending.clear();
-        state.formats.clear();
     }
 }
 
@@ -331,14 +303,12 @@ fn run_membership(manager: &Weak<impl RouterHost>) -> Option<()> {
 
 fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes: &[u8]) {
     let warn = |error| tracing::warn!(%error, "cannot reply to a pool request from another node");
-    let Ok(Message { version: VERSION, id, body, format, reads_additions }) = serde_json::from_slice(bytes)
-    else {
+    let Ok(Message { version: VERSION, id, body, .. }) = serde_json::from_slice(bytes) else {
         return tracing::warn!(%from, "ignoring a pool message of an unknown version");
     };
 
-    manager.router().record_abilities(from, format, reads_additions);
-
     let (pool, request) = match body {
+        // Release 0.4 asks for the format with an empty request, which is declined below.
         Body::Request { pool, request } if pool.is_empty() && !request.is_null() => {
             if let Err(error) = manager.on_announcement(request) {
                 tracing::warn!(%error, %from, "cannot record another node's pools");
@@ -368,46 +338,5 @@ fn on_message(manager: &impl RouterHost, group: &Arc<Group>, from: NodeId, bytes
         Err(e) => reply(Err(ErrorKind::Refused.error(format!(
             "upgrade the node that serves pool {pool}: it does not support this request: {e}"
         )))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
-
-    fn set_members(router: &Router, members: &[NodeId]) {
-        router.reset(|state| state.members = members.iter().copied().collect());
-        router.record_abilities(NODES[0], Some(LATEST_FORMAT), true);
-    }
-
-    #[test]
-    fn metadata_does_not_grow_while_a_node_of_release_0_4_reboots() {
-        let router = Router::default();
-        set_members(&router, &NODES);
-        router.record_abilities(NODES[1], Some(2), false);
-        assert!(!router.all_read_borrowed_metadata(&NODES));
-
-        set_members(&router, &NODES[..1]);
-        assert!(!router.all_read_borrowed_metadata(&NODES), "it may return with the same release");
-
-        set_members(&router, &NODES);
-        router.record_abilities(NODES[1], Some(LATEST_FORMAT), true);
-        assert!(router.all_read_borrowed_metadata(&NODES));
-    }
-
-    #[test]
-    fn upgraded_node_allows_metadata_growth_until_it_is_downgraded() {
-        let router = Router::default();
-        set_members(&router, &NODES);
-        router.record_abilities(NODES[1], Some(LATEST_FORMAT), true);
-
-        set_members(&router, &NODES[..1]);
-        assert!(router.all_read_borrowed_metadata(&NODES));
-
-        set_members(&router, &NODES);
-        router.record_abilities(NODES[1], Some(2), false);
-        assert!(!router.all_read_borrowed_metadata(&NODES));
     }
 }

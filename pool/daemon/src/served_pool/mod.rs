@@ -6,6 +6,7 @@ mod kept_state;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ha_node::Release;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, Timing};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
@@ -43,8 +44,6 @@ pub(crate) struct ServedPool {
     name: String,
     worker: Arc<PoolWorker>,
     router: Arc<Router>,
-    /// The nodes in cluster.conf when the pool was opened.
-    cluster_nodes: Vec<base::NodeId>,
     mirrors: Mirrors,
     pub target: TargetFrontend,
     pub pool: OpenPool,
@@ -92,7 +91,6 @@ impl ServedPool {
             name: config.definition.name,
             worker: Arc::clone(worker),
             router: Arc::clone(router),
-            cluster_nodes: crate::members::cluster_nodes(&**host),
             mirrors: Mirrors::new(Arc::clone(worker), Arc::clone(listeners)),
             target,
             pool,
@@ -224,7 +222,7 @@ impl ServedPool {
         // A node with release 0.4 could no longer take the pool over, even if it is only rebooting now.
         if !self.worker.config().definition.kind.is_clustered()
             || self.pool.has_grown_metadata()
-            || self.router.all_read_borrowed_metadata(&self.cluster_nodes)
+            || self.router.all_nodes_run(Release::V0_5)
         {
             self.pool.allow_metadata_growth();
         } else {
