@@ -257,7 +257,7 @@ pub struct Completion {
     pub max_age_seconds: u64,
 }
 
-/// A step of a transfer. Mirrors exchange these in postcard, so new variants go last. Those after `Abort` need revision 1 of the protocol.
+/// A step of a transfer. Mirrors exchange these in postcard, so new variants go last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferRequest {
     /// Asks for the mirror's role and copies.

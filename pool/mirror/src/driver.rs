@@ -1,9 +1,9 @@
 //! The sequence of requests that transfers one copy.
 
+use pool_catalog::PoolResult;
 use pool_catalog::api::SyncMode;
 use pool_catalog::mirrors::{Mirror, MirrorRole};
 use pool_catalog::stream::{TransferReply, TransferRequest};
-use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::endpoint::{Endpoint, unexpected_reply};
 use crate::verification::{Verification, repair_known_damage, verify};
@@ -43,15 +43,8 @@ pub fn replicate(
         return Ok(false);
     }
 
-    let can_verify = from.can_verify() && to.can_verify();
-    if verification == Verification::Required && !can_verify {
-        return Err(ErrorKind::Refused.error("the other site cannot verify a copy; upgrade Plinth there"));
-    }
-
     // A change to a part of a damaged chunk would fail, so the repair comes first.
-    if can_verify {
-        repair_known_damage(from, to, end)?;
-    }
+    repair_known_damage(from, to, end)?;
 
     from.call(TransferRequest::Seek(position))?;
     let mut reads = 0;
@@ -82,7 +75,7 @@ pub fn replicate(
         to.receive()?;
     }
 
-    if can_verify && verification != Verification::None {
+    if verification != Verification::None {
         verify(from, to, end, &mut progress)?;
     }
 

@@ -7,11 +7,6 @@ use pool_catalog::{ErrorKind, PoolError, PoolResult};
 pub trait Endpoint {
     /// How many requests may be unanswered.
     fn window(&self) -> usize;
-    /// Whether it can compare and repair a copy. That is known once it has replied.
-    fn can_verify(&self) -> bool {
-        true
-    }
-
     /// Sends a request.
     fn send(&mut self, request: TransferRequest) -> PoolResult;
     /// Waits for the next reply.

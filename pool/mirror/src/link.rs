@@ -23,7 +23,7 @@ use crate::MESSAGE_BYTES_MAX;
 use crate::endpoint::Endpoint;
 
 const GREETING: [u8; 9] = *b"PLINTHMR\x01";
-/// Follows each message. Release 0.3 has revision 0: it sends none, and ignores it.
+/// Follows each message. Without it, release 0.4 would neither verify nor repair a copy.
 const REVISION: u8 = 1;
 const NOISE_BYTES: usize = 48;
 const TAG_BYTES: usize = 16;
@@ -93,7 +93,6 @@ pub struct Link<S> {
     /// The underlying stream.
     pub stream: S,
     keys: TransportState,
-    peer_revision: u8,
 }
 
 impl<S: Read + Write> Link<S> {
@@ -123,7 +122,7 @@ impl<S: Read + Write> Link<S> {
             }
         };
 
-        Ok(Link { stream, keys: noise.into_transport_mode().map_err(forged)?, peer_revision: 0 })
+        Ok(Link { stream, keys: noise.into_transport_mode().map_err(forged)? })
     }
 
     /// Accepts a connection for the mirror that `find` returns with its key. Only the first request proves that it is not a replay.
@@ -148,7 +147,7 @@ impl<S: Read + Write> Link<S> {
         noise.read_message(&message, &mut []).map_err(forged)?;
         write_handshake(&mut stream, &[ACCEPTED], &mut noise)?;
 
-        Ok((Link { stream, keys: noise.into_transport_mode().map_err(forged)?, peer_revision: 0 }, mirror))
+        Ok((Link { stream, keys: noise.into_transport_mode().map_err(forged)? }, mirror))
     }
 
     /// Sends a message.
@@ -179,9 +178,9 @@ impl<S: Read + Write> Link<S> {
             bytes.extend_from_slice(&part[..len]);
 
             if len < RECORD_BYTES_MAX {
-                let (message, rest) = postcard::take_from_bytes(&bytes).map_err(invalid)?;
-                self.peer_revision = rest.first().copied().unwrap_or(0);
-                return Ok(message);
+                return postcard::take_from_bytes(&bytes)
+                    .map(|(message, _revision)| message)
+                    .map_err(invalid);
             }
         }
 
@@ -192,10 +191,6 @@ impl<S: Read + Write> Link<S> {
 impl<S: Read + Write> Endpoint for Link<S> {
     fn window(&self) -> usize {
         WINDOW
-    }
-
-    fn can_verify(&self) -> bool {
-        self.peer_revision > 0
     }
 
     fn send(&mut self, request: TransferRequest) -> PoolResult {

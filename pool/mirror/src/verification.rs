@@ -12,9 +12,9 @@ use crate::endpoint::{Endpoint, unexpected_reply};
 pub enum Verification {
     /// Only the new data and known damage are checked.
     None,
-    /// It does, unless the other site runs release 0.3.
-    IfSupported,
-    /// It does, or fails.
+    /// It does, because the volumes are about to change sites.
+    BeforeHandOver,
+    /// It does, because the operator has asked for that.
     Required,
 }
 

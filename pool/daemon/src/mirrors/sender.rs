@@ -195,7 +195,7 @@ impl Sender {
         let mode = waiting.iter().map(|(_, ticket)| ticket.mode).max().unwrap_or(SyncMode::Resume);
         let verification = match mode {
             _ if waiting.iter().any(|(_, ticket)| ticket.mode == SyncMode::Verify) => Verification::Required,
-            SyncMode::HandOver if !self.has_verified => Verification::IfSupported,
+            SyncMode::HandOver if !self.has_verified => Verification::BeforeHandOver,
             _ => Verification::None,
         };
 
@@ -216,7 +216,7 @@ impl Sender {
         let result = lock(&self.run.as_ref()?.state).result.take()?;
         let run = self.run.take()?;
         self.interrupted = lock(&run.state).progress;
-        self.has_verified |= result.is_ok() && run.verification == Verification::IfSupported;
+        self.has_verified |= result.is_ok() && run.verification == Verification::BeforeHandOver;
 
         let is_transient = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable);
         for (_, ticket) in self.tickets.iter_mut().filter(|(id, _)| run.tickets.contains(id) && !is_transient)
