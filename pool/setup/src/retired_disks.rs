@@ -3,9 +3,11 @@
 //! Such a disk is the only second copy until the resync ends, so it is erased only then. A file lists it meanwhile, so that a repeated
 //! command continues.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use base::Root;
 use ha_setup::erasure::Erasure;
 use ha_setup::facts::DiskUsage;
 use ha_setup::steps::Step;
@@ -41,23 +43,28 @@ impl state::Stored for RetiredDisks {
     const VERSION: u32 = 1;
 }
 
-impl PoolSetup {
-    fn retired_disks_file(&self) -> std::path::PathBuf {
-        self.root().join(format!("/var/lib/plinth/retired-{}", self.name))
+/// The file that lists a pool's retired disks.
+struct RetiredList(PathBuf);
+
+impl RetiredList {
+    fn of(root: &Root, pool: &str) -> RetiredList {
+        RetiredList(root.join(format!("/var/lib/plinth/retired-{pool}")))
     }
 
-    fn retired_disks(&self) -> Result<Vec<RetiredDisk>> {
-        Ok(state::read::<RetiredDisks>(&self.retired_disks_file())?.unwrap_or_default().disks)
+    fn read(&self) -> Result<Vec<RetiredDisk>> {
+        Ok(state::read::<RetiredDisks>(&self.0)?.unwrap_or_default().disks)
     }
 
-    fn store_retired_disks(&self, disks: Vec<RetiredDisk>) -> Result<()> {
+    fn store(&self, disks: Vec<RetiredDisk>) -> Result<()> {
         if disks.is_empty() {
-            return Ok(ha_admin::files::remove(&self.retired_disks_file())?);
+            return Ok(ha_admin::files::remove(&self.0)?);
         }
 
-        Ok(state::write(&self.retired_disks_file(), &RetiredDisks { disks }, 0o644)?)
+        Ok(state::write(&self.0, &RetiredDisks { disks }, 0o644)?)
     }
+}
 
+impl PoolSetup {
     /// Lists a disk that is about to be replaced.
     pub(crate) fn record_retired_disk(
         &mut self,
@@ -69,12 +76,13 @@ impl PoolSetup {
             return self.runner.perform(&format!("erase {path} after the resync"), || Ok(())).map(drop);
         }
 
-        let mut disks = self.retired_disks()?;
+        let list = RetiredList::of(&self.root(), &self.name);
+        let mut disks = list.read()?;
         disks.retain(|disk| disk.side != node.side || disk.path != path);
         anyhow::ensure!(disks.len() < DISKS_MAX, "too many replaced disks wait for a resync");
 
         disks.push(RetiredDisk { side: node.side, volume, path: path.to_owned(), is_checked: false });
-        self.store_retired_disks(disks)
+        list.store(disks)
     }
 
     /// Whether a listed disk holds the pool, and nothing uses it.
@@ -124,7 +132,8 @@ impl PoolSetup {
 
     /// Erases the listed disks after the resync, and returns whether there were any.
     pub(crate) fn erase_retired_disks(&mut self) -> Result<bool> {
-        let mut disks = self.retired_disks()?;
+        let list = RetiredList::of(&self.root(), &self.name);
+        let mut disks = list.read()?;
         if disks.is_empty() || self.is_dry_run() {
             return Ok(false);
         }
@@ -154,9 +163,7 @@ impl PoolSetup {
 
         let volumes = Vec::from_iter(disks.iter().map(|disk| disk.volume));
         let erasures = Vec::from_iter(disks.iter().map(|disk| (node_of(disk), disk.path.clone())));
-        self.store_retired_disks(
-            disks.into_iter().map(|disk| RetiredDisk { is_checked: true, ..disk }).collect(),
-        )?;
+        list.store(disks.into_iter().map(|disk| RetiredDisk { is_checked: true, ..disk }).collect())?;
         if erasures.is_empty() {
             return Ok(true);
         }
@@ -174,6 +181,6 @@ impl PoolSetup {
             self.runner.apply_or_warn(&node.host, &step, &consequence);
         }
 
-        self.store_retired_disks(Vec::new()).map(|()| true)
+        list.store(Vec::new()).map(|()| true)
     }
 }
