@@ -249,7 +249,7 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     running.save(host.root());
     drop(running);
 
-    if let Err(error) = replicator_local::reconcile_disks(host.root(), &replicator.persisted_config()) {
+    if let Err(error) = replicator_local::migrate_disk_bindings(host.root(), &replicator.persisted_config()) {
         tracing::warn!(%error, "cannot update the identities of the replicas' disks");
     }
 
