@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use pool_catalog::PoolResult;
 use pool_catalog::stream::{TransferReply, TransferRequest, UNIT_BYTES, UnitDigests};
 
-use crate::driver::{Endpoint, unexpected_reply};
+use crate::endpoint::{Endpoint, unexpected_reply};
 
 /// Whether a transfer compares the whole copy with its source, which reads both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verification {
     /// Only the new data and known damage are checked.
     None,
-    /// It does, unless the other site runs release 0.3.
-    IfSupported,
-    /// It does, or fails.
+    /// It does, because the volumes are about to change sites.
+    BeforeHandOver,
+    /// It does, because the operator has asked for that.
     Required,
 }
 
