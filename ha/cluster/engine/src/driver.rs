@@ -10,6 +10,7 @@ use std::{io, mem};
 use base::{Mono, NodeIncarnation};
 use ha_conf::Quorumd;
 use ha_local::node_addresses::{AddressProblem, NodeAddresses};
+use ha_node::group::GroupEvent;
 use ha_node::{
     ConfChange, ConfRejection, ConfigurationJob, Cx, DrillCheck, FenceRun, Node, NodeConfig, NodeEvent,
     NodeOutput, StatusReporter, Timing,
@@ -333,6 +334,7 @@ impl Driver {
         }
 
         self.update_quorum_device(cx);
+        self.groups.set_cluster_version(self.node.cluster_version());
         self.groups.renew(self.node.lease_expiry());
     }
 
@@ -465,7 +467,14 @@ impl Driver {
                 rejoin::announce(&self.node, &self.agent, &self.announced_epoch);
             }
             NodeEvent::Left => self.has_left = true,
-            NodeEvent::Group { group, event: group_event } => self.groups.deliver(&group, group_event),
+            NodeEvent::Group { group, event: group_event } => {
+                // A reader that sees a new member must also see that member's release.
+                if matches!(group_event, GroupEvent::Members(_)) {
+                    self.groups.set_cluster_version(self.node.cluster_version());
+                }
+
+                self.groups.deliver(&group, group_event);
+            }
             _ => {}
         }
     }

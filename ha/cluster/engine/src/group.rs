@@ -33,6 +33,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use base::Mono;
+use ha_node::ClusterVersion;
 use ha_node::group::{GroupEvent, GroupJoinError, GroupSendError};
 
 use super::driver::Inbox;
@@ -51,6 +52,7 @@ struct EventQueueState {
     events: VecDeque<GroupEvent>,
     bytes: usize,
     ended: bool,
+    cluster_version: ClusterVersion,
 }
 
 /// The queue in which the cluster thread puts a group's events.
@@ -110,6 +112,8 @@ struct MembershipEntry {
     active: bool,
     /// Whether the member has been active and has not been evicted since.
     holds_resources: bool,
+    /// The version in `queue`. With this copy, the cluster thread takes the lock only for a change.
+    cluster_version: ClusterVersion,
 }
 
 /// The node's group memberships, owned by the cluster thread.
@@ -119,7 +123,7 @@ pub(super) struct GroupMemberships(BTreeMap<String, MembershipEntry>);
 impl GroupMemberships {
     /// Delivers an event to a group's queue.
     pub fn deliver(&mut self, group: &str, event: GroupEvent) {
-        let Some(MembershipEntry { queue, active, holds_resources }) = self.0.get_mut(group) else {
+        let Some(MembershipEntry { queue, active, holds_resources, .. }) = self.0.get_mut(group) else {
             return;
         };
 
@@ -135,6 +139,14 @@ impl GroupMemberships {
         *active &= queue.push(event);
         if !*active {
             queue.lease_expiry_ns.store(0, Ordering::Release);
+        }
+    }
+
+    /// Publishes the cluster version to all members.
+    pub fn set_cluster_version(&mut self, version: ClusterVersion) {
+        for member in self.0.values_mut().filter(|member| member.cluster_version != version) {
+            member.cluster_version = version;
+            member.queue.lock_state().cluster_version = version;
         }
     }
 
@@ -211,6 +223,12 @@ impl Group {
         Mono::from_nanos(self.queue.lease_expiry_ns.load(Ordering::Acquire))
     }
 
+    /// Returns the lowest releases in the cluster, without waiting for the cluster thread. The version covers all nodes of the
+    /// cluster, whichever groups they have joined, and is at least as recent as the last [`GroupEvent::Members`].
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.queue.lock_state().cluster_version
+    }
+
     /// Sends a message to all members, including this one. Waits for buffer space, but not for delivery.
     pub fn send(&self, message: &[u8], timeout: Duration) -> Result<(), GroupSendError> {
         let deadline = Instant::now() + timeout;
@@ -285,7 +303,12 @@ mod tests {
         let mut memberships = GroupMemberships::default();
         memberships.0.insert(
             "g".into(),
-            MembershipEntry { queue: Arc::clone(&queue), active: true, holds_resources: true },
+            MembershipEntry {
+                queue: Arc::clone(&queue),
+                active: true,
+                holds_resources: true,
+                ..MembershipEntry::default()
+            },
         );
 
         memberships.renew(Some(Mono::NEVER));
@@ -317,7 +340,12 @@ mod tests {
             let mut memberships = GroupMemberships::default();
             memberships.0.insert(
                 "g".into(),
-                MembershipEntry { queue: Arc::clone(&queue), active: true, holds_resources: true },
+                MembershipEntry {
+                    queue: Arc::clone(&queue),
+                    active: true,
+                    holds_resources: true,
+                    ..MembershipEntry::default()
+                },
             );
 
             let reason = String::new();

@@ -25,6 +25,7 @@ mod report;
 mod startup;
 mod timing;
 mod types;
+mod version;
 
 pub use arbiter::{ARBITER_STATE_FORMAT, is_valid_arbiter_state};
 #[cfg(feature = "fuzzing")]
@@ -40,3 +41,4 @@ pub use report::StatusReporter;
 pub use startup::{LastPeerState, StartupRecord};
 pub use timing::{Timing, TimingBudget};
 pub use types::*;
+pub use version::{ClusterVersion, Release};

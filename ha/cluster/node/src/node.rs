@@ -24,6 +24,7 @@ use crate::counters::CounterTracker;
 use crate::device_lease::QuorumDeviceLease;
 use crate::group::Groups;
 use crate::startup::StartupState;
+use crate::version::PeerReleases;
 use crate::{Cx, Datagram, NodeConfig, NodeEvent, NodeOutput, Timing, log_lines};
 use groups::GroupLease;
 
@@ -87,6 +88,7 @@ pub struct Node {
     is_new: bool,
     /// Peers that refuse this incarnation, because they have seen a later one.
     refused_by: BTreeSet<NodeId>,
+    releases: PeerReleases,
     counter_tracker: CounterTracker,
     outputs: VecDeque<NodeOutput>,
 }
@@ -201,6 +203,7 @@ impl Node {
             leave_stage: LeaveStage::Staying,
             is_new: stored.is_new(),
             refused_by: BTreeSet::new(),
+            releases: PeerReleases::default(),
             counter_tracker: CounterTracker::default(),
             outputs: VecDeque::new(),
         };

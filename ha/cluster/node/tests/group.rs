@@ -10,8 +10,8 @@ use base::random::SeededRandom;
 use base::{Incarnation, Mono, NodeId};
 use plinth_ha_node::group::{GroupEvent, GroupJoinError};
 use plinth_ha_node::{
-    Addresses, ClusterKey, ConfJobKind, Cx, FenceRun, Node, NodeConfig, NodeEvent, NodeOutput,
-    PersistedMembership, StartupRecord, StoredConf,
+    Addresses, ClusterKey, ClusterVersion, ConfJobKind, Cx, FenceRun, Node, NodeConfig, NodeEvent,
+    NodeOutput, PersistedMembership, Release, StartupRecord, StoredConf,
 };
 
 const GROUP: &str = "lock";
@@ -573,4 +573,26 @@ fn rejoining_node_ignores_lock_queue_sent_for_its_earlier_join() {
         world.hosts.values().all(|h| h.lock.queue == [second, third]),
         "all nodes must have the same queue"
     );
+}
+
+#[test]
+fn node_that_is_off_counts_with_its_last_announced_release() {
+    let [first, second, third] = NODES;
+    let version = |world: &World, id| world.hosts[&id].node.cluster_version();
+    let current = ClusterVersion { members: Release::CURRENT, all_nodes: Release::CURRENT };
+
+    let mut world = World::new(&NODES);
+    assert_eq!(NODES.map(|id| version(&world, id)), [current; 3]);
+
+    world.hosts.remove(&third);
+    world.run_until(|w| w.hosts[&first].lock.members == [first, second]);
+    assert_eq!(version(&world, first), current);
+
+    // After a restart, a node cannot know what the absent one runs.
+    world.is_switch_stuck = true;
+    world.start(second, 2);
+    assert_eq!(version(&world, second), ClusterVersion::default());
+
+    world.run_until(|w| w.hosts[&second].node.view().is_some_and(|view| view.members.len() == 2));
+    assert_eq!(version(&world, second), ClusterVersion { all_nodes: Release::OLDEST, ..current });
 }

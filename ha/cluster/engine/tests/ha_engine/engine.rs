@@ -128,6 +128,7 @@ fn group_members_receive_same_events_and_one_leaves() {
     let has_both_members = |event: &GroupEvent| matches!(event, GroupEvent::Members(m) if m.all.len() == 2);
     for group in groups.iter() {
         wait_for_event(group, &has_both_members);
+        assert_eq!(group.cluster_version().all_nodes, ha_node::Release::CURRENT);
     }
 
     wait_for("valid leases", || groups.iter().all(Group::has_lease));

@@ -10,6 +10,7 @@ use ha_membership::MembershipOutput;
 
 use super::{CONFIGURATION_GROUP, FENCE_GROUP, LeaveStage, Node, fence_cx, link_cx, peers};
 use crate::configuration::{self, QuorateView};
+use crate::version::{self, PeerReleases};
 use crate::{Cx, FenceRun, LastPeerState, NodeEvent, NodeOutput, device_lease, log_lines};
 
 impl Node {
@@ -18,6 +19,8 @@ impl Node {
             LinkEvent::Up { peer, incarnation } => {
                 self.counter_tracker.record_link_up(peer);
                 self.refused_by.remove(&peer);
+                self.releases.handle_link_up(peer, incarnation);
+                self.send_to(cx, peer, &PeerReleases::ANNOUNCEMENT);
 
                 let deadtime = self.links().iter().find(|l| l.id == peer).and_then(|l| l.deadtime);
                 if let Some(longer) = deadtime.filter(|&time| time > self.timing.timers.deadtime) {
@@ -32,6 +35,9 @@ impl Node {
                 self.counter_tracker.record_link_down(cx.now, peer, self.timing.timers.deadtime);
                 self.with_membership(cx, |m, cx| m.peer_down(cx, peer));
                 self.configuration.handle_link_down(cx.now, peer);
+            }
+            LinkEvent::Message { peer, bytes } if version::is_announcement(&bytes) => {
+                self.releases.handle_announcement(peer, &bytes);
             }
             LinkEvent::Message { peer, bytes } if configuration::is_conf_message(&bytes) => {
                 self.configuration.handle_peer_message(cx.now, peer, &bytes);

@@ -13,7 +13,7 @@ use ha_quorum::QuorumStatus;
 use super::{LeaveStage, Node, fence_cx};
 use crate::api::DrillProgress;
 use crate::counters::NodeCounters;
-use crate::{Cx, Timing, log_lines};
+use crate::{ClusterVersion, Cx, Timing, log_lines};
 
 impl Node {
     /// Returns the current view.
@@ -31,6 +31,15 @@ impl Node {
     pub(super) fn is_participating(&self) -> bool {
         matches!(self.leave_stage, LeaveStage::Staying | LeaveStage::Resigning(_) | LeaveStage::LeavingGroups)
             && !self.evicted
+    }
+
+    /// Returns the lowest releases in the cluster, as far as this node knows them.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        let Some(view) = self.view() else { return ClusterVersion::default() };
+        let members = self.releases.lowest(self.me, view.members.iter().map(|member| member.id));
+        let configured = self.releases.lowest(self.me, self.conf.nodes.iter().map(|node| node.id));
+
+        ClusterVersion { members, all_nodes: configured.min(members) }
     }
 
     /// Returns the local node's ID.
