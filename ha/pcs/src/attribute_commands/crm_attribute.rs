@@ -4,7 +4,6 @@ use control::{CallError, Failure};
 use ha_conf::draft::Draft;
 use ha_conf::rm::{PROMOTION_ATTRIBUTE_PREFIX, Score, is_property};
 use ha_manager::api::{AttributeChange, AttributeRequest, PromotionScore};
-use ha_node::api::NodeStanding;
 use ha_runner::operations::{self, GetStatus};
 use serde_json::json;
 use tool::getopt::{HasArg, JSON, LongOption, OptionSpec};
@@ -17,7 +16,7 @@ use super::{
 use crate::arguments::value_of;
 use crate::attempt::CommandAttempt;
 use crate::cluster_settings::property_name;
-use crate::error::{Error, NOT_RUNNING, refuse};
+use crate::error::{Error, NOT_RUNNING};
 use crate::session::{CommonOptions, MessagePrefixes, Session};
 
 const USAGE: &str = "Usage: crm_attribute -n NAME [-N NODE] [-l LIFETIME] [-v VALUE | -D | -G] [OPTION...]
@@ -221,11 +220,10 @@ impl AttributeTarget {
     /// Stores a promotion score in the running cluster's cluster.conf. If that is impossible, a local score becomes transient.
     fn store_score(&self, session: &mut Session, node: &str, value: &str) -> Result<(), ExitError> {
         let is_local = self.is_local(session);
-        let checked = if is_local && !value.is_empty() { check_absent_nodes(session) } else { Ok(()) };
         let set = |attempt: &mut CommandAttempt| attempt.set_node_attribute(node, &self.name, value);
 
-        // cluster.conf cannot take attributes without quorum, or while an earlier release is a member.
-        let error = match checked.and_then(|()| session.run_command(&set)) {
+        // cluster.conf cannot take attributes without quorum.
+        let error = match session.run_command(&set) {
             Ok(()) => {
                 // This request makes the manager load the new file before it sees the calling agent's result.
                 tool::query::<GetStatus>(&session.t.root).map_err(|e| to_exit_error(&e))?;
@@ -275,18 +273,6 @@ impl AttributeTarget {
             }
         }
     }
-}
-
-/// Refuses the first setting that earlier releases reject while a node is absent. If that node returned with such a release, no
-/// service could start or stop.
-fn check_absent_nodes(session: &Session) -> Result<(), Error> {
-    let mut nodes = session.cluster()?.into_iter().flat_map(|cluster| cluster.nodes);
-    let Some(absent) = nodes.find(|node| node.standing != NodeStanding::Member) else { return Ok(()) };
-    if ha_conf::rm::read(&session.text()?).is_ok_and(|parsed| parsed.rm.new_syntax.is_some()) {
-        return Ok(());
-    }
-
-    refuse(format!("{} is not a member, and may run a release without node attributes", absent.name))
 }
 
 fn failure(error: &Error) -> ExitError {
