@@ -67,9 +67,15 @@ impl VersionedBytes {
 impl state::Stored for PersistedNodeState {
     const VERSION: u32 = 1;
 
+    fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
+        migrate_version_0(fields)
+    }
+
+}
+
     /// Upgrades version 0, which stored unversioned bytes in format 1 and had no startup record. The record is inferred from
     /// whether the node was ever in a cluster.
-    fn next(_: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
+    fn migrate_version_0(mut fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
         let last = if fields.get("epoch") == Some(&json!(0)) {
             LastPeerState::NeverQuorate
         } else {
@@ -83,7 +89,6 @@ impl state::Stored for PersistedNodeState {
         }
         Ok(fields)
     }
-}
 
 /// Parses the state file. Returns the next incarnation, and the state that the previous incarnation stored. Fails if the file contains
 /// values that no node would write.

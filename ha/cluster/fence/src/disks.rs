@@ -1,7 +1,7 @@
 //! Tracks the disks that each node has logged in to. If its `devices` parameter is not set, `fence_scsi` acts on the fencing node's
 //! disks. That fences the victim only if those disks include all of the victim's disks.
 //!
-//! The disk reports are not part of the agreed state, because that state uses the same format as earlier releases. A member therefore
+//! The disk reports are not part of the agreed state, whose format is fixed. A member therefore
 //! rebroadcasts the reports before it sends the agreed state to a joining node.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -107,8 +107,7 @@ pub(crate) enum FenceBroadcast {
     /// A power switch turned the node off at the sender's request, and no member is powering it on again with `method`. The sender
     /// will do so.
     PoweredOff { node: NodeId, method: String },
-    /// The sender has run the `unfence` devices of `config_version`. This message does not change [`AgreedFenceState`], because
-    /// earlier releases log and ignore it.
+    /// The sender has run the `unfence` devices of `config_version`. This message does not change [`AgreedFenceState`].
     Unfenced { member_incarnation: MemberIncarnation, config_version: u64 },
     /// The disks that `node` has logged in to. Like `Unfenced`, this message does not change [`AgreedFenceState`].
     Disks { node: NodeId, disks: BTreeSet<u64> },

@@ -7,7 +7,7 @@
 //!   Ready     nonce 8 | token 8 | association 8                            higher to lower
 //!   Initiate  token 8 | Noise message 72                                   lower to higher
 //!   Accept    token 8 | Noise message 72                                   higher to lower
-//!   Outdated  latest incarnation 8                                         to a refused node; earlier releases ignore it
+//!   Outdated  latest incarnation 8                                         to a refused node
 //!
 //! with session keys:      kind 1 | index 4 | number 8 | encrypted body | tag 16
 //!   body    stamp 8 | echo 8 | echo delay 4 | next 8 | flags 1 | reason 1 or words 8 each | sequence 8 | segment

@@ -289,7 +289,7 @@ impl Membership {
             EntryBody::Join(group) => {
                 let was_member = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
                 if was_member && entry.from != self.config.me {
-                    // An earlier release keeps the node's previous incarnation in its groups if it has skipped a view.
+                    // Inherited groups may still list the node's previous incarnation. All members must report the same events.
                     self.notify_group(&group, Vec::new(), vec![entry.from]);
                 }
 

@@ -65,8 +65,7 @@ impl Timing {
 
     /// Returns the longest time for which a view's other members continue after the quorum device's holder has released the device or
     /// fallen silent. The members stop when the holder's notification arrives, which may take two attempts, or when they lose their
-    /// links to the holder. Earlier releases use a heartbeat interval of a tenth of the deadtime, so the calculation assumes at least
-    /// that interval.
+    /// links to the holder. The calculation assumes a heartbeat interval of at least a tenth of the deadtime.
     pub fn handover(&self) -> Duration {
         self.timers.deadtime + self.timers.keepalive.max(self.timers.deadtime / 10) * 2
     }

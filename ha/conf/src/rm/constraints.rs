@@ -110,9 +110,6 @@ pub(super) fn add_colocation(
 
     // Only a promotable clone has unpromoted instances.
     supported_role(reader, primary.node, primary.qualifier, with_role.or(Some(Role::Promoted)), with.start)?;
-    if with_role.is_none() {
-        reader.require_current_release(node, "a colocation with the Unpromoted role");
-    }
 
     let with = if score == Score::ALWAYS { required_resource(reader, with) } else { with.start };
     if reader.rm.resources[resource].service == reader.rm.resources[with].service {
@@ -177,10 +174,6 @@ pub(super) fn add_order(reader: &mut RmReader, node: Xml, first: &Operand, then:
     let then = (then.resources.clone(), then_role);
     let [is_first_upward, is_then_upward] =
         [first_action, then_action].map(|action| matches!(action, Start | Promote));
-
-    if !is_first_upward {
-        reader.require_current_release(node, "an order of stop or demote");
-    }
 
     let ((first, first_role), (then, then_role)) = match (is_first_upward, is_then_upward) {
         (true, true) => (first, then),

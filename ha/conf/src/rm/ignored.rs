@@ -57,10 +57,7 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
         matching_values: &["default"],
         ..ignored_group(&["placement-strategy"], "utilization is not supported")
     },
-];
-
-/// Release 0.3 rejects these properties.
-pub(super) const LATER_PROPERTIES: &[IgnoredAttributes] = &[ignored_group(
+    ignored_group(
     &[
         "cluster-ipc-limit",
         "election-timeout",
@@ -72,9 +69,10 @@ pub(super) const LATER_PROPERTIES: &[IgnoredAttributes] = &[ignored_group(
         "transition-delay",
     ],
     "it configures a daemon that Plinth does not have",
-)];
+),
+];
 
-/// Properties that may only state Pacemaker's default, which is how Plinth behaves. Release 0.3 rejects them.
+/// Properties that may only state Pacemaker's default, which is how Plinth behaves.
 const FIXED_PROPERTIES: &[(&str, &str)] = &[
     ("enable-acl", "false"),
     ("enable-startup-probes", "true"),
@@ -89,8 +87,8 @@ pub(super) fn fixed_property_names() -> impl Iterator<Item = &'static str> {
     FIXED_PROPERTIES.iter().map(|(name, _)| *name)
 }
 
-/// Checks the properties that release 0.3 does not know.
-pub(super) fn check_later_properties(reader: &mut RmReader, rm: Xml) {
+/// Rejects any other value of the [`FIXED_PROPERTIES`].
+pub(super) fn check_fixed_properties(reader: &mut RmReader, rm: Xml) {
     for (name, expected) in FIXED_PROPERTIES {
         let Some(value) = rm.attribute(*name).map(str::trim) else { continue };
         let is_same_switch = base::parse_bool(value).is_some_and(|on| base::parse_bool(expected) == Some(on));
@@ -98,12 +96,6 @@ pub(super) fn check_later_properties(reader: &mut RmReader, rm: Xml) {
         if !is_same_switch && !value.eq_ignore_ascii_case(expected) {
             reader.report_invalid_value(rm, name, &format!("{expected}, the only supported value"));
         }
-    }
-
-    if let Some(name) =
-        fixed_property_names().chain(names(LATER_PROPERTIES)).find(|name| rm.has_attribute(*name))
-    {
-        reader.require_current_release(rm, name);
     }
 }
 

@@ -115,7 +115,6 @@ pub fn properties() -> impl Iterator<Item = &'static str> {
         .iter()
         .copied()
         .chain(ignored::names(ignored::PROPERTIES))
-        .chain(ignored::names(ignored::LATER_PROPERTIES))
         .chain(ignored::fixed_property_names())
 }
 
@@ -206,9 +205,9 @@ fn policy(reader: &mut RmReader, rm: Xml) {
             rgmanager_switches,
             &Vec::from_iter(ignored::fixed_property_names()),
         ],
-        &[ignored::PROPERTIES, ignored::LATER_PROPERTIES, ignored::META],
+        &[ignored::PROPERTIES, ignored::META],
     );
-    ignored::check_later_properties(reader, rm);
+    ignored::check_fixed_properties(reader, rm);
 
     for name in LOGGING.iter() {
         reader.note_no_effect(rm, name, "the node daemon has a single log");

@@ -40,9 +40,6 @@ pub struct Rm {
     pub events: Vec<(usize, Role)>,
     /// Top-level resources of third-party rgmanager agents, which are not run: the element's name and its line.
     pub third_party_resources: Vec<(String, u32)>,
-    /// The first setting that releases without node attributes reject, and its line. A node of such a release manages no service
-    /// while the file has this setting.
-    pub new_syntax: Option<(&'static str, u32)>,
 }
 
 impl Rm {
@@ -362,8 +359,7 @@ pub struct Op {
     pub on_fail: Option<OnFail>,
 }
 
-/// An operation that a resource agent performs. Nodes never send each other those after `Demote`, which earlier releases cannot
-/// decode.
+/// An operation that a resource agent performs. Nodes never send each other those after `Demote`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)]

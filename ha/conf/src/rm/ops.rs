@@ -108,7 +108,6 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     match (operation, role, on_fail) {
         // Many published configurations set restart on every operation.
         (Stop, _, Some(OnFail::Restart)) => {
-            reader.require_current_release(node, "on-fail=\"restart\" for a stop");
             reader.note_no_effect(
                 node,
                 "on-fail",
@@ -153,7 +152,7 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
     enabled.then_some(Op { operation, role, interval_ms, timeout_ms, on_fail })
 }
 
-/// Parses an op for one of [`TIMEOUT_ONLY`]. Nothing in it is an error, because earlier releases accepted any values.
+/// Parses an op for one of [`TIMEOUT_ONLY`]. Nothing in it is an error, because a stored cluster.conf may have any values.
 fn timeout_only_op(reader: &mut RmReader, node: Xml, operation: Operation) -> Op {
     let timeout_ms = node.attribute("timeout").and_then(|text| duration_ms(text.trim()));
     if timeout_ms.is_none() {

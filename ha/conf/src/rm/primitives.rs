@@ -226,9 +226,6 @@ fn agent<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
         );
     }
 
-    if parts[0] == "heartbeat" {
-        reader.require_current_release(node, "a heartbeat agent");
-    }
     Some(agent)
 }
 

@@ -53,12 +53,6 @@ impl RmReader {
         self.check_limit(node, count, CONSTRAINTS_MAX, "constraints")
     }
 
-    /// Records that `node` is a `setting` that earlier releases reject. See [`Rm::new_syntax`].
-    pub fn require_current_release(&mut self, node: Xml, setting: &'static str) {
-        let line = self.line_at(start(node));
-        self.rm.new_syntax.get_or_insert((setting, line));
-    }
-
     /// Checks the limits for adding a resource to the service whose first resource is `first`.
     pub fn check_resource_limits(&mut self, node: Xml, first: usize) -> bool {
         let count = self.rm.resources.len();

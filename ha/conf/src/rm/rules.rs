@@ -12,7 +12,6 @@ use crate::diagnostics::{attribute_offset, quote_value, start};
 
 /// Parses an `attribute` child of the `node` element for `host`.
 pub(super) fn attribute(reader: &mut RmReader, node: Xml, host: usize) {
-    reader.require_current_release(node, "a node attribute");
     reader.check_attributes(node, &[&["name", "value"]]);
     reader.children(node, &[]);
 
@@ -41,7 +40,6 @@ pub(super) fn attribute(reader: &mut RmReader, node: Xml, host: usize) {
 
 /// Parses a `location` that has `rule` children instead of a node and a score.
 pub(super) fn location(reader: &mut RmReader, node: Xml) {
-    reader.require_current_release(node, "a location rule");
     ignored::check_attributes(reader, node, &[&["id", "rsc", "role"]], &[ignored::LOCATION]);
 
     let Some(resources) = resources_in_attribute(reader, node, "rsc") else { return };

@@ -36,7 +36,6 @@ fn sets<'a, 'i>(
     constraint: Xml<'a, 'i>,
     qualifier: &'static str,
 ) -> Option<Vec<ResourceSet<'a, 'i>>> {
-    reader.require_current_release(constraint, "a resource set");
     let mut sets = Vec::new();
     let mut count = 0;
 

@@ -186,11 +186,9 @@ impl Coordinator {
 
         self.log_plan(replicated, catalog, &snapshot, outbox);
 
-        // Agents rely on every instance being notified, so none is while an earlier release is a member.
-        let notifies = replicated.all_members_are_current();
-        if replicated.outdated_members().next().is_some() {
-            self.notifier = Notifier::default();
-        } else if notifies && let Some(notification) = self.notifier.next(replicated, catalog, &snapshot) {
+        // Agents rely on every instance being notified, so none is while a member is still joining.
+        let notifies = replicated.have_all_published();
+        if notifies && let Some(notification) = self.notifier.next(replicated, catalog, &snapshot) {
             return Some(ManagerMessage::Extension(Extension::Notify(notification)));
         }
 

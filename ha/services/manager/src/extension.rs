@@ -1,8 +1,7 @@
-//! The messages and the replicated state that earlier releases do not have: node attributes, notifications and migrations.
+//! The messages and the replicated state for node attributes, notifications and migrations.
 //!
-//! [`crate::wire`] wraps these messages in one that earlier releases ignore, and appends [`ExtendedState`] to the transferred state.
-//! They therefore never change the rest of the replicated state, because the nodes would disagree about it. The exception is
-//! [`Extension::Migrate`], which is valid only for a generation in which every member understands it.
+//! [`crate::wire`] wraps these messages in another one, and [`ExtendedState`] follows the transferred state, because release 0.4
+//! expects both. Only [`Extension::Migrate`] changes the rest of the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +21,7 @@ pub(crate) const EXTENSION_VERSION: u8 = 1;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Extension {
-    /// All transient attributes of the sender. This message also shows that the sender understands extensions.
+    /// All transient attributes of the sender.
     Attributes(AttributeTable),
     /// The dampening delay of this attribute has expired, so its current values take effect on all nodes together.
     ApplyAttribute(String),
@@ -65,7 +64,7 @@ pub(crate) enum MigrationSignal {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExtendedState {
-    /// The attributes of the members that understand extensions.
+    /// The attributes that each member has published.
     pub attributes: BTreeMap<NodeId, PublishedAttributes>,
     /// The instances that have not finished processing a notification.
     pub notifying: BTreeSet<Instance>,
@@ -78,22 +77,16 @@ impl ExtendedState {
         self.notifying.retain(|instance| instance.node != node);
     }
 
-    /// Whether `node` is a member that understands extensions. A member says so before it first reports its running resources.
-    pub fn is_understood_by(&self, node: NodeId) -> bool {
+    /// Whether `node` has published its attributes. A member does so before it first reports its running resources.
+    pub fn has_published(&self, node: NodeId) -> bool {
         self.attributes.contains_key(&node)
     }
 }
 
 impl ReplicatedState {
-    /// Whether all members understand extensions.
-    pub fn all_members_are_current(&self) -> bool {
-        self.members.iter().all(|member| self.extended.is_understood_by(member.node))
-    }
-
-    /// Returns the members that run an earlier release.
-    pub fn outdated_members(&self) -> impl Iterator<Item = NodeId> {
-        let reported = self.members.iter().filter(|member| member.has_reported).map(|member| member.node);
-        reported.filter(|&node| !self.extended.is_understood_by(node))
+    /// Whether all members have published their attributes, so that each takes part in notifications and migrations.
+    pub fn have_all_published(&self) -> bool {
+        self.members.iter().all(|member| self.extended.has_published(member.node))
     }
 
     /// Applies an extension from a member. Returns whether it took effect, which for attributes means that plans may change.

@@ -29,10 +29,9 @@
 //! node has a copy of the state, so a new coordinator knows which actions are in flight. A node can be assigned services before its
 //! disks appear, so during the node's first 30 s, a resource waits for its device before it starts.
 //!
-//! Node attributes, clone notifications and live migration use extension messages, which are wrapped in a message that earlier
-//! releases ignore. Extensions never change the state that those releases replicate. A migration appears in that state as a stop
-//! and a start, which the two nodes carry out together, so any coordinator can recover from an interrupted one. Each node owns its
-//! transient attributes and publishes them whole.
+//! Node attributes, clone notifications and live migration use extension messages. A migration appears in the
+//! replicated state as a stop and a start, which the two nodes carry out together, so any coordinator can recover from
+//! an interrupted one. Each node owns its transient attributes and publishes them whole.
 //!
 //! For fast and safe failover, two rules differ from Pacemaker:
 //!

@@ -12,7 +12,7 @@ use crate::catalog::Catalog;
 use crate::plan_progress::PlanProgress;
 use crate::replicated_state::{Absence, ReplicatedState};
 
-/// How long to wait for a cluster member to join the group. A node that runs an earlier release never joins.
+/// How long to wait for a cluster member to join the group.
 pub const GROUP_JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A node's state in the cluster, whether or not it is in the group.
@@ -113,7 +113,7 @@ impl<'a> PlannerInput<'a> {
                 .iter()
                 .map(|(node, all)| (*node, all.effective_values()))
                 .collect(),
-            can_migrate: replicated.all_members_are_current(),
+            can_migrate: replicated.have_all_published(),
             ..replicated.state.clone()
         };
 
@@ -123,12 +123,6 @@ impl<'a> PlannerInput<'a> {
         for member in &replicated.members {
             let presence = match member {
                 _ if member.probed != Some(catalog.version) => NodePresence::Joining,
-                // A node that cannot parse the services has not probed them.
-                _ if catalog.rm.new_syntax.is_some()
-                    && !replicated.extended.is_understood_by(member.node) =>
-                {
-                    NodePresence::Joining
-                }
                 _ if member.is_leaving || member.is_halted => NodePresence::Leaving,
                 _ => NodePresence::Online,
             };

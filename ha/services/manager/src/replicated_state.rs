@@ -45,7 +45,7 @@ pub(crate) struct ReplicatedState {
     pub last_failures: BTreeMap<(String, NodeId), (AgentFailure, u64)>,
     /// The last start or stop of each resource.
     pub last_transitions: BTreeMap<String, LastTransition>,
-    /// Encoded separately, because earlier releases do not have it.
+    /// Encoded separately, after the other fields.
     #[serde(skip)]
     pub extended: ExtendedState,
     /// Encoded separately, like `extended`.

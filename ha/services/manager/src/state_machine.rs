@@ -311,8 +311,6 @@ impl Manager {
                 {
                     self.outbox.messages.extend(state_chunks(replicated));
                 }
-
-                self.worker.publish_attributes(&mut self.outbox);
             }
             JoinState::Evicted => {}
             JoinState::NotJoined | JoinState::Joining(_) => {

@@ -57,17 +57,15 @@ pub(crate) fn state_chunks(replicated: &ReplicatedState) -> Vec<ManagerMessage> 
     bytes.chunks(BATCH_BYTES_MAX).enumerate().map(chunk).collect()
 }
 
-/// Decodes the state. An earlier release sends no extended state, so all members publish their attributes again after a membership
-/// change.
+/// Decodes the state. Release 0.4 omits the unguarded nodes.
 fn decode_state(bytes: &[u8]) -> postcard::Result<ReplicatedState> {
     let (mut replicated, trailer): (ReplicatedState, _) = postcard::take_from_bytes(bytes)?;
-    if let [EXTENSION_VERSION, extended @ ..] = trailer {
-        let (extended, trailer) = postcard::take_from_bytes(extended)?;
-        replicated.extended = extended;
+    let extended = trailer.strip_prefix(&[EXTENSION_VERSION]).ok_or(postcard::Error::DeserializeBadEncoding)?;
+    let (extended, trailer) = postcard::take_from_bytes(extended)?;
+    replicated.extended = extended;
 
-        if let [UNGUARDED_VERSION, unguarded @ ..] = trailer {
-            replicated.unguarded = postcard::from_bytes(unguarded)?;
-        }
+    if let [UNGUARDED_VERSION, unguarded @ ..] = trailer {
+        replicated.unguarded = postcard::from_bytes(unguarded)?;
     }
 
     Ok(replicated)

@@ -83,22 +83,6 @@ impl StatusBuilder<'_> {
         all
     }
 
-    /// Describes what the members with an earlier release prevent.
-    fn mixed_release_notice(&self) -> Option<String> {
-        let rm = &self.catalog.rm;
-        let name = self.catalog.node_name(self.replicated.outdated_members().next()?);
-
-        match rm.new_syntax {
-            Some((setting, line)) => Some(format!(
-                "nothing starts or stops while {name} is a member: its release does not support {setting} (line {line} of \
-                 cluster.conf); upgrade it, or stop its daemon"
-            )),
-            None => (0..rm.resources.len()).any(|resource| rm.notifies(resource) || rm.migrates(resource)).then(|| {
-                format!("notify and allow-migrate have no effect until {name} is upgraded, because it runs an earlier release")
-            }),
-        }
-    }
-
     fn unix_seconds(&self, ms: u64) -> u64 {
         self.at.unix_ms.saturating_sub(self.at.cluster_time_ms.saturating_sub(ms)) / 1000
     }
@@ -277,8 +261,7 @@ impl StatusBuilder<'_> {
     fn notices(&self, nodes: &[NodeStatus]) -> Vec<String> {
         let replicated = self.replicated;
         let catalog = self.catalog;
-        let mut all = Vec::from_iter(self.mixed_release_notice());
-        all.extend(catalog.rm.third_party_resources.iter().map(|(element, line)| {
+        let mut all = Vec::from_iter(catalog.rm.third_party_resources.iter().map(|(element, line)| {
             format!("<{element}> on line {line} of cluster.conf is ignored: move it into a <service>, or remove it")
         }));
 

@@ -15,10 +15,10 @@ use crate::takeover::UnguardedNodes;
 const VERSION: u8 = 1;
 /// The maximum size of a message that carries a list or a chunk of the state. The rest follows in further messages.
 pub(crate) const BATCH_BYTES_MAX: usize = ha_node::group::MESSAGE_BYTES_MAX / 2;
-/// Marks a [`ManagerMessage::NoState`] that is followed by an [`Extension`]. Earlier releases ignore the message because no membership
-/// change has this sequence number, and they ignore the bytes that follow it.
+/// Marks a [`ManagerMessage::NoState`] that is followed by an [`Extension`]. No membership change has this sequence
+/// number. Release 0.4 expects extensions in this form.
 const EXTENSION_SEQUENCE: u64 = u64::MAX;
-/// Marks a [`ManagerMessage::NoState`] that is followed by [`UnguardedNodes`], like [`EXTENSION_SEQUENCE`].
+/// Marks a [`ManagerMessage::NoState`] that is followed by [`UnguardedNodes`]. Release 0.4 ignores it.
 const UNGUARDED_SEQUENCE: u64 = u64::MAX - 2;
 /// The byte that precedes encoded [`UnguardedNodes`].
 pub(crate) const UNGUARDED_VERSION: u8 = 1;
@@ -197,7 +197,7 @@ pub(crate) fn encode(at_ms: u64, message: &ManagerMessage) -> Vec<u8> {
     encoded.unwrap_or_default()
 }
 
-/// The sequence number of the `NoState` message that carries [`ReachedDisks`]. Earlier releases ignore it, like [`EXTENSION_SEQUENCE`].
+/// The sequence number of the `NoState` message that carries [`ReachedDisks`]. Release 0.4 ignores it.
 const REACH_SEQUENCE: u64 = u64::MAX - 1;
 /// The byte that precedes the encoded [`ReachedDisks`].
 const REACH_VERSION: u8 = 1;
@@ -261,10 +261,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn earlier_releases_read_an_extension_as_a_message_that_they_ignore() {
+    fn extension_is_wrapped_as_release_0_4_expects() {
         let bytes = encode(7, &ManagerMessage::Extension(Extension::ApplyAttribute("pingd".into())));
 
-        // This is how an earlier release decodes a message.
         let (_, released): (u64, ManagerMessage) = postcard::from_bytes(&bytes[1..]).unwrap();
         assert!(bytes[0] == 1 && matches!(released, ManagerMessage::NoState { sequence: u64::MAX }));
 

@@ -299,7 +299,7 @@ impl Worker {
         &self.attributes
     }
 
-    pub fn publish_attributes(&self, outbox: &mut ManagerOutbox) {
+    fn publish_attributes(&self, outbox: &mut ManagerOutbox) {
         outbox.broadcast_extension(Extension::Attributes(self.attributes.clone()));
     }
 

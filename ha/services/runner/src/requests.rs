@@ -39,9 +39,6 @@ pub enum ConfRejection {
     /// The `rm` section has this error.
     #[error("the service configuration is invalid (`rg_test test` lists all errors): {0}")]
     Services(String),
-    /// A member runs a release that would reject the `rm` section.
-    #[error("{0}")]
-    MixedReleases(String),
 }
 
 fn impossible(message: impl Display) -> RefusedRequest {
@@ -137,12 +134,6 @@ impl Runner {
     pub fn check(&self, text: &str) -> Result<Option<String>, ConfRejection> {
         (self.check)(&self.configuration().unwrap_or_default(), text).map_err(ConfRejection::Agent)?;
         let catalog = Catalog::read(text).ok();
-        if let Some((shared, next)) = self.running_session().zip(catalog.as_ref())
-            && let Some(conflict) = shared.inner().manager.mixed_release_conflict(next)
-        {
-            return Err(ConfRejection::MixedReleases(conflict));
-        }
-
         let Some(config_error) = catalog.as_ref().and_then(Catalog::config_error) else { return Ok(None) };
         let rejection = ConfRejection::Services(config_error.to_owned());
         let has_services = self.quick_status().is_some_and(|status| !status.services.is_empty());

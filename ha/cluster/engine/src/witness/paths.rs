@@ -24,7 +24,7 @@ const FILE: &str = "/var/lib/plinth/witness-paths";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
     Unreachable,
-    /// Release 0.3 closes the connection instead of replying.
+    /// The witness accepted the connection, but did not identify itself.
     Anonymous,
     Process(u64),
 }

@@ -40,13 +40,21 @@ fn is_companion(dir: &Path, cluster: &str) -> bool {
 
 /// Reads the stored state of `cluster`, or returns the default if there is none.
 pub(super) fn read(dir: &Path, cluster: &str) -> Result<PersistedLease, UnreadableVote> {
-    let read = |path: &Path| state::read(path).map(|file| file.map(|VersionedFile(persisted)| persisted));
-    let current = read(&path(dir, cluster)).map_err(UnreadableVote)?;
+    let current = read_file(&path(dir, cluster)).map_err(UnreadableVote)?;
     if current.is_some() || !cluster.contains('.') {
         return Ok(current.unwrap_or_default());
     }
 
-    match read(&dir.join(cluster)) {
+    migrate_from_shared_dir(dir, cluster)
+}
+
+fn read_file(path: &Path) -> Result<Option<PersistedLease>, state::StateError> {
+    Ok(state::read(path)?.map(|VersionedFile(persisted)| persisted))
+}
+
+/// Reads and copies the state of a cluster with a dotted name from the directory that all clusters share.
+fn migrate_from_shared_dir(dir: &Path, cluster: &str) -> Result<PersistedLease, UnreadableVote> {
+    match read_file(&dir.join(cluster)) {
         Ok(Some(persisted)) => {
             // Copy the file now, before another cluster overwrites it. If the copy fails, the vote still works until its state next
             // has to be written.

@@ -185,8 +185,7 @@ impl PeerSlot {
         Duration::from_millis(handover_ms.into()).min(HANDOVER_MAX)
     }
 
-    /// Returns the handover time of a node that has just resigned as master. Returns `None` for earlier releases, which do not
-    /// publish it.
+    /// Returns the handover time of a node that has just resigned as master. Returns `None` if its slot has none.
     pub fn last_handover(&self) -> Option<Duration> {
         let flags = self.last.as_ref().filter(|_| self.just_resigned)?.flags;
         Some(HANDOVER_STEP * u32::from(flags >> HANDOVER_SHIFT)).filter(|time| !time.is_zero())

@@ -10,7 +10,6 @@ use super::{JoinState, Manager, TimeAndLease};
 use crate::actions::{RefusedRequest, Ticket};
 use crate::api::{AdminRefusal, AttributeChange, AttributeRequest};
 use crate::attributes::{AttributeError, validate};
-use crate::catalog::Catalog;
 use crate::extension::Extension;
 use crate::planner_input::after;
 use crate::wire::InstanceKey;
@@ -164,8 +163,8 @@ impl Manager {
         let (refusal, problem) = match replicated.member(node) {
             None if *change == AttributeChange::Delete => return Ok(None),
             None => (AdminRefusal::UnknownNode, "is not a cluster member"),
-            Some(_) if !replicated.extended.is_understood_by(node) => {
-                (AdminRefusal::Pending, "is still joining, or runs an earlier release")
+            Some(_) if !replicated.extended.has_published(node) => {
+                (AdminRefusal::Pending, "is still joining")
             }
             Some(_) if self.attribute_work.requests.len() >= PENDING_REQUESTS_MAX => (
                 AdminRefusal::Pending,
@@ -233,13 +232,4 @@ impl Manager {
         Ok(values)
     }
 
-    /// Explains why a member could not use `next`, if that is so only because of this change.
-    pub fn mixed_release_conflict(&self, next: &Catalog) -> Option<String> {
-        let JoinState::Joined(replicated) = &self.join_state else { return None };
-        let (setting, _) = next.rm.new_syntax.filter(|_| self.catalog.rm.new_syntax.is_none())?;
-        let node = self.catalog.node_name(replicated.outdated_members().next()?);
-        Some(format!(
-            "{node} runs an earlier release, which does not support {setting}; upgrade that node first"
-        ))
-    }
 }

@@ -2,18 +2,13 @@
 
 use plinth_ha_manager::agent::OcfCode;
 use plinth_ha_manager::api::{AdminRequest, AttributeChange, AttributeRequest};
-use plinth_ha_manager::{Catalog, RefusedRequest};
+use plinth_ha_manager::RefusedRequest;
 
 use crate::cases::{MINUTE, primitive, start, text};
 use crate::world::{World, ms};
 
 const RULE: &str =
     r#"<location rsc="web"><rule score-attribute="link" expression="defined link"/></location>"#;
-
-/// Whether a message is an extension, which begins like `NoState` with the highest sequence number.
-pub fn is_extension(bytes: &[u8]) -> bool {
-    matches!(postcard::from_bytes::<(u64, u32, u64)>(&bytes[1..]), Ok((_, 0, u64::MAX)))
-}
 
 impl World {
     /// Sets an attribute through the manager of `node`, on the node named `owner` or else on `node` itself.
@@ -66,14 +61,6 @@ impl World {
         self.wait_until_settled(MINUTE);
     }
 
-    /// Restarts the daemon of `node` as an earlier release.
-    fn downgrade(&mut self, node: usize) {
-        self.begin_shutdown(node, false);
-        self.run_for(ms(2000));
-        self.hosts[node].is_outdated = true;
-        self.schedule(node, (100, 101), crate::world::SimEvent::Boot);
-        self.run_for(ms(5000));
-    }
 }
 
 #[test]
@@ -298,35 +285,3 @@ fn agent_without_migration_actions_moves_without_a_failure() {
     assert_eq!((world.nodes_running("vm"), world.status(2).failures.len()), (vec![2], 0));
 }
 
-#[test]
-fn earlier_release_turns_off_migration_and_notifications_and_blocks_rules() {
-    let services = primitive("web", r#"allow-migrate="1""#) + &database();
-    let mut world = start(3, &services);
-    world.downgrade(2);
-    world.take_calls();
-
-    let from = world.nodes_running("web")[0];
-    world.run_request(0, &AdminRequest::Move { service: "web".into(), node: None }).unwrap();
-    world.run_request(0, &AdminRequest::Restart { resource: "db".into() }).unwrap();
-
-    let calls = world.take_calls();
-    assert!(calls[0] == format!("n{from}: stop web") && !calls.concat().contains("notify"), "{calls:?}");
-
-    let with_rule = text(
-        3,
-        &(services
-            + r#"<location rsc="web"><rule score="-INFINITY" expression="not_defined x"/></location>"#),
-    );
-
-    let conflict = world.manager(0).unwrap().mixed_release_conflict(&Catalog::read(&with_rule).unwrap());
-    assert!(
-        conflict.unwrap().starts_with("n3 runs an earlier release, which does not support a location rule")
-    );
-
-    world.configure(&with_rule);
-    world.run_for(ms(5000));
-    assert!(
-        world.take_calls().is_empty()
-            && world.status(0).notices[0].starts_with("nothing starts or stops while n3")
-    );
-}

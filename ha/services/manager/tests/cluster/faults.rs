@@ -42,7 +42,8 @@ impl World {
         let steps = 4 * self.rm().resources.len() * if is_ordered { self.mix.nodes } else { 1 };
 
         // Each step may also have two notifications.
-        let steps = steps * if self.rm().new_syntax.is_some() { 3 } else { 1 };
+        let notifies = (0..self.rm().resources.len()).any(|resource| self.rm().notifies(resource));
+        let steps = steps * if notifies { 3 } else { 1 };
         self.wait_until_settled(ms(DECLARED_DEAD_MS + FENCE_MS + 100 + steps as u64 * 2 * AGENT_MS));
         self.assert_status_matches();
         self.assert_runnable_services_run();

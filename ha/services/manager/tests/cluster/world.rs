@@ -84,8 +84,6 @@ pub struct SimHost {
     pub unguarded: UnguardedNodes,
     /// The offset of the host's wall clock.
     pub skew_ms: u64,
-    /// Whether the host behaves like an earlier release, which neither sends nor understands extensions.
-    pub is_outdated: bool,
 }
 
 pub struct World {
@@ -304,8 +302,6 @@ impl World {
         let Some(daemon) = &mut host.daemon else { return };
 
         match action {
-            ManagerAction::Broadcast(bytes)
-                if host.is_outdated && crate::extensions::is_extension(&bytes) => {}
             ManagerAction::Broadcast(_) | ManagerAction::Release => {
                 daemon.outbox.push_back(if let ManagerAction::Broadcast(bytes) = action {
                     Some(bytes)

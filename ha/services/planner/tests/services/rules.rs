@@ -191,9 +191,9 @@ fn guest_restarts_if_it_cannot_migrate() {
     assert_eq!(guest().fail("vm", Operation::Monitor), cold);
     assert_eq!(guest().fail_node(1), "fence n1 | start vm on n2");
 
-    let mut with_earlier_release = guest();
-    with_earlier_release.state.can_migrate = false;
-    assert_eq!(with_earlier_release.standby(1), cold);
+    let mut without_migration = guest();
+    without_migration.state.can_migrate = false;
+    assert_eq!(without_migration.standby(1), cold);
 
     let mut with_storage =
         Cluster::running(2, &format!("<rm><group id='g'>{}{GUEST}</group></rm>", primitives("fs")));
