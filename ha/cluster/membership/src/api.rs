@@ -8,7 +8,6 @@ use base::{Epoch, Incarnation, Mono, NodeId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::view_change::EPOCH_MAX;
 use crate::wire::{decode_views, encode_views};
 
 /// The maximum size of a broadcast.
@@ -17,6 +16,8 @@ pub const BROADCAST_BYTES_MAX: usize = 256 * 1024;
 pub const PENDING_MAX: usize = 4096;
 /// The maximum length of a group name in bytes.
 pub const GROUP_BYTES_MAX: usize = 128;
+/// No node ever promises an epoch this high, so a stored one indicates corruption.
+const EPOCH_MAX: u64 = 1 << 62;
 
 /// Decides which partition may continue (see ha/cluster/quorum). Its state, which is opaque to this crate, is exchanged in every view
 /// change.

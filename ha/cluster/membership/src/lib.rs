@@ -24,13 +24,15 @@
 //! * A node that holds state while others have continued without it is [`MemberStanding::Stale`] until it discards that state.
 
 mod api;
+mod connectivity;
 mod decide;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod log;
+mod outbox;
 pub mod partitions;
 mod state_machine;
-mod view_change;
+mod total_order;
 mod wire;
 
 pub use api::*;

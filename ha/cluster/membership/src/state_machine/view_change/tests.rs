@@ -3,7 +3,7 @@ use std::time::Duration;
 use base::{Incarnation, Mono, NodeId, ViewId};
 
 use super::*;
-use crate::wire::{EntryBody, LogEntry};
+use crate::wire::StatusRow;
 use crate::{MembershipConfig, PersistedMembership, QuorumPolicy, QuorumVerdict};
 
 struct NullJudge;
@@ -55,8 +55,8 @@ fn member(me: u32) -> Membership {
 
     for (id, incarnation) in (1..=3).map(incarnation_of).filter(|l| l.0.0 != me) {
         membership.peer_up(&mut cx, id, incarnation);
-        let row = StatusRow { node: id, ..membership.rows[&NodeId(me)].clone() };
-        membership.rows.insert(id, row);
+        let row = StatusRow { node: id, ..membership.connectivity.row(NodeId(me)).unwrap().clone() };
+        membership.connectivity.rows_mut().insert(id, row);
     }
 
     membership.has_link_reconnected = false;
@@ -72,14 +72,16 @@ fn proposal_is_delayed_until_peers_notice_the_link_change() {
     };
     let mut three = member(3);
     assert_eq!(delay_ms(&three, &[3]), 111, "two connected peers appear to exclude this node");
-    three.links.clear();
+    three.connectivity.link_down(NodeId(1));
+    three.connectivity.link_down(NodeId(2));
     assert_eq!(delay_ms(&three, &[3]), 1, "no peer is connected");
 
     let mut one = member(1);
     assert_eq!(delay_ms(&one, &[1, 2]), 21, "node 2 may not have noticed the loss of node 3 yet");
-    one.links.remove(&NodeId(3));
+    one.connectivity.link_down(NodeId(3));
     let set_reaches_third = |membership: &mut Membership, reaches: bool| {
-        let row = membership.rows.get_mut(&NodeId(2)).expect("node 2 must have a status row");
+        let row =
+            membership.connectivity.rows_mut().get_mut(&NodeId(2)).expect("node 2 must have a status row");
         row.reaches =
             if reaches { vec![incarnation_of(1), incarnation_of(3)] } else { vec![incarnation_of(1)] };
     };
@@ -129,8 +131,12 @@ fn view_is_invalidated_when_a_member_forfeits_it() {
     assert!(!membership.needs_new_view);
 
     let view_id = membership.view.as_ref().map(|v| v.id);
-    let row = membership.rows[&NodeId(2)].clone();
-    membership.merge_rows(NodeId(2), vec![StatusRow { version: row.version + 1, forfeits: view_id, ..row }]);
+    let row = membership.connectivity.row(NodeId(2)).unwrap().clone();
+    membership.connectivity.merge_rows(
+        &mut membership.out,
+        NodeId(2),
+        vec![StatusRow { version: row.version + 1, forfeits: view_id, ..row }],
+    );
     membership.evaluate_view(&mut cx);
     assert!(membership.needs_new_view);
 }
@@ -163,8 +169,8 @@ fn link_wait_timer_is_suspended_during_view_change_and_shutdown() {
     let mut membership = member(1);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO + Duration::from_millis(500), judge: &mut judge };
-    membership.update_own_row(|row| row.is_waiting = true);
-    membership.joining_since = Some(Mono::ZERO);
+    membership.connectivity.update_own_row(&mut membership.out, |row| row.is_waiting = true);
+    membership.connectivity.set_joining_since(Mono::ZERO);
     assert!(membership.next_deadline() <= cx.now);
 
     let ballot = ViewId { epoch: Epoch(5), proposer: 2 };
@@ -178,21 +184,6 @@ fn link_wait_timer_is_suspended_during_view_change_and_shutdown() {
 
     membership.shut_down(&mut cx);
     assert!(membership.next_deadline() > cx.now);
-}
-
-#[test]
-fn group_rejoin_by_new_incarnation_reports_leave_then_join() {
-    let mut membership = member(1);
-    membership.groups.insert("cpg".into(), [NodeId(1), NodeId(2)].into());
-    membership.outputs.clear();
-    membership.apply(LogEntry { from: NodeId(2), local: 0, body: EntryBody::Join("cpg".into()) });
-
-    let changes = membership.outputs.drain(..).filter_map(|output| match output {
-        MembershipOutput::Group { members, joined, left, .. } => Some((members.len(), joined, left)),
-        _ => None,
-    });
-
-    assert_eq!(changes.collect::<Vec<_>>(), [(1, vec![], vec![NodeId(2)]), (2, vec![NodeId(2)], vec![])]);
 }
 
 #[test]
@@ -212,19 +203,23 @@ fn proposer_waits_for_slow_disk_member_while_it_is_reachable() {
     let mut judge = NullJudge;
     let mut membership = start_proposal(&mut judge);
     while membership.next_deadline() < Mono::ZERO + Duration::from_millis(6000) {
-        assert!(proposes(&membership) && membership.unresponsive.is_empty());
+        assert!(proposes(&membership) && membership.connectivity.reached_peers().len() == 2);
         let now = membership.next_deadline();
         membership.tick(&mut Cx { now, judge: &mut judge });
     }
     let now = membership.next_deadline();
     membership.tick(&mut Cx { now, judge: &mut judge });
     assert!(
-        !proposes(&membership) && membership.unresponsive.keys().eq([&NodeId(3)]),
+        !proposes(&membership) && membership.connectivity.reached_peers() == [incarnation_of(2)],
         "the wait must be bounded"
     );
 
     let mut membership = start_proposal(&mut judge);
-    let row = StatusRow { version: 9, reaches: Vec::new(), ..membership.rows[&NodeId(3)].clone() };
+    let row = StatusRow {
+        version: 9,
+        reaches: Vec::new(),
+        ..membership.connectivity.row(NodeId(3)).unwrap().clone()
+    };
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
     membership.handle_message(&mut cx, NodeId(3), &MembershipMessage::Rows(vec![row]).encode());
     assert!(!proposes(&membership), "node 3 reports that it stays out");
@@ -238,7 +233,7 @@ fn node_that_cannot_persist_stays_out_until_its_write_completes() {
     membership.publish_reachability();
 
     let others = vec![incarnation_of(1), incarnation_of(3)];
-    let reaches = |membership: &Membership| membership.rows[&NodeId(2)].reaches.clone();
+    let reaches = |membership: &Membership| membership.connectivity.row(NodeId(2)).unwrap().reaches.clone();
     assert_eq!(reaches(&membership), others);
 
     let all: Vec<MemberIncarnation> = (1..=3).map(incarnation_of).collect();

@@ -1,23 +1,19 @@
 //! View changes: choosing the next members, and the round that agrees on them.
 
-mod install;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{Epoch, Mono, NODES_MAX, NodeId, ViewId};
 
+use super::Membership;
 use crate::decide::{ViewDecision, decide};
 use crate::log::PrimaryView;
-use crate::partitions::{NodeMask, split};
-use crate::wire::{AcceptedView, Install, MemberIncarnation, MembershipMessage, Promise, StatusRow};
-use crate::{Cx, Member, MemberStanding, Membership, MembershipOutput, QuorumInput, View};
+use crate::wire::{AcceptedView, Install, MemberIncarnation, MembershipMessage, Promise};
+use crate::{Cx, Member, MemberStanding, QuorumInput, View};
 
 /// The maximum number of accepted views that no node is known to have installed. The oldest is dropped first.
-pub(crate) const ATTEMPTS_MAX: usize = 64;
+pub(super) const ATTEMPTS_MAX: usize = 64;
 
-/// No node ever promises an epoch this high, so a stored one indicates corruption.
-pub(crate) const EPOCH_MAX: u64 = 1 << 62;
 /// An upper bound on the number of views that a node can miss. A peer whose epoch is further ahead is corrupt, and accepting that
 /// epoch would exhaust the epoch range.
 const MISSED_VIEWS_MAX: u64 = 1 << 32;
@@ -26,7 +22,7 @@ const FORCED_EPOCHS: u64 = 1 << 20;
 
 /// The phase of a view change.
 #[derive(Debug)]
-pub(crate) enum ViewChangePhase {
+pub(super) enum ViewChangePhase {
     /// No view change is in progress.
     Operational,
     /// A node has joined or was lost, and this node waits for connectivity to settle.
@@ -39,9 +35,16 @@ pub(crate) enum ViewChangePhase {
     Accepted { install: Box<Install>, until: Mono },
 }
 
+impl ViewChangePhase {
+    /// Whether this node has proposed a view or promised to take part in one.
+    pub fn is_in_round(&self) -> bool {
+        !matches!(self, ViewChangePhase::Operational | ViewChangePhase::Gather { .. })
+    }
+}
+
 /// The proposer's state for one round.
 #[derive(Debug)]
-pub(crate) struct ProposalRound {
+pub(super) struct ProposalRound {
     ballot: ViewId,
     members: Vec<MemberIncarnation>,
     promises: BTreeMap<NodeId, Promise>,
@@ -68,37 +71,29 @@ impl ProposalRound {
 impl Membership {
     /// Returns the latest time at which [`Membership::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        let unresponsive = self.unresponsive.values().copied().min().unwrap_or(Mono::NEVER);
-        let own_row = self.rows.get(&self.config.me);
-        let is_waiting = own_row.is_some_and(|r| r.is_waiting);
+        let is_waiting = self.connectivity.is_waiting();
 
         // The join wait is not checked during a round, or once this node is leaving.
-        let is_eligible = !own_row.is_some_and(|r| r.is_leaving) && !self.is_storage_stalled;
-        let checks_join_wait = is_waiting
-            && is_eligible
-            && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
-        let join_deadline = self
-            .joining_since
-            .filter(|_| checks_join_wait)
-            .map_or(Mono::NEVER, |since| since + self.config.join);
+        let is_eligible = !self.connectivity.is_leaving() && !self.is_storage_stalled;
+        let checks_join_wait = is_eligible && !self.phase.is_in_round();
+        let join_deadline = if checks_join_wait { self.connectivity.join_deadline() } else { Mono::NEVER };
 
-        unresponsive.min(join_deadline).min(self.persist_deadline()).min(match &self.phase {
-            ViewChangePhase::Operational => Mono::NEVER,
-            // A leaving node no longer proposes, and a waiting node does not propose yet.
-            ViewChangePhase::Gather { .. } if is_waiting || !is_eligible => Mono::NEVER,
-            ViewChangePhase::Gather { since, members } => *since + self.proposal_delay(members),
-            ViewChangePhase::Proposing(round) => round.until,
-            ViewChangePhase::Promised { until, .. } | ViewChangePhase::Accepted { until, .. } => *until,
-        })
+        self.connectivity.retry_deadline().min(join_deadline).min(self.persist_deadline()).min(
+            match &self.phase {
+                ViewChangePhase::Operational => Mono::NEVER,
+                // A leaving node no longer proposes, and a waiting node does not propose yet.
+                ViewChangePhase::Gather { .. } if is_waiting || !is_eligible => Mono::NEVER,
+                ViewChangePhase::Gather { since, members } => *since + self.proposal_delay(members),
+                ViewChangePhase::Proposing(round) => round.until,
+                ViewChangePhase::Promised { until, .. } | ViewChangePhase::Accepted { until, .. } => *until,
+            },
+        )
     }
 
     /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now;
-        let unresponsive = self.unresponsive.len();
-        self.unresponsive.retain(|_, until| *until > now);
-
-        if self.unresponsive.len() != unresponsive {
+        if self.connectivity.retry_unresponsive(now) {
             self.publish_reachability();
         }
 
@@ -117,9 +112,7 @@ impl Membership {
         };
 
         if let Some(silent) = timed_out {
-            let retry_at = now + self.config.consensus * 4;
-            self.unresponsive
-                .extend(silent.into_iter().filter(|&n| n != self.config.me).map(|n| (n, retry_at)));
+            self.connectivity.mark_unresponsive(silent, now + self.config.consensus * 4);
             self.publish_reachability();
             self.abandon_round(cx);
         }
@@ -143,7 +136,7 @@ impl Membership {
     /// Tells the other nodes to continue without this one, because its stable storage hangs and it cannot agree to anything.
     fn announce_storage_stall(&mut self, cx: &Cx<'_>) {
         let ms = self.config.persist_timeout.as_millis();
-        self.log(&format!(
+        self.out.log(&format!(
             "[TOTEM] local stable storage has not responded for {ms} ms; this node stays out of the cluster until it does"
         ));
         self.is_storage_stalled = true;
@@ -166,16 +159,17 @@ impl Membership {
         round.until = (now + self.config.consensus).min(round.hard_deadline);
         if !std::mem::replace(&mut round.is_wait_logged, true) {
             let names: Vec<String> = silent.iter().map(ToString::to_string).collect();
-            self.log(&format!("[TOTEM] waiting for stable storage on node {}", names.join(", ")));
+            self.out.log(&format!("[TOTEM] waiting for stable storage on node {}", names.join(", ")));
         }
         None
     }
 
     /// Whether the round is waiting for a node that no longer reaches this one.
-    pub(crate) fn is_round_stranded(&self) -> bool {
+    pub(super) fn is_round_stranded(&self) -> bool {
         let local = (self.config.me, self.config.incarnation);
-        let lost =
-            |id: NodeId| id != local.0 && self.rows.get(&id).is_some_and(|row| !row.reaches.contains(&local));
+        let lost = |id: NodeId| {
+            id != local.0 && self.connectivity.row(id).is_some_and(|row| !row.reaches.contains(&local))
+        };
 
         match &self.phase {
             ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => false,
@@ -186,7 +180,7 @@ impl Membership {
     }
 
     /// Whether the current round cannot finish without `peer`, as far as this node knows.
-    pub(crate) fn round_needs(&self, peer: NodeId) -> bool {
+    pub(super) fn round_needs(&self, peer: NodeId) -> bool {
         match &self.phase {
             ViewChangePhase::Proposing(round) => round.members.iter().any(|m| m.0 == peer),
             ViewChangePhase::Promised { ballot, .. } => ballot.proposer == peer.0,
@@ -208,10 +202,8 @@ impl Membership {
         };
 
         let reject = MembershipMessage::Reject { ballot, promised: self.promised.epoch };
-        let linked = |id: &NodeId| self.links.contains_key(id);
-        for to in others.into_iter().filter(linked).collect::<Vec<_>>() {
-            self.send(to, &reject);
-        }
+        let linked = others.into_iter().filter(|id| self.connectivity.link(*id).is_some());
+        self.out.send_all(linked, &reject);
     }
 
     /// Whether this node must refuse a proposal from `from`. A view that this node has accepted may be installed at any moment, and
@@ -225,7 +217,7 @@ impl Membership {
     }
 
     /// Abandons the current round. Message delivery stays suspended until another round succeeds.
-    pub(crate) fn abandon_round(&mut self, cx: &Cx<'_>) {
+    pub(super) fn abandon_round(&mut self, cx: &Cx<'_>) {
         self.leave_round();
         self.failed_rounds = self.failed_rounds.saturating_add(1);
         self.needs_new_view = true;
@@ -244,7 +236,7 @@ impl Membership {
         }
 
         if self.is_storage_stalled && self.pending_persists.is_empty() {
-            self.log("[TOTEM] local stable storage is responding again");
+            self.out.log("[TOTEM] local stable storage is responding again");
             self.is_storage_stalled = false;
             self.publish_reachability();
         }
@@ -258,10 +250,10 @@ impl Membership {
         match &mut self.phase {
             ViewChangePhase::Promised { ballot: current, .. } if *current == ballot => {
                 let promise = self.own_promise(cx);
-                self.send(NodeId(ballot.proposer), &MembershipMessage::Promise { ballot, promise });
+                self.out.send(NodeId(ballot.proposer), &MembershipMessage::Promise { ballot, promise });
             }
             ViewChangePhase::Accepted { install, .. } if install.view.id == ballot => {
-                self.send(NodeId(ballot.proposer), &MembershipMessage::Accepted { ballot });
+                self.out.send(NodeId(ballot.proposer), &MembershipMessage::Accepted { ballot });
             }
             ViewChangePhase::Proposing(round) if round.ballot == ballot => {
                 if round.install.is_some() {
@@ -277,123 +269,26 @@ impl Membership {
 
     fn own_promise(&self, cx: &Cx<'_>) -> Promise {
         Promise {
-            installed: self.primary.as_ref().map(PrimaryView::as_installed),
+            installed: self.order.primary().map(PrimaryView::as_installed),
             attempts: self.attempts.clone(),
             past_views: self.past_views.clone(),
             quorum_state: cx.judge.encoded_state(),
-            quorum_request: self.rows.get(&self.config.me).map_or(0, |r| r.quorum_request),
-            has_groups: self.has_groups,
-        }
-    }
-
-    /// Changes this node's row and sends it to all peers.
-    pub(crate) fn update_own_row(&mut self, change: impl FnOnce(&mut StatusRow)) {
-        let Some(row) = self.rows.get_mut(&self.config.me) else { return };
-        let before = row.clone();
-        change(row);
-
-        if *row != before {
-            self.partition = None;
-            row.version += 1;
-
-            let message = MembershipMessage::Rows(vec![row.clone()]);
-            let all: Vec<MemberIncarnation> = self.links.iter().map(|(&n, &i)| (n, i)).collect();
-            self.send_all(&all, &message);
+            quorum_request: self.connectivity.row(self.config.me).map_or(0, |r| r.quorum_request),
+            has_groups: self.order.has_groups(),
         }
     }
 
     /// Publishes the set of peers that this node reaches.
-    pub(crate) fn publish_reachability(&mut self) {
-        let reached =
-            |(node, _): &MemberIncarnation| !self.is_storage_stalled && !self.unresponsive.contains_key(node);
-        let reaches = self.links.iter().map(|(&n, &i)| (n, i)).filter(reached).collect();
-        let state_view = self.primary.as_ref().map(|p| p.view);
+    pub(super) fn publish_reachability(&mut self) {
+        let reaches = if self.is_storage_stalled { Vec::new() } else { self.connectivity.reached_peers() };
+        let state_view = self.order.state_view();
         let has_had_view = self.view.is_some();
 
-        self.update_own_row(|row| {
+        self.connectivity.update_own_row(&mut self.out, |row| {
             row.reaches = reaches;
             row.state_view = state_view;
             row.has_had_view = has_had_view;
         });
-    }
-
-    /// Merges newer rows, and forwards each row to the peers that do not receive it directly. A node sends its own row directly to
-    /// every peer in the row's `reaches`. If a link fails, the node's next row omits that peer.
-    pub(crate) fn merge_rows(&mut self, from: NodeId, rows: Vec<StatusRow>) {
-        let mut updated = Vec::new();
-        for row in rows.into_iter().take(NODES_MAX) {
-            let is_current =
-                |old: &StatusRow| (old.incarnation, old.version) >= (row.incarnation, row.version);
-            let known = self.rows.get(&row.node);
-            let has_capacity = known.is_some() || self.rows.len() < NODES_MAX;
-            if row.node != self.config.me && has_capacity && !known.is_some_and(is_current) {
-                updated.push(row.clone());
-                self.rows.insert(row.node, row);
-            }
-        }
-
-        if updated.is_empty() {
-            return;
-        }
-
-        self.partition = None;
-        for peer in self
-            .links
-            .iter()
-            .map(|(&n, &i)| (n, i))
-            .filter(|l| l.0 != from)
-            .collect::<Vec<MemberIncarnation>>()
-        {
-            let lacks = |row: &&StatusRow| row.node != peer.0 && !row.reaches.contains(&peer);
-            let rows: Vec<StatusRow> = updated.iter().filter(lacks).cloned().collect();
-            if !rows.is_empty() {
-                self.send(peer.0, &MembershipMessage::Rows(rows));
-            }
-        }
-    }
-
-    /// Makes a joining node wait until it has links to all members of the existing view, because links come up one at a time. Until
-    /// then, the node is left out when partitions are computed. Otherwise a node with many votes could displace a member to which it
-    /// merely has no link yet. Returns true while the node waits.
-    fn wait_for_view_members(&mut self, now: Mono) -> bool {
-        let me = self.config.me;
-        let linked = |r: &&StatusRow| self.links.get(&r.node) == Some(&r.incarnation);
-        let latest = self.rows.values().filter(linked).filter_map(|r| r.state_view).max();
-        if self.rows.get(&me).is_some_and(|r| r.state_view >= latest) {
-            self.joining_since = None;
-        } else {
-            self.joining_since.get_or_insert(now);
-        }
-
-        let is_unlinked = |r: &&StatusRow| r.node != me && r.state_view == latest && !linked(r);
-        let is_reachable = |r: &StatusRow| {
-            self.rows.values().filter(linked).any(|peer| peer.reaches.contains(&(r.node, r.incarnation)))
-        };
-        let is_within_join_wait = self.joining_since.is_some_and(|since| now < since + self.config.join);
-        let is_waiting = is_within_join_wait && self.rows.values().filter(is_unlinked).any(is_reachable);
-
-        self.update_own_row(|row| row.is_waiting = is_waiting);
-        is_waiting
-    }
-
-    /// Computes this node's partition from the connectivity that all nodes report.
-    fn compute_partition(&self) -> Vec<MemberIncarnation> {
-        let me = self.config.me;
-        let rows: Vec<&StatusRow> =
-            self.rows.values().filter(|r| !(r.is_leaving || r.is_waiting) || r.node == me).collect();
-        let bit = |member: &MemberIncarnation| rows.iter().position(|r| (r.node, r.incarnation) == *member);
-        let reach: Vec<NodeMask> =
-            rows.iter().map(|r| r.reaches.iter().filter_map(bit).fold(0, |set, n| set | 1 << n)).collect();
-
-        let weight: Vec<u32> = rows.iter().map(|r| r.votes).collect();
-        let latest = rows.iter().filter_map(|r| r.state_view).max();
-        let incumbents = (0..rows.len())
-            .filter(|&n| rows[n].state_view == latest)
-            .fold(0, |set: NodeMask, n| set | 1 << n);
-        let index = rows.iter().position(|r| r.node == me).unwrap_or(0);
-        let mask = split(&reach, &weight, incumbents).into_iter().find(|p| p & 1 << index != 0).unwrap_or(0);
-
-        (0..rows.len()).filter(|n| mask & 1 << n != 0).map(|n| (rows[n].node, rows[n].incarnation)).collect()
     }
 
     /// Whether the current view needs to be replaced.
@@ -401,7 +296,7 @@ impl Membership {
         let Some(view) = self.view.as_ref().filter(|_| !self.needs_new_view) else { return true };
         let members = view.members.iter().map(|m| (m.id, m.incarnation));
         let needs_new_view = |m: &Member| {
-            let row = self.rows.get(&m.id);
+            let row = self.connectivity.row(m.id);
             let judged = self.quorum_requests.get(&m.id).copied().unwrap_or(0);
 
             // A stale member has discarded its state.
@@ -416,7 +311,7 @@ impl Membership {
     /// with other nodes. If this node continued alone after the others were fenced, an earlier incarnation of a returning node may
     /// have seen later views. Those views would make this node's state look stale.
     fn schedule_solo_view(&mut self, cx: &Cx<'_>, seen: Epoch) {
-        if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
+        if self.phase.is_in_round() {
             self.abandon_round(cx);
         }
 
@@ -430,7 +325,7 @@ impl Membership {
     /// Whether this node continued alone after the others were fenced, and a participant has seen a view at least as late as this
     /// node's.
     fn is_view_superseded(&self, promises: &BTreeMap<NodeId, Promise>) -> bool {
-        let Some(local) = self.primary.as_ref().map(|p| p.view).filter(|_| self.has_continued_alone) else {
+        let Some(local) = self.order.state_view().filter(|_| self.has_continued_alone) else {
             return false;
         };
 
@@ -448,9 +343,8 @@ impl Membership {
     /// Immediately proposes a view of the reachable nodes. Use this when only the local [`crate::QuorumPolicy`] has the information
     /// that the next view needs.
     pub fn force_view_proposal(&mut self, cx: &mut Cx<'_>) {
-        let is_idle = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
-        if is_idle && !self.is_storage_stalled && !self.must_renew_view {
-            let partition = self.compute_partition();
+        if !self.phase.is_in_round() && !self.is_storage_stalled && !self.must_renew_view {
+            let partition = self.connectivity.compute_partition();
             self.propose(cx, partition);
         }
     }
@@ -465,16 +359,16 @@ impl Membership {
         // yet. Also, a node that lost all its links regains them one at a time.
         let view = self.view.as_ref();
         let is_left_out = |m: &&Member| !members.contains(&(m.id, m.incarnation));
-        let stays = |m: &Member| self.rows.get(&m.id).is_some_and(|r| !r.is_leaving);
+        let stays = |m: &Member| self.connectivity.row(m.id).is_some_and(|r| !r.is_leaving);
 
         // If this node has lost a member that the others still reach, this node may be the faulty one.
         let others_reach = |m: &Member| {
             let others = members.iter().filter(|peer| peer.0 != self.config.me);
-            let mut rows = others.filter_map(|peer| self.rows.get(&peer.0));
+            let mut rows = others.filter_map(|peer| self.connectivity.row(peer.0));
             rows.any(|r| r.reaches.contains(&(m.id, m.incarnation)))
         };
 
-        let linked = |m: &Member| self.links.get(&m.id) == Some(&m.incarnation);
+        let linked = |m: &Member| self.connectivity.link(m.id) == Some(m.incarnation);
         let may_be_alive = |m: &Member| self.has_link_reconnected || linked(m) || others_reach(m);
         let omits_live_member =
             view.is_some_and(|v| v.members.iter().filter(is_left_out).any(|m| stays(m) && may_be_alive(m)));
@@ -494,19 +388,15 @@ impl Membership {
 
     /// Whether `members` holds more than half of the current view's votes.
     fn has_vote_majority(&self, members: &[MemberIncarnation]) -> bool {
-        let weight = |m: &Member| u64::from(self.rows.get(&m.id).map_or(0, |r| r.votes)) * 64 + 1;
+        let weight = |m: &Member| u64::from(self.connectivity.row(m.id).map_or(0, |r| r.votes)) * 64 + 1;
         let all = || self.view.iter().flat_map(|v| &v.members);
         let present = all().filter(|m| members.contains(&(m.id, m.incarnation)));
         present.map(weight).sum::<u64>() * 2 > all().map(weight).sum::<u64>()
     }
 
     /// Starts, continues or ends the search for a new view, depending on the current state.
-    pub(crate) fn evaluate_view(&mut self, cx: &mut Cx<'_>) {
-        let is_leaving = self.rows.get(&self.config.me).is_some_and(|r| r.is_leaving);
-        if is_leaving
-            || self.is_storage_stalled
-            || !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. })
-        {
+    pub(super) fn evaluate_view(&mut self, cx: &mut Cx<'_>) {
+        if self.connectivity.is_leaving() || self.is_storage_stalled || self.phase.is_in_round() {
             return;
         }
 
@@ -516,20 +406,18 @@ impl Membership {
         }
 
         self.check_forfeited_view();
-        if self.wait_for_view_members(cx.now) {
+        if self.connectivity.wait_for_view_members(&mut self.out, cx.now) {
             return;
         }
 
-        let partition = self.partition.take().unwrap_or_else(|| self.compute_partition());
-        self.partition = Some(partition.clone());
-
+        let partition = self.connectivity.partition();
         if !self.is_outdated(&partition) {
             self.phase = ViewChangePhase::Operational;
             return;
         }
 
         if matches!(self.phase, ViewChangePhase::Operational) {
-            self.log("[TOTEM] entering GATHER state");
+            self.out.log("[TOTEM] entering GATHER state");
         }
 
         let since = match &self.phase {
@@ -538,7 +426,8 @@ impl Membership {
         };
 
         // If no node has had a view yet, all of them have just started.
-        let any_had_view = partition.iter().any(|m| self.rows.get(&m.0).is_some_and(|r| r.has_had_view));
+        let any_had_view =
+            partition.iter().any(|m| self.connectivity.row(m.0).is_some_and(|r| r.has_had_view));
         let all_present = partition.len() >= self.config.nodes;
         let earliest = if any_had_view || all_present { Mono::ZERO } else { self.started + self.config.join };
         let since = since.max(earliest);
@@ -554,7 +443,10 @@ impl Membership {
         let ballot = ViewId { epoch, proposer: self.config.me.0 };
         self.interrupt();
         self.promised = ballot;
-        self.send_all(&members, &MembershipMessage::Propose { ballot, members: members.clone() });
+        self.out.send_all(
+            members.iter().map(|m| m.0),
+            &MembershipMessage::Propose { ballot, members: members.clone() },
+        );
 
         self.phase = ViewChangePhase::Proposing(Box::new(ProposalRound {
             ballot,
@@ -570,7 +462,7 @@ impl Membership {
         self.persist(cx, ballot);
     }
 
-    pub(crate) fn handle_propose(
+    pub(super) fn handle_propose(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -578,24 +470,23 @@ impl Membership {
         members: &[MemberIncarnation],
     ) {
         let local = (self.config.me, self.config.incarnation);
-        let reached = |m: &MemberIncarnation| *m == local || self.links.get(&m.0) == Some(&m.1);
-        let is_leaving = self.rows.get(&local.0).is_some_and(|r| r.is_leaving);
+        let reached = |m: &MemberIncarnation| *m == local || self.connectivity.link(m.0) == Some(m.1);
         let is_valid = members.len() <= NODES_MAX && members.contains(&local) && members.iter().all(reached);
         let is_newer = ballot.epoch > self.promised.epoch && self.is_plausible_epoch(ballot.epoch);
         if from.0 != ballot.proposer
-            || is_leaving
+            || self.connectivity.is_leaving()
             || self.is_storage_stalled
             || self.must_reject_proposal(from)
             || !is_valid
             || !is_newer
         {
-            self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
+            self.out.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
         }
 
         if self.has_continued_alone || self.must_renew_view {
             self.schedule_solo_view(cx, ballot.epoch);
-            self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
+            self.out.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
         }
 
@@ -622,7 +513,7 @@ impl Membership {
     }
 
     /// Handles a rejection: either a member refuses to take part in the round of `ballot`, or the proposer has cancelled the round.
-    pub(crate) fn handle_reject(&mut self, cx: &Cx<'_>, from: NodeId, ballot: ViewId, promised: Epoch) {
+    pub(super) fn handle_reject(&mut self, cx: &Cx<'_>, from: NodeId, ballot: ViewId, promised: Epoch) {
         let current = match &self.phase {
             ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => None,
             ViewChangePhase::Proposing(round) => Some(round.ballot),
@@ -643,7 +534,7 @@ impl Membership {
         }
     }
 
-    pub(crate) fn handle_promise(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId, promise: Promise) {
+    pub(super) fn handle_promise(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId, promise: Promise) {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
         let is_participant = round.members.iter().any(|m| m.0 == from);
         if round.ballot != ballot || round.install.is_some() || !is_participant {
@@ -662,11 +553,11 @@ impl Membership {
             return;
         }
 
-        let latest_claimed = self.rows.values().filter_map(|r| r.state_view).max();
+        let latest_claimed = self.connectivity.latest_state_view();
         let decision = decide(&members, &promises, latest_claimed);
         let install = self.compose_view(cx, ballot, &members, &promises, &decision);
-        self.log("[TOTEM] entering COMMIT state");
-        self.send_all(&members, &MembershipMessage::Install(install.clone()));
+        self.out.log("[TOTEM] entering COMMIT state");
+        self.out.send_all(members.iter().map(|m| m.0), &MembershipMessage::Install(install.clone()));
 
         let limit = cx.now + self.member_reply_timeout();
         if let ViewChangePhase::Proposing(round) = &mut self.phase {
@@ -700,8 +591,9 @@ impl Membership {
             .filter(|member| !participants.contains(member))
             .collect();
 
-        let is_leaving =
-            |l: &MemberIncarnation| self.rows.get(&l.0).is_some_and(|r| r.is_leaving && r.incarnation == l.1);
+        let is_leaving = |l: &MemberIncarnation| {
+            self.connectivity.row(l.0).is_some_and(|r| r.is_leaving && r.incarnation == l.1)
+        };
         let left_cleanly: Vec<NodeId> = left.iter().filter(|l| is_leaving(l)).map(|l| l.0).collect();
         let states: Vec<(NodeId, Vec<u8>)> =
             promises.iter().map(|(&id, p)| (id, p.quorum_state.clone())).collect();
@@ -737,11 +629,11 @@ impl Membership {
         }
     }
 
-    pub(crate) fn handle_install(&mut self, cx: &mut Cx<'_>, from: NodeId, install: Install) {
+    pub(super) fn handle_install(&mut self, cx: &mut Cx<'_>, from: NodeId, install: Install) {
         let ballot = install.view.id;
         let promised = matches!(self.phase, ViewChangePhase::Promised { ballot: b, .. } if b == ballot);
         if !promised || from.0 != ballot.proposer || install.view.member(self.config.me).is_none() {
-            self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
+            self.out.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
         }
 
@@ -773,7 +665,7 @@ impl Membership {
         self.persist(cx, install.view.id);
     }
 
-    pub(crate) fn handle_accepted(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId) {
+    pub(super) fn handle_accepted(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId) {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
         if round.ballot != ballot || !round.members.iter().any(|m| m.0 == from) {
             return;
@@ -793,23 +685,19 @@ impl Membership {
 
         let members = std::mem::take(&mut round.members);
         if let Some(install) = round.install.take() {
-            self.send_all(&members, &MembershipMessage::Commit { ballot });
+            self.out.send_all(members.iter().map(|m| m.0), &MembershipMessage::Commit { ballot });
             self.install(cx, install);
         }
     }
 
     /// Installs the view of `ballot`, which all members have accepted.
-    pub(crate) fn handle_commit(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
+    pub(super) fn handle_commit(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
         if matches!(&self.phase, ViewChangePhase::Accepted { install, .. } if install.view.id == ballot)
             && let ViewChangePhase::Accepted { install, .. } =
                 std::mem::replace(&mut self.phase, ViewChangePhase::Operational)
         {
             self.install(cx, *install);
         }
-    }
-
-    pub(crate) fn log(&mut self, text: &str) {
-        self.outputs.push_back(MembershipOutput::Log(text.to_owned()));
     }
 }
 
