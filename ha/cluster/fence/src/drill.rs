@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{Mono, NodeId, SharedSort};
+use ha_conf::ClusterConf;
 
+use crate::context::Context;
 use crate::plan::{self, PlannedCheck};
-use crate::{Cx, DeviceAction, DrillCheck, Fence, FenceOutput, FenceRefusal};
+use crate::{DeviceAction, DrillCheck, FenceOutput};
 
 /// The maximum number of concurrent agents. It is low because each agent is a process, and the host has other work to do.
 const CONCURRENT_CHECKS_MAX: usize = 4;
@@ -28,40 +30,33 @@ pub(crate) struct Drill {
     results: Vec<DrillCheck>,
 }
 
-impl Fence {
-    /// Starts a drill, which ends with [`FenceOutput::DrillFinished`].
-    pub fn drill(&mut self, cx: Cx) -> Result<(), FenceRefusal> {
-        if self.drill.is_some() {
-            return Err(FenceRefusal::DrillRunning);
-        }
-
-        let waiting = plan::drill(&self.conf);
-        self.drill = Some(Drill { waiting, outstanding: BTreeMap::new(), results: Vec::new() });
-        self.run_due_work(cx);
-        Ok(())
+impl Drill {
+    pub fn new(conf: &ClusterConf) -> Drill {
+        Drill { waiting: plan::drill(conf), outstanding: BTreeMap::new(), results: Vec::new() }
     }
 
-    /// Returns the numbers of finished and total checks, if a drill is running.
-    pub fn drill_progress(&self) -> Option<(usize, usize)> {
-        self.drill
-            .as_ref()
-            .map(|d| (d.results.len(), d.results.len() + d.outstanding.len() + d.waiting.len()))
+    /// Returns the numbers of finished and total checks.
+    pub fn progress(&self) -> (usize, usize) {
+        (self.results.len(), self.results.len() + self.outstanding.len() + self.waiting.len())
     }
 
-    /// Starts the waiting checks, but only one per device at a time, because a power switch accepts only one session.
-    pub(crate) fn advance_drill(&mut self, cx: Cx) {
-        let Some(mut drill) = self.drill.take() else { return };
-        let timed_out =
-            drill.outstanding.iter().filter(|(_, check)| check.started_at + check.limit <= cx.now);
+    pub fn next_deadline(&self) -> Mono {
+        self.outstanding.values().map(|check| check.started_at + check.limit).min().unwrap_or(Mono::NEVER)
+    }
+
+    /// Starts the waiting checks, but only one per device at a time, because a power switch accepts only one session. Returns the
+    /// drill unless it has finished.
+    pub fn advance(mut self, cx: &mut Context<'_>) -> Option<Drill> {
+        let timed_out = self.outstanding.iter().filter(|(_, check)| check.started_at + check.limit <= cx.now);
         for (id, limit) in timed_out.map(|(&id, check)| (id, check.limit)).collect::<Vec<_>>() {
-            drill.finish_check(cx, id, Err(format!("timed out after {} s", limit.as_secs())));
+            self.finish_check(cx, id, Err(format!("timed out after {} s", limit.as_secs())));
         }
 
-        let epoch = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
-        for (node, method, device, step) in std::mem::take(&mut drill.waiting) {
+        let epoch = cx.agreement.view().map(|v| v.id.epoch).unwrap_or_default();
+        for (node, method, device, step) in std::mem::take(&mut self.waiting) {
             match step {
                 Err(problem) => {
-                    drill.results.push(DrillCheck {
+                    self.results.push(DrillCheck {
                         node,
                         method,
                         device,
@@ -70,18 +65,17 @@ impl Fence {
                     });
                 }
                 Ok(step)
-                    if drill.outstanding.len() >= CONCURRENT_CHECKS_MAX
-                        || drill.outstanding.values().any(|check| check.device == device) =>
+                    if self.outstanding.len() >= CONCURRENT_CHECKS_MAX
+                        || self.outstanding.values().any(|check| check.device == device) =>
                 {
-                    drill.waiting.push((node, method, device, Ok(step)));
+                    self.waiting.push((node, method, device, Ok(step)));
                 }
                 Ok(step) => {
-                    self.last_id += 1;
-                    let id = self.last_id;
+                    let id = cx.out.next_request_id();
                     let parameters = step.parameters;
                     let limit = step.limit;
 
-                    self.outputs.push_back(FenceOutput::Run {
+                    cx.out.push(FenceOutput::Run {
                         id,
                         device: device.clone(),
                         parameters,
@@ -93,42 +87,29 @@ impl Fence {
                         limit,
                     });
 
-                    drill
-                        .outstanding
+                    self.outstanding
                         .insert(id, PendingCheck { node, method, device, started_at: cx.now, limit });
                 }
             }
         }
 
-        if drill.outstanding.is_empty() {
-            drill
-                .results
+        if self.outstanding.is_empty() {
+            self.results
                 .shared_sort_by(|a, b| (a.node, &a.method, &a.device).cmp(&(b.node, &b.method, &b.device)));
-            self.outputs.push_back(FenceOutput::DrillFinished(drill.results));
+            cx.out.push(FenceOutput::DrillFinished(self.results));
+            None
         } else {
-            self.drill = Some(drill);
+            Some(self)
         }
     }
 
-    pub(crate) fn drill_check_done(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
-        if let Some(drill) = &mut self.drill {
-            drill.finish_check(cx, id, result);
-        }
-    }
-
-    pub(crate) fn drill_deadline(&self) -> Mono {
-        let requests = self.drill.iter().flat_map(|d| d.outstanding.values());
-        requests.map(|check| check.started_at + check.limit).min().unwrap_or(Mono::NEVER)
-    }
-}
-
-impl Drill {
-    fn finish_check(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
+    /// Handles a device's result, if it belongs to this drill.
+    pub fn finish_check(&mut self, cx: &Context<'_>, id: u64, result: Result<(), String>) {
         let Some(PendingCheck { node, method, device, started_at, .. }) = self.outstanding.remove(&id) else {
             return;
         };
 
-        let took_ms = u64::try_from(cx.now.since(started_at).as_millis()).unwrap_or(u64::MAX);
+        let took_ms = cx.ms_since(started_at);
         self.results.push(DrillCheck { node, method, device, problem: result.err(), took_ms });
     }
 }
@@ -136,6 +117,7 @@ impl Drill {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Cx, Fence};
 
     #[test]
     fn drill_limits_concurrent_device_checks() {

@@ -79,7 +79,7 @@ impl World {
             let id = ViewId { epoch: Epoch(epoch), proposer: 1 };
             let view = View { id, quorate: true, members, left, left_cleanly };
 
-            for fence in world.honest.iter_mut().filter(|f| all.contains(&f.me)) {
+            for fence in world.honest.iter_mut().filter(|f| all.contains(&f.agreement().me())) {
                 fence.view(cx, view.clone());
                 fence.group(cx, &all);
             }
@@ -114,7 +114,7 @@ impl World {
 
                     match output {
                         FenceOutput::Broadcast(bytes) => {
-                            self.broadcasts.push_back((self.honest[n].me, bytes));
+                            self.broadcasts.push_back((self.honest[n].agreement().me(), bytes));
                         }
                         FenceOutput::Run { id, .. } => {
                             let result = if self.devices_succeed {
@@ -130,14 +130,16 @@ impl World {
             }
 
             while let Some((from, bytes)) = self.broadcasts.pop_front() {
-                for fence in self.honest.iter_mut().filter(|f| f.view.is_some()) {
-                    let lacked_state = fence.shared.is_none();
+                for fence in self.honest.iter_mut().filter(|f| f.agreement().view().is_some()) {
+                    let lacked_state = fence.agreement().shared().is_none();
                     fence.delivered(self.cx, from, &bytes);
 
                     let is_state =
                         matches!(FenceBroadcast::decode(&bytes), Some(FenceBroadcast::State { .. }));
-                    self.has_untrusted_state |=
-                        from == FAULTY_NODE && is_state && lacked_state && fence.shared.is_some();
+                    self.has_untrusted_state |= from == FAULTY_NODE
+                        && is_state
+                        && lacked_state
+                        && fence.agreement().shared().is_some();
                 }
             }
 
@@ -149,12 +151,14 @@ impl World {
 
     fn check(&self) {
         let [one, two] = &self.honest;
-        if let (Some(a), Some(b), false) = (&one.shared, &two.shared, self.has_untrusted_state) {
+        if let (Some(a), Some(b), false) =
+            (one.agreement().shared(), two.agreement().shared(), self.has_untrusted_state)
+        {
             assert_eq!(a, b, "the members disagree on the shared state");
         }
 
         for fence in &self.honest {
-            let Some(shared) = &fence.shared else { continue };
+            let Some(shared) = fence.agreement().shared() else { continue };
             let sizes = [
                 shared.members.len(),
                 shared.victims.len(),
@@ -166,7 +170,7 @@ impl World {
                 sizes.iter().all(|&n| n <= 2 * NODES_MAX),
                 "the shared state grows without bound: {sizes:?}"
             );
-            assert!(shared.history.len() <= HISTORY_MAX && fence.jobs.len() <= 2 * NODES_MAX);
+            assert!(shared.history.len() <= HISTORY_MAX && fence.job_count() <= 2 * NODES_MAX);
         }
     }
 }
@@ -210,11 +214,11 @@ pub fn fuzz(input: &[u8]) {
                     world.run_until_idle();
                 }
 
-                let before = [0, 1].map(|n: usize| world.honest[n].shared.clone());
+                let before = [0, 1].map(|n: usize| world.honest[n].agreement().shared().cloned());
                 world.broadcasts.push_back((FAULTY_NODE, bytes.to_vec()));
                 world.run_until_idle();
 
-                let after = [0, 1].map(|n: usize| world.honest[n].shared.clone());
+                let after = [0, 1].map(|n: usize| world.honest[n].agreement().shared().cloned());
                 assert!(message.is_some() || before == after, "an invalid message changed the shared state");
             }
             2 => {

@@ -101,7 +101,6 @@ impl FenceJob {
         member_incarnation: Option<MemberIncarnation>,
         has_rejoined: bool,
         method_plans: Vec<MethodPlan>,
-        rounds: u32,
         stage: JobStage,
     ) -> Self {
         FenceJob {
@@ -112,7 +111,7 @@ impl FenceJob {
             method_index: 0,
             step: 0,
             stage,
-            rounds,
+            rounds: 0,
             started_at: Mono::ZERO,
             is_proven: false,
             is_abandoned: false,

@@ -23,20 +23,24 @@
 //! * No device harms a node that has rejoined. Only the storage, which distinguishes incarnations, is asked to refuse the old
 //!   one.
 //! * No node is used before its own unfence devices have admitted it.
-//! * In a fence race, nothing waits for a broadcast that was sent to the lost node ([`race`]).
+//! * In a fence race, nothing waits for a broadcast that was sent to the lost node (`state_machine::race`).
 
+mod agreement;
 mod api;
+mod context;
+mod delays;
 mod disks;
 mod drill;
 mod execute;
-mod explain;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod job;
+mod leader;
 mod offline;
+mod outbox;
 mod plan;
+mod power;
 mod predecessors;
-mod race;
 mod state;
 mod state_machine;
 mod unfence;

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use base::NodeId;
+use base::{Mono, NodeId};
 
-use crate::{Cx, Fence};
+use crate::agreement::Agreement;
 
 /// If unfencing takes this long, the other members may have stopped waiting for this node to join their groups.
 const SLOW_ADMISSION: Duration = Duration::from_secs(10);
@@ -19,31 +19,33 @@ pub(crate) struct Admission {
     /// Whether other nodes were active before this one.
     is_late: bool,
     /// The nodes that have been fenced, and not admitted again.
-    pub fenced: BTreeSet<NodeId>,
+    fenced: BTreeSet<NodeId>,
 }
 
-impl Fence {
-    /// Returns the nodes that may have used groups before this node could join them, and that have not been fenced since. The set is
-    /// empty if the nodes started together.
-    pub fn predecessors(&self) -> BTreeSet<NodeId> {
+impl Admission {
+    /// Begins when this node has received the shared state.
+    pub fn begin(agreement: &Agreement) -> Admission {
+        Admission { is_late: agreement.is_startup_fencing_done(), fenced: BTreeSet::new() }
+    }
+
+    pub fn predecessors(&self, agreement: &Agreement) -> BTreeSet<NodeId> {
         let all =
-            self.shared.iter().filter(|_| self.admission.is_late).flat_map(|shared| &shared.ever_joined);
-        all.copied().filter(|id| *id != self.me && !self.admission.fenced.contains(id)).collect()
+            agreement.shared().filter(|_| self.is_late).into_iter().flat_map(|shared| &shared.ever_joined);
+        all.copied().filter(|id| *id != agreement.me() && !self.fenced.contains(id)).collect()
     }
 
-    /// Empties [`Fence::predecessors`] until this node rejoins.
     pub fn clear_predecessors(&mut self) {
-        self.admission.is_late = false;
+        self.is_late = false;
     }
 
-    pub(crate) fn begin_admission(&mut self) {
-        self.admission = Admission { is_late: self.is_startup_fencing_done(), fenced: BTreeSet::new() };
+    pub fn record_fenced(&mut self, node: NodeId) {
+        self.fenced.insert(node);
     }
 
-    pub(crate) fn record_admission(&mut self, cx: Cx, node: NodeId) {
-        self.admission.fenced.remove(&node);
-        self.admission.is_late |= node == self.me
-            && cx.now.since(self.synced_at) >= SLOW_ADMISSION
-            && self.is_startup_fencing_done();
+    pub fn record_admitted(&mut self, now: Mono, agreement: &Agreement, node: NodeId) {
+        self.fenced.remove(&node);
+        self.is_late |= node == agreement.me()
+            && now.since(agreement.synced_at()) >= SLOW_ADMISSION
+            && agreement.is_startup_fencing_done();
     }
 }

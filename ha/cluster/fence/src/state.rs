@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::{Epoch, Incarnation, NODES_MAX, NodeId};
+use ha_conf::fence_agent::sanitize;
 use serde::{Deserialize, Serialize};
 
 use crate::{FenceRecord, MemberStanding, View};
@@ -125,6 +126,30 @@ impl FenceBroadcast {
             Ok((broadcast, [])) => Some(broadcast.sanitized()),
             _ => None,
         }
+    }
+
+    /// Removes terminal control sequences from the text in a received message. That text is displayed to users, and may contain
+    /// anything that a switch returned.
+    fn sanitized(mut self) -> FenceBroadcast {
+        let sanitize_record = |record: &mut FenceRecord| {
+            record.by = sanitize(&record.by);
+            record.error = record.error.as_deref().map(sanitize);
+        };
+
+        match &mut self {
+            FenceBroadcast::Failed { record, .. } | FenceBroadcast::Done { record, .. } => {
+                sanitize_record(record);
+            }
+            FenceBroadcast::State { shared, .. } => {
+                shared.history.iter_mut().for_each(sanitize_record);
+                for v in shared.victims.values_mut() {
+                    v.last_error = v.last_error.as_deref().map(sanitize);
+                }
+            }
+            _ => {}
+        }
+
+        self
     }
 }
 
@@ -486,5 +511,39 @@ impl AgreedFenceState {
         }
 
         self.add_victim(node, Some(member_incarnation), FenceCause::Requested(from))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::FenceProof;
+
+    /// Switch output also arrives from other members, which may run a release that does not sanitize it.
+    #[test]
+    fn fence_output_from_peers_is_sanitized() {
+        let record = |text: &str| FenceRecord {
+            node: NodeId(2),
+            master: NodeId(3),
+            unix: 1,
+            proof: FenceProof::Devices,
+            by: "web3, power (apc)".into(),
+            success: false,
+            error: Some(text.into()),
+            took_ms: 1,
+        };
+
+        let bad = record("\u{1b}[2Jred\u{7}\nfence web2 success");
+        let good = record("red; fence web2 success");
+        let failed = |record| FenceBroadcast::Failed { member_incarnation: None, record };
+        assert_eq!(FenceBroadcast::decode(&failed(bad.clone()).encode()), Some(failed(good.clone())));
+
+        let state = |record| {
+            let shared =
+                AgreedFenceState { history: VecDeque::from([record]), ..AgreedFenceState::default() };
+            FenceBroadcast::State { epoch: Epoch(1), to: NodeId(1), shared: Box::new(shared) }
+        };
+
+        assert_eq!(FenceBroadcast::decode(&state(bad).encode()), Some(state(good)));
     }
 }

@@ -14,10 +14,11 @@ use std::time::Duration;
 use base::{Mono, NodeId};
 use ha_conf::{ClusterConf, ReservationKeys, SCSI_AGENT, agent_name};
 
+use crate::agreement::Agreement;
+use crate::context::Context;
 use crate::job::{DelayReason, FenceJob, JobStage};
 use crate::plan::{self, MethodPlan};
 use crate::state::{FenceBroadcast, FenceMember, MemberIncarnation};
-use crate::{Cx, Fence};
 
 /// Which nodes have registered their `fence_scsi` keys.
 ///
@@ -36,7 +37,7 @@ pub struct Registrations {
     pub unregistered: Vec<NodeId>,
     /// In a startup fence: whether a member has not been unfenced yet, so that it may still log in to more disks.
     pub awaits_member: bool,
-    /// The IDs of the disks that the other nodes have logged in to (see [`Fence::other_disks`]).
+    /// The IDs of the disks that the other nodes have logged in to (see [`crate::Fence::other_disks`]).
     pub other_disks: BTreeMap<NodeId, BTreeSet<u64>>,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct Unfencing {
     /// The `config_version` of this node's current attempt.
     attempt_version: u64,
     /// Why this node's last attempt failed.
-    pub error: Option<String>,
+    error: Option<String>,
 }
 
 impl Unfencing {
@@ -72,55 +73,44 @@ impl Unfencing {
     }
 
     /// Whether the member's devices have changed since it last ran them.
-    pub fn is_pending(&self, node: NodeId, member_incarnation: MemberIncarnation) -> bool {
+    fn is_pending(&self, node: NodeId, member_incarnation: MemberIncarnation) -> bool {
         let required = self.required.get(&node).filter(|(recorded, _)| *recorded == member_incarnation);
         required.is_some_and(|required| self.reported.get(&node) < Some(required))
     }
-}
 
-fn uses_reservations(method_plan: &MethodPlan) -> bool {
-    method_plan.steps.iter().any(|step| agent_name(&step.parameters) == SCSI_AGENT)
-}
-
-impl Fence {
     /// Returns a member, or a victim that is not fenced yet, whose `fence_scsi` key differs in `next`. Such a configuration must
     /// be refused.
-    pub fn node_with_changed_key(&self, next: &ClusterConf) -> Option<NodeId> {
-        let shared = self.shared.as_ref()?;
+    pub fn node_with_changed_key(&self, agreement: &Agreement, next: &ClusterConf) -> Option<NodeId> {
+        let shared = agreement.shared()?;
         shared.members.keys().chain(shared.victims.keys()).copied().find(|&node| {
-            let keys = self.conf.reservation_keys(node);
-            let keys = keys.as_ref().or(self.unfencing.earlier_keys.get(&node));
+            let keys = agreement.conf().reservation_keys(node);
+            let keys = keys.as_ref().or(self.earlier_keys.get(&node));
             keys.is_some_and(|keys| keys.fence_key_differs(next, node))
         })
     }
 
-    /// Returns the state of the registrations with `disks`, for a request about `target`.
-    pub fn registrations(&self, target: NodeId, disks: &[&str]) -> Registrations {
-        let local_member = self.shared.as_ref().and_then(|shared| shared.members.get(&self.me));
+    /// Returns the state of the registrations with `disks`, for a request about `target`. `other_disks` is left empty.
+    pub fn registrations(&self, agreement: &Agreement, target: NodeId, disks: &[&str]) -> Registrations {
+        let local_member = agreement.shared().and_then(|shared| shared.members.get(&agreement.me()));
         let is_joining = !local_member.is_some_and(|member| member.usable);
-        let is_starting = !self.is_startup_fencing_done();
+        let is_starting = !agreement.is_startup_fencing_done();
 
-        let mut registrations = Registrations {
-            is_joining,
-            is_starting,
-            other_disks: self.other_disks(),
-            ..Registrations::default()
-        };
+        let mut registrations = Registrations { is_joining, is_starting, ..Registrations::default() };
 
-        let Some(shared) = self.shared.as_ref().filter(|shared| !shared.ever_joined.contains(&target)) else {
+        let Some(shared) = agreement.shared().filter(|shared| !shared.ever_joined.contains(&target)) else {
             return registrations;
         };
 
-        for node in self.conf.nodes.iter().filter(|node| node.id != target) {
+        for node in agreement.conf().nodes.iter().filter(|node| node.id != target) {
             let Some(member) = shared.members.get(&node.id) else {
                 registrations.absent.push(node.id);
                 continue;
             };
 
-            let is_unfenced = member.usable && !self.unfencing.is_pending(node.id, member.member_incarnation);
+            let is_unfenced = member.usable && !self.is_pending(node.id, member.member_incarnation);
             registrations.awaits_member |= !is_unfenced;
 
-            if !is_unfenced || !self.conf.registers_with(node, disks) {
+            if !is_unfenced || !agreement.conf().registers_with(node, disks) {
                 registrations.unregistered.push(node.id);
             }
         }
@@ -129,30 +119,66 @@ impl Fence {
     }
 
     /// Sets whether this node's configuration is known to be the cluster's. Returns whether that has changed.
-    pub fn set_conf_agreed(&mut self, cx: Cx, is_agreed: bool) -> bool {
+    pub fn set_conf_agreed(&mut self, agreement: &Agreement, is_agreed: bool) -> bool {
         if !is_agreed {
-            self.record_keys();
+            self.record_keys(agreement);
         }
 
-        let has_changed = std::mem::replace(&mut self.unfencing.is_conf_in_doubt, !is_agreed) == is_agreed;
-        let mut method_plans = self.conf.nodes.iter().flat_map(|node| {
-            plan::fence_plans(&self.conf, node.id, false)
-                .into_iter()
-                .chain([plan::unfence_plan(&self.conf, node.id)])
-        });
+        std::mem::replace(&mut self.is_conf_in_doubt, !is_agreed) == is_agreed
+    }
 
-        if has_changed && is_agreed && method_plans.any(|method_plan| uses_reservations(&method_plan)) {
-            self.replan(cx);
+    /// Remembers the current keys, but only if this node's configuration is known to be the cluster's.
+    fn record_keys(&mut self, agreement: &Agreement) {
+        if agreement.shared().is_some() && !self.is_conf_in_doubt {
+            let keys = agreement
+                .conf()
+                .nodes
+                .iter()
+                .filter_map(|node| Some((node.id, agreement.conf().reservation_keys(node.id)?)));
+            self.earlier_keys.extend(keys);
         }
-        has_changed
+    }
+
+    /// Records the members whose devices differ in `next`, the configuration that is about to be applied.
+    pub fn record_changes(&mut self, agreement: &Agreement, next: &ClusterConf) {
+        // A node can fall back to an earlier version if the cluster refuses its file.
+        for (_, version) in self.required.values_mut() {
+            *version = next.version.min(*version);
+        }
+
+        self.record_keys(agreement);
+        self.earlier_keys.retain(|node, _| next.node(*node).is_some());
+
+        for (&node, member) in agreement.shared().into_iter().flat_map(|shared| &shared.members) {
+            let method_plan = plan::unfence_plan(next, node);
+            let before = plan::unfence_plan(agreement.conf(), node);
+
+            if method_plan.steps.is_empty() && method_plan.problem.is_none() {
+                self.required.remove(&node);
+            } else if method_plan != before {
+                self.required.insert(node, (member.member_incarnation, next.version));
+            }
+        }
+    }
+
+    /// Whether this node, described by `member`, has to run its devices.
+    pub fn is_needed(&self, agreement: &Agreement, member: &FenceMember) -> bool {
+        !member.usable
+            || !agreement.is_in_race() && self.is_pending(agreement.me(), member.member_incarnation)
+    }
+
+    /// Returns the reason why this node's `unfence` devices fail, while it keeps retrying them.
+    pub fn error(&self, agreement: &Agreement) -> Option<&str> {
+        let member = agreement.shared()?.members.get(&agreement.me())?;
+        self.error.as_deref().filter(|_| self.is_needed(agreement, member))
     }
 
     /// Marks the `fence_scsi` methods as unusable while this node's configuration is in doubt, because they could remove the wrong
     /// key.
-    pub(crate) fn reject_stale_key_methods(&self, method_plans: &mut [MethodPlan]) {
+    pub fn reject_stale_key_methods(&self, method_plans: &mut [MethodPlan]) {
         for method_plan in method_plans
             .iter_mut()
-            .filter(|method_plan| self.unfencing.is_conf_in_doubt && uses_reservations(method_plan))
+            .filter(|method_plan| self.is_conf_in_doubt && uses_reservations(method_plan))
         {
             let problem = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
                          persists, stop plinthd on this node so that another member fences";
@@ -164,115 +190,36 @@ impl Fence {
         }
     }
 
-    /// Remembers the current keys, but only if this node's configuration is known to be the cluster's.
-    fn record_keys(&mut self) {
-        if self.shared.is_some() && !self.unfencing.is_conf_in_doubt {
-            let keys = self
-                .conf
-                .nodes
-                .iter()
-                .filter_map(|node| Some((node.id, self.conf.reservation_keys(node.id)?)));
-            self.unfencing.earlier_keys.extend(keys);
-        }
-    }
-
-    /// Records the members whose devices differ in `next`, the configuration that is about to be applied.
-    pub(crate) fn record_unfence_changes(&mut self, next: &ClusterConf) {
-        // A node can fall back to an earlier version if the cluster refuses its file.
-        for (_, version) in self.unfencing.required.values_mut() {
-            *version = next.version.min(*version);
-        }
-
-        self.record_keys();
-        self.unfencing.earlier_keys.retain(|node, _| next.node(*node).is_some());
-
-        for (&node, member) in self.shared.iter().flat_map(|shared| &shared.members) {
-            let method_plan = plan::unfence_plan(next, node);
-            let before = plan::unfence_plan(&self.conf, node);
-
-            if method_plan.steps.is_empty() && method_plan.problem.is_none() {
-                self.unfencing.required.remove(&node);
-            } else if method_plan != before {
-                self.unfencing.required.insert(node, (member.member_incarnation, next.version));
-            }
-        }
-    }
-
-    /// Whether this node, described by `member`, has to run its devices.
-    pub(crate) fn needs_unfencing(&self, member: &FenceMember) -> bool {
-        !member.usable || !self.is_in_race() && self.unfencing.is_pending(self.me, member.member_incarnation)
-    }
-
-    /// Starts this node's unfencing, unless it is running or its result is being broadcast.
-    pub(crate) fn unfence(&mut self, cx: Cx, member_incarnation: MemberIncarnation) {
-        let is_result = |broadcast: &FenceBroadcast| matches!(broadcast, FenceBroadcast::Usable(reported) | FenceBroadcast::Unfenced { member_incarnation: reported, .. } if *reported == member_incarnation);
-        if self.undelivered.iter().any(is_result) || self.jobs.contains_key(&self.me) {
-            return;
-        }
-
-        self.unfencing.attempt_version = self.conf.version;
-        let method_plan = plan::unfence_plan(&self.conf, self.me);
-        if method_plan.steps.is_empty() && method_plan.problem.is_none() {
-            self.report_unfenced(member_incarnation);
-        } else if !(uses_reservations(&method_plan)
-            && (self.awaits_startup_fence(member_incarnation) || self.unfencing.is_conf_in_doubt))
-        {
-            let job = FenceJob::new(
-                Some(member_incarnation),
-                false,
-                vec![method_plan],
-                0,
-                JobStage::Pause(cx.now, DelayReason::PostFail),
-            );
-            self.jobs.insert(self.me, FenceJob { unfences: true, ..job });
-        }
-    }
-
     /// Whether a startup fence attempt that began while this node was absent may still be running. That attempt would remove this
     /// node's key.
-    fn awaits_startup_fence(&mut self, member_incarnation: MemberIncarnation) -> bool {
-        let victims = self.shared.iter().flat_map(|shared| &shared.victims);
+    fn awaits_startup_fence(&mut self, cx: &Context<'_>, member_incarnation: MemberIncarnation) -> bool {
+        let victims = cx.agreement.shared().into_iter().flat_map(|shared| &shared.victims);
         let fences: BTreeMap<NodeId, u32> = victims
             .filter(|(_, victim)| victim.member_incarnation.is_none())
-            .filter(|(node, _)| plan::fence_plans(&self.conf, **node, false).iter().any(uses_reservations))
+            .filter(|(node, _)| plan::fence_plans(cx.conf, **node, false).iter().any(uses_reservations))
             .map(|(&node, victim)| (node, victim.failed_attempts))
             .collect();
 
-        let earlier = &mut self.unfencing.earlier_fences;
+        let earlier = &mut self.earlier_fences;
         earlier.take_if(|(recorded, _)| *recorded != member_incarnation);
 
         let (_, earlier) = earlier.get_or_insert_with(|| (member_incarnation, fences.clone()));
         earlier.iter().any(|(node, failed)| fences.get(node) == Some(failed))
     }
 
-    /// Tells the members that this node's `unfence` devices have succeeded.
-    pub(crate) fn report_unfenced(&mut self, member_incarnation: MemberIncarnation) {
-        self.unfencing.error = None;
-        self.jobs.remove(&self.me);
-
-        if self.unfencing.is_pending(self.me, member_incarnation) {
-            self.send_broadcast(FenceBroadcast::Unfenced {
-                member_incarnation,
-                config_version: self.unfencing.attempt_version,
-            });
-        }
-
-        self.send_broadcast(FenceBroadcast::Usable(member_incarnation));
-    }
-
     /// Delays the methods that a pending registration by the victim could still undo. The victim was lost at time `lost_at`.
-    pub(crate) fn delay_for_pending_unfence(
+    pub fn delay_for_pending_unfence(
         &self,
-        cx: Cx,
+        cx: &Context<'_>,
         (node, member_incarnation): (NodeId, MemberIncarnation),
         lost_at: Mono,
         method_plans: &mut [MethodPlan],
     ) {
-        if !self.unfencing.is_pending(node, member_incarnation) {
+        if !self.is_pending(node, member_incarnation) {
             return;
         }
 
-        let unfence = plan::unfence_plan(&self.conf, node);
+        let unfence = plan::unfence_plan(cx.conf, node);
         let delay: Duration = (lost_at + unfence.max_wait()).since(cx.now);
 
         for method_plan in method_plans {
@@ -283,11 +230,54 @@ impl Fence {
         }
     }
 
-    /// Returns the reason why this node's `unfence` devices fail, while it keeps retrying them.
-    pub fn unfence_error(&self) -> Option<&str> {
-        let member = self.shared.as_ref()?.members.get(&self.me)?;
-        self.unfencing.error.as_deref().filter(|_| self.needs_unfencing(member))
+    /// Begins an attempt to unfence this node. Returns the job to run, or `None` if there is no device or the attempt must wait.
+    pub fn begin(&mut self, cx: &mut Context<'_>, member_incarnation: MemberIncarnation) -> Option<FenceJob> {
+        self.attempt_version = cx.conf.version;
+        let method_plan = plan::unfence_plan(cx.conf, cx.me);
+        if method_plan.steps.is_empty() && method_plan.problem.is_none() {
+            self.report_success(cx, member_incarnation);
+            return None;
+        }
+
+        let must_wait = uses_reservations(&method_plan)
+            && (self.awaits_startup_fence(cx, member_incarnation) || self.is_conf_in_doubt);
+        let stage = JobStage::Pause(cx.now, DelayReason::PostFail);
+        let job = FenceJob::new(Some(member_incarnation), false, vec![method_plan], stage);
+
+        (!must_wait).then_some(FenceJob { unfences: true, ..job })
     }
+
+    /// Tells the members that this node's `unfence` devices have succeeded.
+    pub fn report_success(&mut self, cx: &mut Context<'_>, member_incarnation: MemberIncarnation) {
+        self.error = None;
+
+        if self.is_pending(cx.me, member_incarnation) {
+            cx.out.send_broadcast(FenceBroadcast::Unfenced {
+                member_incarnation,
+                config_version: self.attempt_version,
+            });
+        }
+
+        cx.out.send_broadcast(FenceBroadcast::Usable(member_incarnation));
+    }
+
+    pub fn record_failure(&mut self, reason: String) {
+        self.error = Some(reason);
+    }
+}
+
+fn uses_reservations(method_plan: &MethodPlan) -> bool {
+    method_plan.steps.iter().any(|step| agent_name(&step.parameters) == SCSI_AGENT)
+}
+
+/// Whether any node is fenced or unfenced with `fence_scsi`.
+pub(crate) fn has_reservation_methods(conf: &ClusterConf) -> bool {
+    let method_plans =
+        |node| plan::fence_plans(conf, node, false).into_iter().chain([plan::unfence_plan(conf, node)]);
+    conf.nodes
+        .iter()
+        .flat_map(|node| method_plans(node.id))
+        .any(|method_plan| uses_reservations(&method_plan))
 }
 
 #[cfg(test)]

@@ -1,44 +1,20 @@
 //! Queries and human-readable explanations of the fencing state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::{Epoch, Mono, NodeId, NodeIncarnation, shell_command};
-use ha_conf::fence_agent::sanitize;
+use ha_conf::ClusterConf;
 
+use super::Fence;
+use crate::drill::Drill;
 use crate::job::{DelayReason, JobStage};
-use crate::state::{FenceBroadcast, FenceCause, FenceVictim};
-use crate::{Cx, Fence, FenceProof, FenceRecord, VictimStatus, plan};
-
-impl FenceBroadcast {
-    /// Removes terminal control sequences from the text in a received message. That text is displayed to users, and may contain
-    /// anything that a switch returned.
-    pub fn sanitized(mut self) -> FenceBroadcast {
-        let sanitize_record = |record: &mut FenceRecord| {
-            record.by = sanitize(&record.by);
-            record.error = record.error.as_deref().map(sanitize);
-        };
-
-        match &mut self {
-            FenceBroadcast::Failed { record, .. } | FenceBroadcast::Done { record, .. } => {
-                sanitize_record(record);
-            }
-            FenceBroadcast::State { shared, .. } => {
-                shared.history.iter_mut().for_each(sanitize_record);
-                for v in shared.victims.values_mut() {
-                    v.last_error = v.last_error.as_deref().map(sanitize);
-                }
-            }
-            _ => {}
-        }
-
-        self
-    }
-}
+use crate::state::{AgreedFenceState, FenceCause, FenceVictim, MemberIncarnation};
+use crate::{Cx, FenceProof, FenceRecord, Registrations, VictimStatus, plan};
 
 impl Fence {
     /// Returns the nodes that still have to be fenced.
     pub fn victims(&self, cx: Cx) -> Vec<VictimStatus> {
-        let victims = self.shared.iter().flat_map(|s| &s.victims);
+        let victims = self.agreement.shared().into_iter().flat_map(|s| &s.victims);
         victims
             .map(|(&node, v)| VictimStatus {
                 node,
@@ -50,31 +26,38 @@ impl Fence {
 
     /// Returns the bounded fence history, oldest first.
     pub fn history(&self) -> Vec<FenceRecord> {
-        self.shared.iter().flat_map(|s| &s.history).chain(self.offline.results.values()).cloned().collect()
+        self.agreement
+            .shared()
+            .into_iter()
+            .flat_map(|s| &s.history)
+            .chain(self.offline.results())
+            .cloned()
+            .collect()
     }
 
     /// Whether no fencing is pending: every node that failed or was absent at startup has joined or has been fenced.
     pub fn is_settled(&self) -> bool {
-        self.shared.as_ref().is_some_and(|s| s.is_startup_checked && s.victims.is_empty())
+        self.agreement.shared().is_some_and(|s| s.is_startup_checked && s.victims.is_empty())
     }
 
     /// Whether `node` has been a member since the cluster started. True while the agreed state is unknown.
     pub fn has_been_member(&self, node: NodeId) -> bool {
-        self.agreed_state().is_none_or(|(shared, _)| shared.ever_joined.contains(&node))
+        self.agreement.agreed_state().is_none_or(|(shared, _)| shared.ever_joined.contains(&node))
     }
 
     /// Whether the node may be used: it has been unfenced and is not a victim.
     pub fn is_usable(&self, node: NodeId) -> bool {
-        let usable = |s: &crate::state::AgreedFenceState| {
+        let usable = |s: &AgreedFenceState| {
             s.members.get(&node).is_some_and(|member| member.usable) && !s.victims.contains_key(&node)
         };
-        self.shared.as_ref().is_some_and(usable)
+        self.agreement.shared().is_some_and(usable)
     }
 
     /// Whether a node is in the view without an incarnation. A fenced node stays there until it has discarded its state. This also holds
     /// for a new member until its hello is delivered.
     pub fn is_fenced_member(&self, node: NodeId) -> bool {
-        self.agreed_state()
+        self.agreement
+            .agreed_state()
             .is_some_and(|(shared, view)| view.member(node).is_some() && !shared.members.contains_key(&node))
     }
 
@@ -82,15 +65,15 @@ impl Fence {
     /// this method and of [`Fence::awaiting_fence`] change only with delivered messages and quorate views. All members therefore get
     /// the same result at the same position in the total order.
     pub fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation> {
-        let (shared, view) = self.agreed_state()?;
+        let (shared, view) = self.agreement.agreed_state()?;
         let member = shared.members.get(&node).filter(|_| shared.is_in_view(view, node))?;
-        (self.ended.get(&node) != Some(&member.member_incarnation))
+        (!self.agreement.has_ended(node, member.member_incarnation))
             .then(|| self.to_node_incarnation(node, member.member_incarnation))
     }
 
     /// Returns the nodes that were in use and are not yet proven fenced, each with the last incarnation that may still be writing.
     pub fn awaiting_fence(&self) -> BTreeMap<NodeId, NodeIncarnation> {
-        let Some((shared, _)) = self.agreed_state() else { return BTreeMap::new() };
+        let Some((shared, _)) = self.agreement.agreed_state() else { return BTreeMap::new() };
         let lost = shared
             .members
             .iter()
@@ -115,25 +98,51 @@ impl Fence {
     /// Whether startup fencing has finished. Until then, a node that no member has seen may still be running from before the
     /// cluster started.
     pub fn is_startup_fencing_done(&self) -> bool {
-        let is_done = |s: &crate::state::AgreedFenceState| {
-            s.is_startup_checked && s.victims.values().all(|v| v.member_incarnation.is_some())
-        };
-        self.shared.as_ref().is_some_and(is_done)
+        self.agreement.is_startup_fencing_done()
+    }
+
+    /// Returns the nodes that may have used groups before this node could join them, and that have not been fenced since. The set is
+    /// empty if the nodes started together.
+    pub fn predecessors(&self) -> BTreeSet<NodeId> {
+        self.admission.predecessors(&self.agreement)
+    }
+
+    /// The reported disks of the other members, and of the nodes that are not fenced yet.
+    pub fn other_disks(&self) -> BTreeMap<NodeId, BTreeSet<u64>> {
+        self.disks.of_others(&self.agreement)
+    }
+
+    /// Returns a member, or a victim that is not fenced yet, whose `fence_scsi` key differs in `next`. Such a configuration must
+    /// be refused.
+    pub fn node_with_changed_key(&self, next: &ClusterConf) -> Option<NodeId> {
+        self.executor.unfencing.node_with_changed_key(&self.agreement, next)
+    }
+
+    /// Returns the state of the registrations with `disks`, for a request about `target`.
+    pub fn registrations(&self, target: NodeId, disks: &[&str]) -> Registrations {
+        let registrations = self.executor.unfencing.registrations(&self.agreement, target, disks);
+        Registrations { other_disks: self.other_disks(), ..registrations }
+    }
+
+    /// Returns the reason why this node's `unfence` devices fail, while it keeps retrying them.
+    pub fn unfence_error(&self) -> Option<&str> {
+        self.executor.unfencing.error(&self.agreement)
+    }
+
+    /// Returns the numbers of finished and total checks, if a drill is running.
+    pub fn drill_progress(&self) -> Option<(usize, usize)> {
+        self.drill.as_ref().map(Drill::progress)
     }
 
     /// Converts an incarnation to the form that storage uses.
-    fn to_node_incarnation(
-        &self,
-        node: NodeId,
-        member_incarnation: crate::state::MemberIncarnation,
-    ) -> NodeIncarnation {
-        let crate::state::MemberIncarnation { incarnation, since: epoch } = member_incarnation;
-        NodeIncarnation { cluster: self.conf.name.clone(), node, incarnation, epoch }
+    fn to_node_incarnation(&self, node: NodeId, member_incarnation: MemberIncarnation) -> NodeIncarnation {
+        let MemberIncarnation { incarnation, since: epoch } = member_incarnation;
+        NodeIncarnation { cluster: self.agreement.conf().name.clone(), node, incarnation, epoch }
     }
 
     /// Returns the epoch at which a known member's incarnation joined, which is the epoch that it presents to storage.
     pub fn since(&self, node: NodeId) -> Option<Epoch> {
-        Some(self.shared.as_ref()?.members.get(&node)?.member_incarnation.since)
+        Some(self.agreement.shared()?.members.get(&node)?.member_incarnation.since)
     }
 
     fn describe_victim(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
@@ -145,20 +154,22 @@ impl Fence {
     }
 
     fn describe_activity(&self, cx: Cx, node: NodeId, victim: &FenceVictim) -> String {
-        let name = self.name(node);
-        if !self.is_operational() {
+        let name = self.agreement.name(node);
+        if !self.agreement.is_operational() {
             return "waiting for quorum; fencing requires a quorate view".into();
         }
 
-        if plan::fence_plans(&self.conf, node, victim.has_rejoined).is_empty() && !victim.has_rejoined {
+        if plan::fence_plans(self.agreement.conf(), node, victim.has_rejoined).is_empty()
+            && !victim.has_rejoined
+        {
             return format!(
                 "waiting for manual confirmation because no fence method is configured; once it is powered off, run fence_ack_manual {name}"
             );
         }
 
         let Some(executor) = victim.executor else { return "waiting for a member to start fencing".into() };
-        let Some(job) = self.jobs.get(&node) else {
-            return format!("being fenced by {}", self.name(executor));
+        let Some(job) = self.executor.jobs().get(&node) else {
+            return format!("being fenced by {}", self.agreement.name(executor));
         };
 
         let seconds_until = |until: Mono| until.since(cx.now).as_secs_f32().ceil();
@@ -166,7 +177,7 @@ impl Fence {
             JobStage::Pause(until, DelayReason::PostFail) => {
                 format!("waiting {} s more for it to rejoin (post_fail_delay)", seconds_until(until))
             }
-            JobStage::Pause(until, DelayReason::PostJoin) if self.lone_start.is_some() => {
+            JobStage::Pause(until, DelayReason::PostJoin) if self.agreement.lone_start().is_some() => {
                 format!("waiting {} s more for it to join", seconds_until(until))
             }
             JobStage::Pause(until, DelayReason::PostJoin) if victim.cause == FenceCause::NeverJoined => {
@@ -210,17 +221,19 @@ impl Fence {
                 format!(
                     "waiting for {device} for up to {} s: {}",
                     seconds_until(until),
-                    self.describe_method(node)
+                    self.executor.describe_method(&self.agreement, node)
                 )
             }
-            JobStage::Ready | JobStage::Finished => format!("being fenced by {}", self.name(executor)),
+            JobStage::Ready | JobStage::Finished => {
+                format!("being fenced by {}", self.agreement.name(executor))
+            }
         }
     }
 
     /// Explains why a node was fenced, is being fenced, or was not fenced, as a list of sentences.
     pub fn explain(&self, cx: Cx, node: NodeId) -> Vec<String> {
-        let name = self.name(node);
-        let Some(shared) = &self.shared else {
+        let name = self.agreement.name(node);
+        let Some(shared) = self.agreement.shared() else {
             return vec![format!(
                 "This node has not joined a quorate view, so it does not know whether {name} was fenced."
             )];
@@ -238,7 +251,7 @@ impl Fence {
                     FenceCause::NeverJoined => format!(
                         "{name} has not been seen since the cluster started, and may still be running from before."
                     ),
-                    FenceCause::Requested(by) => format!("Fencing of {name} was requested on {}.", self.name(by)),
+                    FenceCause::Requested(by) => format!("Fencing of {name} was requested on {}.", self.agreement.name(by)),
                 });
 
                 if victim.has_rejoined {
@@ -255,13 +268,13 @@ impl Fence {
             None if member.is_some() => {
                 lines.push(format!("{name} is a member and is waiting to be unfenced by its devices."));
             }
-            None if !shared.ever_joined.contains(&node) && self.conf.fence_daemon.clean_start => {
+            None if !shared.ever_joined.contains(&node) && self.agreement.conf().fence_daemon.clean_start => {
                 lines.push(format!(
                     "{name} has never been seen and is assumed to be powered off (clean_start)."
                 ));
             }
             None if !shared.ever_joined.contains(&node) && !shared.is_startup_checked => {
-                let delay = self.conf.fence_daemon.post_join_delay;
+                let delay = self.agreement.conf().fence_daemon.post_join_delay;
                 lines.push(format!(
                     "{name} has not been seen yet; it has {delay} s to join (post_join_delay)."
                 ));
@@ -291,41 +304,5 @@ impl Fence {
         }
 
         lines
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::VecDeque;
-
-    use super::*;
-    use crate::state::AgreedFenceState;
-
-    /// Switch output also arrives from other members, which may run a release that does not sanitize it.
-    #[test]
-    fn fence_output_from_peers_is_sanitized() {
-        let record = |text: &str| FenceRecord {
-            node: NodeId(2),
-            master: NodeId(3),
-            unix: 1,
-            proof: FenceProof::Devices,
-            by: "web3, power (apc)".into(),
-            success: false,
-            error: Some(text.into()),
-            took_ms: 1,
-        };
-
-        let bad = record("\u{1b}[2Jred\u{7}\nfence web2 success");
-        let good = record("red; fence web2 success");
-        let failed = |record| FenceBroadcast::Failed { member_incarnation: None, record };
-        assert_eq!(FenceBroadcast::decode(&failed(bad.clone()).encode()), Some(failed(good.clone())));
-
-        let state = |record| {
-            let shared =
-                AgreedFenceState { history: VecDeque::from([record]), ..AgreedFenceState::default() };
-            FenceBroadcast::State { epoch: Epoch(1), to: NodeId(1), shared: Box::new(shared) }
-        };
-
-        assert_eq!(FenceBroadcast::decode(&state(bad).encode()), Some(state(good)));
     }
 }
