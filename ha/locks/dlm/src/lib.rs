@@ -82,9 +82,10 @@ mod mode;
 mod name;
 mod node;
 mod types;
+mod value_block;
 pub mod wire;
 
-pub use core::{IDLE_RESOURCES_MAX, VALUE_BYTES, ValueBlock};
+pub use core::IDLE_RESOURCES_MAX;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use lockspace::{LOCAL_LOCKS_MAX, LOCKS_MAX, Lockspace, LockspaceConfig};
@@ -93,3 +94,4 @@ pub use mode::{Flags, Mode, ValueBlockEffect};
 pub use name::{NAME_BYTES_MAX, ResourceName, SHARDS};
 pub use node::*;
 pub use types::*;
+pub use value_block::{VALUE_BYTES, ValueBlock};

@@ -194,6 +194,11 @@ impl MemberTable {
         all
     }
 
+    /// The synced member with the lowest node ID, which acts on behalf of all.
+    pub fn first_member(&self) -> Option<NodeId> {
+        self.synced_members().first().copied()
+    }
+
     /// The `synced_members` that may become masters: those that are not leaving, unless all are.
     pub fn eligible_masters(&self) -> Vec<NodeId> {
         let mut all = self.synced_members();

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use base::NodeId;
 
-use crate::core::VALUE_BYTES;
 use crate::mode::{Flags, Mode};
+use crate::value_block::VALUE_BYTES;
 use crate::wire::WaitEdge;
 
 /// Identifies one of this node's locks until it is released.

@@ -7,8 +7,8 @@ use base::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::LockStatus;
-use crate::core::ValueBlock;
 use crate::mode::{Flags, Mode};
+use crate::value_block::ValueBlock;
 
 /// The format version of frames and group messages.
 pub const VERSION: u8 = 1;

@@ -15,10 +15,11 @@ use base::Mono;
 
 use super::{
     ALTMODE, CANCELLED, DEMOTED, GrantGate, HolderNotification, Lock, LockQueue, LockTable, ORPHANED,
-    PendingOp, RequestDone, VALUE_SEQUENCE_MAX, ValueBlock,
+    PendingOp, RequestDone,
 };
 use crate::LockStatus;
 use crate::mode::{Flags, Mode, ValueBlockEffect};
+use crate::value_block::{VALUE_SEQUENCE_MAX, ValueBlock};
 
 fn is_pr_or_cw(mode: Mode) -> bool {
     matches!(mode, Mode::Cw | Mode::Pr)

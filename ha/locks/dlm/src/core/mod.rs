@@ -5,6 +5,7 @@
 //! resources, because mastership moves shard by shard. Throughout the crate, `l` is a lock's index and `r` is a resource's index.
 
 mod grant;
+mod holders;
 mod index;
 mod invariants;
 #[cfg(test)]
@@ -13,34 +14,18 @@ mod tests;
 use std::collections::HashMap;
 
 use base::Mono;
-use serde::{Deserialize, Serialize};
 
 use crate::mode::{Flags, Mode};
 use crate::name::{ResourceName, SHARDS, hash};
+use crate::value_block::ValueBlock;
 use index::ResourceIndex;
 
-/// The size of a value block in bytes.
-pub const VALUE_BYTES: usize = 32;
 /// The maximum number of resources that are retained without any lock. The oldest are dropped first.
 pub const IDLE_RESOURCES_MAX: usize = 1 << 20;
 /// The null index for locks and resources.
 pub(crate) const NONE: u32 = u32::MAX;
 /// The holder number of this node's locks. Other holders are numbered by their incarnation's slot.
 pub(crate) const LOCAL_HOLDER: u8 = 0;
-
-/// The limit for a value block's sequence number. No real value is written this often.
-pub(crate) const VALUE_SEQUENCE_MAX: u64 = 1 << 62;
-
-/// A value block as one node knows it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ValueBlock {
-    /// The sequence number, which counts writes. A greater number means a newer value.
-    pub number: u64,
-    /// Whether this is known to be the last value written.
-    pub valid: bool,
-    /// The content of the value block.
-    pub bytes: [u8; VALUE_BYTES],
-}
 
 /// One queue of a resource's locks, as a linked list.
 #[derive(Clone, Copy, Debug)]

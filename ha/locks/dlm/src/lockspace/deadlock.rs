@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 
-use super::Lockspace;
-use crate::core::{LOCAL_HOLDER, Lock, LockQueue, PendingOp};
+use super::peers::Peers;
+use super::shards::ShardMap;
+use crate::core::{Lock, LockQueue, LockTable, PendingOp};
+use crate::members::MemberTable;
 use crate::mode::Flags;
-use crate::name::shard_of;
-use crate::types::{LockEvent, LockStatus};
 use crate::wire::{LockVersion, Message, Process, WaitEdge};
 
 /// A wait this long may be part of a deadlock.
@@ -54,79 +54,121 @@ pub(super) struct DeadlockSearch {
     released_locks: BTreeSet<(NodeId, u64)>,
     /// The master of a victim, until it confirms the cancellation.
     victim_master: Option<NodeId>,
-    /// This node is the victim's master and has cancelled the victim, so it must now search again.
-    is_repeat_pending: bool,
 }
 
-impl Lockspace {
-    fn first_member(&self) -> Option<NodeId> {
-        self.members.synced_members().first().copied()
+impl DeadlockSearch {
+    /// Whether a search is running, or its victim has not been cancelled yet.
+    pub fn is_busy(&self) -> bool {
+        !self.awaiting_reply.is_empty() || self.victim_master.is_some()
     }
 
-    pub(super) fn check_long_waits(&mut self, now: Mono) {
-        if self.core.waiting_count == 0 {
-            return;
+    /// Starts a search. If this node is the only member, the search ends immediately and may return a deadlock.
+    pub fn start(&mut self, waits: &LocalWaits<'_>, peers: &mut Peers) -> Option<Vec<WaitEdge>> {
+        *self = DeadlockSearch { number: self.number, ..DeadlockSearch::default() };
+        self.start_round(waits, peers)
+    }
+
+    fn start_round(&mut self, waits: &LocalWaits<'_>, peers: &mut Peers) -> Option<Vec<WaitEdge>> {
+        // Keep the numbers distinct from those of all earlier searches, including abandoned ones.
+        self.number = (self.number + 1).max(peers.epoch() << 16);
+        let number = self.number;
+        self.awaiting_reply = peers.members().synced_members().into_iter().collect();
+
+        for &node in &self.awaiting_reply {
+            // `send_message` skips this node itself.
+            peers.send_message(node, &Message::Search { number });
         }
 
+        let local_edges = waits.edges(peers.members());
+        self.handle_wait_edges(waits, peers, waits.me, number, true, local_edges)
+    }
+
+    /// Handles part of a member's reply. Returns a deadlock if the reply ends the search.
+    pub fn handle_wait_edges(
+        &mut self,
+        waits: &LocalWaits<'_>,
+        peers: &mut Peers,
+        from: NodeId,
+        number: u64,
+        is_last: bool,
+        (new_edges, released): (Vec<WaitEdge>, Vec<u64>),
+    ) -> Option<Vec<WaitEdge>> {
+        if number != self.number || !self.awaiting_reply.contains(&from) {
+            return None;
+        }
+
+        let capacity = (WAITS_MAX * base::NODES_MAX).saturating_sub(self.round_edges.len());
+        let new_edges = new_edges.into_iter().take(capacity);
+        self.round_edges
+            .extend(new_edges.map(|edge| ((edge.waiter, edge.blocker), (edge.name, edge.age_ms))));
+        self.released_locks.extend(released.into_iter().take(capacity).map(|id| (from, id)));
+
+        if !is_last {
+            return None;
+        }
+
+        self.awaiting_reply.remove(&from);
+        if !self.awaiting_reply.is_empty() {
+            return None;
+        }
+
+        let mut edges = std::mem::take(&mut self.round_edges);
+        if let Some(persistent_edges) = &self.persistent_edges {
+            edges.retain(|edge, _| persistent_edges.contains_key(edge));
+        }
+
+        self.round += 1;
+        if self.round < SEARCH_ROUNDS && !edges.is_empty() {
+            self.persistent_edges = Some(edges);
+            return self.start_round(waits, peers);
+        }
+
+        let released = std::mem::take(&mut self.released_locks);
+        edges.retain(|(_, blocker), _| !released.contains(&(blocker.process.node, blocker.id)));
+        find_cycle(&edges)
+    }
+
+    /// Holds back the next search until `master` has cancelled the victim.
+    pub fn await_cancellation(&mut self, master: NodeId) {
+        self.victim_master = Some(master);
+    }
+
+    /// Returns whether `by` was the master whose confirmation was awaited.
+    pub fn confirm_cancellation(&mut self, by: NodeId) -> bool {
+        self.victim_master.take_if(|master| *master == by).is_some()
+    }
+}
+
+/// This node's part of the wait-for graph.
+pub(super) struct LocalWaits<'a> {
+    now: Mono,
+    me: NodeId,
+    core: &'a LockTable,
+    shards: &'a ShardMap,
+}
+
+impl<'a> LocalWaits<'a> {
+    pub fn new(now: Mono, me: NodeId, core: &'a LockTable, shards: &'a ShardMap) -> Self {
+        LocalWaits { now, me, core, shards }
+    }
+
+    /// Whether a request has waited long enough to be part of a deadlock.
+    pub fn has_long_wait(&self) -> bool {
         let is_long_wait = |l: u32| {
             let lock = self.core.lock(l);
             let is_waiting = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
-            is_waiting && now.since(lock.since) >= DEADLOCK_SEARCH_DELAY && is_deadlock_candidate(lock)
+            is_waiting && self.now.since(lock.since) >= DEADLOCK_SEARCH_DELAY && is_deadlock_candidate(lock)
         };
 
-        if self.core.all().any(is_long_wait) {
-            match self.first_member() {
-                Some(first) if first == self.me => self.start_deadlock_search(now),
-                Some(first) => self.send_message(first, &Message::Suspect),
-                None => {}
-            }
-        }
+        self.core.waiting_count > 0 && self.core.all().any(is_long_wait)
     }
 
-    /// Starts a search, unless one is running.
-    pub(super) fn start_deadlock_search(&mut self, now: Mono) {
-        while self.first_member() == Some(self.me)
-            && self.search.awaiting_reply.is_empty()
-            && self.search.victim_master.is_none()
-        {
-            let number = self.search.number;
-            self.search = DeadlockSearch { number, ..DeadlockSearch::default() };
-            self.start_search_round(now);
-
-            if !self.search.is_repeat_pending {
-                return;
-            }
-        }
-    }
-
-    /// Starts the next search if one is due. Called after a member's reply, which may have ended the previous search.
-    pub(super) fn continue_deadlock_search(&mut self, now: Mono) {
-        if std::mem::take(&mut self.search.is_repeat_pending) {
-            self.start_deadlock_search(now);
-        }
-    }
-
-    fn start_search_round(&mut self, now: Mono) {
-        // Keep the numbers distinct from those of all earlier searches, including abandoned ones.
-        self.search.number = (self.search.number + 1).max(self.epoch << 16);
-        let number = self.search.number;
-        let all = self.members.synced_members();
-        self.search.awaiting_reply = all.iter().copied().collect();
-
-        for node in all {
-            // `send_message` skips this node itself.
-            self.send_message(node, &Message::Search { number });
-        }
-
-        let local_edges = self.wait_edges(now);
-        self.handle_wait_edges(now, self.me, number, true, local_edges);
-    }
-
-    pub(super) fn send_wait_edges(&mut self, now: Mono, to: NodeId, number: u64) {
-        let (edges, released) = self.wait_edges(now);
+    /// Replies to the first member's request `number`.
+    pub fn send(&self, peers: &mut Peers, to: NodeId, number: u64) {
+        let (edges, released) = self.edges(peers.members());
         for edges in edges.chunks(WAITS_PER_MESSAGE) {
             let edges = edges.to_vec();
-            self.send_message(
+            peers.send_message(
                 to,
                 &Message::WaitEdges { number, is_last: false, edges, released: Vec::new() },
             );
@@ -134,20 +176,20 @@ impl Lockspace {
 
         for released in released.chunks(WAITS_PER_MESSAGE) {
             let released = released.to_vec();
-            self.send_message(
+            peers.send_message(
                 to,
                 &Message::WaitEdges { number, is_last: false, edges: Vec::new(), released },
             );
         }
 
-        self.send_message(
+        peers.send_message(
             to,
             &Message::WaitEdges { number, is_last: true, edges: Vec::new(), released: Vec::new() },
         );
     }
 
     /// The wait-for edges of the resources that this node masters, and its locks whose release is still in flight.
-    fn wait_edges(&self, now: Mono) -> (Vec<WaitEdge>, Vec<u64>) {
+    fn edges(&self, members: &MemberTable) -> (Vec<WaitEdge>, Vec<u64>) {
         let mut edges = Vec::new();
         let mut released = Vec::new();
 
@@ -161,17 +203,21 @@ impl Lockspace {
             let is_queued = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
             if !is_queued
                 || !is_deadlock_candidate(lock)
-                || !self.is_master(resource.shard)
+                || !self.shards.is_master(resource.shard)
                 || edges.len() >= WAITS_MAX
             {
                 continue;
             }
 
-            let age_ms = now.since(lock.since).as_millis() as u64;
+            let age_ms = self.now.since(lock.since).as_millis() as u64;
             let name = resource.name.as_bytes();
-            let blockers = self.blockers_of(l).into_iter();
-            let edge =
-                |blocker| WaitEdge { waiter: self.lock_version(lock), blocker, name: name.to_vec(), age_ms };
+            let blockers = self.blockers_of(l).into_iter().map(|blocker| self.lock_version(members, blocker));
+            let edge = |blocker| WaitEdge {
+                waiter: self.lock_version(members, lock),
+                blocker,
+                name: name.to_vec(),
+                age_ms,
+            };
 
             edges.extend(blockers.map(edge).take(WAITS_MAX));
         }
@@ -179,8 +225,8 @@ impl Lockspace {
         (edges, released)
     }
 
-    fn lock_version(&self, lock: &Lock) -> LockVersion {
-        let node = self.members.get(lock.holder).map_or(self.me, |m| m.node);
+    fn lock_version(&self, members: &MemberTable, lock: &Lock) -> LockVersion {
+        let node = members.get(lock.holder).map_or(self.me, |m| m.node);
         let mode = if lock.queue == LockQueue::Granted {
             lock.mode.unwrap_or(lock.requested)
         } else {
@@ -191,7 +237,7 @@ impl Lockspace {
     }
 
     /// The locks that block a request: the holders that conflict with every mode it accepts, and the request queued before it.
-    fn blockers_of(&self, l: u32) -> Vec<LockVersion> {
+    fn blockers_of(&self, l: u32) -> Vec<&Lock> {
         let lock = self.core.lock(l);
         let blocks = |o: &u32| self.core.lock(*o).mode.is_some_and(|held| self.core.blocks_waiter(held, l));
         let queues = [LockQueue::Granted, LockQueue::Converting].into_iter();
@@ -206,115 +252,7 @@ impl Lockspace {
         }
 
         let may_block = |lock: &&Lock| lock.pid != 0 && !lock.flags.has(Flags::NODLCKBLK);
-        all.into_iter().map(|o| self.core.lock(o)).filter(may_block).map(|o| self.lock_version(o)).collect()
-    }
-
-    pub(super) fn handle_wait_edges(
-        &mut self,
-        now: Mono,
-        from: NodeId,
-        number: u64,
-        is_last: bool,
-        (new_edges, released): (Vec<WaitEdge>, Vec<u64>),
-    ) {
-        let search = &mut self.search;
-        if number != search.number || !search.awaiting_reply.contains(&from) {
-            return;
-        }
-
-        let capacity = (WAITS_MAX * base::NODES_MAX).saturating_sub(search.round_edges.len());
-        let new_edges = new_edges.into_iter().take(capacity);
-        search
-            .round_edges
-            .extend(new_edges.map(|edge| ((edge.waiter, edge.blocker), (edge.name, edge.age_ms))));
-        search.released_locks.extend(released.into_iter().take(capacity).map(|id| (from, id)));
-
-        if !is_last {
-            return;
-        }
-
-        search.awaiting_reply.remove(&from);
-        if !search.awaiting_reply.is_empty() {
-            return;
-        }
-
-        let mut edges = std::mem::take(&mut search.round_edges);
-        if let Some(persistent_edges) = &search.persistent_edges {
-            edges.retain(|edge, _| persistent_edges.contains_key(edge));
-        }
-
-        search.round += 1;
-        if search.round < SEARCH_ROUNDS && !edges.is_empty() {
-            search.persistent_edges = Some(edges);
-            return self.start_search_round(now);
-        }
-
-        let released = std::mem::take(&mut search.released_locks);
-        edges.retain(|(_, blocker), _| !released.contains(&(blocker.process.node, blocker.id)));
-        self.break_deadlock(now, &edges);
-    }
-
-    /// Finds a cycle, and cancels the request in it that has waited for the shortest time.
-    fn break_deadlock(&mut self, now: Mono, graph: &WaitGraph) {
-        let Some(mut cycle) = find_cycle(graph) else { return };
-        let youngest = (0..cycle.len()).min_by_key(|n| (cycle[*n].age_ms, cycle[*n].waiter));
-        cycle.rotate_left(youngest.unwrap_or_default());
-
-        let WaitEdge { name, waiter, .. } = cycle[0].clone();
-        self.events.push_back(LockEvent::Deadlock(cycle));
-
-        let master = self.shards[usize::from(shard_of(&name, self.tail))].master;
-        if master == self.me {
-            let waiting = self.core.waiting_count;
-            self.cancel_victim(now, &name, waiter);
-
-            // The cancellation may be deferred until the victim's shard is rebuilt. If this node is the only member, it would
-            // then find the same deadlock again immediately, in an endless loop.
-            self.search.is_repeat_pending =
-                self.core.waiting_count < waiting || self.members.synced_members().len() > 1;
-        } else {
-            self.search.victim_master = Some(master);
-            self.send_message(master, &Message::Victim { name: &name, waiter });
-        }
-    }
-
-    pub(super) fn handle_deadlock_victim(
-        &mut self,
-        now: Mono,
-        from: NodeId,
-        name: &[u8],
-        victim: LockVersion,
-    ) {
-        if self.first_member() == Some(from) {
-            self.cancel_victim(now, name, victim);
-            self.send_message(from, &Message::VictimCancelled);
-        }
-    }
-
-    fn cancel_victim(&mut self, now: Mono, name: &[u8], victim: LockVersion) {
-        let Some(holder) = self.members.find(victim.process.node) else { return };
-        let l = if holder == LOCAL_HOLDER {
-            self.core.local_lock(victim.id)
-        } else {
-            self.core.copies.get(&(holder, victim.id)).copied()
-        };
-
-        let Some(l) = l else { return };
-        let lock = self.core.lock(l);
-        let resource = self.core.resource(lock.resource);
-        let shard = resource.shard;
-        if lock.op == victim.op && resource.name.as_bytes() == name && self.is_master(shard) {
-            self.prepare_core_for_shard(now, shard);
-            self.core.cancel(now, l, LockStatus::Deadlock);
-            self.deliver_effects(None);
-        }
-    }
-
-    /// Handles the confirmation that the victim was cancelled, and searches for further deadlocks.
-    pub(super) fn handle_victim_cancelled(&mut self, now: Mono, by: NodeId) {
-        if self.search.victim_master.take_if(|master| *master == by).is_some() {
-            self.start_deadlock_search(now);
-        }
+        all.into_iter().map(|o| self.core.lock(o)).filter(may_block).collect()
     }
 }
 

@@ -10,20 +10,16 @@ use std::collections::BTreeSet;
 use base::{Mono, NodeId, NodeIncarnation};
 use ha_node::group::{GroupEvent, GroupMembers as Group};
 
-use super::recovery::default_master;
+use super::peers::EVENT_COUNTER_BITS;
+use super::shards::default_master;
 use super::{JoinState, Lockspace};
 use crate::core::{LOCAL_HOLDER, LockQueue};
-use crate::members::{Member, MemberTable};
 use crate::name::SHARDS;
 use crate::types::{Completion, LockEvent, LockId, LockStatus};
 use crate::wire::{LockspaceBroadcast, MemberEntry, Message};
 
 /// The maximum number of events that are buffered while this node waits for the state.
 const BACKLOG_MAX: usize = 4096;
-
-/// The number of low epoch bits that count events within one position of the group's order. One position cannot produce enough
-/// events to overflow them.
-const EVENT_COUNTER_BITS: u32 = 20;
 
 /// The state of a node that has just joined the group.
 #[derive(Debug, Default)]
@@ -116,20 +112,12 @@ impl Lockspace {
             self.events.push_back(LockEvent::Lost { reason: reason.to_owned() });
         }
 
-        self.previous_epoch = self.previous_epoch.max(self.epoch);
         self.join_state = JoinState::Out;
         self.is_active = false;
-        self.epoch = 0;
-        self.shard_rebuilds.clear();
-        self.pending_broadcasts.clear();
         self.pending_releases.clear();
-        self.is_retiring = false;
-        self.is_departing = false;
-        self.needs_rebalance = false;
-
-        let links = std::mem::take(&mut self.members.links);
-        self.members = MemberTable { links, ..MemberTable::new(self.me) };
-        self.members.links.values_mut().for_each(crate::members::PeerChannel::close);
+        self.shards.abandon_rebuilds();
+        self.rebalancer.leave();
+        self.peers.leave();
     }
 
     fn begin_join(&mut self, now: Mono, group: &Group) {
@@ -137,7 +125,7 @@ impl Lockspace {
             self.discard_all_locks("this node has rejoined the lockspace's group");
         }
 
-        self.record_membership_change(group);
+        self.peers.record_membership_change(group);
         let state_sources = group.all.iter().copied().filter(|id| *id != self.me).collect();
         let all = group.all.clone();
         let awaiting_fence = group.awaiting_fence.clone();
@@ -162,11 +150,7 @@ impl Lockspace {
         let JoinState::Joining(join) = &mut self.join_state else { return };
         if join.state_sources.is_empty() {
             let PendingJoin { all, awaiting_fence, position, had_state_source, .. } = std::mem::take(join);
-
-            // The new epoch must exceed all earlier ones, because their frames may still be in flight. The position alone does
-            // not ensure that, because it restarts after all nodes have left.
-            self.epoch = (position << EVENT_COUNTER_BITS)
-                .max(((self.previous_epoch >> EVENT_COUNTER_BITS) + 1) << EVENT_COUNTER_BITS);
+            self.peers.create_epoch(position);
             self.create_initial_state(
                 now,
                 &all,
@@ -177,7 +161,7 @@ impl Lockspace {
             join.had_state_source = true;
             join.last_state_request += 1;
             let number = join.last_state_request;
-            self.queue_broadcast(&LockspaceBroadcast::StateRequest { number });
+            self.peers.queue_broadcast(&LockspaceBroadcast::StateRequest { number });
         }
     }
 
@@ -197,35 +181,11 @@ impl Lockspace {
         };
 
         let others = all.iter().map(to_entry).collect::<Vec<_>>();
-        self.add_members(&others, awaiting_fence);
+        self.peers.add_members(&others, awaiting_fence);
         self.complete_join(now);
 
         let moves: Vec<(u16, NodeId)> = (0..SHARDS as u16).map(|shard| (shard, self.me)).collect();
         self.transfer_shards(now, &moves, !is_first);
-    }
-
-    /// Adds the current members, and the failed nodes in `awaiting_fence` that are not current members.
-    fn add_members(&mut self, all: &[MemberEntry], awaiting_fence: &[NodeIncarnation]) {
-        self.awaiting_fence = awaiting_fence.to_vec();
-        for &MemberEntry { node, is_synced, is_leaving, last_state_request } in all {
-            let member = Member { is_synced, is_leaving, last_state_request, ..Member::new(node) };
-            if node == self.me {
-                self.members.all[usize::from(LOCAL_HOLDER)] = Some(member);
-            } else {
-                self.members.add(member);
-            }
-        }
-
-        for incarnation in
-            awaiting_fence.iter().filter(|incarnation| all.iter().all(|m| m.node != incarnation.node))
-        {
-            let failed = Member {
-                incarnation: Some(incarnation.clone()),
-                has_failed: true,
-                ..Member::new(incarnation.node)
-            };
-            self.members.add(failed);
-        }
     }
 
     fn complete_join(&mut self, now: Mono) {
@@ -239,7 +199,7 @@ impl Lockspace {
         let JoinState::Joining(join) = &mut self.join_state else { return };
         match event {
             GroupEvent::Members(group) => {
-                self.record_membership_change(group);
+                self.peers.record_membership_change(group);
                 let JoinState::Joining(join) = &mut self.join_state else { return };
                 join.all.clone_from(&group.all);
                 join.awaiting_fence.clone_from(&group.awaiting_fence);
@@ -296,20 +256,9 @@ impl Lockspace {
         let Some((_, awaiting_fence)) = join.delivered_state_request.take() else { return };
         let later = std::mem::take(&mut join.backlog);
 
-        self.epoch = *epoch;
-        self.tail = *tail;
-        self.add_members(members, &awaiting_fence);
-
-        let shard_masters =
-            masters.iter().flat_map(|(node, count)| std::iter::repeat_n(*node, usize::from(*count)));
-        for (entry, master) in self.shards.iter_mut().zip(shard_masters) {
-            entry.master = master;
-            entry.since = *epoch;
-            entry.rebuilds = 0;
-            entry.is_migrating_in = false;
-            entry.is_missing_report = false;
-            entry.may_have_lost_values = false;
-        }
+        self.peers.adopt_epoch(*epoch);
+        self.peers.add_members(members, &awaiting_fence);
+        self.shards.adopt(*epoch, *tail, masters);
 
         self.join_state = JoinState::In;
         for earlier in &later {
@@ -323,7 +272,7 @@ impl Lockspace {
 
     /// Applies a group event to the shared state.
     fn apply_event(&mut self, now: Mono, event: &GroupEvent) {
-        self.epoch = self.epoch.saturating_add(1);
+        self.peers.next_epoch();
 
         // Abandon the deadlock search, whose replies may never arrive.
         self.search = super::deadlock::DeadlockSearch::default();
@@ -344,34 +293,34 @@ impl Lockspace {
     fn handle_broadcast(&mut self, now: Mono, from: NodeId, broadcast: &LockspaceBroadcast) {
         match broadcast {
             LockspaceBroadcast::StateRequest { number } => {
-                let Some(member) = self.members.find_mut(from) else { return };
-                member.last_state_request = *number;
-
-                if self.members.synced_members().first() == Some(&self.me) {
-                    self.broadcast_state(from, *number);
+                self.peers.handle_state_request(&self.shards, from, *number);
+            }
+            LockspaceBroadcast::State { to, number, .. } => {
+                if self.peers.mark_synced(*to, *number) {
+                    self.rebalancer.record_new_member();
                 }
             }
-            LockspaceBroadcast::State { to, number, .. } => self.mark_synced(*to, *number),
             LockspaceBroadcast::Move { to, shards } => {
-                let is_synced = self.members.synced_members().contains(to);
-                let is_mastered_by_sender = |shard: &&u16| {
-                    self.shards.get(usize::from(**shard)).is_some_and(|entry| entry.master == from)
-                };
+                let is_synced = self.peers.members().synced_members().contains(to);
+                let is_mastered_by_sender =
+                    |shard: &&u16| usize::from(**shard) < SHARDS && self.shards.master(**shard) == from;
                 let moves: Vec<_> =
                     shards.iter().filter(is_mastered_by_sender).map(|shard| (*shard, *to)).collect();
 
                 // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
                 // fenced.
-                if is_synced && *to != from && self.awaiting_fence.is_empty() {
+                if is_synced && *to != from && !self.peers.is_fence_pending() {
                     self.transfer_shards(now, &moves, false);
-                    self.continue_retiring(now);
+                    if self.rebalancer.is_retiring() {
+                        self.rebalance(now);
+                    }
                 }
             }
             LockspaceBroadcast::Leave => {
-                if let Some(m) = self.members.find_mut(from) {
-                    m.is_leaving = true;
+                self.peers.mark_leaving(from);
+                if self.rebalancer.is_retiring() {
+                    self.rebalance(now);
                 }
-                self.continue_retiring(now);
             }
             LockspaceBroadcast::LinkBroken { peer, since } => {
                 let other = if from == self.me { *peer } else { from };
@@ -382,69 +331,18 @@ impl Lockspace {
         }
     }
 
-    fn broadcast_state(&mut self, to: NodeId, number: u64) {
-        let mut masters: Vec<(NodeId, u16)> = Vec::new();
-        for entry in &self.shards {
-            match masters.last_mut() {
-                Some((master, count)) if *master == entry.master => *count += 1,
-                _ => masters.push((entry.master, 1)),
-            }
-        }
-
-        let present = self.members.iter().filter(|(_, m)| !m.has_failed);
-        let members = present.map(|(_, m)| {
-            let Member { node, is_synced, is_leaving, last_state_request, .. } = *m;
-            MemberEntry { node, is_synced, is_leaving, last_state_request }
-        });
-
-        let members = members.collect();
-        let epoch = self.epoch;
-        let tail = self.tail;
-        self.queue_broadcast(&LockspaceBroadcast::State { to, number, epoch, tail, members, masters });
-    }
-
-    /// Records that a member has received the state. From now on, all members exchange frames with it.
-    fn mark_synced(&mut self, to: NodeId, number: u64) {
-        let Some(member) =
-            self.members.find_mut(to).filter(|m| m.last_state_request == number && !m.is_synced)
-        else {
-            return;
-        };
-
-        member.is_synced = true;
-        let others = if to == self.me { self.members.synced_members() } else { vec![to] };
-        for other in others.into_iter().filter(|id| *id != self.me) {
-            self.members.link(other).open(self.epoch);
-        }
-
-        self.needs_rebalance = true;
-    }
-
     /// Handles a membership change.
     fn handle_membership_change(&mut self, now: Mono, group: &Group) {
-        self.awaiting_fence.clone_from(&group.awaiting_fence);
         let mut affected = Vec::new();
-
         for node in &group.left {
-            let Some(holder) = self.members.find(*node) else { continue };
-            if let Some(member) = self.members.find_mut(*node) {
-                member.has_failed = true;
-                member.incarnation =
-                    group.awaiting_fence.iter().find(|incarnation| incarnation.node == *node).cloned();
+            if let Some(holder) = self.peers.mark_failed(group, *node) {
+                affected.extend(self.cancel_waiting_requests(now, holder));
             }
-
-            self.members.link(*node).close();
-            affected.extend(self.cancel_waiting_requests(now, holder));
         }
 
-        for incarnation in &group.joined {
-            self.members.add(Member::new(incarnation.node));
-        }
-
-        self.record_membership_change(group);
-        let masters = self.members.eligible_masters();
-        let orphaned = |(_, entry): &(usize, &super::Shard)| group.left.contains(&entry.master);
-        let shards = self.shards.iter().enumerate().filter(orphaned).map(|(shard, _)| shard as u16);
+        self.peers.add_joined(group);
+        let masters = self.peers.members().eligible_masters();
+        let shards = (0..SHARDS as u16).filter(|shard| group.left.contains(&self.shards.master(*shard)));
         let moves: Vec<_> =
             shards.filter_map(|shard| Some((shard, default_master(shard, &masters)?))).collect();
 
@@ -481,7 +379,7 @@ impl Lockspace {
 
         for r in affected {
             let shard = self.core.resource(r).shard;
-            if self.is_master(shard) {
+            if self.shards.is_master(shard) {
                 self.prepare_core_for_shard(now, shard);
                 self.core.grant_waiting(now, r);
                 self.core.mark_idle(now, r);
@@ -493,18 +391,9 @@ impl Lockspace {
 
     /// Frees the locks of an incarnation that has been fenced or has left.
     fn release_locks_of(&mut self, now: Mono, incarnation: &NodeIncarnation) {
-        self.awaiting_fence.retain(|unfenced| !unfenced.is_covered_by(incarnation));
-        let is_covered = |m: &Member| {
-            m.has_failed
-                && m.node == incarnation.node
-                && m.incarnation.as_ref().is_none_or(|failed| failed.is_covered_by(incarnation))
-        };
-
-        let ended: Vec<u8> =
-            self.members.iter().filter(|(_, m)| is_covered(m)).map(|(holder, _)| holder).collect();
-        for holder in ended {
-            let (affected, writers) = self.remove_holder_locks(holder);
-            self.members.all[usize::from(holder)] = None;
+        for holder in self.peers.record_fenced(incarnation) {
+            let (affected, writers) = self.core.remove_holder_locks(holder);
+            self.peers.remove(holder);
             self.invalidate_writer_values(holder, writers);
             self.grant_on_resources(now, affected);
         }
@@ -512,35 +401,29 @@ impl Lockspace {
 
     /// Recovers from lost messages between this node and another member. Each reports its locks to the other again.
     fn recover_link(&mut self, now: Mono, other: NodeId, since: u64) {
-        let Some(holder) = self.members.find(other) else { return };
-        let link = self.members.link(other);
+        let Some(holder) = self.peers.members().find(other) else { return };
+        let epoch = self.peers.epoch();
+        let link = self.peers.link(other);
         if link.since != Some(since) {
             // The loss happened before the link was last reopened.
             return;
         }
 
-        link.open(self.epoch);
-        let (affected, mut writers) = self.remove_holder_locks(holder);
-        writers.extend(self.stop_awaiting_report(holder));
+        link.open(epoch);
+        let (affected, mut writers) = self.core.remove_holder_locks(holder);
+        writers.extend(self.shards.stop_awaiting_report(holder));
 
-        let mut local_shards = Vec::new();
-        let mut peer_shards = Vec::new();
-
-        for (shard, entry) in self.shards.iter().enumerate() {
-            if entry.master == self.me {
-                local_shards.push(shard as u16);
-            } else if entry.master == other {
-                peer_shards.push(shard as u16);
-            }
-        }
+        let local_shards: Vec<u16> = self.shards.mastered_by(self.me).collect();
+        let peer_shards: Vec<u16> = self.shards.mastered_by(other).collect();
 
         for shard in peer_shards {
             self.report_shard_locks(now, shard);
         }
 
-        self.send_message(other, &Message::LocksReported { epoch: self.epoch });
+        self.peers.send_message(other, &Message::LocksReported { epoch });
         if !local_shards.is_empty() {
-            self.start_rebuild(now, local_shards, 1 << holder, writers);
+            self.shards.start_rebuild(epoch, local_shards, 1 << holder, writers);
+            self.advance_rebuilds(now);
         }
 
         self.grant_on_resources(now, affected);

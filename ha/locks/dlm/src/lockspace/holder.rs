@@ -3,23 +3,17 @@
 use base::{Mono, NodeId};
 
 use super::Lockspace;
-use super::master::MessageOrigin;
+use super::shards::MessageOrigin;
 use crate::LockStatus;
 use crate::core::{
-    ALTMODE, CANCELLED, DEMOTED, GrantGate, LOCAL_HOLDER, Lock, LockQueue, LockTable, ORPHANED, PendingOp,
-    VALUE_SEQUENCE_MAX, ValueBlock, WROTE_VALUE,
+    ALTMODE, CANCELLED, DEMOTED, GrantGate, Lock, LockQueue, ORPHANED, PendingOp, WROTE_VALUE,
 };
 use crate::mode::{Flags, Mode, ValueBlockEffect};
 use crate::types::{LockEvent, LockId};
+use crate::value_block::{VALUE_SEQUENCE_MAX, ValueBlock};
 use crate::wire::Message;
 
 impl Lockspace {
-    /// Whether the sender is the shard's master, and was already its master when it sent the message.
-    fn is_from_current_master(&self, (_, node, epoch): MessageOrigin, shard: u16) -> bool {
-        let entry = self.shards.get(usize::from(shard));
-        entry.is_some_and(|entry| entry.master == node && entry.since <= epoch)
-    }
-
     pub(super) fn handle_completion(
         &mut self,
         now: Mono,
@@ -28,7 +22,8 @@ impl Lockspace {
         (status, mode, status_flags): (LockStatus, Option<Mode>, u8),
         value: Option<ValueBlock>,
     ) {
-        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, shard)) else {
+        let Some(l) = self.core.local_lock(id).filter(|_| self.shards.is_from_current_master(from, shard))
+        else {
             return;
         };
 
@@ -39,7 +34,7 @@ impl Lockspace {
         }
 
         if let Some(value) =
-            value.filter(|value| value.number < VALUE_SEQUENCE_MAX && !self.has_newer_value(r, value))
+            value.filter(|value| value.number < VALUE_SEQUENCE_MAX && !self.core.has_newer_value(r, value))
         {
             self.core.resource_mut(r).value = value;
         }
@@ -77,21 +72,9 @@ impl Lockspace {
         self.deliver_effects(None);
     }
 
-    /// Whether this node has written a newer value that has not reached the master yet. If the message that carries it is lost,
-    /// only this node has the value.
-    fn has_newer_value(&self, r: u32, value: &ValueBlock) -> bool {
-        let is_in_flight = |l: u32| {
-            let lock = self.core.lock(l);
-            lock.holder == LOCAL_HOLDER
-                && lock.pending != PendingOp::Nothing
-                && lock.status_flags & WROTE_VALUE != 0
-        };
-        value.number < self.core.resource(r).value.number
-            && self.core.locks_of(r).into_iter().any(is_in_flight)
-    }
-
     pub(super) fn handle_blocking_notice(&mut self, from: MessageOrigin, shard: u16, id: u64, mode: Mode) {
-        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, shard)) else {
+        let Some(l) = self.core.local_lock(id).filter(|_| self.shards.is_from_current_master(from, shard))
+        else {
             return;
         };
 
@@ -102,7 +85,8 @@ impl Lockspace {
     }
 
     pub(super) fn handle_demoted(&mut self, from: MessageOrigin, shard: u16, id: u64) {
-        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, shard)) else {
+        let Some(l) = self.core.local_lock(id).filter(|_| self.shards.is_from_current_master(from, shard))
+        else {
             return;
         };
         if self.core.lock(l).pending == PendingOp::Convert {
@@ -123,39 +107,28 @@ impl Lockspace {
         let name = resource.name;
         let known_value = Some(resource.value).filter(|v| v.number > 0 || !v.valid);
 
-        let to: NodeId = self.shards[usize::from(shard)].master;
+        let to: NodeId = self.shards.master(shard);
         let name = name.as_bytes();
         let age_us = now.since(since).as_micros() as u64;
 
         if pending == PendingOp::Unlock {
             let value = known_value.filter(|_| status_flags & WROTE_VALUE != 0);
-            self.send_message(to, &Message::ResentUnlock { name, id, op, value });
+            self.peers.send_message(to, &Message::ResentUnlock { name, id, op, value });
             return;
         }
 
         let awaits_grant = lock.is_awaiting_grant();
         let value = known_value.filter(|_| mode.is_some());
         let requested = Some(requested).filter(|_| awaits_grant);
-        self.send_message(to, &Message::Lock { name, id, op, mode, requested, flags, pid, age_us, value });
+        self.peers
+            .send_message(to, &Message::Lock { name, id, op, mode, requested, flags, pid, age_us, value });
 
         if let (PendingOp::DownConvert, Some(requested)) = (pending, mode) {
-            self.send_message(to, &Message::Convert { shard, id, op, requested, flags, value: None });
+            self.peers.send_message(to, &Message::Convert { shard, id, op, requested, flags, value: None });
         }
 
         if awaits_grant && status_flags & CANCELLED != 0 {
-            self.send_message(to, &Message::Cancel { shard, id, op });
-        }
-    }
-}
-
-impl LockTable {
-    /// Trims a resource that another node masters. The resource is kept while this node has a lock on it. The value is kept only while
-    /// a lock is granted, because the master may drop the value once no lock is granted.
-    pub fn trim_remote_resource(&mut self, r: u32) {
-        if self.is_idle(r) {
-            self.drop_resource(r);
-        } else if self.queued(r, LockQueue::Granted).next().is_none() {
-            self.resource_mut(r).value = ValueBlock { valid: true, ..ValueBlock::default() };
+            self.peers.send_message(to, &Message::Cancel { shard, id, op });
         }
     }
 }

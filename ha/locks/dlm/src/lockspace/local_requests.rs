@@ -9,12 +9,11 @@
 use base::{Mono, NodeId};
 
 use super::{JoinState, LOCAL_LOCKS_MAX, Lockspace};
-use crate::core::{
-    CANCELLED, LOCAL_HOLDER, Lock, LockQueue, ORPHANED, PendingOp, VALUE_BYTES, ValueBlock, WROTE_VALUE,
-};
+use crate::core::{CANCELLED, LOCAL_HOLDER, Lock, LockQueue, ORPHANED, PendingOp, WROTE_VALUE};
 use crate::mode::{Flags, Mode, ValueBlockEffect};
-use crate::name::{ResourceName, shard_of};
-use crate::types::{Completion, LockId, LockRefusal, LockReply, LockRequest, LockStatus};
+use crate::name::ResourceName;
+use crate::types::{LockId, LockRefusal, LockReply, LockRequest, LockStatus};
+use crate::value_block::VALUE_BYTES;
 use crate::wire::Message;
 
 /// The flags that a lock keeps across conversions.
@@ -32,7 +31,7 @@ impl Lockspace {
     /// Requests a new lock.
     pub fn lock(&mut self, now: Mono, request: &LockRequest<'_>) -> Result<LockReply, LockRefusal> {
         self.check_request_allowed(now)?;
-        if self.is_departing {
+        if self.rebalancer.is_departing() {
             return Err(LockRefusal::NoMember);
         }
 
@@ -42,13 +41,13 @@ impl Lockspace {
         let name = ResourceName::new(request.name)
             .ok_or(LockRefusal::Invalid("a resource name must be 1 to 64 bytes long"))?;
         if flags.has(Flags::ORPHAN) {
-            return self.adopt_orphan(request);
+            return self.core.adopt_orphan(request);
         }
         if self.core.local_lock_count >= LOCAL_LOCKS_MAX {
             return Err(LockRefusal::Full);
         }
 
-        let shard = shard_of(request.name, self.tail);
+        let shard = self.shards.shard_of(request.name);
         let r = self.core.find_or_create_resource(&name, shard);
         let l = self.core.create_lock(r, LOCAL_HOLDER, 0);
         let lock = self.core.lock_mut(l);
@@ -62,9 +61,9 @@ impl Lockspace {
         lock.pending = PendingOp::Request;
 
         let id = lock.id;
-        if self.is_master(shard) {
+        if self.shards.is_master(shard) {
             self.prepare_core_for_shard(now, shard);
-            self.count_use(shard, LOCAL_HOLDER);
+            self.rebalancer.count_use(shard, LOCAL_HOLDER);
             self.core.request(now, l);
         } else {
             self.core.enqueue(l, LockQueue::Waiting, false);
@@ -72,47 +71,6 @@ impl Lockspace {
         }
 
         Ok(self.reply(id))
-    }
-
-    /// Takes over a lock whose process has exited.
-    fn adopt_orphan(&mut self, request: &LockRequest<'_>) -> Result<LockReply, LockRefusal> {
-        let r = self.core.find(request.name).ok_or(LockRefusal::NoOrphan)?;
-        let is_orphan = |l: &u32| {
-            self.core.lock(*l).holder == LOCAL_HOLDER && self.core.lock(*l).status_flags & ORPHANED != 0
-        };
-        let orphans: Vec<u32> = self.core.queued(r, LockQueue::Granted).filter(is_orphan).collect();
-        if orphans.is_empty() {
-            return Err(LockRefusal::NoOrphan);
-        }
-
-        let has_requested_mode = |l: &u32| self.core.lock(*l).mode == Some(request.mode);
-        let l = orphans.into_iter().find(has_requested_mode).ok_or(LockRefusal::OtherMode)?;
-        if self.core.lock(l).pending != PendingOp::Nothing {
-            return Err(LockRefusal::Busy);
-        }
-
-        let value = self.core.resource(r).value;
-        let lock = self.core.lock_mut(l);
-        lock.status_flags &= !ORPHANED;
-        lock.pid = request.pid;
-        lock.token = request.token;
-
-        let reads = request.flags.has(Flags::VALBLK);
-        Ok(LockReply::Done(Completion {
-            lock: LockId(lock.id),
-            token: request.token,
-            status: LockStatus::Granted,
-            mode: lock.mode,
-            is_demoted: false,
-            is_alternate_mode: false,
-            is_value_invalid: reads && !value.valid,
-            value: reads.then_some(value.bytes),
-        }))
-    }
-
-    fn idle_lock(&self, lock: LockId) -> Result<u32, LockRefusal> {
-        let l = self.core.local_lock(lock.0).ok_or(LockRefusal::Unknown)?;
-        if self.core.lock(l).pending == PendingOp::Nothing { Ok(l) } else { Err(LockRefusal::Busy) }
     }
 
     /// Converts a lock to another mode. Writes `value` if the old mode allows it and the flags include VALBLK.
@@ -124,7 +82,7 @@ impl Lockspace {
         token: u64,
         value: Option<&[u8; VALUE_BYTES]>,
     ) -> Result<LockReply, LockRefusal> {
-        let l = self.idle_lock(lock)?;
+        let l = self.core.idle_lock(lock)?;
         let Lock { resource: r, mode: held, .. } = *self.core.lock(l);
         let held = held.ok_or(LockRefusal::Busy)?;
         let is_down_conversion = held.is_down_conversion(mode);
@@ -134,7 +92,7 @@ impl Lockspace {
 
         check_flags(flags, mode, false)?;
         let writes = Mode::value_block_effect(Some(held), mode) == ValueBlockEffect::Write;
-        let written = if writes { self.write_value_block(r, flags, value) } else { None };
+        let written = if writes { self.core.write_value_block(r, flags, value) } else { None };
         let entry = self.core.lock_mut(l);
 
         (entry.token, entry.requested, entry.op) = (token, mode, entry.op.wrapping_add(1));
@@ -143,9 +101,9 @@ impl Lockspace {
 
         let op = entry.op;
         let shard = self.core.resource(r).shard;
-        if self.is_master(shard) {
+        if self.shards.is_master(shard) {
             self.prepare_core_for_shard(now, shard);
-            self.count_use(shard, LOCAL_HOLDER);
+            self.rebalancer.count_use(shard, LOCAL_HOLDER);
             self.core.convert(now, l);
         } else {
             set_status_flag(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
@@ -157,9 +115,9 @@ impl Lockspace {
                 self.core.enqueue(l, LockQueue::Granted, false);
             }
 
-            let master = self.shards[usize::from(shard)].master;
+            let master = self.shards.master(shard);
             let message = Message::Convert { shard, id: lock.0, op, requested: mode, flags, value: written };
-            self.send_message(master, &message);
+            self.peers.send_message(master, &message);
         }
 
         Ok(self.reply(lock.0))
@@ -189,20 +147,20 @@ impl Lockspace {
         }
 
         let writes = held.is_some_and(Mode::writes);
-        let written = if writes { self.write_value_block(r, flags, value) } else { None };
+        let written = if writes { self.core.write_value_block(r, flags, value) } else { None };
         let entry = self.core.lock_mut(l);
         (entry.token, entry.op, entry.pending) = (token, entry.op.wrapping_add(1), PendingOp::Unlock);
 
         let op = entry.op;
         let shard = self.core.resource(r).shard;
-        if self.is_master(shard) {
+        if self.shards.is_master(shard) {
             self.prepare_core_for_shard(now, shard);
-            self.count_use(shard, LOCAL_HOLDER);
+            self.rebalancer.count_use(shard, LOCAL_HOLDER);
             self.core.unlock(now, l);
         } else {
             set_status_flag(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
-            let master = self.shards[usize::from(shard)].master;
-            self.send_message(master, &Message::Unlock { shard, id: lock.0, op, value: written });
+            let master = self.shards.master(shard);
+            self.peers.send_message(master, &Message::Unlock { shard, id: lock.0, op, value: written });
         }
 
         Ok(self.reply(lock.0))
@@ -218,36 +176,17 @@ impl Lockspace {
         }
 
         let shard = self.core.resource(r).shard;
-        if self.is_master(shard) {
+        if self.shards.is_master(shard) {
             self.prepare_core_for_shard(now, shard);
             self.core.cancel(now, l, LockStatus::Cancelled);
             self.deliver_effects(None);
         } else {
             self.core.lock_mut(l).status_flags |= CANCELLED;
-            let master = self.shards[usize::from(shard)].master;
-            self.send_message(master, &Message::Cancel { shard, id: lock.0, op });
+            let master = self.shards.master(shard);
+            self.peers.send_message(master, &Message::Cancel { shard, id: lock.0, op });
         }
 
         Ok(())
-    }
-
-    /// Writes or invalidates the value block for a holder of PW or EX.
-    fn write_value_block(
-        &mut self,
-        r: u32,
-        flags: Flags,
-        value: Option<&[u8; VALUE_BYTES]>,
-    ) -> Option<ValueBlock> {
-        let old = self.core.resource(r).value;
-        let number = old.number.saturating_add(1);
-        let new = match value {
-            _ if flags.has(Flags::IVVALBLK) => ValueBlock { number, valid: false, ..old },
-            Some(bytes) if flags.has(Flags::VALBLK) => ValueBlock { number, valid: true, bytes: *bytes },
-            _ => return None,
-        };
-
-        self.core.merge_value_block(r, new);
-        Some(new)
     }
 
     /// Releases the locks of a process that has exited. PERSISTENT locks become orphans instead.
@@ -288,17 +227,10 @@ impl Lockspace {
         }
     }
 
-    /// Retries the release of abandoned locks that were busy.
-    pub(super) fn retry_releases(&mut self, now: Mono) {
-        for id in std::mem::take(&mut self.pending_releases) {
-            self.release_abandoned(now, id);
-        }
-    }
-
     /// Releases the orphans of process `pid` on `node`, or all of that node's orphans if `pid` is 0.
     pub fn purge(&mut self, now: Mono, node: NodeId, pid: u32) {
         if node != self.me {
-            self.send_message(node, &Message::Purge { pid });
+            self.peers.send_message(node, &Message::Purge { pid });
             return;
         }
 

@@ -1,18 +1,18 @@
 //! The master's side: handles requests from other members. Each message concerns a shard, and takes effect only if it was sent in
 //! or after the epoch in which this node became that shard's master.
 
-use base::{Mono, NodeId};
+use base::Mono;
 
+use super::deadlock::LocalWaits;
 use super::local_requests::check_flags;
-use super::{IDLE_RESOURCE_TTL, LOCKS_MAX, Lockspace};
+use super::shards::MessageOrigin;
+use super::{LOCKS_MAX, Lockspace};
 use crate::LockStatus;
-use crate::core::{Lock, LockQueue, PendingOp, ValueBlock};
+use crate::core::{Lock, LockQueue, PendingOp};
 use crate::mode::{Flags, Mode};
-use crate::name::{ResourceName, shard_of};
+use crate::name::ResourceName;
+use crate::value_block::ValueBlock;
 use crate::wire::Message;
-
-/// The sender of a message: its holder number, its node ID and its epoch.
-pub(super) type MessageOrigin = (u8, NodeId, u64);
 
 /// A lock as its holder reports it.
 struct ReportedLock<'a> {
@@ -53,31 +53,52 @@ impl Lockspace {
             }
             Message::Demoted { shard, id } => self.handle_demoted(from, shard, id),
             Message::Value { name, value } => self.handle_value_block(from, name, value),
-            Message::ValuesLost { shard } => self.handle_values_lost(now, from, shard),
-            Message::LocksReported { epoch } => self.handle_locks_reported(now, from.0, epoch),
+            Message::ValuesLost { shard } => self.shards.handle_values_lost(now, from, shard),
+            Message::LocksReported { epoch } => {
+                self.shards.record_report(from.0, epoch);
+                self.advance_rebuilds(now);
+            }
             Message::Purge { pid } => self.purge(now, self.me, pid),
             Message::Suspect => self.start_deadlock_search(now),
-            Message::Search { number } => self.send_wait_edges(now, from.1, number),
-            Message::WaitEdges { number, is_last, edges, released } => {
-                self.handle_wait_edges(now, from.1, number, is_last, (edges, released));
-                self.continue_deadlock_search(now);
+            Message::Search { number } => {
+                LocalWaits::new(now, self.me, &self.core, &self.shards).send(&mut self.peers, from.1, number);
             }
-            Message::Victim { name, waiter } => self.handle_deadlock_victim(now, from.1, name, waiter),
-            Message::VictimCancelled => self.handle_victim_cancelled(now, from.1),
-        }
-    }
+            Message::WaitEdges { number, is_last, edges, released } => {
+                let waits = LocalWaits::new(now, self.me, &self.core, &self.shards);
+                let cycle = self.search.handle_wait_edges(
+                    &waits,
+                    &mut self.peers,
+                    from.1,
+                    number,
+                    is_last,
+                    (edges, released),
+                );
 
-    /// Whether this node is the master that the sender addressed.
-    fn is_addressed_master(&self, (_, _, epoch): MessageOrigin, shard: u16) -> bool {
-        let entry = self.shards.get(usize::from(shard));
-        entry.is_some_and(|entry| entry.master == self.me && entry.since <= epoch)
+                if cycle.is_some_and(|cycle| self.break_deadlock(now, cycle)) {
+                    self.start_deadlock_search(now);
+                }
+            }
+            Message::Victim { name, waiter } => {
+                if self.peers.members().first_member() == Some(from.1) {
+                    self.cancel_victim(now, name, waiter);
+                    self.peers.send_message(from.1, &Message::VictimCancelled);
+                }
+            }
+            Message::VictimCancelled => {
+                if self.search.confirm_cancellation(from.1) {
+                    self.start_deadlock_search(now);
+                }
+            }
+        }
     }
 
     fn handle_lock(&mut self, now: Mono, from: MessageOrigin, reported: &ReportedLock<'_>) {
         let Some(name) = ResourceName::new(reported.name) else { return };
-        let shard = shard_of(reported.name, self.tail);
+        let shard = self.shards.shard_of(reported.name);
         let holder = from.0;
-        if !self.is_addressed_master(from, shard) || self.core.copies.contains_key(&(holder, reported.id)) {
+        if !self.shards.is_addressed_master(from, shard)
+            || self.core.copies.contains_key(&(holder, reported.id))
+        {
             return;
         }
 
@@ -88,7 +109,8 @@ impl Lockspace {
         }
 
         // Granted locks are accepted only while their shard is being rebuilt.
-        if is_new && reported.requested.is_none() || !is_new && !self.is_awaiting_report(shard, holder) {
+        if is_new && reported.requested.is_none() || !is_new && !self.shards.is_awaiting_report(shard, holder)
+        {
             return;
         }
 
@@ -96,7 +118,7 @@ impl Lockspace {
             let ReportedLock { id, op, .. } = *reported;
             let status = LockStatus::Full;
             let mode = None;
-            self.send_message(
+            self.peers.send_message(
                 from.1,
                 &Message::Done { shard, id, op, status, mode, status_flags: 0, value: None },
             );
@@ -120,7 +142,7 @@ impl Lockspace {
         self.prepare_core_for_shard(now, shard);
 
         if is_new {
-            self.count_use(shard, holder);
+            self.rebalancer.count_use(shard, holder);
             self.core.request(now, l);
         } else if reported.requested.is_none() {
             self.core.enqueue(l, LockQueue::Granted, false);
@@ -136,7 +158,8 @@ impl Lockspace {
     /// Finds the master's copy of another member's lock. The copy may no longer exist, if master and holder ended the lock
     /// concurrently.
     fn find_copy(&self, from: MessageOrigin, (shard, id, _): (u16, u64, u32)) -> Option<u32> {
-        let l = *self.core.copies.get(&(from.0, id)).filter(|_| self.is_addressed_master(from, shard))?;
+        let l =
+            *self.core.copies.get(&(from.0, id)).filter(|_| self.shards.is_addressed_master(from, shard))?;
         (self.core.resource(self.core.lock(l).resource).shard == shard).then_some(l)
     }
 
@@ -164,7 +187,7 @@ impl Lockspace {
         lock.flags = flags;
         lock.since = now;
         self.prepare_core_for_shard(now, key.0);
-        self.count_use(key.0, from.0);
+        self.rebalancer.count_use(key.0, from.0);
         self.core.convert(now, l);
         self.deliver_effects(None);
     }
@@ -176,13 +199,13 @@ impl Lockspace {
         key: (u16, u64, u32),
         value: Option<ValueBlock>,
     ) {
-        if !self.is_addressed_master(from, key.0) {
+        if !self.shards.is_addressed_master(from, key.0) {
             return;
         }
 
         let Some(l) = self.find_copy(from, key) else {
             // The request was refused while its holder was unlocking it.
-            self.send_unlock_reply(from.1, key);
+            self.peers.send_unlock_reply(from.1, key);
             return;
         };
 
@@ -192,15 +215,9 @@ impl Lockspace {
 
         self.core.lock_mut(l).op = key.2;
         self.prepare_core_for_shard(now, key.0);
-        self.count_use(key.0, from.0);
+        self.rebalancer.count_use(key.0, from.0);
         self.core.unlock(now, l);
         self.deliver_effects(None);
-    }
-
-    fn send_unlock_reply(&mut self, to: NodeId, (shard, id, op): (u16, u64, u32)) {
-        let status = LockStatus::Unlocked;
-        let mode = None;
-        self.send_message(to, &Message::Done { shard, id, op, status, mode, status_flags: 0, value: None });
     }
 
     /// Handles a resent unlock, which the previous master may or may not have received. Its value block is applied unless a newer
@@ -214,8 +231,8 @@ impl Lockspace {
         value: Option<ValueBlock>,
     ) {
         let Some(resource_name) = ResourceName::new(name) else { return };
-        let shard = shard_of(name, self.tail);
-        if !self.is_addressed_master(from, shard) {
+        let shard = self.shards.shard_of(name);
+        if !self.shards.is_addressed_master(from, shard) {
             return;
         }
 
@@ -225,7 +242,7 @@ impl Lockspace {
             self.core.mark_idle(now, r);
         }
 
-        self.send_unlock_reply(from.1, (shard, id, op));
+        self.peers.send_unlock_reply(from.1, (shard, id, op));
     }
 
     fn handle_cancel(&mut self, now: Mono, from: MessageOrigin, key: (u16, u64, u32)) {
@@ -238,21 +255,14 @@ impl Lockspace {
     /// Handles the previous master's report of a value block.
     fn handle_value_block(&mut self, from: MessageOrigin, name: &[u8], value: ValueBlock) {
         let Some(resource_name) = ResourceName::new(name) else { return };
-        let shard = shard_of(name, self.tail);
-        if !self.is_addressed_master(from, shard) || !self.is_awaiting_report(shard, from.0) {
+        let shard = self.shards.shard_of(name);
+        if !self.shards.is_addressed_master(from, shard) || !self.shards.is_awaiting_report(shard, from.0) {
             return;
         }
 
         let r = self.core.find_or_create_resource(&resource_name, shard);
         self.core.merge_value_block(r, value);
         self.core.resource_mut(r).is_value_reported = true;
-    }
-
-    fn handle_values_lost(&mut self, now: Mono, from: MessageOrigin, shard: u16) {
-        if self.is_addressed_master(from, shard) && self.is_awaiting_report(shard, from.0) {
-            self.shards[usize::from(shard)].may_have_lost_values = true;
-            self.in_doubt_until = now + IDLE_RESOURCE_TTL;
-        }
     }
 }
 

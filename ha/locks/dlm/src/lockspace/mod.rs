@@ -5,33 +5,35 @@ mod group_events;
 mod holder;
 mod local_requests;
 mod master;
+mod peers;
 mod rebalance;
 mod recovery;
 mod report;
+mod shards;
 #[cfg(test)]
 mod tests;
+mod victims;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base::{Mono, NodeId, NodeIncarnation};
+use base::{Mono, NodeId};
 
-use crate::core::{DEMOTED, GrantGate, HolderNotification, LOCAL_HOLDER, LockTable, RequestDone, ValueBlock};
-use crate::members::MemberTable;
-use crate::name::SHARDS;
-use crate::types::{Completion, LockEvent, LockId, LockReply, LockStatus, MembershipChange};
+use crate::core::{DEMOTED, GrantGate, HolderNotification, LOCAL_HOLDER, LockTable, RequestDone};
+use crate::types::{Completion, LockEvent, LockId, LockReply, LockStatus};
+use crate::value_block::ValueBlock;
 use crate::wire::{self, FrameError, LockspaceBroadcast, Message};
 use deadlock::DeadlockSearch;
 use group_events::PendingJoin;
-use recovery::ShardRebuild;
+use peers::Peers;
+use rebalance::Rebalancer;
+use shards::{IDLE_RESOURCE_TTL, ShardMap};
 
 /// The maximum number of this node's locks in a lockspace.
 pub const LOCAL_LOCKS_MAX: usize = 4 << 20;
 /// The total number of locks at which a master refuses new requests. A master always accepts reports of locks that are already
 /// granted, because a new master must know about them.
 pub const LOCKS_MAX: usize = 16 << 20;
-/// How long a resource without locks is retained, with its value block.
-const IDLE_RESOURCE_TTL: Duration = Duration::from_secs(10);
 /// The interval of a lockspace's periodic maintenance.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -47,29 +49,6 @@ pub struct LockspaceConfig {
     pub tail: u8,
 }
 
-/// A shard: a set of resources that have the same master.
-#[derive(Clone, Copy, Debug)]
-struct Shard {
-    master: NodeId,
-    /// The epoch in which `master` took over the shard. Earlier messages were meant for another master, and have no effect.
-    since: u64,
-    /// The number of rebuilds that include this shard. Nothing is granted until all have finished.
-    rebuilds: u16,
-    /// The shard has moved here from another master, and its rebuild has not finished.
-    is_migrating_in: bool,
-    /// A holder was fenced before it reported its locks, so this master does not know which values the holder had write access to.
-    is_missing_report: bool,
-    /// The previous master has failed, and the values of its idle resources are lost. A resource that looks new may therefore be an
-    /// old one. This lasts as long as the previous master would have retained its idle resources.
-    may_have_lost_values: bool,
-    /// The holder number of the shard's most frequent user.
-    favourite: u8,
-    /// The favourite's lead over all other users.
-    votes: u32,
-    /// The total number of uses since the last check.
-    uses: u32,
-}
-
 #[derive(Debug)]
 enum JoinState {
     /// This node is not a member.
@@ -83,36 +62,16 @@ enum JoinState {
 #[derive(Debug)]
 pub struct Lockspace {
     me: NodeId,
-    id: u32,
-    tail: u8,
     pub(crate) core: LockTable,
     join_state: JoinState,
-    /// Counts the group events, identically on all members.
-    epoch: u64,
-    /// The epoch that this node had reached when it last left the lockspace.
-    previous_epoch: u64,
-    members: MemberTable,
-    /// The failed nodes that are not fenced yet, whether or not they were in this group. All members have the same list.
-    awaiting_fence: Vec<NodeIncarnation>,
-    /// When `may_have_lost_values` is cleared in all shards.
-    in_doubt_until: Mono,
-    shards: Vec<Shard>,
-    shard_rebuilds: Vec<ShardRebuild>,
+    peers: Peers,
+    shards: ShardMap,
+    rebalancer: Rebalancer,
     is_active: bool,
     lease_expiry: Mono,
-    /// A member has joined, and may be given some of the unused shards.
-    needs_rebalance: bool,
-    /// A shard has been used often enough to check who its main user is.
-    has_votes: bool,
-    is_retiring: bool,
-    /// `retire` has been called since this node joined. The driver may leave the group at any time, so a new lock would be
-    /// unprotected.
-    is_departing: bool,
     last_maintenance: Mono,
-    change: MembershipChange,
     pending_releases: Vec<LockId>,
     search: DeadlockSearch,
-    pending_broadcasts: VecDeque<Vec<u8>>,
     events: VecDeque<LockEvent>,
 }
 
@@ -120,42 +79,18 @@ impl Lockspace {
     /// Creates a lockspace that has not joined its group yet.
     pub fn new(config: LockspaceConfig) -> Lockspace {
         let LockspaceConfig { me, id, tail } = config;
-        let shard = Shard {
-            master: me,
-            since: 0,
-            rebuilds: 0,
-            is_migrating_in: false,
-            is_missing_report: false,
-            may_have_lost_values: false,
-            favourite: LOCAL_HOLDER,
-            votes: 0,
-            uses: 0,
-        };
-
         Lockspace {
             me,
-            id,
-            tail,
             core: LockTable::new(),
             join_state: JoinState::Out,
-            epoch: 0,
-            previous_epoch: 0,
-            members: MemberTable::new(me),
-            awaiting_fence: Vec::new(),
-            in_doubt_until: Mono::NEVER,
-            shards: vec![shard; SHARDS],
-            shard_rebuilds: Vec::new(),
+            peers: Peers::new(me, id),
+            shards: ShardMap::new(me, tail),
+            rebalancer: Rebalancer::new(me),
             is_active: false,
             lease_expiry: Mono::ZERO,
-            needs_rebalance: false,
-            has_votes: false,
-            is_retiring: false,
-            is_departing: false,
             last_maintenance: Mono::ZERO,
-            change: MembershipChange::default(),
             pending_releases: Vec::new(),
             search: DeadlockSearch::default(),
-            pending_broadcasts: VecDeque::new(),
             events: VecDeque::new(),
         }
     }
@@ -201,17 +136,37 @@ impl Lockspace {
             self.core.drop_resource(r);
         }
 
-        if now >= self.in_doubt_until {
-            self.in_doubt_until = Mono::NEVER;
-            for shard in self.shards.iter_mut() {
-                shard.may_have_lost_values = false;
-            }
+        self.shards.expire_lost_values(now);
+        self.resume_grants(now);
+
+        // These abandoned locks were busy when their release was last tried.
+        for id in std::mem::take(&mut self.pending_releases) {
+            self.release_abandoned(now, id);
         }
 
-        self.resume_grants(now);
-        self.retry_releases(now);
         self.rebalance(now);
         self.check_long_waits(now);
+    }
+
+    /// Hands this node's shards and their value blocks to other members before it leaves. The node must have released its locks.
+    /// [`LockEvent::Retired`] follows. If the node leaves without this call, only the value blocks are lost.
+    pub fn retire(&mut self, now: Mono) {
+        let is_member = matches!(self.join_state, JoinState::In);
+        self.rebalancer.depart(is_member);
+
+        if is_member {
+            self.peers.queue_broadcast(&LockspaceBroadcast::Leave);
+            self.rebalance(now);
+        } else {
+            self.events.push_back(LockEvent::Retired);
+        }
+    }
+
+    fn rebalance(&mut self, now: Mono) {
+        let may_move = !self.peers.is_fence_pending() && self.has_lease(now);
+        if may_move && self.rebalancer.rebalance(&self.core, &self.shards, &mut self.peers) {
+            self.events.push_back(LockEvent::Retired);
+        }
     }
 
     /// Handles the next frame from a member. After an error, the caller must close the connection and call
@@ -222,8 +177,9 @@ impl Lockspace {
             return Ok(());
         }
 
-        let link = self.members.link(from);
-        if !matches!(self.join_state, JoinState::In) || link.has_early_frames() || epoch > self.epoch {
+        let is_early = epoch > self.peers.epoch();
+        let link = self.peers.link(from);
+        if !matches!(self.join_state, JoinState::In) || link.has_early_frames() || is_early {
             return link.buffer_early_frame(frame);
         }
         if !link.accepts_epoch(epoch) {
@@ -236,11 +192,11 @@ impl Lockspace {
     /// Whether more frames from a node can be accepted. While the sender is in a later epoch than this node, its connection is
     /// not read.
     pub fn can_accept_frames(&self, from: NodeId) -> bool {
-        !self.members.links.get(&from).is_some_and(crate::members::PeerChannel::has_early_frames)
+        self.peers.can_accept_frames(from)
     }
 
     fn process_frame(&mut self, now: Mono, from: NodeId, epoch: u64, frame: &[u8]) -> Result<(), FrameError> {
-        let Some(holder) = self.members.find(from) else { return Ok(()) };
+        let Some(holder) = self.peers.members().find(from) else { return Ok(()) };
         for message in wire::messages(frame) {
             self.handle_message(now, (holder, from, epoch), message?);
         }
@@ -249,9 +205,11 @@ impl Lockspace {
 
     /// Processes the buffered frames whose epoch this node has now reached.
     fn process_early_frames(&mut self, now: Mono) {
-        let nodes: Vec<NodeId> = self.members.links.keys().copied().collect();
+        let nodes: Vec<NodeId> = self.peers.members().links.keys().copied().collect();
+        let reached = self.peers.epoch();
+
         for node in nodes {
-            while let Some(frame) = self.members.link(node).pop_early_frame(self.epoch) {
+            while let Some(frame) = self.peers.link(node).pop_early_frame(reached) {
                 let epoch = wire::epoch(&frame).unwrap_or_default();
                 if self.process_frame(now, node, epoch, &frame).is_err() {
                     self.handle_connection_closed(now, node);
@@ -263,24 +221,17 @@ impl Lockspace {
     /// Handles the end of the connection to a node. Frames in flight may have been lost. Call it before anything is sent or
     /// received on the next connection.
     pub fn handle_connection_closed(&mut self, _now: Mono, peer: NodeId) {
-        let link = self.members.link(peer);
-        let since = link.since;
-        let was_broken = link.is_broken;
-        link.handle_disconnect();
-
-        if let Some(since) = since.filter(|_| !was_broken) {
-            self.queue_broadcast(&LockspaceBroadcast::LinkBroken { peer, since });
-        }
+        self.peers.handle_connection_closed(peer);
     }
 
     /// The next frame to send, with its recipient.
     pub fn poll_frame(&mut self) -> Option<(NodeId, Vec<u8>)> {
-        self.members.links.iter_mut().find_map(|(node, link)| Some((*node, link.poll_frame()?)))
+        self.peers.poll_frame()
     }
 
     /// The next message to broadcast to the group.
     pub fn poll_broadcast(&mut self) -> Option<Vec<u8>> {
-        self.pending_broadcasts.pop_front()
+        self.peers.poll_broadcast()
     }
 
     /// The next event for users.
@@ -288,34 +239,10 @@ impl Lockspace {
         self.events.pop_front()
     }
 
-    fn queue_broadcast(&mut self, broadcast: &LockspaceBroadcast) {
-        self.pending_broadcasts.push_back(broadcast.encode());
-    }
-
-    fn send_message(&mut self, to: NodeId, message: &Message<'_>) {
-        self.members.link(to).send((self.id, self.epoch), message);
-    }
-
-    /// The grant state of a shard that this node masters.
-    fn gate(&self, now: Mono, shard: u16) -> GrantGate {
-        if self.shards[usize::from(shard)].rebuilds == 0 {
-            return if self.has_lease(now) { GrantGate::Open } else { GrantGate::NoLease };
-        }
-
-        let present = self.members.holder_mask(|m| !m.has_failed);
-        let rebuilds =
-            self.shard_rebuilds.iter().filter(|rebuild| rebuild.shards.binary_search(&shard).is_ok());
-        match rebuilds.fold(0, |all, rebuild| all | rebuild.awaits) {
-            // If no member is awaited, the rebuild ends as soon as this node has a valid lease.
-            awaits if awaits == 0 || awaits & present != 0 => GrantGate::Rebuilding,
-            _ => GrantGate::AwaitingFence,
-        }
-    }
-
     /// Prepares the core to process a shard that this node masters.
     fn prepare_core_for_shard(&mut self, now: Mono, shard: u16) {
-        self.core.gate = self.gate(now, shard);
-        self.core.may_have_lost_values = self.shards[usize::from(shard)].may_have_lost_values;
+        self.core.gate = self.shards.gate(self.peers.members(), self.has_lease(now), shard);
+        self.core.may_have_lost_values = self.shards.may_have_lost_values(shard);
     }
 
     /// Grants the requests that were deferred while grants were not allowed.
@@ -327,7 +254,7 @@ impl Lockspace {
 
         for r in std::mem::take(&mut self.core.stalled) {
             let resource = self.core.resource_mut(r);
-            if std::mem::take(&mut resource.stalled) && self.is_master(self.core.resource(r).shard) {
+            if std::mem::take(&mut resource.stalled) && self.shards.is_master(self.core.resource(r).shard) {
                 self.prepare_core_for_shard(now, self.core.resource(r).shard);
                 if self.core.gate == GrantGate::Open {
                     self.core.grant_waiting(now, r);
@@ -337,10 +264,6 @@ impl Lockspace {
         }
 
         self.deliver_effects(None);
-    }
-
-    fn is_master(&self, shard: u16) -> bool {
-        self.shards[usize::from(shard)].master == self.me
     }
 
     /// Notifies holders of the core's decisions. The completion of `requested_lock`, a lock of this node, is returned instead.
@@ -357,34 +280,22 @@ impl Lockspace {
                         self.events.push_back(LockEvent::Done(completion));
                     }
                 }
-                HolderNotification::Done(done) => self.send_completion(&done),
+                HolderNotification::Done(done) => self.peers.send_completion(&done),
                 HolderNotification::Blocks { holder: LOCAL_HOLDER, id, token, mode, .. } => {
                     self.events.push_back(LockEvent::Blocks { lock: LockId(id), token, mode });
                 }
                 HolderNotification::Blocks { holder, id, shard, mode, .. } => {
-                    self.notify_holder(holder, &Message::Blocks { shard, id, mode });
+                    self.peers.notify_holder(holder, &Message::Blocks { shard, id, mode });
                 }
                 HolderNotification::Demoted { holder: LOCAL_HOLDER, .. } => {}
                 HolderNotification::Demoted { holder, id, shard } => {
-                    self.notify_holder(holder, &Message::Demoted { shard, id });
+                    self.peers.notify_holder(holder, &Message::Demoted { shard, id });
                 }
             }
         }
 
         self.core.effects = effects;
         reply
-    }
-
-    fn notify_holder(&mut self, holder: u8, message: &Message<'_>) {
-        if let Some(to) = self.members.get(holder).filter(|m| !m.has_failed).map(|m| m.node) {
-            self.send_message(to, message);
-        }
-    }
-
-    fn send_completion(&mut self, done: &RequestDone) {
-        let RequestDone { shard, id, op, status, mode, status_flags, .. } = *done;
-        let value = Some(done.value).filter(|v| status == LockStatus::Granted && (v.number > 0 || !v.valid));
-        self.notify_holder(done.holder, &Message::Done { shard, id, op, status, mode, status_flags, value });
     }
 
     fn reply(&mut self, id: u64) -> LockReply {

@@ -4,20 +4,19 @@ use std::collections::BTreeSet;
 
 use base::invariant::Checked;
 use base::{Mono, NodeId};
-use ha_node::group::GroupMembers as Group;
 
 use super::Lockspace;
 use crate::core::{LOCAL_HOLDER, LockQueue, ORPHANED, PendingOp};
-use crate::name::{ResourceName, shard_of};
+use crate::name::ResourceName;
 use crate::types::{ContentionReport, GrantBlocker, Holder, LockId, MembershipChange};
 
 impl Lockspace {
     /// The holders and waiters of a resource, and what blocks grants. If another node is its master, only this node's locks are
     /// listed, so ask the master.
     pub fn contention_report(&self, now: Mono, name: &[u8]) -> ContentionReport {
-        let shard = shard_of(name, self.tail);
+        let shard = self.shards.shard_of(name);
         let mut report = ContentionReport {
-            master: self.shards[usize::from(shard)].master,
+            master: self.shards.master(shard),
             holders: Vec::new(),
             waiters: Vec::new(),
             blockers: self.grant_blockers(now, Some(shard)),
@@ -43,7 +42,7 @@ impl Lockspace {
 
     fn holder(&self, now: Mono, l: u32) -> Holder {
         let lock = self.core.lock(l);
-        let member = self.members.get(lock.holder);
+        let member = self.peers.members().get(lock.holder);
         let waits = lock.queue != LockQueue::Granted || lock.pending == PendingOp::Convert;
         Holder {
             node: member.map_or(self.me, |m| m.node),
@@ -72,7 +71,10 @@ impl Lockspace {
         let mut seen = BTreeSet::new();
         let resources =
             waits.into_iter().filter(|(_, r)| seen.insert(*r)).map(|(_, r)| self.core.resource(r));
-        resources.filter(|resource| self.is_master(resource.shard)).map(|resource| resource.name).collect()
+        resources
+            .filter(|resource| self.shards.is_master(resource.shard))
+            .map(|resource| resource.name)
+            .collect()
     }
 
     fn grant_blockers(&self, now: Mono, shard: Option<u16>) -> Vec<GrantBlocker> {
@@ -81,13 +83,8 @@ impl Lockspace {
             all.push(GrantBlocker::Quorum);
         }
 
-        let rebuilds = self
-            .shard_rebuilds
-            .iter()
-            .filter(|rebuild| shard.is_none_or(|id| rebuild.shards.binary_search(&id).is_ok()));
-
-        let awaits = rebuilds.fold(0, |bits, rebuild| bits | rebuild.awaits);
-        for (_, member) in self.members.iter().filter(|(holder, _)| awaits & 1 << holder != 0) {
+        let awaits = self.shards.awaited_holders(shard);
+        for (_, member) in self.peers.members().iter().filter(|(holder, _)| awaits & 1 << holder != 0) {
             let has_failed = member.has_failed;
             let node = member.node;
             all.push(if has_failed { GrantBlocker::Fencing(node) } else { GrantBlocker::LockReport(node) });
@@ -99,25 +96,9 @@ impl Lockspace {
 
     /// The last membership change.
     pub fn change(&self) -> MembershipChange {
-        let fencing = self.members.iter().filter(|(_, m)| m.has_failed).map(|(_, m)| m.node).collect();
-        let mut change = MembershipChange { fencing, ..self.change.clone() };
-        change.sequence.1 = change.sequence.0 - u64::from(!self.shard_rebuilds.is_empty());
+        let mut change = self.peers.change();
+        change.sequence.1 = change.sequence.0 - u64::from(self.shards.has_rebuilds());
         change
-    }
-
-    pub(super) fn record_membership_change(&mut self, group: &Group) {
-        let failed = group
-            .left
-            .iter()
-            .filter(|id| group.awaiting_fence.iter().any(|incarnation| incarnation.node == **id));
-        self.change = MembershipChange {
-            members: group.all.clone(),
-            joined: group.joined.len(),
-            removed: group.left.len(),
-            failed: failed.count(),
-            sequence: (self.change.sequence.0 + 1, 0),
-            fencing: Vec::new(),
-        };
     }
 
     /// Checks the lock table. The time that this takes grows with the number of locks.
@@ -143,11 +124,11 @@ impl Lockspace {
 
     /// The epoch that this node has reached.
     pub fn epoch(&self) -> u64 {
-        self.epoch
+        self.peers.epoch()
     }
 
     /// The master of a resource in this node's current epoch.
     pub fn master(&self, name: &[u8]) -> NodeId {
-        self.shards[usize::from(shard_of(name, self.tail))].master
+        self.shards.master(self.shards.shard_of(name))
     }
 }
