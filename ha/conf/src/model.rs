@@ -325,6 +325,11 @@ impl ClusterConf {
         self.nodes.iter().find(|n| n.id == id)
     }
 
+    /// Returns a node's name for messages, even if the node is not listed.
+    pub fn node_name(&self, id: NodeId) -> String {
+        self.node(id).map_or_else(|| format!("node {id}"), |n| n.name.clone())
+    }
+
     /// Looks up a node by name or address.
     pub fn node_by_name(&self, name: &str) -> Option<&ClusterNode> {
         self.nodes.iter().find(|n| n.name == name || n.alternatives.iter().any(|a| a == name))

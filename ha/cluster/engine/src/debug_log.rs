@@ -129,7 +129,7 @@ fn format_links(node: &Node) -> Vec<String> {
 
         text
     };
-    node.links().into_iter().map(format_link).collect()
+    node.network().links().into_iter().map(format_link).collect()
 }
 
 #[cfg(test)]

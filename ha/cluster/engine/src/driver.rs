@@ -229,7 +229,7 @@ impl Driver {
     pub fn run(mut self) {
         while !self.has_left {
             self.device_context.liveness.record_progress();
-            self.sockets.update_peers(self.node.me(), self.node.addresses());
+            self.sockets.update_peers(self.node.me(), self.node.network().addresses());
             self.retry_unresolved_names();
             with_cx(|cx| self.execute_output(cx));
 
@@ -391,7 +391,7 @@ impl Driver {
     /// Retries the lookup of names that did not resolve.
     fn retry_unresolved_names(&mut self) {
         let has_unresolved_names =
-            !self.address_problems.is_empty() || self.node.addresses().values().any(Vec::is_empty);
+            !self.address_problems.is_empty() || self.node.network().addresses().values().any(Vec::is_empty);
         if !has_unresolved_names || reactor::clock::now() < self.next_resolver_start {
             return;
         }

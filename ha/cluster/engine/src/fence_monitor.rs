@@ -67,7 +67,8 @@ fn status_requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>
         }
     }
 
-    let registrations = Registrations { other_disks: node.other_disks(), ..Registrations::default() };
+    let registrations =
+        Registrations { other_disks: node.fencing().other_disks(), ..Registrations::default() };
     let request = |(device, (node, parameters)): (&str, _)| FenceRun {
         id: 0,
         device: device.to_owned(),

@@ -265,8 +265,10 @@ impl Engine {
         loop {
             match reply_rx.recv_timeout(DRILL_PROGRESS_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if Instant::now() < deadline => {
-                    if let Some(current) = self.call(timeout, |node, _, _| node.drill_progress())? {
-                        progress(current);
+                    if let Some((done, total)) =
+                        self.call(timeout, |node, _, _| node.fencing().drill_progress())?
+                    {
+                        progress(DrillProgress { done, total });
                     }
                 }
                 result => return Ok(result?),

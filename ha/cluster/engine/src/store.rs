@@ -70,25 +70,24 @@ impl state::Stored for PersistedNodeState {
     fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
         migrate_version_0(fields)
     }
-
 }
 
-    /// Upgrades version 0, which stored unversioned bytes in format 1 and had no startup record. The record is inferred from
-    /// whether the node was ever in a cluster.
-    fn migrate_version_0(mut fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
-        let last = if fields.get("epoch") == Some(&json!(0)) {
-            LastPeerState::NeverQuorate
-        } else {
-            LastPeerState::Both
-        };
+/// Upgrades version 0, which stored unversioned bytes in format 1 and had no startup record. The record is inferred from
+/// whether the node was ever in a cluster.
+fn migrate_version_0(mut fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
+    let last = if fields.get("epoch") == Some(&json!(0)) {
+        LastPeerState::NeverQuorate
+    } else {
+        LastPeerState::Both
+    };
 
-        fields.insert("mark".into(), json!(StartupRecord { last, ..StartupRecord::default() }));
-        for name in ["knowledge", "views"] {
-            let bytes = fields.remove(name).ok_or(state::UpgradeError::MissingField(name))?;
-            fields.insert(name.into(), json!({ "format": 1, "bytes": bytes }));
-        }
-        Ok(fields)
+    fields.insert("mark".into(), json!(StartupRecord { last, ..StartupRecord::default() }));
+    for name in ["knowledge", "views"] {
+        let bytes = fields.remove(name).ok_or(state::UpgradeError::MissingField(name))?;
+        fields.insert(name.into(), json!({ "format": 1, "bytes": bytes }));
     }
+    Ok(fields)
+}
 
 /// Parses the state file. Returns the next incarnation, and the state that the previous incarnation stored. Fails if the file contains
 /// values that no node would write.

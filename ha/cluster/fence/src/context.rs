@@ -22,7 +22,7 @@ impl<'a> Context<'a> {
     }
 
     pub fn name(&self, node: NodeId) -> String {
-        self.agreement.name(node)
+        self.conf.node_name(node)
     }
 
     pub fn ms_since(&self, start: Mono) -> u64 {

@@ -27,7 +27,7 @@ impl ClusterMetrics {
     /// Takes the snapshot.
     pub(crate) fn of(node: &mut Node, report: &StatusReporter, cx: &mut Cx<'_>) -> ClusterMetrics {
         let name = |id| node.conf().node(id).map_or_else(|| format!("Node{id}"), |n| n.name.clone());
-        let links = node.links();
+        let links = node.network().links();
         let links =
             links.iter().map(|l| (name(l.id), l.incarnation.is_some(), l.waiting_bytes, l.retransmit_count));
 
@@ -37,8 +37,8 @@ impl ClusterMetrics {
             counts: node.counts(),
             victims: node.victims(cx).len(),
             undelivered_messages: node.waiting(),
-            foreign_datagrams: node.foreign_datagrams(),
-            handshakes: node.handshakes(),
+            foreign_datagrams: node.network().foreign_datagrams(),
+            handshakes: node.network().handshakes(),
         }
     }
 

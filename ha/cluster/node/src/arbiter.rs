@@ -30,11 +30,12 @@
 //! received the latest text may continue, and must not reuse its version number.
 
 use base::NodeId;
-use ha_membership::{MemberStanding, QuorumInput, QuorumPolicy, QuorumVerdict, View};
+use ha_conf::ClusterConf;
+use ha_membership::{Member, MemberStanding, QuorumInput, QuorumPolicy, QuorumVerdict, View};
 use ha_quorum::{Quorum, QuorumRules};
 use serde::{Deserialize, Serialize};
 
-use crate::configuration::{Configuration, HighestVersion};
+use crate::configuration::{Configuration, HighestVersion, QuorateView};
 
 /// The format version of a judge's encoded state. Nodes exchange that state, so all of them must agree before a new format is
 /// used.
@@ -121,6 +122,22 @@ pub(crate) struct Arbiter {
     highest_pending_version: HighestVersion,
 }
 
+/// Extracts the quorum rules from cluster.conf.
+pub(crate) fn quorum_rules(conf: &ClusterConf) -> QuorumRules {
+    let cman = conf.cman;
+    QuorumRules {
+        votes: conf.nodes.iter().map(|n| (n.id, n.votes)).collect(),
+        device: conf.device_votes().unwrap_or(0),
+        // Ignore `expected_votes` unless it exceeds the sum of all votes, because a lower value could make two partitions quorate.
+        // `two_node` configurations set `expected_votes` to 1.
+        expected: cman.expected_votes.filter(|&e| e > conf.all_votes()),
+        two_node: cman.two_node,
+        wait_for_all: cman.wait_for_all.unwrap_or(false),
+        auto_tie_breaker: cman.auto_tie_breaker,
+        lower_after_fence: cman.lower_after_fence.unwrap_or(true),
+    }
+}
+
 impl Arbiter {
     pub fn new(me: NodeId, rules: QuorumRules, stored: &[u8]) -> Self {
         let ArbiterState { quorum, highest_version, .. } = decode(stored);
@@ -180,6 +197,30 @@ impl Arbiter {
     /// inactive until it has discarded its state.
     pub fn loser(&self) -> Option<NodeId> {
         self.loser
+    }
+
+    /// Converts a view for the fencing layer, which runs in quorate views and in a fence race.
+    pub fn view_for_fencing(&self, view: &View) -> View {
+        let mut fence_view = view.clone();
+        fence_view.quorate |= self.is_in_race();
+
+        let loser = fence_view.members.iter_mut().find(|m| Some(m.id) == self.loser());
+        if let Some(loser) = loser {
+            loser.standing = MemberStanding::Stale;
+        }
+        fence_view
+    }
+
+    /// Converts a quorate view for the agreement on cluster.conf.
+    pub fn to_quorate_view(&self, view: &View) -> QuorateView {
+        let loser = self.loser();
+        let members = view.active().filter(|&id| Some(id) != loser);
+        let continues = |m: &&Member| m.standing == MemberStanding::Continuing && Some(m.id) != loser;
+        QuorateView {
+            epoch: view.id.epoch,
+            members: members.collect(),
+            continuing: view.members.iter().filter(continues).map(|m| m.id).collect(),
+        }
     }
 
     /// Records that a fence device is being told to turn off `node`.

@@ -6,7 +6,7 @@ use base::{NodeId, shell_command};
 use crate::{Cx, MemberStanding, Node};
 
 fn name(node: &Node, id: NodeId) -> String {
-    node.conf().node(id).map_or_else(|| format!("node {id}"), |n| n.name.clone())
+    node.conf().node_name(id)
 }
 
 /// Explains the quorum, and the node `about` if given, as a list of sentences.
@@ -48,10 +48,10 @@ fn explain_absence(node: &Node, id: NodeId) -> Option<String> {
         return None;
     }
 
-    let links = node.links();
+    let links = node.network().links();
     let link = links.iter().find(|l| l.id == id);
     let addresses: Vec<String> =
-        node.addresses().get(&id).into_iter().flatten().map(|a| a.ip().to_string()).collect();
+        node.network().addresses().get(&id).into_iter().flatten().map(|a| a.ip().to_string()).collect();
 
     Some(match link {
         Some(link) if link.incarnation.is_some() => {

@@ -108,3 +108,11 @@ pub(crate) fn rejected_by_peer(peer: &str, is_new: bool) -> String {
     };
     format!("{peer} rejects this node because {cause}; on this node, run {repair}`systemctl restart plinthd`")
 }
+
+/// Describes a group message in a format that this node does not know.
+pub(crate) fn unknown_group_format(group: &str, sender: &str, version: u8) -> String {
+    format!(
+        "[CPG] {group}: ignoring a message from {sender} with format version {version}; this node supports version {}",
+        crate::group::VERSION
+    )
+}

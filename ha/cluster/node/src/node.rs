@@ -6,27 +6,27 @@ mod groups;
 mod queries;
 mod quorum_device;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{Incarnation, Mono, NodeId, ViewId};
+use base::{Incarnation, Mono, NodeId};
 use ha_conf::ClusterConf;
 use ha_fence::{Fence, FenceRefusal, SlowStartReason};
-use ha_link::{LinkConfig, Links, PeerConfig};
 use ha_membership::{BroadcastError, Membership, MembershipConfig};
-use ha_quorum::{ExpectedVotesError, LastManStanding, QuorumRules};
+use ha_quorum::{ExpectedVotesError, LastManStanding};
 
-use crate::arbiter::Arbiter;
+use crate::arbiter::{Arbiter, quorum_rules};
 use crate::configuration::Configuration;
 use crate::counters::CounterTracker;
 use crate::device_lease::QuorumDeviceLease;
 use crate::group::Groups;
+use crate::group_lease::GroupLease;
+use crate::network::Network;
+use crate::outbox::Outbox;
 use crate::startup::StartupState;
-use crate::version::PeerReleases;
 use crate::{Cx, Datagram, NodeConfig, NodeEvent, NodeOutput, Timing, log_lines};
-use groups::GroupLease;
 
 /// The group for agreement on fencing.
 const FENCE_GROUP: &str = "fence";
@@ -58,8 +58,7 @@ pub struct Node {
     incarnation: Incarnation,
     conf: ClusterConf,
     timing: Timing,
-    addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
-    links: Links,
+    network: Network,
     membership: Membership,
     arbiter: Arbiter,
     device_lease: QuorumDeviceLease,
@@ -71,30 +70,17 @@ pub struct Node {
     pending_persist: Option<u64>,
     /// The broadcasts for the node's internal groups that the membership layer has not accepted yet.
     queued_broadcasts: VecDeque<(&'static str, Vec<u8>)>,
-    /// The members of the last reported view.
-    previous_members: Vec<(NodeId, Incarnation)>,
-    /// The last reported quorum state and its reason.
-    quorate: Option<(bool, String)>,
     /// Whether the node must discard its state. It stays inactive until it has done so.
     evicted: bool,
     /// Whether the driver has yet to confirm that the state was discarded.
     is_discard_pending: bool,
     groups: Groups,
-    lease: Option<GroupLease>,
-    /// The view in which this node was paused beyond its lease.
-    lease_lapsed_in: Option<ViewId>,
+    lease: GroupLease,
     leave_stage: LeaveStage,
     /// Whether the node had never seen a quorate view before this start.
     is_new: bool,
-    /// Peers that refuse this incarnation, because they have seen a later one.
-    refused_by: BTreeSet<NodeId>,
-    releases: PeerReleases,
     counter_tracker: CounterTracker,
-    outputs: VecDeque<NodeOutput>,
-}
-
-fn link_cx<'a>(cx: &'a mut Cx<'_>) -> ha_link::Cx<'a> {
-    ha_link::Cx { now: cx.now, entropy: &mut *cx.entropy }
+    out: Outbox,
 }
 
 fn fence_cx(cx: &Cx<'_>) -> ha_fence::Cx {
@@ -106,48 +92,18 @@ fn is_internal_group(group: &str) -> bool {
     group == FENCE_GROUP || group == CONFIGURATION_GROUP
 }
 
-/// Extracts the quorum rules from cluster.conf.
-fn rules(conf: &ClusterConf) -> QuorumRules {
-    let cman = conf.cman;
-    QuorumRules {
-        votes: conf.nodes.iter().map(|n| (n.id, n.votes)).collect(),
-        device: conf.device_votes().unwrap_or(0),
-        // Ignore `expected_votes` unless it exceeds the sum of all votes, because a lower value could make two partitions quorate.
-        // `two_node` configurations set `expected_votes` to 1.
-        expected: cman.expected_votes.filter(|&e| e > conf.all_votes()),
-        two_node: cman.two_node,
-        wait_for_all: cman.wait_for_all.unwrap_or(false),
-        auto_tie_breaker: cman.auto_tie_breaker,
-        lower_after_fence: cman.lower_after_fence.unwrap_or(true),
-    }
-}
-
 /// Configures `last_man_standing`. Its default window is 10 s (votequorum(5)).
 fn last_man_standing(conf: &ClusterConf) -> LastManStanding {
     let ms = conf.cman.last_man_standing_window.unwrap_or(10_000);
     LastManStanding::new(conf.cman.last_man_standing.then(|| Duration::from_millis(ms.into())))
 }
 
-fn peers(me: NodeId, conf: &ClusterConf, addresses: &BTreeMap<NodeId, Vec<SocketAddr>>) -> Vec<PeerConfig> {
-    let others = conf.nodes.iter().filter(|n| n.id != me);
-    others
-        .map(|n| PeerConfig { id: n.id, addresses: addresses.get(&n.id).cloned().unwrap_or_default() })
-        .collect()
-}
-
 impl Node {
     /// Creates a node that has just started. Nothing of its earlier incarnations may still be running.
     pub fn new(cx: &mut Cx<'_>, config: NodeConfig) -> Self {
-        let NodeConfig { me, incarnation, key, conf, addresses, stored, mark, file } = config;
-        let timing = Timing::of(&conf);
-        let link_config = LinkConfig {
-            cluster: conf.name.clone(),
-            me,
-            incarnation,
-            key,
-            peers: peers(me, &conf, &addresses),
-            timers: timing.timers,
-        };
+        let timing = Timing::of(&config.conf);
+        let network = Network::new(cx, &config, &timing);
+        let NodeConfig { me, incarnation, conf, stored, mark, file, .. } = config;
 
         let membership_config = MembershipConfig {
             me,
@@ -164,7 +120,7 @@ impl Node {
         };
 
         let configuration = Configuration::new(me, &conf, file);
-        let mut arbiter = Arbiter::new(me, rules(&conf), &stored.quorum_state);
+        let mut arbiter = Arbiter::new(me, quorum_rules(&conf), &stored.quorum_state);
         arbiter.record_versions(&configuration);
 
         let mut membership_cx = ha_membership::Cx { now: cx.now, judge: &mut arbiter };
@@ -181,7 +137,7 @@ impl Node {
             me,
             incarnation,
             timing,
-            links: Links::new(&mut link_cx(cx), link_config),
+            network,
             membership,
             arbiter,
             device_lease: QuorumDeviceLease::default(),
@@ -191,26 +147,20 @@ impl Node {
             configuration,
             pending_persist: None,
             conf,
-            addresses,
             queued_broadcasts: VecDeque::new(),
-            previous_members: Vec::new(),
-            quorate: None,
             evicted: false,
             is_discard_pending: false,
             groups: Groups::new(me),
-            lease: None,
-            lease_lapsed_in: None,
+            lease: GroupLease::new(me),
             leave_stage: LeaveStage::Staying,
             is_new: stored.is_new(),
-            refused_by: BTreeSet::new(),
-            releases: PeerReleases::default(),
             counter_tracker: CounterTracker::default(),
-            outputs: VecDeque::new(),
+            out: Outbox::default(),
         };
 
-        node.log(timing.budget().to_string());
+        node.out.log(timing.budget().to_string());
         if let Some(reason) = node.conf.timers.keepalive_warning() {
-            node.log(format!("heartbeat: WARN: {reason}"));
+            node.out.log(format!("heartbeat: WARN: {reason}"));
         }
 
         node.process_outputs(cx);
@@ -220,18 +170,15 @@ impl Node {
     /// Handles an untrusted datagram that arrived at the local address with index `path`.
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, from: SocketAddr, bytes: &[u8]) {
         self.check_leases(cx);
-        self.links.handle_datagram(&mut link_cx(cx), path, from, bytes);
+        self.network.handle_datagram(cx, path, from, bytes);
         self.process_outputs(cx);
     }
 
     /// Reports that the host at `to` refuses datagrams from the local address `path` because nothing listens there.
     pub fn port_unreachable(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
         self.check_leases(cx);
-        self.links.refused(&mut link_cx(cx), path, to);
-
-        if let Some((node, _)) = self.addresses.iter().find(|(_, addresses)| addresses.get(path) == Some(&to))
-        {
-            self.fence.expect(*node, SlowStartReason::HostReachable);
+        if let Some(node) = self.network.port_unreachable(cx, path, to) {
+            self.fence.expect(node, SlowStartReason::HostReachable);
         }
 
         self.process_outputs(cx);
@@ -282,8 +229,8 @@ impl Node {
     /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
-        if self.links.next_deadline() <= cx.now {
-            self.links.tick(&mut link_cx(cx));
+        if self.network.next_deadline() <= cx.now {
+            self.network.tick(cx);
             // Process lost links before the membership timers.
             self.process_outputs(cx);
         }
@@ -317,26 +264,26 @@ impl Node {
         };
 
         if self.leave_stage == LeaveStage::Left {
-            return self.links.next_deadline();
+            return self.network.next_deadline();
         }
 
         let earliest = self.membership.next_deadline().min(self.fence.next_deadline());
         let earliest =
             earliest.min(self.configuration.next_deadline()).min(self.last_man_standing.next_deadline());
-        let renew = self.lease.map_or(Mono::NEVER, |lease| lease.renew);
+        let renew = self.lease.next_deadline();
         let earliest = earliest.min(self.device_lease.expiry()).min(renew);
 
-        leave_deadline.min(earliest).min(self.links.next_deadline())
+        leave_deadline.min(earliest).min(self.network.next_deadline())
     }
 
     /// Returns the next datagram to send. After any other call, call this until it returns `None`.
     pub fn poll_datagram(&mut self, cx: &mut Cx<'_>) -> Option<Datagram> {
-        self.links.poll_datagram(&mut link_cx(cx))
+        self.network.poll_datagram(cx)
     }
 
     /// Returns the next action to perform. After any other call, call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<NodeOutput> {
-        self.outputs.pop_front()
+        self.out.pop()
     }
 
     /// Reports that the storage rejects this node. The node has therefore been fenced, possibly without being told.
@@ -371,7 +318,7 @@ impl Node {
 
         let groups_in_use: Vec<&str> = self.groups.in_use().collect();
         if !groups_in_use.is_empty() {
-            self.log(format!(
+            self.out.log(format!(
                 "[CPG] waiting to leave these groups before leaving the cluster: {}",
                 groups_in_use.join(", ")
             ));
@@ -405,20 +352,10 @@ impl Node {
         }
     }
 
-    /// Continues resigning after a new view. That view either omits this node's votes, or was proposed by a node that does not
-    /// know about the resignation.
-    fn continue_resigning(&mut self, cx: &mut Cx<'_>, quorate: bool) {
-        if quorate && self.arbiter.quorum.counts(self.me) {
-            self.with_membership(cx, |m, cx| m.force_view_proposal(cx));
-        } else {
-            self.leave(cx);
-        }
-    }
-
     /// Announces the departure, so that no node waits for this one any more.
     fn announce_departure(&mut self, cx: &mut Cx<'_>) {
         if matches!(self.leave_stage, LeaveStage::Requested(_)) {
-            self.log(format!("[CMAN] {} is leaving the cluster", self.name(self.me)));
+            self.out.log(format!("[CMAN] {} is leaving the cluster", self.conf.node_name(self.me)));
             self.leave_stage = LeaveStage::Announcing(cx.now + LEAVE_TIMEOUT);
             self.with_membership(cx, |m, cx| m.shut_down(cx));
         }
@@ -469,22 +406,10 @@ impl Node {
         f(&mut self.membership, &mut ha_membership::Cx { now: cx.now, judge: &mut self.arbiter })
     }
 
-    fn name(&self, node: NodeId) -> String {
-        self.conf.node(node).map_or_else(|| format!("node {node}"), |n| n.name.clone())
-    }
-
-    fn log(&mut self, text: String) {
-        self.outputs.push_back(NodeOutput::Log(text));
-    }
-
-    fn emit_event(&mut self, event: NodeEvent) {
-        self.outputs.push_back(NodeOutput::Event(event));
-    }
-
     /// Routes outputs between the components until none has any left.
     fn process_outputs(&mut self, cx: &mut Cx<'_>) {
         while self.leave_stage != LeaveStage::Left {
-            if let Some(event) = self.links.poll_event() {
+            if let Some(event) = self.network.poll_event(cx, &mut self.out) {
                 self.handle_link_event(cx, event);
             } else if let Some(output) = self.configuration.poll_output() {
                 // Drain the configuration's outputs before the next view, because they refer to the members of the current view.
@@ -505,18 +430,10 @@ impl Node {
         }
 
         if self.membership.is_storage_stalled() {
-            self.notify_quorum_change(false, log_lines::STORAGE_HUNG_REASON.into());
+            self.out.report_quorum(false, log_lines::STORAGE_HUNG_REASON.into());
         }
 
         self.renew_group_lease(cx.now);
-    }
-
-    fn notify_quorum_change(&mut self, quorate: bool, reason: String) {
-        let was_quorate = self.quorate.replace((quorate, reason.clone())).map(|previous| previous.0);
-        if was_quorate != Some(quorate) {
-            self.log(log_lines::quorum(quorate, &reason));
-            self.emit_event(NodeEvent::Quorum { quorate, reason });
-        }
     }
 
     /// Advances a leaving node to its next stage, if possible. Returns whether anything changed.
@@ -529,7 +446,7 @@ impl Node {
                 true
             }
             LeaveStage::Resigning(until) if until <= cx.now => {
-                self.log(
+                self.out.log(
                     "[CMAN] timed out waiting for the other members to agree; they may still expect this node's votes"
                         .into(),
                 );
@@ -538,7 +455,7 @@ impl Node {
                 true
             }
             LeaveStage::Requested(until) if until <= cx.now => {
-                self.log(
+                self.out.log(
                     "[CMAN] timed out waiting for the other members; leaving without their acknowledgement"
                         .into(),
                 );
@@ -546,13 +463,14 @@ impl Node {
                 self.announce_departure(cx);
                 true
             }
-            LeaveStage::Announcing(until) if until <= cx.now || self.links.is_flushed() => {
-                self.links.close(&mut link_cx(cx));
+            LeaveStage::Announcing(until) if until <= cx.now || self.network.is_flushed() => {
+                self.network.close(cx);
                 self.leave_stage = LeaveStage::Left;
 
-                let others = self.previous_members.iter().map(|(id, _)| *id).filter(|id| *id != self.me);
-                self.outputs.extend(self.startup.record_clean_leave(others).map(NodeOutput::Mark));
-                self.emit_event(NodeEvent::Left);
+                let others = self.out.reported_members().filter(|id| *id != self.me);
+                let record = self.startup.record_clean_leave(others);
+                self.out.store_startup_record(record);
+                self.out.emit_event(NodeEvent::Left);
                 true
             }
             _ => false,
@@ -574,7 +492,7 @@ impl Node {
                 false
             }
             Err(reason) => {
-                self.log(format!("{group}: dropped a message: {reason}"));
+                self.out.log(format!("{group}: dropped a message: {reason}"));
                 true
             }
         }

@@ -133,7 +133,7 @@ impl StatusReporter {
             members: view.into_iter().flat_map(View::active).collect(),
             quorate: view.is_some_and(|v| v.quorate),
             victims: node.victims(cx),
-            history: node.fence_history(),
+            history: node.fencing().history(),
         }
     }
 
@@ -145,9 +145,9 @@ impl StatusReporter {
 
 /// Returns a node's addresses, and whether this node reaches each.
 fn paths(node: &Node, id: NodeId) -> Vec<NodePathStatus> {
-    let links = node.links();
+    let links = node.network().links();
     let link = links.iter().find(|l| l.id == id);
-    let addresses = node.addresses().get(&id).into_iter().flatten().enumerate();
+    let addresses = node.network().addresses().get(&id).into_iter().flatten().enumerate();
 
     let path = |(n, address): (usize, &std::net::SocketAddr)| {
         let status = link.and_then(|l| l.paths.get(n));

@@ -23,6 +23,8 @@ use std::time::Duration;
 
 use base::cluster::View;
 use base::{Incarnation, NodeId};
+use ha_conf::ClusterConf;
+use ha_fence::LoneStartPolicy;
 use serde::{Deserialize, Serialize};
 
 /// The head start that decides which node fences first. A node that was alone goes before one that was not, and the lower node goes
@@ -47,6 +49,17 @@ pub enum LastPeerState {
     /// The peer was lost and had not been fenced yet.
     #[serde(rename = "feud")]
     Race,
+}
+
+impl LastPeerState {
+    /// Returns the state that node `me` sees in `view`, or `None` if the view says nothing new.
+    pub(crate) fn of(view: &View, me: NodeId, quorate: bool, has_lost_peer: bool) -> Option<LastPeerState> {
+        match (quorate, view.active().all(|id| id == me)) {
+            (true, false) => Some(LastPeerState::Both),
+            (true, true) => Some(LastPeerState::Alone),
+            (false, _) => has_lost_peer.then_some(LastPeerState::Race),
+        }
+    }
 }
 
 /// The information that is persisted for the node's next start.
@@ -103,8 +116,15 @@ impl StartupState {
     }
 
     /// See [`StartupRecord::max_wait`]. A node that has discarded its state gets `None`, because it was fenced and its peer has continued.
-    pub fn max_wait(&self, is_lower: bool) -> Option<Duration> {
+    fn max_wait(&self, is_lower: bool) -> Option<Duration> {
         self.previous.max_wait(is_lower).filter(|_| self.is_starting)
+    }
+
+    /// Returns the policy for fencing a peer that this node has not heard from since startup. Applies to two-node clusters.
+    pub fn lone_start_policy(&self, me: NodeId, conf: &ClusterConf) -> LoneStartPolicy {
+        let waits_for_all = conf.cman.wait_for_all == Some(true);
+        let is_lower = conf.nodes.iter().all(|n| n.id >= me);
+        LoneStartPolicy { max_wait: self.max_wait(is_lower).filter(|_| !waits_for_all) }
     }
 
     /// Records the peer's state in a new view. Returns the record to persist, if it has changed.

@@ -286,8 +286,9 @@ impl World {
     fn check_leases(&self) {
         let has_lease = |m: &&SimHost| m.node.lease_expiry().is_some_and(|until| until > self.now);
         for node in self.hosts.values().filter(has_lease).map(|m| &m.node) {
-            let is_linked =
-                |other: &Node| other.links().iter().any(|l| l.id == node.me() && l.incarnation.is_some());
+            let is_linked = |other: &Node| {
+                other.network().links().iter().any(|l| l.id == node.me() && l.incarnation.is_some())
+            };
             for other in node.view().unwrap().members.iter().filter(|m| m.id != node.me()) {
                 let host = self.hosts.get(&other.id).filter(|m| !m.has_left);
                 let same = host.filter(|m| m.node.incarnation().incarnation == other.incarnation);

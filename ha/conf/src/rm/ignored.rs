@@ -58,18 +58,18 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
         ..ignored_group(&["placement-strategy"], "utilization is not supported")
     },
     ignored_group(
-    &[
-        "cluster-ipc-limit",
-        "election-timeout",
-        "join-finalization-timeout",
-        "join-integration-timeout",
-        "load-threshold",
-        "node-action-limit",
-        "shutdown-escalation",
-        "transition-delay",
-    ],
-    "it configures a daemon that Plinth does not have",
-),
+        &[
+            "cluster-ipc-limit",
+            "election-timeout",
+            "join-finalization-timeout",
+            "join-integration-timeout",
+            "load-threshold",
+            "node-action-limit",
+            "shutdown-escalation",
+            "transition-delay",
+        ],
+        "it configures a daemon that Plinth does not have",
+    ),
 ];
 
 /// Properties that may only state Pacemaker's default, which is how Plinth behaves.

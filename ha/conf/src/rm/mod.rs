@@ -111,11 +111,7 @@ pub fn is_property(name: &str) -> bool {
 
 /// Returns the Pacemaker cluster properties, starting with those that have an effect.
 pub fn properties() -> impl Iterator<Item = &'static str> {
-    POLICY
-        .iter()
-        .copied()
-        .chain(ignored::names(ignored::PROPERTIES))
-        .chain(ignored::fixed_property_names())
+    POLICY.iter().copied().chain(ignored::names(ignored::PROPERTIES)).chain(ignored::fixed_property_names())
 }
 
 /// Whether an attribute of `rm` sets the default for a meta attribute.

@@ -179,7 +179,7 @@ impl Manager {
         has_changed
     }
 
-    /// Sets [`ha_node::Node::predecessors`]. The caller must do this whenever it updates the node conditions.
+    /// Sets the predecessors that [`ha_node::Node::fencing`] reports. The caller must do this whenever it updates the node conditions.
     pub fn set_predecessors(&mut self, nodes: BTreeSet<NodeId>) {
         self.predecessors = nodes;
     }

@@ -60,7 +60,8 @@ pub(crate) fn state_chunks(replicated: &ReplicatedState) -> Vec<ManagerMessage> 
 /// Decodes the state. Release 0.4 omits the unguarded nodes.
 fn decode_state(bytes: &[u8]) -> postcard::Result<ReplicatedState> {
     let (mut replicated, trailer): (ReplicatedState, _) = postcard::take_from_bytes(bytes)?;
-    let extended = trailer.strip_prefix(&[EXTENSION_VERSION]).ok_or(postcard::Error::DeserializeBadEncoding)?;
+    let extended =
+        trailer.strip_prefix(&[EXTENSION_VERSION]).ok_or(postcard::Error::DeserializeBadEncoding)?;
     let (extended, trailer) = postcard::take_from_bytes(extended)?;
     replicated.extended = extended;
 

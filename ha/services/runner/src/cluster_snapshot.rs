@@ -23,7 +23,7 @@ pub(crate) struct ClusterSnapshot {
     pub text: Option<String>,
     pub is_quorate: bool,
     pub node_conditions: BTreeMap<NodeId, NodeCondition>,
-    /// [`ha_node::Node::predecessors`].
+    /// The predecessors that [`ha_node::Node::fencing`] reports.
     pub predecessors: BTreeSet<NodeId>,
     /// Nodes that were fenced without having joined, each with its fence agents. A node is powered off if all of those agents are
     /// power switches.
@@ -41,7 +41,9 @@ impl ClusterSnapshot {
                           cx: &mut ha_node::Cx<'_>| {
             let condition = |one: &ha_node::api::NodeStatus| match one.standing {
                 // Its standing changes only with the next view. A member is awaited without a limit, and its stop may hang.
-                NodeStanding::Member if node.is_fenced_member(one.id) => Some((one.id, NodeCondition::Stale)),
+                NodeStanding::Member if node.fencing().is_fenced_member(one.id) => {
+                    Some((one.id, NodeCondition::Stale))
+                }
                 NodeStanding::Member => Some((one.id, NodeCondition::Member)),
                 NodeStanding::Stale => Some((one.id, NodeCondition::Stale)),
                 NodeStanding::Absent => None,
@@ -54,8 +56,11 @@ impl ClusterSnapshot {
                 report.fencing(cx, node).victims.iter().map(|victim| (victim.node, NodeCondition::Victim)),
             );
 
-            let never_joined =
-                node.fence_history().into_iter().filter(|record| !node.has_been_member(record.node));
+            let never_joined = node
+                .fencing()
+                .history()
+                .into_iter()
+                .filter(|record| !node.fencing().has_been_member(record.node));
             let fenced_at_startup = never_joined
                 .filter_map(|record| Some((record.node, power_fence_agents(node.conf(), &record)?)))
                 .collect();
@@ -67,7 +72,7 @@ impl ClusterSnapshot {
                 text: (version != known_version).then(|| node.text().to_owned()),
                 is_quorate: cluster.quorum.quorate,
                 node_conditions,
-                predecessors: node.predecessors(),
+                predecessors: node.fencing().predecessors(),
                 fenced_at_startup,
                 unproven_fences: crate::fence_log::unproven_fences(node),
                 lease_expiry: node.lease_expiry(),

@@ -19,7 +19,7 @@ const REJOINED_LOCK_DELAY: Duration = Duration::from_millis(2500);
 /// Returns each node's latest fence, unless it has proved that the node is off.
 pub(crate) fn unproven_fences(node: &ha_node::Node) -> BTreeMap<NodeId, FenceRecord> {
     let conf = node.conf();
-    let successes = node.fence_history().into_iter().filter(|record| record.success);
+    let successes = node.fencing().history().into_iter().filter(|record| record.success);
     let mut latest: BTreeMap<_, _> = successes.map(|record| (record.node, record)).collect();
 
     latest.retain(|id, record| match record.proof {

@@ -187,7 +187,7 @@ impl Runner {
                 owners.contains(&entry.name) && !entry.methods.iter().any(|method| conf.is_automatic(method))
             });
 
-            (node.timing().budget(), node.fence_history(), needs_manual_fencing)
+            (node.timing().budget(), node.fencing().history(), needs_manual_fencing)
         });
 
         let (limits, history, needs_manual_fencing) = reply.ok()?;

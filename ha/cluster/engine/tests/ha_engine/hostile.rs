@@ -28,13 +28,13 @@ type StateSnapshot = (u64, u64, bool, u64);
 fn snapshot(engine: &Engine) -> StateSnapshot {
     let result = engine.call(TEST_TIMEOUT, |node, _, _| {
         let epoch = node.view().map_or(0, |v| v.id.epoch.0);
-        (node.counts().views, epoch, node.quorum().quorate, node.handshakes())
+        (node.counts().views, epoch, node.quorum().quorate, node.network().handshakes())
     });
     result.unwrap()
 }
 
 fn foreign_datagrams(engine: &Engine) -> u64 {
-    engine.call(TEST_TIMEOUT, |node, _, _| node.foreign_datagrams()).unwrap()
+    engine.call(TEST_TIMEOUT, |node, _, _| node.network().foreign_datagrams()).unwrap()
 }
 
 /// The link layer of the cluster's third node, with either the correct key or a wrong one.
@@ -132,8 +132,9 @@ fn traffic_without_cluster_key_has_no_effect() {
     let recorded = std::mem::take(&mut third.recorded);
     drop(third);
     let connected = |engine: &Engine| {
-        let count = engine
-            .call(TEST_TIMEOUT, |node, _, _| node.links().iter().filter(|l| l.incarnation.is_some()).count());
+        let count = engine.call(TEST_TIMEOUT, |node, _, _| {
+            node.network().links().iter().filter(|l| l.incarnation.is_some()).count()
+        });
         count.unwrap()
     };
     wait_for("the third node's links to time out", || engines.iter().all(|e| connected(e) == 1));

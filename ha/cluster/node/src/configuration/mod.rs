@@ -14,7 +14,7 @@
 //! wins ([`decide`]). The winner is either a member's file or a prepared text that may have been committed before a power failure. Its
 //! text is offered to all members again, and is committed once all members have it.
 //!
-//! *A node that was absent* fetches the text over a link from a member that uses it ([`fetch`]). It does so before it joins any view.
+//! *A node that was absent* fetches the text over a link from a member that uses it (`state_machine::fetch`). It does so before it joins any view.
 //! Otherwise it might not know about a node that was added in the meantime, and could never share a view with that node.
 //!
 //! Invariants:
@@ -26,7 +26,6 @@
 //! * A refused text is valid nowhere, and all nodes that prepared it discard it.
 
 mod decide;
-mod fetch;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod state_machine;

@@ -1,5 +1,7 @@
 //! The state machine for configuration changes: views, offers, votes and local requests.
 
+mod fetch;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -7,12 +9,12 @@ use base::{Epoch, Mono, NodeId};
 use ha_conf::{ClusterConf, UpdateError};
 
 use super::decide::decide;
-use super::fetch::Fetch;
 use super::wire::{ConfBroadcast, TextAssembler, TextChunk, VersionReport};
 use super::{
     Addresses, Ballot, ConfChange, ConfJobKind, ConfRecord, ConfRejection, ConfVersion, ConfigurationJob,
     HighestVersion, PreparedConf, StoredConf,
 };
+use fetch::Fetch;
 
 /// How long a request waits for quorum and for all members' votes.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,7 +54,7 @@ pub(crate) enum ConfOutput {
 
 /// A parsed cluster.conf with its text and version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct VersionedConf {
+struct VersionedConf {
     pub version: ConfVersion,
     pub text: String,
     pub conf: Box<ClusterConf>,
@@ -67,7 +69,7 @@ impl VersionedConf {
 
 /// The purpose of a job.
 #[derive(Clone, Debug)]
-pub(super) enum JobPurpose {
+enum JobPurpose {
     /// Prepare this node's vote on an offer.
     Vote(Ballot),
     /// Catch up with a configuration that the cluster already uses.
@@ -114,22 +116,22 @@ struct LocalRequest {
 
 /// One node's state machine for keeping cluster.conf the same on all nodes.
 pub(crate) struct Configuration {
-    pub(super) me: NodeId,
-    pub(super) conf: ClusterConf,
-    pub(super) text: String,
+    me: NodeId,
+    conf: ClusterConf,
+    text: String,
     /// The version of this node's cluster.conf, which it also uses.
-    pub(super) file: ConfVersion,
+    file: ConfVersion,
     pub(super) record: ConfRecord,
     view: Option<QuorateView>,
     group: BTreeSet<NodeId>,
     is_report_sent: bool,
     reports: BTreeMap<NodeId, VersionReport>,
     /// The version that the cluster uses. `None` until this node learns it, and again after losing contact with the other members.
-    pub(super) current: Option<ConfVersion>,
+    current: Option<ConfVersion>,
     /// The highest version that had been issued when the current view began.
     pub highest_version: HighestVersion,
     /// Whether all members of the current view know the cluster's version.
-    pub(super) is_version_agreed: bool,
+    is_version_agreed: bool,
     /// The version that must be agreed on first, after all nodes have just started.
     in_doubt_version: Option<ConfVersion>,
     /// The version of each member's file.
@@ -141,11 +143,11 @@ pub(crate) struct Configuration {
     /// When this node offers its newer file again. The last rejection may have had a passing cause, such as a full disk.
     own_offer_at: Option<Mono>,
     last_ticket: u64,
-    pub(super) fetch: Fetch,
+    fetch: Fetch,
     jobs: BTreeMap<u64, JobPurpose>,
     last_job: u64,
     retries: Vec<(Mono, JobPurpose)>,
-    pub(super) outputs: VecDeque<ConfOutput>,
+    outputs: VecDeque<ConfOutput>,
 }
 
 impl Configuration {
@@ -257,7 +259,10 @@ impl Configuration {
     }
 
     fn busy(&self, proposer: NodeId) -> ConfRejection {
-        ConfRejection::Busy(format!("the members are voting on a cluster.conf from {}", self.name(proposer)))
+        ConfRejection::Busy(format!(
+            "the members are voting on a cluster.conf from {}",
+            self.conf.node_name(proposer)
+        ))
     }
 
     fn send_reply(&mut self, result: Result<ConfChange, ConfRejection>) {
@@ -391,7 +396,7 @@ impl Configuration {
         let Some(broadcast) = ConfBroadcast::decode(bytes) else {
             self.log(format!(
                 "cannot decode a message from {}; it may be running a different version",
-                self.name(from)
+                self.conf.node_name(from)
             ));
             return;
         };
@@ -448,7 +453,7 @@ impl Configuration {
         self.log(format!(
             "cluster.conf differs between nodes; proposing version {} from {} to all members",
             version.number,
-            self.name(holder)
+            self.conf.node_name(holder)
         ));
 
         self.in_doubt_version = Some(version);
@@ -659,7 +664,7 @@ impl Configuration {
 
     fn handle_rejection(&mut self, from: NodeId, reason: &str) {
         let Some(round) = self.round.take() else { return };
-        let reason = format!("{}: {reason}", self.name(from));
+        let reason = format!("{}: {reason}", self.conf.node_name(from));
         self.log(format!("cluster.conf version {} was rejected: {reason}", round.new.version.number));
 
         if round.is_reoffer {
@@ -689,7 +694,7 @@ impl Configuration {
     }
 
     /// Starts the job for `purpose`, unless the job is no longer needed.
-    pub(super) fn start_job(&mut self, purpose: JobPurpose) {
+    fn start_job(&mut self, purpose: JobPurpose) {
         let kind = match &purpose {
             JobPurpose::Vote(ballot) => {
                 let Some(round) = self.round.as_ref().filter(|r| r.ballot == *ballot) else { return };
@@ -731,7 +736,7 @@ impl Configuration {
     }
 
     /// Returns the configuration with this version, if it is being written.
-    pub(super) fn conf_being_written(&self, version: ConfVersion) -> Option<&ClusterConf> {
+    fn conf_being_written(&self, version: ConfVersion) -> Option<&ClusterConf> {
         let delayed = self.retries.iter().map(|(_, purpose)| purpose);
         self.jobs.values().chain(delayed).find_map(|purpose| match purpose {
             JobPurpose::CatchUp(new) | JobPurpose::Install(new, _) if new.version == version => {
@@ -876,15 +881,11 @@ impl Configuration {
         self.outputs.pop_front()
     }
 
-    pub(super) fn log(&mut self, text: String) {
+    fn log(&mut self, text: String) {
         self.outputs.push_back(ConfOutput::Log(text));
     }
 
-    pub(super) fn name(&self, node: NodeId) -> String {
-        self.conf.node(node).map_or_else(|| format!("node {node}"), |n| n.name.clone())
-    }
-
     fn names(&self, nodes: Vec<NodeId>) -> String {
-        nodes.into_iter().map(|n| self.name(n)).collect::<Vec<_>>().join(", ")
+        nodes.into_iter().map(|n| self.conf.node_name(n)).collect::<Vec<_>>().join(", ")
     }
 }

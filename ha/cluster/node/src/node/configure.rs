@@ -1,17 +1,17 @@
 //! The node's part in changing cluster.conf at run time ([`crate::configuration`]).
 
-use base::{NodeId, shell_command};
 use ha_conf::ClusterConf;
-use ha_quorum::QuorumInput;
 
-use super::{Node, fence_cx, last_man_standing, link_cx, peers, rules};
+use super::{Node, fence_cx, last_man_standing};
+use crate::arbiter::quorum_rules;
 use crate::configuration::{Addresses, ConfOutput};
+use crate::offer_check::OfferCheck;
 use crate::{ConfRejection, Cx, NodeOutput, Timing};
 
 impl Node {
     /// Sets the cluster key for later handshakes.
     pub fn set_key(&mut self, key: crate::ClusterKey) {
-        self.links.set_key(key);
+        self.network.set_key(key);
     }
 
     /// Proposes a new cluster.conf, which either all members adopt or none. A [`NodeOutput::ProposalResult`] with the returned ticket
@@ -27,7 +27,7 @@ impl Node {
     /// other jobs.
     pub fn configured(&mut self, cx: &mut Cx<'_>, number: u64, result: Result<Addresses, String>) {
         self.check_leases(cx);
-        let own_addresses = self.addresses.get(&self.me).cloned().unwrap_or_default();
+        let own_addresses = self.network.addresses().get(&self.me).cloned().unwrap_or_default();
         let differs = |resolved: &Vec<_>| !resolved.is_empty() && resolved.first() != own_addresses.first();
         let has_moved = |a: &Addresses| !a.is_empty() && a.get(&self.me).is_none_or(differs);
 
@@ -50,13 +50,7 @@ impl Node {
     /// Updates the other nodes' addresses after more of their names have resolved.
     pub fn update_addresses(&mut self, cx: &mut Cx<'_>, found: Addresses) {
         self.check_leases(cx);
-        for (id, addresses) in found.into_iter().filter(|(id, _)| *id != self.me) {
-            if let Some(current) = self.addresses.get_mut(&id).filter(|known| known.len() < addresses.len()) {
-                *current = addresses;
-            }
-        }
-
-        self.links.set_peers(&mut link_cx(cx), peers(self.me, &self.conf, &self.addresses));
+        self.network.update_addresses(cx, found);
         self.process_outputs(cx);
     }
 
@@ -87,12 +81,18 @@ impl Node {
             ConfOutput::Broadcast(bytes) => {
                 self.queued_broadcasts.push_back((super::CONFIGURATION_GROUP, bytes));
             }
-            ConfOutput::Send { to, bytes } => {
-                // A lost message is requested again.
-                let _ = self.links.send(&mut link_cx(cx), to, &bytes);
-            }
+            ConfOutput::Send { to, bytes } => self.network.send_unreliably(cx, to, &bytes),
             ConfOutput::CheckOffer(conf) => {
-                let objection = self.objection(cx, &conf);
+                let check = OfferCheck {
+                    cx: fence_cx(cx),
+                    me: self.me,
+                    members: self.view().into_iter().flat_map(|v| v.active()).collect(),
+                    conf: &self.conf,
+                    configuration: &self.configuration,
+                    fence: &self.fence,
+                    arbiter: &self.arbiter,
+                };
+                let objection = check.objection(&conf);
 
                 // Persist the version first, because any partition that continues later must know that its number is taken.
                 self.pending_persist =
@@ -102,133 +102,39 @@ impl Node {
                     self.configuration.conf_offer_checked(objection);
                 }
             }
-            ConfOutput::Job(job) => self.outputs.push_back(NodeOutput::Configure(job)),
+            ConfOutput::Job(job) => self.out.push(NodeOutput::Configure(job)),
             ConfOutput::Apply { conf, addresses } => self.apply(cx, *conf, addresses),
             ConfOutput::Reply { ticket, result } => {
-                self.outputs.push_back(NodeOutput::ProposalResult { ticket, result });
+                self.out.push(NodeOutput::ProposalResult { ticket, result });
             }
-            ConfOutput::Log(text) => self.log(format!("[CMAN] {text}")),
+            ConfOutput::Log(text) => self.out.log(format!("[CMAN] {text}")),
         }
     }
 
     /// Applies a new configuration. Timers take effect only at the next start.
     fn apply(&mut self, cx: &mut Cx<'_>, conf: ClusterConf, addresses: Addresses) {
         if conf.node(self.me).is_none() {
-            self.log("[CMAN] this node is no longer listed in cluster.conf".into());
+            self.out.log("[CMAN] this node is no longer listed in cluster.conf".into());
             self.leave(cx);
             return;
         }
 
-        let have_rules_changed = rules(&conf) != rules(&self.conf);
+        let have_rules_changed = quorum_rules(&conf) != quorum_rules(&self.conf);
         let old_cman = self.conf.cman;
         self.conf = conf;
-        self.addresses = addresses;
         self.timing.post_fail_delay = Timing::of(&self.conf).post_fail_delay;
-        self.links.set_peers(&mut link_cx(cx), peers(self.me, &self.conf, &self.addresses));
+        self.network.configure(cx, &self.conf, addresses);
         self.fence.configure(fence_cx(cx), &self.conf);
 
         if old_cman != self.conf.cman {
             self.last_man_standing = last_man_standing(&self.conf);
-            let quorate = matches!(self.quorate, Some((true, _)));
+            let quorate = matches!(self.out.reported_quorum(), Some((true, _)));
             self.last_man_standing.record_view(cx.now, quorate, self.arbiter.quorum.absent_nodes());
         }
 
         if have_rules_changed {
-            self.arbiter.quorum.set_rules(rules(&self.conf));
+            self.arbiter.quorum.set_rules(quorum_rules(&self.conf));
             self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
         }
-    }
-
-    /// Returns this node's objection to an offered cluster.conf, if it has one.
-    fn objection(&self, cx: &Cx<'_>, conf: &ClusterConf) -> Option<String> {
-        let members: Vec<NodeId> = self.view().into_iter().flat_map(|v| v.active()).collect();
-        if conf.name != self.conf.name {
-            return Some(format!("the new configuration belongs to cluster {}", conf.name));
-        }
-
-        let is_removed = |id: &&NodeId| conf.node(**id).is_none();
-        if let Some(&id) = members.iter().find(is_removed) {
-            let name = self.name(id);
-            return Some(format!(
-                "the new configuration removes {name}, which is still a member; run `cman_tool leave` on {name} first"
-            ));
-        }
-
-        if let Some(victim) = self.fence.victims(fence_cx(cx)).iter().find(|v| is_removed(&&v.node)) {
-            let name = self.name(victim.node);
-            return Some(format!(
-                "the new configuration removes {name}, which is not fenced yet; confirm that it is powered off with `{}`",
-                shell_command!("fence_ack_manual {}", name)
-            ));
-        }
-
-        if let Some(name) = self.node_with_changed_key(cx, conf, &members).map(|id| self.name(id)) {
-            if conf.cluster_id() != self.conf.cluster_id() {
-                return Some(
-                    "the new configuration changes cluster_id, and with it the default fence_scsi keys; stop all nodes first"
-                        .into(),
-                );
-            }
-            return Some(format!(
-                "the new configuration changes the fence_scsi key of {name}, which may still be registered with the old key; run \
-                 `cman_tool leave` on {name} first, or wait until it is fenced"
-            ));
-        }
-
-        let own_name = conf.node(self.me).map(|n| &n.name);
-        if own_name != self.conf.node(self.me).map(|n| &n.name) {
-            return Some(
-                "the new configuration renames this node, which requires a restart with that file".into(),
-            );
-        }
-
-        self.quorum_loss_objection(conf, &members)
-    }
-
-    /// Returns a node whose `fence_scsi` key differs in `next`.
-    fn node_with_changed_key(&self, cx: &Cx<'_>, next: &ClusterConf, members: &[NodeId]) -> Option<NodeId> {
-        // If this node's file contradicts the cluster's, the keys in that file were never registered. This node then leaves the check
-        // to the members that know the keys in use. If there is no such member, the key of any node that is not fenced yet may be
-        // wrong.
-        if self.configuration.has_conflicting_conf(self.me) {
-            let is_unchecked = members.iter().all(|member| self.configuration.has_conflicting_conf(*member));
-            let mut victims = self.fence.victims(fence_cx(cx)).into_iter().map(|victim| victim.node);
-            return victims.find(|node| is_unchecked && next.reservation_keys(*node).is_some());
-        }
-
-        let incoming = self.configuration.incoming();
-        let differs = |node: &NodeId| {
-            incoming
-                .and_then(|conf| conf.reservation_keys(*node))
-                .is_some_and(|keys| keys.fence_key_differs(next, *node))
-        };
-
-        self.fence.node_with_changed_key(next).or_else(|| members.iter().copied().find(differs))
-    }
-
-    /// Returns an objection if the current members would lose quorum under `conf`.
-    fn quorum_loss_objection(&self, conf: &ClusterConf, members: &[NodeId]) -> Option<String> {
-        let next = rules(conf);
-        if next == rules(&self.conf) {
-            return None;
-        }
-
-        let mut quorum = self.arbiter.quorum.clone();
-        quorum.set_rules(next);
-
-        let device = self.device_holder().is_some();
-
-        // Evaluate two views. The previous voters decide the first view, which establishes the new voters. The new voters then decide
-        // the second view.
-        for _ in 0..2 {
-            let states = [(self.me, quorum.encoded_state())];
-            let input = QuorumInput { members, left_cleanly: &[], reported_states: &states, continues: true };
-            let decision = quorum.evaluate(&input, device);
-            quorum.adopt_state(&decision.encoded_state);
-            quorum.installed(members, decision.quorate, device);
-        }
-
-        let status = quorum.status();
-        (!status.quorate).then(|| format!("the cluster would lose quorum: {}", status.reason))
     }
 }

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use base::cluster::{Member, MemberStanding, View};
+use base::cluster::{MemberStanding, View};
 use base::{Incarnation, NodeId};
-use ha_fence::{DeviceAction, LoneStartPolicy};
-use ha_link::{LinkEvent, LinkSendError};
+use ha_fence::DeviceAction;
+use ha_link::LinkEvent;
 use ha_membership::MembershipOutput;
 
-use super::{CONFIGURATION_GROUP, FENCE_GROUP, LeaveStage, Node, fence_cx, link_cx, peers};
-use crate::configuration::{self, QuorateView};
-use crate::version::{self, PeerReleases};
+use super::{CONFIGURATION_GROUP, FENCE_GROUP, LeaveStage, Node, fence_cx};
+use crate::configuration;
 use crate::{Cx, FenceRun, LastPeerState, NodeEvent, NodeOutput, device_lease, log_lines};
 
 impl Node {
@@ -18,26 +17,20 @@ impl Node {
         match event {
             LinkEvent::Up { peer, incarnation } => {
                 self.counter_tracker.record_link_up(peer);
-                self.refused_by.remove(&peer);
-                self.releases.handle_link_up(peer, incarnation);
-                self.send_to(cx, peer, &PeerReleases::ANNOUNCEMENT);
 
-                let deadtime = self.links().iter().find(|l| l.id == peer).and_then(|l| l.deadtime);
+                let deadtime = self.network.links().iter().find(|l| l.id == peer).and_then(|l| l.deadtime);
                 if let Some(longer) = deadtime.filter(|&time| time > self.timing.timers.deadtime) {
-                    self.log(log_lines::longer_deadtime(&self.name(peer), longer));
+                    self.out.log(log_lines::longer_deadtime(&self.conf.node_name(peer), longer));
                 }
 
                 self.with_membership(cx, |m, cx| m.peer_up(cx, peer, incarnation));
                 self.configuration.handle_link_up(peer);
             }
             LinkEvent::Down { peer, reason } => {
-                self.log(format!("[TOTEM] lost the link to {}: {reason}", self.name(peer)));
+                self.out.log(format!("[TOTEM] lost the link to {}: {reason}", self.conf.node_name(peer)));
                 self.counter_tracker.record_link_down(cx.now, peer, self.timing.timers.deadtime);
                 self.with_membership(cx, |m, cx| m.peer_down(cx, peer));
                 self.configuration.handle_link_down(cx.now, peer);
-            }
-            LinkEvent::Message { peer, bytes } if version::is_announcement(&bytes) => {
-                self.releases.handle_announcement(peer, &bytes);
             }
             LinkEvent::Message { peer, bytes } if configuration::is_conf_message(&bytes) => {
                 self.configuration.handle_peer_message(cx.now, peer, &bytes);
@@ -46,42 +39,26 @@ impl Node {
                 self.with_membership(cx, |m, cx| m.handle_message(cx, peer, &bytes));
             }
             LinkEvent::Refused { peer, incarnation, latest } => {
-                self.log(log_lines::peer_rejected(&self.name(peer), incarnation, latest));
+                self.out.log(log_lines::peer_rejected(&self.conf.node_name(peer), incarnation, latest));
             }
             LinkEvent::Outdated { peer, latest } => {
                 if self.is_new {
-                    self.outputs.extend(self.startup.record_used_incarnation(latest).map(NodeOutput::Mark));
+                    self.out.store_startup_record(self.startup.record_used_incarnation(latest));
                 }
-                if self.refused_by.insert(peer) {
-                    self.log(format!(
+                if self.network.record_refusal(peer) {
+                    self.out.log(format!(
                         "[TOTEM] {}",
-                        log_lines::rejected_by_peer(&self.name(peer), self.is_new)
+                        log_lines::rejected_by_peer(&self.conf.node_name(peer), self.is_new)
                     ));
                 }
             }
             LinkEvent::HeartbeatLate { peer, silence } => {
                 self.counter_tracker.record_late_heartbeat(cx.now, peer, silence);
-                self.log(log_lines::late_heartbeat(&self.name(peer), silence));
+                self.out.log(log_lines::late_heartbeat(&self.conf.node_name(peer), silence));
             }
             LinkEvent::Path { peer, path, is_up } => {
                 let state = if is_up { "up" } else { "down" };
-                self.log(format!("[TOTEM] ring {path} to {} is {state}", self.name(peer)));
-            }
-        }
-    }
-
-    /// Sends a membership message. The membership layer requires that every message arrives unless the link goes down. If the link
-    /// cannot accept a message, this node therefore resets the link.
-    pub(super) fn send_to(&mut self, cx: &mut Cx<'_>, to: NodeId, bytes: &[u8]) {
-        match self.links.send(&mut link_cx(cx), to, bytes) {
-            // The membership layer learns of a lost link anyway.
-            Ok(()) | Err(LinkSendError::Down(_)) => {}
-            Err(reason @ (LinkSendError::Full(_) | LinkSendError::TooLong(_))) => {
-                self.log(format!("[TOTEM] {reason}; resetting the link"));
-                let all = peers(self.me, &self.conf, &self.addresses);
-                let others = all.iter().filter(|p| p.id != to).cloned().collect();
-                self.links.set_peers(&mut link_cx(cx), others);
-                self.links.set_peers(&mut link_cx(cx), all);
+                self.out.log(format!("[TOTEM] ring {path} to {} is {state}", self.conf.node_name(peer)));
             }
         }
     }
@@ -89,7 +66,7 @@ impl Node {
     pub(super) fn handle_membership_output(&mut self, cx: &mut Cx<'_>, output: MembershipOutput) {
         self.counter_tracker.counts.messages += u64::from(matches!(output, MembershipOutput::Deliver { .. }));
         match output {
-            MembershipOutput::Send { to, bytes } => self.send_to(cx, to, &bytes),
+            MembershipOutput::Send { to, bytes } => self.network.send(cx, &mut self.out, to, &bytes),
             MembershipOutput::Persist { number, stored } => {
                 if self.device_lease.until.is_some() {
                     if self.arbiter.view_relies_on_device() {
@@ -98,13 +75,13 @@ impl Node {
                     }
 
                     let memory = device_lease::encode_device_record(stored.clone());
-                    self.outputs.push_back(NodeOutput::StoreRecord { number, memory });
+                    self.out.push(NodeOutput::StoreRecord { number, memory });
                 }
-                self.outputs.push_back(NodeOutput::Persist { number, stored });
+                self.out.push(NodeOutput::Persist { number, stored });
             }
             MembershipOutput::Interrupted => {
                 self.fence.interrupted(fence_cx(cx));
-                self.emit_event(NodeEvent::Interrupted);
+                self.out.emit_event(NodeEvent::Interrupted);
             }
             MembershipOutput::View { view, position, fresh } => self.handle_view(cx, view, position, &fresh),
             MembershipOutput::Deliver { group, from, bytes, position } if group == FENCE_GROUP => {
@@ -114,7 +91,7 @@ impl Node {
                     // Update the groups immediately, so that all their members see the fencing change at the same position in the
                     // total order.
                     self.groups.handle_fencing_change(&self.fence, position);
-                    self.emit_group_events();
+                    self.out.emit_group_events(&mut self.groups);
                 }
             }
             MembershipOutput::Deliver { group, from, bytes, .. } if group == CONFIGURATION_GROUP => {
@@ -127,14 +104,22 @@ impl Node {
             }
             MembershipOutput::Group { group, members, joined, .. } if group == FENCE_GROUP => {
                 for node in joined {
-                    self.log(format!("[CPG] got joinlist message from node {node}"));
+                    self.out.log(format!("[CPG] got joinlist message from node {node}"));
                 }
                 self.fence.group(fence_cx(cx), &members);
             }
             MembershipOutput::Deliver { group, from, bytes, .. } => {
                 if !self.evicted {
-                    self.handle_group_message(&group, from, bytes);
-                    self.emit_group_events();
+                    let version = bytes.first().copied().unwrap_or_default();
+                    if !self.groups.delivered(&group, from, bytes) {
+                        self.out.log(log_lines::unknown_group_format(
+                            &group,
+                            &self.conf.node_name(from),
+                            version,
+                        ));
+                    }
+
+                    self.out.emit_group_events(&mut self.groups);
                 }
             }
             MembershipOutput::Group { group, members, joined, left, position } => {
@@ -146,10 +131,10 @@ impl Node {
                         &members,
                         (&joined, &left),
                     );
-                    self.emit_group_events();
+                    self.out.emit_group_events(&mut self.groups);
                 }
             }
-            MembershipOutput::Log(text) => self.log(text),
+            MembershipOutput::Log(text) => self.out.log(text),
         }
     }
 
@@ -161,28 +146,25 @@ impl Node {
         fresh: &BTreeSet<NodeId>,
     ) {
         self.counter_tracker.record_view(cx.now, &view);
-        let lines = log_lines::view_change(&self.addresses, &self.previous_members, &view);
-        for line in lines {
-            self.log(line);
-        }
+        self.out.log_view(self.network.addresses(), &view);
 
-        self.previous_members = view.members.iter().map(|m| (m.id, m.incarnation)).collect();
         let standing = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
         let must_discard_state = standing == MemberStanding::Stale || self.arbiter.loser() == Some(self.me);
         let quorate = view.quorate && !must_discard_state;
 
-        self.log(log_lines::primary_component(quorate).into());
+        self.out.log(log_lines::primary_component(quorate).into());
         for &(id, incarnation) in &view.left {
             // A node can be left out of the view even though its heartbeats arrive, if it does not reply or its partition has too few
             // votes. Such a node may still hold a lease.
-            if let Some(until) = self.links.dead_at(id, incarnation) {
+            if let Some(until) = self.network.dead_at(id, incarnation) {
                 self.fence.record_peer_lease(id, until);
             }
         }
 
-        let fence_view = self.view_for_fencing(&view);
+        let fence_view = self.arbiter.view_for_fencing(&view);
         if self.arbiter.is_in_race() {
-            let lone_start = self.arbiter.is_starting().then(|| self.lone_start_policy());
+            let lone_start =
+                self.arbiter.is_starting().then(|| self.startup.lone_start_policy(self.me, &self.conf));
             self.fence.race(fence_cx(cx), fence_view, lone_start);
         } else {
             self.fence.view(fence_cx(cx), fence_view);
@@ -191,15 +173,20 @@ impl Node {
         if quorate {
             self.fence.record_fresh_members(fresh);
             self.groups.handle_fencing_change(&self.fence, position);
-            self.emit_group_events();
+            self.out.emit_group_events(&mut self.groups);
         }
 
-        self.update_startup_record(&view, quorate);
+        let has_lost_peer = self.arbiter.is_in_race() && !self.arbiter.is_starting();
+        let peer_state =
+            LastPeerState::of(&view, self.me, quorate, has_lost_peer).filter(|_| self.conf.cman.two_node);
+        self.out.store_startup_record(self.startup.record_view(&view));
+        self.out.store_startup_record(self.startup.record_peer_state(peer_state));
+
         self.configuration.highest_version = self.arbiter.highest_version;
         self.pending_persist = None;
-        self.configuration.handle_view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
+        self.configuration.handle_view(cx.now, quorate.then(|| self.arbiter.to_quorate_view(&view)));
         self.last_man_standing.record_view(cx.now, quorate, self.arbiter.quorum.absent_nodes());
-        self.emit_event(NodeEvent::View(view));
+        self.out.emit_event(NodeEvent::View(view));
 
         let reason = if must_discard_state {
             log_lines::discard_reason(standing).into()
@@ -207,59 +194,28 @@ impl Node {
             self.arbiter.quorum.status().reason
         };
 
-        self.notify_quorum_change(quorate, reason);
+        self.out.report_quorum(quorate, reason);
         if must_discard_state {
             self.evict(log_lines::discard_reason(standing));
         }
 
         match self.leave_stage {
             LeaveStage::Requested(_) if !quorate => self.announce_departure(cx),
-            LeaveStage::Resigning(_) => self.continue_resigning(cx, quorate),
+            // The view was proposed by a node that does not know about the resignation.
+            LeaveStage::Resigning(_) if quorate && self.arbiter.quorum.counts(self.me) => {
+                self.with_membership(cx, |m, cx| m.force_view_proposal(cx));
+            }
+            LeaveStage::Resigning(_) => self.leave(cx),
             _ => {}
         }
-    }
-
-    /// Returns the policy for fencing a peer that this node has not heard from since startup. Applies to two-node clusters.
-    fn lone_start_policy(&self) -> LoneStartPolicy {
-        let waits_for_all = self.conf.cman.wait_for_all == Some(true);
-        let is_lower = self.conf.nodes.iter().all(|n| n.id >= self.me);
-        LoneStartPolicy { max_wait: self.startup.max_wait(is_lower).filter(|_| !waits_for_all) }
-    }
-
-    /// Updates the startup record that is persisted for the next start.
-    fn update_startup_record(&mut self, view: &View, quorate: bool) {
-        self.outputs.extend(self.startup.record_view(view).map(NodeOutput::Mark));
-        let alone = view.active().all(|id| id == self.me);
-        let peer_state = match (quorate, alone) {
-            (true, false) => Some(LastPeerState::Both),
-            (true, true) => Some(LastPeerState::Alone),
-            (false, _) => {
-                (self.arbiter.is_in_race() && !self.arbiter.is_starting()).then_some(LastPeerState::Race)
-            }
-        };
-
-        let record = self.startup.record_peer_state(peer_state.filter(|_| self.conf.cman.two_node));
-        self.outputs.extend(record.map(NodeOutput::Mark));
-    }
-
-    /// Converts a view for the fencing layer, which runs in quorate views and in a fence race.
-    pub(super) fn view_for_fencing(&self, view: &View) -> View {
-        let mut fence_view = view.clone();
-        fence_view.quorate |= self.arbiter.is_in_race();
-
-        let loser = fence_view.members.iter_mut().find(|m| Some(m.id) == self.arbiter.loser());
-        if let Some(loser) = loser {
-            loser.standing = MemberStanding::Stale;
-        }
-        fence_view
     }
 
     /// Stops expecting the votes of the nodes in `absent`. All members do this, and the first one requests a new view.
     pub(super) fn stop_expecting(&mut self, cx: &Cx<'_>, absent: &BTreeSet<NodeId>) {
         let first = self.view().and_then(|v| v.active().next());
         if self.arbiter.quorum.stop_expecting(absent) && first == Some(self.me) {
-            let names: Vec<String> = absent.iter().map(|&id| self.name(id)).collect();
-            self.log(format!(
+            let names: Vec<String> = absent.iter().map(|&id| self.conf.node_name(id)).collect();
+            self.out.log(format!(
                 "[CMAN] last_man_standing: no longer expecting votes from {}",
                 names.join(", ")
             ));
@@ -268,26 +224,15 @@ impl Node {
         }
     }
 
-    pub(super) fn to_quorate_view(&self, view: &View) -> QuorateView {
-        let loser = self.arbiter.loser();
-        let members = view.active().filter(|&id| Some(id) != loser);
-        let continues = |m: &&Member| m.standing == MemberStanding::Continuing && Some(m.id) != loser;
-        QuorateView {
-            epoch: view.id.epoch,
-            members: members.collect(),
-            continuing: view.members.iter().filter(continues).map(|m| m.id).collect(),
-        }
-    }
-
     pub(super) fn evict(&mut self, reason: &str) {
         if !self.evicted {
             self.evicted = true;
             self.is_discard_pending = true;
             self.configuration.discard_cluster_state();
-            self.log(format!("[CMAN] {reason}"));
+            self.out.log(format!("[CMAN] {reason}"));
             self.groups.evict(reason);
-            self.emit_group_events();
-            self.emit_event(NodeEvent::Evicted { reason: reason.into() });
+            self.out.emit_group_events(&mut self.groups);
+            self.out.emit_event(NodeEvent::Evicted { reason: reason.into() });
         }
     }
 
@@ -324,13 +269,13 @@ impl Node {
                     by,
                     limit,
                     cluster_id: self.conf.cluster_id(),
-                    has_seen_all: self.conf.nodes.iter().all(|node| self.has_been_member(node.id)),
+                    has_seen_all: self.conf.nodes.iter().all(|node| self.fence.has_been_member(node.id)),
                     other_keys,
                     registrations,
                 };
 
                 self.counter_tracker.record_device_request(&run);
-                self.outputs.push_back(NodeOutput::Run(run));
+                self.out.push(NodeOutput::Run(run));
             }
             ha_fence::FenceOutput::Broadcast(bytes) => self.queued_broadcasts.push_back((FENCE_GROUP, bytes)),
             ha_fence::FenceOutput::Fenced { node, incarnation, epoch } => {
@@ -345,16 +290,18 @@ impl Node {
                     self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
                 }
 
-                self.outputs.extend(self.startup.record_fenced(node).map(NodeOutput::Mark));
-                self.emit_event(NodeEvent::Fenced { node, incarnation, epoch });
+                self.out.store_startup_record(self.startup.record_fenced(node));
+                self.out.emit_event(NodeEvent::Fenced { node, incarnation, epoch });
             }
             ha_fence::FenceOutput::Unfenced { node, incarnation, epoch } => {
-                self.emit_event(NodeEvent::Unfenced { node, incarnation, epoch });
+                self.out.emit_event(NodeEvent::Unfenced { node, incarnation, epoch });
             }
             ha_fence::FenceOutput::Evicted => self.evict("this node was fenced; discarding its state"),
             ha_fence::FenceOutput::Released => self.announce_departure(cx),
-            ha_fence::FenceOutput::DrillFinished(checks) => self.emit_event(NodeEvent::DrillFinished(checks)),
-            ha_fence::FenceOutput::Log(text) => self.outputs.push_back(NodeOutput::FenceLog(text)),
+            ha_fence::FenceOutput::DrillFinished(checks) => {
+                self.out.emit_event(NodeEvent::DrillFinished(checks))
+            }
+            ha_fence::FenceOutput::Log(text) => self.out.push(NodeOutput::FenceLog(text)),
         }
     }
 }

@@ -1,27 +1,11 @@
 //! The node's interface for the users of groups ([`crate::group`]).
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-use base::{Mono, NodeId};
+use base::Mono;
 use ha_membership::BroadcastError;
 
 use super::{Node, is_internal_group};
-use crate::group::{GroupJoinError, GroupSendError, Groups, PendingGroupOp, VERSION};
-use crate::{Cx, NodeEvent};
-
-/// The period for which group members may act.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct GroupLease {
-    until: Mono,
-    /// When the node must be called to renew the lease.
-    pub renew: Mono,
-}
-
-/// Returns the part of a deadtime that a lease may use, leaving a margin for clock drift.
-fn lease_duration(deadtime: Duration) -> Duration {
-    deadtime - deadtime / 50
-}
+use crate::Cx;
+use crate::group::{GroupJoinError, GroupSendError, Groups, PendingGroupOp};
 
 impl Node {
     /// Joins a group as soon as this node is admitted. The group's events arrive as [`NodeEvent::Group`].
@@ -69,12 +53,7 @@ impl Node {
         self.groups.in_use()
     }
 
-    /// Returns the nodes that may have used groups before this node could join them, and that have not been fenced since.
-    pub fn predecessors(&self) -> BTreeSet<NodeId> {
-        self.fence.predecessors()
-    }
-
-    /// Empties [`Node::predecessors`], because they have left nothing unknown running under this version of cluster.conf. Does
+    /// Empties [`ha_fence::Fence::predecessors`], because they have left nothing unknown running under this version of cluster.conf. Does
     /// nothing if the cluster has a later version.
     pub fn clear_predecessors(&mut self, config_version: u64) {
         if config_version >= self.conf.version.max(self.arbiter.highest_version.number()) {
@@ -85,18 +64,7 @@ impl Node {
     /// Returns the expiry of the lease on this node's clock, or `None` if group members may not act. No other member of the view
     /// declares this node dead before that time. Further heartbeats extend it.
     pub fn lease_expiry(&self) -> Option<Mono> {
-        self.lease.map(|lease| lease.until)
-    }
-
-    /// Checks whether this node was paused beyond its lease while it was the only member. Other nodes may have started without it in
-    /// the meantime, and it has no peer that would report this. The node therefore acts again only in a later view.
-    pub(super) fn check_lease_expiry(&mut self, cx: &Cx<'_>) {
-        let has_expired = self.lease.take_if(|lease| lease.until <= cx.now).is_some();
-        if has_expired && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {
-            self.log("[CPG] this node was paused; its groups are suspended until the next view".into());
-            self.lease_lapsed_in = self.view().map(|v| v.id);
-            self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
-        }
+        self.lease.expiry()
     }
 
     /// Rejoins without state once the driver and all group users have released their state.
@@ -146,56 +114,26 @@ impl Node {
         true
     }
 
-    pub(super) fn handle_group_message(&mut self, group: &str, from: NodeId, bytes: Vec<u8>) {
-        let version = bytes.first().copied().unwrap_or_default();
-        if !self.groups.delivered(group, from, bytes) {
-            let name = self.name(from);
-            self.log(format!(
-                "[CPG] {group}: ignoring a message from {name} with format version {version}; this node supports version {VERSION}"
-            ));
-        }
-    }
-
     /// Renews the lease and emits the resulting group events.
     pub(super) fn renew_group_lease(&mut self, now: Mono) {
+        let may_act = !self.groups.is_empty()
+            && self.is_participating()
+            && self.membership.is_operational()
+            && self.is_usable(self.me)
+            && !self.membership.is_behind();
+        let view = self.membership.view().filter(|_| may_act);
+        self.lease.renew(now, view, &self.network, &self.timing);
+
         if self.groups.is_empty() {
-            self.lease = None;
             return;
         }
 
-        self.lease = self.compute_lease(now);
         let join_epoch = self.fence.since(self.me).unwrap_or_default();
-        let view_epoch = self.view().map(|v| v.id.epoch).filter(|_| self.lease.is_some());
+        let view_epoch = view.map(|v| v.id.epoch).filter(|_| self.lease.expiry().is_some());
         let mut groups = std::mem::replace(&mut self.groups, Groups::new(self.me));
 
         groups.set_active(view_epoch.map(|epoch| (join_epoch, epoch)), || self.incarnation());
         self.groups = groups;
-        self.emit_group_events();
-    }
-
-    fn compute_lease(&self, now: Mono) -> Option<GroupLease> {
-        let view = self.view().filter(|v| self.lease_lapsed_in != Some(v.id))?;
-        let is_member =
-            self.is_participating() && self.membership.is_operational() && self.is_usable(self.me);
-        if !is_member || self.membership.is_behind() {
-            return None;
-        }
-
-        let timers = self.timing.timers;
-        let mut until = now + lease_duration(timers.deadtime);
-
-        for id in view.active().filter(|&id| id != self.me) {
-            let (acked_at, deadtime) = self.links.last_acked_by_peer(id)?;
-            until = until.min(acked_at + lease_duration(deadtime));
-        }
-
-        let renew = until.min(now + timers.keepalive);
-        (now < until).then_some(GroupLease { until, renew })
-    }
-
-    pub(super) fn emit_group_events(&mut self) {
-        for (group, event) in self.groups.take_pending_events() {
-            self.emit_event(NodeEvent::Group { group, event });
-        }
+        self.out.emit_group_events(&mut self.groups);
     }
 }

@@ -1,18 +1,14 @@
 //! Read-only queries about the node.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-
 use base::{Incarnation, NodeId, NodeIncarnation};
 use ha_conf::ClusterConf;
-use ha_fence::{FenceRecord, VictimStatus};
-use ha_link::PeerStatus;
+use ha_fence::{Fence, VictimStatus};
 use ha_membership::View;
 use ha_quorum::QuorumStatus;
 
 use super::{LeaveStage, Node, fence_cx};
-use crate::api::DrillProgress;
 use crate::counters::NodeCounters;
+use crate::network::Network;
 use crate::{ClusterVersion, Cx, Timing, log_lines};
 
 impl Node {
@@ -36,8 +32,8 @@ impl Node {
     /// Returns the lowest releases in the cluster, as far as this node knows them.
     pub fn cluster_version(&self) -> ClusterVersion {
         let Some(view) = self.view() else { return ClusterVersion::default() };
-        let members = self.releases.lowest(self.me, view.members.iter().map(|member| member.id));
-        let configured = self.releases.lowest(self.me, self.conf.nodes.iter().map(|node| node.id));
+        let members = self.network.lowest_release(view.members.iter().map(|member| member.id));
+        let configured = self.network.lowest_release(self.conf.nodes.iter().map(|node| node.id));
 
         ClusterVersion { members, all_nodes: configured.min(members) }
     }
@@ -65,11 +61,6 @@ impl Node {
         member.is_none_or(|m| incarnation.is_some_and(|last| last < m.incarnation))
     }
 
-    /// Whether `node` has been fenced, and is still in the view because it has not discarded its state yet.
-    pub fn is_fenced_member(&self, node: NodeId) -> bool {
-        self.fence.is_fenced_member(node)
-    }
-
     /// Whether the node is leaving the cluster.
     pub fn is_leaving(&self) -> bool {
         self.leave_stage != LeaveStage::Staying
@@ -84,7 +75,7 @@ impl Node {
     /// continued without it.
     pub fn quorum(&self) -> QuorumStatus {
         let status = self.arbiter.quorum.status();
-        match &self.quorate {
+        match self.out.reported_quorum() {
             Some((false, reason)) if status.quorate => {
                 QuorumStatus { quorate: false, reason: reason.clone(), ..status }
             }
@@ -99,8 +90,10 @@ impl Node {
 
     /// Returns the problems on this node that need an operator, one sentence each.
     pub fn problems(&self) -> Vec<String> {
-        let refusals =
-            self.refused_by.iter().map(|&peer| log_lines::rejected_by_peer(&self.name(peer), self.is_new));
+        let refusals = self
+            .network
+            .refusing_peers()
+            .map(|peer| log_lines::rejected_by_peer(&self.conf.node_name(peer), self.is_new));
         let unfence = self.fence.unfence_error().map(|reason| {
             format!("unfencing this node failed and is being retried: {reason}; check the device with `plinth fence --drill`")
         });
@@ -124,39 +117,19 @@ impl Node {
         self.membership.waiting() + self.queued_broadcasts.len()
     }
 
-    /// Counts the datagrams that came from no peer: from another cluster, with another key, or garbage.
-    pub fn foreign_datagrams(&self) -> u64 {
-        self.links.foreign_datagrams()
+    /// Returns the links to the other nodes.
+    pub fn network(&self) -> &Network {
+        &self.network
     }
 
-    /// Counts the handshakes computed. Only a sender that has the key can cause one.
-    pub fn handshakes(&self) -> u64 {
-        self.links.handshakes()
-    }
-
-    /// Returns the status of the links to the other nodes.
-    pub fn links(&self) -> Vec<PeerStatus> {
-        self.links.status()
+    /// Returns the state of fencing.
+    pub fn fencing(&self) -> &Fence {
+        &self.fence
     }
 
     /// Returns the nodes that still have to be fenced.
     pub fn victims(&self, cx: &Cx<'_>) -> Vec<VictimStatus> {
         self.fence.victims(fence_cx(cx))
-    }
-
-    /// Returns the fence history, oldest first.
-    pub fn fence_history(&self) -> Vec<FenceRecord> {
-        self.fence.history()
-    }
-
-    /// Whether `node` has been a member since the cluster started.
-    pub fn has_been_member(&self, node: NodeId) -> bool {
-        self.fence.has_been_member(node)
-    }
-
-    /// Returns the IDs of the disks that the other nodes have reported.
-    pub fn other_disks(&self) -> BTreeMap<NodeId, BTreeSet<u64>> {
-        self.fence.other_disks()
     }
 
     /// Explains why a node was fenced, is being fenced, or was not fenced, as a list of sentences.
@@ -172,15 +145,5 @@ impl Node {
     /// Returns the node's timers.
     pub fn timing(&self) -> Timing {
         self.timing
-    }
-
-    /// Returns the addresses of all nodes.
-    pub fn addresses(&self) -> &BTreeMap<NodeId, Vec<SocketAddr>> {
-        &self.addresses
-    }
-
-    /// Returns the progress of the fence drill, if one is running.
-    pub fn drill_progress(&self) -> Option<DrillProgress> {
-        self.fence.drill_progress().map(|(done, total)| DrillProgress { done, total })
     }
 }

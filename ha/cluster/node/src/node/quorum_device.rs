@@ -49,13 +49,17 @@ impl Node {
     pub(crate) fn check_leases(&mut self, cx: &mut Cx<'_>) {
         let late = cx.now.since(self.next_deadline());
         if late >= ha_fence::STALL_THRESHOLD {
-            self.log(format!("this node stalled for {} ms", late.as_millis()));
+            self.out.log(format!("this node stalled for {} ms", late.as_millis()));
             self.fence.resumed_from_stall(fence_cx(cx));
         }
 
-        self.check_lease_expiry(cx);
+        if self.lease.lapse(cx.now, self.membership.view()) {
+            self.out.log("[CPG] this node was paused; its groups are suspended until the next view".into());
+            self.with_membership(cx, |m, cx| m.reevaluate_quorum(cx));
+        }
+
         if self.device_lease.expiry() <= cx.now {
-            self.log("[CMAN] lost contact with quorum device".into());
+            self.out.log("[CMAN] lost contact with quorum device".into());
             self.release_device(cx);
             self.process_outputs(cx);
         }
@@ -83,7 +87,7 @@ impl Node {
         let enough = self.is_participating() && self.arbiter.quorum.would_stay_quorate(true);
 
         // If a peer was started with a longer deadtime, that deadtime applies, and the peer's heartbeats are less frequent too.
-        let slowest = self.links().iter().filter_map(|l| l.deadtime).max().unwrap_or_default();
+        let slowest = self.network.links().iter().filter_map(|l| l.deadtime).max().unwrap_or_default();
         let handover = self.timing.handover() + slowest.saturating_sub(self.timing.timers.deadtime) * 2;
         LocalPartition { members: members.collect(), enough, handover }
     }

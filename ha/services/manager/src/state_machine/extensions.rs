@@ -231,5 +231,4 @@ impl Manager {
 
         Ok(values)
     }
-
 }

@@ -1,8 +1,8 @@
 //! Directed scenarios for node attributes, notifications and live migration.
 
+use plinth_ha_manager::RefusedRequest;
 use plinth_ha_manager::agent::OcfCode;
 use plinth_ha_manager::api::{AdminRequest, AttributeChange, AttributeRequest};
-use plinth_ha_manager::RefusedRequest;
 
 use crate::cases::{MINUTE, primitive, start, text};
 use crate::world::{World, ms};
@@ -60,7 +60,6 @@ impl World {
         self.run_for(ms(2000));
         self.wait_until_settled(MINUTE);
     }
-
 }
 
 #[test]
@@ -284,4 +283,3 @@ fn agent_without_migration_actions_moves_without_a_failure() {
     world.settle();
     assert_eq!((world.nodes_running("vm"), world.status(2).failures.len()), (vec![2], 0));
 }
-

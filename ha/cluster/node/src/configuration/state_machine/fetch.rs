@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 
-use super::state_machine::{ConfOutput, Configuration, JobPurpose, VersionedConf};
-use super::wire::{DirectMessage, TextAssembler, TextChunk};
-use super::{ConfVersion, PreparedConf};
+use super::{ConfOutput, Configuration, JobPurpose, VersionedConf};
+use crate::configuration::wire::{DirectMessage, TextAssembler, TextChunk};
+use crate::configuration::{ConfVersion, PreparedConf};
 
 /// The timeout after which another member is asked.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -140,7 +140,7 @@ impl Configuration {
             }
             Ok(new) if new.version == version && new.conf.name == self.conf.name => {
                 self.fetch.outstanding = None;
-                let name = self.name(peer);
+                let name = self.conf.node_name(peer);
                 self.log(format!(
                     "the cluster uses cluster.conf version {}, but this node has version {}; updating from {name}",
                     version.number, self.file.number
@@ -150,9 +150,11 @@ impl Configuration {
             }
             Ok(_) => self.log(format!(
                 "the cluster.conf from {} does not match what that node announced",
-                self.name(peer)
+                self.conf.node_name(peer)
             )),
-            Err(error) => self.log(format!("invalid cluster.conf from {}: {error}", self.name(peer))),
+            Err(error) => {
+                self.log(format!("invalid cluster.conf from {}: {error}", self.conf.node_name(peer)))
+            }
         }
     }
 }
