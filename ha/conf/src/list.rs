@@ -2,10 +2,10 @@
 
 use std::fmt::Write;
 
-use roxmltree::Node;
+use roxmltree::{Document, Node};
 
-use crate::edit::{EditError, section};
-use crate::xml::{children_named, open};
+use crate::edit::EditError;
+use crate::xml::{children_named, elements, open};
 use crate::{ClusterConf, Diagnostic, parse};
 
 /// Formats the output of `ccs_tool lsnode`. `verbose` corresponds to `-v`.
@@ -140,4 +140,8 @@ pub fn update(current: &ClusterConf, proposed: &str) -> Result<ConfUpdate, Updat
     }
 
     Ok(ConfUpdate { from: current.version, conf })
+}
+
+fn section<'a, 'i>(document: &'a Document<'i>, name: &'static str) -> Result<Node<'a, 'i>, EditError> {
+    elements(document.root_element()).find(|n| n.tag_name().name() == name).ok_or(EditError::NoSection(name))
 }

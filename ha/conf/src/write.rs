@@ -3,9 +3,8 @@
 
 use std::fmt::Write;
 
-use crate::edit::attributes;
 use crate::xml::escape;
-use crate::{ClusterConf, ClusterNode, FenceDaemon, MethodDevice, Quorumd};
+use crate::{ClusterConf, ClusterNode, FenceDaemon, MethodDevice, Parameters, Quorumd};
 
 /// Formats `conf` as cluster.conf. If `conf` is valid, [`crate::parse`] turns the text back into an equal configuration.
 pub fn write(conf: &ClusterConf) -> String {
@@ -213,4 +212,9 @@ fn devices(out: &mut String, indent: &str, devices: &[MethodDevice]) {
             attributes(&device.parameters)
         );
     }
+}
+
+/// Formats each parameter as ` key="value"`.
+fn attributes(parameters: &Parameters) -> String {
+    parameters.iter().map(|(name, value)| format!(" {name}=\"{}\"", escape(value))).collect()
 }

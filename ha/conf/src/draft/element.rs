@@ -225,6 +225,23 @@ impl Element {
         }
     }
 
+    /// Sets an attribute to a number as `ccs_tool` does. An existing attribute keeps its spacing and quotes, and a new one follows
+    /// `name`.
+    pub(crate) fn set_number(&mut self, name: &str, number: u32) {
+        let value = number.to_string();
+        if let Some(old) = self.attributes.iter_mut().find(|a| a.name == name) {
+            let open_quote = old.source_text.find(['"', '\'']).unwrap_or_default();
+            old.source_text.replace_range(open_quote + 1..old.source_text.len() - 1, &value);
+            old.value = value;
+            return;
+        }
+
+        self.set(name, &value);
+        if let Some(at) = self.attributes.iter().position(|a| a.name == "name") {
+            self.attributes[at + 1..].rotate_right(1);
+        }
+    }
+
     /// Removes an attribute and returns its value.
     pub fn unset(&mut self, name: &str) -> Option<String> {
         let at = self.attributes.iter().position(|a| a.name == name)?;
@@ -331,6 +348,28 @@ impl Element {
             self.close = None;
         }
         removed
+    }
+
+    /// Removes the first matching child, and its line if nothing else is on it. Unlike [`Element::remove_children`], this keeps blank
+    /// lines and the end tag. Returns whether there was such a child.
+    pub(crate) fn remove_line(&mut self, is_match: impl Fn(&Element) -> bool) -> bool {
+        let Some(at) = self.items.iter().position(|item| item.element().is_some_and(&is_match)) else {
+            return false;
+        };
+        let before = self.items.remove(at).leading_text;
+        let next_item = self.items.get_mut(at).map(|item| &mut item.leading_text);
+
+        if let LeadingText::Verbatim(text) = &before
+            && let Some(LeadingText::Verbatim(after)) =
+                next_item.or(self.close.as_mut().map(|close| &mut close.0))
+        {
+            let next_line = after.trim_start_matches([' ', '\t', '\r']).strip_prefix('\n');
+            *after = match before.indent().and_then(|indent| text.strip_suffix(indent)).zip(next_line) {
+                Some((lines_above, next_line)) => format!("{lines_above}{next_line}"),
+                None => format!("{text}{after}"),
+            };
+        }
+        true
     }
 
     /// Replaces this element with the result of passing it to `transform`.

@@ -1,4 +1,4 @@
-//! Edits the services and fence devices in a cluster.conf for `pcs` and `crm`, preserving comments, order and formatting.
+//! Edits a cluster.conf for `pcs`, `crm` and `ccs_tool`, preserving comments, order and formatting.
 //!
 //! A draft may be invalid: [`crate::rm::read`] validates its text later. This module rejects only edits that are impossible to
 //! perform.
