@@ -4,7 +4,7 @@ use plinth_ha_manager::RefusedRequest;
 use plinth_ha_manager::agent::OcfCode;
 use plinth_ha_manager::api::{AdminRequest, AttributeChange, AttributeRequest};
 
-use crate::cases::{MINUTE, primitive, start, text};
+use crate::cases::{MINUTE, primitive, start};
 use crate::world::{World, ms};
 
 const RULE: &str =

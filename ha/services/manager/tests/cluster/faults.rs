@@ -41,9 +41,9 @@ impl World {
             self.rm().services.iter().any(|service| service.clone.is_some_and(|clone| clone.ordered));
         let steps = 4 * self.rm().resources.len() * if is_ordered { self.mix.nodes } else { 1 };
 
-        // Each step may also have two notifications.
-        let notifies = (0..self.rm().resources.len()).any(|resource| self.rm().notifies(resource));
-        let steps = steps * if notifies { 3 } else { 1 };
+        // In an extended configuration, each step may also have two notifications.
+        let is_extended = self.rm().hosts.iter().any(|host| !host.attributes.is_empty());
+        let steps = steps * if is_extended { 3 } else { 1 };
         self.wait_until_settled(ms(DECLARED_DEAD_MS + FENCE_MS + 100 + steps as u64 * 2 * AGENT_MS));
         self.assert_status_matches();
         self.assert_runnable_services_run();
