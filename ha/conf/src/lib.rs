@@ -8,6 +8,7 @@
 //! - The quorum disk ([`qdisk`]), and the cluster state that is stored on it ([`qdisk_record`]).
 //! - The fence agent API ([`fence_agent`]).
 
+mod agent_checks;
 mod diagnostics;
 pub mod draft;
 mod edit;
@@ -29,13 +30,13 @@ mod validate;
 mod write;
 mod xml;
 
+pub use agent_checks::{AgentProbe, check_agents, unknown_agents};
 pub use diagnostics::{Diagnostic, PROBLEMS_MAX};
 pub use edit::{
     EditError, NewClusterSpec, NewNode, add_fence, add_node, add_node_ids, create, delete_fence, delete_node,
     fence_users, options, set_votes,
 };
 pub use encoding::text;
-pub use fence_devices::{AgentProbe, check_agents, unknown_agents};
 pub use fence_error::FenceDeviceError;
 pub use fence_request::{
     AGENT_DIRS, CEPH_AGENT, FenceDeviceRequest, FenceKind, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT,

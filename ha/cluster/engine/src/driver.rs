@@ -22,13 +22,15 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use super::conf_files::ConfJobError;
 use super::debug_log::{self, DebugLog};
 use super::fence_monitor::FenceMonitor;
-use super::group::GroupMemberships;
+use super::group_queues::GroupMemberships;
 use super::liveness::{HEARTBEAT_INTERVAL, Liveness};
-use super::quorum_device::{self, QuorumDeviceHandle};
+use super::qdisk::QuorumDiskThread;
+use super::quorum_device::{DeviceCall, QuorumDeviceContext, QuorumDeviceHandle};
 use super::scsi_program::ClaimedDisks;
 use super::setup::Setup;
 use super::sockets::{SocketInput, Sockets};
 use super::store::StoreWriter;
+use super::witness::vote::WitnessThread;
 use super::{
     BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, SetupError, fence_agents, rejoin,
 };
@@ -113,7 +115,7 @@ pub(super) struct Driver {
     pub groups: GroupMemberships,
     /// The callers that wait for this node to leave the cluster.
     pub pending_leaves: Vec<SyncSender<()>>,
-    pub fence_monitor: FenceMonitor,
+    fence_monitor: FenceMonitor,
     sockets: Sockets,
     store: StoreWriter,
     conf_jobs: SyncSender<ConfigurationJob>,
@@ -125,12 +127,12 @@ pub(super) struct Driver {
     disk_ids: DiskIds,
     /// The epoch of the incarnation that is being announced to the storage servers.
     announced_epoch: rejoin::AnnouncedEpoch,
-    pub device_context: quorum_device::QuorumDeviceContext,
+    pub device_context: QuorumDeviceContext,
     device: Option<Box<dyn QuorumDeviceHandle>>,
     /// The settings that `device` was started with.
     device_settings: Option<Quorumd>,
     /// Whether the previous quorum device is still stopping.
-    pub is_device_stopping: bool,
+    is_device_stopping: bool,
     /// The problems that the last lookup of the node names found.
     address_problems: Vec<AddressProblem>,
     /// The earliest time to start a thread that retries unresolved names. It is `Mono::NEVER` while such a thread runs.
@@ -179,13 +181,20 @@ impl Driver {
         let conf_jobs = files.start(check_proposal, on_configured).map_err(SetupError::Thread)?;
         let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
 
-        let device_context = quorum_device::QuorumDeviceContext {
+        let device_inbox = Arc::clone(&inbox);
+        let queue_device_call = move |call: DeviceCall| {
+            device_inbox.push(Box::new(|driver, cx| {
+                call((!driver.is_device_stopping).then_some(&mut driver.node), cx)
+            }));
+        };
+
+        let device_context = QuorumDeviceContext {
             root,
             key: Arc::new(key.clone().into()),
             registry,
             attached_as,
             liveness,
-            inbox: Arc::clone(&inbox),
+            cluster_thread: Arc::new(queue_device_call),
         };
 
         tracing::info!(cluster = %config.conf.name, node = %me, incarnation = incarnation.0, "starting the cluster node");
@@ -294,7 +303,11 @@ impl Driver {
         }
 
         self.debug_logger.log_links(cx.now, &self.node);
-        self.fence_monitor.poll(cx.now, &self.device_context.root, &self.node, &self.agent, &self.inbox);
+
+        let inbox = Arc::clone(&self.inbox);
+        self.fence_monitor.poll(cx.now, &self.device_context.root, &self.node, &self.agent, move |check| {
+            inbox.push(Box::new(|driver, cx| driver.fence_monitor.finish_check(cx.now, check)));
+        });
     }
 
     /// Executes the state machine's pending outputs.
@@ -358,7 +371,7 @@ impl Driver {
             }
 
             self.device_settings = self.node.conf().quorumd.clone();
-            self.device = quorum_device::start(&self.node, &self.device_context);
+            self.device = self.device_settings.as_ref().map(|settings| self.start_device(settings));
             self.last_reported = None;
         }
 
@@ -367,6 +380,16 @@ impl Driver {
         if self.last_reported.as_ref() != Some(&current) {
             device.set_partition(current.0.clone(), current.1.clone());
             self.last_reported = Some(current);
+        }
+    }
+
+    fn start_device(&self, settings: &Quorumd) -> Box<dyn QuorumDeviceHandle> {
+        let (node, context) = (&self.node, &self.device_context);
+        match &settings.witness {
+            Some(server) => {
+                Box::new(WitnessThread::start(server, &settings.witness_alternatives, node, context))
+            }
+            None => Box::new(QuorumDiskThread::start(settings, node, context)),
         }
     }
 

@@ -4,16 +4,15 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use base::shell_command;
 use ha_conf::fence_agent::{FenceAction, FenceAgentMetadata, FenceOutcome, input, outcome, sanitize};
-use ha_conf::{AGENT_DIRS, AgentProbe, Diagnostic, FenceKind, Parameters, SCSI_AGENT, agent_name};
+use ha_conf::{AgentProbe, Diagnostic, FenceKind, Parameters, SCSI_AGENT, agent_name};
 use ha_node::{DeviceAction, FenceRun};
-use service::program::{Program, ProgramError, ProgramOutput};
+use service::program::{Program, ProgramOutput};
 
+use crate::agent_program::{AgentProgramError, find_program};
 use crate::scsi_keys::{ScsiInitiator, VictimKeys};
 use crate::scsi_program::{self, ClaimedDisks, KernelDiskError, KernelDisks};
 
@@ -28,57 +27,6 @@ const TOTAL_METADATA_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of bytes of a program that are searched for evidence that it supports the metadata action.
 const PROGRAM_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Why an external fence agent could not be used, or failed.
-#[derive(Debug, thiserror::Error)]
-pub enum AgentProgramError {
-    /// There is no executable at this path.
-    #[error("program {0} does not exist on this node or is not executable")]
-    NoProgram(String),
-    /// No agent with this name is installed.
-    #[error(
-        "fence agent {agent} is not installed in {} on this node (Debian's package fence-agents has many)",
-        AGENT_DIRS.join(", ")
-    )]
-    NotInstalled {
-        /// The agent's name.
-        agent: String,
-    },
-    /// The victim must be powered off, but the agent only cuts it off from storage.
-    #[error(
-        "{agent} only cuts {victim} off, so that node may still be running; make sure that it is powered off, then run \
-         `{command}`", command = shell_command!("fence_ack_manual {}", .victim))]
-    NoPowerControl {
-        /// The agent's name.
-        agent: String,
-        /// The victim's name.
-        victim: String,
-    },
-    /// The named agent only cuts a node off from storage or the network.
-    #[error("{0} is a fabric fence agent, so a node that it has fenced may still be running")]
-    Fabric(String),
-    /// A parameter cannot be passed to the agent.
-    #[error(transparent)]
-    Input(#[from] ha_conf::fence_agent::AgentInputError),
-    /// The agent did not run to completion.
-    #[error("{0}")]
-    Program(ProgramError),
-    /// The agent reported a failure.
-    #[error("{} {}", path.display(), exit_text(*code, output))]
-    Exit {
-        /// The agent's path.
-        path: PathBuf,
-        /// The exit code, or `None` if the agent was killed.
-        code: Option<i32>,
-        /// The end of the agent's output.
-        output: String,
-    },
-}
-
-fn exit_text(code: Option<i32>, output: &str) -> String {
-    let code = code.map_or_else(|| "was killed".to_owned(), |code| format!("exited with status {code}"));
-    if output.is_empty() { format!("{code} and printed nothing") } else { format!("{code}: {output}") }
-}
-
 /// Why an external agent failed, or why its result could not be verified.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExternalFenceError {
@@ -86,21 +34,6 @@ pub(super) enum ExternalFenceError {
     Agent(#[from] AgentProgramError),
     #[error(transparent)]
     Disks(#[from] KernelDiskError),
-}
-
-/// Finds an agent's executable by name or absolute path.
-pub(super) fn find_program(agent: &str) -> Result<PathBuf, AgentProgramError> {
-    let is_executable = |path: &Path| {
-        std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
-    };
-
-    if agent.starts_with('/') {
-        let path = PathBuf::from(agent);
-        return if is_executable(&path) { Ok(path) } else { Err(AgentProgramError::NoProgram(agent.into())) };
-    }
-
-    let found = AGENT_DIRS.iter().map(|dir| Path::new(dir).join(agent)).find(|path| is_executable(path));
-    found.ok_or_else(|| AgentProgramError::NotInstalled { agent: agent.into() })
 }
 
 /// Checks that a device's agent is installed, and that `fence_scsi` could fence from its disks. Does not run the agent.

@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 use ha_conf::Parameters;
-use ha_node::{Cx, DeviceAction, FenceRun, Node, Registrations};
+use ha_node::{DeviceAction, FenceRun, Node, Registrations};
 
-use super::driver::{Driver, Inbox};
 use super::{BuiltInFencer, fence_agents};
 use super::{FenceAgentError, shared_disks};
 
@@ -36,6 +35,12 @@ pub(super) struct FenceMonitor {
     next_check: Mono,
     is_running: bool,
     consecutive_failures: u32,
+    problems: Vec<String>,
+}
+
+/// The result of one check of all devices.
+pub(super) struct FinishedCheck {
+    scope: (u64, Vec<NodeId>),
     problems: Vec<String>,
 }
 
@@ -106,14 +111,14 @@ impl FenceMonitor {
         if self.consecutive_failures >= FAILURES_TO_REPORT { &self.problems } else { &[] }
     }
 
-    /// Starts a check on its own thread, if one is due.
+    /// Starts a check on its own thread, if one is due. The caller must pass its result to [`FenceMonitor::finish_check`].
     pub fn poll(
         &mut self,
         now: Mono,
         root: &base::Root,
         node: &Node,
         agent: &BuiltInFencer,
-        inbox: &Arc<Inbox>,
+        on_done: impl FnOnce(FinishedCheck) + Send + 'static,
     ) {
         if now < self.next_poll {
             return;
@@ -136,17 +141,11 @@ impl FenceMonitor {
             return self.record_check_result(now, problems);
         }
         let agent = Arc::clone(agent);
-        let inbox = Arc::clone(inbox);
         let scope = self.scope.clone();
         let root = root.clone();
         let body = move || {
             problems.extend(requests.iter().filter_map(|run| check(&root, run, &agent)));
-            inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
-                driver.fence_monitor.is_running = false;
-                if driver.fence_monitor.scope == scope {
-                    driver.fence_monitor.record_check_result(cx.now, problems);
-                }
-            }));
+            on_done(FinishedCheck { scope, problems });
         };
         match task::detach("fence-check", body) {
             Ok(()) => self.is_running = true,
@@ -156,6 +155,14 @@ impl FenceMonitor {
                     vec![format!("cannot start a thread to check the fence devices: {e}")],
                 );
             }
+        }
+    }
+
+    /// Records a check's result, unless the configuration or the members have changed since it began.
+    pub fn finish_check(&mut self, now: Mono, check: FinishedCheck) {
+        self.is_running = false;
+        if self.scope == check.scope {
+            self.record_check_result(now, check.problems);
         }
     }
 

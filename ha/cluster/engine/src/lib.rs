@@ -12,6 +12,7 @@
 //! the node, it waits for the node's prerequisites (see [`start`]).
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod agent_program;
 mod conf_files;
 mod debug_log;
 mod driver;
@@ -20,6 +21,7 @@ mod fence_monitor;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod group;
+mod group_queues;
 mod heuristics;
 mod liveness;
 pub mod operations;
@@ -46,7 +48,8 @@ use std::time::{Duration, Instant};
 use base::{NodeIncarnation, Root};
 use block::Registry;
 
-pub use fence_agents::{AgentFindings, AgentProgramError, check_agents, check_power_switch, describe_agent};
+pub use agent_program::AgentProgramError;
+pub use fence_agents::{AgentFindings, check_agents, check_power_switch, describe_agent};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::{fuzz_api_requests, fuzz_state};
 pub use group::Group;

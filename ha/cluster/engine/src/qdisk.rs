@@ -21,12 +21,11 @@ use ha_node::{Cx, Node};
 use ha_quorum::disk::{Cx as DiskCx, DiskConfig, Heuristics, LocalPartition, Qdisk, QdiskOutput};
 use reactor::clock;
 
-use super::driver::{Driver, Inbox};
 use super::enable_realtime;
 use super::heuristics::{self, HeuristicThreads};
 use super::liveness::{Liveness, thread_probe};
 use super::qdisk_io::{self, QdiskIoRequest, QdiskIoResult};
-use super::quorum_device::{QuorumDeviceContext, QuorumDeviceHandle};
+use super::quorum_device::{CallQueue, QuorumDeviceContext, QuorumDeviceHandle};
 
 /// The capacity of the thread's message queue. The thread itself never blocks on other work.
 const QUEUE_CAPACITY: usize = 1024;
@@ -166,7 +165,7 @@ fn start_threads(
         is_stopping: Arc::clone(&handle.is_stopping),
         io,
         queue,
-        inbox: Arc::clone(&context.inbox),
+        cluster_thread: Arc::clone(&context.cluster_thread),
         status,
         absent: Arc::clone(&handle.absent),
         absent_since: BTreeMap::new(),
@@ -213,7 +212,7 @@ struct QdiskWorker {
     is_stopping: Arc<AtomicBool>,
     io: SyncSender<QdiskIoRequest>,
     queue: SyncSender<QdiskMessage>,
-    inbox: Arc<Inbox>,
+    cluster_thread: CallQueue,
     status: Arc<Mutex<QuorumDeviceStatus>>,
     /// The members that have been missing from the disk for longer than the grace period.
     absent: Arc<Mutex<Vec<NodeId>>>,
@@ -397,11 +396,13 @@ impl QdiskWorker {
     /// Runs `work` on the cluster thread, unless the node has stopped using this disk by then.
     fn queue_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let is_stopping = Arc::clone(&self.is_stopping);
-        self.inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
-            // Check both flags. The driver's flag is set before another thread calls `stop`. This thread's flag remains set after
+        (self.cluster_thread)(Box::new(move |node, cx| {
+            // Check both. The driver withholds the node before another thread calls `stop`. This thread's flag remains set after
             // `stop` has returned, when the node may be using another device.
-            if !driver.is_device_stopping && !is_stopping.load(Ordering::Acquire) {
-                work(&mut driver.node, cx);
+            if let Some(node) = node
+                && !is_stopping.load(Ordering::Acquire)
+            {
+                work(node, cx);
             }
         }));
     }
@@ -440,7 +441,7 @@ impl QdiskWorker {
                 self.queue_on_cluster_thread(|node, cx| node.set_device(cx, None));
 
                 // Confirm even if that call is skipped, because the driver has then withdrawn the votes itself.
-                self.inbox.push(Box::new(move |_, _| {
+                (self.cluster_thread)(Box::new(move |_, _| {
                     // If the queue is full, the lease expires instead.
                     let _ = queue.try_send(QdiskMessage::VoteReleased);
                 }));

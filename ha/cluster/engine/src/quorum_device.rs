@@ -1,6 +1,6 @@
 //! The interface to the quorum device, which is a disk or a witness. A dedicated thread tries to hold the device for this node.
 //!
-//! The cluster thread sends the device the state that it needs. The device replies by queueing calls in the node's inbox:
+//! The cluster thread sends the device the state that it needs. The device replies by queueing calls for the cluster thread:
 //! [`Node::adopt_device_record`] and [`Node::set_device`] while this node holds the device, and [`Node::record_stored`] once the
 //! device has persisted a record.
 
@@ -10,14 +10,11 @@ use std::sync::mpsc::SyncSender;
 use base::{Incarnation, NodeId, NodeIncarnation, Root};
 use block::Registry;
 use ha_node::api::QuorumDeviceStatus;
-use ha_node::{ClusterKey, Node};
+use ha_node::{ClusterKey, Cx, Node};
 use ha_quorum::disk::LocalPartition;
 
-use super::driver::Inbox;
 use super::liveness::Liveness;
-use super::qdisk::QuorumDiskThread;
 use super::qdisk_device::AttachedAs;
-use super::witness::vote::WitnessThread;
 
 /// The cluster thread's handle to a quorum device. Only `stop` may block, and only briefly.
 pub(super) trait QuorumDeviceHandle: Send {
@@ -41,6 +38,11 @@ pub(super) trait QuorumDeviceHandle: Send {
     fn stop(self: Box<Self>);
 }
 
+/// A device's call on the cluster thread. It gets no node while the cluster thread is stopping a device.
+pub(super) type DeviceCall = Box<dyn FnOnce(Option<&mut Node>, &mut Cx<'_>) + Send>;
+/// Queues calls for the cluster thread, which runs them in order.
+pub(super) type CallQueue = Arc<dyn Fn(DeviceCall) + Send + Sync>;
+
 /// The context that a quorum device is started with.
 pub(super) struct QuorumDeviceContext {
     pub root: Root,
@@ -48,16 +50,5 @@ pub(super) struct QuorumDeviceContext {
     pub registry: Arc<Registry>,
     pub attached_as: AttachedAs,
     pub liveness: Arc<Liveness>,
-    pub inbox: Arc<Inbox>,
-}
-
-/// Starts the quorum device in the node's configuration, if there is one.
-pub(super) fn start(node: &Node, context: &QuorumDeviceContext) -> Option<Box<dyn QuorumDeviceHandle>> {
-    let settings = node.conf().quorumd.as_ref()?;
-    match &settings.witness {
-        Some(server) => {
-            Some(Box::new(WitnessThread::start(server, &settings.witness_alternatives, node, context)))
-        }
-        None => Some(Box::new(QuorumDiskThread::start(settings, node, context))),
-    }
+    pub cluster_thread: CallQueue,
 }

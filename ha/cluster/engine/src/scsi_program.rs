@@ -14,7 +14,7 @@ use ha_conf::fence_agent::sanitize;
 use ha_node::FenceRun;
 use service::program::{Program, ProgramError};
 
-use crate::fence_agents::AgentProgramError;
+use crate::agent_program::{AgentProgramError, find_program};
 use crate::scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};
 
 /// The exit code of sg3_utils for a unit attention, which the failed command has cleared.
@@ -72,8 +72,7 @@ pub(crate) struct KernelDisks<'a> {
 impl<'a> KernelDisks<'a> {
     /// Locates `sg_persist` for the disks of `run`. The request's timeout starts now.
     pub fn new(run: &'a FenceRun) -> Result<Self, KernelDiskError> {
-        let sg_persist =
-            crate::fence_agents::find_program("sg_persist").map_err(|_| KernelDiskError::SgPersistMissing)?;
+        let sg_persist = find_program("sg_persist").map_err(|_| KernelDiskError::SgPersistMissing)?;
         Self::with_sg_persist(run, sg_persist)
     }
 

@@ -10,7 +10,7 @@ use base::Root;
 use ha_link::ClusterKey;
 use serde::{Deserialize, Serialize};
 
-use crate::served_keys::KEYS_DIR;
+use crate::node_files::KEYS_DIR;
 use crate::{KEY_PATH, SetupError};
 
 /// Starts a file with two keys. It is followed by 0 or 1 for the key in use, the old key and the new key.
@@ -151,6 +151,11 @@ impl KeyRequest {
 
         Ok((next, is_node))
     }
+}
+
+/// Reads the cluster key.
+pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
+    KeyFile::read(&root.join(KEY_PATH)).map(KeyFile::key)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Reads a node's cluster.conf and key.
+//! Reads a node's cluster.conf, and names the files that configure a host.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use base::Root;
 use ha_conf::ClusterConf;
-use ha_link::ClusterKey;
 
-use crate::key_file::KeyFile;
 use crate::node_addresses::AddressProblem;
 
 /// The path of cluster.conf below the root.
 pub const CONF_PATH: &str = "/etc/cluster/cluster.conf";
 /// The path of the 32-byte cluster key.
 pub const KEY_PATH: &str = "/etc/cluster/key";
+/// The directory for the keys of clusters that this host is not a node of. Each file is named after its cluster.
+pub const KEYS_DIR: &str = "/etc/cluster/keys";
 /// The file that holds this node's name in cluster.conf. It is needed if neither the host name nor the addresses identify the
 /// node.
 pub const NODE_NAME_PATH: &str = "/etc/cluster/nodename";
@@ -96,11 +96,6 @@ pub fn read_configuration(root: &Root) -> Result<(String, ClusterConf), SetupErr
     })?;
 
     Ok((text, conf))
-}
-
-/// Reads the cluster key.
-pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
-    KeyFile::read(&root.join(KEY_PATH)).map(KeyFile::key)
 }
 
 /// Warns if other users can access the key, because anyone who has it can act as a node.

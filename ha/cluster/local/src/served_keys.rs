@@ -9,10 +9,9 @@ use ha_link::ClusterKey;
 use ha_witness::channel::{ClusterKeys, NAME_BYTES_MAX};
 
 use crate::key_file::KeyFile;
+pub use crate::node_files::KEYS_DIR;
 use crate::{CONF_PATH, KEY_PATH, SetupError, read_key};
 
-/// The directory for the keys of clusters that this host is not a node of. Each file is named after its cluster.
-pub const KEYS_DIR: &str = "/etc/cluster/keys";
 /// The maximum number of clusters that one host serves.
 const CLUSTERS_MAX: usize = 256;
 

@@ -25,7 +25,7 @@ pub enum SecureStreamError {
     /// The peer uses an unsupported protocol version.
     #[error(
         "{0} uses encryption protocol version {1}, but this node uses version {ours}; install the same Plinth release on both nodes",
-        ours = crate::handshake::VERSION
+        ours = crate::VERSION
     )]
     Version(String, u8),
     /// The two ends have no cipher in common.

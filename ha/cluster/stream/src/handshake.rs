@@ -5,14 +5,13 @@ use base::{Entropy, NodeId, NodeIncarnation};
 use ha_link::ClusterKey;
 use snow::HandshakeState;
 
+use crate::VERSION;
 use crate::error::SecureStreamError;
 use crate::identity::{HandshakePayload, NodeIdentity, REASON_BYTES_MAX, sanitize_text};
 use crate::keys::{AUTH_TAG_BYTES, Cipher, DirectionKeys};
 use crate::records::{self, Opener, REFUSAL, Sealer, record_bytes};
 
 const MAGIC: [u8; 4] = *b"PLNS";
-/// The protocol version of this implementation.
-pub(crate) const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 8;
 /// The maximum size of a message body.
 const BODY_BYTES_MAX: usize = 2048;

@@ -2,7 +2,7 @@
 
 use base::NodeIncarnation;
 
-use crate::handshake::VERSION;
+use crate::VERSION;
 use crate::keys::Cipher;
 
 /// The node's incarnation, such as `mycluster/4/12/17`.

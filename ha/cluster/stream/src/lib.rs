@@ -32,6 +32,9 @@ mod handshake;
 mod identity;
 mod keys;
 mod records;
+/// The protocol version of this implementation.
+const VERSION: u8 = 1;
+
 #[cfg(test)]
 mod tests;
 

@@ -6,10 +6,8 @@ use std::ops::Range;
 use roxmltree::Node as Xml;
 
 use super::Operation::{Demote, Promote, Start, Stop};
-use super::reader::{RmReader, tag};
-use super::{
-    Colocation, Location, Operation, Order, OrderKind, Role, Score, StopOrder, ignored, rules, sets,
-};
+use super::reader::RmReader;
+use super::{Colocation, Location, Operation, Order, OrderKind, Role, Score, StopOrder, ignored};
 use crate::diagnostics::{attribute_offset, quote_value, start};
 
 pub(super) const ROLES: [(&str, Role); 3] =
@@ -24,26 +22,7 @@ pub(super) struct Operand<'a, 'i> {
     pub qualifier: &'static str,
 }
 
-/// Parses one constraint. All services must have been parsed already.
-pub(super) fn constraint(reader: &mut RmReader, node: Xml) {
-    if !reader.check_constraint_limit(node) {
-        return;
-    }
-    match (tag(node), node.first_element_child().is_some()) {
-        ("location", false) => {
-            if let Some(new) = location(reader, node) {
-                reader.rm.locations.push(new);
-            }
-        }
-        ("location", true) => rules::location(reader, node),
-        ("colocation", false) => _ = colocation(reader, node),
-        ("colocation", true) => _ = sets::colocation(reader, node),
-        (_, false) => _ = order(reader, node),
-        (_, true) => _ = sets::order(reader, node),
-    }
-}
-
-fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
+pub(super) fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
     ignored::check_attributes(
         reader,
         node,
@@ -83,7 +62,7 @@ fn operand<'a, 'i>(
     Some(Operand { resources: resources_in_attribute(reader, node, name)?, node, qualifier })
 }
 
-fn colocation(reader: &mut RmReader, node: Xml) -> Option<()> {
+pub(super) fn colocation(reader: &mut RmReader, node: Xml) -> Option<()> {
     reader.check_attributes(node, &[&["id", "rsc", "with-rsc", "score", "rsc-role", "with-rsc-role"]]);
     let dependent = operand(reader, node, "rsc", "rsc-role");
     let with = operand(reader, node, "with-rsc", "with-rsc-role");
@@ -136,7 +115,7 @@ pub(super) fn add_colocation(
     reader.check_constraint_limit(node).then(|| reader.rm.colocations.push(new))
 }
 
-fn order(reader: &mut RmReader, node: Xml) -> Option<()> {
+pub(super) fn order(reader: &mut RmReader, node: Xml) -> Option<()> {
     reader.check_attributes(
         node,
         &[&["id", "first", "then", "first-action", "then-action", "kind", "symmetrical"]],

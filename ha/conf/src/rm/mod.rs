@@ -182,7 +182,7 @@ fn section(reader: &mut RmReader, rm: Xml) {
     }
 
     for &node in children.iter().filter(|node| matches!(tag(**node), "location" | "colocation" | "order")) {
-        constraints::constraint(reader, node);
+        constraint(reader, node);
     }
 
     cycles::check(reader);
@@ -248,5 +248,24 @@ fn host(reader: &mut RmReader, node: Xml) {
         for attribute in attributes {
             rules::attribute(reader, attribute, host);
         }
+    }
+}
+
+/// Parses one constraint. All services must have been parsed already.
+fn constraint(reader: &mut RmReader, node: Xml) {
+    if !reader.check_constraint_limit(node) {
+        return;
+    }
+    match (tag(node), node.first_element_child().is_some()) {
+        ("location", false) => {
+            if let Some(new) = constraints::location(reader, node) {
+                reader.rm.locations.push(new);
+            }
+        }
+        ("location", true) => rules::location(reader, node),
+        ("colocation", false) => _ = constraints::colocation(reader, node),
+        ("colocation", true) => _ = sets::colocation(reader, node),
+        (_, false) => _ = constraints::order(reader, node),
+        (_, true) => _ = sets::order(reader, node),
     }
 }

@@ -3,7 +3,7 @@
 use roxmltree::Node as Xml;
 
 use super::Operation::{self, Demote, MigrateFrom, MigrateTo, Monitor, Notify, Promote, Start, Stop};
-use super::reader::RmReader;
+use super::reader::{OpDefaults, RmReader};
 use super::{OnFail, Op, Role, duration_ms, ignored};
 use crate::diagnostics::{attribute_offset, quote_value, start};
 
@@ -20,12 +20,6 @@ const ON_FAIL_VALUES: [(&str, OnFail); 7] = [
     ("standby", OnFail::Standby),
     ("fence", OnFail::Fence),
 ];
-
-#[derive(Clone, Copy)]
-pub(super) struct OpDefaults {
-    timeout_ms: Option<u64>,
-    on_fail: Option<OnFail>,
-}
 
 pub(super) fn defaults(reader: &mut RmReader, node: Xml) {
     ignored::check_attributes(reader, node, &[&["timeout", "on-fail"]], &[ignored::OP]);

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use roxmltree::Node as Xml;
 
-use super::{CONSTRAINTS_MAX, RESOURCES_MAX, Rm, SERVICE_RESOURCES_MAX, Score};
+use super::{CONSTRAINTS_MAX, OnFail, RESOURCES_MAX, Rm, SERVICE_RESOURCES_MAX, Score};
 use crate::diagnostics::{Diagnostics, attribute_offset, quote_value, start};
 use crate::xml::elements;
 
@@ -14,11 +14,17 @@ const PARAMETERS_BYTES_MAX: usize = 8192;
 /// The maximum length of a name in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 128;
 
+/// The values of `op-defaults`.
+#[derive(Clone, Copy)]
+pub(super) struct OpDefaults {
+    pub timeout_ms: Option<u64>,
+    pub on_fail: Option<OnFail>,
+}
+
 pub(super) struct RmReader {
     pub diagnostics: Diagnostics,
     pub rm: Rm,
-    /// `op-defaults`.
-    pub op_defaults: Option<super::ops::OpDefaults>,
+    pub op_defaults: Option<OpDefaults>,
     /// The byte offset at which each line starts.
     lines: Vec<usize>,
 }

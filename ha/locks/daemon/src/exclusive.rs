@@ -9,10 +9,9 @@ use base::lock;
 use control::Failure;
 use ha_dlm::{LockRefusal, Mode};
 use ha_locks::api::{HeldLockRef, TakeLockRequest};
-use ha_locks::{ClusterError, LockManager, LockManagerError};
+use ha_locks::{LockManager, LockManagerError};
 
 use crate::host::{LockHost, QuorumState};
-use crate::service::LockService;
 
 /// The lockspace of the exclusive locks.
 const LOCKSPACE: &str = "plinth_volumes";
@@ -130,30 +129,24 @@ fn join(
     }
 }
 
-impl LockService {
+impl ExclusiveLocks {
     /// Acquires the exclusive lock `name` unless this node already holds it, waiting up to `timeout` for the current holder.
-    /// Outside a cluster, it always succeeds.
-    pub fn acquire_exclusive(
-        &self,
-        host: &Arc<dyn LockHost>,
+    pub fn acquire(
+        self: &Arc<Self>,
+        host: &dyn LockHost,
+        manager: &Arc<LockManager>,
         name: &str,
         timeout: Duration,
     ) -> Result<(), ExclusiveLockError> {
-        if matches!(host.incarnation(), Err(ClusterError::NotJoined)) {
-            return Ok(());
-        }
+        join(host, manager, self)?;
 
-        let manager = self.manager(host).map_err(ExclusiveLockError::NoLockManager)?;
-        let exclusive = &self.exclusive;
-        join(&**host, &manager, exclusive)?;
-
-        let lock_id = lock(&exclusive.locks).get(name).copied();
+        let lock_id = lock(&self.locks).get(name).copied();
         if let Some(lock_id) = lock_id {
             // Keep the lock unless it is certainly gone, because its volume may be active.
             if manager.has(&lock_ref(lock_id)).map_err(ExclusiveLockError::Request)? {
                 return Ok(());
             }
-            lock(&exclusive.locks).remove(name);
+            lock(&self.locks).remove(name);
         }
 
         let lockspace = LOCKSPACE.to_owned();
@@ -188,15 +181,12 @@ impl LockService {
             error => ExclusiveLockError::Request(error),
         })?;
 
-        lock(&exclusive.locks).insert(request.name, held.lock);
+        lock(&self.locks).insert(request.name, held.lock);
         Ok(())
     }
 
-    /// Releases the exclusive lock `name`.
-    pub fn release_exclusive(&self, host: &Arc<dyn LockHost>, name: &str) {
-        let Some(lock_id) = lock(&self.exclusive.locks).remove(name) else { return };
-        if let Err(e) = self.manager(host).and_then(|manager| Ok(manager.unlock(&lock_ref(lock_id))?)) {
-            tracing::debug!(lock = name, error = %e.message, "cannot release the exclusive lock");
-        }
+    /// Forgets the exclusive lock `name`, and returns it for the caller to release.
+    pub fn take(&self, name: &str) -> Option<HeldLockRef> {
+        lock(&self.locks).remove(name).map(lock_ref)
     }
 }

@@ -1,6 +1,7 @@
 //! Starts the lock manager on demand, and stops it with the daemon.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use base::lock;
 use control::Failure;
@@ -8,7 +9,7 @@ use ha_engine::operations::NOT_JOINED;
 use ha_locks::{ClusterError, LockManager, api};
 
 use crate::cluster_link::ClusterLink;
-use crate::exclusive::ExclusiveLocks;
+use crate::exclusive::{ExclusiveLockError, ExclusiveLocks};
 use crate::host::LockHost;
 
 #[derive(Default)]
@@ -24,13 +25,37 @@ enum ManagerState {
 #[derive(Default)]
 pub struct LockService {
     state: Mutex<ManagerState>,
-    pub(crate) exclusive: Arc<ExclusiveLocks>,
+    exclusive: Arc<ExclusiveLocks>,
 }
 
 impl LockService {
     /// Returns the lock manager if it is running.
     pub fn running(&self) -> Option<Arc<LockManager>> {
         if let ManagerState::Running(locks) = &*lock(&self.state) { Some(Arc::clone(locks)) } else { None }
+    }
+
+    /// Acquires the exclusive lock `name` unless this node already holds it, waiting up to `timeout` for the current holder.
+    /// Outside a cluster, it always succeeds.
+    pub fn acquire_exclusive(
+        &self,
+        host: &Arc<dyn LockHost>,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<(), ExclusiveLockError> {
+        if matches!(host.incarnation(), Err(ClusterError::NotJoined)) {
+            return Ok(());
+        }
+
+        let manager = self.manager(host).map_err(ExclusiveLockError::NoLockManager)?;
+        self.exclusive.acquire(&**host, &manager, name, timeout)
+    }
+
+    /// Releases the exclusive lock `name`.
+    pub fn release_exclusive(&self, host: &Arc<dyn LockHost>, name: &str) {
+        let Some(held) = self.exclusive.take(name) else { return };
+        if let Err(e) = self.manager(host).and_then(|manager| Ok(manager.unlock(&held)?)) {
+            tracing::debug!(lock = name, error = %e.message, "cannot release the exclusive lock");
+        }
     }
 
     /// Returns the lock manager, starting it if necessary.

@@ -1,5 +1,9 @@
 //! The thread that runs the lock manager's state machine.
 
+mod command_locks;
+mod lockspaces;
+mod sessions;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
@@ -12,13 +16,15 @@ use ha_node::group::GroupEvent;
 use reactor::clock;
 
 use crate::cluster::Cluster;
-use crate::command_locks::CommandLocks;
 use crate::event_log::{self, LockEventLog};
 use crate::health_probes::HealthProbes;
 use crate::links::{self, EstablishedLink, Link, MessageKind};
-use crate::lockspaces::{LockspaceEntry, LossWatcher};
 use crate::processes;
-use crate::session::Sessions;
+use command_locks::CommandLocks;
+use lockspaces::LockspaceEntry;
+pub(crate) use lockspaces::LossWatcher;
+use sessions::Sessions;
+pub use sessions::{LockSessionEvent, LockSessionRequest, TOKEN_MAX};
 
 /// How often the node's lease is reread.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);

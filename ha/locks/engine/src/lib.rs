@@ -17,13 +17,11 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod cluster;
-mod command_locks;
 mod driver;
 mod error;
 mod event_log;
 mod health_probes;
 mod links;
-mod lockspaces;
 mod manager;
 mod peer_queries;
 pub mod process_tree;

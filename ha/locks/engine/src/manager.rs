@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use base::{Mono, NodeId};
 use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockReply, LockRequest, LockStatus, Mode, group_name};
 
-use crate::api::{GrantedLock, HeldLockRef, TakeLockRequest};
+use crate::api::{
+    GrantedLock, HeldLockRef, LONG_POLL_MS, LockPoll, PolledLockRequest, PolledLockState, TakeLockRequest,
+};
 use crate::cluster::Cluster;
-use crate::driver::{Driver, DriverInput};
+use crate::driver::{Driver, DriverInput, LossWatcher};
 use crate::error::{LockFailure, LockManagerError, LockManagerStartError, spawn_errno};
-use crate::links;
-use crate::lockspaces::LossWatcher;
+use crate::{links, processes};
 
 /// The capacity of the thread's input queue. Further senders block.
 const INPUTS_MAX: usize = 8192;
@@ -44,7 +45,7 @@ pub struct LockManager {
     me: NodeId,
     /// Serializes joining and leaving lockspaces.
     membership_changes: Mutex<()>,
-    pub(crate) poll_permits: BlockingPermits,
+    poll_permits: BlockingPermits,
     watch_permits: BlockingPermits,
 }
 
@@ -119,7 +120,7 @@ impl LockManager {
     }
 
     /// Starts joining a lockspace if necessary. Returns whether it is already usable.
-    pub(crate) fn start_join(&self, lockspace: &str, tail: u8) -> Result<bool, LockManagerError> {
+    fn start_join(&self, lockspace: &str, tail: u8) -> Result<bool, LockManagerError> {
         let _serialized = base::lock(&self.membership_changes);
         let name = lockspace.to_owned();
         if let Some(is_ready) =
@@ -389,6 +390,62 @@ impl LockManager {
         let is_lost = !is_held || receiver.recv_timeout(limit).is_ok();
         drop(alive_guard);
         Ok(is_lost)
+    }
+
+    /// Requests a lock for a command that polls for the result.
+    pub fn claim(&self, polled: &PolledLockRequest) -> Result<PolledLockState, LockManagerError> {
+        let params = &polled.request;
+        if !self.start_join(&params.lockspace, 0)? {
+            let reason =
+                format!("lockspace {}: its members have not reported their locks yet", params.lockspace);
+            return Ok(PolledLockState::Retry(reason));
+        }
+
+        let open = |number| processes::pipe(params.pid, number);
+        let pipes = [open(polled.pipes[0])?, open(polled.pipes[1])?];
+        let timeout_ms = params.timeout_ms;
+        let polled = polled.clone();
+        let ticket = self.with_driver(move |driver, now| driver.claim(now, &polled, pipes))??;
+
+        self.poll(LockPoll { ticket, timeout_ms })
+    }
+
+    /// Polls for a request's result. Blocks until the result is ready, unless too many callers are already blocked.
+    pub fn poll(
+        &self,
+        LockPoll { ticket, timeout_ms }: LockPoll,
+    ) -> Result<PolledLockState, LockManagerError> {
+        let permit = self.poll_permits.try_acquire();
+        let limit = if permit.is_some() { timeout_ms.min(LONG_POLL_MS) } else { 0 };
+        let mut done = self.poll_claim_timeout(ticket, Duration::from_millis(limit))?;
+        if done.is_none() && limit >= timeout_ms {
+            self.with_driver(move |driver, now| driver.cancel_claim(now, ticket))?;
+
+            // A cancelled or NOQUEUE request completes as soon as its master receives it.
+            done = self.poll_claim_timeout(ticket, DRIVER_REPLY_TIMEOUT)?;
+            if done.is_none() {
+                return Err(LockFailure::PolledMasterTimeout.into());
+            }
+        }
+
+        let Some((name, done)) = done else { return Ok(PolledLockState::Pending(ticket)) };
+        to_granted_lock(&name, &done).map(PolledLockState::Granted)
+    }
+
+    fn poll_claim_timeout(
+        &self,
+        ticket: u64,
+        limit: Duration,
+    ) -> Result<Option<(String, Completion)>, LockManagerError> {
+        let (waker, woken) = sync_channel(0);
+        let done = self.with_driver(move |driver, _| driver.poll_claim(ticket, Some(waker)))??;
+        if done.is_some() || limit.is_zero() {
+            return Ok(done);
+        }
+
+        // Nothing is ever sent. The channel is disconnected when the result is ready.
+        let _: Result<(), _> = woken.recv_timeout(limit);
+        self.with_driver(move |driver, _| driver.poll_claim(ticket, None))?
     }
 }
 

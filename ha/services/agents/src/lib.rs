@@ -16,6 +16,7 @@
 
 mod address;
 mod catalog;
+mod description;
 mod environment;
 mod filesystem;
 mod heartbeat;
@@ -39,7 +40,8 @@ use std::time::{Duration, Instant};
 pub use address::links_without_carrier;
 pub use address::locality::AddressLocality;
 use base::Root;
-pub use catalog::{DescribeError, describe, is_installed, list, providers, standards};
+pub use catalog::{describe, is_installed, list, providers, standards};
+pub use description::DescribeError;
 use ha_conf::rm::Operation;
 pub use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 pub use metadata::{MetadataError, OcfAction, OcfMetadata, OcfParameter};

@@ -7,7 +7,7 @@ use crate::api::AdminRefusal;
 use crate::event::ManagerEvent;
 use crate::extension::Extension;
 use crate::persisted::{AdminSettings, Ledger};
-use crate::takeover::UnguardedNodes;
+use crate::unguarded::UnguardedNodes;
 use crate::wire::ManagerMessage;
 
 /// Identifies an agent run or an administrative request.

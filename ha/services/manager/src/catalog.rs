@@ -10,8 +10,8 @@ use ha_conf::rm::{Host, Operation, Resource, Rm, Role, Service};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::AgentCall;
-use crate::coverage::SelfFencing;
-use crate::wire::InstanceKey;
+use crate::fence_tolerance::SelfFencing;
+use crate::instance_key::InstanceKey;
 
 /// The minimum grace period without quorum. Quorum is briefly absent during a view change, and while the vote of a witness or quorum
 /// disk moves to another partition.

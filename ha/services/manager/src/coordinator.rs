@@ -12,7 +12,7 @@ use crate::actions::{ManagerAction, ManagerOutbox};
 use crate::catalog::Catalog;
 use crate::event::{Level, ManagerEvent};
 use crate::extension::Extension;
-use crate::notifications::Notifier;
+use crate::notifier::Notifier;
 use crate::plan_progress::PlanProgress;
 use crate::planner_input::{ClockReadings, NodeConditions, PlanSnapshot};
 use crate::remaining_plan::RemainingPlan;

@@ -57,8 +57,11 @@ mod coordinator;
 mod coverage;
 mod event;
 mod extension;
+mod fence_tolerance;
+mod instance_key;
 mod local_stop;
 mod notifications;
+mod notifier;
 mod persisted;
 mod plan_progress;
 mod planner_input;
@@ -69,17 +72,19 @@ mod state_machine;
 mod state_transfer;
 mod status;
 mod takeover;
+mod unguarded;
 mod wire;
 mod worker;
 
 pub use actions::{ManagerAction, RefusedRequest, Ticket};
 pub use catalog::{Catalog, CatalogError};
-pub use coverage::{GuardPlan, StopSequence, storage_methods};
+pub use coverage::{GuardPlan, StopSequence};
 pub use event::{Level, ManagerEvent};
+pub use fence_tolerance::storage_methods;
 pub use persisted::{AdminSettings, Ledger};
 pub use planner_input::{GROUP_JOIN_TIMEOUT, NodeCondition};
 pub use state_machine::{Manager, ManagerSetup, TimeAndLease};
-pub use takeover::UnguardedNodes;
+pub use unguarded::UnguardedNodes;
 
 /// The name of the group.
 pub const GROUP: &str = "services";

@@ -9,8 +9,8 @@ use ha_services::{Action, NodePresence, PlannerState, plan};
 
 use crate::actions::ManagerOutbox;
 use crate::catalog::Catalog;
+use crate::instance_key::InstanceKey;
 use crate::plan_progress::PlanProgress;
-use crate::wire::InstanceKey;
 use crate::worker::{PendingOrder, Worker};
 
 /// The delay before a failed stop is retried.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attributes::AttributeTable;
 use crate::catalog::AgentSpec;
-use crate::wire::InstanceKey;
+use crate::instance_key::InstanceKey;
 
 /// The administrative settings that every node persists. If nodes join with different versions, the latest wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

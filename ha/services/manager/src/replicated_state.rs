@@ -1,6 +1,8 @@
 //! The replicated state that all managers share. Only group events change it. It does not depend on the configuration, because nodes
 //! receive a new configuration at different times.
 
+mod extensions;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
@@ -12,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent::OcfCode;
 use crate::extension::ExtendedState;
 use crate::persisted::AdminSettings;
-use crate::takeover::UnguardedNodes;
+use crate::unguarded::UnguardedNodes;
 use crate::wire::{AdminChange, AgentFailure, ManagerMessage, ProbeResult};
 
 /// The maximum size of each table. Reports beyond it are ignored.

@@ -21,13 +21,15 @@ use crate::coordinator::Coordinator;
 use crate::coverage::ReachedDisks;
 use crate::event::{Level, ManagerEvent};
 use crate::extension::Extension;
+use crate::instance_key::InstanceKey;
 use crate::local_stop::{LocalStop, LocalStopReason};
 use crate::persisted::{AdminSettings, Ledger};
 use crate::planner_input::{ClockReadings, NodeCondition, NodeConditions, PlanSnapshot};
 use crate::replicated_state::ReplicatedState;
 use crate::state_transfer::{StateTransfer, state_chunks};
-use crate::takeover::{Takeovers, UnguardedNodes};
-use crate::wire::{self, AdminChange, InstanceKey, ManagerMessage};
+use crate::takeover::Takeovers;
+use crate::unguarded::UnguardedNodes;
+use crate::wire::{self, AdminChange, ManagerMessage};
 use crate::worker::{PendingOrder, Worker, WorkerContext};
 
 /// How long a new daemon that finds services running waits for its cluster before it applies `no-quorum-policy`.

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::agent::OcfCode;
 use crate::coverage::ReachedDisks;
 use crate::extension::{EXTENSION_VERSION, Extension};
+use crate::instance_key::InstanceKey;
 use crate::persisted::AdminSettings;
-use crate::takeover::UnguardedNodes;
+use crate::unguarded::UnguardedNodes;
 
 /// The first byte of each message.
 const VERSION: u8 = 1;
@@ -24,25 +25,6 @@ const UNGUARDED_SEQUENCE: u64 = u64::MAX - 2;
 pub(crate) const UNGUARDED_VERSION: u8 = 1;
 /// The ticket of an automatic request, for which no caller waits.
 pub(crate) const NO_TICKET: u64 = 0;
-
-/// Identifies a resource instance on the sending node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct InstanceKey {
-    /// [`ha_conf::rm::Resource::name`].
-    pub resource: String,
-    /// [`Instance::number`].
-    pub number: usize,
-}
-
-impl InstanceKey {
-    pub(crate) fn of(instance: &Instance) -> InstanceKey {
-        InstanceKey { resource: instance.resource.clone(), number: instance.number }
-    }
-
-    pub(crate) fn on(&self, node: NodeId) -> Instance {
-        Instance { resource: self.resource.clone(), number: self.number, node }
-    }
-}
 
 /// What a probe has found.
 #[derive(Clone, Debug, Serialize, Deserialize)]

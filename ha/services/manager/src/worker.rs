@@ -19,8 +19,9 @@ use crate::api::AttributeChange;
 use crate::attributes::{AttributeError, AttributeTable};
 use crate::catalog::{AgentSpec, Catalog};
 use crate::extension::Extension;
+use crate::instance_key::InstanceKey;
 use crate::persisted::{Ledger, LedgerEntry};
-use crate::wire::{AgentFailure, InstanceKey, ManagerMessage, ProbeResult};
+use crate::wire::{AgentFailure, ManagerMessage, ProbeResult};
 
 /// The maximum number of concurrent agents that change a resource's state.
 const CONCURRENT_CHANGES_MAX: usize = 64;

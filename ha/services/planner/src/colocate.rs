@@ -14,15 +14,8 @@ use ha_conf::rm::{Role, Score, Service};
 use crate::facts::PlacementFacts;
 use crate::ordering::NodeExclusions;
 use crate::placement::{PlacedInstance, Placement, has, nodes, primary_nodes};
-use crate::placement_pass::PlacementTrace;
+use crate::placement_pass::{ColocationPin, PlacementTrace};
 use crate::scores::{Scores, placement_scores};
-
-/// Restricts a service to one node while its primaries are placed, so that they choose that node.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ColocationPin {
-    pub service: usize,
-    pub node: usize,
-}
 
 /// Returns the result of `place`, called with the pins that allow stranded services to start. Calls `place` once without pins, and
 /// then at most twice per node.

@@ -5,10 +5,11 @@
 //! repeated placement, because the cluster would choose it again after reaching it.
 
 use crate::blocked::mark_blocked;
-use crate::colocate::{ColocationPin, place_with_pins};
+use crate::colocate::place_with_pins;
 use crate::facts::PlacementFacts;
 use crate::ordering::{NodeExclusions, enforce_ordering};
 use crate::placement::{Placement, has_same_instances};
+use crate::placement_pass::ColocationPin;
 use crate::placement_pass::{PlacementTrace, place};
 
 /// The maximum number of placements that are tried. If none is stable, the last is used. Two or three tries are usually enough.

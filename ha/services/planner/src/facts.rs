@@ -10,7 +10,7 @@ use crate::failures::{FailureEffects, evaluate_failures, restart_scope};
 use crate::placement::{ALL_NODES, InstanceFault, NodeMask, PlacedInstance, Placement, nodes, only};
 use crate::reasons::PlacementReason;
 use crate::rules::rule_score;
-use crate::scores::ScorePart;
+use crate::score_part::ScorePart;
 use crate::{Instance, NodePresence, PlannerState, RunningInstance, StopReason};
 
 pub(crate) struct PlacementFacts<'a> {

@@ -28,6 +28,7 @@ mod explain;
 mod facts;
 mod failures;
 mod graph;
+mod instance;
 mod migration;
 mod ordering;
 mod placement;
@@ -35,13 +36,13 @@ mod placement_pass;
 mod plan;
 mod reasons;
 mod rules;
+mod score_part;
 mod scores;
 mod state;
 
 pub use explain::{Candidate, Explanation, InstanceLocation, ScoreTerm, explain};
 pub use failures::{Ban, bans, disabled_by_failures};
 pub use graph::plan;
+pub use instance::Instance;
 pub use plan::{Action, Plan, Step};
-pub use state::{
-    Failure, Instance, MoveTarget, NodePresence, PlannerState, RunningInstance, Severity, StopReason,
-};
+pub use state::{Failure, MoveTarget, NodePresence, PlannerState, RunningInstance, Severity, StopReason};

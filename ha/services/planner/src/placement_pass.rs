@@ -10,14 +10,21 @@ use std::cmp::Reverse;
 use base::{NODES_MAX, SharedSort};
 use ha_conf::rm::{Rm, Role, Score, Service};
 
-use crate::colocate::ColocationPin;
 use crate::facts::PlacementFacts;
 use crate::ordering::NodeExclusions;
 use crate::placement::{
     ALL_NODES, NodeMask, PlacedInstance, Placement, find_same_instance, has, nodes, only, primary_nodes,
 };
 use crate::reasons::PlacementReason;
-use crate::scores::{ScorePart, Scores, location_score_parts, placement_scores, promotion_score_parts};
+use crate::score_part::ScorePart;
+use crate::scores::{Scores, location_score_parts, placement_scores, promotion_score_parts};
+
+/// Restricts a service to one node while its primaries are placed, so that they choose that node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ColocationPin {
+    pub service: usize,
+    pub node: usize,
+}
 
 /// A record of how one service's nodes were chosen.
 #[derive(Clone, Debug, Default)]

@@ -8,6 +8,7 @@ use crate::ordering::NodeExclusions;
 use crate::placement::{ALL_NODES, NodeMask, PlacedInstance, Placement, has, nodes, only};
 use crate::reasons::PlacementReason;
 use crate::rules::promotion_score;
+use crate::score_part::ScorePart;
 
 /// The score for membership in a failover domain.
 const DOMAIN_MEMBER_SCORE: i64 = 1000;
@@ -21,20 +22,6 @@ const STORAGE_LINK_SCORE: i64 = 100_000;
 /// A score for each node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Scores(pub [Score; NODES_MAX]);
-
-/// A part of a score.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ScorePart {
-    pub nodes: NodeMask,
-    pub score: Score,
-    pub reason: PlacementReason,
-}
-
-impl ScorePart {
-    pub fn never(nodes: NodeMask, reason: PlacementReason) -> ScorePart {
-        ScorePart { nodes, score: Score::NEVER, reason }
-    }
-}
 
 impl Scores {
     /// Returns neutral scores for a cluster of `hosts` nodes.

@@ -8,7 +8,7 @@ use base::NodeId;
 use ha_conf::rm::{FAIL_COUNT_MAX, Operation, Rm, Role, Score};
 use serde::{Deserialize, Serialize};
 
-use crate::{Action, Plan};
+use crate::{Action, Instance, Plan};
 
 /// The number of failures that are kept per resource and node: one more than the highest configurable limit.
 const FAILURES_MAX: usize = FAIL_COUNT_MAX + 1;
@@ -71,17 +71,6 @@ pub enum NodePresence {
     /// The node is lost and not fenced, so anything may be running on it.
     #[serde(rename = "Lost")]
     AwaitingFence,
-}
-
-/// A resource on a node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Instance {
-    /// [`ha_conf::rm::Resource::name`].
-    pub resource: String,
-    /// The instance number in a `globally-unique` clone, or else 0.
-    pub number: usize,
-    /// The node that the instance is on.
-    pub node: NodeId,
 }
 
 /// The state of a running instance.

@@ -28,7 +28,7 @@ pub(crate) struct ClusterSnapshot {
     /// Nodes that were fenced without having joined, each with its fence agents. A node is powered off if all of those agents are
     /// power switches.
     pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
-    /// [`crate::fence_log::unproven_fences`].
+    /// [`unproven_fences`].
     pub unproven_fences: BTreeMap<NodeId, FenceRecord>,
     pub lease_expiry: Option<Mono>,
 }
@@ -74,7 +74,7 @@ impl ClusterSnapshot {
                 node_conditions,
                 predecessors: node.fencing().predecessors(),
                 fenced_at_startup,
-                unproven_fences: crate::fence_log::unproven_fences(node),
+                unproven_fences: unproven_fences(node),
                 lease_expiry: node.lease_expiry(),
             }
         };
@@ -114,4 +114,20 @@ pub(crate) fn is_overloaded() -> bool {
     let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
     ["cpu", "memory", "io"].into_iter().filter_map(pressure).any(|share| share > PRESSURE_MAX)
         || load.is_some_and(|load| load > 2.0 * processors)
+}
+
+/// Returns each node's latest fence, unless it has proved that the node is off.
+fn unproven_fences(node: &ha_node::Node) -> BTreeMap<NodeId, FenceRecord> {
+    let conf = node.conf();
+    let successes = node.fencing().history().into_iter().filter(|record| record.success);
+    let mut latest: BTreeMap<_, _> = successes.map(|record| (record.node, record)).collect();
+
+    latest.retain(|id, record| match record.proof {
+        FenceProof::Acknowledged => false,
+        FenceProof::Returned => true,
+        FenceProof::Devices => {
+            conf.node(*id).is_some_and(|victim| ha_manager::storage_methods(conf, victim).next().is_some())
+        }
+    });
+    latest
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{Mono, NodeId, lock};
-use ha_fence::{FenceProof, FenceRecord};
+use ha_fence::FenceRecord;
 use ha_manager::NodeCondition;
 use ha_manager::api::{LOCK_TAKEOVER_DELAY, LeaseStatus};
 use reactor::clock;
@@ -15,22 +15,6 @@ use crate::cluster_snapshot::ClusterSnapshot;
 
 /// How long a command may keep running on a node that has rejoined. It needs up to a second to notice, and a second to be killed.
 const REJOINED_LOCK_DELAY: Duration = Duration::from_millis(2500);
-
-/// Returns each node's latest fence, unless it has proved that the node is off.
-pub(crate) fn unproven_fences(node: &ha_node::Node) -> BTreeMap<NodeId, FenceRecord> {
-    let conf = node.conf();
-    let successes = node.fencing().history().into_iter().filter(|record| record.success);
-    let mut latest: BTreeMap<_, _> = successes.map(|record| (record.node, record)).collect();
-
-    latest.retain(|id, record| match record.proof {
-        FenceProof::Acknowledged => false,
-        FenceProof::Returned => true,
-        FenceProof::Devices => {
-            conf.node(*id).is_some_and(|victim| ha_manager::storage_methods(conf, victim).next().is_some())
-        }
-    });
-    latest
-}
 
 #[derive(Default)]
 pub(crate) struct FenceLog(BTreeMap<NodeId, (FenceRecord, Mono)>);

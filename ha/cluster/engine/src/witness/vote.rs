@@ -14,10 +14,9 @@ use reactor::clock;
 
 use super::paths::WitnessPaths;
 use super::{WitnessClient, WitnessClientError};
-use crate::driver::{Driver, Inbox};
 use crate::enable_realtime;
 use crate::liveness::{Liveness, thread_probe};
-use crate::quorum_device::{QuorumDeviceContext, QuorumDeviceHandle};
+use crate::quorum_device::{CallQueue, QuorumDeviceContext, QuorumDeviceHandle};
 
 /// The timeout for connecting and authenticating.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,7 +95,7 @@ impl WitnessThread {
             holder: VoteHolder::new(node.me(), &nodes, deadtime),
             client: None,
             shared: Arc::clone(&shared),
-            inbox: Arc::clone(&context.inbox),
+            cluster_thread: Arc::clone(&context.cluster_thread),
             liveness: Arc::clone(&context.liveness),
             is_withheld: false,
             last_error: None,
@@ -157,7 +156,7 @@ struct VoteWorker {
     holder: VoteHolder,
     client: Option<WitnessClient>,
     shared: Arc<VoteShared>,
-    inbox: Arc<Inbox>,
+    cluster_thread: CallQueue,
     liveness: Arc<Liveness>,
     /// Whether renewal of the vote is suspended because this node is unhealthy.
     is_withheld: bool,
@@ -237,10 +236,12 @@ impl VoteWorker {
     /// Runs `work` on the cluster thread.
     fn queue_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let shared = Arc::clone(&self.shared);
-        self.inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+        (self.cluster_thread)(Box::new(move |node, cx| {
             // The node may be using another device by now.
-            if !driver.is_device_stopping && !shared.lock_state().is_stopping {
-                work(&mut driver.node, cx);
+            if let Some(node) = node
+                && !shared.lock_state().is_stopping
+            {
+                work(node, cx);
             }
         }));
     }

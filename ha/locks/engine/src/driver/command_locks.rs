@@ -4,17 +4,15 @@
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use base::Mono;
 use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockReply, LockRequest, LockStatus};
 
-use crate::api::{LONG_POLL_MS, LockPoll, PolledLockRequest, PolledLockState};
-use crate::driver::{Driver, DriverInput};
+use super::{Driver, DriverInput};
+use crate::api::PolledLockRequest;
 use crate::error::{LockFailure, LockManagerError, spawn_errno};
-use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, to_granted_lock};
 use crate::processes;
 
 /// A command's lock request.
@@ -161,63 +159,5 @@ impl Driver {
             .filter(|(_, claim)| is_granted(claim))
             .map(|(_, claim)| Arc::downgrade(&claim.is_lost))
             .collect()
-    }
-}
-
-impl LockManager {
-    /// Requests a lock for a command that polls for the result.
-    pub fn claim(&self, polled: &PolledLockRequest) -> Result<PolledLockState, LockManagerError> {
-        let params = &polled.request;
-        if !self.start_join(&params.lockspace, 0)? {
-            let reason =
-                format!("lockspace {}: its members have not reported their locks yet", params.lockspace);
-            return Ok(PolledLockState::Retry(reason));
-        }
-
-        let open = |number| processes::pipe(params.pid, number);
-        let pipes = [open(polled.pipes[0])?, open(polled.pipes[1])?];
-        let timeout_ms = params.timeout_ms;
-        let polled = polled.clone();
-        let ticket = self.with_driver(move |driver, now| driver.claim(now, &polled, pipes))??;
-
-        self.poll(LockPoll { ticket, timeout_ms })
-    }
-
-    /// Polls for a request's result. Blocks until the result is ready, unless too many callers are already blocked.
-    pub fn poll(
-        &self,
-        LockPoll { ticket, timeout_ms }: LockPoll,
-    ) -> Result<PolledLockState, LockManagerError> {
-        let permit = self.poll_permits.try_acquire();
-        let limit = if permit.is_some() { timeout_ms.min(LONG_POLL_MS) } else { 0 };
-        let mut done = self.poll_claim_timeout(ticket, Duration::from_millis(limit))?;
-        if done.is_none() && limit >= timeout_ms {
-            self.with_driver(move |driver, now| driver.cancel_claim(now, ticket))?;
-
-            // A cancelled or NOQUEUE request completes as soon as its master receives it.
-            done = self.poll_claim_timeout(ticket, DRIVER_REPLY_TIMEOUT)?;
-            if done.is_none() {
-                return Err(LockFailure::PolledMasterTimeout.into());
-            }
-        }
-
-        let Some((name, done)) = done else { return Ok(PolledLockState::Pending(ticket)) };
-        to_granted_lock(&name, &done).map(PolledLockState::Granted)
-    }
-
-    fn poll_claim_timeout(
-        &self,
-        ticket: u64,
-        limit: Duration,
-    ) -> Result<Option<(String, Completion)>, LockManagerError> {
-        let (waker, woken) = sync_channel(0);
-        let done = self.with_driver(move |driver, _| driver.poll_claim(ticket, Some(waker)))??;
-        if done.is_some() || limit.is_zero() {
-            return Ok(done);
-        }
-
-        // Nothing is ever sent. The channel is disconnected when the result is ready.
-        let _: Result<(), _> = woken.recv_timeout(limit);
-        self.with_driver(move |driver, _| driver.poll_claim(ticket, None))?
     }
 }

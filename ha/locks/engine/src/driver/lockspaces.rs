@@ -7,8 +7,8 @@ use std::time::Duration;
 use base::{Mono, NodeId};
 use ha_node::group::GroupEvent;
 
+use super::{Driver, DriverInput};
 use crate::cluster::GroupMember;
-use crate::driver::{Driver, DriverInput};
 use crate::error::{LockFailure, spawn_errno};
 
 /// The maximum number of queued messages to a group.
@@ -287,7 +287,7 @@ impl Driver {
     }
 }
 
-pub(crate) fn notify_each(waiting: &mut Vec<SyncSender<()>>) {
+fn notify_each(waiting: &mut Vec<SyncSender<()>>) {
     for waiter in waiting.drain(..) {
         // The caller may have stopped waiting.
         let _ = waiter.try_send(());

@@ -17,7 +17,7 @@ use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
 use self::host::{HostProgram, find_program};
-use crate::catalog::{DescribeError, describe_by_name, is_installed};
+use crate::description::{DescribeError, describe_by_name, has_ocf_program};
 use crate::metadata::OcfMetadata;
 use crate::parameters::{StepResult, config_error, error, flag, instance, nonempty_parameter};
 use crate::start_marker::StartMarker;
@@ -132,7 +132,7 @@ impl Precedence {
 impl StockAgent {
     /// The script's metadata if the script is installed, and otherwise the replacement's.
     pub fn describe(&self, root: &Root) -> Result<OcfMetadata, DescribeError> {
-        if !is_installed(root, self.name) {
+        if !has_ocf_program(root, self.name) {
             return self.replacement_metadata(root);
         }
 
@@ -203,7 +203,7 @@ impl StockAgent {
         let marker = StartMarker::of_replacement(root, &instance(call));
         let is_replaced = marker.is()
             || !StartMarker::of(root, call).is()
-                && (!is_installed(root, self.name) || self.has_precedence(backends, call)?);
+                && (!has_ocf_program(root, self.name) || self.has_precedence(backends, call)?);
         if !is_replaced {
             return run_script(backends, call, deadline);
         }

@@ -10,7 +10,8 @@ use ha_services::{Failure, Severity};
 
 use super::{JoinState, Manager};
 use crate::event::Level;
-use crate::wire::{AdminChange, InstanceKey, ManagerMessage, NO_TICKET};
+use crate::instance_key::InstanceKey;
+use crate::wire::{AdminChange, ManagerMessage, NO_TICKET};
 
 /// The maximum number of automatic cleanups of one resource between successful starts on this node.
 const RETRIES_MAX: u8 = 3;

@@ -11,8 +11,8 @@ use crate::actions::{RefusedRequest, Ticket};
 use crate::api::{AdminRefusal, AttributeChange, AttributeRequest};
 use crate::attributes::{AttributeError, validate};
 use crate::extension::Extension;
+use crate::instance_key::InstanceKey;
 use crate::planner_input::after;
-use crate::wire::InstanceKey;
 use crate::worker::{PendingOrder, decline_migration};
 
 /// This node's unfinished work on attributes.

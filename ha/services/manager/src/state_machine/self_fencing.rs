@@ -11,7 +11,7 @@ use super::{JoinState, Manager};
 use crate::actions::ManagerAction;
 use crate::coverage::{Coverage, GuardPlan, ReachedDisks, StopSequence};
 use crate::replicated_state::{Absence, ReplicatedState};
-use crate::takeover::Unguarded;
+use crate::unguarded::Unguarded;
 use crate::wire;
 
 impl Manager {

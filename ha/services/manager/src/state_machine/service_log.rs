@@ -8,8 +8,8 @@ use ha_services::StopReason;
 
 use super::{JoinState, Manager, ShutdownState};
 use crate::event::{Level, ManagerEvent};
+use crate::instance_key::InstanceKey;
 use crate::replicated_state::StopCause;
-use crate::wire::InstanceKey;
 
 #[derive(Default)]
 pub(super) struct ServiceLog {

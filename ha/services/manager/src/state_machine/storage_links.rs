@@ -11,7 +11,7 @@ use crate::actions::RefusedRequest;
 use crate::agent::AgentCall;
 use crate::api::AttributeChange;
 use crate::catalog::ADDRESS_AGENT;
-use crate::wire::InstanceKey;
+use crate::instance_key::InstanceKey;
 
 /// How long a change must last before it affects placement. By then, the other nodes have noticed a failed
 /// switch too.

@@ -18,10 +18,11 @@ use crate::actions::ManagerOutbox;
 use crate::agent::{AgentOutcome, OcfCode};
 use crate::catalog::Catalog;
 use crate::extension::{Extension, MigrationSignal};
+use crate::instance_key::InstanceKey;
 use crate::persisted::LedgerEntry;
 use crate::planner_input::after;
 use crate::replicated_state::ReplicatedState;
-use crate::wire::{AdminChange, AgentFailure, InstanceKey, ManagerMessage, NO_TICKET};
+use crate::wire::{AdminChange, AgentFailure, ManagerMessage, NO_TICKET};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MigrationPhase {

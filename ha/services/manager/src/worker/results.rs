@@ -10,9 +10,10 @@ use crate::actions::{ManagerOutbox, Ticket};
 use crate::agent::{AgentOutcome, OcfCode};
 use crate::event::{Level, ManagerEvent};
 use crate::extension::Extension;
+use crate::instance_key::InstanceKey;
 use crate::persisted::LedgerEntry;
 use crate::planner_input::after;
-use crate::wire::{AgentFailure, InstanceKey, ManagerMessage};
+use crate::wire::{AgentFailure, ManagerMessage};
 
 /// The minimum number of consecutive monitor timeouts that counts as a failure.
 const MONITOR_TIMEOUTS_MAX: u32 = 3;
