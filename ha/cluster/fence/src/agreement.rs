@@ -139,7 +139,7 @@ impl Agreement {
     }
 
     pub fn name(&self, node: NodeId) -> String {
-self.conf.node_name(node)
+        self.conf.node_name(node)
     }
 
     /// Marks this node as continuing, so that it keeps the state that it has built since it started alone.

@@ -286,7 +286,7 @@ impl Fence {
                 self.out.push(FenceOutput::Unfenced { node, incarnation, epoch });
             }
             FenceEffect::Released(node) if node == self.agreement.me() => {
-                self.out.push(FenceOutput::Released)
+                self.out.push(FenceOutput::Released);
             }
             FenceEffect::Released(_) => {}
         }

@@ -299,7 +299,7 @@ impl Node {
             ha_fence::FenceOutput::Evicted => self.evict("this node was fenced; discarding its state"),
             ha_fence::FenceOutput::Released => self.announce_departure(cx),
             ha_fence::FenceOutput::DrillFinished(checks) => {
-                self.out.emit_event(NodeEvent::DrillFinished(checks))
+                self.out.emit_event(NodeEvent::DrillFinished(checks));
             }
             ha_fence::FenceOutput::Log(text) => self.out.push(NodeOutput::FenceLog(text)),
         }

@@ -153,7 +153,7 @@ impl Configuration {
                 self.conf.node_name(peer)
             )),
             Err(error) => {
-                self.log(format!("invalid cluster.conf from {}: {error}", self.conf.node_name(peer)))
+                self.log(format!("invalid cluster.conf from {}: {error}", self.conf.node_name(peer)));
             }
         }
     }
