@@ -111,12 +111,7 @@ pub fn is_property(name: &str) -> bool {
 
 /// Returns the Pacemaker cluster properties, starting with those that have an effect.
 pub fn properties() -> impl Iterator<Item = &'static str> {
-    POLICY
-        .iter()
-        .copied()
-        .chain(ignored::names(ignored::PROPERTIES))
-        .chain(ignored::names(ignored::LATER_PROPERTIES))
-        .chain(ignored::fixed_property_names())
+    POLICY.iter().copied().chain(ignored::names(ignored::PROPERTIES)).chain(ignored::fixed_property_names())
 }
 
 /// Whether an attribute of `rm` sets the default for a meta attribute.
@@ -187,7 +182,7 @@ fn section(reader: &mut RmReader, rm: Xml) {
     }
 
     for &node in children.iter().filter(|node| matches!(tag(**node), "location" | "colocation" | "order")) {
-        constraints::constraint(reader, node);
+        constraint(reader, node);
     }
 
     cycles::check(reader);
@@ -206,9 +201,9 @@ fn policy(reader: &mut RmReader, rm: Xml) {
             rgmanager_switches,
             &Vec::from_iter(ignored::fixed_property_names()),
         ],
-        &[ignored::PROPERTIES, ignored::LATER_PROPERTIES, ignored::META],
+        &[ignored::PROPERTIES, ignored::META],
     );
-    ignored::check_later_properties(reader, rm);
+    ignored::check_fixed_properties(reader, rm);
 
     for name in LOGGING.iter() {
         reader.note_no_effect(rm, name, "the node daemon has a single log");
@@ -253,5 +248,24 @@ fn host(reader: &mut RmReader, node: Xml) {
         for attribute in attributes {
             rules::attribute(reader, attribute, host);
         }
+    }
+}
+
+/// Parses one constraint. All services must have been parsed already.
+fn constraint(reader: &mut RmReader, node: Xml) {
+    if !reader.check_constraint_limit(node) {
+        return;
+    }
+    match (tag(node), node.first_element_child().is_some()) {
+        ("location", false) => {
+            if let Some(new) = constraints::location(reader, node) {
+                reader.rm.locations.push(new);
+            }
+        }
+        ("location", true) => rules::location(reader, node),
+        ("colocation", false) => _ = constraints::colocation(reader, node),
+        ("colocation", true) => _ = sets::colocation(reader, node),
+        (_, false) => _ = constraints::order(reader, node),
+        (_, true) => _ = sets::order(reader, node),
     }
 }

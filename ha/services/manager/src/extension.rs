@@ -1,28 +1,25 @@
-//! The messages and the replicated state that earlier releases do not have: node attributes, notifications and migrations.
+//! The messages and the replicated state for node attributes, notifications and migrations.
 //!
-//! [`crate::wire`] wraps these messages in one that earlier releases ignore, and appends [`ExtendedState`] to the transferred state.
-//! They therefore never change the rest of the replicated state, because the nodes would disagree about it. The exception is
-//! [`Extension::Migrate`], which is valid only for a generation in which every member understands it.
+//! [`crate::wire`] wraps these messages in another one, and [`ExtendedState`] follows the transferred state, because release 0.4
+//! expects both. Only [`Extension::Migrate`] changes the rest of the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
-use ha_conf::rm::{INSTANCES_MAX, Operation, RESOURCES_MAX};
 use ha_services::Instance;
 use serde::{Deserialize, Serialize};
 
 use crate::api::AttributeChange;
 use crate::attributes::{AttributeError, AttributeTable, PublishedAttributes};
+use crate::instance_key::InstanceKey;
 use crate::notifications::Notification;
-use crate::replicated_state::ReplicatedState;
-use crate::wire::InstanceKey;
 
 /// The byte that precedes an encoded [`Extension`] or [`ExtendedState`].
 pub(crate) const EXTENSION_VERSION: u8 = 1;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Extension {
-    /// All transient attributes of the sender. This message also shows that the sender understands extensions.
+    /// All transient attributes of the sender.
     Attributes(AttributeTable),
     /// The dampening delay of this attribute has expired, so its current values take effect on all nodes together.
     ApplyAttribute(String),
@@ -65,7 +62,7 @@ pub(crate) enum MigrationSignal {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExtendedState {
-    /// The attributes of the members that understand extensions.
+    /// The attributes that each member has published.
     pub attributes: BTreeMap<NodeId, PublishedAttributes>,
     /// The instances that have not finished processing a notification.
     pub notifying: BTreeSet<Instance>,
@@ -78,62 +75,8 @@ impl ExtendedState {
         self.notifying.retain(|instance| instance.node != node);
     }
 
-    /// Whether `node` is a member that understands extensions. A member says so before it first reports its running resources.
-    pub fn is_understood_by(&self, node: NodeId) -> bool {
+    /// Whether `node` has published its attributes. A member does so before it first reports its running resources.
+    pub fn has_published(&self, node: NodeId) -> bool {
         self.attributes.contains_key(&node)
-    }
-}
-
-impl ReplicatedState {
-    /// Whether all members understand extensions.
-    pub fn all_members_are_current(&self) -> bool {
-        self.members.iter().all(|member| self.extended.is_understood_by(member.node))
-    }
-
-    /// Returns the members that run an earlier release.
-    pub fn outdated_members(&self) -> impl Iterator<Item = NodeId> {
-        let reported = self.members.iter().filter(|member| member.has_reported).map(|member| member.node);
-        reported.filter(|&node| !self.extended.is_understood_by(node))
-    }
-
-    /// Applies an extension from a member. Returns whether it took effect, which for attributes means that plans may change.
-    pub fn apply_extension(&mut self, from: NodeId, extension: &Extension) -> bool {
-        let is_from_coordinator = self.coordinator() == Some(from);
-        let extended = &mut self.extended;
-
-        match extension {
-            Extension::Attributes(table) if !table.is_within_limits() => false,
-            Extension::Attributes(table) => match extended.attributes.get_mut(&from) {
-                Some(published) => published.update(table),
-                None => extended.attributes.insert(from, PublishedAttributes::new(table)).is_none(),
-            },
-            Extension::ApplyAttribute(name) => {
-                for published in extended.attributes.values_mut() {
-                    published.apply(name);
-                }
-                true
-            }
-            Extension::Notify(notification) => {
-                let is_accepted =
-                    is_from_coordinator && extended.notifying.len() < RESOURCES_MAX * INSTANCES_MAX;
-                let targets = notification
-                    .targets()
-                    .filter(|one| is_accepted && extended.attributes.contains_key(&one.node));
-
-                extended.notifying.extend(targets);
-                is_accepted
-            }
-            Extension::Notified(key) => extended.notifying.remove(&key.on(from)),
-            Extension::Migrate { generation, source, target, .. } => {
-                let arrival = Instance { node: *target, ..source.clone() };
-                is_from_coordinator
-                    && *generation == self.generation
-                    && source.node != *target
-                    && self.apply_orders(&[(Operation::Stop, source.clone()), (Operation::Start, arrival)])
-            }
-            Extension::ChangeAttribute { .. }
-            | Extension::AttributeChanged { .. }
-            | Extension::Migration(..) => true,
-        }
     }
 }

@@ -29,10 +29,9 @@
 //! node has a copy of the state, so a new coordinator knows which actions are in flight. A node can be assigned services before its
 //! disks appear, so during the node's first 30 s, a resource waits for its device before it starts.
 //!
-//! Node attributes, clone notifications and live migration use extension messages, which are wrapped in a message that earlier
-//! releases ignore. Extensions never change the state that those releases replicate. A migration appears in that state as a stop
-//! and a start, which the two nodes carry out together, so any coordinator can recover from an interrupted one. Each node owns its
-//! transient attributes and publishes them whole.
+//! Node attributes, clone notifications and live migration use extension messages. A migration appears in the
+//! replicated state as a stop and a start, which the two nodes carry out together, so any coordinator can recover from
+//! an interrupted one. Each node owns its transient attributes and publishes them whole.
 //!
 //! For fast and safe failover, two rules differ from Pacemaker:
 //!
@@ -58,8 +57,11 @@ mod coordinator;
 mod coverage;
 mod event;
 mod extension;
+mod fence_tolerance;
+mod instance_key;
 mod local_stop;
 mod notifications;
+mod notifier;
 mod persisted;
 mod plan_progress;
 mod planner_input;
@@ -70,17 +72,19 @@ mod state_machine;
 mod state_transfer;
 mod status;
 mod takeover;
+mod unguarded;
 mod wire;
 mod worker;
 
 pub use actions::{ManagerAction, RefusedRequest, Ticket};
 pub use catalog::{Catalog, CatalogError};
-pub use coverage::{GuardPlan, StopSequence, storage_methods};
+pub use coverage::{GuardPlan, StopSequence};
 pub use event::{Level, ManagerEvent};
+pub use fence_tolerance::storage_methods;
 pub use persisted::{AdminSettings, Ledger};
 pub use planner_input::{GROUP_JOIN_TIMEOUT, NodeCondition};
 pub use state_machine::{Manager, ManagerSetup, TimeAndLease};
-pub use takeover::UnguardedNodes;
+pub use unguarded::UnguardedNodes;
 
 /// The name of the group.
 pub const GROUP: &str = "services";

@@ -1,6 +1,8 @@
 //! The replicated state that all managers share. Only group events change it. It does not depend on the configuration, because nodes
 //! receive a new configuration at different times.
 
+mod extensions;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
@@ -12,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent::OcfCode;
 use crate::extension::ExtendedState;
 use crate::persisted::AdminSettings;
-use crate::takeover::UnguardedNodes;
+use crate::unguarded::UnguardedNodes;
 use crate::wire::{AdminChange, AgentFailure, ManagerMessage, ProbeResult};
 
 /// The maximum size of each table. Reports beyond it are ignored.
@@ -45,7 +47,7 @@ pub(crate) struct ReplicatedState {
     pub last_failures: BTreeMap<(String, NodeId), (AgentFailure, u64)>,
     /// The last start or stop of each resource.
     pub last_transitions: BTreeMap<String, LastTransition>,
-    /// Encoded separately, because earlier releases do not have it.
+    /// Encoded separately, after the other fields.
     #[serde(skip)]
     pub extended: ExtendedState,
     /// Encoded separately, like `extended`.

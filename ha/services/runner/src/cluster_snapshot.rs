@@ -23,12 +23,12 @@ pub(crate) struct ClusterSnapshot {
     pub text: Option<String>,
     pub is_quorate: bool,
     pub node_conditions: BTreeMap<NodeId, NodeCondition>,
-    /// [`ha_node::Node::predecessors`].
+    /// The predecessors that [`ha_node::Node::fencing`] reports.
     pub predecessors: BTreeSet<NodeId>,
     /// Nodes that were fenced without having joined, each with its fence agents. A node is powered off if all of those agents are
     /// power switches.
     pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
-    /// [`crate::fence_log::unproven_fences`].
+    /// [`unproven_fences`].
     pub unproven_fences: BTreeMap<NodeId, FenceRecord>,
     pub lease_expiry: Option<Mono>,
 }
@@ -41,7 +41,9 @@ impl ClusterSnapshot {
                           cx: &mut ha_node::Cx<'_>| {
             let condition = |one: &ha_node::api::NodeStatus| match one.standing {
                 // Its standing changes only with the next view. A member is awaited without a limit, and its stop may hang.
-                NodeStanding::Member if node.is_fenced_member(one.id) => Some((one.id, NodeCondition::Stale)),
+                NodeStanding::Member if node.fencing().is_fenced_member(one.id) => {
+                    Some((one.id, NodeCondition::Stale))
+                }
                 NodeStanding::Member => Some((one.id, NodeCondition::Member)),
                 NodeStanding::Stale => Some((one.id, NodeCondition::Stale)),
                 NodeStanding::Absent => None,
@@ -54,8 +56,11 @@ impl ClusterSnapshot {
                 report.fencing(cx, node).victims.iter().map(|victim| (victim.node, NodeCondition::Victim)),
             );
 
-            let never_joined =
-                node.fence_history().into_iter().filter(|record| !node.has_been_member(record.node));
+            let never_joined = node
+                .fencing()
+                .history()
+                .into_iter()
+                .filter(|record| !node.fencing().has_been_member(record.node));
             let fenced_at_startup = never_joined
                 .filter_map(|record| Some((record.node, power_fence_agents(node.conf(), &record)?)))
                 .collect();
@@ -67,9 +72,9 @@ impl ClusterSnapshot {
                 text: (version != known_version).then(|| node.text().to_owned()),
                 is_quorate: cluster.quorum.quorate,
                 node_conditions,
-                predecessors: node.predecessors(),
+                predecessors: node.fencing().predecessors(),
                 fenced_at_startup,
-                unproven_fences: crate::fence_log::unproven_fences(node),
+                unproven_fences: unproven_fences(node),
                 lease_expiry: node.lease_expiry(),
             }
         };
@@ -109,4 +114,20 @@ pub(crate) fn is_overloaded() -> bool {
     let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
     ["cpu", "memory", "io"].into_iter().filter_map(pressure).any(|share| share > PRESSURE_MAX)
         || load.is_some_and(|load| load > 2.0 * processors)
+}
+
+/// Returns each node's latest fence, unless it has proved that the node is off.
+fn unproven_fences(node: &ha_node::Node) -> BTreeMap<NodeId, FenceRecord> {
+    let conf = node.conf();
+    let successes = node.fencing().history().into_iter().filter(|record| record.success);
+    let mut latest: BTreeMap<_, _> = successes.map(|record| (record.node, record)).collect();
+
+    latest.retain(|id, record| match record.proof {
+        FenceProof::Acknowledged => false,
+        FenceProof::Returned => true,
+        FenceProof::Devices => {
+            conf.node(*id).is_some_and(|victim| ha_manager::storage_methods(conf, victim).next().is_some())
+        }
+    });
+    latest
 }
