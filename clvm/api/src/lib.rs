@@ -17,16 +17,15 @@ control::operations! {
     /// Writes to a device durably.
     WriteDevice = "volumes.write": DeviceRange => Done;
     /// Writes a changed VG to its devices and applies it to its active volumes. Returns the warnings.
-    Commit = "volumes.commit": CommitRequest => StringList;
-    /// Like [`Commit`], but also zeroes the start of new metadata volumes once the change has passed its checks. This is a separate
-    /// operation so that an older daemon rejects it instead of silently skipping the zeroing.
-    CommitZeroing = "volumes.commit-zeroing": ZeroingCommit => StringList;
+    Commit = "volumes.commit": CommitRequest => Vec<String>;
+    /// Like [`Commit`], but also zeroes the start of new metadata volumes once the change has passed its checks.
+    CommitZeroing = "volumes.commit-zeroing": ZeroingCommit => Vec<String>;
     /// Returns the names of the devices that active volumes use, by PV UUID.
     ListOpenPvs = "volumes.open-pvs": () => BTreeMap<String, String>;
     /// Activates volumes.
     Activate = "volumes.activate": ActivateRequest => Done;
     /// Deactivates volumes. Returns the devices that are no longer active or awaiting activation.
-    Deactivate = "volumes.deactivate": DeactivateRequest => StringList;
+    Deactivate = "volumes.deactivate": DeactivateRequest => Vec<String>;
     /// Announces all active volumes again, so that their missing device nodes and links are recreated.
     AnnounceDevices = "volumes.announce": () => Done;
     /// Starts comparing the images of an active raid.
@@ -46,26 +45,6 @@ control::operations! {
 
 /// The volume engine refused the request.
 pub const REFUSED: FailureKind = FailureKind::new("volumes");
-
-/// A reply that is a list of strings. A reply of any other form is read as an empty list, because an older daemon may send `{}`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(transparent)]
-pub struct StringList(pub Vec<String>);
-
-impl<'de> Deserialize<'de> for StringList {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<StringList, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(untagged)]
-        enum Reply {
-            List(Vec<String>),
-            Other(serde::de::IgnoredAny),
-        }
-        Ok(match Reply::deserialize(deserializer)? {
-            Reply::List(strings) => StringList(strings),
-            Reply::Other(_) => StringList::default(),
-        })
-    }
-}
 
 /// The maximum size of one [`ReadDevice`] or [`WriteDevice`].
 pub const DEVICE_IO_BYTES_MAX: u64 = 1 << 20;
@@ -125,7 +104,7 @@ pub struct CommitRequest {
     /// The device of each PV, by PV UUID: a name in the registry, or a path.
     pub devices: BTreeMap<String, String>,
     /// If the change starts a merge into an origin that is in use, defer the merge until the origin's next activation. Without this
-    /// flag, in an older daemon, or if the origin's users could outlive a failover, such a change is refused.
+    /// flag, or if the origin's users could outlive a failover, such a change is refused.
     #[serde(default)]
     pub may_defer_merge: bool,
 }
@@ -220,18 +199,17 @@ pub struct ActiveVolume {
     pub name: String,
     /// The volume's UUID.
     pub uuid: String,
-    /// The volume may also be active on other nodes. Older daemons do not report this.
+    /// The volume may also be active on other nodes.
     #[serde(default)]
     pub is_shared: bool,
     /// A description of each user that has the volume open.
     pub users: Vec<String>,
-    /// The LVs that are built on this LV. Empty if this LV has a device of its own. Older daemons do not report this, so read it
-    /// through [`ActiveVolume::upper_volumes`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub upper_volumes: Option<Vec<String>>,
+    /// The LVs that are built on this LV. Empty if this LV has a device of its own.
+    #[serde(default)]
+    pub upper_volumes: Vec<String>,
     /// The sync progress of a raid, a mirror or a move, in hundredths of a percent.
     pub sync: Option<u32>,
-    /// The positions of the images that hold all data. Older daemons do not report this.
+    /// The positions of the images that hold all data.
     #[serde(default)]
     pub current_images: Option<Vec<usize>>,
     /// How full a snapshot store or a pool is, or how much of a thin volume is allocated, in hundredths of a percent.
@@ -245,7 +223,7 @@ pub struct ActiveVolume {
     /// A health problem, such as `snapshot is invalid` or `image 1 is missing`.
     #[serde(rename = "trouble")]
     pub problem: Option<String>,
-    /// The kind of `problem`. Older daemons do not report this, so read it through [`ActiveVolume::problem`].
+    /// The kind of `problem`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble_kind")]
     pub health_problem_kind: Option<ProblemKind>,
@@ -259,11 +237,10 @@ pub struct ActiveVolume {
     /// A snapshot will be merged into this volume at its next activation.
     #[serde(default)]
     pub is_merge_deferred: bool,
-    /// The size and the logical block size of the volume's device in bytes, if the volume has a device. Older daemons do not report
-    /// this.
+    /// The size and the logical block size of the volume's device in bytes, if the volume has a device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_bytes: Option<(u64, u32)>,
-    /// The state of a thin pool. Older daemons do not report this.
+    /// The state of a thin pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<ActivePoolStatus>,
 }
@@ -277,22 +254,6 @@ pub struct ActivePoolStatus {
     pub device_ids: Vec<u32>,
     /// The discards mode in effect. `passdown` becomes `nopassdown` if the data volume does not support discards.
     pub discards: String,
-}
-
-impl ActiveVolume {
-    /// Returns the names of the LVs that are built on this LV. The list is empty if this LV has a device of its own.
-    pub fn upper_volumes(&self) -> Vec<&str> {
-        match &self.upper_volumes {
-            Some(names) => names.iter().map(String::as_str).collect(),
-            // The previous release names these LVs only in `users`, with exactly this prefix.
-            None => self.users.iter().filter_map(|user| user.strip_prefix("logical volume ")).collect(),
-        }
-    }
-
-    /// Returns the kind of the volume's health problem, or `None` if the volume is healthy.
-    pub fn problem(&self) -> Option<ProblemKind> {
-        self.health_problem_kind.or_else(|| self.problem.as_deref().map(problem_from_previous_release))
-    }
 }
 
 /// The kind of an active volume's health problem.
@@ -313,57 +274,12 @@ pub enum ProblemKind {
     Other,
 }
 
-/// Classifies a problem message from a daemon of the previous release, which sends no [`ProblemKind`]. The constants hold that
-/// release's wording, so do not update them when the current messages change.
-fn problem_from_previous_release(message: &str) -> ProblemKind {
-    const RESERVATION_CONFLICT: &str = "it is in use here";
-    const INVALID_SNAPSHOT: &str = "snapshot is invalid";
-    const POOL_FULL: &str = " full: ";
-    const MISSING: &str = " is missing";
-
-    match message {
-        INVALID_SNAPSHOT => ProblemKind::InvalidSnapshot,
-        _ if message.starts_with(RESERVATION_CONFLICT) => ProblemKind::ReservationConflict,
-        _ if message.contains(POOL_FULL) => ProblemKind::PoolFull,
-        _ if message.ends_with(MISSING) => ProblemKind::Missing,
-        _ => ProblemKind::Other,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde::de::IntoDeserializer;
     use serde::de::value::Error;
 
     use super::*;
-
-    #[test]
-    fn previous_release_messages_are_classified() {
-        for (message, kind) in [
-            ("image 1 is missing", ProblemKind::Missing),
-            ("partial: a PV is missing", ProblemKind::Missing),
-            ("snapshot is invalid", ProblemKind::InvalidSnapshot),
-            ("it is full: writes to new places fail", ProblemKind::PoolFull),
-            ("its pool invalid is full: writes to new places fail", ProblemKind::PoolFull),
-            ("its metadata are full: extend their volume", ProblemKind::PoolFull),
-            ("it is in use here, and node 2 has it", ProblemKind::ReservationConflict),
-            ("image 0 failed", ProblemKind::Other),
-        ] {
-            let volume = ActiveVolume { problem: Some(message.into()), ..ActiveVolume::default() };
-            assert_eq!(volume.problem(), Some(kind), "{message}");
-        }
-        assert_eq!(ActiveVolume::default().problem(), None);
-    }
-
-    #[test]
-    fn reported_kind_overrides_the_message() {
-        let volume = ActiveVolume {
-            problem: Some("snapshot is invalid".into()),
-            health_problem_kind: Some(ProblemKind::Other),
-            ..ActiveVolume::default()
-        };
-        assert_eq!(volume.problem(), Some(ProblemKind::Other));
-    }
 
     #[test]
     fn unknown_kind_is_accepted() {

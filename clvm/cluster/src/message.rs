@@ -45,19 +45,19 @@ pub enum VolumeTask {
         /// The step to run.
         step: BackupStep,
     },
-    /// Do nothing. A node whose release lacks the feature cannot decode this task, and so replies with an error.
+    /// Do nothing, and succeed. A node of release 0.4 sends this before it creates such a volume, and refuses
+    /// the change if a member replies with an error.
     CheckSupport(VolumeFeature),
 }
 
-/// A kind of volume whose data an earlier release could lose. Add new variants at the end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// A kind of volume that [`VolumeTask::CheckSupport`] asks about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeFeature {
-    /// The `mirror` segment type. Release 0.2 runs a mirror with a core log without recording a failed image, and copies the first
-    /// image over the second at the next activation.
+    /// The `mirror` segment type.
     Mirror,
-    /// The `raid10` segment type. In release 0.2, `vgreduce --removemissing --mirrorsonly --force` removes a degraded raid10.
+    /// The `raid10` segment type.
     Raid10,
-    /// A thin volume with an external origin. Release 0.2 lets users change the origin.
+    /// A thin volume with an external origin.
     ExternalOrigin,
 }
 

@@ -412,7 +412,7 @@ fn support_check_fails_only_for_an_unknown_feature() {
         awaiting_fence: Vec::new(),
     }));
     let known = VolumeTask::CheckSupport(VolumeFeature::Mirror).encode().unwrap();
-    assert_eq!(known, [5, 0], "release 0.2 must not know this task number");
+    assert_eq!(known, [5, 0], "release 0.4 sends these bytes");
     for (task, is_supported) in [(known, true), (vec![5, 100], false)] {
         let bytes = BroadcastMessage::Request { incarnation: 1, number: 1, task }.encode().unwrap();
         let actions = node.handle_event(&GroupEvent::Message { from: NodeId(1), bytes: bytes.into() });

@@ -9,7 +9,7 @@ use clvm_engine::api::{self, ActiveVolume, DEVICE_IO_BYTES_MAX, DeviceRange};
 use clvm_engine::hex_encoding;
 use clvm_store::Device;
 use clvm_store::discovery::UnderlyingDevices;
-use control::{CallError, ControlClient, Failure, Operation};
+use control::{CallError, ControlClient, Operation};
 use replicator_engine::PersistedConfig;
 use state::StateError;
 
@@ -55,7 +55,7 @@ pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
 pub enum DaemonState {
     /// `--driverloaded n`: the daemon was not queried.
     NotQueried,
-    /// No daemon is running, or it has no volume engine. None of Plinth's volumes is active.
+    /// No daemon is running. None of Plinth's volumes is active.
     Absent,
     /// The daemon responds.
     Running(Root),
@@ -86,9 +86,6 @@ impl DaemonState {
                 Ok((DaemonState::Unresponsive(reason), Vec::new(), Vec::new()))
             }
             Err(CallError::NoDaemon { source, .. }) if source.kind() != io::ErrorKind::PermissionDenied => {
-                Ok((DaemonState::Absent, Vec::new(), Vec::new()))
-            }
-            Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => {
                 Ok((DaemonState::Absent, Vec::new(), Vec::new()))
             }
             Err(error @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {

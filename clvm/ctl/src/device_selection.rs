@@ -189,7 +189,7 @@ impl CommandSession<'_, '_> {
         let DeviceSelection { devices, mut skipped } = self.select_devices(&daemon, &active, &registered)?;
         let mut scan = self.scan_devices(devices.clone());
         if !scan.duplicates.is_empty() && !active.is_empty() {
-            // An older daemon does not support this query. The duplicates then stay unresolved, so more operations are refused.
+            // If the query fails, the duplicates stay unresolved, so more operations are refused.
             let open: BTreeMap<String, String> =
                 tool::query::<api::ListOpenPvs>(&self.t.root).unwrap_or_default();
             self.rules.in_use =

@@ -105,7 +105,6 @@ fn warn_of_device_mismatch(session: &mut CommandSession<'_, '_>, inventory: &Inv
         return;
     }
 
-    // An older daemon does not support this query.
     let open: BTreeMap<String, String> = tool::query::<ListOpenPvs>(&session.t.root).unwrap_or_default();
     for pv in &group.pvs {
         let Some(used) = open.get(&pv.uuid.to_string()) else { continue };

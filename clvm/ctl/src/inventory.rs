@@ -107,7 +107,7 @@ impl ActivationStates {
             };
         };
 
-        let problem = active.problem();
+        let problem = active.health_problem_kind;
         LvRuntimeState {
             state: if problem == Some(ProblemKind::InvalidSnapshot) { 'I' } else { 'a' },
             is_in_sync: active.sync.is_none_or(|sync| sync >= 10_000),

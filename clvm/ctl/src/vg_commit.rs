@@ -13,7 +13,6 @@ use clvm_store::backup::{BackupCreator, MetadataBackups};
 use clvm_store::commit::{self, MetadataChange, commit_group};
 use clvm_store::zeroing::{new_metadata_volumes, zero_stripe_starts};
 use clvm_store::{ScanResult, device_mapper, system_id};
-use control::{CallError, Failure};
 
 use crate::daemon::DaemonState;
 use crate::inventory::{Inventory, VgView};
@@ -399,14 +398,7 @@ fn commit_in_daemon(
         daemon.request::<api::CommitZeroing>(&api::ZeroingCommit { commit, zero })
     };
 
-    let warnings = reply.map_err(|error| match error {
-        CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => CommandError::failed(
-            "The running node daemon is older than this command, and cannot make this change safely: run `systemctl restart plinthd` first.",
-        ),
-        other => other.into(),
-    })?;
-
-    Ok(warnings.0)
+    Ok(reply?)
 }
 
 /// Writes a change without a node daemon. Returns its warnings.

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use base::Root;
 use clvm_backup::api::{Backup, Restore};
 use clvm_backup::serve;
-use clvm_engine::VolumeError;
-use clvm_engine::api::{self, StringList};
+use clvm_engine::{VolumeError, api};
 use control::{ControlRequest, Done, Failure, Operation};
 use serde_json::Value;
 
@@ -97,10 +96,10 @@ impl VolumeService {
                 engine.write(&range).map(|()| Done {}).map_err(failure)
             }),
             api::Commit::NAME => {
-                request.serve::<api::Commit>(|commit, _| after_change(engine.commit(&commit)).map(StringList))
+                request.serve::<api::Commit>(|commit, _| after_change(engine.commit(&commit)))
             }
             api::CommitZeroing::NAME => request.serve::<api::CommitZeroing>(|change, _| {
-                after_change(engine.commit_zeroing(&change.commit, &change.zero)).map(StringList)
+                after_change(engine.commit_zeroing(&change.commit, &change.zero))
             }),
             api::Activate::NAME => request.serve::<api::Activate>(|volumes, _| {
                 let result = engine.activate_cluster_wide(&volumes);
@@ -129,7 +128,7 @@ impl VolumeService {
                 Ok(Done {})
             }),
             api::Deactivate::NAME => request.serve::<api::Deactivate>(|volumes, _| {
-                after_change(engine.deactivate_cluster_wide(&volumes)).map(StringList)
+                after_change(engine.deactivate_cluster_wide(&volumes))
             }),
             Backup::NAME => request.serve::<Backup>(|job, request| {
                 after_change(serve::backup(&engine, root, &job, &mut |socket| {

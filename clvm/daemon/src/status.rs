@@ -23,9 +23,9 @@ impl VolumeStatus {
     pub fn status_lines(all: &[ActiveVolume], path: &str) -> Vec<String> {
         let is_relevant = |active: &&ActiveVolume| {
             let Some(name) = path.strip_prefix(&format!("/dev/{}/", active.group)) else { return false };
-            let upper = active.upper_volumes();
+            let upper = &active.upper_volumes;
             let is_shown = active.metadata.is_some() || upper.is_empty();
-            is_shown && (active.name == name || upper.contains(&name))
+            is_shown && (active.name == name || upper.iter().any(|upper| upper == name))
         };
         all.iter().filter(is_relevant).map(summary).collect()
     }
@@ -105,18 +105,10 @@ mod tests {
     fn lines_about_a_thin_volume_include_its_pool() {
         let volume =
             |name: &str| ActiveVolume { group: "vg".into(), name: name.into(), ..ActiveVolume::default() };
-        let pool = ActiveVolume { metadata: Some(0), ..volume("pool") };
-        let current = ActiveVolume { upper_volumes: Some(vec!["thin".into()]), ..pool.clone() };
-        let previous_release = ActiveVolume { users: vec!["logical volume thin".into()], ..pool };
-
-        for pool in [current, previous_release] {
-            let all = [pool, volume("thin"), volume("other")];
-            assert_eq!(
-                VolumeStatus::status_lines(&all, "/dev/vg/thin"),
-                [summary(&all[0]), summary(&all[1])]
-            );
-            assert_eq!(VolumeStatus::status_lines(&all, "/dev/vg/other"), [summary(&all[2])]);
-            assert!(VolumeStatus::status_lines(&all, "/dev/vg2/thin").is_empty());
-        }
+        let pool = ActiveVolume { metadata: Some(0), upper_volumes: vec!["thin".into()], ..volume("pool") };
+        let all = [pool, volume("thin"), volume("other")];
+        assert_eq!(VolumeStatus::status_lines(&all, "/dev/vg/thin"), [summary(&all[0]), summary(&all[1])]);
+        assert_eq!(VolumeStatus::status_lines(&all, "/dev/vg/other"), [summary(&all[2])]);
+        assert!(VolumeStatus::status_lines(&all, "/dev/vg2/thin").is_empty());
     }
 }

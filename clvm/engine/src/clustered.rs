@@ -10,7 +10,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use base::lock;
-use clvm_cluster::{BackupStep, VolumeFeature};
+use clvm_cluster::BackupStep;
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::volume_lists::{self, VolumeList};
@@ -51,11 +51,6 @@ pub trait PeerNodes: Send + Sync {
     fn step(&self, volume: Uuid, step: BackupStep) -> Vec<String>;
     /// Returns this node's ID and the IDs of all members.
     fn nodes(&self) -> (u32, Vec<u32>);
-    /// Returns the IDs of the members whose release lacks a feature.
-    ///
-    /// # Errors
-    /// A member did not reply, or this node has no quorum.
-    fn nodes_without(&self, feature: VolumeFeature) -> Result<Vec<u32>, VolumeError>;
     /// Takes a volume's activation lock in exclusive or shared mode, or converts the lock if it is already held. Returns whether
     /// it was exclusive before, or `None` if it was not held.
     ///
@@ -463,8 +458,7 @@ impl VolumeEngine {
     }
 
     /// Activates volumes in a task from another node. Such a task must not wait for the VG's change lock, because the lock's holder
-    /// may be waiting for a reload that is queued behind the task. The requesting node holds the lock instead, unless it has timed out
-    /// or runs an earlier release.
+    /// may be waiting for a reload that is queued behind the task. The requesting node holds the lock instead, unless it has timed out.
     pub(crate) fn activate_in_peer_task(&self, request: &ActivateRequest) -> Result<(), VolumeError> {
         let vg = self.requested_vg(request)?;
         let _guard = self.changes.lock();

@@ -230,7 +230,6 @@ impl VolumeEngine {
         next: Option<&VolumeGroup>,
     ) -> Result<Vec<String>, VolumeError> {
         let _cluster_guard = self.lock_vg_for_change(uuid, commit.request, next)?;
-        let unchecked = next.map_or(Ok(None), |next| self.check_peer_support(commit.request, next))?;
         let mut cluster_change = ClusterChange::default();
 
         let committed = {
@@ -241,7 +240,7 @@ impl VolumeEngine {
         // Notify the other nodes even after a failure, because they may have suspended volumes. Do so without the `changes` lock:
         // another node may be changing a different VG, and this node needs the lock to reload that VG.
         let errors = self.finish_cluster_change(uuid, &cluster_change, committed.is_ok());
-        committed.map(|warnings| warnings.into_iter().chain(unchecked).chain(errors).collect())
+        committed.map(|warnings| warnings.into_iter().chain(errors).collect())
     }
 
     /// Prevents other nodes from changing the VG concurrently, if it is clustered.

@@ -218,7 +218,7 @@ impl ActiveGroup {
             let is_pool = matches!(active_lv.spec.segments.first(), Some((_, SegmentSpec::Pool(_))));
             let has_device = self.requested_lvs.contains_key(uuid) && !is_pool;
             let upper = index.above.get(uuid).filter(|_| !has_device).into_iter().flatten();
-            let upper_volumes = Some(upper.map(ToString::to_string).collect());
+            let upper_volumes = upper.map(ToString::to_string).collect();
 
             let users = match has_device {
                 true => users(&format!("/dev/{}/{name}", self.vg.name)),

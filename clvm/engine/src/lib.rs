@@ -51,7 +51,7 @@ mod maintenance;
 mod merges;
 mod mirror_faults;
 mod mirrors_and_snapshots;
-mod mixed_releases;
+
 mod ownership_loss;
 mod persisted;
 mod probes;

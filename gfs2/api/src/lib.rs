@@ -73,7 +73,7 @@ pub struct MountRequest {
     pub cache_mb: Option<u32>,
     /// `context`, `fscontext`, `defcontext` and `rootcontext`, by name.
     pub selinux: BTreeMap<String, String>,
-    /// The [`pid_namespace`] of mount.gfs2. Older versions do not send it.
+    /// The [`pid_namespace`] of mount.gfs2.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid_namespace: Option<u64>,
 }
@@ -110,8 +110,7 @@ pub enum MountProgress {
     AlreadyMounted(DeviceNumber),
     /// The device is claimed for as long as the caller stays connected to this socket.
     Claimed(PathBuf),
-    /// This path cannot be opened. The request fails with a message that begins with the path. Daemons of the previous release do not
-    /// send this report, and its clients ignore it.
+    /// This path cannot be opened. The request fails with a message that begins with the path.
     CannotOpen(String),
 }
 

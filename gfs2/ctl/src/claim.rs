@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail};
 use base::Root;
-use control::{CallError, ControlClient, Failure};
+use control::{CallError, ControlClient};
 use gfs2_fs::api::{self, ClaimRequest, MountProgress, ToolClaim};
 use gfs2_ondisk::{Superblock, text};
 
@@ -24,13 +24,12 @@ pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> anyhow::
     {
         Ok(was_checked) => was_checked,
         Err(CallError::NoDaemon { .. }) => false,
-        Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => false,
         Err(e) => bail!("{e}"),
     };
 
     if !was_checked && text(&superblock.lock_protocol).ends_with("_dlm") && root.join(CLUSTER_CONF).exists() {
         tool::output::print_stderr(format_args!(
-            "Warning: cannot check whether other nodes have {} mounted: this node has not joined its cluster, or its daemon is outdated\n",
+            "Warning: cannot check whether other nodes have {} mounted: this node has not joined its cluster\n",
             base::text::escape_unprintable(&request.device)
         ));
     }

@@ -201,14 +201,9 @@ fn requested_region_size(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -
 
 /// Returns a copy of the VG in which the images of an active raid1 are marked as current or stale, as the node daemon reports them.
 pub(super) fn with_live_state(inventory: &Inventory, group: &VolumeGroup, name: &str) -> VolumeGroup {
-    let Some(active) = group.lv(name).and_then(|lv| inventory.states.active(lv)) else {
-        return group.clone();
-    };
-
-    let is_healthy = active.sync == Some(base::percent::HUNDRED_PERCENT) && active.problem.is_none();
-    let all = || (0..convert::images(group, name).len()).collect();
-    match active.current_images.clone().or_else(|| is_healthy.then(all)) {
-        Some(current) => with_current_images(group, name, &current),
+    let active = group.lv(name).and_then(|lv| inventory.states.active(lv));
+    match active.and_then(|active| active.current_images.as_ref()) {
+        Some(current) => with_current_images(group, name, current),
         None => group.clone(),
     }
 }
@@ -270,11 +265,6 @@ fn without_images(
         Some(active) if active.sync.is_some_and(|sync| sync < base::percent::HUNDRED_PERCENT) => {
             Err(CommandError::failed(format!(
                 "Unable to extract an image of {path} while the RAID array is not in-sync: wait until Cpy%Sync is 100."
-            )))
-        }
-        Some(active) if active.problem.is_some() && active.current_images.is_none() => {
-            Err(CommandError::failed(format!(
-                "Unable to extract an image of {path}: it is degraded, and this version of plinthd does not report which image failed. Restart plinthd."
             )))
         }
         Some(_) => Ok(next),

@@ -110,7 +110,7 @@ fn merge_one_snapshot(
     if inventory
         .states
         .active(lv)
-        .is_some_and(|active| active.problem() == Some(ProblemKind::InvalidSnapshot))
+        .is_some_and(|active| active.health_problem_kind == Some(ProblemKind::InvalidSnapshot))
         || has_failed(inventory, &next, name)
     {
         return Err(CommandError::failed(format!(

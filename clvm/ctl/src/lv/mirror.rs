@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Whether `-m` without `--type` selects the `mirror` type. Options that only a raid1 can satisfy override the setting.
 ///
 /// The setting counts only in `--config`. Old lvm.conf files contain it because it was lvm2's default, and their users rely on what
-/// only a raid1 offers: degraded activation, scrubbing, use in a thin pool, and failover to a node with an older release.
+/// only a raid1 offers: degraded activation, scrubbing, and use in a thin pool.
 fn is_default_type(session: &CommandSession<'_, '_>) -> bool {
     let args = &session.args;
     let setting = "global/mirror_segtype_default";

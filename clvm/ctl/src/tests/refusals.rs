@@ -169,13 +169,14 @@ fn lvconvert_drops_the_named_images_and_never_the_last_current_one() {
         TestHost::with_vg(3, &["lvcreate -an -l1 -m2 -n three vg", "lvcreate -an -l1 -m1 -n two vg %0 %1"]);
     let synced = |name: &str| ActiveVolume { sync: Some(10_000), ..host.active("vg", name) };
 
+    let healthy = ActiveVolume { current_images: Some(vec![0, 1, 2]), ..synced("three") };
     let degraded = ActiveVolume {
         current_images: Some(vec![1]),
         problem: Some("image 0 failed".into()),
         ..synced("two")
     };
 
-    let _server = host.daemon(vec![synced("three"), degraded]);
+    let _server = host.daemon(vec![healthy, degraded]);
     host.assert_refused("lvconvert -y -m0 vg/two %2", "has no image on");
     host.assert_refused("lvconvert -y -m0 vg/three %0", "enough images");
     host.assert_refused("lvconvert -y -m0 vg/two %1", "last in-sync image");

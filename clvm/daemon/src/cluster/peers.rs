@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{NodeId, lock};
-use clvm_cluster::{BackupStep, VolumeFeature, VolumeTask};
+use base::lock;
+use clvm_cluster::{BackupStep, VolumeTask};
 use clvm_engine::{PeerNodes, VolumeError};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
@@ -91,21 +91,6 @@ impl PeerNodes for ClusterPeers {
 
     fn nodes(&self) -> (u32, Vec<u32>) {
         lock(&self.0.nodes).clone()
-    }
-
-    fn nodes_without(&self, feature: VolumeFeature) -> Result<Vec<u32>, VolumeError> {
-        let errors = self
-            .0
-            .request(&VolumeTask::CheckSupport(feature))
-            .map_err(|e| VolumeError::new(e.to_string()))?;
-
-        let (me, _) = self.nodes();
-
-        // An error from this node means that it left the cluster during the request.
-        let peer = |(node, reason): (NodeId, String)| {
-            if node.0 == me { Err(VolumeError::new(reason)) } else { Ok(node.0) }
-        };
-        errors.into_iter().map(peer).collect()
     }
 
     fn claim(

@@ -9,7 +9,7 @@ mod hung_disks;
 mod live_changes;
 mod merges;
 mod mirrors;
-mod mixed_releases;
+
 mod node;
 mod node_pair;
 mod ownership;

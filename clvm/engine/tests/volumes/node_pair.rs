@@ -56,8 +56,6 @@ pub struct MockPeer {
     other: Mutex<Weak<VolumeEngine>>,
     position: AtomicU64,
     pub is_disconnected: AtomicBool,
-    /// Whether the other node runs release 0.2.
-    pub is_outdated: AtomicBool,
     /// Whether the test delivers the reload requests itself.
     pub is_reload_delayed: AtomicBool,
     /// The volumes that were suspended on the other node.
@@ -87,13 +85,6 @@ impl PeerNodes for MockPeer {
 
     fn nodes(&self) -> (u32, Vec<u32>) {
         panic!("unexpected backup request")
-    }
-
-    fn nodes_without(&self, _: clvm_cluster::VolumeFeature) -> Result<Vec<u32>, VolumeError> {
-        match self.is_disconnected.load(Ordering::Relaxed) {
-            true => Err(VolumeError::new("node 2 is not responding")),
-            false => Ok(self.is_outdated.load(Ordering::Relaxed).then_some(2).into_iter().collect()),
-        }
     }
 
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError> {

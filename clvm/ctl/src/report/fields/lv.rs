@@ -320,7 +320,7 @@ super::field::fields! { Lv;
     "lv_check_needed" "CheckNeeded" 15 '>' "" |_| YesNo(None, "");
     "lv_merge_failed" "MergeFailed" 15 '>' "" |_| YesNo(None, "");
     "lv_snapshot_invalid" "SnapInvalid" 15 '>' "Whether a snapshot is invalid because it ran out of space"
-        |r| active_only_flag(r, "snapshot invalid", |active| active.problem() == Some(ProblemKind::InvalidSnapshot));
+        |r| active_only_flag(r, "snapshot invalid", |active| active.health_problem_kind == Some(ProblemKind::InvalidSnapshot));
     "vdo_operating_mode" "VDOOperatingMode" 0 '<' "" |_| Blank;
     "vdo_compression_state" "VDOCompressionState" 0 '<' "" |_| Blank;
     "vdo_index_state" "VDOIndexState" 0 '<' "" |_| Blank;
