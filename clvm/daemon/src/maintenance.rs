@@ -18,7 +18,7 @@ impl Maintenance {
 
         let mut running = lock(&self.0);
         if running.is_none() {
-            match volumes.start_background_worker() {
+            match MaintenanceWorker::start(volumes) {
                 Ok(worker) => *running = Some(worker),
                 Err(e) => {
                     tracing::error!(error = %e, "cannot start the volume maintenance worker; volumes are not monitored and pvmove operations will not finish");

@@ -1,51 +1,23 @@
 //! Activates clustered VGs after a boot. With `global/locking_type = 3`, their volumes are activated automatically, as with
 //! clvmd. This happens once, as soon as the node is a quorate member and has the disks.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use base::lock;
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::LvmConf;
 use clvm_store::scanner::ScanWarning;
 use clvm_store::volume_lists::{self, VolumeList};
-use serde::{Deserialize, Serialize};
-use state::Stored;
 
 use crate::api::ActivateRequest;
 use crate::clustered::local_activation_request;
+use crate::engine::VolumeEngine;
 use crate::error::VolumeError;
 use crate::group::ActivationMode;
 use crate::persisted::{PersistedGroup, PersistedVolume};
-use crate::volumes::VolumeEngine;
 
-/// The state file. It survives a daemon restart, but not a reboot.
-const STATE_FILE: &str = "/run/plinth/volumes-started.json";
 /// The retry interval after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The UUIDs of the clustered VGs that boot activation skips. For these VGs, an earlier boot activation or a command has already
-/// decided which volumes are active on this node.
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct BootActivatedGroups {
-    groups: BTreeSet<String>,
-}
-
-impl Stored for BootActivatedGroups {
-    const VERSION: u32 = 1;
-}
-
-impl BootActivatedGroups {
-    pub fn load(root: &base::Root) -> BootActivatedGroups {
-        let read = state::read(&root.join(STATE_FILE));
-        let read = read.inspect_err(|e| {
-            tracing::error!(error = %e, "cannot read the boot activation state; activating clustered volume groups as after a reboot");
-        });
-
-        read.ok().flatten().unwrap_or_default()
-    }
-}
 
 /// The state of boot activation between polls.
 #[derive(Debug, Default)]
@@ -56,134 +28,123 @@ pub struct BootActivation {
     last_failure: Option<(Instant, String)>,
 }
 
-impl VolumeEngine {
-    /// Records that a VG's activation has been decided, so that boot activation skips it.
-    pub(crate) fn mark_activation_decided(&self, vg: &VolumeGroup) {
-        let mut decided = lock(&self.boot_activated);
-        if vg.flags.has(&Flags::CLUSTERED)
-            && decided.groups.insert(vg.uuid.to_string())
-            && let Err(e) = state::write(&self.root.join(STATE_FILE), &*decided, 0o600)
-        {
-            tracing::error!(vg = %vg.name, error = %e, "cannot save the boot activation state; a restarted daemon will activate all volumes of this volume group");
-        }
-    }
-
-    fn is_activation_decided(&self, group: Uuid) -> bool {
-        let uuid = group.to_string();
-        lock(&self.boot_activated).groups.contains(&uuid)
-            || lock(&self.awaiting_reactivation).iter().any(|persisted| persisted.uuid == uuid)
-    }
-
+impl BootActivation {
     /// Runs boot activation. Call this periodically while the node is a quorate member. Returns whether the disks were scanned.
-    pub fn run_boot_activation(&self, state: &mut BootActivation) -> bool {
-        let usable = self.devices().into_iter().filter(|device| device.skip_reason.is_none());
+    pub fn poll(&mut self, engine: &VolumeEngine) -> bool {
+        let usable =
+            engine.scanner.registered_devices().into_iter().filter(|device| device.skip_reason.is_none());
         let devices = Some(usable.map(|device| device.name).collect());
         let is_retry_due =
-            state.last_failure.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
-        if devices == state.devices && !is_retry_due {
+            self.last_failure.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
+        if devices == self.devices && !is_retry_due {
             return false;
         }
 
-        state.devices = devices;
-        let failed = self.boot_activate_all().err().map(|e| e.message);
+        self.devices = devices;
+        let failed = boot_activate_all(engine).err().map(|e| e.message);
         if let Some(error) =
-            failed.as_ref().filter(|error| state.last_failure.as_ref().is_none_or(|(_, old)| old != *error))
+            failed.as_ref().filter(|error| self.last_failure.as_ref().is_none_or(|(_, old)| old != *error))
         {
             tracing::warn!(%error, "cannot activate clustered volumes yet");
         }
 
-        state.last_failure = failed.map(|error| (Instant::now(), error));
+        self.last_failure = failed.map(|error| (Instant::now(), error));
         true
     }
+}
 
-    fn boot_activate_all(&self) -> Result<(), VolumeError> {
-        let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
-        if conf.text("global/locking_type") != "3" {
-            return Ok(());
-        }
-
-        let scan = self.scan_all_devices()?;
-        let mut result = scan
-            .warnings
-            .iter()
-            .find(|warning| matches!(warning, ScanWarning::TimedOut(..) | ScanWarning::NotScanned(_)))
-            .map_or(Ok(()), |skipped| Err(VolumeError::new(skipped.to_string())));
-
-        for vg in scan.assembled.groups.iter().map(|found| &found.group) {
-            if vg.flags.has(&Flags::CLUSTERED) && !self.is_activation_decided(vg.uuid) {
-                result = local_activation_request(&scan, vg)
-                    .and_then(|request| self.boot_activate_vg(&conf, vg, &request))
-                    .and(result);
-            }
-        }
-
-        result
+fn boot_activate_all(engine: &VolumeEngine) -> Result<(), VolumeError> {
+    let conf = LvmConf::read(&engine.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
+    if conf.text("global/locking_type") != "3" {
+        return Ok(());
     }
 
-    fn boot_activate_vg(
-        &self,
-        conf: &LvmConf,
-        scanned_vg: &VolumeGroup,
-        request: &ActivateRequest,
-    ) -> Result<(), VolumeError> {
-        let _locked = self.peers_if_clustered(scanned_vg)?.map(|peers| peers.lock(scanned_vg)).transpose()?;
-        let scan = self.devices.scan(request.devices.values());
-        let Some(vg) = scan.group(scanned_vg.uuid).map(|found| &found.group) else { return Ok(()) };
+    let scan = engine.scanner.scan_all_devices()?;
+    let mut result = scan
+        .warnings
+        .iter()
+        .find(|warning| matches!(warning, ScanWarning::TimedOut(..) | ScanWarning::NotScanned(_)))
+        .map_or(Ok(()), |skipped| Err(VolumeError::new(skipped.to_string())));
 
-        // A command may have changed the VG while this thread waited for the lock.
-        if self.is_activation_decided(vg.uuid) || vg.flags.has(&Flags::EXPORTED) {
-            return Ok(());
+    for vg in scan.assembled.groups.iter().map(|found| &found.group) {
+        if vg.flags.has(&Flags::CLUSTERED) && !is_activation_decided(engine, vg.uuid) {
+            result = local_activation_request(&scan, vg)
+                .and_then(|request| boot_activate_vg(engine, &conf, vg, &request))
+                .and(result);
         }
+    }
 
-        let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST]
-            .map(|setting| VolumeList::of(conf, setting));
-        let is_selected = |(lv, is_visible): &(&LogicalVolume, bool)| {
-            let is_skipped = !clvm_store::autoactivation::is_enabled(vg)
-                || lv.flags.has(&Flags::NOAUTOACTIVATE)
-                || lv.flags.has(&Flags::ACTIVATION_SKIP);
-            *is_visible && !is_skipped && lists.iter().all(|list| list.admits(vg, lv))
-        };
+    result
+}
 
-        let volumes: Vec<String> =
-            vg.lvs.iter().zip(vg.visible()).filter(is_selected).map(|(lv, _)| lv.name.clone()).collect();
-        let degraded = conf.text("activation/activation_mode") != "complete";
-        let activate = |volumes: &[String]| {
-            self.activate(&ActivateRequest { volumes: volumes.to_vec(), degraded, ..request.clone() })
-        };
-        if volumes.is_empty() || activate(&volumes).is_ok() {
-            self.mark_activation_decided(vg);
-            return Ok(());
-        }
+fn boot_activate_vg(
+    engine: &VolumeEngine,
+    conf: &LvmConf,
+    scanned_vg: &VolumeGroup,
+    request: &ActivateRequest,
+) -> Result<(), VolumeError> {
+    let _locked =
+        engine.cluster.peers_if_clustered(scanned_vg)?.map(|peers| peers.lock(scanned_vg)).transpose()?;
+    let scan = engine.devices.scan(request.devices.values());
+    let Some(vg) = scan.group(scanned_vg.uuid).map(|found| &found.group) else { return Ok(()) };
 
-        // Skip volumes that are exclusively active on another node. If a volume's disk is missing, retry the volume later, as
-        // after a daemon restart.
-        let mut pending = PersistedGroup::new(vg, request.devices.clone());
-        for lv in volumes.iter().filter_map(|name| vg.lv(name)) {
-            match activate(std::slice::from_ref(&lv.name)) {
-                Ok(()) => {}
-                Err(e) if e.is_busy => {
-                    tracing::info!(error = %e, "not activating a busy volume on this node");
-                }
-                Err(e) => {
-                    let mode = ActivationMode { degraded, ..ActivationMode::default() };
-                    pending.volumes.push(PersistedVolume {
-                        name: lv.name.clone(),
-                        uuid: lv.uuid.to_string(),
-                        mode,
-                    });
+    // A command may have changed the VG while this thread waited for the lock.
+    if is_activation_decided(engine, vg.uuid) || vg.flags.has(&Flags::EXPORTED) {
+        return Ok(());
+    }
 
-                    pending.reason = e.message;
-                }
+    let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST]
+        .map(|setting| VolumeList::of(conf, setting));
+    let is_selected = |(lv, is_visible): &(&LogicalVolume, bool)| {
+        let is_skipped = !clvm_store::autoactivation::is_enabled(vg)
+            || lv.flags.has(&Flags::NOAUTOACTIVATE)
+            || lv.flags.has(&Flags::ACTIVATION_SKIP);
+        *is_visible && !is_skipped && lists.iter().all(|list| list.admits(vg, lv))
+    };
+
+    let volumes: Vec<String> =
+        vg.lvs.iter().zip(vg.visible()).filter(is_selected).map(|(lv, _)| lv.name.clone()).collect();
+    let degraded = conf.text("activation/activation_mode") != "complete";
+    let activate = |volumes: &[String]| {
+        engine.activate(&ActivateRequest { volumes: volumes.to_vec(), degraded, ..request.clone() })
+    };
+    if volumes.is_empty() || activate(&volumes).is_ok() {
+        engine.decided.insert(vg);
+        return Ok(());
+    }
+
+    // Skip volumes that are exclusively active on another node. If a volume's disk is missing, retry the volume later, as
+    // after a daemon restart.
+    let mut pending = PersistedGroup::new(vg, request.devices.clone());
+    for lv in volumes.iter().filter_map(|name| vg.lv(name)) {
+        match activate(std::slice::from_ref(&lv.name)) {
+            Ok(()) => {}
+            Err(e) if e.is_busy => {
+                tracing::info!(error = %e, "not activating a busy volume on this node");
+            }
+            Err(e) => {
+                let mode = ActivationMode { degraded, ..ActivationMode::default() };
+                pending.volumes.push(PersistedVolume {
+                    name: lv.name.clone(),
+                    uuid: lv.uuid.to_string(),
+                    mode,
+                });
+
+                pending.reason = e.message;
             }
         }
-
-        if !pending.volumes.is_empty() {
-            tracing::warn!(vg = %vg.name, error = %pending.reason, "cannot activate some volumes yet; retrying");
-            lock(&self.awaiting_reactivation).push(pending);
-            self.save();
-        }
-
-        self.mark_activation_decided(vg);
-        Ok(())
     }
+
+    if !pending.volumes.is_empty() {
+        tracing::warn!(vg = %vg.name, error = %pending.reason, "cannot activate some volumes yet; retrying");
+        engine.waiting.add(pending);
+        engine.save();
+    }
+
+    engine.decided.insert(vg);
+    Ok(())
+}
+
+fn is_activation_decided(engine: &VolumeEngine, group: Uuid) -> bool {
+    engine.decided.contains(group) || engine.waiting.has_group(group)
 }

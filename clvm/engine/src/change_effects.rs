@@ -8,8 +8,6 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::convert::images;
 use clvm_volume::mirror::MirrorParts;
 
-use crate::legacy_mirrors::converted_mirrors;
-
 /// Returns the pools whose metadata LV a change sets, replaces or removes, together with those metadata LVs.
 pub(crate) fn changed_pool_parts(before: &VolumeGroup, next: &VolumeGroup) -> BTreeSet<Uuid> {
     let pairs = |group: &VolumeGroup| -> BTreeSet<[Uuid; 2]> {
@@ -158,4 +156,17 @@ pub fn remapped_lvs(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     }
 
     old.lvs.iter().filter(|lv| moved.contains(&lv.name.as_str())).map(|lv| lv.uuid).collect()
+}
+
+/// Returns the mirrors whose images or log a change adds or removes, including the LVs that become or cease to be mirrors.
+fn converted_mirrors(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
+    let members = |group: &VolumeGroup, lv: &LogicalVolume| {
+        MirrorParts::of(group, lv).map(|parts| parts.all().map(|part| part.uuid).collect::<Vec<_>>())
+    };
+    let after = next.by_uuid();
+    let is_converted = |lv: &&LogicalVolume| {
+        after.get(&lv.uuid).is_some_and(|new| members(before, lv) != members(next, new))
+    };
+
+    before.lvs.iter().filter(is_converted).map(|lv| lv.uuid).collect()
 }

@@ -1,5 +1,6 @@
 //! The engine's error type. Its message says what failed and what to do.
 
+use base::invariant::Violation;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::ScanResult;
 use clvm_store::scanner::DuplicatePv;
@@ -50,11 +51,26 @@ impl VolumeError {
             group.name
         ))
     }
+
+    /// The refusal to activate a VG with the same name as the VG `active`, because their devices would have
+    /// the same names.
+    pub(crate) fn name_in_use(active: &VolumeGroup) -> VolumeError {
+        VolumeError::busy(format!(
+            "another volume group named {} (UUID {}) has active volumes",
+            active.name, active.uuid
+        ))
+    }
 }
 
 impl From<VgChangeError> for VolumeError {
     fn from(refusal: VgChangeError) -> VolumeError {
         VolumeError::new(refusal.to_string())
+    }
+}
+
+impl From<Violation> for VolumeError {
+    fn from(violation: Violation) -> VolumeError {
+        VolumeError::new(violation.to_string())
     }
 }
 

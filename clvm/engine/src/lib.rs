@@ -9,6 +9,18 @@
 //!                       ResyncThread: resyncs and merges   MaintenanceWorker: completes moves, handles PVs that appear late
 //! ```
 //!
+//! The engine consists of parts that own their state:
+//!
+//! | part | what it owns |
+//! |---|---|
+//! | `ActiveGroups` | the VGs with active volumes, and their invariants |
+//! | `WaitingVolumes` | the volumes that wait to be reactivated, and the state file |
+//! | `PvDevices`, `VgScanner` | open PVs; which devices are scanned, and who owns a VG |
+//! | `VolumeUsers`, `RetainedNames` | who uses a volume, and under which name |
+//! | `ClusterLocks`, `RemoteSuspensions` | the locks of clustered VGs; volumes that another node has suspended |
+//! | `Reservations` | the protection of VGs that are not clustered, but on shared disks |
+//! | `BackupTable` | the snapshots of running backups |
+//!
 //! # Special cases
 //!
 //! A change that spans two groups or a PV's label (`vgsplit`, `vgmerge`, a new UUID) needs several commits. The first commit stores
@@ -35,46 +47,53 @@
 //!   release could replay it after a failover.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod autoextend;
+mod active_groups;
+mod autoextend_policies;
 pub mod backup_restore;
+mod backup_snapshots;
 mod boot_activation;
 mod change_effects;
+mod cluster_locks;
 mod clustered;
-mod commit;
 mod components;
+mod decided_groups;
 mod devices;
+mod engine;
 mod error;
 mod group;
 pub mod hex_encoding;
-mod legacy_mirrors;
+mod host;
 mod maintenance;
 mod merges;
 mod mirror_faults;
+mod mirror_segments;
 mod mirrors_and_snapshots;
+mod open_pv;
+mod remote_suspensions;
+mod users;
+mod volume_status;
+mod waiting_volumes;
 
-mod ownership_loss;
 mod persisted;
 mod probes;
 mod raid_changes;
-mod reactivation;
-mod replicated_pvs;
 mod reservations;
 mod resync_thread;
 mod retained_names;
 mod scanning;
-mod scrub;
 mod spec;
 mod table_builder;
 mod table_swap;
 mod thin_pools;
-mod volumes;
 
 pub use boot_activation::BootActivation;
 pub use change_effects::{alters_locks_or_export, destructively_changed_lvs, remapped_lvs};
-pub use clustered::{PeerNodes, can_be_shared, is_clustered};
+pub use cluster_locks::PeerNodes;
+pub use clustered::{can_be_shared, is_clustered};
 pub use clvm_api as api;
+pub use engine::VolumeEngine;
 pub use error::{HostError, JoinError, VolumeError};
+pub use host::{ReplicatedDevice, VolumeHost};
 pub use maintenance::MaintenanceWorker;
 pub use persisted::{STATE_FILE, persisted_active_lvs, record_offline_commit};
 pub use retained_names::deactivate_persisted;
-pub use volumes::{ReplicatedDevice, VolumeEngine, VolumeHost};

@@ -79,7 +79,7 @@ impl PersistedGroup {
         let volume = |(uuid, mode): (&clvm_metadata::Uuid, &ActivationMode)| {
             let lv = *by_uuid.get(uuid)?;
             // Skip the snapshot stores of backups, because a backup ends when the daemon exits.
-            crate::backup_restore::backup_source_uuid(lv).is_none().then(|| PersistedVolume {
+            crate::backup_snapshots::backup_source_uuid(lv).is_none().then(|| PersistedVolume {
                 name: lv.name.clone(),
                 uuid: uuid.to_string(),
                 mode: *mode,
@@ -211,4 +211,13 @@ pub(crate) fn remove_volumes(root: &Root, group: &VolumeGroup, volumes: &[String
 
     groups.retain(|persisted| !persisted.volumes.is_empty());
     if groups == saved { Ok(()) } else { save(root, groups, &[]) }
+}
+
+/// The UUIDs of volumes, by device name.
+pub(crate) type VolumeNames = BTreeMap<String, String>;
+
+/// Returns the names of the volumes in `groups`.
+pub(crate) fn names_in(groups: &[PersistedGroup]) -> VolumeNames {
+    let names = groups.iter().flat_map(|group| group.device_names().zip(&group.volumes));
+    names.map(|(name, volume)| (name, volume.uuid.clone())).collect()
 }

@@ -10,8 +10,8 @@ use clvm_metadata::label::{LABEL_SECTORS_MAX, Label};
 use clvm_metadata::{SECTOR_BYTES, Uuid};
 use health::{FailureScope, InFlight, Probe, ProbeSubject};
 
-use crate::devices::{OpenPv, address};
 use crate::group::ActiveGroup;
+use crate::open_pv::{OpenPv, address};
 
 /// The stall timeout of a change. It exceeds the time that a change may spend waiting for another node to be fenced.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);

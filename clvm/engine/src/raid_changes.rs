@@ -1,17 +1,18 @@
-//! Checks a change to a raid's images against the running raid. An image can fail after a command has planned the change, for example
-//! while the command waits for confirmation.
+//! Checks a change to the images of a raid or mirror against the running device. An image can fail after a
+//! command has planned the change, for example while the command waits for confirmation.
 
 use clvm_map::mirror::ImageState;
-use clvm_metadata::vg::{Segment, SegmentArea, SegmentKind};
+use clvm_metadata::vg::{Flags, Segment, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_volume::mapping;
 use clvm_volume::mirror::MirrorParts;
+use clvm_volume::pvmove::abort_moves_of;
 
 use crate::error::VolumeError;
-use crate::legacy_mirrors::has_needed_images;
 use crate::mirrors_and_snapshots::ImageSet;
 
 /// Returns the PV, the first extent and the length of each segment. PVs are named by UUID, because a change can renumber them.
-pub(crate) fn extents(vg: &VolumeGroup, lv: &LogicalVolume) -> Vec<Option<(Uuid, u32, u32)>> {
+fn extents(vg: &VolumeGroup, lv: &LogicalVolume) -> Vec<Option<(Uuid, u32, u32)>> {
     let locate = |segment: &Segment| match segment.areas().first()? {
         SegmentArea::Pv { pv, extent } => Some((vg.pvs.get(*pv)?.uuid, *extent, segment.extent_count)),
         _ => None,
@@ -20,7 +21,7 @@ pub(crate) fn extents(vg: &VolumeGroup, lv: &LogicalVolume) -> Vec<Option<(Uuid,
 }
 
 /// Whether `next` turns `image` into an LV that `before` does not have.
-pub(crate) fn is_split_off(before: &VolumeGroup, next: &VolumeGroup, image: &LogicalVolume) -> bool {
+fn is_split_off(before: &VolumeGroup, next: &VolumeGroup, image: &LogicalVolume) -> bool {
     let is_new = |lv: &LogicalVolume| before.lvs.iter().all(|old| old.uuid != lv.uuid);
     next.lvs.iter().any(|lv| lv.segments == image.segments && is_new(lv))
 }
@@ -78,4 +79,44 @@ pub(crate) fn check_images_in_sync(
     }
 
     Ok(())
+}
+
+/// Whether the images that `next` relies on have the mirror's data: the one that becomes the resync source or the linear LV, one
+/// that is split off, and all images of a new raid1.
+fn has_needed_images(
+    (before, old): (&VolumeGroup, &MirrorParts<'_>),
+    (next, new): (&VolumeGroup, &LogicalVolume),
+    running: &ImageSet,
+) -> bool {
+    let status = running.mirror.progress();
+    let remains = |image: &LogicalVolume| next.lvs.iter().any(|lv| lv.uuid == image.uuid);
+    let first = MirrorParts::of(next, new).map(|parts| parts.images[0].uuid);
+
+    if old.images.iter().all(|image| remains(image)) {
+        return first == Some(old.images[0].uuid) || status.is_done();
+    }
+
+    let states = || old.images.iter().copied().zip(status.images.iter().copied());
+    let is_gone =
+        |pv: &Uuid| next.pvs.iter().all(|other| other.uuid != *pv || other.flags.has(&Flags::MISSING));
+    let has_source = states().any(|(image, state)| {
+        state == ImageState::InSync && !mapping::pvs(before, &image.name).iter().any(is_gone)
+    });
+
+    let is_first = |image: &LogicalVolume| match first {
+        Some(first) => image.uuid == first,
+        // The removal of a failed image also aborts a pvmove of the mirror.
+        None => abort_moves_of(before, &image.name).is_ok_and(|settled| {
+            settled.lv(&image.name).is_some_and(|image| extents(next, new) == extents(&settled, image))
+        }),
+    };
+
+    // Without the source, the user can salvage an image that is not in sync. The commands require `-ff` for that.
+    let is_usable = |image: &LogicalVolume, state: ImageState| {
+        state == ImageState::InSync
+            || state == ImageState::Recovering && !has_source && !image.flags.has(&Flags::REBUILD)
+    };
+
+    states().any(|(image, state)| is_first(image) && is_usable(image, state))
+        && states().all(|(image, state)| state == ImageState::InSync || !is_split_off(before, next, image))
 }

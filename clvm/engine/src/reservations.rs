@@ -6,9 +6,9 @@
 //! The protection uses cluster-wide reservations. Every node derives a reservation's name from the volume's UUID and its disk's
 //! cluster-wide name. The UUID alone is not enough, because copies of a disk have the same UUIDs.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
@@ -18,11 +18,13 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::ScanResult;
 use clvm_volume::{component, external_origin, mapping, snapshot};
 
+use crate::active_groups::ActiveGroups;
 use crate::change_effects::{alters_locks_or_export, remapped_lvs};
+use crate::devices::PvDevices;
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
+use crate::host::VolumeHost;
 use crate::table_swap::DesiredGroup;
-use crate::volumes::VolumeEngine;
 
 /// How long to wait for another node to finish writing a VG's metadata.
 const METADATA_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,7 +33,7 @@ const METADATA_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) type ReservationMap = BTreeMap<String, String>;
 
 /// The reservations that a change needs. Dropping the guard releases each reservation that no active volume needs.
-pub(crate) struct ReservationGuard<'v>(&'v VolumeEngine, ReservationMap);
+pub(crate) struct ReservationGuard<'v>(&'v Reservations, ReservationMap);
 
 impl Drop for ReservationGuard<'_> {
     fn drop(&mut self) {
@@ -51,7 +53,25 @@ fn exclusive_unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g Logical
     pool.or_else(origin).and_then(|name| vg.lv(name)).unwrap_or(lv)
 }
 
-impl VolumeEngine {
+/// Takes and releases the reservations of this node.
+pub(crate) struct Reservations {
+    host: Arc<dyn VolumeHost>,
+    devices: Arc<PvDevices>,
+    groups: Arc<ActiveGroups>,
+    /// The reservations that another node holds although their volumes are active here. Each name maps to the
+    /// volume and a message that names the holder.
+    conflicts: Mutex<BTreeMap<String, (String, String)>>,
+}
+
+impl Reservations {
+    pub fn new(
+        host: Arc<dyn VolumeHost>,
+        devices: Arc<PvDevices>,
+        groups: Arc<ActiveGroups>,
+    ) -> Reservations {
+        Reservations { host, devices, groups, conflicts: Mutex::default() }
+    }
+
     /// Returns the reservations for LVs of a VG. `device` maps each PV to its device name.
     fn reservations_for(
         &self,
@@ -82,7 +102,7 @@ impl VolumeEngine {
     }
 
     /// Returns the reservations that an active VG needs.
-    pub(crate) fn required_reservations(&self, group: &ActiveGroup) -> ReservationMap {
+    pub fn required_reservations(&self, group: &ActiveGroup) -> ReservationMap {
         let lvs: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
         self.reservations_for(&group.vg, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
     }
@@ -92,7 +112,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// Another node is using one of the volumes.
-    pub(crate) fn reserve_new(
+    pub fn reserve_new(
         &self,
         group: &ActiveGroup,
         desired: &DesiredGroup,
@@ -110,7 +130,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// Another node is using one of the volumes.
-    pub(crate) fn reserve_changed(
+    pub fn reserve_changed(
         &self,
         scan: &ScanResult,
         before: Option<&VolumeGroup>,
@@ -131,7 +151,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// One of those volumes is active, on this node or on another.
-    pub(crate) fn reserve_transfer(
+    pub fn reserve_transfer(
         &self,
         scan: &ScanResult,
         next: Option<&VolumeGroup>,
@@ -142,7 +162,7 @@ impl VolumeEngine {
         };
 
         let moving = clvm_volume::transfer::moving_lvs(source, &source.pvs_also_in(next));
-        for group in lock(&self.groups).iter().filter(|group| group.vg.uuid == source.uuid) {
+        for group in self.groups.view().iter().filter(|group| group.vg.uuid == source.uuid) {
             if let Some(lv) = moving.iter().find(|lv| group.objects.active_lv(lv.uuid).is_some()) {
                 return Err(VolumeError::busy(format!(
                     "Logical volume {}/{} must be inactive.",
@@ -162,7 +182,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// Another node holds the reservation for too long, or the cluster cannot be reached.
-    pub(crate) fn reserve_metadata_write(
+    pub fn reserve_metadata_write(
         &self,
         scan: &ScanResult,
         uuid: Uuid,
@@ -185,7 +205,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// Another node holds one of the reservations. The reservations that this call has already acquired are released.
-    pub(crate) fn reserve(&self, reservations: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
+    fn reserve(&self, reservations: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
         let reserved = ReservationGuard(self, reservations);
         for (name, volume) in &reserved.1 {
             let result = self.host.reserve(name, Duration::ZERO);
@@ -195,37 +215,37 @@ impl VolumeEngine {
     }
 
     /// Releases each of `reservations` that no active volume needs.
-    pub(crate) fn release_unneeded(&self, reservations: &ReservationMap) {
+    pub fn release_unneeded(&self, reservations: &ReservationMap) {
         if reservations.is_empty() {
             return;
         }
 
-        let groups = lock(&self.groups).clone();
+        let groups = self.groups.all();
         let needed: Vec<ReservationMap> =
             groups.iter().map(|group| self.required_reservations(group)).collect();
         let is_needed = |name: &&String| needed.iter().any(|reservations| reservations.contains_key(*name));
         for name in reservations.keys().filter(|name| !is_needed(name)) {
             self.host.release_reservation(name);
-            lock(&self.reservation_conflicts).remove(name);
+            lock(&self.conflicts).remove(name);
         }
     }
 
     /// Takes the reservations of all active volumes, for a node that has joined or rejoined its cluster. This may wait for other
     /// nodes.
-    pub(crate) fn renew_reservations(self: &Arc<Self>, is_renewing_reservations: &Arc<AtomicBool>) {
-        let groups = lock(&self.groups).clone();
+    pub fn renew_reservations(self: &Arc<Self>, is_renewing_reservations: &Arc<AtomicBool>) {
+        let groups = self.groups.all();
         let reservations: ReservationMap =
             groups.iter().flat_map(|group| self.required_reservations(group)).collect();
         if reservations.is_empty() || is_renewing_reservations.swap(true, Ordering::AcqRel) {
             return;
         }
 
-        let volumes = Arc::clone(self);
+        let this = Arc::clone(self);
         let is_renewing = Arc::clone(is_renewing_reservations);
         let started = task::detach("volumes-renew", move || {
             for (name, volume) in &reservations {
-                let result = volumes.host.reserve(name, Duration::ZERO);
-                let mut conflicts = lock(&volumes.reservation_conflicts);
+                let result = this.host.reserve(name, Duration::ZERO);
+                let mut conflicts = lock(&this.conflicts);
 
                 match result {
                     Ok(()) => drop(conflicts.remove(name)),
@@ -238,7 +258,7 @@ impl VolumeEngine {
                 }
             }
 
-            volumes.release_unneeded(&reservations);
+            this.release_unneeded(&reservations);
             is_renewing.store(false, Ordering::Release);
         });
 
@@ -246,5 +266,10 @@ impl VolumeEngine {
             tracing::error!(error = %e, "cannot start a thread to renew volume reservations");
             is_renewing_reservations.store(false, Ordering::Release);
         }
+    }
+
+    /// Returns a message for each active volume whose reservation another node holds, by `VG/LV`.
+    pub fn conflicts(&self) -> HashMap<String, String> {
+        lock(&self.conflicts).values().cloned().collect()
     }
 }

@@ -5,28 +5,29 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 use base::{Root, lock};
 use clvm_metadata::{Uuid, VolumeGroup};
 use serde::{Deserialize, Serialize};
 use state::StateError;
 
+use crate::active_groups::ActiveGroups;
+use crate::devices::PvDevices;
 use crate::error::VolumeError;
-use crate::persisted::{self, PersistedGroup};
-use crate::volumes::VolumeEngine;
+use crate::host::VolumeHost;
+use crate::persisted::{self, VolumeNames, names_in};
+use crate::waiting_volumes::WaitingVolumes;
 
 /// Like the state file of active volumes, this file does not survive a reboot.
 const STATE_FILE: &str = "/run/plinth/volume-names.json";
 
-/// The UUIDs of volumes, by device name.
-pub(crate) type VolumeNames = BTreeMap<String, String>;
-
 #[derive(Serialize, Deserialize)]
-struct RetainedNames {
+struct SavedNames {
     names: VolumeNames,
 }
 
-impl state::Stored for RetainedNames {
+impl state::Stored for SavedNames {
     const VERSION: u32 = 1;
 }
 
@@ -44,17 +45,12 @@ fn reassigned<'k>(
     known.iter().filter(|(name, uuid)| next.get(*name).is_some_and(|new| new != *uuid))
 }
 
-fn names_in(groups: &[PersistedGroup]) -> VolumeNames {
-    let names = groups.iter().flat_map(|group| group.device_names().zip(&group.volumes));
-    names.map(|(name, volume)| (name, volume.uuid.clone())).collect()
-}
-
 /// Adds the saved names to `names`, and saves the result.
 fn merge_with_saved(root: &Root, names: &mut VolumeNames) -> Result<(), StateError> {
     let path = root.join(STATE_FILE);
-    let saved = state::read::<RetainedNames>(&path)?.map(|saved| saved.names).unwrap_or_default();
+    let saved = state::read::<SavedNames>(&path)?.map(|saved| saved.names).unwrap_or_default();
     names.extend(saved.clone());
-    if *names == saved { Ok(()) } else { state::write(&path, &RetainedNames { names: names.clone() }, 0o600) }
+    if *names == saved { Ok(()) } else { state::write(&path, &SavedNames { names: names.clone() }, 0o600) }
 }
 
 /// Deactivates volumes while no daemon runs, so that the next daemon does not activate them again. Their names are retained, because
@@ -67,35 +63,52 @@ pub fn deactivate_persisted(root: &Root, group: &VolumeGroup, volumes: &[String]
     persisted::remove_volumes(root, group, volumes)
 }
 
-impl VolumeEngine {
-    /// The names that the volumes had before they began to wait for their reactivation.
-    fn waiting_names(&self) -> VolumeNames {
-        names_in(&lock(&self.awaiting_reactivation))
+/// The former names of volumes that LUNs or replicas still refer to.
+pub(crate) struct RetainedNames {
+    root: Root,
+    host: Arc<dyn VolumeHost>,
+    devices: Arc<PvDevices>,
+    groups: Arc<ActiveGroups>,
+    waiting: Arc<WaitingVolumes>,
+    names: Mutex<VolumeNames>,
+}
+
+impl RetainedNames {
+    pub fn new(
+        root: Root,
+        host: Arc<dyn VolumeHost>,
+        devices: Arc<PvDevices>,
+        groups: Arc<ActiveGroups>,
+        waiting: Arc<WaitingVolumes>,
+    ) -> RetainedNames {
+        RetainedNames { root, host, devices, groups, waiting, names: Mutex::default() }
     }
 
     /// Loads the names that the previous daemon has retained, and adds those of its active volumes.
-    pub(crate) fn restore_retained_names(&self) {
-        let mut names = self.waiting_names();
+    pub fn restore(&self) {
+        let mut names = self.waiting.former_names();
         if let Err(e) = merge_with_saved(&self.root, &mut names) {
             tracing::error!(error = %e, "cannot restore the former names of volumes; check the paths of LUNs and replicas");
         }
 
-        *lock(&self.retained_names) = names;
+        *lock(&self.names) = names;
     }
 
     /// Refuses a change to `vg` that gives the name of a LUN's or a replica's volume to another volume. Removes the block devices that
     /// wait for another volume with one of the names in `next`.
-    pub(crate) fn claim_names(&self, vg: &VolumeGroup, next: &VolumeNames) -> Result<(), VolumeError> {
-        let retained = lock(&self.retained_names).clone();
+    pub fn claim_names(&self, vg: &VolumeGroup, next: &VolumeNames) -> Result<(), VolumeError> {
+        let retained = lock(&self.names).clone();
         for (name, uuid) in reassigned(&retained, next) {
             // A replica may get a replacement for its removed volume, because it finds no metadata there.
             let is_renamed = || {
                 let has_volume = |vg: &VolumeGroup| vg.lvs.iter().any(|lv| lv.uuid.to_string() == *uuid);
                 has_volume(vg)
-                    || lock(&self.groups)
+                    || self
+                        .groups
+                        .view()
                         .iter()
                         .any(|other| other.vg.uuid != vg.uuid && has_volume(&other.vg))
-                    || self.waiting_names().values().any(|waiting| waiting == uuid)
+                    || self.waiting.former_names().values().any(|waiting| waiting == uuid)
             };
 
             let replica = || self.host.replica_with_path(name).filter(|_| is_renamed());
@@ -107,7 +120,7 @@ impl VolumeEngine {
             }
         }
 
-        let waiting = self.waiting_names();
+        let waiting = self.waiting.former_names();
         for (name, _) in
             reassigned(&waiting, next).filter(|(name, _)| self.devices.registry().get(name).is_none())
         {
@@ -124,20 +137,20 @@ impl VolumeEngine {
     }
 
     /// Records the names that a change has removed although a LUN or a replica uses them.
-    pub(crate) fn update_retained_names(&self, mut before: VolumeNames, after: &VolumeNames) {
+    pub fn update_retained_names(&self, mut before: VolumeNames, after: &VolumeNames) {
         let is_used = |name: &str| {
             self.host.lun_with_path(name).or_else(|| self.host.replica_with_path(name)).is_some()
         };
         before.retain(|name, _| !after.contains_key(name) && is_used(name));
 
-        let mut retained = lock(&self.retained_names);
+        let mut retained = lock(&self.names);
         let mut names = retained.clone();
         names.retain(|name, _| !after.contains_key(name));
         names.extend(before);
 
         if names != *retained {
             retained.clone_from(&names);
-            if let Err(e) = state::write(&self.root.join(STATE_FILE), &RetainedNames { names }, 0o600) {
+            if let Err(e) = state::write(&self.root.join(STATE_FILE), &SavedNames { names }, 0o600) {
                 tracing::error!(error = %e, "cannot save the former names of volumes");
             }
         }

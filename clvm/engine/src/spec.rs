@@ -2,14 +2,12 @@
 
 use clvm_metadata::vg::{Flags, Raid, Snapshot};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
-use clvm_volume::VgChangeError;
 use clvm_volume::convert::is_placeholder;
-use clvm_volume::external_origin;
 use clvm_volume::mapping::{self, AreaStart, MappingTarget};
-use clvm_volume::mirror::MirrorParts;
+use clvm_volume::mirror::{MirrorParts, is_lost};
+use clvm_volume::{VgChangeError, external_origin};
 
 use crate::error::VolumeError;
-use crate::legacy_mirrors::MirrorSpec;
 use crate::thin_pools::PoolSpec;
 
 /// The start of an area: a PV or LV, and a byte offset.
@@ -386,4 +384,71 @@ fn check_own_pvs_present(
     }
 
     Ok(())
+}
+
+/// A mirror.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MirrorSpec {
+    pub region_bytes: u64,
+    pub is_synced: bool,
+    pub images: Vec<PartSpec>,
+    /// `None` for a core log.
+    pub log: Option<PartSpec>,
+}
+
+/// An image or the log of a mirror.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PartSpec {
+    pub lv: Uuid,
+    /// All its PVs are present.
+    pub is_present: bool,
+    /// The VG was changed while one of its PVs was missing, so it may have missed writes by lvm2.
+    pub was_missing: bool,
+    /// The image must be rebuilt.
+    pub is_new: bool,
+}
+
+impl MirrorSpec {
+    pub fn of(
+        group: &VolumeGroup,
+        lv: &LogicalVolume,
+        parts: &MirrorParts<'_>,
+        is_present: &IsPvPresentFn<'_>,
+    ) -> MirrorSpec {
+        let part = |lv: &LogicalVolume| PartSpec {
+            lv: lv.uuid,
+            is_present: mapping::pvs(group, &lv.name).into_iter().all(is_present),
+            was_missing: is_lost(group, lv),
+            is_new: lv.flags.has(&Flags::REBUILD),
+        };
+        MirrorSpec {
+            region_bytes: bytes_of(parts.region_size.into()),
+            is_synced: lv.flags.has(&Flags::NOTSYNCED),
+            images: parts.images.iter().copied().map(part).collect(),
+            log: parts.log.map(part),
+        }
+    }
+
+    /// Returns the specification without the fields that matter only when the mirror starts.
+    pub fn identity(&self) -> MirrorSpec {
+        let part = |part: &PartSpec| PartSpec { was_missing: false, is_new: false, ..*part };
+        let images = self.images.iter().map(part).collect();
+        let log = self.log.as_ref().map(part);
+        MirrorSpec { is_synced: false, images, log, ..*self }
+    }
+
+    /// Returns the LVs that the mirror is stacked on.
+    pub fn present_lvs(&self) -> impl Iterator<Item = Uuid> {
+        self.images.iter().chain(&self.log).filter(|part| part.is_present).map(|part| part.lv)
+    }
+
+    /// Like [`MirrorSpec::present_lvs`], but looks the LVs up in `group`.
+    pub fn present_lvs_in<'g>(&self, group: &'g VolumeGroup) -> impl Iterator<Item = &'g LogicalVolume> {
+        self.present_lvs().filter_map(|uuid| group.lvs.iter().find(|lv| lv.uuid == uuid))
+    }
+
+    /// Whether every image has extents on a missing PV.
+    pub fn has_no_complete_image(&self) -> bool {
+        self.images.iter().all(|image| !image.is_present)
+    }
 }

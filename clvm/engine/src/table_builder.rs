@@ -10,10 +10,10 @@ use clvm_metadata::Uuid;
 use clvm_snapshot::{CowStore, MergingOrigin, OriginDevice, SnapshotDevice};
 use clvm_thin::{ExternalOrigin, ThinVolume};
 
-use crate::devices::OpenPv;
 use crate::error::VolumeError;
 use crate::group::{ActiveLv, GroupObjects, ThinDevice};
 use crate::mirrors_and_snapshots::{ActiveMerge, ImageSet, SnapshotLayer, open_store, read_log};
+use crate::open_pv::OpenPv;
 use crate::resync_thread::{ResyncHandle, ResyncThread};
 use crate::spec::{AreaLocation, CowStoreSpec, LegSpec, LvSpec, RaidSpec, SegmentSpec, SnapshotRole};
 use crate::thin_pools::{ActivePool, PoolSpec};

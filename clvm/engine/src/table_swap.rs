@@ -12,10 +12,10 @@ use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_snapshot::MergingOrigin;
 use reactor::BlockingDevice;
 
-use crate::devices::OpenPv;
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup, GroupObjects};
 use crate::mirrors_and_snapshots::ImageSet;
+use crate::open_pv::OpenPv;
 use crate::resync_thread::{ResyncHandle, ResyncThread};
 use crate::spec::{AreaLocation, LvSpec, SegmentSpec, build_specs};
 use crate::table_builder::{GroupBuilder, mirror_identity};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::invariant::require;
 use block::{BlockDevice, Buf, IoError};
 use clvm_map::MappedVolume;
 use clvm_metadata::vg::{Discards, SegmentKind, Thin, ThinMessage, ThinPool};
@@ -165,7 +166,7 @@ impl ActivePool {
 
     /// Processes the pool's messages in the VG metadata, unless that has already been done.
     pub fn process_messages(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
-        let Some((lv, pool)) = find_pool_in_vg(vg, self.lv) else { return Ok(()) };
+        let (lv, pool) = require(find_pool_in_vg(vg, self.lv), "an active pool is in the metadata")?;
 
         // Make the pool adopt the current size of its volumes, so that usage is reported against that size.
         self.with_pool_io(Pool::grow)?;

@@ -126,7 +126,7 @@ pub fn start(
     let body = move || {
         let mut boot_activation = BootActivation::default();
         while wakeups.recv().is_ok() {
-            if engine.run_boot_activation(&mut boot_activation)
+            if boot_activation.poll(&engine)
                 && let Some(maintenance) = maintenance.upgrade()
             {
                 maintenance.update(&engine);

@@ -13,13 +13,15 @@ use clvm_volume::extent_map::ExtentMap;
 use reactor::SystemEntropy;
 
 use super::admin::{VolumeAdmin, VolumeChange};
-use super::lock::{CopyLock, STORE_TAG_PREFIX, backup_source_uuid};
-use super::snapshot::{NodeArea, SnapshotHandles};
-use crate::api::{self, DeactivateRequest};
-use crate::clustered::CHANGE_LOCK_TIMEOUT;
+use super::lock::CopyLock;
+use crate::api;
+use crate::api::DeactivateRequest;
+use crate::backup_snapshots::snapshot::{NodeArea, SnapshotHandles};
+use crate::backup_snapshots::{STORE_TAG_PREFIX, backup_source_uuid};
+use crate::cluster_locks::CHANGE_LOCK_TIMEOUT;
+use crate::engine::VolumeEngine;
 use crate::error::VolumeError;
 use crate::table_swap::SuspendedVolumes;
-use crate::volumes::VolumeEngine;
 
 /// By default, each node's area in the snapshot store is the volume's size divided by this.
 const AREA_SIZE_DIVISOR: u64 = 10;
@@ -62,10 +64,10 @@ impl<'a> BackupCoordinator<'a> {
         (group, name): (&str, &str),
         admin: &'a dyn VolumeAdmin,
     ) -> Result<BackupCoordinator<'a>, VolumeError> {
-        let vg = volumes.read_vg_by_name(group)?;
+        let vg = volumes.scanner.read_vg_by_name(group)?;
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
         let id = SystemEntropy.next_u64();
-        let was_active = volumes.vg_of_active_lv(copy_lock.lv).is_some();
+        let was_active = volumes.groups.vg_of_active_lv(copy_lock.lv).is_some();
 
         Ok(BackupCoordinator { copy_lock, admin, vg, name: name.to_owned(), id, was_active, reader: None })
     }
@@ -109,7 +111,7 @@ impl<'a> BackupCoordinator<'a> {
         };
 
         // This step activates the store on each node.
-        let change_lock = volumes.exclude_peer_changes(&self.vg, CHANGE_LOCK_TIMEOUT)?;
+        let change_lock = volumes.cluster.exclude_peer_changes(&self.vg, CHANGE_LOCK_TIMEOUT)?;
         volumes.step(self.copy_lock.lv, &step(mounted != MountScope::NoNode))?;
         self.copy_lock.run_on_peers(step(mounted == MountScope::AnyNode))?;
         drop(change_lock);
@@ -136,7 +138,7 @@ impl<'a> BackupCoordinator<'a> {
         requested_bytes: Option<u64>,
         default_bytes: u64,
     ) -> Result<Option<String>, VolumeError> {
-        let vg = self.copy_lock.volumes.read_vg_by_name(&self.vg.name)?;
+        let vg = self.copy_lock.volumes.scanner.read_vg_by_name(&self.vg.name)?;
         let space = ExtentMap::of(&vg);
         let extent_bytes = u64::from(vg.extent_size) * 512;
         let usable = vg.pvs.iter().enumerate().filter(|(_, pv)| is_usable(pv));
@@ -163,14 +165,14 @@ impl<'a> BackupCoordinator<'a> {
     /// Removes this volume's snapshot stores, and the stores that failed nodes left behind for other volumes of the VG.
     fn remove_snapshot_stores(&self) -> Result<(), VolumeError> {
         let volumes = self.copy_lock.volumes;
-        let vg = volumes.read_vg_by_name(&self.vg.name)?;
+        let vg = volumes.scanner.read_vg_by_name(&self.vg.name)?;
         for (cow_store, source_uuid) in vg.lvs.iter().filter_map(|lv| Some((lv, backup_source_uuid(lv)?))) {
             let other = (source_uuid != self.copy_lock.lv)
                 .then(|| CopyLock::acquire(volumes, &vg, source_uuid, Duration::ZERO));
 
             // The previous holder of the copy lock may have removed the store.
             if matches!(other, Some(Err(_)))
-                || other.is_some() && volumes.read_vg_by_name(&vg.name)?.lv(&cow_store.name).is_none()
+                || other.is_some() && volumes.scanner.read_vg_by_name(&vg.name)?.lv(&cow_store.name).is_none()
             {
                 continue;
             }

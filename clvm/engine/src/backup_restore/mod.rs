@@ -16,12 +16,8 @@
 mod admin;
 mod backup;
 mod lock;
-mod participant;
 mod restore;
-mod snapshot;
 
 pub use admin::{VolumeAdmin, VolumeChange};
 pub use backup::{BackupCoordinator, MountScope};
-pub(crate) use lock::backup_source_uuid;
-pub(crate) use participant::BackupTable;
 pub use restore::RestoreCoordinator;

@@ -10,9 +10,9 @@ use clvm_metadata::VolumeGroup;
 use super::admin::VolumeAdmin;
 use super::lock::CopyLock;
 use crate::api::{ActivateRequest, ClusterActivation};
-use crate::clustered::CHANGE_LOCK_TIMEOUT;
+use crate::cluster_locks::CHANGE_LOCK_TIMEOUT;
+use crate::engine::VolumeEngine;
 use crate::error::VolumeError;
-use crate::volumes::VolumeEngine;
 
 /// A restore in progress. Once [`RestoreCoordinator::borrow`] has been called, [`RestoreCoordinator::finish`] must be called, even after a failure.
 pub struct RestoreCoordinator<'a> {
@@ -31,7 +31,7 @@ impl<'a> RestoreCoordinator<'a> {
     /// # Errors
     /// The VG does not exist.
     pub fn volume_exists(volumes: &VolumeEngine, (group, name): (&str, &str)) -> Result<bool, VolumeError> {
-        Ok(volumes.read_vg_by_name(group)?.lv(name).is_some())
+        Ok(volumes.scanner.read_vg_by_name(group)?.lv(name).is_some())
     }
 
     /// Takes the volume's copy lock for a restore of `bytes` bytes. Nothing is changed yet.
@@ -43,7 +43,7 @@ impl<'a> RestoreCoordinator<'a> {
         (group, name): (&str, &str),
         bytes: u64,
     ) -> Result<RestoreCoordinator<'a>, VolumeError> {
-        let vg = volumes.read_vg_by_name(group)?;
+        let vg = volumes.scanner.read_vg_by_name(group)?;
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
 
         // A snapshot is as large as its origin.
@@ -59,7 +59,7 @@ impl<'a> RestoreCoordinator<'a> {
         }
 
         copy_lock.run_on_all_nodes(BackupStep::Unused).map_err(|e| VolumeError::busy(e.message))?;
-        let previous_activation = volumes.reactivation_request(copy_lock.lv);
+        let previous_activation = volumes.groups.reactivation_request(copy_lock.lv);
         Ok(RestoreCoordinator {
             copy_lock,
             vg,
@@ -82,13 +82,13 @@ impl<'a> RestoreCoordinator<'a> {
         let _guard = volumes.changes.lock();
         let name = self.copy_lock.device_name()?;
         let deactivated_error = || VolumeError::new("the volume was deactivated");
-        let group = volumes.vg_of_active_lv(lv).ok_or_else(deactivated_error)?;
+        let group = volumes.groups.vg_of_active_lv(lv).ok_or_else(deactivated_error)?;
 
-        volumes.check_unused(&group, &[lv])?;
+        volumes.users.check_unused(&group, &[lv])?;
         self.hidden_device = volumes.devices.registry().remove(&name);
 
         // Check again for a user that opened the device just before its removal.
-        volumes.check_unused(&group, &[lv])?;
+        volumes.users.check_unused(&group, &[lv])?;
         self.hidden_device.clone().ok_or_else(deactivated_error)
     }
 
@@ -97,7 +97,7 @@ impl<'a> RestoreCoordinator<'a> {
         let volumes = self.copy_lock.volumes;
         let lv = self.copy_lock.lv;
         let guard = volumes.changes.lock();
-        let name = volumes.vg_of_active_lv(lv).and_then(|group| group.device_name(lv));
+        let name = volumes.groups.vg_of_active_lv(lv).and_then(|group| group.device_name(lv));
         if let Some((name, device)) = name.zip(self.hidden_device) {
             // If the volume was renamed in the meantime, it is already in the registry.
             drop(volumes.devices.registry().insert(&name, device));
@@ -113,6 +113,7 @@ impl<'a> RestoreCoordinator<'a> {
         // Take the change lock on behalf of the other nodes, which cannot take it for their activation. If taking the lock fails, they
         // still activate the volume unless a change is in progress.
         let _change_lock = volumes
+            .cluster
             .exclude_peer_changes(&self.vg, CHANGE_LOCK_TIMEOUT)
             .inspect_err(|e| tracing::warn!(error = %e, "cannot take the change lock after a restore"));
         let failed = [local, self.copy_lock.run_on_peers(BackupStep::ReturnToService)]

@@ -161,7 +161,7 @@ fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
     pair.test_dirs[1].write_file("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
 
     let (registry, volumes, peer) = pair.nodes[1].clone();
-    volumes.run_boot_activation(&mut BootActivation::default());
+    BootActivation::default().poll(&volumes);
 
     let deactivated = volumes
         .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
@@ -171,7 +171,7 @@ fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
     let next =
         VolumeEngine::new(pair.test_dirs[1].root().clone(), registry, Arc::<MockVolumeHost>::default());
     next.set_peer_nodes(Some(peer));
-    next.run_boot_activation(&mut BootActivation::default());
+    BootActivation::default().poll(&next);
     assert_eq!(next.list(), []);
 }
 
@@ -187,7 +187,7 @@ fn backing_disk_of_pending_replicated_device_is_not_activated() {
     {
         let is_known = configured_backing_disks.is_ok();
         *pair.host[1].configured_backing_disks.lock().unwrap() = Some(configured_backing_disks);
-        volumes.run_boot_activation(&mut BootActivation::default());
+        BootActivation::default().poll(&volumes);
         assert_eq!(volumes.list().len(), active);
         assert_eq!(volumes.activate_for_peer("vg", &["one".to_owned()]).is_ok(), is_known);
         assert_eq!(volumes.list().len(), active);

@@ -13,8 +13,8 @@ use clvm_volume::pvmove::{PvMoveRequest, start_move};
 use clvm_volume::resize::{ExtendLv, extend};
 use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
 use clvm_volume::{SizeSpec, remove};
-use plinth_clvm_engine::VolumeEngine;
 use plinth_clvm_engine::api::{CommitRequest, DeactivateRequest};
+use plinth_clvm_engine::{MaintenanceWorker, VolumeEngine};
 use reactor::BlockingDevice;
 
 use crate::node::MIB;
@@ -239,7 +239,7 @@ fn move_is_not_finished_if_volume_was_deactivated_after_the_copy() {
         sender.send(volumes.deactivate(&request)).unwrap();
     }));
 
-    let worker = pair.nodes[0].1.start_background_worker().unwrap();
+    let worker = MaintenanceWorker::start(&pair.nodes[0].1).unwrap();
     deactivations.recv().unwrap().unwrap();
     drop(worker);
 

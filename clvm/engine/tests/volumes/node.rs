@@ -156,7 +156,7 @@ impl TestNode {
 
     /// Starts the background worker.
     pub fn start_background_worker(&mut self) {
-        self.maintenance_worker = Some(self.volumes.start_background_worker().unwrap());
+        self.maintenance_worker = Some(MaintenanceWorker::start(&self.volumes).unwrap());
     }
 
     fn shut_down(&mut self) {

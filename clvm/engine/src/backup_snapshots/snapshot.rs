@@ -23,7 +23,7 @@ const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A thread's handles to a volume and its snapshot store.
-pub(super) struct SnapshotHandles {
+pub(crate) struct SnapshotHandles {
     volume: BlockingDevice,
     cow_store: Option<BlockingDevice>,
 }
@@ -59,7 +59,7 @@ fn perform_io(device: &BlockingDevice, request: StoreRequest<'_>) -> Result<Buf,
 /// The devices that a node uses for a snapshot, and the node's area in the store. Only nodes on which the volume is active have a
 /// `NodeArea`.
 #[derive(Clone, Debug)]
-pub(super) struct NodeArea {
+pub(crate) struct NodeArea {
     pub volume: Arc<MappedVolume>,
     pub cow_store: Option<(Uuid, Arc<MappedVolume>)>,
     pub layout: SnapshotLayout,
@@ -86,7 +86,7 @@ struct SnapshotState {
 
 /// One node's state of a backup snapshot.
 #[derive(Debug)]
-pub(super) struct BackupSnapshot {
+pub(crate) struct BackupSnapshot {
     pub id: u64,
     /// Other nodes may use the volume.
     pub is_clustered: bool,

@@ -1,21 +1,17 @@
-//! Handles active VGs that this host no longer owns, because another host has changed their system ID or reused their disks.
-//! Continuing to use their volumes would overwrite the other host's data.
+//! Detects that this host no longer owns a VG, because another host has changed its system ID or reused its
+//! disks. Continuing to use its volumes would overwrite the other host's data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
-use std::sync::mpsc::{RecvTimeoutError, channel};
 
-use base::lock;
 use clvm_metadata::vg::CreationInfo;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::{LvmConf, ScanResult, system_id};
 
+use super::VgScanner;
 use crate::api::ActivateRequest;
-use crate::clustered::DRAIN_ERROR_DELAY;
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::persisted::{PersistedGroup, PersistedVolume};
-use crate::volumes::VolumeEngine;
 
 const REMOVED: &str = "it is no longer on its disks: another host has removed it or reused the disks";
 
@@ -31,11 +27,6 @@ pub(crate) type Reactivation = (PersistedVolume, Result<ActivateRequest, VolumeE
 
 fn owner_of(group: &VolumeGroup) -> &str {
     group.system_id.as_deref().unwrap_or_default()
-}
-
-/// Whether a system ID assigns the VG to one host.
-fn is_owned(group: &ActiveGroup) -> bool {
-    !group.vg.is_shared() && !owner_of(&group.vg).is_empty()
 }
 
 /// Whether a PV is present, but has no metadata area in use.
@@ -59,7 +50,7 @@ fn is_removed(scan: &ScanResult, group: &ActiveGroup) -> bool {
             && group.vg.pvs.iter().all(|pv| scan.device_index(pv.uuid).is_some() || is_wiped(&pv.device))
 }
 
-impl VolumeEngine {
+impl VgScanner {
     /// Returns why this host must not use a VG. Returns `None` if the host may use the VG, or if the disks cannot be read now.
     fn ownership_loss_in_scan(&self, scan: &ScanResult, ownership: &GroupOwnership<'_>) -> Option<String> {
         let Some(found) = scan.group(ownership.uuid) else {
@@ -87,7 +78,7 @@ impl VolumeEngine {
     }
 
     /// Returns why this host must stop using an active VG, or `None` if it may continue.
-    fn ownership_loss_reason(&self, group: &ActiveGroup) -> Option<String> {
+    pub fn ownership_loss_reason(&self, group: &ActiveGroup) -> Option<String> {
         let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
         let mut scan = self.devices.scan(devices.iter().copied());
         if group.pvs.keys().all(|uuid| is_pv_without_metadata(&scan, *uuid)) {
@@ -120,113 +111,15 @@ impl VolumeEngine {
         })
     }
 
-    /// Fences all volumes of a VG, so that no more I/O reaches its disks. The caller holds [`VolumeEngine::changes`].
-    fn fence_vg(&self, group: &ActiveGroup) {
-        let reservations = self.required_reservations(group);
-        let (drained_tx, drained_rx) = channel::<()>();
-
-        for volume in group.objects.lvs.iter().flat_map(|active_lv| [&active_lv.outer, &active_lv.base]) {
-            let sender = drained_tx.clone();
-            volume.fence(move || drop(sender));
-        }
-
-        drop(drained_tx);
-        self.remove_fenced_vg(group);
-
-        if drained_rx.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Disconnected) {
-            self.release_unneeded(&reservations);
-        } else {
-            let name = &group.vg.name;
-            tracing::error!(vg = %name, "a disk under the fenced volumes is not responding; other hosts must not use them yet");
-        }
-    }
-
-    /// Stops using VGs that another host has taken over. Their volumes are reactivated if this host gets the VG back.
-    pub(crate) fn watch_vg_ownership(&self) {
-        let groups = lock(&self.groups).clone();
-        for group in
-            groups.iter().filter(|group| is_owned(group) && self.ownership_loss_reason(group).is_some())
-        {
-            let _guard = self.changes.lock();
-            // Check again under the lock, because this node itself may have been changing the VG.
-            self.fence_if_not_owned(|vg| vg.uuid == group.vg.uuid);
-        }
-    }
-
-    /// Stops using the selected VG if another host has taken it over. A change calls this first, because it would hide the evidence. The
-    /// caller holds [`VolumeEngine::changes`].
-    pub(crate) fn fence_if_not_owned(&self, is_selected: impl Fn(&VolumeGroup) -> bool) {
-        let group =
-            lock(&self.groups).iter().find(|group| is_selected(&group.vg) && is_owned(group)).cloned();
-        if let Some((reason, group)) =
-            group.and_then(|group| Some((self.ownership_loss_reason(&group)?, group)))
-        {
-            tracing::error!(vg = %group.vg.name, %reason, "this host no longer owns the volume group; failing all I/O to its volumes");
-            self.fence_until_reactivation(&group, &reason);
-        }
-    }
-
-    /// Fences all volumes of a VG, and reactivates them when that becomes possible. The caller holds [`VolumeEngine::changes`].
-    pub(crate) fn fence_until_reactivation(&self, group: &ActiveGroup, reason: &str) {
-        let persisted =
-            PersistedGroup { reason: format!("VG {}: {reason}", group.vg.name), ..PersistedGroup::of(group) };
-        self.fence_vg(group);
-        lock(&self.awaiting_reactivation).push(persisted);
-        self.save();
-    }
-
-    /// If this host no longer owns a VG, deactivates all of the VG's volumes without writing to its disks. Returns whether the volumes
-    /// were deactivated.
-    ///
-    /// # Errors
-    /// One of the volumes is in use.
-    pub(crate) fn deactivate_if_not_owned(&self, group: &ActiveGroup) -> Result<bool, VolumeError> {
-        let Some(reason) = self.ownership_loss_reason(group) else { return Ok(false) };
-        let all: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
-        self.check_unused(group, &all)?;
-        tracing::info!(vg = %group.vg.name, %reason, "deactivating the volumes of a volume group that this host no longer owns");
-        self.fence_vg(group);
-        self.save();
-        Ok(true)
-    }
-
-    /// Removes the block devices that wait for the volumes of a VG that another host may have used.
-    fn revoke_waiting_users(&self, persisted: &PersistedGroup) {
-        let inactive = persisted.device_names().filter(|name| self.devices.registry().get(name).is_none());
-        for name in inactive {
-            self.host.device_removed(&name);
-        }
-    }
-
-    /// Before the first activation in `vg`, removes the waiting block devices if another host may have owned it in the meantime.
-    pub(crate) fn revoke_users_after_takeover(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
-        let is_affected = |persisted: &&PersistedGroup| {
-            persisted.uuid == vg.uuid.to_string() && persisted.may_have_changed_hands(vg)
-        };
-        let affected: Vec<PersistedGroup> =
-            lock(&self.awaiting_reactivation).iter().filter(is_affected).cloned().collect();
-
-        // The block devices cannot be removed before the daemon has started.
-        if !affected.is_empty() && self.devices.is_starting.load(Ordering::Relaxed) {
-            return Err(VolumeError::new(format!(
-                "VG {}: another host has changed it, so its mounts get I/O errors",
-                vg.name
-            )));
-        }
-
-        for persisted in affected.iter() {
-            self.revoke_waiting_users(persisted);
-        }
-        Ok(())
-    }
-
     /// Returns the requests that reactivate previously active volumes, under their current names.
+    /// Calls `on_takeover` if the VG still exists, but belongs to another host.
     ///
     /// # Errors
     /// This host no longer owns the VG.
-    pub(crate) fn reactivation_requests(
+    pub fn reactivation_requests(
         &self,
         persisted: &PersistedGroup,
+        on_takeover: impl FnOnce(),
     ) -> Result<Vec<Reactivation>, VolumeError> {
         let devices: BTreeSet<&String> = persisted.devices.values().collect();
         let scan = self.devices.scan(devices.iter().copied());
@@ -238,7 +131,7 @@ impl VolumeEngine {
             self.ownership_loss_in_scan(&scan, &GroupOwnership { uuid, owner: &persisted.owner, devices })
         {
             if scan.group(uuid).is_some() {
-                self.revoke_waiting_users(persisted);
+                on_takeover();
             }
             return Err(VolumeError::new(format!("VG {}: {reason}", persisted.name)));
         }

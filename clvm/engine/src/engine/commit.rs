@@ -1,28 +1,32 @@
-//! Commits new metadata for a VG, and opens the devices that it needs.
+//! Commits new metadata for a VG, whether a command or the daemon itself has planned the change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::{lock, shell_command};
+use clvm_metadata::assemble::targets;
+use clvm_metadata::commit::text_for;
+use clvm_metadata::text::LocalTime;
+use clvm_metadata::vg::{CreationInfo, Flags};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_store::ScanResult;
 use clvm_store::commit::{CommitError, MetadataChange, check, commit_group};
 use clvm_store::zeroing::zero_stripe_starts;
+use clvm_store::{LvmConf, ScanResult, lock as group_lock};
+use clvm_volume::VgChangeError;
 use clvm_volume::mapping::{self, AreaStart, MappingTarget};
 
+use super::VolumeEngine;
 use crate::api::CommitRequest;
-use crate::change_effects::{changed_pool_parts, copied_lvs};
-use crate::clustered::{CHANGE_LOCK_TIMEOUT, ClusterChange, check_devices};
-use crate::devices::{OpenPv, parse_device_map};
+use crate::change_effects::changed_pool_parts;
+use crate::cluster_locks::{CHANGE_LOCK_TIMEOUT, ClusterChange, VG_LOCK_TIMEOUT, suspend_on_peers};
+use crate::clustered::check_devices;
 use crate::error::VolumeError;
-use crate::group::{ActivationMode, ActiveGroup};
-use crate::merges::{cancelled_origins, check_still_deferred};
+use crate::group::ActiveGroup;
+use crate::merges::{cancelled_origins, check_still_deferred, new_merge_origins};
 use crate::mirror_faults::{record_removals, unblocked_mirrors};
 use crate::mirrors_and_snapshots::ImageSet;
 use crate::raid_changes::check_images_in_sync;
 use crate::spec::{AreaLocation, SegmentSpec, bytes_of};
 use crate::table_swap::DesiredGroup;
-use crate::volumes::VolumeEngine;
 
 /// A request to commit metadata, with the conditions and preparation that go with it.
 #[derive(Clone, Copy)]
@@ -39,96 +43,6 @@ struct PendingCommit<'a> {
 }
 
 impl VolumeEngine {
-    /// Returns the device names of a VG's PVs. The names in `given` override the names under which the PVs are already open.
-    pub(crate) fn pv_device_names(
-        &self,
-        uuid: Option<Uuid>,
-        given: &BTreeMap<String, String>,
-    ) -> Result<BTreeMap<Uuid, String>, VolumeError> {
-        let mut names: BTreeMap<Uuid, String> = BTreeMap::new();
-        for group in lock(&self.groups).iter().filter(|group| Some(group.vg.uuid) == uuid) {
-            names.extend(group.pvs.iter().map(|(uuid, pv)| (*uuid, pv.name.clone())));
-        }
-
-        names.extend(parse_device_map(given)?);
-        Ok(names)
-    }
-
-    /// Fails if `scan` found an open PV on a different disk from the one that the active volumes use. The other disk may be a copy.
-    pub(crate) fn check_same_disks(&self, group: &ActiveGroup, scan: &ScanResult) -> Result<(), VolumeError> {
-        for (uuid, pv) in &group.pvs {
-            let Some(found) = scan.device_index(*uuid).map(|at| &*scan.devices[at]) else { continue };
-            if !self.devices.is_same_disk(pv, found) {
-                let name = &group.vg.name;
-                return Err(VolumeError::new(format!(
-                    "VG {name}: active volumes use PV {uuid} on the disk that was opened as {}, but {} is another disk with that UUID. \
-                     If it is a copy, disconnect it. If it is the same disk after a reconnect, run `{}`.",
-                    pv.name,
-                    found.name(),
-                    shell_command!("vgchange --refresh {}", name)
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// Opens the PVs that these LVs need, if they are present. PVs that are already open stay on their disks.
-    pub(crate) fn open_required_pvs(
-        &self,
-        (vg, old): (&VolumeGroup, Option<&ActiveGroup>),
-        scan: &ScanResult,
-        requested_lvs: &BTreeMap<Uuid, ActivationMode>,
-    ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
-        old.map_or(Ok(()), |old| self.check_same_disks(old, scan))?;
-        self.reopen_required_pvs((vg, old), scan, requested_lvs)
-    }
-
-    /// Like `open_required_pvs`, but switches a PV to the disk on which `scan` found it.
-    pub(crate) fn reopen_required_pvs(
-        &self,
-        (vg, old): (&VolumeGroup, Option<&ActiveGroup>),
-        scan: &ScanResult,
-        requested_lvs: &BTreeMap<Uuid, ActivationMode>,
-    ) -> Result<BTreeMap<Uuid, OpenPv>, VolumeError> {
-        let mut needed: Vec<Uuid> = Vec::new();
-        for lv in vg.lvs.iter().filter(|lv| requested_lvs.contains_key(&lv.uuid)) {
-            needed.extend(
-                clvm_volume::external_origin::chain(vg, lv).flat_map(|lv| required_pvs(vg, &lv.name)),
-            );
-        }
-
-        needed.sort_unstable();
-        needed.dedup();
-
-        let mut pvs = BTreeMap::new();
-        for uuid in needed {
-            let open_pv = old.and_then(|old| old.pvs.get(&uuid));
-            let found = scan.device_index(uuid).map(|at| &*scan.devices[at]);
-            let is_duplicate =
-                scan.duplicates.iter().any(|other| other.label.uuid == uuid && !other.is_in_use);
-
-            let pv = match (open_pv, found) {
-                (Some(open_pv), Some(found)) if !self.devices.is_same_disk(open_pv, found) => {
-                    self.devices.open(found.name())?
-                }
-                // Keep an open PV even if it was too slow to respond to the scan.
-                (Some(open_pv), _) => match self.devices.registry().get(&open_pv.name) {
-                    Some(now) if !clvm_map::is_same(&now, &open_pv.device) => {
-                        self.devices.open(&open_pv.name)?
-                    }
-                    _ => open_pv.clone(),
-                },
-                (None, Some(_)) if is_duplicate => return Err(VolumeError::duplicates(vg, scan)),
-                (None, Some(found)) => self.devices.open(found.name())?,
-                (None, None) => continue,
-            };
-
-            pvs.insert(uuid, pv);
-        }
-
-        Ok(pvs)
-    }
-
     /// Handles a [`crate::api::Commit`]: writes the change and returns the warnings.
     ///
     /// # Errors
@@ -156,7 +70,7 @@ impl VolumeEngine {
     }
 
     /// Commits a change that the daemon planned from the state in `group`. `next` is the metadata in `request`.
-    pub(crate) fn commit_planned_change(
+    fn commit_planned_change(
         &self,
         request: &CommitRequest,
         group: &ActiveGroup,
@@ -183,19 +97,20 @@ impl VolumeEngine {
             next.map_err(|e| VolumeError::new(format!("invalid metadata text: {e}")))?.map(|(next, _)| next);
 
         if let Some(next) = &next {
-            let names = self.pv_device_names(Some(uuid), &request.devices)?;
+            let names = self.groups.pv_device_names(Some(uuid), &request.devices)?;
             check_devices(next, &names)?;
             self.check_added_pvs(next, &names)?;
         }
 
-        let warnings = next.as_ref().map(|next| self.write_back_copied_lvs(next)).unwrap_or_default();
-        let committed = self.retry_after_join(|| self.commit_cluster_wide(uuid, commit, next.as_ref()))?;
+        let warnings = next.as_ref().map(|next| self.users.write_back_copied_lvs(next)).unwrap_or_default();
+        let committed =
+            self.cluster.retry_after_join(|| self.commit_cluster_wide(uuid, commit, next.as_ref()))?;
         Ok([warnings, committed].concat())
     }
 
     /// Checks that fencing reaches the PVs of an active group that a change makes shared. Activation has checked the others.
     fn check_added_pvs(&self, next: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), VolumeError> {
-        let active = lock(&self.groups).iter().find(|group| group.vg.uuid == next.uuid).cloned();
+        let active = self.groups.by_uuid(next.uuid);
         let Some(active) = active.filter(|_| next.is_shared()) else { return Ok(()) };
 
         let was_shared = |uuid| active.vg.is_shared() && active.vg.pvs.iter().any(|old| old.uuid == uuid);
@@ -205,22 +120,6 @@ impl VolumeEngine {
         }
 
         Ok(())
-    }
-
-    /// Makes a new snapshot or split image include what applications have written so far, and returns warnings. The caller must hold
-    /// no lock, because the writes may have to wait for the extension of a thin pool.
-    fn write_back_copied_lvs(&self, next: &VolumeGroup) -> Vec<String> {
-        let device_name = |lv: &str| format!("/dev/{}/{lv}", next.name);
-        let names: Vec<String> = (lock(&self.groups).iter().filter(|group| group.vg.uuid == next.uuid))
-            .flat_map(|group| copied_lvs(&group.vg, next).into_iter().map(device_name).collect::<Vec<_>>())
-            .collect();
-
-        let warning = |name: &String| {
-            let error = self.host.write_back(name).err()?;
-            Some(format!("the copy of {name} may lack data that the kernel has cached: {error}"))
-        };
-
-        names.iter().filter_map(warning).collect()
     }
 
     fn commit_cluster_wide(
@@ -239,7 +138,8 @@ impl VolumeEngine {
 
         // Notify the other nodes even after a failure, because they may have suspended volumes. Do so without the `changes` lock:
         // another node may be changing a different VG, and this node needs the lock to reload that VG.
-        let errors = self.finish_cluster_change(uuid, &cluster_change, committed.is_ok());
+        let errors =
+            self.cluster.finish_cluster_change(&self.groups, uuid, &cluster_change, committed.is_ok());
         committed.map(|warnings| warnings.into_iter().chain(errors).collect())
     }
 
@@ -251,14 +151,14 @@ impl VolumeEngine {
         next: Option<&VolumeGroup>,
     ) -> Result<Option<Box<dyn Send>>, VolumeError> {
         if let Some(next) = next {
-            return self.exclude_peer_changes(next, CHANGE_LOCK_TIMEOUT);
+            return self.cluster.exclude_peer_changes(next, CHANGE_LOCK_TIMEOUT);
         }
 
-        let names = self.pv_device_names(Some(uuid), &request.devices)?;
+        let names = self.groups.pv_device_names(Some(uuid), &request.devices)?;
         let group = self.devices.scan(names.values()).group(uuid).map(|found| found.group.clone());
 
         // An unknown VG is refused later.
-        group.as_ref().map_or(Ok(None), |group| self.exclude_peer_changes(group, CHANGE_LOCK_TIMEOUT))
+        group.as_ref().map_or(Ok(None), |group| self.cluster.exclude_peer_changes(group, CHANGE_LOCK_TIMEOUT))
     }
 
     fn commit_under_lock(
@@ -271,9 +171,9 @@ impl VolumeEngine {
         let PendingCommit { request, zero, planned_moves, cancelled_merges, .. } = commit;
         self.fence_if_not_owned(|vg| vg.uuid == uuid && vg.seqno != request.from);
 
-        let names = self.pv_device_names(Some(uuid), &request.devices)?;
+        let names = self.groups.pv_device_names(Some(uuid), &request.devices)?;
         let mut scan = self.devices.scan(names.values());
-        let write_reservation = self.reserve_metadata_write(&scan, uuid)?;
+        let write_reservation = self.reservations.reserve_metadata_write(&scan, uuid)?;
         if write_reservation.is_some() {
             // Rescan, because another node may have written before the reservation was granted.
             scan = self.devices.scan(names.values());
@@ -282,22 +182,27 @@ impl VolumeEngine {
         let change = MetadataChange { uuid, from: request.from, text: &request.text };
         let before = scan.group(uuid).map(|found| &found.group);
         if let Some(group) = before.or(next) {
-            cluster_change.peers = self.peers_if_clustered(group)?;
+            cluster_change.peers = self.cluster.peers_if_clustered(group)?;
         }
 
         // The creator of a VG decides which of its volumes are active, so exclude it from activation at startup.
         for next in next.iter().filter(|_| before.is_none()) {
-            self.mark_activation_decided(next);
+            self.decided.insert(next);
         }
 
-        let _reservations = (self.reserve_changed(&scan, before, next)?, self.reserve_transfer(&scan, next)?);
+        let _reservations = (
+            self.reservations.reserve_changed(&scan, before, next)?,
+            self.reservations.reserve_transfer(&scan, next)?,
+        );
         let peers = cluster_change.peers.clone();
         if let (Some(before), true) = (before, peers.is_some()) {
-            self.lock_lvs_exclusively(before, next, cluster_change)?;
+            self.cluster.lock_lvs_exclusively(before, next, cluster_change)?;
         }
 
-        let active_group = lock(&self.groups).iter().find(|group| group.vg.uuid == uuid).cloned();
-        active_group.iter().try_for_each(|active_group| self.check_same_disks(active_group, &scan))?;
+        let active_group = self.groups.by_uuid(uuid);
+        active_group
+            .iter()
+            .try_for_each(|active_group| self.devices.check_same_disks(active_group, &scan))?;
         check_moves_still_active(active_group.as_ref(), planned_moves)?;
         check_still_deferred(active_group.as_ref(), cancelled_merges)?;
 
@@ -317,7 +222,7 @@ impl VolumeEngine {
         }
 
         let suspend = || match (&peers, before) {
-            (Some(peers), Some(before)) => VolumeEngine::suspend_on_peers(&**peers, before, next),
+            (Some(peers), Some(before)) => suspend_on_peers(&**peers, before, next),
             _ => Ok(()),
         };
 
@@ -371,7 +276,7 @@ impl VolumeEngine {
 
         // A merging snapshot is hidden, and no longer has its own device.
         crate::components::retain_activatable(&mut requested_lvs, &group.vg, vg);
-        let pvs = self.open_required_pvs((vg, Some(&group)), scan, &requested_lvs)?;
+        let pvs = self.devices.open_required_pvs((vg, Some(&group)), scan, &requested_lvs)?;
 
         // A destination or a raid image can miss a write until the volumes are suspended, so check it immediately before the metadata write.
         let switched = moves_switched_to_destination(&group, vg);
@@ -402,6 +307,88 @@ impl VolumeEngine {
         } else {
             Ok(warnings)
         }
+    }
+
+    /// Decides for each merge that `next` requests whether it starts now, and saves the decision before the metadata is written.
+    ///
+    /// # Errors
+    /// An origin is in use, and the merge may not be deferred.
+    fn schedule_merges(
+        &self,
+        group: &mut ActiveGroup,
+        next: &VolumeGroup,
+        may_defer: bool,
+    ) -> Result<(), VolumeError> {
+        for origin in new_merge_origins(&group.vg, next) {
+            let is_loaded = group.objects.active_lv(origin).is_some();
+            let unused = if is_loaded { self.users.check_unused(group, &[origin]) } else { Ok(()) };
+            let is_in_use = match unused {
+                Err(error) if !may_defer => return Err(error),
+                Err(error) if !self.users.can_defer_merge(group, origin) => {
+                    return Err(VolumeError::busy(format!(
+                        "{error} Stop its users before the merge. A merge cannot be deferred on a cluster node, in a shared or replicated VG, or under a LUN, a replica or another VG."
+                    )));
+                }
+                result => result.is_err(),
+            };
+
+            group
+                .requested_lvs
+                .entry(origin)
+                .and_modify(|mode| (mode.defers_merge, mode.is_merge_cancelled) = (is_in_use, false));
+
+            self.groups.set_requested_lvs(group)?;
+            self.save();
+        }
+        Ok(())
+    }
+
+    /// Commits `next`, which the daemon has derived from the state in `group`.
+    pub(crate) fn write_updated_vg(
+        &self,
+        group: &ActiveGroup,
+        description: &str,
+        next: &VolumeGroup,
+    ) -> Result<(), VolumeError> {
+        let to_error = |e: &dyn std::fmt::Display| VolumeError::new(e.to_string());
+
+        // Take the VG lock as commands do, so that no other change comes between reading and writing the VG.
+        let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| to_error(&e))?;
+        let path = group_lock::path(&conf, &group.vg.name);
+        let _locked = group_lock::acquire(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT)
+            .map_err(|e| to_error(&e))?;
+        let peers = self.cluster.peers_if_clustered(&group.vg)?;
+        let _cluster_guard = peers.map(|peers| peers.lock(&group.vg)).transpose()?;
+
+        // Include PVs that no active volume uses: they get the new metadata too, and may hold the new extents.
+        let scan = self.scanner.scan_active_vg(group);
+        if scan.duplicates_of(next).any(|duplicate| !duplicate.is_in_use) {
+            return Err(VolumeError::duplicates(next, &scan));
+        }
+
+        let device_of =
+            |uuid: Uuid| Some((uuid.to_string(), scan.devices[scan.device_index(uuid)?].name().to_owned()));
+        let mut devices = BTreeMap::new();
+
+        for pv in next.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)) {
+            devices.extend([
+                device_of(pv.uuid).ok_or_else(|| VgChangeError::Missing(next.name.clone(), pv.uuid))?
+            ]);
+        }
+
+        let text = text_for(next, &daemon_creation_info(description), &targets(next, &scan.pvs));
+        let request = CommitRequest {
+            group: group.vg.uuid.to_string(),
+            from: group.vg.seqno,
+            text,
+            devices,
+            may_defer_merge: false,
+        };
+
+        for warning in self.commit_planned_change(&request, group, next)?.iter() {
+            tracing::warn!("{warning}");
+        }
+        Ok(())
     }
 }
 
@@ -486,15 +473,18 @@ fn check_no_merge_cancelled(group: &ActiveGroup, next: &VolumeGroup) -> Result<(
     Ok(())
 }
 
-/// Returns the PVs that an LV needs, including those of its origin and snapshots.
-fn required_pvs(vg: &VolumeGroup, name: &str) -> Vec<Uuid> {
-    let mut pvs = mapping::pvs(vg, name);
-    let origin =
-        clvm_volume::snapshot::snapshot_of_cow_store(vg, name).map(|snapshot| snapshot.origin.as_str());
-    let origin = origin.unwrap_or(name);
+fn daemon_creation_info(description: &str) -> CreationInfo {
+    let system = rustix::system::uname();
+    let host = system.nodename().to_string_lossy().into_owned();
+    let now = reactor::clock::unix_time().as_secs();
 
-    pvs.extend(mapping::pvs(vg, origin));
-    let snapshots = clvm_volume::snapshot::all(vg).filter(|snapshot| snapshot.origin == origin);
-    pvs.extend(snapshots.flat_map(|snapshot| mapping::pvs(vg, &snapshot.store)));
-    pvs
+    let info = CreationInfo {
+        by: format!("Plinth {}", env!("CARGO_PKG_VERSION")),
+        description: format!("Written by plinthd: {description}"),
+        host,
+        system: system.sysname().to_string_lossy().into_owned(),
+        ..CreationInfo::default()
+    };
+
+    info.at(now, LocalTime::default())
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use base::lock;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_snapshot::StoreValidity;
 use clvm_store::LvmConf;
@@ -11,10 +10,11 @@ use clvm_volume::autoextend::{self, AutoextendPolicy};
 use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::{ChangeContext, VgChangeError};
 
+use crate::autoextend_policies::AutoextendPolicies;
+use crate::engine::VolumeEngine;
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::thin_pools::find_pool_in_vg;
-use crate::volumes::VolumeEngine;
 
 /// The usage at which the first warning is logged, in hundredths of a percent.
 const USAGE_LOG_THRESHOLD: u32 = 8000;
@@ -23,38 +23,9 @@ const USAGE_LOG_STEP: u32 = 500;
 /// The interval for rereading lvm.conf and for retrying a failed extension.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The autoextend policies from lvm.conf.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AutoextendPolicies {
-    pub pools: AutoextendPolicy,
-    stores: AutoextendPolicy,
-}
-
-impl AutoextendPolicies {
-    fn of(conf: &LvmConf) -> AutoextendPolicies {
-        let read = |kind: &str| {
-            let number = |name: &str| {
-                let value = conf.number(&format!("activation/{kind}_autoextend_{name}")).ok()?;
-                u32::try_from(value).ok()
-            };
-
-            let default = AutoextendPolicy::default();
-            AutoextendPolicy {
-                threshold: number("threshold").unwrap_or(default.threshold),
-                percent: number("percent").unwrap_or(default.percent),
-            }
-        };
-        if conf.is_on("activation/monitoring") {
-            AutoextendPolicies { pools: read("thin_pool"), stores: read("snapshot") }
-        } else {
-            AutoextendPolicies::default()
-        }
-    }
-}
-
-/// The autoextend state between polls.
+/// Extends LVs, and remembers its warnings and failures between polls.
 #[derive(Debug, Default)]
-pub(crate) struct AutoextendState {
+pub(super) struct Autoextender {
     last_conf_read: Option<Instant>,
     /// The settings from the last successful read.
     conf: LvmConf,
@@ -87,7 +58,7 @@ fn usage_basis_points((used, all): (u64, u64)) -> u32 {
 fn extendable_lvs<'g>(
     group: &'g ActiveGroup,
     policies: AutoextendPolicies,
-    state: &mut AutoextendState,
+    state: &mut Autoextender,
 ) -> Vec<ExtendableLv<'g>> {
     let vg = &group.vg;
     let mut all = Vec::new();
@@ -127,16 +98,16 @@ fn extendable_lvs<'g>(
     all
 }
 
-impl AutoextendState {
+impl Autoextender {
     /// Returns the policy of a pool that has a metadata profile.
     fn profile_policy(&mut self, vg: &VolumeGroup, pool: &LogicalVolume) -> Option<AutoextendPolicy> {
         let name = pool.profile.as_ref().or(vg.profile.as_ref())?;
         *self.profiles.entry(name.clone()).or_insert_with(|| {
     let conf = self.conf.for_volume(vg, Some(pool)).inspect_err(|e| {
-        tracing::warn!(vg = %vg.name, pool = %pool.name, error = %e, "using the autoextend settings of lvm.conf for this pool");
-    });
-    conf.ok().map(|conf| AutoextendPolicies::of(&conf).pools)
-})
+                tracing::warn!(vg = %vg.name, pool = %pool.name, error = %e, "using the autoextend settings of lvm.conf for this pool");
+            });
+            conf.ok().map(|conf| AutoextendPolicies::of(&conf).pools)
+        })
     }
 
     /// Forgets LVs that no longer belong to an active VG.
@@ -145,19 +116,17 @@ impl AutoextendState {
         self.last_usage_step.retain(|uuid, _| exists(uuid));
         self.failed_extensions.retain(|uuid, _| exists(uuid));
     }
-}
 
-impl VolumeEngine {
     /// Extends LVs that are nearly full, at most one per call.
-    pub(crate) fn autoextend(&self, group: &ActiveGroup, state: &mut AutoextendState) {
-        if state.last_conf_read.is_none_or(|last| last.elapsed() >= RETRY_INTERVAL) {
-            state.last_conf_read = Some(Instant::now());
-            match LvmConf::read(&self.root, None, &[]) {
+    pub fn poll(&mut self, engine: &VolumeEngine, group: &ActiveGroup) {
+        if self.last_conf_read.is_none_or(|last| last.elapsed() >= RETRY_INTERVAL) {
+            self.last_conf_read = Some(Instant::now());
+            match LvmConf::read(&engine.root, None, &[]) {
                 Ok(conf) => {
-                    *lock(&self.policies) = AutoextendPolicies::of(&conf);
-                    state.cling_tags = conf.list("allocation/cling_tag_list");
-                    state.conf = conf;
-                    state.profiles.clear();
+                    engine.policies.update(&conf);
+                    self.cling_tags = conf.list("allocation/cling_tag_list");
+                    self.conf = conf;
+                    self.profiles.clear();
                 }
                 Err(e) => {
                     tracing::error!(error = %e, "cannot read lvm.conf; keeping the previous autoextend settings");
@@ -165,46 +134,48 @@ impl VolumeEngine {
             }
         }
 
-        let policies = *lock(&self.policies);
-        for ExtendableLv { lv, name, extents, fill, policy } in extendable_lvs(group, policies, state) {
+        let policies = engine.policies.get();
+        for ExtendableLv { lv, name, extents, fill, policy } in extendable_lvs(group, policies, self) {
             let usage = format!("{}/{} is {}.{:02}% full", group.vg.name, lv.name, fill / 100, fill % 100);
             let step = fill / USAGE_LOG_STEP * USAGE_LOG_STEP;
-            let logged_step = state.last_usage_step.entry(lv.uuid).or_default();
+            let logged_step = self.last_usage_step.entry(lv.uuid).or_default();
             if step >= USAGE_LOG_THRESHOLD && step > *logged_step {
                 tracing::warn!("{usage}");
             }
 
             *logged_step = step;
             let Some(size) = policy.size(extents, fill) else {
-                state.failed_extensions.remove(&lv.uuid);
+                self.failed_extensions.remove(&lv.uuid);
                 continue;
             };
 
-            if state.failed_extensions.get(&lv.uuid).is_some_and(|since| since.elapsed() < RETRY_INTERVAL) {
+            if self.failed_extensions.get(&lv.uuid).is_some_and(|since| since.elapsed() < RETRY_INTERVAL) {
                 continue;
             }
 
             let mut random = reactor::SystemEntropy;
-            let choice = PvSelection::all(&group.vg).with_sites(&state.cling_tags);
+            let choice = PvSelection::all(&group.vg).with_sites(&self.cling_tags);
             let next =
                 autoextend::grow(&group.vg, name, size, choice, &mut ChangeContext::new(&mut random, 0, ""));
             if matches!(next, Err(VgChangeError::LargestStore(_))) {
                 continue;
             }
-            if self.reload_if_changed(group) {
+            if engine.reload_if_changed(group) {
                 return;
             }
 
-            match next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, &usage, &next))
+            match next
+                .map_err(VolumeError::from)
+                .and_then(|next| engine.write_updated_vg(group, &usage, &next))
             {
                 Ok(()) => {
                     tracing::info!(%usage, old_extents = extents, new_extents = %size, "extended the volume automatically");
-                    state.failed_extensions.remove(&lv.uuid);
+                    self.failed_extensions.remove(&lv.uuid);
                     // Leave the other LVs to the next poll, which sees the new metadata.
                     return;
                 }
                 Err(e) => {
-                    if state.failed_extensions.insert(lv.uuid, Instant::now()).is_none() {
+                    if self.failed_extensions.insert(lv.uuid, Instant::now()).is_none() {
                         tracing::error!(%usage, error = %e, "cannot extend the volume automatically");
                     }
                 }
