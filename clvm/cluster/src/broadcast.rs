@@ -5,26 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::NodeId;
 use ha_node::group::{GroupEvent, GroupMembers};
 
+use crate::error::{BroadcastError, PENDING_REQUESTS_MAX};
 use crate::message::{BroadcastMessage, VolumeTask};
 
-/// The maximum number of outstanding requests from this node.
-pub const PENDING_REQUESTS_MAX: usize = 256;
 /// The maximum length of the error message in a reply.
 const ERROR_CHARACTERS_MAX: usize = 1000;
-
-/// The reason why a request was not sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BroadcastError {
-    /// The node has no quorum or is being fenced.
-    #[error("this node's cluster partition has no quorum")]
-    Inactive,
-    /// [`PENDING_REQUESTS_MAX`] requests are already outstanding.
-    #[error("too many volume group changes: {PENDING_REQUESTS_MAX} are already in progress on this node")]
-    TooManyPending,
-    /// The names do not fit in one message.
-    #[error("too many names to fit in one cluster message")]
-    TooLong,
-}
 
 /// Identifies the request that a task belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

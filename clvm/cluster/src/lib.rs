@@ -19,11 +19,13 @@
 //! lock prevents both.
 
 mod broadcast;
+mod error;
 mod message;
 #[cfg(test)]
 mod tests;
 
-pub use broadcast::{BroadcastAction, BroadcastError, BroadcastId, Broadcaster, PENDING_REQUESTS_MAX};
+pub use broadcast::{BroadcastAction, BroadcastId, Broadcaster};
+pub use error::{BroadcastError, PENDING_REQUESTS_MAX};
 pub use message::{BackupStep, VERSION, VolumeFeature, VolumeTask};
 
 /// The name of the process group that all nodes with volumes join.

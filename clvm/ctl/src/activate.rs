@@ -9,12 +9,14 @@ use clvm_store::devices_file::DevicesFile;
 use clvm_store::volume_lists::{self, VolumeList};
 use clvm_volume::mirror::MirrorParts;
 use clvm_volume::snapshot;
+use clvm_volume::thin::{pending_merges, replace_origin};
 use control::{CallError, Failure};
 
 use crate::activation_options::{ActivateArg, is_activated_per_node};
 use crate::daemon::{DaemonState, deactivation_error};
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Whether lvm.conf disables event activation, which udev rules trigger when a PV appears.
 pub fn is_event_activation_disabled(session: &CommandSession<'_, '_>) -> bool {
@@ -76,7 +78,7 @@ pub fn apply_activate_arg(
         }
     }
 
-    crate::lv::merge::complete_thin_merges(session, inventory, group, &listed)?;
+    complete_thin_merges(session, inventory, group, &listed)?;
     activate(session, inventory, group, &with_snapshots(group, &listed))
 }
 
@@ -412,4 +414,33 @@ fn try_deactivate(
     };
 
     Ok(inventory.states.daemon.request::<api::Deactivate>(&body).map(drop))
+}
+
+/// Completes the deferred thin merges into those of `lvs` that are about to be activated. The daemon would do that too, but only
+/// after the command has returned.
+///
+/// # Errors
+/// The metadata cannot be written.
+fn complete_thin_merges(
+    session: &mut CommandSession<'_, '_>,
+    inventory: &Inventory,
+    group: &VolumeGroup,
+    lvs: &[String],
+) -> CommandResult {
+    if !inventory.states.daemon.is_running()
+        || !clvm_store::commit::has_all_pvs(group)
+        || session.args.has_any(&["readonly"])
+    {
+        return Ok(());
+    }
+
+    for (snapshot, origin) in pending_merges(group).filter(|(_, origin)| lvs.contains(&origin.name)) {
+        let inventory = session.scan_inventory()?;
+        let group = session.find_vg(&inventory, &group.name)?;
+        if !inventory.states.is_active(group, origin) && group.lv(&snapshot.name).is_some() {
+            session.commit(&inventory, Some(group), Some(&replace_origin(group, &snapshot.name)?))?;
+        }
+    }
+
+    Ok(())
 }

@@ -1,7 +1,8 @@
 //! The table of all commands.
 
+use crate::error::CommandResult;
 use crate::options::LvmCommand;
-use crate::session::{CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::{host_commands, lv, pv, report, validate, vg};
 
 macro_rules! with_report_options {

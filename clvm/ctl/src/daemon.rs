@@ -13,7 +13,7 @@ use control::{CallError, ControlClient, Operation};
 use replicator_engine::PersistedConfig;
 use state::StateError;
 
-use crate::session::{CommandError, CommandResult};
+use crate::error::{CommandError, CommandResult};
 
 /// The timeout for status queries, so that reports do not wait for a hung daemon.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);

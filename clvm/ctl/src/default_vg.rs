@@ -1,8 +1,9 @@
 //! `LVM_VG_NAME`: the VG of each LV that a command line names without a VG. See lvm(8).
 
+use crate::error::{CommandError, CommandResult};
 use crate::operands::strip_dev_prefix;
 use crate::options::{ParsedArgs, converts_to_pool};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// The commands whose operands may be VGs as well as LVs.
 const VG_OR_LV_COMMANDS: [&str; 5] = ["lvchange", "lvdisplay", "lvremove", "lvs", "vgmknodes"];

@@ -18,9 +18,10 @@ use remote::api::AddRemote;
 use replicator_guard::ReplicaDisks;
 
 use crate::daemon::{self, DaemonDevice, DaemonState};
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::{ActivationStates, Inventory};
 use crate::options::ParsedArgs;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Why a logical volume is not scanned by default.
 const LV_SKIP_REASON: &str = "device is an LV; set devices/scan_lvs = 1 in lvm.conf to use it as a PV";

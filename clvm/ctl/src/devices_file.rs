@@ -8,7 +8,8 @@ use clvm_store::devices_file::{DevicesFile, DevicesFileEntry};
 use clvm_store::lock::{self, VgLock, VgLockMode};
 use clvm_store::scanner::ScanRules;
 
-use crate::session::{CommandResult, CommandSession};
+use crate::error::CommandResult;
+use crate::session::CommandSession;
 
 impl CommandSession<'_, '_> {
     /// Returns the path of the devices file that applies to this command. The file may not exist.

@@ -2,7 +2,8 @@
 
 use tool::Terminal;
 
-use crate::session::{CommandError, CommandSession, OpenDeviceFn};
+use crate::error::CommandError;
+use crate::session::{CommandSession, OpenDeviceFn};
 use crate::{commands, default_vg, host_commands, options};
 
 /// Runs the command that the first argument names.

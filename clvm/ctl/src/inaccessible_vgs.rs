@@ -5,8 +5,9 @@ use control::{CallError, Failure};
 
 use crate::activation_options::ActivateArg;
 use crate::daemon::CHANGE_TIMEOUT;
+use crate::error::{CommandError, CommandResult};
 use crate::options::{changes_lv_metadata, changes_vg_metadata};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Whether the command only deactivates volumes.
 pub fn is_deactivation_only(session: &CommandSession<'_, '_>) -> bool {
@@ -32,7 +33,7 @@ pub fn deactivate(
     let request =
         DeactivateRequest { group: group.to_owned(), volumes, is_local: true, is_vg_inaccessible: true };
     match tool::request::<api::Deactivate>(&session.t.root, &request, CHANGE_TIMEOUT) {
-        Ok(deactivated) if !deactivated.0.is_empty() => {
+        Ok(deactivated) if !deactivated.is_empty() => {
             if lv.is_none() {
                 session.print_message(&format!("0 logical volume(s) in volume group \"{group}\" now active"));
             }

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use attach::Attachment;
 use base::SharedSort;
 use clvm_engine::api::{ActiveVolume, ProblemKind};
+use clvm_metadata::scan::FoundArea;
 use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::ScanResult;
@@ -201,4 +202,9 @@ pub fn type_name(segment: &Segment) -> &str {
         "striped" if segment.areas().len() == 1 => "linear",
         name => name,
     }
+}
+
+/// Whether an area is in use. A corrupt area counts, because the next commit rewrites it.
+pub fn is_in_use(area: &FoundArea) -> bool {
+    !area.header.as_ref().is_ok_and(|header| header.is_ignored)
 }

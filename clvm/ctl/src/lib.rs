@@ -25,12 +25,14 @@ mod activation_options;
 pub mod admin;
 mod commands;
 mod daemon;
+mod default_mirror_type;
 mod default_vg;
 mod device_selection;
 mod devices_file;
 #[cfg(test)]
 mod disk_tests;
 mod dispatch;
+mod error;
 mod escaping;
 mod findings;
 mod host_commands;
@@ -43,9 +45,12 @@ mod operands;
 mod options;
 mod pv;
 mod report;
+mod report_row;
 mod session;
+mod shell;
 #[cfg(test)]
 mod tests;
+mod unfinished_transfers;
 mod units;
 mod validate;
 mod vg;
@@ -53,9 +58,10 @@ mod vg_commit;
 
 use std::ffi::OsString;
 
+use tool::Terminal;
+
 pub use dispatch::{run, run_on};
 pub use session::OpenDeviceFn;
-use tool::Terminal;
 
 macro_rules! commands {
     ($($name:ident)*) => {
@@ -77,7 +83,7 @@ commands! {
 
 /// Runs `lvm`.
 pub fn lvm(args: &[OsString]) -> i32 {
-    Terminal::run("lvm", args, host_commands::shell::lvm)
+    Terminal::run("lvm", args, shell::lvm)
 }
 
 /// Runs `plinth dmsetup`.

@@ -20,10 +20,11 @@ use ha_locks::api::{
 use ha_locks::waiter::{LivenessPipes, PollResult, Waiter};
 
 use crate::activation_options::is_activated_per_node;
+use crate::error::{CommandError, CommandResult};
 use crate::inaccessible_vgs;
 use crate::inventory::Inventory;
-use crate::operands::confirm_selection;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::report::confirm_selection;
+use crate::session::CommandSession;
 
 /// A node that is suspended for longer than this has lost quorum.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(5);

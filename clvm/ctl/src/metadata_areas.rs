@@ -10,8 +10,9 @@ use clvm_metadata::commit::text_for;
 use clvm_metadata::scan::FoundArea;
 use clvm_store::ScanResult;
 
-use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::error::{CommandError, CommandResult};
+use crate::inventory::{Inventory, is_in_use};
+use crate::session::CommandSession;
 
 /// Returns the value of `--vgmetadatacopies` as it is stored, where 0 means unmanaged.
 ///
@@ -25,11 +26,6 @@ pub fn requested_copies(session: &CommandSession<'_, '_>) -> CommandResult<Optio
             .map_err(|_| session.usage_error(format!("Invalid number of metadata copies: {text}"))),
     };
     session.args.value("vgmetadatacopies").map(parse).transpose()
-}
-
-/// Whether an area is in use. A corrupt area counts, because the next commit rewrites it.
-pub fn is_in_use(area: &FoundArea) -> bool {
-    !area.header.as_ref().is_ok_and(|header| header.is_ignored)
 }
 
 /// Returns the VG's areas with their device indices. The first areas of all PVs come first, which spreads the copies over the disks.

@@ -11,13 +11,14 @@ use clvm_metadata::vg::{Allocation, CreationInfo, Flags, PhysicalVolume};
 use clvm_metadata::{SECTOR_BYTES, Uuid, VolumeGroup};
 use clvm_store::conf::ProfileKind;
 use clvm_store::identity::AttachedDevices;
-use clvm_store::scanner::{ScanRules, ScanWarning};
-use clvm_store::{Device, LvmConf, ScanResult, scanner};
+use clvm_store::scanner::{self, ScanRules, ScanWarning};
+use clvm_store::{Device, LvmConf, ScanResult};
 use clvm_volume::mirror::MirrorParts;
 use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::{ChangeContext, VgChangeError};
 use tool::Terminal;
 
+use crate::error::{CommandError, CommandResult};
 use crate::escaping;
 use crate::options::{LvmCommand, ParsedArgs};
 use crate::units::Units;
@@ -28,72 +29,6 @@ pub const LVM2_VERSION: &str = "2.03.17(2) (2022-11-10)";
 const UNKNOWN_DEVICE: &str = "[unknown]";
 /// The maximum length of an answer to a prompt.
 const ANSWER_BYTES_MAX: u64 = 256;
-
-/// A command failure: lvm2's exit code, and lines for standard error.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CommandError {
-    /// 3 for invalid arguments, 5 for any other failure.
-    pub code: i32,
-    /// The lines that have not been printed yet.
-    pub lines: Vec<String>,
-}
-
-/// The result of a step of a command.
-pub type CommandResult<T = ()> = Result<T, CommandError>;
-
-impl CommandError {
-    /// Creates a general failure (exit code 5) with this message.
-    pub fn failed(message: impl Into<String>) -> CommandError {
-        CommandError { code: 5, lines: vec![message.into()] }
-    }
-
-    /// Creates a failure whose messages have already been printed.
-    pub fn already_reported(code: i32) -> CommandError {
-        CommandError { code, lines: Vec::new() }
-    }
-}
-
-impl From<VgChangeError> for CommandError {
-    fn from(refusal: VgChangeError) -> CommandError {
-        let message = refusal.to_string();
-        // When resizing, lvm2 ends this message with a period.
-        CommandError::failed(if matches!(refusal, VgChangeError::SameSize(..)) {
-            format!("{message}.")
-        } else {
-            message
-        })
-    }
-}
-
-impl From<clvm_store::conf::ConfError> for CommandError {
-    fn from(error: clvm_store::conf::ConfError) -> CommandError {
-        CommandError::failed(error.to_string())
-    }
-}
-
-impl From<clvm_store::conf::ProfileError> for CommandError {
-    fn from(error: clvm_store::conf::ProfileError) -> CommandError {
-        CommandError { code: 5, lines: error.to_string().lines().map(str::to_owned).collect() }
-    }
-}
-
-impl From<clvm_store::lock::LockError> for CommandError {
-    fn from(error: clvm_store::lock::LockError) -> CommandError {
-        CommandError::failed(error.to_string())
-    }
-}
-
-impl From<attach::AttachError> for CommandError {
-    fn from(error: attach::AttachError) -> CommandError {
-        CommandError::failed(error.to_string())
-    }
-}
-
-impl From<control::CallError> for CommandError {
-    fn from(error: control::CallError) -> CommandError {
-        CommandError::failed(error.to_string())
-    }
-}
 
 /// A function that opens a host's files and kernel block devices.
 pub type OpenDeviceFn = dyn Fn(&Path) -> io::Result<Arc<dyn Device>>;
@@ -353,7 +288,7 @@ impl<'s, 't> CommandSession<'s, 't> {
         self.close_attached(&scan);
 
         let present: Vec<Uuid> = scan.pvs.iter().flatten().map(|found| found.label.uuid).collect();
-        let has_no_metadata = |found: &&FoundPv| !found.areas.iter().any(crate::metadata_areas::is_in_use);
+        let has_no_metadata = |found: &&FoundPv| !found.areas.iter().any(crate::inventory::is_in_use);
         let without_metadata: Vec<Uuid> =
             scan.pvs.iter().flatten().filter(has_no_metadata).map(|found| found.label.uuid).collect();
 

@@ -2,9 +2,10 @@
 
 use clvm_store::conf;
 
+use crate::error::{CommandError, CommandResult};
 use crate::options::modes::{self, CommandMode};
 use crate::options::{ArgumentType, OPTIONS, Opt, OptionSupport, ParsedArgs, size};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Options whose arguments accumulate. For any other option, a second argument would override the first.
 const REPEATABLE: [&str; 8] =
@@ -45,7 +46,7 @@ const DEFAULTS: [(&str, &str, &str); 9] = [
 pub fn check_command_line(session: &mut CommandSession<'_, '_>) -> CommandResult {
     #[cfg(test)]
     let reads = crate::options::READS.take();
-    crate::lv::mirror::apply_default_type(session);
+    crate::default_mirror_type::apply_default_type(session);
 
     let mode = modes::select(session.command.name, &session.args);
 

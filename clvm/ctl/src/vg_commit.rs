@@ -7,17 +7,20 @@ use clvm_engine::api;
 use clvm_metadata::assemble::targets;
 use clvm_metadata::commit::text_for;
 use clvm_metadata::transfer::Transfer;
-use clvm_metadata::vg::Segment;
+use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::backup::{BackupCreator, MetadataBackups};
 use clvm_store::commit::{self, MetadataChange, commit_group};
 use clvm_store::zeroing::{new_metadata_volumes, zero_stripe_starts};
 use clvm_store::{ScanResult, device_mapper, system_id};
+use clvm_volume::external_origin::{self, name_of};
+use clvm_volume::pool_convert::thin_pool;
 
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::{Inventory, VgView};
 use crate::locks::lockspace;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// The commands that show the VGs of storage pools. Other commands treat those VGs as foreign.
 const REPORT_COMMANDS: [&str; 7] = ["pvs", "vgs", "lvs", "pvdisplay", "vgdisplay", "lvdisplay", "fullreport"];
@@ -155,13 +158,13 @@ impl CommandSession<'_, '_> {
 
             self.check_duplicates(&inventory.scan, group, "update", false)?;
             if !self.is_transferring {
-                crate::vg::transfer::check_finished(&inventory.scan, group)?;
+                crate::unfinished_transfers::check_finished(&inventory.scan, group)?;
             }
         }
 
         next.map_or(Ok(()), |next| check_not_stacked_on_itself(&inventory.scan, next))?;
         if let Some((old, next)) = old.zip(next).filter(|_| self.command.name != "vgcfgrestore") {
-            crate::lv::external_origin::check_change(self, old, next)?;
+            check_external_origins(self, old, next)?;
         }
 
         if let Some(old) = old
@@ -246,7 +249,7 @@ impl CommandSession<'_, '_> {
         let CommitOptions { mut zero, may_defer_merge } = options;
         zero.extend(planned.into_iter().flat_map(|(old, next)| new_metadata_volumes(old, next)));
 
-        let partners = crate::vg::transfer::partners(&inventory.scan, group);
+        let partners = crate::unfinished_transfers::partners(&inventory.scan, group);
         let devices = devices(&inventory.scan, old.into_iter().chain(next.as_ref()).chain(partners));
         let warnings = if daemon.is_running() {
             let commit = api::CommitRequest {
@@ -491,5 +494,49 @@ pub fn check_not_active_in_dm(
     if inventory.states.is_active_in_dm(group, lv) {
         return Err(CommandError::failed(device_mapper::refusal(&group.name, &lv.name)));
     }
+    Ok(())
+}
+
+/// Checks that a change neither corrupts thin volumes with an external origin, nor needs a kernel feature that
+/// `global/thin_disabled_features` lists.
+///
+/// # Errors
+/// The change does either.
+fn check_external_origins(
+    session: &CommandSession<'_, '_>,
+    old: &VolumeGroup,
+    next: &VolumeGroup,
+) -> CommandResult {
+    external_origin::check_preserved(old, next)?;
+    let disabled = session.conf.list("global/thin_disabled_features");
+    if disabled.is_empty() {
+        return Ok(());
+    }
+
+    let old_lvs = old.by_uuid();
+    for lv in &next.lvs {
+        let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) else {
+            continue;
+        };
+
+        let Some(origin) = name_of(lv).and_then(|name| next.lv(name)) else { continue };
+        let chunk = thin_pool(next, &thin.pool).map_or(1, |pool| u64::from(pool.chunk_size));
+        let ends_in_chunk =
+            !(u64::from(origin.extents()) * u64::from(next.extent_size)).is_multiple_of(chunk);
+
+        let needed: &[&str] = match old_lvs.get(&lv.uuid).filter(|old| name_of(old).is_some()) {
+            None if ends_in_chunk => &["external_origin", "external_origin_extend"],
+            None => &["external_origin"],
+            Some(old) if lv.extents() > old.extents().max(origin.extents()) => &["external_origin_extend"],
+            Some(_) => &[],
+        };
+        if let Some(feature) = needed.iter().find(|feature| disabled.iter().any(|other| other == *feature)) {
+            return Err(CommandError::failed(format!(
+                "Thin volume {}/{} would need the feature {feature}, which global/thin_disabled_features disables.",
+                next.name, lv.name
+            )));
+        }
+    }
+
     Ok(())
 }

@@ -26,6 +26,7 @@ pub mod mirror;
 mod range_mapping;
 mod split_request;
 mod table;
+mod table_view;
 #[cfg(test)]
 mod tests;
 mod volume;

@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use block::{Bufs, ChannelContext, CompletionHandler, Extent, ExtentState, IoError, Op, Request};
 
-use crate::channel::{TableView, serve_zero_or_error};
 use crate::range_mapping::{RangeTarget, TargetRange};
+use crate::table_view::{TableView, serve_zero_or_error};
 
 /// The maximum number of bytes that a split [`Op::Map`] request examines. The rest of its range is reported as mapped.
 const MAP_BYTES_MAX: u64 = 64 << 20;

@@ -10,8 +10,9 @@ use block::{
 };
 use thiserror::Error;
 
-use crate::channel::{CurrentTable, TableChannel};
+use crate::channel::TableChannel;
 use crate::table::{MappingTable, is_same};
+use crate::table_view::CurrentTable;
 use crate::write_guard::WriteGuard;
 
 /// Why a volume that is in use cannot switch to a table.

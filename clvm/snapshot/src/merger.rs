@@ -64,18 +64,23 @@ enum MergeStep {
     Commit,
 }
 
-impl Merger {
-    pub(crate) fn start(
-        merging: &MergingOrigin,
+impl MergingOrigin {
+    /// Runs the merge on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call resumes
+    /// a stopped merge. Until then, writes to the range that was being merged are blocked. Only one thread may merge at a time.
+    ///
+    /// # Errors
+    /// A device cannot be opened.
+    pub fn start(
+        &self,
         context: &ChannelContext,
-        callback: MergeCallback,
+        callback: impl Fn(Result<(), IoError>) + 'static,
     ) -> Result<Merger, IoError> {
-        let origin = merging.origin.open(context)?;
-        let device = merging.store.device.open(context)?;
+        let origin = self.origin.open(context)?;
+        let device = self.store.device.open(context)?;
         let inner = Rc::new_cyclic(|me| Inner {
             me: Weak::clone(me),
-            store: Arc::clone(&merging.store),
-            range_lock: Arc::clone(&merging.range_lock),
+            store: Arc::clone(&self.store),
+            range_lock: Arc::clone(&self.range_lock),
             origin,
             device,
             pool: context.pool.clone(),
@@ -83,7 +88,7 @@ impl Merger {
             run: Cell::default(),
             step: Cell::new(MergeStep::ReadArea),
             is_stopped: Cell::new(false),
-            on_done: RefCell::new(Some(callback)),
+            on_done: RefCell::new(Some(Box::new(callback))),
         });
 
         let notifiable = Rc::downgrade(&inner);

@@ -1,6 +1,6 @@
 //! An origin into which a snapshot is being merged (`lvconvert --merge`).
 //!
-//! Users see the snapshot's contents immediately, and can write to them while a [`Merger`] moves the exceptions out of the store.
+//! Users see the snapshot's contents immediately, and can write to them while a [`crate::Merger`] moves the exceptions out of the store.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -13,7 +13,6 @@ use block::{
 };
 
 use crate::merge_lock::MergeRangeLock;
-use crate::merger::Merger;
 use crate::remap::RemapChannel;
 use crate::store::{CowStore, StoreValidity};
 
@@ -36,19 +35,6 @@ impl MergingOrigin {
             StoreValidity::Valid => Ok(MergingOrigin { origin, store, range_lock: Arc::default() }),
             StoreValidity::Invalid { cause, .. } => Err(cause.unwrap_or(IoErrorKind::Medium.into())),
         }
-    }
-
-    /// Runs the merge on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call resumes
-    /// a stopped merge. Until then, writes to the range that was being merged are blocked. Only one thread may merge at a time.
-    ///
-    /// # Errors
-    /// A device cannot be opened.
-    pub fn start(
-        &self,
-        context: &ChannelContext,
-        callback: impl Fn(Result<(), IoError>) + 'static,
-    ) -> Result<Merger, IoError> {
-        Merger::start(self, context, Box::new(callback))
     }
 
     /// Pauses the merge after the run of exceptions that it is copying. Returns true once that run has been committed. From then on

@@ -1,4 +1,4 @@
-//! Which volumes a host may activate: the volume lists in lvm.conf, and the host's tags.
+//! Which volumes a host may activate: the volume lists in lvm.conf.
 
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
@@ -11,20 +11,6 @@ pub const AUTO_ACTIVATION_LIST: &str = "activation/auto_activation_volume_list";
 /// The setting that lists the volumes which are activated read-only.
 const READ_ONLY_LIST: &str = "activation/read_only_volume_list";
 
-/// Returns the host's tags. The host name is a tag if `tags/hosttags` is set. The name of a section under `tags` is a tag if the
-/// section has no `host_list`, or if that list includes this host.
-pub fn host_tags(conf: &LvmConf) -> Vec<String> {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let applies_to_host = |tag: &&str| {
-        let hosts = format!("tags/{tag}/host_list");
-        conf.get(&hosts).is_none() || conf.list(&hosts).contains(&host)
-    };
-
-    let sections = conf.sections().iter().filter_map(|section| section.strip_prefix("tags/"));
-    let named = sections.filter(applies_to_host).map(|tag| tag.trim_start_matches('@').to_owned());
-    conf.is_on("tags/hosttags").then(|| host.clone()).into_iter().chain(named).collect()
-}
-
 /// A volume list from lvm.conf.
 #[derive(Clone, Debug)]
 pub struct VolumeList {
@@ -36,7 +22,7 @@ pub struct VolumeList {
 impl VolumeList {
     /// Reads a list from a setting. A host that has tags but no [`VOLUME_LIST`] activates the volumes that have one of its tags.
     pub fn of(conf: &LvmConf, setting: &str) -> VolumeList {
-        let host_tags = host_tags(conf);
+        let host_tags = conf.host_tags();
         let default_entries =
             (setting == VOLUME_LIST && !host_tags.is_empty()).then(|| vec!["@*".to_owned()]);
         VolumeList { entries: conf.get(setting).map(|_| conf.list(setting)).or(default_entries), host_tags }
@@ -44,7 +30,7 @@ impl VolumeList {
 
     /// Reads the list of volumes that are activated read-only. It is empty if the setting is absent.
     pub fn read_only(conf: &LvmConf) -> VolumeList {
-        VolumeList { entries: Some(conf.list(READ_ONLY_LIST)), host_tags: host_tags(conf) }
+        VolumeList { entries: Some(conf.list(READ_ONLY_LIST)), host_tags: conf.host_tags() }
     }
 
     /// Whether the list names an LV, its VG, or a tag of either. `@*` stands for the host's tags.

@@ -6,13 +6,15 @@ use std::sync::{Arc, Weak};
 use base::Mono;
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
 
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes};
 use crate::block_manager::{BlockManager, MetadataError};
-use crate::layout::{BLOCK_BYTES, BlockBytes, PoolOpenError, Superblock};
+use crate::layout::{PoolOpenError, Superblock};
 use crate::mapping::{DeviceDetails, MessageRefusal, details, next_volume};
-use crate::metadata_reserve::Purpose;
 use crate::metadata_space_map::{format_metadata, load_counts};
 use crate::pool::{Pool, PoolOptions, metadata_blocks};
-use crate::state::{CommitWrites, NoSpaceTimer, PoolState, ReadOnlyCause, StepResult, WaitReason};
+use crate::state::metadata_reserve::Purpose;
+use crate::state::{CommitWrites, NoSpaceTimer, PoolState, ReadOnlyCause};
+use crate::step::{StepResult, WaitReason};
 
 /// The minimum number of metadata blocks.
 const BLOCKS_MIN: u64 = 64;

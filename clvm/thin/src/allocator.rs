@@ -5,7 +5,9 @@ use std::ops::Range;
 
 use crate::block_manager::{BlockManager, MetadataResult};
 use crate::data_space_map::find_free;
-use crate::metadata_reserve::BLOCKS_PER_MAPPING;
+
+/// The blocks that are set aside for one new mapping. Most need none, and the first in a clone's leaf needs about this many.
+pub(crate) const BLOCKS_PER_MAPPING: u64 = 4;
 
 /// The fewest mappings per metadata block. Nodes are at least a third full, so a leaf has 84 mappings, or 112 counts of shared blocks.
 const MAPPINGS_PER_BLOCK_MIN: u64 = 47;

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crate::data_space_map::IndexEntry;
-use crate::layout::{BlockBytes, BlockKind, PoolCorruption, Superblock};
+use crate::block_bytes::BlockBytes;
+use crate::layout::{BlockKind, IndexEntry, PoolCorruption, Superblock};
 
 /// The target size of the cache in blocks. An operation that needs more blocks may exceed it.
 const CACHED_MAX: usize = 16 << 10;

@@ -6,10 +6,10 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes};
 use crate::block_manager::{BlockSource, MetadataError, MetadataResult, MetadataUpdate, corruption_error};
 use crate::btree_node::{BtreeNode, BtreeNodeMut};
-use crate::layout::{BLOCK_BYTES, BlockBytes, BlockKind};
-use crate::{data_space_map, mapping};
+use crate::layout::BlockKind;
 
 /// The maximum depth of a tree. Even with only three entries per node, a tree of this depth would have more keys than there are
 /// blocks.
@@ -18,26 +18,32 @@ const DEPTH_MAX: usize = 24;
 const MISSING_MAX: usize = 1024;
 
 /// What a tree's values hold references to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ValueReferences {
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ValueReferences {
     None,
     /// Data blocks.
-    Data,
-    /// Roots of [`MAPPING_TREE`].
-    Trees,
+    Data(&'static DataReferences),
+    /// Roots of trees of this kind.
+    Trees(&'static BtreeKind),
+}
+
+/// Accesses the reference count of the data block that a value names. The tree's owner supplies these
+/// functions, because the counts are stored in other trees.
+#[derive(Debug)]
+pub(crate) struct DataReferences {
+    pub add: fn(&mut MetadataUpdate<'_>, u64) -> MetadataResult<()>,
+    pub release: fn(&mut MetadataUpdate<'_>, u64) -> MetadataResult<()>,
+    /// Fails if a block that holds the count has not been read yet.
+    pub check_loaded: fn(&MetadataUpdate<'_>, u64) -> MetadataResult<()>,
 }
 
 /// A kind of tree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BtreeKind {
-    value_bytes: u8,
-    references: ValueReferences,
+    pub value_bytes: u8,
+    pub references: ValueReferences,
 }
 
-/// One volume's mappings, from a volume block to its data block and timestamp.
-pub(crate) const MAPPING_TREE: BtreeKind = BtreeKind { value_bytes: 8, references: ValueReferences::Data };
-/// Maps each volume's device ID to the root of its mapping tree.
-pub(crate) const VOLUMES_TREE: BtreeKind = BtreeKind { value_bytes: 8, references: ValueReferences::Trees };
 /// The details of each volume.
 pub(crate) const DETAILS_TREE: BtreeKind = BtreeKind { value_bytes: 24, references: ValueReferences::None };
 /// The index entries of the data space map's bitmaps.
@@ -170,9 +176,9 @@ impl BtreeKind {
 
         if update.release(at)? > 0 {
             // The original and the copy now both reference the children.
-            self.for_each_reference(&bytes, &mut |references, block| match references {
-                ValueReferences::Data => data_space_map::add_reference(update, block),
-                _ => update.add_reference(block),
+            self.for_each_reference(&bytes, &mut |references, value| match references {
+                ValueReferences::Data(data) => (data.add)(update, value),
+                _ => update.add_reference(value),
             })?;
         }
 
@@ -190,10 +196,7 @@ impl BtreeKind {
             match self.references {
                 _ if !node.is_leaf() => each(ValueReferences::None, node.value_u64(entry))?,
                 ValueReferences::None => return Ok(()),
-                ValueReferences::Data => {
-                    each(ValueReferences::Data, mapping::unpack(node.value_u64(entry)).0)?;
-                }
-                ValueReferences::Trees => each(ValueReferences::Trees, node.value_u64(entry))?,
+                references => each(references, node.value_u64(entry))?,
             }
         }
 
@@ -407,17 +410,9 @@ impl BtreeKind {
             Err(error) => return record_missing(Err(error)),
         };
         if node.is_leaf() {
-            let is_data = self.references == ValueReferences::Data;
-            return (0..node.len()).filter(|_| is_data).try_for_each(|entry| {
-                record_missing(
-                    data_space_map::count(
-                        update,
-                        &update.superblock.data,
-                        mapping::unpack(node.value_u64(entry)).0,
-                    )
-                    .map(drop),
-                )
-            });
+            let ValueReferences::Data(data) = self.references else { return Ok(()) };
+            return (0..node.len())
+                .try_for_each(|entry| record_missing((data.check_loaded)(update, node.value_u64(entry))));
         }
 
         if depth == 0 {
@@ -469,10 +464,10 @@ impl BtreeKind {
 
         let bytes: BlockBytes = *self.node(update, at)?.0;
         update.release(at)?;
-        self.for_each_reference(&bytes, &mut |references, block| match references {
-            ValueReferences::None => self.release_subtree(update, block, depth - 1),
-            ValueReferences::Data => data_space_map::release(update, block),
-            ValueReferences::Trees => MAPPING_TREE.release(update, block),
+        self.for_each_reference(&bytes, &mut |references, value| match references {
+            ValueReferences::None => self.release_subtree(update, value, depth - 1),
+            ValueReferences::Data(data) => (data.release)(update, value),
+            ValueReferences::Trees(tree) => tree.release(update, value),
         })
     }
 }

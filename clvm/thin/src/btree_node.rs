@@ -1,6 +1,6 @@
 //! A B-tree node: a header, sorted keys, and their values.
 
-use crate::layout::{BLOCK_BYTES, BlockBytes, u32_at, u64_at};
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes, u32_at, u64_at};
 
 const HEADER_BYTES: usize = 32;
 const INTERNAL: u32 = 1;

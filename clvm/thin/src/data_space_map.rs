@@ -3,47 +3,13 @@
 
 use std::sync::Arc;
 
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes, u32_at};
 use crate::block_manager::{BlockSource, MetadataResult, MetadataUpdate, corruption_error};
 use crate::btree::{BITMAPS_TREE, REFCOUNT_TREE};
-use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, BlockBytes, BlockKind, SpaceMap, u32_at, u64_at};
+use crate::layout::{BITMAP_ENTRIES, BlockKind, IndexEntry, SpaceMap};
 
 /// The size of a bitmap's header.
 const HEADER_BYTES: usize = 16;
-
-/// The index entry of a bitmap.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct IndexEntry {
-    pub block: u64,
-    pub free: u32,
-    /// Where the search for a free block starts. All earlier blocks of the bitmap are in use.
-    pub first_free: u32,
-}
-
-impl IndexEntry {
-    /// The entry of a bitmap that has no block yet. Block 0 is the superblock, so it never holds a bitmap.
-    pub const UNWRITTEN: IndexEntry = IndexEntry { block: 0, free: 0, first_free: 0 };
-
-    pub fn is_unwritten(self) -> bool {
-        self.block == 0
-    }
-
-    /// Whether all of its blocks are free. Release 0.2 did not write such bitmaps, and the next commit adds them.
-    pub fn is_unused(self) -> bool {
-        self.is_unwritten() || u64::from(self.free) == BITMAP_ENTRIES
-    }
-
-    pub fn decode(bytes: &[u8]) -> IndexEntry {
-        IndexEntry { block: u64_at(bytes, 0), free: u32_at(bytes, 8), first_free: u32_at(bytes, 12) }
-    }
-
-    pub fn encode(self) -> [u8; 16] {
-        let mut bytes = [0; 16];
-        bytes[..8].copy_from_slice(&self.block.to_le_bytes());
-        bytes[8..12].copy_from_slice(&self.free.to_le_bytes());
-        bytes[12..].copy_from_slice(&self.first_free.to_le_bytes());
-        bytes
-    }
-}
 
 /// Reads a two-bit count, whose higher bit is stored first.
 pub(crate) fn bits(bitmap: &BlockBytes, at: u64) -> u32 {

@@ -6,8 +6,7 @@ use block::IoErrorKind;
 
 use crate::admin::{PoolIoFn, PoolMessageError};
 use crate::block_manager::{BlockManager, MetadataResult};
-use crate::btree::MAPPING_TREE;
-use crate::mapping::{MappingView, unpack};
+use crate::mapping::{MAPPING_TREE, MappingView, unpack};
 use crate::pool::Pool;
 
 /// The blocks that differ within a range.

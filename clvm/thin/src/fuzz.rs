@@ -5,7 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use block::{Buf, IoError, IoErrorKind, MemoryDevice};
 
-use crate::layout::{BLOCK_BYTES, BlockBytes, BlockKind};
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes};
+use crate::layout::BlockKind;
 use crate::{Pool, PoolIoFn, PoolIoRequest, PoolMessage, PoolOptions};
 
 const BLOCKS: usize = 128;

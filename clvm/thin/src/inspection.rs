@@ -5,11 +5,10 @@ use std::ops::Range;
 
 use block::{Buf, IoError, IoErrorKind};
 
+use crate::block_bytes::{BlockBytes, u64_at};
 use crate::btree_node::BtreeNode;
-use crate::data_space_map::{IndexEntry, bits};
-use crate::layout::{
-    BITMAP_ENTRIES, BlockBytes, BlockKind, PoolCorruption, PoolOpenError, Superblock, u64_at,
-};
+use crate::data_space_map::bits;
+use crate::layout::{BITMAP_ENTRIES, BlockKind, IndexEntry, PoolCorruption, PoolOpenError, Superblock};
 use crate::log::{Recovery, ReplayIo};
 use crate::mapping::unpack;
 

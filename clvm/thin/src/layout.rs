@@ -2,17 +2,16 @@
 
 use std::fmt;
 
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes, u32_at, u64_at};
 use crate::btree_node;
-use crate::mapping::TIME_MAX;
 
-/// The size of a metadata block.
-pub const BLOCK_BYTES: usize = 4096;
+/// The largest device ID and timestamp. Both have 24 bits.
+pub(crate) const TIME_MAX: u32 = (1 << 24) - 1;
+
 /// The maximum number of metadata blocks, limited by the number of bitmaps that fit in one index block.
 pub(crate) const BLOCKS_MAX: u64 = 255 * BITMAP_ENTRIES;
 /// The number of reference counts in a bitmap.
 pub(crate) const BITMAP_ENTRIES: u64 = (BLOCK_BYTES as u64 - 16) * 4;
-
-pub(crate) type BlockBytes = [u8; BLOCK_BYTES];
 
 /// The type of a metadata block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,14 +73,6 @@ impl BlockKind {
             _ => Ok(()),
         }
     }
-}
-
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    base::bytes::le32(bytes, at).unwrap_or(0)
-}
-
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    base::bytes::le64(bytes, at).unwrap_or(0)
 }
 
 /// The root of a space map, which holds the reference counts of blocks.
@@ -286,5 +277,40 @@ fn log_stamp(epoch: u64, superblock: &BlockBytes) -> [u8; 16] {
 impl fmt::Display for SpaceMap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.used, self.blocks)
+    }
+}
+
+/// The index entry of a bitmap.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IndexEntry {
+    pub block: u64,
+    pub free: u32,
+    /// Where the search for a free block starts. All earlier blocks of the bitmap are in use.
+    pub first_free: u32,
+}
+
+impl IndexEntry {
+    /// The entry of a bitmap that has no block yet. Block 0 is the superblock, so it never holds a bitmap.
+    pub const UNWRITTEN: IndexEntry = IndexEntry { block: 0, free: 0, first_free: 0 };
+
+    pub fn is_unwritten(self) -> bool {
+        self.block == 0
+    }
+
+    /// Whether all of its blocks are free. Release 0.2 did not write such bitmaps, and the next commit adds them.
+    pub fn is_unused(self) -> bool {
+        self.is_unwritten() || u64::from(self.free) == BITMAP_ENTRIES
+    }
+
+    pub fn decode(bytes: &[u8]) -> IndexEntry {
+        IndexEntry { block: u64_at(bytes, 0), free: u32_at(bytes, 8), first_free: u32_at(bytes, 12) }
+    }
+
+    pub fn encode(self) -> [u8; 16] {
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&self.block.to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.free.to_le_bytes());
+        bytes[12..].copy_from_slice(&self.first_free.to_le_bytes());
+        bytes
     }
 }

@@ -35,11 +35,11 @@
 
 mod admin;
 mod allocator;
+mod block_bytes;
 mod block_manager;
 mod btree;
 mod btree_node;
 mod channel;
-mod committer;
 mod data_space_map;
 mod delta;
 mod discards;
@@ -48,13 +48,14 @@ mod fuzz;
 mod inspection;
 mod layout;
 mod log;
+mod lost_writes;
 mod mapping;
-mod metadata_reserve;
 mod metadata_space_map;
 mod pool;
 mod range_set;
-mod slow_path;
+mod replay;
 mod state;
+mod step;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -63,16 +64,17 @@ mod zeroed;
 
 pub use admin::{PoolDevice, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError};
 pub use allocator::Reservation;
+pub use block_bytes::BLOCK_BYTES;
+pub use channel::ExternalOrigin;
 pub use delta::Delta;
 pub use inspection::{Inspection, MappingItem, UsedBlocks};
-pub use layout::{BLOCK_BYTES, PoolCorruption, PoolOpenError};
-pub use log::{
-    LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, RecoveredBlock, Recovery, Replay, ReplayIo, WriteLog,
-};
+pub use layout::{PoolCorruption, PoolOpenError};
+pub use log::{LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, RecoveredBlock, Recovery, ReplayIo};
 pub use mapping::{DeviceDetails, MessageRefusal};
 pub use pool::{Pool, PoolOptions};
+pub use replay::{Replay, WriteLog};
 pub use state::{PoolStatus, ReadOnlyCause};
 pub use usage::is_intact;
-pub use volume::{ExternalOrigin, ThinVolume};
+pub use volume::ThinVolume;
 #[cfg(feature = "fuzzing")]
 pub use {fuzz::fuzz, log::fuzz::fuzz_log};

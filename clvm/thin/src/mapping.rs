@@ -6,13 +6,28 @@
 
 use std::ops::Range;
 
+use crate::block_bytes::{u32_at, u64_at};
 use crate::block_manager::{BlockManager, BlockSource, MetadataResult, MetadataUpdate, corruption_error};
-use crate::btree::{DETAILS_TREE, MAPPING_TREE, VOLUMES_TREE};
+use crate::btree::{BtreeKind, DETAILS_TREE, DataReferences, ValueReferences};
 use crate::data_space_map;
-use crate::layout::{u32_at, u64_at};
+use crate::layout::TIME_MAX;
 
-/// The largest device ID and timestamp. Both have 24 bits.
-pub(crate) const TIME_MAX: u32 = (1 << 24) - 1;
+/// One volume's mappings, from a volume block to its data block and timestamp.
+pub(crate) const MAPPING_TREE: BtreeKind = BtreeKind {
+    value_bytes: 8,
+    references: ValueReferences::Data(&DataReferences {
+        add: |update, value| data_space_map::add_reference(update, unpack(value).0),
+        release: |update, value| data_space_map::release(update, unpack(value).0),
+        check_loaded: |update, value| {
+            data_space_map::count(update, &update.superblock.data, unpack(value).0).map(drop)
+        },
+    }),
+};
+
+/// Maps each volume's device ID to the root of its mapping tree.
+pub(crate) const VOLUMES_TREE: BtreeKind =
+    BtreeKind { value_bytes: 8, references: ValueReferences::Trees(&MAPPING_TREE) };
+
 /// The maximum number of mappings that one step removes.
 const REMOVED_MAX: usize = 256;
 

@@ -6,12 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes, u32_at};
 use crate::block_manager::{
     BlockManager, BlockSource, MetadataError, MetadataResult, MetadataUpdate, corruption_error,
 };
-use crate::btree::{BITMAPS_TREE, DETAILS_TREE, REFCOUNT_TREE, VOLUMES_TREE};
-use crate::data_space_map::{IndexEntry, bits, set_bits};
-use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, BlockBytes, BlockKind, SpaceMap, Superblock, u32_at};
+use crate::btree::{BITMAPS_TREE, DETAILS_TREE, REFCOUNT_TREE};
+use crate::data_space_map::{bits, set_bits};
+use crate::layout::{BITMAP_ENTRIES, BlockKind, IndexEntry, SpaceMap, Superblock};
+use crate::mapping::VOLUMES_TREE;
 
 /// The size of the header before the entries of an index.
 const INDEX_HEADER_BYTES: usize = 16;

@@ -9,9 +9,11 @@ use std::time::Duration;
 use base::lock;
 use block::{BlockDevice, ChannelNotifier, Geometry, IoError, IoErrorKind, ResizeWatcher};
 
-use crate::layout::{BLOCK_BYTES, BLOCKS_MAX, BlockBytes, BlockKind};
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes};
+use crate::layout::{BLOCKS_MAX, BlockKind};
 use crate::mapping::MappingView;
-use crate::state::{PendingMapping, PoolState, PoolStatus, ReadOnlyCause, StepResult, WaitReason};
+use crate::state::{PendingMapping, PoolState, PoolStatus, ReadOnlyCause};
+use crate::step::{StepResult, WaitReason};
 
 /// The options of a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

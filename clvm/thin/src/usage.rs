@@ -7,13 +7,13 @@ use block::IoErrorKind;
 use crate::admin::{PoolDevice, PoolIoFn, PoolMessageError};
 use crate::allocator::Reservation;
 use crate::block_manager::{BlockManager, BlockSource, MetadataResult};
-use crate::btree::MAPPING_TREE;
 use crate::data_space_map::{self, bits};
 use crate::layout::{BITMAP_ENTRIES, BlockKind, Superblock};
-use crate::mapping::{MappingView, unpack};
-use crate::metadata_reserve::Purpose;
+use crate::mapping::{MAPPING_TREE, MappingView, unpack};
 use crate::pool::Pool;
-use crate::state::{PoolState, WaitReason};
+use crate::state::PoolState;
+use crate::state::metadata_reserve::Purpose;
+use crate::step::WaitReason;
 
 /// The number of blocks that one step maps.
 const CLAIM_STEP_BLOCKS: u64 = 256;

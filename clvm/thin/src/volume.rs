@@ -8,17 +8,8 @@ use block::{
     ResizeWatcher, check,
 };
 
-use crate::channel::ChannelState;
+use crate::channel::{ChannelState, ExternalOrigin};
 use crate::pool::Pool;
-
-/// A device outside the pool that supplies the contents of a volume's unmapped blocks. It is never written, and must not change.
-#[derive(Clone, Debug)]
-pub struct ExternalOrigin {
-    /// The device.
-    pub device: Arc<dyn BlockDevice>,
-    /// Its size. Unmapped blocks beyond it read as zeroes.
-    pub size_bytes: u64,
-}
 
 /// The block device of one thin volume in a pool.
 #[derive(Debug)]

@@ -457,7 +457,7 @@ fn reserve_tentatively(areas: &mut Vec<FreeArea>, at: usize, needed: u32) -> usi
 pub(crate) fn leg_locations(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<LegLocation>> {
     let first = lv.segments.first()?;
     let last = lv.segments.last()?;
-    if let Some(parts) = crate::mirror::MirrorParts::of(group, lv) {
+    if let Some(parts) = crate::mirror_parts::MirrorParts::of(group, lv) {
         let images = parts.images.iter().map(|image| leg_locations(group, image));
         return images.collect::<Option<Vec<_>>>().map(|images| images.concat());
     }

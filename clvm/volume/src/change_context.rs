@@ -39,7 +39,7 @@ impl<'a> ChangeContext<'a> {
 
 /// Returns a copy of the VG with the next seqno, if the VG may be changed.
 pub(crate) fn begin_change(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
-    crate::group::check_no_missing_pvs(group)?;
+    check_no_missing_pvs(group)?;
     begin_change_allowing_missing_pvs(group)
 }
 
@@ -68,4 +68,14 @@ pub(crate) fn finish_change(mut group: VolumeGroup) -> crate::ChangeResult {
     group.sort_lvs_visible_first();
     group.check()?;
     Ok(group)
+}
+
+/// Fails if a PV is missing. Operations that change tags, change the owner or add PVs skip this check, because they are the first step
+/// of a takeover or a repair.
+///
+/// # Errors
+/// A PV is missing.
+pub fn check_no_missing_pvs(group: &VolumeGroup) -> Result<(), VgChangeError> {
+    let missing = group.pvs.iter().find(|pv| pv.flags.has(&Flags::MISSING));
+    missing.map_or(Ok(()), |pv| Err(VgChangeError::Missing(group.name.clone(), pv.uuid)))
 }

@@ -4,9 +4,10 @@ use clvm_metadata::vg::{Flags, Raid, RaidLeg, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{begin_change, begin_change_allowing_missing_pvs, finish_change};
-use crate::create::{ERROR_SEGMENT_TYPE, GrowRequest, IMAGES_MAX, append, metadata_extents, region_size_for};
-use crate::extent_map::for_each_pv;
+use crate::extent_map::pvs;
+use crate::growth::{GrowRequest, append};
 use crate::pv_selection::PvSelection;
+use crate::segment_limits::{ERROR_SEGMENT_TYPE, IMAGES_MAX, metadata_extents, region_size_for};
 use crate::{ChangeContext, ChangeResult, VgChangeError};
 
 /// `lvconvert -m1`: adds an image to a linear LV or a raid1, on PVs that hold no image yet. The new image is marked for rebuild.
@@ -51,7 +52,7 @@ fn add_one_image(
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid.clone(),
         Some(SegmentKind::Striped(striped)) if striped.stripes.len() == 1 => {
             let region_size =
-                region_size_for(group, extents, region_size.unwrap_or(crate::create::REGION_SIZE));
+                region_size_for(group, extents, region_size.unwrap_or(crate::segment_limits::REGION_SIZE));
             let mut raid =
                 Raid { level: "raid1".to_owned(), region_size: Some(region_size), ..Raid::default() };
 
@@ -85,7 +86,7 @@ fn add_one_image(
 
     let number = |leg: &RaidLeg| leg.image.rsplit('_').next().and_then(|number| number.parse::<u32>().ok());
     let number = raid.legs.iter().filter_map(number).max().map_or(0, |highest| highest + 1);
-    let region_size = raid.region_size.unwrap_or(crate::create::REGION_SIZE);
+    let region_size = raid.region_size.unwrap_or(crate::segment_limits::REGION_SIZE);
     let metadata = allocate_rmeta(&next, name, number, extents, region_size, &choice, context)?;
 
     next.lvs.push(metadata.clone());
@@ -121,20 +122,6 @@ pub(crate) fn find_convertible_lv<'g>(
 fn wrong_type_error(lv: &LogicalVolume) -> VgChangeError {
     let kind = lv.segments.first().map_or("", Segment::type_name);
     VgChangeError::Kind(lv.name.clone(), kind.to_owned())
-}
-
-/// Returns the PVs of an LV and its sub-LVs.
-pub(crate) fn pvs(group: &VolumeGroup, name: &str) -> Vec<usize> {
-    let mut pvs = Vec::new();
-    let mut to_visit = vec![name];
-    while let Some(lv) = to_visit.pop().and_then(|name| group.lv(name)) {
-        for segment in &lv.segments {
-            for_each_pv(segment, |pv, _, _| pvs.push(pv));
-            segment.for_each_underlying_lv(|underlying| to_visit.push(underlying));
-        }
-    }
-
-    pvs
 }
 
 /// Returns the PVs that a new image must avoid. An image that has lost one of its PVs gives no redundancy, so its other PVs may be
@@ -281,7 +268,7 @@ fn replace_legs(
     let mut next = begin_change_allowing_missing_pvs(group)?;
     let old_pvs = pvs(group, &lv.name);
     let metadata_extents =
-        metadata_extents(group, lv.extents(), raid.region_size.unwrap_or(crate::create::REGION_SIZE));
+        metadata_extents(group, lv.extents(), raid.region_size.unwrap_or(crate::segment_limits::REGION_SIZE));
 
     for leg in raid.legs.iter().filter(|leg| is_replaced(leg)) {
         let choice = choice.clone().without(&old_pvs).without(&pvs(&next, &lv.name));
@@ -313,7 +300,7 @@ pub fn split_image(
     on: &[usize],
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    let new = crate::create::new_name(group, Some(new))?;
+    let new = crate::names::new_name(group, Some(new))?;
     if !incomplete_images(group, name).is_empty() {
         return Err(VgChangeError::LastImage(name.to_owned()));
     }

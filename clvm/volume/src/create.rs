@@ -1,32 +1,20 @@
 //! Creates LVs that have their own extents: linear, striped, raid1, raid10 and mirror.
 
-use clvm_metadata::vg::{Allocation, Flags, Raid, RaidLeg, Segment, SegmentArea, SegmentKind, Striped};
+use clvm_metadata::vg::{Allocation, Flags, Raid, RaidLeg, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::allocate::{AllocatedAreas, AllocationRequest, allocate, leg_locations};
+use crate::allocate::AllocatedAreas;
 use crate::change_context::{begin_change, finish_change};
+use crate::growth::{GrowRequest, append, check_stripes, round_to_stripe_boundary};
 use crate::mirror::{MirrorLayout, add_mirror};
-use crate::names::{check_tag, name_for};
+use crate::names::{check_tag, new_name};
 use crate::pv_selection::PvSelection;
+pub use crate::segment_limits::{ERROR_SEGMENT_TYPE, IMAGES_MAX, STRIPES_MAX, ZERO_SEGMENT_TYPE};
+use crate::segment_limits::{REGION_SIZE, STRIPE_SIZE_MIN, metadata_extents, region_size_for};
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
 
-/// The maximum number of stripes of an LV.
-pub const STRIPES_MAX: usize = 128;
-/// The maximum number of images of a raid1.
-pub const IMAGES_MAX: usize = 10;
 /// The maximum number of mirrored pairs of a raid10.
 const RAID10_STRIPES_MAX: usize = 16;
-/// The minimum stripe size, in sectors.
-const STRIPE_SIZE_MIN: u32 = 8;
-/// The default region size of a raid's write-intent bitmap, in sectors.
-pub(crate) const REGION_SIZE: u32 = 4096;
-/// The maximum number of regions in the bitmap.
-const REGIONS_MAX: u64 = 1 << 21;
-
-/// The segment type without storage whose reads return zeroes.
-pub const ZERO_SEGMENT_TYPE: &str = "zero";
-/// The segment type without storage whose reads fail.
-pub const ERROR_SEGMENT_TYPE: &str = "error";
 
 /// The layout of a new LV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,175 +169,6 @@ pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeC
     }
 
     finish_change(next)
-}
-
-/// Returns the name for a new LV, and checks that the VG allows another LV.
-pub(crate) fn new_name(group: &VolumeGroup, requested: Option<&str>) -> Result<String, VgChangeError> {
-    let name = name_for(group, requested)?;
-    let visible = group.visible().into_iter().filter(|is_visible| *is_visible).count();
-    if group.max_lv > 0 && visible >= group.max_lv as usize {
-        return Err(VgChangeError::MaxLv(group.max_lv, group.name.clone()));
-    }
-
-    Ok(name)
-}
-
-/// Validates the stripe options, and returns the stripe size, limited to one extent.
-pub(crate) fn check_stripes(
-    group: &VolumeGroup,
-    choice: &PvSelection,
-    policy: Option<Allocation>,
-    stripes: usize,
-    stripe_size: u32,
-) -> Result<u32, VgChangeError> {
-    let is_anywhere = policy == Some(Allocation::Anywhere);
-    if !(1..=STRIPES_MAX).contains(&stripes) || (stripes > choice.pvs.len() && !is_anywhere) {
-        return Err(VgChangeError::Stripes(stripes, choice.pvs.len()));
-    }
-    if stripes == 1 {
-        return Ok(0);
-    }
-    if stripe_size < STRIPE_SIZE_MIN || !stripe_size.is_power_of_two() {
-        return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
-    }
-
-    Ok(stripe_size.min(group.extent_size))
-}
-
-/// Rounds the size up, so that each stripe has the same number of extents.
-pub(crate) fn round_to_stripe_boundary(
-    group: &VolumeGroup,
-    extents: u32,
-    stripes: usize,
-    context: &mut ChangeContext<'_>,
-) -> Result<u32, VgChangeError> {
-    let stripes = u32::try_from(stripes).unwrap_or(1).max(1);
-    if extents.is_multiple_of(stripes) {
-        return Ok(extents);
-    }
-
-    let display_extents = |extents: u32| display_size(u64::from(extents) * u64::from(group.extent_size));
-    let rounded = extents.checked_next_multiple_of(stripes).ok_or_else(|| {
-        VgChangeError::TooLarge(
-            display_extents(extents),
-            display_size(group.extent_size.into()),
-            display_extents(u32::MAX),
-        )
-    })?;
-
-    context.add_notice(format!(
-        "Rounding size {} ({extents} extents) up to stripe boundary size {} ({rounded} extents).",
-        display_extents(extents),
-        display_extents(rounded)
-    ));
-    Ok(rounded)
-}
-
-/// A request to allocate extents for an LV.
-pub(crate) struct GrowRequest<'l> {
-    pub lv: &'l LogicalVolume,
-    /// The number of LV extents to add.
-    pub extents: u32,
-    pub legs: usize,
-    /// Whether the legs are stripes, which each hold a part of the extents. Otherwise they are images, which each hold all extents.
-    pub is_striped: bool,
-    pub allows_fewer: bool,
-}
-
-impl GrowRequest<'_> {
-    pub fn allocate(
-        &self,
-        group: &VolumeGroup,
-        choice: &PvSelection,
-    ) -> Result<Vec<AllocatedAreas>, VgChangeError> {
-        let free: u64 = PvSelection::all(group).free(&crate::extent_map::ExtentMap::of(group));
-        if self.lv.segments.is_empty() && free < self.extents.into() && !self.allows_fewer {
-            return Err(VgChangeError::GroupFull(group.name.clone(), free, self.extents.into()));
-        }
-
-        let policy = self.lv.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
-        let request = AllocationRequest {
-            name: &self.lv.name,
-            legs: self.legs,
-            multiple: if self.is_striped { u32::try_from(self.legs).unwrap_or(1) } else { 1 },
-            extents: self.extents,
-            policy: if policy == Allocation::Inherit { Allocation::Normal } else { policy },
-            existing_legs: leg_locations(group, self.lv)
-                .filter(|leg_locations| leg_locations.len() == self.legs),
-            allows_fewer: self.allows_fewer,
-        };
-
-        allocate(group, choice, &request)
-    }
-}
-
-/// Appends striped segments to an LV, and merges those that are contiguous on disk.
-pub(crate) fn append(lv: &mut LogicalVolume, allocated: Vec<AllocatedAreas>, stripe_size: u32) {
-    for AllocatedAreas { count, at } in allocated {
-        let extents = count * u32::try_from(at.len()).unwrap_or(1);
-        let stripes: Vec<SegmentArea> =
-            at.into_iter().map(|(pv, extent)| SegmentArea::Pv { pv, extent }).collect();
-        let stripe_size = if stripes.len() > 1 { stripe_size } else { 0 };
-        let kind = SegmentKind::Striped(Striped { stripe_size, stripes });
-
-        lv.segments.push(Segment::new(lv.extents(), extents, kind));
-    }
-    merge(lv);
-}
-
-/// Merges adjacent striped segments that are contiguous on disk.
-pub(crate) fn merge(lv: &mut LogicalVolume) {
-    let mut merged: Vec<Segment> = Vec::with_capacity(lv.segments.len());
-    for segment in lv.segments.drain(..) {
-        match merged.last_mut() {
-            Some(last) if is_contiguous_with(last, &segment) => last.extent_count += segment.extent_count,
-            _ => merged.push(segment),
-        }
-    }
-
-    lv.segments = merged;
-}
-
-fn is_contiguous_with(first: &Segment, second: &Segment) -> bool {
-    let (SegmentKind::Striped(one), SegmentKind::Striped(other)) = (&first.kind, &second.kind) else {
-        return false;
-    };
-
-    let count = first.area_extents();
-    let is_next = |(one, other): (&SegmentArea, &SegmentArea)| match (one, other) {
-        (SegmentArea::Pv { pv, extent }, SegmentArea::Pv { pv: next, extent: at }) => {
-            pv == next && extent + count == *at
-        }
-        _ => false,
-    };
-
-    (one.stripes.len(), one.stripe_size, &first.tags)
-        == (other.stripes.len(), other.stripe_size, &second.tags)
-        && first.unknown.is_empty()
-        && second.unknown.is_empty()
-        && one.stripes.iter().zip(&other.stripes).all(is_next)
-}
-
-/// Adjusts a region size so that it does not exceed the LV, and the bitmap has a bit for every region.
-pub(crate) fn region_size_for(group: &VolumeGroup, extents: u32, requested: u32) -> u32 {
-    let sectors = u64::from(extents) * u64::from(group.extent_size);
-    let mut region = u64::from(requested.max(1));
-    if region > sectors {
-        region = 1 << sectors.max(1).ilog2();
-    }
-
-    while region < sectors / REGIONS_MAX {
-        region *= 2;
-    }
-
-    u32::try_from(region).unwrap_or(1 << 31)
-}
-
-/// Returns the number of extents that an image's superblock and bitmap need.
-pub(crate) fn metadata_extents(group: &VolumeGroup, extents: u32, region_size: u32) -> u32 {
-    let regions = u64::from(extents) * u64::from(group.extent_size) / u64::from(region_size.max(1));
-    let sectors = (2 * 4096 + regions.div_ceil(8)).div_ceil(512);
-    u32::try_from(sectors.div_ceil(group.extent_size.into())).unwrap_or(u32::MAX)
 }
 
 /// Returns the fields of a new raid10, without its legs.

@@ -1,8 +1,11 @@
 //! The reasons for refusing an operation. The messages are lvm2's, because programs match on them.
 
+use base::shell_command;
 use clvm_metadata::Uuid;
 use clvm_metadata::vg::VgInconsistency;
 use thiserror::Error;
+
+use crate::mirror_parts::IMAGES_MAX;
 
 /// Why an operation on a VG was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -182,7 +185,7 @@ pub enum VgChangeError {
 
     /// A mirror cannot be created or changed.
     #[error(transparent)]
-    Mirror(#[from] crate::mirror::MirrorError),
+    Mirror(#[from] MirrorError),
 
     /// The size would not change. The fields are the new and the old size.
     #[error("New size ({0} extents) matches existing size ({1} extents)")]
@@ -255,7 +258,7 @@ pub enum VgChangeError {
     SameGroupName,
     /// Two VGs cannot exchange PVs.
     #[error(transparent)]
-    Transfer(#[from] crate::transfer::TransferError),
+    Transfer(#[from] TransferError),
     /// The LV cannot become part of a thin pool. The fields are the LV and the reason.
     #[error("Cannot use {0} in a thin pool: {1}.")]
     PoolComponent(String, &'static str),
@@ -281,4 +284,58 @@ impl From<VgInconsistency> for VgChangeError {
     fn from(error: VgInconsistency) -> VgChangeError {
         VgChangeError::Invalid(error)
     }
+}
+
+/// Why a mirror cannot be created or changed. The `String` fields name the mirror.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum MirrorError {
+    /// The number of images is out of range.
+    #[error("A mirror has between 2 and {IMAGES_MAX} images, not {0}.")]
+    ImageCount(usize),
+    /// The region size is invalid. The field is the size.
+    #[error("Invalid region size {0}: expected a power of 2 of at least 4.00 KiB.")]
+    RegionSize(String),
+    /// The LV has another type.
+    #[error("Command not permitted on LV {0}: expected a mirror or a visible linear volume.")]
+    WrongType(String),
+    /// The log has no space for more regions.
+    #[error(
+        "The log of mirror {0} is too small for the new size. Convert it with --mirrorlog core first, and back afterwards."
+    )]
+    LogTooSmall(String),
+    /// The conversion needs linear images.
+    #[error("Cannot add images to mirror {0} or convert it to raid1, because its images are striped.")]
+    StripedImages(String),
+    /// The mirror was created with `--nosync`.
+    #[error("Can't add mirror to out-of-sync mirrored LV {0}: use lvchange --resync first.")]
+    NotSynced(String),
+    /// An image has not received all data yet.
+    #[error("Unable to convert {0} while it is not in-sync.")]
+    Rebuilding(String),
+}
+
+/// Why PVs cannot move between two VGs. The messages are lvm2's, where it has one.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum TransferError {
+    /// The LV, or one that is linked to it, would have extents in both VGs.
+    #[error("Can't split Logical Volume {0} between two Volume Groups")]
+    SplitLv(String),
+    /// The extent sizes differ. The fields are the destination's size and name, and then the source's.
+    #[error("Extent sizes differ: {0} ({1}) and {2} ({3})")]
+    ExtentSize(u32, String, u32, String),
+    /// The destination would exceed a limit. The fields are `physical` or `logical`, the limit, the destination and the source.
+    #[error("Maximum number of {0} volumes ({1}) exceeded for \"{2}\" and \"{3}\"")]
+    Limit(&'static str, usize, String, String),
+    /// Both VGs have an LV of this name.
+    #[error("Duplicate logical volume name \"{0}\" in \"{1}\" and \"{2}\"")]
+    DuplicateLv(String, String, String),
+    /// The VG is used by several nodes.
+    #[error(
+        "Volume group {0} is shared. Deactivate it on all nodes, and run `{command}` or `{alternative}` first.", command = shell_command!("vgchange --locktype none {}", .0), alternative = shell_command!("vgchange -cn {}", .0))]
+    Shared(String),
+    /// A pvmove has not finished.
+    #[error(
+        "Volume group {0} has a pvmove in progress. Wait until it has finished, or run `pvmove --abort`."
+    )]
+    Moving(String),
 }

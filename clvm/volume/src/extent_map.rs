@@ -109,3 +109,17 @@ pub(crate) fn for_each_pv(segment: &Segment, mut visit: impl FnMut(usize, u32, u
         }
     }
 }
+
+/// Returns the PVs of an LV and its sub-LVs.
+pub(crate) fn pvs(group: &VolumeGroup, name: &str) -> Vec<usize> {
+    let mut pvs = Vec::new();
+    let mut to_visit = vec![name];
+    while let Some(lv) = to_visit.pop().and_then(|name| group.lv(name)) {
+        for segment in &lv.segments {
+            for_each_pv(segment, |pv, _, _| pvs.push(pv));
+            segment.for_each_underlying_lv(|underlying| to_visit.push(underlying));
+        }
+    }
+
+    pvs
+}

@@ -7,23 +7,12 @@ use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::finish_change;
-use crate::create::new_name;
+use crate::names::new_name;
 use crate::pool_convert::thin_pool;
-use crate::thin::{CreateThin, ThinSource, create_thin, pending_merges};
+use crate::thin::{CreateThin, ThinSource, create_thin};
+use crate::thin_relations::pending_merges;
+pub use crate::thin_relations::{is_origin, name_of};
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, snapshot};
-
-/// Returns the name of a thin volume's external origin.
-pub fn name_of(lv: &LogicalVolume) -> Option<&str> {
-    match &lv.segments.first()?.kind {
-        SegmentKind::Thin(thin) => thin.external_origin.as_deref(),
-        _ => None,
-    }
-}
-
-/// Whether an LV is the external origin of a thin volume.
-pub fn is_origin(group: &VolumeGroup, name: &str) -> bool {
-    group.lvs.iter().any(|lv| name_of(lv) == Some(name))
-}
 
 /// Returns an LV, its external origin, that origin's external origin, and so on.
 pub fn chain<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> impl Iterator<Item = &'g LogicalVolume> {

@@ -4,6 +4,7 @@ use clvm_metadata::label::Label;
 use clvm_metadata::vg::{Allocation, Flags, PhysicalVolume, Segment, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
 
+pub use crate::change_context::check_no_missing_pvs;
 use crate::change_context::{begin_change, begin_change_allowing_missing_pvs, finish_change};
 use crate::extent_map::{ExtentMap, for_each_pv};
 use crate::names::check_tag;
@@ -366,16 +367,6 @@ fn replace_with_error_segment(group: &mut VolumeGroup, name: &str) {
     let Some(lv) = group.lv_mut(name) else { return };
     let extents = lv.extents();
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Other("error".to_owned()))];
-}
-
-/// Fails if a PV is missing. Operations that change tags, change the owner or add PVs skip this check, because they are the first step
-/// of a takeover or a repair.
-///
-/// # Errors
-/// A PV is missing.
-pub fn check_no_missing_pvs(group: &VolumeGroup) -> Result<(), VgChangeError> {
-    let missing = group.pvs.iter().find(|pv| pv.flags.has(&Flags::MISSING));
-    missing.map_or(Ok(()), |pv| Err(VgChangeError::Missing(group.name.clone(), pv.uuid)))
 }
 
 /// `vgchange --addtag` and `--deltag`: changes a VG's tags.

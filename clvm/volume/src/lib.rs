@@ -39,9 +39,11 @@ mod error;
 pub mod extent_map;
 pub mod external_origin;
 pub mod group;
+mod growth;
 pub mod mapping;
 pub mod merge_cancel;
 pub mod mirror;
+mod mirror_parts;
 mod names;
 pub mod pool_convert;
 pub mod pv_selection;
@@ -49,11 +51,13 @@ pub mod pvmove;
 pub mod remove;
 pub mod rename;
 pub mod resize;
+mod segment_limits;
 mod sizes;
 pub mod snapshot;
 #[cfg(test)]
 mod tests;
 pub mod thin;
+mod thin_relations;
 pub mod transfer;
 pub mod unsupported;
 

@@ -6,49 +6,24 @@
 
 use clvm_metadata::vg::{Allocation, Flags, Mirror, Raid, RaidLeg, Segment, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
-use thiserror::Error;
 
 use crate::allocate::AllocatedAreas;
 use crate::change_context::{begin_change, begin_change_allowing_missing_pvs, finish_change};
-use crate::convert::{allocate_rmeta, pvs};
-use crate::create::{GrowRequest, REGION_SIZE, append, new_name, region_size_for, round_to_stripe_boundary};
+use crate::convert::allocate_rmeta;
+pub use crate::error::MirrorError;
+use crate::extent_map::pvs;
+use crate::growth::{GrowRequest, append, round_to_stripe_boundary};
+use crate::mirror_parts::{IMAGES_MAX, Stripes};
+pub use crate::mirror_parts::{MirrorParts, is_lost};
+use crate::names::new_name;
 use crate::pv_selection::PvSelection;
+use crate::segment_limits::{REGION_SIZE, region_size_for};
 use crate::{ChangeContext, ChangeResult, VgChangeError, display_size};
 
-/// The maximum number of images of a mirror.
-const IMAGES_MAX: usize = 8;
 /// The minimum region size, in sectors.
 const REGION_SIZE_MIN: u32 = 8;
 /// The size of the log's header.
 const LOG_HEADER_BYTES: u64 = 1024;
-
-/// Why a mirror cannot be created or changed. The `String` fields name the mirror.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum MirrorError {
-    /// The number of images is out of range.
-    #[error("A mirror has between 2 and {IMAGES_MAX} images, not {0}.")]
-    ImageCount(usize),
-    /// The region size is invalid. The field is the size.
-    #[error("Invalid region size {0}: expected a power of 2 of at least 4.00 KiB.")]
-    RegionSize(String),
-    /// The LV has another type.
-    #[error("Command not permitted on LV {0}: expected a mirror or a visible linear volume.")]
-    WrongType(String),
-    /// The log has no space for more regions.
-    #[error(
-        "The log of mirror {0} is too small for the new size. Convert it with --mirrorlog core first, and back afterwards."
-    )]
-    LogTooSmall(String),
-    /// The conversion needs linear images.
-    #[error("Cannot add images to mirror {0} or convert it to raid1, because its images are striped.")]
-    StripedImages(String),
-    /// The mirror was created with `--nosync`.
-    #[error("Can't add mirror to out-of-sync mirrored LV {0}: use lvchange --resync first.")]
-    NotSynced(String),
-    /// An image has not received all data yet.
-    #[error("Unable to convert {0} while it is not in-sync.")]
-    Rebuilding(String),
-}
 
 /// Where a new mirror keeps its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,87 +45,6 @@ pub struct MirrorLayout {
     pub region_size: Option<u32>,
     /// Where the log is.
     pub log: LogPlacement,
-}
-
-/// The sub-LVs of a mirror.
-#[derive(Clone, Debug)]
-pub struct MirrorParts<'g> {
-    /// The images, in order. There are at least two.
-    pub images: Vec<&'g LogicalVolume>,
-    /// The disk log.
-    pub log: Option<&'g LogicalVolume>,
-    /// The region size in sectors.
-    pub region_size: u32,
-}
-
-impl<'g> MirrorParts<'g> {
-    /// Returns `None` unless `lv` is a mirror with one segment, whose images and log are linear or striped volumes. That excludes
-    /// pvmove's volumes, mirrored logs, and the temporary layer of a conversion that lvm2 has not finished.
-    pub fn of(group: &'g VolumeGroup, lv: &LogicalVolume) -> Option<MirrorParts<'g>> {
-        let [Segment { kind: SegmentKind::Mirror(mirror), .. }] = &lv.segments[..] else { return None };
-        let plain = |name: &String| {
-            let is_striped = |segment: &Segment| matches!(segment.kind, SegmentKind::Striped(_));
-            group.lv(name).filter(|part| part.segments.iter().all(is_striped))
-        };
-
-        let image = |area: &SegmentArea| match area {
-            SegmentArea::Lv { name, extent: 0 } => plain(name),
-            _ => None,
-        };
-
-        let images: Vec<&LogicalVolume> = mirror.images.iter().map(image).collect::<Option<_>>()?;
-        let log = match &mirror.log {
-            Some(name) => Some(plain(name)?),
-            None => None,
-        };
-
-        let region_size = mirror.region_size.unwrap_or(REGION_SIZE);
-        (images.len() >= 2 && !lv.flags.has(&Flags::PVMOVE)).then_some(MirrorParts {
-            images,
-            log,
-            region_size,
-        })
-    }
-
-    /// Like [`MirrorParts::of`], for the LV with this name.
-    pub fn named(group: &'g VolumeGroup, name: &str) -> Option<MirrorParts<'g>> {
-        MirrorParts::of(group, group.lv(name)?)
-    }
-
-    /// Returns the images and the log.
-    pub fn all(&self) -> impl Iterator<Item = &'g LogicalVolume> {
-        self.images.iter().copied().chain(self.log)
-    }
-
-    /// Returns the stripe count and stripe size at the end of the first image.
-    pub(crate) fn stripes(&self) -> Stripes {
-        match self.images[0].segments.last().map(|segment| &segment.kind) {
-            Some(SegmentKind::Striped(striped)) => (striped.stripes.len().max(1), striped.stripe_size),
-            _ => (1, 0),
-        }
-    }
-
-    /// Whether an image has the REBUILD flag.
-    pub fn is_rebuilding(&self) -> bool {
-        self.images.iter().any(|image| image.flags.has(&Flags::REBUILD))
-    }
-
-    /// Returns the names of the parts that have extents on missing PVs.
-    pub fn lost(&self, group: &VolumeGroup) -> Vec<String> {
-        self.all().filter(|part| is_lost(group, part)).map(|part| part.name.clone()).collect()
-    }
-
-    /// Whether an image that has the mirror's data remains after the `removed` parts are gone.
-    pub fn survives(&self, removed: &[String]) -> bool {
-        let mut remaining =
-            self.images.iter().enumerate().filter(|(_, image)| !removed.contains(&image.name));
-        remaining.next().is_some_and(|(at, image)| at == 0 || !image.flags.has(&Flags::REBUILD))
-    }
-}
-
-/// Whether an image or log has extents on a PV with the MISSING flag.
-pub fn is_lost(group: &VolumeGroup, part: &LogicalVolume) -> bool {
-    pvs(group, &part.name).iter().any(|pv| group.pvs[*pv].flags.has(&Flags::MISSING))
 }
 
 fn log_extents(group: &VolumeGroup, extents: u32, region_size: u32) -> u32 {
@@ -182,9 +76,6 @@ fn new_part(lv: &LogicalVolume, suffix: &str, context: &mut ChangeContext<'_>) -
     let part = context.new_lv(format!("{}_{suffix}", lv.name), Flags::READ.with(&Flags::WRITE));
     LogicalVolume { allocation: lv.allocation, ..part }
 }
-
-/// The stripe count of an image, and the stripe size in sectors.
-pub(crate) type Stripes = (usize, u32);
 
 /// Allocates `extents` extents for each of `images` images. With `allows_fewer`, `extents` is an upper limit for all images together.
 /// Also returns the number of extents that each image gets.

@@ -75,3 +75,14 @@ pub(crate) fn name_for(group: &VolumeGroup, requested: Option<&str>) -> Result<S
 
     Ok(name.to_owned())
 }
+
+/// Returns the name for a new LV, and checks that the VG allows another LV.
+pub(crate) fn new_name(group: &VolumeGroup, requested: Option<&str>) -> Result<String, VgChangeError> {
+    let name = name_for(group, requested)?;
+    let visible = group.visible().into_iter().filter(|is_visible| *is_visible).count();
+    if group.max_lv > 0 && visible >= group.max_lv as usize {
+        return Err(VgChangeError::MaxLv(group.max_lv, group.name.clone()));
+    }
+
+    Ok(name)
+}

@@ -4,8 +4,8 @@ use clvm_metadata::vg::{Discards, Flags, Segment, SegmentKind, ThinPool};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{begin_change, finish_change};
-use crate::create::{GrowRequest, append, check_stripes, new_name, round_to_stripe_boundary};
-use crate::names::next_numbered_name;
+use crate::growth::{GrowRequest, append, check_stripes, round_to_stripe_boundary};
+use crate::names::{new_name, next_numbered_name};
 use crate::pv_selection::PvSelection;
 use crate::remove::SPARE_LV_NAME;
 use crate::rename::rename_with_sub_lvs;

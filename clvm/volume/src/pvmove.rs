@@ -19,7 +19,7 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 use crate::allocate::{AllocationRequest, allocate};
 use crate::change_context::{begin_change, begin_change_allowing_missing_pvs, finish_change};
-use crate::create::merge;
+use crate::growth::merge;
 use crate::names::next_numbered_name;
 use crate::pv_selection::PvSelection;
 use crate::{ChangeContext, ChangeResult, VgChangeError};

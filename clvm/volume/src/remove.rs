@@ -121,7 +121,9 @@ fn queue_thin_deletion(
     device: u32,
 ) -> Result<(), VgChangeError> {
     // Refuse if the pool has yet to create a snapshot of this volume, because that snapshot would end up empty.
-    if crate::thin::pending_thin_volumes(group, pool).any(|thin| thin.origin.as_deref() == Some(name)) {
+    if crate::thin_relations::pending_thin_volumes(group, pool)
+        .any(|thin| thin.origin.as_deref() == Some(name))
+    {
         return Err(VgChangeError::SnapshotPending(pool.to_owned(), name.to_owned()));
     }
 

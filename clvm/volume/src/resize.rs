@@ -4,13 +4,12 @@ use clvm_metadata::vg::{Allocation, Raid, Segment, SegmentKind, Striped};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{begin_change, finish_change};
-use crate::create::{
-    ERROR_SEGMENT_TYPE, GrowRequest, ZERO_SEGMENT_TYPE, append, metadata_extents, round_to_stripe_boundary,
-};
-use crate::mirror::{self, MirrorParts};
+use crate::growth::{GrowRequest, append, round_to_stripe_boundary};
+use crate::mirror_parts::MirrorParts;
 use crate::pv_selection::PvSelection;
 use crate::pvmove::is_moving;
-use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
+use crate::segment_limits::{ERROR_SEGMENT_TYPE, ZERO_SEGMENT_TYPE, metadata_extents};
+use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size, mirror};
 
 /// An `lvextend` request.
 #[derive(Clone, Debug)]

@@ -4,9 +4,10 @@ use clvm_metadata::vg::{Flags, NAME_BYTES_MAX, Segment, SegmentKind, Snapshot};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{begin_change, finish_change};
-use crate::create::{GrowRequest, ZERO_SEGMENT_TYPE, append, new_name};
-use crate::names::next_numbered_name;
+use crate::growth::{GrowRequest, append};
+use crate::names::{new_name, next_numbered_name};
 use crate::pv_selection::PvSelection;
+use crate::segment_limits::ZERO_SEGMENT_TYPE;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
 
 /// The default chunk size of a COW store, in sectors.
@@ -257,7 +258,7 @@ fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
     } else if !group.visible()[at] {
         "hidden volumes"
     } else if all(group).any(|snapshot| snapshot.origin == name && snapshot.is_merging)
-        || crate::thin::pending_merges(group).any(|(_, origin)| origin.name == name)
+        || crate::thin_relations::pending_merges(group).any(|(_, origin)| origin.name == name)
     {
         "an origin that has a merging snapshot"
     } else if matches!(first, Some(SegmentKind::ThinPool(_))) {

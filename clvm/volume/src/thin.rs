@@ -12,10 +12,13 @@ use clvm_metadata::vg::{Discards, Flags, Segment, SegmentKind, Thin, ThinMessage
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{begin_change, finish_change};
-use crate::create::{GrowRequest, append, check_stripes, new_name, round_to_stripe_boundary};
 use crate::extent_map::{ExtentMap, for_each_pv};
+use crate::growth::{GrowRequest, append, check_stripes, round_to_stripe_boundary};
+use crate::names::new_name;
 use crate::pv_selection::PvSelection;
 use crate::remove::SPARE_LV_NAME;
+pub use crate::thin_relations::pending_merges;
+use crate::thin_relations::thin;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
 
 /// The default chunk size of a pool, in sectors.
@@ -296,31 +299,6 @@ pub fn create_thin(
     finish_change(next)
 }
 
-/// Returns the thin volumes that a pool has not created yet.
-pub(crate) fn pending_thin_volumes<'g>(group: &'g VolumeGroup, pool: &str) -> impl Iterator<Item = &'g Thin> {
-    let pool = group.lv(pool).and_then(|pool| pool.segments.first()).map(|segment| &segment.kind);
-    let messages = if let Some(SegmentKind::ThinPool(pool)) = pool { &pool.messages[..] } else { &[] };
-    messages.iter().filter_map(|message| match message {
-        ThinMessage::Create(name) => thin(group, name),
-        ThinMessage::Delete(_) => None,
-    })
-}
-
-fn thin<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g Thin> {
-    match &group.lv(name)?.segments.first()?.kind {
-        SegmentKind::Thin(thin) => Some(thin),
-        _ => None,
-    }
-}
-
-/// Returns each thin snapshot that replaces its origin at the origin's next activation, followed by that origin.
-pub fn pending_merges(group: &VolumeGroup) -> impl Iterator<Item = (&LogicalVolume, &LogicalVolume)> {
-    group.lvs.iter().filter_map(|lv| match &lv.segments.first()?.kind {
-        SegmentKind::Thin(thin) => Some((lv, group.lv(thin.merge.as_ref()?)?)),
-        _ => None,
-    })
-}
-
 /// Refuses `operation` on the snapshot or the origin of a pending merge.
 pub(crate) fn check_no_pending_merge(
     group: &VolumeGroup,
@@ -348,7 +326,7 @@ fn merge_target<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g str, VgCha
         ));
     }
 
-    if let Some(lv) = [name, origin].into_iter().find(|lv| crate::external_origin::is_origin(group, lv)) {
+    if let Some(lv) = [name, origin].into_iter().find(|lv| crate::thin_relations::is_origin(group, lv)) {
         return Err(VgChangeError::ExternalOriginChanged(path(lv), "it cannot take part in a merge"));
     }
     if crate::snapshot::has_snapshots(group, origin) {

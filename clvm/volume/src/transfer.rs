@@ -1,42 +1,15 @@
 //! `vgsplit` and `vgmerge`: moves PVs, with the LVs on them, from one VG to another.
 
-use base::shell_command;
 use clvm_metadata::vg::{Flags, Segment, SegmentArea, SegmentKind, SegmentSupport};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use thiserror::Error;
 
 use crate::change_context::{begin_change, finish_change};
+pub use crate::error::TransferError;
 use crate::extent_map::for_each_pv;
 use crate::group::PVS_MAX;
 use crate::names::next_numbered_name;
 use crate::remove::SPARE_LV_NAME;
 use crate::{ChangeContext, ChangeResult, VgChangeError};
-
-/// Why PVs cannot move between two VGs. The messages are lvm2's, where it has one.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum TransferError {
-    /// The LV, or one that is linked to it, would have extents in both VGs.
-    #[error("Can't split Logical Volume {0} between two Volume Groups")]
-    SplitLv(String),
-    /// The extent sizes differ. The fields are the destination's size and name, and then the source's.
-    #[error("Extent sizes differ: {0} ({1}) and {2} ({3})")]
-    ExtentSize(u32, String, u32, String),
-    /// The destination would exceed a limit. The fields are `physical` or `logical`, the limit, the destination and the source.
-    #[error("Maximum number of {0} volumes ({1}) exceeded for \"{2}\" and \"{3}\"")]
-    Limit(&'static str, usize, String, String),
-    /// Both VGs have an LV of this name.
-    #[error("Duplicate logical volume name \"{0}\" in \"{1}\" and \"{2}\"")]
-    DuplicateLv(String, String, String),
-    /// The VG is used by several nodes.
-    #[error(
-        "Volume group {0} is shared. Deactivate it on all nodes, and run `{command}` or `{alternative}` first.", command = shell_command!("vgchange --locktype none {}", .0), alternative = shell_command!("vgchange -cn {}", .0))]
-    Shared(String),
-    /// A pvmove has not finished.
-    #[error(
-        "Volume group {0} has a pvmove in progress. Wait until it has finished, or run `pvmove --abort`."
-    )]
-    Moving(String),
-}
 
 /// Returns a VG without PVs that has the properties of `source`, as the destination of a split.
 pub fn empty_group(source: &VolumeGroup, name: &str, context: &mut ChangeContext<'_>) -> VolumeGroup {

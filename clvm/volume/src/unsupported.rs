@@ -10,7 +10,7 @@ use clvm_metadata::text::{Item, Value};
 use clvm_metadata::vg::{Flags, LogicalVolume, Segment, SegmentKind, SegmentSupport};
 
 use crate::VgChangeError;
-use crate::mirror::MirrorParts;
+use crate::mirror_parts::MirrorParts;
 
 /// The first segment type of `lv` that is not supported.
 fn unsupported_type<'g>(group: &VolumeGroup, lv: &'g LogicalVolume) -> Option<&'g str> {

@@ -8,8 +8,9 @@ use clvm_volume::create::{CreateLv, create};
 
 use super::session::{Rules, with_session};
 use crate::activation_options::ActivateArg;
+use crate::error::{CommandError, CommandResult};
 use crate::lv::wipe::WipeOptions;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::{activate, lv, validate};
 
 pub fn change(t: &mut tool::Terminal<'_>, request: &ChangeVolume) -> CommandResult {

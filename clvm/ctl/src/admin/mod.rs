@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tool::Terminal;
 
 use self::session::Rules;
-use crate::session::{CommandError, CommandResult};
+use crate::error::{CommandError, CommandResult};
 
 /// Performs a request in this process.
 ///

@@ -11,9 +11,10 @@ use tool::Terminal;
 
 use super::session::{Rules, with_session};
 use crate::daemon;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::{VgView, type_name};
 use crate::operands::vg_not_found;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// udev opens a volume briefly after a program such as mkfs has closed it.
 const BRIEF_USE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,8 +3,9 @@
 use tool::Terminal;
 
 use crate::commands;
+use crate::error::{CommandError, CommandResult};
 use crate::options::ParsedArgs;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// A command and its options. Together they select the locks and the settings of lvm.conf that apply.
 pub struct Rules {

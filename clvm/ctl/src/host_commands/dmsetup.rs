@@ -10,7 +10,7 @@ use clvm_engine::api::{self, ActiveVolume};
 use tool::Terminal;
 
 use crate::daemon::{self, DaemonState};
-use crate::session::CommandError;
+use crate::error::CommandError;
 
 const DMSETUP_PATHS: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
 const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S 'vg_name=VG [&& lv_name=LV]'\n\

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use clvm_store::LvmConf;
 use regex_lite::Regex;
 
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::error::{CommandError, CommandResult};
+use crate::session::CommandSession;
 
 const LOCKING_TYPE_SETTING: &str = "global/locking_type";
 

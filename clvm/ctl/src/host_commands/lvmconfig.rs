@@ -3,7 +3,8 @@
 use clvm_metadata::text::{Item, Value};
 use clvm_store::conf::{ProfileKind, all, default};
 
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::error::{CommandError, CommandResult};
+use crate::session::CommandSession;
 
 /// `lvmconfig`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {

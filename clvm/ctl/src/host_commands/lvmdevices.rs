@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use clvm_metadata::Uuid;
 use clvm_store::devices_file::{DevicesFile, DevicesFileEntry, LabeledDevice};
 
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// `lvmdevices`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {

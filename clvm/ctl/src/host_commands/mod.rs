@@ -1,10 +1,9 @@
-//! Commands that apply to the host as a whole: `lvmconf`, `lvmconfig`, `lvmdevices`, `dmsetup` and the `lvm` shell.
+//! Commands that apply to the host as a whole: `lvmconf`, `lvmconfig`, `lvmdevices` and `dmsetup`.
 
 pub mod dmsetup;
 pub mod lvmconf;
 pub mod lvmconfig;
 pub mod lvmdevices;
-pub mod shell;
 
 /// Returns the version text: the lvm2 version that is emulated, and Plinth's own.
 pub fn version(has_library: bool) -> String {

@@ -6,9 +6,10 @@ use clvm_volume::component;
 
 use crate::activate;
 use crate::activation_options::ActivateArg;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::options::{ParsedArgs, changes_lv_metadata};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Options that act without changing the metadata.
 const ACTION_OPTIONS: [&str; 5] = ["syncaction", "activate", "refresh", "poll", "monitor"];
@@ -151,7 +152,7 @@ fn change_lv(
 
     super::recovery_rate::set(args, lv, &path)?;
     if args.has("readahead") {
-        let read_ahead = super::create::parse_read_ahead(args.value("readahead"))?;
+        let read_ahead = super::layout_options::parse_read_ahead(args.value("readahead"))?;
         if lv.read_ahead == read_ahead {
             let shown = match read_ahead {
                 None => "auto".to_owned(),

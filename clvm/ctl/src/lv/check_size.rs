@@ -7,8 +7,8 @@ use clvm_metadata::{LogicalVolume, SECTOR_BYTES, VolumeGroup};
 use clvm_store::inactive_lv::InactiveLv;
 use clvm_store::{Device, signatures};
 
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult};
 use crate::units::Units;
 
 /// The number of bytes to read from the start of a volume. This covers every superblock that [`declared_bytes`] reads.

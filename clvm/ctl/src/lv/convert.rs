@@ -3,17 +3,16 @@
 use base::shell_command;
 use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
-use clvm_volume::convert::{
-    self, add_image_with_region_size, has_image_on, incomplete_images, remove_image_on, repair,
-    with_current_images,
-};
+use clvm_volume::convert::{self, add_image_with_region_size, incomplete_images, remove_image_on, repair};
 use clvm_volume::mirror::MirrorParts;
 use clvm_volume::pool_convert::thin_pool;
 
-use super::create::with_policy;
+use super::images::{pvs_with_images, with_live_state};
+use super::layout_options::with_policy;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::options::{ValueSign, converts_to_pool, number};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// `lvconvert`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
@@ -197,39 +196,6 @@ fn requested_region_size(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -
         ));
     }
     Ok(Some(sectors))
-}
-
-/// Returns a copy of the VG in which the images of an active raid1 are marked as current or stale, as the node daemon reports them.
-pub(super) fn with_live_state(inventory: &Inventory, group: &VolumeGroup, name: &str) -> VolumeGroup {
-    let active = group.lv(name).and_then(|lv| inventory.states.active(lv));
-    match active.and_then(|active| active.current_images.as_ref()) {
-        Some(current) => with_current_images(group, name, current),
-        None => group.clone(),
-    }
-}
-
-/// Returns the indices of the PVs that `pvs` names by path or tag, and on which the raid has an image.
-pub(super) fn pvs_with_images(group: &VolumeGroup, name: &str, pvs: &[&str]) -> CommandResult<Vec<usize>> {
-    let mut pv_indices = Vec::new();
-    for operand in pvs {
-        let is_named = |index: &usize| match operand.strip_prefix('@') {
-            Some(tag) => group.pvs[*index].tags.iter().any(|other| other == tag),
-            None => group.pvs[*index].device == *operand,
-        };
-
-        let named: Vec<usize> =
-            (0..group.pvs.len()).filter(is_named).filter(|index| has_image_on(group, name, *index)).collect();
-        if named.is_empty() {
-            return Err(CommandError::failed(format!(
-                "{0}/{name} has no image on {operand}. See lvs -a -o+devices {0}.",
-                group.name
-            )));
-        }
-
-        pv_indices.extend(named);
-    }
-
-    Ok(pv_indices)
 }
 
 /// Removes `count` images, from the named PVs if there are any. An image that may hold the only current data is never removed.

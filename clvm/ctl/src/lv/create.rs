@@ -9,15 +9,17 @@ use clvm_volume::thin::{CreatePool, CreateThin, PoolLayout, ThinSource, create_p
 use clvm_volume::{SizeSpec, VgChangeError, display_size, external_origin};
 
 use super::external_origin::{check_new_origin, is_outside_pool};
+use super::layout_options::{chunk_size_or, parse_read_ahead, stripe_options, with_policy};
 use super::pool::PoolSettings;
 use super::wipe::{WipeOptions, wipe};
 use crate::activate;
 use crate::activation_options::ActivateArg;
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::operands::split;
 use crate::options::{self, VolumeKind};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// The segment types that lvm2 knows. Any other `--type` is a usage error.
 const LVM2_SEGMENT_TYPES: [&str; 37] = [
@@ -202,21 +204,6 @@ fn wipe_options(session: &CommandSession<'_, '_>, is_active: bool) -> CommandRes
     }
 
     Ok(WipeOptions::default())
-}
-
-/// Runs `plan` on a copy of the VG whose allocation policy is temporarily set from `--alloc`. This is for planners that have no policy
-/// parameter.
-pub fn with_policy(
-    session: &mut CommandSession<'_, '_>,
-    group: &VolumeGroup,
-    plan: impl FnOnce(&VolumeGroup, &mut clvm_volume::ChangeContext<'_>) -> clvm_volume::ChangeResult,
-) -> CommandResult<VolumeGroup> {
-    let policy =
-        session.allocation_policy().filter(|policy| *policy != clvm_metadata::vg::Allocation::Inherit);
-    let changed = VolumeGroup { allocation: policy.or(group.allocation), ..group.clone() };
-    let next = session.plan(|context| plan(&changed, context))?;
-
-    Ok(VolumeGroup { allocation: group.allocation, ..next })
 }
 
 /// Activates a new volume and wipes its start. Removes the volume again if either step fails.
@@ -434,13 +421,6 @@ fn requested_size(
     })
 }
 
-pub(super) fn chunk_size_or(session: &CommandSession<'_, '_>, default: u32) -> u32 {
-    session
-        .args
-        .sectors("chunksize", 'k')
-        .map_or(default, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX))
-}
-
 fn vg_with_new_lv(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
@@ -543,22 +523,6 @@ fn lv_layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> Co
 
     let (stripes, stripe_size) = stripe_options(session);
     Ok(LvLayout::Striped { stripes, stripe_size })
-}
-
-/// The number of stripes, and their size in sectors.
-pub(super) fn stripe_options(session: &mut CommandSession<'_, '_>) -> (usize, u32) {
-    let stripes = session.args.number("stripes").unwrap_or(1) as usize;
-    if stripes < 2 {
-        return (1, 0);
-    }
-
-    let size =
-        session.args.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
-    if size.is_none() {
-        session.print_message("Using default stripesize 64.00 KiB.");
-    }
-
-    (stripes, size.unwrap_or(128))
 }
 
 /// Plans a snapshot with its own store. With `--virtualsize`, it is a sparse volume.
@@ -691,22 +655,4 @@ fn with_options(
     }
 
     Ok(next)
-}
-
-/// Parses `--readahead`: `auto`, `none`, or a number of sectors.
-///
-/// # Errors
-/// The value is invalid.
-pub fn parse_read_ahead(text: Option<&str>) -> CommandResult<Option<i64>> {
-    match text {
-        None | Some("auto") => Ok(None),
-        Some("none" | "0") => Ok(Some(-1)),
-        Some(text) => match options::size(text, 's') {
-            Ok((_, sectors)) => Ok(Some(sectors.cast_signed())),
-            Err(_) => Err(CommandError {
-                code: 3,
-                lines: vec![format!("Invalid argument for --readahead: {text}")],
-            }),
-        },
-    }
 }

@@ -3,12 +3,13 @@
 use clvm_metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
+use crate::error::CommandResult;
 use crate::inventory::{VgView, type_name};
 use crate::operands::{ResolvedOperands, resolve_lvs};
 use crate::report::fields::find;
-use crate::report::row::ReportRow;
 use crate::report::{self, ReportKind};
-use crate::session::{CommandResult, CommandSession};
+use crate::report_row::ReportRow;
+use crate::session::CommandSession;
 
 /// `lvdisplay`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {

@@ -7,9 +7,10 @@ use clvm_volume::external_origin::{self, name_of};
 use clvm_volume::pool_convert::thin_pool;
 
 use super::pool_state::{check_device_id_unused, without_processed_messages};
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::operands::find_lv;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::vg_commit::check_not_active_in_dm;
 
 /// The options of `lvconvert --thin` that apply only if the pool does not exist yet.
@@ -45,50 +46,6 @@ pub fn check_new_origin(
             group.name,
             shell_command!("lvchange -an {}/{}", group.name, origin)
         )));
-    }
-
-    Ok(())
-}
-
-/// Checks that a change neither corrupts thin volumes with an external origin, nor needs a kernel feature that
-/// `global/thin_disabled_features` lists.
-///
-/// # Errors
-/// The change does either.
-pub fn check_change(
-    session: &CommandSession<'_, '_>,
-    old: &VolumeGroup,
-    next: &VolumeGroup,
-) -> CommandResult {
-    external_origin::check_preserved(old, next)?;
-    let disabled = session.conf.list("global/thin_disabled_features");
-    if disabled.is_empty() {
-        return Ok(());
-    }
-
-    let old_lvs = old.by_uuid();
-    for lv in &next.lvs {
-        let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) else {
-            continue;
-        };
-
-        let Some(origin) = name_of(lv).and_then(|name| next.lv(name)) else { continue };
-        let chunk = thin_pool(next, &thin.pool).map_or(1, |pool| u64::from(pool.chunk_size));
-        let ends_in_chunk =
-            !(u64::from(origin.extents()) * u64::from(next.extent_size)).is_multiple_of(chunk);
-
-        let needed: &[&str] = match old_lvs.get(&lv.uuid).filter(|old| name_of(old).is_some()) {
-            None if ends_in_chunk => &["external_origin", "external_origin_extend"],
-            None => &["external_origin"],
-            Some(old) if lv.extents() > old.extents().max(origin.extents()) => &["external_origin_extend"],
-            Some(_) => &[],
-        };
-        if let Some(feature) = needed.iter().find(|feature| disabled.iter().any(|other| other == *feature)) {
-            return Err(CommandError::failed(format!(
-                "Thin volume {}/{} would need the feature {feature}, which global/thin_disabled_features disables.",
-                next.name, lv.name
-            )));
-        }
     }
 
     Ok(())

@@ -2,14 +2,14 @@
 
 use clvm_engine::api::{self, ActiveVolume, ScrubRequest};
 use clvm_metadata::VolumeGroup;
-use clvm_volume::convert::{images, replace_images, split_image};
+use clvm_volume::convert::{has_image_on, images, replace_images, split_image, with_current_images};
 use clvm_volume::mirror::MirrorParts;
 
-use super::convert::{pvs_with_images, with_live_state};
-use super::create::with_policy;
+use super::layout_options::with_policy;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::operands::find_lv;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Returns the status of a raid. Only an active raid knows which of its images are up to date.
 fn active_raid<'w>(
@@ -124,4 +124,37 @@ pub fn scrub(session: &mut CommandSession<'_, '_>, vg: &str, lvs: &[String]) -> 
     }
 
     result
+}
+
+/// Returns a copy of the VG in which the images of an active raid1 are marked as current or stale, as the node daemon reports them.
+pub(super) fn with_live_state(inventory: &Inventory, group: &VolumeGroup, name: &str) -> VolumeGroup {
+    let active = group.lv(name).and_then(|lv| inventory.states.active(lv));
+    match active.and_then(|active| active.current_images.as_ref()) {
+        Some(current) => with_current_images(group, name, current),
+        None => group.clone(),
+    }
+}
+
+/// Returns the indices of the PVs that `pvs` names by path or tag, and on which the raid has an image.
+pub(super) fn pvs_with_images(group: &VolumeGroup, name: &str, pvs: &[&str]) -> CommandResult<Vec<usize>> {
+    let mut pv_indices = Vec::new();
+    for operand in pvs {
+        let is_named = |index: &usize| match operand.strip_prefix('@') {
+            Some(tag) => group.pvs[*index].tags.iter().any(|other| other == tag),
+            None => group.pvs[*index].device == *operand,
+        };
+
+        let named: Vec<usize> =
+            (0..group.pvs.len()).filter(is_named).filter(|index| has_image_on(group, name, *index)).collect();
+        if named.is_empty() {
+            return Err(CommandError::failed(format!(
+                "{0}/{name} has no image on {operand}. See lvs -a -o+devices {0}.",
+                group.name
+            )));
+        }
+
+        pv_indices.extend(named);
+    }
+
+    Ok(pv_indices)
 }

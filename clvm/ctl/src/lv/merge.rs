@@ -10,12 +10,13 @@ use clvm_store::Device;
 use clvm_store::inactive_lv::InactiveLv;
 use clvm_volume::convert::merge_snapshot;
 use clvm_volume::snapshot::snapshot_of_cow_store;
-use clvm_volume::thin::{defer_merge, pending_merges, replace_origin};
+use clvm_volume::thin::{defer_merge, replace_origin};
 
 use crate::activate;
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::vg_commit::{CommitOptions, orphaned_attachment_error};
 
 /// The interval at which a merge is polled.
@@ -227,35 +228,6 @@ fn merge_thin_snapshot(
     committed?;
     session.print_message(&format!("Volume {0}/{name} replaced origin {0}/{origin}.", group.name));
     result
-}
-
-/// Completes the deferred thin merges into those of `lvs` that are about to be activated. The daemon would do that too, but only
-/// after the command has returned.
-///
-/// # Errors
-/// The metadata cannot be written.
-pub fn complete_thin_merges(
-    session: &mut CommandSession<'_, '_>,
-    inventory: &Inventory,
-    group: &VolumeGroup,
-    lvs: &[String],
-) -> CommandResult {
-    if !inventory.states.daemon.is_running()
-        || !clvm_store::commit::has_all_pvs(group)
-        || session.args.has_any(&["readonly"])
-    {
-        return Ok(());
-    }
-
-    for (snapshot, origin) in pending_merges(group).filter(|(_, origin)| lvs.contains(&origin.name)) {
-        let inventory = session.scan_inventory()?;
-        let group = session.find_vg(&inventory, &group.name)?;
-        if !inventory.states.is_active(group, origin) && group.lv(&snapshot.name).is_some() {
-            session.commit(&inventory, Some(group), Some(&replace_origin(group, &snapshot.name)?))?;
-        }
-    }
-
-    Ok(())
 }
 
 /// Whether an LV is a snapshot whose merge can never finish, because the snapshot became invalid after the merge was requested.

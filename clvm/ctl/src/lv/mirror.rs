@@ -14,39 +14,19 @@ use clvm_volume::mirror::{
 };
 use clvm_volume::{VgChangeError, mapping};
 
-use super::create::with_policy;
+use super::layout_options::with_policy;
 use super::surviving_images;
 use crate::activate::{activate, activate_as, deactivate};
+use crate::default_mirror_type::is_default_type;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::operands::find_lv;
-use crate::options::{ValueSign, VolumeKind};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::options::ValueSign;
+use crate::session::CommandSession;
 use crate::vg_commit::CommitOptions;
 
 /// How often `lvconvert` checks whether new images are in sync.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Whether `-m` without `--type` selects the `mirror` type. Options that only a raid1 can satisfy override the setting.
-///
-/// The setting counts only in `--config`. Old lvm.conf files contain it because it was lvm2's default, and their users rely on what
-/// only a raid1 offers: degraded activation, scrubbing, and use in a thin pool.
-fn is_default_type(session: &CommandSession<'_, '_>) -> bool {
-    let args = &session.args;
-    let setting = "global/mirror_segtype_default";
-    session.conf.is_overridden(setting)
-        && session.conf.text(setting) == "mirror"
-        && !args.has_any(&["type", "minrecoveryrate", "maxrecoveryrate"])
-        && args.value("mirrorlog") != Some("mirrored")
-}
-
-/// Applies `global/mirror_segtype_default` to an `lvcreate` command line.
-pub fn apply_default_type(session: &mut CommandSession<'_, '_>) {
-    let is_raid1 =
-        session.command.name == "lvcreate" && VolumeKind::of(&session.args) == Some(VolumeKind::Raid1);
-    if is_raid1 && is_default_type(session) {
-        session.args.set_default("type", "mirror".to_owned());
-    }
-}
 
 fn log_placement(session: &CommandSession<'_, '_>, is_on_disk: bool) -> LogPlacement {
     match is_on_disk {

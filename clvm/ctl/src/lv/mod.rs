@@ -7,6 +7,7 @@ pub mod create;
 pub mod display;
 pub mod external_origin;
 mod images;
+mod layout_options;
 pub mod merge;
 pub mod mirror;
 pub mod pool;
@@ -25,10 +26,12 @@ pub mod wipe;
 use clvm_metadata::vg::{Allocation, Flags};
 
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::{Inventory, VgView};
 use crate::operands::{ResolvedOperands, resolve_lvs, split, strip_dev_prefix};
 use crate::report::{self, ReportKind};
-use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
+use crate::report_row;
+use crate::session::{CommandSession, SelectedObjects};
 
 /// VG names, each with the names of some of its LVs.
 type LvNamesByVg = Vec<(String, Vec<String>)>;
@@ -44,8 +47,8 @@ pub fn selected_lv_names(
     let mut by_vg = Vec::new();
 
     for (view, lvs) in found {
-        let row = report::row::ReportRow::of(inventory, Some(view));
-        let rows = lvs.into_iter().map(|lv| report::row::ReportRow { lv: Some(lv), ..row }).collect();
+        let row = report_row::ReportRow::of(inventory, Some(view));
+        let rows = lvs.into_iter().map(|lv| report_row::ReportRow { lv: Some(lv), ..row }).collect();
         let rows = report::select_rows(session, ReportKind::Lvs, rows)?;
         let lvs: Vec<String> =
             rows.into_iter().filter_map(|row| row.lv()).map(|lv| lv.name.clone()).collect();

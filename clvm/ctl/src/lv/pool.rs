@@ -9,11 +9,12 @@ use clvm_volume::pool_convert::{
 use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::remove::dependents;
 
-use super::create::{chunk_size_or, parse_read_ahead, stripe_options, with_policy};
+use super::layout_options::{chunk_size_or, parse_read_ahead, stripe_options, with_policy};
 use crate::activate;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::operands::find_lv;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::vg_commit::CommitOptions;
 
 /// The default chunk size with `allocation/thin_pool_chunk_size_policy = "performance"`, in sectors.

@@ -17,9 +17,10 @@ use clvm_volume::convert::{images, is_placeholder};
 use clvm_volume::pool_convert::{adopt_spare, fit_spare, thin_pool};
 use clvm_volume::remove::SPARE_LV_NAME;
 
-use super::create::with_policy;
+use super::layout_options::with_policy;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// The size of each read and write of a copy.
 const COPY_BYTES: usize = 1 << 20;

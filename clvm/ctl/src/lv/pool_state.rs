@@ -9,8 +9,9 @@ use clvm_volume::thin::clear_pool_messages;
 
 use crate::activate;
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 fn status<'i>(inventory: &'i Inventory, group: &VolumeGroup, pool: &str) -> Option<&'i ActivePoolStatus> {
     inventory.states.active(group.lv(pool)?)?.pool.as_ref()

@@ -3,8 +3,8 @@
 use clvm_metadata::LogicalVolume;
 use clvm_metadata::vg::SegmentKind;
 
+use crate::error::{CommandError, CommandResult};
 use crate::options::ParsedArgs;
-use crate::session::{CommandError, CommandResult};
 
 /// Applies the rates to an LV, if they were given. `path` names the LV in messages.
 ///

@@ -6,8 +6,9 @@ use clvm_volume::convert::snapshot_merged;
 use clvm_volume::remove::{dependents, remove};
 
 use crate::activate::deactivate;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::vg_commit::check_not_active_in_dm;
 
 /// A planned removal of LVs.

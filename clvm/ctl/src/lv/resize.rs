@@ -9,9 +9,10 @@ use clvm_volume::resize::{ExtendLv, appendable_kind, extend_with_type, reduce as
 use clvm_volume::{SizeSpec, VgChangeError};
 
 use super::resize_fs::ResizableFs;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::options::{self, ValueSign};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::units::Units;
 
 /// The direction in which a command may resize an LV.

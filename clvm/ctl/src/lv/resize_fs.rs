@@ -10,8 +10,9 @@ use attach::api::{Attach, AttachRequest, Detach, DetachRequest, ListAttachments}
 use clvm_engine::api::{self, ActivateRequest, ClusterActivation};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// How long to wait for the kernel to see a volume's new size.
 const NEW_SIZE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,8 +7,9 @@ use clvm_store::zeroing::zero_stripe_starts;
 use clvm_volume::mirror::MirrorParts;
 
 use crate::activate::{activate_as, deactivate};
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Resyncs one LV, which must not be in use.
 ///

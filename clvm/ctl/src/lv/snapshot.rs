@@ -3,8 +3,9 @@
 use clvm_volume::snapshot::{CHUNK_SIZE, convert_to_snapshot};
 
 use crate::activate;
+use crate::error::{CommandError, CommandResult};
 use crate::operands::find_lv;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::vg_commit::{CommitOptions, check_not_active_in_dm};
 
 /// Implements `--snapshot`. The operands are the origin and the LV that becomes the store.
@@ -12,7 +13,7 @@ pub fn convert(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let [origin, store] = &session.args.operands.clone()[..] else { return Err(session.syntax_error()) };
     let (vg, origin) = super::parse_lv_operand(session, origin)?;
     let store = super::lv_name_in(session, &vg, store)?;
-    let chunk_size = super::create::chunk_size_or(session, CHUNK_SIZE);
+    let chunk_size = super::layout_options::chunk_size_or(session, CHUNK_SIZE);
     let (_locks, inventory) = session.lock_and_scan(&[&vg])?;
     let group = session.find_vg(&inventory, &vg)?;
     let next = session.plan(|context| convert_to_snapshot(group, (&origin, &store), chunk_size, context))?;

@@ -14,8 +14,9 @@ use clvm_store::inactive_lv::InactiveLv;
 use clvm_volume::convert::is_placeholder;
 use clvm_volume::mirror::{MirrorParts, is_lost};
 
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Why the remaining images may lack data.
 #[derive(Debug, thiserror::Error)]

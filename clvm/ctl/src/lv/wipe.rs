@@ -2,12 +2,12 @@
 
 use clvm_engine::api;
 use clvm_metadata::VolumeGroup;
-use clvm_store::Device;
-use clvm_store::signatures;
+use clvm_store::{Device, signatures};
 
 use crate::daemon::{DaemonDevice, DaemonState};
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// The number of bytes to zero.
 const ZEROED_BYTES: usize = 4096;

@@ -6,10 +6,10 @@ use clvm_metadata::transfer::LabelUuid;
 use clvm_metadata::vg::Flags;
 use clvm_volume::group::{allow, tag_pv};
 
-use crate::inventory::{Inventory, VgView};
-use crate::metadata_areas::{areas_of, enable_device, is_in_use};
-use crate::session::SelectedObjects;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::error::{CommandError, CommandResult};
+use crate::inventory::{Inventory, VgView, is_in_use};
+use crate::metadata_areas::{areas_of, enable_device};
+use crate::session::{CommandSession, SelectedObjects};
 
 /// `pvchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
@@ -30,7 +30,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         crate::operands::resolve_pvs(session, &inventory, &views, false);
     let found = crate::report::select_rows(session, crate::report::ReportKind::Pvs, found)?;
 
-    let identify = |row: &crate::report::row::ReportRow<'_>| match row.pv() {
+    let identify = |row: &crate::report_row::ReportRow<'_>| match row.pv() {
         Some(pv) => (pv.device.clone(), row.group().map(|group| (group.name.clone(), pv.uuid))),
         None => (
             row.device.map(|index| inventory.scan.devices[index].name().to_owned()).unwrap_or_default(),

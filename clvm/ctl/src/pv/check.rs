@@ -4,8 +4,9 @@ use clvm_metadata::label::{Area, LABEL_SECTORS_MAX, Label, LabelError};
 use clvm_metadata::scan::{FoundArea, FoundPv};
 use clvm_store::Device;
 
-use super::dump;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use super::dump::{self, describe_text_copy};
+use crate::error::{CommandError, CommandResult};
+use crate::session::CommandSession;
 
 /// `pvck`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
@@ -223,16 +224,4 @@ fn dump_headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found
 
     session.print_message(&crate::escaping::lines(&lines));
     result
-}
-
-/// Formats the location of a metadata text and the VG that it describes.
-pub(super) fn describe_text_copy(found: &FoundArea, copy: &clvm_metadata::scan::TextCopy) -> String {
-    let (name, seqno) = match clvm_metadata::VolumeGroup::parse(&copy.text) {
-        Ok((group, _)) => (group.name, group.seqno),
-        Err(e) => (format!("none: {e}"), 0),
-    };
-
-    let position = found.area.offset + copy.location.offset;
-    let sum = copy.location.checksum;
-    format!("metadata text at {position} crc 0x{sum:x} # vgname {name} seqno {seqno}")
 }

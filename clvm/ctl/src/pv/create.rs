@@ -9,8 +9,9 @@ use clvm_store::signatures::{self, Signature};
 use clvm_store::{backup, pv, scanner};
 
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::units::Units;
 
 /// The options for creating PVs.

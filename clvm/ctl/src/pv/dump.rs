@@ -1,12 +1,12 @@
 //! `pvck --dump metadata`, `metadata_all`, `metadata_area` and `metadata_search`: extracts metadata texts, even from a damaged PV.
 
 use clvm_metadata::label::Area;
-use clvm_metadata::scan::FoundPv;
+use clvm_metadata::scan::{FoundArea, FoundPv};
 use clvm_store::Device;
 
-use super::check::describe_text_copy;
 use super::settings::PvckSettings;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::error::{CommandError, CommandResult};
+use crate::session::CommandSession;
 
 const MIB: u64 = 1 << 20;
 /// The usual offset of the first metadata area.
@@ -219,6 +219,18 @@ fn text_at(buffer: &[u8], position: usize) -> Option<Vec<u8>> {
         Some(text) => Some(text.to_vec()),
         None => Some([&buffer[position..], until_nul(&buffer[512..position])?].concat()),
     }
+}
+
+/// Formats the location of a metadata text and the VG that it describes.
+pub(super) fn describe_text_copy(found: &FoundArea, copy: &clvm_metadata::scan::TextCopy) -> String {
+    let (name, seqno) = match clvm_metadata::VolumeGroup::parse(&copy.text) {
+        Ok((group, _)) => (group.name, group.seqno),
+        Err(e) => (format!("none: {e}"), 0),
+    };
+
+    let position = found.area.offset + copy.location.offset;
+    let sum = copy.location.checksum;
+    format!("metadata text at {position} crc 0x{sum:x} # vgname {name} seqno {seqno}")
 }
 
 #[cfg(test)]

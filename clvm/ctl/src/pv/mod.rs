@@ -14,8 +14,9 @@ mod settings;
 use clvm_metadata::label::Label;
 use clvm_volume::group::resize_pv;
 
+use crate::error::{CommandError, CommandResult};
 use crate::locks::CommandLocks;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// `pvresize`
 pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {

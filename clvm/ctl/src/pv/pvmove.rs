@@ -14,8 +14,9 @@ use clvm_volume::pvmove::{
 
 use crate::activate::{activate_as, deactivate};
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// `pvmove`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {

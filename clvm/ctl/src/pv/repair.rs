@@ -19,8 +19,9 @@ use clvm_store::{Device, ScanResult, backup, signatures};
 use super::dump::FIRST_AREA_AT;
 use super::settings::PvckSettings;
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// How far after the last extent a second metadata area is searched for.
 const SEARCH_BYTES_MAX: u64 = 1 << 30;

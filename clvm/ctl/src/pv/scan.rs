@@ -7,7 +7,8 @@ use clvm_store::{DiskIdentity, ScanResult};
 use super::online::OnlineFiles;
 use crate::activate;
 use crate::activation_options::ActivateArg;
-use crate::session::{CommandResult, CommandSession};
+use crate::error::CommandResult;
+use crate::session::CommandSession;
 
 /// `pvscan`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {

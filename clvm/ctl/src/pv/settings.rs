@@ -2,7 +2,8 @@
 
 use clvm_metadata::{SECTOR_BYTES, Uuid};
 
-use crate::session::{CommandResult, CommandSession};
+use crate::error::CommandResult;
+use crate::session::CommandSession;
 
 /// The values of `--settings`. Offsets and sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,10 +3,11 @@
 use super::expand::{expand, vg_rows};
 use super::fields::ObjectType;
 use super::kind::ReportKind;
-use super::row::ReportRow;
+use crate::error::CommandResult;
 use crate::inventory::{Inventory, VgView};
 use crate::operands::{ResolvedOperands, resolve_lvs, resolve_pvs, resolve_vgs};
-use crate::session::{CommandResult, CommandSession};
+use crate::report_row::ReportRow;
+use crate::session::CommandSession;
 
 /// The rows of a report, and whether all operands were found.
 pub struct ReportRows<'v> {

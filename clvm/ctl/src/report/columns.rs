@@ -4,7 +4,8 @@ use super::fields::{ObjectType, ReportField, all, find};
 use super::kind::ReportKind;
 use super::select::SelectExpr;
 use super::value::FieldValue;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::error::{CommandError, CommandResult};
+use crate::session::CommandSession;
 
 /// The special field that shows whether a row matches the selection. A report with this field shows all rows.
 const SELECTED_FIELD: ReportField = ReportField {

@@ -4,8 +4,8 @@ use base::SharedSort;
 
 use super::fields::ObjectType;
 use super::kind::ReportKind;
-use super::row::ReportRow;
 use crate::inventory::{Inventory, VgView};
+use crate::report_row::ReportRow;
 
 /// Expands one VG, LV or PV (according to `kind`) into one row for each object of type `object_type`.
 pub fn expand(row: ReportRow<'_>, kind: ReportKind, object_type: ObjectType) -> Vec<ReportRow<'_>> {

@@ -5,11 +5,12 @@ use super::expand::{expand, vg_rows};
 use super::fields::ObjectType;
 use super::kind::ReportKind;
 use super::print::json_document;
-use super::row::ReportRow;
 use super::select::SelectExpr;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::VgView;
 use crate::operands::{ResolvedOperands, resolve_pvs, resolve_vgs};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::report_row::ReportRow;
+use crate::session::CommandSession;
 
 /// The subreports, in lvm2's order.
 const SUBREPORTS: [ReportKind; 5] =

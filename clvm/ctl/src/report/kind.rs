@@ -1,7 +1,7 @@
 //! The kinds of reports, and the type of object that each row describes.
 
 use super::fields::{ObjectType, ReportField};
-use crate::session::{CommandError, CommandResult};
+use crate::error::{CommandError, CommandResult};
 
 /// A kind of report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,6 @@ pub mod filter;
 pub mod full;
 pub mod kind;
 pub mod print;
-pub mod row;
 pub mod select;
 pub mod value;
 
@@ -14,18 +13,19 @@ mod columns;
 pub mod expand;
 
 use base::SharedSort;
-use columns::{ReportSpec, parse_report_spec};
-use fields::ReportField;
-pub use filter::select_rows;
-pub use kind::ReportKind;
-use kind::row_object_type;
-use print::{ReportFormat, ReportPrinter};
-use row::ReportRow;
-use select::SelectExpr;
-use value::{FieldValue, ValueStyle};
 
+use self::columns::{ReportSpec, parse_report_spec};
+use self::fields::ReportField;
+use self::kind::row_object_type;
+use self::print::{ReportFormat, ReportPrinter};
+use self::select::SelectExpr;
+use self::value::{FieldValue, ValueStyle};
+use crate::error::CommandResult;
 use crate::inventory::VgView;
-use crate::session::{CommandResult, CommandSession};
+use crate::report_row::ReportRow;
+use crate::session::CommandSession;
+pub use filter::{confirm_selection, select_rows};
+pub use kind::ReportKind;
 
 /// `vgs`
 pub fn vgs(session: &mut CommandSession<'_, '_>) -> CommandResult {

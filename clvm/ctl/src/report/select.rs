@@ -16,10 +16,10 @@ use clvm_metadata::text::LocalTime;
 use regex_lite::Regex;
 
 use super::fields::{ReportField, find};
-use super::row::ReportRow;
 use super::value::FieldValue;
+use crate::error::{CommandError, CommandResult};
 use crate::options;
-use crate::session::{CommandError, CommandResult};
+use crate::report_row::ReportRow;
 
 /// The maximum nesting depth of conditions.
 const DEPTH_MAX: usize = 64;

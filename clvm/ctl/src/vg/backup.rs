@@ -8,9 +8,10 @@ use clvm_metadata::vg::{CreationInfo, Flags, PhysicalVolume};
 use clvm_store::backup::{self, ArchiveFile, BackupCreator, MetadataBackups};
 use clvm_volume::mirror::MirrorParts;
 
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::operands::strip_dev_prefix;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// `vgcfgbackup`
 pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {

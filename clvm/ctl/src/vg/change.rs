@@ -7,12 +7,12 @@ use clvm_volume::group::{
     check_no_missing_pvs, set_allocation, set_clustered, set_lock, set_system_id, tag_group,
 };
 
-use crate::activate;
 use crate::activation_options::ActivateArg;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::metadata_areas;
 use crate::options::{ParsedArgs, VG_METADATA_OPTIONS, changes_vg_metadata};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
+use crate::{activate, metadata_areas};
 
 /// Options that act without changing the metadata.
 const ACTION_OPTIONS: [&str; 6] = ["activate", "refresh", "poll", "monitor", "lockstart", "lockstop"];

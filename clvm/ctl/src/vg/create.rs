@@ -9,11 +9,12 @@ use clvm_volume::group::{
 };
 use ha_engine::operations::GetClusterStatus;
 
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::metadata_areas;
 use crate::operands::strip_dev_prefix;
 use crate::pv::create::{self as pvcreate, PlannedPv, PvCreateOptions, UNKNOWN_GROUP, owner_name};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// `vgcreate`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {

@@ -2,12 +2,13 @@
 
 use clvm_metadata::vg::Flags;
 
+use crate::error::CommandResult;
 use crate::inventory::VgView;
 use crate::operands::{ResolvedOperands, resolve_vgs};
 use crate::report::fields::find;
-use crate::report::row::ReportRow;
 use crate::report::{self, ReportKind};
-use crate::session::{CommandResult, CommandSession};
+use crate::report_row::ReportRow;
+use crate::session::CommandSession;
 
 /// `vgdisplay`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {

@@ -17,9 +17,10 @@ use clvm_store::{Device, ScanResult, scan_selected};
 
 use super::{mark_exported, with_new_uuids};
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::operands::strip_dev_prefix;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// `vgimportclone`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {

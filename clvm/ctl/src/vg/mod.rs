@@ -13,11 +13,11 @@ use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::rename::rename_group;
 
-use crate::findings;
-use crate::inaccessible_vgs;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::{Inventory, VgView};
 use crate::operands::{ResolvedOperands, resolve_vgs, strip_dev_prefix, vg_not_found};
-use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
+use crate::session::{CommandSession, SelectedObjects};
+use crate::{findings, inaccessible_vgs};
 
 /// Resolves the operands and `--select` to VG names and UUIDs, in order. The second value is an error if an operand was not
 /// found.
@@ -40,7 +40,7 @@ pub fn selected_vgs(
     }
 
     let rows =
-        found.into_iter().map(|view| crate::report::row::ReportRow::of(inventory, Some(view))).collect();
+        found.into_iter().map(|view| crate::report_row::ReportRow::of(inventory, Some(view))).collect();
     let rows = crate::report::select_rows(session, crate::report::ReportKind::Vgs, rows)?;
     let groups = rows.into_iter().filter_map(|row| row.group());
     let groups: Vec<_> = groups.map(|group| (group.name.clone(), group.uuid)).collect();
@@ -179,7 +179,7 @@ pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let (_locks, inventory) = session.lock_and_scan(&[name])?;
         let group = session.find_vg(&inventory, name)?;
         let Some(found) = inventory.scan.group(group.uuid) else { return Err(vg_not_found(session, name)) };
-        transfer::check_finished(&inventory.scan, group)?;
+        crate::unfinished_transfers::check_finished(&inventory.scan, group)?;
 
         let is_outdated = inventory.scan.assembled.outdated.contains(&group.uuid);
         if updates && is_outdated {
@@ -243,8 +243,10 @@ fn finish_transfer(session: &mut CommandSession<'_, '_>, name: &str) -> CommandR
     let Some((destination, _)) = inventory.scan.assembled.transfer_of(group.uuid) else { return Ok(()) };
     session.find_vg(&inventory, name)?;
 
-    let names: Vec<&str> =
-        transfer::partners(&inventory.scan, group).into_iter().map(|group| group.name.as_str()).collect();
+    let names: Vec<&str> = crate::unfinished_transfers::partners(&inventory.scan, group)
+        .into_iter()
+        .map(|group| group.name.as_str())
+        .collect();
     let _global = session.lock_global()?;
     let _locks = session.lock_and_scan(&names)?;
 
@@ -303,7 +305,7 @@ pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
     for_each_vg(session, |session, name| {
         let (_locks, inventory) = session.lock_and_scan(&[name])?;
         let group = session.find_vg(&inventory, name)?;
-        transfer::check_finished(&inventory.scan, group)?;
+        crate::unfinished_transfers::check_finished(&inventory.scan, group)?;
 
         if !group.flags.has(&Flags::EXPORTED) {
             return if imports_all {

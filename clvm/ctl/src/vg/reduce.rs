@@ -9,9 +9,10 @@ use clvm_volume::group::{partial, reduce_group, remove_missing};
 use clvm_volume::remove::dependents;
 
 use crate::activate::deactivate;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::operands::strip_dev_prefix;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::vg_commit::check_not_active_in_dm;
 
 /// `vgreduce`

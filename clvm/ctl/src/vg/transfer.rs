@@ -16,10 +16,11 @@ use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::transfer::{empty_group, moving_lvs, pvs_of_lv, take_pvs};
 
 use super::mark_exported;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
 use crate::lv::pool::with_spare;
 use crate::operands::strip_dev_prefix;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// The options that set a property of the VG that `vgsplit` creates.
 const NEW_VG_OPTIONS: [&str; 4] = ["alloc", "maxlogicalvolumes", "maxphysicalvolumes", "vgmetadatacopies"];
@@ -274,30 +275,4 @@ fn finish_steps(session: &mut CommandSession<'_, '_>, destination: Uuid) -> Comm
 fn needs_rewrite(scan: &ScanResult, uuid: Uuid) -> bool {
     scan.assembled.outdated.contains(&uuid)
         || scan.group(uuid).is_some_and(|found| !matches!(found.repair(&scan.pvs), Ok(None)))
-}
-
-/// Returns the VGs of the transfer in which `group` takes part or is about to. A commit must see the disks of both.
-pub fn partners<'s>(scan: &'s ScanResult, group: &VolumeGroup) -> Vec<&'s VolumeGroup> {
-    let unfinished = scan.assembled.transfer_of(group.uuid);
-    let source = Transfer::of(group)
-        .or(unfinished.map(|(_, transfer)| transfer))
-        .and_then(|transfer| scan.group(transfer.source));
-
-    source
-        .map(|found| &found.group)
-        .into_iter()
-        .chain(unfinished.map(|(destination, _)| destination))
-        .collect()
-}
-
-/// Refuses a VG that takes part in an unfinished transfer.
-///
-/// # Errors
-/// The message says how to finish the transfer.
-pub fn check_finished(scan: &ScanResult, group: &VolumeGroup) -> CommandResult {
-    let Some((destination, _)) = scan.assembled.transfer_of(group.uuid) else { return Ok(()) };
-    Err(CommandError::failed(format!(
-        "A vgsplit, vgmerge or vgchange -u of VG {} was interrupted. To finish it, run: vgck --updatemetadata {}",
-        group.name, destination.name
-    )))
 }

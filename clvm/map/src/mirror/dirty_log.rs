@@ -15,8 +15,8 @@ use base::bytes::{le32, le64};
 
 use super::bitmap::RegionBitmap;
 use super::log::{LogUpdate, REGIONS_MAX, RaidError};
-use super::membership::LogHealth;
 use super::state::MirrorState;
+use super::state::listed_parts::LogHealth;
 
 const MAGIC: u32 = 0x4D69_5272;
 const VERSION: u32 = 2;

@@ -14,7 +14,6 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 
 use super::bitmap::RegionBitmap;
-use super::dirty_log::DirtyLog;
 use super::state::{IMAGES_MAX, ImageMask, ImageState, MirrorState, images};
 
 /// The offset of the bitmap.
@@ -193,36 +192,6 @@ pub(crate) struct LogUpdate {
     pub superblocks: Vec<Vec<u8>>,
     pub version: u64,
     pub marked_regions: Vec<u32>,
-}
-
-/// The in-memory log of a mirrored device, in either format.
-#[derive(Debug)]
-pub(crate) enum IntentLog {
-    Raid(Box<RaidLog>),
-    Mirror(DirtyLog),
-}
-
-impl IntentLog {
-    pub fn unmark(&mut self, regions: &[u32]) {
-        match self {
-            IntentLog::Raid(log) => log.unmark(regions),
-            IntentLog::Mirror(log) => log.unmark(regions),
-        }
-    }
-
-    pub fn next_update(&mut self, state: &mut MirrorState) -> Option<LogUpdate> {
-        match self {
-            IntentLog::Raid(log) => log.next_update(state),
-            IntentLog::Mirror(log) => log.next_update(state),
-        }
-    }
-
-    pub fn record_written(&mut self, state: &mut MirrorState, update: &LogUpdate, failed: ImageMask) {
-        match self {
-            IntentLog::Raid(log) => log.record_written(state, update, failed),
-            IntentLog::Mirror(_) => DirtyLog::record_written(state, update, failed != 0),
-        }
-    }
 }
 
 /// Derives a raid's state from the logs of its images. Returns the state and the in-memory log for later updates. A missing image is

@@ -20,11 +20,11 @@
 mod bitmap;
 mod channel;
 mod dirty_log;
+mod intent_log;
 mod log;
 mod membership;
 mod pacing;
 mod resync;
-mod scrub;
 mod state;
 
 use std::fmt;
@@ -38,16 +38,18 @@ use block::{
     ResizeWatcher,
 };
 
+use self::intent_log::IntentLog;
+use self::state::{ImageMask, MirrorState, WriteRange};
+
 pub(crate) use bitmap::RegionBitmap;
 pub use dirty_log::{count_dirty_regions, header_marking_all_dirty};
-use log::IntentLog;
 pub use log::{LOG_BYTES_MAX, REGIONS_MAX, RaidError, RaidParameters, is_image_recovering};
-pub use membership::{LogHealth, MirrorLog, MirrorMembers, MirrorParameters, REMOVAL_TIMEOUT};
+pub use membership::{MirrorLog, MirrorParameters, REMOVAL_TIMEOUT};
 pub use pacing::ResyncRates;
 pub use resync::ResyncWorker;
-pub use scrub::{Scrub, ScrubMode, ScrubRefusal};
+pub use state::listed_parts::{LogHealth, MirrorMembers};
+pub use state::scrub::{Scrub, ScrubMode, ScrubRefusal};
 pub use state::{IMAGES_MAX, ImageState};
-use state::{ImageMask, MirrorState, WriteRange};
 
 /// The size of each read and write of a resync or scrub.
 const COPY_BYTES_MAX: u64 = 1 << 20;

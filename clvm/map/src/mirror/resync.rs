@@ -12,7 +12,7 @@ use block::{
 
 use super::membership::REMOVAL_TIMEOUT;
 use super::pacing::ResyncPacer;
-use super::scrub::{ScrubMode, mismatched_sectors};
+use super::state::scrub::{ScrubMode, mismatched_sectors};
 use super::state::{ImageMask, images};
 use super::{ImageDevices, RegionPiece, SharedMirror, lock};
 

@@ -13,6 +13,7 @@ mod creation_info;
 mod flags;
 mod read;
 mod read_segment;
+mod section_fields;
 mod segment;
 mod segment_types;
 mod write;
@@ -20,6 +21,8 @@ mod write;
 use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
+
+use crate::Uuid;
 
 pub use check::{LAYERS_MAX, NAME_BYTES_MAX, VgInconsistency, check_name};
 pub use creation_info::CreationInfo;
@@ -30,7 +33,6 @@ pub use segment_types::{
     Striped, Thin, ThinMessage, ThinPool,
 };
 
-use crate::Uuid;
 pub use crate::text::UnknownEntry;
 
 /// A volume group.

@@ -1,8 +1,8 @@
 //! Parses segments. A segment's type precedes its type-specific fields.
 
-use super::read::SectionFields;
+use super::section_fields::{ReadResult, SectionFields};
 use super::segment::Segment;
-use super::segment_types::fields::{ReadContext, ReadResult};
+use super::segment_types::fields::ReadContext;
 use super::segment_types::{SegmentKind, SegmentType};
 use crate::text::{ParseEvent, TextReader};
 

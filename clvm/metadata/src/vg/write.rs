@@ -1,6 +1,7 @@
 //! Formats a VG as metadata text.
 
 use super::flags::FlagField;
+use super::section_fields::{optional, optional_number};
 use super::segment::Segment;
 use super::{CreationInfo, Flags, LogicalVolume, PhysicalVolume, VolumeGroup};
 use crate::text::{TextFormat, TextPrinter};
@@ -98,18 +99,6 @@ fn flags(out: &mut TextPrinter<'_>, flags: &Flags, is_guarded: bool) {
 fn tags(out: &mut TextPrinter<'_>, tags: &[String]) {
     if !tags.is_empty() {
         out.texts("tags", tags.iter().map(String::as_str));
-    }
-}
-
-pub(super) fn optional(out: &mut TextPrinter<'_>, key: &str, text: &Option<String>) {
-    for text in text.iter() {
-        out.text(key, text);
-    }
-}
-
-pub(super) fn optional_number(out: &mut TextPrinter<'_>, key: &str, number: Option<impl Into<i128>>) {
-    if let Some(number) = number {
-        out.number(key, number);
     }
 }
 

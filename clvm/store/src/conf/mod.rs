@@ -13,9 +13,11 @@ use std::path::{Path, PathBuf};
 
 use base::Root;
 use clvm_metadata::text::{COMMENT, Entry, Item, Section, TextError, Value};
+
+use self::settings::SECTIONS;
+use self::support::{SettingSupport, support};
+
 pub use profile::{ProfileError, ProfileKind};
-use settings::SECTIONS;
-use support::{SettingSupport, support};
 
 /// The directory of lvm.conf, relative to the root.
 pub const SYSTEM_DIR: &str = "/etc/lvm";
@@ -80,7 +82,7 @@ impl LvmConf {
         conf.add_file("lvmlocal.conf")?;
 
         // lvm.conf(5): each host tag may have its own file. It typically holds the host's `volume_list`.
-        for tag in crate::volume_lists::host_tags(&conf).iter().filter(|tag| !tag.contains('/')) {
+        for tag in conf.host_tags().iter().filter(|tag| !tag.contains('/')) {
             conf.add_file(&format!("lvm_{tag}.conf"))?;
         }
 
@@ -244,6 +246,20 @@ impl LvmConf {
     /// Returns the settings that lvm2 does not know.
     pub fn unknown(&self) -> Vec<&str> {
         self.values.iter().map(|(name, _)| name.as_str()).filter(|name| !is_known_setting(name)).collect()
+    }
+
+    /// Returns the host's tags. The host name is a tag if `tags/hosttags` is set. The name of a section under `tags` is a tag if the
+    /// section has no `host_list`, or if that list includes this host.
+    pub fn host_tags(&self) -> Vec<String> {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let applies_to_host = |tag: &&str| {
+            let hosts = format!("tags/{tag}/host_list");
+            self.get(&hosts).is_none() || self.list(&hosts).contains(&host)
+        };
+
+        let sections = self.sections().iter().filter_map(|section| section.strip_prefix("tags/"));
+        let named = sections.filter(applies_to_host).map(|tag| tag.trim_start_matches('@').to_owned());
+        self.is_on("tags/hosttags").then(|| host.clone()).into_iter().chain(named).collect()
     }
 }
 

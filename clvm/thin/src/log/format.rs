@@ -8,7 +8,13 @@ use std::hash::Hasher;
 
 use twox_hash::XxHash3_64;
 
-use crate::layout::{BLOCK_BYTES, u32_at, u64_at};
+use crate::block_bytes::{BLOCK_BYTES, u32_at, u64_at};
+
+/// The largest patch. A larger write to a part of a block waits for a commit instead of being written twice.
+pub(crate) const PATCH_BYTES_MAX: u64 = 64 << 10;
+
+/// The limits of one batch: the data of its patches and its parity, and the blocks that it maps.
+pub(crate) const BATCH_PATCH_BYTES_MAX: usize = 256 << 10;
 
 const MAGIC: &[u8; 20] = b"PLINTH WRITE LOG 1\0\0";
 const MAGIC_OFFSET: usize = 4;

@@ -5,7 +5,7 @@ use block::{Buf, IoError, IoErrorKind};
 use super::format::{Contents, DataChecksum, Record, Slot, encode_header};
 use super::recovery::{RecoveredBlock, Recovery, ReplayIo};
 use super::state::half_of;
-use crate::layout::BLOCK_BYTES;
+use crate::block_bytes::BLOCK_BYTES;
 
 const LOG_BLOCKS: usize = 16;
 const CHUNK_BYTES: u64 = 8192;

@@ -33,22 +33,18 @@
 //!     block that is written with FUA (parity.rs). A flush commits the other whole blocks. A patch is also in its data block.
 //! 11. A new block is logged only if the metadata has space to replay all records. Otherwise, its write waits for a commit.
 
-mod format;
+pub(crate) mod format;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
-mod lost;
-mod parity;
-mod recovery;
-mod replay;
+pub(crate) mod lost;
+pub(crate) mod parity;
+pub(crate) mod recovery;
 mod state;
-mod writer;
 
 pub(crate) use format::Slot;
 pub use lost::{LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites};
 pub use recovery::{RecoveredBlock, Recovery, ReplayIo};
-pub use replay::{Replay, WriteLog};
 pub(crate) use state::LogState;
-pub(crate) use writer::LogWriter;
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,13 +77,13 @@ thread_local! {
 
 impl Mutation {
     #[cfg(test)]
-    fn is_active(self) -> bool {
+    pub fn is_active(self) -> bool {
         MUTATION.get() == Some(self)
     }
 
     #[cfg(not(test))]
     #[expect(clippy::unused_self, reason = "only tests have mutations")]
-    fn is_active(self) -> bool {
+    pub fn is_active(self) -> bool {
         false
     }
 }

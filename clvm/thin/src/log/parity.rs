@@ -4,15 +4,15 @@
 //! unnecessary: the record's checksum shows which block was wrong, and an interrupted write may be completed.
 
 use super::format::{Contents, DataChecksum, Record};
-use crate::layout::BLOCK_BYTES;
+use crate::block_bytes::BLOCK_BYTES;
 
 /// What the parity of all of a batch's patches names as its data block.
-pub(super) const PATCHES: u64 = u64::MAX;
+pub(crate) const PATCHES: u64 = u64::MAX;
 /// No pool has this data block, so release 0.4 skips the record.
 const NO_DATA_BLOCK: u64 = u64::MAX;
 
 /// The XOR of blocks.
-pub(super) struct Parity {
+pub(crate) struct Parity {
     bytes: [u8; BLOCK_BYTES],
     /// Where the next byte goes.
     position: usize,

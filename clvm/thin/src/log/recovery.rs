@@ -6,11 +6,12 @@ use std::ops::Range;
 use block::{Buf, IoError, IoErrorKind};
 
 use super::Mutation;
-use super::format::{Contents, DataChecksum, Record, Slot, batch_bytes, decode_header};
+use super::format::{
+    BATCH_PATCH_BYTES_MAX, Contents, DataChecksum, Record, Slot, batch_bytes, decode_header,
+};
 use super::parity::{PATCHES, Parity};
 use super::state::half_of;
-use super::writer::BATCH_PATCH_BYTES_MAX;
-use crate::layout::BLOCK_BYTES;
+use crate::block_bytes::BLOCK_BYTES;
 
 /// The log is read in pieces of this size.
 const READ_BYTES: usize = 1 << 20;
@@ -87,7 +88,7 @@ fn tolerate_damage(result: Result<Buf, IoError>) -> Result<Option<Buf>, IoError>
 }
 
 /// The size of each half of a log.
-pub(super) fn half_bytes(log_bytes: u64) -> u64 {
+pub(crate) fn half_bytes(log_bytes: u64) -> u64 {
     log_bytes / 2 / BLOCK_BYTES as u64 * BLOCK_BYTES as u64
 }
 
@@ -165,7 +166,7 @@ impl Recovery {
     }
 
     /// The data blocks that the records name.
-    pub(super) fn data_blocks(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn data_blocks(&self) -> impl Iterator<Item = u64> {
         self.blocks.values().flatten().map(|block| block.first.data)
     }
 

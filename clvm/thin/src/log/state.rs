@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::Mutation;
 use super::format::{Contents, Record, Slot};
-use crate::state::{StepResult, WaitReason};
+use crate::step::{StepResult, WaitReason};
 
 /// An epoch ends once it has mapped this much. Replay rebuilds or verifies the blocks of two epochs.
 const EPOCH_MAPPED_BYTES_MAX: u64 = 32 << 20;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes, u64_at};
 use crate::block_manager::{BlockManager, BlockSource, MetadataError};
 use crate::btree_node::BtreeNode;
 use crate::data_space_map;
-use crate::layout::{BLOCK_BYTES, BlockBytes, BlockKind, Superblock, u64_at};
+use crate::layout::{BlockKind, Superblock};
 use crate::mapping::unpack;
 use crate::metadata_space_map::load_counts;
 

@@ -8,8 +8,8 @@ use world::each_seed;
 
 use super::*;
 use crate::layout::BlockKind;
-use crate::metadata_reserve::Purpose;
-use crate::state::WaitReason;
+use crate::state::metadata_reserve::Purpose;
+use crate::step::WaitReason;
 use crate::{PoolMessage, PoolMessageError};
 
 pub(super) const BLOCKS: u64 = 40_000;

@@ -15,9 +15,8 @@ use std::sync::Arc;
 
 use block::{Buf, Bufs, IoError, MemoryDevice, Op, Request};
 
-use crate::btree::MAPPING_TREE;
-use crate::layout::BLOCK_BYTES;
-use crate::mapping::{MappingView, unpack};
+use crate::block_bytes::BLOCK_BYTES;
+use crate::mapping::{MAPPING_TREE, MappingView, unpack};
 use crate::{Pool, PoolDevice, PoolIoFn, PoolIoRequest, PoolOptions};
 
 /// A metadata device that logs its writes.
@@ -117,7 +116,7 @@ fn dump(pool: &Pool, io: &mut PoolIoFn<'_>) -> String {
                     let root = view.map_or(0, |view| view.root());
                     MAPPING_TREE.next(&state.blocks, root, next..u64::MAX).map(|found| {
                         found.map(|(block, value)| {
-                            let (data, time) = unpack(crate::layout::u64_at(value, 0));
+                            let (data, time) = unpack(crate::block_bytes::u64_at(value, 0));
                             (block, data, time)
                         })
                     })

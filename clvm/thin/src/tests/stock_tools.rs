@@ -10,8 +10,9 @@ use world::{TestDir, each_seed};
 
 use super::metadata::{BLOCKS, Model, cut_power_at_each_write, step};
 use super::*;
+use crate::block_bytes::{BlockBytes, u64_at};
 use crate::data_space_map::set_bits;
-use crate::layout::{BITMAP_ENTRIES, BlockBytes, BlockKind, u64_at};
+use crate::layout::{BITMAP_ENTRIES, BlockKind};
 
 fn run(name: &str, args: &[&str]) -> String {
     let output = Command::new(name).args(args).output().unwrap();

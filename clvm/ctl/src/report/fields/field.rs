@@ -1,7 +1,7 @@
 //! The definition of a report field, and the macro that declares a table of them.
 
-use crate::report::row::ReportRow;
 use crate::report::value::FieldValue;
+use crate::report_row::ReportRow;
 
 /// The type of object that a field describes. A report has one row for each object of the most specific type among its fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,10 +9,11 @@ use super::relations::{
     self, ancestors, descendants, layout, modules, origin, parent_and_role, pool, pool_of, roles,
 };
 use crate::daemon::DaemonState;
-use crate::report::row::ReportRow;
+use crate::report::value::FieldValue;
 use crate::report::value::FieldValue::{
-    self, Blank, List, LvName, NamedNumber, Number, Percent, Size, Text, Time, YesNo,
+    Blank, List, LvName, NamedNumber, Number, Percent, Size, Text, Time, YesNo,
 };
+use crate::report_row::ReportRow;
 
 fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
     YesNo(Some(row.lv().is_some_and(|lv| lv.flags.has(flag))), word)

@@ -10,9 +10,9 @@ use clvm_volume::attributes;
 
 use super::field::ObjectType::Pv;
 use super::vg::{free, is_used};
-use crate::operands::is_duplicate;
-use crate::report::row::ReportRow;
-use crate::report::value::FieldValue::{self, Blank, Number, Size, Text, YesNo};
+use crate::report::value::FieldValue;
+use crate::report::value::FieldValue::{Blank, Number, Size, Text, YesNo};
+use crate::report_row::{ReportRow, is_duplicate};
 
 fn label<'v>(row: &ReportRow<'v>) -> Option<&'v Label> {
     row.inventory.scan.label(row.device?)

@@ -5,8 +5,9 @@ use clvm_metadata::vg::{Segment, SegmentArea, SegmentKind};
 use super::field::ObjectType::Segment as SegmentObject;
 use super::relations;
 use crate::inventory::type_name;
-use crate::report::row::ReportRow;
-use crate::report::value::FieldValue::{self, Blank, List, Number, Size, Text, YesNo};
+use crate::report::value::FieldValue;
+use crate::report::value::FieldValue::{Blank, List, Number, Size, Text, YesNo};
+use crate::report_row::ReportRow;
 
 /// Returns the areas that a segment maps to: for each, the name, whether it is an LV, the first extent and the extent count.
 fn segment_areas(row: &ReportRow<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {

@@ -6,8 +6,9 @@ use clvm_metadata::vg::{Allocation, Flags};
 use clvm_volume::attributes;
 
 use super::field::ObjectType::Vg;
-use crate::report::row::ReportRow;
-use crate::report::value::FieldValue::{self, Number, Size, Text, YesNo};
+use crate::report::value::FieldValue;
+use crate::report::value::FieldValue::{Number, Size, Text, YesNo};
+use crate::report_row::ReportRow;
 
 /// Returns the free space for metadata in a metadata area, in sectors.
 pub fn free(area: &FoundArea) -> u64 {

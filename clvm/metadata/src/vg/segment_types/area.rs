@@ -1,8 +1,7 @@
 //! The areas of striped and mirrored segments.
 
-use super::fields::ReadResult;
 use crate::text::{Item, TextPrinter, Value};
-use crate::vg::read::SectionFields;
+use crate::vg::section_fields::{ReadResult, SectionFields};
 
 /// The start of a stripe or image.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,10 +2,8 @@
 
 use super::area::SegmentArea;
 use super::role::LvRole;
-use crate::text::{Item, TextError, TextPrinter, TextReader};
-use crate::vg::read::SectionFields;
-
-pub(in crate::vg) type ReadResult<T> = Result<T, TextError>;
+use crate::text::{Item, TextPrinter, TextReader};
+use crate::vg::section_fields::{ReadResult, SectionFields};
 
 /// The parser's state for one segment.
 pub(in crate::vg) struct ReadContext<'p> {

@@ -1,11 +1,10 @@
 //! Mirror segments, which pvmove also uses.
 
 use super::area::{SegmentArea, lv_names, read_areas, write_area};
-use super::fields::{ReadContext, ReadResult, SegmentFields};
+use super::fields::{ReadContext, SegmentFields};
 use super::role::LvRole;
 use crate::text::{Item, TextPrinter};
-use crate::vg::read::SectionFields;
-use crate::vg::write::{optional, optional_number};
+use crate::vg::section_fields::{ReadResult, SectionFields, optional, optional_number};
 
 /// The fields of a mirror segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

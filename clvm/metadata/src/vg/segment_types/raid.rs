@@ -1,10 +1,9 @@
 //! dm-raid segments other than raid0.
 
-use super::fields::{ReadContext, ReadResult, SegmentFields};
+use super::fields::{ReadContext, SegmentFields};
 use super::role::LvRole;
 use crate::text::{Item, TextPrinter};
-use crate::vg::read::SectionFields;
-use crate::vg::write::optional_number;
+use crate::vg::section_fields::{ReadResult, SectionFields, optional_number};
 
 /// The fields of a raid segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

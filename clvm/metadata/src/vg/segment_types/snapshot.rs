@@ -1,9 +1,9 @@
 //! The segment that links a snapshot's COW store to its origin.
 
-use super::fields::{ReadContext, ReadResult, SegmentFields};
+use super::fields::{ReadContext, SegmentFields};
 use super::role::LvRole;
 use crate::text::{Item, TextPrinter};
-use crate::vg::read::SectionFields;
+use crate::vg::section_fields::{ReadResult, SectionFields};
 
 /// The fields of a snapshot segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

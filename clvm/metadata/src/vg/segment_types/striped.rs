@@ -1,10 +1,10 @@
 //! Linear and striped segments.
 
 use super::area::{SegmentArea, lv_names, read_areas, write_area};
-use super::fields::{ReadContext, ReadResult, SegmentFields};
+use super::fields::{ReadContext, SegmentFields};
 use super::role::LvRole;
 use crate::text::{Item, TextPrinter};
-use crate::vg::read::SectionFields;
+use crate::vg::section_fields::{ReadResult, SectionFields};
 
 /// A striped segment. A linear segment has one stripe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,10 +1,9 @@
 //! Thin volume segments.
 
-use super::fields::{ReadContext, ReadResult, SegmentFields};
+use super::fields::{ReadContext, SegmentFields};
 use super::role::LvRole;
 use crate::text::{Item, TextPrinter};
-use crate::vg::read::SectionFields;
-use crate::vg::write::optional;
+use crate::vg::section_fields::{ReadResult, SectionFields, optional};
 
 /// The fields of a thin segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

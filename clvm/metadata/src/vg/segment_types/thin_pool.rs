@@ -1,10 +1,9 @@
 //! Thin pool segments.
 
-use super::fields::{ReadContext, ReadResult, SegmentFields};
+use super::fields::{ReadContext, SegmentFields};
 use super::role::LvRole;
 use crate::text::{Item, ParseEvent, TextPrinter, TextReader};
-use crate::vg::read::SectionFields;
-use crate::vg::write::optional_number;
+use crate::vg::section_fields::{ReadResult, SectionFields, optional_number};
 
 /// What a pool does with discards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

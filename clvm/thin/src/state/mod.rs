@@ -1,5 +1,7 @@
 //! The state of a pool that all threads share, and the single-step operations on its metadata.
 
+pub(crate) mod metadata_reserve;
+
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,16 +10,17 @@ use base::Mono;
 use base::invariant::{Checked, Violation, ensure};
 use block::{IoError, IoErrorKind};
 
+use self::metadata_reserve::Purpose;
 use crate::allocator::Allocator;
+use crate::block_bytes::BlockBytes;
 use crate::block_manager::{BlockManager, MetadataError, MetadataResult, MetadataUpdate};
-
 use crate::data_space_map;
 use crate::discards::DiscardQueue;
-use crate::layout::{BlockBytes, BlockKind, PoolCorruption};
+use crate::layout::PoolCorruption;
 use crate::log::{LogState, LostWrites};
 use crate::mapping::{BlockMapping, MappingView};
-use crate::metadata_reserve::Purpose;
 use crate::range_set::BlockRangeSet;
+use crate::step::{StepResult, WaitReason};
 use crate::zeroed::ZeroedBlocks;
 
 /// The maximum number of freed block ranges. Beyond it, further changes must wait for a commit.
@@ -159,21 +162,6 @@ pub(crate) enum NoSpaceTimer {
     Since(Mono),
     Expired,
 }
-
-/// Why a step has to wait or has failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum WaitReason {
-    /// These blocks must be read first.
-    Missing(Vec<(u64, BlockKind)>),
-    /// Another thread is working, or there is no space. The caller must wait for a wakeup.
-    Wakeup,
-    /// A commit is needed first, to free space.
-    Commit,
-    /// The step has failed.
-    Failed(IoErrorKind),
-}
-
-pub(crate) type StepResult<T> = Result<T, WaitReason>;
 
 /// A volume block that is getting a new data block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,10 +9,11 @@ use std::collections::VecDeque;
 
 use block::{Buf, Bufs, IoError, IoErrorKind, Request};
 
-use crate::channel::ChannelState;
-use crate::layout::BLOCK_BYTES;
+use super::ChannelState;
+use crate::block_bytes::BLOCK_BYTES;
 use crate::pool::Pool;
-use crate::state::{CommitWrites, WaitReason};
+use crate::state::CommitWrites;
+use crate::step::WaitReason;
 
 /// The maximum number of blocks in one request.
 const REQUEST_BLOCKS_MAX: usize = 256;
@@ -174,7 +175,7 @@ impl CommitJob {
             .chunk_by(|(at, _), (next, _)| at + 1 == *next)
             .flat_map(|run| run.chunks(REQUEST_BLOCKS_MAX));
 
-        let write = |run: &[(u64, std::sync::Arc<crate::layout::BlockBytes>)]| {
+        let write = |run: &[(u64, std::sync::Arc<crate::block_bytes::BlockBytes>)]| {
             let mut buf = Buf::zeroed(run.len() * BLOCK_BYTES);
             for (out, (_, bytes)) in buf.chunks_exact_mut(BLOCK_BYTES).zip(run) {
                 out.copy_from_slice(&bytes[..]);

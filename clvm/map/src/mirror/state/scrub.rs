@@ -4,7 +4,7 @@
 
 use thiserror::Error;
 
-use super::state::{ImageState, MirrorState};
+use super::{ImageState, MirrorState};
 
 /// Mismatches are counted in units of this size, as in the kernel.
 const MISMATCH_BYTES: usize = 64 << 10;
@@ -30,7 +30,7 @@ pub struct Scrub {
     /// False once the scrub has finished, or has stopped because an image failed.
     pub is_running: bool,
     /// The region that is being compared.
-    pub(super) current: Option<u32>,
+    pub(crate) current: Option<u32>,
 }
 
 /// Why a scrub cannot start.
@@ -45,7 +45,7 @@ pub enum ScrubRefusal {
 }
 
 /// Returns the number of sectors in which an image differs from the reference data.
-pub(super) fn mismatched_sectors(reference: &[u8], other: Option<&[u8]>) -> u64 {
+pub(crate) fn mismatched_sectors(reference: &[u8], other: Option<&[u8]>) -> u64 {
     let Some(other) = other else { return reference.len() as u64 / 512 };
     let units = reference.chunks(MISMATCH_BYTES).zip(other.chunks(MISMATCH_BYTES));
     units.filter(|(one, other)| one != other).map(|(unit, _)| unit.len() as u64 / 512).sum()

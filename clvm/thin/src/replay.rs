@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use block::{BlockDevice, Buf, IoError};
 
-use super::format::batch_bytes;
-use super::recovery::{RecoveredBlock, Recovery, ReplayIo, half_bytes};
-use super::writer::PATCH_BYTES_MAX;
-use super::{LOST_BATCH_DEVICE, LogState, Mutation};
 use crate::admin::{PoolIoFn, PoolMessageError, open_error};
+use crate::block_bytes::BLOCK_BYTES;
 use crate::block_manager::{MetadataResult, MetadataUpdate};
 use crate::data_space_map;
-use crate::layout::{BLOCK_BYTES, PoolOpenError};
-use crate::metadata_reserve::Purpose;
+use crate::layout::PoolOpenError;
+use crate::log::format::{PATCH_BYTES_MAX, batch_bytes};
+use crate::log::recovery::{RecoveredBlock, Recovery, ReplayIo, half_bytes};
+use crate::log::{LOST_BATCH_DEVICE, LogState, Mutation};
 use crate::pool::{Pool, PoolOptions};
+use crate::state::metadata_reserve::Purpose;
 use crate::state::{LogMode, ReadOnlyCause};
 
 /// Replay writes this many bytes concurrently.
@@ -190,7 +190,7 @@ impl Pool {
         Ok(replay)
     }
 
-    pub(super) fn reference_count(&self, data: u64, io: &mut PoolIoFn<'_>) -> Result<u32, PoolMessageError> {
+    pub(crate) fn reference_count(&self, data: u64, io: &mut PoolIoFn<'_>) -> Result<u32, PoolMessageError> {
         self.until_done(io, |pool| {
             let state = pool.read();
             let count = data_space_map::count(&state.blocks, &state.blocks.superblock.data, data);

@@ -4,13 +4,16 @@
 //! the first write to the region, and stays set until all images have that write on stable storage. After a crash, only unmarked
 //! regions are assumed to be in sync.
 
+pub(super) mod listed_parts;
+pub(super) mod scrub;
+
 use std::ops::Range;
 
 use block::IoError;
 
+use self::listed_parts::Membership;
+use self::scrub::Scrub;
 use super::bitmap::RegionBitmap;
-use super::membership::Membership;
-use super::scrub::Scrub;
 
 /// The maximum number of images of a device.
 pub const IMAGES_MAX: usize = 32;

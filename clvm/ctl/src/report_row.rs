@@ -56,3 +56,8 @@ impl<'v> ReportRow<'v> {
         self.inventory.scan.pvs.get(self.device?)?.as_ref()
     }
 }
+
+/// Whether the row's device is ignored because another device has the same PV.
+pub fn is_duplicate(row: &ReportRow<'_>) -> bool {
+    row.scanned_pv().is_none() && row.device.is_some_and(|index| row.inventory.scan.label(index).is_some())
+}

@@ -9,20 +9,18 @@ use block::{Bufs, Channel, IoError, Op, Request};
 use slab::Slab;
 use smallvec::SmallVec;
 
-use super::Mutation;
-use super::format::{
-    Contents, DataChecksum, RECORDS_MAX, Record, Slot, batch_bytes, encode_copy, encode_header,
+use super::{BlockFill, ChannelState, IoPurpose, MetadataJob, RequestPart};
+use crate::block_bytes::BLOCK_BYTES;
+use crate::log::Mutation;
+use crate::log::format::{
+    BATCH_PATCH_BYTES_MAX, Contents, DataChecksum, PATCH_BYTES_MAX, RECORDS_MAX, Record, Slot, batch_bytes,
+    encode_copy, encode_header,
 };
-use super::parity::{PATCHES, Parity};
-use crate::channel::{BlockFill, ChannelState, IoPurpose, MetadataJob, RequestPart};
-use crate::layout::BLOCK_BYTES;
+use crate::log::parity::{PATCHES, Parity};
 use crate::pool::Pool;
-use crate::state::{PendingMapping, StepResult, WaitReason};
+use crate::state::PendingMapping;
+use crate::step::{StepResult, WaitReason};
 
-/// The largest patch. A larger write to a part of a block waits for a commit instead of being written twice.
-pub(super) const PATCH_BYTES_MAX: u64 = 64 << 10;
-/// The limits of one batch: the data of its patches and its parity, and the blocks that it maps.
-pub(super) const BATCH_PATCH_BYTES_MAX: usize = 256 << 10;
 const BATCH_MAPPED_BYTES_MAX: u64 = 8 << 20;
 
 type WriteKeys = SmallVec<[usize; 16]>;

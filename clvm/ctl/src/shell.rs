@@ -61,16 +61,14 @@ fn split_args(line: &str) -> Vec<String> {
 fn run_command(words: &[String], t: &mut Terminal<'_>) -> i32 {
     let name = words[0].as_str();
     match name {
-        "version" | "--version" => t.print(&super::version(true)),
+        "version" | "--version" => t.print(&crate::host_commands::version(true)),
         "segtypes" => {
             t.print(&SegmentType::creatable_names().map(|kind| format!("  {kind}\n")).collect::<String>());
         }
         "formats" => t.print("  lvm2\n"),
         "devtypes" => return print_device_types(words, t),
         "tags" => {
-            return dispatch::print_host_setting(words, t, |session| {
-                clvm_store::volume_lists::host_tags(&session.conf).join(",")
-            });
+            return dispatch::print_host_setting(words, t, |session| session.conf.host_tags().join(","));
         }
         "help" | "--help" | "-h" if words.len() == 1 => {
             let mut text =

@@ -9,6 +9,11 @@
 //! The metadata is accessed in steps that never block. A step that cannot run yet is queued as a [`MetadataJob`]. It is retried once
 //! metadata blocks have been read, another thread has finished, or space is available.
 
+mod committer;
+mod log_writer;
+mod slow_path;
+mod zeroing;
+
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,16 +21,27 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use block::{
-    Bufs, Channel, ChannelContext, ChannelNotifier, CompletionQueue, IoError, Op, Pool as Buffers, Request,
+    BlockDevice, Bufs, Channel, ChannelContext, ChannelNotifier, CompletionQueue, IoError, Op,
+    Pool as Buffers, Request,
 };
 use slab::Slab;
 
-use crate::committer::Committer;
-use crate::layout::{BLOCK_BYTES, BlockKind};
-use crate::log::LogWriter;
+use self::committer::Committer;
+use self::log_writer::LogWriter;
+use crate::block_bytes::BLOCK_BYTES;
+use crate::layout::BlockKind;
 use crate::pool::{InFlightCounts, Pool};
-use crate::state::{PendingMapping, WaitReason};
-use crate::volume::ExternalOrigin;
+use crate::state::PendingMapping;
+use crate::step::WaitReason;
+
+/// A device outside the pool that supplies the contents of a volume's unmapped blocks. It is never written, and must not change.
+#[derive(Clone, Debug)]
+pub struct ExternalOrigin {
+    /// The device.
+    pub device: Arc<dyn BlockDevice>,
+    /// Its size. Unmapped blocks beyond it read as zeroes.
+    pub size_bytes: u64,
+}
 
 /// Marks the completion token of a fast-path request. Such a token holds the request's offset in the volume, with flags in the lowest
 /// `LOW_BITS` bits.

@@ -9,11 +9,11 @@
 
 use block::IoErrorKind;
 
+use super::{PoolState, ReadOnlyCause};
+use crate::allocator::BLOCKS_PER_MAPPING;
 use crate::block_manager::BlockManager;
-use crate::state::{PoolState, ReadOnlyCause, StepResult, WaitReason};
+use crate::step::{StepResult, WaitReason};
 
-/// The blocks that are set aside for one new mapping. Most need none, and the first in a clone's leaf needs about this many.
-pub(crate) const BLOCKS_PER_MAPPING: u64 = 4;
 /// A commit of the smallest metadata writes an index, a bitmap and a leaf of reference counts, which may split.
 const COMMIT_BLOCKS_MIN: u64 = 5;
 

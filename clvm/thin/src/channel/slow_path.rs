@@ -7,14 +7,14 @@ use block::{
     Bufs, CompletionHandler, CopyHint, Extent, ExtentState, IoError, IoErrorKind, Notifiable, Op, Request,
 };
 
-use crate::channel::{
+use super::{
     BlockFill, ChannelState, FAST_PATH_FLAG, IoPurpose, LOW_BITS, MetadataJob, PHASE_FLAG, RequestPart,
     ScatteredFill,
 };
-use crate::layout::{BLOCK_BYTES, BlockBytes};
+use crate::block_bytes::{BLOCK_BYTES, BlockBytes};
 use crate::mapping::MappingView;
 use crate::pool::BlockLookup;
-use crate::state::WaitReason;
+use crate::step::WaitReason;
 
 /// The maximum size of one request that fills a block.
 const FILL_REQUEST_BYTES_MAX: u64 = 1 << 20;
