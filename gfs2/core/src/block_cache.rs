@@ -4,9 +4,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::error::{OpError, OpResult};
+use crate::error::{OpError, OpResult, corruption_error};
 use crate::glock::{Glock, IntMap};
-use crate::view::corruption_error;
 
 /// The maximum number of buffers kept for reuse.
 const SPARE_BUFFERS_MAX: usize = 64;

@@ -7,9 +7,10 @@ use crate::change::{DataWrite, FsChange, WriteSource};
 use crate::error::{OpError, OpResult, UserError};
 use crate::file_data::{self, DataLocation};
 use crate::glock::Glock;
-use crate::log::{BlockWrite, CommitReason, JournalCommit};
+use crate::mount::journal_log::{BlockWrite, CommitReason, JournalCommit};
 use crate::mount::{FileSystem, FsOptions, MountError, Replays};
-use crate::view::{BlockView, Timestamp};
+use crate::timestamp::Timestamp;
+use crate::view::BlockView;
 use crate::{grow, quota};
 
 /// The number of zero bytes written per request.

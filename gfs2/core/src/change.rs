@@ -13,7 +13,8 @@ use crate::block_cache::BlockClass;
 use crate::error::{OpError, OpResult, UserError};
 use crate::glock::{Glock, GlockMode, IntMap};
 use crate::mount::FileSystem;
-use crate::view::{BlockView, SharedModeView, Timestamp, owner};
+use crate::timestamp::Timestamp;
+use crate::view::{BlockView, SharedModeView, owner};
 
 /// How much an owner with a quota limit can allocate on one node before the node must update the shared quota file.
 const UNMERGED_QUOTA_BYTES_MAX: u64 = 16 << 20;
@@ -257,7 +258,7 @@ impl<'a> FsChange<'a> {
         let is_exempt = self.is_privileged
             || self.fs.accounting.is_quota_file_overdue && self.fs.accounting.unlimited.contains(&owner);
         if blocks > 0 && self.fs.options.quotas == QuotaMode::On && !is_exempt {
-            let quota = crate::quota::of(&SharedModeView(self), owner)?;
+            let quota = crate::quota_record::of(&SharedModeView(self), owner)?;
             self.fs.accounting.record_limit(owner, quota.limit);
 
             let pending = self.quotas.get(&owner).copied().unwrap_or(0);
@@ -296,5 +297,29 @@ impl<'a> FsChange<'a> {
         kind: MetaType,
     ) -> OpResult<&mut [u8]> {
         Ok(&mut self.edit_metadata(owner_addr, at, kind)?[HEADER_BYTES..])
+    }
+}
+
+impl FileSystem {
+    /// Runs a modifying operation atomically. Also returns the data writes that the caller must now perform.
+    pub fn change<T>(
+        &mut self,
+        now: Timestamp,
+        operation: impl FnOnce(&mut FsChange<'_>) -> OpResult<T>,
+    ) -> OpResult<(T, Vec<DataWrite>)> {
+        if self.is_withdrawn {
+            return Err(UserError::Withdrawn.into());
+        }
+        if self.options.is_read_only {
+            return Err(UserError::ReadOnly.into());
+        }
+        if self.is_frozen {
+            return Err(UserError::Frozen.into());
+        }
+
+        self.require(Glock::Freeze, GlockMode::Shared, GlockMode::Shared)?;
+        let mut change = FsChange::new(self, now);
+        let value = operation(&mut change)?;
+        Ok((value, change.finish()?))
     }
 }

@@ -4,10 +4,10 @@ use gfs2_ondisk::dirents::{self, ParsedDirent};
 use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, Inum, Leaf, MetaType};
 
 use crate::block_cache::BlockClass;
+use crate::block_map::read_bytes;
 use crate::change::FsChange;
-use crate::error::{OpResult, UserError};
-use crate::file_data::read_bytes;
-use crate::view::{BlockView, corruption_error};
+use crate::error::{OpResult, UserError, corruption_error};
+use crate::view::BlockView;
 
 /// The maximum length of a leaf chain. Leaves are chained only when the hash table cannot grow.
 const CHAIN_MAX: usize = 4096;

@@ -1,13 +1,13 @@
 //! Directory growth. Entries start in the dinode. When it is full, they move to leaves that a hash table points to. A full leaf is
 //! split, which may double the table. Once the table has its maximum size, full leaves are chained instead.
 
-use gfs2_ondisk::dirents;
-use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, Inum, Leaf, MetaType};
+use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, Inum, Leaf, MetaType, dirents};
 
+use crate::block_map::read_bytes;
 use crate::change::FsChange;
 use crate::directory::{chain, index, leaf};
 use crate::error::OpResult;
-use crate::file_data::{read_bytes, write_bytes};
+use crate::file_data::write_bytes;
 use crate::view::{BlockView, require_blocks};
 
 /// `GFS2_DIR_MAX_DEPTH`

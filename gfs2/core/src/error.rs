@@ -109,3 +109,7 @@ impl From<FieldFault> for OpError {
         OpError::Corrupt(fault)
     }
 }
+
+pub(crate) fn corruption_error(block: u64, field: &'static str, found: u64, expected: &str) -> OpError {
+    OpError::Corrupt(FieldFault { block, field, found, expected: expected.into() })
+}

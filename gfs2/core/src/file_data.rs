@@ -5,11 +5,12 @@ use std::sync::Arc;
 use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, Inum, MetaType};
 
 use crate::block_cache::BlockClass;
-use crate::block_map::{self, JournalingMode};
+use crate::block_map::{self, JournalingMode, read_bytes};
 use crate::change::{FsChange, WriteSource};
-use crate::error::{OpError, OpResult, UserError};
+use crate::error::{OpError, OpResult, UserError, corruption_error};
 use crate::glock::Glock;
-use crate::view::{BlockView, Timestamp, corruption_error};
+use crate::timestamp::Timestamp;
+use crate::view::BlockView;
 
 /// The maximum number of blocks that one change allocates to a file or frees from it. This bounds the journal space that the
 /// change needs.
@@ -119,42 +120,6 @@ pub fn seek(view: &dyn BlockView, at: u64, offset: u64, is_data: bool) -> OpResu
         true => Some(offset),
         false => (!is_data).then_some(inode.size),
     })
-}
-
-/// Reads journaled or stuffed data, which is accessed through the block cache.
-pub(crate) fn read_bytes(view: &dyn BlockView, inode: &Dinode, offset: u64, len: usize) -> OpResult<Vec<u8>> {
-    let mut out = vec![0; len];
-    if inode.is_stuffed() {
-        let content = &view.metadata(inode.inum.addr, inode.inum.addr, MetaType::Dinode)?[Dinode::BYTES..];
-        let available = content.get(offset as usize..).unwrap_or_default();
-        let len = available.len().min(len);
-        out[..len].copy_from_slice(&available[..len]);
-        return Ok(out);
-    }
-
-    let journaling = JournalingMode::of(inode);
-    let bytes_per_block = journaling.bytes(view.geometry());
-    let header = view.geometry().block_bytes - bytes_per_block as usize;
-    let mut done = 0;
-    while done < len {
-        let at = offset + done as u64;
-        let block_offset = (at % bytes_per_block) as usize;
-        let chunk_len = (bytes_per_block as usize - block_offset).min(len - done);
-
-        if let Some(block) = block_map::find(view, inode, at / bytes_per_block)?.block {
-            let block = if journaling == JournalingMode::Table {
-                view.metadata(inode.inum.addr, block, MetaType::Table)?
-            } else {
-                view.block(inode.inum.addr, block)?
-            };
-            out[done..done + chunk_len]
-                .copy_from_slice(&block[header + block_offset..header + block_offset + chunk_len]);
-        }
-
-        done += chunk_len;
-    }
-
-    Ok(out)
 }
 
 /// Writes journaled or stuffed data.

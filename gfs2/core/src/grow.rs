@@ -8,11 +8,12 @@ use gfs2_ondisk::{Dinode, DinodeFlags, InumRange, MetaType, QuotaChange, StatfsC
 use crate::block_cache::BlockClass;
 use crate::change::{FsChange, WriteSource};
 use crate::error::{OpResult, UserError};
-use crate::file_data::write_bytes;
+use crate::file_data::{self, write_bytes};
 use crate::mount::FileSystem;
 use crate::namespace::{self, NewInode, RenameMode};
-use crate::view::{BlockView, Timestamp};
-use crate::{directory, file_data, orphans};
+use crate::timestamp::Timestamp;
+use crate::view::BlockView;
+use crate::{directory, orphans};
 
 /// The minimum size of a new resource group. Less space than this at the end of the device stays unused.
 const GROUP_BLOCKS_MIN: u64 = 256;

@@ -6,9 +6,9 @@ use gfs2_ondisk::{Dinode, DinodeFlags, InodeType, Inum, MetaType};
 use crate::block_cache::BlockClass;
 use crate::change::FsChange;
 use crate::directory::{self, directory};
-use crate::error::{OpResult, UserError};
+use crate::error::{OpResult, UserError, corruption_error};
 use crate::file_data::touch;
-use crate::view::{BlockView, SharedModeView, corruption_error};
+use crate::view::{BlockView, SharedModeView};
 
 /// The maximum depth of a directory below the root. A greater depth is treated as a cycle.
 const LEVELS_MAX: usize = 1 << 20;

@@ -4,9 +4,9 @@ use gfs2_ondisk::resource_group::{self, BlockState};
 use gfs2_ondisk::{DinodeFlags, MetaType};
 
 use crate::change::FsChange;
-use crate::error::{OpResult, UserError};
+use crate::error::{OpResult, UserError, corruption_error};
 use crate::namespace::is_unlinked;
-use crate::view::{BlockView, corruption_error};
+use crate::view::BlockView;
 use crate::{file_data, xattr};
 
 /// Frees all or part of an unlinked inode, and returns true when nothing is left. The caller must know that no node has the inode

@@ -2,12 +2,15 @@
 
 use gfs2_ondisk::{Dinode, MetaType, Owner, Quota, QuotaChange, StatfsChange};
 
-pub use crate::accounting::recorded_quota_changes;
 use crate::block_map;
 use crate::change::FsChange;
 use crate::error::{OpResult, UserError};
-use crate::file_data::{read_bytes, write_bytes};
+use crate::file_data::write_bytes;
+pub use crate::quota_record::of;
+use crate::quota_record::read_record;
 use crate::view::{BlockView, require_blocks};
+
+pub use crate::accounting::recorded_quota_changes;
 
 /// The maximum number of owners that one change merges into the quota file.
 const OWNERS_MAX: usize = 64;
@@ -19,16 +22,6 @@ const QUOTA_READ_BATCH: usize = 4096;
 /// Owners with their usage and limits.
 pub type QuotaRecords = Vec<(Owner, Quota)>;
 
-fn read_record(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
-    let file = view.inode(view.file_system().system.quota.addr)?;
-    let end = owner.record_offset() + Quota::BYTES as u64;
-    if end > file.size {
-        return Ok(Quota::default());
-    }
-
-    Ok(Quota::read(&read_bytes(view, &file, owner.record_offset(), Quota::BYTES)?))
-}
-
 fn write_record(change: &mut FsChange<'_>, owner: Owner, quota: &Quota) -> OpResult<()> {
     let mut file = change.inode(change.file_system().system.quota.addr)?;
     let mut bytes = [0; Quota::BYTES];
@@ -36,12 +29,6 @@ fn write_record(change: &mut FsChange<'_>, owner: Owner, quota: &Quota) -> OpRes
     write_bytes(change, &mut file, owner.record_offset(), &bytes)?;
 
     change.write_inode(&file)
-}
-
-/// An owner's limits and usage, including this node's unmerged changes.
-pub fn of(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
-    let quota = read_record(view, owner)?;
-    Ok(Quota { value: quota.value.saturating_add(view.file_system().accounting.quota(owner)), ..quota })
 }
 
 /// Sets an owner's limits, in blocks. 0 means no limit.

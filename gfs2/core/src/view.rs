@@ -2,15 +2,11 @@
 
 use std::sync::Arc;
 
-use gfs2_ondisk::{Dinode, FieldFault, Geometry, MetaType};
+use gfs2_ondisk::{Dinode, Geometry, MetaType};
 
-use crate::error::{OpError, OpResult};
+use crate::error::{OpError, OpResult, UserError, corruption_error};
 use crate::glock::{Glock, GlockMode};
 use crate::mount::FileSystem;
-
-/// Seconds and nanoseconds since 1970.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Timestamp(pub i64, pub u32);
 
 /// Read access to the blocks of a file system.
 pub trait BlockView {
@@ -65,10 +61,6 @@ fn wrong_metatype_error(at: u64, kind: MetaType, block: &[u8]) -> OpError {
     }
 }
 
-pub(crate) fn corruption_error(block: u64, field: &'static str, found: u64, expected: &str) -> OpError {
-    OpError::Corrupt(FieldFault { block, field, found, expected: expected.into() })
-}
-
 /// Requests all missing blocks of `blocks` at once. Otherwise the operation would be retried once per block.
 pub(crate) fn require_blocks(view: &dyn BlockView, inode: u64, blocks: &[u64]) -> OpResult<()> {
     let mut missing = Vec::new();
@@ -109,5 +101,15 @@ impl BlockView for SharedModeView<'_> {
 
     fn owned(&self, owner: Glock, at: u64, wanted: GlockMode) -> OpResult<&Arc<[u8]>> {
         self.0.owned(owner, at, wanted)
+    }
+}
+
+impl FileSystem {
+    /// Runs a read-only operation.
+    pub fn with_view<T>(&self, operation: impl FnOnce(&dyn BlockView) -> OpResult<T>) -> OpResult<T> {
+        if self.is_withdrawn {
+            return Err(UserError::Withdrawn.into());
+        }
+        operation(&ReadOnlyView(self))
     }
 }

@@ -5,8 +5,8 @@ use gfs2_ondisk::{Dinode, DinodeFlags, HEADER_BYTES, MetaType};
 
 use crate::block_cache::BlockClass;
 use crate::change::FsChange;
-use crate::error::{OpResult, UserError};
-use crate::view::{BlockView, corruption_error, require_blocks};
+use crate::error::{OpResult, UserError, corruption_error};
+use crate::view::{BlockView, require_blocks};
 
 /// The precondition of a `setxattr` call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,12 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use gfs2_api::AdminCommand;
 use gfs2_node::{Atime, FileId, GlockMode, GlockView, Node, NodeError, UserError};
 use gfs2_ondisk::dirents;
 use serde_json::{Value, json};
 
-use crate::api::{self, AdminCommand};
-use crate::lifecycle::{MountHandle, MountPhase, NodeCallError, atime, quotas};
+use crate::lifecycle::{MountHandle, MountPhase, atime, quotas};
+use crate::mount_error::NodeCallError;
 
 /// The maximum number of glocks in a listing.
 const GLOCKS_MAX: usize = 50_000;
@@ -39,27 +40,27 @@ pub enum AdminError {
     Thawed,
 }
 
-fn owner(owner: api::QuotaOwner) -> gfs2_ondisk::Owner {
+fn owner(owner: gfs2_api::QuotaOwner) -> gfs2_ondisk::Owner {
     match owner {
-        api::QuotaOwner::User(id) => gfs2_ondisk::Owner::User(id),
-        api::QuotaOwner::Group(id) => gfs2_ondisk::Owner::Group(id),
+        gfs2_api::QuotaOwner::User(id) => gfs2_ondisk::Owner::User(id),
+        gfs2_api::QuotaOwner::Group(id) => gfs2_ondisk::Owner::Group(id),
     }
 }
 
-fn api_owner(owner: gfs2_ondisk::Owner) -> api::QuotaOwner {
+fn api_owner(owner: gfs2_ondisk::Owner) -> gfs2_api::QuotaOwner {
     match owner {
-        gfs2_ondisk::Owner::User(id) => api::QuotaOwner::User(id),
-        gfs2_ondisk::Owner::Group(id) => api::QuotaOwner::Group(id),
+        gfs2_ondisk::Owner::User(id) => gfs2_api::QuotaOwner::User(id),
+        gfs2_ondisk::Owner::Group(id) => gfs2_api::QuotaOwner::Group(id),
     }
 }
 
-fn quota((owner, quota): (gfs2_ondisk::Owner, gfs2_ondisk::Quota)) -> api::QuotaInfo {
-    api::QuotaInfo { owner: api_owner(owner), limit: quota.limit, warn: quota.warn, value: quota.value }
+fn quota((owner, quota): (gfs2_ondisk::Owner, gfs2_ondisk::Quota)) -> gfs2_api::QuotaInfo {
+    gfs2_api::QuotaInfo { owner: api_owner(owner), limit: quota.limit, warn: quota.warn, value: quota.value }
 }
 
-fn glock(view: &GlockView) -> api::GlockInfo {
+fn glock(view: &GlockView) -> gfs2_api::GlockInfo {
     let name = |mode: GlockMode| if mode == GlockMode::Shared { "SH" } else { "EX" }.to_owned();
-    api::GlockInfo {
+    gfs2_api::GlockInfo {
         name: view.glock.to_string(),
         state: view.held.map_or_else(|| "UN".into(), |(mode, _)| name(mode)),
         seconds: view.requested.or(view.held).map_or(0.0, |(_, since)| since.as_secs_f64()),
@@ -88,7 +89,7 @@ async fn resolve_path(
     Ok(())
 }
 
-fn path_lock_info(mount: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, AdminError> {
+fn path_lock_info(mount: &MountHandle, names: &[String]) -> Result<gfs2_api::PathLockInfo, AdminError> {
     let position = Arc::new(Mutex::new((0, mount.with_node(Node::root)?)));
     let shared = Arc::clone(&position);
     let components = names.to_vec();
@@ -102,15 +103,18 @@ fn path_lock_info(mount: &MountHandle, names: &[String]) -> Result<api::PathLock
     let (count, file) = *base::lock(&position);
     let (local_glocks, blocked_by) =
         mount.with_node(move |node| (node.glocks(|view| view.glock == file.glock()), node.blocked_by()))?;
-    let unknown =
-        || api::GlockInfo { name: file.glock().to_string(), state: "UN".into(), ..api::GlockInfo::default() };
+    let unknown = || gfs2_api::GlockInfo {
+        name: file.glock().to_string(),
+        state: "UN".into(),
+        ..gfs2_api::GlockInfo::default()
+    };
 
     let cluster = mount
         .lockspace
         .as_ref()
         .map(|space| space.locks.explain_contention(&space.name, &file.glock().name()));
 
-    Ok(api::PathLockInfo {
+    Ok(gfs2_api::PathLockInfo {
         path: format!("/{}", names[..count].join("/")),
         glock: local_glocks.first().map_or_else(unknown, glock),
         cluster: cluster.transpose()?,

@@ -2,6 +2,6 @@
 
 pub use gfs2_api::*;
 
-pub use crate::mounts::ClusterState;
-pub use crate::mounts::claim::tools::ToolClaim;
-pub use crate::mounts::probes::{DeviceCheck, MOUNT_TYPE, UTAB, utab_escaped};
+pub use crate::claim::tools::ToolClaim;
+pub use crate::mount_host::ClusterState;
+pub use crate::probes::{DeviceCheck, MOUNT_TYPE, UTAB, utab_escaped};

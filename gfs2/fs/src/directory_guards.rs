@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fuse::wire::ROOT;
+use gfs2_api::DeviceNumber;
 use gfs2_node::{FileId, GuardEvent};
 use rustix::fs::{AtFlags, CWD, FileType, FlockOperation, Mode, OFlags, StatxFlags, flock, openat, statx};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socketpair};
 
-use crate::api::DeviceNumber;
-use crate::invalidator::{GUARD_BIT, send_packet, send_with_descriptors};
+use crate::helper_protocol::{GUARD_BIT, send_packet, send_with_descriptors};
 use crate::sys;
 
 /// The maximum number of guards per mount. Each takes one descriptor in both processes.

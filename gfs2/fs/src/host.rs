@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::sync::{Arc, Mutex};
@@ -13,18 +12,19 @@ use std::time::Duration;
 use base::Mono;
 use block::BlockDevice;
 use gfs2_node::{
-    DiskJob, FileId, GlockRequest, GuardEvent, LogLevel, Node, NodeError, NodeEvent, Timestamp, WriteCall,
+    DiskJob, FileId, GlockRequest, GuardEvent, LogLevel, NodeError, NodeEvent, Timestamp, WriteCall,
 };
 use ha_locks::session::{LockSessionEvent, Session};
-use reactor::{Event, Handler, ReactorThread, clock};
+use reactor::{ReactorThread, clock};
 
 use crate::convert::{AttrConverter, LONG_CACHE_TIMEOUT};
 use crate::dentries::DentryTracker;
 use crate::device::BlockingDisk;
 use crate::directory_guards::GuardClient;
 use crate::dlm_locks::DlmGlocks;
+use crate::helper_client::Invalidator;
+use crate::helper_protocol::INVALIDATE_ENTRY_BIT;
 use crate::in_flight::InFlight;
-use crate::invalidator::{FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, Invalidator, RELOAD_BIT, SENTINEL_BIT};
 use crate::syscall_inspect;
 use crate::writeback::{self, WritebackMonitor};
 
@@ -74,7 +74,7 @@ impl Inbox {
         );
     }
 
-    fn take_all(&self) -> Vec<NodeMessage> {
+    pub fn take_all(&self) -> Vec<NodeMessage> {
         std::mem::take(&mut *base::lock(&self.queue))
     }
 }
@@ -95,9 +95,9 @@ pub struct ReactorHost {
     attr_converter: AttrConverter,
     pub inbox: Inbox,
     session: RefCell<Option<Arc<Session>>>,
-    locks: RefCell<DlmGlocks>,
+    pub locks: RefCell<DlmGlocks>,
     /// Events for the node that originate on this thread.
-    local_events: RefCell<VecDeque<NodeEvent>>,
+    pub local_events: RefCell<VecDeque<NodeEvent>>,
     pub kernel: RefCell<Option<KernelHandles>>,
     pub dentries: RefCell<DentryTracker>,
     /// The number of the next call that invalidates a directory entry.
@@ -110,7 +110,7 @@ pub struct ReactorHost {
     /// The write calls that are being checked, each with the channel that reports whether the call has returned.
     call_checks: RefCell<VecDeque<(WriteCall, Receiver<bool>)>>,
     /// The lease's expiry time as of the last loop iteration. `None` if the lease was not valid then.
-    lease_expiry: Cell<Option<Mono>>,
+    pub lease_expiry: Cell<Option<Mono>>,
 }
 
 impl ReactorHost {
@@ -157,7 +157,7 @@ impl ReactorHost {
     }
 
     /// Whether the lease has expired since the last call.
-    fn has_lease_expired(&self, now: Mono) -> bool {
+    pub fn has_lease_expired(&self, now: Mono) -> bool {
         let end =
             self.session.borrow().as_ref().map(|session| session.lease_expiry()).filter(|end| now < *end);
         self.lease_expiry.replace(end).is_some() && end.is_none()
@@ -198,7 +198,7 @@ impl ReactorHost {
         self.kernel.borrow().as_ref().is_some_and(|kernel| kernel.guards.is_helper_thread(thread))
     }
 
-    fn with_guards<T>(&self, call: impl FnOnce(&mut GuardClient) -> T) -> Option<T> {
+    pub fn with_guards<T>(&self, call: impl FnOnce(&mut GuardClient) -> T) -> Option<T> {
         self.kernel.borrow_mut().as_mut().map(|kernel| call(&mut kernel.guards))
     }
 
@@ -209,7 +209,7 @@ impl ReactorHost {
     }
 
     /// Submits the lock requests of this loop iteration as one batch.
-    fn submit(&self, now: Mono) {
+    pub fn submit(&self, now: Mono) {
         let requests = self.locks.borrow_mut().take_requests(now);
         if !requests.is_empty() {
             self.with_session(|session| session.submit(requests));
@@ -345,86 +345,5 @@ impl gfs2_node::NodeHost for ReactorHost {
             LogLevel::Warning => tracing::warn!("{}: {line}", self.name),
             LogLevel::Error => tracing::error!("{}: {line}", self.name),
         }
-    }
-}
-
-/// Runs a node on its reactor.
-pub struct NodeRunner {
-    pub node: Rc<Node>,
-    pub host: Rc<ReactorHost>,
-    pub dispatcher: Rc<crate::dispatch::Dispatcher>,
-}
-
-impl Handler for NodeRunner {
-    fn event(&mut self, _: Mono, _: Event) {}
-
-    fn poll(&mut self, now: Mono) -> bool {
-        let messages = self.host.inbox.take_all();
-        let mut made_progress = !messages.is_empty();
-
-        for message in messages {
-            let event = match message {
-                NodeMessage::FromLockManager(lock_event) => {
-                    self.host.locks.borrow_mut().handle_event(now, lock_event)
-                }
-                NodeMessage::Event(NodeEvent::PagesInvalidated(number))
-                    if number & INVALIDATE_ENTRY_BIT != 0 =>
-                {
-                    self.host.dentries.borrow_mut().finish_invalidation(number);
-                    None
-                }
-                NodeMessage::Event(NodeEvent::PagesInvalidated(number))
-                    if number & (GROW_BIT | RELOAD_BIT) != 0 =>
-                {
-                    Some(NodeEvent::Resized(
-                        number & !(GROW_BIT | RELOAD_BIT | FAILED_BIT),
-                        number & FAILED_BIT == 0,
-                    ))
-                }
-                NodeMessage::Event(NodeEvent::PagesInvalidated(word)) if word & SENTINEL_BIT != 0 => {
-                    self.dispatcher.sentinel.handle_reply(word);
-                    None
-                }
-                NodeMessage::Event(event @ NodeEvent::Guard(file, GuardEvent::Failed(_))) => {
-                    self.host.with_guards(|guards| guards.discard(file));
-                    Some(event)
-                }
-                NodeMessage::Event(event) => Some(event),
-                NodeMessage::Withdraw(reason) => {
-                    self.node.withdraw(&reason);
-                    None
-                }
-            };
-            if let Some(event) = event {
-                self.node.handle_event(event);
-            }
-        }
-
-        for event in self.host.local_events.take() {
-            self.node.handle_event(event);
-        }
-
-        if self.host.has_lease_expired(now) {
-            self.node.lease_expired();
-        }
-
-        self.host.writeback.borrow_mut().expire(now);
-        made_progress |= self.node.run();
-        self.host.submit(now);
-
-        made_progress || !self.host.local_events.borrow().is_empty()
-    }
-
-    fn deadline(&self) -> Mono {
-        let host_deadline =
-            self.host.lease_expiry.get().unwrap_or(Mono::NEVER).min(self.host.writeback.borrow().deadline());
-        self.node.deadline().min(self.host.locks.borrow().deadline()).min(host_deadline)
-    }
-}
-
-impl Drop for NodeRunner {
-    fn drop(&mut self) {
-        self.node.abandon();
-        self.host.kernel.take();
     }
 }

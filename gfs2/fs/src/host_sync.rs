@@ -3,14 +3,20 @@
 //! Since Linux 6.18, sync(2) may not wait for a FUSE mount's writeback, so the [sentinel](crate::sync_sentinel) is not enough there.
 
 use std::io::{self, PipeWriter};
+use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, Weak};
 
 use base::lock;
 use fuse::{SyncListener, SyncListenerError};
+use gfs2_node::NodeError;
 
-use crate::lifecycle::MountHandle;
+/// A mount that sync(2) must reach.
+pub trait SyncTarget: Send + Sync {
+    /// Starts a commit. The receiver gets its result.
+    fn start_sync(&self) -> Receiver<Result<(), NodeError>>;
+}
 
-type MountList = Arc<Mutex<Vec<Weak<MountHandle>>>>;
+type MountList = Arc<Mutex<Vec<Weak<dyn SyncTarget>>>>;
 
 /// The running listener, which all mounts of this process share.
 static RUNNING: Mutex<Weak<HostSync>> = Mutex::new(Weak::new());
@@ -24,8 +30,7 @@ pub struct HostSync {
 /// Commits all mounts concurrently. The listener's calls never overlap, so each mount has at most one such task, even if it stalls.
 fn commit_all(mounts: &MountList) {
     let mounts: Vec<_> = lock(mounts).iter().filter_map(Weak::upgrade).collect();
-    let commits: Vec<_> =
-        mounts.iter().map(|mount| mount.spawn_on_sentinel(async |sentinel| sentinel.sync().await)).collect();
+    let commits: Vec<_> = mounts.iter().map(|mount| mount.start_sync()).collect();
     for commit in commits {
         // sync(2) cannot report an error. A failed commit withdraws its mount, which reports the error itself.
         let _ = commit.recv();
@@ -53,14 +58,14 @@ impl HostSync {
     }
 
     /// Makes sync(2) commit `mount` for as long as the result is kept. Returns `None` if the kernel waits for the mount itself.
-    pub fn register(mount: &Arc<MountHandle>) -> Result<Option<Arc<HostSync>>, SyncListenerError> {
+    pub fn register(mount: Weak<dyn SyncTarget>) -> Result<Option<Arc<HostSync>>, SyncListenerError> {
         let mut running = lock(&RUNNING);
         let host_sync = running.upgrade().map_or_else(HostSync::start, |running| Ok(Some(running)))?;
         if let Some(host_sync) = &host_sync {
             *running = Arc::downgrade(host_sync);
             let mut mounts = lock(&host_sync.mounts);
             mounts.retain(|mount| mount.strong_count() > 0);
-            mounts.push(Arc::downgrade(mount));
+            mounts.push(mount);
         }
 
         Ok(host_sync)

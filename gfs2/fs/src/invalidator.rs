@@ -6,176 +6,27 @@
 //! the connection when the daemon dies, even if a daemon thread is still blocked on a file of its own mount. Both processes are the
 //! same build, so their protocol has no version.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ffi::OsString;
-use std::io::{self, IoSlice, IoSliceMut, stdin, stdout};
-use std::mem::MaybeUninit;
+use std::io::{stdin, stdout};
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use gfs2_node::NodeEvent;
-use rustix::io::{Errno, retry_on_intr};
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, Shutdown, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+use gfs2_api::DeviceNumber;
+use rustix::io::Errno;
+use rustix::net::Shutdown;
+
+use crate::directory_guards::GuardServer;
+pub use crate::helper_protocol::COMMAND;
+use crate::helper_protocol::{
+    FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive, send_packet,
 };
+use crate::{resize, sync_sentinel};
 
-use crate::api::DeviceNumber;
-use crate::directory_guards::{self, GuardClient, GuardServer};
-use crate::resize;
-use crate::sync_sentinel;
-use crate::writeback::Registration;
-
-/// The helper's command name in the binary.
-pub const COMMAND: &str = "gfs2-helper";
 /// The maximum number of concurrent calls. Further calls are queued.
 const THREADS_MAX: usize = 1024;
 /// How often the helper checks whether the daemon was killed.
 const DAEMON_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
-/// The maximum number of 64-bit words in a packet. A packet holds a call number, a FUSE node ID, and two words per range.
-const WORDS_MAX: usize = 8192;
-/// Set in the call number to invalidate an entry of a directory. The payload is the entry's name, with one word per byte.
-pub(crate) const INVALIDATE_ENTRY_BIT: u64 = 1 << 63;
-/// Set in the call number to raise the kernel's size of a file. The payload is the new size.
-pub(crate) const GROW_BIT: u64 = 1 << 62;
-/// Set in the call number to reload the kernel's size of a file. The packet holds an inode number instead of a FUSE node ID, and
-/// the payload is the ID of a thread that has the file open.
-pub(crate) const RELOAD_BIT: u64 = 1 << 61;
-/// Set in the reply to a `GROW_BIT` or `RELOAD_BIT` packet that had no effect.
-pub(crate) const FAILED_BIT: u64 = 1 << 60;
-/// Set in the first word of the requests and replies of [`directory_guards`].
-pub(crate) const GUARD_BIT: u64 = 1 << 59;
-/// The first word of the request that starts a sentinel, which its node ID follows. Also set in the replies about a sentinel.
-pub(crate) const SENTINEL_BIT: u64 = 1 << 58;
-
-/// Receives a packet and its descriptors. Returns `None` when the other process has gone.
-pub(crate) fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<(Vec<u64>, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = retry_on_intr(|| {
-        recvmsg(&socket, &mut [IoSliceMut::new(bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
-    });
-    let len = received.ok().map(|received| received.bytes).filter(|len| *len > 0)?;
-
-    let mut descriptors = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(received) = message {
-            descriptors.extend(received);
-        }
-    }
-
-    Some((bytes[..len].as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect(), descriptors))
-}
-
-pub(crate) fn send_packet(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
-    send_with_descriptors(socket, words, &[])
-}
-
-/// Sends a packet with at most two descriptors.
-pub(crate) fn send_with_descriptors(
-    socket: impl AsFd,
-    words: &[u64],
-    descriptors: &[BorrowedFd<'_>],
-) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-        return Err(Errno::TOOMANYREFS.into());
-    }
-
-    let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
-    retry_on_intr(|| sendmsg(&socket, &[IoSlice::new(&bytes)], &mut control, SendFlags::NOSIGNAL))?;
-    Ok(())
-}
-
-/// The daemon's handle to the helper. Dropping it ends the process.
-pub(crate) struct Invalidator(Arc<OwnedFd>);
-
-impl Invalidator {
-    /// Starts the helper. A separate thread calls `on_reply` with each reply, and with `None` when the helper has exited. `labels`
-    /// are the mount's SELinux options.
-    pub fn start(
-        fuse: &OwnedFd,
-        number: DeviceNumber,
-        labels: &BTreeMap<String, String>,
-        on_reply: impl Fn(Option<NodeEvent>) + Send + 'static,
-    ) -> io::Result<(Self, GuardClient)> {
-        let (daemon_end, helper_end) =
-            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        let mut command = Command::new("/proc/self/exe");
-        command
-            .args([COMMAND, &number.0.to_string(), &number.1.to_string()])
-            .args(labels.iter().map(|(name, label)| format!("{name}={label}")))
-            .current_dir("/")
-            .process_group(0);
-
-        let mut child = command.stdin(helper_end).stdout(fuse.try_clone()?).spawn()?;
-        let daemon_end = Arc::new(daemon_end);
-        let guards = GuardClient::new(Arc::clone(&daemon_end), child.id());
-        let socket = Arc::clone(&daemon_end);
-        let registration = Registration::new(number);
-
-        task::detach("gfs2-pages", move || {
-            while let Some((words, _)) = receive(&socket, &mut [0; 24]) {
-                on_reply(match directory_guards::parse_reply(&words) {
-                    Some((file, event)) => Some(NodeEvent::Guard(file, event)),
-                    None => words.first().copied().map(NodeEvent::PagesInvalidated),
-                });
-            }
-
-            drop(registration);
-            on_reply(None);
-
-            // Reap the process. Its exit status is not needed.
-            let _ = child.wait();
-        })?;
-
-        Ok((Invalidator(daemon_end), guards))
-    }
-
-    pub fn inval_pages(&self, number: u64, node: u64, ranges: &[Range<u64>]) -> io::Result<()> {
-        let mut words = vec![number, node];
-        words.extend(ranges.iter().flat_map(|range| [range.start, range.end]));
-
-        if words.len() > WORDS_MAX {
-            // Invalidate too much rather than too little.
-            words.truncate(WORDS_MAX);
-            words[WORDS_MAX - 1] = u64::MAX;
-        }
-
-        send_packet(&self.0, &words)
-    }
-
-    pub fn grow(&self, number: u64, node: u64, size: u64) -> io::Result<()> {
-        send_packet(&self.0, &[number | GROW_BIT, node, size])
-    }
-
-    pub fn reload(&self, number: u64, inode: u64, thread: u32) -> io::Result<()> {
-        send_packet(&self.0, &[number | RELOAD_BIT, inode, thread.into()])
-    }
-
-    /// Starts the thread that serves the steps of a sentinel from `socket`.
-    pub fn start_sentinel(&self, node: u64, socket: BorrowedFd<'_>) -> io::Result<()> {
-        send_with_descriptors(&self.0, &[SENTINEL_BIT, node], &[socket])
-    }
-
-    pub fn inval_entry(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {
-        send_packet(
-            &self.0,
-            &[number, node].into_iter().chain(name.iter().copied().map(u64::from)).collect::<Vec<_>>(),
-        )
-    }
-}
-
-impl Drop for Invalidator {
-    fn drop(&mut self) {
-        // This can fail only if the helper has already exited.
-        let _ = rustix::net::shutdown(&self.0, Shutdown::Write);
-    }
-}
 
 #[derive(Default)]
 struct InvalidationQueue {

@@ -6,8 +6,9 @@
 use std::fs;
 use std::path::Path;
 
-use crate::api::DeviceNumber;
-use crate::invalidator::COMMAND;
+use gfs2_api::DeviceNumber;
+
+use crate::helper_protocol::COMMAND;
 use crate::syscall_inspect::field;
 
 fn parse_command_line(line: &str) -> Option<DeviceNumber> {

@@ -8,23 +8,24 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use block::BlockDevice;
+use gfs2_api::{DeviceNumber, MountRequest};
 use gfs2_core::FileSystem;
 use gfs2_node::{Atime, FileId, Node, NodeError, NodeEvent, NodeOptions};
 use gfs2_ondisk::text;
-use reactor::{HandlerRef, ReactorCallError, ReactorThread};
+use reactor::{HandlerRef, ReactorThread};
 
-use crate::api::{self, DeviceNumber, MountRequest};
+use crate::claim::{Claim, LossHandler};
 use crate::convert::AttrConverter;
 use crate::device::BlockingDisk;
 use crate::dispatch::{Dispatcher, FuseAdapter};
 use crate::dlm_locks::MASTER_IGNORED_DIGITS;
-use crate::host::{Inbox, KernelHandles, NodeMessage, NodeRunner, ReactorHost};
-use crate::host_sync::HostSync;
-use crate::invalidator::Invalidator;
-use crate::mounts::claim::{Claim, LossHandler};
-use crate::mounts::error::MountSetupError;
-use crate::mounts::lockspace::{Lockspace, LockspaceUser};
-use crate::mounts::probes::{self, DeviceCheck, MountProbes};
+use crate::helper_client::Invalidator;
+use crate::host::{Inbox, KernelHandles, NodeMessage, ReactorHost};
+use crate::host_sync::{HostSync, SyncTarget};
+use crate::lockspace::{Lockspace, LockspaceUser};
+use crate::mount_error::{MountSetupError, NodeCallError};
+use crate::node_runner::NodeRunner;
+use crate::probes::{self, DeviceCheck, MountProbes};
 use crate::sync_sentinel::{SyncSentinel, UNDETECTED_SYNC_EFFECTS};
 
 /// The timeout for work on the mount's thread that needs no disk I/O.
@@ -35,17 +36,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const STATFS_TIMEOUT: Duration = Duration::from_millis(50);
 /// The interval between two scans of all glocks, counted in health checks.
 const GLOCK_SCAN_PERIOD: u64 = 5;
-
-/// The reason why work on the mount's thread failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NodeCallError {
-    #[error(transparent)]
-    Node(#[from] NodeError),
-    #[error(transparent)]
-    Reactor(#[from] ReactorCallError),
-    #[error("the file system is no longer mounted")]
-    Unmounted,
-}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum MountPhase {
@@ -64,7 +54,7 @@ pub struct LifecycleState {
     /// Counts freezes and their confirmations.
     pub freezes: u64,
     /// Set by a remount.
-    pub access_times: Option<api::AccessTimes>,
+    pub access_times: Option<gfs2_api::AccessTimes>,
     fuse: Option<(Arc<OwnedFd>, HandlerRef<fuse::FuseServer>)>,
     /// The device, and what keeps other programs from using it.
     device: Option<(Arc<dyn BlockDevice>, Box<dyn Send>)>,
@@ -94,11 +84,11 @@ pub struct MountHandle {
     closed: Condvar,
 }
 
-pub fn quotas(quotas: api::QuotaOption) -> gfs2_node::QuotaMode {
+pub fn quotas(quotas: gfs2_api::QuotaOption) -> gfs2_node::QuotaMode {
     match quotas {
-        api::QuotaOption::Off => gfs2_node::QuotaMode::Off,
-        api::QuotaOption::Account => gfs2_node::QuotaMode::Account,
-        api::QuotaOption::On => gfs2_node::QuotaMode::On,
+        gfs2_api::QuotaOption::Off => gfs2_node::QuotaMode::Off,
+        gfs2_api::QuotaOption::Account => gfs2_node::QuotaMode::Account,
+        gfs2_api::QuotaOption::On => gfs2_node::QuotaMode::On,
     }
 }
 
@@ -483,7 +473,7 @@ impl MountHandle {
             .reactor()
             .install(REACTOR_CALL_TIMEOUT, |context, tokens| Ok(fuse::FuseServer::new(context, tokens)))?;
 
-        let host_sync = HostSync::register(self).inspect_err(|e| {
+        let host_sync = HostSync::register(Arc::<Self>::downgrade(self)).inspect_err(|e| {
             tracing::warn!(path = %self.options.path, "GFS2: cannot watch for sync: {e}; {UNDETECTED_SYNC_EFFECTS}");
         });
         let receives_sync = host_sync.is_ok();
@@ -568,13 +558,13 @@ impl MountHandle {
     }
 
     /// The mount's current status.
-    pub fn status(&self) -> api::MountStatus {
+    pub fn status(&self) -> gfs2_api::MountStatus {
         let reported =
             self.runner.call(REACTOR_CALL_TIMEOUT, |runner| node_status(&runner.node, &runner.dispatcher));
         let has_reported = reported.is_ok();
         let free_blocks = self.free_blocks();
         let state = self.state();
-        let mut status = api::MountStatus { free_blocks, ..reported.unwrap_or_default() };
+        let mut status = gfs2_api::MountStatus { free_blocks, ..reported.unwrap_or_default() };
 
         let size = state.device.as_ref().map_or(0, |(device, _)| device.geometry().size_bytes);
         status.device_blocks = size / u64::from(status.superblock.block_bytes.max(1));
@@ -583,14 +573,14 @@ impl MountHandle {
         status.options = MountRequest { quota: status.options.quota, ro, ..self.options.clone() };
         status.number = state.number;
 
-        if let Some(api::AccessTimes { noatime, strictatime, nodiratime }) = state.access_times {
+        if let Some(gfs2_api::AccessTimes { noatime, strictatime, nodiratime }) = state.access_times {
             status.options = MountRequest { noatime, strictatime, nodiratime, ..status.options };
         }
 
         match state.phase {
-            MountPhase::Mounting => status.state = api::MountState::Mounting.name().into(),
+            MountPhase::Mounting => status.state = gfs2_api::MountState::Mounting.name().into(),
             MountPhase::Mounted => {}
-            _ => status.state = api::MountState::Unmounting.name().into(),
+            _ => status.state = gfs2_api::MountState::Unmounting.name().into(),
         }
         status
     }
@@ -601,13 +591,13 @@ thread_local! {
     static PENDING_ADAPTER: std::cell::RefCell<Option<FuseAdapter>> = const { std::cell::RefCell::new(None) };
 }
 
-fn node_status(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
+fn node_status(node: &Node, dispatcher: &Dispatcher) -> gfs2_api::MountStatus {
     let status = node.status();
     let latencies = dispatcher.latencies.borrow();
     let node_counts = &status.counts;
     let percentiles = |latencies: &base::Histogram| (latencies.quantile_us(0.5), latencies.quantile_us(0.99));
 
-    let counts = api::MountStatistics {
+    let counts = gfs2_api::MountStatistics {
         requests: latencies.count(),
         request_us: percentiles(&latencies),
         blocks_read: node_counts.blocks_read,
@@ -621,15 +611,15 @@ fn node_status(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
     };
 
     let state = match (&status.withdrawn, status.is_frozen) {
-        (Some(_), _) => api::MountState::Withdrawn,
-        (_, true) => api::MountState::Frozen,
-        _ => api::MountState::Mounted,
+        (Some(_), _) => gfs2_api::MountState::Withdrawn,
+        (_, true) => gfs2_api::MountState::Frozen,
+        _ => gfs2_api::MountState::Mounted,
     };
 
-    let quota = [api::QuotaOption::Account, api::QuotaOption::On]
+    let quota = [gfs2_api::QuotaOption::Account, gfs2_api::QuotaOption::On]
         .into_iter()
         .find(|quota| quotas(*quota) == status.quotas);
-    node.system(|system| api::MountStatus {
+    node.system(|system| gfs2_api::MountStatus {
         options: MountRequest {
             quota: quota.unwrap_or_default(),
             ro: node.is_read_only(),
@@ -639,7 +629,7 @@ fn node_status(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
         withdraw_reason: status.withdrawn.clone(),
         blocked_by: status.blocked_by.clone(),
         corruption: node_counts.corruption.clone(),
-        superblock: api::SuperblockInfo {
+        superblock: gfs2_api::SuperblockInfo {
             lockproto: text(&system.superblock.lock_protocol),
             locktable: text(&system.superblock.lock_table),
             format: system.superblock.format,
@@ -655,6 +645,12 @@ fn node_status(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
         inodes: status.files.0,
         open_files: status.files.1,
         counts,
-        ..api::MountStatus::default()
+        ..gfs2_api::MountStatus::default()
     })
+}
+
+impl SyncTarget for MountHandle {
+    fn start_sync(&self) -> Receiver<Result<(), NodeError>> {
+        self.spawn_on_sentinel(async |sentinel| sentinel.sync().await)
+    }
 }

@@ -5,7 +5,8 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use crate::api::DeviceNumber;
+use gfs2_api::DeviceNumber;
+
 use crate::syscall_inspect::{self, SYNC_BLOCK_TIMEOUT, Syscall};
 
 /// The kernel's limit for the buffers of one call.

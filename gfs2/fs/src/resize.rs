@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
+use gfs2_api::DeviceNumber;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
-use crate::api::DeviceNumber;
 use crate::syscall_inspect::{self, ASYNC_BLOCK_TIMEOUT, Syscall};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(500);

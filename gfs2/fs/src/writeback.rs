@@ -14,10 +14,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use base::{Mono, lock, shell_command};
+use gfs2_api::DeviceNumber;
 use gfs2_node::{FileId, NodeError};
 use health::{FailureScope, Probe, ProbeSubject};
-
-use crate::api::DeviceNumber;
 
 /// How long a thread may take from pinning its buffer to sending the request.
 const PIN_TIME_MAX: Duration = Duration::from_secs(10);

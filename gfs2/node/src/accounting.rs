@@ -7,8 +7,8 @@ use gfs2_ondisk::Owner;
 
 use crate::executor::WaitTopic;
 use crate::host::LogLevel;
+use crate::node::retry::OpContext;
 use crate::node::{Node, NodeError};
-use crate::retry::OpContext;
 
 /// How often to check for unmerged statfs and quota changes.
 const MERGE_INTERVAL: Duration = Duration::from_secs(1);

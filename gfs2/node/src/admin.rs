@@ -7,10 +7,10 @@ use gfs2_core::{BlockView, FsChange, Glock, GlockMode, QuotaMode, UserError, dir
 use gfs2_ondisk::{InodeType, Owner, Quota};
 
 use crate::executor::{CancelState, WaitTopic};
-use crate::glocks::PinnedGlocks;
-use crate::inode_table::FileId;
+use crate::file_id::FileId;
+use crate::node::glocks::PinnedGlocks;
+use crate::node::retry::OpContext;
 use crate::node::{Node, NodeError};
-use crate::retry::OpContext;
 
 /// The number of directory entries read at a time while counting usage.
 const USAGE_SCAN_BATCH: usize = 256;

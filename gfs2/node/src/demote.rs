@@ -9,9 +9,9 @@ use std::time::Duration;
 use gfs2_core::{Glock, GlockMode};
 
 use crate::executor::WaitTopic;
-use crate::glocks::{GlockEntry, is_cached};
-use crate::inode_table::FileId;
+use crate::file_id::FileId;
 use crate::invalidate::DENTRY_EXPIRY;
+use crate::node::glocks::{GlockEntry, is_cached};
 use crate::node::{Node, NodeError};
 use crate::safety_rules::{SafetyRule, is_enforced};
 

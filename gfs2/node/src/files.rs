@@ -8,29 +8,17 @@ use gfs2_core::{
 };
 use gfs2_ondisk::{Dinode, DinodeFlags, StatfsChange};
 
-use crate::data_io::ReadChunk;
+use crate::caller::Caller;
 use crate::executor::WaitTopic;
-use crate::inode_table::FileId;
+use crate::file_id::FileId;
+use crate::node::data_io::ReadChunk;
+use crate::node::retry::OpContext;
 use crate::node::{Atime, Node, NodeError};
-use crate::permissions::{Caller, set_id_bits_to_clear};
-use crate::retry::OpContext;
+use crate::permissions::{SetattrRequest, set_id_bits_to_clear};
 
 /// The attribute that holds the capabilities of an executable.
 const CAPABILITY_XATTR: &[u8] = b"security.capability";
 const DAY_SECONDS: i64 = 24 * 60 * 60;
-
-/// What `setattr` changes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SetattrRequest {
-    /// All attributes except the size.
-    pub settings: file_data::InodeAttributes,
-    /// The new size.
-    pub size: Option<u64>,
-    /// The request sets a timestamp to an explicit value, rather than to the current time.
-    pub has_explicit_times: bool,
-    /// The file loses its set-ID bits.
-    pub clears_set_id: bool,
-}
 
 /// Removes the capabilities of a modified file and, with `clears_set_id`, its set-ID bits. Returns whether the mode changed.
 pub(crate) fn remove_privileges(

@@ -6,8 +6,8 @@ use base::{Mono, NodeId};
 use gfs2_core::{Glock, GlockMode, Timestamp};
 use gfs2_ondisk::Disk;
 
-use crate::append::WriteCall;
-use crate::inode_table::FileId;
+use crate::file_id::FileId;
+use crate::write_options::WriteCall;
 
 /// A glock's value block.
 pub type GlockValue = [u8; 32];

@@ -14,7 +14,7 @@ use gfs2_core::{Glock, GlockMode};
 use gfs2_ondisk::Dinode;
 
 use crate::executor::WaitTopic;
-use crate::inode_table::FileId;
+use crate::file_id::FileId;
 use crate::node::{Node, NodeError};
 use crate::safety_rules::{SafetyRule, is_enforced};
 

@@ -54,54 +54,41 @@
 //!
 //! Most kernels do not pass sync(2) and syncfs(2) on to a FUSE mount. gfs2/fs/src/sync_sentinel explains how they reach the node.
 
-mod access_recheck;
 mod accounting;
 mod admin;
-mod append;
-mod data_io;
+mod caller;
 mod demote;
-mod directory_locks;
-mod disk;
 mod executor;
-mod file_locks;
+mod file_id;
 mod files;
-mod glocks;
-mod growth;
 mod host;
-mod inode_table;
 mod invalidate;
-mod journal;
-mod kernel_size;
 mod mmap;
 mod mount;
 mod namespace;
 mod node;
-mod orphans;
 mod permissions;
-mod recovery;
-mod retry;
 mod safety_rules;
-mod size_watch;
-mod status;
 #[cfg(test)]
 mod tests;
 mod write;
-mod write_behind;
+mod write_options;
 mod xattr;
 
-pub use access_recheck::AccessMask;
-pub use append::{Placement, WriteCall};
-pub use data_io::ReadChunk;
-#[cfg(feature = "fuzzing")]
-pub use file_locks::fuzz;
-pub use file_locks::{FileLockHolder, RangeLock};
-pub use files::SetattrRequest;
+pub use caller::{Caller, Capability, Root};
+pub use file_id::FileId;
 pub use gfs2_core::{Glock, GlockMode, QuotaMode, Timestamp, UserError};
 pub use host::{DiskJob, GlockRequest, GlockValue, GuardEvent, LogLevel, NodeEvent, NodeHost};
-pub use inode_table::{FileId, LookupResult};
 pub use mmap::PageFault;
 pub use namespace::{CreateRequest, ReaddirEntry};
+pub use node::access_recheck::AccessMask;
+pub use node::data_io::ReadChunk;
+#[cfg(feature = "fuzzing")]
+pub use node::file_locks::fuzz;
+pub use node::file_locks::{FileLockHolder, RangeLock};
+pub use node::inode_table::LookupResult;
+pub use node::status::{GlockView, NodeStatistics, NodeStatus};
 pub use node::{Atime, Node, NodeError, NodeOptions};
-pub use permissions::{Caller, Capability, Root};
-pub use status::{GlockView, NodeStatistics, NodeStatus};
-pub use write::WriteOptions;
+pub use permissions::SetattrRequest;
+pub use write_options::WriteOptions;
+pub use write_options::{Placement, WriteCall};

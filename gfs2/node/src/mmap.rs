@@ -9,9 +9,9 @@ use gfs2_core::file_data::{self, DataLocation};
 use gfs2_core::{BlockView, FsChange, OpResult, QuotaMode, UserError, quota};
 use gfs2_ondisk::{Dinode, Owner};
 
-use crate::inode_table::FileId;
+use crate::file_id::FileId;
+use crate::node::retry::OpContext;
 use crate::node::{Node, NodeError};
-use crate::retry::OpContext;
 
 /// Indirect blocks need at most one block for this many data blocks.
 const BLOCKS_PER_INDIRECT: u64 = 32;

@@ -6,7 +6,7 @@ use gfs2_core::{FileSystem, Glock, GlockMode, MountError, UserError};
 
 use crate::executor::WaitTopic;
 use crate::host::{GlockRequest, LogLevel};
-use crate::inode_table::ReferencedInode;
+use crate::node::inode_table::ReferencedInode;
 use crate::node::{MountState, Node, NodeError};
 use crate::safety_rules::{SafetyRule, is_enforced};
 

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use base::Mono;
 use gfs2_core::directory::{self, DirEntry};
 use gfs2_core::namespace::{self, NewInode, RenameMode};
 use gfs2_core::{BlockView, FsChange, Glock, GlockMode, OpError, OpResult, UserError, acl};
 use gfs2_ondisk::{Dinode, FieldFault, InodeType, Inum, dirents};
 
 use crate::executor::WaitTopic;
-use crate::inode_table::{FileId, LookupResult};
-use crate::node::{Node, NodeError};
-use crate::retry::OpContext;
+use crate::file_id::FileId;
+use crate::node::inode_table::LookupResult;
+use crate::node::retry::OpContext;
+use crate::node::{Node, NodeError, RemovalStreak};
 use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// How long a listing waits for the glocks of its files. If a file's glock is not granted in time, the kernel needs a separate request
@@ -24,10 +24,6 @@ const REMOVAL_STREAK_GAP: Duration = Duration::from_millis(100);
 const REMOVAL_STREAK_MIN: usize = 8;
 /// The maximum number of glocks that are prefetched for upcoming removals.
 const PREFETCH_MAX: usize = 1024;
-
-/// The number of consecutive removals, and the time of the last one.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RemovalStreak(usize, Mono);
 
 /// A request to create an inode.
 #[derive(Clone, Debug, Default)]

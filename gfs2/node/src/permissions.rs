@@ -2,58 +2,31 @@
 //! another node may have changed those before this node got the glock. The checks are therefore repeated atomically with the
 //! change.
 
-use gfs2_core::file_data::InodeAttributes;
+use gfs2_core::file_data::{self, InodeAttributes};
 use gfs2_core::{OpResult, UserError};
 use gfs2_ondisk::{Dinode, DinodeFlags};
 
-use crate::files::SetattrRequest;
+use crate::caller::{Caller, Capability};
 use crate::node::Node;
+
+/// What `setattr` changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SetattrRequest {
+    /// All attributes except the size.
+    pub settings: file_data::InodeAttributes,
+    /// The new size.
+    pub size: Option<u64>,
+    /// The request sets a timestamp to an explicit value, rather than to the current time.
+    pub has_explicit_times: bool,
+    /// The file loses its set-ID bits.
+    pub clears_set_id: bool,
+}
 
 const SETUID: u32 = 0o4000;
 pub(crate) const SETGID: u32 = 0o2000;
 const GROUP_EXECUTE: u32 = 0o010;
 /// If neither of these bits is set, only the owner may write, whatever an ACL says.
 const OTHERS_WRITE: u32 = 0o022;
-
-/// Capabilities, with their numbers from capabilities(7).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the kernel's names")]
-pub enum Capability {
-    Chown = 0,
-    DacOverride = 1,
-    DacReadSearch = 2,
-    Fowner = 3,
-    Fsetid = 4,
-    LinuxImmutable = 9,
-}
-
-/// The credentials of the process that requests a change.
-pub trait Caller {
-    /// The user ID. Root's changes are not checked again, and root is exempt from quota limits.
-    fn uid(&self) -> u32;
-    /// Whether the caller is a member of a group.
-    fn is_member(&self, gid: u32) -> bool;
-    /// Whether the caller has a capability over this file.
-    fn is_capable(&self, capability: Capability, inode: &Dinode) -> bool;
-}
-
-/// The superuser.
-#[derive(Clone, Copy, Debug)]
-pub struct Root;
-
-impl Caller for Root {
-    fn uid(&self) -> u32 {
-        0
-    }
-
-    fn is_member(&self, _: u32) -> bool {
-        true
-    }
-
-    fn is_capable(&self, _: Capability, _: &Dinode) -> bool {
-        true
-    }
-}
 
 /// Whether a file with group `gid` may keep its setgid bit when the caller changes its mode.
 pub(crate) fn may_keep_setgid(caller: &dyn Caller, gid: u32, inode: &Dinode) -> bool {

@@ -6,33 +6,14 @@ use block::Bufs;
 use gfs2_core::{BlockView, FsChange, GlockMode, OpResult, UserError, file_data};
 use gfs2_ondisk::{Dinode, DinodeFlags};
 
-use crate::append::{Placement, WriteCall};
-use crate::data_io::copy_out;
+use crate::caller::{Caller, Root};
+use crate::file_id::FileId;
 use crate::files::remove_privileges;
-use crate::inode_table::FileId;
+use crate::node::data_io::copy_out;
+use crate::node::retry::OpContext;
 use crate::node::{Node, NodeError};
-use crate::permissions::{Caller, Root};
-use crate::retry::OpContext;
 use crate::safety_rules::{SafetyRule, is_enforced};
-
-/// The options of a write.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WriteOptions {
-    /// Write at the actual end of the file, whatever size the kernel assumes.
-    pub appends: bool,
-    /// The write goes through the page cache.
-    pub is_cached: bool,
-    /// The write is the writeback of mapped pages.
-    pub is_mapped: bool,
-    /// The file was opened with `O_DIRECT`, so the data must reach the device before the reply.
-    pub is_direct: bool,
-    /// The file loses its set-ID bits.
-    pub clears_set_id: bool,
-    /// The caller is exempt from quota limits.
-    pub is_privileged: bool,
-    /// The system call that the request belongs to. It is set if [`Node::needs_write_call`] returns true.
-    pub call: Option<WriteCall>,
-}
+use crate::write_options::{Placement, WriteOptions};
 
 /// The part of a request that is still to be written.
 struct RemainingWrite {

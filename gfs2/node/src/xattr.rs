@@ -4,10 +4,11 @@ use gfs2_core::xattr::{self, XattrPrecondition};
 use gfs2_core::{BlockView, FsChange, OpResult, UserError, acl};
 use gfs2_ondisk::Dinode;
 
-use crate::inode_table::FileId;
+use crate::caller::Caller;
+use crate::file_id::FileId;
+use crate::node::retry::OpContext;
 use crate::node::{Node, NodeError};
-use crate::permissions::{Caller, SETGID, may_keep_setgid};
-use crate::retry::OpContext;
+use crate::permissions::{SETGID, may_keep_setgid};
 
 /// The name prefix of ACLs.
 const ACL_PREFIX: &[u8] = b"system.";

@@ -271,3 +271,25 @@ impl Leaf {
         faults
     }
 }
+
+impl Geometry {
+    /// The number of data bytes that fit in a dinode.
+    pub fn stuffed_bytes(self) -> u64 {
+        (self.block_bytes - Dinode::BYTES) as u64
+    }
+
+    /// The number of pointers that fit in a dinode.
+    pub fn dinode_pointers(self) -> usize {
+        (self.block_bytes - Dinode::BYTES) / 8
+    }
+
+    /// The number of data blocks that a tree of this height covers. Saturates at `u64::MAX`.
+    pub fn blocks_at_height(self, height: u16) -> u64 {
+        match height {
+            0 => 0,
+            _ => (1..height).fold(self.dinode_pointers() as u64, |blocks, _| {
+                blocks.saturating_mul(self.pointers() as u64)
+            }),
+        }
+    }
+}

@@ -1,6 +1,5 @@
-//! The sizes that derive from the block size.
+//! The block size, and the sizes that derive from it. Those that depend on a structure are defined with it.
 
-use crate::dinode::Dinode;
 use crate::header::HEADER_BYTES;
 
 /// The smallest block size.
@@ -30,16 +29,6 @@ impl Geometry {
         self.block_bytes as u64
     }
 
-    /// The number of data bytes that fit in a dinode.
-    pub fn stuffed_bytes(self) -> u64 {
-        (self.block_bytes - Dinode::BYTES) as u64
-    }
-
-    /// The number of pointers that fit in a dinode.
-    pub fn dinode_pointers(self) -> usize {
-        (self.block_bytes - Dinode::BYTES) / 8
-    }
-
     /// The number of pointers in an indirect block.
     pub fn pointers(self) -> usize {
         (self.block_bytes - HEADER_BYTES) / 8
@@ -50,25 +39,8 @@ impl Geometry {
         (self.block_bytes - HEADER_BYTES) as u64
     }
 
-    /// The number of data blocks that a tree of this height covers. Saturates at `u64::MAX`.
-    pub fn blocks_at_height(self, height: u16) -> u64 {
-        match height {
-            0 => 0,
-            _ => (1..height).fold(self.dinode_pointers() as u64, |blocks, _| {
-                blocks.saturating_mul(self.pointers() as u64)
-            }),
-        }
-    }
-
     /// The number of pointers in a new hash table. Such a table fills half a block.
     pub fn table_pointers(self) -> usize {
         self.block_bytes / 16
-    }
-
-    /// The number of blocks whose state fits in one bitmap block. A group's first block holds fewer states, because its header is
-    /// larger.
-    pub fn bitmap_blocks(self, is_first: bool) -> u32 {
-        let header = if is_first { crate::resource_group::Group::BYTES } else { HEADER_BYTES };
-        ((self.block_bytes - header) * 4) as u32
     }
 }

@@ -255,3 +255,12 @@ impl Group {
         faults
     }
 }
+
+impl Geometry {
+    /// The number of blocks whose state fits in one bitmap block. A group's first block holds fewer states, because its header is
+    /// larger.
+    pub fn bitmap_blocks(self, is_first: bool) -> u32 {
+        let header = if is_first { Group::BYTES } else { HEADER_BYTES };
+        ((self.block_bytes - header) * 4) as u32
+    }
+}

@@ -23,6 +23,7 @@ mod counts;
 mod disk_writer;
 mod fix_directory;
 mod inode;
+mod inode_summary;
 mod journals;
 mod lost_found;
 mod pointer_tree;
@@ -158,5 +159,6 @@ pub fn repair(
     options: RepairOptions,
     prompter: &mut dyn RepairPrompter,
 ) -> Result<RepairOutcome, RepairError> {
-    run::RepairRun::new(disk, options, prompter)?.finish()
+    let found = superblock::find(disk)?;
+    run::RepairRun::new(disk, found, options, prompter).finish()
 }

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use gfs2_ondisk::resource_group::BlockState;
 use gfs2_ondisk::{Dinode, DinodeFlags, HEADER_BYTES, InodeType, Inum, Leaf, MetaType, dirents};
 
-use crate::inode::{DIRENT_FORMAT, InodeSummary};
+use crate::inode::DIRENT_FORMAT;
+use crate::inode_summary::InodeSummary;
 use crate::read_directory::{DEPTH_MAX, RecoveredDirectory, RecoveredEntry, prefix};
 use crate::run::{IO_BYTES_MAX, RepairResult, RepairRun};
 

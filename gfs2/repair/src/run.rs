@@ -7,11 +7,8 @@ use gfs2_ondisk::{Disk, Field, FieldFault, Geometry, MAGIC, MetaType, Owner, Sup
 
 use crate::allocation_map::AllocationMap;
 use crate::disk_writer::{FSCK_PREFIX, LOCK_PREFIX, RepairDisk};
-use crate::inode::InodeSummary;
-use crate::{
-    Finding, RepairDecision, RepairError, RepairOptions, RepairOutcome, RepairPass, RepairPrompter,
-    superblock,
-};
+use crate::inode_summary::InodeSummary;
+use crate::{Finding, RepairDecision, RepairError, RepairOptions, RepairOutcome, RepairPass, RepairPrompter};
 
 pub type RepairResult<T = ()> = Result<T, RepairError>;
 
@@ -91,11 +88,11 @@ pub fn require_memory(used: u64, more: u64) -> RepairResult {
 impl<'a> RepairRun<'a> {
     pub fn new(
         disk: &'a mut dyn Disk,
+        (superblock, geometry): (Superblock, Geometry),
         options: RepairOptions,
         prompter: &'a mut dyn RepairPrompter,
-    ) -> RepairResult<Self> {
-        let (superblock, geometry) = superblock::find(disk)?;
-        Ok(RepairRun {
+    ) -> Self {
+        RepairRun {
             blocks: disk.size_bytes() / geometry.bytes(),
             disk: RepairDisk::new(disk, geometry, options.is_dry_run),
             geometry,
@@ -110,7 +107,7 @@ impl<'a> RepairRun<'a> {
             orphaned_leaves: HashMap::new(),
             changed_owners: BTreeSet::new(),
             outcome: RepairOutcome::default(),
-        })
+        }
     }
 
     pub fn finish(mut self) -> RepairResult<RepairOutcome> {

@@ -1,78 +1,31 @@
 //! All mounts of a node.
 
-pub(crate) mod claim;
-pub(crate) mod error;
-pub(crate) mod lockspace;
-pub(crate) mod probes;
 mod requests;
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::{Root, lock};
 use block::BlockDevice;
-use control::Failure;
+use gfs2_api::{AdminRequest, MountProgress, MountRequest};
 use gfs2_core::{FileSystem, MountError};
 use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_OFFSET, Superblock, text};
-use ha_locks::LockManager;
 use serde_json::Value;
 
-use self::claim::{Claim, ClaimUsage, StampDevice};
-use self::error::MountSetupError;
-use self::lockspace::Lockspace;
-use self::probes::DeviceCheck;
 use crate::admin::{self, AdminError};
-use crate::api::{self, AdminRequest, MountProgress, MountRequest};
+use crate::claim::{Claim, ClaimUsage, StampDevice};
 use crate::device::{self, BlockingDisk, DeviceSharing};
 use crate::handover::HandoverReceiver;
 use crate::lifecycle::{MountHandle, MountPhase};
+use crate::lockspace::Lockspace;
+use crate::mount_error::{MOUNTS_MAX, MountSetupError};
+use crate::mount_host::{ClusterState, MountHost};
 
-/// The maximum number of mounts per node. Each needs a thread and a cluster group.
-const MOUNTS_MAX: usize = 48;
 /// How long mount.gfs2 may take to create the kernel mount.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new mount waits for the previous mount of its device to close.
 const UNMOUNT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// This node's cluster membership, which determines whether it can check the mounts of other nodes.
-pub enum ClusterState {
-    /// The node is not in a cluster.
-    Outside,
-    /// The node belongs to a cluster, but is not a member of a quorate view.
-    Inquorate {
-        /// The cluster's name, or `None` if cluster.conf cannot be read. Any clustered file system may then belong to this cluster.
-        cluster: Option<String>,
-        /// Why the node is not a member of a quorate view.
-        reason: String,
-    },
-    /// The node is a member of a quorate view.
-    Member {
-        /// The lock manager.
-        locks: Arc<LockManager>,
-        /// The cluster's name.
-        cluster: String,
-    },
-}
-
-/// The services that mounts need from the node daemon.
-pub trait MountHost {
-    /// Looks up a name or a path in the registry. Returns the device with its registry name.
-    fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)>;
-    /// The lock manager and the cluster's name, or the reason why no lock manager is available.
-    fn locks(&self) -> Result<(Arc<LockManager>, String), Failure>;
-    /// This node's state in its cluster.
-    fn cluster(&self) -> ClusterState;
-    /// Returns a function that checks whether `device`, which was opened as `name`, is still in the registry under any name.
-    fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck;
-    /// Keeps other programs from formatting or mounting the block device of the registry's device `name`, until the result is dropped.
-    fn hold_block_device(&self, name: &str) -> Box<dyn Send>;
-    /// Checks that fencing this node stops its writes to the device `name`.
-    fn check_fencing(&self, name: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>>;
-    /// A directory for sockets.
-    fn socket_directory(&self) -> PathBuf;
-}
 
 /// The table of this node's mounts, which serves the daemon's GFS2 requests.
 #[derive(Default)]
@@ -141,7 +94,7 @@ fn open_and_start(
         }
         None => {
             let (device, lock) = device::open(&options.device, sharing, options.spectator)?;
-            ((device, Box::new(lock) as Box<dyn Send>), probes::check_path(&options.device))
+            ((device, Box::new(lock) as Box<dyn Send>), crate::probes::check_path(&options.device))
         }
     };
 
@@ -173,7 +126,7 @@ impl MountManager {
     }
 
     /// The current status of all mounts.
-    pub fn list(&self) -> Vec<api::MountStatus> {
+    pub fn list(&self) -> Vec<gfs2_api::MountStatus> {
         self.all().iter().map(|mount| mount.status()).collect()
     }
 
@@ -216,7 +169,7 @@ impl MountManager {
         if options
             .pid_namespace
             .take()
-            .zip(api::pid_namespace())
+            .zip(gfs2_api::pid_namespace())
             .is_some_and(|(client_namespace, daemon_namespace)| client_namespace != daemon_namespace)
         {
             return Err(MountSetupError::PidNamespace);
@@ -297,7 +250,7 @@ impl MountManager {
         handle
     }
 
-    /// Claims a device for a tool; see [`api::ClaimDevice`].
+    /// Claims a device for a tool; see [`gfs2_api::ClaimDevice`].
     fn claim(
         &self,
         host: &dyn MountHost,
@@ -324,7 +277,7 @@ impl MountManager {
         if !claim.is_empty() {
             let socket =
                 host.socket_directory().join(self.next_socket_id.fetch_add(1, Ordering::Relaxed).to_string());
-            let held = claim::tools::hold_for_tool(claim, &socket, || {
+            let held = crate::claim::tools::hold_for_tool(claim, &socket, || {
                 report(MountProgress::Claimed(socket.clone()));
             });
 
@@ -336,10 +289,10 @@ impl MountManager {
 
     /// Describes the dead and withdrawn mounts, as pairs of a device and a message. For a withdrawn mount, the message is the same as
     /// its health probe's, but the probe may lag by up to a second.
-    pub fn failures(&self, root: &Root, mounts: &[api::MountStatus]) -> Vec<(Option<String>, String)> {
+    pub fn failures(&self, root: &Root, mounts: &[gfs2_api::MountStatus]) -> Vec<(Option<String>, String)> {
         let withdrawn = mounts.iter().filter_map(|mount| {
-            let failure = probes::withdrawn(&mount.options, mount.withdraw_reason.as_ref()?);
-            let problem = format!("{}: {failure}", probes::subject(&mount.options));
+            let failure = crate::probes::withdrawn(&mount.options, mount.withdraw_reason.as_ref()?);
+            let problem = format!("{}: {failure}", crate::probes::subject(&mount.options));
             Some((Some(mount.options.device.clone()), problem))
         });
 
@@ -347,7 +300,7 @@ impl MountManager {
             Some(handle.state()).filter(|state| state.phase == MountPhase::Mounted)?.number
         };
         withdrawn
-            .chain(probes::dead_mounts(root, &|| self.all().iter().filter_map(number).collect()))
+            .chain(crate::probes::dead_mounts(root, &|| self.all().iter().filter_map(number).collect()))
             .collect()
     }
 

@@ -3,11 +3,12 @@
 use std::fmt::Display;
 
 use control::{ControlRequest, Done, Failure, Operation};
+use gfs2_api::{Administer, ClaimDevice, GFS2_FAILED, ListMounts, Mount, MountProgress};
 use serde_json::Value;
 
-use super::error::MountSetupError;
-use super::{MountHost, MountManager};
-use crate::api::{Administer, ClaimDevice, GFS2_FAILED, ListMounts, Mount, MountProgress};
+use super::MountManager;
+use crate::mount_error::MountSetupError;
+use crate::mount_host::MountHost;
 
 fn failed(error: impl Display) -> Failure {
     Failure::new(GFS2_FAILED, error)

@@ -25,10 +25,10 @@ use rustix::fs::{Advice, AtFlags, StatxFlags, fadvise, statx};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType, socketpair};
 
-use crate::directory_guards;
+use crate::helper_client::Invalidator;
+use crate::helper_protocol::{SENTINEL_BIT, receive, send_packet};
 use crate::host::{Inbox, NodeMessage};
-use crate::invalidator::{Invalidator, SENTINEL_BIT, receive, send_packet};
-use crate::sys;
+use crate::{directory_guards, sys};
 
 /// How much each arming extends the sentinel. This is a multiple of every page size.
 const STRIDE: u64 = 64 << 10;

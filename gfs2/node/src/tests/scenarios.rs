@@ -477,7 +477,7 @@ fn lookup_finishes_an_interrupted_truncate() {
     let first_step =
         move |change: &mut gfs2_core::FsChange<'_>| gfs2_core::file_data::truncate(change, file.block(), 0);
     let is_done = world.on(&mount, async move |mount| {
-        mount.node().change(crate::retry::OpContext::INTERNAL, first_step).await
+        mount.node().change(crate::node::retry::OpContext::INTERNAL, first_step).await
     });
 
     assert_eq!(is_done, Ok(false));
