@@ -203,7 +203,7 @@ fn merge_thin_snapshot(
     let active: Vec<String> =
         [origin, name].into_iter().filter(|name| is_active(name)).map(str::to_owned).collect();
     if !activate::deactivate_unless_busy(session, inventory, group, &active)? {
-        // A node of an older release would activate the origin without merging, and a later activation would discard its writes.
+        // A merge is never deferred in a shared VG, because the origin's users could outlive a failover.
         if group.is_shared() {
             return Err(CommandError::failed(format!(
                 "Cannot merge {0}/{name} while it or {0}/{origin} is in use, because {0} is shared. Close both volumes first.",

@@ -14,6 +14,8 @@ use std::ops::RangeInclusive;
 
 use clvm_metadata::text::LocalTime;
 use regex_lite::Regex;
+use time::util::days_in_year;
+use time::{Date, Month};
 
 use super::fields::{ReportField, find};
 use super::value::FieldValue;
@@ -543,23 +545,18 @@ fn period(text: &str, local: LocalTime) -> Option<(i64, i64)> {
         return None;
     }
 
-    let mut next = parts.clone();
-    *next.last_mut()? += 1;
-    Some((epoch_seconds(&parts) - offset, epoch_seconds(&next) - offset - 1))
-}
-
-/// Converts a UTC year, month, day, hour, minute and second to seconds since 1970. The last part may exceed its range by one.
-fn epoch_seconds(parts: &[i64]) -> i64 {
     let part = |at: usize, default| parts.get(at).copied().unwrap_or(default);
-    let year = part(0, 1970);
-    let month = part(1, 1);
-    let day = part(2, 1);
+    let year = i32::try_from(part(0, 1970)).ok()?;
+    let month = Month::try_from(u8::try_from(part(1, 1)).ok()?).ok()?;
 
-    // Years are counted from March, so that the leap day is their last day.
-    let (from_march, year) = if month < 3 { (month + 9, year - 1) } else { (month - 3, year) };
-    let days =
-        365 * year + year / 4 - year / 100 + year / 400 + (153 * from_march + 2) / 5 + day - 1 - 719_468;
-    ((days * 24 + part(3, 0)) * 60 + part(4, 0)) * 60 + part(5, 0)
+    // Count from the first of the month, so that February 30 and second 60 are valid, as with mktime(3).
+    let month_start = Date::from_calendar_date(year, month, 1).ok()?.midnight().as_utc().unix_timestamp();
+    let first =
+        month_start + (((part(2, 1) - 1) * 24 + part(3, 0)) * 60 + part(4, 0)) * 60 + part(5, 0) - offset;
+
+    let days = |count: u16| i64::from(count) * 86_400;
+    let lengths = [days(days_in_year(year)), days(month.length(year).into()), days(1), 3600, 60, 1];
+    Some((first, first + lengths[parts.len() - 1] - 1))
 }
 
 #[cfg(test)]
@@ -610,6 +607,9 @@ mod tests {
         assert_eq!(period("2026-12-21 15:39:27", berlin), second);
         assert_eq!(period("2026-12-21 09:09:27 -05:30", berlin), second);
         assert_eq!(period("2026-12", utc).unwrap().1 + 1, period("2027", utc).unwrap().0);
+        assert_eq!(period("2028-02", utc).unwrap().1 + 1, period("2028-03-01", utc).unwrap().0);
+        assert_eq!(period("2027-02-30", utc), period("2027-03-02", utc));
+        assert_eq!(period("9999", utc).unwrap().1, 253_402_300_799);
         assert_eq!([period("2026-13-01", utc), period("yesterday", utc)], [None, None]);
 
         let time = FieldValue::Time(1_797_863_967);

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use time::UtcDateTime;
+
 use super::{COMMENT, Entry, Item, LinePosition, Section, UnknownEntry, Value};
 
 /// The tab stop at which comments start, if the line is short enough.
@@ -25,84 +27,50 @@ pub struct LocalTime {
     pub offset_seconds: i32,
 }
 
-const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-const MONTHS: [&str; 12] =
-    ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-
-struct CalendarTime {
-    year: i64,
-    month: usize,
-    day: i64,
-    weekday: usize,
-    /// Seconds since midnight.
-    second_of_day: i64,
-}
-
-impl CalendarTime {
-    fn push_time(&self, out: &mut String) {
-        let CalendarTime { second_of_day: second, .. } = self;
-        push_pairs(out, ':', &[second / 3600, second / 60 % 60, second % 60]);
-    }
-}
-
 /// Appends two-digit numbers separated by `separator`. This must be fast, because a backup has a date for each LV.
-fn push_pairs(out: &mut String, separator: char, numbers: &[i64]) {
+fn push_pairs(out: &mut String, separator: char, numbers: &[u8]) {
     for (at, number) in numbers.iter().enumerate() {
         out.extend((at > 0).then_some(separator));
-        out.extend([number / 10 % 10, number % 10].map(|digit| char::from(b'0' + digit as u8)));
+        out.extend([number / 10 % 10, number % 10].map(|digit| char::from(b'0' + digit)));
     }
+}
+
+fn push_time(out: &mut String, time: UtcDateTime) {
+    push_pairs(out, ':', &[time.hour(), time.minute(), time.second()]);
 }
 
 impl LocalTime {
-    fn to_calendar_time(self, seconds: u64) -> CalendarTime {
-        // Clamp to the end of the year 9999.
-        let local = seconds.min(253_402_300_799).cast_signed() + i64::from(self.offset_seconds);
-        let days = local.div_euclid(86400);
-        let second = local.rem_euclid(86400);
-
-        // Years are counted from March, so that the leap day is their last day.
-        let era_days = days + 719_468;
-        let era = era_days.div_euclid(146_097);
-        let day = era_days.rem_euclid(146_097);
-        let year = (day - day / 1460 + day / 36524 - day / 146_096) / 365;
-        let day = day - (365 * year + year / 4 - year / 100);
-        let from_march = (5 * day + 2) / 153;
-        let month = (from_march + 2) % 12;
-
-        CalendarTime {
-            year: year + era * 400 + i64::from(month < 2),
-            month: month as usize,
-            day: day - (153 * from_march + 2) / 5 + 1,
-            weekday: days.rem_euclid(7) as usize,
-            second_of_day: second,
-        }
+    /// Returns the date and time that a clock in this zone shows, or the end of the year 9999 if that is earlier.
+    fn wall_clock(self, seconds: u64) -> UtcDateTime {
+        let utc = seconds.min(UtcDateTime::MAX.unix_timestamp().cast_unsigned()).cast_signed();
+        UtcDateTime::from_unix_timestamp(utc + i64::from(self.offset_seconds)).unwrap_or(UtcDateTime::MAX)
     }
 
     /// Formats a time like `date`: `Mon Dec 21 14:37:35 2026`.
     pub fn long(self, seconds: u64) -> String {
-        let calendar = self.to_calendar_time(seconds);
-        let mut time = String::new();
-        calendar.push_time(&mut time);
+        let local = self.wall_clock(seconds);
+        let mut out = format!("{:.3} {:.3} {:2} ", local.weekday(), local.month(), local.day());
 
-        let CalendarTime { year, month, day, weekday, .. } = calendar;
-        format!("{} {} {day:2} {time} {year}", DAYS[weekday], MONTHS[month])
+        push_time(&mut out, local);
+        format!("{out} {}", local.year())
     }
 
     /// Formats a time with its UTC offset: `2026-12-21 14:37:35 +0000`.
     pub fn short(self, seconds: u64) -> String {
-        let calendar = self.to_calendar_time(seconds);
+        let local = self.wall_clock(seconds);
+        let (year, month, day) = local.to_calendar_date();
         let mut out = String::with_capacity(32);
-        let minutes = i64::from(self.offset_seconds.unsigned_abs() / 60);
-        let written = write!(out, "{}-", calendar.year);
+        let minutes = self.offset_seconds.unsigned_abs() / 60;
+        let written = write!(out, "{year}-");
 
         debug_assert!(written.is_ok(), "writing to a String cannot fail");
-        push_pairs(&mut out, '-', &[calendar.month as i64 + 1, calendar.day]);
+        push_pairs(&mut out, '-', &[month.into(), day]);
         out.push(' ');
-        calendar.push_time(&mut out);
+        push_time(&mut out, local);
         out.push_str(if self.offset_seconds < 0 { " -" } else { " +" });
 
-        for number in [minutes / 60, minutes % 60] {
-            push_pairs(&mut out, ' ', &[number]);
+        for number in [minutes / 60 % 100, minutes % 60] {
+            push_pairs(&mut out, ' ', &[number as u8]);
         }
         out
     }
