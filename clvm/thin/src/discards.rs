@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use crate::range_set::BlockRangeSet;
+use block::RangeSet;
 
 /// The maximum number of queued ranges. Further ones are not discarded, which only leaves their old data in place.
 const QUEUED_MAX: usize = 256 << 10;
@@ -15,13 +15,13 @@ const RANGE_BLOCKS_MAX: u64 = 16 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct DiscardQueue {
-    queued: BlockRangeSet,
+    queued: RangeSet,
     in_flight: Vec<Range<u64>>,
 }
 
 impl DiscardQueue {
     /// Queues blocks whose release is on stable storage, and that have no requests in flight.
-    pub fn extend(&mut self, freed: &BlockRangeSet) {
+    pub fn extend(&mut self, freed: &RangeSet) {
         for range in freed.iter().take(QUEUED_MAX.saturating_sub(self.queued.len())) {
             self.queued.insert_range(range);
         }
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn allocated_block_is_not_discarded_and_discarded_block_is_held_back() {
-        let mut freed = BlockRangeSet::default();
+        let mut freed = RangeSet::default();
         freed.insert_range(10..20);
         let mut queue = DiscardQueue::default();
         queue.extend(&freed);

@@ -52,7 +52,6 @@ mod lost_writes;
 mod mapping;
 mod metadata_space_map;
 mod pool;
-mod range_set;
 mod replay;
 mod state;
 mod step;

@@ -5,9 +5,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
-use block::IoError;
-
-use crate::range_set::BlockRangeSet;
+use block::{IoError, RangeSet};
 
 /// One refill zeroes this much, and starts when less than that is left.
 const REFILL_BYTES: u64 = 2 << 20;
@@ -49,7 +47,7 @@ impl ZeroedBlocks {
     }
 
     /// Holds free blocks. [`Self::end_refill`] must follow for each of their ranges.
-    pub fn begin_refill(&mut self, blocks: &BlockRangeSet) {
+    pub fn begin_refill(&mut self, blocks: &RangeSet) {
         self.held.extend(blocks.iter().flatten());
         self.refills += blocks.len();
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use base::Mono;
 use base::invariant::{Checked, Violation, ensure};
-use block::{IoError, IoErrorKind};
+use block::{IoError, IoErrorKind, RangeSet};
 
 use self::metadata_reserve::Purpose;
 use crate::allocator::Allocator;
@@ -19,7 +19,6 @@ use crate::discards::DiscardQueue;
 use crate::layout::PoolCorruption;
 use crate::log::{LogState, LostWrites};
 use crate::mapping::{BlockMapping, MappingView};
-use crate::range_set::BlockRangeSet;
 use crate::step::{StepResult, WaitReason};
 use crate::zeroed::ZeroedBlocks;
 
@@ -96,7 +95,7 @@ enum Sharing {
 #[derive(Default)]
 struct Transaction {
     /// The data blocks that it has freed. They may still have requests in flight, and an earlier commit may still use them.
-    freed: BlockRangeSet,
+    freed: RangeSet,
     /// The volumes whose mappings it has changed without the log.
     changed: HashSet<u32>,
     /// The volume blocks that it has mapped without the log.
@@ -426,7 +425,7 @@ impl PoolState {
 
     /// Finds a free block that has no other use, and is not in `except`. The copy of a block stays on its disk if possible, so that each
     /// node of a replica can make it.
-    fn find_free_block(&mut self, copy_of: Option<u64>, except: &BlockRangeSet) -> StepResult<Option<u64>> {
+    fn find_free_block(&mut self, copy_of: Option<u64>, except: &RangeSet) -> StepResult<Option<u64>> {
         let is_taken = |at: u64| {
             self.reserved.contains(&at)
                 || self.current.freed.contains(at)
@@ -453,13 +452,13 @@ impl PoolState {
             return Ok(Some((data, true)));
         }
 
-        let found = self.find_free_block(copy_of, &BlockRangeSet::default())?;
+        let found = self.find_free_block(copy_of, &RangeSet::default())?;
         Ok(found.map(|data| (data, false)).or_else(|| Some((self.zeroed.take()?, true))))
     }
 
     /// Returns the free blocks that the caller must zero, if few zeroed ones are left.
-    pub fn begin_zeroing(&mut self, chunk_bytes: u64) -> BlockRangeSet {
-        let mut blocks = BlockRangeSet::default();
+    pub fn begin_zeroing(&mut self, chunk_bytes: u64) -> RangeSet {
+        let mut blocks = RangeSet::default();
 
         // The next write reads the metadata that this search lacks.
         for _ in 0..self.zeroed.shortfall(chunk_bytes) {

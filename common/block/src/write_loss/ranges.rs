@@ -1,14 +1,13 @@
-//! A set of bytes, stored as ranges that neither overlap nor touch.
+//! A set of bytes with bounded memory. When it is full, it errs on the side of containing too many.
 
-use std::collections::BTreeMap;
+use crate::range_set::RangeSet;
 
 /// The maximum number of ranges in a set: enough for all writes recorded before and after a flush. At this limit, a removal that
 /// would split a range is ignored.
 const RANGES_MAX: usize = 2 * super::unflushed::WRITE_RECORDS_MAX;
 
-/// Maps each range's start to its exclusive end.
 #[derive(Debug, Default)]
-pub(super) struct ByteRangeSet(BTreeMap<u64, u64>);
+pub(super) struct ByteRangeSet(RangeSet);
 
 impl ByteRangeSet {
     pub fn is_empty(&self) -> bool {
@@ -16,55 +15,26 @@ impl ByteRangeSet {
     }
 
     pub fn add(&mut self, offset: u64, len: u64) {
-        let mut start = offset;
-        let mut end = offset.saturating_add(len);
-        if start >= end {
-            return;
-        }
-
-        while let Some((&s, &e)) = self.0.range(..=end).next_back().filter(|(_, e)| **e >= start) {
-            self.0.remove(&s);
-            start = start.min(s);
-            end = end.max(e);
-        }
-
-        if self.0.len() < RANGES_MAX {
-            self.0.insert(start, end);
+        let end = offset.saturating_add(len);
+        self.0.insert_range(offset..end);
+        if self.0.len() <= RANGES_MAX {
             return;
         }
 
         // The set is full, so merge the range with a neighbour, including the gap between them.
-        match self.0.range(..start).next_back().map(|(&s, _)| s) {
-            Some(before) => self.0.insert(before, end),
-            None => self.0.pop_first().and_then(|(_, e)| self.0.insert(start, e)),
+        let gap = match self.0.last_before(offset) {
+            Some(before) => before.end..offset,
+            None => end..self.0.iter().nth(1).map_or(end, |after| after.start),
         };
+        self.0.insert_range(gap);
     }
 
     pub fn remove(&mut self, offset: u64, len: u64) {
-        let start = offset;
         let end = offset.saturating_add(len);
-        if start >= end {
-            return;
-        }
+        let splits = || self.0.last_before(offset).is_some_and(|range| range.end > end);
 
-        while let Some((&s, &e)) = self.0.range(..end).next_back().filter(|(_, e)| **e > start) {
-            let splits = s < start && e > end;
-            if splits && self.0.len() >= RANGES_MAX {
-                return;
-            }
-
-            self.0.remove(&s);
-            if e > end {
-                self.0.insert(end, e);
-            }
-
-            if s < start {
-                self.0.insert(s, start);
-            }
-
-            if splits {
-                return;
-            }
+        if self.0.len() < RANGES_MAX || !splits() {
+            self.0.remove_range(offset..end);
         }
     }
 }
@@ -96,10 +66,10 @@ mod tests {
                 bytes.retain(|b| !(at..at + len).contains(b));
             }
 
-            let actual: Vec<u64> = ranges.0.iter().flat_map(|(&s, &e)| s..e).collect();
+            let actual: Vec<u64> = ranges.0.iter().flatten().collect();
             assert!(actual.iter().eq(bytes.iter()), "{ranges:?}");
 
-            let apart = ranges.0.iter().zip(ranges.0.iter().skip(1)).all(|((_, e), (s, _))| e < s);
+            let apart = ranges.0.iter().zip(ranges.0.iter().skip(1)).all(|(one, next)| one.end < next.start);
             assert!(apart, "{ranges:?}");
         }
     }
@@ -112,13 +82,13 @@ mod tests {
         }
 
         ranges.remove(101, 1);
-        assert_eq!(ranges.0.first_key_value(), Some((&100, &105)), "a full set must not split a range");
+        assert_eq!(ranges.0.iter().next(), Some(100..105), "a full set must not split a range");
 
         ranges.add(10, 5);
         ranges.add(1 << 40, 5);
         assert_eq!(ranges.0.len(), RANGES_MAX);
-        assert_eq!(ranges.0.first_key_value(), Some((&10, &105)));
-        assert_eq!(ranges.0.last_key_value().map(|(_, e)| *e), Some((1 << 40) + 5));
+        assert_eq!(ranges.0.iter().next(), Some(10..105));
+        assert_eq!(ranges.0.iter().last().map(|range| range.end), Some((1 << 40) + 5));
 
         ranges.remove(0, u64::MAX);
         assert!(ranges.is_empty());
