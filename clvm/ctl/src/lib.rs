@@ -14,7 +14,7 @@
 //! | `session`, `device_selection`, `devices_file`, `inventory` | a command's context and its view of the system |
 //! | `locks`, `vg_commit`, `metadata_areas` | locking and committing changes |
 //! | `report`, `findings` | reports, with a table of fields, and their warnings |
-//! | `pv`, `vg`, `lv`, `host_commands` | the commands |
+//! | `pv`, `vg`, `lv`, `host_commands`, `shell` | the commands |
 //!
 //! Each command is a function that takes its arguments, starting with the program name, and returns an exit code. The multi-call
 //! binary calls it.

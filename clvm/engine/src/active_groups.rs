@@ -37,8 +37,8 @@ impl ActiveGroups {
         self.view().iter().find(|group| group.vg.uuid == uuid).cloned()
     }
 
-    /// Stores a VG after a table swap, or forgets it if it has no active volume left.
-    pub fn replace(&self, group: ActiveGroup) {
+    /// Replaces the VG `uuid` after a table swap, or forgets it if it has no active volume left.
+    pub fn replace(&self, uuid: Uuid, group: ActiveGroup) {
         // The swap cannot be undone, because the metadata is on disk.
         let checked = group.check_invariants();
         debug_assert_eq!(checked, Ok(()));
@@ -47,7 +47,7 @@ impl ActiveGroups {
         }
 
         let mut groups = lock(&self.0);
-        groups.retain(|other| other.vg.uuid != group.vg.uuid);
+        groups.retain(|other| other.vg.uuid != uuid);
         if !group.requested_lvs.is_empty() {
             groups.push(group);
         }

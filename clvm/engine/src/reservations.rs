@@ -232,7 +232,7 @@ impl Reservations {
 
     /// Takes the reservations of all active volumes, for a node that has joined or rejoined its cluster. This may wait for other
     /// nodes.
-    pub fn renew_reservations(self: &Arc<Self>, is_renewing_reservations: &Arc<AtomicBool>) {
+    pub fn renew(self: &Arc<Self>, is_renewing_reservations: &Arc<AtomicBool>) {
         let groups = self.groups.all();
         let reservations: ReservationMap =
             groups.iter().flat_map(|group| self.required_reservations(group)).collect();

@@ -137,7 +137,7 @@ impl RetainedNames {
     }
 
     /// Records the names that a change has removed although a LUN or a replica uses them.
-    pub fn update_retained_names(&self, mut before: VolumeNames, after: &VolumeNames) {
+    pub fn update(&self, mut before: VolumeNames, after: &VolumeNames) {
         let is_used = |name: &str| {
             self.host.lun_with_path(name).or_else(|| self.host.replica_with_path(name)).is_some()
         };

@@ -93,7 +93,7 @@ impl WaitingVolumes {
     }
 
     /// The device names of the volumes that wait to be reactivated in a VG that includes the device `pv`.
-    pub fn waiting_volumes_on(&self, pv: &str) -> Vec<String> {
+    pub fn volumes_on(&self, pv: &str) -> Vec<String> {
         let pending = lock(&self.groups);
         let groups = pending.iter().filter(|group| group.devices.values().any(|name| name == pv));
         groups.flat_map(PersistedGroup::device_names).collect()

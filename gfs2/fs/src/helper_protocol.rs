@@ -29,7 +29,7 @@ pub(crate) const RELOAD_BIT: u64 = 1 << 61;
 /// Set in the reply to a `GROW_BIT` or `RELOAD_BIT` packet that had no effect.
 pub(crate) const FAILED_BIT: u64 = 1 << 60;
 
-/// Set in the first word of the requests and replies of [`directory_guards`].
+/// Set in the first word of the requests and replies of [`crate::directory_guards`].
 pub(crate) const GUARD_BIT: u64 = 1 << 59;
 
 /// The first word of the request that starts a sentinel, which its node ID follows. Also set in the replies about a sentinel.

@@ -277,15 +277,14 @@ impl VolumeEngine {
         Ok(())
     }
 
-    /// Handles [`api::Deactivate`] on this node.
+    /// Handles [`crate::api::Deactivate`] on this node.
     ///
     /// # Errors
     /// One of the volumes is in use. All of them stay active.
     pub fn deactivate(&self, request: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
         let _guard = self.changes.lock();
         let mut deactivated = self.cancel_reactivation(request)?;
-        let active_group = self.groups.by_name(&request.group);
-        let Some(group) = active_group else {
+        let Some(group) = self.groups.by_name(&request.group) else {
             self.save();
             return Ok(deactivated);
         };

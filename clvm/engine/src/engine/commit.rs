@@ -110,8 +110,7 @@ impl VolumeEngine {
 
     /// Checks that fencing reaches the PVs of an active group that a change makes shared. Activation has checked the others.
     fn check_added_pvs(&self, next: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), VolumeError> {
-        let active = self.groups.by_uuid(next.uuid);
-        let Some(active) = active.filter(|_| next.is_shared()) else { return Ok(()) };
+        let Some(active) = self.groups.by_uuid(next.uuid).filter(|_| next.is_shared()) else { return Ok(()) };
 
         let was_shared = |uuid| active.vg.is_shared() && active.vg.pvs.iter().any(|old| old.uuid == uuid);
         let added = next.pvs.iter().filter(|pv| !was_shared(pv.uuid));

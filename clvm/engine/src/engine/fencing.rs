@@ -110,7 +110,7 @@ impl VolumeEngine {
     /// One of those volumes, or any other volume on `pv`, is in use.
     pub fn release_volumes_on(&self, pv: &str) -> Result<(), VolumeError> {
         self.users.refuse_if_used(&self.groups.volumes_on(pv))?;
-        self.users.release_waiting(&self.waiting.waiting_volumes_on(pv))?;
+        self.users.release_waiting(&self.waiting.volumes_on(pv))?;
 
         for group in self.groups.local_groups_on(pv) {
             let lvs: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
@@ -123,7 +123,7 @@ impl VolumeEngine {
     /// Fences the VGs on the device `pv` until they can be read from their disks again. Returns the names of all volumes that wait for
     /// `pv`. The caller must remove their block devices, which would otherwise resume.
     pub fn fence_volumes_on(&self, pv: &str) -> Vec<String> {
-        if self.groups.local_groups_on(pv).is_empty() && self.waiting.waiting_volumes_on(pv).is_empty() {
+        if self.groups.local_groups_on(pv).is_empty() && self.waiting.volumes_on(pv).is_empty() {
             return Vec::new();
         }
 
@@ -134,7 +134,7 @@ impl VolumeEngine {
             self.fence_until_reactivation(&group, &format!("{pv} was demoted"));
         }
 
-        self.waiting.waiting_volumes_on(pv)
+        self.waiting.volumes_on(pv)
     }
 
     /// Fences all volumes of a VG, and reactivates them when that becomes possible. The caller holds [`VolumeEngine::changes`].
@@ -168,8 +168,7 @@ impl VolumeEngine {
         self.groups.remove(group.vg.uuid);
         group.stop_resyncs();
 
-        self.retained_names
-            .update_retained_names(volume_names(&group.vg, &group.requested_lvs), &VolumeNames::new());
+        self.retained_names.update(volume_names(&group.vg, &group.requested_lvs), &VolumeNames::new());
         self.users.update_registry(&group.devices(), &BTreeMap::new());
         self.devices.flush_and_release(group.pvs.values().cloned());
     }

@@ -106,7 +106,7 @@ impl VolumeEngine {
         self.waiting.save(&self.groups);
     }
 
-    /// Handles [`api::ReadDevice`].
+    /// Handles [`crate::api::ReadDevice`].
     ///
     /// # Errors
     /// The device does not exist, or the read fails.
@@ -114,7 +114,7 @@ impl VolumeEngine {
         self.devices.read(range)
     }
 
-    /// Handles [`api::ReadDevice`] for read-only clients, which may read only PV labels and VG metadata.
+    /// Handles [`crate::api::ReadDevice`] for read-only clients, which may read only PV labels and VG metadata.
     ///
     /// # Errors
     /// The device does not exist, the read fails, or the range holds user data.
@@ -122,7 +122,7 @@ impl VolumeEngine {
         self.devices.read_metadata(range)
     }
 
-    /// Handles [`api::WriteDevice`].
+    /// Handles [`crate::api::WriteDevice`].
     ///
     /// # Errors
     /// The device does not exist, or the write fails.
@@ -159,12 +159,16 @@ impl VolumeEngine {
         let old_names = volume_names(&group.vg, &group.requested_lvs);
         let new_names = volume_names(&desired.vg, &desired.requested_lvs);
         self.retained_names.claim_names(&desired.vg, &new_names)?;
+
+        // A backup holds its volumes open, so it must end before their users are checked.
         self.backups.invalidate_before_change(&group, &desired, &|name| self.users.describe(name).is_empty());
         self.users.check_unused(&group, &deactivated)?;
         self.groups.check_stacked_pvs_keep_names(&group, &desired.vg)?;
 
         let old = group.pvs.clone();
         let vg = group.vg.clone();
+
+        // Dropping this releases the reservations that the stored VG does not need, so it must outlive `replace`.
         let _reservations = self.reservations.reserve_new(&group, &desired)?;
         let result = swap_tables(&mut group, desired, &self.resync_thread, write)?;
 
@@ -176,9 +180,9 @@ impl VolumeEngine {
         }
 
         let open_pvs = group.pvs.clone();
-        self.groups.replace(group);
+        self.groups.replace(vg.uuid, group);
 
-        self.retained_names.update_retained_names(old_names, &new_names);
+        self.retained_names.update(old_names, &new_names);
         self.users.update_registry(&before, &after);
         self.devices.flush_and_release(
             old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv),
@@ -247,16 +251,10 @@ impl VolumeEngine {
     pub fn start_scrub(&self, request: &ScrubRequest) -> Result<(), VolumeError> {
         let _guard = self.changes.lock();
         let path = format!("{}/{}", request.group, request.volume);
-        let images =
-            self.groups.view().iter().filter(|group| group.vg.name == request.group).find_map(|group| {
-                let lv = group.vg.lv(&request.volume)?;
-                group
-                    .objects
-                    .images
-                    .iter()
-                    .find(|images| images.lv == lv.uuid && !images.is_moving())
-                    .cloned()
-            });
+        let images = self.groups.by_name(&request.group).and_then(|group| {
+            let lv = group.vg.lv(&request.volume)?.uuid;
+            group.objects.images.into_iter().find(|images| images.lv == lv && !images.is_moving())
+        });
 
         let images = images.ok_or_else(|| {
             VolumeError::new(format!("{path} is not a RAID volume that is active on this node."))

@@ -60,9 +60,8 @@ impl VolumeEngine {
 
     /// Switches a VG to its on-disk metadata, and resumes the volumes that were suspended before `position`.
     fn reload_and_resume(&self, group: Uuid, position: u64) -> Result<(), VolumeError> {
-        let active_group = self.groups.by_uuid(group);
-        let warning =
-            active_group.map(|active_group| self.reload_from_disk(active_group)).transpose()?.flatten();
+        let reloaded = self.groups.by_uuid(group).map(|active_group| self.reload_from_disk(active_group));
+        let warning = reloaded.transpose()?.flatten();
         self.suspensions.resume(group, position);
 
         warning.map_or(Ok(()), |message| Err(VolumeError::new(message)))
@@ -72,10 +71,8 @@ impl VolumeEngine {
     /// is out of date.
     pub(crate) fn reload_if_changed(&self, polled_group: &ActiveGroup) -> bool {
         let _guard = self.changes.lock();
-        let active_group = self.groups.by_uuid(polled_group.vg.uuid);
-        let Some(active_group) =
-            active_group.filter(|active_group| active_group.vg.seqno == polled_group.vg.seqno)
-        else {
+        let current = self.groups.by_uuid(polled_group.vg.uuid);
+        let Some(active_group) = current.filter(|group| group.vg.seqno == polled_group.vg.seqno) else {
             return true;
         };
 
@@ -144,8 +141,9 @@ impl VolumeEngine {
     pub(crate) fn reload_with_returned_pvs(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
         let _change_lock = self.cluster.exclude_peer_changes(vg, VG_LOCK_TIMEOUT)?;
         let _guard = self.changes.lock();
-        let group = self.groups.by_uuid(vg.uuid);
-        let Some(group) = group else { return Ok(()) };
+
+        // The VG may have been deactivated while this thread waited for the locks.
+        let Some(group) = self.groups.by_uuid(vg.uuid) else { return Ok(()) };
         let scan = self.scanner.scan_for_missing_pvs(&group);
 
         // A returning PV may have older metadata.

@@ -63,7 +63,7 @@ impl MaintenanceWorker {
 
                 if state.last_renewal.is_none_or(|renewed| renewed.elapsed() >= RETRY_INTERVAL) {
                     state.last_renewal = Some(Instant::now());
-                    volumes.reservations.renew_reservations(&state.is_renewing_reservations);
+                    volumes.reservations.renew(&state.is_renewing_reservations);
                 }
             }
         };
