@@ -18,9 +18,10 @@ use remote::api::AddRemote;
 use replicator_guard::ReplicaDisks;
 
 use crate::daemon::{self, DaemonDevice, DaemonState};
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::{ActivationStates, Inventory};
 use crate::options::ParsedArgs;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 
 /// Why a logical volume is not scanned by default.
 const LV_SKIP_REASON: &str = "device is an LV; set devices/scan_lvs = 1 in lvm.conf to use it as a PV";
@@ -189,7 +190,7 @@ impl CommandSession<'_, '_> {
         let DeviceSelection { devices, mut skipped } = self.select_devices(&daemon, &active, &registered)?;
         let mut scan = self.scan_devices(devices.clone());
         if !scan.duplicates.is_empty() && !active.is_empty() {
-            // An older daemon does not support this query. The duplicates then stay unresolved, so more operations are refused.
+            // If the query fails, the duplicates stay unresolved, so more operations are refused.
             let open: BTreeMap<String, String> =
                 tool::query::<api::ListOpenPvs>(&self.t.root).unwrap_or_default();
             self.rules.in_use =

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use clvm_engine::api::{self, StringList};
-use clvm_engine::{VolumeEngine, VolumeError};
+use clvm_engine::{VolumeEngine, VolumeError, api};
 use control::{ControlRequest, Done, Failure, Operation};
 use serde_json::Value;
 
@@ -114,10 +113,10 @@ impl VolumeService {
                 engine.write(&range).map(|()| Done {}).map_err(failure)
             }),
             api::Commit::NAME => {
-                request.serve::<api::Commit>(|commit, _| after_change(engine.commit(&commit)).map(StringList))
+                request.serve::<api::Commit>(|commit, _| after_change(engine.commit(&commit)))
             }
             api::CommitZeroing::NAME => request.serve::<api::CommitZeroing>(|change, _| {
-                after_change(engine.commit_zeroing(&change.commit, &change.zero)).map(StringList)
+                after_change(engine.commit_zeroing(&change.commit, &change.zero))
             }),
             api::Activate::NAME => request.serve::<api::Activate>(|volumes, _| {
                 let result = engine.activate_cluster_wide(&volumes);
@@ -146,7 +145,7 @@ impl VolumeService {
                 Ok(Done {})
             }),
             api::Deactivate::NAME => request.serve::<api::Deactivate>(|volumes, _| {
-                after_change(engine.deactivate_cluster_wide(&volumes)).map(StringList)
+                after_change(engine.deactivate_cluster_wide(&volumes))
             }),
             _ => Err(request.unknown()),
         }

@@ -10,12 +10,13 @@ use clvm_store::Device;
 use clvm_store::inactive_lv::InactiveLv;
 use clvm_volume::convert::merge_snapshot;
 use clvm_volume::snapshot::snapshot_of_cow_store;
-use clvm_volume::thin::{defer_merge, pending_merges, replace_origin};
+use clvm_volume::thin::{defer_merge, replace_origin};
 
 use crate::activate;
 use crate::daemon::DaemonState;
+use crate::error::{CommandError, CommandResult};
 use crate::inventory::Inventory;
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::CommandSession;
 use crate::vg_commit::{CommitOptions, orphaned_attachment_error};
 
 /// The interval at which a merge is polled.
@@ -110,7 +111,7 @@ fn merge_one_snapshot(
     if inventory
         .states
         .active(lv)
-        .is_some_and(|active| active.problem() == Some(ProblemKind::InvalidSnapshot))
+        .is_some_and(|active| active.health_problem_kind == Some(ProblemKind::InvalidSnapshot))
         || has_failed(inventory, &next, name)
     {
         return Err(CommandError::failed(format!(
@@ -202,7 +203,7 @@ fn merge_thin_snapshot(
     let active: Vec<String> =
         [origin, name].into_iter().filter(|name| is_active(name)).map(str::to_owned).collect();
     if !activate::deactivate_unless_busy(session, inventory, group, &active)? {
-        // A node of an older release would activate the origin without merging, and a later activation would discard its writes.
+        // A merge is never deferred in a shared VG, because the origin's users could outlive a failover.
         if group.is_shared() {
             return Err(CommandError::failed(format!(
                 "Cannot merge {0}/{name} while it or {0}/{origin} is in use, because {0} is shared. Close both volumes first.",
@@ -227,35 +228,6 @@ fn merge_thin_snapshot(
     committed?;
     session.print_message(&format!("Volume {0}/{name} replaced origin {0}/{origin}.", group.name));
     result
-}
-
-/// Completes the deferred thin merges into those of `lvs` that are about to be activated. The daemon would do that too, but only
-/// after the command has returned.
-///
-/// # Errors
-/// The metadata cannot be written.
-pub fn complete_thin_merges(
-    session: &mut CommandSession<'_, '_>,
-    inventory: &Inventory,
-    group: &VolumeGroup,
-    lvs: &[String],
-) -> CommandResult {
-    if !inventory.states.daemon.is_running()
-        || !clvm_store::commit::has_all_pvs(group)
-        || session.args.has_any(&["readonly"])
-    {
-        return Ok(());
-    }
-
-    for (snapshot, origin) in pending_merges(group).filter(|(_, origin)| lvs.contains(&origin.name)) {
-        let inventory = session.scan_inventory()?;
-        let group = session.find_vg(&inventory, &group.name)?;
-        if !inventory.states.is_active(group, origin) && group.lv(&snapshot.name).is_some() {
-            session.commit(&inventory, Some(group), Some(&replace_origin(group, &snapshot.name)?))?;
-        }
-    }
-
-    Ok(())
 }
 
 /// Whether an LV is a snapshot whose merge can never finish, because the snapshot became invalid after the merge was requested.

@@ -9,10 +9,11 @@ use super::relations::{
     self, ancestors, descendants, layout, modules, origin, parent_and_role, pool, pool_of, roles,
 };
 use crate::daemon::DaemonState;
-use crate::report::row::ReportRow;
+use crate::report::value::FieldValue;
 use crate::report::value::FieldValue::{
-    self, Blank, List, LvName, NamedNumber, Number, Percent, Size, Text, Time, YesNo,
+    Blank, List, LvName, NamedNumber, Number, Percent, Size, Text, Time, YesNo,
 };
+use crate::report_row::ReportRow;
 
 fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
     YesNo(Some(row.lv().is_some_and(|lv| lv.flags.has(flag))), word)
@@ -320,7 +321,7 @@ super::field::fields! { Lv;
     "lv_check_needed" "CheckNeeded" 15 '>' "" |_| YesNo(None, "");
     "lv_merge_failed" "MergeFailed" 15 '>' "" |_| YesNo(None, "");
     "lv_snapshot_invalid" "SnapInvalid" 15 '>' "Whether a snapshot is invalid because it ran out of space"
-        |r| active_only_flag(r, "snapshot invalid", |active| active.problem() == Some(ProblemKind::InvalidSnapshot));
+        |r| active_only_flag(r, "snapshot invalid", |active| active.health_problem_kind == Some(ProblemKind::InvalidSnapshot));
     "vdo_operating_mode" "VDOOperatingMode" 0 '<' "" |_| Blank;
     "vdo_compression_state" "VDOCompressionState" 0 '<' "" |_| Blank;
     "vdo_index_state" "VDOIndexState" 0 '<' "" |_| Blank;
