@@ -14,9 +14,8 @@ use replicator_conf::request::ReplicatorRequest;
 use serde::{Deserialize, Serialize};
 use state::{StateError, Stored};
 
-use crate::auto_promote::AutoPromoteState;
 use crate::dual_primary_grant::DualPrimaryGrant;
-use crate::persisted_config::PersistedConfig;
+use crate::persisted_config::{AutoPromoteState, PersistedConfig};
 use crate::suspensions::Suspensions;
 
 const JOURNAL_PATH: &str = "/run/plinth/replicas.journal";
@@ -110,9 +109,22 @@ impl ConfigDelta {
     }
 }
 
+impl PersistedConfig {
+    /// Loads the previous daemon's configuration.
+    ///
+    /// # Errors
+    /// The state cannot be read.
+    pub fn load(root: &Root) -> Result<Option<PersistedConfig>, StateError> {
+        let Some(mut config) = PersistedConfig::read_main_file(root)? else { return Ok(None) };
+        replay(root, &mut config)?;
+
+        Ok(Some(config))
+    }
+}
+
 /// Applies the journal to `config`, which was read from the main file. An entry that a crash truncated is ignored, because it was
 /// never acknowledged.
-pub(crate) fn replay(root: &Root, config: &mut PersistedConfig) -> Result<(), StateError> {
+fn replay(root: &Root, config: &mut PersistedConfig) -> Result<(), StateError> {
     let journal = match std::fs::read(root.join(JOURNAL_PATH)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.map_err(io_error(&root.join(JOURNAL_PATH), "read"))?,

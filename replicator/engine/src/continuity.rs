@@ -5,18 +5,17 @@
 
 use base::Mono;
 use block::BlockDevice as _;
-use replicator_conf::options::Protocol;
 use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role};
 
-use crate::resource::EngineResource;
+use crate::io_gate::GatedVolume;
 
 /// How a resource's writes reach this node while the peer is primary.
 #[derive(Clone, Copy, Debug)]
-struct Replication {
+pub(crate) struct Replication {
     /// A write completes only after both nodes have it (protocol C).
-    is_synchronous: bool,
+    pub is_synchronous: bool,
     /// The cluster keeps a disconnected peer from completing writes, unless this node's data is outdated first.
-    is_guarded: bool,
+    pub is_guarded: bool,
 }
 
 /// Whether the disk cannot miss a write across the change from `old` to `new`, or afterwards.
@@ -35,22 +34,18 @@ fn is_continuous(old: &ReplicaState, new: &ReplicaState, replication: Replicatio
     gets_all_writes(old) && gets_all_writes(new) && !has_lost_writer
 }
 
-impl EngineResource {
-    /// Updates a volume's continuity after a state change.
-    pub fn track_continuity(&self, now: Mono, number: u16, old: &ReplicaState, new: &ReplicaState) {
-        let Some(volume) = self.volumes.get(&number) else { return };
-        let replication = Replication {
-            is_synchronous: self.connection.as_ref().is_some_and(|c| c.options.protocol == Protocol::C),
-            is_guarded: self.is_guarded(),
-        };
-
-        let gate = &volume.volume_gate;
-
-        if !is_continuous(new, new, replication) {
-            gate.set_intact_since(Mono::NEVER);
-        } else if !is_continuous(old, new, replication) || gate.intact_since(now) == Mono::NEVER {
-            gate.set_intact_since(now);
-        }
+/// Updates a volume's continuity after a state change.
+pub(crate) fn track(
+    gate: &GatedVolume,
+    now: Mono,
+    old: &ReplicaState,
+    new: &ReplicaState,
+    replication: Replication,
+) {
+    if !is_continuous(new, new, replication) {
+        gate.set_intact_since(Mono::NEVER);
+    } else if !is_continuous(old, new, replication) || gate.intact_since(now) == Mono::NEVER {
+        gate.set_intact_since(now);
     }
 }
 

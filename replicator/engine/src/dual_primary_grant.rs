@@ -9,16 +9,11 @@
 use std::time::Duration;
 
 use base::Mono;
+use replicator_api as api;
 use replicator_conf::request::OptionChanges;
-use replicator_wire::packet::{ConnectFlags, ProtocolSettings};
-use replicator_wire::{ConnectionState, DataPacket, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
-use crate::api;
-use crate::connection::PeerConnection;
-use crate::engine::ReplicationEngine;
 use crate::event_log::unix_us;
-use crate::resource::EngineResource;
 
 /// How long the allowance lasts if the nodes never both become primary.
 pub const UNUSED_GRANT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -44,7 +39,7 @@ pub struct DualPrimaryGrant {
 
 /// The roles of both nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PairRoles {
+pub(crate) enum PairRoles {
     /// The nodes are not connected, or one of them is about to regain its former role.
     Unknown,
     BothPrimary,
@@ -52,13 +47,13 @@ enum PairRoles {
 }
 
 impl DualPrimaryGrant {
-    fn new(now: Mono) -> DualPrimaryGrant {
+    pub(crate) fn new(now: Mono) -> DualPrimaryGrant {
         let until = (now + UNUSED_GRANT_TIMEOUT).as_nanos();
         DualPrimaryGrant { at: unix_us() / 1_000_000, until, is_used: false, demoted_at: None }
     }
 
     /// Updates the allowance, and returns the reason if it ends now.
-    fn update(&mut self, now: Mono, roles: PairRoles) -> Option<&'static str> {
+    pub(crate) fn update(&mut self, now: Mono, roles: PairRoles) -> Option<&'static str> {
         match roles {
             // Reset the grace period. The absent node may be a primary whose daemon is restarting, which can take any amount of time.
             PairRoles::Unknown => self.demoted_at = None,
@@ -75,12 +70,17 @@ impl DualPrimaryGrant {
         None
     }
 
-    fn next_deadline(&self) -> Mono {
+    pub(crate) fn next_deadline(&self) -> Mono {
         match self.demoted_at {
             Some(since) => since + RESTART_GRACE_PERIOD,
             None if self.is_used => Mono::NEVER,
             None => Mono::from_nanos(self.until),
         }
+    }
+
+    /// Whether a second promotion is refused, while a restarting node may still return as primary.
+    pub(crate) fn is_in_grace_period(&self) -> bool {
+        self.demoted_at.is_some()
     }
 
     /// The allowance as shown in the status.
@@ -96,119 +96,6 @@ pub(crate) fn is_temporary_grant(changes: &OptionChanges, is_permanent: bool, al
     let is_named = changes.settings.iter().any(|(name, _)| name == TWO_PRIMARIES_OPTION);
     // With --set-defaults, the change holds the complete configuration from drbd.conf.
     allowed && !is_permanent && is_named && !changes.set_defaults
-}
-
-impl PeerConnection {
-    /// Updates the allowance after a local administrator changed the options.
-    pub fn update_dual_primary_grant(&mut self, now: Mono, changes: &OptionChanges) {
-        let allowed = self.options.allow_two_primaries;
-        if is_temporary_grant(changes, self.allows_two_primaries, allowed) {
-            self.temporary_grant = Some(DualPrimaryGrant::new(now));
-        } else if !allowed || changes.set_defaults {
-            self.allows_two_primaries = allowed;
-            self.temporary_grant = None;
-        }
-    }
-
-    /// Updates the allowance after the peer's administrator changed the options.
-    pub fn apply_peer_grant(&mut self, now: Mono, settings: &ProtocolSettings) {
-        let peer_expires_grants = self.established_link().is_some_and(|link| link.peer_expires_grants);
-        let is_temporary = settings.flags.has(ConnectFlags::LENT);
-        if !settings.two_primaries || peer_expires_grants && !is_temporary {
-            self.temporary_grant = None;
-        } else if is_temporary && !self.allows_two_primaries {
-            self.temporary_grant = Some(DualPrimaryGrant::new(now));
-        }
-    }
-}
-
-impl EngineResource {
-    fn roles(&self) -> PairRoles {
-        let states: Vec<_> =
-            self.volumes.keys().filter_map(|&number| self.state_machine.state(number)).collect();
-        let is_both = |state: &ReplicaState| (state.role, state.peer) == (Role::Primary, Role::Primary);
-        let is_connected = |state: &ReplicaState| state.connection >= ConnectionState::Connected;
-        if self.state_machine.is_repromoting() || !states.iter().all(is_connected) {
-            return PairRoles::Unknown;
-        }
-
-        if states.iter().any(is_both) { PairRoles::BothPrimary } else { PairRoles::Other }
-    }
-
-    /// Whether the allowance is in its grace period: a second promotion is refused, but a restarting node may still return as
-    /// primary.
-    pub fn is_grant_in_grace_period(&self) -> bool {
-        let grant = self.connection.as_ref().and_then(|connection| connection.temporary_grant.as_ref());
-        grant.is_some_and(|grant| grant.demoted_at.is_some())
-    }
-}
-
-impl ReplicationEngine {
-    /// Ends the allowance if it is due, and returns the next deadline.
-    pub fn poll_dual_primary_grant(&mut self, key: u32) -> Mono {
-        let now = self.now;
-        let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
-        let roles = resource.roles();
-
-        let Some(grant) = resource.connection.as_mut().and_then(|c| c.temporary_grant.as_mut()) else {
-            return Mono::NEVER;
-        };
-
-        let before = grant.clone();
-        let reason = grant.update(now, roles);
-        let due = grant.next_deadline();
-        let is_changed = *grant != before;
-
-        if let Some(reason) = reason {
-            self.end_dual_primary_grant(key, reason);
-            return Mono::NEVER;
-        }
-
-        if is_changed {
-            self.persist_dual_primary_grant(key);
-        }
-
-        // An overdue allowance that cannot end yet is rechecked on each state change.
-        if due > now { due } else { Mono::NEVER }
-    }
-
-    /// Ends the allowance, so that at most one node may be primary.
-    pub fn end_dual_primary_grant(&mut self, key: u32, reason: &str) {
-        let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let Some(connection) = &mut resource.connection else { return };
-        connection.temporary_grant = None;
-        connection.options.allow_two_primaries = false;
-
-        let must_notify_peer = connection.established_link().is_some_and(|link| !link.peer_expires_grants);
-        let settings = connection.settings().ok().filter(|_| must_notify_peer);
-        resource.configure();
-        tracing::info!(resource = %resource.name, %reason, "the temporary allowance for two primaries from net-options has ended");
-        self.update_negotiated_params(key);
-        self.update_io_gates(key);
-
-        if let Some(settings) = settings {
-            self.send_data_packet(
-                key,
-                0,
-                &DataPacket::ProtocolUpdate(Box::new(settings)),
-                block::Bufs::new(),
-            );
-        }
-
-        self.persist_dual_primary_grant(key);
-    }
-
-    /// Persists the allowance for the next process.
-    pub fn persist_dual_primary_grant(&self, key: u32) {
-        let Some(resource) = self.resources.get(key as usize) else { return };
-        let grant = resource.connection.as_ref().and_then(|connection| connection.temporary_grant.clone());
-        let all = &mut self.persisted_config().dual_primary_grants;
-
-        match grant {
-            Some(grant) => drop(all.insert(resource.name.clone(), grant)),
-            None => drop(all.remove(&resource.name)),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -9,20 +9,20 @@ use std::io;
 use std::sync::Mutex;
 
 use base::lock;
-use reactor::{HandlerRef, ReactorThread};
+use reactor::ReactorThread;
 use replicator_conf::HostAddress;
 use replicator_conf::request::{FailureCause, ReplicatorReply, ReplicatorRequest};
 use rustix::thread::CpuSet;
 
-use crate::engine::{EngineShared, ReplicationEngine};
+use crate::engine::{EngineRef, ReplicationEngine};
+use crate::environment::EngineShared;
 use crate::error_code;
-use crate::replicator::ENGINE_CALL_TIMEOUT;
-use crate::requests::{RequestRefusal, socket_address};
+use crate::reply::{RequestRefusal, socket_address};
+use crate::timeouts::ENGINE_CALL_TIMEOUT;
 
 /// The maximum number of resources with their own thread. Further ones use the shared engine.
 const THREADS_MAX: usize = 64;
 
-pub(crate) type EngineRef = HandlerRef<ReplicationEngine>;
 type Setup = Box<dyn Fn(&EngineRef) -> io::Result<()> + Send>;
 
 struct OwnThread {
@@ -220,7 +220,7 @@ impl Engines {
         drop(placement);
 
         let is_needed = move |engine: &mut ReplicationEngine| {
-            engine.find_minor(minor).is_ok() || engine.revocations.is_pending(minor)
+            engine.find_minor(minor).is_ok() || engine.env.revocations.is_pending(minor)
         };
         if owner != new_owner && self.of_minor(minor).call(ENGINE_CALL_TIMEOUT, is_needed)? {
             return Err(RequestRefusal::minor_exists(minor));

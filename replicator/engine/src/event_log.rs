@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::api::{EventBatch, EventLine};
+use replicator_api::{EventBatch, EventLine};
 
 /// How many events are retained for slow readers.
 const EVENTS_MAX: usize = 4096;

@@ -4,40 +4,21 @@
 //! A [`Replicator`] is a handle that any thread may hold. It accepts the drbdsetup requests ([`replicator_conf::request`]).
 //! A resource's connection, disks and state machines run on one [`reactor::ReactorThread`].
 //!
-//! | module | contents |
+//! The modules form layers, and each layer uses only those below it:
+//!
+//! | layer | modules |
 //! |---|---|
-//! | `engines` | which thread runs which resource |
-//! | `engine` | the state on the reactor thread, and the loop iteration |
-//! | `resource` | a resource with its state machine, volumes and connection; executes the state machine's outputs |
-//! | `connection` | the handshake that establishes both sockets, and pings |
-//! | `sockets` | socket I/O on the ring |
-//! | `encryption` | encrypted connections between cluster nodes |
-//! | `framing` | packet framing |
-//! | [`cluster`] | cluster verdicts for a resource whose peer is a cluster node |
-//! | `io_gate` | a volume's I/O gate |
-//! | [`auto_promote`] | the devices whose writes promote a resource |
-//! | `backing` | opening and recovering a backing disk |
-//! | [`local_disk`] | opening a block device or an image file |
-//! | `integrity` | checksums and scrubs |
-//! | `disk_watch` | disks that hang or are replaced |
-//! | `truncation` | disks that are made smaller while they are attached |
-//! | `rollback_detection` | disks that were rolled back to a snapshot |
-//! | `requests` | the drbdsetup requests |
-//! | `options` | translation of drbd.conf options for the state machine, and changes at run time |
-//! | `admin_actions` | administrative actions on a device, and their waiting callers |
-//! | `suspensions` | `suspend-io` callers and timeouts |
-//! | `dual_primary_grant` | temporary allowances for two primaries, for a migration |
-//! | `teardown` | disconnecting, detaching, and deleting devices and resources |
-//! | `revocation` | taking a device from the users of a former primary |
-//! | `resize` | online growth |
-//! | `event_dispatch` | dispatch of state machine events to the log, handlers and waiting callers |
-//! | `handlers` | the programs in drbd.conf's `handlers` section |
-//! | `queries` | read-only requests |
-//! | `divergence` | divergence snapshots |
-//! | `persisted_config` | the persisted configuration, for the next process |
-//! | `config_journal` | incremental saving of that configuration |
-//! | [`api`] | status and events as data, produced by `status`, `sync_progress` and `event_log` |
-//! | [`show`] | status and events in the formats of DRBD's tools |
+//! | other threads | `replicator` (the handle), `checksum_control` (checksum files), `engines` (which thread runs which resource) |
+//! | the loop | `engine` finds an event's resource once, and its `router` carries the event through the parts |
+//! | parts of a resource | `connection`, `fencing`, `admin`, [`auto_promote`] |
+//! | what they share | `resource`, with `net_config`, `waiters` and the guard of the [`cluster`] |
+//! | parts of a volume | `integrity` (checksums and scrubs), `divergence` (snapshots after a split brain) |
+//! | what they share | `volume`, `state_machine`, and the engine's `environment` |
+//! | I/O | `sockets`, `disk`, `io_gate`, `read_fast_path`, `handlers` |
+//! | records | `persisted_config`, `config_journal`, `revocation`, `stale_peer_markers`, `rollback_detection` |
+//! | output | [`api`] (status and events as data), [`show`] (in the formats of DRBD's tools), `status_log`, `event_log` |
+//!
+//! Each part keeps its state private. A broken invariant abandons the event and is logged (`violations`).
 //!
 //! # Automatic promotion
 //!
@@ -48,61 +29,58 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod admin_actions;
+mod admin;
 pub mod api;
 pub mod auto_promote;
-mod backing;
-mod bulk_reads;
+mod checksum_control;
+mod checksum_threads;
 pub mod cluster;
 mod config_journal;
 mod connection;
 mod continuity;
-mod disconnect_cause;
-mod disk_watch;
+mod device_index;
+mod disk;
 mod divergence;
 mod dual_primary_grant;
-mod encryption;
 mod engine;
 mod engines;
+mod environment;
 mod error_code;
-mod event_dispatch;
 mod event_log;
-mod forced_stop;
-mod framing;
+mod fencing;
 mod handlers;
 mod integrity;
 mod io_gate;
 pub mod local_disk;
-mod notify_handlers;
+mod net_config;
 mod options;
-mod paths;
 mod persisted_config;
-mod queries;
 mod read_fast_path;
-mod reattach;
 mod replicator;
-mod requests;
-mod resize;
+mod reply;
 mod resource;
 mod resync_after;
 mod revocation;
 mod rollback_detection;
-mod sealing;
 pub mod show;
 mod sockets;
 mod stale_peer_markers;
-mod status;
+mod state_machine;
+mod status_log;
 mod suspensions;
 mod sync_progress;
-mod teardown;
-mod truncation;
+mod timeouts;
+mod violations;
+mod volume;
+mod waiters;
 
 pub use config_journal::{ConfigDelta, ConfigJournal};
 pub use divergence::DivergenceError;
 pub use event_log::EventLog;
+pub use handlers::HandlerFn;
 pub use integrity::{IntegrityError, PoolUser};
 pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
-pub use replicator::{HandlerFn, Replicator, RestoreFailure};
+pub use replicator::{Replicator, RestoreFailure};
 pub use replicator_peer::RoleRecovery;
 pub use revocation::RevocationError;
 pub use rollback_detection::{REVISIONS_DIRECTORY, recorded_revision};

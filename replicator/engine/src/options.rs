@@ -1,24 +1,21 @@
-//! Translates options for the state machine, and changes them at run time.
+//! Checks drbd.conf's options, and translates them for the state machine.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use replicator_conf::HostAddress;
 use replicator_conf::options::{
     DiskOptions, Fencing, NetOptions, OnCongestion, OnNoDataAccessible, OptionSpec, Protocol,
     ResourceOptions, ignored_reason,
 };
-use replicator_conf::request::{OptionChanges, ReplicatorRequest};
+use replicator_conf::request::ReplicatorRequest;
 use replicator_peer::epochs::WriteOrdering;
 use replicator_peer::state_rules::{FencingPolicy, StateRules};
 use replicator_peer::{CongestionPolicy, VolumeConfig};
+use replicator_wire::Algorithm;
 use replicator_wire::auth::SharedSecret;
-use replicator_wire::{Algorithm, DataPacket};
 
-use crate::disk_watch::DiskPolicy;
-use crate::engine::ReplicationEngine;
 use crate::error_code;
-use crate::requests::{RequestRefusal, socket_address};
-use crate::resource::EngineResource;
+use crate::reply::RequestRefusal;
 
 /// Builds the state machine's configuration for a volume.
 pub(crate) fn volume_config(
@@ -78,7 +75,7 @@ pub(crate) fn volume_config(
     }
 }
 
-fn write_ordering_name(ordering: WriteOrdering) -> &'static str {
+pub(crate) fn write_ordering_name(ordering: WriteOrdering) -> &'static str {
     match ordering {
         WriteOrdering::Flush => "flush",
         WriteOrdering::Drain => "drain",
@@ -126,7 +123,7 @@ pub(crate) fn check_algorithms(new: &NetOptions, old: &NetOptions) -> Result<(),
 
 /// Returns `request` with any unimplemented `verify-alg` or `csums-alg` removed. Older releases accepted such digests and still
 /// replicated.
-pub(crate) fn without_unknown_digests(request: &ReplicatorRequest) -> ReplicatorRequest {
+pub(crate) fn migrate_unknown_digests(request: &ReplicatorRequest) -> ReplicatorRequest {
     let mut request = request.clone();
     if let ReplicatorRequest::Connect { resource, options, .. } = &mut request {
         for name in [&mut options.verify_alg, &mut options.csums_alg] {
@@ -141,7 +138,7 @@ pub(crate) fn without_unknown_digests(request: &ReplicatorRequest) -> Replicator
 }
 
 /// How long the peer may leave requests unanswered: `ko-count` multiplied by `timeout`.
-fn request_timeout(net: &NetOptions) -> Option<Duration> {
+pub(crate) fn request_timeout(net: &NetOptions) -> Option<Duration> {
     let tenths = u64::from(net.timeout_tenths) * u64::from(net.ko_count);
     (tenths > 0).then(|| Duration::from_millis(tenths * 100))
 }
@@ -158,194 +155,36 @@ fn congestion(net: &NetOptions) -> Option<CongestionPolicy> {
     Some(CongestionPolicy { bytes: sectors * 512, extents, disconnects })
 }
 
-fn invalid_option(reason: impl std::fmt::Display) -> RequestRefusal {
+pub(crate) fn invalid_option(reason: impl std::fmt::Display) -> RequestRefusal {
     RequestRefusal::new(error_code::INVALID_REQUEST, reason.to_string())
 }
 
-impl ReplicationEngine {
+/// The options that have already been logged as having no effect.
+#[derive(Default)]
+pub(crate) struct IneffectiveOptions(BTreeSet<(String, &'static str)>);
+
+impl IneffectiveOptions {
     /// Logs once for each configured option that has no effect.
-    pub fn log_ineffective_options(&mut self, object: &str, set: Vec<(&'static OptionSpec, String)>) {
+    pub fn log(&mut self, object: &str, set: Vec<(&'static OptionSpec, String)>) {
         for (option, value) in set {
             if let Some(reason) = ignored_reason(option)
-                && self.logged_ineffective_options.insert((object.to_owned(), option.name))
+                && self.0.insert((object.to_owned(), option.name))
             {
                 tracing::info!(%object, option = %option.name, %value, %reason, "option has no effect");
             }
-        }
-    }
-
-    /// Applies new disk options to a volume.
-    pub fn configure(&mut self, minor: u32, options: &DiskOptions) -> Result<(u32, u16), RequestRefusal> {
-        let (key, number) = self.find_minor(minor)?;
-        if let Some(resource) = self.resources.get_mut(key as usize) {
-            if let Some(volume) = resource.volumes.get_mut(&number) {
-                volume.options = options.clone();
-                for disk in volume.disk.iter() {
-                    disk.configure(DiskPolicy::of(options));
-                }
-            }
-            resource.configure();
-        }
-
-        self.log_ineffective_options(
-            &format!("block drbd{minor}"),
-            options.differences_from(&DiskOptions::default()),
-        );
-
-        self.needs_resync_order_check = true;
-        if options.resync_after.is_some() {
-            self.resync_order.enable();
-        }
-        self.resources_to_poll.push(key);
-
-        Ok((key, number))
-    }
-
-    pub fn change_disk_options(&mut self, minor: u32, changes: &OptionChanges) -> Result<(), RequestRefusal> {
-        let (key, number) = self.find_minor(minor)?;
-        let volume = self.resources.get(key as usize).and_then(|r| r.volumes.get(&number));
-        let volume = volume.ok_or_else(RequestRefusal::unknown_minor)?;
-        if volume.disk.is_none() {
-            return Err(RequestRefusal::new(
-                error_code::NO_DISK,
-                "Device does not have a disk-config".into(),
-            )
-            .at(minor));
-        }
-
-        let mut options = volume.options.clone();
-        options.apply(changes).map_err(|e| invalid_option(e).at(minor))?;
-
-        if options.al_extents != volume.options.al_extents {
-            tracing::warn!(minor, al_extents = %options.al_extents, "the new al-extents takes effect at the next attach");
-        }
-
-        let is_guarded =
-            |engine: &ReplicationEngine| engine.resources.get(key as usize).is_some_and(|r| r.is_guarded());
-        let before = is_guarded(self);
-        self.configure(minor, &options)?;
-
-        if is_guarded(self) != before {
-            self.apply_guard(key);
-        }
-        Ok(())
-    }
-
-    pub fn change_resource_options(
-        &mut self,
-        name: &str,
-        changes: &OptionChanges,
-    ) -> Result<(), RequestRefusal> {
-        let key = self.find(name)?;
-        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;
-        let old_mask = resource.options.cpu_mask.clone();
-        resource.options.apply(changes).map_err(invalid_option)?;
-        resource.configure();
-
-        if resource.options.cpu_mask != old_mask {
-            tracing::warn!(resource = name, "the new cpu-mask takes effect after `plinth restart`");
-        }
-
-        let set = resource.options.differences_from(&ResourceOptions::default());
-        self.log_ineffective_options(&format!("drbd {name}"), set);
-        Ok(())
-    }
-
-    /// Changes a connection's options, and notifies the peer if it is connected.
-    pub fn change_net_options(
-        &mut self,
-        local: &HostAddress,
-        peer: &HostAddress,
-        changes: &OptionChanges,
-    ) -> Result<(), RequestRefusal> {
-        let key = self.find_connection((socket_address(local)?, socket_address(peer)?))?;
-        let now = self.now;
-        let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::unknown_minor)?;
-        let Some(connection) = &mut resource.connection else { return Err(RequestRefusal::unknown_minor()) };
-        let mut options = connection.options.clone();
-
-        options.apply(changes).map_err(invalid_option)?;
-        check_protocol(&options)?;
-        check_algorithms(&options, &connection.options)?;
-
-        let old = std::mem::replace(&mut connection.options, options);
-        let is_connected = connection.established_link().is_some();
-        let fixed = |o: &NetOptions| (o.data_integrity_alg.clone(), o.cram_hmac_alg.clone());
-        if is_connected && fixed(&old) != fixed(&connection.options) {
-            connection.options = old;
-            let message = "cannot change data-integrity-alg or cram-hmac-alg while connected: they are negotiated in the handshake; \
-                     disconnect first";
-            return Err(RequestRefusal::new(error_code::INVALID_REQUEST, message.into()));
-        }
-
-        connection.update_dual_primary_grant(now, changes);
-        let settings = connection.settings()?;
-        let param = connection.sync_param()?;
-        let name = format!("drbd {}", resource.name);
-        let set = connection.options.differences_from(&NetOptions::default());
-
-        resource.configure();
-        self.log_ineffective_options(&name, set);
-
-        if is_connected {
-            self.send_data_packet(
-                key,
-                0,
-                &DataPacket::ProtocolUpdate(Box::new(settings)),
-                block::Bufs::new(),
-            );
-
-            self.send_data_packet(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
-            self.update_negotiated_params(key);
-        }
-
-        self.update_io_gates(key);
-        self.persist_dual_primary_grant(key);
-        Ok(())
-    }
-
-    /// Updates the negotiated parameters from the current options.
-    pub fn update_negotiated_params(&mut self, key: u32) {
-        let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let Some(connection) = &resource.connection else { return };
-        let protocol = connection.protocol();
-        let policies = connection.policies();
-        let two_primaries = connection.options.allow_two_primaries;
-        let algorithm = |name: &str| Algorithm::from_name(name);
-        let csums = algorithm(&connection.options.csums_alg);
-
-        let verify = algorithm(&connection.options.verify_alg);
-        resource.state_machine.update_negotiated_params(protocol, two_primaries, policies, (csums, verify));
-    }
-}
-
-impl EngineResource {
-    /// Passes all options to the state machine.
-    pub fn configure(&mut self) {
-        let guarded = self.is_guarded();
-        let net = self.connection.as_ref().map(|c| &c.options);
-        self.state_machine.set_peer_request_timeout(net.and_then(request_timeout));
-
-        for volume in self.volumes.values_mut() {
-            let mut config = volume_config(volume.number, &volume.options, &self.options, net);
-            if guarded {
-                // Override drbd.conf. Otherwise, both nodes would continue and their data would diverge.
-                config.rules.fencing = FencingPolicy::ResourceAndStonith;
-            }
-
-            volume.write_ordering = write_ordering_name(config.ordering);
-            self.state_machine.configure(config);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use replicator_conf::TransportFamily;
     use replicator_conf::options::{OptionKind, OptionSection};
+    use replicator_conf::{HostAddress, TransportFamily};
 
     use super::*;
-    use crate::connection::PeerConnection;
+    use crate::disk::DiskPolicy;
+    use crate::net_config::NetConfig;
+    use crate::reply::socket_address;
 
     /// Everything that the engine derives from these settings.
     fn effect(settings: &[(&str, &str)]) -> String {
@@ -356,8 +195,7 @@ mod tests {
 
         let address = HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port: 1 };
         let socket = socket_address(&address).unwrap();
-        let connection =
-            PeerConnection::new((address.clone(), address), (socket, socket), net.clone(), false);
+        let connection = NetConfig::new((address.clone(), address), (socket, socket), net.clone(), false);
         let config = connection.config().unwrap();
         let secret =
             config.secret.as_ref().map(|secret| Ok(secret) == SharedSecret::new("md5", "a").as_ref());

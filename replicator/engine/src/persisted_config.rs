@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use state::{StateError, Stored};
 use std::collections::BTreeMap;
 use std::iter;
+use std::time::Duration;
 
-use crate::auto_promote::AutoPromoteState;
 use crate::dual_primary_grant::{DualPrimaryGrant, is_temporary_grant};
 use crate::suspensions::Suspensions;
 
@@ -33,6 +33,22 @@ pub struct PersistedConfig {
     /// The resources with `auto-promote yes`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub auto_promote: BTreeMap<String, AutoPromoteState>,
+}
+
+/// The persisted `auto-promote` state of a resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AutoPromoteState {
+    /// `auto-promote-timeout`, in tenths of a second.
+    pub timeout_tenths: u32,
+    /// A write has promoted the resource, so it is demoted once it is idle.
+    pub is_promoted: bool,
+}
+
+impl AutoPromoteState {
+    /// How long a request waits for the peer to be demoted.
+    pub fn timeout(self) -> Duration {
+        Duration::from_millis(u64::from(self.timeout_tenths) * 100)
+    }
 }
 
 /// The contents of the state file.
@@ -73,17 +89,9 @@ impl PersistedConfig {
     /// The file in which a daemon saves its configuration for the next one. It does not survive a reboot.
     pub const FILE: &str = "/run/plinth/replicas.json";
 
-    /// Loads the previous daemon's configuration.
-    ///
-    /// # Errors
-    /// The state cannot be read.
-    pub fn load(root: &Root) -> Result<Option<PersistedConfig>, StateError> {
-        let Some(StateFileContents { mut config }) = state::read(&root.join(PersistedConfig::FILE))? else {
-            return Ok(None);
-        };
-
-        crate::config_journal::replay(root, &mut config)?;
-        Ok(Some(config))
+    /// Reads the main file, without the journal.
+    pub(crate) fn read_main_file(root: &Root) -> Result<Option<PersistedConfig>, StateError> {
+        Ok(state::read(&root.join(PersistedConfig::FILE))?.map(|StateFileContents { config }| config))
     }
 
     /// Saves the configuration for the next daemon.

@@ -7,18 +7,14 @@ use std::sync::{Arc, Mutex};
 use base::lock;
 use replicator_wire::{ConnectionState as Conn, ReplicaState};
 
-use crate::disk_watch::DiskPolicy;
-use crate::engine::ReplicationEngine;
-use crate::engines::EngineRef;
-
 /// A device's position in the resync order, and its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ResyncOrderEntry {
-    resource: u32,
-    volume: u16,
+pub(crate) struct ResyncOrderEntry {
+    pub resource: u32,
+    pub volume: u16,
     /// The minor of the device that must resync before this one.
-    after: Option<u32>,
-    state: ReplicaState,
+    pub after: Option<u32>,
+    pub state: ReplicaState,
 }
 
 impl ResyncOrderEntry {
@@ -31,19 +27,22 @@ impl ResyncOrderEntry {
 
 type Entries = BTreeMap<u32, ResyncOrderEntry>;
 
+/// Makes an engine check its devices again. It does not block.
+type Recheck = Box<dyn Fn() + Send>;
+
 /// The devices of all engines, because a device may wait for one on another thread.
 #[derive(Default)]
 pub(crate) struct ResyncOrder {
     /// At least one device has used `resync-after`.
     is_used: AtomicBool,
-    engines: Mutex<Vec<(EngineRef, Entries)>>,
+    engines: Mutex<Vec<(Recheck, Entries)>>,
 }
 
 impl ResyncOrder {
-    pub fn join(self: Arc<Self>, engine: EngineRef) -> ResyncOrderMember {
+    pub fn join(self: Arc<Self>, recheck: Recheck) -> ResyncOrderMember {
         let mut engines = lock(&self.engines);
         let index = engines.len();
-        engines.push((engine, Entries::new()));
+        engines.push((recheck, Entries::new()));
         drop(engines);
 
         ResyncOrderMember { order: self, index }
@@ -61,6 +60,21 @@ impl ResyncOrderMember {
         self.order.is_used.store(true, Ordering::Release);
     }
 
+    pub fn is_used(&self) -> bool {
+        self.order.is_used.load(Ordering::Acquire)
+    }
+
+    /// Publishes this engine's devices, and returns those whose `paused_after` must be inverted.
+    pub fn devices_to_toggle(&self, own: &Entries) -> Vec<ResyncOrderEntry> {
+        let all = self.publish(own);
+        let must_toggle = |(minor, entry): &(&u32, &ResyncOrderEntry)| {
+            let waits = entry.after.is_some() && is_blocked_by_predecessor(&all, **minor);
+            waits != entry.state.paused_after
+        };
+
+        own.iter().filter(must_toggle).map(|(_, entry)| *entry).collect()
+    }
+
     /// Replaces this engine's entries, and returns those of all engines. After a change, the other engines check their devices again.
     fn publish(&self, own: &Entries) -> Entries {
         let mut engines = lock(&self.order.engines);
@@ -68,8 +82,8 @@ impl ResyncOrderMember {
         if engines[self.index].1 != *own {
             engines[self.index].1.clone_from(own);
 
-            for (_, (other, _)) in engines.iter().enumerate().filter(|(index, _)| *index != self.index) {
-                other.post_unbounded(ReplicationEngine::order_resyncs);
+            for (_, (recheck, _)) in engines.iter().enumerate().filter(|(index, _)| *index != self.index) {
+                recheck();
             }
         }
 
@@ -85,34 +99,6 @@ fn is_blocked_by_predecessor(entries: &BTreeMap<u32, ResyncOrderEntry>, minor: u
     // In a cycle every device would wait forever, so none waits.
     !chain.contains(&minor)
         && chain.iter().filter_map(|minor| entries.get(minor)).any(ResyncOrderEntry::blocks_successors)
-}
-
-impl ReplicationEngine {
-    /// Pauses or resumes each resync according to the order.
-    pub fn order_resyncs(&mut self) {
-        if !self.resync_order.order.is_used.load(Ordering::Acquire) {
-            return;
-        }
-
-        let mut entries = BTreeMap::new();
-        for (resource, r) in &self.resources {
-            for (&volume, v) in &r.volumes {
-                let Some(state) = r.state_machine.state(volume) else { continue };
-                let after = DiskPolicy::of(&v.options).resync_after;
-                entries.insert(v.minor, ResyncOrderEntry { resource: resource as u32, volume, after, state });
-            }
-        }
-
-        let all = self.resync_order.publish(&entries);
-        for (&minor, entry) in &entries {
-            let waits = entry.after.is_some() && is_blocked_by_predecessor(&all, minor);
-            if waits != entry.state.paused_after {
-                self.with_state_machine(entry.resource, |m, cx| {
-                    m.set_resync_after_paused(cx, entry.volume, waits);
-                });
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use state::Stored;
 
 use crate::error_code;
-use crate::requests::RequestRefusal;
+use crate::reply::RequestRefusal;
 
 /// How long the background thread collects revisions before it records them.
 const BATCH_DELAY: Duration = Duration::from_millis(500);

@@ -13,16 +13,12 @@ use std::time::{Duration, Instant};
 use base::shell_command;
 use replicator_wire::{DiskState, ReplicaState};
 
-use crate::engine::ReplicationEngine;
-use crate::engines::EngineRef;
-use crate::replicator::{ENGINE_CALL_TIMEOUT, Replicator};
-
 const SUFFIX: &str = ".stale-peer-v1";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// After this time, a write is reported as a problem.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-type FileNames = BTreeSet<String>;
+pub(crate) type FileNames = BTreeSet<String>;
 
 #[derive(Default)]
 pub(crate) struct StalePeerMarkers {
@@ -66,6 +62,33 @@ fn write_markers(directory: &Path, stale: &FileNames, own: &FileNames) -> io::Re
 }
 
 impl StalePeerMarkers {
+    /// Reads the markers and starts the writer's thread, which passes each result to `on_written`.
+    pub fn start(
+        directory: PathBuf,
+        on_written: impl Fn(FileNames, Option<io::Error>) + Send + 'static,
+    ) -> io::Result<StalePeerMarkers> {
+        let (writer, requests) = sync_channel::<[FileNames; 2]>(1);
+        let markers = StalePeerMarkers {
+            stale: read_markers(&directory)?,
+            directory: directory.clone(),
+            writer: Some(writer),
+            ..StalePeerMarkers::default()
+        };
+
+        task::detach("replica-markers", move || {
+            for [stale, own] in requests {
+                let error = write_markers(&directory, &stale, &own).err();
+                let has_failed = error.is_some();
+                on_written(stale, error);
+                if has_failed {
+                    std::thread::sleep(RETRY_DELAY);
+                }
+            }
+        })?;
+
+        Ok(markers)
+    }
+
     /// Returns whether the peer of a new device is stale. `is_stale` is what the previous daemon has left in /run.
     pub fn restore(&mut self, minor: u32, (resource, volume): (&str, u16), is_stale: bool) -> bool {
         let name = format!("{}-{volume}{SUFFIX}", resource.replace('%', "%25").replace('/', "%2f"));
@@ -101,7 +124,7 @@ impl StalePeerMarkers {
         self.error.or(is_hung.then_some(io::ErrorKind::TimedOut))
     }
 
-    fn describe_failure(&self) -> Option<String> {
+    pub fn describe_failure(&self) -> Option<String> {
         let error = self.failure()?;
         let directory = self.directory.display();
         let waiting = String::from_iter(self.unsaved.keys().map(|minor| {
@@ -120,124 +143,60 @@ impl StalePeerMarkers {
     pub fn delay_superblock(&mut self, minor: u32, number: u64) -> bool {
         self.unsaved.get_mut(&minor).map(|delayed| *delayed = Some(number)).is_some()
     }
-}
 
-impl ReplicationEngine {
-    fn handle_markers_written(&mut self, written: &FileNames, error: Option<io::Error>) {
-        self.refresh_now();
-        let markers = &mut self.stale_peers;
-        if let Some(error) = error.as_ref().filter(|_| markers.error.is_none()) {
-            tracing::error!(directory = %markers.directory.display(), %error, "cannot record which peers have older data; retrying");
+    /// Handles the writer's result. Returns the minors that are waiting, for [`StalePeerMarkers::release_superblock`].
+    pub fn handle_written(&mut self, written: &FileNames, error: Option<io::Error>) -> Vec<u32> {
+        if let Some(error) = error.as_ref().filter(|_| self.error.is_none()) {
+            tracing::error!(directory = %self.directory.display(), %error, "cannot record which peers have older data; retrying");
         }
 
-        markers.writing_since = None;
-        markers.error = error.map(|error| error.kind());
-
-        if markers.error.is_some() || !markers.stale.intersection(&markers.own).eq(written) {
-            markers.write();
+        self.writing_since = None;
+        self.error = error.map(|error| error.kind());
+        if self.error.is_some() || !self.stale.intersection(&self.own).eq(written) {
+            self.write();
         }
 
-        for minor in Vec::from_iter(markers.unsaved.keys().copied()) {
-            let markers = &self.stale_peers;
-            let name = markers.names.get(&minor).filter(|name| markers.stale.contains(*name));
-            if name.is_none_or(|name| markers.error.is_none() && written.contains(name)) {
-                self.stop_waiting_for_marker(minor);
-            } else if self
-                .state_of_minor(minor)
-                .is_some_and(|state| matches!(state.disk, DiskState::Failed | DiskState::Diskless))
-            {
-                let delayed = self.stale_peers.unsaved.insert(minor, None);
-                self.complete_delayed_superblock(minor, delayed.flatten());
-            }
+        self.unsaved.keys().copied().collect()
+    }
+
+    /// Returns the delayed superblock write of a waiting minor if it may complete: the marker is among those `written` or is no longer
+    /// needed, or the device is losing its disk.
+    pub fn release_superblock(
+        &mut self,
+        minor: u32,
+        written: &FileNames,
+        disk: Option<DiskState>,
+    ) -> Option<u64> {
+        if self.stale_name(minor).is_none_or(|name| self.error.is_none() && written.contains(name)) {
+            self.stop_waiting(minor)
+        } else if matches!(disk, Some(DiskState::Failed | DiskState::Diskless)) {
+            self.unsaved.insert(minor, None).flatten()
+        } else {
+            None
         }
     }
 
-    pub fn state_of_minor(&self, minor: u32) -> Option<ReplicaState> {
-        let (key, volume) = self.find_minor(minor).ok()?;
-        self.resources.get(key as usize)?.state_machine.state(volume)
+    /// Whether a device is waiting for a marker that cannot be written.
+    pub fn is_blocked_by_failure(&self, minor: u32) -> bool {
+        self.failure().is_some() && self.unsaved.contains_key(&minor)
+    }
+
+    /// Returns the device's delayed superblock write, which the caller must complete.
+    pub fn stop_waiting(&mut self, minor: u32) -> Option<u64> {
+        self.unsaved.remove(&minor).flatten()
+    }
+
+    fn stale_name(&self, minor: u32) -> Option<&String> {
+        self.names.get(&minor).filter(|name| self.stale.contains(*name))
     }
 
     /// What to do if the device's disk is missing, and the connected peer's data is older.
-    pub fn describe_missing_newer_disk(&self, minor: u32) -> Option<String> {
-        self.stale_peers.names.get(&minor).filter(|name| self.stale_peers.stale.contains(*name))?;
-        let state = self.state_of_minor(minor)?;
+    pub fn describe_missing_newer_disk(&self, minor: u32, state: &ReplicaState) -> Option<String> {
+        self.stale_name(minor)?;
         ((state.disk, state.peer_disk) == (DiskState::Diskless, DiskState::UpToDate)).then(|| {
             format!(
                 "the missing disk of /dev/drbd{minor} has newer data than the peer; run `{}`, or give up that \
                  data with `{}`", shell_command!("drbdadm attach minor-{}", minor), shell_command!("drbdadm primary --force minor-{}", minor))
         })
-    }
-
-    /// Lets a device continue although its marker cannot be written. Returns whether it was waiting for that.
-    pub fn waive_failed_marker(&mut self, minor: u32) -> bool {
-        let is_waiting =
-            self.stale_peers.failure().is_some() && self.stale_peers.unsaved.contains_key(&minor);
-        if is_waiting {
-            tracing::warn!(minor, "continuing without a record that the peer has older data");
-            self.stop_waiting_for_marker(minor);
-        }
-        is_waiting
-    }
-
-    fn stop_waiting_for_marker(&mut self, minor: u32) {
-        let delayed = self.stale_peers.unsaved.remove(&minor);
-        self.complete_delayed_superblock(minor, delayed.flatten());
-    }
-
-    fn complete_delayed_superblock(&mut self, minor: u32, delayed: Option<u64>) {
-        if let (Some(number), Ok((key, volume))) = (delayed, self.find_minor(minor)) {
-            self.with_state_machine(key, |m, cx| m.superblock_saved(cx, volume, number, true));
-        }
-    }
-}
-
-fn start_writer(engine: &EngineRef, directory: PathBuf) -> io::Result<()> {
-    let stale = read_markers(&directory)?;
-    let engine = engine.clone();
-    let (writer, requests) = sync_channel::<[FileNames; 2]>(1);
-
-    let markers = StalePeerMarkers {
-        directory: directory.clone(),
-        writer: Some(writer),
-        stale,
-        ..StalePeerMarkers::default()
-    };
-
-    engine.post_unbounded(move |engine| engine.stale_peers = markers);
-    task::detach("replica-markers", move || {
-        for [stale, own] in requests {
-            let error = write_markers(&directory, &stale, &own).err();
-            let has_failed = error.is_some();
-            engine.post_unbounded(move |engine| engine.handle_markers_written(&stale, error));
-
-            if has_failed {
-                std::thread::sleep(RETRY_DELAY);
-            }
-        }
-    })
-}
-
-impl Replicator {
-    pub(crate) fn start_stale_peer_markers(&self, directory: PathBuf) -> io::Result<()> {
-        self.engines.set_up(move |engine| start_writer(engine, directory.clone()))
-    }
-
-    /// The problems with peers that have older data, each with its remedy.
-    pub fn stale_peer_problems(&self) -> Vec<String> {
-        let describe = |engine: &mut ReplicationEngine| {
-            let missing = engine
-                .stale_peers
-                .names
-                .keys()
-                .filter_map(|minor| engine.describe_missing_newer_disk(*minor));
-            missing.chain(engine.stale_peers.describe_failure()).collect::<Vec<_>>()
-        };
-
-        self.engines
-            .all()
-            .iter()
-            .flat_map(|engine| engine.call(ENGINE_CALL_TIMEOUT, describe))
-            .flatten()
-            .collect()
     }
 }

@@ -10,23 +10,15 @@
 use std::time::Duration;
 
 use base::Mono;
-use replicator_conf::request::DeviceAction;
+use replicator_api as api;
 use serde::{Deserialize, Serialize};
-
-use crate::admin_actions::AwaitedResult;
-use crate::api;
-use crate::engine::ReplicationEngine;
-use crate::error_code;
-use crate::event_log::unix_us;
-use crate::requests::{RequestOutcome, RequestRefusal, ok};
-use crate::show::format_local_time;
 
 /// The timeout of a suspension. A snapshot takes a second or two, and an iSCSI initiator times out a request after 30 seconds.
 pub const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long an expired suspension is remembered, because its caller may still resume.
 const EXPIRED_RETENTION: Duration = Duration::from_secs(600);
 /// Maximum number of suspensions per device.
-const SUSPENSIONS_MAX: usize = 32;
+pub(crate) const SUSPENSIONS_MAX: usize = 32;
 /// Maximum number of processes recorded for a caller.
 const RELATED_PROCESSES_MAX: usize = 32;
 /// Maximum recorded length of a command line.
@@ -46,7 +38,7 @@ struct ProcessIdentity {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallingProcess {
     command: String,
-    pid: i32,
+    pub(crate) pid: i32,
     /// The process and its ancestors, up to init.
     #[serde(rename = "kin")]
     ancestry: Vec<ProcessIdentity>,
@@ -131,7 +123,7 @@ impl Suspension {
     }
 
     /// The suspension as shown in the status.
-    fn view(&self) -> api::SuspensionStatus {
+    pub(crate) fn view(&self) -> api::SuspensionStatus {
         api::SuspensionStatus {
             command: self.by.command.clone(),
             pid: self.by.pid,
@@ -165,7 +157,7 @@ impl Suspensions {
     }
 
     /// Adds a suspension. Returns false if there are too many.
-    fn add(&mut self, now: Mono, at: u64, by: CallingProcess) -> bool {
+    pub(crate) fn add(&mut self, now: Mono, at: u64, by: CallingProcess) -> bool {
         self.prune_expired(now);
         if self.0.len() >= SUSPENSIONS_MAX {
             let Some(old) = self.0.iter().position(|suspension| suspension.stage != SuspensionStage::Active)
@@ -195,7 +187,7 @@ impl Suspensions {
     }
 
     /// Expires the suspensions that are due, and returns them.
-    fn expire_due(&mut self, now: Mono) -> Vec<Suspension> {
+    pub(crate) fn expire_due(&mut self, now: Mono) -> Vec<Suspension> {
         let due = self
             .0
             .iter_mut()
@@ -212,14 +204,14 @@ impl Suspensions {
         ended
     }
 
-    fn next_deadline(&self) -> Mono {
+    pub(crate) fn next_deadline(&self) -> Mono {
         let active = self.0.iter().filter(|suspension| suspension.stage == SuspensionStage::Active);
         active.map(Suspension::until).min().unwrap_or(Mono::NEVER)
     }
 
     /// Removes the suspension that belongs to the caller `by`. If a suspension that may belong to this caller was interrupted (it
     /// expired, and I/O resumed), returns that suspension.
-    fn resume(&mut self, now: Mono, by: &CallingProcess) -> Option<Suspension> {
+    pub(crate) fn resume(&mut self, now: Mono, by: &CallingProcess) -> Option<Suspension> {
         self.prune_expired(now);
         let nearest = self.0.iter().map(|suspension| suspension.by.shared_ancestor_count(by)).max()?;
         let mut candidates =
@@ -240,162 +232,6 @@ impl Suspensions {
     pub(crate) fn view(&self) -> Vec<api::SuspensionStatus> {
         let active = self.0.iter().filter(|suspension| suspension.stage == SuspensionStage::Active);
         active.map(Suspension::view).collect()
-    }
-}
-
-impl ReplicationEngine {
-    /// Suspends a device's I/O on behalf of `by`.
-    pub fn suspend(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
-        self.refresh_now();
-        let (key, number) = self.find_minor(minor)?;
-        if self.is_awaited(key, AwaitedResult::AdminAction(number)) {
-            return Ok(RequestOutcome::Retry);
-        }
-
-        let now = self.now;
-        let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::unknown_minor()) };
-        let was_suspended = volume.suspensions.is_io_suspended();
-
-        if !volume.suspensions.add(now, unix_us() / 1_000_000, by.clone()) {
-            let message =
-                format!("I/O is already suspended by {SUSPENSIONS_MAX} callers; run resume-io first");
-            return Err(RequestRefusal::new(error_code::INVALID_REQUEST, message).at(minor));
-        }
-
-        if let Some(suspension) = volume.suspensions.view().last() {
-            tracing::info!(minor, caller = %suspension, timeout_seconds = SUSPENSION_TIMEOUT.as_secs(), "suspending I/O");
-        }
-
-        self.persist_suspensions(key, number);
-        if was_suspended {
-            Ok(RequestOutcome::Done(ok(String::new())))
-        } else {
-            self.run_device_action(minor, &DeviceAction::SuspendIo)
-        }
-    }
-
-    /// Ends the suspension of `by`. If it was the last one, I/O resumes, even if I/O was also suspended for another reason.
-    pub fn resume(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
-        self.refresh_now();
-        let (key, number) = self.find_minor(minor)?;
-
-        // The end of a snapshot's suspension is not consent.
-        if self.volume(key, number).is_some_and(|volume| !volume.suspensions.is_io_suspended())
-            && self.waive_failed_marker(minor)
-        {
-            // A suspension for fencing needs a command of its own.
-            return Ok(RequestOutcome::Done(ok(String::new())));
-        }
-
-        if self.is_awaited(key, AwaitedResult::AdminAction(number)) {
-            return Ok(RequestOutcome::Retry);
-        }
-
-        // First expire whatever is due.
-        self.expire_suspensions(key);
-        let now = self.now;
-        let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::unknown_minor()) };
-        let was_active = volume.suspensions.is_io_suspended();
-        let interrupted = volume.suspensions.resume(now, by);
-        let active = volume.suspensions.is_io_suspended();
-
-        self.persist_suspensions(key, number);
-        let outcome = if active {
-            tracing::info!(minor, pid = by.pid, "resume-io received; I/O stays suspended for other callers");
-            Ok(RequestOutcome::Done(ok(String::new())))
-        } else if was_active || interrupted.is_none() {
-            self.run_device_action(minor, &DeviceAction::ResumeIo)
-        } else {
-            Ok(RequestOutcome::Done(ok(String::new())))
-        };
-
-        let Some(interrupted) = interrupted else { return outcome };
-        let state =
-            self.resources.get(key as usize).and_then(|resource| resource.state_machine.state(number));
-        let note = match state {
-            Some(state) if state.suspended_fencing || state.suspended_no_data => {
-                "; I/O is now suspended waiting for the peer or its data: run `resume-io` again to override that"
-            }
-            _ => "",
-        };
-
-        let message = format!(
-            "the suspension by {} expired {} s after {}, and I/O resumed, so a snapshot taken for it is not a point-in-time image{note}",
-            interrupted.view(),
-            SUSPENSION_TIMEOUT.as_secs(),
-            format_local_time(interrupted.at)
-        );
-
-        Err(RequestRefusal::new(error_code::INVALID_REQUEST, message).at(minor))
-    }
-
-    /// Expires suspensions whose callers have not resumed, and returns the next expiry time.
-    pub fn expire_suspensions(&mut self, key: u32) -> Mono {
-        let now = self.now;
-        let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
-        let mut ended = Vec::new();
-
-        for volume in resource.volumes.values_mut().filter(|volume| volume.suspensions.next_deadline() <= now)
-        {
-            let expired = volume.suspensions.expire_due(now);
-            let note = if volume.suspensions.is_io_suspended() {
-                "I/O stays suspended for other callers"
-            } else {
-                "I/O resumes"
-            };
-
-            for suspension in expired {
-                tracing::error!(
-                    minor = volume.minor, caller = %suspension.view(), since = %format_local_time(suspension.at),
-                    timeout_seconds = SUSPENSION_TIMEOUT.as_secs(), outcome = note,
-                    "suspend-io expired without resume-io"
-                );
-            }
-
-            ended.push((volume.number, volume.suspensions.is_io_suspended()));
-        }
-
-        for (number, active) in ended {
-            self.persist_suspensions(key, number);
-            if !active {
-                self.with_state_machine(key, |m, cx| m.set_user_suspended(cx, number, false));
-            }
-        }
-
-        let volumes = self.resources.get(key as usize).map(|resource| resource.volumes.values());
-        volumes
-            .into_iter()
-            .flatten()
-            .map(|volume| volume.suspensions.next_deadline())
-            .min()
-            .unwrap_or(Mono::NEVER)
-    }
-
-    /// Restores the suspensions that the previous daemon process persisted for a device that has now been recreated.
-    pub fn restore_suspensions(&mut self, key: u32, number: u16) {
-        let Some(minor) = self.volume(key, number).map(|volume| volume.minor) else { return };
-        let Some(before) = self.persisted_config().suspensions.get(&minor).cloned() else { return };
-
-        if let Some(volume) = self.volume(key, number) {
-            volume.suspensions = before;
-        }
-
-        self.expire_suspensions(key);
-        if self.volume(key, number).is_some_and(|volume| volume.suspensions.is_io_suspended()) {
-            self.with_state_machine(key, |m, cx| m.set_user_suspended(cx, number, true));
-        }
-    }
-
-    fn persist_suspensions(&self, key: u32, number: u16) {
-        let volume = self.resources.get(key as usize).and_then(|resource| resource.volumes.get(&number));
-        let Some(volume) = volume else { return };
-        let all = &mut self.persisted_config().suspensions;
-
-        if volume.suspensions.is_empty() {
-            all.remove(&volume.minor);
-        } else {
-            all.insert(volume.minor, volume.suspensions.clone());
-        }
     }
 }
 

@@ -6,7 +6,11 @@ use std::sync::Arc;
 
 use base::Mono;
 use block::{BlockDevice, CompletionQueue, Features, Geometry, IoErrorKind, Request};
-use reactor::{DeviceInbox, LocalChannel, ReactorThread, Ring, ServedDevice};
+use reactor::{LocalChannel, ServedDevice};
+
+use crate::environment::Environment;
+use crate::io_gate::GatedVolume;
+use crate::volume::VolumeState;
 
 /// When a promoting device was created. That decides whether an existing block device may continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,23 +34,26 @@ pub(super) enum Stage {
 }
 
 /// The device behind the kernel's block device of a volume with `auto-promote`. Dropping it fences it.
-pub(crate) struct PromotingDevice {
+pub(super) struct PromotingDevice {
     pub id: u32,
-    pub(super) origin: DeviceOrigin,
-    pub(super) served: Arc<ServedDevice>,
+    pub minor: u32,
+    /// The I/O gate of its volume.
+    pub gate: Arc<GatedVolume>,
+    pub origin: DeviceOrigin,
+    pub served: Arc<ServedDevice>,
     port: Rc<LocalChannel>,
     completions: CompletionQueue,
-    pub(super) stage: Stage,
+    pub stage: Stage,
     /// The kernel may have cached data of the volume.
-    pub(super) has_served_data: bool,
+    pub has_served_data: bool,
     /// A write has requested a promotion, and the daemon has not reported the result.
-    pub(super) awaits_promotion: bool,
+    pub awaits_promotion: bool,
     /// The requests that cannot proceed yet, each with its arrival time.
-    pub(super) held: VecDeque<(Request, Mono)>,
+    pub held: VecDeque<(Request, Mono)>,
     /// The number of writes that were passed on.
-    pub(super) writes: u64,
+    pub writes: u64,
     /// Until this time, a read that cannot be served fails without waiting.
-    pub(super) fails_reads_until: Mono,
+    pub fails_reads_until: Mono,
 }
 
 fn writable(features: Features) -> Features {
@@ -54,21 +61,18 @@ fn writable(features: Features) -> Features {
 }
 
 impl PromotingDevice {
-    pub(super) fn new(
-        id: u32,
-        origin: DeviceOrigin,
-        volume: &ServedDevice,
-        reactor: &ReactorThread,
-        (inbox, ring): (&Rc<DeviceInbox>, &Ring),
-    ) -> PromotingDevice {
+    pub fn new(id: u32, origin: DeviceOrigin, volume: &VolumeState, env: &Environment) -> PromotingDevice {
+        let device = &volume.device;
         let served =
-            ServedDevice::new(volume.name(), reactor, volume.geometry(), writable(volume.features()));
+            ServedDevice::new(device.name(), &env.reactor, device.geometry(), writable(device.features()));
         PromotingDevice {
             id,
+            minor: volume.minor,
+            gate: Arc::clone(&volume.gate),
             origin,
-            port: LocalChannel::open(&served, id, inbox, ring),
+            port: LocalChannel::open(&served, id, &env.promoting.inbox, &env.ring),
             served,
-            completions: ring.completions().clone(),
+            completions: env.ring.completions().clone(),
             stage: if origin == DeviceOrigin::Inherited { Stage::Restoring } else { Stage::Serving },
             has_served_data: origin != DeviceOrigin::Secondary,
             awaits_promotion: false,

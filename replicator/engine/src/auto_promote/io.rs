@@ -7,12 +7,16 @@ use base::limits::GATE_WAITING_MAX;
 use block::{BlockDevice as _, IoError, IoErrorKind, Op, Request};
 use replicator_wire::{ConnectionState, DiskState, Role};
 
-use super::device::Stage;
+use super::AutoPromotion;
+use super::device::{PromotingDevice, Stage};
 use crate::cluster::ReplicaEvent;
-use crate::engine::ReplicationEngine;
+use crate::connection::Connection;
+use crate::disk::{DiskIoPurpose, DiskRoute};
+use crate::resource::Context;
+use crate::violations;
 
 /// The interval at which held requests are routed again.
-const HELD_POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(crate) const HELD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After a read has failed, further reads that arrive within this time do not wait. A program that probes the device reads it many
 /// times, and would otherwise wait for each read.
 const PROBE_GAP: Duration = Duration::from_millis(200);
@@ -36,97 +40,89 @@ fn is_write(op: Op) -> bool {
     !matches!(op, Op::Read | Op::Flush | Op::Map)
 }
 
-impl ReplicationEngine {
-    /// Routes the new requests of all promoting devices. Returns whether there were any.
-    pub fn process_promoting_requests(&mut self) -> bool {
-        let mut made_progress = false;
-        loop {
-            let Some((id, request)) = self.promoting.inbox.requests.borrow_mut().pop_front() else {
-                return made_progress;
-            };
+/// A request of the promoting device `id`, which belongs to the volume `number`.
+pub(crate) struct PromotingRequest {
+    pub id: u32,
+    pub number: u16,
+    pub request: Request,
+    pub arrived: Mono,
+}
 
-            made_progress = true;
-            self.route_request(id, request, self.now);
-        }
+fn choose_route(cx: &Context<'_>, number: u16, device: &PromotingDevice, request: &Request) -> Route {
+    let resource = &*cx.resource;
+    let state = resource.state(number);
+
+    // The peer of a guarded resource may continue alone until the cluster has decided otherwise.
+    let is_peer_excluded = || {
+        let is_peer_known =
+            state.connection >= ConnectionState::Connected || state.peer_disk <= DiskState::Outdated;
+        !resource.is_guarded() || is_peer_known && cx.env.has_lease()
+    };
+    let check = || block::check(request, &device.served.geometry(), device.served.features());
+
+    match request.op {
+        _ if device.stage != Stage::Serving => Route::Hold,
+        op if is_write(op) && device.awaits_promotion => Route::Hold,
+        _ if state.role == Role::Primary && device.gate.is_open() => Route::Primary,
+        _ if state.role == Role::Primary => Route::Hold,
+        // The demotion was preceded by a flush, and no write has completed since.
+        Op::Flush => Route::Complete(Ok(())),
+        Op::Map => Route::Complete(Err(IoErrorKind::Unsupported.into())),
+        _ if check().is_err() || request.len == 0 => Route::Complete(check()),
+        Op::Read if resource.machine.is_readable_as_secondary(number) && is_peer_excluded() => Route::Disk,
+        Op::Read => Route::AwaitData,
+        _ => Route::Promote,
+    }
+}
+
+/// Returns the time at which a read stops waiting. A new read also pings the peer, which may have died as primary.
+fn await_data(cx: &mut Context<'_>, connection: &mut Connection, arrived: Mono) -> Mono {
+    if arrived == cx.env.now {
+        connection.ping(cx);
     }
 
-    /// Routes a resource's held requests again, and returns the next deadline.
-    pub fn poll_held_requests(&mut self, key: u32) -> Mono {
-        let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
-        let held: Vec<_> =
-            resource.promoting_devices().map(|d| (d.id, std::mem::take(&mut d.held))).collect();
-        let mut due = Mono::NEVER;
+    let state = cx.env.persisted_config().auto_promote.get(&cx.resource.name).copied();
+    state.map_or(arrived, |state| arrived + state.timeout())
+}
 
-        for (id, requests) in held {
-            for (request, arrived) in requests {
-                self.route_request(id, request, arrived);
-                due = self.now + HELD_POLL_INTERVAL;
-            }
-        }
-        due
-    }
+fn read_as_secondary(cx: &mut Context<'_>, number: u16, id: u32, request: Request) {
+    let Some(mut volume) = violations::report(cx.volume(number)) else {
+        return cx.env.fail(request, IoErrorKind::Gone);
+    };
 
-    /// Completes a read from a secondary's disk. It fails if its device was fenced in the meantime.
-    pub fn complete_secondary_read(&mut self, id: u32, request: Request) {
-        let is_fenced = !self.promoting.volumes.contains_key(&id);
-        let result = if is_fenced { Err(IoErrorKind::Fenced.into()) } else { request.result };
-        self.ring.completions().push(request, result);
-    }
+    volume.volume.counters.read_bytes += request.len;
+    volume.submit_disk_request(DiskIoPurpose::SecondaryRead(id), DiskRoute::Data, request);
+}
 
-    fn choose_route(&self, key: u32, number: u16, request: &Request) -> Option<Route> {
-        let resource = self.resources.get(key as usize)?;
-        let volume = resource.volumes.get(&number)?;
-        let state = resource.state_machine.state(number)?;
-        let device = volume.promoting_device.as_ref()?;
-
-        // The peer of a guarded resource may continue alone until the cluster has decided otherwise.
-        let is_peer_excluded = || {
-            let is_peer_known =
-                state.connection >= ConnectionState::Connected || state.peer_disk <= DiskState::Outdated;
-            !resource.is_guarded() || is_peer_known && self.cluster.has_lease()
-        };
-
-        let check = || block::check(request, &device.served.geometry(), device.served.features());
-        Some(match request.op {
-            _ if device.stage != Stage::Serving => Route::Hold,
-            op if is_write(op) && device.awaits_promotion => Route::Hold,
-            _ if state.role == Role::Primary && volume.volume_gate.is_open() => Route::Primary,
-            _ if state.role == Role::Primary => Route::Hold,
-            // The demotion was preceded by a flush, and no write has completed since.
-            Op::Flush => Route::Complete(Ok(())),
-            Op::Map => Route::Complete(Err(IoErrorKind::Unsupported.into())),
-            _ if check().is_err() || request.len == 0 => Route::Complete(check()),
-            Op::Read if resource.state_machine.is_readable_as_secondary(number) && is_peer_excluded() => {
-                Route::Disk
-            }
-            Op::Read => Route::AwaitData,
-            _ => Route::Promote,
-        })
-    }
-
-    fn route_request(&mut self, id: u32, request: Request, arrived: Mono) {
-        // A pending state change may fence the device.
-        if let Some(&(key, _)) = self.promoting.volumes.get(&id) {
-            self.drain_outputs(key);
+impl AutoPromotion {
+    /// Takes the held requests, to be routed again.
+    pub fn take_held(&mut self) -> Vec<PromotingRequest> {
+        let mut all = Vec::new();
+        for (&number, device) in &mut self.devices {
+            let id = device.id;
+            all.extend(device.held.drain(..).map(|(request, arrived)| PromotingRequest {
+                id,
+                number,
+                request,
+                arrived,
+            }));
         }
 
-        let found = self.promoting.volumes.get(&id).copied();
-        let routed =
-            found.and_then(|(key, number)| Some((key, number, self.choose_route(key, number, &request)?)));
-        let Some((key, number, mut route)) = routed else {
-            return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into()));
+        all
+    }
+
+    /// Routes a request. Execute the state machine's outputs first, because a pending state change may fence the device.
+    pub fn route(&mut self, cx: &mut Context<'_>, connection: &mut Connection, request: PromotingRequest) {
+        let PromotingRequest { id, number, request, arrived } = request;
+        let Some(device) = self.devices.get_mut(&number).filter(|device| device.id == id) else {
+            return cx.env.fail(request, IoErrorKind::Fenced);
         };
 
-        let now = self.now;
-        let read_deadline =
-            if route == Route::AwaitData { self.await_data(key, arrived) } else { Mono::NEVER };
-
-        let Some(device) = self.volume(key, number).and_then(|volume| volume.promoting_device.as_mut())
-        else {
-            return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into()));
-        };
-
-        if route == Route::AwaitData && (now >= read_deadline || now < device.fails_reads_until) {
+        let now = cx.env.now;
+        let mut route = choose_route(cx, number, device, &request);
+        if route == Route::AwaitData
+            && (now >= await_data(cx, connection, arrived) || now < device.fails_reads_until)
+        {
             device.fails_reads_until = now + PROBE_GAP;
             route = Route::Complete(Err(IoErrorKind::Fenced.into()));
         }
@@ -135,37 +131,25 @@ impl ReplicationEngine {
             Route::Primary => {
                 device.has_served_data = true;
                 device.writes += u64::from(is_write(request.op));
-                self.submit_user_request(key, number, request);
+                cx.submit_user_request(number, request);
             }
             Route::Disk => {
                 device.has_served_data = true;
-                self.read_as_secondary((key, number), id, request);
+                read_as_secondary(cx, number, id, request);
             }
-            Route::Complete(result) => self.ring.completions().push(request, result),
+            Route::Complete(result) => cx.env.complete(request, result),
             _ if device.held.len() >= GATE_WAITING_MAX => {
-                self.ring.completions().push(request, Err(IoErrorKind::Frozen.into()));
-                self.fence_promoting_device(key, number, "too many requests are waiting");
+                cx.env.fail(request, IoErrorKind::Frozen);
+                self.fence(cx, number, "too many requests are waiting");
             }
             Route::Hold | Route::AwaitData | Route::Promote => {
                 device.awaits_promotion |= route == Route::Promote;
                 device.held.push_back((request, arrived));
-                self.next_deadline = self.next_deadline.min(now + HELD_POLL_INTERVAL);
-
-                if let Some(resource) = self.resources.get(key as usize).filter(|_| route == Route::Promote) {
-                    self.cluster.report_event(ReplicaEvent::AutoPromote { resource: resource.name.clone() });
+                cx.env.wake_at(now + HELD_POLL_INTERVAL);
+                if route == Route::Promote {
+                    cx.env.report_event(ReplicaEvent::AutoPromote { resource: cx.resource.name.clone() });
                 }
             }
         }
-    }
-
-    /// Returns the time at which a read stops waiting. A new read also pings the peer, which may have died as primary.
-    fn await_data(&mut self, key: u32, arrived: Mono) -> Mono {
-        if arrived == self.now {
-            self.ping(key);
-        }
-
-        let name = self.resources.get(key as usize).map(|resource| &resource.name);
-        let state = name.and_then(|name| self.persisted_config().auto_promote.get(name).copied());
-        state.map_or(arrived, |state| arrived + state.timeout())
     }
 }

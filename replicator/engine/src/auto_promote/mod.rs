@@ -16,45 +16,26 @@ mod device;
 mod io;
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use block::BlockDevice;
-use reactor::DeviceInbox;
+use base::invariant::{Checked, ensure};
+use block::{BlockDevice, Features, Geometry};
 use replicator_conf::AUTO_PROMOTE_TIMEOUT_TENTHS_MAX;
 use replicator_wire::{DiskState, ReplicaState, Role};
-use serde::{Deserialize, Serialize};
 
+use self::device::{PromotingDevice, Stage};
 use crate::cluster::ReplicaEvent;
-use crate::engine::ReplicationEngine;
+use crate::connection::Connection;
 use crate::error_code;
-use crate::replicator::{ENGINE_CALL_TIMEOUT, Replicator};
-use crate::requests::RequestRefusal;
-use crate::resource::{EngineResource, EngineVolume};
-use crate::status::state_of;
+use crate::reply::RequestRefusal;
+use crate::resource::{Context, SharedState};
+
+pub use crate::persisted_config::AutoPromoteState;
 pub use device::DeviceOrigin;
-pub(crate) use device::PromotingDevice;
-use device::Stage;
-
-/// The persisted `auto-promote` state of a resource.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AutoPromoteState {
-    /// `auto-promote-timeout`, in tenths of a second.
-    pub timeout_tenths: u32,
-    /// A write has promoted the resource, so it is demoted once it is idle.
-    pub is_promoted: bool,
-}
-
-impl AutoPromoteState {
-    /// How long a request waits for the peer to be demoted.
-    pub fn timeout(self) -> Duration {
-        Duration::from_millis(u64::from(self.timeout_tenths) * 100)
-    }
-}
+pub(crate) use io::{HELD_POLL_INTERVAL, PromotingRequest};
 
 /// What the daemon needs to know to change a resource's role.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RoleStatus {
     /// The volumes, sorted by number.
     pub volumes: Vec<VolumeRoleStatus>,
@@ -79,96 +60,70 @@ pub struct VolumeRoleStatus {
     pub promoting_device: Option<(Arc<dyn BlockDevice>, DeviceOrigin)>,
 }
 
-/// The engine's index of promoting devices.
+/// Checks a request that sets `auto-promote`. The option takes effect when it is recorded in the persisted configuration.
+pub(crate) fn check_timeout(resource: &str, timeout_tenths: Option<u32>) -> Result<(), RequestRefusal> {
+    let Some(tenths) = timeout_tenths.filter(|tenths| *tenths > AUTO_PROMOTE_TIMEOUT_TENTHS_MAX) else {
+        return Ok(());
+    };
+    let message =
+        format!("invalid auto-promote-timeout {tenths}: expected at most {AUTO_PROMOTE_TIMEOUT_TENTHS_MAX}");
+
+    Err(RequestRefusal::new(error_code::INVALID_REQUEST, message).of(resource))
+}
+
+/// A resource's promoting devices, by volume.
 #[derive(Default)]
-pub(crate) struct PromotingDevices {
-    /// The requests of all promoting devices, by device ID.
-    pub inbox: Rc<DeviceInbox>,
-    /// The resource and volume of each device.
-    pub volumes: BTreeMap<u32, (u32, u16)>,
-    /// IDs are not reused, so that the requests of a fenced device cannot reach its successor.
-    last_id: u32,
+pub(crate) struct AutoPromotion {
+    devices: BTreeMap<u16, PromotingDevice>,
 }
 
-impl EngineResource {
-    fn promoting_devices(&mut self) -> impl Iterator<Item = &mut PromotingDevice> {
-        self.volumes.values_mut().filter_map(|volume| volume.promoting_device.as_mut())
-    }
+impl AutoPromotion {
+    /// Gives a volume a promoting device, unless it has one.
+    pub fn create_device(&mut self, cx: &mut Context<'_>, number: u16, origin: DeviceOrigin) -> Checked {
+        let volume = cx.volume(number)?;
 
-    fn write_count_if_idle(&self) -> Option<u64> {
-        let mut writes = 0;
-        for volume in self.volumes.values() {
-            let device = volume.promoting_device.as_ref();
-            if self.state_machine.pending(volume.number).users > 0
-                || device.is_some_and(|d| !d.held.is_empty())
-            {
-                return None;
-            }
-
-            writes += device.map_or(0, |device| device.writes);
+        if !self.devices.contains_key(&number)
+            && let Some(id) = volume.env.promoting.insert(volume.machine.key(), number)
+        {
+            self.devices.insert(number, PromotingDevice::new(id, origin, volume.volume, volume.env));
         }
 
-        Some(writes)
+        Ok(())
     }
-}
 
-impl ReplicationEngine {
-    /// Checks a request that sets `auto-promote`. The option takes effect when it is recorded in the persisted configuration.
-    pub fn check_auto_promote(
-        &self,
-        name: &str,
-        timeout_tenths: Option<u32>,
-    ) -> Result<String, RequestRefusal> {
-        self.find(name)?;
-        match timeout_tenths.filter(|tenths| *tenths > AUTO_PROMOTE_TIMEOUT_TENTHS_MAX) {
-            Some(tenths) => {
-                let message = format!(
-                    "invalid auto-promote-timeout {tenths}: expected at most {AUTO_PROMOTE_TIMEOUT_TENTHS_MAX}"
-                );
-                Err(RequestRefusal::new(error_code::INVALID_REQUEST, message).of(name))
-            }
-            None => Ok(String::new()),
+    /// Removes the device of a volume that is being deleted.
+    pub fn remove_volume(&mut self, cx: &mut Context<'_>, number: u16) {
+        if let Some(device) = self.devices.remove(&number) {
+            cx.env.promoting.remove(device.id);
         }
     }
 
-    fn create_promoting_device(&mut self, key: u32, number: u16, origin: DeviceOrigin) {
-        let Some(id) = self.promoting.last_id.checked_add(1) else { return };
-        let volume = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number));
-        let Some(volume) = volume.filter(|volume| volume.promoting_device.is_none()) else { return };
-        let reactor = self.me.reactor();
-        let inbox = &self.promoting.inbox;
-
-        volume.promoting_device =
-            Some(PromotingDevice::new(id, origin, &volume.device, reactor, (inbox, &self.ring)));
-        self.promoting.last_id = id;
-        self.promoting.volumes.insert(id, (key, number));
-    }
-
-    /// Creates the device that continues the previous daemon's block device. Call this before the resource connects.
-    pub fn inherit_promoting_device(&mut self, minor: u32) {
-        if let Ok((key, number)) = self.find_minor(minor) {
-            self.create_promoting_device(key, number, DeviceOrigin::Inherited);
+    /// Fails all current and future requests of a volume's promoting device, if it has one.
+    pub fn fence(&mut self, cx: &mut Context<'_>, number: u16, reason: &str) {
+        if let Some(device) = self.devices.remove(&number) {
+            tracing::info!(minor = device.minor, %reason, "auto-promote: fencing the block device");
+            cx.env.promoting.remove(device.id);
+            cx.env.report_event(ReplicaEvent::AutoPromote { resource: cx.resource.name.clone() });
         }
     }
 
-    /// Fails all current and future requests of a volume's promoting device.
-    pub fn fence_promoting_device(&mut self, key: u32, number: u16, reason: &str) {
-        let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let Some(volume) = resource.volumes.get_mut(&number) else { return };
-        let Some(device) = volume.promoting_device.take() else { return };
-        tracing::info!(minor = volume.minor, %reason, "auto-promote: fencing the block device");
-        self.promoting.volumes.remove(&device.id);
-        self.cluster.report_event(ReplicaEvent::AutoPromote { resource: resource.name.clone() });
+    /// Publishes a volume's current geometry and features.
+    pub fn update_device(&self, number: u16, geometry: Geometry, features: Features) {
+        if let Some(device) = self.devices.get(&number) {
+            device.update(geometry, features);
+        }
     }
 
     /// Fences a volume's promoting device if a state change allows its data to change.
-    pub fn check_promoting_device(&mut self, key: u32, number: u16, old: &ReplicaState, new: &ReplicaState) {
-        let returns = self
-            .resources
-            .get(key as usize)
-            .is_some_and(|r| r.state_machine.awaits_peer_to_repromote(number));
-
-        let Some(device) = self.volume(key, number).and_then(|v| v.promoting_device.as_mut()) else { return };
+    pub fn on_state_change(
+        &mut self,
+        cx: &mut Context<'_>,
+        number: u16,
+        old: &ReplicaState,
+        new: &ReplicaState,
+    ) {
+        let Some(device) = self.devices.get_mut(&number) else { return };
+        let returns = cx.resource.machine.awaits_peer_to_repromote(number);
         let reason = match device.stage {
             Stage::Restoring if new.role == Role::Primary => {
                 device.stage = Stage::Serving;
@@ -188,154 +143,103 @@ impl ReplicationEngine {
             _ => return,
         };
 
-        self.fence_promoting_device(key, number, reason);
+        self.fence(cx, number, reason);
     }
 
-    /// Creates the missing promoting devices of a resource, or removes those that it may no longer have.
-    fn update_promoting_devices(&mut self, key: u32) {
-        let Some(resource) = self.resources.get(key as usize) else { return };
-        let refusal = if !self.persisted_config().auto_promote.contains_key(&resource.name) {
+    /// Creates the missing promoting devices, or removes those that the resource may no longer have.
+    fn update_devices(&mut self, cx: &mut Context<'_>) -> Checked {
+        let refusal = if !cx.env.persisted_config().auto_promote.contains_key(&cx.resource.name) {
             Some("auto-promote is off")
-        } else if resource.guard.is_service {
+        } else if cx.resource.guard.is_service {
             Some("the resource is a cluster service")
         } else {
-            resource.allows_two_primaries().then_some("the resource allows two primaries")
+            cx.resource.allows_two_primaries().then_some("the resource allows two primaries")
         };
 
-        let describe = |volume: &EngineVolume| {
-            let is_restoring = volume.promoting_device.as_ref().is_some_and(|d| d.stage == Stage::Restoring);
-            let role = state_of(resource, volume.number).role;
-            (!is_restoring && volume.device.geometry().size_bytes > 0).then_some((volume.number, role))
-        };
+        for (number, state) in cx.resource.states() {
+            let is_restoring =
+                self.devices.get(&number).is_some_and(|device| device.stage == Stage::Restoring);
+            if is_restoring || cx.volume(number)?.volume.device.geometry().size_bytes == 0 {
+                continue;
+            }
 
-        for (number, role) in resource.volumes.values().filter_map(describe).collect::<Vec<_>>() {
-            match (refusal, role) {
-                (None, Role::Primary) => self.create_promoting_device(key, number, DeviceOrigin::Primary),
-                (None, _) => self.create_promoting_device(key, number, DeviceOrigin::Secondary),
+            match (refusal, state.role) {
+                (None, Role::Primary) => self.create_device(cx, number, DeviceOrigin::Primary)?,
+                (None, _) => self.create_device(cx, number, DeviceOrigin::Secondary)?,
                 // The block device may be in use. The demotion fences it.
                 (Some(_), Role::Primary) => {}
-                (Some(reason), _) => self.fence_promoting_device(key, number, reason),
+                (Some(reason), _) => self.fence(cx, number, reason),
             }
         }
+
+        Ok(())
     }
 
-    /// Finds a resource, and handles its pending state changes.
-    fn find_current(&mut self, name: &str) -> Option<u32> {
-        self.refresh_now();
-        let key = self.find(name).ok()?;
-        self.drain_outputs(key);
-        Some(key)
+    fn write_count_if_idle(&self, resource: &SharedState) -> Option<u64> {
+        let is_idle = resource.volumes().all(|volume| resource.machine.pending(volume.number).users == 0)
+            && self.devices.values().all(|device| device.held.is_empty());
+
+        is_idle.then(|| self.devices.values().map(|device| device.writes).sum())
     }
 
-    fn role_status(&mut self, name: &str) -> RoleStatus {
-        let key = self.find_current(name);
-        if let Some(key) = key {
-            self.update_promoting_devices(key);
-        }
+    /// Updates the promoting devices, and returns the resource's status.
+    pub fn role_status(&mut self, cx: &mut Context<'_>, connection: &Connection) -> Checked<RoleStatus> {
+        self.update_devices(cx)?;
 
-        let Some(resource) = key.and_then(|key| self.resources.get_mut(key as usize)) else {
-            return RoleStatus {
-                volumes: Vec::new(),
-                is_service: false,
-                wants_promotion: false,
-                writes: None,
-            };
-        };
-
-        let wants_promotion = resource.promoting_devices().any(|device| device.awaits_promotion);
-        let volumes = resource.volumes.values().map(|volume| VolumeRoleStatus {
+        let resource = &*cx.resource;
+        let volumes = resource.volumes().map(|volume| VolumeRoleStatus {
             minor: volume.minor,
-            state: state_of(resource, volume.number),
-            is_repromoting: resource.state_machine.awaits_peer_to_repromote(volume.number),
-            promoting_device: volume
-                .promoting_device
-                .as_ref()
+            state: connection.complete_state(resource.state(volume.number)),
+            is_repromoting: resource.machine.awaits_peer_to_repromote(volume.number),
+            promoting_device: self
+                .devices
+                .get(&volume.number)
                 .map(|d| (Arc::clone(&d.served) as _, d.origin)),
         });
 
-        RoleStatus {
+        Ok(RoleStatus {
             volumes: volumes.collect(),
             is_service: resource.guard.is_service,
-            wants_promotion,
-            writes: resource.write_count_if_idle(),
-        }
-    }
-
-    fn finish_auto_promotion(&mut self, name: &str, is_promoted: bool) {
-        let Some(key) = self.find_current(name) else { return };
-        let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let waiting = resource.volumes.values_mut().filter_map(|volume| {
-            std::mem::take(&mut volume.promoting_device.as_mut()?.awaits_promotion).then_some(volume.number)
-        });
-
-        for number in waiting.collect::<Vec<u16>>().into_iter().filter(|_| !is_promoted) {
-            self.fence_promoting_device(key, number, "the promotion failed");
-        }
-    }
-
-    fn change_stage(&mut self, key: u32, from: Stage, to: Stage) {
-        let devices =
-            self.resources.get_mut(key as usize).into_iter().flat_map(EngineResource::promoting_devices);
-        for device in devices.filter(|device| device.stage == from) {
-            device.stage = to;
-        }
-    }
-}
-
-impl Replicator {
-    /// Updates a resource's promoting devices, and returns its status. A resource that does not exist has no volumes. Returns `None` if
-    /// the engine does not reply in time.
-    pub fn role_status(&self, resource: &str) -> Option<RoleStatus> {
-        let name = resource.to_owned();
-        self.engines
-            .of_resource(resource)
-            .call(ENGINE_CALL_TIMEOUT, move |engine| engine.role_status(&name))
-            .ok()
-    }
-
-    /// Records whether a write has promoted the resource.
-    pub fn set_auto_promoted(&self, resource: &str, is_promoted: bool) {
-        if let Some(state) = self.persisted_config_mut().auto_promote.get_mut(resource) {
-            state.is_promoted = is_promoted;
-        }
+            wants_promotion: self.devices.values().any(|device| device.awaits_promotion),
+            writes: self.write_count_if_idle(resource),
+        })
     }
 
     /// Releases the writes that are waiting for a promotion, or fences their devices if the promotion has failed.
-    pub fn finish_auto_promotion(&self, resource: &str, is_promoted: bool) {
-        let name = resource.to_owned();
-        self.engines.of_resource(resource).post_unbounded(move |engine: &mut ReplicationEngine| {
-            engine.finish_auto_promotion(&name, is_promoted);
-        });
+    pub fn finish_promotion(&mut self, cx: &mut Context<'_>, is_promoted: bool) {
+        let devices = self.devices.iter_mut();
+        let waiting = devices
+            .filter_map(|(number, device)| std::mem::take(&mut device.awaits_promotion).then_some(*number));
+
+        for number in Vec::from_iter(waiting).into_iter().filter(|_| !is_promoted) {
+            self.fence(cx, number, "the promotion failed");
+        }
     }
 
-    /// Runs `demote` if the resource is idle and [`RoleStatus::writes`] is still `writes`. The promoting devices survive that demotion,
-    /// and hold back their requests until `demote` has returned.
-    pub fn demote_if_unwritten<T>(
-        &self,
-        resource: &str,
-        writes: u64,
-        demote: impl FnOnce() -> T,
-    ) -> Option<T> {
-        let name = resource.to_owned();
-        let begin = move |engine: &mut ReplicationEngine| {
-            let key = engine.find_current(&name)?;
-            let current = engine.resources.get(key as usize)?.write_count_if_idle()?;
-            (current == writes).then(|| engine.change_stage(key, Stage::Serving, Stage::Demoting))
-        };
+    /// Holds back all requests if the resource is idle and has had exactly `writes` writes. Returns whether it does.
+    pub fn begin_demotion(&mut self, resource: &SharedState, writes: u64) -> bool {
+        let is_unwritten = self.write_count_if_idle(resource) == Some(writes);
+        if is_unwritten {
+            self.change_stage(Stage::Serving, Stage::Demoting);
+        }
 
-        let result = self
-            .engines
-            .of_resource(resource)
-            .call(ENGINE_CALL_TIMEOUT, begin)
-            .ok()
-            .flatten()
-            .map(|()| demote());
-        let name = resource.to_owned();
-        self.engines.of_resource(resource).post_unbounded(move |engine: &mut ReplicationEngine| {
-            if let Some(key) = engine.find_current(&name) {
-                engine.change_stage(key, Stage::Demoting, Stage::Serving);
-            }
-        });
-        result
+        is_unwritten
+    }
+
+    pub fn finish_demotion(&mut self) {
+        self.change_stage(Stage::Demoting, Stage::Serving);
+    }
+
+    fn change_stage(&mut self, from: Stage, to: Stage) {
+        for device in self.devices.values_mut().filter(|device| device.stage == from) {
+            device.stage = to;
+        }
+    }
+
+    pub fn check_invariants(&self, cx: &Context<'_>) -> Checked {
+        self.devices.iter().try_for_each(|(&number, device)| {
+            let is_indexed = cx.env.promoting.get(device.id) == Some((cx.resource.key(), number));
+            ensure(is_indexed, "the engine finds every promoting device")
+        })
     }
 }

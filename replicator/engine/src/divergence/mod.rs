@@ -8,33 +8,46 @@
 
 mod catalog;
 mod error;
-mod queries;
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use base::shell_command;
 use block::{IoError, IoErrorKind};
-use reactor::HandlerRef;
+use reactor::ReactorCallError;
+use replicator_peer::ReplicatedResource;
 use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainResolution, SyncDecision};
 use replicator_snapshot::{Snapshot, SnapshotEvent, SnapshotOrigin};
 
-use crate::engine::ReplicationEngine;
+use crate::disk::AttachedDisk;
 use crate::error_code;
 use crate::event_log::unix_us;
-use crate::replicator::{CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT};
-use crate::requests::RequestRefusal;
-use crate::resource::DiskChannels;
+use crate::reply::RequestRefusal;
+use crate::timeouts::{CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT};
+use crate::volume::VolumeContext;
+
 pub(crate) use catalog::SnapshotCatalog;
-use error::CreateError;
+pub(crate) use error::CreateError;
 pub use error::DivergenceError;
 
 /// The amount of data that one bitmap bit covers.
 const BLOCK_BYTES: u64 = 4096;
 
+/// A resource as the threads that work on its snapshots see it.
+pub(crate) trait SnapshotOwner: Clone + Send + 'static {
+    /// Whether a volume's latest superblock is on stable storage. Blocks.
+    fn is_superblock_saved(&self, volume: u16) -> Result<bool, ReactorCallError>;
+
+    /// Queues a call to [`VolumeDivergence::finish_store`]. Afterwards, `unused_id` must be cleared.
+    fn finish_store(&self, volume: u16, created: Result<Arc<Snapshot>, CreateError>, unused_id: Option<u64>);
+
+    /// Queues the removal of a snapshot ID from the metadata of the disk that has it. Returns false if the queue is full.
+    fn clear_snapshot_id(&self, uuid: u64) -> bool;
+}
+
 /// Whether a snapshot store is being created for a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum StoreCreation {
+enum StoreCreation {
     #[default]
     No,
     InProgress,
@@ -51,18 +64,34 @@ const fn describe_resolution(split_brain_resolution: Option<SplitBrainResolution
     }
 }
 
-impl ReplicationEngine {
+/// What remains to be done after [`VolumeDivergence::finish_store`], in this order.
+pub(crate) struct FinishedStore {
+    /// The ID of a snapshot that receives no copies. It must be cleared from the disk's metadata.
+    pub failed_id: Option<u64>,
+    pub is_resync_waiting: bool,
+}
+
+/// The snapshot that a volume is taking.
+#[derive(Default)]
+pub(crate) struct VolumeDivergence {
+    creation: StoreCreation,
+}
+
+impl VolumeDivergence {
     /// Handles a handshake decision, which may show that both nodes have data that the other lacks.
-    pub fn handle_divergence(&mut self, key: u32, number: u16, decision: &SyncDecision) {
+    pub fn on_handshake(
+        &mut self,
+        cx: &mut VolumeContext<'_>,
+        decision: &SyncDecision,
+        catalog: Option<&Arc<SnapshotCatalog>>,
+        owner: &impl SnapshotOwner,
+    ) {
+        let name = cx.resource_name;
+        let minor = cx.volume.minor;
+
         if decision.discards_local_data() {
-            return self.snapshot_before_discard(key, number, decision.split_brain_resolution);
-        }
-
-        let Some(resource) = self.resources.get(key as usize) else { return };
-        let name = &resource.name;
-        let minor = resource.volumes.get(&number).map_or(0, |v| v.minor);
-
-        if decision.verdict == Err(ConnectRefusal::SplitBrain) {
+            self.snapshot_before_discard(cx, decision.split_brain_resolution, catalog, owner);
+        } else if decision.verdict == Err(ConnectRefusal::SplitBrain) {
             let recovery = format!(
                 "`{}` lists this node's writes. Run `{}` and `{}` on the node whose data you discard, and `{}` on the other node",
                 shell_command!("plinth replica diff {}", name),
@@ -83,36 +112,31 @@ impl ReplicationEngine {
     /// Takes a snapshot, because the peer's data is about to replace data that only this node has.
     fn snapshot_before_discard(
         &mut self,
-        key: u32,
-        number: u16,
-        split_brain_resolution: Option<SplitBrainResolution>,
+        cx: &mut VolumeContext<'_>,
+        resolution: Option<SplitBrainResolution>,
+        catalog: Option<&Arc<SnapshotCatalog>>,
+        owner: &impl SnapshotOwner,
     ) {
-        let mut uuids = None;
-        self.with_state_machine(key, |m, cx| uuids = m.ensure_snapshot_ids(cx, number));
+        let (number, minor) = (cx.volume.number, cx.volume.minor);
+        let uuids = cx.with_state_machine(ReplicatedResource::ensure_snapshot_ids);
+        // A disk that has failed since the handshake has nothing to retain.
+        let (Some([device_uuid, snapshot_uuid]), Some(disk)) = (uuids, &cx.volume.disk) else { return };
 
-        let Some([device_uuid, snapshot_uuid]) = uuids else { return };
-        let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let generation = resource.state_machine.uuids(number).map_or(0, |uuids| uuids.current.0);
-        let diverged_bytes = resource.state_machine.out_of_sync(number).unwrap_or_default() * BLOCK_BYTES;
-        let Some(volume) = resource.volumes.get_mut(&number) else { return };
-        let (minor, Some(disk)) = (volume.minor, &volume.disk) else { return };
-
+        let diverged_bytes = cx.machine.out_of_sync(number).unwrap_or_default() * BLOCK_BYTES;
         tracing::warn!(
-            minor, diverged_kib = diverged_bytes / 1024, reason = %describe_resolution(split_brain_resolution),
+            minor, diverged_kib = diverged_bytes / 1024, reason = %describe_resolution(resolution),
             "split brain: the peer's data replaces this node's"
         );
 
-        let Some(catalog) = self.snapshot_catalog.clone() else {
+        let Some(catalog) = catalog else {
             return tracing::error!(
                 minor,
                 "this node's data is NOT retained: there is no directory for divergence snapshots"
             );
         };
-
-        if volume.store_creation != StoreCreation::No {
+        if self.creation != StoreCreation::No {
             return;
         }
-
         if let Some(existing) = catalog.unmodified_snapshot(snapshot_uuid) {
             return tracing::warn!(
                 minor,
@@ -121,111 +145,99 @@ impl ReplicationEngine {
             );
         }
 
+        // Writes stay suspended until `finish_store`.
         disk.cow.suspend_writes();
-        volume.store_creation = StoreCreation::InProgress;
+        self.creation = StoreCreation::InProgress;
 
         let origin = SnapshotOrigin {
             id: 0,
-            resource: resource.name.clone(),
+            resource: cx.resource_name.to_owned(),
             volume: number,
             minor,
             disk: disk.path.clone(),
             device_uuid,
             snapshot_uuid,
-            generation,
+            generation: cx.machine.uuids(number).map_or(0, |uuids| uuids.current.0),
             taken_at: unix_us() / 1_000_000,
             diverged_bytes,
         };
-
-        let me = self.me.clone();
-        let size = disk.data_sectors * 512;
-        let block = disk.block_bytes;
-
-        let body = move || {
-            let created = wait_for_snapshot_id(&me, key, number)
-                .and_then(|()| catalog.create_store(origin, size, block));
-            let clears_id = created.is_err() && catalog.has_no_snapshot(snapshot_uuid);
-
-            // Writes stay suspended until the engine receives this result.
-            me.post_unbounded(move |engine: &mut ReplicationEngine| {
-                engine.refresh_now();
-                engine.handle_store_created(key, number, created);
-
-                if clears_id {
-                    engine.clear_snapshot_id(snapshot_uuid);
-                }
-            });
+        let (size, block) = (disk.data_sectors * 512, disk.block_bytes);
+        let body = {
+            let (catalog, owner) = (Arc::clone(catalog), owner.clone());
+            move || {
+                let created = wait_for_snapshot_id(&owner, number)
+                    .and_then(|()| catalog.create_store(origin, size, block));
+                let is_id_unused = created.is_err() && catalog.has_no_snapshot(snapshot_uuid);
+                owner.finish_store(number, created, is_id_unused.then_some(snapshot_uuid));
+            }
         };
 
         if let Err(e) = task::detach("replica-snap", body) {
-            self.handle_store_created(key, number, Err(CreateError::Spawn(e)));
+            // Without a store there is no ID to clear, and no resync can be waiting yet.
+            self.finish_store(cx, Err(CreateError::Spawn(e)), catalog, owner);
         }
     }
 
+    /// Returns whether a resync has to wait for the store. [`VolumeDivergence::finish_store`] then reports it.
+    pub fn delays_resync(&mut self) -> bool {
+        if self.creation == StoreCreation::InProgress {
+            self.creation = StoreCreation::Awaited;
+        }
+
+        self.creation == StoreCreation::Awaited
+    }
+
     /// Resumes writes. The resync proceeds even without a store, because an administrator or a policy chose to discard this data.
-    fn handle_store_created(&mut self, key: u32, number: u16, created: Result<Arc<Snapshot>, CreateError>) {
-        let (Some(catalog), me) = (self.snapshot_catalog.clone(), self.me.clone()) else { return };
-        let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let name = resource.name.clone();
-        let Some(volume) = resource.volumes.get_mut(&number) else { return };
-        let minor = volume.minor;
-        let creation = std::mem::take(&mut volume.store_creation);
+    pub fn finish_store(
+        &mut self,
+        cx: &VolumeContext<'_>,
+        created: Result<Arc<Snapshot>, CreateError>,
+        catalog: &SnapshotCatalog,
+        owner: &impl SnapshotOwner,
+    ) -> FinishedStore {
+        let is_resync_waiting = std::mem::take(&mut self.creation) == StoreCreation::Awaited;
+        let mut finished = FinishedStore { failed_id: None, is_resync_waiting };
+        let (name, number, minor) = (cx.resource_name, cx.volume.number, cx.volume.minor);
+        let Some(disk) = &cx.volume.disk else { return finished };
 
-        let mut failed_uuid = None;
-        if let Some(disk) = &volume.disk {
-            let retained = created.and_then(|snapshot| {
-                if snapshot.header.origin.disk != disk.path {
-                    return Err(CreateError::DiskReplaced);
-                }
+        let retained = created.and_then(|snapshot| {
+            if snapshot.header.origin.disk != disk.path {
+                return Err(CreateError::DiskReplaced);
+            }
+            let retained = start_copy_on_write(disk, minor, &snapshot, catalog, owner.clone());
+            retained.map(|()| snapshot.header.origin.id).map_err(|e| {
+                snapshot.invalidate();
+                finished.failed_id = Some(snapshot.header.origin.snapshot_uuid);
+                CreateError::CopyOnWrite(e)
+            })
+        });
 
-                let retained = disk.start_copy_on_write(minor, &snapshot, &catalog, me);
-                retained.map(|()| snapshot.header.origin.id).map_err(|e| {
-                    snapshot.invalidate();
-                    failed_uuid = Some(snapshot.header.origin.snapshot_uuid);
-                    CreateError::CopyOnWrite(e)
-                })
-            });
-            match retained {
-                Ok(id) => tracing::warn!(
-                    minor,
-                    snapshot = id,
-                    "retained this node's data in a divergence snapshot; `plinth replica snapshots` lists it"
-                ),
-                Err(error) => {
-                    disk.cow.resume_writes();
-                    let message = format!(
-                        "{name}/{number}: cannot create a divergence snapshot: {error}; this node's data is replaced by the peer's and \
-                         is NOT retained"
-                    );
-
-                    catalog.report(Some(name), message);
-                }
+        match retained {
+            Ok(id) => tracing::warn!(
+                minor,
+                snapshot = id,
+                "retained this node's data in a divergence snapshot; `plinth replica snapshots` lists it"
+            ),
+            Err(error) => {
+                disk.cow.resume_writes();
+                let message = format!(
+                    "{name}/{number}: cannot create a divergence snapshot: {error}; this node's data is replaced by the peer's and \
+                     is NOT retained"
+                );
+                catalog.report(Some(name.to_owned()), message);
             }
         }
 
-        if let Some(uuid) = failed_uuid {
-            self.clear_snapshot_id(uuid);
-        }
-
-        if creation == StoreCreation::Awaited {
-            self.before_resync(key, number, minor);
-        }
+        finished
     }
 }
 
 /// Waits until the snapshot ID is in the disk's metadata. Without that ID, a later attach would assume that the snapshot has missed
 /// writes.
-fn wait_for_snapshot_id(
-    engine: &HandlerRef<ReplicationEngine>,
-    key: u32,
-    number: u16,
-) -> Result<(), CreateError> {
+fn wait_for_snapshot_id(owner: &impl SnapshotOwner, number: u16) -> Result<(), CreateError> {
     let deadline = Instant::now() + ENGINE_CALL_TIMEOUT;
     while Instant::now() < deadline {
-        let is_saved = move |engine: &mut ReplicationEngine| {
-            engine.resources.get(key as usize).is_some_and(|resource| resource.state_machine.is_saved(number))
-        };
-        if engine.call(ENGINE_CALL_TIMEOUT, is_saved)? {
+        if owner.is_superblock_saved(number)? {
             return Ok(());
         }
 
@@ -235,60 +247,58 @@ fn wait_for_snapshot_id(
     Err(CreateError::MetadataTimeout)
 }
 
-impl DiskChannels {
-    /// Resumes copy-on-write after an attach, for the existing snapshots with the ID `uuid`.
-    pub fn resume_copy_on_write(
-        &self,
-        minor: u32,
-        uuid: u64,
-        catalog: &SnapshotCatalog,
-        engine: HandlerRef<ReplicationEngine>,
-    ) -> Result<(), RequestRefusal> {
-        let Some(snapshot) = catalog.attached(minor, &self.path, uuid) else { return Ok(()) };
-        self.start_copy_on_write(minor, &snapshot, catalog, engine).map_err(|e| {
-            let id = snapshot.header.origin.id;
-            let remedy =
-                format!("to discard it, run `{}`", shell_command!("plinth replica snapshots drop {}", id));
-            RequestRefusal::new(
-                error_code::OPEN_DISK,
-                format!("{}: cannot open its divergence snapshot {id}: {e}; {remedy}", self.path),
-            )
-        })
-    }
-
-    /// Starts copying data to `snapshot` before it is overwritten.
-    fn start_copy_on_write(
-        &self,
-        minor: u32,
-        snapshot: &Arc<Snapshot>,
-        catalog: &SnapshotCatalog,
-        engine: HandlerRef<ReplicationEngine>,
-    ) -> Result<(), IoError> {
+/// Resumes copy-on-write after an attach, for the existing snapshots with the ID `uuid`.
+pub(crate) fn resume_copy_on_write(
+    disk: &AttachedDisk,
+    minor: u32,
+    uuid: u64,
+    catalog: &SnapshotCatalog,
+    owner: impl SnapshotOwner,
+) -> Result<(), RequestRefusal> {
+    let Some(snapshot) = catalog.attached(minor, &disk.path, uuid) else { return Ok(()) };
+    start_copy_on_write(disk, minor, &snapshot, catalog, owner).map_err(|e| {
         let id = snapshot.header.origin.id;
-        let uuid = snapshot.header.origin.snapshot_uuid;
-        let directory = catalog.directory.clone();
-        self.cow.start_snapshot(snapshot, move |event| match event {
-            SnapshotEvent::CopyFailed(IoError { kind: IoErrorKind::NoSpace, .. }) => tracing::error!(
-                minor, snapshot = id, directory = %directory.display(),
-                "divergence snapshot is now incomplete: no free space; reads of the missing data will fail"
-            ),
-            SnapshotEvent::CopyFailed(error) => tracing::error!(
+        let remedy =
+            format!("to discard it, run `{}`", shell_command!("plinth replica snapshots drop {}", id));
+        RequestRefusal::new(
+            error_code::OPEN_DISK,
+            format!("{}: cannot open its divergence snapshot {id}: {e}; {remedy}", disk.path),
+        )
+    })
+}
+
+/// Starts copying data to `snapshot` before it is overwritten.
+fn start_copy_on_write(
+    disk: &AttachedDisk,
+    minor: u32,
+    snapshot: &Arc<Snapshot>,
+    catalog: &SnapshotCatalog,
+    owner: impl SnapshotOwner,
+) -> Result<(), IoError> {
+    let id = snapshot.header.origin.id;
+    let uuid = snapshot.header.origin.snapshot_uuid;
+    let directory = catalog.directory.clone();
+    disk.cow.start_snapshot(snapshot, move |event| match event {
+        SnapshotEvent::CopyFailed(IoError { kind: IoErrorKind::NoSpace, .. }) => tracing::error!(
+            minor, snapshot = id, directory = %directory.display(),
+            "divergence snapshot is now incomplete: no free space; reads of the missing data will fail"
+        ),
+        SnapshotEvent::CopyFailed(error) => tracing::error!(
+            minor, snapshot = id, %error,
+            "divergence snapshot is now incomplete; reads of the missing data will fail"
+        ),
+        SnapshotEvent::Invalidated { error, is_recorded } => {
+            tracing::error!(
                 minor, snapshot = id, %error,
-                "divergence snapshot is now incomplete; reads of the missing data will fail"
-            ),
-            SnapshotEvent::Invalidated { error, is_recorded } => {
+                "copying to the divergence snapshot has stopped; only the data already copied remains"
+            );
+            // The snapshot's file cannot record the invalidation, so clear the snapshot ID in the disk's metadata instead.
+            if !is_recorded && !owner.clear_snapshot_id(uuid) {
                 tracing::error!(
-                    minor, snapshot = id, %error,
-                    "copying to the divergence snapshot has stopped; only the data already copied remains"
+                    minor, snapshot = id,
+                    "cannot record that copying has stopped; after a restart, the divergence snapshot will contain newer data"
                 );
-                // The snapshot's file cannot record the invalidation, so clear the snapshot ID in the disk's metadata instead.
-                if !is_recorded && !engine.post(move |engine: &mut ReplicationEngine| engine.clear_snapshot_id(uuid)) {
-                    tracing::error!(
-                        minor, snapshot = id,
-                        "cannot record that copying has stopped; after a restart, the divergence snapshot will contain newer data"
-                    );
-                }
             }
-        })
-    }
+        }
+    })
 }

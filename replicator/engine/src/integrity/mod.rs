@@ -3,42 +3,33 @@
 //! Each node verifies and scrubs its own disk. Once a second, it reports its settings and its progress to a Plinth peer. A node adopts newer
 //! settings and joins a newer scrub, so one command covers both disks, and a replaced node needs none.
 
-mod channels;
 mod clones;
-mod control;
-mod disk_thread;
-mod owner;
+mod error;
 mod queries;
-mod rebuild;
+mod reports;
+mod store;
 mod write_history;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
-use std::time::Instant;
 
-use base::text::escape_unprintable;
-use block::{Buf, Bufs, Request};
+use block::Request;
 use checksums::Placement;
-use replicator_peer::AdminAction;
-use replicator_wire::{ConnectionState, DataPacket, DiskState};
-use scrub::{Allocation, DiskContents, DiskStatus, IntegrityStatus, Scrubber, Settings};
-use serde::{Deserialize, Serialize};
+use replicator_peer::{AdminAction, SkipProgress, SkipRequest};
+use replicator_wire::{ConnectionState, DiskState, ReplicaState};
+use scrub::{Allocation, DiskContents, DiskStatus, IntegrityAction, IntegrityStatus, Scrubber, Settings};
 
-use self::channels::OpenChecksums;
-use self::queries::{MESSAGE_VERSION, Message, Queries};
-use self::write_history::WriteHistory;
-use crate::engine::ReplicationEngine;
-use crate::resource::EngineVolume;
-pub(crate) use channels::DiskChecksums;
-pub use control::IntegrityError;
-pub(crate) use control::{IntegrityControl, PreparedChecksums};
+use self::queries::Queries;
+use self::reports::PoolDeclaration;
+use crate::disk::OpenChecksums;
+use crate::volume::VolumeContext;
 
-const REPORT_VERSION: u32 = 1;
-const PAYLOAD_BYTES_MAX: usize = 4080;
-/// Keeps a report within one packet.
-const ERROR_CHARS_MAX: usize = 250;
-/// How many rounds of the disk watch pass before settings that have failed are applied again.
-const RETRY_ROUNDS: u64 = 30;
+pub(crate) use clones::{OldClone, REJECTED_CLONE};
+pub use error::IntegrityError;
+pub(crate) use queries::{Message, Query, Reply};
+pub(crate) use reports::{Incoming, Report, decode, encode};
+pub(crate) use store::{CurrentChecksums, PreparedChecksums};
+pub(crate) use write_history::WriteHistory;
 
 /// The pool that this node serves from a device.
 pub struct PoolUser {
@@ -50,41 +41,9 @@ pub struct PoolUser {
     pub allocation: Box<dyn Fn(u64) -> Option<Allocation> + Send + Sync>,
 }
 
-/// What a running pool says about its disks.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct PoolDeclaration {
-    placement: Option<Placement>,
-}
-
-/// The JSON payload of INTEGRITY_REPORT.
-#[derive(Debug, Serialize, Deserialize)]
-struct Report {
-    version: u32,
-    settings: Settings,
-    disk: Option<DiskStatus>,
-    error: Option<String>,
-    #[serde(default)]
-    answers_queries: bool,
-    #[serde(default)]
-    pool: Option<PoolDeclaration>,
-    /// The generation of the pool's label that the receiver's disk must have.
-    #[serde(default)]
-    paired_generation: u64,
-}
-
-impl Report {
-    fn sanitized(mut self) -> Report {
-        self.pool.take_if(|pool| !pool.placement.iter().all(Placement::is_valid));
-        for error in self.error.iter_mut().chain(self.disk.iter_mut().flat_map(|disk| &mut disk.error)) {
-            *error = escape_unprintable(error).chars().take(ERROR_CHARS_MAX).collect();
-        }
-        self
-    }
-}
-
 /// What a disk's checksums say about its data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum StoreHistory {
+pub(crate) enum StoreHistory {
     /// They have seen every write, or the disk never had any.
     #[default]
     Continuous,
@@ -99,7 +58,7 @@ enum StoreHistory {
 }
 
 impl StoreHistory {
-    fn awaits_rebuild(self) -> bool {
+    pub fn awaits_rebuild(self) -> bool {
         matches!(self, StoreHistory::Lost | StoreHistory::Rebuilding)
     }
 }
@@ -126,6 +85,10 @@ pub(crate) struct VolumeIntegrity {
 }
 
 impl VolumeIntegrity {
+    pub fn with<'a>(&'a mut self, cx: VolumeContext<'a>) -> VolumeChecksums<'a> {
+        VolumeChecksums { integrity: self, cx }
+    }
+
     fn wanted_settings(&self) -> Option<Settings> {
         let of_pool = self.pool.upgrade().map(|pool| Settings {
             contents: if pool.placement.is_some() {
@@ -161,23 +124,26 @@ impl VolumeIntegrity {
     }
 }
 
-/// The engine-wide state.
-#[derive(Default)]
-pub(crate) struct EngineIntegrity {
-    control: Option<Arc<IntegrityControl>>,
-    /// The scrubbers of detached disks, each with the time until which commands wait for it.
-    closing: Vec<(Arc<Scrubber>, Instant)>,
+/// A volume's checksums during one event. They use no connection: the caller sends the packets that they return.
+pub(crate) struct VolumeChecksums<'a> {
+    integrity: &'a mut VolumeIntegrity,
+    pub cx: VolumeContext<'a>,
 }
 
-impl EngineVolume {
+impl VolumeChecksums<'_> {
+    /// The replica's state as last reported.
+    pub fn state(&self) -> ReplicaState {
+        self.cx.volume.reported_state
+    }
+
     fn is_in_sync(&self) -> bool {
-        let state = self.reported_state;
+        let state = self.state();
 
         state.connection >= ConnectionState::Connected
             && [state.disk, state.peer_disk] == [DiskState::UpToDate; 2]
     }
 
-    fn trusted_peer_disk(&self) -> Option<&DiskStatus> {
+    pub fn trusted_peer_disk(&self) -> Option<&DiskStatus> {
         self.integrity.peer.as_ref()?.disk.as_ref().filter(|disk| !disk.is_recomputed)
     }
 
@@ -204,7 +170,7 @@ impl EngineVolume {
 
         if is_refused && !std::mem::replace(&mut self.integrity.has_logged_refused_write, true) {
             tracing::error!(
-                minor = self.minor,
+                minor = self.cx.volume.minor,
                 offset = request.offset,
                 "refusing writes to the space that holds a pool's checksums; to store other data on this device, run `plinth replica integrity disable`"
             );
@@ -213,7 +179,7 @@ impl EngineVolume {
     }
 
     fn checksums(&self) -> Option<&OpenChecksums> {
-        self.disk.as_ref()?.checksums.open.as_ref()
+        self.cx.volume.disk.as_ref()?.checksums.open.as_ref()
     }
 
     fn declaration(&self) -> Option<PoolDeclaration> {
@@ -228,11 +194,11 @@ impl EngineVolume {
     }
 
     fn scrubber(&self) -> Option<&Arc<Scrubber>> {
-        self.disk.as_ref()?.checksums.scrubber()
+        self.cx.volume.disk.as_ref()?.checksums.scrubber()
     }
 
-    pub fn integrity_status(&self) -> Option<IntegrityStatus> {
-        let VolumeIntegrity { settings, file, peer, .. } = &self.integrity;
+    pub fn status(&self) -> Option<IntegrityStatus> {
+        let VolumeIntegrity { settings, file, peer, .. } = &*self.integrity;
         let error = self.integrity.problem();
 
         (settings.is_some() || error.is_some()).then(|| IntegrityStatus {
@@ -250,8 +216,8 @@ impl EngineVolume {
     }
 
     /// Reacts to a change of the replica's state.
-    pub fn retry_repairs(&mut self) {
-        if self.reported_state.connection < ConnectionState::Connected {
+    pub fn on_state_change(&mut self) {
+        if self.state().connection < ConnectionState::Connected {
             self.integrity.peer = None;
             self.integrity.queries = Queries::default();
         }
@@ -263,187 +229,174 @@ impl EngineVolume {
         }
 
         if let Some(open) = self.checksums() {
-            open.device.set_resync_target(self.reported_state.disk == DiskState::Inconsistent);
+            open.device.set_resync_target(self.state().disk == DiskState::Inconsistent);
             open.scrubber.retry();
         }
     }
 
     fn has_peer_disk(&self) -> bool {
-        self.reported_state.connection >= ConnectionState::Connected
-            && self.reported_state.peer_disk >= DiskState::Inconsistent
+        self.state().connection >= ConnectionState::Connected
+            && self.state().peer_disk >= DiskState::Inconsistent
     }
-}
 
-impl ReplicationEngine {
-    /// Runs once per round of the disk watch. `oldest_round` is that of the disk's oldest request.
-    pub fn watch_integrity(&mut self, key: u32, number: u16, oldest_round: u64) {
-        let Some(volume) = self.volume(key, number) else { return };
-        if let Some((disk, settings)) = volume.disk.as_mut().zip(volume.integrity.settings) {
-            disk.checksums.finish_switch(oldest_round, settings);
+    /// Declares the pool that uses the device.
+    pub fn set_pool(&mut self, pool: Weak<PoolUser>) {
+        self.integrity.pool = pool;
+    }
+
+    /// The pool that this node serves from the device, and whether the device holds a pool at all.
+    pub fn pool(&self) -> (Option<Arc<PoolUser>>, bool) {
+        (self.integrity.pool.upgrade(), self.integrity.holds_pool())
+    }
+
+    /// Whether both disks are up to date, and the peer can keep checksums on its disk.
+    pub fn can_reserve(&self) -> bool {
+        self.peer_answers_queries() && [self.state().disk, self.state().peer_disk] == [DiskState::UpToDate; 2]
+    }
+
+    /// Whether a scrub may compare the two disks.
+    pub fn can_compare_with_peer(&self) -> bool {
+        // If the initial sync was skipped, only a pool knows which blocks must be the same.
+        self.is_in_sync()
+            && (!self.cx.machine.is_uncompared(self.cx.volume.number) || self.integrity.holds_pool())
+    }
+
+    /// Whether the disk owes a scrub that must wait for its resync.
+    pub fn defers_scrub(&self) -> bool {
+        self.integrity.needs_scrub && self.state().disk == DiskState::Inconsistent
+    }
+
+    /// Makes the scrubber store its checksums and release the disk.
+    pub fn stop_scrubber(&mut self) {
+        self.integrity.queries = Queries::default();
+        let scrubber = self.scrubber().cloned();
+        self.cx.env.closing_scrubbers.stop(scrubber);
+    }
+
+    pub fn run_action(&self, action: IntegrityAction) -> Result<IntegrityStatus, IntegrityError> {
+        let scrubber = self.scrubber().ok_or(if self.cx.volume.disk.is_some() {
+            IntegrityError::Disabled
+        } else {
+            IntegrityError::NoDisk
+        });
+
+        match action {
+            IntegrityAction::Scrub => {
+                scrubber.map(|scrubber| scrubber.scrub(scrubber.status().scrub_round.saturating_add(1)))?;
+            }
+            IntegrityAction::Accept if self.has_peer_disk() && self.state().disk == DiskState::UpToDate => {
+                scrubber?.accept();
+            }
+            IntegrityAction::Accept => return scrubber.and(Err(IntegrityError::PeerNeeded)),
+            _ => {}
         }
 
-        self.review_integrity(key, number);
+        let damaged = self.scrubber().map(|scrubber| scrubber.damaged()).unwrap_or_default();
+
+        Ok(IntegrityStatus {
+            damaged,
+            differing: self.scrubber().map(|scrubber| scrubber.differing()).unwrap_or_default(),
+            is_replicated: true,
+            ..self.status().unwrap_or_default()
+        })
     }
 
-    /// Runs after anything that the checksums or a resync depend on may have changed.
-    pub fn review_integrity(&mut self, key: u32, number: u16) {
-        self.volume(key, number).and_then(EngineVolume::start_owed_scrub);
-        self.follow_pool(key, number);
-        self.recover_lost_store(key, number);
-        self.follow_pairing(key, number);
-        self.follow_settings(key, number);
-        self.guide_resync(key, number);
-        self.send_integrity_report(key, number);
+    /// Runs after anything that the checksums or a resync depend on may have changed. The peer needs a report afterwards.
+    pub fn review(&mut self) {
+        self.start_owed_scrub();
+        self.follow_pool();
+        self.recover_lost_store();
+        self.follow_pairing();
+        self.follow_settings();
+        self.guide_resync();
     }
 
     /// Rebuilds a disk that has lost its checksums, so that new ones are not computed from unverified data. If the peer's data is damaged or
     /// unverified too, this disk may have the only good copy of a block, so a scrub compares the two instead.
-    fn recover_lost_store(&mut self, key: u32, number: u16) -> Option<()> {
-        let volume = self.volume(key, number).filter(|volume| volume.integrity.history.awaits_rebuild())?;
+    fn recover_lost_store(&mut self) {
         let is_decided =
-            volume.integrity.peer.is_some() && volume.reported_state.connection == ConnectionState::Connected;
-        if !is_decided || !volume.is_in_sync() || !volume.needs_store() {
-            return None;
+            self.integrity.peer.is_some() && self.state().connection == ConnectionState::Connected;
+        if !self.integrity.history.awaits_rebuild()
+            || !is_decided
+            || !self.is_in_sync()
+            || !self.needs_store()
+        {
+            return;
         }
 
-        if volume.trusted_peer_disk().is_some_and(|disk| disk.last_scrub.is_some() && disk.damaged_bytes == 0)
-        {
+        if self.trusted_peer_disk().is_some_and(|disk| disk.last_scrub.is_some() && disk.damaged_bytes == 0) {
             tracing::error!(
-                minor = volume.minor,
+                minor = self.cx.volume.minor,
                 "the disk has lost its checksums; rebuilding it from the peer"
             );
-
-            volume.integrity.history = StoreHistory::Rebuilding;
-            self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::Invalidate));
+            self.integrity.history = StoreHistory::Rebuilding;
+            self.cx
+                .with_state_machine(|m, cx, number| m.run_admin_action(cx, number, AdminAction::Invalidate));
         } else {
-            volume.integrity.history = StoreHistory::Irrecoverable;
+            self.integrity.history = StoreHistory::Irrecoverable;
         }
-
-        Some(())
     }
 
     /// Starts to move the checksums to the space that the pool has reserved.
-    fn follow_pool(&mut self, key: u32, number: u16) -> Option<()> {
-        let volume = self.volume(key, number)?;
-        let device = &volume.checksums()?.device;
+    fn follow_pool(&mut self) -> Option<()> {
+        let device = &self.checksums()?.device;
 
-        match (device.placement(), volume.declaration()?.placement) {
-            (None, Some(wanted)) if volume.reported_state.disk == DiskState::UpToDate => {
+        match (device.placement(), self.declaration()?.placement) {
+            (None, Some(wanted)) if self.state().disk == DiskState::UpToDate => {
                 device.reserve(&wanted);
             }
             // The disk would ignore writes to what the pool takes for data.
-            (Some(own), wanted)
-                if wanted.as_ref() != Some(&own) && volume.reported_state.disk > DiskState::Failed =>
-            {
+            (Some(own), wanted) if wanted.as_ref() != Some(&own) && self.state().disk > DiskState::Failed => {
                 tracing::error!(
-                    minor = volume.minor,
+                    minor = self.cx.volume.minor,
                     "detaching a disk that has another layout than its pool; run `plinth pool replace-disk` with --overwrite"
                 );
-                self.with_state_machine(key, |m, cx| m.detach(cx, number, true));
+                self.cx.with_state_machine(|m, cx, number| m.detach(cx, number, true));
             }
             _ => {}
         }
         Some(())
     }
 
-    fn send_integrity_report(&mut self, key: u32, number: u16) -> Option<()> {
-        let volume = self
-            .volume(key, number)
-            .filter(|volume| volume.reported_state.connection >= ConnectionState::Connected)?;
-        let state = &volume.integrity;
-        let report = Report {
-            version: REPORT_VERSION,
-            settings: state.wanted_settings()?,
-            disk: volume.scrubber().map(|scrubber| scrubber.status()),
-            error: state.problem(),
-            answers_queries: true,
-            pool: state.own_declaration(),
-            paired_generation: volume.paired_generation(),
-        };
-
-        self.send_integrity_packet(key, number, &report.sanitized())
+    pub fn skip_unused(&mut self, request: SkipRequest) -> bool {
+        self.cx.env.refresh_now();
+        self.cx.with_state_machine(|m, cx, number| m.skip_unused(cx, number, request))
     }
 
-    fn send_integrity_packet(&mut self, key: u32, number: u16, payload: &impl Serialize) -> Option<()> {
-        self.established_link_mut(key).filter(|link| link.peer_has_integrity)?;
-        let bytes = serde_json::to_vec(payload).ok().filter(|bytes| bytes.len() <= PAYLOAD_BYTES_MAX)?;
-
-        self.send_data_packet(
-            key,
-            number,
-            &DataPacket::IntegrityReport(bytes.len() as u32),
-            Bufs::from_iter([Buf::copy_of(&bytes)]),
-        );
-        Some(())
-    }
-
-    pub fn handle_integrity_report(&mut self, key: u32, number: u16, payload: &Bufs) {
-        let bytes: Vec<u8> = payload.iter().flat_map(|buf| buf.iter().copied()).collect();
-        if let Ok(message @ Message { version: MESSAGE_VERSION, .. }) = serde_json::from_slice(&bytes) {
-            self.handle_message(key, number, message);
-            return;
-        }
-
-        let Ok(report @ Report { version: REPORT_VERSION, .. }) = serde_json::from_slice(&bytes) else {
-            return self.handle_link_lost(key, "received an invalid INTEGRITY_REPORT".to_owned());
-        };
-        // The report may follow the packet that has connected the volume.
-        self.drain_outputs(key);
-        if self.reject_old_clone(key, number, report.paired_generation) {
-            return;
-        }
-
-        let Some(volume) = self
-            .volume(key, number)
-            .filter(|volume| volume.reported_state.connection >= ConnectionState::Connected)
-        else {
+    /// Starts the thread if a resync needs it. After a failure, the next round of the disk watch tries again.
+    fn guide_resync(&mut self) {
+        let Some(worker) = self.cx.env.checksum_worker.clone().filter(|_| self.integrity.holds_pool()) else {
             return;
         };
-        if let Some((scrubber, new)) = volume.scrubber().zip(report.disk.as_ref()) {
-            scrubber.scrub(new.scrub_round);
-            if volume
-                .integrity
-                .peer
-                .as_ref()
-                .and_then(|old| old.disk.as_ref())
-                .is_none_or(|old| old.damaged_bytes > new.damaged_bytes)
-            {
-                scrubber.retry();
-            }
-        }
-        if volume.integrity.peer.replace(report.sanitized()).is_none() {
-            self.send_integrity_report(key, number);
-        }
-        self.follow_pairing(key, number);
-        self.follow_pool(key, number);
+        self.skip_unused(SkipRequest::Expect);
 
-        self.follow_settings(key, number);
-        self.guide_resync(key, number);
-    }
-
-    /// Applies the peer's settings if they are newer, or retries the local ones.
-    fn follow_settings(&mut self, key: u32, number: u16) -> Option<()> {
-        let round = self.disk_watch.round;
-        let control = self.integrity.control.clone()?;
-        let volume = self.volume(key, number).filter(|volume| volume.disk.is_some())?;
-        let can_create = volume.needs_store()
-            && volume.reported_state.disk == DiskState::UpToDate
-            && !volume.integrity.history.awaits_rebuild();
-        let minor = volume.minor;
-
-        let state = &mut volume.integrity;
-        if round < state.next_change_round
-            || state.settings == Some(state.wanted_settings()?) && state.error.is_none() && !can_create
+        if self.state().connection == ConnectionState::SyncTarget
+            && Arc::strong_count(&self.integrity.guide) == 1
         {
+            let is_running = Arc::clone(&self.integrity.guide);
+            let minor = self.cx.volume.minor;
+            let _ = task::detach("replica-rebuild", move || {
+                worker.guide_resync(minor);
+                drop(is_running);
+            });
+        }
+    }
+
+    /// Holds a resync to this disk if its store must be created first. Returns whether it must, and the resync's progress; `None` if
+    /// the resync has ended.
+    pub fn observe_resync(&mut self) -> Option<(bool, SkipProgress)> {
+        if self.state().connection != ConnectionState::SyncTarget {
             return None;
         }
 
-        // If no thread can start, the next round tries again.
-        task::detach("replica-checksum", move || {
-            control.apply_settings(minor, control::StoreCreation::IfUpToDate);
-        })
-        .ok()?;
-        state.next_change_round = u64::MAX;
-        Some(())
+        // A store that was lost waits for a full resync, which follows this one.
+        let needs_store = self.needs_store()
+            && self.integrity.error.is_none()
+            && self.integrity.history != StoreHistory::Lost;
+        if needs_store {
+            self.skip_unused(SkipRequest::Hold);
+        }
+
+        Some((needs_store, self.cx.machine.skip_progress(self.cx.volume.number)?))
     }
 }

@@ -1,4 +1,5 @@
 //! Requests that a node's background threads send to its peer, in INTEGRITY_REPORT packets.
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,8 +13,7 @@ use replicator_peer::{SkipRequest, SkipTicket};
 use scrub::Allocation;
 use serde::{Deserialize, Serialize};
 
-use super::PoolUser;
-use crate::engine::ReplicationEngine;
+use super::{PoolUser, VolumeChecksums};
 
 /// Reports have version 1.
 pub(super) const MESSAGE_VERSION: u32 = 2;
@@ -23,7 +23,7 @@ const QUERIES_MAX: usize = 4;
 const DISK_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Query {
+pub(crate) enum Query {
     Allocation(u64),
     Sums(u64),
     Ticket,
@@ -31,7 +31,7 @@ pub(super) enum Query {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Reply {
+pub(crate) enum Reply {
     Allocation(Allocation),
     Sums(WindowSums),
     /// `None` asks for a retry.
@@ -46,7 +46,7 @@ enum Body {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Message {
+pub(crate) struct Message {
     pub version: u32,
     id: u64,
     body: Body,
@@ -85,95 +85,86 @@ fn answer_slow_queries(jobs: &Receiver<Job>) {
     }
 }
 
-impl ReplicationEngine {
-    /// The result disconnects if the peer does.
-    pub(super) fn send_query(
-        &mut self,
-        key: u32,
-        number: u16,
-        query: Query,
-    ) -> Option<Receiver<Option<Reply>>> {
-        let state = &mut self.volume(key, number)?.integrity;
-        state.peer.as_ref().filter(|peer| peer.answers_queries)?;
+impl VolumeChecksums<'_> {
+    pub(super) fn peer_answers_queries(&self) -> bool {
+        self.integrity.peer.as_ref().is_some_and(|peer| peer.answers_queries)
+    }
+
+    /// Returns the message for the peer and the channel for its reply, which disconnects if the peer does.
+    pub fn begin_query(&mut self, query: Query) -> Option<(Message, Receiver<Option<Reply>>)> {
+        if !self.peer_answers_queries() {
+            return None;
+        }
 
         // A late reply from before a restart must not match.
         let id = base::Entropy::next_u64(&mut reactor::SystemEntropy);
         let (sender, reply) = sync_channel(1);
-        if state.queries.pending.len() == QUERIES_MAX {
-            state.queries.pending.clear();
+        let pending = &mut self.integrity.queries.pending;
+        if pending.len() == QUERIES_MAX {
+            pending.clear();
         }
-        state.queries.pending.insert(id, sender);
+        pending.insert(id, sender);
 
-        self.send_integrity_packet(
-            key,
-            number,
-            &Message { version: MESSAGE_VERSION, id, body: Body::Query(query) },
-        )
-        .map(|()| reply)
+        Some((Message { version: MESSAGE_VERSION, id, body: Body::Query(query) }, reply))
     }
 
-    fn send_reply(&mut self, key: u32, number: u16, id: u64, reply: Option<Reply>) -> Option<()> {
-        self.volume(key, number)?.integrity.peer.as_ref().filter(|peer| peer.answers_queries)?;
-
-        self.send_integrity_packet(
-            key,
-            number,
-            &Message { version: MESSAGE_VERSION, id, body: Body::Reply(reply) },
-        )
+    /// The message that replies to the query `id`, if the peer is still there.
+    pub fn reply(&self, id: u64, reply: Option<Reply>) -> Option<Message> {
+        self.peer_answers_queries().then_some(Message {
+            version: MESSAGE_VERSION,
+            id,
+            body: Body::Reply(reply),
+        })
     }
 
-    pub(super) fn handle_message(
+    /// Handles a message from the peer, and returns any immediate reply. If the answer blocks, a thread later passes it to
+    /// `on_answered` with the query's ID.
+    pub fn handle_message(
         &mut self,
-        key: u32,
-        number: u16,
         Message { id, body, .. }: Message,
-    ) -> Option<()> {
-        match body {
+        on_answered: impl FnOnce(u64, Option<Reply>) + Send + 'static,
+    ) -> Option<Message> {
+        let slow = match body {
             Body::Reply(reply) => {
-                self.volume(key, number)?.integrity.queries.pending.remove(&id)?.try_send(reply).ok()
+                // The query may have timed out, and then nobody needs the reply.
+                let _ = self.integrity.queries.pending.remove(&id)?.try_send(reply);
+                return None;
             }
-            Body::Query(query) => {
-                self.answer(key, number, id, query).or_else(|| self.send_reply(key, number, id, None))
+            Body::Query(_) if self.cx.env.checksum_worker.is_none() => None,
+            Body::Query(Query::Allocation(from)) => {
+                self.integrity.pool.upgrade().map(|pool| SlowQuery::Allocation(pool, from))
             }
-        }
-    }
-
-    fn answer(&mut self, key: u32, number: u16, id: u64, query: Query) -> Option<()> {
-        let engine = self.integrity.control.as_ref().map(|_| self.me.clone())?;
-        let volume = self.volume(key, number)?;
-        let slow = match query {
-            Query::Allocation(from) => SlowQuery::Allocation(volume.integrity.pool.upgrade()?, from),
-            Query::Sums(offset) => {
-                SlowQuery::Sums(volume.checksums()?.device.with_access(Access::Sums), offset)
+            Body::Query(Query::Sums(offset)) => {
+                self.checksums().map(|open| SlowQuery::Sums(open.device.with_access(Access::Sums), offset))
             }
-            Query::Ticket => {
-                let progress = self.resources[key as usize].state_machine.skip_progress(number)?;
-                return self.send_reply(key, number, id, Some(Reply::Ticket(progress.ticket)));
+            Body::Query(Query::Ticket) => {
+                let progress = self.cx.machine.skip_progress(self.cx.volume.number);
+                return self.reply(id, progress.map(|progress| Reply::Ticket(progress.ticket)));
             }
-            Query::Skip(ticket, ranges) => {
-                let is_accepted = self.skip_unused(key, number, SkipRequest::Skip(ticket, ranges, 0));
-                return self.send_reply(key, number, id, is_accepted.then_some(Reply::Skipped));
+            Body::Query(Query::Skip(ticket, ranges)) => {
+                let is_accepted = self.skip_unused(SkipRequest::Skip(ticket, ranges, 0));
+                return self.reply(id, is_accepted.then_some(Reply::Skipped));
             }
         };
 
-        let worker = &mut volume.integrity.queries.worker;
-        if worker.is_none() {
+        match slow.and_then(|slow| {
+            self.integrity.queries.start((slow, Box::new(move |reply| on_answered(id, reply))))
+        }) {
+            Some(()) => None,
+            None => self.reply(id, None),
+        }
+    }
+}
+
+impl Queries {
+    /// Passes a query to the volume's thread. Returns `None` if that cannot start or is overloaded.
+    fn start(&mut self, job: Job) -> Option<()> {
+        if self.worker.is_none() {
             let (sender, jobs) = sync_channel(QUERIES_MAX);
             task::detach("replica-queries", move || answer_slow_queries(&jobs)).ok()?;
-            *worker = Some(sender);
+            self.worker = Some(sender);
         }
 
-        let reply = move |reply| {
-            engine.post_unbounded(move |engine| _ = engine.send_reply(key, number, id, reply));
-        };
-        worker.as_ref()?.try_send((slow, Box::new(reply))).ok()
-    }
-
-    pub(super) fn skip_unused(&mut self, key: u32, number: u16, request: SkipRequest) -> bool {
-        let mut is_accepted = false;
-
-        self.refresh_now();
-        self.with_state_machine(key, |m, cx| is_accepted = m.skip_unused(cx, number, request));
-        is_accepted
+        self.worker.as_ref()?.try_send(job).ok()
     }
 }

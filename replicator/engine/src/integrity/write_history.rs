@@ -24,7 +24,7 @@ struct Pairing {
 
 /// The labels and the recent writes of an attached disk.
 #[derive(Debug, Default)]
-pub(super) struct WriteHistory {
+pub(crate) struct WriteHistory {
     labels: [Option<LabelGenerations>; 2],
     /// A generation that this node has seen reach both disks.
     confirmed_generation: u64,
