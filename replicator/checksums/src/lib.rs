@@ -32,11 +32,11 @@
 //! - **Only the running pool knows its free space.** Scrubs and resyncs ask its thread, through the replication link if necessary
 //!   (replicator/engine/src/integrity). Without an answer, they cover everything.
 
+mod access;
 mod budget;
 mod cache;
 mod comparison;
 mod device;
-
 mod executor;
 mod format;
 #[cfg(feature = "fuzzing")]
@@ -44,20 +44,17 @@ mod fuzz;
 mod intents;
 mod locks;
 mod placement;
-mod preserve;
-mod reads;
 mod regions;
-mod repair;
 mod state;
 mod store;
 #[cfg(test)]
 mod tests;
-mod writes;
 
 use block::{IoError, IoErrorKind};
 
+pub use access::{Access, Devices, MoveStep, PeerCopy};
 pub use comparison::{WINDOW_BYTES, WindowSums};
-pub use device::{Access, ChecksumDevice, Devices, PeerCopy, records_damage};
+pub use device::{ChecksumDevice, records_damage};
 pub use format::{
     BLOCK_BYTES, HEADER_OFFSETS, Header, PAGE_DATA_BYTES, REGION_DATA_BYTES, SIGNATURE_BYTES,
     new_map_offsets, store_bytes,
@@ -65,10 +62,8 @@ pub use format::{
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use placement::{LABEL_OFFSETS, LabelGenerations, Placement, decode_label, encode_label};
-pub use preserve::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest};
 pub use regions::{distrust, recover_salt};
-pub use state::{Counters, Mutation};
-pub use store::MoveStep;
+pub use state::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest, Counters, Mutation};
 
 /// Linux reports a failed integrity check with this number too.
 const EILSEQ: i32 = 84;

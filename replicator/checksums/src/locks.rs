@@ -3,9 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use crate::executor::Io;
 use crate::format::{BlockSet, PAGE_BLOCKS};
-use crate::state::Mutation;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LockMode {
@@ -27,14 +25,6 @@ pub(crate) struct BlockLocks {
     last_ticket: u64,
 }
 
-pub(crate) struct BlockGuard<'a> {
-    io: &'a Io,
-    ticket: u64,
-    pub blocks: Range<u64>,
-    /// The first extent of the store that the range overlaps.
-    pub reserved: Option<Range<u64>>,
-}
-
 impl BlockLocks {
     /// The blocks of a page that may be changing.
     pub fn exclusive_blocks(&self, page: u64) -> BlockSet {
@@ -44,62 +34,34 @@ impl BlockLocks {
         exclusive.flat_map(|lock| lock.blocks.start.max(start)..lock.blocks.end.min(end)).collect()
     }
 
-    fn is_granted(&mut self, guard: &BlockGuard<'_>, mode: LockMode) -> bool {
+    /// Queues a lock. Returns its ticket, and whether it is granted.
+    pub fn request(&mut self, blocks: &Range<u64>, mode: LockMode) -> (u64, bool) {
+        self.last_ticket += 1;
+        let ticket = self.last_ticket;
+        let is_granted = self.is_granted(ticket, blocks, mode);
+        self.queue.push_back(Lock { ticket, blocks: blocks.clone(), mode, has_waiter: false });
+
+        (ticket, is_granted)
+    }
+
+    /// Returns whether another request was waiting for the lock.
+    pub fn release(&mut self, ticket: u64) -> bool {
+        let index = self.queue.binary_search_by_key(&ticket, |lock| lock.ticket);
+        index.ok().and_then(|index| self.queue.remove(index)).is_some_and(|lock| lock.has_waiter)
+    }
+
+    pub fn is_granted(&mut self, ticket: u64, blocks: &Range<u64>, mode: LockMode) -> bool {
         let conflicts = |lock: &&mut Lock| {
-            lock.blocks.start < guard.blocks.end
-                && guard.blocks.start < lock.blocks.end
+            lock.blocks.start < blocks.end
+                && blocks.start < lock.blocks.end
                 && (lock.mode, mode) != (LockMode::Shared, LockMode::Shared)
         };
-        let Some(earlier) =
-            self.queue.iter_mut().take_while(|lock| lock.ticket < guard.ticket).find(conflicts)
+        let Some(earlier) = self.queue.iter_mut().take_while(|lock| lock.ticket < ticket).find(conflicts)
         else {
             return true;
         };
 
         earlier.has_waiter = true;
         false
-    }
-}
-
-impl Io {
-    /// Locks the blocks with checksums that a byte range touches.
-    pub async fn lock(&self, offset: u64, len: u64, mode: LockMode) -> BlockGuard<'_> {
-        let (guard, is_granted) = {
-            let mut state = self.state();
-            state.counters.requests += u64::from(self.access.is_foreground());
-            state.locks.last_ticket += 1;
-
-            let guard = BlockGuard {
-                io: self,
-                ticket: state.locks.last_ticket,
-                blocks: state.covered(offset, len),
-                reserved: state.reserved.overlap(offset, len),
-            };
-
-            let is_granted = state.locks.is_granted(&guard, mode) || state.is_mutated(Mutation::SkipLocks);
-            state.locks.queue.push_back(Lock {
-                ticket: guard.ticket,
-                blocks: guard.blocks.clone(),
-                mode,
-                has_waiter: false,
-            });
-
-            (guard, is_granted)
-        };
-
-        if !is_granted {
-            self.wait_for(|state| state.locks.is_granted(&guard, mode).then_some(())).await;
-        }
-        guard
-    }
-}
-
-impl Drop for BlockGuard<'_> {
-    fn drop(&mut self) {
-        let mut state = self.io.state();
-        let index = state.locks.queue.binary_search_by_key(&self.ticket, |lock| lock.ticket);
-        if index.ok().and_then(|index| state.locks.queue.remove(index)).is_some_and(|lock| lock.has_waiter) {
-            state.wake();
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! The map of dirty regions and page versions, and the checkpoints that clean it.
+//! The map of dirty regions and page versions.
 //!
 //! The replica's activity log cannot serve as this map, because a secondary and a single-machine pool have none.
 
@@ -6,17 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use base::invariant::{Checked, ensure};
-use block::{Buf, IoError, IoErrorKind, Request};
+use block::{Buf, IoError};
 use zerocopy::{FromZeros, IntoBytes};
 
-use crate::executor::Io;
 use crate::format::{
-    BLOCK_BYTES, DECLARED, DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, Page, REGION_DATA_BYTES, REGION_PAGES,
-    UNRESOLVED, VERSION_LOST, VERSION_UNWRITTEN, map_offsets, page_offset, region_count, seal, unseal,
+    BLOCK_BYTES, DECLARED, DIRTY, GROUP_REGIONS, Map, PAGE_BLOCKS, Page, REGION_PAGES, UNRESOLVED,
+    VERSION_LOST, VERSION_UNWRITTEN, map_offsets, page_offset, region_count, seal, unseal,
 };
-use crate::intents::Settles;
-use crate::locks::LockMode;
-use crate::state::Mutation;
 
 const REGION_BLOCKS: u64 = PAGE_BLOCKS * REGION_PAGES;
 
@@ -76,7 +72,7 @@ fn page_bit(page: u64) -> u16 {
     1 << (page % REGION_PAGES)
 }
 
-fn regions_of(blocks: &Range<u64>) -> Range<u64> {
+pub(crate) fn regions_of(blocks: &Range<u64>) -> Range<u64> {
     blocks.start / REGION_BLOCKS..region_count(blocks.end)
 }
 
@@ -173,7 +169,7 @@ impl RegionMap {
     }
 
     /// Returns whether the stored map already shows all of the regions as dirty.
-    fn add_writer(&mut self, blocks: &Range<u64>) -> bool {
+    pub fn add_writer(&mut self, blocks: &Range<u64>) -> bool {
         let mut is_saved = true;
         for region in regions_of(blocks) {
             let is_covered =
@@ -197,6 +193,43 @@ impl RegionMap {
         }
 
         is_saved
+    }
+
+    pub fn remove_writer(&mut self, blocks: &Range<u64>) {
+        for (_, active) in self.active.range_mut(regions_of(blocks)) {
+            active.writers -= 1;
+        }
+    }
+
+    pub fn group_count(&self) -> u64 {
+        self.groups.len() as u64
+    }
+
+    /// Makes the next save of a group's map write it, even if it has not changed.
+    pub fn touch_group(&mut self, group: u64) {
+        self.groups[group as usize].current += 1;
+    }
+
+    /// The current version of a group's map.
+    pub fn sequence(&self, group: u64) -> u64 {
+        self.groups[group as usize].current
+    }
+
+    pub fn is_saved(&self, group: u64, sequence: u64) -> bool {
+        self.groups[group as usize].saved >= sequence
+    }
+
+    /// Returns the map to write, unless another request is writing it.
+    pub fn begin_save(&mut self, group: u64) -> Option<Box<Map>> {
+        (!std::mem::replace(&mut self.groups[group as usize].is_saving, true))
+            .then(|| Box::new(self.encode(group)))
+    }
+
+    /// `saved` is the version that is now durable, unless the write has failed.
+    pub fn end_save(&mut self, group: u64, saved: Option<u64>) {
+        let group = &mut self.groups[group as usize];
+        group.is_saving = false;
+        group.saved = saved.unwrap_or(group.saved);
     }
 
     /// Lets writes to an active region go undeclared, once the map is saved.
@@ -231,7 +264,7 @@ impl RegionMap {
     }
 
     /// Makes writes to the coarse regions declare their blocks again, and returns the regions that wait for a checkpoint.
-    fn resume_declaring(&mut self) -> Vec<u64> {
+    pub fn resume_declaring(&mut self) -> Vec<u64> {
         let mut resuming = Vec::new();
 
         for (index, active) in &mut self.active {
@@ -266,8 +299,18 @@ impl RegionMap {
         self.active.get(&region).is_some_and(|active| active.writers == 0 && !active.is_touched)
     }
 
+    /// Returns the regions that have been idle since the previous checkpoint.
+    pub fn begin_checkpoint(&mut self) -> Vec<u64> {
+        let idle = self.active.keys().copied().filter(|region| self.is_idle(*region)).collect();
+        for active in self.active.values_mut() {
+            active.is_touched = false;
+        }
+
+        idle
+    }
+
     /// Marks the regions that are still idle as clean, and those that are still resuming as declared. Returns their groups.
-    fn end_checkpoint(&mut self, mut regions: Vec<u64>, resuming: Vec<u64>) -> BTreeSet<u64> {
+    pub fn end_checkpoint(&mut self, mut regions: Vec<u64>, resuming: Vec<u64>) -> BTreeSet<u64> {
         regions.retain(|region| self.is_idle(*region) && self.active.remove(region).is_some());
 
         for region in resuming {
@@ -314,151 +357,4 @@ pub fn recover_salt(mut read: impl FnMut(u64) -> Result<Buf, IoError>) -> Option
     written
         .map(|(page, _)| page_offset(page))
         .find_map(|offset| Some(unseal::<Page>(offset, &read(offset).ok()?)?.salt.get()))
-}
-
-impl Io {
-    /// Allows changes to these blocks and their checksums until [`Io::end_change`].
-    pub async fn begin_change(&self, blocks: &Range<u64>) -> Result<(), IoError> {
-        if !self.state().intents.has_capacity(blocks) {
-            Box::pin(self.release_intents(blocks)).await?;
-        }
-
-        let regions = regions_of(blocks);
-        let is_saved = {
-            let mut state = self.state();
-            if state.violation.is_some() {
-                return Err(IoErrorKind::Other.into());
-            }
-
-            state.regions.add_writer(blocks)
-        };
-
-        if is_saved || self.state().is_mutated(Mutation::SkipDirtyMap) {
-            return Ok(());
-        }
-        for group in regions.start / GROUP_REGIONS..regions.end.div_ceil(GROUP_REGIONS) {
-            Box::pin(self.save_map(group)).await.inspect_err(|_| self.end_change(blocks))?;
-        }
-
-        self.report_change();
-        Ok(())
-    }
-
-    /// See [`crate::ChecksumDevice::watch_changes`].
-    pub fn report_change(&self) {
-        let on_dirty = self.state().on_dirty.clone();
-        if let Some(on_dirty) = on_dirty {
-            on_dirty();
-        }
-    }
-
-    pub async fn save_region(&self, region: u64) -> Result<(), IoError> {
-        self.save_map(region / GROUP_REGIONS).await
-    }
-
-    pub fn end_change(&self, blocks: &Range<u64>) {
-        for (_, active) in self.state().regions.active.range_mut(regions_of(blocks)) {
-            active.writers -= 1;
-        }
-    }
-
-    pub async fn save_all_maps(&self) -> Result<(), IoError> {
-        let groups = self.state().regions.groups.len();
-
-        for group in 0..groups {
-            self.state().regions.groups[group].current += 1;
-            self.save_map(group as u64).await?;
-        }
-        Ok(())
-    }
-
-    /// Makes the current map of a group durable. Concurrent callers share a write.
-    async fn save_map(&self, group: u64) -> Result<(), IoError> {
-        let wanted = self.state().regions.groups[group as usize].current;
-        let claim = self.wait_for(|state| match &mut state.regions.groups[group as usize] {
-            Group { saved, .. } if *saved >= wanted => Some(None),
-            Group { is_saving, .. } => {
-                (!std::mem::replace(is_saving, true)).then(|| Some(Box::new(state.regions.encode(group))))
-            }
-        });
-        let Some(map) = claim.await else { return Ok(()) };
-        let result = self
-            .write_store(&map_offsets(group).map(|offset| (offset, seal(offset, map.as_bytes()))), true)
-            .await;
-
-        let mut state = self.state();
-        state.regions.groups[group as usize].is_saving = false;
-        match result {
-            Ok(()) => state.regions.groups[group as usize].saved = map.sequence.get(),
-            Err(error) => state.counters.store_error = Some(error),
-        }
-        state.wake();
-        result
-    }
-
-    /// Stores all checksums, and cleans the regions that have been idle since the previous checkpoint. Only one may run at a time.
-    pub async fn checkpoint(&self) -> Result<(), IoError> {
-        let resuming = self.state().regions.resume_declaring();
-        for region in &resuming {
-            // The flush must cover the writes in flight that have declared nothing.
-            drop(self.lock(region * REGION_DATA_BYTES, REGION_DATA_BYTES, LockMode::Shared).await);
-        }
-
-        let (mut idle, settlement, needs_flush) = {
-            let state = &mut *self.state();
-            if let Err(violation) = state.check_invariants() {
-                let error = IoError::from(IoErrorKind::Other);
-                state.violation = Some(violation);
-                state.counters.store_error = Some(error);
-                return Err(error);
-            }
-
-            let idle: Vec<u64> = state
-                .regions
-                .active
-                .keys()
-                .copied()
-                .filter(|region| state.regions.is_idle(*region))
-                .collect();
-
-            for active in state.regions.active.values_mut() {
-                active.is_touched = false;
-            }
-
-            let is_quiet = state.budget.refill();
-            let settlement = state.begin_settlement(if is_quiet { Settles::All } else { Settles::Idle });
-            let needs_flush = !idle.is_empty() || !resuming.is_empty() || !state.intents.is_empty();
-
-            (idle, settlement, needs_flush)
-        };
-
-        let flushed = if needs_flush && !self.state().is_mutated(Mutation::SkipDataFlush) {
-            self.submit(&self.disk, Request::flush()).await.result
-        } else {
-            Ok(())
-        };
-
-        let modified = {
-            let mut state = self.state();
-            state.end_settlement(settlement, flushed.is_ok());
-            flushed?;
-
-            // An intent that is dropped later may leave a page that this checkpoint does not store.
-            state.drop_empty_intents();
-            idle.retain(|region| !state.intents.has_region(*region));
-            state.cache.modified_pages()
-        };
-        if !needs_flush && modified.is_empty() {
-            return Ok(());
-        }
-
-        self.state().counters.store_error = None;
-        self.persist_pages(modified).await?;
-
-        let groups = self.state().regions.end_checkpoint(idle, resuming);
-        for group in groups {
-            self.save_map(group).await?;
-        }
-        Ok(())
-    }
 }

@@ -1,6 +1,16 @@
 //! Runs each request as a future on the thread that submitted it. Shared work, such as loading a page, is done by the first request that
 //! needs it, so no other thread has to be running.
 
+mod intents;
+mod locks;
+mod pages;
+mod preserve;
+mod reads;
+mod regions;
+mod repair;
+mod store;
+mod writes;
+
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,7 +24,7 @@ use block::{
 };
 use slab::Slab;
 
-use crate::device::{Access, Devices};
+use crate::access::{Access, Devices};
 use crate::state::State;
 
 /// What a request's future can use.

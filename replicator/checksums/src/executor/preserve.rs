@@ -1,46 +1,13 @@
 //! Saves blocks before a resync or a repair replaces them, if a crash has left it open which copy is right.
 
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::Arc;
 
 use block::{IoError, IoErrorKind, Request};
 
-use crate::executor::Io;
+use super::Io;
 use crate::format::{BLOCK_BYTES, PAGE_BLOCKS, checksum, checksums};
 use crate::locks::LockMode;
-use crate::state::State;
-
-/// The maximum number of unfinished [`ArchiveRequest`]s of a device.
-pub const ARCHIVE_REQUESTS_MAX: usize = 64;
-
-/// Starts to save blocks, without blocking.
-pub type ArchiveFn = Arc<dyn Fn(ArchiveRequest) + Send + Sync>;
-
-/// Blocks to save. The request fails if it is dropped without [`ArchiveRequest::confirm`].
-#[derive(Debug)]
-pub struct ArchiveRequest {
-    /// The number and the contents of each block.
-    pub blocks: Vec<(u64, Vec<u8>)>,
-    is_saved: Arc<OnceLock<bool>>,
-    state: Weak<Mutex<State>>,
-}
-
-impl ArchiveRequest {
-    /// Reports that the blocks are on stable storage.
-    pub fn confirm(self) {
-        self.is_saved.get_or_init(|| true);
-    }
-}
-
-impl Drop for ArchiveRequest {
-    fn drop(&mut self) {
-        self.is_saved.get_or_init(|| false);
-        if let Some(state) = self.state.upgrade() {
-            let mut state = base::lock(&state);
-            state.archive_requests -= 1;
-            state.wake();
-        }
-    }
-}
+use crate::state::{ARCHIVE_REQUESTS_MAX, ArchiveRequest};
 
 impl Io {
     /// See [`crate::Access::Preserve`]. Blocks of zeroes are left out, because most of them have never been used.
@@ -82,11 +49,7 @@ impl Io {
         .await;
 
         let is_saved = Arc::default();
-        archive(ArchiveRequest {
-            blocks,
-            is_saved: Arc::clone(&is_saved),
-            state: Arc::downgrade(&self.state),
-        });
+        archive(ArchiveRequest::new(blocks, Arc::clone(&is_saved), &self.state));
 
         self.wait_for(|_| is_saved.get().copied()).await.then_some(()).ok_or(IoErrorKind::Other.into())
     }

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use block::{Buf, Extent, ExtentState, IoError, IoErrorKind, Op, Request};
 
-use crate::device::Access;
-use crate::executor::Io;
+use super::Io;
+use crate::access::Access;
 use crate::format::{BLOCK_BYTES, DISCARDED, Page, UNKNOWN, Verdict, by_page, checksums, zero_checksum};
 use crate::locks::LockMode;
 use crate::mismatch;

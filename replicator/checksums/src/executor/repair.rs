@@ -2,8 +2,8 @@
 
 use block::{Bufs, IoError, IoErrorKind, Request};
 
-use crate::device::{Access, PeerCopy};
-use crate::executor::Io;
+use super::Io;
+use crate::access::{Access, PeerCopy};
 use crate::format::{BLOCK_BYTES, LOST, PAGE_BLOCKS, Page, Verdict, checksum, checksums};
 use crate::locks::LockMode;
 use crate::mismatch;

@@ -5,8 +5,8 @@ use std::ops::Range;
 use block::{IoError, Op, Request};
 use smallvec::SmallVec;
 
-use crate::device::Access;
-use crate::executor::Io;
+use super::Io;
+use crate::access::Access;
 use crate::format::{
     BLOCK_BYTES, DISCARDED, LOST, PAGE_BLOCKS, Page, UNKNOWN, Verdict, by_page, checksum, checksums, slices,
     zero_checksum,

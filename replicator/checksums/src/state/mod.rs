@@ -1,5 +1,8 @@
 //! The state that all channels of a device share. Its mutex is never held during I/O or while data is checksummed.
 
+mod archive;
+mod pages;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,10 +14,12 @@ use block::{ChannelNotifier, IoError};
 use crate::budget::Budget;
 use crate::cache::PageCache;
 use crate::format::{BLOCK_BYTES, BlockSet, PAGE_BLOCKS};
-use crate::intents::Intents;
+use crate::intents::{Intents, SettlementId, Settles};
 use crate::locks::BlockLocks;
 use crate::regions::RegionMap;
 use crate::store::{ReservedExtents, StoreLocation};
+
+pub use archive::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest};
 
 /// Damage is listed for at most this many pages. All of it is stored and enforced.
 const LISTED_PAGES_MAX: usize = 4096;
@@ -95,7 +100,7 @@ pub(crate) struct State {
     /// Set by a checkpoint that finds a bug. Writes then fail, and the dirty regions stay dirty.
     pub violation: Option<Violation>,
     pub mutation: Option<Mutation>,
-    pub archive: Option<crate::ArchiveFn>,
+    pub archive: Option<ArchiveFn>,
     pub archive_requests: usize,
     damaged: BTreeMap<u64, BlockSet>,
 }
@@ -112,6 +117,26 @@ impl State {
 
         let is_covered = self.cache.unwritten_pages().all(|page| self.regions.is_active(page));
         ensure(is_covered, "a page changes only while its region is dirty")
+    }
+
+    /// Whether a flush should store the checksums of what it makes durable.
+    pub fn settles_on_flush(&self) -> bool {
+        self.intents.len() <= self.budget.spare_pages() && self.intents.has_written_blocks()
+    }
+
+    /// See [`Intents::begin_settlement`].
+    pub fn begin_settlement(&mut self, settles: Settles) -> SettlementId {
+        self.intents.begin_settlement(settles, &mut self.cache, &self.locks)
+    }
+
+    /// See [`Intents::end_settlement`].
+    pub fn end_settlement(&mut self, id: SettlementId, is_flushed: bool) -> Vec<u64> {
+        self.intents.end_settlement(id, is_flushed, &mut self.cache)
+    }
+
+    /// See [`Intents::drop_empty`].
+    pub fn drop_empty_intents(&mut self) {
+        self.intents.drop_empty(&mut self.cache);
     }
 
     pub fn wake(&mut self) {
