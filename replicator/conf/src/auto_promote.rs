@@ -2,12 +2,7 @@
 
 use crate::diagnostics::DiagnosticSink;
 use crate::model::{Configuration, ResourceSection, Setting};
-use crate::options::{OptionUnit, number};
-
-/// The default of `auto-promote-timeout`, in tenths of a second.
-pub(crate) const DEFAULT_TIMEOUT_TENTHS: u32 = 20;
-/// The maximum of `auto-promote-timeout`, in tenths of a second.
-pub const AUTO_PROMOTE_TIMEOUT_TENTHS_MAX: u32 = 600;
+use crate::options::{AUTO_PROMOTE_TIMEOUT_TENTHS_DEFAULT, OptionUnit, number};
 
 impl Configuration {
     /// The resource's `auto-promote-timeout` in tenths of a second, or `None` if the resource is not promoted automatically.
@@ -17,7 +12,7 @@ impl Configuration {
             number(&setting.value, OptionUnit::Count("")).and_then(|tenths| u32::try_from(tenths).ok())
         });
 
-        Some(configured.unwrap_or(DEFAULT_TIMEOUT_TENTHS))
+        Some(configured.unwrap_or(AUTO_PROMOTE_TIMEOUT_TENTHS_DEFAULT))
     }
 
     fn auto_promote_setting(&self, resource: &ResourceSection) -> Option<Setting> {

@@ -39,11 +39,11 @@ mod tests;
 mod validate;
 mod xml;
 
-pub use auto_promote::AUTO_PROMOTE_TIMEOUT_TENTHS_MAX;
 pub use diagnostics::{ConfigDiagnostic, PROBLEMS_MAX, SourceLocation};
 pub use dump::{dump, dump_resource, quoted};
 pub use local_host::{LocalHost, PeerLookupError};
 pub use model::*;
+pub use options::AUTO_PROMOTE_TIMEOUT_TENTHS_MAX;
 pub use parse::{
     FILE_BYTES_MAX, FILES_MAX, IncludeResolver, ParsedConfig, RESOURCES_MAX, SourceFile, read, read_all,
 };

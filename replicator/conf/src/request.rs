@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::model::{HostAddress, MetaDisk};
+pub use crate::options::OptionChanges;
 use crate::options::{DiskOptions, NetOptions, ResourceOptions};
 
 /// The reply to a request.
@@ -35,15 +36,6 @@ pub enum FailureCause {
     DiskUnavailable,
     /// The device already has a disk (DRBD's error 124).
     AlreadyAttached,
-}
-
-/// Option changes. Unlisted options keep their values.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OptionChanges {
-    /// Reset unlisted options to their defaults.
-    pub set_defaults: bool,
-    /// Names and values as in the file; see [`crate::options`].
-    pub settings: Vec<(String, String)>,
 }
 
 /// A request to the replicator. Devices are identified by minor number.

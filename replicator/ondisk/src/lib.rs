@@ -28,6 +28,7 @@ mod generation;
 mod intent;
 mod layout;
 mod metadata;
+mod metadata_io;
 mod metadata_move;
 mod superblock;
 #[cfg(test)]
@@ -40,5 +41,6 @@ pub use generation::GenerationError;
 pub use layout::{
     BLOCK_BYTES, DEVICE_BYTES_MAX, LayoutError, LogStripes, MetadataLayout, MetadataLocation, SECTOR_BYTES,
 };
-pub use metadata::{AttachedMetadata, MetadataIo, MetadataIoId, MetadataIoKind};
+pub use metadata::{AttachedMetadata, MetadataIo, MetadataIoId};
+pub use metadata_io::MetadataIoKind;
 pub use superblock::{DiskState, MetadataBlock, Superblock, SuperblockError, SuperblockFlags};

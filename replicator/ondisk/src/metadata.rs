@@ -19,6 +19,7 @@ use std::ops::Range;
 use crate::activity_log::{BeginResult, ExtentRange, LogError, TransactionStep, UPDATES_MAX, WriteGrant};
 use crate::bitmap::{BitmapError, BitmapVersion, PageIo};
 use crate::intent::{WriteIntent, page_of};
+use crate::metadata_io::MetadataIoKind;
 use crate::metadata_move::MetadataMove;
 use crate::superblock::MetadataBlock;
 use crate::{ActivityLog, BLOCK_BYTES, Bitmap, MetadataLayout};
@@ -39,15 +40,6 @@ pub struct MetadataIo {
     pub offset: u64,
     /// The operation.
     pub kind: MetadataIoKind,
-}
-
-/// The operation of a [`MetadataIo`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MetadataIoKind {
-    /// Read this many bytes.
-    Read(u64),
-    /// Write whole blocks. They are complete only when they are on stable storage, through FUA or a following flush.
-    Write(Vec<u8>),
 }
 
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{Features, WireError, WireFormat};
+use crate::Features;
 
 /// One of the two connections of a pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -123,16 +123,15 @@ impl Command {
         self as u16
     }
 
-    /// Rejects a packet type that the negotiated version or features lack.
+    /// Names the version or feature that this packet type requires, unless `version` and `features` provide it.
     #[inline]
-    pub(crate) fn check(self, format: &WireFormat) -> Result<(), WireError> {
-        let (is_negotiated, needs) = match self.needs() {
-            Unconditional => return Ok(()),
-            Version(first, needs) => (format.version.get() >= first, needs),
-            VersionBelow(end, needs) => (format.version.get() < end, needs),
-            Feature(feature, needs) => (format.features.has(feature), needs),
-        };
-        if is_negotiated { Ok(()) } else { Err(WireError::NotNegotiated { command: self, needs }) }
+    pub(crate) fn missing_requirement(self, version: u32, features: Features) -> Option<&'static str> {
+        match self.needs() {
+            Unconditional => None,
+            Version(first, needs) => (version < first).then_some(needs),
+            VersionBelow(end, needs) => (version >= end).then_some(needs),
+            Feature(feature, needs) => (!features.has(feature)).then_some(needs),
+        }
     }
 }
 
@@ -157,19 +156,5 @@ mod tests {
         for code in [0x05, 0x06, 0x25, 0x26, 0x2e, 0x35, 0x37, 0x40, 0x100, 0xfff1, 0xffff] {
             assert_eq!(Command::from_code(code, SocketKind::Data), None, "{code:#x}");
         }
-    }
-
-    #[test]
-    fn unnegotiated_command_is_rejected_with_reason() {
-        let old = WireFormat::new(crate::ProtocolVersion::new(94).unwrap(), Features::ALL);
-        let refused = Command::OutOfSync.check(&old).unwrap_err();
-        assert_eq!(refused.to_string(), "OUT_OF_SYNC requires version 96, which was not negotiated");
-        assert!(Command::SyncParam.check(&old).is_err() && Command::SyncParam89.check(&old).is_ok());
-
-        let plain = WireFormat::new(crate::ProtocolVersion::MAX, Features::TRIM);
-        assert!(Command::Trim.check(&plain).is_ok());
-
-        let refused = Command::Zeroes.check(&plain).unwrap_err();
-        assert_eq!(refused.to_string(), "ZEROES requires the feature WZEROES, which was not negotiated");
     }
 }

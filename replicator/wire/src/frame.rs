@@ -42,7 +42,7 @@ impl Frame {
         let header = format.read_header(header)?;
         let command = Command::from_code(header.code, socket);
         let command = command.ok_or(WireError::Unknown { code: header.code, socket })?;
-        command.check(format)?;
+        format.check_command(command)?;
 
         let parts = part_sizes(command, format, header.len);
         let length = |expected| WireError::Length { command, len: header.len, expected };

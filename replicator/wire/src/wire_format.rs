@@ -2,7 +2,7 @@
 
 use crate::digest::Algorithm;
 use crate::version::{BIG_HEADER, OUT_OF_SYNC, VOLUMES};
-use crate::{Features, ProtocolVersion, WireError};
+use crate::{Command, Features, ProtocolVersion, WireError};
 
 pub(crate) const MAGIC_80: u32 = 0x8374_0267;
 const MAGIC_95: u16 = 0x835a;
@@ -50,6 +50,15 @@ pub(crate) struct RawHeader {
 }
 
 impl WireFormat {
+    /// Rejects a packet type that the negotiated version or features lack.
+    #[inline]
+    pub(crate) fn check_command(&self, command: Command) -> Result<(), WireError> {
+        match command.missing_requirement(self.version.get(), self.features) {
+            None => Ok(()),
+            Some(needs) => Err(WireError::NotNegotiated { command, needs }),
+        }
+    }
+
     /// Creates a format without integrity digests.
     pub const fn new(version: ProtocolVersion, features: Features) -> Self {
         WireFormat { version, features, integrity: None }
@@ -237,5 +246,21 @@ mod tests {
         let volume = wire_format(99).write_header(RawHeader { volume: 1, code: 0, len: 0 }, &mut [0; 16]);
         let refused = "cannot address volume 1: protocol version 99 supports only volume 0";
         assert_eq!(volume.unwrap_err().to_string(), refused);
+    }
+
+    #[test]
+    fn unnegotiated_command_is_rejected_with_reason() {
+        let old = WireFormat::new(ProtocolVersion::new(94).unwrap(), Features::ALL);
+        let refused = old.check_command(Command::OutOfSync).unwrap_err();
+        assert_eq!(refused.to_string(), "OUT_OF_SYNC requires version 96, which was not negotiated");
+        assert!(
+            old.check_command(Command::SyncParam).is_err() && old.check_command(Command::SyncParam89).is_ok()
+        );
+
+        let plain = WireFormat::new(ProtocolVersion::MAX, Features::TRIM);
+        assert!(plain.check_command(Command::Trim).is_ok());
+
+        let refused = plain.check_command(Command::Zeroes).unwrap_err();
+        assert_eq!(refused.to_string(), "ZEROES requires the feature WZEROES, which was not negotiated");
     }
 }

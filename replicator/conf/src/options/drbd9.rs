@@ -1,7 +1,11 @@
 //! Keywords that DRBD 9 introduced. Each is implemented, accepted with a warning that it has no effect, or refused.
 
 use super::{OptionKind, OptionSection, OptionSpec, OptionUnit};
-use crate::auto_promote::{AUTO_PROMOTE_TIMEOUT_TENTHS_MAX, DEFAULT_TIMEOUT_TENTHS};
+
+/// The default of `auto-promote-timeout`, in tenths of a second.
+pub(crate) const AUTO_PROMOTE_TIMEOUT_TENTHS_DEFAULT: u32 = 20;
+/// The maximum of `auto-promote-timeout`, in tenths of a second.
+pub const AUTO_PROMOTE_TIMEOUT_TENTHS_MAX: u32 = 600;
 
 /// The DRBD 9 options that the model retains. drbdadm acts on them itself, and does not pass them as resource options.
 pub(super) const RETAINED_OPTIONS: &[OptionSpec] = &[
@@ -17,7 +21,7 @@ pub(super) const RETAINED_OPTIONS: &[OptionSpec] = &[
         OptionKind::Number {
             min: 0,
             max: AUTO_PROMOTE_TIMEOUT_TENTHS_MAX as u64,
-            default: DEFAULT_TIMEOUT_TENTHS as u64,
+            default: AUTO_PROMOTE_TIMEOUT_TENTHS_DEFAULT as u64,
             unit: OptionUnit::Count("tenths of a second"),
         },
         "How long a request to a secondary waits for the peer to be demoted",

@@ -6,7 +6,8 @@ mod ignored;
 mod table;
 mod value;
 
-pub use drbd9::{Drbd9Keyword, find_keyword};
+pub(crate) use drbd9::AUTO_PROMOTE_TIMEOUT_TENTHS_DEFAULT;
+pub use drbd9::{AUTO_PROMOTE_TIMEOUT_TENTHS_MAX, Drbd9Keyword, find_keyword};
 pub use ignored::{IGNORED_OPTIONS, ignored_reason};
 pub use table::*;
 pub use value::{InvalidOptionValue, OptionKind, OptionUnit, number};

@@ -6,7 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use super::value::{InvalidOptionValue, OptionKind, OptionUnit, OptionValue};
 use super::{OptionSection, OptionSpec};
-use crate::request::OptionChanges;
+
+/// Option changes. Unlisted options keep their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OptionChanges {
+    /// Reset unlisted options to their defaults.
+    pub set_defaults: bool,
+    /// Names and values as in the file; see [`crate::options`].
+    pub settings: Vec<(String, String)>,
+}
 
 /// Maximum length of a shared secret or an algorithm name.
 pub const SECRET_BYTES_MAX: usize = 64;

@@ -12,7 +12,7 @@ use replicator_conf::options::{Fencing, OptionSection};
 use replicator_conf::{Configuration, HostSection, ResourceSection, Setting, VolumeSection};
 use tool::{ExitError, Terminal};
 
-use super::selection::SelectedResource;
+use super::selection::{SelectedResource, diskless_client_error, display_name};
 use super::{DrbdadmContext, EXIT_INVALID_CONFIG, stock_scripts};
 
 /// The commands that bring up a resource or a part of it.
@@ -33,11 +33,6 @@ enum QuorumGap {
     ForeignHost(String),
     #[error("the cluster has two nodes and no witness")]
     NoThirdVote,
-}
-
-/// A host's first name, or its address if it is floating.
-pub(super) fn display_name(host: &HostSection) -> String {
-    replicator_local::section_names(host).into_iter().next().unwrap_or_else(|| host.address.ip.clone())
 }
 
 /// Whether a host section describes a cluster node, by its name or else by its address.
@@ -186,11 +181,6 @@ impl DrbdadmContext<'_> {
     pub(super) fn is_diskless_in(&self, resource: &ResourceSection) -> bool {
         resource.diskless_hosts.iter().any(|name| name == self.node.name || (self.node.has_address)(name))
     }
-}
-
-/// The error for using a resource on one of its diskless hosts.
-pub(super) fn diskless_client_error(name: &str) -> ExitError {
-    format!("this host has `disk none` in {name}, but diskless clients are not supported; use a host that has a disk").into()
 }
 
 /// The resources that `names` refer to. Empty if one of the names is unknown.

@@ -129,7 +129,7 @@ impl<'j> DrbdadmContext<'j> {
             return Ok(format!("{}{volume}", resource.name));
         }
 
-        let expected = super::cluster::display_name(peer);
+        let expected = display_name(peer);
         Err(format!(
             "{} has no connection to {wanted}: this host replicates only with {expected}",
             resource.name
@@ -154,7 +154,7 @@ impl<'j> DrbdadmContext<'j> {
             && self.node.host(resource).is_none()
         {
             if self.is_diskless_in(resource) {
-                return super::cluster::diskless_client_error(&resource.name);
+                return diskless_client_error(&resource.name);
             }
             return format!("{name} has no section for this host ({host_name})").into();
         }
@@ -163,4 +163,14 @@ impl<'j> DrbdadmContext<'j> {
         let hint = base::nearest(name, names).map_or(String::new(), |near| format!("; did you mean {near}?"));
         format!("{name} is not defined in {}{hint}", self.configuration.file).into()
     }
+}
+
+/// A host's first name, or its address if it is floating.
+pub(super) fn display_name(host: &HostSection) -> String {
+    replicator_local::section_names(host).into_iter().next().unwrap_or_else(|| host.address.ip.clone())
+}
+
+/// The error for using a resource on one of its diskless hosts.
+pub(super) fn diskless_client_error(name: &str) -> ExitError {
+    format!("this host has `disk none` in {name}, but diskless clients are not supported; use a host that has a disk").into()
 }

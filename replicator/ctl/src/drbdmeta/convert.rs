@@ -6,7 +6,7 @@ use replicator_ondisk::{
 };
 use tool::ExitError;
 
-use super::{DrbdmetaContext, code, create};
+use super::{DrbdmetaContext, code};
 
 /// Converts DRBD 9 metadata to v08.
 pub fn convert(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
@@ -17,7 +17,7 @@ pub fn convert(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> 
         return Ok(0);
     }
 
-    let at = create::layout(context, LogStripes::default())?.superblock;
+    let at = context.layout(LogStripes::default())?.superblock;
     if find_v09(context)?.is_some_and(|layout| layout.superblock != at) {
         let reason = format!(
             "{path} has grown; run DRBD 9's `drbdadm check-resize` to move its metadata, then convert it"

@@ -39,7 +39,7 @@ pub fn create(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     }
 
     check_max_peers(context)?;
-    let layout = layout(context, stripes)?;
+    let layout = context.layout(stripes)?;
     let found = context.find_in(context.device.bytes).ok();
     let moved = if found.is_none() { context.find_metadata_at_old_end() } else { None };
 
@@ -101,11 +101,6 @@ fn confirm_unusable(context: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayo
     context.confirm(&format!(
         "{path} has metadata with a different layout at byte {at}.\nDo you really want to overwrite it?"
     ))
-}
-
-pub fn layout(context: &DrbdmetaContext<'_, '_>, stripes: LogStripes) -> Result<MetadataLayout, ExitError> {
-    let layout = MetadataLayout::new(context.location, context.device.bytes, stripes);
-    layout.map_err(|e| ExitError::new(code::VALUE, format!("{}: {e}", context.device.path)))
 }
 
 fn confirm_replace(

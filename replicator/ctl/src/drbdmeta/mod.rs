@@ -238,9 +238,14 @@ fn start(args: &[String], parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i
 }
 
 impl DrbdmetaContext<'_, '_> {
+    fn layout(&self, stripes: LogStripes) -> Result<MetadataLayout, ExitError> {
+        let layout = MetadataLayout::new(self.location, self.device.bytes, stripes);
+        layout.map_err(|e| ExitError::new(code::VALUE, format!("{}: {e}", self.device.path)))
+    }
+
     /// Reads the metadata at its expected location.
     fn find(&self) -> Result<ExistingMetadata, ExitError> {
-        create::layout(self, LogStripes::default())?;
+        self.layout(LogStripes::default())?;
         self.find_in(self.device.bytes).map_err(|e| {
             let hint = match self.find_metadata_at_old_end() {
                 Some(_) => ". The device has grown; run check-resize to move the metadata to its new end",

@@ -81,7 +81,7 @@ pub fn restore(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> 
     source.check()?;
 
     let mut dump = source.dump()?;
-    let layout = create::layout(context, create::stripes(context, dump.stripes)?)?;
+    let layout = context.layout(create::stripes(context, dump.stripes)?)?;
     let found = context.find_in(context.device.bytes).ok();
     if found.is_some() {
         context.confirm("Valid meta-data in place, overwrite?")?;

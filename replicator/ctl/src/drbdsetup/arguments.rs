@@ -57,7 +57,7 @@ impl DrbdsetupArguments {
         );
 
         match command.arguments.get(arguments.len()) {
-            Some(missing) if !optional => Err(anyhow!("Missing argument '{}'", super::help::name(*missing))),
+            Some(missing) if !optional => Err(anyhow!("Missing argument '{}'", missing.name())),
             _ => Ok(DrbdsetupArguments { command, arguments, options }),
         }
     }

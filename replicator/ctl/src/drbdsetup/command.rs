@@ -228,3 +228,21 @@ pub(super) const DRBD9_OPTIONS: [&str; 2] = ["full", "poll"];
 pub(super) fn find(name: &str) -> Option<&'static DrbdsetupCommand> {
     COMMANDS.iter().find(|command| command.name == name)
 }
+
+impl PositionalArgument {
+    /// An argument's name in messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            PositionalArgument::Minor => "minor",
+            PositionalArgument::Resource => "resource",
+            PositionalArgument::ResourceOrAll => "resource|all",
+            PositionalArgument::Any => "resource|minor|all",
+            PositionalArgument::Volume => "volume",
+            PositionalArgument::Disk => "lower_dev",
+            PositionalArgument::MetaDisk => "meta_data_dev",
+            PositionalArgument::MetaIndex => "meta_data_index",
+            PositionalArgument::Local => "local_addr",
+            PositionalArgument::Remote => "remote_addr",
+        }
+    }
+}

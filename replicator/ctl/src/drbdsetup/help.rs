@@ -34,22 +34,6 @@ pub(super) fn run(as_xml: bool, args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// An argument's name in messages.
-pub(super) fn name(argument: PositionalArgument) -> &'static str {
-    match argument {
-        PositionalArgument::Minor => "minor",
-        PositionalArgument::Resource => "resource",
-        PositionalArgument::ResourceOrAll => "resource|all",
-        PositionalArgument::Any => "resource|minor|all",
-        PositionalArgument::Volume => "volume",
-        PositionalArgument::Disk => "lower_dev",
-        PositionalArgument::MetaDisk => "meta_data_dev",
-        PositionalArgument::MetaIndex => "meta_data_index",
-        PositionalArgument::Local => "local_addr",
-        PositionalArgument::Remote => "remote_addr",
-    }
-}
-
 /// Lists all commands.
 pub(super) fn all() -> String {
     let mut out = String::from(
@@ -67,9 +51,9 @@ pub(super) fn all() -> String {
 fn command_usage(command: &DrbdsetupCommand) -> String {
     let arguments = command.arguments.iter().map(|argument| match argument {
         PositionalArgument::Local | PositionalArgument::Remote => {
-            format!("[{{af}}:]{{{}}}[:{{port}}]", name(*argument))
+            format!("[{{af}}:]{{{}}}[:{{port}}]", argument.name())
         }
-        _ => format!("{{{}}}", name(*argument)),
+        _ => format!("{{{}}}", argument.name()),
     });
 
     let options = command.options().map(|(name, value_kind)| match value_kind {
@@ -109,13 +93,13 @@ fn values(kind: OptionKind) -> String {
 fn xml(command: &DrbdsetupCommand) -> String {
     let mut out = format!("<command name=\"{}\">\n", command.name);
     for argument in command.arguments {
-        match name(*argument).split_once('|') {
+        match argument.name().split_once('|') {
             None => {
-                let _ = writeln!(out, "\t<argument>{}</argument>", name(*argument));
+                let _ = writeln!(out, "\t<argument>{}</argument>", argument.name());
             }
             Some(_) => {
                 out.push_str("\t<group>\n");
-                for one in name(*argument).split('|') {
+                for one in argument.name().split('|') {
                     let _ = writeln!(out, "\t\t<argument>{one}</argument>");
                 }
 

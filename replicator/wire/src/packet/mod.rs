@@ -38,7 +38,7 @@ fn finish<'h>(
     digest: &[u8],
     payload: u32,
 ) -> Result<&'h [u8], WireError> {
-    command.check(format)?;
+    format.check_command(command)?;
     let fixed = (head.len() - format.header_len()) as u32;
     if digest.len() > DIGEST_BYTES_MAX {
         let expected = "a digest of at most 64 bytes";
