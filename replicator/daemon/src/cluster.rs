@@ -23,9 +23,11 @@ use replicator_engine::cluster::{ClusterError, ClusterInterface, EncryptionMode,
 use task::Task;
 
 use crate::dedup_worker::DedupWorker;
-use crate::notify::{self, DeviceEvent};
+use crate::host::DaemonServices;
+use crate::notify::{DeviceEvent, UserNotifier};
 use crate::peers::{PeerError, PeerResolver};
-use crate::{ReplicaHost, services};
+use crate::role_worker::RoleWorkers;
+use crate::service_config;
 
 /// The group of all nodes with a replicator.
 const GROUP: &str = "replicas";
@@ -44,7 +46,7 @@ enum WorkerInput {
 
 /// The replicator's interface to this node's cluster.
 pub struct ReplicaClusterLink {
-    host: Weak<dyn ReplicaHost>,
+    host: Weak<dyn DaemonServices>,
     peers: PeerResolver,
     group: RwLock<Option<Arc<Group>>>,
     inbox: Mutex<Sender<WorkerInput>>,
@@ -102,7 +104,7 @@ impl ClusterInterface for ReplicaClusterLink {
     }
 
     fn is_service(&self, resource: &str) -> bool {
-        self.host.upgrade().is_some_and(|host| services::find(&*host, resource).is_some())
+        self.host.upgrade().is_some_and(|host| service_config::find(&*host, resource).is_some())
     }
 
     fn alternate_paths(&self, local: &HostAddress, peer: &HostAddress) -> Vec<(IpAddr, IpAddr)> {
@@ -148,7 +150,7 @@ pub struct ClusterWorkerHandle {
 
 impl ClusterWorkerHandle {
     /// Creates the handle and its link, which is needed to start the replicator. Does not start the thread.
-    pub fn new(host: &Arc<dyn ReplicaHost>) -> ClusterWorkerHandle {
+    pub fn new(host: &Arc<dyn DaemonServices>) -> ClusterWorkerHandle {
         let (inbox, inputs) = channel();
         let peers = PeerResolver::new(host.root(), host.incarnation_source());
         let link = ReplicaClusterLink {
@@ -164,16 +166,18 @@ impl ClusterWorkerHandle {
     /// Starts the thread unless it is already running.
     pub fn start(
         &mut self,
-        host: &Arc<dyn ReplicaHost>,
+        host: &Arc<dyn DaemonServices>,
         replicator: &Arc<Replicator>,
+        notifier: &UserNotifier,
     ) -> std::io::Result<()> {
         let Some(inputs) = self.inputs.take() else { return Ok(()) };
-        let users = notify::start(Arc::downgrade(host), Arc::clone(replicator))?;
+        let users = notifier.clone().start(Arc::downgrade(host), Arc::clone(replicator))?;
         let weak_host = Arc::downgrade(host);
+        let slot = Arc::clone(&notifier.slot);
 
         let config_saver = DedupWorker::start("replica-saver", move |()| {
             if let Some(host) = weak_host.upgrade() {
-                host.replicas().save(host.root());
+                slot.save(host.root());
             }
         })?;
 
@@ -183,6 +187,7 @@ impl ClusterWorkerHandle {
             replicator: Arc::clone(replicator),
             arbiter: ReplicaArbiter::default(),
             users,
+            role_workers: Arc::clone(&notifier.role_workers),
             config_saver,
         };
 
@@ -199,11 +204,12 @@ impl ClusterWorkerHandle {
 }
 
 struct ClusterWorker {
-    host: Weak<dyn ReplicaHost>,
+    host: Weak<dyn DaemonServices>,
     link: Arc<ReplicaClusterLink>,
     replicator: Arc<Replicator>,
     arbiter: ReplicaArbiter,
     users: DedupWorker<DeviceEvent>,
+    role_workers: Arc<RoleWorkers>,
     /// Saves the replicator's configuration on another thread, because this thread must not wait for the manager's lock or a disk.
     config_saver: DedupWorker<()>,
 }
@@ -298,11 +304,7 @@ impl ClusterWorker {
     fn handle_replica_event(&mut self, event: ReplicaEvent) -> Vec<ArbiterAction> {
         match event {
             ReplicaEvent::Encrypted { peer } => self.link.peers.revoke_plaintext(peer),
-            ReplicaEvent::AutoPromote { resource } => {
-                for host in self.host.upgrade().iter() {
-                    host.replicas().role_workers.wake(&resource);
-                }
-            }
+            ReplicaEvent::AutoPromote { resource } => self.role_workers.wake(&resource),
             ReplicaEvent::PeerLost { resource } => {
                 if self.replicator.awaits_cluster_verdict(&resource) {
                     return self.arbiter.report_peer_lost(clock::now(), &resource);

@@ -9,7 +9,7 @@ use base::{Root, lock};
 use replicator_engine::{PersistedConfig, Replicator};
 use replicator_wire::Role;
 
-use crate::ReplicaHost;
+use crate::host::DaemonServices;
 
 /// How long the names from drbd.conf are reused. `drbdadm up all` sends several requests for each resource, and parsing the file for
 /// each of them would take quadratic time.
@@ -114,80 +114,81 @@ fn aliases_of(resource: &str, number: u16, disk: Option<&str>, conf: Option<Conf
     aliases
 }
 
-/// Registers the current aliases of a device, and removes its former ones.
-pub(crate) fn update_aliases(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) {
-    let replicas = host.replicas();
-    let name = device_name(minor);
-    let mut table = lock(&replicas.devices.aliases);
+impl ReplicaDevices {
+    /// Registers the current aliases of a device, and removes its former ones.
+    pub fn update_aliases(&self, host: &dyn DaemonServices, replicator: &Replicator, minor: u32) {
+        let name = device_name(minor);
+        let mut table = lock(&self.aliases);
 
-    let aliases = match replicator.with_persisted_config(|config| describe(config, minor)) {
-        Some((resource, number, disk)) => {
-            aliases_of(&resource, number, disk.as_deref(), table.configured_names(host.root(), minor))
+        let aliases = match replicator.with_persisted_config(|config| describe(config, minor)) {
+            Some((resource, number, disk)) => {
+                aliases_of(&resource, number, disk.as_deref(), table.configured_names(host.root(), minor))
+            }
+            None => {
+                // The file may be edited before the device is created again.
+                table.conf = None;
+                Vec::new()
+            }
+        };
+
+        let former = table.registered.remove(&minor).unwrap_or_default();
+        for alias in former.iter().filter(|alias| !aliases.contains(alias)) {
+            if !table.registered.values().any(|others| others.contains(alias)) {
+                host.registry().remove(alias);
+            }
         }
-        None => {
-            // The file may be edited before the device is created again.
-            table.conf = None;
-            Vec::new()
+
+        for alias in aliases.iter() {
+            attach::update_alias(host.registry(), &name, alias);
         }
-    };
 
-    let former = table.registered.remove(&minor).unwrap_or_default();
-    for alias in former.iter().filter(|alias| !aliases.contains(alias)) {
-        if !table.registered.values().any(|others| others.contains(alias)) {
-            host.registry().remove(alias);
+        let has_changed = former != aliases;
+        table.registered.extend((!aliases.is_empty()).then_some((minor, aliases)));
+        drop(table);
+
+        for devices in host.automatic_devices().filter(|_| has_changed).iter() {
+            devices.update_links(&name);
         }
     }
 
-    for alias in aliases.iter() {
-        attach::update_alias(host.registry(), &name, alias);
+    /// Records who is about to promote a device.
+    pub fn set_promoted_by_agent(&self, minor: u32, is_agent: bool) {
+        let mut minors = lock(&self.promoted_by_agent);
+
+        if is_agent {
+            minors.insert(minor);
+        } else {
+            minors.remove(&minor);
+        }
     }
 
-    let has_changed = former != aliases;
-    table.registered.extend((!aliases.is_empty()).then_some((minor, aliases)));
-    drop(table);
+    /// Offers a block device if the device is primary, and withdraws the offer otherwise. A promoting device is offered in both roles.
+    pub fn update_offer(&self, host: &dyn DaemonServices, replicator: &Replicator, minor: u32) {
+        let Some(devices) = host.automatic_devices() else { return };
+        let promoted_by_agent = lock(&self.promoted_by_agent);
+        let may_be_primary = !promoted_by_agent.contains(&minor)
+            && replicator.with_persisted_config(|config| config.is_primary(minor));
 
-    for devices in host.automatic_devices().filter(|_| has_changed).iter() {
-        devices.update_links(&name);
+        // A device that is configured as primary is secondary while it waits for the cluster.
+        let Some(resources) = (if may_be_primary { replicator.view() } else { Some(Vec::new()) }) else {
+            return;
+        };
+        let mut volumes = resources.iter().flat_map(|resource| &resource.volumes);
+        match volumes.find(|volume| volume.minor == minor) {
+            Some(volume) if volume.state.role == Role::Primary => devices.offer(&device_name(minor)),
+            // The block device outlives a restart of the daemon.
+            Some(volume) if volume.is_resuming_primary => {}
+            _ => devices.withdraw(&device_name(minor)),
+        }
     }
-}
 
-/// Records who is about to promote a device.
-pub(crate) fn set_promoted_by_agent(host: &dyn ReplicaHost, minor: u32, is_agent: bool) {
-    let replicas = host.replicas();
-    let mut minors = lock(&replicas.devices.promoted_by_agent);
+    /// Withdraws the offer of a device whose I/O gate has closed.
+    pub fn withdraw_offer(&self, host: &dyn DaemonServices, device: &str) {
+        let _order = lock(&self.promoted_by_agent);
 
-    if is_agent {
-        minors.insert(minor);
-    } else {
-        minors.remove(&minor);
-    }
-}
-
-/// Offers a block device if the device is primary, and withdraws the offer otherwise. A promoting device is offered in both roles.
-pub(crate) fn update_offer(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) {
-    let (replicas, Some(devices)) = (host.replicas(), host.automatic_devices()) else { return };
-    let promoted_by_agent = lock(&replicas.devices.promoted_by_agent);
-    let may_be_primary = !promoted_by_agent.contains(&minor)
-        && replicator.with_persisted_config(|config| config.is_primary(minor));
-
-    // A device that is configured as primary is secondary while it waits for the cluster.
-    let Some(resources) = (if may_be_primary { replicator.view() } else { Some(Vec::new()) }) else { return };
-    let mut volumes = resources.iter().flat_map(|resource| &resource.volumes);
-    match volumes.find(|volume| volume.minor == minor) {
-        Some(volume) if volume.state.role == Role::Primary => devices.offer(&device_name(minor)),
-        // The block device outlives a restart of the daemon.
-        Some(volume) if volume.is_resuming_primary => {}
-        _ => devices.withdraw(&device_name(minor)),
-    }
-}
-
-/// Withdraws the offer of a device whose I/O gate has closed.
-pub(crate) fn withdraw_offer(host: &dyn ReplicaHost, device: &str) {
-    let replicas = host.replicas();
-    let _order = lock(&replicas.devices.promoted_by_agent);
-
-    for devices in host.automatic_devices().iter() {
-        devices.withdraw(device);
+        for devices in host.automatic_devices().iter() {
+            devices.withdraw(device);
+        }
     }
 }
 

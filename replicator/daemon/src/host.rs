@@ -8,8 +8,6 @@ use block::Registry;
 use ha_engine::Group;
 use reactor::ReactorThread;
 
-use crate::ReplicaManager;
-
 /// Another subsystem's error, which is only reported.
 pub type HostError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -22,15 +20,13 @@ pub struct Evicted;
 pub type IncarnationSource = Box<dyn Fn() -> Result<Option<NodeIncarnation>, Evicted> + Send + Sync>;
 
 /// The daemon in which the replicator runs. Threads hold only weak references to it.
-pub trait ReplicaHost: DeviceUsers + Send + Sync {
+pub trait DaemonServices: DeviceUsers + Send + Sync {
     /// The directory below which all of the daemon's paths are resolved.
     fn root(&self) -> &Root;
     /// The thread on which the replicator runs.
     fn reactor(&self) -> &ReactorThread;
     /// The node's block devices.
     fn registry(&self) -> &Arc<Registry>;
-    /// The daemon's single manager.
-    fn replicas(&self) -> Arc<ReplicaManager>;
     /// The source of this node's incarnation. It must not keep the daemon alive.
     fn incarnation_source(&self) -> IncarnationSource;
     /// Joins a cluster group. Returns `None` if this node is not in its cluster yet.

@@ -1,4 +1,4 @@
-//! Starts and stops the replicator, and saves its configuration for the next daemon.
+//! Starts and stops the replicator.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,13 +9,16 @@ use replicator_conf::MetaDisk;
 use replicator_conf::request::ReplicatorRequest;
 use replicator_engine::REVISIONS_DIRECTORY;
 use replicator_engine::api::ResourceStatus;
-use replicator_engine::{ConfigJournal, PersistedConfig, Replicator, RestoreFailure};
+use replicator_engine::{PersistedConfig, Replicator, RestoreFailure};
 
 use crate::cluster::{ClusterWorkerHandle, ReplicaClusterLink};
-use crate::devices::{self, ReplicaDevices};
+use crate::devices::ReplicaDevices;
 use crate::handlers::run_handler;
+use crate::host::DaemonServices;
+use crate::notify::UserNotifier;
+use crate::proc;
 use crate::role_worker::RoleWorkers;
-use crate::{ReplicaHost, notify, proc};
+use crate::running::ReplicatorSlot;
 
 /// The directory for divergence snapshots, which hold the data discarded after a split brain.
 const DIVERGENCE_SNAPSHOT_DIR: &str = "/var/lib/plinth/kept";
@@ -23,50 +26,41 @@ const DIVERGENCE_SNAPSHOT_DIR: &str = "/var/lib/plinth/kept";
 const DRBD_CONF_PATHS: &[&str] =
     &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd-82.conf", "/etc/drbd-08.conf", "/etc/drbd.conf"];
 
-#[derive(Default)]
-struct RunningReplicator {
-    replicator: Option<Arc<Replicator>>,
-    cluster_worker: Option<ClusterWorkerHandle>,
-    problems: Vec<RestoreFailure>,
-    journal: ConfigJournal,
-}
-
-impl RunningReplicator {
-    fn save(&mut self, root: &Root) {
-        let Some(replicator) = &self.replicator else { return };
-        let mut change = replicator.with_persisted_config(|config| self.journal.changes_since_save(config));
-        if let Err(e) = self.journal.save(root, &mut change) {
-            tracing::error!(
-                error = %e,
-                "cannot save the replicator's configuration; the next daemon will not restore the replicated devices"
-            );
-        }
-
-        for (minor, disk, bytes) in self.journal.disks_of(&change) {
-            if let Err(e) =
-                replicator_local::last_known_size::Minor::from(minor).store_size(root, disk, bytes)
-            {
-                tracing::error!(
-                    %disk, error = %e,
-                    "cannot record the disk's size; its metadata will not be found if the disk grows and this host crashes"
-                );
-            }
-        }
-    }
+/// A daemon that owns a replicator.
+pub trait ReplicaHost: DaemonServices {
+    /// The daemon's single manager.
+    fn replicas(&self) -> Arc<ReplicaManager>;
 }
 
 /// A node's replicator, which may not be running.
-#[derive(Default)]
 pub struct ReplicaManager {
-    running: Mutex<RunningReplicator>,
-    pub(crate) devices: ReplicaDevices,
-    pub(crate) role_workers: RoleWorkers,
+    pub(crate) slot: Arc<ReplicatorSlot>,
+    /// Locked only while the replicator's slot is.
+    cluster_worker: Mutex<Option<ClusterWorkerHandle>>,
+    pub(crate) devices: Arc<ReplicaDevices>,
+    pub(crate) role_workers: Arc<RoleWorkers>,
+    pub(crate) notifier: UserNotifier,
+}
+
+impl Default for ReplicaManager {
+    fn default() -> ReplicaManager {
+        let slot = Arc::<ReplicatorSlot>::default();
+        let devices = Arc::<ReplicaDevices>::default();
+        let role_workers = Arc::new(RoleWorkers::new(Arc::clone(&slot), Arc::clone(&devices)));
+        let notifier = UserNotifier {
+            slot: Arc::clone(&slot),
+            devices: Arc::clone(&devices),
+            role_workers: Arc::clone(&role_workers),
+        };
+
+        ReplicaManager { slot, cluster_worker: Mutex::default(), devices, role_workers, notifier }
+    }
 }
 
 impl ReplicaManager {
     /// The replicator, if it is running.
     pub fn replicator(&self) -> Option<Arc<Replicator>> {
-        lock(&self.running).replicator.clone()
+        self.slot.replicator()
     }
 
     /// All resources, or `None` if the replicator does not reply. A node without a replicator has no resources.
@@ -104,7 +98,7 @@ impl ReplicaManager {
 
     /// Why devices of the previous daemon could not be restored. Forgets those that `resources` shows to be healthy again.
     pub fn restore_problems(&self, resources: &[ResourceStatus]) -> Vec<RestoreFailure> {
-        let problems = &mut lock(&self.running).problems;
+        let problems = &mut self.slot.lock().problems;
         for volume in
             resources.iter().filter(|resource| resource.is_healthy()).flat_map(|resource| &resource.volumes)
         {
@@ -127,17 +121,14 @@ impl ReplicaManager {
     }
 
     pub(crate) fn link(&self) -> Option<Arc<ReplicaClusterLink>> {
-        lock(&self.running).cluster_worker.as_ref().map(|cluster_worker| Arc::clone(&cluster_worker.link))
-    }
-
-    pub(crate) fn save(&self, root: &Root) {
-        lock(&self.running).save(root);
+        let _started = self.slot.lock();
+        lock(&self.cluster_worker).as_ref().map(|cluster_worker| Arc::clone(&cluster_worker.link))
     }
 
     /// Stops the replicator. `timeout` bounds the wait for its peers.
     pub fn stop(&self, root: &Root, timeout: Duration) {
         let (cluster_worker, replicator) = {
-            let mut running = lock(&self.running);
+            let mut running = self.slot.lock();
             if let Err(e) = running.journal.close(root) {
                 tracing::error!(
                     error = %e,
@@ -146,7 +137,7 @@ impl ReplicaManager {
                 );
             }
 
-            (running.cluster_worker.take(), running.replicator.take())
+            (lock(&self.cluster_worker).take(), running.replicator.take())
         };
 
         // Stop the cluster worker first, because it needs the replicator to demote the clustered devices.
@@ -170,12 +161,13 @@ pub(crate) fn attached_minor(request: &ReplicatorRequest) -> Option<u32> {
 /// Starts the replicator unless it is running, and restores the previous daemon's devices.
 pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     let manager = host.replicas();
-    let mut running = lock(&manager.running);
+    let mut running = manager.slot.lock();
     if running.replicator.is_some() {
         return Ok(());
     }
 
-    let mut cluster_worker = ClusterWorkerHandle::new(host);
+    let services: Arc<dyn DaemonServices> = Arc::<dyn ReplicaHost>::clone(host);
+    let mut cluster_worker = ClusterWorkerHandle::new(&services);
     let link = Arc::clone(&cluster_worker.link);
     let mut minors = Vec::new();
     let root = host.root().clone();
@@ -183,8 +175,10 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     let replicator = Replicator::start(host.reactor(), host.registry(), handler, link);
     let replicator = Arc::new(replicator.context("cannot start the replicator")?);
 
-    cluster_worker.start(host, &replicator).context("cannot start the replicator's cluster worker")?;
-    running.cluster_worker = Some(cluster_worker);
+    cluster_worker
+        .start(&services, &replicator, &manager.notifier)
+        .context("cannot start the replicator's cluster worker")?;
+    *lock(&manager.cluster_worker) = Some(cluster_worker);
     replicator.set_revocation_root(host.root().clone());
     replicator.set_checksum_dir(host.root().join(scrub::DIRECTORY));
     replicator.set_snapshot_dir(host.root().join(DIVERGENCE_SNAPSHOT_DIR));
@@ -199,7 +193,7 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
             for resource in config.auto_promote.keys() {
                 manager
                     .role_workers
-                    .start(host, resource, None)
+                    .start(&services, resource, None)
                     .context("cannot start the thread for auto-promote")?;
             }
 
@@ -223,7 +217,7 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     let weak_host = Arc::downgrade(host);
     let save = move || {
         if let Some(host) = weak_host.upgrade() {
-            host.replicas().save(host.root());
+            host.replicas().slot.save(host.root());
         }
     };
 
@@ -244,17 +238,17 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     running.save(host.root());
     drop(running);
 
-    if let Err(error) = replicator_local::reconcile_disks(host.root(), &replicator.persisted_config()) {
+    if let Err(error) = replicator_local::migrate_disks(host.root(), &replicator.persisted_config()) {
         tracing::warn!(%error, "cannot update the identities of the replicas' disks");
     }
 
     let all: Vec<u32> = replicator.with_persisted_config(|config| config.minors().collect());
     for minor in all {
-        devices::update_aliases(&**host, &replicator, minor);
+        manager.devices.update_aliases(&**host, &replicator, minor);
     }
 
     for minor in minors {
-        notify::disk_appeared(&**host, &replicator, minor);
+        manager.notifier.disk_appeared(&**host, &replicator, minor);
     }
     Ok(())
 }

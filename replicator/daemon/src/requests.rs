@@ -13,9 +13,10 @@ use replicator_engine::{CallingProcess, DivergenceError, Replicator};
 use replicator_wire::Role;
 use serde_json::Value;
 
-use crate::devices::{self, device_name};
-use crate::manager::{attached_minor, start};
-use crate::{HostError, ReplicaHost, notify, role_worker, services};
+use crate::devices::device_name;
+use crate::host::{DaemonServices, HostError};
+use crate::manager::{ReplicaHost, attached_minor, start};
+use crate::services;
 
 /// The operations that [`serve`] handles.
 pub const OPERATIONS: &[&str] = &[
@@ -82,7 +83,7 @@ fn handle_command(
 ) -> Result<ReplicatorReply, Failure> {
     let promoted = promoted_minor(request);
     if let Some(minor) = promoted {
-        devices::set_promoted_by_agent(&**host, minor, false);
+        host.replicas().devices.set_promoted_by_agent(minor, false);
     }
 
     let (reply, minors) = perform(host, request, pid)?;
@@ -104,7 +105,7 @@ pub fn handle_request(
     pid: i32,
 ) -> Result<ReplicatorReply, Failure> {
     if let Some(minor) = promoted_minor(request) {
-        devices::set_promoted_by_agent(&**host, minor, true);
+        host.replicas().devices.set_promoted_by_agent(minor, true);
     }
     perform(host, request, pid).map(|(reply, _)| reply)
 }
@@ -145,7 +146,8 @@ fn perform(
 ) -> Result<(ReplicatorReply, Vec<u32>), Failure> {
     // Start the replicator on demand, even if there is no configuration file yet.
     start(host).map_err(|e| failure(format!("{e:#}")))?;
-    let replicator = host.replicas().replicator().ok_or_else(|| failure("the replicator has stopped"))?;
+    let replicas = host.replicas();
+    let replicator = replicas.replicator().ok_or_else(|| failure("the replicator has stopped"))?;
     let minors = affected_minors(&replicator, request);
     revoke_users_of_former_device(&**host, &replicator, request).map_err(failure)?;
 
@@ -168,8 +170,9 @@ fn perform(
         })
     };
 
-    let reply = role_worker::around_request(host, &replicator, request, call);
-    host.replicas().save(host.root());
+    let services: Arc<dyn DaemonServices> = Arc::<dyn ReplicaHost>::clone(host);
+    let reply = replicas.role_workers.around_request(&services, &replicator, request, call);
+    replicas.slot.save(host.root());
 
     for device in primaries.into_iter().filter(|minor| !is_primary(minor)).map(device_name) {
         if let Err(e) = host.revoke_stacked(&device) {
@@ -179,9 +182,9 @@ fn perform(
 
     for &minor in &minors {
         if !matches!(request, ReplicatorRequest::Device { .. }) {
-            devices::update_aliases(&**host, &replicator, minor);
+            replicas.devices.update_aliases(&**host, &replicator, minor);
         }
-        devices::update_offer(&**host, &replicator, minor);
+        replicas.devices.update_offer(&**host, &replicator, minor);
     }
 
     for automatic in host.automatic_devices().iter() {
@@ -191,7 +194,7 @@ fn perform(
     let reply = reply
         .map_err(|e| failure(format!("cannot start the thread that changes the resource's role: {e}")))?;
     if let Some(minor) = attached_minor(request).filter(|_| reply.code == 0) {
-        notify::disk_appeared(&**host, &replicator, minor);
+        replicas.notifier.disk_appeared(&**host, &replicator, minor);
     }
 
     Ok((reply, minors))

@@ -174,7 +174,7 @@ pub fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
 }
 
 /// Records the disks that an earlier release has attached, and releases those of resources that no longer exist.
-pub fn reconcile_disks(root: &Root, running: &PersistedConfig) -> anyhow::Result<()> {
+pub fn migrate_disks(root: &Root, running: &PersistedConfig) -> anyhow::Result<()> {
     let bindings = Bindings::load(root)?;
     let configured = backing_disks(root)?;
     let attached: Vec<String> = running.minors().flat_map(|minor| running.backing_paths(minor)).collect();

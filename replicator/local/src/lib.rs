@@ -8,7 +8,7 @@ pub mod handler;
 pub mod last_known_size;
 mod resources;
 
-pub use backing_disks::{BackingDisk, backing_disks, local_backing_disks, read_superblock, reconcile_disks};
+pub use backing_disks::{BackingDisk, backing_disks, local_backing_disks, migrate_disks, read_superblock};
 pub use device::superblock_at;
 pub use replicator_guard::config_files::{self, NODE_VARIABLE};
 pub use replicator_guard::records as disk_records;

@@ -11,9 +11,9 @@ use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_engine::auto_promote::{DeviceOrigin, RoleStatus, VolumeRoleStatus};
 use replicator_wire::Role;
 
-use crate::devices::{self, device_name};
-use crate::role_worker::RoleContext;
-use crate::services;
+use super::RoleContext;
+use crate::devices::device_name;
+use crate::service_config;
 
 /// The interval at which a promotion checks whether the peer has been demoted.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -21,11 +21,11 @@ const PEER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The promoting device that each minor's block device uses.
-pub(crate) type OfferedDevices = BTreeMap<u32, Arc<dyn BlockDevice>>;
+pub(super) type OfferedDevices = BTreeMap<u32, Arc<dyn BlockDevice>>;
 
 /// Why an automatic role change failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RoleChangeError {
+pub(super) enum RoleChangeError {
     #[error("{0}")]
     Refused(String),
     #[error("the peer is primary")]
@@ -57,7 +57,7 @@ impl RoleContext<'_> {
         {
             offered.remove(&minor);
             automatic.remove_substitute(&device_name(minor));
-            devices::update_offer(self.host, self.replicator, minor);
+            self.devices.update_offer(self.host, self.replicator, minor);
         }
 
         for (minor, (device, origin)) in current {
@@ -120,7 +120,7 @@ impl RoleContext<'_> {
         if is_peer_primary(&status) || !status.wants_promotion {
             return Err(RoleChangeError::PeerIsPrimary);
         }
-        if status.is_service || services::find_in_any_config(self.host, resource).is_some() {
+        if status.is_service || service_config::find_in_any_config(self.host, resource).is_some() {
             return Err(RoleChangeError::Service);
         }
 
@@ -141,7 +141,7 @@ impl RoleContext<'_> {
         let promote =
             |v: &VolumeRoleStatus| self.change_role(v.minor, DeviceAction::Primary { force: false });
         let result = status.volumes.iter().try_for_each(promote);
-        self.host.replicas().save(self.host.root());
+        self.slot.save(self.host.root());
 
         match result {
             Ok(()) => tracing::info!(%resource, "auto-promote: promoted for a write"),
@@ -187,7 +187,7 @@ impl RoleContext<'_> {
         };
 
         self.replicator.set_auto_promoted(resource, result.is_err());
-        self.host.replicas().save(self.host.root());
+        self.slot.save(self.host.root());
 
         if result.is_ok() && status.volumes.iter().any(is_primary) {
             tracing::info!(%resource, "auto-promote: demoted, because the block devices are idle");

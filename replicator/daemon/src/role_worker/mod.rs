@@ -3,6 +3,8 @@
 //!
 //! As in DRBD 9, such a volume takes the role of its resource. It is promoted once it is connected and its disk is UpToDate.
 
+mod auto_promote;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, Weak};
@@ -14,8 +16,10 @@ use replicator_engine::Replicator;
 use replicator_engine::auto_promote::AutoPromoteState;
 use replicator_wire::{ConnectionState, DiskState, Role};
 
-use crate::auto_promote::OfferedDevices;
-use crate::{ReplicaHost, devices};
+use self::auto_promote::OfferedDevices;
+use crate::devices::ReplicaDevices;
+use crate::host::DaemonServices;
+use crate::running::ReplicatorSlot;
 
 /// The poll interval while a demotion or the promotion of an added volume is pending.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -25,25 +29,30 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_BACKOFF_FACTOR: u32 = 10;
 
 /// The workers, by resource.
-#[derive(Default)]
-pub(crate) struct RoleWorkers(Mutex<BTreeMap<String, Arc<RoleWorker>>>);
+pub(crate) struct RoleWorkers {
+    slot: Arc<ReplicatorSlot>,
+    devices: Arc<ReplicaDevices>,
+    workers: Mutex<BTreeMap<String, Arc<RoleWorker>>>,
+}
 
 /// The state that a resource's thread shares with the request handlers.
-pub(crate) struct RoleWorker {
-    pub resource: String,
+struct RoleWorker {
+    resource: String,
     /// Held during a role change, so that the thread never undoes a command.
-    pub role_change: Mutex<()>,
-    pub offered: Mutex<OfferedDevices>,
+    role_change: Mutex<()>,
+    offered: Mutex<OfferedDevices>,
     /// The minors that were added while the resource was primary, and have not been promoted.
     added: Mutex<BTreeSet<u32>>,
     wakeups: SyncSender<()>,
 }
 
 /// A worker with the objects that it acts on.
-pub(crate) struct RoleContext<'a> {
-    pub host: &'a dyn ReplicaHost,
-    pub replicator: &'a Replicator,
-    pub worker: &'a RoleWorker,
+struct RoleContext<'a> {
+    host: &'a dyn DaemonServices,
+    replicator: &'a Replicator,
+    worker: &'a RoleWorker,
+    slot: &'a ReplicatorSlot,
+    devices: &'a ReplicaDevices,
 }
 
 fn auto_promote_state(replicator: &Replicator, resource: &str) -> Option<AutoPromoteState> {
@@ -51,8 +60,21 @@ fn auto_promote_state(replicator: &Replicator, resource: &str) -> Option<AutoPro
 }
 
 impl RoleWorkers {
+    pub fn new(slot: Arc<ReplicatorSlot>, devices: Arc<ReplicaDevices>) -> RoleWorkers {
+        RoleWorkers { slot, devices, workers: Mutex::default() }
+    }
+
+    fn context<'a>(
+        &'a self,
+        host: &'a dyn DaemonServices,
+        replicator: &'a Replicator,
+        worker: &'a RoleWorker,
+    ) -> RoleContext<'a> {
+        RoleContext { host, replicator, worker, slot: &self.slot, devices: &self.devices }
+    }
+
     fn get(&self, resource: &str) -> Option<Arc<RoleWorker>> {
-        lock(&self.0).get(resource).cloned()
+        lock(&self.workers).get(resource).cloned()
     }
 
     /// Wakes the resource's thread, if it has one. Does not block.
@@ -63,12 +85,12 @@ impl RoleWorkers {
 
     /// Starts the resource's thread unless it is running. `added` is a minor that must become primary.
     pub fn start(
-        &self,
-        host: &Arc<dyn ReplicaHost>,
+        self: &Arc<Self>,
+        host: &Arc<dyn DaemonServices>,
         resource: &str,
         added: Option<u32>,
     ) -> std::io::Result<()> {
-        let mut workers = lock(&self.0);
+        let mut workers = lock(&self.workers);
         if !workers.contains_key(resource) {
             let (wakeups, receiver) = sync_channel(1);
             let worker = Arc::new(RoleWorker {
@@ -80,8 +102,8 @@ impl RoleWorkers {
             });
 
             let host = Arc::downgrade(host);
-            let shared = Arc::clone(&worker);
-            task::detach("replica-role", move || run(&host, &shared, &receiver))?;
+            let (me, shared) = (Arc::clone(self), Arc::clone(&worker));
+            task::detach("replica-role", move || run(&me, &host, &shared, &receiver))?;
             workers.insert(resource.to_owned(), worker);
         }
 
@@ -90,9 +112,70 @@ impl RoleWorkers {
         }
         Ok(())
     }
+
+    /// Updates the block devices of the resource that has the device `minor`. Returns false if the replicator does not reply.
+    pub fn update_block_devices(
+        &self,
+        host: &dyn DaemonServices,
+        replicator: &Replicator,
+        minor: u32,
+    ) -> bool {
+        let resource =
+            replicator.with_persisted_config(|config| config.resource_of(minor).map(str::to_owned));
+        let Some(worker) = resource.and_then(|resource| self.get(&resource)) else {
+            return true;
+        };
+
+        self.context(host, replicator, &worker).update_block_devices().is_some()
+    }
+
+    /// Performs a request with `call`, and applies its consequences for automatic role changes.
+    pub fn around_request(
+        self: &Arc<Self>,
+        host: &Arc<dyn DaemonServices>,
+        replicator: &Replicator,
+        request: &ReplicatorRequest,
+        call: impl FnOnce() -> ReplicatorReply,
+    ) -> std::io::Result<ReplicatorReply> {
+        let Some(resource) = affected_resource(replicator, request) else { return Ok(call()) };
+        let worker = self.get(&resource);
+        let added = added_minor(replicator, worker.as_deref(), request);
+
+        let reply = match (worker, request) {
+            (Some(worker), ReplicatorRequest::Device { action, .. }) => {
+                let _role = lock(&worker.role_change);
+                let reply = call();
+
+                match action {
+                    DeviceAction::Primary { .. } if reply.code == 0 => {
+                        replicator.set_auto_promoted(&resource, false);
+                    }
+                    DeviceAction::Secondary if reply.code == 0 => lock(&worker.added).clear(),
+                    _ => {}
+                }
+
+                reply
+            }
+            _ => call(),
+        };
+
+        let added = added.filter(|_| reply.code == 0);
+        if added.is_some() || auto_promote_state(replicator, &resource).is_some() {
+            self.start(host, &resource, added)?;
+        }
+
+        // The command returns only when its block devices exist.
+        if let Some(worker) = self.get(&resource) {
+            let context = self.context(&**host, replicator, &worker);
+            context.promote_added_volumes();
+            context.update_block_devices();
+            self.wake(&resource);
+        }
+        Ok(reply)
+    }
 }
 
-fn run(host: &Weak<dyn ReplicaHost>, worker: &RoleWorker, wakeups: &Receiver<()>) {
+fn run(all: &RoleWorkers, host: &Weak<dyn DaemonServices>, worker: &RoleWorker, wakeups: &Receiver<()>) {
     let mut delay = Duration::ZERO;
     let mut last_writes = None;
 
@@ -100,18 +183,17 @@ fn run(host: &Weak<dyn ReplicaHost>, worker: &RoleWorker, wakeups: &Receiver<()>
         // A timeout and a wakeup have the same effect.
         let _ = wakeups.recv_timeout(delay);
         let Some(host) = host.upgrade() else { return };
-        let replicas = host.replicas();
-        let Some(replicator) = replicas.replicator() else {
-            lock(&replicas.role_workers.0).remove(&worker.resource);
+        let Some(replicator) = all.slot.replicator() else {
+            lock(&all.workers).remove(&worker.resource);
             return;
         };
 
-        let context = RoleContext { host: &*host, replicator: &replicator, worker };
+        let context = all.context(&*host, &replicator, worker);
         delay = context.poll(&mut last_writes);
 
         let is_finished = || context.auto_promote_state().is_none() && lock(&worker.added).is_empty();
         if is_finished() && lock(&worker.offered).is_empty() {
-            let mut workers = lock(&replicas.role_workers.0);
+            let mut workers = lock(&all.workers);
             if is_finished() {
                 workers.remove(&worker.resource);
                 return;
@@ -171,7 +253,7 @@ impl RoleContext<'_> {
                     continue;
                 }
 
-                devices::set_promoted_by_agent(self.host, minor, false);
+                self.devices.set_promoted_by_agent(minor, false);
                 match self.change_role(minor, DeviceAction::Primary { force: false }) {
                     Ok(()) => {
                         tracing::info!(%resource, minor, "promoted a volume that was added to a primary resource");
@@ -181,23 +263,13 @@ impl RoleContext<'_> {
                     }
                 }
 
-                self.host.replicas().save(self.host.root());
-                devices::update_offer(self.host, self.replicator, minor);
+                self.slot.save(self.host.root());
+                self.devices.update_offer(self.host, self.replicator, minor);
             }
 
             lock(&self.worker.added).remove(&minor);
         }
     }
-}
-
-/// Updates the block devices of the resource that has the device `minor`. Returns false if the replicator does not reply.
-pub(crate) fn update_block_devices(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) -> bool {
-    let resource = replicator.with_persisted_config(|config| config.resource_of(minor).map(str::to_owned));
-    let Some(worker) = resource.and_then(|resource| host.replicas().role_workers.get(&resource)) else {
-        return true;
-    };
-
-    RoleContext { host, replicator, worker: &worker }.update_block_devices().is_some()
 }
 
 /// The resource whose role or block devices a request can change.
@@ -229,49 +301,4 @@ fn added_minor(
         let is_primary = volumes.iter().all(|v| config.is_primary(v.minor) || added.contains(&v.minor));
         (is_primary && !volumes.is_empty() && config.resource_of(*minor).is_none()).then_some(*minor)
     })
-}
-
-/// Performs a request with `call`, and applies its consequences for automatic role changes.
-pub(crate) fn around_request(
-    host: &Arc<dyn ReplicaHost>,
-    replicator: &Replicator,
-    request: &ReplicatorRequest,
-    call: impl FnOnce() -> ReplicatorReply,
-) -> std::io::Result<ReplicatorReply> {
-    let Some(resource) = affected_resource(replicator, request) else { return Ok(call()) };
-    let replicas = host.replicas();
-    let worker = replicas.role_workers.get(&resource);
-    let added = added_minor(replicator, worker.as_deref(), request);
-
-    let reply = match (worker, request) {
-        (Some(worker), ReplicatorRequest::Device { action, .. }) => {
-            let _role = lock(&worker.role_change);
-            let reply = call();
-
-            match action {
-                DeviceAction::Primary { .. } if reply.code == 0 => {
-                    replicator.set_auto_promoted(&resource, false);
-                }
-                DeviceAction::Secondary if reply.code == 0 => lock(&worker.added).clear(),
-                _ => {}
-            }
-
-            reply
-        }
-        _ => call(),
-    };
-
-    let added = added.filter(|_| reply.code == 0);
-    if added.is_some() || auto_promote_state(replicator, &resource).is_some() {
-        replicas.role_workers.start(host, &resource, added)?;
-    }
-
-    // The command returns only when its block devices exist.
-    if let Some(worker) = replicas.role_workers.get(&resource) {
-        let context = RoleContext { host: &**host, replicator, worker: &worker };
-        context.promote_added_volumes();
-        context.update_block_devices();
-        replicas.role_workers.wake(&resource);
-    }
-    Ok(reply)
 }
