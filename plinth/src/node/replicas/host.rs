@@ -8,7 +8,9 @@ use base::Root;
 use block::Registry;
 use ha_engine::Group;
 use reactor::ReactorThread;
-use replicator_daemon::{DeviceUsers, Evicted, HostError, IncarnationSource, ReplicaHost, ReplicaManager};
+use replicator_daemon::{
+    DaemonServices, DeviceUsers, Evicted, HostError, IncarnationSource, ReplicaHost, ReplicaManager,
+};
 
 use crate::node::context::{NodeContext, names_of};
 use crate::node::membership::Membership;
@@ -17,6 +19,12 @@ use crate::node::running::{attachments, cluster, volumes};
 use crate::node::{device_users, pools};
 
 impl ReplicaHost for NodeContext {
+    fn replicas(&self) -> Arc<ReplicaManager> {
+        self.state()
+    }
+}
+
+impl DaemonServices for NodeContext {
     fn root(&self) -> &Root {
         &self.root
     }
@@ -27,10 +35,6 @@ impl ReplicaHost for NodeContext {
 
     fn registry(&self) -> &Arc<Registry> {
         &self.registry
-    }
-
-    fn replicas(&self) -> Arc<ReplicaManager> {
-        self.state()
     }
 
     fn incarnation_source(&self) -> IncarnationSource {
