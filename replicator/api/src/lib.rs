@@ -71,7 +71,7 @@ pub struct ConnectionStatus {
     /// Why the last attempt failed or the last connection ended.
     #[serde(rename = "complaint")]
     pub last_error: Option<String>,
-    /// The class of `last_error`. The previous release does not send it.
+    /// The class of `last_error`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "complaint_kind")]
     pub disconnect_kind: Option<DisconnectKind>,
@@ -421,8 +421,7 @@ pub struct DivergenceSnapshots {
     pub snapshots: Vec<DivergenceSnapshot>,
     /// What could not be retained since the daemon started, and why.
     pub problems: Vec<String>,
-    /// The entries of `problems` that concern a specific resource. `None` if there are no problems, or if the reply comes from a
-    /// daemon of the previous release.
+    /// The entries of `problems` that concern a specific resource. `None` if there are no problems.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_problems: Option<Vec<ResourceProblem>>,
 }

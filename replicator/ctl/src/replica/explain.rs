@@ -88,22 +88,6 @@ fn explain_dual_primary(r: &ResourceStatus) -> Option<String> {
     })
 }
 
-/// Classifies a connection error from a daemon of the previous release, which sends only the text.
-fn disconnect_kind_from_previous_release(text: &str) -> DisconnectKind {
-    const RELEASED_TEXTS: [(&str, DisconnectKind); 6] = [
-        ("Split-Brain", DisconnectKind::SplitBrain),
-        ("asked for", DisconnectKind::Requested),
-        ("the connection ended", DisconnectKind::Inconclusive),
-        ("in time", DisconnectKind::Inconclusive),
-        ("Connection refused", DisconnectKind::Inconclusive),
-        ("timed out", DisconnectKind::Inconclusive),
-    ];
-    RELEASED_TEXTS
-        .iter()
-        .find(|(part, _)| text.contains(part))
-        .map_or(DisconnectKind::Other, |(_, kind)| *kind)
-}
-
 fn explain_connection(r: &ResourceStatus) -> String {
     let name = &r.name;
     let Some(c) = &r.connection else {
@@ -115,8 +99,7 @@ fn explain_connection(r: &ResourceStatus) -> String {
 
     let reason = c.last_error.as_deref().map(|reason| reason.trim_end_matches(['.', '!']));
     let reason = reason.map_or(String::new(), |reason| format!(" The last connection ended with: {reason}."));
-    let kind =
-        c.disconnect_kind.or_else(|| c.last_error.as_deref().map(disconnect_kind_from_previous_release));
+    let kind = c.disconnect_kind;
 
     match c.state {
         Conn::StandAlone if matches!(kind, Some(DisconnectKind::Inconclusive | DisconnectKind::Other)) => {

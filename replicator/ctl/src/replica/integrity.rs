@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use control::{CallError, Failure};
 use replicator_engine::api::op;
 use tool::{ExitError, Terminal, size};
 
@@ -22,12 +21,7 @@ pub fn run(job: &IntegrityJob, yes: bool, json: bool, t: &mut Terminal<'_>) -> R
         let status = job.run(json, |action| {
             tool::request::<op::Integrity>(&t.root, &(volume.minor, action), REQUEST_TIMEOUT)
         });
-        let status = status.map_err(|error| match error {
-            CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => {
-                "the running daemon is too old for checksums; run `plinth restart`".to_owned()
-            }
-            _ => format!("{}: {error}", volume.device),
-        })?;
+        let status = status.map_err(|error| format!("{}: {error}", volume.device))?;
 
         if !json {
             t.print(&format!("Device:     {}\n{}", volume.device, job.describe("replica", &status)));

@@ -154,27 +154,10 @@ pub(super) fn explain(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<St
         })
         .collect();
 
-    sentences.extend(problems_of(snapshots, resource));
+    let problems =
+        snapshots.resource_problems.iter().flatten().filter(|problem| problem.resource == resource);
+    sentences.extend(problems.map(|problem| problem.message.clone()));
     sentences
-}
-
-/// The messages of the problems that concern `resource`.
-fn problems_of(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<String> {
-    let Some(problems) = &snapshots.resource_problems else {
-        return problems_from_previous_release(&snapshots.problems, resource);
-    };
-    problems
-        .iter()
-        .filter(|problem| problem.resource == resource)
-        .map(|problem| problem.message.clone())
-        .collect()
-}
-
-/// Selects the problems of `resource` by message prefix, because the previous release's daemon names the resource only at the start of
-/// the message.
-fn problems_from_previous_release(messages: &[String], resource: &str) -> Vec<String> {
-    let prefix = format!("{resource}/");
-    messages.iter().filter(|message| message.starts_with(&prefix)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -221,8 +204,9 @@ mod tests {
         let short =
             DivergenceSnapshot { id: 4, missing_bytes: 65536, is_complete: false, ..snapshot.clone() };
         let problems = vec!["r0/1: this node's data is NOT retained: no space".to_owned()];
-        let snapshots =
-            DivergenceSnapshots { snapshots: vec![snapshot, short], problems, resource_problems: None };
+        let resource_problems =
+            Some(vec![ResourceProblem { resource: "r0".into(), message: problems[0].clone() }]);
+        let snapshots = DivergenceSnapshots { snapshots: vec![snapshot, short], problems, resource_problems };
         let text = table(&snapshots);
 
         for expected in ["r0/1", "complete", "64.0 KiB missing", "/dev/drbd7-kept-3", "NOT retained"] {
