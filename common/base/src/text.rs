@@ -3,10 +3,39 @@
 
 use std::borrow::Cow;
 
-/// Decodes a configuration file as editors save it: drops a byte order mark, turns CR LF and CR into LF, and replaces invalid UTF-8.
+/// The text of a file.
+pub struct DecodedText {
+    /// The text without a byte order mark. U+FFFD stands for invalid bytes.
+    pub text: String,
+    /// Whether some bytes were invalid. They do no harm in a comment, but the caller must refuse a name or secret that has them.
+    pub is_lossy: bool,
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark.
+pub fn decode(bytes: &[u8]) -> DecodedText {
+    let (text, _, is_lossy) = encoding_rs::UTF_8.decode(bytes);
+    DecodedText { text: text.into_owned(), is_lossy }
+}
+
+impl DecodedText {
+    /// Turns CR LF and CR into LF.
+    #[must_use]
+    pub fn with_lf_line_ends(self) -> DecodedText {
+        DecodedText { text: self.text.replace("\r\n", "\n").replace('\r', "\n"), ..self }
+    }
+
+    /// Whether `part` of the text was decoded from invalid bytes.
+    pub fn has_invalid_bytes_in(&self, part: &str) -> bool {
+        self.is_lossy && part.contains(char::REPLACEMENT_CHARACTER)
+    }
+}
+
+/// The message for a line that has invalid bytes outside a comment.
+pub const INVALID_LINE: &str = "the line is not valid UTF-8; save the file as UTF-8";
+
+/// Returns the text of [`decode`] with LF line ends.
 pub fn file_text(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
+    decode(bytes).with_lf_line_ends().text
 }
 
 /// Returns `text` case-folded (RFC 3722 3.1).
@@ -79,6 +108,23 @@ mod tests {
         for saved in ["a\n\nb\n", "a\r\n\r\nb\r\n", "a\r\rb\r", "\u{feff}a\r\n\nb\r"] {
             assert_eq!(file_text(saved.as_bytes()), "a\n\nb\n");
         }
+    }
+
+    #[test]
+    fn byte_order_mark_selects_the_encoding_and_is_dropped() {
+        let wide = |order: fn(u16) -> [u8; 2]| Vec::from_iter("\u{feff}é".encode_utf16().flat_map(order));
+        for bytes in [wide(u16::to_le_bytes), wide(u16::to_be_bytes), "\u{feff}é".into(), "é".into()] {
+            let decoded = decode(&bytes);
+            assert_eq!((decoded.text.as_str(), decoded.is_lossy), ("é", false));
+        }
+    }
+
+    #[test]
+    fn invalid_bytes_are_reported() {
+        let latin = decode(b"good\nb\xfcro");
+        assert_eq!(Vec::from_iter(latin.text.lines().map(|l| latin.has_invalid_bytes_in(l))), [false, true]);
+        assert!(decode(b"\xff\xfea").is_lossy && decode(b"\xff\xfe\x00\xd8").is_lossy);
+        assert!(!decode("\u{fffd}".as_bytes()).has_invalid_bytes_in("\u{fffd}"));
     }
 
     #[test]

@@ -11,7 +11,6 @@
 mod diagnostics;
 pub mod draft;
 mod edit;
-mod encoding;
 pub mod fence_agent;
 mod fence_devices;
 mod fence_error;
@@ -34,7 +33,6 @@ pub use edit::{
     EditError, NewClusterSpec, NewNode, add_fence, add_node, add_node_ids, create, delete_fence, delete_node,
     fence_users, options, set_votes,
 };
-pub use encoding::text;
 pub use fence_devices::{AgentProbe, check_agents, unknown_agents};
 pub use fence_error::FenceDeviceError;
 pub use fence_request::{
@@ -48,4 +46,4 @@ pub use reservations::{ReservationKeys, reserved_disks};
 pub use server_address::server;
 pub use validate::NAME_BYTES_MAX;
 pub use write::write;
-pub use xml::BYTES_MAX;
+pub use xml::{BYTES_MAX, text};

@@ -1,6 +1,8 @@
 //! Parses untrusted XML. The input is checked against limits before parsing, and DTDs are rejected, so that there are no entities
 //! to expand.
 
+use std::ops::Range;
+
 use roxmltree::{Document, Error, Node, ParsingOptions};
 
 use crate::Diagnostic;
@@ -13,6 +15,41 @@ const NODES_MAX: u32 = 100_000;
 const ATTRIBUTES_MAX: usize = 2048;
 /// The maximum number of namespaces. The parser copies an element's namespaces to its children.
 const NAMESPACES_MAX: usize = 16;
+
+/// Decodes a file. Only comments may have invalid bytes. A declared encoding is changed to UTF-8, because all nodes handle and save
+/// the text as UTF-8 from here on.
+pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
+    let base::text::DecodedText { mut text, is_lossy } = base::text::decode(bytes);
+    if is_lossy && let Some(at) = invalid_byte_outside_comments(&text) {
+        return Err(Diagnostic::at(&text, at, base::text::INVALID_LINE.into()));
+    }
+
+    if let Some(name) = declared_encoding(&text) {
+        text.replace_range(name, "UTF-8");
+    }
+    Ok(text)
+}
+
+fn invalid_byte_outside_comments(text: &str) -> Option<usize> {
+    let document = open(text).ok();
+    let nodes = document.iter().flat_map(Document::descendants);
+    let mut comments = nodes.filter(Node::is_comment).map(|comment| comment.range()).peekable();
+
+    text.match_indices(char::REPLACEMENT_CHARACTER).map(|(at, _)| at).find(|at| {
+        while comments.next_if(|comment| comment.end <= *at).is_some() {}
+        comments.peek().is_none_or(|comment| !comment.contains(at))
+    })
+}
+
+/// Locates the encoding's name in the XML declaration, unless that is UTF-8.
+fn declared_encoding(text: &str) -> Option<Range<usize>> {
+    let (declaration, _) = text.split_once("?>").filter(|_| text.starts_with("<?xml"))?;
+    let (_, value) = declaration.split_once("encoding")?.1.split_once(['"', '\''])?;
+    let (name, _) = value.split_once(['"', '\''])?;
+
+    let start = declaration.len() - value.len();
+    (!name.eq_ignore_ascii_case("UTF-8")).then_some(start..start + name.len())
+}
 
 /// Checks `text` against the limits and parses it.
 pub(crate) fn open(text: &str) -> Result<Document<'_>, Diagnostic> {
@@ -112,4 +149,51 @@ pub(crate) fn is_name(name: &str) -> bool {
 pub(crate) fn is_text(value: &str) -> bool {
     let allowed = |c: char| matches!(c, '\t' | '\n' | '\r' | ' '..='\u{d7ff}' | '\u{e000}'..='\u{fffd}' | '\u{10000}'..);
     value.chars().all(allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(encoding: &str, name: &str, comment: &str) -> String {
+        format!(
+            "<?xml version='1.0' encoding='{encoding}'?>\n<!-- {comment} -->\n<cluster name='{name}'/>\r\n"
+        )
+    }
+
+    fn latin1(text: &str) -> Vec<u8> {
+        text.chars().map(|c| u8::try_from(c).unwrap()).collect()
+    }
+
+    #[test]
+    fn unicode_files_give_the_same_text() {
+        let clean = file("UTF-8", "Süd", "€");
+        let wide = format!("\u{feff}{}", file("UTF-16", "Süd", "€"));
+        for bytes in [
+            clean.clone().into_bytes(),
+            format!("\u{feff}{clean}").into_bytes(),
+            wide.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            wide.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        ] {
+            assert_eq!(text(&bytes), Ok(clean.clone()));
+        }
+    }
+
+    #[test]
+    fn invalid_bytes_are_allowed_only_in_comments() {
+        for declared in ["ISO-8859-1", "UTF-8"] {
+            assert_eq!(text(&latin1(&file(declared, "c", "Süd"))), Ok(file("UTF-8", "c", "S\u{fffd}d")));
+
+            let error = text(&latin1(&file(declared, "Süd", "Süd"))).unwrap_err();
+            assert_eq!((error.line, error.column, &*error.message), (3, 17, base::text::INVALID_LINE));
+        }
+        assert!(text(&[0xff, 0xfe, 0, 0xd8, 0, 0xd8]).is_err());
+    }
+
+    #[test]
+    fn incomplete_declarations_are_left_unchanged() {
+        for odd in ["", "<?xml encoding=", "<?xml encoding='?>", "<?xml encoding?>"] {
+            assert_eq!(text(odd.as_bytes()).as_deref(), Ok(odd));
+        }
+    }
 }

@@ -36,12 +36,11 @@ impl KeyValueLine<'_> {
 }
 
 /// Returns the lines of `text` that set a value, skipping empty lines and comments. A comment that starts with
-/// `extension_prefix` is parsed like a normal line. A leading byte-order mark, as written by Windows editors, is ignored.
+/// `extension_prefix` is parsed like a normal line.
 pub fn lines<'a>(
     text: &'a str,
     extension_prefix: &'a str,
 ) -> impl Iterator<Item = Result<KeyValueLine<'a>, LineError>> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     text.lines().enumerate().filter_map(move |(index, line)| {
         let number = index + 1;
         let line = line.trim();
@@ -119,9 +118,8 @@ mod tests {
         let bad: Vec<_> = read.iter().filter_map(|l| l.as_ref().err()).map(|e| e.line).collect();
         assert_eq!(bad, [6, 7, 9], "a key without a value is skipped");
 
-        let marked: Vec<_> =
-            lines("\u{feff}k = v\r\nl=w\r\n", "").flatten().map(|l| (l.key, l.value)).collect();
-        assert_eq!(marked, [("k", "v"), ("l", "w")]);
+        let crlf: Vec<_> = lines("k = v\r\nl=w\r\n", "").flatten().map(|l| (l.key, l.value)).collect();
+        assert_eq!(crlf, [("k", "v"), ("l", "w")]);
         assert_eq!(
             lines("bad", "").next().unwrap().unwrap_err().to_string(),
             "line 1: \"bad\" has no `=`; expected `key = value`"

@@ -152,7 +152,7 @@ fn unknown_settings_are_reported_with_suggestions() {
 
 #[test]
 fn initiator_name_file_is_parsed() {
-    let names = InitiatorName::parse("\u{feff}InitiatorName=iqn.a\r\nInitiatorAlias=\r\n").unwrap();
+    let names = InitiatorName::parse("InitiatorName=iqn.a\r\nInitiatorAlias=\r\n").unwrap();
     assert!(&*names.name == "iqn.a" && names.alias.is_none() && !names.generate);
     assert!(InitiatorName::parse("GenerateName=yes\n").unwrap().generate);
 }

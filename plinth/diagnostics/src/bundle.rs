@@ -87,13 +87,14 @@ fn command_output(root: &Root, line: &str) -> String {
 
 /// Comments are removed, because they can hold passwords in any form.
 fn configuration(root: &Root, path: &str) -> Result<String> {
-    let text = ha_conf::text(&fs::read(root.join(path))?).map_err(|e| anyhow!("{e}"))?;
+    let bytes = fs::read(root.join(path))?;
     if path == CLUSTER_CONF {
+        let text = ha_conf::text(&bytes).map_err(|e| anyhow!("{e}"))?;
         return Ok(Draft::open(&text).map_err(|_| anyhow!("it is not valid XML"))?.without_secrets()?);
     }
 
     // A backslash could continue a line with a password.
-    let text = base::text::file_text(text.as_bytes()).replace("\\\n", "");
+    let text = base::text::file_text(&bytes).replace("\\\n", "");
     Ok(match path {
         "/etc/default/plinth" => redact::environment_file(&text),
         _ if path.starts_with("/etc/drbd.") => redact::drbd_conf(&text),

@@ -58,6 +58,9 @@ pub fn read(root: &Root) -> Vec<Result<Destination>> {
         _ if index == DESTINATIONS_MAX => {
             bail!("{FILE}:{number}: too many destinations; the limit is {DESTINATIONS_MAX}")
         }
+        _ if line.contains(char::REPLACEMENT_CHARACTER) => {
+            bail!("{FILE}:{number}: {}", base::text::INVALID_LINE)
+        }
         _ if line.contains(char::is_whitespace) => {
             bail!("{FILE}:{number}: expected one word; to pass arguments to a program, use a script")
         }
@@ -75,7 +78,7 @@ pub fn read(root: &Root) -> Vec<Result<Destination>> {
 }
 
 fn line_id(line: &str) -> String {
-    base::hex::encode(&Sha256::digest(line.trim_start_matches('\u{feff}').trim())[..ID_BYTES])
+    base::hex::encode(&Sha256::digest(line.trim())[..ID_BYTES])
 }
 
 /// Checks that `url` is a webhook, and stays one line of the file. The error does not quote it.

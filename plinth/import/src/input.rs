@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use base::{Root, shell_command};
 use regex_lite::Regex;
 use serde::Serialize;
@@ -129,8 +129,7 @@ pub struct InputFile {
 
 impl InputFile {
     pub fn of(path: &Path, bytes: &[u8]) -> Result<InputFile> {
-        let whole = decoded(bytes);
-        let text = base::text::file_text(whole.as_bytes());
+        let text = base::text::file_text(bytes);
         let name = path.display().to_string();
 
         if text.trim().is_empty() {
@@ -154,12 +153,11 @@ impl InputFile {
                      cluster.conf, ha.cf, haresources, authkeys, corosync.conf, a CIB or pcs commands")
         })?;
 
-        Ok(InputFile {
-            path: path.into(),
-            name,
-            kind,
-            text: if kind == InputKind::ClusterConf { whole } else { text },
-        })
+        let text = match kind {
+            InputKind::ClusterConf => ha_conf::text(bytes).map_err(|e| anyhow!("{name}: {e}"))?,
+            _ => text,
+        };
+        Ok(InputFile { path: path.into(), name, kind, text })
     }
 
     fn read(path: &Path) -> Result<InputFile> {
@@ -216,7 +214,7 @@ pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
 /// Decodes a file lossily. Invalid bytes in a comment do no harm. If invalid bytes would end up in a generated file,
 /// `ImportPlan::write` rejects that file.
 pub fn decoded(bytes: &[u8]) -> String {
-    ha_conf::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
+    base::text::decode(bytes).text
 }
 
 /// Returns the input of the given kind, and reports an error if there are several.

@@ -21,7 +21,7 @@ pub fn read(root: &Root) -> Result<BTreeMap<String, Option<User>>> {
         result => result.context(CONF_PATH)?,
     };
 
-    let text = ha_conf::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    let text = base::text::decode(&bytes).text;
 
     // A broken file without users must not lock everyone out.
     if !text.contains(SECTION) {

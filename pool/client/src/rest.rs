@@ -88,9 +88,10 @@ impl RestClient {
 
     fn token(&self) -> PoolResult<String> {
         let path = self.token_file.display();
-        let text = std::fs::read_to_string(&self.token_file)
+        let bytes = std::fs::read(&self.token_file)
             .map_err(|e| ErrorKind::Login.error(format!("cannot read {path}: {e}")))?;
-        let token = text.trim_start_matches('\u{feff}').trim();
+        let text = base::text::decode(&bytes).text;
+        let token = text.trim();
         if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(
                 ErrorKind::Login.error(format!("{path}: expected only a token from `plinth token create`"))

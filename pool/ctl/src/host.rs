@@ -129,7 +129,7 @@ impl ChapOptions {
             .read_line(&mut line)
             .context("cannot read the secret")?;
 
-        Ok(Some(Secret(line.trim_start_matches('\u{feff}').trim().to_owned())))
+        Ok(Some(Secret(base::text::decode(line.as_bytes()).text.trim().to_owned())))
     }
 }
 

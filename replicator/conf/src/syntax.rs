@@ -75,8 +75,7 @@ pub(crate) fn statements(text: &str, file: &Arc<str>, findings: &mut DiagnosticS
     let mut reader =
         StatementParser { file, findings, line: 1, open: Vec::new(), words: Vec::new(), done: Vec::new() };
 
-    // Some editors start UTF-8 files with a byte order mark.
-    reader.read(text.strip_prefix('\u{feff}').unwrap_or(text));
+    reader.read(text);
     reader.finish()
 }
 
@@ -157,6 +156,10 @@ impl StatementParser<'_> {
     }
 
     fn push_word(&mut self, text: &str, kind: WordKind) {
+        if text.contains(char::REPLACEMENT_CHARACTER) {
+            self.problem(base::text::INVALID_LINE);
+        }
+
         let word = self.make_word(text, kind);
         self.words.push(word);
     }
@@ -251,10 +254,18 @@ mod tests {
     }
 
     #[test]
-    fn statements_parse_into_a_tree() {
-        let (all, problems) = read(
-            "\u{feff}global { a; }\r\nresource r {\n\tnet { x 5; }\n y \"z\"; skip net { } } skip foo { \n}",
+    fn invalid_bytes_are_allowed_only_in_comments() {
+        let (_, problems) = read(&base::text::file_text(b"# f\xfcr alle\nshared-secret \"b\xfcro\";"));
+        assert!(
+            matches!(&problems[..], [only] if only.contains("f:2") && only.contains("UTF-8")),
+            "{problems:?}"
         );
+    }
+
+    #[test]
+    fn statements_parse_into_a_tree() {
+        let (all, problems) =
+            read("global { a; }\r\nresource r {\n\tnet { x 5; }\n y \"z\"; skip net { } } skip foo { \n}");
         assert!(problems.is_empty(), "{problems:?}");
         assert_eq!(all.iter().map(Statement::name).collect::<Vec<_>>(), ["global", "resource"]);
 

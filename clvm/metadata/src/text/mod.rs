@@ -119,8 +119,7 @@ impl Section<'_> {
     /// # Errors
     /// The syntax is invalid, or sections are nested more than [`DEPTH_MAX`] deep.
     pub fn parse(text: &str) -> Result<Section<'_>, TextError> {
-        // Some editors put a byte order mark before a text.
-        TextReader::new(text.strip_prefix('\u{feff}').unwrap_or(text)).rest_of_section()
+        TextReader::new(text).rest_of_section()
     }
 
     /// Formats the text in its on-disk form.

@@ -107,7 +107,13 @@ impl LvmConf {
         };
 
         // Comments may be in any encoding.
-        self.add(&path.to_string_lossy(), &base::text::file_text(&text))
+        let decoded = base::text::decode(&text).with_lf_line_ends();
+        let mut settings = decoded.text.lines().map(|line| line.split('#').next().unwrap_or(line));
+        if let Some(index) = settings.position(|setting| decoded.has_invalid_bytes_in(setting)) {
+            return Err(io(io::Error::other(format!("line {}: {}", index + 1, base::text::INVALID_LINE))));
+        }
+
+        self.add(&path.to_string_lossy(), &decoded.text)
     }
 
     /// Adds the settings in a text, overriding the existing ones.

@@ -4,7 +4,6 @@
 //! it would affect where traffic goes or the result of a check. That error names a workaround.
 
 mod diagnostics;
-mod encoding;
 mod glob;
 mod host_access;
 mod keepalived;
@@ -13,6 +12,7 @@ mod keyword_audit;
 mod ldirectord;
 mod perl_regex;
 mod services;
+mod source_text;
 mod value;
 mod value_error;
 
@@ -50,6 +50,6 @@ pub fn read_for_keepalived(
 
 fn read_text(path: &str, files: &mut dyn HostAccess) -> Result<String, Error> {
     let location = diagnostics::SourceLocation::whole_file(path);
-    let text = encoding::read(path, files).map_err(|error| location.error(error))?;
+    let text = source_text::read(path, files).map_err(|error| location.error(error))?;
     text.ok_or_else(|| location.error("no such file"))
 }

@@ -81,7 +81,7 @@ impl FileSelection {
     }
 
     fn parse(text: &str) -> Result<FileSelection> {
-        let lines = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split('#').next());
+        let lines = text.lines().filter_map(|line| line.split('#').next());
         let text = lines.collect::<Vec<_>>().join(" ");
         let group = text.trim().strip_suffix('}').and_then(|group| group.split_once('{'));
         let Some((_, body)) =

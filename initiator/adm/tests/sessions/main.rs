@@ -249,10 +249,11 @@ fn hand_edited_config_files_are_accepted() {
     std::fs::write(file("iscsid.conf"), wide).unwrap();
 
     let (code, _, err) = discover();
-    assert!(
-        code == 6 && err.contains("iscsid.conf: the file is encoded as UTF-16; save it as UTF-8"),
-        "{err}"
-    );
+    assert!(code == 0 && err.contains("iscsid.conf: line 3: unknown setting node.starup;"), "{err}");
+
+    std::fs::write(file("iscsid.conf"), b"# f\xfcr alle\nnode.session.auth.password = b\xfcro\n").unwrap();
+    let (code, _, err) = discover();
+    assert!(code == 6 && err.contains("iscsid.conf: line 2: the line is not valid UTF-8"), "{err}");
 
     std::fs::write(file("iscsid.conf"), "").unwrap();
     std::fs::write(file("initiatorname.iscsi"), "# this host\nGenerateName=yes\n").unwrap();

@@ -238,13 +238,14 @@ fn read(path: &Path) -> Result<Option<String>, DbError> {
         return Err(DbError::system("read", path)(source));
     }
 
-    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-        let source =
-            io::Error::new(io::ErrorKind::InvalidData, "the file is encoded as UTF-16; save it as UTF-8");
-        return Err(DbError::system("read", path)(source));
+    let decoded = base::text::decode(&bytes).with_lf_line_ends();
+    let is_invalid = |line: &str| !line.trim_start().starts_with('#') && decoded.has_invalid_bytes_in(line);
+    if let Some(index) = decoded.text.lines().position(is_invalid) {
+        let message = format!("line {}: {}", index + 1, base::text::INVALID_LINE);
+        return Err(DbError::system("read", path)(io::Error::new(io::ErrorKind::InvalidData, message)));
     }
 
-    Ok(Some(base::text::file_text(&bytes)))
+    Ok(Some(decoded.text))
 }
 
 /// Returns the sorted names in a directory, without hidden ones. A missing directory counts as empty.

@@ -167,7 +167,7 @@ pub struct OutgoingOptions {
 }
 
 fn parse_key(text: &str) -> Result<Secret> {
-    let key = Secret(text.trim_start_matches('\u{feff}').trim().to_lowercase());
+    let key = Secret(base::text::decode(text.as_bytes()).text.trim().to_lowercase());
     Ok(key_bytes(&key).map(|_| key)?)
 }
 

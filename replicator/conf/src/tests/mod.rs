@@ -209,16 +209,15 @@ fn stacked_resource_uses_the_local_lower_device() {
 
 #[test]
 fn dump_round_trips_through_the_parser() {
-    let text =
-        "\u{feff}global { usage-count no; }\r\ncommon { handlers { fence-peer \"/x \\\"y\\\"\"; } }\r\n"
-            .to_owned()
-            + &two_host_resource(
-                "\"a b\"",
-                0,
-                "net { allow-two-primaries; no-tcp-cork; } startup { become-primary-on both; }",
-            )
-            + &two_host_resource("b", 1, "")
-                .replace("on bob { address 10.1.1.32:7790; }", "floating ipv6 [fd00::1]:7790;");
+    let text = "global { usage-count no; }\r\ncommon { handlers { fence-peer \"/x \\\"y\\\"\"; } }\r\n"
+        .to_owned()
+        + &two_host_resource(
+            "\"a b\"",
+            0,
+            "net { allow-two-primaries; no-tcp-cork; } startup { become-primary-on both; }",
+        )
+        + &two_host_resource("b", 1, "")
+            .replace("on bob { address 10.1.1.32:7790; }", "floating ipv6 [fd00::1]:7790;");
 
     let all = parse_config(&text).unwrap().configuration;
     let node = LocalHost { name: "alice", has_address: NO_LOCAL_ADDRESS };

@@ -14,7 +14,6 @@
 //!
 //! tgt-admin ignores unknown options, but this parser rejects them. Every error names the file and line, and says what was expected.
 
-mod encoding;
 mod glob;
 mod grammar;
 mod model;

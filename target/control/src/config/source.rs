@@ -5,7 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::encoding::DecodedText;
+use base::text::{DecodedText, INVALID_LINE};
+
 use super::grammar::{included, without_comment};
 use super::{ConfigError, SourceLocation, glob};
 
@@ -14,6 +15,8 @@ const FILES_MAX: usize = 4096;
 /// Maximum total size of all files, in bytes.
 pub const BYTES_MAX: usize = 16 << 20;
 const LINES_MAX: usize = 1 << 20;
+const NUL_BYTES: &str =
+    "the file contains NUL bytes, so it is binary or UTF-16 without a byte order mark; save it as UTF-8";
 
 /// Access to the configuration files.
 pub trait ConfigFileSource {
@@ -92,7 +95,11 @@ impl SourceReader<'_> {
             )));
         }
 
-        let text = DecodedText::decode(&bytes).map_err(|e| failed(e.to_string()))?;
+        let text = base::text::decode(&bytes).with_lf_line_ends();
+        if text.text.contains('\0') {
+            return Err(failed(NUL_BYTES.into()));
+        }
+
         self.text(&Arc::from(path), &text, depth)
     }
 
@@ -100,13 +107,13 @@ impl SourceReader<'_> {
         let mut comment_from: Option<usize> = None;
         let mut joined: Option<(usize, String)> = None;
 
-        for (index, raw) in text.lines().enumerate() {
+        for (index, raw) in text.text.lines().enumerate() {
             let number = index + 1;
             let at = SourceLocation { file: file.clone(), line: number };
             let Some(line) = without_c_comment(raw, number, &mut comment_from, &at)? else { continue };
             let line = without_comment(&line);
-            if text.contains_invalid_utf8(line) {
-                return Err(ConfigError::new(&at, "the line is not valid UTF-8; save the file as UTF-8"));
+            if text.has_invalid_bytes_in(line) {
+                return Err(ConfigError::new(&at, INVALID_LINE));
             }
             if line.trim().is_empty() && joined.is_none() {
                 continue;

@@ -384,6 +384,7 @@ fn invalid_utf8_is_allowed_only_in_comments() {
     assert_eq!(read(b"# f\xfcr alle\r<target iqn.a>\r</target>\r"), Ok(1));
     let e = read(b"<target iqn.a>\nincominguser b\xfcro secretsecret12\n</target>").unwrap_err();
     assert!(e.starts_with("/c:2: the line is not valid UTF-8"), "{e}");
+    assert!(read(b"a\0b\0").unwrap_err().contains("UTF-16 without a byte order mark"));
 }
 
 #[test]

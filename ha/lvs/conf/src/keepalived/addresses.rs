@@ -6,7 +6,7 @@ use lvs_model::vrrp::{Address, KEEPALIVED_PROTOCOL, Route};
 
 use super::keywords::KeywordArgs;
 use crate::diagnostics::{Result, hint, quoted};
-use crate::encoding;
+use crate::source_text;
 use crate::value::{self, ValueResult};
 use crate::value_error::ValueError;
 
@@ -228,7 +228,8 @@ pub(super) fn table(args: &mut KeywordArgs<'_>) -> Result<u32> {
         })
     };
 
-    let number = RT_TABLES_PATHS.iter().find_map(|path| number_in(encoding::read(path, args.files).ok()??));
+    let number =
+        RT_TABLES_PATHS.iter().find_map(|path| number_in(source_text::read(path, args.files).ok()??));
     number.ok_or_else(|| {
         args.error(format!(
             "{} has no table named {}; use the table's number",

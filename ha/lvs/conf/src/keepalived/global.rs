@@ -10,7 +10,7 @@ use lvs_model::{Timeouts, vrrp};
 use super::keywords::KeywordAction::{Reject, Set, Skip};
 use super::keywords::{KeywordArgs, KeywordTable, Keywords};
 use crate::diagnostics::{Result, SourceLocation};
-use crate::encoding;
+use crate::source_text;
 use crate::value::{self, COUNT_MAX, SECONDS_MAX};
 
 pub(super) const MAIL_NOTICE: &str = "Plinth sends no email; use notify scripts, or alert on the metrics";
@@ -359,7 +359,7 @@ fn authority(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
 /// Parses the path of a PEM file, and checks that the file has a section whose label ends in `label`.
 fn pem_path(args: &mut KeywordArgs<'_>, label: &str) -> Result<String> {
     let path = args.text()?;
-    let reason = match encoding::read(&path, args.files) {
+    let reason = match source_text::read(&path, args.files) {
         _ if !path.starts_with('/') => "expected an absolute path".into(),
         Ok(Some(text)) if label != "CERTIFICATE" && text.contains("ENCRYPTED") => {
             "the key is encrypted; store it without a password (openssl pkey), readable only by root".into()

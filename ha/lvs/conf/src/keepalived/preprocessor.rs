@@ -7,7 +7,7 @@ use base::random::SeededRandom;
 
 use crate::diagnostics::{Notices, Result, SourceLocation, quoted};
 use crate::host_access::HostAccess;
-use crate::{encoding, glob};
+use crate::{glob, source_text};
 
 /// Maximum nesting depth of includes, loops and multi-line variables.
 const DEPTH_MAX: usize = 32;
@@ -94,14 +94,14 @@ impl Preprocessor<'_> {
         while let Some((first, number)) = lines.next() {
             let location = file_location.at(number, 1);
             let mut line = without_comment(first);
-            encoding::check(&line, &location)?;
+            source_text::check(&line, &location)?;
 
             let is_definition = line.split_whitespace().any(|word| definition(word).is_some());
             while line.ends_with('\\') {
                 line.pop();
                 let Some((next, number)) = lines.next() else { break };
                 let next = without_comment(next);
-                encoding::check(&next, &file_location.at(number, 1))?;
+                source_text::check(&next, &file_location.at(number, 1))?;
                 line.extend([if is_definition { "\n" } else { " " }, next.trim_start()]);
             }
 
@@ -152,8 +152,8 @@ impl Preprocessor<'_> {
                 return Ok(());
             } else if line.starts_with('~') {
                 return self.expand_loop(line, &location, depth);
-            } else if line.len() > encoding::LINE_BYTES_MAX {
-                return encoding::check(line, &location);
+            } else if line.len() > source_text::LINE_BYTES_MAX {
+                return source_text::check(line, &location);
             } else if let Some(replaced) = self.substitute_first_variable(line, &location)? {
                 if replaced.contains('\n') {
                     return replaced
@@ -185,7 +185,7 @@ impl Preprocessor<'_> {
         location: SourceLocation,
         depth: usize,
     ) -> Result {
-        encoding::check(line, &location)?;
+        source_text::check(line, &location)?;
         if first == "include_check" && (rest.is_empty() || rest.contains("wildcard_match")) {
             self.requires_wildcard_match = !rest.contains("-wildcard_match");
         }
@@ -239,8 +239,8 @@ impl Preprocessor<'_> {
                 if self.include_stack.contains(&path) {
                     return Err(refuse(format!("{path} includes itself")));
                 }
-                if let Some(text) =
-                    encoding::read(&path, self.files).map_err(|reason| refuse(format!("{path}: {reason}")))?
+                if let Some(text) = source_text::read(&path, self.files)
+                    .map_err(|reason| refuse(format!("{path}: {reason}")))?
                 {
                     found += 1;
                     self.process_file(&path, &text, depth + 1)?;

@@ -19,7 +19,7 @@ use crate::diagnostics::{Notices, Result, SourceLocation, hint, quoted};
 use crate::host_access::HostAccess;
 use crate::services::{self, ServiceCollector};
 use crate::value_error::ValueError;
-use crate::{encoding, value};
+use crate::{source_text, value};
 
 /// Keywords that may be repeated, and whose values accumulate.
 const REPEATABLE_KEYWORDS: [&str; 4] = ["real", "real6", "local_address", "schedflags"];
@@ -49,7 +49,7 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
     for (line, number) in text.lines().zip(1..) {
         let line = without_comment(line).trim_end();
         let location = file_location.at(number, 1);
-        encoding::check(line, &location)?;
+        source_text::check(line, &location)?;
 
         if !line.is_empty() {
             file.parse_line(line, &location)?;
@@ -76,7 +76,7 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
 /// another quote follows, because quoted text may itself contain quotes, as in a `receive` for JSON.
 fn without_comment(line: &str) -> &str {
     let mut quotes = 0usize;
-    for (at, c) in line.char_indices().take(encoding::LINE_BYTES_MAX) {
+    for (at, c) in line.char_indices().take(source_text::LINE_BYTES_MAX) {
         quotes += usize::from(c == '"');
         if c == '#' {
             let before = &line[..at];

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use lvs_model::Family;
 
-use crate::encoding;
 use crate::host_access::HostAccess;
+use crate::source_text;
 use crate::value::{self, ValueResult};
 use crate::value_error::ValueError;
 
@@ -68,7 +68,7 @@ impl<'a> CachingResolver<'a> {
         }
 
         if self.services.is_none() {
-            let text = encoding::read("/etc/services", self.files)
+            let text = source_text::read("/etc/services", self.files)
                 .map_err(|error| ValueError::ServicesUnreadable { name: name.into(), error })?;
             self.services = Some(text.unwrap_or_default());
         }

@@ -1,4 +1,4 @@
-//! Decodes a file into text, whatever encoding and line endings an editor used.
+//! Reads a file as text, and rejects the characters that editors insert unnoticed.
 
 use crate::diagnostics::{Result, SourceLocation};
 use crate::host_access::{FILE_BYTES_MAX, FileError, HostAccess};
@@ -14,19 +14,10 @@ pub(crate) fn read(path: &str, files: &mut dyn HostAccess) -> std::result::Resul
         return Err(FileError::TooLarge);
     }
 
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect::<Vec<_>>())
-    };
-
-    let text = match bytes[..] {
-        [0xff, 0xfe, ..] | [1..=255, 0, 1..=255, 0, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=255, 0, 1..=255, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(&bytes).into_owned(),
-    };
-
-    // Concatenated files can have a byte order mark in the middle, and DOS ended files with ^Z.
-    let text = text.trim_end_matches('\x1a').replace('\u{feff}', "");
-    Ok(Some(text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n")))
+    // DOS ended files with ^Z, and converting a file twice doubles each CR.
+    let mut decoded = base::text::decode(&bytes);
+    decoded.text = decoded.text.trim_end_matches('\x1a').replace("\r\r\n", "\n");
+    Ok(Some(decoded.with_lf_line_ends().text))
 }
 
 /// Rejects a line that is too long, or that has invalid UTF-8, a typographic quote or an invisible character. `line` must not include
@@ -41,6 +32,7 @@ pub(crate) fn check(line: &str, location: &SourceLocation) -> Result {
         is_quoted ^= c == '"';
         let reason = match c {
             '\u{fffd}' => "invalid UTF-8; save the file as UTF-8".into(),
+            '\0' => "NUL byte, as in UTF-16 without a byte order mark; save the file as UTF-8".into(),
             '“' | '”' | '„' | '‘' | '’' if !is_quoted => {
                 format!("typographic quote {c}; use \" instead")
             }
