@@ -36,7 +36,7 @@ pub struct BackupArgs {
     pub to: PathBuf,
     /// Space to reserve in the volume group for blocks that are overwritten during the backup, divided equally among the nodes. The
     /// default per node is a tenth of the volume and at least 256M, limited by the free extents
-    #[arg(long, alias = "room", value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE")]
     snapshot_size: Option<Size>,
     /// Do not freeze the file system; the image of a mounted file system is then only crash-consistent
     #[arg(long)]

@@ -32,8 +32,7 @@ pub struct Failure {
     pub kind: FailureKind,
     /// The message, which says what failed, where, and how to correct it.
     pub message: String,
-    /// The version that is already in use. It is set if an update was refused because the update is not newer. A daemon of the
-    /// previous release does not send this field.
+    /// The version that is already in use. It is set if an update was refused because the update is not newer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current_version: Option<u64>,
 }

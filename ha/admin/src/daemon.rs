@@ -137,7 +137,8 @@ pub fn start(root: &Root) -> Result<bool> {
 /// concern an unrelated subsystem. The daemon logs it.
 pub fn reload(root: &Root) -> Result {
     if status(root)?.is_some() {
-        tool::reload(root).map_err(|error| format!("cannot reload plinthd: {error:#}"))?;
+        tool::request::<control::Reload>(root, &(), tool::LONG_REQUEST_TIMEOUT)
+            .map_err(|error| format!("cannot reload plinthd: {error:#}"))?;
     }
     Ok(())
 }

@@ -29,7 +29,6 @@ enum DlmCommand {
     /// List this node's lockspaces and their lock counts
     Status,
     /// Show who holds a resource, who is waiting for it, and what is blocking grants
-    #[command(alias = "why")]
     Holders {
         /// Resource name
         #[arg(value_parser = crate::lock::name)]
@@ -242,12 +241,6 @@ mod tests {
     use ha_dlm::Mode;
 
     use super::*;
-
-    #[test]
-    fn why_is_an_alias_of_holders() {
-        let parse = |line: &str| format!("{:?}", DlmArgs::try_parse_from(line.split(' ')).unwrap());
-        assert_eq!(parse("dlm why -l clvmd vg0"), parse("dlm holders -l clvmd vg0"));
-    }
 
     #[test]
     fn explanation_lists_holders_and_blockers() {

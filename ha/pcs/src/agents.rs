@@ -11,7 +11,7 @@ use crate::host_info::HostInfo;
 const TRACE_PARAMETERS: [&str; 2] = ["trace_ra", "trace_file"];
 
 /// Ranks the agents that match a name without a standard and provider; the lowest rank wins. An installed agent comes first.
-/// Plinth's own names precede the stock names of built-in agents, because nodes of earlier releases know them too.
+/// Plinth's own names precede the stock names of built-in agents.
 pub fn name_rank(host: &dyn HostInfo, agent: &str) -> u8 {
     match agent {
         _ if agent.starts_with("ocf:plinth:") => 1,

@@ -378,13 +378,7 @@ fn is_update_conflict(failure: &Failure) -> bool {
 
 /// The version that a refusal reports as already used. A failed change also uses up a version.
 fn version_in_use(failure: &Failure) -> u64 {
-    failure.current_version.or_else(|| version_from_previous_release(&failure.message)).unwrap_or_default()
-}
-
-/// Extracts the version from a refusal by a daemon of the previous release, which sends only the text.
-fn version_from_previous_release(message: &str) -> Option<u64> {
-    const RELEASED_TEXT: &str = "Current config_version ::";
-    message.split_once(RELEASED_TEXT)?.1.split_whitespace().next()?.parse().ok()
+    failure.current_version.unwrap_or_default()
 }
 
 /// Sleeps for a varying time, so that commands that started together do not retry in lockstep.
@@ -411,16 +405,4 @@ fn lines_missing_from<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
         unmatched.get_mut(line.trim()).filter(|count| **count > 0).map(|count| *count -= 1).is_none()
     });
     lines
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn version_in_use_prefers_the_field_to_the_released_text() {
-        let released = Failure::new(NOT_NEWER, "Current config_version :: 35\n");
-        assert_eq!(version_in_use(&released), 35);
-        assert_eq!(version_in_use(&Failure { current_version: Some(36), ..released }), 36);
-    }
 }

@@ -39,7 +39,7 @@ pub struct LoginOptions {
     #[arg(long, global = true)]
     digests: bool,
     /// How long to wait for a lost connection to recover
-    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 120, global = true)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 120, global = true)]
     replacement_timeout: u32,
 }
 

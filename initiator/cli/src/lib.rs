@@ -103,16 +103,3 @@ pub fn run(arguments: Arguments, diagnose: ReactorDiagnosis) -> i32 {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn patience_is_an_alias_of_replacement_timeout() {
-        let parse = |line: &str| format!("{:?}", Arguments::try_parse_from(line.split(' ')).unwrap());
-        let expected = parse("iscsi copy a b --replacement-timeout 7");
-        assert_eq!(parse("iscsi copy a b --patience 7"), expected);
-        assert_eq!(parse("iscsi --patience 7 copy a b"), expected);
-    }
-}

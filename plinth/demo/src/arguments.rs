@@ -71,14 +71,12 @@ pub enum DemoCommand {
         node: String,
     },
     /// Unplug a host's network cable
-    #[command(alias = "cut")]
     Disconnect {
         /// Host name: san1, web1, web2, ...
         #[arg(value_name = "HOST")]
         node: String,
     },
     /// Plug a host's network cable back in
-    #[command(alias = "heal")]
     Reconnect {
         /// Host name: san1, web1, web2, ...
         #[arg(value_name = "HOST")]
@@ -127,18 +125,5 @@ impl Arguments {
             is_pool: self.pool,
             token_ms: self.token,
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn aliases_parse_like_the_primary_names() {
-        let parse = |line: &str| format!("{:?}", Arguments::try_parse_from(line.split(' ')).unwrap());
-        assert_eq!(parse("demo cut web1"), parse("demo disconnect web1"));
-        assert_eq!(parse("demo heal web1"), parse("demo reconnect web1"));
-        assert_eq!(parse("demo load --patience 0"), parse("demo load --retry-timeout 0"));
     }
 }

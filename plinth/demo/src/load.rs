@@ -34,7 +34,7 @@ pub struct LoadOptions {
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u32).range(1..=1000))]
     rate: u32,
     /// How long to retry a request whose connection breaks or is silent for one second; with 0, such a request counts as an error
-    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 30)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     retry_timeout: u16,
 }
 

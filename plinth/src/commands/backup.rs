@@ -166,14 +166,3 @@ pub fn restore(arguments: &[OsString]) -> i32 {
         Ok(())
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn room_is_an_alias_of_snapshot_size() {
-        let parse = |line: &str| format!("{:?}", BackupArgs::try_parse_from(line.split(' ')).unwrap());
-        assert_eq!(parse("backup --room 4M vg/lv image"), parse("backup --snapshot-size 4M vg/lv image"));
-    }
-}

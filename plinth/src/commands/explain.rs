@@ -128,12 +128,12 @@ fn explain(
 
 /// The problems that are about the device `name`.
 fn device_problems(status: &DaemonStatus, name: &str) -> Vec<String> {
-    let is_about = |problem: &&String| match &status.problem_subjects {
-        Some(subjects) => subjects.is_about(problem, name),
-        // A daemon of the previous release sends no subjects, so only the text identifies the device.
-        None => problem.contains(name),
-    };
-    status.degraded.iter().filter(is_about).cloned().collect()
+    status
+        .degraded
+        .iter()
+        .filter(|problem| status.problem_subjects.is_about(problem, name))
+        .cloned()
+        .collect()
 }
 
 fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
@@ -208,7 +208,7 @@ mod tests {
         let matching = subjects.device("/dev/vg/lv1", "the volume is missing".into());
         let other = subjects.device("/dev/vg/lv10", "/dev/vg/lv10 is missing".into());
         let degraded = vec![matching.clone(), other.clone()];
-        let status = DaemonStatus { degraded, problem_subjects: Some(subjects), ..DaemonStatus::default() };
+        let status = DaemonStatus { degraded, problem_subjects: subjects, ..DaemonStatus::default() };
         let mut reply = serde_json::to_value(&status).unwrap();
         let select = |reply: &serde_json::Value| {
             device_problems(&serde_json::from_value(reply.clone()).unwrap(), "/dev/vg/lv1")
@@ -220,9 +220,6 @@ mod tests {
 
         reply["problem_subjects"] = serde_json::json!({});
         assert!(select(&reply).is_empty());
-
-        reply.as_object_mut().unwrap().remove("problem_subjects");
-        assert_eq!(select(&reply), [other], "the previous release sends no subjects");
     }
 
     #[test]

@@ -5,8 +5,9 @@ use std::ffi::OsString;
 use anyhow::ensure;
 use base::text::escape_unprintable;
 use clap::Parser;
+use control::Reload;
 use serde_json::json;
-use tool::ReloadOutcome;
+use tool::LONG_REQUEST_TIMEOUT;
 
 use super::common::{CommonArgs, command, print_json};
 
@@ -22,19 +23,10 @@ struct Arguments {
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("reload", arguments, |Arguments { common }| {
-        let outcome = tool::reload(&common.root())?;
-        let is_finished = matches!(outcome, ReloadOutcome::Finished(_));
-
-        let errors = match outcome {
-            ReloadOutcome::Finished(report) => report.errors,
-            ReloadOutcome::Signaled => {
-                eprintln!("plinth reload: this daemon is older than 0.4, and reloads in the background");
-                Vec::new()
-            }
-        };
+        let errors = common.request::<Reload>(&(), LONG_REQUEST_TIMEOUT)?.errors;
 
         if common.json {
-            print_json(&json!({ "finished": is_finished, "errors": errors }))?;
+            print_json(&json!({ "finished": true, "errors": errors }))?;
         }
         for line in errors.iter().flat_map(|error| error.lines()) {
             tool::output::print_stderr(format_args!("{}\n", escape_unprintable(line)));

@@ -18,7 +18,7 @@ use ha_node::api::{ClusterStatus, NodeStanding};
 use ha_runner::operations::{Detach, GetOutline};
 use pool_client::operations::{ListPools, PoolDefinition, PoolKind};
 use replicator_wire::{DiskState, Role};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use service::program::Program;
 use tool::SHORT_REQUEST_TIMEOUT;
 
@@ -32,6 +32,10 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The same exit code as in `plinth status`.
 const EXIT_DEGRADED: i32 = 3;
+/// The oldest release whose daemon this command can check for blockers.
+const OLDEST_RELEASE: [u32; 2] = [0, 4];
+const TOO_OLD: &str =
+    "the running daemon is older than 0.4: follow the upgrade notes in /usr/share/doc/plinth/CHANGELOG.md";
 
 /// Restart plinthd through systemd, unless that would cause more than a pause. Sessions, mounted disks, replicas and services are
 /// preserved. Exit code 28: the restart is blocked, and nothing was changed. Exit code 3: the daemon was restarted, but still has
@@ -66,14 +70,11 @@ struct RestartReport {
 pub fn main(arguments: &[OsString]) -> i32 {
     let mut report = RestartReport::default();
     let code = command("restart", arguments, |a: Arguments| {
-        let node = NodeSnapshot::query(&a.common)?;
-        report.blockers = node.restart_blockers(&a.common)?;
-        report.blockers.extend(node.pool_blockers(&a)?);
-
-        if report.blockers.is_empty() && !a.check {
-            node.restart(&a.common)?;
-            report.degraded = node.wait_for_node_recovery(&a)?;
-            report.restarted = true;
+        let daemon = a.common.query::<control::GetStatus<DaemonVersion>>()?;
+        if daemon.is_supported() {
+            report = check_and_restart(&a)?;
+        } else {
+            report.blockers.push(TOO_OLD.to_owned());
         }
 
         if a.common.json {
@@ -96,6 +97,31 @@ pub fn main(arguments: &[OsString]) -> i32 {
     });
 
     if code == 0 && !report.degraded.is_empty() { EXIT_DEGRADED } else { code }
+}
+
+/// The part of the status that every release sends.
+#[derive(Serialize, Deserialize)]
+struct DaemonVersion {
+    version: String,
+}
+
+impl DaemonVersion {
+    fn is_supported(&self) -> bool {
+        let numbers = self.version.split('.').map_while(|number| number.parse::<u32>().ok());
+        numbers.ge(OLDEST_RELEASE)
+    }
+}
+
+fn check_and_restart(a: &Arguments) -> Result<RestartReport> {
+    let node = NodeSnapshot::query(&a.common)?;
+    let mut blockers = node.restart_blockers(&a.common)?;
+    blockers.extend(node.pool_blockers(a)?);
+    if a.check || !blockers.is_empty() {
+        return Ok(RestartReport { blockers, ..RestartReport::default() });
+    }
+
+    node.restart(&a.common)?;
+    Ok(RestartReport { blockers, restarted: true, degraded: node.wait_for_node_recovery(a)? })
 }
 
 /// A snapshot of the node's state.
@@ -133,7 +159,6 @@ impl NodeSnapshot {
         }));
 
         blockers.extend(self.kernel_disk_blockers(common));
-        blockers.extend(lvs_ctl::restart_blockers(&common.root())?);
 
         let Some(cluster) = &self.cluster else { return Ok(blockers) };
         blockers.extend(quorum_blocker(cluster));
@@ -164,6 +189,7 @@ impl NodeSnapshot {
     /// The pools that no other node could serve. After a restart, a replica waits for its peer, because that may have newer data.
     fn pool_blockers(&self, a: &Arguments) -> Result<Vec<String>> {
         let pools = match a.common.request::<ListPools>(&(), SHORT_REQUEST_TIMEOUT) {
+            // The pool subsystem is not running.
             Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => return Ok(Vec::new()),
             pools => pools??,
         };

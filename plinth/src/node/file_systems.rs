@@ -185,15 +185,13 @@ impl Subsystem for FileSystems {
             ("open_files", "Open files", |m| m.open_files),
         ];
 
-        let lock_releases: Getter = |m| m.counts.lock_releases;
-        let counters: [(&str, &str, Getter); 8] = [
+        let counters: [(&str, &str, Getter); 7] = [
             ("requests", "Requests from the kernel", |m| m.counts.requests),
             ("blocks_read", "Metadata blocks read because of cache misses", |m| m.counts.blocks_read),
             ("commits", "Transactions", |m| m.counts.commits),
             ("lock_requests", "Requests to the lock manager", |m| m.counts.lock_requests),
             ("lock_waits", "Number of times that a request waited for a glock", |m| m.counts.lock_waits),
-            ("lock_releases", "Glocks released", lock_releases),
-            ("lock_moves", "Deprecated: use plinth_gfs2_lock_releases_total", lock_releases),
+            ("lock_releases", "Glocks released", |m| m.counts.lock_releases),
             ("replays", "Journals replayed", |m| m.counts.replays),
         ];
 

@@ -47,9 +47,9 @@ pub struct DaemonStatus {
     /// Work in progress that is not a problem, but that `plinth status --wait` waits for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending: Vec<String>,
-    /// The devices that the problems in `degraded` concern. `None` only if the daemon runs the previous release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub problem_subjects: Option<ProblemSubjects>,
+    /// The devices that the problems in `degraded` concern.
+    #[serde(default)]
+    pub problem_subjects: ProblemSubjects,
     /// Summary lines of other subsystems, by section title. Their own commands show the details.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "more")]
@@ -59,14 +59,13 @@ pub struct DaemonStatus {
 impl DaemonStatus {
     /// Lists the problems of health probes before all others, and records their subjects.
     pub fn add_probe_problems(&mut self, verdict: &Verdict) {
-        let subjects = self.problem_subjects.get_or_insert_default();
         let mut problems = Vec::new();
 
         for reading in verdict.problems() {
             let problem = reading.to_string();
             for storage in &reading.storage {
                 if let Some(name) = device_name(storage, self.target.as_ref()) {
-                    subjects.add(name, &problem);
+                    self.problem_subjects.add(name, &problem);
                 }
             }
 

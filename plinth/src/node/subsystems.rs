@@ -133,7 +133,7 @@ fn collect_status(
 
     let stopped =
         stopped.iter().map(|(name, reason)| format!("the {name} subsystem is not running: {reason}"));
-    status.problem_subjects = Some(std::mem::take(&mut problems.subjects));
+    status.problem_subjects = std::mem::take(&mut problems.subjects);
     status.degraded = stopped.chain(problems.into_lines()).collect();
     status
 }

@@ -128,7 +128,8 @@ fn http_process_has_no_privileges_and_is_replaced_needs_root() {
     tool("kill", &["-KILL", &pid]);
     wait_for_value("another process", || find_server().filter(|(new, _)| *new != pid));
 
-    let delete = json!({ "kind": "pool", "operation": "delete", "pool": "tank" });
+    let delete =
+        json!({ "kind": "configure", "version": 1, "object": "service", "name": "web", "content": null });
     assert_eq!(
         [admin.get("session"), admin.get("configuration"), admin.post("plan", &delete)]
             .map(|reply| reply.status),

@@ -1,6 +1,10 @@
 //! Tests the commands that package scripts and systemd units use: checking that a restart is safe, and providing a device for a
 //! mount.
 
+use std::sync::Arc;
+
+use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use serde_json::{Value, json};
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;
 
@@ -110,4 +114,28 @@ fn provide_waits_for_a_volume_and_activates_it_needs_root() {
     let device = rig.run(&["provide", "--attach", "/dev/my-vg/other"]);
     assert_eq!(rig.run(&["attach", "/dev/my-vg/other"]), device);
     assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
+}
+
+#[test]
+fn daemon_older_than_0_4_is_left_running() {
+    struct OldDaemon;
+
+    impl ControlHandler for OldDaemon {
+        fn handle(
+            &self,
+            _: PeerCredentials,
+            op: &str,
+            _: Value,
+            _: &mut dyn FnMut(Value),
+        ) -> Result<Value, Failure> {
+            assert_eq!(op, "status");
+            // Releases 0.1 to 0.3 all report this version.
+            Ok(json!({ "version": "0.1.0" }))
+        }
+    }
+
+    let rig = Rig::new();
+    let _server = ControlServer::bind(&rig.path(control::SOCKET), Arc::new(OldDaemon)).unwrap();
+    assert_output(&rig, &["restart"], 28, "older than 0.4: follow the upgrade notes");
+    assert_output(&rig, &["restart", "--check"], 28, "older than 0.4");
 }

@@ -1,11 +1,8 @@
 //! Tests the commands that let a script continue only after a change has taken effect.
 
 use std::net::TcpListener;
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::process::Stdio;
 
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use serde_json::{Value, json};
 
 use crate::rig::{Rig, text};
@@ -53,36 +50,6 @@ fn reload_clears_the_problem_of_a_removed_file() {
     std::fs::remove_file(rig.path("/etc/cluster/cluster.conf")).unwrap();
     rig.run(&["reload"]);
     assert_eq!(rig.json(&["status"])["degraded"], json!([]));
-}
-
-#[test]
-fn reload_signals_a_daemon_of_an_earlier_release() {
-    struct EarlierDaemon(u32);
-
-    impl ControlHandler for EarlierDaemon {
-        fn handle(
-            &self,
-            _: PeerCredentials,
-            op: &str,
-            _: Value,
-            _: &mut dyn FnMut(Value),
-        ) -> Result<Value, Failure> {
-            match op {
-                "status" => Ok(json!({ "pid": self.0 })),
-                _ => Err(Failure::new(Failure::UNKNOWN_OP, op)),
-            }
-        }
-    }
-
-    let rig = Rig::new();
-    let mut process = Command::new("env").args(["--default-signal=HUP", "sleep", "60"]).spawn().unwrap();
-    let name = format!("/proc/{}/comm", process.id());
-    testkit::wait::wait_for("the default handler", || std::fs::read_to_string(&name).unwrap() == "sleep\n");
-    let _server =
-        ControlServer::bind(&rig.path(control::SOCKET), Arc::new(EarlierDaemon(process.id()))).unwrap();
-
-    assert_eq!(rig.json(&["reload"])["finished"], false);
-    assert_eq!(process.wait().unwrap().signal(), Some(1));
 }
 
 #[test]

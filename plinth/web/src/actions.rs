@@ -79,7 +79,6 @@ fn call_daemon<O: Operation>(cache: &StatusCache, request: &O::Request) -> Resul
 
 fn command(action: &Action) -> Vec<String> {
     let words = match action {
-        Action::Pool(action) => return action.command(),
         Action::Configure(_) => Vec::new(),
         Action::Move { service, to } => vec!["clusvcadm", "-r", service, "-m", to],
         Action::Drain { node } => vec!["pcs", "node", "standby", node, "--wait"],
@@ -102,7 +101,6 @@ pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
         let plan = match (&action, stall_reason) {
             (Action::Verify { host, resource }, _) => plan_verify(&overview, host, resource),
             (Action::Drill, _) => plan_drill(&overview),
-            (Action::Pool(action), _) => action.plan(&overview.machine),
             (_, Some(reason)) => Err(Error::msg(reason)),
             (Action::Configure(edit), _) => edit.plan(&cache.options.root),
             (Action::Move { service, to }, _) => plan_move(&cache, &overview, service, to),
@@ -285,7 +283,6 @@ async fn execute(app: &AppState, action: Action) -> Result<String> {
 
     match action {
         Action::Verify { host, resource } => verify(app, &host, &resource).await,
-        Action::Pool(action) => run_blocking(move || action.execute(&cache, ACTION_TIMEOUT)).await,
         Action::Configure(edit) => run_blocking(move || edit.execute(&cache.options.root)).await,
         Action::Move { service, to } => run_blocking(move || move_service(&cache, &service, &to)).await,
         Action::Drain { node } => run_blocking(move || drain(&cache, &node)).await,

@@ -31,7 +31,6 @@
 use serde::{Deserialize, Serialize};
 
 pub use crate::configuration::ConfEdit;
-pub use crate::pool_actions::PoolAction;
 pub use crate::users::Role;
 
 /// The path prefix of the API.
@@ -107,8 +106,6 @@ pub enum Action {
     Drill,
     /// Needs a superuser.
     Configure(ConfEdit),
-    /// Needs a superuser.
-    Pool(PoolAction),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

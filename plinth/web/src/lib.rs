@@ -44,7 +44,6 @@ mod peer_server;
 mod peers;
 mod plans;
 mod pollers;
-mod pool_actions;
 mod pool_history;
 mod provisioning;
 mod relay;

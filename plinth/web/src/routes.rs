@@ -134,7 +134,7 @@ async fn explain(State(app): AppStateExtractor, _: AuthenticatedUser, request_bo
 async fn plan(State(app): AppStateExtractor, caller: AuthenticatedUser, request_body: Body) -> RouteResult {
     require_admin(&caller)?;
     let action: Action = body(request_body).await?;
-    if matches!(action, Action::Configure(_) | Action::Pool(_)) {
+    if matches!(action, Action::Configure(_)) {
         require_superuser(&caller)?;
     }
 

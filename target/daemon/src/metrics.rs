@@ -119,14 +119,10 @@ fn encode_fence_metrics(
     admission: &Admission,
 ) -> Result<(), fmt::Error> {
     let incarnations: usize = admission.closed().iter().map(|c| c.last.len()).sum();
-    for (name, help) in [
-        ("fenced_incarnations", "Fenced incarnations of cluster nodes, counting only the latest ones"),
-        ("fenced_lives", "Deprecated: use plinth_target_fenced_incarnations"),
-    ] {
-        encoder
-            .encode_descriptor(name, help, None, MetricType::Gauge)?
-            .encode_gauge(&(incarnations as i64))?;
-    }
+    let help = "Fenced incarnations of cluster nodes, counting only the latest ones";
+    encoder
+        .encode_descriptor("fenced_incarnations", help, None, MetricType::Gauge)?
+        .encode_gauge(&(incarnations as i64))?;
 
     encoder
         .encode_descriptor("fenced_logins", "Logins refused because of a fence", None, MetricType::Counter)?

@@ -118,7 +118,7 @@ fn run_command(parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitErro
             t,
         )?,
         // `why` is an alias that the help does not list.
-        ["glock", "holders" | "why", path] => {
+        ["glock", "holders", path] => {
             let (mount_point, names) = Gfs2MountPoint::of(path)?;
             show(parsed, &mount_point.request(t, AdminCommand::ExplainPath(names))?, format_lock_info, t)?;
         }
@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn glock_why_is_an_alias_of_glock_holders() {
+    fn unknown_glock_action_is_refused() {
         let dir = world::TestDir::new();
         let path = dir.write_file("file", "").display().to_string();
         let glock = |action: &str| {
@@ -348,7 +348,6 @@ mod tests {
             Terminal::capture(dir.root(), "", |t| run(&args, t))
         };
 
-        assert_eq!(glock("why"), glock("holders"));
         assert!(!glock("holders").2.contains("unknown action"));
         assert!(glock("other").2.contains("unknown action"));
     }

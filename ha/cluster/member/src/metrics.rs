@@ -188,16 +188,7 @@ fn counters(snapshot: &ClusterMetrics) -> Vec<Counter> {
             "Messages delivered to this node in total order",
             unlabeled(snapshot.counts.messages),
         ),
-        (
-            "cluster_link_retransmissions",
-            "Datagrams retransmitted on the current link",
-            retransmissions.clone(),
-        ),
-        (
-            "cluster_link_repetitions",
-            "Deprecated: use plinth_cluster_link_retransmissions_total",
-            retransmissions,
-        ),
+        ("cluster_link_retransmissions", "Datagrams retransmitted on the current link", retransmissions),
         (
             "cluster_foreign_datagrams",
             "Datagrams received from senders that are not nodes of this cluster",

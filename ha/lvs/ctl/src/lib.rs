@@ -7,9 +7,7 @@ pub mod ipvsadm;
 mod keepalived;
 mod lvs;
 mod sys;
-mod upgrade;
 
 pub use ipvsadm::{ipvsadm, ipvsadm_restore, ipvsadm_save};
 pub use keepalived::keepalived;
 pub use lvs::{lvs, matches_subcommand, summary};
-pub use upgrade::restart_blockers;

@@ -40,7 +40,6 @@ mod runtime;
 mod script_queue;
 mod shared_flags;
 mod state_files;
-pub mod upgrade;
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,8 @@
 //! The state that a director stores in files.
 
+use base::Root;
 use lvs_director::{DrainedServer, RetainedState};
-use lvs_model::Connection;
+use lvs_model::{Connection, Scheduling};
 use serde::{Deserialize, Serialize};
 use state::Stored;
 
@@ -52,4 +53,28 @@ pub struct SavedConnections {
 
 impl Stored for SavedConnections {
     const VERSION: u32 = 1;
+}
+
+/// The scheduling that an administrator chose while a daemon of release 0.2 was running.
+#[derive(Serialize, Deserialize)]
+struct SchedulingChoice {
+    scheduling: Scheduling,
+}
+
+impl Stored for SchedulingChoice {
+    const VERSION: u32 = 1;
+}
+
+/// Moves a [`SchedulingChoice`] into the settings.
+pub(crate) fn migrate_scheduling_choice(
+    root: &Root,
+    settings: &mut PersistedSettings,
+) -> std::io::Result<()> {
+    let path = root.join("/var/lib/plinth/lvs-upgrade.json");
+    let Some(choice) = state::read::<SchedulingChoice>(&path)? else { return Ok(()) };
+
+    // Save the settings first, so that a crash cannot lose the choice.
+    settings.path.scheduling = choice.scheduling;
+    state::write(&root.join(SETTINGS_PATH), &*settings, STATE_FILE_MODE)?;
+    std::fs::remove_file(path)
 }

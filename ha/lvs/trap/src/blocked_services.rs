@@ -119,7 +119,7 @@ pub fn obstacles(nft: &Nft, family: Family) -> io::Result<BTreeMap<ServiceKey, B
 
 /// Returns the command that makes `chain` accept the service, or `None` if the chain is for the other address family. `chain` has
 /// the form that [`crate::bypassed_chains`] reports.
-pub fn accept_command(service: ServiceKey, chain: &str) -> Option<String> {
+fn accept_command(service: ServiceKey, chain: &str) -> Option<String> {
     let (ip, other) = if service.family() == Family::Inet { ("ip", "ip6") } else { ("ip6", "ip") };
     let (iptables, nft) = match service {
         ServiceKey::Mark { mark, .. } => (format!("-m mark --mark {mark}"), format!("meta mark {mark}")),

@@ -35,7 +35,6 @@ mod rules;
 mod stamp;
 mod sys;
 mod tap_device;
-pub mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

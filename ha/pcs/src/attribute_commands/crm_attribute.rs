@@ -1,14 +1,13 @@
 //! `crm_attribute` and `crm_master`, which read and change node attributes, promotion scores and cluster properties.
 
-use control::{CallError, Failure};
+use control::CallError;
 use ha_conf::draft::Draft;
 use ha_conf::rm::{PROMOTION_ATTRIBUTE_PREFIX, Score, is_property};
 use ha_manager::api::{AttributeChange, AttributeRequest, PromotionScore};
-use ha_node::api::NodeStanding;
-use ha_runner::operations::{self, GetStatus};
+use ha_runner::operations::GetStatus;
 use serde_json::json;
 use tool::getopt::{HasArg, JSON, LongOption, OptionSpec};
-use tool::{ExitError, ParsedArgs, SHORT_REQUEST_TIMEOUT, Terminal};
+use tool::{ExitError, ParsedArgs, Terminal};
 
 use super::{
     EXIT_NO_SUCH_OBJECT, EXIT_NOT_CONNECTED, EXIT_UNIMPLEMENTED, is_permanent, request_transient,
@@ -154,20 +153,7 @@ impl AttributeTarget {
 
         let request =
             AttributeRequest { name: self.name.clone(), node: self.node.clone(), all_nodes: false, change };
-        match (request_transient(&session.t.root, &request), self.promoted_resource()) {
-            // During an upgrade, agents call this program while the previous release's daemon is still running.
-            (Err(CallError::Refused(failure)), Some(resource))
-                if failure.kind == Failure::UNKNOWN_OP && self.is_local(session) =>
-            {
-                let score = value.map(|value| Score::parse(value).unwrap_or(Score::NEVER));
-                let request = PromotionScore { resource: resource.to_owned(), score };
-                let reply =
-                    tool::request::<operations::Score>(&session.t.root, &request, SHORT_REQUEST_TIMEOUT)?;
-
-                Ok(reply.score.map(|score| score.to_string()))
-            }
-            (values, _) => Ok(values?.into_values().next()),
-        }
+        Ok(request_transient(&session.t.root, &request)?.into_values().next())
     }
 
     fn is_local(&self, session: &Session) -> bool {
@@ -221,11 +207,10 @@ impl AttributeTarget {
     /// Stores a promotion score in the running cluster's cluster.conf. If that is impossible, a local score becomes transient.
     fn store_score(&self, session: &mut Session, node: &str, value: &str) -> Result<(), ExitError> {
         let is_local = self.is_local(session);
-        let checked = if is_local && !value.is_empty() { check_absent_nodes(session) } else { Ok(()) };
         let set = |attempt: &mut CommandAttempt| attempt.set_node_attribute(node, &self.name, value);
 
-        // cluster.conf cannot take attributes without quorum, or while an earlier release is a member.
-        let error = match checked.and_then(|()| session.run_command(&set)) {
+        // cluster.conf cannot take attributes without quorum.
+        let error = match session.run_command(&set) {
             Ok(()) => {
                 // This request makes the manager load the new file before it sees the calling agent's result.
                 tool::query::<GetStatus>(&session.t.root).map_err(|e| to_exit_error(&e))?;
@@ -275,18 +260,6 @@ impl AttributeTarget {
             }
         }
     }
-}
-
-/// Refuses the first setting that earlier releases reject while a node is absent. If that node returned with such a release, no
-/// service could start or stop.
-fn check_absent_nodes(session: &Session) -> Result<(), Error> {
-    let mut nodes = session.cluster()?.into_iter().flat_map(|cluster| cluster.nodes);
-    let Some(absent) = nodes.find(|node| node.standing != NodeStanding::Member) else { return Ok(()) };
-    if ha_conf::rm::read(&session.text()?).is_ok_and(|parsed| parsed.rm.new_syntax.is_some()) {
-        return Ok(());
-    }
-
-    refuse(format!("{} is not a member, and may run a release without node attributes", absent.name))
 }
 
 fn failure(error: &Error) -> ExitError {

@@ -519,7 +519,7 @@ fn colocation(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result
     let ([score, all @ ..], [_, rest @ ..]) = (&plain[..], args) else { return Err(Error::Usage) };
     let (sets, set_options) = resource_sets(attempt, rest, "role")?;
 
-    // A plain chain becomes pairs, which earlier releases understand.
+    // A plain chain becomes pairs.
     if has_brackets(rest) || all.len() > 2 && (sets.len() > 1 || parse_score(score)? < Score::ZERO) {
         let new = Element::new("colocation").with("id", id).with("score", &parse_score(score)?.to_string());
         return add_constraint(attempt, sets.into_iter().fold(new, Element::with_child), &set_options);

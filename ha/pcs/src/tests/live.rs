@@ -151,7 +151,7 @@ fn concurrent_commands_lose_no_updates_after_a_skipped_version() {
 }
 
 #[test]
-fn permanent_promotion_score_never_outlives_its_deletion_or_surprises_an_absent_node() {
+fn permanent_promotion_score_never_outlives_its_deletion() {
     let member = |id: u32, standing: NodeStanding| {
         json!({ "id": id, "name": format!("n{id}"), "votes": 1, "configured": true, "standing": standing, "joined_at": 1,
                 "usable": true, "methods": [], "unfence": false, "paths": [] })
@@ -168,8 +168,9 @@ fn permanent_promotion_score_never_outlives_its_deletion_or_surprises_an_absent_
         format!("{code} {out:?} {} {:?}", state.text.contains("master-db"), state.attribute)
     };
 
+    daemon.0.lock().unwrap().configure_fails = true;
     assert_eq!(run("-l forever -v 5"), r#"0 "" false Some("5")"#);
-    daemon.0.lock().unwrap().nodes[1] = member(2, NodeStanding::Member);
+    daemon.0.lock().unwrap().configure_fails = false;
     assert_eq!(run("-l forever -v 7"), r#"0 "" true None"#);
     assert_eq!(run("-G -q"), r#"0 "7\n" true None"#);
 

@@ -115,12 +115,12 @@ fn encode_table_and_sync_metrics(
         view(|v| v.entries).map(signed),
     )?;
 
-    for (name, help) in [
-        ("capacity", "Capacity of the connection table, in connections and templates"),
-        ("room", "Deprecated: use plinth_lvs_capacity"),
-    ] {
-        gauge(encoder, name, help, view(|v| v.capacity).filter(|(_, capacity)| *capacity > 0).map(signed))?;
-    }
+    gauge(
+        encoder,
+        "capacity",
+        "Capacity of the connection table, in connections and templates",
+        view(|v| v.capacity).filter(|(_, capacity)| *capacity > 0).map(signed),
+    )?;
 
     counter(
         encoder,

@@ -69,7 +69,6 @@ enum ReplicaCommand {
         with: Option<String>,
     },
     /// List and manage divergence snapshots: data that this node discarded after a split brain, retained until you drop it
-    #[command(alias = "kept")]
     Snapshots {
         #[command(subcommand)]
         command: Option<snapshots::SnapshotCommand>,
@@ -184,17 +183,4 @@ fn explain(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, 
     }
 
     Ok(0)
-}
-
-#[cfg(test)]
-mod argument_tests {
-    use super::*;
-
-    #[test]
-    fn kept_is_an_alias_of_snapshots() {
-        let parse = |line: &str| format!("{:?}", ReplicaArguments::try_parse_from(line.split(' ')).unwrap());
-        assert_eq!(parse("replica kept --json"), parse("replica snapshots --json"));
-        assert_eq!(parse("replica kept attach 1"), parse("replica snapshots attach 1"));
-        assert_eq!(parse("replica kept drop 1"), parse("replica snapshots drop 1"));
-    }
 }

@@ -40,9 +40,6 @@ impl Runner {
             Ok(KeepalivedStartReply::OtherNamespace) => {}
             // plinthd would run a linked file a second time when it starts.
             Err(error) if is_daemon_down(&error) => lvs_engine::check_not_linked(root, path)?,
-            Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => {
-                bail!("the running plinthd is too old for this command; run `plinth restart`")
-            }
             Err(error) => return Err(error.into()),
         }
 

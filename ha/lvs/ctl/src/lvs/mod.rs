@@ -386,13 +386,6 @@ fn path(args: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), Exit
         }
 
         tool::request::<op::SetPath>(&t.root, &settings, LONG_REQUEST_TIMEOUT)?;
-        if args.schedule.is_some() && crate::upgrade::predates_scheduling(&t.root)? {
-            lvs_engine::upgrade::choose(&t.root, settings.scheduling).map_err(|e| e.to_string())?;
-            t.print_stderr(
-                "--schedule takes effect when the upgraded plinthd starts; run `plinth restart`\n",
-            );
-        }
-
         status = fetch_status(t)?;
     }
 

@@ -93,7 +93,7 @@ fn read_or_default<T: state::Stored + Default>(root: &Root, path: &str) -> (T, O
 impl DirectorRuntime {
     pub fn new(root: &Root, node: Arc<dyn DirectorHost>, shared_flags: Arc<SharedFlags>) -> DirectorRuntime {
         let (mut settings, settings_error) = read_or_default::<PersistedSettings>(root, SETTINGS_PATH);
-        let upgrade_error = crate::upgrade::adopt_choice(root, &mut settings).err();
+        let upgrade_error = crate::state_files::migrate_scheduling_choice(root, &mut settings).err();
         let ((restart_state, journal_entries), journal_error) = match journal::read(root) {
             Ok(found) => (found, None),
             Err(e) => (Default::default(), Some(format!("{e}; the previous daemon's saved state is lost"))),

@@ -269,22 +269,3 @@ fn output_rule_that_reroutes_direct_routing_is_named_needs_root() {
         net.director.sh("nft delete table inet admin");
     }
 }
-
-#[test]
-fn upgrade_check_names_the_firewall_and_foreign_addresses_needs_root() {
-    let host = TestHost::new();
-    let address = at(Family::Inet, 9, 1, 80);
-    let services = [ServiceKey::Port { protocol: Protocol::Tcp, address }];
-    let obstacles = |vrrp: &[std::net::IpAddr]| {
-        host.run(|| plinth_lvs_trap::upgrade::obstacles(&services, vrrp)).unwrap().concat()
-    };
-
-    assert!(obstacles(&[]).contains("ip address add 10.9.0.1 dev lo"));
-    assert_eq!(obstacles(&[address.ip()]), "");
-
-    host.sh("ip link set lo up; ip address add 10.9.0.1 dev lo");
-    assert_eq!(obstacles(&[]), "");
-
-    host.sh("nft 'table inet admin { chain c { type filter hook input priority 0; policy drop; }; }'");
-    assert!(obstacles(&[]).contains("nft insert rule inet admin c ip daddr 10.9.0.1 tcp dport 80 accept"));
-}

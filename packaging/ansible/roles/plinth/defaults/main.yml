@@ -7,12 +7,9 @@ plinth_hosts_file: true
 
 # The daemon's options. Changing them does not restart the daemon; run `plinth restart`.
 plinth_options: --metrics 127.0.0.1:9260 --web 0.0.0.0:8443
-plinth_web_user: "{{ plinth_page_user }}"
+plinth_web_user: admin
 # At least eight characters. If empty, no web UI user is created. An existing user's password is not changed.
-plinth_web_password: "{{ plinth_page_password }}"
-# Aliases of the two variables above, which also hold their defaults.
-plinth_page_user: admin
-plinth_page_password: ""
+plinth_web_password: ""
 
 plinth_cluster: demo
 # A node that is silent for this long is fenced.
