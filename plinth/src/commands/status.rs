@@ -108,7 +108,7 @@ fn format_status(s: &DaemonStatus) -> String {
         text.push_str("The executable was replaced after the daemon started. Run `plinth restart` to use the new one.\n");
     }
 
-    for e in &s.engines {
+    for e in s.engines.iter().filter(|engine| !engine.unused) {
         let state = match &e.down_reason {
             None => "running".to_owned(),
             Some(reason) => format!("not running ({})", escape_unprintable(reason)),

@@ -209,6 +209,9 @@ pub struct EngineView {
     pub engine: String,
     /// Whether it is running.
     pub running: bool,
+    /// Whether it is not running only because this host does not use it.
+    #[serde(default)]
+    pub unused: bool,
     /// Why it is not running, and how to start it.
     #[serde(rename = "why")]
     pub down_reason: Option<String>,

@@ -125,10 +125,16 @@ fn collect_status(
         let running = subsystem.is_running(context);
         let reason =
             stopped.iter().find(|(name, _)| *name == subsystem.name()).map(|(_, reason)| reason.clone());
+        let unused = !running && reason.is_none();
         let reason = reason.unwrap_or_else(|| format!("not configured: {}", configuration.advice));
         let reason = (!running).then_some(reason);
 
-        status.engines.push(EngineView { engine: subsystem.name().into(), running, down_reason: reason });
+        status.engines.push(EngineView {
+            engine: subsystem.name().into(),
+            running,
+            unused,
+            down_reason: reason,
+        });
     }
 
     let stopped =

@@ -41,6 +41,25 @@ fn daemon_starts_stops_and_restarts_after_a_kill() {
 }
 
 #[test]
+fn status_of_a_fresh_host_or_a_witness_names_no_unused_subsystem() {
+    let lines =
+        |rig: &Rig| Vec::from_iter(text(&rig.try_run(&["status"])).lines().skip(1).map(str::to_owned));
+    let mut rig = Rig::new();
+    rig.start(&[]);
+    assert_eq!(lines(&rig), [""; 0]);
+
+    rig.stop_with_signal("TERM");
+    rig.run(&["keygen"]);
+    std::fs::create_dir(rig.path("/etc/cluster/keys")).unwrap();
+    std::fs::rename(rig.path("/etc/cluster/key"), rig.path("/etc/cluster/keys/web")).unwrap();
+    let address = format!("127.0.0.1:{}", testkit::ports::reserve_port());
+    rig.start(&["--witness", &address]);
+
+    let heading = format!("Witness at {address}");
+    assert_eq!(lines(&rig), ["  witness    running", "", &heading, "  web: no node has the vote"]);
+}
+
+#[test]
 fn subsystems_start_when_their_config_appears() {
     let mut rig = Rig::new();
     rig.start(&[]);
