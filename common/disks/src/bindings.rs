@@ -275,3 +275,20 @@ pub fn renew_samples(root: &Root, is_final: bool) -> io::Result<()> {
     }
     Ok(())
 }
+
+/// If this file exists, as in a demo's directory, listings and searches leave the host's other disks alone.
+pub const NO_SCAN_FILE: &str = "/etc/plinth/no-disk-scan";
+
+/// The disks that listings show and that searches may open: all of them or, with [`NO_SCAN_FILE`], only those in use.
+pub fn scan(root: &Root) -> Vec<Disk> {
+    if !root.join(NO_SCAN_FILE).exists() {
+        return Disk::all();
+    }
+
+    match Bindings::load(root) {
+        Ok(bindings) if !bindings.disks.is_empty() => {
+            Disk::all().into_iter().filter(|disk| bindings.on(disk).next().is_some()).collect()
+        }
+        _ => Vec::new(),
+    }
+}

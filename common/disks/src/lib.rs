@@ -14,7 +14,7 @@ mod inventory;
 mod resolver;
 mod samples;
 
-pub use bindings::{Binding, Bindings, DiskUser, bind, forget, release, renew_samples};
+pub use bindings::{Binding, Bindings, DiskUser, NO_SCAN_FILE, bind, forget, release, renew_samples, scan};
 pub use contents::{DataSearch, ERASE_INTERVAL, RawDisk, SEARCH_TIMEOUT, Scan};
 pub use holders::{describe_holders, remove_idle_mappings};
 pub use inventory::{Disk, DiskIdentity, is_id_link, is_kernel_name, stable_path};

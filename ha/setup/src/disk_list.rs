@@ -60,7 +60,7 @@ pub fn missing<'b>(bindings: &'b Bindings, present: &[Disk]) -> Vec<&'b Binding>
 pub fn list(root: &Root) -> Result<Vec<DiskView>> {
     let bindings = Bindings::load(root)?;
     let mounts = service::mounts::all()?;
-    let present = Disk::all();
+    let present = disks::scan(root);
     let mut views = Vec::new();
 
     for disk in &present {

@@ -81,7 +81,7 @@ fn examine(disk: &mut NodeDisk, path: &str, is_used: bool) {
 fn kernel_disks(root: &Root, configured: &ConfiguredDisks) -> Result<Vec<NodeDisk>> {
     let bindings = Bindings::load(root)?;
     let mounts = service::mounts::all()?;
-    let present = Disk::all();
+    let present = disks::scan(root);
     let mut all = Vec::new();
 
     for disk in &present {

@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use base::shell_command;
+use base::{Root, shell_command};
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
 /// The file name of the disk, in the example and in the demo's directory.
@@ -81,6 +81,20 @@ fn update_configuration(conf: &Path, disk: &Path) -> std::io::Result<()> {
     if updated == existing { Ok(()) } else { fs::write(conf, updated) }
 }
 
+/// Keeps whatever runs in `dir` from scanning the host's block devices for volume groups and pools. An existing file keeps the user's
+/// edits.
+fn disable_disk_scans(dir: &Path) -> Result<()> {
+    for (name, text) in [("/etc/lvm/lvm.conf", "devices {\n\tscan = []\n}\n"), (disks::NO_SCAN_FILE, "")] {
+        let path = Root::new(dir).join(name);
+        if !path.try_exists()? {
+            fs::create_dir_all(path.parent().unwrap_or(dir))
+                .and_then(|()| fs::write(&path, text))
+                .with_context(|| path.display().to_string())?;
+        }
+    }
+    Ok(())
+}
+
 /// The files and the address of the demo's target.
 pub struct DemoTarget {
     /// The demo's root directory.
@@ -95,7 +109,7 @@ pub struct DemoTarget {
 }
 
 impl DemoTarget {
-    /// Creates the disk and targets.conf.
+    /// Creates the disk and the configuration.
     pub fn prepare(dir: &Path, &TargetOptions { size, port }: &TargetOptions) -> Result<DemoTarget> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
@@ -104,6 +118,7 @@ impl DemoTarget {
         let conf = dir.join("etc/tgt/targets.conf");
         fs::create_dir_all(dir.join("etc/tgt"))?;
         update_configuration(&conf, &disk).with_context(|| conf.display().to_string())?;
+        disable_disk_scans(&dir)?;
 
         let port = match port {
             None => free_port(PORT)?,

@@ -67,6 +67,24 @@ fn serves_its_disk_and_keeps_data_and_edits_across_a_restart_and_a_move() -> Res
 }
 
 #[test]
+fn directory_hides_the_block_devices_of_the_host() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let (dir, log) = (scratch.path().join("demo"), scratch.path().join("log"));
+    let port = testkit::ports::reserve_port().to_string();
+    let _demo = TestCommand::new(PROGRAM)
+        .args(["--size", "8", "--port", &port, "--dir"])
+        .arg(&dir)
+        .background(&log)?;
+    until(DEFAULT_TIMEOUT, "the welcome text", || {
+        Ok(fs::read_to_string(&log)?.contains("Ctrl-C").then_some(()))
+    })?;
+
+    assert_eq!(disks::scan(&base::Root::new(&dir)), []);
+    assert!(fs::read_to_string(dir.join("etc/lvm/lvm.conf"))?.contains("scan = []"));
+    Ok(())
+}
+
+#[test]
 fn options_of_the_full_demo_name_its_command() -> Result<()> {
     for option in ["--pool", "--cluster"] {
         let output = std::process::Command::new(PROGRAM).arg(option).output()?;

@@ -169,6 +169,22 @@ fn demo_serves_its_volume_and_the_plain_disk_again_after_a_restart() {
 }
 
 #[test]
+fn demo_does_not_scan_the_block_devices_of_the_host() {
+    let mut rig = Rig::new();
+    let log = fs::File::create(rig.path("log")).unwrap();
+    let port = rig.port.to_string();
+    let mut demo = rig.command(&["demo", "--port", &port, "--dir", rig.root.dir().to_str().unwrap()]);
+    rig.adopt(demo.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+    wait_for_value("the welcome message", || rig.log().contains("user admin, password").then_some(()));
+
+    assert_eq!(text(&rig.try_run(&["lvmconfig", "devices/scan"])).trim(), "scan=[]");
+    for command in [&["disk", "list", "--json"][..], &["pvs", "--all"]] {
+        let output = rig.try_run(command);
+        assert!(output.status.success() && !text(&output).contains("/dev/"), "{}", text(&output));
+    }
+}
+
+#[test]
 fn errors_do_not_repeat_the_password_of_a_url() {
     let mut rig = Rig::new();
     rig.start(&[]);

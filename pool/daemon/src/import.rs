@@ -80,7 +80,7 @@ fn examine(host: &dyn PoolHost, path: &str) -> PoolResult<Option<FoundPool>> {
 /// Without `paths`, this examines all disks, and leaves out those that are in use, too small or unreadable.
 pub(crate) fn find(host: &dyn PoolHost, paths: &[String]) -> PoolResult<Vec<FoundPool>> {
     let mut found: Vec<FoundPool> = if paths.is_empty() {
-        disks::Disk::all().iter().filter_map(|disk| examine(host, &disk.path).ok()?).collect()
+        disks::scan(host.root()).iter().filter_map(|disk| examine(host, &disk.path).ok()?).collect()
     } else {
         paths.iter().filter_map(|path| examine(host, path).transpose()).collect::<PoolResult<_>>()?
     };
