@@ -11,8 +11,8 @@ use pool_catalog::{ErrorKind, PoolError};
 
 use crate::api::{History, TrafficSeries};
 use crate::guard::{ApiError, json};
+use crate::history::{SECONDS_MAX, pool_client};
 use crate::now_ms;
-use crate::pool_history::{SECONDS_MAX, pool_client};
 use crate::routes::AppState;
 use crate::sessions::AuthenticatedUser;
 use crate::status_cache::StatusCache;
@@ -56,12 +56,8 @@ impl HistoryQuery {
         let view =
             volume.map(|name| client.send(&pool, typed::Volume(name))).transpose().map_err(api_error)?;
         let at_ms = now_ms();
-        let graph = cache.pool_history.graph(
-            &pool,
-            view.as_ref().map(|view| view.wwn.as_str()),
-            seconds,
-            at_ms / 1000,
-        )?;
+        let graph =
+            cache.history.graph(&pool, view.as_ref().map(|view| view.wwn.as_str()), seconds, at_ms / 1000)?;
 
         let (kind, name) = match view {
             Some(view) => ("volume", format!("{pool}/{}", view.name)),

@@ -15,7 +15,7 @@
 //! unresponsive. While there are no viewers, the pollers fetch only what the timeline and graphs need, and other hosts are not
 //! asked for their status.
 //!
-//! The nodes of a cluster share users, sessions and the CA (`cluster_sync`), and the pools' graphs (`pool_history`).
+//! The nodes of a cluster share users, sessions and the CA (`cluster_sync`), and the pools' graphs (`history_sync`).
 //!
 //! Explanations and actions run the real commands in separate processes, so the UI can do nothing that the shell cannot.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -37,6 +37,7 @@ mod guard;
 mod handle;
 mod history;
 mod history_route;
+mod history_sync;
 mod http;
 mod overview;
 mod peer_channel;
@@ -44,7 +45,6 @@ mod peer_server;
 mod peers;
 mod plans;
 mod pollers;
-mod pool_history;
 mod provisioning;
 mod relay;
 mod report;
@@ -166,12 +166,12 @@ impl WebServer {
 
             runtime.spawn(peer_server::serve(Arc::clone(&cache), Arc::clone(&sync)));
             runtime.spawn(Arc::clone(&sync).run());
-            runtime.spawn(pool_history::replicate(Arc::clone(&cache), peers));
+            runtime.spawn(history_sync::replicate(Arc::clone(&cache), peers));
         }
 
         let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel();
         let server = WebServer {
-            _recorder: pool_history::start(Arc::clone(&cache))?,
+            _recorder: history::record_pools(&cache.options.root, Arc::clone(&cache.history))?,
             handle: WebHandle { cache, sync, runtime: runtime.handle().clone() },
             _shutdown: shutdown_sender,
         };

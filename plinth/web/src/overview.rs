@@ -345,7 +345,7 @@ fn add_host_problem(overview: &mut Overview, host: &str, line: &str) {
 pub fn fuzz(input: &[u8]) {
     drop(serde_json::from_slice::<crate::peer_channel::PeerRequest>(input));
     let Ok(reply) = serde_json::from_slice::<crate::peer_channel::ReportReply>(input) else { return };
-    let mut history = crate::history::History::default();
+    let mut history = crate::history::LiveSamples::default();
     history.extend(reply.traces);
     assert!(
         history.series("a").iter().all(|s| s.points.iter().all(|point| point.len() == s.columns.len() + 1))

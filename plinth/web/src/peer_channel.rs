@@ -16,8 +16,7 @@ use tokio::net::TcpStream;
 
 use crate::api::{Event, ExplainTopic};
 use crate::cluster_sync::NodeState;
-use crate::history::TimeSeries;
-use crate::pool_history::FrameRequest;
+use crate::history::{FrameRequest, TimeSeries};
 use crate::report::HostReport;
 
 /// The prefix of every message. It carries the version, and distinguishes the message from the witness protocol.
@@ -51,7 +50,7 @@ pub enum SyncRequest {
     /// See [`crate::cluster_sync::ClusterSync::serve`].
     #[serde(rename = "exchange")]
     Exchange(Box<NodeState>),
-    /// Returns a [`crate::pool_history::FrameBatch`].
+    /// Returns a [`crate::history::FrameBatch`].
     #[serde(rename = "frames_v1")]
     Frames(FrameRequest),
 }

@@ -182,7 +182,7 @@ async fn handle_sync_request(
 
     run_blocking(move || match request {
         SyncRequest::Exchange(state) => value(sync.serve(*state)),
-        SyncRequest::Frames(request) => value(cache.pool_history.export(request)?),
+        SyncRequest::Frames(request) => value(cache.history.export(request)?),
     })
     .await
 }
@@ -228,7 +228,7 @@ fn build_report(
     let clock_ms = now_ms();
     let from_ms = last_ms.filter(|last| *last <= clock_ms).unwrap_or(0).saturating_sub(OVERLAP_MS);
     let (mark, mut events) = cache.timeline.since(mark);
-    let mut traces = lock(&cache.history).since(from_ms);
+    let mut traces = lock(&cache.history.live).since(from_ms);
     let mut report = HostReport::of(cache, host_name);
 
     if let Requester::Client(cluster) = requester {

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::{self, Event};
 use crate::facts::HostRole;
 use crate::guard::ApiError;
-use crate::history::History;
+use crate::history::LiveSamples;
 use crate::overview::HostSnapshot;
 use crate::peer_channel::{
     PeerChannel, PeerError, PeerRefusal, PeerReply, PeerRequest, ReportReply, SyncRequest,
@@ -101,7 +101,7 @@ struct PeerData {
     polling_since: Option<Instant>,
     report: Option<Result<HostReport, Arc<Error>>>,
     clock_ms: Option<u64>,
-    history: History,
+    history: LiveSamples,
     mark: Option<u64>,
     events: Vec<Event>,
 }
@@ -316,7 +316,7 @@ impl Peers {
 
     pub fn history(&self) -> api::History {
         let name = self.cache.name();
-        let mut series = lock(&self.cache.history).series(&name);
+        let mut series = lock(&self.cache.history.live).series(&name);
         series.extend(self.map_peers(|peer, peer_data| peer_data.history.series(&peer.name)).concat());
         api::History { at_ms: now_ms(), step_ms: None, series }
     }

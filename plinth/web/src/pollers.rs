@@ -172,7 +172,7 @@ fn request<O: Operation>(cache: &StatusCache, request: &O::Request) -> Result<Op
 }
 
 fn record_sample(cache: &StatusCache, kind: &str, name: &str, counters: Vec<u64>) {
-    lock(&cache.history).add(kind, name, (now_ms(), counters));
+    lock(&cache.history.live).add(kind, name, (now_ms(), counters));
 }
 
 fn status(cache: &StatusCache, _: &mut PollerState) -> PollResult {

@@ -56,7 +56,7 @@ impl HostReport {
             .unresponsive_subsystems()
             .into_values()
             .chain(cache.timeline.problem())
-            .chain(cache.pool_history.problem());
+            .chain(cache.history.problem());
         let is_behind = cache.is_behind();
         let facts = lock(&cache.facts);
         let common = facts.view.as_ref().map(|view| {

@@ -14,8 +14,7 @@ use tokio::sync::Semaphore;
 
 use crate::api::HealthLevel;
 use crate::facts::NodeFacts;
-use crate::history::History;
-use crate::pool_history::PoolHistory;
+use crate::history::HistoryStore;
 use crate::timeline::{EventKind, Timeline, event};
 use crate::{STATE_DIR, WebOptions, is_encrypted, lock, now_ms, token};
 
@@ -81,8 +80,7 @@ pub struct StatusCache {
     /// A random ID, by which a host detects that it has queried itself.
     pub instance: String,
     pub facts: Mutex<NodeFacts>,
-    pub history: Mutex<History>,
-    pub pool_history: PoolHistory,
+    pub history: Arc<HistoryStore>,
     pub timeline: Arc<Timeline>,
     pub local_problems: Mutex<BTreeMap<&'static str, String>>,
     pub explain_permits: Arc<Semaphore>,
@@ -103,12 +101,11 @@ impl StatusCache {
         timeline.add([event(EventKind::Daemon, HealthLevel::Ok, started)]);
 
         Ok(StatusCache {
-            pool_history: PoolHistory::new(options.root.join(STATE_DIR).join("history")),
+            history: Arc::new(HistoryStore::new(options.root.join(STATE_DIR).join("history"))),
             options,
             host: host_name(),
             instance,
             facts: Mutex::default(),
-            history: Mutex::default(),
             timeline,
             local_problems: Mutex::default(),
             explain_permits: Arc::new(Semaphore::new(EXPLAIN_COMMANDS_MAX)),

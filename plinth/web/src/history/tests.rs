@@ -3,7 +3,7 @@
 use pool_catalog::api::{PoolActivity, Timing, VolumeActivity};
 use world::TestDir;
 
-use super::frame::{PoolTotals, Tier};
+use super::frame::{IoCounters, PoolTotals, Tier};
 use super::*;
 
 const HOUR_S: u64 = 3600;
@@ -23,7 +23,7 @@ fn frame(tier: Tier, volumes: u64) -> Frame {
     Frame { pool, volumes: (0..volumes).map(|index| (format!("v{index}"), io(tier.step_s))).collect() }
 }
 
-fn record(history: &PoolHistory, tier: Tier, from_s: u64, until_s: u64, volumes: u64) {
+fn record(history: &HistoryStore, tier: Tier, from_s: u64, until_s: u64, volumes: u64) {
     for at_s in (from_s..until_s).step_by(tier.step_s as usize) {
         let now_s = at_s + tier.step_s;
         history.with_store(|store| store.maintain(now_s)).unwrap();
@@ -33,8 +33,8 @@ fn record(history: &PoolHistory, tier: Tier, from_s: u64, until_s: u64, volumes:
     }
 }
 
-fn history(directory: &TestDir) -> PoolHistory {
-    PoolHistory::new(directory.path("/history"))
+fn history(directory: &TestDir) -> HistoryStore {
+    HistoryStore::new(directory.path("/history"))
 }
 
 fn last_full_hour_s() -> u64 {

@@ -57,9 +57,6 @@ impl FrameKey {
 pub struct IoCounters(pub [u64; 6]);
 
 impl IoCounters {
-    pub const COLUMNS: [&str; 6] =
-        ["read_bytes", "write_bytes", "read_ops", "write_ops", "read_us", "write_us"];
-
     fn of(VolumeActivity { reads, writes, bytes, read_bytes, .. }: &VolumeActivity) -> IoCounters {
         let write_bytes = bytes.saturating_sub(*read_bytes);
         IoCounters([
@@ -86,23 +83,6 @@ impl IoCounters {
         for (sum, value) in self.0.iter_mut().zip(other.0) {
             *sum = sum.saturating_add(value);
         }
-    }
-
-    /// The values of [`IoCounters::COLUMNS`].
-    pub fn rates(self, covered_ms: u64) -> [Option<f64>; 6] {
-        let [read_bytes, write_bytes, reads, writes, read_ns, write_ns] = self.0.map(|value| value as f64);
-        let ratio =
-            |value: f64, divisor: f64| (divisor > 0.0).then(|| (value / divisor * 100.0).round() / 100.0);
-        let seconds = covered_ms as f64 / 1000.0;
-
-        [
-            ratio(read_bytes, seconds),
-            ratio(write_bytes, seconds),
-            ratio(reads, seconds),
-            ratio(writes, seconds),
-            ratio(read_ns / 1000.0, reads),
-            ratio(write_ns / 1000.0, writes),
-        ]
     }
 }
 

@@ -1,4 +1,4 @@
-//! Samples the pools that this node serves, and fetches the other nodes' samples.
+//! Samples the pools that this node serves.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,27 +6,21 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use base::Root;
 use pool_catalog::PoolResult;
 use pool_catalog::api::{PoolActivity, PoolUsage, typed};
 use pool_client::PoolClient;
 use pool_client::operations::ListUsage;
 use task::Worker;
-use tokio::time::{sleep, timeout};
 
 use super::frame::{Frame, FrameKey, PoolTotals, TIERS};
-use super::{FrameBatch, FrameRequest, pool_client};
-use crate::peer_channel::SyncRequest;
-use crate::peers::Peers;
-use crate::status_cache::StatusCache;
-use crate::{now_ms, run_blocking};
+use super::{HistoryStore, pool_client};
+use crate::now_ms;
 
 /// How often the recorder looks for a finished interval, and for a pool that has arrived on this node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// After a longer pause, the difference between two readings says too little about one interval.
 const READING_AGE_MAX: Duration = Duration::from_secs(2 * TIERS[0].step_s);
-const FETCH_INTERVAL: Duration = Duration::from_secs(15);
-const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A pool's counters at the start of an interval.
 struct Reading {
@@ -68,7 +62,7 @@ fn sample(
 }
 
 struct Recorder {
-    cache: Arc<StatusCache>,
+    history: Arc<HistoryStore>,
     client: PoolClient,
     readings: BTreeMap<String, Reading>,
     /// The interval in which the store was last maintained.
@@ -103,7 +97,7 @@ impl Recorder {
 
         self.maintained = Some(key);
         let existing = self.client.scope(None);
-        let stored = self.cache.pool_history.with_store(|store| {
+        let stored = self.history.with_store(|store| {
             // Evicting comes first, because it makes space on a full disk.
             let maintained = store.maintain(now_s);
             for (pool, key, frame) in frames {
@@ -113,57 +107,18 @@ impl Recorder {
             maintained?;
             existing.map_or(Ok(()), |existing| store.forget_deleted(&existing, now_s))
         });
-        self.cache.pool_history.set_problem(stored.err());
+        self.history.set_problem(stored.err());
     }
 }
 
 /// Records the pools until the worker is dropped.
-pub fn start(cache: Arc<StatusCache>) -> io::Result<Worker> {
-    let client = pool_client(&cache.options.root);
-    let mut recorder = Recorder { cache, client, readings: BTreeMap::new(), maintained: None };
+pub fn record_pools(root: &Root, history: Arc<HistoryStore>) -> io::Result<Worker> {
+    let mut recorder =
+        Recorder { history, client: pool_client(root), readings: BTreeMap::new(), maintained: None };
 
     Worker::every("web-history", CHECK_INTERVAL, move || {
         service::panics::isolate_thread();
         recorder.check();
         ControlFlow::Continue(())
     })
-}
-
-/// Fetches the frames of a pool that `node` has and this node lacks.
-async fn fetch(cache: &Arc<StatusCache>, peers: &Peers, node: &str, pool: &str) -> Result<()> {
-    loop {
-        let worker_cache = Arc::clone(cache);
-        let name = pool.to_owned();
-        let request = run_blocking(move || Ok(FrameRequest::new(&worker_cache.pool_history, name)?)).await?;
-        let batch: FrameBatch =
-            timeout(FETCH_TIMEOUT, peers.request_node(node, &SyncRequest::Frames(request))).await??;
-
-        let worker_cache = Arc::clone(cache);
-        let name = pool.to_owned();
-        let has_more = batch.has_more;
-        let has_progressed =
-            run_blocking(move || Ok(worker_cache.pool_history.import(&name, batch)?)).await?;
-        if !has_more || !has_progressed {
-            return Ok(());
-        }
-    }
-}
-
-/// Keeps a copy of the history of each pool that fails over, so that it outlives the node that recorded it.
-pub async fn replicate(cache: Arc<StatusCache>, peers: Arc<Peers>) {
-    loop {
-        sleep(FETCH_INTERVAL).await;
-        let Some(nodes) = peers.other_nodes().await.filter(|nodes| !nodes.is_empty()) else { continue };
-        let client = pool_client(&cache.options.root);
-        let Ok(pools) = run_blocking(move || Ok(client.definitions()?)).await else { continue };
-
-        for node in &nodes {
-            for pool in pools.iter().filter(|pool| pool.kind.is_clustered()) {
-                if let Err(error) = fetch(&cache, &peers, node, &pool.name).await {
-                    tracing::debug!(node, error = %format_args!("{error:#}"), "cannot fetch a pool's history");
-                    break;
-                }
-            }
-        }
-    }
 }

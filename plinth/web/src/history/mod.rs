@@ -1,9 +1,11 @@
-//! A week of history for pools and their volumes.
+//! The data of all graphs: an hour of live samples for the host's objects, and a week of frames for pools and their volumes.
 //!
 //! The node that serves a pool writes one frame for it every 30 s, however many volumes it has. Each node sums the frames into coarser
 //! ones, and fetches those that it lacks from the others. A pool has a fixed number of frames, and an idle volume takes no space.
 
+mod columns;
 mod frame;
+mod live;
 mod recorder;
 mod store;
 #[cfg(test)]
@@ -21,8 +23,11 @@ use pool_client::PoolClient;
 use serde::{Deserialize, Serialize};
 
 use crate::now_ms;
-use frame::{Frame, FrameKey, IoCounters, TIERS};
-pub use recorder::{replicate, start};
+pub use columns::{BALANCER, FILE_SYSTEM, POOL, REPLICA, TARGET};
+use columns::{IO_COLUMNS, POOL_COLUMNS};
+use frame::{Frame, FrameKey, TIERS};
+pub use live::{LiveSamples, TimeSeries};
+pub use recorder::record_pools;
 use store::{FrameStore, read_frame};
 
 /// The longest period that has history.
@@ -46,7 +51,7 @@ pub struct FrameRequest {
 }
 
 impl FrameRequest {
-    fn new(history: &PoolHistory, pool: String) -> io::Result<FrameRequest> {
+    pub fn new(history: &HistoryStore, pool: String) -> io::Result<FrameRequest> {
         let inventory = history.with_store(|store| Ok(store.inventory(&pool)))?;
         Ok(FrameRequest { pool, now_s: now_ms() / 1000, inventory })
     }
@@ -55,7 +60,7 @@ impl FrameRequest {
 #[derive(Default, Serialize, Deserialize)]
 pub struct FrameBatch {
     frames: Vec<(FrameKey, Frame)>,
-    has_more: bool,
+    pub has_more: bool,
 }
 
 /// The points of one graph. See [`crate::api::TrafficSeries`].
@@ -65,8 +70,9 @@ pub struct Graph {
     pub points: Vec<Vec<Option<f64>>>,
 }
 
-/// This node's copy of the history. The methods block.
-pub struct PoolHistory {
+/// This node's history. The methods block.
+pub struct HistoryStore {
+    pub live: Mutex<LiveSamples>,
     directory: PathBuf,
     /// Opened at its first use, so that the daemon's start does not wait for it.
     store: Mutex<Option<FrameStore>>,
@@ -75,9 +81,10 @@ pub struct PoolHistory {
     problem: Mutex<Option<String>>,
 }
 
-impl PoolHistory {
-    pub fn new(directory: PathBuf) -> PoolHistory {
-        PoolHistory {
+impl HistoryStore {
+    pub fn new(directory: PathBuf) -> HistoryStore {
+        HistoryStore {
+            live: Mutex::default(),
             directory,
             store: Mutex::default(),
             scanning: Mutex::default(),
@@ -135,7 +142,7 @@ impl PoolHistory {
     }
 
     /// Stores another node's frames, and returns whether any was new.
-    fn import(&self, pool: &str, batch: FrameBatch) -> io::Result<bool> {
+    pub fn import(&self, pool: &str, batch: FrameBatch) -> io::Result<bool> {
         let mut has_progressed = false;
         for (key, frame) in batch.frames {
             has_progressed |= self.with_store(|store| store.insert(pool, key, frame, now_ms() / 1000))?;
@@ -152,35 +159,31 @@ impl PoolHistory {
             Ok(selected.into_iter().map(|(key, totals)| (key, totals, store.path(pool, key))).collect())
         })?;
 
-        let mut columns = Vec::from(IoCounters::COLUMNS.map(str::to_owned));
-        if wwn.is_none() {
-            columns.extend(["used_space".into(), "total_space".into()]);
-        }
-
-        let point = |at_s: u64, values: Vec<Option<f64>>| {
-            let values = values.into_iter().chain(std::iter::repeat(None)).take(columns.len());
-            Vec::from_iter(std::iter::once(Some(at_s as f64 * 1000.0)).chain(values))
+        let columns = if wwn.is_some() { IO_COLUMNS } else { &POOL_COLUMNS };
+        let point = |at_s: u64, covered_ms: u64, values: &[u64]| {
+            let value = |index: usize| values.get(index).copied();
+            columns::point(columns, at_s * 1000, covered_ms, value, value)
         };
 
         let mut points = Vec::new();
         let mut previous_end_s = None;
         for (key, totals, path) in frames {
             if let Some(gap_s) = previous_end_s.replace(key.end_s()).filter(|end_s| *end_s < key.start_s) {
-                points.push(point(gap_s + 1, Vec::new()));
+                points.push(point(gap_s + 1, 0, &[]));
             }
 
-            let values = match wwn {
+            let (covered_ms, values) = match wwn {
                 None => {
-                    let space = [totals.used_bytes, totals.size_bytes].map(|bytes| Some(bytes as f64));
-                    totals.io.rates(totals.covered_ms).into_iter().chain(space).collect()
+                    (totals.covered_ms, [&totals.io.0[..], &[totals.used_bytes, totals.size_bytes]].concat())
                 }
-                Some(wwn) => read_frame(&path).map_or_else(Vec::new, |frame| {
-                    frame.volumes.get(wwn).copied().unwrap_or_default().rates(frame.pool.covered_ms).into()
+                Some(wwn) => read_frame(&path).map_or((0, Vec::new()), |frame| {
+                    (frame.pool.covered_ms, frame.volumes.get(wwn).copied().unwrap_or_default().0.into())
                 }),
             };
-            points.push(point(key.end_s().min(now_s), values));
+            points.push(point(key.end_s().min(now_s), covered_ms, &values));
         }
 
+        let columns = columns.iter().map(|&column| column.to_owned()).collect();
         Ok(Graph { step_ms: tier.step_s * 1000, columns, points })
     }
 }

@@ -1,10 +1,11 @@
-//! The last hour of a host's counters. Rates are computed on request, so that samples can be thinned out without distorting the
+//! The last hour of a host's counters, in memory. Rates are computed on request, so that samples can be thinned out without distorting the
 //! averages.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::columns::{self, columns};
 use crate::api::TrafficSeries;
 
 /// The minimum interval between samples, just under 2 s.
@@ -16,25 +17,6 @@ const AGE_MS_MAX: u64 = 3_600_000;
 /// The maximum number of objects per host that have a graph.
 const SERIES_MAX: usize = 64;
 const COUNTERS_MAX: usize = 16;
-
-pub const TARGET: &str = "target";
-pub const REPLICA: &str = "replica";
-pub const FILE_SYSTEM: &str = "file_system";
-pub const BALANCER: &str = "balancer";
-pub const POOL: &str = "pool";
-
-/// The column names for an object of this `kind`, in the order of its counters. For a `_us` column, the counter is the total
-/// latency in nanoseconds, and the number of operations is two columns to its left.
-fn columns(kind: &str) -> &'static [&'static str] {
-    match kind {
-        TARGET => &["read_bytes", "write_bytes", "read_ops", "write_ops", "read_us", "write_us"],
-        REPLICA => &["read_bytes", "write_bytes", "sent_bytes", "received_bytes"],
-        FILE_SYSTEM => &["request_ops", "lock_wait_ops"],
-        BALANCER => &["connection_ops", "in_bytes", "out_bytes"],
-        POOL => &["used_space", "total_space"],
-        _ => &[],
-    }
-}
 
 /// A timestamp and the counter values at that time.
 type Sample = (u64, Vec<u64>);
@@ -49,9 +31,9 @@ pub struct TimeSeries {
 }
 
 #[derive(Default)]
-pub struct History(BTreeMap<(String, String), Vec<Sample>>);
+pub struct LiveSamples(BTreeMap<(String, String), Vec<Sample>>);
 
-impl History {
+impl LiveSamples {
     pub fn add(&mut self, kind: &str, name: &str, (at, mut counters): Sample) {
         self.0
             .retain(|_, samples| samples.last().is_some_and(|last| at.saturating_sub(last.0) <= AGE_MS_MAX));
@@ -101,41 +83,33 @@ impl History {
     }
 
     pub fn series(&self, host: &str) -> Vec<TrafficSeries> {
+        let point = |kind: &str, (before_ms, before): &Sample, (at_ms, now): &Sample| {
+            // A counter that decreased was reset, so its rate is unknown.
+            let increase = |index: usize| now.get(index)?.checked_sub(*before.get(index)?);
+            columns::point(columns(kind), *at_ms, at_ms - before_ms, increase, |index| {
+                now.get(index).copied()
+            })
+        };
+
         let to_series = |((kind, name), samples): (&(String, String), &Vec<Sample>)| TrafficSeries {
             kind: kind.clone(),
             machine: host.to_owned(),
             name: name.clone(),
             columns: columns(kind).iter().map(|&column| column.to_owned()).collect(),
-            points: samples.windows(2).map(|pair| point(columns(kind), &pair[0], &pair[1])).collect(),
+            points: samples.windows(2).map(|pair| point(kind, &pair[0], &pair[1])).collect(),
         };
         self.0.iter().map(to_series).filter(|series| !series.columns.is_empty()).collect()
     }
 }
 
-fn point(columns: &[&str], before: &Sample, now: &Sample) -> Vec<Option<f64>> {
-    // A counter that decreased was reset, so its rate is unknown.
-    let delta = |index: usize| Some(now.1.get(index)?.checked_sub(*before.1.get(index)?)? as f64);
-    let value = |(index, column): (usize, &&str)| {
-        let value = match column.ends_with("_us") {
-            true => {
-                delta(index)? / 1000.0 / delta(index.checked_sub(2)?).filter(|commands| *commands > 0.0)?
-            }
-            false if column.ends_with("_space") => *now.1.get(index)? as f64,
-            false => delta(index)? * 1000.0 / (now.0 - before.0) as f64,
-        };
-        Some((value * 10.0).round() / 10.0)
-    };
-
-    std::iter::once(Some(now.0 as f64)).chain(columns.iter().enumerate().map(value)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::{FILE_SYSTEM, TARGET};
 
     #[test]
     fn history_keeps_one_hour_of_accurate_averages() {
-        let mut history = History::default();
+        let mut history = LiveSamples::default();
         for second in 0..86_400 {
             history.add(
                 TARGET,
@@ -154,7 +128,7 @@ mod tests {
 
     #[test]
     fn history_handles_counter_resets_clock_jumps_and_series_limit() {
-        let mut history = History::default();
+        let mut history = LiveSamples::default();
         for (at, count) in [(90_000, 1), (10_000, 50), (12_000, 70), (14_000, 3)] {
             history.add(FILE_SYSTEM, "f", (at, vec![count]));
         }
