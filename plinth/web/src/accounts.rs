@@ -21,7 +21,7 @@ use crate::cluster_sync::Freshness;
 use crate::guard::{self, ApiError, SessionCookie, body, json};
 use crate::routes::{AppState, require_superuser};
 use crate::sessions::AuthenticatedUser;
-use crate::timeline::{EventKind, event};
+use crate::timeline::ActionSource;
 use crate::users::{self, User, UserError};
 use crate::{is_encrypted, now_ms, run_blocking};
 
@@ -227,9 +227,8 @@ async fn change_user(
 
     lock(&app.sync.sessions.table).log_out_user(name, now_ms());
 
-    tracing::info!(user = %caller.name, action = %description, "web UI action");
-    let entry = event(EventKind::Action, HealthLevel::Ok, description);
-    app.cache.timeline.add([api::Event { user: Some(caller.name.clone()), ..entry }]);
+    app.cache.timeline.audit(ActionSource::WebUi, &caller.name, HealthLevel::Ok, description);
+
     distribute(app).await
 }
 

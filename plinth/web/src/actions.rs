@@ -1,8 +1,7 @@
 //! Administrative actions in the web UI. The UI first shows a plan, with the equivalent command, and carries it out on confirmation.
 
-use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
@@ -15,63 +14,21 @@ use ha_node::api::DrillCheck;
 use ha_services_api::{Administer, GetConfiguration, GetOutline, Preview, WaitUntilSettled};
 use replicator_wire::ConnectionState;
 
-use crate::api::{Action, Event, HealthLevel, Job, JobState, Overview, Plan};
+use crate::api::{Action, Job, Overview, Plan};
 use crate::facts::HostRole;
 use crate::guard::ApiError;
+use crate::jobs::{RUNNING_MAX, StartError};
 use crate::peer_channel::PeerRequest;
 use crate::routes::AppState;
 use crate::status_cache::StatusCache;
-use crate::timeline::{EventKind, event};
-use crate::{configuration, lock, now_ms, overview, pollers, run_blocking};
+use crate::{configuration, overview, pollers, run_blocking};
 
-/// The maximum number of jobs that are listed.
-const JOBS_MAX: usize = 20;
-/// The maximum number of jobs that run concurrently.
-const RUNNING_MAX: usize = 8;
 /// The timeout for services to stop and start, and for fence devices to respond.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(600);
-const RESULT_CHARS_MAX: usize = 8000;
 /// The poll interval for a verify's progress.
 const VERIFY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many consecutive polls may get no reply. A few missed polls are tolerated, because a verify takes hours.
 const MISSED_POLLS_MAX: u32 = 10;
-
-/// The recent jobs, newest first.
-#[derive(Default)]
-pub struct Jobs(Mutex<VecDeque<Job>>);
-
-impl Jobs {
-    pub fn list(&self) -> Vec<Job> {
-        lock(&self.0).iter().cloned().collect()
-    }
-
-    fn add(&self, user: &str, title: &str) -> Result<Job, ApiError> {
-        let mut jobs = lock(&self.0);
-        let running = || jobs.iter().filter(|job| job.state == JobState::Running);
-        if let Some(duplicate) = running().find(|job| job.title == title) {
-            return Err(ApiError::Refused(format!(
-                "the same action is already running, started by {}",
-                duplicate.user
-            )));
-        }
-
-        if running().count() >= RUNNING_MAX {
-            return Err(ApiError::Refused(format!("too many running actions; the limit is {RUNNING_MAX}")));
-        }
-
-        let id = jobs.front().map_or(1, |last| last.id + 1);
-        let job =
-            Job { id, at_ms: now_ms(), user: user.to_owned(), title: title.to_owned(), ..Job::default() };
-        if let Some(finished) =
-            jobs.iter().rposition(|job| job.state != JobState::Running).filter(|_| jobs.len() >= JOBS_MAX)
-        {
-            jobs.remove(finished);
-        }
-
-        jobs.push_front(job.clone());
-        Ok(job)
-    }
-}
 
 fn call_daemon<O: Operation>(cache: &StatusCache, request: &O::Request) -> Result<O::Reply> {
     tool::request::<O>(&cache.options.root, request, tool::SHORT_REQUEST_TIMEOUT).map_err(Error::msg)
@@ -226,16 +183,6 @@ fn plan_drill(overview: &Overview) -> Result<Plan> {
     Ok(Plan { title: format!("Fence drill from {}", overview.machine), steps, warnings, ..Plan::default() })
 }
 
-fn record_job_event(cache: &StatusCache, job: &Job, level: HealthLevel, outcome: &str) {
-    let text = format!("{}: {outcome}", job.title);
-    tracing::info!(user = %job.user, action = %base::text::escape_unprintable(&text), "web UI action");
-    cache.timeline.add([Event {
-        at_ms: now_ms(),
-        user: Some(job.user.clone()),
-        ..event(EventKind::Action, level, text)
-    }]);
-}
-
 /// Starts the action that `user` confirmed, unless its plan has changed since.
 pub async fn start_action(
     app: &Arc<AppState>,
@@ -250,39 +197,23 @@ pub async fn start_action(
         ));
     }
 
-    let job = app.jobs.add(user, &confirmed.title)?;
-    record_job_event(&app.cache, &job, HealthLevel::Ok, &format!("confirmed from {from}"));
-
-    let app = Arc::clone(app);
-    let started = job.clone();
-    tokio::spawn(async move {
-        let result = execute(&app, action).await;
-        let (state, level, outcome) = match result {
-            Ok(_) => (JobState::Done, HealthLevel::Ok, "done"),
-            Err(_) => (JobState::Failed, HealthLevel::Bad, "failed"),
-        };
-
-        let result = result.unwrap_or_else(|error| format!("{error:#}"));
-        record_job_event(
-            &app.cache,
-            &job,
-            level,
-            &format!("{outcome}. {}", result.trim().lines().last().unwrap_or_default()),
-        );
-
-        if let Some(job) = lock(&app.jobs.0).iter_mut().find(|known| known.id == job.id) {
-            job.state = state;
-            job.result = result.trim().chars().take(RESULT_CHARS_MAX).collect();
+    let work = execute(Arc::clone(app), action);
+    app.cache.jobs.start_action(&confirmed.title, user, from, work).map_err(|error| match error {
+        StartError::Conflict(job) => {
+            ApiError::Refused(format!("the same action is already running, started by {}", job.caller))
         }
-    });
-    Ok(started)
+        StartError::Overloaded => {
+            ApiError::Refused(format!("too many running actions; the limit is {RUNNING_MAX}"))
+        }
+        StartError::Failed(error) => ApiError::Unavailable(error.message),
+    })
 }
 
-async fn execute(app: &AppState, action: Action) -> Result<String> {
+async fn execute(app: Arc<AppState>, action: Action) -> Result<String> {
     let cache = Arc::clone(&app.cache);
 
     match action {
-        Action::Verify { host, resource } => verify(app, &host, &resource).await,
+        Action::Verify { host, resource } => verify(&app, &host, &resource).await,
         Action::Configure(edit) => run_blocking(move || edit.execute(&cache.options.root)).await,
         Action::Move { service, to } => run_blocking(move || move_service(&cache, &service, &to)).await,
         Action::Drain { node } => run_blocking(move || drain(&cache, &node)).await,

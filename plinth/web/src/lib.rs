@@ -39,6 +39,7 @@ mod history;
 mod history_route;
 mod history_sync;
 mod http;
+mod jobs;
 mod overview;
 mod peer_channel;
 mod peer_server;

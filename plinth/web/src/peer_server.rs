@@ -211,8 +211,7 @@ pub async fn handle_request(
             value(run_blocking(move || verify_result(&worker_cache, &resource)).await?)
         }
         PeerRequest::Jobs if requester == Requester::Member => {
-            let store = crate::provisioning::JobStore::new(&cache.options.root);
-            value(run_blocking(move || Ok(store.list()?)).await?)
+            value(run_blocking(move || Ok(worker_cache.jobs.list()?)).await?)
         }
         _ => Err(anyhow!("the selected server is not a node of your cluster; use its own web UI")),
     }

@@ -12,7 +12,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
 use tokio::sync::Semaphore;
 
-use crate::actions::{self, Jobs};
+use crate::actions;
 use crate::api::{self, Action, Confirm, ExplainTopic, PREFIX};
 use crate::cluster_sync::ClusterSync;
 use crate::guard::{self, ApiError, body, json};
@@ -34,7 +34,6 @@ type AppStateExtractor = State<Arc<AppState>>;
 pub struct AppState {
     pub cache: Arc<StatusCache>,
     pub peers: Arc<Peers>,
-    pub jobs: Jobs,
     pub sync: Arc<ClusterSync>,
     plans: Mutex<PendingPlans>,
     pub history_permits: Arc<Semaphore>,
@@ -48,7 +47,6 @@ impl AppState {
         AppState {
             peers,
             cache,
-            jobs: Jobs::default(),
             sync,
             plans: Mutex::default(),
             history_permits: Arc::new(Semaphore::new(HISTORY_REQUESTS_MAX)),
@@ -116,7 +114,7 @@ async fn authority_file(State(app): AppStateExtractor) -> RouteResult {
 
 async fn overview(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
     app.peers.register_viewer().await;
-    json(&api::Overview { jobs: app.jobs.list(), ..overview::of(&app.peers.snapshots()) })
+    json(&api::Overview { jobs: app.cache.jobs.actions(), ..overview::of(&app.peers.snapshots()) })
 }
 
 async fn events(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {

@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 use crate::api::HealthLevel;
 use crate::facts::NodeFacts;
 use crate::history::HistoryStore;
+use crate::jobs::JobStore;
 use crate::timeline::{EventKind, Timeline, event};
 use crate::{STATE_DIR, WebOptions, is_encrypted, lock, now_ms, token};
 
@@ -81,6 +82,7 @@ pub struct StatusCache {
     pub instance: String,
     pub facts: Mutex<NodeFacts>,
     pub history: Arc<HistoryStore>,
+    pub jobs: Arc<JobStore>,
     pub timeline: Arc<Timeline>,
     pub local_problems: Mutex<BTreeMap<&'static str, String>>,
     pub explain_permits: Arc<Semaphore>,
@@ -102,6 +104,7 @@ impl StatusCache {
 
         Ok(StatusCache {
             history: Arc::new(HistoryStore::new(options.root.join(STATE_DIR).join("history"))),
+            jobs: Arc::new(JobStore::new(&options, Arc::clone(&timeline))),
             options,
             host: host_name(),
             instance,

@@ -7,6 +7,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use base::SharedSort;
+use base::text::escape_unprintable;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Event, HealthLevel};
@@ -49,6 +50,13 @@ impl EventKind {
 /// kind.
 pub fn event(kind: EventKind, level: HealthLevel, text: String) -> Event {
     Event { at_ms: now_ms() / 1000 * 1000, kind: kind.name().into(), level, text, ..Event::default() }
+}
+
+/// Where an administrator has requested an action.
+#[derive(Clone, Copy)]
+pub enum ActionSource {
+    WebUi,
+    Api,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -101,6 +109,21 @@ impl Timeline {
         let writer = Arc::clone(&timeline);
         task::detach("web-timeline", move || writer.run_writer(&path))?;
         Ok(timeline)
+    }
+
+    /// Adds an administrator's action to the log and to the timeline.
+    pub fn audit(&self, source: ActionSource, user: &str, level: HealthLevel, text: String) {
+        let source = match source {
+            ActionSource::WebUi => "web UI",
+            ActionSource::Api => "API",
+        };
+        tracing::info!(user = %escape_unprintable(user), action = %escape_unprintable(&text), "{source} action");
+
+        self.add([Event {
+            at_ms: now_ms(),
+            user: Some(user.to_owned()),
+            ..event(EventKind::Action, level, text)
+        }]);
     }
 
     pub fn add(&self, events: impl IntoIterator<Item = Event>) {

@@ -13,6 +13,7 @@ use super::access::Access::{Admin, Superuser, Viewer};
 use super::endpoint::Method::{Delete, Get, Post, Put};
 use super::endpoint::{Call, CallResult, Endpoint, ParameterKind};
 use super::{health, jobs};
+use crate::jobs::{CREATE_POOL, SCRUB_POOL};
 
 /// The body of a POST request without fields. A misplaced option is rejected instead of ignored.
 #[derive(Deserialize, JsonSchema)]
@@ -60,7 +61,7 @@ pub fn endpoints() -> Vec<Endpoint> {
 
 fn life_cycle() -> Vec<Endpoint> {
     vec![
-        Endpoint::privileged(Superuser, Post, "/pools", jobs::CREATE_POOL, |call, new: NewPool| {
+        Endpoint::privileged(Superuser, Post, "/pools", CREATE_POOL, |call, new: NewPool| {
             call.start_procedure("Create", new.name.clone(), PoolProcedure::Create(new))
         })
         .describe("Starts a job that creates a pool. With a peer, it also sets up the cluster and the witness. Its result is the pool."),
@@ -165,7 +166,7 @@ fn integrity() -> Vec<Endpoint> {
         })
         .describe("Makes the blocks that cannot be repaired readable, although their contents are wrong. It needs a confirmation.")
         .confirmed(),
-        Endpoint::privileged(Admin, Post, "/pools/{pool}/scrub", jobs::SCRUB_POOL, |call, EmptyBody {}| {
+        Endpoint::privileged(Admin, Post, "/pools/{pool}/scrub", SCRUB_POOL, |call, EmptyBody {}| {
             call.start("Scrub", call.existing_pool()?, PoolTask::Scrub)
         })
         .describe("Starts a job that reads all disks and repairs corrupt blocks. It fails if damage remains. Its result is the pool's integrity."),

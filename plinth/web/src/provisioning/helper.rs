@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
 use super::endpoint::{Call, CallError, CallResult};
-use super::jobs::{CREATE_POOL, JobStore};
+use crate::jobs::{CREATE_POOL, StartError, conflict};
 use crate::lock;
 
 /// Shorter than the timeout of the commands' HTTP client.
@@ -22,10 +22,6 @@ static AWAITED_HELPERS: Semaphore = Semaphore::const_new(8);
 static PORT_CHECK: Mutex<()> = Mutex::new(());
 
 impl Call {
-    pub fn jobs(&self) -> JobStore {
-        JobStore::new(&self.app.cache.options.root)
-    }
-
     fn task(&self, title: String, action: TaskAction) -> Task {
         let job = Job {
             node: self.app.cache.name(),
@@ -52,9 +48,9 @@ impl Call {
         let _guard = checks_ports.then(|| lock(&PORT_CHECK));
 
         if checks_ports
-            && let Some(job) = self.jobs().running()?.iter().find(|job| job.operation == CREATE_POOL)
+            && let Some(job) = self.app.cache.jobs.running()?.iter().find(|job| job.operation == CREATE_POOL)
         {
-            return Err(super::jobs::conflict(job).into());
+            return Err(conflict(job).into());
         }
 
         let unavailable =
@@ -116,7 +112,11 @@ impl Call {
         }
 
         let _guard = (self.operation == CREATE_POOL).then(|| lock(&PORT_CHECK));
-        self.jobs().start(&self.app.cache, task)
+        self.app.cache.jobs.start_helper(task).map_err(|error| match error {
+            StartError::Conflict(job) => conflict(&job).into(),
+            StartError::Overloaded => CallError::Overloaded,
+            StartError::Failed(error) => error.into(),
+        })
     }
 
     /// Like [`Self::start`], for a procedure.

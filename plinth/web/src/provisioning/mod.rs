@@ -21,7 +21,6 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, on};
-use base::text::escape_unprintable;
 use pool_catalog::api::{Caller, Credential};
 use pool_catalog::{ErrorKind, Role};
 use pool_client::procedures::Failure;
@@ -29,16 +28,14 @@ use pool_client::{PoolClient, token_digest, token_owner};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
-use crate::api::{Event, HealthLevel};
+use crate::api::HealthLevel;
 use crate::guard::{self, ApiError, json};
 use crate::routes::AppState;
 use crate::sessions::AuthenticatedUser;
-use crate::status_cache::StatusCache;
-use crate::timeline::{EventKind, event};
-use crate::{accounts, now_ms, run_blocking, user_tokens, users};
+use crate::timeline::ActionSource;
+use crate::{accounts, run_blocking, user_tokens, users};
 use access::{Access, Owner, Requester};
 use endpoint::{Call, CallError, CallResult, Endpoint};
-pub use jobs::JobStore;
 
 static ENDPOINTS: LazyLock<Vec<Endpoint>> =
     LazyLock::new(|| table::endpoints().into_iter().chain(administration::endpoints()).collect());
@@ -69,14 +66,6 @@ fn error_response(error: &Failure) -> Response {
         ErrorKind::Unavailable | ErrorKind::Storage => StatusCode::SERVICE_UNAVAILABLE,
     };
     (status, json(error)).into_response()
-}
-
-/// Adds an administrator's action to the log and to the timeline.
-fn audit(cache: &StatusCache, caller: &str, level: HealthLevel, text: &str) {
-    tracing::info!(user = %escape_unprintable(caller), action = %escape_unprintable(text), "API action");
-
-    let event = event(EventKind::Action, level, text.to_owned());
-    cache.timeline.add([Event { at_ms: now_ms(), user: Some(caller.to_owned()), ..event }]);
 }
 
 /// Fails if a token belongs to a user who no longer has the right to create one.
@@ -170,12 +159,8 @@ impl PendingCall {
                 Err(CallError::Failed(failure)) => (HealthLevel::Warn, format!("failed: {failure}")),
                 Err(CallError::Overloaded) => (HealthLevel::Warn, "throttled".to_owned()),
             };
-            audit(
-                &call.app.cache,
-                &call.caller,
-                level,
-                &format!("{} {}: {outcome}", parts.method, parts.uri),
-            );
+            let text = format!("{} {}: {outcome}", parts.method, parts.uri);
+            call.app.cache.timeline.audit(ActionSource::Api, &call.caller, level, text);
         }
         result
     }
