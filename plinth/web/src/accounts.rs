@@ -17,9 +17,9 @@ use base::{Root, lock};
 use subtle::ConstantTimeEq;
 
 use crate::api::{self, CSRF_HEADER, HealthLevel, LoginCredentials, NewUser, PasswordChange, UserUpdate};
+use crate::app_state::AppState;
 use crate::cluster_sync::Freshness;
 use crate::guard::{self, ApiError, SessionCookie, body, json};
-use crate::routes::{AppState, require_superuser};
 use crate::sessions::AuthenticatedUser;
 use crate::timeline::ActionSource;
 use crate::users::{self, User, UserError};
@@ -37,6 +37,11 @@ pub fn router() -> Router<Arc<AppState>> {
         .route("/session/password", post(change_password))
         .route("/users", get(list_users).post(create_user))
         .route("/users/{name}", patch(update_user).delete(delete_user))
+}
+
+pub fn require_superuser(caller: &AuthenticatedUser) -> Result<(), ApiError> {
+    let refusal = ApiError::Forbidden("this needs a user from `plinth web passwd USER --superuser`");
+    (caller.user.role() == users::Role::Superuser).then_some(()).ok_or(refusal)
 }
 
 fn cookie(app: &AppState, headers: &HeaderMap) -> SessionCookie {

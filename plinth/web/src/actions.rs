@@ -15,11 +15,11 @@ use ha_services_api::{Administer, GetConfiguration, GetOutline, Preview, WaitUnt
 use replicator_wire::ConnectionState;
 
 use crate::api::{Action, Job, Overview, Plan};
+use crate::app_state::AppState;
 use crate::facts::HostRole;
 use crate::guard::ApiError;
 use crate::jobs::{RUNNING_MAX, StartError};
 use crate::peer_channel::PeerRequest;
-use crate::routes::AppState;
 use crate::status_cache::StatusCache;
 use crate::{configuration, overview, pollers, run_blocking};
 

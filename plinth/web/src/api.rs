@@ -30,9 +30,6 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::configuration::ConfEdit;
-pub use crate::users::Role;
-
 /// The path prefix of the API.
 pub const PREFIX: &str = "/api/v1";
 /// The CSRF header, which only the web UI itself can send.
@@ -63,6 +60,12 @@ pub struct ExplainTopic {
     pub host: String,
     #[serde(default)]
     pub name: String,
+}
+
+impl ExplainTopic {
+    pub(crate) fn new(kind: TopicKind, host: &str, name: &str) -> ExplainTopic {
+        ExplainTopic { kind, host: host.to_owned(), name: name.to_owned() }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,6 +109,65 @@ pub enum Action {
     Drill,
     /// Needs a superuser.
     Configure(ConfEdit),
+}
+
+/// A kind of object in cluster.conf.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ObjectKind {
+    /// A `fencedevice`.
+    FenceDevice,
+    /// The `fence` and `unfence` elements of a node.
+    NodeFencing,
+    /// A `failoverdomain`.
+    FailoverDomain,
+    /// A `service`.
+    Service,
+}
+
+/// An XML element.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ConfElement {
+    pub(crate) tag: String,
+    pub(crate) attributes: Vec<(String, String)>,
+    pub(crate) children: Vec<ConfElement>,
+}
+
+/// Creates, replaces or deletes one object.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfEdit {
+    /// The `config_version` on which the edit is based.
+    pub(crate) version: u64,
+    pub(crate) object: ObjectKind,
+    pub(crate) name: String,
+    /// Null deletes the object.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub(crate) content: Option<ConfElement>,
+}
+
+/// What a user may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// View everything.
+    ViewOnly,
+    /// Also run actions, and change volumes and hosts.
+    Admin,
+    /// Also change pools, users and cluster.conf, which can run any program as root.
+    Superuser,
+}
+
+impl Role {
+    pub(crate) const ALL: [Role; 3] = [Role::ViewOnly, Role::Admin, Role::Superuser];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Role::ViewOnly => "view-only",
+            Role::Admin => "admin",
+            Role::Superuser => "superuser",
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,13 +19,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::certificates::{Authority, Certificates};
-use crate::peer_channel::{PeerError, PeerRefusal, SyncRequest};
+use crate::certificates::Certificates;
+use crate::peer_channel::{NodeState, PeerError, PeerRefusal, SyncRequest};
 use crate::peers::Peers;
-use crate::sessions::{SessionStore, SessionTable};
+use crate::sessions::SessionStore;
 use crate::status_cache::StatusCache;
 use crate::users::{self, User, UserTable};
-use crate::{STATE_DIR, cluster_users, now_ms, run_blocking};
+use crate::{STATE_DIR, now_ms, run_blocking};
 
 const VERSION: u32 = 1;
 /// How often cluster.conf and the membership are checked for changes.
@@ -40,22 +40,6 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Stays below the peer's limit on connections.
 const CONCURRENT_ROUNDS_MAX: usize = 4;
-
-/// A node's state. Both the request and the reply contain one.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct NodeState {
-    version: u32,
-    /// See [`StatusCache::instance`].
-    instance: String,
-    /// Whether the sender has missed no change, as far as it knows.
-    is_current: bool,
-    users: UserTable,
-    sessions: SessionTable,
-    authority: Authority,
-    self_signed: Option<String>,
-    /// The sender's `config_version`, and the users in that version of cluster.conf.
-    configured_users: (u64, Vec<(String, Option<User>)>),
-}
 
 /// The error differs from a [`PeerRefusal`], which means that the peer has no state to share.
 type ExchangeReply = Result<NodeState, String>;
@@ -100,12 +84,12 @@ enum Contact {
     Merged {
         is_current: bool,
         self_signed: Option<String>,
-        /// See [`Authority::accepts_succession`].
+        /// See [`crate::certificates::Authority::accepts_succession`].
         accepts_succession: bool,
     },
     /// The reply was merged, but the peer's cluster.conf has changes to users that this node has not received yet.
     ConfigurationBehind,
-    /// The peer runs an earlier release.
+    /// The peer has no state to share.
     Unsupported,
     NotListening,
     Failed,
@@ -224,7 +208,7 @@ impl ClusterSync {
             self_signed,
             configured_users: (
                 ha_local::configured(root)?.version,
-                Vec::from_iter(cluster_users::read(root)?),
+                Vec::from_iter(users::cluster_wide::read(root)?),
             ),
         })
     }

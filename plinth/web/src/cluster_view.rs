@@ -6,11 +6,10 @@ use ha_manager::api::{ExplainReply, FailureStatus, ManagerStatus, NodeState, Ser
 use ha_node::api::{FenceProof, MembershipState, NodeStanding, NodeStatus};
 
 use crate::api::{
-    Arbiter, Cluster, FailoverTimes, HealthLevel, LockClient, LockWait, Machine, Placement, Problem, Service,
-    TopicKind,
+    Arbiter, Cluster, ExplainTopic, FailoverTimes, HealthLevel, LockClient, LockWait, Machine, Placement,
+    Problem, Service, TopicKind,
 };
 use crate::facts::{ClusterFacts, HostRole, NodeFacts};
-use crate::report::topic;
 
 /// A lock wait that lasts longer than this is reported as a problem.
 const LONG_WAIT_S: f64 = 5.0;
@@ -99,7 +98,7 @@ pub fn cluster(view: &ClusterFacts, me: &str) -> Cluster {
             delay_ms: cluster.budget.post_fail_delay_ms,
             fence_ms: fenced.map(|record| record.took_ms),
         },
-        explain: topic(TopicKind::Cluster, me, ""),
+        explain: ExplainTopic::new(TopicKind::Cluster, me, ""),
     }
 }
 
@@ -143,7 +142,7 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
         level,
         machines: Vec::new(),
         text,
-        explain: Some(topic(kind, me, name)),
+        explain: Some(ExplainTopic::new(kind, me, name)),
     };
 
     let mut nodes = Vec::new();
@@ -191,7 +190,7 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
                 .filter_map(|path| path.round_trip_us)
                 .min(),
             fence_methods: node.methods.clone(),
-            explain: topic(TopicKind::Node, me, &node.name),
+            explain: ExplainTopic::new(TopicKind::Node, me, &node.name),
             ..Machine::default()
         });
     }
@@ -298,7 +297,7 @@ pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
             failover_ms: budget
                 .map(|b| b.detect_ms + b.agree_ms + b.delay_ms + b.fence_ms.unwrap_or(0) + b.start_ms),
             failures: status.failures.iter().filter(is_of_service).map(failure).collect(),
-            explain: topic(TopicKind::Service, me, &service.name),
+            explain: ExplainTopic::new(TopicKind::Service, me, &service.name),
         }
     };
 
@@ -342,7 +341,7 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
                         to_client(party, party.requested.map(|mode| format!("{mode:?}").to_uppercase()))
                     })
                     .collect(),
-                explain: topic(TopicKind::Locks, me, lockspace),
+                explain: ExplainTopic::new(TopicKind::Locks, me, lockspace),
             }
         };
 

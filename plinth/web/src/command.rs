@@ -11,7 +11,7 @@ use tool::{ExitError, Table, Terminal, arguments};
 
 use crate::api::Distribution;
 use crate::users::{self, PASSWORD_BYTES_MAX, Role, UserLocation};
-use crate::{GetAuthority, GetEndpoint, ReplaceAuthority, Synchronize, WebEndpoint, cluster_users};
+use crate::{GetAuthority, GetEndpoint, ReplaceAuthority, Synchronize, WebEndpoint};
 
 const NOT_SERVING: &str = "the node daemon is not serving the web UI; enable it with `plinthd --web ADDRESS:PORT`, or run \
                            `plinth status` to see why it failed to start";
@@ -165,7 +165,7 @@ fn warn_about_pending_nodes(Distribution { pending_nodes }: &Distribution, t: &m
 
 /// Waits until the other nodes have a change to the user file.
 fn distribute(user: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    if !ha_local::is_configured(&t.root) || cluster_users::read(&t.root)?.contains_key(user) {
+    if !ha_local::is_configured(&t.root) || users::cluster_wide::read(&t.root)?.contains_key(user) {
         return Ok(());
     }
 
@@ -183,7 +183,7 @@ fn distribute(user: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let users = users::read(&t.root)?;
-    let shared = cluster_users::read(&t.root)?;
+    let shared = users::cluster_wide::read(&t.root)?;
     if as_json {
         let to_json = |(name, user): (&String, &users::User)| json!({ "user": name, "view_only": user.view_only, "superuser": user.superuser, "cluster": shared.contains_key(name) });
         return Ok(t.json(&users.iter().map(to_json).collect::<Vec<_>>())?);
@@ -220,7 +220,7 @@ fn passwd(
 ) -> Result<(), ExitError> {
     users::check_name(user)?;
     let password = if stdin { read_password_line(t)? } else { prompt_password(t)? };
-    let shared = cluster_users::read(&t.root)?.remove(user);
+    let shared = users::cluster_wide::read(&t.root)?.remove(user);
     if shared == Some(None) && !cluster {
         return Err(
             format!("{user} was removed from all nodes; use --cluster to create that user again").into()

@@ -9,48 +9,13 @@ use ha_conf::draft::{Draft, Element};
 use ha_manager::api::PreviewRequest;
 use ha_node::api::{ConfigureReply, ConfigureRequest};
 use ha_services_api::{GetConfiguration, Preview};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::api::Plan;
+use crate::api::{ConfEdit, ConfElement, ObjectKind, Plan};
 
 /// Stands for a password. It is followed by the password's index within its object, so that an edit can keep or move it.
 const MASK: &str = "********";
 const DEPTH_MAX: usize = 16;
-
-/// A kind of object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ObjectKind {
-    /// A `fencedevice`.
-    FenceDevice,
-    /// The `fence` and `unfence` elements of a node.
-    NodeFencing,
-    /// A `failoverdomain`.
-    FailoverDomain,
-    /// A `service`.
-    Service,
-}
-
-/// An XML element.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ConfElement {
-    tag: String,
-    attributes: Vec<(String, String)>,
-    children: Vec<ConfElement>,
-}
-
-/// Creates, replaces or deletes one object.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConfEdit {
-    /// The `config_version` on which the edit is based.
-    version: u64,
-    object: ObjectKind,
-    name: String,
-    /// Null deletes the object.
-    #[serde(deserialize_with = "Option::deserialize")]
-    content: Option<ConfElement>,
-}
 
 #[derive(Serialize)]
 pub struct Configuration {

@@ -10,10 +10,10 @@ use pool_catalog::api::typed;
 use pool_catalog::{ErrorKind, PoolError};
 
 use crate::api::{History, TrafficSeries};
+use crate::app_state::AppState;
 use crate::guard::{ApiError, json};
 use crate::history::{SECONDS_MAX, pool_client};
 use crate::now_ms;
-use crate::routes::AppState;
 use crate::sessions::AuthenticatedUser;
 use crate::status_cache::StatusCache;
 

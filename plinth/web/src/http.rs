@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::guard::{ApiError, BODY_BYTES_MAX, CLIENT_TIMEOUT};
-use crate::relay::{self, DaemonMessage, RelayedRequest, RelayedResponse};
+use crate::relay_protocol::{self, DaemonMessage, RelayedRequest, RelayedResponse};
 use crate::throttle::ConnectionLimiter;
 use crate::tls::TlsAcceptors;
 
@@ -56,13 +56,13 @@ struct HttpServer {
 
 fn serve(listener: std::net::TcpListener, daemon: UnixStream) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (mut input, daemon) = relay::split(daemon)?;
+        let (mut input, daemon) = relay_protocol::split(daemon)?;
         let (tls, last_id, pending) = Default::default();
         let server = Arc::new(HttpServer { tls, daemon, last_id, pending });
         let mut listener = Some(listener.try_into()?);
 
         loop {
-            match relay::receive(&mut input, u32::MAX).await {
+            match relay_protocol::receive(&mut input, u32::MAX).await {
                 Ok(DaemonMessage::Identity(identity)) => {
                     *lock(&server.tls) =
                         identity.as_ref().map(TlsAcceptors::new).transpose().map_err(io::Error::other)?;
@@ -100,7 +100,7 @@ async fn forward(
 
     let method = head.method.to_string();
     let uri = head.uri.to_string();
-    let headers = relay::flatten(&head.headers);
+    let headers = relay_protocol::flatten(&head.headers);
     slot.send(RelayedRequest { id, from, method, uri, headers, body });
 
     let RelayedResponse { status, headers, body } =

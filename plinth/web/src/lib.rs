@@ -23,10 +23,10 @@
 mod accounts;
 mod actions;
 pub mod api;
+mod app_state;
 mod assets;
 mod certificates;
 mod cluster_sync;
-mod cluster_users;
 mod cluster_view;
 mod command;
 mod configuration;
@@ -38,6 +38,7 @@ mod handle;
 mod history;
 mod history_route;
 mod history_sync;
+mod host_requests;
 mod http;
 mod jobs;
 mod overview;
@@ -48,6 +49,7 @@ mod plans;
 mod pollers;
 mod provisioning;
 mod relay;
+mod relay_protocol;
 mod report;
 mod routes;
 mod sessions;
@@ -76,10 +78,10 @@ pub use http::SERVER;
 #[cfg(feature = "fuzzing")]
 pub use overview::fuzz as fuzz_report;
 
+use app_state::AppState;
 use certificates::Certificates;
 use cluster_sync::ClusterSync;
 use peers::Peers;
-use routes::AppState;
 use status_cache::StatusCache;
 
 control::operations! {

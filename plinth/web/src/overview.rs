@@ -8,7 +8,7 @@ use gfs2_api::MountState;
 use crate::api::{ExplainTopic, HealthLevel, Machine, Mount, Overview, Problem, TopicKind};
 use crate::facts::{HostRole, IdentifiedGroup};
 use crate::now_ms;
-use crate::report::{HostReport, topic};
+use crate::report::HostReport;
 
 /// The maximum number of problems in an overview. One extra entry counts the rest.
 const PROBLEMS_MAX: usize = 100;
@@ -104,7 +104,7 @@ fn add_host_overview(overview: &mut Overview, snapshot: &HostSnapshot) {
         };
 
         let role = snapshot.role.name().into();
-        let explain = topic(TopicKind::Host, name, "");
+        let explain = ExplainTopic::new(TopicKind::Host, name, "");
 
         if is_node {
             let text = format!("{name} is not in the cluster");
@@ -335,7 +335,7 @@ fn add_host_problem(overview: &mut Overview, host: &str, line: &str) {
             level: HealthLevel::Warn,
             machines: vec![host.to_owned()],
             text: line.to_owned(),
-            explain: Some(topic(TopicKind::Host, host, "")),
+            explain: Some(ExplainTopic::new(TopicKind::Host, host, "")),
         }),
     }
 }

@@ -15,9 +15,11 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use crate::api::{Event, ExplainTopic};
-use crate::cluster_sync::NodeState;
+use crate::certificates::Authority;
 use crate::history::{FrameRequest, TimeSeries};
 use crate::report::HostReport;
+use crate::sessions::SessionTable;
+use crate::users::{User, UserTable};
 
 /// The prefix of every message. It carries the version, and distinguishes the message from the witness protocol.
 const MESSAGE_PREFIX: &[u8] = b"plinth web 1\n";
@@ -53,6 +55,22 @@ pub enum SyncRequest {
     /// Returns a [`crate::history::FrameBatch`].
     #[serde(rename = "frames_v1")]
     Frames(FrameRequest),
+}
+
+/// The state that nodes share. Both the request and the reply of an exchange contain one.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct NodeState {
+    pub version: u32,
+    /// See [`crate::status_cache::StatusCache::instance`].
+    pub instance: String,
+    /// Whether the sender has missed no change, as far as it knows.
+    pub is_current: bool,
+    pub users: UserTable,
+    pub sessions: SessionTable,
+    pub authority: Authority,
+    pub self_signed: Option<String>,
+    /// The sender's `config_version`, and the users in that version of cluster.conf.
+    pub configured_users: (u64, Vec<(String, Option<User>)>),
 }
 
 /// The reply to a [`PeerRequest`] or a [`SyncRequest`].

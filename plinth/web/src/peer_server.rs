@@ -1,29 +1,24 @@
-//! Serves requests for this host's status, from its own web UI or from another host that has a cluster key.
+//! Accepts the connections of other hosts that have a cluster key, and checks their key for each request.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Error, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use base::Root;
 use ha_local::served_keys::{is_configured, read as read_keys};
 use ha_witness::channel::ClusterKeys;
-use replicator_api::{ResourceStatus, op};
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_wire::ConnectionState;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster_sync::ClusterSync;
-use crate::peer_channel::{PeerChannel, PeerRefusal, PeerRequest, ReportReply, SyncRequest};
-use crate::report::HostReport;
-use crate::status_cache::{StatusCache, ViewerPresence};
-use crate::storage_view::is_verifying;
+use crate::host_requests::{Requester, handle_request};
+use crate::peer_channel::{PeerChannel, PeerRefusal, PeerRequest, SyncRequest};
+use crate::status_cache::StatusCache;
 use crate::throttle::ConnectionLimiter;
-use crate::timeline::EventKind;
-use crate::{PEERS_PORT, explain, history, http, lock, now_ms, run_blocking};
+use crate::{PEERS_PORT, http, run_blocking};
 
 const CONNECTIONS_MAX: usize = 128;
 const CONNECTIONS_PER_CLIENT_MAX: usize = 16;
@@ -31,18 +26,6 @@ const CONNECTIONS_PER_CLIENT_MAX: usize = 16;
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between rereads of the keys, and between attempts to listen.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The overlap between consecutive replies. Each reply includes the samples from this many milliseconds before the previous reply.
-/// The overlap is needed because a sample may have been taken while the previous reply was being built.
-const OVERLAP_MS: u64 = 1000;
-
-/// The requester's relationship to this host.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Requester<'a> {
-    /// This host itself, or a node of its cluster.
-    Member,
-    /// The named cluster, which this host serves. It learns only about its own sessions and their targets.
-    Client(&'a str),
-}
 
 /// The cluster keys, and the name of this host's own cluster.
 #[derive(Default)]
@@ -168,10 +151,6 @@ async fn serve_connection(
     }
 }
 
-fn value(content: impl Serialize) -> Result<Value> {
-    Ok(serde_json::to_value(content)?)
-}
-
 async fn handle_sync_request(
     cache: &Arc<StatusCache>,
     sync: &Arc<ClusterSync>,
@@ -181,100 +160,8 @@ async fn handle_sync_request(
     let sync = Arc::clone(sync);
 
     run_blocking(move || match request {
-        SyncRequest::Exchange(state) => value(sync.serve(*state)),
-        SyncRequest::Frames(request) => value(cache.history.export(request)?),
+        SyncRequest::Exchange(state) => Ok(serde_json::to_value(sync.serve(*state))?),
+        SyncRequest::Frames(request) => Ok(serde_json::to_value(cache.history.export(request)?)?),
     })
     .await
-}
-
-pub async fn handle_request(
-    cache: &Arc<StatusCache>,
-    requester: Requester<'_>,
-    request: PeerRequest,
-) -> Result<Value> {
-    cache.register_viewer(ViewerPresence::Remote);
-    cache.wait_for_fresh_status().await;
-
-    let worker_cache = Arc::clone(cache);
-    match request {
-        PeerRequest::Report { host_name, clock_ms, mark } => {
-            value(build_report(cache, requester, &host_name, clock_ms, mark))
-        }
-        PeerRequest::Explain(topic) if requester == Requester::Member => {
-            value(explain::run(cache, topic).await?)
-        }
-        PeerRequest::Explain(topic) => value(explain::referral(&topic)),
-        PeerRequest::Verify(resource) if requester == Requester::Member => {
-            value(run_blocking(move || start_verify(&worker_cache, &resource)).await?)
-        }
-        PeerRequest::Verified(resource) if requester == Requester::Member => {
-            value(run_blocking(move || verify_result(&worker_cache, &resource)).await?)
-        }
-        PeerRequest::Jobs if requester == Requester::Member => {
-            value(run_blocking(move || Ok(worker_cache.jobs.list()?)).await?)
-        }
-        _ => Err(anyhow!("the selected server is not a node of your cluster; use its own web UI")),
-    }
-}
-
-fn build_report(
-    cache: &StatusCache,
-    requester: Requester<'_>,
-    host_name: &str,
-    last_ms: Option<u64>,
-    mark: Option<u64>,
-) -> ReportReply {
-    let clock_ms = now_ms();
-    let from_ms = last_ms.filter(|last| *last <= clock_ms).unwrap_or(0).saturating_sub(OVERLAP_MS);
-    let (mark, mut events) = cache.timeline.since(mark);
-    let mut traces = lock(&cache.history.live).since(from_ms);
-    let mut report = HostReport::of(cache, host_name);
-
-    if let Requester::Client(cluster) = requester {
-        report = report.for_client(cluster);
-        let is_shown = |name: &str| report.targets.iter().any(|target| target.name == name);
-        traces.retain(|series| series.kind == history::TARGET && is_shown(&series.name));
-
-        for all in events.iter_mut() {
-            all.retain(|event| event.kind == EventKind::Daemon.name());
-        }
-    }
-
-    ReportReply { report, clock_ms, traces, mark, events }
-}
-
-fn resource(cache: &StatusCache, name: &str) -> Result<ResourceStatus> {
-    let all: Vec<ResourceStatus> = tool::query::<op::View>(&cache.options.root).map_err(Error::msg)?;
-    all.into_iter()
-        .find(|resource| resource.name == name)
-        .with_context(|| format!("resource {name} does not exist on this node"))
-}
-
-fn start_verify(cache: &StatusCache, name: &str) -> Result<()> {
-    for volume in resource(cache, name)?.volumes {
-        let action = DeviceAction::Verify { start_sector: 0, stop_sector: 0 };
-        let request = ReplicatorRequest::Device { minor: volume.minor, action };
-        let reply = tool::request::<op::Request>(&cache.options.root, &request, explain::COMMAND_TIMEOUT)?;
-
-        if reply.code != 0 {
-            bail!("{}", reply.stderr.trim());
-        }
-    }
-    Ok(())
-}
-
-fn verify_result(cache: &StatusCache, name: &str) -> Result<Option<u64>> {
-    let volumes = resource(cache, name)?.volumes;
-    if volumes.iter().any(is_verifying) {
-        return Ok(None);
-    }
-
-    match volumes.iter().find(|volume| volume.state.connection != ConnectionState::Connected) {
-        Some(interrupted) => Err(anyhow!(
-            "the verify was interrupted: {} is {}",
-            interrupted.device,
-            interrupted.state.connection
-        )),
-        None => Ok(volumes.iter().map(|volume| volume.out_of_sync_bytes).sum()),
-    }
 }

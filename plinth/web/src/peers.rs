@@ -16,11 +16,11 @@ use crate::api::{self, Event};
 use crate::facts::HostRole;
 use crate::guard::ApiError;
 use crate::history::LiveSamples;
+use crate::host_requests::{self, Requester};
 use crate::overview::HostSnapshot;
 use crate::peer_channel::{
     PeerChannel, PeerError, PeerRefusal, PeerReply, PeerRequest, ReportReply, SyncRequest,
 };
-use crate::peer_server::{self, Requester};
 use crate::report::HostReport;
 use crate::status_cache::{FRESH_POLL_INTERVAL, StatusCache, ViewerPresence};
 use crate::timeline::{self, EVENTS_MAX};
@@ -335,7 +335,7 @@ impl Peers {
     ) -> Result<T, ApiError> {
         self.register_viewer().await;
         let reply = if name == self.cache.name() {
-            peer_server::handle_request(&self.cache, Requester::Member, request)
+            host_requests::handle_request(&self.cache, Requester::Member, request)
                 .await
                 .map_err(PeerRefusal::from)
         } else {

@@ -1,95 +1,25 @@
 //! The daemon's end of the socket to the HTTP process. That process only parses requests; all authorization happens in the daemon.
 
-use std::io;
-use std::net::{IpAddr, TcpListener};
+use std::net::TcpListener;
 use std::sync::Arc;
 
 use anyhow::Result;
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::http::{HeaderMap, Request, StatusCode};
+use axum::http::{Request, StatusCode};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use service::sandbox::RESTART_DELAY;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, watch};
 
 use crate::http::SERVER;
+use crate::relay_protocol::{DaemonMessage, RelayedRequest, RelayedResponse, flatten, receive, split};
 use crate::status_cache::StatusCache;
 use crate::tls::TlsIdentity;
 
 const REQUEST_BYTES_MAX: u32 = 128 << 10;
 /// A request keeps running after its client has left, so this exceeds the limit on connections.
 const REQUESTS_MAX: usize = 1024;
-const QUEUED_MESSAGES_MAX: usize = 64;
-
-pub type Headers = Vec<(String, Vec<u8>)>;
-
-#[derive(Serialize, Deserialize)]
-pub struct RelayedRequest {
-    pub id: u64,
-    pub from: IpAddr,
-    pub method: String,
-    pub uri: String,
-    pub headers: Headers,
-    pub body: Vec<u8>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub struct RelayedResponse {
-    pub status: u16,
-    pub headers: Headers,
-    pub body: Vec<u8>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub enum DaemonMessage {
-    /// The certificate for new connections, or `None` for plain HTTP. No connection is accepted before the first of these messages.
-    Identity(Option<TlsIdentity>),
-    /// The response to the request with this ID.
-    Response(u64, RelayedResponse),
-}
-
-pub fn flatten(headers: &HeaderMap) -> Headers {
-    headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect()
-}
-
-async fn write_messages<T: Serialize>(
-    mut socket: OwnedWriteHalf,
-    mut queue: mpsc::Receiver<T>,
-) -> io::Result<()> {
-    while let Some(message) = queue.recv().await {
-        let bytes = postcard::to_stdvec(&message).map_err(io::Error::other)?;
-        socket.write_u32(bytes.len().try_into().map_err(io::Error::other)?).await?;
-        socket.write_all(&bytes).await?;
-    }
-    Ok(())
-}
-
-/// Returns the socket's input, and a queue for its output. After a failed write, the other end reads the end of the stream.
-pub fn split<T: Serialize + Send + 'static>(
-    socket: std::os::unix::net::UnixStream,
-) -> io::Result<(OwnedReadHalf, mpsc::Sender<T>)> {
-    socket.set_nonblocking(true)?;
-    let (input, output) = UnixStream::from_std(socket)?.into_split();
-    let (sender, queue) = mpsc::channel(QUEUED_MESSAGES_MAX);
-    tokio::spawn(write_messages(output, queue));
-
-    Ok((input, sender))
-}
-
-pub async fn receive<T: DeserializeOwned>(socket: &mut OwnedReadHalf, bytes_max: u32) -> io::Result<T> {
-    let len =
-        Some(socket.read_u32().await?).filter(|len| *len <= bytes_max).ok_or(io::ErrorKind::InvalidData)?;
-    let mut bytes = vec![0; len as usize];
-    socket.read_exact(&mut bytes).await?;
-
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
-}
 
 async fn respond(router: Router, request: RelayedRequest) -> Result<RelayedResponse> {
     let head = Request::builder().method(request.method.as_str()).uri(request.uri).extension(request.from);

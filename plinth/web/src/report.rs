@@ -45,10 +45,6 @@ pub struct ClusterReport {
     pub lock_waits: Vec<LockWait>,
 }
 
-pub fn topic(kind: TopicKind, host: &str, name: &str) -> ExplainTopic {
-    ExplainTopic { kind, host: host.to_owned(), name: name.to_owned() }
-}
-
 impl HostReport {
     /// Builds the report. `me` is the requester's name for this host.
     pub fn of(cache: &StatusCache, me: &str) -> HostReport {

@@ -1,7 +1,7 @@
 //! The request handlers of [`crate::api`], and their authorization.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::Body;
@@ -10,51 +10,17 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
-use tokio::sync::Semaphore;
 
-use crate::actions;
+use crate::accounts::{self, require_superuser};
 use crate::api::{self, Action, Confirm, ExplainTopic, PREFIX};
-use crate::cluster_sync::ClusterSync;
+use crate::app_state::AppState;
 use crate::guard::{self, ApiError, body, json};
 use crate::peer_channel::PeerRequest;
-use crate::peers::Peers;
-use crate::plans::PendingPlans;
 use crate::sessions::AuthenticatedUser;
-use crate::status_cache::StatusCache;
-use crate::throttle::LoginThrottle;
-use crate::{accounts, assets, history_route, is_encrypted, lock, overview, run_blocking, users};
-
-/// The maximum number of concurrent requests for stored history.
-const HISTORY_REQUESTS_MAX: usize = 16;
+use crate::{actions, assets, history_route, is_encrypted, lock, overview, run_blocking};
 
 type RouteResult = Result<Response, ApiError>;
 type AppStateExtractor = State<Arc<AppState>>;
-
-/// The state that all requests share.
-pub struct AppState {
-    pub cache: Arc<StatusCache>,
-    pub peers: Arc<Peers>,
-    pub sync: Arc<ClusterSync>,
-    plans: Mutex<PendingPlans>,
-    pub history_permits: Arc<Semaphore>,
-    pub logins: Mutex<LoginThrottle>,
-    /// Allows only one password to be hashed at a time, because hashing takes a whole CPU and 19 MiB of memory.
-    pub hashing: Arc<Semaphore>,
-}
-
-impl AppState {
-    pub fn new(cache: Arc<StatusCache>, peers: Arc<Peers>, sync: Arc<ClusterSync>) -> AppState {
-        AppState {
-            peers,
-            cache,
-            sync,
-            plans: Mutex::default(),
-            history_permits: Arc::new(Semaphore::new(HISTORY_REQUESTS_MAX)),
-            logins: Mutex::default(),
-            hashing: Arc::new(Semaphore::new(1)),
-        }
-    }
-}
 
 pub fn router(app: Arc<AppState>) -> Router {
     let api = Router::new()
@@ -80,11 +46,6 @@ pub fn router(app: Arc<AppState>) -> Router {
 
 fn require_admin(caller: &AuthenticatedUser) -> Result<(), ApiError> {
     if caller.user.view_only { Err(ApiError::Forbidden("this user has view-only access")) } else { Ok(()) }
-}
-
-pub fn require_superuser(caller: &AuthenticatedUser) -> Result<(), ApiError> {
-    let refusal = ApiError::Forbidden("this needs a user from `plinth web passwd USER --superuser`");
-    (caller.user.role() == users::Role::Superuser).then_some(()).ok_or(refusal)
 }
 
 async fn configuration(State(app): AppStateExtractor, caller: AuthenticatedUser) -> RouteResult {

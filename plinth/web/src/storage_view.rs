@@ -6,11 +6,10 @@ use replicator_api::{ResourceStatus, VolumeStatus};
 use replicator_wire::{ConnectionState, DiskState};
 
 use crate::api::{
-    Balancer, Disk, DiskPath, FileSystem, HealthLevel, Mount, Progress, Replica, ReplicaSide, Server, Target,
-    TopicKind,
+    Balancer, Disk, DiskPath, ExplainTopic, FileSystem, HealthLevel, Mount, Progress, Replica, ReplicaSide,
+    Server, Target, TopicKind,
 };
 use crate::facts::{IdentifiedGroup, NodeFacts};
-use crate::report::topic;
 
 pub fn is_verifying(volume: &VolumeStatus) -> bool {
     matches!(volume.state.connection, ConnectionState::VerifyS | ConnectionState::VerifyT)
@@ -44,7 +43,7 @@ fn replica_side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> R
             bytes_per_second: progress.bytes_per_second,
             seconds_left: progress.seconds_left(),
         }),
-        explain: topic(TopicKind::Replica, me, &resource.name),
+        explain: ExplainTopic::new(TopicKind::Replica, me, &resource.name),
     }
 }
 
@@ -67,7 +66,7 @@ pub fn groups(facts: &NodeFacts, me: &str) -> Vec<IdentifiedGroup> {
     let mut groups = facts.groups.clone();
     for IdentifiedGroup { group, .. } in &mut groups {
         group.machines = vec![me.to_owned()];
-        group.explain = topic(TopicKind::VolumeGroup, me, &group.name);
+        group.explain = ExplainTopic::new(TopicKind::VolumeGroup, me, &group.name);
 
         for active in facts.active.iter().filter(|active| active.group == group.name) {
             let Some(volume) = group.volumes.iter_mut().find(|volume| volume.name == active.name) else {
@@ -123,7 +122,7 @@ pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
                 why: reason,
                 glocks: mount.glocks as u64,
                 open_files: mount.open_files,
-                explain: topic(TopicKind::FileSystem, me, &mount.options.path),
+                explain: ExplainTopic::new(TopicKind::FileSystem, me, &mount.options.path),
             }],
         }
     };
@@ -134,7 +133,7 @@ pub fn targets(facts: &NodeFacts, me: &str) -> Vec<Target> {
     let to_target = |target: &Target| Target {
         machine: me.to_owned(),
         level: if target.units.iter().all(|unit| unit.online) { HealthLevel::Ok } else { HealthLevel::Bad },
-        explain: topic(TopicKind::Target, me, &target.name),
+        explain: ExplainTopic::new(TopicKind::Target, me, &target.name),
         ..target.clone()
     };
     facts.targets.iter().flatten().map(|served| to_target(&served.target)).collect()
@@ -162,7 +161,7 @@ pub fn disks(facts: &NodeFacts, me: &str) -> Vec<Disk> {
         },
         size_bytes: disk.size_bytes,
         paths: disk.paths.iter().map(path).collect(),
-        explain: topic(TopicKind::Device, me, &disk.device),
+        explain: ExplainTopic::new(TopicKind::Device, me, &disk.device),
     };
 
     facts.disks.iter().flatten().map(to_disk).collect()
@@ -190,7 +189,7 @@ pub fn balancers(facts: &NodeFacts, me: &str) -> Vec<Balancer> {
         },
         scheduler: report.service.scheduler.name().into(),
         servers: report.servers.iter().map(server).collect(),
-        explain: topic(TopicKind::Balancer, me, &report.service.key.to_string()),
+        explain: ExplainTopic::new(TopicKind::Balancer, me, &report.service.key.to_string()),
     };
 
     facts.balancers.iter().flatten().map(to_balancer).collect()

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::access::Access;
 use super::integers;
-use crate::routes::AppState;
+use crate::app_state::AppState;
 
 /// Why a call has failed.
 #[derive(Debug)]

@@ -29,8 +29,8 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use crate::api::HealthLevel;
+use crate::app_state::AppState;
 use crate::guard::{self, ApiError, json};
-use crate::routes::AppState;
 use crate::sessions::AuthenticatedUser;
 use crate::timeline::ActionSource;
 use crate::{accounts, run_blocking, user_tokens, users};

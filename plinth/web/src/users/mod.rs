@@ -1,5 +1,7 @@
 //! The web UI's users. The server reads their file for each request, and merges it with the files of the other nodes.
 
+pub(crate) mod cluster_wide;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -10,7 +12,8 @@ use base::Root;
 use serde::{Deserialize, Serialize};
 use service::lock::LockError;
 
-use crate::{cluster_users, now_ms};
+pub use crate::api::Role;
+use crate::now_ms;
 
 /// The path of the user file, relative to the root.
 pub const FILE: &str = "/etc/plinth/web-users";
@@ -62,30 +65,6 @@ pub(crate) struct User {
     pub view_only: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub superuser: bool,
-}
-
-/// What a user may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Role {
-    /// View everything.
-    ViewOnly,
-    /// Also run actions, and change volumes and hosts.
-    Admin,
-    /// Also change pools, users and cluster.conf, which can run any program as root.
-    Superuser,
-}
-
-impl Role {
-    pub(crate) const ALL: [Role; 3] = [Role::ViewOnly, Role::Admin, Role::Superuser];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Role::ViewOnly => "view-only",
-            Role::Admin => "admin",
-            Role::Superuser => "superuser",
-        }
-    }
 }
 
 impl User {
@@ -197,7 +176,7 @@ impl UserTable {
 
 /// The users who can log in on this host.
 pub(crate) fn read(root: &Root) -> Result<BTreeMap<String, User>> {
-    Ok(UserTable::read(root)?.effective(&cluster_users::read(root)?))
+    Ok(UserTable::read(root)?.effective(&cluster_wide::read(root)?))
 }
 
 fn edit_file<T>(root: &Root, edit: impl FnOnce(&mut UserTable) -> Result<T>) -> Result<T> {
@@ -245,7 +224,7 @@ fn change(
     edit: impl FnOnce(Option<&User>) -> Result<Option<User>, UserError>,
 ) -> Result<()> {
     edit_file(root, |table| {
-        let configured = cluster_users::read(root)?;
+        let configured = cluster_wide::read(root)?;
         let users = table.effective(&configured);
         let new = edit(users.get(name))?;
         if !users.contains_key(name) && users.len() >= USERS_MAX {
@@ -253,7 +232,7 @@ fn change(
         }
 
         if location == UserLocation::ClusterConf || configured.contains_key(name) {
-            return cluster_users::write(root, name, new.as_ref());
+            return cluster_wide::write(root, name, new.as_ref());
         }
 
         table.put(name, new, ha_local::is_configured(root), now_ms());

@@ -8,8 +8,8 @@ use base::Root;
 use ha_conf::draft::{Draft, Element};
 use ha_local::CONF_PATH;
 
+use super::{Role, User};
 use crate::configuration;
-use crate::users::{Role, User};
 
 const SECTION: &str = "webusers";
 const USER: &str = "webuser";
