@@ -126,7 +126,7 @@ pub static GROUPS: &[Group] = &[
                 "convert a LIO, tgt, DRBD, RHCS, heartbeat or Pacemaker configuration",
                 import::main,
             ),
-            subcommand_only("links", "create links for the compatible commands in a directory", links::main),
+            subcommand_only("links", "create links for the compatible commands in a directory", create_links),
         ],
     },
     Group {
@@ -435,6 +435,10 @@ static INTERNAL: &[Command] = &[
     subcommand_only(web::SERVER.command, "", |_| web::SERVER.main()),
     subcommand_only(metrics::SERVER.command, "", |_| metrics::SERVER.main()),
 ];
+
+fn create_links(arguments: &[OsString]) -> i32 {
+    links::main(arguments, public().filter(|command| command.has_link).map(|command| command.name))
+}
 
 /// Returns the commands that `plinth --help` lists.
 pub fn public() -> impl Iterator<Item = &'static Command> {

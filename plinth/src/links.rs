@@ -34,8 +34,8 @@ const PACEMAKER_TOOLS: &[&str] = &[
     "csync2",
 ];
 
-/// Runs the command and returns its exit code.
-pub fn main(arguments: &[OsString]) -> i32 {
+/// Runs the command and returns its exit code. `tools` are the names to link.
+pub fn main(arguments: &[OsString], tools: impl Iterator<Item = &'static str>) -> i32 {
     let [_, dir] = arguments else {
         eprintln!("{USAGE}");
         return 2;
@@ -51,7 +51,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         return 2;
     }
 
-    match create_links(Path::new(dir)) {
+    match create_links(Path::new(dir), tools) {
         Ok(created) => {
             for path in created {
                 println!("{}", path.display());
@@ -65,11 +65,10 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
 }
 
-fn create_links(dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn create_links(dir: &Path, tools: impl Iterator<Item = &'static str>) -> io::Result<Vec<PathBuf>> {
     let program = std::env::current_exe()?;
     std::fs::create_dir_all(dir)?;
 
-    let tools = crate::command_table::public().filter(|c| c.has_link).map(|c| c.name);
     let search_path = std::env::var_os("PATH").unwrap_or_default();
     let plinth_link = is_in_search_path(dir, &search_path).then_some("plinth");
     let mut created = Vec::new();

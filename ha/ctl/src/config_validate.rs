@@ -12,8 +12,10 @@ use serde_json::json;
 use tool::getopt::OptionSpec;
 use tool::{ExitError, ParsedArgs, Terminal};
 
-use crate::cluster::EXIT_DEGRADED;
 use crate::conf_file::{CONFIG_PATH, read};
+
+/// The exit code of `plinth cluster check` for a valid file with warnings.
+const EXIT_WARNINGS: i32 = 3;
 
 /// A valid configuration file, with its notes and warnings.
 pub struct ValidatedConfig {
@@ -57,7 +59,7 @@ pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result
     let code = match &validated {
         Err(_) => 1,
         Ok(e) if e.warnings.is_empty() => 0,
-        Ok(_) => EXIT_DEGRADED,
+        Ok(_) => EXIT_WARNINGS,
     };
 
     if as_json {

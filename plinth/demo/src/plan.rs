@@ -19,6 +19,8 @@ pub const WEB_UI_PORT: u16 = 8443;
 pub const USER: &str = "admin";
 /// The script that a host runs at boot, with or without systemd.
 pub const RC_LOCAL: &str = "/etc/rc.local";
+pub const INITIATOR: &str = "iqn.2026-01.com.example:demo";
+pub const POOL_TARGET: &str = "iqn.2026-01.com.example:tank";
 const TARGET: &str = "iqn.2026-01.com.example:san1";
 /// The nodes that hold the replicated disk.
 const REPLICA_NODES: [&str; 2] = ["web1", "web2"];
@@ -104,9 +106,40 @@ fn file(path: &str, text: &str) -> String {
     format!("cat > {path} <<'EOF'\n{text}\nEOF")
 }
 
+fn pool_steps(params: ClusterParams) -> Vec<Step> {
+    let step = |title, on: &[&str], text: String| Step {
+        title,
+        on: on.iter().map(|&name| name.into()).collect(),
+        action: StepAction::Commands(text),
+    };
+
+    let all = ["san1", "san2", "san3"];
+    let ssh =
+        "printf '#!/bin/sh\\nexec plinth demo ssh -- \"$@\"\\n' | install /dev/stdin /usr/local/bin/ssh";
+    vec![
+        step(
+            "Give the nodes a disk and a stand-in for ssh",
+            &all[..2],
+            format!("mkdir -p /srv\ntruncate -s 32G /srv/disk.img\n{ssh}"),
+        ),
+        step("Start the daemon with its web UI, now and at every boot", &all, daemon_script()),
+        step(
+            "Create a replicated pool, a host and a volume",
+            &all[..1],
+            format!(
+                "plinth pool create tank --disk /srv/disk.img --peer san2 --witness san3 --address @SITE@ \\\n    \
+                 --prefer san1 --iqn {POOL_TARGET} --token {}\n\
+                 plinth host create demo --no-chap --initiator {INITIATOR}\n\
+                 plinth volume create tank/demo --size 10G --host demo",
+                params.token_ms
+            ),
+        ),
+    ]
+}
+
 pub fn steps(params: ClusterParams) -> Vec<Step> {
     if params.is_pool {
-        return crate::pool::steps(params);
+        return pool_steps(params);
     }
 
     let nodes = params.names();
@@ -218,7 +251,7 @@ lvmconf --enable-cluster",
     )
 }
 
-pub fn daemon_script() -> String {
+fn daemon_script() -> String {
     let daemon = format!("plinthd --web 0.0.0.0:{WEB_UI_PORT} --metrics 127.0.0.1:{METRICS_PORT}");
     format!(
         "printf '%s\\n' '@PASSWORD@' | plinth web passwd {USER} --superuser --stdin

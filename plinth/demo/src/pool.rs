@@ -6,44 +6,12 @@ use std::time::Duration;
 use anyhow::Result;
 use control::ControlClient;
 
-use crate::plan::{self, ClusterParams, Step, StepAction};
+use crate::plan::{INITIATOR, POOL_TARGET};
 use crate::protocol::{Overview, RunOnHost};
-use crate::single_host::{INITIATOR, POOL_TARGET};
 
 /// Demo hosts run no sshd. They reach each other through this socket in their root directories, which the demo process serves.
 pub const SSH_SOCKET: &str = "/.ssh-relay";
 const SSH_TIMEOUT: Duration = Duration::from_secs(400);
-
-pub fn steps(params: ClusterParams) -> Vec<Step> {
-    let step = |title, on: &[&str], text: String| Step {
-        title,
-        on: on.iter().map(|&name| name.into()).collect(),
-        action: StepAction::Commands(text),
-    };
-
-    let all = ["san1", "san2", "san3"];
-    let ssh =
-        "printf '#!/bin/sh\\nexec plinth demo ssh -- \"$@\"\\n' | install /dev/stdin /usr/local/bin/ssh";
-    vec![
-        step(
-            "Give the nodes a disk and a stand-in for ssh",
-            &all[..2],
-            format!("mkdir -p /srv\ntruncate -s 32G /srv/disk.img\n{ssh}"),
-        ),
-        step("Start the daemon with its web UI, now and at every boot", &all, plan::daemon_script()),
-        step(
-            "Create a replicated pool, a host and a volume",
-            &all[..1],
-            format!(
-                "plinth pool create tank --disk /srv/disk.img --peer san2 --witness san3 --address @SITE@ \\\n    \
-                 --prefer san1 --iqn {POOL_TARGET} --token {}\n\
-                 plinth host create demo --no-chap --initiator {INITIATOR}\n\
-                 plinth volume create tank/demo --size 10G --host demo",
-                params.token_ms
-            ),
-        ),
-    ]
-}
 
 /// The commands that show a failover.
 pub fn tour(overview: &Overview, demo: &base::ShellCommand) -> String {

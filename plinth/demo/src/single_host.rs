@@ -12,11 +12,9 @@ use control::ControlClient;
 use quickstart::{DemoTarget, TargetOptions};
 use serde_json::Value;
 
-use crate::plan::{USER, WEB_UI_PORT};
+use crate::plan::{INITIATOR, POOL_TARGET, USER, WEB_UI_PORT};
 use crate::process::{self, COMMAND_TIMEOUT};
 
-pub const INITIATOR: &str = "iqn.2026-01.com.example:demo";
-pub const POOL_TARGET: &str = "iqn.2026-01.com.example:tank";
 const POOL_MIB: u64 = 4096;
 
 /// The entry point of `plinthd`.

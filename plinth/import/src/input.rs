@@ -1,26 +1,16 @@
-//! Finds the files to import at their usual paths, and identifies each file's kind from its content.
+//! Reads a file to import, and identifies its kind from its content.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use base::{Root, shell_command};
 use regex_lite::Regex;
 use serde::Serialize;
-use tool::Terminal;
 
-use crate::HostInfo;
-use crate::plan::ImportPlan;
-use crate::targets::TARGETS_CONF;
-
+/// The placeholder that a stock `tgt-admin --dump` prints for every password.
+pub const NO_PASSWORD: &str = "PLEASE_CORRECT_THE_PASSWORD";
 const BYTES_MAX: u64 = 16 << 20;
-const LIO: [&str; 2] = ["/etc/rtslib-fb-target/saveconfig.json", "/etc/target/saveconfig.json"];
-const COROSYNC: [&str; 1] = ["/etc/corosync/corosync.conf"];
-const CIB: [&str; 2] = ["/var/lib/pacemaker/cib/cib.xml", "/var/lib/heartbeat/crm/cib.xml"];
-const HEARTBEAT: [&str; 2] = ["/etc/ha.d/ha.cf", "/etc/heartbeat/ha.cf"];
-/// If this file exists, a Plinth target has run on the host.
-const INSTANCE_ID_FILE: &str = "/var/lib/plinth/instance-id";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -111,7 +101,7 @@ fn is_dump(text: &str) -> bool {
     ];
 
     let is_dumped = |line: &str| {
-        line.ends_with(crate::targets::NO_PASSWORD)
+        line.ends_with(NO_PASSWORD)
             || line.split_whitespace().next().is_none_or(|word| TGT_KEYWORDS.contains(&word))
     };
 
@@ -160,7 +150,7 @@ impl InputFile {
         Ok(InputFile { path: path.into(), name, kind, text })
     }
 
-    fn read(path: &Path) -> Result<InputFile> {
+    pub fn read(path: &Path) -> Result<InputFile> {
         let bytes = bytes(path).with_context(|| path.display().to_string())?;
         InputFile::of(&std::path::absolute(path).unwrap_or_else(|_| path.into()), &bytes)
     }
@@ -215,136 +205,4 @@ pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
 /// `ImportPlan::write` rejects that file.
 pub fn decoded(bytes: &[u8]) -> String {
     base::text::decode(bytes).text
-}
-
-/// Returns the input of the given kind, and reports an error if there are several.
-pub fn single_of_kind<'a>(
-    inputs: &'a [InputFile],
-    kind: InputKind,
-    plan: &mut ImportPlan,
-) -> Option<&'a InputFile> {
-    let mut matching = inputs.iter().filter(|input| input.kind == kind);
-    let first = matching.next()?;
-
-    if let Some(second) = matching.next() {
-        plan.error(format!(
-            "{} and {} are the same kind of input ({}); specify only one",
-            first.name,
-            second.name,
-            kind.description()
-        ));
-    }
-
-    Some(first)
-}
-
-pub fn read_inputs(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
-    let mut inputs: Vec<InputFile> = Vec::new();
-    for path in paths {
-        match InputFile::read(path) {
-            Ok(_) if inputs.iter().any(|other| other.is_at(path)) => {}
-            Ok(input) => inputs.push(input),
-            Err(error) => plan.error(format!("{error:#}")),
-        }
-    }
-
-    inputs
-}
-
-/// Reads the inputs found at the usual paths.
-pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
-    let root = &host_info.root;
-
-    // Treat an inaccessible file as present, so that reading it reports an error.
-    let first = |locations: &[&str]| {
-        locations.iter().map(|location| root.join(location)).find(|path| path.try_exists().unwrap_or(true))
-    };
-    let mut found: Vec<(PathBuf, InputKind)> = Vec::new();
-
-    found.extend(first(&LIO).map(|path| (path, InputKind::Lio)));
-    let running = running_tgtd(host_info);
-
-    match first(&[TARGETS_CONF]) {
-        Some(path) if running.is_none() && root.join(INSTANCE_ID_FILE).exists() => plan.note_changed(format!(
-            "{} is left unchanged because Plinth has already served this host's targets. If initiators know the targets from tgt, run \
-             `{}`", path.display(), shell_command!("plinth import {}", path.display()))),
-        path => found.extend(path.map(|path| (path, InputKind::TargetsConf))),
-    }
-
-    found.extend(replicator_local::main_file(root).map(|path| (path, InputKind::Drbd)));
-    let mut legacy_cluster_files: Vec<(PathBuf, InputKind)> = Vec::new();
-    let corosync = first(&COROSYNC).filter(|path| ha_admin::conf_file::has_settings(path));
-    legacy_cluster_files.extend(corosync.map(|path| (path, InputKind::Corosync)));
-
-    if let Some(path) = first(&HEARTBEAT) {
-        let siblings = [("haresources", InputKind::Haresources), ("authkeys", InputKind::Authkeys)];
-        legacy_cluster_files.push((path.clone(), InputKind::HaCf));
-        legacy_cluster_files.extend(
-            siblings
-                .map(|(name, kind)| (path.with_file_name(name), kind))
-                .into_iter()
-                .filter(|(path, _)| path.exists()),
-        );
-    }
-
-    legacy_cluster_files.extend(first(&CIB).map(|path| (path, InputKind::Cib)));
-    if let Some(path) = first(&[ha_admin::conf_file::CONFIG_PATH]) {
-        let heading = format!("{} exists, so these files are read only if you specify them", path.display());
-        plan.note_no_effect(
-            &heading,
-            legacy_cluster_files.drain(..).map(|(path, _)| path.display().to_string()),
-        );
-
-        found.push((path, InputKind::ClusterConf));
-    }
-
-    let mut inputs = Vec::new();
-    for (path, kind) in found.into_iter().chain(legacy_cluster_files) {
-        match bytes(&path) {
-            Ok(bytes) if bytes.trim_ascii().is_empty() => {}
-            // The path determines the kind, even if the file contains only comments.
-            Ok(bytes) => inputs.push(match InputFile::of(&path, &bytes) {
-                Ok(input) => InputFile { kind, ..input },
-                Err(_) => InputFile { name: path.display().to_string(), path, kind, text: decoded(&bytes) },
-            }),
-            Err(e) => plan.error(format!("{}: {e}", path.display())),
-        }
-    }
-
-    inputs.extend(running);
-    inputs
-}
-
-/// The state of a running stock tgtd, if one responds.
-fn running_tgtd(host_info: &HostInfo) -> Option<InputFile> {
-    let show = |extra_args: &[&str]| {
-        let words = ["tgtadm", "--lld", "iscsi", "--op", "show", "--mode"].iter().chain(extra_args);
-        let words: Vec<String> = words.map(|word| (*word).to_owned()).collect();
-        let (code, out, _) = Terminal::capture(&host_info.root, "", |t| {
-            t.variables.clone_from(&host_info.variables);
-            target_ctl::run_tgtadm(&words, t)
-        });
-
-        (code == 0).then_some(out)
-    };
-
-    // Only Plinth's target supports `--json`, which distinguishes it from a stock tgtd.
-    let targets =
-        show(&["target"]).filter(|output| !output.is_empty() && show(&["system", "--json"]).is_none())?;
-    let text = [show(&["system"])?, show(&["portal"])?, targets].concat();
-    Some(InputFile { path: PathBuf::new(), name: "the running tgtd".into(), kind: InputKind::TgtShow, text })
-}
-
-pub fn nothing_found_message(root: &Root) -> String {
-    let locations = [
-        &LIO[..],
-        &[TARGETS_CONF, "/etc/drbd.conf", ha_admin::conf_file::CONFIG_PATH],
-        &HEARTBEAT[..1],
-        &COROSYNC,
-        &CIB[..1],
-    ];
-
-    let locations: String =
-        locations.concat().iter().map(|location| format!("\n  {}", root.join(location).display())).collect();
-    format!("nothing to import; specify the files, or put them in one of these locations:{locations}")
 }

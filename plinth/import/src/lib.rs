@@ -11,6 +11,7 @@
 
 mod apply;
 mod cluster;
+mod discovery;
 mod drbd;
 mod input;
 mod plan;
@@ -93,11 +94,11 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError>
     let mut plan = ImportPlan::default();
 
     let inputs = match arguments.files.is_empty() {
-        true => input::find(&host_info, &mut plan),
-        false => input::read_inputs(&arguments.files, &mut plan),
+        true => discovery::find(&host_info, &mut plan),
+        false => discovery::read_inputs(&arguments.files, &mut plan),
     };
     if inputs.is_empty() && plan.notes.is_empty() {
-        return Err(input::nothing_found_message(&host_info.root).into());
+        return Err(discovery::nothing_found_message(&host_info.root).into());
     }
 
     build_plan(&inputs, &host_info, &mut plan);

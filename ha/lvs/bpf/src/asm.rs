@@ -17,28 +17,8 @@
 use std::io;
 use std::marker::PhantomData;
 
+pub use crate::bytecode::{Bytecode, Insn};
 use crate::sys::Map;
-
-/// One instruction.
-#[derive(Clone, Copy, Debug)]
-#[repr(C)]
-pub struct Insn {
-    code: u8,
-    registers: u8,
-    offset: i16,
-    immediate: i32,
-}
-
-/// A program for [`crate::sys::Program::load`].
-#[derive(Debug)]
-pub struct Bytecode {
-    /// The program's instructions.
-    pub insns: Vec<Insn>,
-    /// BTF that declares the program's functions.
-    pub(crate) types: Vec<u8>,
-    /// The first instruction and the BTF type ID of each function.
-    pub(crate) functions: Vec<[u32; 2]>,
-}
 
 /// A register. Calls take arguments in R1 to R5 and clobber them, return their result in R0, and preserve R6 to R9.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

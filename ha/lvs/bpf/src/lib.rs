@@ -36,6 +36,7 @@ mod accelerator;
 pub mod asm;
 mod attach_error;
 mod attachments;
+mod bytecode;
 mod connections;
 mod conversions;
 pub mod hooks;

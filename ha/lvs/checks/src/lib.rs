@@ -4,6 +4,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod blocking;
 mod checker;
 mod failure;
 mod notify;

@@ -13,8 +13,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
+use crate::blocking::run_blocking;
 use crate::failure::{ProbeFailure, ProbeResult, director_side_failure};
-use crate::probe::run_blocking;
 use crate::system_files::read_file_prefix;
 
 pub(crate) async fn client(settings: &Tls, server: IpAddr) -> ProbeResult<ClientConnection> {

@@ -3,6 +3,7 @@
 
 use lvs_model::desired::DesiredConfig;
 
+use crate::audit_context::AuditContext;
 use crate::{Error, InMemoryHost};
 
 const MANUAL: &str = include_str!("../../../../docs/reference/lvs-files.md");
@@ -14,13 +15,6 @@ const TRIAL_VALUES: &str = "|2|3|7|255|off|on|10.0.0.7|10.0.0.7 81|224.0.0.7|ff0
 
 /// Keywords whose only effect is that more files are rejected.
 const VALIDATION_ONLY_KEYWORDS: [&str; 2] = ["include_check", "unicast_fault_no_peer"];
-
-/// A valid file with one placeholder line, `@@`, and the keywords that may replace the placeholder.
-pub(crate) struct AuditContext {
-    pub path: &'static str,
-    pub text: String,
-    pub keywords: Vec<&'static str>,
-}
 
 fn parse(context: &AuditContext, statement: &str) -> Result<DesiredConfig, Error> {
     let mut host = InMemoryHost::default();

@@ -3,6 +3,8 @@
 //! An unknown keyword is an error. A keyword that has no effect in Plinth produces one notice. An unsupported keyword is an error if
 //! it would affect where traffic goes or the result of a check. That error names a workaround.
 
+#[cfg(test)]
+mod audit_context;
 mod diagnostics;
 mod glob;
 mod host_access;
@@ -14,7 +16,6 @@ mod perl_regex;
 mod services;
 mod source_text;
 mod value;
-mod value_error;
 
 use lvs_model::desired::{DesiredConfig, KeepalivedOptions};
 

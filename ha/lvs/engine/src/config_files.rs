@@ -165,7 +165,7 @@ fn entries(root: &Root) -> Result<Vec<PathBuf>, ConfigError> {
     });
 
     if paths.len() > FILES_MAX {
-        return Err(ConfigError::TooManyFiles(directory));
+        return Err(ConfigError::TooManyFiles { directory, max: FILES_MAX });
     }
 
     paths.shared_sort();

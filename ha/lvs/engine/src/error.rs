@@ -11,7 +11,6 @@ use lvs_model::vrrp::VrrpConfigError;
 use lvs_model::{CONNECTIONS_MAX, PlaneError, ServiceKey};
 
 use crate::api::DataPathKind;
-use crate::config_files::FILES_MAX;
 
 /// The minimum capacity of the connection table.
 pub const CONNECTIONS_MIN: u32 = 16;
@@ -26,8 +25,13 @@ pub enum ConfigError {
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
     /// The directory has too many files.
-    #[error("{} has more than {FILES_MAX} files; use one file that includes the others", .0.display())]
-    TooManyFiles(PathBuf),
+    #[error("{} has more than {max} files; use one file that includes the others", directory.display())]
+    TooManyFiles {
+        /// The directory.
+        directory: PathBuf,
+        /// The limit.
+        max: usize,
+    },
     /// The directory has no free name for another link.
     #[error("no free link name in {}", .0.display())]
     DirectoryFull(PathBuf),
@@ -111,8 +115,8 @@ pub enum StartKeepalivedError {
     Load(#[from] LoadError),
     #[error("plinthd cannot watch the keepalived process: {0}; both must run in the same PID namespace")]
     UnknownProcess(io::Error),
-    #[error("plinthd already serves {FILES_MAX} keepalived processes")]
-    TooManyProcesses,
+    #[error("plinthd already serves {max} keepalived processes")]
+    TooManyProcesses { max: usize },
     #[error("cannot record the keepalived process: {0}")]
     Store(#[from] state::StateError),
 }

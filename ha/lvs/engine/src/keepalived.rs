@@ -100,7 +100,7 @@ impl Engine {
 
         let mut list = lock(&self.keepalived).clone();
         if list.processes.len() >= FILES_MAX {
-            return Err(StartKeepalivedError::TooManyProcesses);
+            return Err(StartKeepalivedError::TooManyProcesses { max: FILES_MAX });
         }
 
         list.processes.push(process);

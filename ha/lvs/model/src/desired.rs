@@ -1,6 +1,7 @@
 //! The desired state that configuration files describe.
 
 use crate::check::Check;
+pub use crate::script::Script;
 use crate::{Server, Service, Timeouts, sync, vrrp};
 
 /// The contents of a file and its includes.
@@ -39,23 +40,6 @@ pub enum KeepalivedPart {
     Vrrp,
     /// `--check`: the virtual servers and their health checks.
     VirtualServers,
-}
-
-/// A program and its arguments, such as a notify script.
-#[derive(
-    Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
-)]
-pub struct Script {
-    /// The program and its arguments.
-    #[serde(rename = "words")]
-    pub args: Vec<String>,
-    /// The user to run as. Defaults to the daemon's user.
-    pub user: Option<String>,
-    /// The group to run as. Defaults to the user's group.
-    pub group: Option<String>,
-    /// Refuse to run the script as root if other users could change it.
-    #[serde(rename = "is_guarded")]
-    pub requires_secure_path: bool,
 }
 
 /// A service defined in a file.

@@ -12,10 +12,10 @@ pub mod check;
 mod connection;
 pub mod desired;
 mod plane;
+mod script;
 mod service;
 pub mod sync;
 pub mod vrrp;
-mod vrrp_error;
 
 pub use connection::{Connection, Direction, FlowState, TcpFlags, Timeouts, Tuple};
 pub use plane::{

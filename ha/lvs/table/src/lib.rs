@@ -11,7 +11,6 @@ mod locality;
 mod real_server;
 mod scheduler;
 mod siphash;
-mod sync_changes;
 mod table;
 mod tcp_state;
 mod wrr;
@@ -23,7 +22,7 @@ pub use hashing::{
 };
 pub use real_server::is_overloaded;
 pub use scheduler::overhead;
-pub use sync_changes::{CHANGES_MAX, local_entry_wins};
 pub use table::Table;
+pub use table::sync_changes::{CHANGES_MAX, local_entry_wins};
 pub use tcp_state::{is_active, next_state};
 pub use wrr::Wrr;

@@ -11,53 +11,7 @@ use base::shell_command;
 use lvs_model::{Family, Protocol, ServiceKey};
 
 use crate::nft::Nft;
-
-/// How long a checkpoint remembers a service.
-pub const CHECKPOINT_EXPIRY_S: u32 = 60;
-/// The nftables sets that select services. For each of these sets, every checkpoint has its own set with the same key type.
-pub const SELECTOR_SETS: [&str; 3] = ["services", "services_all_ports", "marks"];
-
-/// The points in the host's network stack that a connection's first packet passes, in order.
-#[derive(Clone, Copy)]
-pub enum Checkpoint {
-    /// The start of `prerouting`.
-    Arrived,
-    /// The end of `prerouting`.
-    Prerouted,
-    /// The start of `input`.
-    Routed,
-    /// The end of `input`.
-    Admitted,
-    /// The packet came back through `lo` instead of going to the daemon or a real server.
-    Returned,
-}
-
-impl Checkpoint {
-    pub const ALL: [Checkpoint; 5] =
-        [Self::Arrived, Self::Prerouted, Self::Routed, Self::Admitted, Self::Returned];
-
-    /// The name of the checkpoint's chain, which is also the prefix of its set names.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Arrived => "seen_arrived",
-            Self::Prerouted => "seen_prerouted",
-            Self::Routed => "seen_routed",
-            Self::Admitted => "seen_admitted",
-            Self::Returned => "seen_returned",
-        }
-    }
-
-    /// What stopped a packet that was last seen here.
-    fn obstacle(self) -> Option<BlockingStage> {
-        match self {
-            Self::Arrived => Some(BlockingStage::Prerouting),
-            Self::Prerouted => Some(BlockingStage::Routing),
-            Self::Routed => Some(BlockingStage::Input),
-            Self::Admitted => None,
-            Self::Returned => Some(BlockingStage::Output),
-        }
-    }
-}
+use crate::ruleset_names::{CHECKPOINT_EXPIRY_S, Checkpoint, SELECTOR_SETS};
 
 /// The part of the host that stops the new connections of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +24,19 @@ pub enum BlockingStage {
     Input,
     /// An `output` or `postrouting` chain changes the mark or priority that steers them.
     Output,
+}
+
+impl BlockingStage {
+    /// What stopped a packet that was last seen at `checkpoint`.
+    fn after(checkpoint: Checkpoint) -> Option<BlockingStage> {
+        match checkpoint {
+            Checkpoint::Arrived => Some(BlockingStage::Prerouting),
+            Checkpoint::Prerouted => Some(BlockingStage::Routing),
+            Checkpoint::Routed => Some(BlockingStage::Input),
+            Checkpoint::Admitted => None,
+            Checkpoint::Returned => Some(BlockingStage::Output),
+        }
+    }
 }
 
 /// A service whose new connections the host's firewall or routing has recently blocked.
@@ -106,7 +73,7 @@ pub fn obstacles(nft: &Nft, family: Family) -> io::Result<BTreeMap<ServiceKey, B
         for selector in SELECTOR_SETS {
             let keys = nft.set_keys(family, &format!("{}_{selector}", checkpoint.name()))?;
             for service in keys.iter().filter_map(|key| service_of(key, family)) {
-                match checkpoint.obstacle() {
+                match BlockingStage::after(checkpoint) {
                     Some(obstacle) => found.insert(service, obstacle),
                     None => found.remove(&service),
                 };

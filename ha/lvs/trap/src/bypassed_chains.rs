@@ -7,7 +7,7 @@ use base::bytes::ne32;
 use netlink::{Message, ReceivedAttributes, Socket};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
-use crate::rules::TABLE_NAME;
+use crate::ruleset_names::TABLE_NAME;
 use crate::sys;
 
 const NFT_MSG_GETCHAIN: u16 = 10 << 8 | 4;

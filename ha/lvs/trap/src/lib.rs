@@ -32,6 +32,7 @@ mod packet_thread;
 mod raw_output;
 mod reinject;
 mod rules;
+mod ruleset_names;
 mod stamp;
 mod sys;
 mod tap_device;

@@ -10,7 +10,7 @@ use netlink::{Attributes, Protocol, ReceivedAttributes, Socket, flag};
 use service::program::Program;
 
 use crate::bypassed_chains::{self, BaseChainKind};
-use crate::rules::TABLE_NAME;
+use crate::ruleset_names::TABLE_NAME;
 
 const NFT_SEARCH_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
 const NFT_MSG_GETTABLE: u16 = 10 << 8 | 1;

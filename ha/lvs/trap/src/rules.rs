@@ -7,13 +7,11 @@ use std::net::IpAddr;
 
 use lvs_model::{Family, Scheduling};
 
-use crate::blocked_services::{CHECKPOINT_EXPIRY_S, Checkpoint, SELECTOR_SETS};
 use crate::bridges::Bridges;
 use crate::capture::CaptureSet;
+use crate::ruleset_names::{CHECKPOINT_EXPIRY_S, Checkpoint, SELECTOR_SETS, TABLE_NAME};
 use crate::stamp::{CAPTURED, CONSUMED, COPY, KIND_MASK, LINK_MASK, MAY_FRAGMENT, REPLY, SENT};
 
-/// The table's name in each of the families ip, ip6 and netdev.
-pub const TABLE_NAME: &str = "plinth_lvs";
 /// After fragment reassembly, and before connection tracking.
 const PRIORITY_EARLY: i32 = -310;
 /// After the administrator's chains have marked and dropped packets.

@@ -16,7 +16,7 @@ use super::{
 use crate::arguments::value_of;
 use crate::attempt::CommandAttempt;
 use crate::cluster_settings::property_name;
-use crate::error::{Error, NOT_RUNNING, refuse};
+use crate::error::{Error, NOT_RUNNING};
 use crate::session::{CommonOptions, MessagePrefixes, Session};
 
 const USAGE: &str = "Usage: crm_attribute -n NAME [-N NODE] [-l LIFETIME] [-v VALUE | -D | -G] [OPTION...]

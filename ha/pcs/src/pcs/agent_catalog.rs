@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::command_line::PcsCommandLine;
 use super::create::{agent_name, not_installed};
-use super::resource_config::{options, show_pairs};
+use super::nvsets::show_pairs;
+use super::resource_config::options;
 use crate::agents::recommended_ops;
 use crate::attempt::CommandReport;
 use crate::error::{Error, Result, refuse};

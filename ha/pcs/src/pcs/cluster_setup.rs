@@ -2,7 +2,7 @@
 
 use serde_json::{Map, json};
 
-use super::command_line::PcsCommandLine;
+use super::command_line::{LEGACY_OPTIONS, PcsCommandLine};
 use crate::arguments::{NameValuePairs, pairs, sections};
 use crate::attempt::CommandReport;
 use crate::error::{Error, Result, refuse, refuse_all};
@@ -29,20 +29,6 @@ const SECTION_OPTIONS: [(&str, &str); 6] = [
          token_retransmits_before_loss_const window_size",
     ),
     ("quorum", "auto_tie_breaker last_man_standing last_man_standing_window wait_for_all"),
-];
-/// The options of pcs 0.9, each with the section that has the same setting in later versions.
-pub const LEGACY_OPTIONS: [(&str, &str); 11] = [
-    ("--token", "totem"),
-    ("--token_coefficient", "totem"),
-    ("--join", "totem"),
-    ("--consensus", "totem"),
-    ("--miss_count_const", "totem"),
-    ("--fail_recv_const", "totem"),
-    ("--wait_for_all", "quorum"),
-    ("--auto_tie_breaker", "quorum"),
-    ("--last_man_standing", "quorum"),
-    ("--last_man_standing_window", "quorum"),
-    ("--transport", "link"),
 ];
 
 /// Parses `NODE [addr=ADDRESS]...`, or `NODE[,ADDRESS]` from pcs 0.9.

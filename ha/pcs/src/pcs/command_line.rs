@@ -4,10 +4,28 @@ use std::time::Duration;
 
 use ha_conf::rm::Score;
 
-use super::cluster_setup::LEGACY_OPTIONS;
+use crate::attempt::CommandAttempt;
 use crate::error::{Result, refuse};
 use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
 use crate::session::CommonOptions;
+
+/// A command that reads or changes the configuration.
+pub type ConfigHandlerFn = fn(&mut CommandAttempt, &PcsCommandLine, &[String]) -> Result;
+
+/// The options of pcs 0.9, each with the section that has the same setting in later versions.
+pub const LEGACY_OPTIONS: [(&str, &str); 11] = [
+    ("--token", "totem"),
+    ("--token_coefficient", "totem"),
+    ("--join", "totem"),
+    ("--consensus", "totem"),
+    ("--miss_count_const", "totem"),
+    ("--fail_recv_const", "totem"),
+    ("--wait_for_all", "quorum"),
+    ("--auto_tie_breaker", "quorum"),
+    ("--last_man_standing", "quorum"),
+    ("--last_man_standing_window", "quorum"),
+    ("--transport", "link"),
+];
 
 const OPTIONS_WITH_VALUE: &[&str] =
     &["-f", "-u", "-p", "--group", "--before", "--after", "--node", "--name", "--output-format"];

@@ -1,15 +1,13 @@
 //! The commands of `pcs`.
 
-use super::command_line::PcsCommandLine;
+use super::command_line::{ConfigHandlerFn, PcsCommandLine};
 use super::{
     agent_catalog, cluster, cluster_setup, constraint_listing, constraints, create, groups, ops, quorum,
     resource_config, resources, settings, status, stonith,
 };
-use crate::attempt::CommandAttempt;
 use crate::error::Result;
 use crate::session::Session;
 
-pub type ConfigHandlerFn = fn(&mut CommandAttempt, &PcsCommandLine, &[String]) -> Result;
 type ClusterHandlerFn = fn(&mut Session, &PcsCommandLine, &[String]) -> Result;
 
 #[derive(Clone, Copy)]

@@ -9,6 +9,7 @@ mod constraint_listing;
 mod constraints;
 mod create;
 mod groups;
+mod nvsets;
 mod ops;
 mod quorum;
 mod resource_config;

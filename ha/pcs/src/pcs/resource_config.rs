@@ -5,7 +5,8 @@ use base::text::escape_unprintable;
 use ha_conf::draft::{Element, is_clone, is_resource, nested_resources};
 use serde_json::{Value, json};
 
-use super::command_line::PcsCommandLine;
+use super::command_line::{ConfigHandlerFn, PcsCommandLine};
+use super::nvsets::{set, show_pairs};
 use super::{constraint_listing, ops, settings, stonith};
 use crate::arguments::{NameValuePairs, assign_parameters, attributes, meta, parameters, role};
 use crate::attempt::{CommandAttempt, CommandReport};
@@ -34,16 +35,6 @@ pub fn options(op: &Element) -> NameValuePairs {
     all.shared_sort_by_key(|(name, _)| order.iter().position(|known| known == name).unwrap_or(order.len()));
     all.insert(0, ("interval".into(), ops::interval(op).into()));
     all
-}
-
-pub fn show_pairs(report: &mut CommandReport, indent: &str, heading: &str, pairs: &NameValuePairs) {
-    if !pairs.is_empty() {
-        report.add_line(format!("{indent}{heading}"));
-    }
-    for (name, value) in pairs {
-        let quote = if value.contains([' ', '=']) { "\"" } else { "" };
-        report.add_line(format!("{indent}  {name}={quote}{}{quote}", escape_unprintable(value)));
-    }
 }
 
 fn show(report: &mut CommandReport, indent: &str, resource: &Element) {
@@ -91,21 +82,6 @@ fn show(report: &mut CommandReport, indent: &str, resource: &Element) {
 fn implied_promotable(resource: &Element) -> Option<(String, String)> {
     (resource.tag() == "master" && resource.get("promotable").is_none())
         .then(|| ("promotable".into(), "true".into()))
-}
-
-pub fn set(id: &str, kind: &str, pairs: &NameValuePairs) -> Value {
-    nvsets_json(&format!("{id}-{kind}_attributes"), pairs)
-}
-
-/// Formats names and values as pcs does in JSON.
-pub fn nvsets_json(id: &str, pairs: &NameValuePairs) -> Value {
-    let pair = |(name, value): &(String, String)| json!({ "id": format!("{id}-{name}"), "name": name, "value": value });
-    let all: Vec<Value> = pairs.iter().map(pair).collect();
-    if all.is_empty() {
-        json!([])
-    } else {
-        json!([{ "id": id, "options": {}, "rule": null, "nvpairs": all }])
-    }
 }
 
 fn object(resource: &Element) -> Value {
@@ -228,7 +204,7 @@ pub fn all(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) ->
 
     attempt.report.add_result("nodes", json!(nodes));
     let full = PcsCommandLine { options: vec![("--full".into(), None)], ..PcsCommandLine::default() };
-    let parts: [(&str, super::commands::ConfigHandlerFn); 8] = [
+    let parts: [(&str, ConfigHandlerFn); 8] = [
         ("\nResources:\n", resources),
         ("\nStonith Devices:\n", devices),
         ("Fencing Levels:\n", stonith::levels),

@@ -5,7 +5,7 @@ use ha_conf::rm::{is_default, is_property};
 use serde_json::{Map, Value, json};
 
 use super::command_line::PcsCommandLine;
-use super::resource_config::{self, show_pairs};
+use super::nvsets::{self, show_pairs};
 use crate::arguments::{NameValuePairs, pairs, value_of};
 use crate::attempt::CommandAttempt;
 use crate::cluster_settings::property_name;
@@ -39,7 +39,7 @@ pub fn properties(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[S
     }
 
     attempt.report.add_result("properties", object(&all));
-    attempt.report.add_result("nvsets", resource_config::nvsets_json("cib-bootstrap-options", &all));
+    attempt.report.add_result("nvsets", nvsets::nvsets_json("cib-bootstrap-options", &all));
     Ok(())
 }
 
@@ -93,7 +93,7 @@ fn show_defaults(attempt: &mut CommandAttempt, name: &str, mut all: NameValuePai
 
     show_pairs(&mut attempt.report, "", &format!("Meta Attrs: {name}-meta_attributes"), &all);
     attempt.report.add_result(name, object(&all));
-    attempt.report.add_result("meta_attributes", resource_config::set(name, "meta", &all));
+    attempt.report.add_result("meta_attributes", nvsets::set(name, "meta", &all));
     attempt.report.add_result("instance_attributes", json!([]));
 }
 

@@ -9,7 +9,7 @@ use ha_conf::rm::{Expression, Score};
 use roxmltree::{Document, Node as Xml};
 
 use super::builder::{ClusterConfBuilder, ITEMS_MAX};
-use super::cib::{
+use super::cib_query::{
     children_named, conditional_node_attributes, id, is_on, node_attributes, resolve_id_ref, section, tag,
     value,
 };

@@ -3,6 +3,7 @@
 mod agents;
 mod builder;
 mod cib;
+mod cib_query;
 mod constraints;
 mod corosync;
 mod haresources;
@@ -19,7 +20,8 @@ use ha_conf::draft::{Draft, nested_resources};
 
 use self::builder::{ClusterBasics, ClusterConfBuilder};
 use crate::HostInfo;
-use crate::input::{self, InputFile, InputKind, single_of_kind};
+use crate::discovery::single_of_kind;
+use crate::input::{self, InputFile, InputKind};
 use crate::plan::ImportPlan;
 
 /// The rgmanager resource types that need none of rgmanager's agent scripts.

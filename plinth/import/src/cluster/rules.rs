@@ -5,7 +5,7 @@ use ha_conf::draft::Element;
 use ha_conf::rm::is_attribute_name;
 use roxmltree::Node as Xml;
 
-use super::cib::tag;
+use super::cib_query::tag;
 
 /// The maximum nesting depth of rules.
 pub const RULE_DEPTH_MAX: usize = 8;

@@ -4,18 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use serde::Deserialize;
-use serde_json::Value;
 use target_control::config::ALLOW_IN_USE;
 use target_control::{check_target_name, check_target_parameter};
 
 use super::conf::{LunSection, TargetSection, TargetsConfModel, set};
+use super::saveconfig::{FabricTarget, Lun, Map, SaveConfig, StorageObject, flag, text};
 use super::{ceph, lio_access, report_problems};
 use crate::HostInfo;
 use crate::input::InputFile;
 use crate::plan::ImportPlan;
-
-type Map = BTreeMap<String, Value>;
 
 /// The product ID of all tcmu-runner LUNs.
 const TCMU: &str = "TCMU device";
@@ -48,104 +45,6 @@ const HANDLED_ATTRIBUTES: [&str; 11] = [
     "demo_mode_write_protect",
     "AuthMethod",
 ];
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct SaveConfig {
-    fabric_modules: Vec<Map>,
-    storage_objects: Vec<StorageObject>,
-    targets: Vec<FabricTarget>,
-    #[serde(flatten)]
-    other_fields: Map,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct StorageObject {
-    name: String,
-    plugin: String,
-    dev: String,
-    /// For a `user` object: its handler, and what the handler opens.
-    config: String,
-    wwn: String,
-    size: Option<u64>,
-    write_back: Value,
-    readonly: Value,
-    attributes: Map,
-    alua_tpgs: Vec<Map>,
-    #[serde(flatten)]
-    other_fields: Map,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct FabricTarget {
-    wwn: String,
-    fabric: String,
-    tpgs: Vec<PortalGroup>,
-    #[serde(flatten)]
-    other_fields: Map,
-}
-
-/// A target portal group.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct PortalGroup {
-    pub tag: Option<u16>,
-    pub enable: Value,
-    pub attributes: Map,
-    pub parameters: Map,
-    pub luns: Vec<Lun>,
-    pub node_acls: Vec<Acl>,
-    pub portals: Vec<Map>,
-    /// All other fields, including the CHAP accounts.
-    #[serde(flatten)]
-    pub other_fields: Map,
-}
-
-#[derive(Deserialize)]
-pub(super) struct Lun {
-    pub index: u64,
-    pub storage_object: String,
-    #[serde(default)]
-    pub alua_tg_pt_gp_name: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Acl {
-    pub node_wwn: String,
-    pub attributes: Map,
-    pub mapped_luns: Vec<MappedLun>,
-    #[serde(flatten)]
-    pub other_fields: Map,
-}
-
-#[derive(Deserialize)]
-pub(super) struct MappedLun {
-    pub index: u64,
-    pub tpg_lun: u64,
-    #[serde(default)]
-    pub write_protect: Value,
-}
-
-/// Returns a value as text, because rtslib has written numbers both as strings and as numbers.
-pub(super) fn text(map: &Map, name: &str) -> Option<String> {
-    match map.get(name)? {
-        Value::Null => None,
-        Value::String(text) => Some(text.clone()).filter(|text| !text.is_empty()),
-        other => Some(other.to_string()),
-    }
-}
-
-pub(super) fn flag(value: Option<&Value>) -> Option<bool> {
-    match value? {
-        Value::Bool(on) => Some(*on),
-        Value::Number(number) => number.as_u64().map(|number| number != 0),
-        Value::String(text) => base::parse_bool(text),
-        _ => None,
-    }
-}
 
 pub(super) fn convert(
     input: &InputFile,

@@ -9,7 +9,7 @@ use target_control::initiator_access::{self, NO_INITIATORS, OTHER_INITIATORS};
 use target_control::{check_target_parameter, service_targets::covers};
 
 use super::conf::{ChapUsers, TargetSection, TargetsConfModel, set};
-use super::lio::{Acl, PortalGroup, flag, text};
+use super::saveconfig::{Acl, PortalGroup, flag, text};
 use crate::plan::ImportPlan;
 
 type Map = BTreeMap<String, Value>;

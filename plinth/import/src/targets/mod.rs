@@ -5,6 +5,7 @@ mod ceph;
 mod conf;
 mod lio;
 mod lio_access;
+mod saveconfig;
 mod tgt;
 
 use std::collections::BTreeMap;
@@ -18,12 +19,10 @@ use target_ctl::texts::SystemFiles;
 
 use self::conf::TargetsConfModel;
 use crate::HostInfo;
+use crate::discovery::{TARGETS_CONF, single_of_kind};
 use crate::input::{self, InputFile, InputKind};
 use crate::plan::ImportPlan;
 
-pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
-/// The placeholder that a stock `tgt-admin --dump` prints for every password.
-pub const NO_PASSWORD: &str = "PLEASE_CORRECT_THE_PASSWORD";
 /// The file for LIO's targets, in the same directory as targets.conf.
 const LIO_FILE: &str = "imported-lio.conf";
 
@@ -87,7 +86,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
     files.files.insert(lio_path.clone(), String::new());
     let tgt_conf = tgt::convert(inputs, &main, &mut files, host_info, plan)?;
     files.files.remove(&lio_path);
-    let lio_conf = input::single_of_kind(inputs, InputKind::Lio, plan)
+    let lio_conf = single_of_kind(inputs, InputKind::Lio, plan)
         .map(|input| lio::convert(input, host_info, plan))
         .transpose()?;
     let lio_conf = lio_conf.filter(|conf| !conf.targets.is_empty());

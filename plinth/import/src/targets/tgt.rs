@@ -12,9 +12,10 @@ use target_control::{SavedLun, SavedTarget, initiator_access};
 use target_ctl::texts::parse_target_show;
 
 use super::conf::{ChapUsers, LunSection, TargetSection, TargetsConfModel, logins, set};
-use super::{NO_PASSWORD, Overlay, ceph, report_problems};
+use super::{Overlay, ceph, report_problems};
 use crate::HostInfo;
-use crate::input::{InputFile, InputKind, single_of_kind};
+use crate::discovery::single_of_kind;
+use crate::input::{InputFile, InputKind, NO_PASSWORD};
 use crate::plan::ImportPlan;
 
 /// The number of characters of an ID or serial number that tgt keeps.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lvs_model::WEIGHT_MAX;
 use lvs_model::desired::Script;
 
-use super::run_blocking;
+use crate::blocking::run_blocking;
 use crate::failure::{ProbeFailure, ProbeResult, director_side_failure, fail};
 use crate::system_files::read_file_prefix;
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 use lvs_model::check::{Check, Dialogue, Probe};
 use regex_lite::Regex;
 
+use crate::blocking::run_blocking;
 use crate::failure::{ProbeFailure, ProbeResult, fail, quote};
 use crate::schedule::CheckOutcome;
 use crate::socket;
@@ -113,17 +114,6 @@ fn secrets(probe: &Probe) -> Vec<&str> {
 async fn with_timeout<T>(limit: Duration, work: impl Future<Output = ProbeResult<T>>) -> ProbeResult<T> {
     let timed_out = |_| fail(format!("no reply within {} s", limit.as_secs_f32()));
     tokio::time::timeout(limit, work).await.unwrap_or_else(timed_out)
-}
-
-/// Runs blocking or CPU-intensive work on another thread.
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> ProbeResult<T> + Send + 'static,
-) -> ProbeResult<T> {
-    // tokio panics if the system cannot create a thread.
-    let spawned =
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| tokio::task::spawn_blocking(work)));
-    let task = spawned.map_err(|_| ProbeFailure::DirectorSide("cannot start a thread".into()))?;
-    task.await.map_err(|error| ProbeFailure::DirectorSide(error.to_string()))?
 }
 
 fn compile(pattern: &str) -> ProbeResult<Regex> {

@@ -7,7 +7,8 @@ use lvs_model::check::{Login, SqlQuery, Tls};
 use md5::{Digest, Md5};
 use sha2::Sha256;
 
-use super::{ReplyReader, random, run_blocking, xor};
+use super::{ReplyReader, random, xor};
+use crate::blocking::run_blocking;
 use crate::failure::{ProbeFailure, ProbeResult, fail, fail_with_reply};
 use crate::stream::ProbeStream;
 

@@ -7,8 +7,8 @@ use lvs_model::vrrp::{Address, KEEPALIVED_PROTOCOL, Route};
 use super::keywords::KeywordArgs;
 use crate::diagnostics::{Result, hint, quoted};
 use crate::source_text;
+use crate::value::ValueError;
 use crate::value::{self, ValueResult};
-use crate::value_error::ValueError;
 
 const SCOPES: [(&str, u8); 5] = [("global", 0), ("universe", 0), ("site", 200), ("link", 253), ("host", 254)];
 const ADDRESS_KEYWORDS: [&str; 15] = [

@@ -2,7 +2,7 @@
 
 use super::keywords::KeywordTable;
 use super::{TOP_LEVEL, checker, global, instance, tracked, virtual_server};
-use crate::keyword_audit::AuditContext;
+use crate::audit_context::AuditContext;
 
 /// Definitions that the blocks can refer to.
 const DEFINITIONS: &str = "vrrp_script other {;script /bin/false;};vrrp_track_file other {;file /other;};\

@@ -12,8 +12,8 @@ use super::keywords::{KeywordArgs, KeywordTable, Keywords};
 use super::tracked::{self, TrackerDefinitions, TrackerReference};
 use crate::diagnostics::{Result, SourceLocation, quoted};
 use crate::perl_regex;
+use crate::value::ValueError;
 use crate::value::{self, COUNT_MAX, DEFAULT_INITIATOR_NAME, ValueResult};
-use crate::value_error::ValueError;
 
 /// How often a tracked file is read.
 const FILE_INTERVAL_MS: u32 = 500;

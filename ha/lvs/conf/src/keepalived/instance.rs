@@ -15,7 +15,7 @@ use super::rules::rules;
 use super::tracked::{self, TrackerDefinitions, TrackerReference};
 use crate::diagnostics::{Notices, Result, SourceLocation};
 use crate::value;
-use crate::value_error::ValueError;
+use crate::value::ValueError;
 
 pub(super) const BFD_HINT: &str =
     "run a BFD daemon (such as FRR's bfdd) for the session, and query it from a script";

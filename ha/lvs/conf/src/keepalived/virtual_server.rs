@@ -17,8 +17,8 @@ use super::keywords::{KeywordArgs, KeywordTable, Keywords};
 use super::tracked::TrackerDefinitions;
 use crate::diagnostics::{Notices, Result, SourceLocation, hint};
 use crate::services::{self, DEFAULT_PERSISTENCE_S, ServiceCollector};
+use crate::value::ValueError;
 use crate::value::{self, SECONDS_MAX};
-use crate::value_error::ValueError;
 
 /// Maximum number of checks per real server.
 const CHECKS_MAX: usize = 64;

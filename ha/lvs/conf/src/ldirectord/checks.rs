@@ -11,8 +11,8 @@ use super::settings::{CheckType, DeferredValue, LdirectordSettings};
 use crate::diagnostics::{Notices, Result, SourceLocation};
 use crate::host_access::ScriptProblem;
 use crate::perl_regex;
+use crate::value::ValueError;
 use crate::value::{self, DEFAULT_INITIATOR_NAME};
-use crate::value_error::ValueError;
 
 /// The values of `service=`, each with the port that selects it if the section does not name a service.
 const SERVICES: [(&str, u16); 22] = [

@@ -18,7 +18,7 @@ use self::settings::{CheckType, DeferredValue, KEYWORDS, KeywordScope, Ldirector
 use crate::diagnostics::{Notices, Result, SourceLocation, hint, quoted};
 use crate::host_access::HostAccess;
 use crate::services::{self, ServiceCollector};
-use crate::value_error::ValueError;
+use crate::value::ValueError;
 use crate::{source_text, value};
 
 /// Keywords that may be repeated, and whose values accumulate.
@@ -359,7 +359,7 @@ impl VirtualSection {
 
 /// Valid files with each kind of section, for the keyword audit.
 #[cfg(test)]
-pub(crate) fn contexts() -> Vec<crate::keyword_audit::AuditContext> {
+pub(crate) fn contexts() -> Vec<crate::audit_context::AuditContext> {
     let section =
         |extra: &str| format!("virtual=10.0.0.80:80;\treal=10.0.0.1:80 masq;\tpersistent=9;\t{extra};");
     let kinds = [
@@ -377,6 +377,6 @@ pub(crate) fn contexts() -> Vec<crate::keyword_audit::AuditContext> {
     let keywords = || KEYWORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
 
     texts
-        .map(|text| crate::keyword_audit::AuditContext { path: "/a.cf", text, keywords: keywords() })
+        .map(|text| crate::audit_context::AuditContext { path: "/a.cf", text, keywords: keywords() })
         .collect()
 }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use lvs_model::{Family, ForwardMethod, SERVERS_MAX, Server, Tunnel, WEIGHT_MAX};
 
 use super::resolver::{CachingResolver, split};
+use crate::value::ValueError;
 use crate::value::{self, ValueResult};
-use crate::value_error::ValueError;
 
 const FORWARDING_METHODS: [(&str, ForwardMethod); 5] = [
     ("gate", ForwardMethod::Route),

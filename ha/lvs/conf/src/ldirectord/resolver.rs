@@ -7,8 +7,8 @@ use lvs_model::Family;
 
 use crate::host_access::HostAccess;
 use crate::source_text;
+use crate::value::ValueError;
 use crate::value::{self, ValueResult};
-use crate::value_error::ValueError;
 
 /// A caching resolver. Each name is looked up only once, because a name server may be slow.
 pub(super) struct CachingResolver<'a> {

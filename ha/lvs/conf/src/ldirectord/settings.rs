@@ -7,8 +7,8 @@ use lvs_model::{LOCAL_ADDRESSES_MAX, Protocol, Scheduler, SchedulerFlags};
 use self::KeywordScope::{Both, Global, Section};
 use self::SettingAction::{Reject, Set, Skip};
 use crate::diagnostics::SourceLocation;
+use crate::value::ValueError;
 use crate::value::{self, COUNT_MAX, SECONDS_MAX, ValueResult};
-use crate::value_error::ValueError;
 
 /// A value that is interpreted once the rest of its section is known.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use base::Root;
 use control::{CallError, Failure};
 use lvs_engine::api::{KeepalivedStart, KeepalivedStartReply, NamespaceId, op};

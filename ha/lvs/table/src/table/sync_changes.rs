@@ -2,8 +2,8 @@
 
 use lvs_model::{Connection, ConnectionChanges, FlowState, Server, Timeouts};
 
+use super::Table;
 use crate::entries::{Entry, EntryHandle};
-use crate::table::Table;
 
 /// Maximum number of changes waiting to be fetched.
 pub const CHANGES_MAX: usize = 65_536;

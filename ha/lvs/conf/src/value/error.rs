@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::SECONDS_MAX;
 use crate::diagnostics::quoted;
 use crate::host_access::FileError;
-use crate::value::SECONDS_MAX;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {

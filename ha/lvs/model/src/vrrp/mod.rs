@@ -1,13 +1,15 @@
 //! The configuration of virtual routers, with keepalived's defaults, and their status.
 
+mod error;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::desired::Script;
-use crate::vrrp_error::BlockProblem;
-pub use crate::vrrp_error::{InvalidVrrpBlock, VrrpConfigError};
+use crate::script::Script;
+use error::BlockProblem;
+pub use error::{InvalidVrrpBlock, VrrpConfigError};
 
 /// Maximum number of instances per host.
 pub const INSTANCES_MAX: usize = 1024;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::vrrp::{ADDRESSES_MAX, INSTANCES_MAX, PEERS_MAX, TRACKERS_MAX, Tracked};
+use super::{ADDRESSES_MAX, INSTANCES_MAX, PEERS_MAX, TRACKERS_MAX, Tracked};
 
 /// Why a VRRP configuration is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

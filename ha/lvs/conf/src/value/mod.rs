@@ -1,5 +1,7 @@
 //! Parses the values common to both file formats. An error describes what was expected.
 
+mod error;
+
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
@@ -8,7 +10,7 @@ use std::str::FromStr;
 use lvs_model::{Family, Scheduler, SchedulerFlags};
 
 use crate::diagnostics::hint;
-use crate::value_error::ValueError;
+pub(crate) use error::ValueError;
 
 pub(crate) type ValueResult<T> = Result<T, ValueError>;
 

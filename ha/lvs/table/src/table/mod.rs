@@ -1,5 +1,7 @@
 //! Services, their servers, and the lifecycle of entries.
 
+pub(crate) mod sync_changes;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,8 +16,8 @@ use slab::Slab;
 use crate::entries::{Entry, EntryStore};
 use crate::real_server::{RealServer, ServerPool};
 use crate::scheduler::SchedulerState;
-use crate::sync_changes::PendingChanges;
 use crate::tcp_state::is_active;
+use sync_changes::PendingChanges;
 
 /// Number of slots that one chunk of a walk examines.
 const WALK_SLOTS_MAX: usize = 2048;
