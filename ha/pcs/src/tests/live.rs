@@ -70,8 +70,10 @@ impl MockDaemonState {
         let from = self.version();
         let to = ha_conf::parse(text).unwrap().version;
         if to <= from.max(self.highest_version) {
-            let refusal = UpdateError::NotNewer { current: from.max(self.highest_version), proposed: to };
-            return Err(Failure::new(ha_engine::operations::NOT_NEWER, refusal.to_string()));
+            let current = from.max(self.highest_version);
+            let refusal = UpdateError::NotNewer { current, proposed: to };
+            let failure = Failure::new(ha_engine::operations::NOT_NEWER, refusal);
+            return Err(Failure { current_version: Some(current), ..failure });
         }
 
         self.text = text.into();
