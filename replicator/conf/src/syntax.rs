@@ -156,10 +156,6 @@ impl StatementParser<'_> {
     }
 
     fn push_word(&mut self, text: &str, kind: WordKind) {
-        if text.contains(char::REPLACEMENT_CHARACTER) {
-            self.problem(base::text::INVALID_LINE);
-        }
-
         let word = self.make_word(text, kind);
         self.words.push(word);
     }
@@ -251,15 +247,6 @@ mod tests {
         let mut findings = DiagnosticSink::default();
         let statements = statements(text, &"f".into(), &mut findings);
         (statements, findings.problems.iter().map(ToString::to_string).collect())
-    }
-
-    #[test]
-    fn invalid_bytes_are_allowed_only_in_comments() {
-        let (_, problems) = read(&base::text::file_text(b"# f\xfcr alle\nshared-secret \"b\xfcro\";"));
-        assert!(
-            matches!(&problems[..], [only] if only.contains("f:2") && only.contains("UTF-8")),
-            "{problems:?}"
-        );
     }
 
     #[test]

@@ -107,11 +107,28 @@ fn text(file: impl Read) -> std::io::Result<String> {
     file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
 
     // Shorter line ends must not bring a truncated file below the limit.
-    Ok(if bytes.len() > FILE_BYTES_MAX {
-        String::from_utf8_lossy(&bytes).into_owned()
-    } else {
-        base::text::file_text(&bytes)
-    })
+    if bytes.len() > FILE_BYTES_MAX {
+        return Ok(String::from_utf8_lossy(&bytes).into_owned());
+    }
+
+    let decoded = base::text::decode(&bytes).with_lf_line_ends();
+    if let Some(index) =
+        decoded.text.lines().position(|line| decoded.has_invalid_bytes_in(without_comment(line)))
+    {
+        return Err(std::io::Error::other(format!("line {}: {}", index + 1, base::text::INVALID_LINE)));
+    }
+    Ok(decoded.text)
+}
+
+fn without_comment(line: &str) -> &str {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    let starts_comment = |c: char| {
+        is_quoted ^= c == '"' && !is_escaped;
+        is_escaped = c == '\\' && !is_escaped;
+        c == '#' && !is_quoted
+    };
+
+    line.split(starts_comment).next().unwrap_or(line)
 }
 
 /// Resolves an `include` in the file `from`.
@@ -221,5 +238,13 @@ mod tests {
         let table = "00000000000000000000000000000001 01 80 10 80       lo\nx\n";
         assert_eq!(parse_if_inet6(table).collect::<Vec<_>>(), ["::1"]);
         assert!(addresses().contains("127.0.0.1"));
+    }
+
+    #[test]
+    fn invalid_bytes_are_allowed_only_in_comments() {
+        assert!(text(&b"# f\xfcr alle\nshared-secret \"a\"; # b\xfcro"[..]).is_ok());
+
+        let error = text(&b"\nshared-secret \"a\\\"#b\xfcro\";"[..]).unwrap_err();
+        assert!(error.to_string().starts_with("line 2: the line is not valid UTF-8"), "{error}");
     }
 }
