@@ -12,7 +12,6 @@ mod agent_checks;
 mod diagnostics;
 pub mod draft;
 mod edit;
-mod encoding;
 pub mod fence_agent;
 mod fence_devices;
 mod fence_error;
@@ -36,7 +35,6 @@ pub use edit::{
     EditError, NewClusterSpec, NewNode, add_fence, add_node, add_node_ids, create, delete_fence, delete_node,
     fence_users, options, set_votes,
 };
-pub use encoding::text;
 pub use fence_error::FenceDeviceError;
 pub use fence_request::{
     AGENT_DIRS, CEPH_AGENT, FenceDeviceRequest, FenceKind, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT,
@@ -49,4 +47,4 @@ pub use reservations::{ReservationKeys, reserved_disks};
 pub use server_address::server;
 pub use validate::NAME_BYTES_MAX;
 pub use write::write;
-pub use xml::BYTES_MAX;
+pub use xml::{BYTES_MAX, text};

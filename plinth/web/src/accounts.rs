@@ -17,11 +17,11 @@ use base::{Root, lock};
 use subtle::ConstantTimeEq;
 
 use crate::api::{self, CSRF_HEADER, HealthLevel, LoginCredentials, NewUser, PasswordChange, UserUpdate};
+use crate::app_state::AppState;
 use crate::cluster_sync::Freshness;
 use crate::guard::{self, ApiError, SessionCookie, body, json};
-use crate::routes::{AppState, require_superuser};
 use crate::sessions::AuthenticatedUser;
-use crate::timeline::{EventKind, event};
+use crate::timeline::ActionSource;
 use crate::users::{self, User, UserError};
 use crate::{is_encrypted, now_ms, run_blocking};
 
@@ -37,6 +37,11 @@ pub fn router() -> Router<Arc<AppState>> {
         .route("/session/password", post(change_password))
         .route("/users", get(list_users).post(create_user))
         .route("/users/{name}", patch(update_user).delete(delete_user))
+}
+
+pub fn require_superuser(caller: &AuthenticatedUser) -> Result<(), ApiError> {
+    let refusal = ApiError::Forbidden("this needs a user from `plinth web passwd USER --superuser`");
+    (caller.user.role() == users::Role::Superuser).then_some(()).ok_or(refusal)
 }
 
 fn cookie(app: &AppState, headers: &HeaderMap) -> SessionCookie {
@@ -227,9 +232,8 @@ async fn change_user(
 
     lock(&app.sync.sessions.table).log_out_user(name, now_ms());
 
-    tracing::info!(user = %caller.name, action = %description, "web UI action");
-    let entry = event(EventKind::Action, HealthLevel::Ok, description);
-    app.cache.timeline.add([api::Event { user: Some(caller.name.clone()), ..entry }]);
+    app.cache.timeline.audit(ActionSource::WebUi, &caller.name, HealthLevel::Ok, description);
+
     distribute(app).await
 }
 

@@ -15,7 +15,7 @@
 //! unresponsive. While there are no viewers, the pollers fetch only what the timeline and graphs need, and other hosts are not
 //! asked for their status.
 //!
-//! The nodes of a cluster share users, sessions and the CA (`cluster_sync`), and the pools' graphs (`pool_history`).
+//! The nodes of a cluster share users, sessions and the CA (`cluster_sync`), and the pools' graphs (`history_sync`).
 //!
 //! Explanations and actions run the real commands in separate processes, so the UI can do nothing that the shell cannot.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -23,10 +23,10 @@
 mod accounts;
 mod actions;
 pub mod api;
+mod app_state;
 mod assets;
 mod certificates;
 mod cluster_sync;
-mod cluster_users;
 mod cluster_view;
 mod command;
 mod configuration;
@@ -37,17 +37,19 @@ mod guard;
 mod handle;
 mod history;
 mod history_route;
+mod history_sync;
+mod host_requests;
 mod http;
+mod jobs;
 mod overview;
 mod peer_channel;
 mod peer_server;
 mod peers;
 mod plans;
 mod pollers;
-mod pool_actions;
-mod pool_history;
 mod provisioning;
 mod relay;
+mod relay_protocol;
 mod report;
 mod routes;
 mod sessions;
@@ -76,10 +78,10 @@ pub use http::SERVER;
 #[cfg(feature = "fuzzing")]
 pub use overview::fuzz as fuzz_report;
 
+use app_state::AppState;
 use certificates::Certificates;
 use cluster_sync::ClusterSync;
 use peers::Peers;
-use routes::AppState;
 use status_cache::StatusCache;
 
 control::operations! {
@@ -167,12 +169,12 @@ impl WebServer {
 
             runtime.spawn(peer_server::serve(Arc::clone(&cache), Arc::clone(&sync)));
             runtime.spawn(Arc::clone(&sync).run());
-            runtime.spawn(pool_history::replicate(Arc::clone(&cache), peers));
+            runtime.spawn(history_sync::replicate(Arc::clone(&cache), peers));
         }
 
         let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel();
         let server = WebServer {
-            _recorder: pool_history::start(Arc::clone(&cache))?,
+            _recorder: history::record_pools(&cache.options.root, Arc::clone(&cache.history))?,
             handle: WebHandle { cache, sync, runtime: runtime.handle().clone() },
             _shutdown: shutdown_sender,
         };

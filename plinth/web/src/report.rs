@@ -45,10 +45,6 @@ pub struct ClusterReport {
     pub lock_waits: Vec<LockWait>,
 }
 
-pub fn topic(kind: TopicKind, host: &str, name: &str) -> ExplainTopic {
-    ExplainTopic { kind, host: host.to_owned(), name: name.to_owned() }
-}
-
 impl HostReport {
     /// Builds the report. `me` is the requester's name for this host.
     pub fn of(cache: &StatusCache, me: &str) -> HostReport {
@@ -56,7 +52,7 @@ impl HostReport {
             .unresponsive_subsystems()
             .into_values()
             .chain(cache.timeline.problem())
-            .chain(cache.pool_history.problem());
+            .chain(cache.history.problem());
         let is_behind = cache.is_behind();
         let facts = lock(&cache.facts);
         let common = facts.view.as_ref().map(|view| {

@@ -75,8 +75,7 @@ pub(crate) fn statements(text: &str, file: &Arc<str>, findings: &mut DiagnosticS
     let mut reader =
         StatementParser { file, findings, line: 1, open: Vec::new(), words: Vec::new(), done: Vec::new() };
 
-    // Some editors start UTF-8 files with a byte order mark.
-    reader.read(text.strip_prefix('\u{feff}').unwrap_or(text));
+    reader.read(text);
     reader.finish()
 }
 
@@ -252,9 +251,8 @@ mod tests {
 
     #[test]
     fn statements_parse_into_a_tree() {
-        let (all, problems) = read(
-            "\u{feff}global { a; }\r\nresource r {\n\tnet { x 5; }\n y \"z\"; skip net { } } skip foo { \n}",
-        );
+        let (all, problems) =
+            read("global { a; }\r\nresource r {\n\tnet { x 5; }\n y \"z\"; skip net { } } skip foo { \n}");
         assert!(problems.is_empty(), "{problems:?}");
         assert_eq!(all.iter().map(Statement::name).collect::<Vec<_>>(), ["global", "resource"]);
 

@@ -3,8 +3,9 @@
 //! An unknown keyword is an error. A keyword that has no effect in Plinth produces one notice. An unsupported keyword is an error if
 //! it would affect where traffic goes or the result of a check. That error names a workaround.
 
+#[cfg(test)]
+mod audit_context;
 mod diagnostics;
-mod encoding;
 mod glob;
 mod host_access;
 mod keepalived;
@@ -13,8 +14,8 @@ mod keyword_audit;
 mod ldirectord;
 mod perl_regex;
 mod services;
+mod source_text;
 mod value;
-mod value_error;
 
 use lvs_model::desired::{DesiredConfig, KeepalivedOptions};
 
@@ -50,6 +51,6 @@ pub fn read_for_keepalived(
 
 fn read_text(path: &str, files: &mut dyn HostAccess) -> Result<String, Error> {
     let location = diagnostics::SourceLocation::whole_file(path);
-    let text = encoding::read(path, files).map_err(|error| location.error(error))?;
+    let text = source_text::read(path, files).map_err(|error| location.error(error))?;
     text.ok_or_else(|| location.error("no such file"))
 }

@@ -32,10 +32,10 @@ mod packet_thread;
 mod raw_output;
 mod reinject;
 mod rules;
+mod ruleset_names;
 mod stamp;
 mod sys;
 mod tap_device;
-pub mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

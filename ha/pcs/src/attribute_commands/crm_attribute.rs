@@ -1,13 +1,13 @@
 //! `crm_attribute` and `crm_master`, which read and change node attributes, promotion scores and cluster properties.
 
-use control::{CallError, Failure};
+use control::CallError;
 use ha_conf::draft::Draft;
 use ha_conf::rm::{PROMOTION_ATTRIBUTE_PREFIX, Score, is_property};
 use ha_manager::api::{AttributeChange, AttributeRequest, PromotionScore};
-use ha_runner::operations::{self, GetStatus};
+use ha_runner::operations::GetStatus;
 use serde_json::json;
 use tool::getopt::{HasArg, JSON, LongOption, OptionSpec};
-use tool::{ExitError, ParsedArgs, SHORT_REQUEST_TIMEOUT, Terminal};
+use tool::{ExitError, ParsedArgs, Terminal};
 
 use super::{
     EXIT_NO_SUCH_OBJECT, EXIT_NOT_CONNECTED, EXIT_UNIMPLEMENTED, is_permanent, request_transient,
@@ -153,20 +153,7 @@ impl AttributeTarget {
 
         let request =
             AttributeRequest { name: self.name.clone(), node: self.node.clone(), all_nodes: false, change };
-        match (request_transient(&session.t.root, &request), self.promoted_resource()) {
-            // During an upgrade, agents call this program while the previous release's daemon is still running.
-            (Err(CallError::Refused(failure)), Some(resource))
-                if failure.kind == Failure::UNKNOWN_OP && self.is_local(session) =>
-            {
-                let score = value.map(|value| Score::parse(value).unwrap_or(Score::NEVER));
-                let request = PromotionScore { resource: resource.to_owned(), score };
-                let reply =
-                    tool::request::<operations::Score>(&session.t.root, &request, SHORT_REQUEST_TIMEOUT)?;
-
-                Ok(reply.score.map(|score| score.to_string()))
-            }
-            (values, _) => Ok(values?.into_values().next()),
-        }
+        Ok(request_transient(&session.t.root, &request)?.into_values().next())
     }
 
     fn is_local(&self, session: &Session) -> bool {

@@ -8,8 +8,8 @@ use base::Root;
 use ha_conf::draft::{Draft, Element};
 use ha_local::CONF_PATH;
 
+use super::{Role, User};
 use crate::configuration;
-use crate::users::{Role, User};
 
 const SECTION: &str = "webusers";
 const USER: &str = "webuser";
@@ -21,7 +21,7 @@ pub fn read(root: &Root) -> Result<BTreeMap<String, Option<User>>> {
         result => result.context(CONF_PATH)?,
     };
 
-    let text = ha_conf::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    let text = base::text::decode(&bytes).text;
 
     // A broken file without users must not lock everyone out.
     if !text.contains(SECTION) {
