@@ -3,6 +3,8 @@
 
 use std::borrow::Cow;
 
+use encoding_rs::{Encoding, UTF_8};
+
 /// The text of a file.
 pub struct DecodedText {
     /// The text without a byte order mark. U+FFFD stands for invalid bytes.
@@ -13,7 +15,15 @@ pub struct DecodedText {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
 pub fn decode(bytes: &[u8]) -> DecodedText {
-    let (text, _, is_lossy) = encoding_rs::UTF_8.decode(bytes);
+    decode_declared(bytes, "UTF-8")
+}
+
+/// Decodes a file that names its own encoding. A byte order mark takes precedence, and an unknown name counts as UTF-8.
+pub fn decode_declared(bytes: &[u8], name: &str) -> DecodedText {
+    let encoding = Encoding::for_label_no_replacement(name.as_bytes()).unwrap_or(UTF_8);
+
+    // A name that was readable without a byte order mark is not in UTF-16, whatever it says.
+    let (text, _, is_lossy) = encoding.output_encoding().decode(bytes);
     DecodedText { text: text.into_owned(), is_lossy }
 }
 

@@ -19,7 +19,12 @@ const NAMESPACES_MAX: usize = 16;
 /// Decodes a file. Only comments may have invalid bytes. A declared encoding is changed to UTF-8, because all nodes handle and save
 /// the text as UTF-8 from here on.
 pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
-    let base::text::DecodedText { mut text, is_lossy } = base::text::decode(bytes);
+    let as_utf8 = base::text::decode(bytes);
+    let base::text::DecodedText { mut text, is_lossy } = match declared_encoding(&as_utf8.text) {
+        Some(name) => base::text::decode_declared(bytes, &as_utf8.text[name]),
+        None => as_utf8,
+    };
+
     if is_lossy && let Some(at) = invalid_byte_outside_comments(&text) {
         return Err(Diagnostic::at(&text, at, base::text::INVALID_LINE.into()));
     }
@@ -181,12 +186,11 @@ mod tests {
 
     #[test]
     fn invalid_bytes_are_allowed_only_in_comments() {
-        for declared in ["ISO-8859-1", "UTF-8"] {
-            assert_eq!(text(&latin1(&file(declared, "c", "Süd"))), Ok(file("UTF-8", "c", "S\u{fffd}d")));
+        assert_eq!(text(&latin1(&file("ISO-8859-1", "Süd", "Süd"))), Ok(file("UTF-8", "Süd", "Süd")));
+        assert_eq!(text(&latin1(&file("UTF-8", "c", "Süd"))), Ok(file("UTF-8", "c", "S\u{fffd}d")));
 
-            let error = text(&latin1(&file(declared, "Süd", "Süd"))).unwrap_err();
-            assert_eq!((error.line, error.column, &*error.message), (3, 17, base::text::INVALID_LINE));
-        }
+        let error = text(&latin1(&file("UTF-8", "Süd", "Süd"))).unwrap_err();
+        assert_eq!((error.line, error.column, &*error.message), (3, 17, base::text::INVALID_LINE));
         assert!(text(&[0xff, 0xfe, 0, 0xd8, 0, 0xd8]).is_err());
     }
 
