@@ -46,7 +46,7 @@ pub enum QuotaOption {
 /// A mount request. The fields are the options of mount.gfs2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(missing_docs, reason = "the options are documented in docs/how-to/use-gfs2.md")]
+#[expect(missing_docs, reason = "the options are documented in docs/migration/gfs2.md")]
 pub struct MountRequest {
     pub device: String,
     pub path: String,
@@ -85,7 +85,7 @@ pub fn pid_namespace() -> Option<u64> {
 
 /// The options of a [`MountRequest`] that say when access times are updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the options are documented in docs/how-to/use-gfs2.md")]
+#[expect(missing_docs, reason = "the options are documented in docs/migration/gfs2.md")]
 pub struct AccessTimes {
     pub noatime: bool,
     pub strictatime: bool,

@@ -1,4 +1,4 @@
-//! The GFS2 commands, with the options, messages and exit codes of gfs2-utils. docs/reference/gfs2-tools.md lists the
+//! The GFS2 commands, with the options, messages and exit codes of gfs2-utils. docs/migration/gfs2.md lists the
 //! differences.
 //!
 //! Each command is a module with a function that the single binary calls. The function takes the arguments, starting with the

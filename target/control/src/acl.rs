@@ -5,7 +5,7 @@
 //!
 //! A target without rules admits nobody. If it has rules of one kind, one of them must match. If it has both kinds, one rule of each
 //! kind must match. tgt combines the kinds with OR instead, so in tgt, a target with a name rule and the usual `ALL` is open to
-//! everyone (docs/reference/compatibility.md).
+//! everyone (docs/migration/tgt.md).
 
 use std::net::IpAddr;
 

@@ -19,7 +19,7 @@
 //! Consecutive states share unchanged targets and LUNs, so the cost of a change is proportional to what it changes.
 //!
 //! If tgt would accept a request but do something other than what was asked, the request is refused here.
-//! docs/reference/compatibility.md lists these cases.
+//! docs/migration/tgt.md lists these cases.
 
 mod accounts;
 pub mod acl;

@@ -1,7 +1,7 @@
 //! The target's commands: tgtadm, tgt-admin and tgtimg, compatible with tgt's, and `plinth unit`.
 //!
 //! Each command is a function from its arguments (the first is the name it was invoked as) to its exit code, and the single
-//! binary dispatches to it. Options, output and exit codes are tgt's. docs/reference/compatibility.md lists the differences.
+//! binary dispatches to it. Options, output and exit codes are tgt's. docs/migration/tgt.md lists the differences.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod admin;

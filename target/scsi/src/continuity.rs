@@ -1,7 +1,7 @@
 //! The vendor-specific cache continuity page, which states for how long the LUN has kept every completed write.
 //!
 //! After a reconnect, an initiator cannot tell a lost write from one that another host has overwritten. With this page, it need not
-//! fail a flush if nothing was lost. docs/reference/compatibility.md has the format.
+//! fail a flush if nothing was lost. docs/migration/tgt.md has the format.
 
 use std::fmt;
 use std::time::Duration;

@@ -79,7 +79,7 @@ impl Container {
         Ok(())
     }
 
-    /// Builds a command that runs in the container `name`, with the volumes from docs/how-to/run-in-container.md and no
+    /// Builds a command that runs in the container `name`, with the volumes from docs/start/install.md#run-in-a-container and no
     /// capabilities.
     fn command(&self, name: &str) -> TestCommand {
         let volumes = [
