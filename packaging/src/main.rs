@@ -20,7 +20,6 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Parser, ValueEnum};
-
 use package::Package;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

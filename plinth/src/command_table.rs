@@ -2,6 +2,9 @@
 
 use std::ffi::OsString;
 
+use plinth_http::metrics;
+use pool_cli::diagnostics;
+
 use crate::{commands, iscsi, links, lock_daemons, node, tgtd, unit};
 
 /// A section of `plinth --help`.
@@ -54,22 +57,22 @@ pub static GROUPS: &[Group] = &[
                 commands::attach,
             ),
             subcommand_only("detach", "remove an attached block device", commands::detach),
-            subcommand_only("cluster", "create a cluster, or show and explain its state", ha_ctl::cluster),
+            subcommand_only("cluster", "create a cluster, or show and explain its state", ha_cli::cluster),
             subcommand_only(
                 "replica",
                 "show and explain the state of replicated devices",
-                replicator_ctl::replica,
+                replicator_cli::replica,
             ),
             subcommand_only("web", "show the web UI's address and manage its users", web::main),
             subcommand_only(
                 "doctor",
                 "check a host or a cluster, and name the fixes",
-                ha_setup::doctor_command::main,
+                pool_setup::cluster::doctor_command::main,
             ),
             subcommand_only(
                 "disk",
                 "list disks with their serial numbers and uses",
-                ha_setup::disk_command::main,
+                pool_setup::cluster::disk_command::main,
             ),
             subcommand_only("reload", "apply changed configuration files", commands::reload),
             subcommand_only("restart", "restart the node daemon if it is safe to do so", commands::restart),
@@ -83,16 +86,16 @@ pub static GROUPS: &[Group] = &[
     Group {
         heading: "Commands for provisioning",
         commands: &[
-            subcommand_only("pool", "create and maintain storage pools", pool_ctl::pool),
-            subcommand_only("host", "manage the hosts that may use volumes", pool_ctl::host),
-            subcommand_only("volume", "create, map, resize and clone volumes", pool_ctl::volume),
-            subcommand_only("snapshot", "take, schedule and roll back snapshots", pool_ctl::snapshot),
-            subcommand_only("mirror", "keep copies of volumes at another site", pool_ctl::mirror),
-            subcommand_only("token", "manage the tokens of the REST API", pool_ctl::token),
+            subcommand_only("pool", "create and maintain storage pools", pool_cli::pool),
+            subcommand_only("host", "manage the hosts that may use volumes", pool_cli::host),
+            subcommand_only("volume", "create, map, resize and clone volumes", pool_cli::volume),
+            subcommand_only("snapshot", "take, schedule and roll back snapshots", pool_cli::snapshot),
+            subcommand_only("mirror", "keep copies of volumes at another site", pool_cli::mirror),
+            subcommand_only("token", "manage the tokens of the REST API", pool_cli::token),
             subcommand_only(
                 "top",
                 "show the busiest volumes and the sources of their latency",
-                pool_ctl::top,
+                pool_cli::top,
             ),
             subcommand_only("csi", "run the CSI driver for Kubernetes", pool_csi::main),
         ],
@@ -107,14 +110,14 @@ pub static GROUPS: &[Group] = &[
             subcommand_only(
                 "ha",
                 "set up a highly available iSCSI target on two hosts",
-                ha_setup::ha_init::main,
+                pool_setup::cluster::ha_init::main,
             ),
             subcommand_only(
                 "init-script",
                 "start or stop a service such as cman or tgtd",
                 crate::commands::init_script,
             ),
-            subcommand_only("keygen", "generate the cluster key", ha_ctl::keygen),
+            subcommand_only("keygen", "generate the cluster key", ha_cli::keygen),
             subcommand_only("rotate-key", "replace the key of a running cluster", ha_pcs::rotate_key),
             subcommand_only(
                 "test-alert",
@@ -139,7 +142,7 @@ pub static GROUPS: &[Group] = &[
             subcommand_only(
                 "gfs2",
                 "show the journals, glocks and recovery of mounted file systems",
-                gfs2_ctl::online::status,
+                gfs2_cli::online::status,
             ),
             subcommand_only("backup", "back up a volume while it is in use", commands::backup),
             subcommand_only("restore", "restore a volume from a backup", commands::restore),
@@ -156,15 +159,15 @@ pub static GROUPS: &[Group] = &[
             subcommand_only(
                 "service",
                 "explain service placement, preview changes, halt or resume services",
-                ha_ctl::service,
+                ha_cli::service,
             ),
-            subcommand_only("fence", "test all fence devices without fencing a node", ha_ctl::fence),
-            subcommand_only("lock", "run a command under a cluster-wide lock", ha_ctl::lock),
-            subcommand_only("dlm", "show lockspaces, lock holders and waiters", ha_ctl::dlm),
+            subcommand_only("fence", "test all fence devices without fencing a node", ha_cli::fence),
+            subcommand_only("lock", "run a command under a cluster-wide lock", ha_cli::lock),
+            subcommand_only("dlm", "show lockspaces, lock holders and waiters", ha_cli::dlm),
             subcommand_only(
                 BALANCER,
                 "manage the load balancer (also as `plinth lvs status` and so on)",
-                lvs_ctl::lvs,
+                lvs_cli::lvs,
             ),
         ],
     },
@@ -172,9 +175,9 @@ pub static GROUPS: &[Group] = &[
         heading: "Commands that replace tgt",
         commands: &[
             tool("tgtd", "run only the iSCSI target daemon", tgtd::main),
-            tool("tgtadm", "manage a running iSCSI target", target_ctl::tgtadm),
-            tool("tgt-admin", "apply targets.conf to a running iSCSI target", target_ctl::tgt_admin),
-            tool("tgtimg", "create and inspect image files", target_ctl::tgtimg),
+            tool("tgtadm", "manage a running iSCSI target", target_cli::tgtadm),
+            tool("tgt-admin", "apply targets.conf to a running iSCSI target", target_cli::tgt_admin),
+            tool("tgtimg", "create and inspect image files", target_cli::tgtimg),
         ],
     },
     Group {
@@ -183,90 +186,90 @@ pub static GROUPS: &[Group] = &[
             tool(
                 "iscsiadm",
                 "discover iSCSI targets, and manage sessions and node records",
-                initiator_adm::iscsiadm,
+                initiator_cli::adm::iscsiadm,
             ),
-            tool("iscsi-iname", "generate an iSCSI initiator name", initiator_adm::iscsi_iname),
+            tool("iscsi-iname", "generate an iSCSI initiator name", initiator_cli::adm::iscsi_iname),
         ],
     },
     Group {
         heading: "Commands that replace drbd-utils",
         commands: &[
-            tool("drbdadm", "manage the replicated devices defined in drbd.conf", replicator_ctl::drbdadm),
+            tool("drbdadm", "manage the replicated devices defined in drbd.conf", replicator_cli::drbdadm),
             tool(
                 "drbdsetup",
                 "configure replicated devices directly, without drbd.conf",
-                replicator_ctl::drbdsetup,
+                replicator_cli::drbdsetup,
             ),
             tool(
                 "drbdmeta",
                 "create, inspect and modify the metadata of replicated devices",
-                replicator_ctl::drbdmeta,
+                replicator_cli::drbdmeta,
             ),
-            tool("drbd-overview", "show one line for each replicated device", replicator_ctl::drbd_overview),
+            tool("drbd-overview", "show one line for each replicated device", replicator_cli::drbd_overview),
         ],
     },
     Group {
         heading: "Commands that replace lvm2",
         commands: &[
-            tool("pvchange", "change attributes of physical volumes", clvm_ctl::pvchange),
-            tool("pvck", "check and dump the metadata of physical volumes", clvm_ctl::pvck),
-            tool("pvcreate", "initialize devices as physical volumes", clvm_ctl::pvcreate),
-            tool("pvdisplay", "show details of physical volumes", clvm_ctl::pvdisplay),
-            tool("pvmove", "move extents to other physical volumes while they are in use", clvm_ctl::pvmove),
-            tool("pvremove", "remove the LVM label from physical volumes", clvm_ctl::pvremove),
-            tool("pvresize", "resize physical volumes to match their devices", clvm_ctl::pvresize),
-            tool("pvs", "report information about physical volumes", clvm_ctl::pvs),
-            tool("pvscan", "list physical volumes", clvm_ctl::pvscan),
-            tool("vgcfgbackup", "back up volume group metadata to files", clvm_ctl::vgcfgbackup),
-            tool("vgcfgrestore", "restore volume group metadata from a backup", clvm_ctl::vgcfgrestore),
+            tool("pvchange", "change attributes of physical volumes", clvm_cli::pvchange),
+            tool("pvck", "check and dump the metadata of physical volumes", clvm_cli::pvck),
+            tool("pvcreate", "initialize devices as physical volumes", clvm_cli::pvcreate),
+            tool("pvdisplay", "show details of physical volumes", clvm_cli::pvdisplay),
+            tool("pvmove", "move extents to other physical volumes while they are in use", clvm_cli::pvmove),
+            tool("pvremove", "remove the LVM label from physical volumes", clvm_cli::pvremove),
+            tool("pvresize", "resize physical volumes to match their devices", clvm_cli::pvresize),
+            tool("pvs", "report information about physical volumes", clvm_cli::pvs),
+            tool("pvscan", "list physical volumes", clvm_cli::pvscan),
+            tool("vgcfgbackup", "back up volume group metadata to files", clvm_cli::vgcfgbackup),
+            tool("vgcfgrestore", "restore volume group metadata from a backup", clvm_cli::vgcfgrestore),
             tool(
                 "vgchange",
                 "change attributes of volume groups, activate or deactivate them",
-                clvm_ctl::vgchange,
+                clvm_cli::vgchange,
             ),
-            tool("vgck", "check the consistency of volume groups", clvm_ctl::vgck),
-            tool("vgcreate", "create a volume group", clvm_ctl::vgcreate),
-            tool("vgdisplay", "show details of volume groups", clvm_ctl::vgdisplay),
-            tool("vgexport", "export volume groups so that another host can import them", clvm_ctl::vgexport),
-            tool("vgextend", "add physical volumes to a volume group", clvm_ctl::vgextend),
-            tool("vgimport", "import exported volume groups", clvm_ctl::vgimport),
+            tool("vgck", "check the consistency of volume groups", clvm_cli::vgck),
+            tool("vgcreate", "create a volume group", clvm_cli::vgcreate),
+            tool("vgdisplay", "show details of volume groups", clvm_cli::vgdisplay),
+            tool("vgexport", "export volume groups so that another host can import them", clvm_cli::vgexport),
+            tool("vgextend", "add physical volumes to a volume group", clvm_cli::vgextend),
+            tool("vgimport", "import exported volume groups", clvm_cli::vgimport),
             tool(
                 "vgimportclone",
                 "import a volume group from cloned physical volumes",
-                clvm_ctl::vgimportclone,
+                clvm_cli::vgimportclone,
             ),
             tool(
                 "vgimportdevices",
                 "add the devices of volume groups to the devices file",
-                clvm_ctl::vgimportdevices,
+                clvm_cli::vgimportdevices,
             ),
-            tool("vgmerge", "merge volume groups", clvm_ctl::vgmerge),
-            tool("vgmknodes", "recreate the device nodes of active logical volumes", clvm_ctl::vgmknodes),
-            tool("vgreduce", "remove physical volumes from a volume group", clvm_ctl::vgreduce),
-            tool("vgremove", "remove volume groups", clvm_ctl::vgremove),
-            tool("vgrename", "rename a volume group", clvm_ctl::vgrename),
-            tool("vgs", "report information about volume groups", clvm_ctl::vgs),
-            tool("vgscan", "list volume groups", clvm_ctl::vgscan),
-            tool("vgsplit", "move physical volumes into another volume group", clvm_ctl::vgsplit),
+            tool("vgmerge", "merge volume groups", clvm_cli::vgmerge),
+            tool("vgmknodes", "recreate the device nodes of active logical volumes", clvm_cli::vgmknodes),
+            tool("vgreduce", "remove physical volumes from a volume group", clvm_cli::vgreduce),
+            tool("vgremove", "remove volume groups", clvm_cli::vgremove),
+            tool("vgrename", "rename a volume group", clvm_cli::vgrename),
+            tool("vgs", "report information about volume groups", clvm_cli::vgs),
+            tool("vgscan", "list volume groups", clvm_cli::vgscan),
+            tool("vgsplit", "move physical volumes into another volume group", clvm_cli::vgsplit),
             tool(
                 "lvchange",
                 "change attributes of logical volumes, activate or deactivate them",
-                clvm_ctl::lvchange,
+                clvm_cli::lvchange,
             ),
-            tool("lvconvert", "convert or repair volumes, or merge snapshots", clvm_ctl::lvconvert),
-            tool("lvcreate", "create a logical volume", clvm_ctl::lvcreate),
-            tool("lvdisplay", "show details of logical volumes", clvm_ctl::lvdisplay),
-            tool("lvextend", "increase the size of a logical volume", clvm_ctl::lvextend),
-            tool("lvreduce", "reduce the size of a logical volume", clvm_ctl::lvreduce),
-            tool("lvremove", "remove logical volumes", clvm_ctl::lvremove),
-            tool("lvrename", "rename a logical volume", clvm_ctl::lvrename),
-            tool("lvresize", "resize a logical volume", clvm_ctl::lvresize),
-            tool("lvs", "report information about logical volumes", clvm_ctl::lvs),
-            tool("lvscan", "list logical volumes", clvm_ctl::lvscan),
-            tool("lvm", "run an LVM command or the LVM shell", clvm_ctl::lvm),
-            tool("lvmconf", "set the locking type in lvm.conf", clvm_ctl::lvmconf),
-            tool("lvmconfig", "show the LVM configuration", clvm_ctl::lvmconfig),
-            tool("lvmdevices", "list, check or edit the devices file", clvm_ctl::lvmdevices),
+            tool("lvconvert", "convert or repair volumes, or merge snapshots", clvm_cli::lvconvert),
+            tool("lvcreate", "create a logical volume", clvm_cli::lvcreate),
+            tool("lvdisplay", "show details of logical volumes", clvm_cli::lvdisplay),
+            tool("lvextend", "increase the size of a logical volume", clvm_cli::lvextend),
+            tool("lvreduce", "reduce the size of a logical volume", clvm_cli::lvreduce),
+            tool("lvremove", "remove logical volumes", clvm_cli::lvremove),
+            tool("lvrename", "rename a logical volume", clvm_cli::lvrename),
+            tool("lvresize", "resize a logical volume", clvm_cli::lvresize),
+            tool("lvs", "report information about logical volumes", clvm_cli::lvs),
+            tool("lvscan", "list logical volumes", clvm_cli::lvscan),
+            tool("lvm", "run an LVM command or the LVM shell", clvm_cli::lvm),
+            tool("lvmconf", "set the locking type in lvm.conf", clvm_cli::lvmconf),
+            tool("lvmconfig", "show the LVM configuration", clvm_cli::lvmconfig),
+            tool("lvmdevices", "list, check or edit the devices file", clvm_cli::lvmdevices),
             tool("clvmd", "run a placeholder process for programs that check for clvmd", lock_daemons::clvmd),
             tool(
                 "lvmlockd",
@@ -278,66 +281,64 @@ pub static GROUPS: &[Group] = &[
     Group {
         heading: "Commands that replace gfs2-utils",
         commands: &[
-            tool("mkfs.gfs2", "create a GFS2 file system", gfs2_ctl::mkfs),
-            tool("fsck.gfs2", "check and repair an unmounted GFS2 file system", gfs2_ctl::fsck),
+            tool("mkfs.gfs2", "create a GFS2 file system", gfs2_cli::mkfs),
+            tool("fsck.gfs2", "check and repair an unmounted GFS2 file system", gfs2_cli::fsck),
             tool(
                 "gfs2_fsck",
                 "check and repair a GFS2 file system (older name of fsck.gfs2)",
-                gfs2_ctl::gfs2_fsck,
+                gfs2_cli::gfs2_fsck,
             ),
-            tool("tunegfs2", "show or change the superblock of a GFS2 file system", gfs2_ctl::tunegfs2),
-            tool("gfs2_edit", "print the on-disk structures of a GFS2 file system", gfs2_ctl::gfs2_edit),
+            tool("tunegfs2", "show or change the superblock of a GFS2 file system", gfs2_cli::tunegfs2),
+            tool("gfs2_edit", "print the on-disk structures of a GFS2 file system", gfs2_cli::gfs2_edit),
             tool(
                 "gfs2_tool",
                 "inspect or freeze a GFS2 file system, and show glock holders",
-                gfs2_ctl::online::tool,
+                gfs2_cli::online::tool,
             ),
-            tool("gfs2_grow", "grow a mounted GFS2 file system to fill its device", gfs2_ctl::online::grow),
+            tool("gfs2_grow", "grow a mounted GFS2 file system to fill its device", gfs2_cli::online::grow),
             tool(
                 "gfs2_jadd",
                 "add journals so that more nodes can mount a GFS2 file system",
-                gfs2_ctl::online::jadd,
+                gfs2_cli::online::jadd,
             ),
-            tool("gfs2_quota", "show and set quotas on a mounted GFS2 file system", gfs2_ctl::online::quota),
-            tool("mount.gfs2", "mount a GFS2 file system (helper for mount)", gfs2_ctl::online::mount),
+            tool("gfs2_quota", "show and set quotas on a mounted GFS2 file system", gfs2_cli::online::quota),
+            tool("mount.gfs2", "mount a GFS2 file system (helper for mount)", gfs2_cli::online::mount),
             tool(
                 "mount.fuse.gfs2",
                 "mount or remount a file system of type fuse.gfs2 (helper for mount)",
-                gfs2_ctl::online::mount,
+                gfs2_cli::online::mount,
             ),
             tool(
                 "umount.fuse.gfs2",
                 "unmount a GFS2 file system and wait until it closes (helper for umount)",
-                gfs2_ctl::online::umount,
+                gfs2_cli::online::umount,
             ),
         ],
     },
     Group {
         heading: "Commands that replace cman and dlm",
         commands: &[
-            tool("cman_tool", "join or leave the cluster, and show its membership", ha_ctl::cman_tool),
+            tool("cman_tool", "join or leave the cluster, and show its membership", ha_cli::cman_tool),
             tool("ccs", "edit and distribute the cluster configuration, and start nodes", ha_pcs::ccs),
-            tool("ccs_tool", "edit the cluster configuration", ha_ctl::ccs_tool),
-            tool("ccs_config_validate", "validate the cluster configuration", ha_ctl::ccs_config_validate),
-            tool("mkqdisk", "create and list quorum disks", |args| {
-                ha_ctl::mkqdisk(args, |root, path| Ok(replicator_guard::check_writable(root, path)?))
-            }),
-            tool("fence_tool", "show and manage the fence domain", ha_ctl::fence_tool),
-            tool("fence_node", "fence a node immediately", ha_ctl::fence_node),
+            tool("ccs_tool", "edit the cluster configuration", ha_cli::ccs_tool),
+            tool("ccs_config_validate", "validate the cluster configuration", ha_cli::ccs_config_validate),
+            tool("mkqdisk", "create and list quorum disks", mkqdisk),
+            tool("fence_tool", "show and manage the fence domain", ha_cli::fence_tool),
+            tool("fence_node", "fence a node immediately", ha_cli::fence_node),
             tool(
                 "fence_ack_manual",
                 "confirm that a failed node has been powered off manually",
-                ha_ctl::fence_ack_manual,
+                ha_cli::fence_ack_manual,
             ),
-            tool("dlm_tool", "show the cluster's lockspaces and locks", ha_ctl::dlm_tool),
+            tool("dlm_tool", "show the cluster's lockspaces and locks", ha_cli::dlm_tool),
         ],
     },
     Group {
         heading: "Commands that replace rgmanager",
         commands: &[
-            tool("clustat", "show the status of cluster members and services", ha_ctl::clustat),
-            tool("clusvcadm", "enable, disable, relocate or freeze services", ha_ctl::clusvcadm),
-            tool("rg_test", "check the services in a cluster configuration", ha_ctl::rg_test),
+            tool("clustat", "show the status of cluster members and services", ha_cli::clustat),
+            tool("clusvcadm", "enable, disable, relocate or freeze services", ha_cli::clusvcadm),
+            tool("rg_test", "check the services in a cluster configuration", ha_cli::rg_test),
         ],
     },
     Group {
@@ -353,8 +354,8 @@ pub static GROUPS: &[Group] = &[
         commands: &[
             tool("cibadmin", "show the configuration and status as a Pacemaker CIB", ha_pcs::cibadmin),
             tool("crm_resource", "locate, change, move and clean up cluster resources", ha_pcs::crm_resource),
-            tool("crm_mon", "show the status of cluster nodes and resources", ha_ctl::crm_mon),
-            tool("crm_simulate", "show placement scores and pending actions", ha_ctl::crm_simulate),
+            tool("crm_mon", "show the status of cluster nodes and resources", ha_cli::crm_mon),
+            tool("crm_simulate", "show placement scores and pending actions", ha_cli::crm_simulate),
             tool("attrd_updater", "get or set a transient node attribute", ha_pcs::attrd_updater),
             tool(
                 "crm_attribute",
@@ -375,18 +376,18 @@ pub static GROUPS: &[Group] = &[
                 "generate a key for a cluster that starts from corosync.conf",
                 ha_pcs::corosync_keygen,
             ),
-            tool("crm_node", "show the names of cluster nodes (for resource agents)", ha_ctl::crm_node),
+            tool("crm_node", "show the names of cluster nodes (for resource agents)", ha_cli::crm_node),
         ],
     },
     Group {
         heading: "Commands that replace ipvsadm",
         commands: &[
-            tool("ipvsadm", "manage and list the load balancer's virtual server table", lvs_ctl::ipvsadm),
-            tool("ipvsadm-save", "print the virtual server table as rules", lvs_ctl::ipvsadm_save),
+            tool("ipvsadm", "manage and list the load balancer's virtual server table", lvs_cli::ipvsadm),
+            tool("ipvsadm-save", "print the virtual server table as rules", lvs_cli::ipvsadm_save),
             tool(
                 "ipvsadm-restore",
                 "restore the virtual server table from saved rules",
-                lvs_ctl::ipvsadm_restore,
+                lvs_cli::ipvsadm_restore,
             ),
         ],
     },
@@ -395,7 +396,7 @@ pub static GROUPS: &[Group] = &[
         commands: &[tool(
             "keepalived",
             "run the virtual routers and virtual servers of a keepalived.conf",
-            lvs_ctl::keepalived,
+            lvs_cli::keepalived,
         )],
     },
     Group {
@@ -404,17 +405,17 @@ pub static GROUPS: &[Group] = &[
             subcommand_only(
                 "ocf-drbd",
                 "run the resource agent ocf:plinth:drbd for replicated devices",
-                replicator_ctl::agent,
+                replicator_cli::agent,
             ),
             subcommand_only(
                 "ocf-filesystem",
                 "run the resource agent ocf:plinth:Filesystem for file systems",
-                gfs2_ctl::agent::main,
+                gfs2_cli::agent::main,
             ),
             subcommand_only(
                 "dmsetup",
                 "report active logical volumes to the LVM-activate resource agent",
-                clvm_ctl::dmsetup,
+                clvm_cli::dmsetup,
             ),
         ],
     },
@@ -424,17 +425,17 @@ pub static GROUPS: &[Group] = &[
 static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
     subcommand_only(initiator_engine::kernel::RECOVERY_COMMAND, "", initiator_engine::kernel::recovery_main),
-    subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
-    subcommand_only(ha_setup::LISTENER_COMMAND, "", ha_setup::listener_main),
-    subcommand_only(ha_ctl::LOCK_GUARD_COMMAND, "", ha_ctl::lock_guard),
-    subcommand_only(ha_runner::guard::process::COMMAND, "", |args| {
-        ha_runner::guard::process::main(args, clvm_daemon::VOLUME_AGENT)
+    subcommand_only(ha_cli::admin::protocol::COMMAND, "", crate::host_request::main),
+    subcommand_only(pool_setup::cluster::LISTENER_COMMAND, "", pool_setup::cluster::listener_main),
+    subcommand_only(ha_cli::LOCK_GUARD_COMMAND, "", ha_cli::lock_guard),
+    subcommand_only(ha_engine::services::guard::process::COMMAND, "", |args| {
+        ha_engine::services::guard::process::main(args, clvm_engine::daemon::VOLUME_AGENT)
     }),
-    subcommand_only("check-tgtd-upgrade", "", target_ctl::check_upgrade),
+    subcommand_only("check-tgtd-upgrade", "", target_cli::check_upgrade),
     subcommand_only(demo::init::COMMAND, "", demo::init::main),
-    subcommand_only(clvm_helper::COMMAND, "", clvm_ctl::admin::helper_main),
-    subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
-    subcommand_only(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
+    subcommand_only(clvm_api::helper::COMMAND, "", clvm_cli::admin::helper_main),
+    subcommand_only(backup::freeze::COMMAND, "", backup::freeze::main),
+    subcommand_only(gfs2_engine::invalidator::COMMAND, "", gfs2_engine::invalidator::main),
     subcommand_only(diagnostics::destinations::POST_COMMAND, "", diagnostics::destinations::post),
     subcommand_only(web::SERVER.command, "", |_| web::SERVER.main()),
     subcommand_only(metrics::SERVER.command, "", |_| metrics::SERVER.main()),
@@ -452,6 +453,13 @@ pub fn public() -> impl Iterator<Item = &'static Command> {
 /// Looks up a public or internal command.
 pub fn find(name: &str) -> Option<&'static Command> {
     public().chain(INTERNAL).find(|command| command.name == name)
+}
+
+/// The cluster's commands know nothing about replicas, so the check for their disks is added here.
+fn mkqdisk(args: &[OsString]) -> i32 {
+    tool::Terminal::run("mkqdisk", args, |args, t| {
+        ha_cli::mkqdisk(args, |root, path| Ok(replicator_api::guard::check_writable(root, path)?), t)
+    })
 }
 
 #[cfg(test)]

@@ -2,11 +2,11 @@
 use std::ffi::OsString;
 
 use base::Root;
-use ha_admin::node::NodeRequest;
-use ha_admin::protocol::{self, HostRequest};
+use ha_cli::admin::node::NodeRequest;
+use ha_cli::admin::protocol::{self, HostRequest};
 use ha_pcs::ToolRequest;
-use ha_setup::hosts::SetupRequest;
-use pool_ctl::AlertRequest;
+use pool_cli::AlertRequest;
+use pool_setup::cluster::hosts::SetupRequest;
 use serde::{Deserialize, Serialize};
 use tool::Terminal;
 
@@ -20,7 +20,7 @@ enum AnyRequest {
 }
 
 impl HostRequest for AnyRequest {
-    fn perform(self, root: &Root) -> ha_admin::error::Result<serde_json::Value> {
+    fn perform(self, root: &Root) -> ha_cli::admin::error::Result<serde_json::Value> {
         match self {
             AnyRequest::Node(request) => request.perform(root),
             AnyRequest::Tool(request) => request.perform(root),

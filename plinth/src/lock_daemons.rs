@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
-use clvm_daemon::run_placeholder;
-use service::StartOptions;
+use clvm_engine::daemon::run_placeholder;
+use runtime::service::StartOptions;
 
 /// The maximum wait for quorum. This wait plus the last poll is shorter than a daemon's start timeout.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);

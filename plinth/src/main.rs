@@ -33,7 +33,7 @@ use std::process::ExitCode;
 use crate::command_table::{BALANCER, find};
 
 fn main() -> ExitCode {
-    service::sandbox::enable();
+    runtime::service::sandbox::enable();
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     let invoked_as = arguments.first().map(|a| file_name(a)).unwrap_or_default();
 
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
         None if arguments.len() > 1 => {
             arguments.remove(0);
             match arguments.first().map(|a| a.to_string_lossy().into_owned()).unwrap_or_default() {
-                name if name == "lvs" && lvs_ctl::matches_subcommand(&arguments) => BALANCER.into(),
+                name if name == "lvs" && lvs_cli::matches_subcommand(&arguments) => BALANCER.into(),
                 name => name,
             }
         }
@@ -67,7 +67,7 @@ fn main() -> ExitCode {
         }
     };
 
-    service::logging::flush();
+    runtime::service::logging::flush();
     ExitCode::from(u8::try_from(tool::output::finish(status)).unwrap_or(1))
 }
 

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use anyhow::Result;
 use base::Root;
 use clap::Parser;
-use metrics::MetricsEndpoint;
+use plinth_http::metrics::MetricsEndpoint;
 use prometheus_client::registry::Registry;
-use service::{ShutdownReceiver, StartOptions, StartingDaemon, notify};
-use target_daemon::tgtd::{METRICS_PREFIX, TargetDaemon, TgtdOptions};
+use runtime::service::{self, ShutdownReceiver, StartOptions, StartingDaemon, notify};
+use target_engine::tgtd::{METRICS_PREFIX, TargetDaemon, TgtdOptions};
 
 /// The iSCSI target daemon.
 #[derive(Debug, Parser)]

@@ -1,3 +1,3 @@
-//! `plinth unit`, which target/ctl implements.
+//! `plinth unit`, which target/cli implements.
 
-pub use target_ctl::unit::main;
+pub use target_cli::unit::main;

@@ -3,10 +3,14 @@
 //! To change a VG, a command takes the VG lock, reads the metadata, and sends the complete new metadata to the daemon
 //! ([`Commit`]). The daemon writes it and swaps the tables of the active volumes in one step. A command that dies midway
 //! therefore cannot leave a volume mapped to another volume's extents.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod helper;
+pub mod store;
 
 use std::collections::BTreeMap;
 
-use control::{Done, FailureKind};
+use runtime::control::{self, Done, FailureKind};
 use serde::{Deserialize, Serialize};
 
 control::operations! {

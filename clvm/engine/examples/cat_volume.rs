@@ -9,9 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use block::Registry;
-use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, scan_selected};
-use plinth_clvm_engine::api::ActivateRequest;
-use plinth_clvm_engine::{HostError, JoinError, ReplicatedDevice, VolumeEngine, VolumeHost};
+use clvm_api::store::scanner::{DEVICE_SCAN_TIMEOUT, scan_selected};
+use clvm_engine::api::ActivateRequest;
+use clvm_engine::{HostError, JoinError, ReplicatedDevice, VolumeEngine, VolumeHost};
 use reactor::BlockingDevice;
 
 struct NoDaemon;
@@ -48,7 +48,7 @@ impl VolumeHost for NoDaemon {
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [group, volume, pvs @ ..] = &arguments[..] else { return Err("GROUP VOLUME PV...".into()) };
-    let opened = pvs.iter().map(|path| clvm_store::open(Path::new(path))).collect::<Result<_, _>>()?;
+    let opened = pvs.iter().map(|path| clvm_api::store::open(Path::new(path))).collect::<Result<_, _>>()?;
     let scan = scan_selected(opened, DEVICE_SCAN_TIMEOUT);
     let devices = scan.devices.iter().zip(&scan.pvs);
     let devices: BTreeMap<String, String> = devices

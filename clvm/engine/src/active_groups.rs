@@ -6,8 +6,8 @@ use std::sync::Mutex;
 
 use base::invariant::{Checked, require};
 use base::lock;
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_volume::mapping;
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::mapping;
 
 use crate::api::ActivateRequest;
 use crate::devices::parse_device_map;

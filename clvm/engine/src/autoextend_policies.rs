@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 
 use base::lock;
-use clvm_store::LvmConf;
-use clvm_volume::autoextend::AutoextendPolicy;
+use clvm_api::store::LvmConf;
+use clvm_formats::volume::autoextend::AutoextendPolicy;
 
 /// The autoextend policies from lvm.conf.
 #[derive(Clone, Copy, Debug, Default)]

@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use clvm_metadata::vg::Flags;
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_store::LvmConf;
-use clvm_store::scanner::ScanWarning;
-use clvm_store::volume_lists::{self, VolumeList};
+use clvm_api::store::LvmConf;
+use clvm_api::store::scanner::ScanWarning;
+use clvm_api::store::volume_lists::{self, VolumeList};
+use clvm_formats::metadata::vg::Flags;
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 use crate::api::ActivateRequest;
 use crate::clustered::local_activation_request;
@@ -96,7 +96,7 @@ fn boot_activate_vg(
     let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST]
         .map(|setting| VolumeList::of(conf, setting));
     let is_selected = |(lv, is_visible): &(&LogicalVolume, bool)| {
-        let is_skipped = !clvm_store::autoactivation::is_enabled(vg)
+        let is_skipped = !clvm_api::store::autoactivation::is_enabled(vg)
             || lv.flags.has(&Flags::NOAUTOACTIVATE)
             || lv.flags.has(&Flags::ACTIVATION_SKIP);
         *is_visible && !is_skipped && lists.iter().all(|list| list.admits(vg, lv))

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use clvm_metadata::transfer::LabelUuid;
-use clvm_metadata::vg::{Flags, SegmentKind};
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_volume::convert::images;
-use clvm_volume::mirror::MirrorParts;
+use clvm_formats::metadata::transfer::LabelUuid;
+use clvm_formats::metadata::vg::{Flags, SegmentKind};
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::convert::images;
+use clvm_formats::volume::mirror::MirrorParts;
 
 /// Returns the pools whose metadata LV a change sets, replaces or removes, together with those metadata LVs.
 pub(crate) fn changed_pool_parts(before: &VolumeGroup, next: &VolumeGroup) -> BTreeSet<Uuid> {
@@ -32,7 +32,7 @@ fn repurposed_lvs(before: &VolumeGroup, next: &VolumeGroup) -> BTreeSet<Uuid> {
 
     changed.extend(before.lvs.iter().filter(is_in_pool).map(|lv| lv.uuid));
     let merges = |group: &VolumeGroup| -> BTreeSet<[Uuid; 2]> {
-        clvm_volume::thin::pending_merges(group)
+        clvm_formats::volume::thin::pending_merges(group)
             .map(|(snapshot, origin)| [snapshot.uuid, origin.uuid])
             .collect()
     };
@@ -46,7 +46,7 @@ fn repurposed_lvs(before: &VolumeGroup, next: &VolumeGroup) -> BTreeSet<Uuid> {
 fn changed_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     // The origin, the store and the merge flag of each snapshot whose origin has a merge.
     let snapshots = |group: &VolumeGroup| -> BTreeSet<(Uuid, Uuid, bool)> {
-        let all = || clvm_volume::snapshot::all(group);
+        let all = || clvm_formats::volume::snapshot::all(group);
         let origins: BTreeSet<_> = all().filter(|snapshot| snapshot.is_merging).map(|s| &s.origin).collect();
         all()
             .filter(|snapshot| origins.contains(&snapshot.origin))
@@ -92,7 +92,7 @@ pub fn destructively_changed_lvs(before: &VolumeGroup, next: Option<&VolumeGroup
 pub(crate) fn copied_lvs<'g>(before: &'g VolumeGroup, next: &'g VolumeGroup) -> BTreeSet<&'g str> {
     let old = before.by_uuid();
     let has_new_origin = |lv: &&LogicalVolume| {
-        let origin = clvm_volume::external_origin::name_of(lv).and_then(|name| next.lv(name));
+        let origin = clvm_formats::volume::external_origin::name_of(lv).and_then(|name| next.lv(name));
         origin.is_some_and(|origin| !old.contains_key(&origin.uuid))
     };
 

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
-use clvm_cluster::BackupStep;
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_core::cluster::BackupStep;
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 use crate::active_groups::ActiveGroups;
 use crate::change_effects::{destructively_changed_lvs, remapped_lvs};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use clvm_metadata::vg::PhysicalVolume as Pv;
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_store::ScanResult;
-use clvm_volume::mapping::{self, LvSnapshotRole};
+use clvm_api::store::ScanResult;
+use clvm_formats::metadata::vg::PhysicalVolume as Pv;
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::mapping::{self, LvSnapshotRole};
 
 use crate::api::{ActivateRequest, ClusterActivation};
 use crate::error::VolumeError;

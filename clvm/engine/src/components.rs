@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::{VgChangeError, component};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::{VgChangeError, component};
 
 use crate::error::VolumeError;
 use crate::group::ActivationMode;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use base::{Root, lock};
-use clvm_metadata::vg::Flags;
-use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_formats::metadata::vg::Flags;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use runtime::state::{self, Stored};
 use serde::{Deserialize, Serialize};
-use state::Stored;
 
 /// The state file. It survives a daemon restart, but not a reboot.
 const STATE_FILE: &str = "/run/plinth/volumes-started.json";

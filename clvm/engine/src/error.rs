@@ -1,10 +1,10 @@
 //! The engine's error type. Its message says what failed and what to do.
 
 use base::invariant::Violation;
-use clvm_metadata::{LogicalVolume, VolumeGroup};
-use clvm_store::ScanResult;
-use clvm_store::scanner::DuplicatePv;
-use clvm_volume::VgChangeError;
+use clvm_api::store::ScanResult;
+use clvm_api::store::scanner::DuplicatePv;
+use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
+use clvm_formats::volume::VgChangeError;
 
 /// The reason why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

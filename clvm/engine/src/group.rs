@@ -6,10 +6,10 @@ use std::sync::mpsc::Sender;
 
 use base::invariant::{Checked, ensure, require};
 use block::BlockDevice;
-use clvm_map::MappedVolume;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_snapshot::CowStore;
-use clvm_thin::ExternalOrigin;
+use clvm_core::map::MappedVolume;
+use clvm_core::snapshot::CowStore;
+use clvm_core::thin::ExternalOrigin;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
 
 use crate::mirrors_and_snapshots::{ImageSet, SnapshotLayer};
 use crate::open_pv::OpenPv;
@@ -81,7 +81,7 @@ impl ThinDevice {
     pub fn has_origin(&self, origin: Option<&ExternalOrigin>) -> bool {
         match (&self.origin, origin) {
             (Some(own), Some(other)) => {
-                clvm_map::is_same(&own.device, &other.device) && own.size_bytes == other.size_bytes
+                clvm_core::map::is_same(&own.device, &other.device) && own.size_bytes == other.size_bytes
             }
             (own, other) => own.is_none() && other.is_none(),
         }

@@ -25,7 +25,7 @@
 //!
 //! A change that spans two groups or a PV's label (`vgsplit`, `vgmerge`, a new UUID) needs several commits. The first commit stores
 //! a marker as a tag, and every scan applies the marker, so the change still takes effect with one write
-//! (`clvm_metadata::transfer`). Tags keep the metadata readable for lvm2. Whether a snapshot merge is deferred is part of the
+//! (`clvm_formats::metadata::transfer`). Tags keep the metadata readable for lvm2. Whether a snapshot merge is deferred is part of the
 //! origin's saved activation state, because lvm2's metadata cannot express it. The daemon cancels a deferred merge if the origin
 //! gets users that could outlive a failover.
 //!
@@ -56,6 +56,7 @@ mod change_effects;
 mod cluster_locks;
 mod clustered;
 mod components;
+pub mod daemon;
 mod decided_groups;
 mod devices;
 mod engine;

@@ -8,9 +8,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use clvm_metadata::vg::SegmentKind;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::{ChangeResult, snapshot, thin};
+use clvm_formats::metadata::vg::SegmentKind;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::{ChangeResult, snapshot, thin};
 
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup};

@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
-use clvm_map::mirror::{ImageState, MirrorMembers};
-use clvm_metadata::vg::Flags;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::ChangeResult;
-use clvm_volume::mirror::mark_rebuilt;
+use clvm_core::map::mirror::{ImageState, MirrorMembers};
+use clvm_formats::metadata::vg::Flags;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::ChangeResult;
+use clvm_formats::volume::mirror::mark_rebuilt;
 
 use crate::group::ActiveGroup;
 use crate::mirrors_and_snapshots::ImageSet;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use block::BlockDevice;
-use clvm_map::mirror::{MirrorLog, MirrorParameters, header_marking_all_dirty};
-use clvm_map::{MappedVolume, MappingTable, MirrorDevice};
-use clvm_metadata::Uuid;
+use clvm_core::map::mirror::{MirrorLog, MirrorParameters, header_marking_all_dirty};
+use clvm_core::map::{MappedVolume, MappingTable, MirrorDevice};
+use clvm_formats::metadata::Uuid;
 use reactor::BlockingDevice;
 
 use crate::error::VolumeError;

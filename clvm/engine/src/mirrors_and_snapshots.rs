@@ -4,10 +4,10 @@
 use std::sync::{Arc, Mutex};
 
 use block::{BlockDevice, Buf, IoError};
-use clvm_map::mirror::{LOG_BYTES_MAX, MirrorImage, RaidParameters};
-use clvm_map::{DeviceOffset, MappedVolume, MappingTable, MirrorDevice, SegmentTarget, TableSegment};
-use clvm_metadata::Uuid;
-use clvm_snapshot::{CowStore, MergingOrigin, StoreRequest};
+use clvm_core::map::mirror::{LOG_BYTES_MAX, MirrorImage, RaidParameters};
+use clvm_core::map::{DeviceOffset, MappedVolume, MappingTable, MirrorDevice, SegmentTarget, TableSegment};
+use clvm_core::snapshot::{CowStore, MergingOrigin, StoreRequest};
+use clvm_formats::metadata::Uuid;
 use reactor::BlockingDevice;
 
 use crate::error::VolumeError;
@@ -55,7 +55,7 @@ impl ImageSet {
         segment: &SegmentSpec,
         pvs: &[Arc<dyn BlockDevice>],
     ) -> bool {
-        let is_same = |(one, other): (&Arc<_>, &Arc<_>)| clvm_map::is_same(one, other);
+        let is_same = |(one, other): (&Arc<_>, &Arc<_>)| clvm_core::map::is_same(one, other);
         (self.lv, self.byte_range) == (lv, range)
             && self.spec == *segment
             && self.pvs.len() == pvs.len()
@@ -231,7 +231,7 @@ impl SnapshotLayer {
     ) -> bool {
         self.lv == lv
             && self.snapshot_role == *snapshot_role
-            && clvm_map::is_same(&self.origin, origin_device)
+            && clvm_core::map::is_same(&self.origin, origin_device)
             && self.stores.len() == stores.len()
             && self.stores.iter().zip(stores).all(|(one, other)| Arc::ptr_eq(one, other))
     }

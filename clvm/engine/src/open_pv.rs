@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use block::{BlockDevice, IoError};
-use clvm_store::DiskIdentity;
+use clvm_api::store::DiskIdentity;
 use reactor::BlockingDevice;
 
 /// A registry device, adapted for reading and writing metadata.
@@ -15,7 +15,7 @@ pub(crate) struct RegistryDevice {
     pub device: Arc<dyn BlockDevice>,
 }
 
-impl clvm_store::Device for RegistryDevice {
+impl clvm_api::store::Device for RegistryDevice {
     fn name(&self) -> &str {
         &self.name
     }
@@ -76,9 +76,9 @@ pub(crate) struct OpenPv {
 impl OpenPv {
     /// Returns a handle for reading the PV's label. A file or kernel device is reopened by name, so it may be a different disk by
     /// now.
-    pub fn reader(&self) -> io::Result<Arc<dyn clvm_store::Device>> {
+    pub fn reader(&self) -> io::Result<Arc<dyn clvm_api::store::Device>> {
         match self.identity {
-            Some(_) => clvm_store::open(Path::new(&self.name)),
+            Some(_) => clvm_api::store::open(Path::new(&self.name)),
             None => {
                 Ok(Arc::new(RegistryDevice { name: self.name.clone(), device: Arc::clone(&self.device) }))
             }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use base::Root;
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::vg::Flags;
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::vg::Flags;
+use runtime::state::{self, StateError, Stored};
 use serde::{Deserialize, Serialize};
-use state::{StateError, Stored};
 
 use crate::api::{ActivateRequest, ClusterActivation};
 use crate::group::{ActivationMode, ActiveGroup};
@@ -76,7 +76,7 @@ impl PersistedGroup {
 
     pub fn of(group: &ActiveGroup) -> PersistedGroup {
         let by_uuid = group.vg.by_uuid();
-        let volume = |(uuid, mode): (&clvm_metadata::Uuid, &ActivationMode)| {
+        let volume = |(uuid, mode): (&clvm_formats::metadata::Uuid, &ActivationMode)| {
             let lv = *by_uuid.get(uuid)?;
             // Skip the snapshot stores of backups, because a backup ends when the daemon exits.
             crate::backup_snapshots::backup_source_uuid(lv).is_none().then(|| PersistedVolume {

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use base::shell_command;
-use clvm_metadata::label::{LABEL_SECTORS_MAX, Label};
-use clvm_metadata::{SECTOR_BYTES, Uuid};
-use health::{FailureScope, InFlight, Probe, ProbeSubject};
+use clvm_formats::metadata::label::{LABEL_SECTORS_MAX, Label};
+use clvm_formats::metadata::{SECTOR_BYTES, Uuid};
+use runtime::health::{self, FailureScope, InFlight, Probe, ProbeSubject};
+use runtime::task;
 
 use crate::group::ActiveGroup;
 use crate::open_pv::{OpenPv, address};
@@ -166,7 +167,7 @@ fn check(uuid: Uuid, pv: &OpenPv) -> Result<(), PvFault> {
 #[cfg(test)]
 mod tests {
     use base::random::SeededRandom;
-    use clvm_store::DiskIdentity;
+    use clvm_api::store::DiskIdentity;
 
     use super::*;
 
@@ -175,15 +176,16 @@ mod tests {
         let dir = world::TestDir::new();
         let path = dir.write_file("disk", vec![0; 4 << 20]);
         let uuid = Uuid::random(&mut SeededRandom::new(1));
-        let disk = clvm_store::open(&path).unwrap();
+        let disk = clvm_api::store::open(&path).unwrap();
 
-        clvm_store::pv::create(&*disk, uuid, None, &clvm_metadata::label::PvLayout::default()).unwrap();
+        clvm_api::store::pv::create(&*disk, uuid, None, &clvm_formats::metadata::label::PvLayout::default())
+            .unwrap();
         let device = Arc::new(reactor::FileDevice::open(&path, reactor::FileOptions::default()).unwrap());
         let pv = OpenPv { name: disk.name().to_owned(), device, identity: DiskIdentity::of(&path) };
         check(uuid, &pv).unwrap();
 
         let copy = dir.write_file("copy", std::fs::read(&path).unwrap());
-        clvm_store::pv::remove(&*disk).unwrap();
+        clvm_api::store::pv::remove(&*disk).unwrap();
         assert!(matches!(check(uuid, &pv), Err(PvFault::Relabeled(_))));
 
         std::fs::rename(copy, &path).unwrap();

@@ -1,12 +1,12 @@
 //! Checks a change to the images of a raid or mirror against the running device. An image can fail after a
 //! command has planned the change, for example while the command waits for confirmation.
 
-use clvm_map::mirror::ImageState;
-use clvm_metadata::vg::{Flags, Segment, SegmentArea, SegmentKind};
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_volume::mapping;
-use clvm_volume::mirror::MirrorParts;
-use clvm_volume::pvmove::abort_moves_of;
+use clvm_core::map::mirror::ImageState;
+use clvm_formats::metadata::vg::{Flags, Segment, SegmentArea, SegmentKind};
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::mapping;
+use clvm_formats::volume::mirror::MirrorParts;
+use clvm_formats::volume::pvmove::abort_moves_of;
 
 use crate::error::VolumeError;
 use crate::mirrors_and_snapshots::ImageSet;

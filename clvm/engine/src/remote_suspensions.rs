@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use base::lock;
-use clvm_metadata::Uuid;
+use clvm_formats::metadata::Uuid;
+use runtime::health;
 
 use crate::error::VolumeError;
 use crate::probes;

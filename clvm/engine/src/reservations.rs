@@ -12,11 +12,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
-use clvm_metadata::transfer::Transfer;
-use clvm_metadata::vg::SegmentKind;
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_store::ScanResult;
-use clvm_volume::{component, external_origin, mapping, snapshot};
+use clvm_api::store::ScanResult;
+use clvm_formats::metadata::transfer::Transfer;
+use clvm_formats::metadata::vg::SegmentKind;
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::{component, external_origin, mapping, snapshot};
+use runtime::{state, task};
 
 use crate::active_groups::ActiveGroups;
 use crate::change_effects::{alters_locks_or_export, remapped_lvs};
@@ -161,7 +162,7 @@ impl Reservations {
             return Ok(Vec::new());
         };
 
-        let moving = clvm_volume::transfer::moving_lvs(source, &source.pvs_also_in(next));
+        let moving = clvm_formats::volume::transfer::moving_lvs(source, &source.pvs_also_in(next));
         for group in self.groups.view().iter().filter(|group| group.vg.uuid == source.uuid) {
             if let Some(lv) = moving.iter().find(|lv| group.objects.active_lv(lv.uuid).is_some()) {
                 return Err(VolumeError::busy(format!(

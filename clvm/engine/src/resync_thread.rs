@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use base::Mono;
 use block::IoError;
-use clvm_map::{MirrorDevice, ResyncWorker};
-use clvm_snapshot::{Merger, MergingOrigin};
+use clvm_core::map::{MirrorDevice, ResyncWorker};
+use clvm_core::snapshot::{Merger, MergingOrigin};
 use reactor::{Event, Handler, ReactorThread, clock};
 
 use crate::error::VolumeError;

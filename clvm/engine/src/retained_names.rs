@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use base::{Root, lock};
-use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use runtime::state::{self, StateError};
 use serde::{Deserialize, Serialize};
-use state::StateError;
 
 use crate::active_groups::ActiveGroups;
 use crate::devices::PvDevices;

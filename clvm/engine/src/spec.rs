@@ -1,11 +1,11 @@
 //! Specifications of how LVs are composed. They refer to LVs by UUID, because an active LV can be renamed.
 
-use clvm_metadata::vg::{Flags, Raid, Snapshot};
-use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
-use clvm_volume::convert::is_placeholder;
-use clvm_volume::mapping::{self, AreaStart, MappingTarget};
-use clvm_volume::mirror::{MirrorParts, is_lost};
-use clvm_volume::{VgChangeError, external_origin};
+use clvm_formats::metadata::vg::{Flags, Raid, Snapshot};
+use clvm_formats::metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
+use clvm_formats::volume::convert::is_placeholder;
+use clvm_formats::volume::mapping::{self, AreaStart, MappingTarget};
+use clvm_formats::volume::mirror::{MirrorParts, is_lost};
+use clvm_formats::volume::{VgChangeError, external_origin};
 
 use crate::error::VolumeError;
 use crate::thin_pools::PoolSpec;
@@ -282,7 +282,7 @@ fn build_raid_spec(
         return Err(VolumeError::unsupported_type(group, lv, &raid.level));
     }
 
-    let leg = |leg: &clvm_metadata::vg::RaidLeg| {
+    let leg = |leg: &clvm_formats::metadata::vg::RaidLeg| {
         let metadata = leg.metadata.as_ref().and_then(|name| group.lv(name));
         let metadata = metadata
             .ok_or_else(|| VolumeError::unsupported_type(group, lv, "raid1 without metadata volumes"))?;
@@ -325,7 +325,7 @@ pub(crate) fn check_pvs_present(
     (partial, degraded): (bool, bool),
 ) -> Result<(), VolumeError> {
     // A snapshot activates its origin too.
-    let name = clvm_volume::snapshot::snapshot_of_cow_store(group, name)
+    let name = clvm_formats::volume::snapshot::snapshot_of_cow_store(group, name)
         .filter(|_| find_missing_pv(group, name, is_present).is_none())
         .map_or(name, |snapshot| &snapshot.origin);
     check_own_pvs_present(group, name, is_present, (partial, degraded))
@@ -345,14 +345,14 @@ fn check_own_pvs_present(
     }
 
     let refused = || VolumeError::partial(group, name);
-    let snapshots = clvm_volume::snapshot::all(group).filter(|snapshot| snapshot.origin == name);
+    let snapshots = clvm_formats::volume::snapshot::all(group).filter(|snapshot| snapshot.origin == name);
     for store in snapshots.map(|snapshot| &snapshot.store) {
         check_own_pvs_present(group, store, is_present, (false, degraded))?;
     }
 
     for segment in group.lv(name).iter().flat_map(|lv| &lv.segments) {
-        if let clvm_metadata::vg::SegmentKind::Raid(raid) = &segment.kind {
-            let has_leg = |leg: &clvm_metadata::vg::RaidLeg| {
+        if let clvm_formats::metadata::vg::SegmentKind::Raid(raid) = &segment.kind {
+            let has_leg = |leg: &clvm_formats::metadata::vg::RaidLeg| {
                 leg.metadata
                     .iter()
                     .chain([&leg.image])
@@ -369,7 +369,7 @@ fn check_own_pvs_present(
         }
 
         let mut is_missing = false;
-        let is_on_missing_pv = |part: &clvm_metadata::vg::SegmentArea| matches!(part, clvm_metadata::vg::SegmentArea::Pv { pv, .. } if !is_present(group.pvs[*pv].uuid));
+        let is_on_missing_pv = |part: &clvm_formats::metadata::vg::SegmentArea| matches!(part, clvm_formats::metadata::vg::SegmentArea::Pv { pv, .. } if !is_present(group.pvs[*pv].uuid));
         is_missing |= segment.areas().iter().any(is_on_missing_pv);
 
         if is_missing {

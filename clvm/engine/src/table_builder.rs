@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use block::BlockDevice;
-use clvm_map::mirror::MirrorImage;
-use clvm_map::{DeviceOffset, MappedVolume, MappingTable, SegmentTarget, TableSegment};
-use clvm_metadata::Uuid;
-use clvm_snapshot::{CowStore, MergingOrigin, OriginDevice, SnapshotDevice};
-use clvm_thin::{ExternalOrigin, ThinVolume};
+use clvm_core::map::mirror::MirrorImage;
+use clvm_core::map::{DeviceOffset, MappedVolume, MappingTable, SegmentTarget, TableSegment};
+use clvm_core::snapshot::{CowStore, MergingOrigin, OriginDevice, SnapshotDevice};
+use clvm_core::thin::{ExternalOrigin, ThinVolume};
+use clvm_formats::metadata::Uuid;
 
 use crate::error::VolumeError;
 use crate::group::{ActiveLv, GroupObjects, ThinDevice};

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
-use clvm_map::mirror::ResyncRates;
-use clvm_map::{MappedVolume, MappingTable};
-use clvm_metadata::vg::{Raid, SegmentKind};
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_snapshot::MergingOrigin;
+use clvm_core::map::mirror::ResyncRates;
+use clvm_core::map::{MappedVolume, MappingTable};
+use clvm_core::snapshot::MergingOrigin;
+use clvm_formats::metadata::vg::{Raid, SegmentKind};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
 use reactor::BlockingDevice;
+use runtime::task;
 
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup, GroupObjects};
@@ -345,7 +346,7 @@ pub(crate) fn swap_tables<T>(
     specs.iter().try_for_each(|spec| check_extents_in_bounds(&desired, spec))?;
     let uuid_if_replaced = |(uuid, old): (&Uuid, &OpenPv)| {
         let next = desired.pvs.get(uuid);
-        next.is_none_or(|next| !clvm_map::is_same(&next.device, &old.device)).then_some(*uuid)
+        next.is_none_or(|next| !clvm_core::map::is_same(&next.device, &old.device)).then_some(*uuid)
     };
 
     let changed_pvs: Vec<Uuid> = group.pvs.iter().filter_map(uuid_if_replaced).collect();

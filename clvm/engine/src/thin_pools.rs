@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use base::invariant::require;
 use block::{BlockDevice, Buf, IoError};
-use clvm_map::MappedVolume;
-use clvm_metadata::vg::{Discards, SegmentKind, Thin, ThinMessage, ThinPool};
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_thin::{
+use clvm_core::map::MappedVolume;
+use clvm_core::thin::{
     DeviceDetails, Pool, PoolDevice, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError, PoolOptions,
 };
+use clvm_formats::metadata::vg::{Discards, SegmentKind, Thin, ThinMessage, ThinPool};
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 use reactor::BlockingDevice;
 
 use crate::error::VolumeError;
@@ -109,7 +109,7 @@ impl ActivePool {
 
     fn with_pool_io<T>(
         &self,
-        work: impl FnOnce(&Pool, &mut clvm_thin::PoolIoFn<'_>) -> Result<T, PoolMessageError>,
+        work: impl FnOnce(&Pool, &mut clvm_core::thin::PoolIoFn<'_>) -> Result<T, PoolMessageError>,
     ) -> Result<T, VolumeError> {
         let [metadata, data] = &self.volumes;
         let handles = PoolHandles::open([ungated_copy(metadata), ungated_copy(data)])?;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use base::invariant::Checked;
 use block::BlockDevice;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::ChangeResult;
-use clvm_volume::merge_cancel::cancel_merge;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::ChangeResult;
+use clvm_formats::volume::merge_cancel::cancel_merge;
 
 use crate::active_groups::{ActiveGroups, groups_by_pv};
 use crate::change_effects::copied_lvs;
@@ -79,14 +79,14 @@ impl VolumeUsers {
         let registry = self.devices.registry();
         let contains =
             |all: &BTreeMap<String, Arc<dyn BlockDevice>>, name: &String, device: &Arc<dyn BlockDevice>| {
-                all.get(name).is_some_and(|other| clvm_map::is_same(other, device))
+                all.get(name).is_some_and(|other| clvm_core::map::is_same(other, device))
             };
 
         let mut renames: Vec<(&String, &String)> = Vec::new();
         for (name, device) in before.iter().filter(|(name, device)| !contains(after, name, device)) {
             registry.remove(name);
             let is_renamed_device = |(new, other): &(&String, &Arc<dyn BlockDevice>)| {
-                !contains(before, new, other) && clvm_map::is_same(other, device)
+                !contains(before, new, other) && clvm_core::map::is_same(other, device)
             };
             match after.iter().find(is_renamed_device) {
                 Some((new, _)) => renames.push((name, new)),

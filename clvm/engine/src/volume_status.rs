@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use block::BlockDevice;
-use clvm_map::mirror::{ImageState, LogHealth, Scrub, ScrubMode};
-use clvm_metadata::Uuid;
-use clvm_snapshot::{CowStore, StoreValidity};
-use clvm_thin::ReadOnlyCause;
+use clvm_core::map::mirror::{ImageState, LogHealth, Scrub, ScrubMode};
+use clvm_core::snapshot::{CowStore, StoreValidity};
+use clvm_core::thin::ReadOnlyCause;
+use clvm_formats::metadata::Uuid;
 
 use crate::api::{ActivePoolStatus, ActiveVolume, ProblemKind, ScrubStatus};
 use crate::group::{ActiveGroup, ActiveLv, GroupObjects};

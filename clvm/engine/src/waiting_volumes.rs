@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use base::{Root, lock};
-use clvm_metadata::Uuid;
+use clvm_formats::metadata::Uuid;
 
 use crate::active_groups::ActiveGroups;
 use crate::persisted::{self, PersistedGroup, VolumeNames};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use clvm_store::Device;
+use clvm_api::store::Device;
 
 /// The unit that a disk writes atomically.
 pub const SECTOR: u64 = 512;

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use clvm_metadata::VolumeGroup;
-use clvm_store::scanner::DEVICE_SCAN_TIMEOUT;
-use clvm_store::{Device, ScanResult, scan_selected};
+use clvm_api::store::scanner::DEVICE_SCAN_TIMEOUT;
+use clvm_api::store::{Device, ScanResult, scan_selected};
+use clvm_formats::metadata::VolumeGroup;
 use tool::Terminal;
 use world::TestDir;
 
@@ -89,7 +89,7 @@ impl SimHost {
         };
 
         let (code, out, err) =
-            Terminal::capture(self.test_dir.root(), "", |t| clvm_ctl::run_on(&open, &words, t));
+            Terminal::capture(self.test_dir.root(), "", |t| clvm_cli::run_on(&open, &words, t));
         let disk_set = std::mem::take(&mut *base::lock(&disk_set));
         CommandOutcome {
             code,

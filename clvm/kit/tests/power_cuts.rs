@@ -3,11 +3,11 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use base::random::SeededRandom;
-use clvm_metadata::assemble::{AreaFault, AssembledGroup};
-use clvm_metadata::scan::FoundPv;
-use clvm_metadata::vg::Flags;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::ScanResult;
+use clvm_api::store::ScanResult;
+use clvm_formats::metadata::assemble::{AreaFault, AssembledGroup};
+use clvm_formats::metadata::scan::FoundPv;
+use clvm_formats::metadata::vg::Flags;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
 use plinth_clvm_kit::{
     COMMAND_CASES, COMMON_SETUP, CommandCase, DiskImage, READ_ONLY_COMMANDS, SimHost, SurvivingWrites,
     TRANSFER_CASES, groups, power_cuts,
@@ -134,7 +134,7 @@ fn power_cut_during_any_command_leaves_old_or_new_state_long_running() {
 /// The name of each VG, with the devices of its PVs and the names of its visible LVs.
 fn ownership(scan: &ScanResult) -> Vec<(String, Vec<String>, Vec<String>)> {
     let summary = |group: &VolumeGroup| {
-        assert!(clvm_store::commit::has_all_pvs(group), "{} lacks a PV", group.name);
+        assert!(clvm_api::store::commit::has_all_pvs(group), "{} lacks a PV", group.name);
         let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
         (
             group.name.clone(),
@@ -216,7 +216,7 @@ fn interrupted_import_of_a_clone_can_be_repeated() {
 
 #[test]
 fn every_writing_command_has_power_cut_case() {
-    for name in clvm_ctl::names() {
+    for name in clvm_cli::names() {
         let mut cases = COMMAND_CASES.iter().chain(TRANSFER_CASES);
         let has_case =
             name == "vgimportclone" || cases.any(|case| case.command_line.split(' ').next() == Some(name));

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use control::FailureKind;
+use runtime::control::{self, FailureKind};
 use serde::{Deserialize, Serialize};
 
 use crate::{Attachment, Backend};

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use base::Root;
 use block::BlockDevice;
 use reactor::ReactorThread;
+use runtime::{own_devices, state};
 
 use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, kernel_version};
 use crate::device_names::is_volume_or_replica;

@@ -52,12 +52,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use automatic::{AutomaticDevices, AutomaticHost, LunUse};
 use base::Root;
 use block::BlockDevice;
-use reactor::ReactorThread;
-use serde::{Deserialize, Serialize};
-
-pub use automatic::{AutomaticDevices, AutomaticHost, LunUse};
 pub use device_names::{
     is_replica_name, is_volume_or_replica, leads_to_volume, mapper_name, names_of, registered_name,
     update_alias,
@@ -67,6 +64,9 @@ pub use links::DiskLinks;
 pub use manager::{AttachmentError, AttachmentManager, ExistingAttachment, ForceDetachError};
 #[cfg(feature = "fuzzing")]
 pub use nbd::fuzz_nbd;
+use reactor::ReactorThread;
+use runtime::own_devices;
+use serde::{Deserialize, Serialize};
 pub use udev::is_volume_device;
 
 /// The mechanism that presents a device to the kernel.

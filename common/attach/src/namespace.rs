@@ -9,6 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use runtime::service;
+
 use crate::record::AttachmentRecord;
 use crate::usage;
 

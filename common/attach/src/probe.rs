@@ -11,7 +11,7 @@ use block::{
     BlockDevice, Channel, ChannelContext, CompletionHandler, Features, Geometry, IoError, IoErrorKind, Op,
     Request, ResizeWatcher,
 };
-use health::{FailureScope, Probe, ProbeSubject, ProbedChannel};
+use runtime::health::{self, FailureScope, Probe, ProbeSubject, ProbedChannel};
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 

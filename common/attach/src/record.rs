@@ -4,9 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use base::SharedSort;
+use runtime::state::{self, Stored, UpgradeError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use state::{Stored, UpgradeError};
 
 use crate::Backend;
 

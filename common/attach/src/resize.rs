@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use base::lock;
 use block::{Geometry, ResizeWatcher};
+use runtime::task;
 
 /// A handle to the resize thread, which exits after the last watcher is dropped.
 #[derive(Clone, Debug)]

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base::Root;
-use service::program::Program;
+use runtime::service::program::Program;
+use runtime::state;
 
 use crate::record::DIR;
 

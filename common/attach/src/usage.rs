@@ -6,7 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use users::Process;
+use linux::users::Process;
+use runtime::service;
 
 const UDEV_PROCESS_NAMES: [&str; 3] = ["(udev-worker)", "systemd-udevd", "udevd"];
 

@@ -36,6 +36,7 @@ mod range_set;
 mod registry;
 mod request;
 mod stream;
+pub mod write_journal;
 mod write_loss;
 
 pub use abortable::AbortableChannel;

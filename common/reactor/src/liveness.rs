@@ -4,8 +4,8 @@ use std::io;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use health::{FailureScope, Probe, ProbeSubject};
-use task::Worker;
+use runtime::health::{FailureScope, Probe, ProbeSubject};
+use runtime::task::Worker;
 
 use crate::{ReactorCallError, ReactorThread};
 

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use base::Mono;
+use runtime::task;
 
 use crate::relay_table::{RelayMessage, RelayTable};
 use crate::{Event, Mailbox, MailboxFull, MailboxSender, Ring, clock};

@@ -16,11 +16,12 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
-use crate::{ReactorThread, Ring, relay};
 use block::{
     BlockDevice, Channel, ChannelContext, CompletionQueue, Features, Geometry, IoError, IoErrorKind, Request,
     ResizeWatcher, ResizeWatchers,
 };
+
+use crate::{ReactorThread, Ring, relay};
 
 /// Pending work from the devices' users. The handler checks it in every loop iteration.
 #[derive(Default)]

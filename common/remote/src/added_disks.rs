@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use base::{Root, lock};
 use block::Registry;
-use control::Failure;
+use runtime::control::Failure;
+use runtime::state;
+use runtime::task::{self, StopSignal};
 use serde::{Deserialize, Serialize};
-use task::StopSignal;
 
 use crate::RemoteDisk;
 use crate::api::{LIST_UNREADABLE, RemoteSummary};

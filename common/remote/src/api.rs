@@ -1,6 +1,6 @@
 //! The control socket operations for remote disks.
 
-use control::{Done, FailureKind};
+use runtime::control::{self, Done, FailureKind};
 use serde::{Deserialize, Serialize};
 
 control::operations! {

@@ -12,9 +12,11 @@ use block::{
     WriteLossTracker,
 };
 use reactor::BlockingDevice;
+use runtime::task;
 use serde::{Deserialize, Serialize};
 
 use crate::name::RemoteAddress;
+use crate::{nbd, rbd};
 
 /// The maximum number of names remembered for one disk.
 const NAMES_MAX: usize = 16;

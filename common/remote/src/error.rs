@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::{nbd, rbd};
+
 /// A remote disk's name is invalid, or the disk cannot be opened.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{name}: {reason}")]

@@ -16,6 +16,8 @@ pub mod api;
 mod disk;
 mod error;
 mod name;
+pub mod nbd;
+pub mod rbd;
 mod table;
 
 pub use added_disks::{AddedDisks, DiskHost, StartError};

@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use crate::error::{NotShareable, RemoteError, RemoteErrorReason};
+use crate::{nbd, rbd};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RemoteAddress {

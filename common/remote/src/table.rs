@@ -10,10 +10,12 @@ use std::time::{Duration, Instant};
 
 use base::lock;
 use block::WriteLossTracker;
+use runtime::task;
 
 use crate::RemoteDisk;
 use crate::error::{RemoteError, RemoteErrorReason};
 use crate::name::RemoteAddress;
+use crate::rbd;
 
 /// The timeout of [`open`].
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +46,7 @@ struct DiskEntry {
     closed: Arc<WaitCell<()>>,
     loss_tracker: Arc<WriteLossTracker>,
     timed_out_at: Option<Instant>,
-    /// For a Ceph image: the name of its last instance, and [`rbd::Device::stale_writes_flag`].
+    /// For a Ceph image: the name of its last instance, and [`crate::rbd::Device::stale_writes_flag`].
     stale_writes: Option<(String, Arc<AtomicBool>)>,
 }
 

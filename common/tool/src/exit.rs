@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use control::{CallError, Failure};
+use runtime::control::{CallError, Failure};
 
 /// An exit code with a message for standard error. The message is empty if the error has already been reported.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

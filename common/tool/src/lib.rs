@@ -14,7 +14,7 @@
 //!     size_bytes: u64,
 //! }
 //!
-//! control::operations! {
+//! runtime::control::operations! {
 //!     ListVolumes = "volumes": () => Vec<Volume>;
 //! }
 //!

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base::Root;
-use control::{CallError, ControlClient, Operation};
+use runtime::control::{CallError, ControlClient, Operation};
 
 /// The timeout for a request that the daemon can answer from its own state.
 pub const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

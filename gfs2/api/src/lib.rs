@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use control::{Done, FailureKind};
+use runtime::control::{self, Done, FailureKind};
 use serde::{Deserialize, Serialize};
 
 control::operations! {
@@ -286,7 +286,7 @@ pub struct PathLockInfo {
     /// The glock of that path.
     pub glock: GlockInfo,
     /// The lock manager's view. `None` if the mount does not use one.
-    pub cluster: Option<ha_locks_api::ResourceContention>,
+    pub cluster: Option<ha_api::locks::ResourceContention>,
     /// What is blocking new glock grants, as in [`MountStatus::blocked_by`].
     #[serde(rename = "waits_for")]
     pub blocked_by: Option<String>,

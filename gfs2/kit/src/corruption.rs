@@ -2,11 +2,11 @@
 
 use base::Entropy;
 use base::random::SeededRandom;
-use gfs2_journal::JournalLocation;
-use gfs2_ondisk::dirents::{self, Dirent};
-use gfs2_ondisk::log::LogHeader;
-use gfs2_ondisk::resource_group::{self, BlockState, Group, Index};
-use gfs2_ondisk::{
+use gfs2_formats::journal::JournalLocation;
+use gfs2_formats::ondisk::dirents::{self, Dirent};
+use gfs2_formats::ondisk::log::LogHeader;
+use gfs2_formats::ondisk::resource_group::{self, BlockState, Group, Index};
+use gfs2_formats::ondisk::{
     Dinode, DinodeFlags, Disk, Field, HEADER_BYTES, Inum, Leaf, MetaType, Overlay, Owner, SUPERBLOCK_OFFSET,
     Superblock,
 };
@@ -410,7 +410,7 @@ impl CorruptedImage {
 
             match to {
                 0 => dirents::remove(block, Dinode::BYTES, at),
-                _ => dirents::replace(block, at, inum, gfs2_ondisk::InodeType::Directory),
+                _ => dirents::replace(block, at, inum, gfs2_formats::ondisk::InodeType::Directory),
             }
         });
     }
@@ -440,7 +440,7 @@ impl CorruptedImage {
     fn corrupt_quota(&mut self) {
         let mut disk = self.fixture;
         let system = &self.fixture.system;
-        let mut files = gfs2_journal::FileReader { disk: &mut disk, geometry: system.geometry };
+        let mut files = gfs2_formats::journal::FileReader { disk: &mut disk, geometry: system.geometry };
         let (dinode, block) = files.dinode(system.quota.addr).expect("the fixture has a quota file");
         let blocks = files.blocks(&dinode, &block, self.block_bytes()).expect("the quota file is readable");
         let byte = Owner::User(1000).record_offset() + 16;

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use block::{IoError, IoErrorKind};
-use gfs2_ondisk::Disk;
+use gfs2_formats::ondisk::Disk;
 
 /// A disk that is backed by a regular file.
 #[derive(Debug)]

@@ -6,11 +6,11 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use block::{IoError, IoErrorKind, SparseBytes};
-use gfs2_core::{BlockingMount, FsOptions, QuotaMode, Timestamp, quota};
-use gfs2_journal::SystemFiles;
-use gfs2_make::{MkfsOptions, MkfsPlan};
-use gfs2_ondisk::{Dinode, Disk, HEADER_BYTES, Leaf, MetaType, Overlay, Owner, xattr};
-use gfs2_repair::{Finding, RepairDecision, RepairError, RepairOutcome, RepairPass, RepairPrompter};
+use gfs2_core::fs::{BlockingMount, FsOptions, QuotaMode, Timestamp, quota};
+use gfs2_formats::journal::SystemFiles;
+use gfs2_formats::make::{MkfsOptions, MkfsPlan};
+use gfs2_formats::ondisk::{Dinode, Disk, HEADER_BYTES, Leaf, MetaType, Overlay, Owner, xattr};
+use gfs2_formats::repair::{Finding, RepairDecision, RepairError, RepairOutcome, RepairPass, RepairPrompter};
 
 use crate::{CorruptedImage, FileDisk, ListingLine, fill, list_tree};
 
@@ -77,8 +77,8 @@ impl RepairPrompter for AcceptAll {
 /// Runs the equivalent of `fsck.gfs2 -y`, or `-n` if `is_dry_run` is set. Returns the outcome and the findings.
 pub fn run_fsck(disk: &mut dyn Disk, is_dry_run: bool) -> Result<(RepairOutcome, Vec<Finding>), RepairError> {
     let mut prompter = AcceptAll(Vec::new());
-    let options = gfs2_repair::RepairOptions { is_dry_run, now: (99, 0), uuid: [9; 16] };
-    Ok((gfs2_repair::repair(disk, options, &mut prompter)?, prompter.0))
+    let options = gfs2_formats::repair::RepairOptions { is_dry_run, now: (99, 0), uuid: [9; 16] };
+    Ok((gfs2_formats::repair::repair(disk, options, &mut prompter)?, prompter.0))
 }
 
 fn list_disk(disk: impl Disk) -> Result<Vec<ListingLine>> {
@@ -137,26 +137,27 @@ impl FsFixture {
         {
             let at = line.inode.inum.addr;
             mount.change(&[], |change| {
-                gfs2_core::file_data::truncate(change, at, 210_000.min(line.inode.size))
+                gfs2_core::fs::file_data::truncate(change, at, 210_000.min(line.inode.size))
             })?;
-            mount.until_done(|change| gfs2_core::file_data::continue_truncate(change, at))?;
+            mount.until_done(|change| gfs2_core::fs::file_data::continue_truncate(change, at))?;
         }
 
         let root = mount.file_system().system().superblock.root.addr;
-        let new = |mode| gfs2_core::namespace::NewInode { mode, ..Default::default() };
+        let new = |mode| gfs2_core::fs::namespace::NewInode { mode, ..Default::default() };
 
         // Subdirectories of the root are placed in other resource groups.
         for top in 0..4 {
             let name = format!("top-{top}").into_bytes();
             let at = mount
-                .change(&[], |change| gfs2_core::namespace::create(change, root, &name, &new(0o40_755)))?
+                .change(&[], |change| gfs2_core::fs::namespace::create(change, root, &name, &new(0o40_755)))?
                 .inum
                 .addr;
 
             for number in 0..if top == 0 { 120 } else { 3 } {
                 let name = format!("file-{number:030}").into_bytes();
-                let file = mount
-                    .change(&[], |change| gfs2_core::namespace::create(change, at, &name, &new(0o100_644)))?;
+                let file = mount.change(&[], |change| {
+                    gfs2_core::fs::namespace::create(change, at, &name, &new(0o100_644))
+                })?;
                 mount.write(file.inum.addr, 0, &name.repeat(if number < 3 { 300 } else { 1 }))?;
             }
         }
@@ -195,7 +196,7 @@ impl FsFixture {
     fn record_owned_blocks(&mut self, dinode: &Dinode) {
         let inode = dinode.inum.addr;
         let bytes = self.system.geometry.bytes();
-        let is_hashed = dinode.has(gfs2_ondisk::DinodeFlags::EXHASH);
+        let is_hashed = dinode.has(gfs2_formats::ondisk::DinodeFlags::EXHASH);
         let mut todo: Vec<_> = match dinode.height > 0 || is_hashed {
             true => self
                 .pointers(inode, Dinode::BYTES)

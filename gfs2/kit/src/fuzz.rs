@@ -3,13 +3,13 @@
 use std::sync::OnceLock;
 
 use block::{IoError, IoErrorKind, SparseBytes};
-use gfs2_core::namespace::NewInode;
-use gfs2_core::xattr::XattrPrecondition;
-use gfs2_core::{
+use gfs2_core::fs::namespace::NewInode;
+use gfs2_core::fs::xattr::XattrPrecondition;
+use gfs2_core::fs::{
     BlockingMount, BlockingOpError, FsOptions, QuotaMode, Timestamp, directory, file_data, namespace, xattr,
 };
-use gfs2_make::{MkfsOptions, MkfsPlan};
-use gfs2_ondisk::{Disk, InodeType, MetaType, Overlay};
+use gfs2_formats::make::{MkfsOptions, MkfsPlan};
+use gfs2_formats::ondisk::{Disk, InodeType, MetaType, Overlay};
 
 use crate::fill;
 
@@ -149,7 +149,7 @@ pub fn fuzz(input: &[u8]) {
 
     // Checking, repairing and mounting are all slow, so run only one of them. The first byte of the input selects it.
     if input.first().is_some_and(|byte| byte & 3 == 1) {
-        drop(gfs2_check::check(&mut disk));
+        drop(gfs2_formats::check::check(&mut disk));
     } else if input.first().is_some_and(|byte| byte & 3 == 3) {
         drop(crate::run_fsck(&mut disk, input.get(1).is_some_and(|byte| byte & 0x80 != 0)));
     } else if let Ok((mut mount, _)) = BlockingMount::open(disk, options(), Timestamp(10, 10)) {

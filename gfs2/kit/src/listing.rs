@@ -2,8 +2,8 @@
 
 use std::fmt::{self, Write};
 
-use gfs2_core::{BlockingMount, BlockingOpError, directory, file_data, xattr};
-use gfs2_ondisk::{Dinode, Disk, InodeType};
+use gfs2_core::fs::{BlockingMount, BlockingOpError, directory, file_data, xattr};
+use gfs2_formats::ondisk::{Dinode, Disk, InodeType};
 use md5::{Digest, Md5};
 
 /// The digest of a file up to this size covers all bytes. For larger files, it covers only non-zero data.

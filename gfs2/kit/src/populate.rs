@@ -1,9 +1,9 @@
 //! Builds a directory tree that uses every feature of the file system.
 
-use gfs2_core::namespace::{NewInode, RenameMode};
-use gfs2_core::xattr::XattrPrecondition;
-use gfs2_core::{BlockingMount, BlockingOpError, file_data, namespace, xattr};
-use gfs2_ondisk::{DinodeFlags, Disk, FORMAT_OLD};
+use gfs2_core::fs::namespace::{NewInode, RenameMode};
+use gfs2_core::fs::xattr::XattrPrecondition;
+use gfs2_core::fs::{BlockingMount, BlockingOpError, file_data, namespace, xattr};
+use gfs2_formats::ondisk::{DinodeFlags, Disk, FORMAT_OLD};
 
 const DIRECTORY: u32 = 0o40_755;
 const FILE: u32 = 0o100_644;
@@ -70,7 +70,8 @@ impl<D: Disk> TreeBuilder<'_, D> {
 
         // Start the second block with the magic number, so that it looks like metadata.
         let mut content = pattern("journaled", 300_000);
-        content[bytes as usize..bytes as usize + 4].copy_from_slice(&gfs2_ondisk::MAGIC.to_be_bytes());
+        content[bytes as usize..bytes as usize + 4]
+            .copy_from_slice(&gfs2_formats::ondisk::MAGIC.to_be_bytes());
         self.mount.write(journaled, 0, &content)
     }
 
@@ -121,7 +122,7 @@ impl<D: Disk> TreeBuilder<'_, D> {
         for (name, len) in [("user.small", 9), ("user.empty", 0), ("user.large", max), ("trusted.t", 3000)] {
             if format > FORMAT_OLD || !name.starts_with("trusted") {
                 let value = pattern(name, len);
-                let set = |change: &mut gfs2_core::FsChange<'_>| {
+                let set = |change: &mut gfs2_core::fs::FsChange<'_>| {
                     xattr::set(change, owned, name.as_bytes(), &value, XattrPrecondition::Any)
                 };
 

@@ -1,13 +1,13 @@
-//! Tests gfs2/repair against corruption, power failures and random changes. `SEEDS=1000` runs more seeds, and `SEED=7` runs one.
+//! Tests gfs2/formats/src/repair against corruption, power failures and random changes. `SEEDS=1000` runs more seeds, and `SEED=7` runs one.
 
 use anyhow::{Context, Result, ensure};
 use base::Entropy;
 use base::random::SeededRandom;
 use block::IoError;
-use gfs2_core::{BlockingMount, FsOptions, Timestamp};
-use gfs2_ondisk::resource_group::{Group, NO_ALLOCATION};
-use gfs2_ondisk::{Disk, MetaType, Overlay, SUPERBLOCK_OFFSET};
-use gfs2_repair::RepairError;
+use gfs2_core::fs::{BlockingMount, FsOptions, Timestamp};
+use gfs2_formats::ondisk::resource_group::{Group, NO_ALLOCATION};
+use gfs2_formats::ondisk::{Disk, MetaType, Overlay, SUPERBLOCK_OFFSET};
+use gfs2_formats::repair::RepairError;
 
 use crate::{CorruptedImage, FsFixture, run_fsck};
 
@@ -154,7 +154,7 @@ fn repair_without_free_space_reports_it_and_stays_mountable() {
     assert_eq!((outcome.unrepaired, outcome.has_fsck_marker), (1, false));
     assert!(findings.iter().any(|finding| finding.remedy.starts_with("Remove files")), "{findings:#?}");
 
-    let faults = gfs2_check::check(&mut corrupted.disk).unwrap().faults;
+    let faults = gfs2_formats::check::check(&mut corrupted.disk).unwrap().faults;
     assert!(
         faults.iter().all(|fault| ["the number of links to the inode", "di_nlink"].contains(&fault.field)),
         "{faults:#?}"
@@ -163,7 +163,7 @@ fn repair_without_free_space_reports_it_and_stays_mountable() {
 
 #[test]
 fn journal_is_replayed_before_repair() {
-    let options = FsOptions { quotas: gfs2_core::QuotaMode::Account, ..FsOptions::default() };
+    let options = FsOptions { quotas: gfs2_core::fs::QuotaMode::Account, ..FsOptions::default() };
     let (mut mount, _) =
         BlockingMount::open(Overlay::new(FsFixture::get(false)), options, Timestamp(11, 0)).unwrap();
     crate::fill(&mut mount, b"later", 30).unwrap();

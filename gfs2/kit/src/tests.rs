@@ -1,13 +1,13 @@
 use block::SparseBytes;
-use gfs2_check::check;
-use gfs2_core::{BlockingMount, FsOptions, Timestamp};
-use gfs2_journal::{JournalLocation, SystemFiles};
-use gfs2_make::{MkfsOptions, MkfsPlan};
-use gfs2_ondisk::dirents::Dirent;
-use gfs2_ondisk::log::LogHeader;
-use gfs2_ondisk::resource_group::Group;
-use gfs2_ondisk::xattr::Attribute;
-use gfs2_ondisk::{Dinode, Disk, Field, HEADER_BYTES, Leaf, MetaType, Overlay};
+use gfs2_core::fs::{BlockingMount, FsOptions, Timestamp};
+use gfs2_formats::check::check;
+use gfs2_formats::journal::{JournalLocation, SystemFiles};
+use gfs2_formats::make::{MkfsOptions, MkfsPlan};
+use gfs2_formats::ondisk::dirents::Dirent;
+use gfs2_formats::ondisk::log::LogHeader;
+use gfs2_formats::ondisk::resource_group::Group;
+use gfs2_formats::ondisk::xattr::Attribute;
+use gfs2_formats::ondisk::{Dinode, Disk, Field, HEADER_BYTES, Leaf, MetaType, Overlay};
 
 use crate::fill;
 

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation, lock};
-use ha_link::ClusterKey;
-use ha_locks::{Cluster, ClusterError, GroupMember, LockManager};
-use ha_node::group::{GroupEvent, GroupMembers, GroupSendError};
+use ha_cluster::link::ClusterKey;
+use ha_cluster::node::group::{GroupEvent, GroupMembers, GroupSendError};
+use ha_engine::locks::{Cluster, ClusterError, GroupMember, LockManager};
 use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
 
 /// Counts the addresses that this process has used. They are not reused, because a lock manager listens until the process exits.

@@ -1,8 +1,8 @@
 //! Applies an agent's metadata to a primitive: validates its parameters and derives its default operations.
 
-use ha_agents::OcfMetadata;
 use ha_conf::draft::{Draft, Element, nested_resources};
 use ha_conf::rm::duration_ms;
+use ha_engine::agents::OcfMetadata;
 
 use crate::arguments::{NameValuePairs, parameters, role, value_of};
 use crate::host_info::HostInfo;

@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use ha_node::api::{ClusterStatus, NodeStanding, NodeStatus};
+use ha_cluster::node::api::{ClusterStatus, NodeStanding, NodeStatus};
 use tool::Terminal;
 
 use crate::arguments::strs;

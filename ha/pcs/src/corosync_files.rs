@@ -32,17 +32,17 @@ Options:
 /// Runs `join`. On a node without a cluster.conf, first creates that and the cluster key from Corosync's files.
 pub fn adopt(root: &Root, warnings: &mut Vec<String>, join: impl FnOnce() -> Result) -> Result {
     let source = root.join(CONF_PATH);
-    let conf = root.join(ha_engine::CONF_PATH);
+    let conf = root.join(ha_engine::cluster::CONF_PATH);
     // A rename counts as a change too.
     let changed = |path: &Path| path.metadata().ok().map(|file| (file.ctime(), file.ctime_nsec()));
 
-    if !ha_admin::conf_file::has_settings(&source) {
+    if !ha_cli::admin::conf_file::has_settings(&source) {
         return join();
     }
     if conf.exists() {
         if changed(&conf) < changed(&source) {
             warnings.push(format!(
-                "{CONF_PATH} has no effect, because {} exists; change the cluster with pcs, or stop it and run `{}` on each node", ha_engine::CONF_PATH, shell_command!("plinth import {}", CONF_PATH)));
+                "{CONF_PATH} has no effect, because {} exists; change the cluster with pcs, or stop it and run `{}` on each node", ha_engine::cluster::CONF_PATH, shell_command!("plinth import {}", CONF_PATH)));
         }
         return join();
     }
@@ -66,7 +66,7 @@ pub fn adopt(root: &Root, warnings: &mut Vec<String>, join: impl FnOnce() -> Res
 fn install_key(root: &Root) -> Result {
     let Some(authkey) = files::read(&root.join(AUTHKEY_PATH))? else { return Ok(()) };
 
-    files::write(&root.join(ha_engine::KEY_PATH), &derive_key(&authkey)?, 0o600)
+    files::write(&root.join(ha_engine::cluster::KEY_PATH), &derive_key(&authkey)?, 0o600)
 }
 
 fn import(root: &Root, source: &Path) -> Result {

@@ -183,14 +183,14 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 fn list_agents(args: &ParsedArgs, t: &Terminal<'_>) -> Option<Vec<String>> {
     let [(code, value)] = &args.options[..] else { return None };
     Some(match (*code, value.split_once(':')) {
-        (STANDARDS, _) => ha_agents::standards().iter().map(|name| (*name).to_owned()).collect(),
-        (PROVIDERS, _) => ha_agents::providers(&t.root),
-        (AGENTS, Some((standard, provider))) => ha_agents::list(&t.root, standard, Some(provider)),
-        (AGENTS, None) => ha_agents::list(&t.root, value, None),
+        (STANDARDS, _) => ha_engine::agents::standards().iter().map(|name| (*name).to_owned()).collect(),
+        (PROVIDERS, _) => ha_engine::agents::providers(&t.root),
+        (AGENTS, Some((standard, provider))) => ha_engine::agents::list(&t.root, standard, Some(provider)),
+        (AGENTS, None) => ha_engine::agents::list(&t.root, value, None),
         (ALTERNATIVES, _) => {
             let has_agent =
-                |provider: &String| ha_agents::list(&t.root, "ocf", Some(provider)).contains(value);
-            ha_agents::providers(&t.root).into_iter().filter(has_agent).collect()
+                |provider: &String| ha_engine::agents::list(&t.root, "ocf", Some(provider)).contains(value);
+            ha_engine::agents::providers(&t.root).into_iter().filter(has_agent).collect()
         }
         _ => return None,
     })

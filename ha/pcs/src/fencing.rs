@@ -1,10 +1,10 @@
 //! Maps Pacemaker's fence devices, which list the nodes that they fence, to the fence devices of cluster.conf.
 
+use ha_cluster::node::api::{FenceDomain, NodeRequest};
 use ha_conf::AgentProbe;
 use ha_conf::draft::{Draft, Element};
 use ha_conf::fence_agent::FenceAgentMetadata;
-use ha_engine::operations::{AcknowledgeFence, FenceNode, GetFenceStatus};
-use ha_node::api::{FenceDomain, NodeRequest};
+use ha_engine::cluster::operations::{AcknowledgeFence, FenceNode, GetFenceStatus};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
 use crate::arguments::{NameValuePairs, assign, attributes, take_pair, value_of};

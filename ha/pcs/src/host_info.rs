@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use base::Root;
-use control::CallError;
-use ha_admin::error::is_not_in_cluster;
-use ha_agents::OcfMetadata;
+use ha_cli::admin::error::is_not_in_cluster;
+use ha_cluster::node::api::ClusterStatus;
 use ha_conf::AgentProbe;
-use ha_engine::operations::GetClusterStatus;
-use ha_manager::api::ManagerStatus;
-use ha_node::api::ClusterStatus;
-use ha_runner::operations::GetStatus;
+use ha_engine::agents::OcfMetadata;
+use ha_engine::cluster::operations::GetClusterStatus;
+use ha_engine::services::operations::GetStatus;
+use ha_services::manager::api::ManagerStatus;
+use runtime::control::CallError;
 
 use crate::error::{Result, refuse};
 
@@ -67,7 +67,7 @@ impl HostInfo for LocalHost {
         cache
             .entry(name.into())
             .or_insert_with(|| {
-                ha_agents::describe(&self.root, name)
+                ha_engine::agents::describe(&self.root, name)
                     .map_err(|error| AgentMetadataError::Unavailable(format!("{error:#}")))
             })
             .clone()
@@ -77,25 +77,25 @@ impl HostInfo for LocalHost {
         let of = |standard: &str, provider: Option<&str>| {
             let prefix = provider
                 .map_or_else(|| standard.to_owned(), |provider_name| format!("{standard}:{provider_name}"));
-            ha_agents::list(&self.root, standard, provider)
+            ha_engine::agents::list(&self.root, standard, provider)
                 .into_iter()
                 .map(move |name| format!("{prefix}:{name}"))
         };
 
         let mut all: Vec<String> =
-            ha_agents::providers(&self.root).iter().flat_map(|p| of("ocf", Some(p))).collect();
-        all.extend(ha_agents::standards().iter().filter(|s| **s != "ocf").flat_map(|s| of(s, None)));
+            ha_engine::agents::providers(&self.root).iter().flat_map(|p| of("ocf", Some(p))).collect();
+        all.extend(ha_engine::agents::standards().iter().filter(|s| **s != "ocf").flat_map(|s| of(s, None)));
         all
     }
 
     fn is_installed(&self, name: &str) -> bool {
-        ha_agents::is_installed(&self.root, name)
+        ha_engine::agents::is_installed(&self.root, name)
     }
 
     fn fence_agent(&self, name: &str) -> AgentProbe {
         // Without this check, the query would run an arbitrary program.
         match name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_")) {
-            true => ha_engine::describe_agent(name),
+            true => ha_engine::cluster::describe_agent(name),
             false => AgentProbe::Missing("fence agent names must start with fence_".into()),
         }
     }
@@ -123,7 +123,7 @@ impl HostInfo for LocalHost {
         cache
             .entry(path.into())
             .or_insert_with(|| {
-                ha_admin::conf_file::read(Path::new(file)).map_err(|error| format!("{error:#}").into())
+                ha_cli::admin::conf_file::read(Path::new(file)).map_err(|error| format!("{error:#}").into())
             })
             .clone()
     }

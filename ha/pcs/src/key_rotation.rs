@@ -1,4 +1,4 @@
-//! `plinth rotate-key`: takes every host of a running cluster through the stages of [`ha_engine::key_file`].
+//! `plinth rotate-key`: takes every host of a running cluster through the stages of [`ha_engine::cluster::key_file`].
 
 use std::io::Read;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base::Root;
 use clap::Parser;
 use ha_conf::ClusterConf;
-use ha_engine::key_file::{KeyFile, KeyRequest, KeyRotation, RotationStage};
-use ha_engine::operations::{GetClusterStatus, RotateKey};
+use ha_engine::cluster::key_file::{KeyFile, KeyRequest, KeyRotation, RotationStage};
+use ha_engine::cluster::operations::{GetClusterStatus, RotateKey};
 use tool::{ExitError, Progress, Terminal};
 
 use crate::ssh::{Prompts, Ssh};
@@ -93,7 +93,7 @@ fn choose_rotation(files: &[(&String, KeyFile)], new: [u8; 32]) -> Result<KeyRot
 }
 
 fn rotate(json: bool, t: &mut Terminal<'_>) -> Result<()> {
-    let read_conf = || ha_engine::configured(&t.root).map_err(|e| anyhow!("{e}"));
+    let read_conf = || ha_engine::cluster::configured(&t.root).map_err(|e| anyhow!("{e}"));
     let me = tool::query::<GetClusterStatus>(&t.root)
         .map_err(|e| anyhow!("this command must run on a member of the cluster: {e}"))?
         .me;

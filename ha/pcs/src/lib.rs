@@ -32,13 +32,13 @@ mod tests;
 
 use std::ffi::OsString;
 
-use ha_admin::{error, ssh};
+pub use ha_cli::admin::error::Error as CommandError;
+use ha_cli::admin::{error, ssh};
 use tool::Terminal;
 
 use crate::attempt::{CommandAttempt, ReportMessage};
 pub use crate::host::ToolRequest;
 use crate::host_info::FenceAgentsOnly;
-pub use ha_admin::error::Error as CommandError;
 
 /// The entry point of `pcs`.
 pub fn pcs(args: &[OsString]) -> i32 {
@@ -120,8 +120,8 @@ pub fn start_with_stock_files(
 /// result of applying the `ccs` command to the cluster.conf `text`.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_setup(line: &str, text: &str) -> Option<String> {
-    drop(ha_admin::protocol::parse_request::<host::NodeRequest>(line.as_bytes()));
-    drop(ha_admin::protocol::parse_request::<ToolRequest>(line.as_bytes()));
+    drop(ha_cli::admin::protocol::parse_request::<host::NodeRequest>(line.as_bytes()));
+    drop(ha_cli::admin::protocol::parse_request::<ToolRequest>(line.as_bytes()));
 
     let words = arguments::script(line).ok()?.into_iter().next()?.1;
     drop(pcs::cluster_setup::offline_conf(&words));

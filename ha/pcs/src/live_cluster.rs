@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-use control::CallError;
-pub use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
-use ha_admin::error::diagnostics_to_error;
+pub use ha_cli::admin::daemon::DEFAULT_WAIT_TIMEOUT;
+use ha_cli::admin::error::diagnostics_to_error;
+use ha_cli::mon::ServiceSnapshot;
 use ha_conf::rm::{Operation, Rm, Role};
-use ha_ctl::mon::ServiceSnapshot;
-use ha_manager::api::{
+use ha_engine::services::operations::{Administer, Explain, WaitUntilSettled, failure_kind};
+use ha_services::manager::api::{
     AdminRefusal, AdminRequest, ExplainRequest, InstanceStatus, ManagerStatus, NodeState, NodeStatus,
     PreviewRequest, WaitRequest,
 };
-use ha_runner::operations::{Administer, Explain, WaitUntilSettled, failure_kind};
+use runtime::control::{self, CallError};
 use serde_json::json;
 use tool::{POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
 
@@ -87,7 +87,7 @@ impl Session<'_, '_> {
         }
 
         ServiceSnapshot::fetch_for_command(&self.t.root).map_err(|error| match error.code {
-            ha_ctl::mon::EXIT_NOT_CONNECTED => format!("{NOT_RUNNING}: {}", error.message).into(),
+            ha_cli::mon::EXIT_NOT_CONNECTED => format!("{NOT_RUNNING}: {}", error.message).into(),
             _ => error.message.into(),
         })
     }
@@ -136,7 +136,7 @@ impl Session<'_, '_> {
             .transpose()?;
 
         let only = range.as_ref().map(|range| snapshot.rm.resources[range.start].service);
-        self.report.add_line(match ha_ctl::mon::resources(&snapshot, inactive, range).trim_end() {
+        self.report.add_line(match ha_cli::mon::resources(&snapshot, inactive, range).trim_end() {
             "" if snapshot.rm.services.is_empty() => "NO resources configured",
             "" => "No active resources",
             lines => lines,
@@ -151,7 +151,7 @@ impl Session<'_, '_> {
             snapshot.status.failures.retain(|failure| is_in_service(&failure.resource));
         }
 
-        self.report.add_result("status", ha_ctl::mon::json(&snapshot));
+        self.report.add_result("status", ha_cli::mon::json(&snapshot));
         Ok(())
     }
 

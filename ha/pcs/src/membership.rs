@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use ha_engine::operations::LeaveCluster;
-use ha_manager::api::{AdminRequest, ManagerStatus};
-use ha_node::api::{ClusterStatus, LeaveRequest, MembershipState, NodeStanding, NodeStatus};
-use ha_runner::operations::{Administer, GetStatus};
+use ha_cluster::node::api::{ClusterStatus, LeaveRequest, MembershipState, NodeStanding, NodeStatus};
+use ha_engine::cluster::operations::LeaveCluster;
+use ha_engine::services::operations::{Administer, GetStatus};
+use ha_services::manager::api::{AdminRequest, ManagerStatus};
 use tool::SHORT_REQUEST_TIMEOUT;
 
 use crate::arguments::strs;
@@ -122,8 +122,8 @@ impl Session<'_, '_> {
     /// running cluster.
     fn excludes_local_node(&self, node_names: &[String]) -> Result<bool> {
         let read = |path: &Path| std::fs::read_to_string(path).ok();
-        let local_node =
-            read(&self.t.root.join(ha_engine::NODE_NAME_PATH)).or_else(|| read(Path::new(HOSTNAME_PATH)));
+        let local_node = read(&self.t.root.join(ha_engine::cluster::NODE_NAME_PATH))
+            .or_else(|| read(Path::new(HOSTNAME_PATH)));
         let Ok(conf) = ha_conf::parse(&self.text()?) else { return Ok(false) };
         if let Some(name) = node_names.iter().find(|name| conf.node_by_name(name).is_none()) {
             return refuse(format!("node '{name}' does not exist"));

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use base::shell_command;
-use control::{CallError, Failure};
-use ha_admin::conf_file::{CONFIG_PATH, lock, read, replace_with_backup};
-use ha_engine::operations::{ConfigureCluster, GetClusterStatus, NOT_JOINED, NOT_NEWER};
-use ha_manager::api::PreviewRequest;
-use ha_node::api::{ClusterStatus, ConfigureRequest};
-use ha_runner::operations::{GetConfiguration, Preview};
+use ha_cli::admin::conf_file::{CONFIG_PATH, lock, read, replace_with_backup};
+use ha_cluster::node::api::{ClusterStatus, ConfigureRequest};
+use ha_engine::cluster::operations::{ConfigureCluster, GetClusterStatus, NOT_JOINED, NOT_NEWER};
+use ha_engine::services::operations::{GetConfiguration, Preview};
+use ha_services::manager::api::PreviewRequest;
+use runtime::control::{CallError, Failure};
+use runtime::state;
 use serde_json::{Value, json};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};
 

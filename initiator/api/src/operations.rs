@@ -1,6 +1,6 @@
-//! The initiator's operations on the control socket. `iscsi.login` is in initiator/local, because it also attaches disks.
+//! The initiator's operations on the control socket. `iscsi.login` is in initiator/engine/src/local, because it also attaches disks.
 
-use control::{Done, Failure, FailureKind};
+use runtime::control::{self, Done, Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 
 use crate::{

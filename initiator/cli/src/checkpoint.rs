@@ -4,9 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use runtime::state::{self, Stored, UpgradeError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use state::{Stored, UpgradeError};
 
 use super::endpoint::OpenEndpoint;
 use super::identity::Identity;

@@ -75,7 +75,7 @@ impl LoginOptions {
         let named = match &self.initiator {
             Some(name) => Some(name.clone()),
             None => {
-                let names = initiator_local::db::Database::new(root).initiator()?;
+                let names = initiator_engine::local::db::Database::new(root).initiator()?;
                 names.and_then(|n| n.name.non_empty().map(str::to_owned))
             }
         };
@@ -168,7 +168,7 @@ impl OpenEndpoint {
 }
 
 fn check_unreplicated(path: &Path) -> Result<()> {
-    replicator_guard::check_writable(&tool::root(), &path.to_string_lossy())
+    replicator_api::guard::check_writable(&tool::root(), &path.to_string_lossy())
         .with_context(|| path.display().to_string())
 }
 

@@ -10,6 +10,7 @@ macro_rules! eprintln {
     ($($text:tt)*) => { ::tool::output::print_stderr(format_args!("{}\n", format_args!($($text)*))) };
 }
 
+pub mod adm;
 mod bench;
 mod checkpoint;
 mod copy;
@@ -22,7 +23,6 @@ mod url;
 mod verify;
 
 use clap::{Parser, Subcommand};
-
 use endpoint::{LoginOptions, LunSessions};
 
 /// Read and write the LUNs of iSCSI targets, addressed as iscsi://[user[%password]@]host[:port]/iqn.../lun
@@ -82,7 +82,7 @@ fn print_json(value: &serde_json::Value) -> anyhow::Result<()> {
 /// Runs the command and returns its exit code.
 pub fn run(arguments: Arguments, diagnose: ReactorDiagnosis) -> i32 {
     let Arguments { command, access, json } = arguments;
-    service::logging::init_command_logging();
+    runtime::service::logging::init_command_logging();
 
     let mut sessions = LunSessions::new(access, diagnose);
     let (name, result) = match command {

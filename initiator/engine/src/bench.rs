@@ -249,8 +249,9 @@ impl CompletionHandler for BenchRunner {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use block::MemoryDevice;
+
+    use super::*;
 
     #[test]
     fn bench_counts_every_request_and_rejects_invalid_parameters() {

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use base::NodeIncarnation;
+use runtime::task;
 
 use crate::api::Sid;
 

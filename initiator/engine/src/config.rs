@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use initiator_session::{ChapCredentials, SessionConfig, SessionPurpose, SessionTimeouts};
+use initiator_core::session::{ChapCredentials, SessionConfig, SessionPurpose, SessionTimeouts};
 use iscsi::address::{Host, TargetAddress};
 use iscsi::chap::{self, Algorithm};
 use iscsi::isid::Isid;

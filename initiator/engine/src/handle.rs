@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, Root};
 use block::Registry;
-use initiator_session::SessionConfig;
+use initiator_core::session::SessionConfig;
 use iscsi::isid::Isid;
 use reactor::{HandlerRef, ReactorCallError, ReactorThread, SystemEntropy};
 

@@ -24,7 +24,9 @@ mod config;
 mod event_loop;
 mod handle;
 pub mod kernel;
+pub mod local;
 mod login_markers;
+pub mod manager;
 mod resolve;
 mod stale_luns;
 

@@ -1,7 +1,7 @@
 //! Markers for the targets that this host is logged in to. Each is a small file, so it survives the process.
 //!
 //! A target may still execute writes that a killed daemon had sent. The next daemon finds the markers, and its disks reset their
-//! LUNs before they write (`initiator_disk::Disk::expect_stale_writes`). A logout that leaves no session or stale write removes
+//! LUNs before they write (`initiator_core::disk::Disk::expect_stale_writes`). A logout that leaves no session or stale write removes
 //! the marker.
 
 use std::collections::BTreeSet;
@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use base::Root;
+use runtime::state::{self, Stored};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use state::Stored;
 
 const MARKER_DIR: &str = "/var/lib/plinth/initiator/sessions";
 

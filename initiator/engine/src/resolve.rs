@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use runtime::task;
+
 /// The maximum number of concurrent lookups. Further lookups fail immediately, and are retried with the next connection attempt.
 const LOOKUPS_MAX: usize = 32;
 /// The maximum number of addresses tried for one name.

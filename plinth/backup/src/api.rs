@@ -16,6 +16,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use clvm_engine::backup_restore::MountScope;
+use runtime::control;
 use serde::{Deserialize, Serialize};
 
 control::operations! {

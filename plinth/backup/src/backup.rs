@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use base::Root;
 use base::bytes::is_zero;
 use clvm_engine::backup_restore::MountScope;
+use runtime::state;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use tool::Progress;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use base::Root;
-use control::{ControlClient, Operation};
+use runtime::control::{self, ControlClient, Operation};
 
 use crate::api::PROCEED_BYTE;
 

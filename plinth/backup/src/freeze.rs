@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::Root;
-use gfs2_fs::api::{AdminCommand, AdminRequest, Administer, DeviceNumber};
+use gfs2_engine::api::{AdminCommand, AdminRequest, Administer, DeviceNumber};
+use runtime::task;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::source::{GFS2, SourceFileSystem, device_number};

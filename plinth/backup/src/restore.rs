@@ -116,7 +116,7 @@ impl RestoreArgs {
         tool::request::<Restore>(root, &request, DRY_RUN_TIMEOUT)?;
         if !self.create {
             let device = format!("/dev/{}", self.to);
-            replicator_guard::ReplicaDisks::load(root)
+            replicator_api::guard::ReplicaDisks::load(root)
                 .check_provided(|name| name == device)
                 .with_context(|| self.to.to_string())?;
         }

@@ -7,7 +7,8 @@ use anyhow::{Context as _, Result, anyhow};
 use attach::Attachment;
 use attach::api::ListAttachments;
 use base::Root;
-use gfs2_fs::api::{DeviceNumber, ListMounts, MountStatus};
+use gfs2_engine::api::{DeviceNumber, ListMounts, MountStatus};
+use runtime::service;
 use tool::SHORT_REQUEST_TIMEOUT;
 
 use crate::api::VolumeName;

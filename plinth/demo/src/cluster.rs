@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use control::{ControlHandler, ControlRequest, ControlServer, Failure, Operation, PeerCredentials};
+use runtime::control::{ControlHandler, ControlRequest, ControlServer, Failure, Operation, PeerCredentials};
+use runtime::service::{ShutdownReason, ShutdownReceiver, ShutdownSender};
 use serde_json::Value;
-use service::{ShutdownReason, ShutdownReceiver, ShutdownSender};
 
 use crate::arguments::Arguments;
 use crate::demo_host::{DemoHostHandle, init};

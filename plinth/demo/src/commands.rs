@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use control::{CallError, ControlClient, Operation};
+use runtime::control::{CallError, ControlClient, Operation};
 use tool::ExitError;
 
 use crate::directory::DemoDir;

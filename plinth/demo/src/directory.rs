@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::{ShellCommand, shell_command};
-use service::lock::{self, LockError};
+use runtime::service::lock::{self, LockError};
 
 /// The lock file that the demo process holds. Its presence also shows that a demo owns the directory, so the contents are safe to
 /// remove.

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::value_parser;
+use runtime::service::{ShutdownReason, ShutdownReceiver};
+use runtime::task;
 use serde::Serialize;
-use service::{ShutdownReason, ShutdownReceiver};
 
 use crate::directory::DemoDir;
 use crate::serve::NODE_HEADER;

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::Result;
-use control::ControlClient;
+use runtime::control::ControlClient;
 
 use crate::plan::{INITIATOR, POOL_TARGET};
 use crate::protocol::{Overview, RunOnHost};

@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use service::program::{abandon_child, run_while, scratch, wait_while};
+use runtime::service::program::{abandon_child, run_while, scratch, wait_while};
 
 /// The search path for programs, on the outer host and on the demo hosts.
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/sbin:/usr/sbin:/usr/bin:/bin";

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use control::FailureKind;
+use runtime::control::{self, FailureKind};
 use serde::{Deserialize, Serialize};
 
 use crate::demo_host::DemoHostHandle;

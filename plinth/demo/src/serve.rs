@@ -13,7 +13,7 @@ use axum::extract::{self, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use service::{PidFile, StartOptions};
+use runtime::service::{self, PidFile, StartOptions};
 
 /// The response header that names the node.
 pub const NODE_HEADER: &str = "x-node";

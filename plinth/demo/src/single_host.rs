@@ -8,8 +8,9 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use base::Root;
 use base::shell_command;
-use control::ControlClient;
 use quickstart::{DemoTarget, TargetOptions};
+use runtime::control::ControlClient;
+use runtime::task;
 use serde_json::Value;
 
 use crate::plan::{INITIATOR, POOL_TARGET, USER, WEB_UI_PORT};

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use base::SharedSort;
+use runtime::service;
 use serde::{Deserialize, Serialize};
 
 use crate::demo_host::DemoHostHandle;

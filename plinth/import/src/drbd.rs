@@ -2,14 +2,14 @@
 //! never writes to disks.
 
 use base::shell_command;
-use control::{Done, GetStatus};
-use replicator_conf::options::{OptionSection, ignored_reason};
-use replicator_conf::{
+use replicator_engine::local::{local_host_sections, main_file, read_files, superblock_at};
+use replicator_formats::conf::options::{OptionSection, ignored_reason};
+use replicator_formats::conf::{
     Configuration, LocalHost, MetaDisk, ParsedConfig, ResourceSection, TransportFamily, VolumeSection, dump,
     dump_resource,
 };
-use replicator_local::{local_host_sections, main_file, read_files, superblock_at};
-use replicator_ondisk::{DiskState, MetadataLocation, Superblock, SuperblockError, SuperblockFlags};
+use replicator_formats::ondisk::{DiskState, MetadataLocation, Superblock, SuperblockError, SuperblockFlags};
+use runtime::control::{Done, GetStatus};
 
 use crate::HostInfo;
 use crate::input::{InputFile, InputKind};
@@ -126,8 +126,9 @@ fn merged_config(
     };
 
     let text = strip_comments(&dump(&parsed.configuration, &ANONYMOUS_NODE));
-    let source = replicator_conf::SourceFile { name: "the new drbd.conf".into(), text: text.clone() };
-    replicator_conf::read(source, &mut |_, _| Ok(Vec::new()))
+    let source =
+        replicator_formats::conf::SourceFile { name: "the new drbd.conf".into(), text: text.clone() };
+    replicator_formats::conf::read(source, &mut |_, _| Ok(Vec::new()))
         .map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())?;
     plan.note_changed("the new drbd.conf is a single file: includes are inlined, and comments are dropped");
     plan.write(main.unwrap_or_else(|| root.join("/etc/drbd.conf")), text);

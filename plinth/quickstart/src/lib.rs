@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use base::{Root, shell_command};
+use linux::disks;
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
 /// The file name of the disk, in the example and in the demo's directory.

@@ -14,8 +14,8 @@ use anyhow::{Context as _, Result, ensure};
 use base::Root;
 use clap::Parser;
 use plinth_quickstart::DemoTarget;
-use service::ShutdownReceiver;
-use target_daemon::tgtd::{TargetDaemon, TgtdOptions};
+use runtime::service::{self, ShutdownReceiver};
+use target_engine::tgtd::{TargetDaemon, TgtdOptions};
 
 /// How the user runs the complete program.
 const FULL_PROGRAM: &str = "cargo run --release";
@@ -40,8 +40,8 @@ fn main() -> ExitCode {
     });
 
     let status = match (command, full_demo_option) {
-        (Some("tgtadm"), _) => target_ctl::tgtadm(&arguments[1..]),
-        (Some("tgt-admin"), _) => target_ctl::tgt_admin(&arguments[1..]),
+        (Some("tgtadm"), _) => target_cli::tgtadm(&arguments[1..]),
+        (Some("tgt-admin"), _) => target_cli::tgt_admin(&arguments[1..]),
         (_, Some(option)) => {
             tool::output::print_stderr(format_args!(
                 "cargo demo: this builds only the iSCSI target; as root, run: {FULL_PROGRAM} demo {option}\n"
@@ -113,7 +113,7 @@ fn apply_configuration(target: &DemoTarget) -> Result<()> {
         .args(["tgt-admin", "-e", "-c"])
         .arg(&target.conf)
         .env(base::root::ROOT_VARIABLE, &target.dir)
-        .env_remove(target_daemon::mgmt_socket::PATH_VARIABLE)
+        .env_remove(target_engine::mgmt_socket::PATH_VARIABLE)
         .status()
         .context("cannot run tgt-admin")?;
 

@@ -17,8 +17,8 @@ use initiator_engine::api::ConnectParams;
 use initiator_engine::bench::{self, BenchParams};
 use plinth_quickstart::DemoTarget;
 use reactor::{BlockingDevice, ReactorThread};
-use target_control::mgmt::{MgmtRequest, Mode, Op};
-use target_daemon::tgtd::TargetHandle;
+use target_config::mgmt::{MgmtRequest, Mode, Op};
+use target_engine::tgtd::TargetHandle;
 
 const TARGET: &str = "iqn.2026-01.com.example:self-test";
 const INITIATOR: &str = "iqn.2026-01.com.example:demo";

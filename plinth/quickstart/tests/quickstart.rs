@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, ensure};
+use linux::disks;
 use testkit::command::TestCommand;
 use testkit::wait::{DEFAULT_TIMEOUT, until};
 

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use anyhow::{Result, bail, ensure};
 use clap::Parser;
-use pool_ctl::backup::{BackupOptions, PoolVolume, RestoreOptions, StreamSummary};
+use pool_cli::backup::{BackupOptions, PoolVolume, RestoreOptions, StreamSummary};
 use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
@@ -19,7 +19,7 @@ use super::common::{CommonArgs, command, print_json};
 #[command(name = "plinth backup", version)]
 struct BackupArgs {
     #[command(flatten)]
-    job: clvm_backup::BackupArgs,
+    job: backup::BackupArgs,
     /// For a pool's volume: write only the changes since this snapshot of an earlier backup
     #[arg(long, value_name = "SNAPSHOT")]
     since: Option<String>,
@@ -34,7 +34,7 @@ struct BackupArgs {
 #[command(name = "plinth restore", version)]
 struct RestoreArgs {
     #[command(flatten)]
-    job: clvm_backup::RestoreArgs,
+    job: backup::RestoreArgs,
     /// Restore the intact parts of a damaged backup of a pool's volume, and list the others. Exit code 1: some are lost
     #[arg(long)]
     salvage: bool,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::Result;
 use base::Root;
 use clap::{Args, Parser};
-use control::{CallError, Operation};
-use ha_engine::operations::{GetClusterStatus, NOT_JOINED};
-use ha_node::api::ClusterStatus;
+use ha_cluster::node::api::ClusterStatus;
+use ha_engine::cluster::operations::{GetClusterStatus, NOT_JOINED};
+use runtime::control::{CallError, Operation};
 use serde::Serialize;
 use tool::ExitError;
 

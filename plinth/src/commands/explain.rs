@@ -4,10 +4,10 @@ use std::ffi::OsString;
 
 use anyhow::{Result, bail};
 use clap::Parser;
-use clvm_daemon::VolumeStatus;
 use clvm_engine::api::{ActiveVolume, ListVolumes};
+use clvm_engine::daemon::VolumeStatus;
 use initiator_engine::api::{DiskView, SessionView};
-use initiator_local::operations::ListSessions;
+use initiator_engine::local::operations::ListSessions;
 use replicator_engine::api::{ResourceStatus, op};
 use tool::size;
 
@@ -83,7 +83,7 @@ fn explain(
                 volume.number, resource.name
             ));
 
-            lines.extend(replicator_ctl::explain_resource(resource));
+            lines.extend(replicator_cli::explain_resource(resource));
             return Ok(lines);
         }
     }
@@ -175,9 +175,8 @@ fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
 mod tests {
     use initiator_engine::api::PathView;
 
-    use crate::node::status::{EvictionRecord, ProblemSubjects};
-
     use super::*;
+    use crate::node::status::{EvictionRecord, ProblemSubjects};
 
     fn disk(state: &str) -> DiskView {
         let path = PathView {
@@ -224,20 +223,20 @@ mod tests {
 
     #[test]
     fn probe_problems_are_selected_by_each_of_their_devices() {
-        let probe = health::Probe::new(health::ProbeSubject {
+        let probe = runtime::health::Probe::new(runtime::health::ProbeSubject {
             name: "the mirror of /dev/c".into(),
-            scope: health::FailureScope::Report,
+            scope: runtime::health::FailureScope::Report,
             stall_timeout: std::time::Duration::MAX,
             remedy: String::new(),
         });
 
-        let device = |name: &str| health::StorageId::Device(name.into());
+        let device = |name: &str| runtime::health::StorageId::Device(name.into());
         let mut reading =
             probe.about(device("/dev/a")).about(device("/dev/b")).read(std::time::Instant::now());
         reading.failure = Some("it failed".into());
 
         let mut status = DaemonStatus::default();
-        status.add_probe_problems(&health::Verdict { readings: vec![reading] });
+        status.add_probe_problems(&runtime::health::Verdict { readings: vec![reading] });
 
         let counts = ["/dev/a", "/dev/b", "/dev/c"].map(|name| device_problems(&status, name).len());
         assert_eq!(counts, [1, 1, 0]);

@@ -6,17 +6,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::Root;
-use clvm_ctl::admin as volumes;
-use clvm_helper::SetClusteredActive;
-use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
-use ha_admin::error::{Error, NOT_RUNNING, Result, refuse};
-use ha_admin::protocol::Hosts;
-use ha_admin::{daemon, files, units};
-use ha_runner::operations::Suspend;
-use initiator_adm::admin as sessions;
-use initiator_local::db::Database;
-use replicator_ctl::admin as replicas;
-use target_ctl::admin as target;
+use clvm_api::helper::SetClusteredActive;
+use clvm_cli::admin as volumes;
+use ha_cli::admin::daemon::DEFAULT_WAIT_TIMEOUT;
+use ha_cli::admin::error::{Error, NOT_RUNNING, Result, refuse};
+use ha_cli::admin::protocol::Hosts;
+use ha_cli::admin::{daemon, files, units};
+use ha_engine::services::operations::Suspend;
+use initiator_cli::adm::admin as sessions;
+use initiator_engine::local::db::Database;
+use replicator_cli::admin as replicas;
+use runtime::service;
+use target_cli::admin as target;
 use tool::Terminal;
 
 const USAGE: &str = "Usage: plinth init-script SERVICE start|stop|restart|reload|status
@@ -76,10 +77,12 @@ impl Part {
                         .map(drop)
                 })
             }
-            Part::QuorumDisk => match ha_engine::configured(root).map_err(|e| e.to_string())?.quorumd {
-                Some(_) => Part::Membership.start(root, hosts, warnings),
-                None => refuse("cluster.conf has no quorumd element"),
-            },
+            Part::QuorumDisk => {
+                match ha_engine::cluster::configured(root).map_err(|e| e.to_string())?.quorumd {
+                    Some(_) => Part::Membership.start(root, hosts, warnings),
+                    None => refuse("cluster.conf has no quorumd element"),
+                }
+            }
             Part::ClusteredVolumes => {
                 wait_for_quorum(root)?;
                 volumes::perform(root, SetClusteredActive { is_active: true }).map_err(refusal)

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Parser;
 use initiator_engine::api::DiskView;
-use initiator_local::operations::ListDisks;
+use initiator_engine::local::operations::ListDisks;
 use tool::size;
 
 use super::common::{CommonArgs, command, print_json};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use attach::api::{Attach, AttachRequest, ListDevices};
 use clap::Parser;
-use clvm_helper::{Activate, ActivationMode, HelperError, Volumes};
+use clvm_api::helper::{Activate, ActivationMode, HelperError, Volumes};
 use serde_json::json;
 use tool::LONG_REQUEST_TIMEOUT;
 
@@ -125,7 +125,7 @@ impl Arguments {
         let mode = if self.attach { ActivationMode::Exclusive } else { ActivationMode::Shared };
         let request = Activate { volumes, mode, allows_partial: false };
 
-        match clvm_helper::call(
+        match clvm_api::helper::call(
             Path::new("/proc/self/exe"),
             &self.common.root(),
             request,

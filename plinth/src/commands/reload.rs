@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use anyhow::ensure;
 use base::text::escape_unprintable;
 use clap::Parser;
-use control::Reload;
+use runtime::control::Reload;
 use serde_json::json;
 use tool::LONG_REQUEST_TIMEOUT;
 

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 
 use clap::{Parser, Subcommand};
-use control::{Done, Operation};
 use remote::api::{AddRemote, ListRemotes, RemoveRemote};
+use runtime::control::{Done, Operation};
 use tool::{LONG_REQUEST_TIMEOUT, Table, size};
 
 use super::common::{CommonArgs, command, print_json};

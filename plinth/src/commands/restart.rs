@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use attach::usage::DeviceUsage;
 use clap::Parser;
-use control::{CallError, Failure};
-use gfs2_fs::api::ListMounts;
+use gfs2_engine::api::ListMounts;
+use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::rm::Operation;
-use ha_locks::api::{DumpLocks, DumpedLock, ListLockspaces, LockQuery, LockspaceStatus};
-use ha_manager::api::{self as services, DetachRequest};
-use ha_node::api::{ClusterStatus, NodeStanding};
-use ha_runner::operations::{Detach, GetOutline};
-use pool_client::operations::{ListPools, PoolDefinition, PoolKind};
-use replicator_wire::{DiskState, Role};
+use ha_engine::locks::api::{DumpLocks, DumpedLock, ListLockspaces, LockQuery, LockspaceStatus};
+use ha_engine::services::operations::{Detach, GetOutline};
+use ha_services::manager::api::{self as services, DetachRequest};
+use pool_api::operations::{ListPools, PoolDefinition, PoolKind};
+use replicator_formats::wire::{DiskState, Role};
+use runtime::control::{self, CallError, Failure};
+use runtime::service::program::Program;
 use serde::{Deserialize, Serialize};
-use service::program::Program;
 use tool::SHORT_REQUEST_TIMEOUT;
 
 use super::common::{CommonArgs, command, print_json};
@@ -137,8 +137,8 @@ impl NodeSnapshot {
     }
 
     fn restart_blockers(&self, common: &CommonArgs) -> Result<Vec<String>> {
-        let mounts: Vec<gfs2_fs::api::MountStatus> = common.query::<ListMounts>()?;
-        let mount_blocker = |m: &gfs2_fs::api::MountStatus| {
+        let mounts: Vec<gfs2_engine::api::MountStatus> = common.query::<ListMounts>()?;
+        let mount_blocker = |m: &gfs2_engine::api::MountStatus| {
             format!("the GFS2 file system at {} would stop with the daemon: unmount it first", m.options.path)
         };
         let mut blockers: Vec<String> = mounts.iter().map(mount_blocker).collect();
@@ -330,7 +330,7 @@ fn local_service_instances(
     cluster: &ClusterStatus,
 ) -> Result<Vec<services::InstanceStatus>> {
     let me = cluster.nodes.iter().find(|node| node.id == cluster.me).map(|node| &node.name);
-    let status: services::ManagerStatus = common.query::<ha_runner::operations::GetStatus>()?;
+    let status: services::ManagerStatus = common.query::<ha_engine::services::operations::GetStatus>()?;
     Ok(status.instances.into_iter().filter(|instance| Some(&instance.node) == me).collect())
 }
 
@@ -350,8 +350,8 @@ fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Re
     // The outline has no parameters, so only the marker shows whether a stock agent's target is served by the built-in agent.
     let is_built_in = |r: &ha_conf::rm::Resource| {
         r.agent == TARGET_AGENT
-            || ha_agents::plinth_equivalent(&r.agent) == TARGET_AGENT
-                && ha_agents::StartMarker::of_replacement(&common.root(), &r.name).is()
+            || ha_engine::agents::plinth_equivalent(&r.agent) == TARGET_AGENT
+                && ha_engine::agents::StartMarker::of_replacement(&common.root(), &r.name).is()
     };
 
     let is_target = |name: &str| parsed.rm.resources.iter().any(|r| r.name == name && is_built_in(r));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::text::escape_unprintable;
 use clap::Parser;
-use control::{CallError, Failure};
+use runtime::control::{CallError, Failure};
 use tool::output::{self, CheckedStdout};
 use tool::{WaitOptions, size};
 
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn names_cannot_forge_lines() {
-        use target_control::summary::{TargetSummary, TargetView, UnitView};
+        use target_config::summary::{TargetSummary, TargetView, UnitView};
 
         let forged = || "x\x1b[2J\nforged".to_owned();
         let units = vec![UnitView {

@@ -10,8 +10,9 @@ use attach::api::{Attach, AttachRequest, Detach, DetachRequest, ListAttachments,
 use attach::{AttachOptions, Attachment, AutomaticDevices};
 use base::shell_command;
 use block::BlockDevice;
-use control::{ControlRequest, Failure, Operation};
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{ControlRequest, Failure, Operation};
+use runtime::journal_files;
 use serde_json::Value;
 
 use super::automatic_devices::DeviceUses;
@@ -105,7 +106,7 @@ impl Subsystem for Attachments {
 
                 // drbdmeta needs the block device of a logical volume below a replica.
                 if !read_only && context.registry.get(&name).is_none() {
-                    replicator_guard::check_writable(&context.root, &name)
+                    replicator_api::guard::check_writable(&context.root, &name)
                         .map_err(|error| Failure::new(Failure::BUSY, format!("{name}: {error}")))?;
                 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use attach::{AutomaticHost, LunUse};
 use base::lock;
-use ha_target::agents::{LUN_AGENT, POOL_AGENT};
+use pool_engine::ha_target::agents::{LUN_AGENT, POOL_AGENT};
 
 use super::context::NodeContext;
 use super::replicas;

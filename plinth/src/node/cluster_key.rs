@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 
 use base::lock;
-use control::Failure;
-use ha_engine::key_file::{KeyFile, KeyRequest};
+use ha_engine::cluster::key_file::{KeyFile, KeyRequest};
+use runtime::control::Failure;
 
 use super::context::NodeContext;
 use super::running::cluster;
@@ -37,7 +37,7 @@ pub fn rotate(context: &NodeContext, request: &KeyRequest) -> Result<KeyFile, Fa
 
 /// Describes an unfinished rotation.
 pub fn problem(context: &NodeContext) -> Option<String> {
-    ha_engine::read_key(&context.root).ok()?.alternate.map(|_| {
+    ha_engine::cluster::read_key(&context.root).ok()?.alternate.map(|_| {
         "a key rotation is unfinished, so the old cluster key is still accepted; run `plinth rotate-key`"
             .to_owned()
     })

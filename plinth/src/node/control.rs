@@ -2,7 +2,7 @@
 
 use std::sync::Weak;
 
-use control::{ControlHandler, ControlRequest, Failure, PeerCredentials};
+use runtime::control::{ControlHandler, ControlRequest, Failure, PeerCredentials};
 use serde_json::Value;
 
 use super::subsystems::Subsystems;

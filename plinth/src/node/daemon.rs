@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use base::{Root, lock};
-use control::ControlServer;
-use metrics::MetricsEndpoint;
-use service::PidFile;
+use plinth_http::metrics::MetricsEndpoint;
+use runtime::control::{self, ControlServer};
+use runtime::service::PidFile;
+use runtime::task;
 
 use super::context::NodeSettings;
 use super::control::ControlDispatcher;

@@ -44,6 +44,6 @@ pub fn of(context: &NodeContext, name: &str) -> Vec<String> {
         _ => target.users(&names),
     };
 
-    [luns, super::pools::users(context, &names), context.state::<gfs2_fs::MountManager>().users(&names)]
+    [luns, super::pools::users(context, &names), context.state::<gfs2_engine::MountManager>().users(&names)]
         .concat()
 }

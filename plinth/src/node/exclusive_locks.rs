@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ha_lockd::{ExclusiveLockError, LockService};
+use ha_engine::lock_service::{ExclusiveLockError, LockService};
 
 use super::context::NodeContext;
 use super::locks;

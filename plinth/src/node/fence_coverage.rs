@@ -10,7 +10,7 @@ use std::sync::Mutex;
 
 use base::{NodeId, lock};
 use ha_conf::ClusterConf;
-use ha_engine::SetupError;
+use ha_engine::cluster::SetupError;
 use initiator_engine::HeldPath;
 use initiator_engine::api::Sid;
 use initiator_engine::kernel::undeclared_sessions;
@@ -45,7 +45,7 @@ pub enum CoverageError {
 /// The name of a fence method of this node that would not stop an undeclared session of `initiator`.
 fn method_that_misses(context: &NodeContext, initiator: &str) -> Result<Option<String>, SetupError> {
     let Ok(Some(incarnation)) = context.state::<Membership>().for_session() else { return Ok(None) };
-    let conf = ha_engine::configured(&context.root)?;
+    let conf = ha_engine::cluster::configured(&context.root)?;
 
     Ok(conf.method_that_misses(incarnation.node, initiator).map(|method| method.name.clone()))
 }
@@ -138,7 +138,7 @@ pub fn check_shared_lun(context: &NodeContext, disk: &str) -> Result<(), Coverag
 
 /// The devices of this node's cluster mounts, shared groups and clustered LUNs, including those that are starting.
 pub fn shared_devices(context: &NodeContext) -> BTreeSet<String> {
-    let mut devices = BTreeSet::from_iter(context.state::<gfs2_fs::MountManager>().shared_devices());
+    let mut devices = BTreeSet::from_iter(context.state::<gfs2_engine::MountManager>().shared_devices());
     devices.extend(running_engine(context).iter().flat_map(|engine| engine.shared_pvs()));
 
     // Listing the LUNs delays the target's other requests, so nodes without clustered LUNs skip it.

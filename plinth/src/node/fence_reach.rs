@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use base::Root;
 use ha_conf::{ClusterConf, ClusterNode, Parameters, SCSI_AGENT, STORAGE_AGENT, agent_name};
-use ha_engine::SetupError;
-use ha_engine::witness::{Evidence, TargetPortal, is_fenced_portal};
+use ha_engine::cluster::SetupError;
+use ha_engine::cluster::witness::{Evidence, TargetPortal, is_fenced_portal};
 use initiator_engine::HeldPath;
 use initiator_engine::api::{DiskView, SessionView};
-use initiator_manager::RunningInitiator;
+use initiator_engine::manager::RunningInitiator;
+use runtime::service;
 
 use super::context::NodeContext;
 use super::membership::Membership;
@@ -264,7 +265,7 @@ pub fn is_on_imported_disk(context: &NodeContext, device: &str, disk: &str) -> b
 /// volume, or `/dev/VG/` for a whole group.
 pub fn unreached_disk(context: &NodeContext, device: &str) -> Result<Option<UnreachedDisk>, SetupError> {
     let Ok(Some(incarnation)) = context.state::<Membership>().for_session() else { return Ok(None) };
-    let conf = ha_engine::configured(&context.root)?;
+    let conf = ha_engine::cluster::configured(&context.root)?;
 
     Ok(conf
         .node(incarnation.node)
@@ -282,7 +283,7 @@ impl StorageFencing {
 
     /// The methods that `conf` gives to `node`.
     pub fn of(conf: &ClusterConf, node: &ClusterNode) -> StorageFencing {
-        let methods = ha_manager::storage_methods(conf, node).map(|method| {
+        let methods = ha_services::manager::storage_methods(conf, node).map(|method| {
             let devices = method.devices.iter().filter_map(|device| conf.parameters(device).ok());
             (method.name.clone(), devices.collect())
         });

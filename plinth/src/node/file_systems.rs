@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
-use control::{ControlRequest, Failure};
-use gfs2_fs::api::{self, ClusterState, DeviceCheck};
-use gfs2_fs::{MountHost, MountManager};
-use ha_engine::operations::NOT_JOINED;
+use gfs2_engine::api::{self, ClusterState, DeviceCheck};
+use gfs2_engine::{MountHost, MountManager};
+use ha_engine::cluster::operations::NOT_JOINED;
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{ControlRequest, Failure};
 use serde_json::Value;
 
 use super::automatic_devices::MountedDevice;
@@ -43,7 +43,7 @@ impl MountHost for MountEnvironment<'_> {
         Some((names_of(registry, &name).into_iter().next()?, registry.get(&name)?))
     }
 
-    fn locks(&self) -> Result<(Arc<ha_locks::LockManager>, String), Failure> {
+    fn locks(&self) -> Result<(Arc<ha_engine::locks::LockManager>, String), Failure> {
         let locks = locks::manager(self.0)?;
         let incarnation = self.0.state::<Membership>().for_session().ok().flatten();
         let not_joined = || Failure::new(NOT_JOINED, "this node has just left its cluster");
@@ -62,7 +62,7 @@ impl MountHost for MountEnvironment<'_> {
                 Err(failure) => failure.message,
             },
         };
-        match ha_engine::configured(&self.0.root) {
+        match ha_engine::cluster::configured(&self.0.root) {
             Ok(conf) => ClusterState::Inquorate { cluster: Some(conf.name), reason },
             Err(error) => ClusterState::Inquorate {
                 cluster: None,
@@ -109,7 +109,7 @@ impl Subsystem for FileSystems {
     }
 
     fn prepare(&self, _: &Arc<NodeContext>) {
-        gfs2_fs::release_killed_helpers();
+        gfs2_engine::release_killed_helpers();
     }
 
     fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {

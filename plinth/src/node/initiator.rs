@@ -1,4 +1,4 @@
-//! Connects the iSCSI initiator (initiator/manager) to the node's other subsystems.
+//! Connects the iSCSI initiator (initiator/engine/src/manager) to the node's other subsystems.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -8,16 +8,16 @@ use anyhow::Context as _;
 use attach::Attachment;
 use base::{NodeIncarnation, Root};
 use block::Registry;
-use control::{ControlRequest, Failure, Operation};
 use initiator_engine::HeldPath;
 use initiator_engine::api::{InitiatorError, InitiatorErrorKind, PathView, SessionView};
-use initiator_local::operations::{ListDisks, ListSessions};
-pub use initiator_manager::RunningInitiator;
-use initiator_manager::{
+use initiator_engine::local::operations::{ListDisks, ListSessions};
+pub use initiator_engine::manager::RunningInitiator;
+use initiator_engine::manager::{
     AttachmentFailure, DetachError, DiskAttachments, INITIATOR_NAME_FILE, NodeResources, NodeServices,
     configuration_advice, degraded,
 };
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{ControlRequest, Failure, Operation};
 use serde_json::Value;
 
 use super::context::{NodeContext, names_of};
@@ -158,7 +158,7 @@ struct Services {
     registry: Arc<Registry>,
     membership: Arc<Membership>,
     target: Arc<RunningTarget>,
-    mounts: Arc<gfs2_fs::MountManager>,
+    mounts: Arc<gfs2_engine::MountManager>,
 }
 
 impl NodeServices for Services {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base::lock;
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::{health, task};
 
 use super::metrics::gauge;
 

@@ -4,10 +4,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::{NodeId, NodeIncarnation, Root};
-use control::{ControlRequest, Failure};
-use ha_engine::Group;
-use ha_lockd::{LockHost, LockService, QuorumState};
-use ha_locks::{ClusterError, LockManager};
+use ha_engine::cluster::Group;
+use ha_engine::lock_service::{LockHost, LockService, QuorumState};
+use ha_engine::locks::{ClusterError, LockManager};
+use runtime::control::{ControlRequest, Failure};
 use serde_json::Value;
 
 use super::context::NodeContext;

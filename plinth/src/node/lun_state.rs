@@ -1,19 +1,19 @@
-//! The persistent state of the cluster's LUNs (target_daemon::ledger_driver). Every cluster node stores it.
+//! The persistent state of the cluster's LUNs (target_engine::ledger_driver). Every cluster node stores it.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use base::{Mono, NodeId, Root};
-use control::{ControlRequest, Done, Failure, Operation};
-use ha_engine::Group;
-use ha_engine::operations::NOT_JOINED;
-use ha_node::group::{GroupEvent, GroupSendError};
-use ha_target::agents::is_built_in_target;
+use ha_cluster::node::group::{GroupEvent, GroupSendError};
+use ha_engine::cluster::Group;
+use ha_engine::cluster::operations::NOT_JOINED;
+use pool_engine::ha_target::agents::is_built_in_target;
+use runtime::control::{ControlRequest, Done, Failure, Operation};
 use serde_json::Value;
-use target_daemon::ledger_driver::{LedgerCluster, LedgerGroupMember, LedgerStore};
-use target_daemon::ledger_error::{ClusterUnavailable, LedgerStoreError};
-use target_daemon::operations::{AcceptUnitState, ForgetUnit, ListUnits};
+use target_engine::ledger_driver::{LedgerCluster, LedgerGroupMember, LedgerStore};
+use target_engine::ledger_error::{ClusterUnavailable, LedgerStoreError};
+use target_engine::operations::{AcceptUnitState, ForgetUnit, ListUnits};
 
 use super::context::NodeContext;
 use super::membership::Membership;
@@ -38,7 +38,7 @@ impl LedgerCluster for LunClusterLink {
     }
 
     fn name(&self) -> Option<String> {
-        ha_engine::configured(&self.1).ok().map(|conf| conf.name)
+        ha_engine::cluster::configured(&self.1).ok().map(|conf| conf.name)
     }
 
     fn has_failover_target(&self) -> bool {
@@ -56,7 +56,7 @@ impl LedgerCluster for LunClusterLink {
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), ClusterUnavailable> {
         let incarnation = self.context()?.state::<Membership>().for_session()?;
         let me = incarnation.ok_or("this node is not in a cluster")?.node;
-        let conf = ha_engine::configured(&self.1)?;
+        let conf = ha_engine::cluster::configured(&self.1)?;
         Ok((me, conf.nodes.iter().map(|node| node.id).collect()))
     }
 
@@ -146,7 +146,7 @@ impl Subsystem for LunStateStore {
             return;
         };
 
-        let unserved_problem = |unit: &target_cluster::UnitReport| {
+        let unserved_problem = |unit: &target_config::cluster::UnitReport| {
             Some(format!(
                 "clustered LUN {} is not served on this node: {}",
                 unit.name,
@@ -166,7 +166,7 @@ impl Subsystem for LunStateStore {
         }
 
         problems.missing.extend(report.units.iter().filter_map(unserved_problem).chain(report.persist_error));
-        problems.missing.extend(report.units.iter().filter_map(target_cluster::UnitReport::delay));
+        problems.missing.extend(report.units.iter().filter_map(target_config::cluster::UnitReport::delay));
     }
 
     /// Does nothing. The store runs until the cluster subsystem stops and notifies it.

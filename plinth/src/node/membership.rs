@@ -1,3 +1,3 @@
 //! The node's current incarnation, which the subsystems share through the context.
 
-pub use ha_member::{Membership, is_configured};
+pub use member::{Membership, is_configured};

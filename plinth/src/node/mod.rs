@@ -61,10 +61,9 @@ use std::time::Duration;
 
 use base::Root;
 use clap::Parser;
-use service::{ShutdownReceiver, StartOptions, WatchdogFeeder, notify};
-
 use context::NodeSettings;
 use daemon::{Daemon, DaemonOptions};
+use runtime::service::{self, ShutdownReceiver, StartOptions, WatchdogFeeder, notify};
 
 /// Run the node daemon, which provides this host's iSCSI target, initiator and attached devices
 #[derive(Debug, Parser)]
@@ -182,7 +181,7 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
     // crashed daemon may have left resources running, because only a reset stops them.
     let root = options.root.clone();
     let daemon = Daemon::start(options, listener).inspect_err(|_| {
-        if !ha_runner::may_have_running_resources(&root) {
+        if !ha_engine::services::may_have_running_resources(&root) {
             watchdog.take().into_iter().for_each(WatchdogFeeder::disarm);
         }
     })?;

@@ -4,12 +4,12 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use control::{ControlRequest, Failure};
 use pool_catalog::api::{PoolDetails, PoolUsage};
-use pool_daemon::{PoolHost, PoolManager};
+use pool_engine::{PoolHost, PoolManager};
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{ControlRequest, Failure};
 use serde_json::Value;
-use target_daemon::ledger_driver::LedgerStore;
+use target_engine::ledger_driver::LedgerStore;
 use tool::size;
 
 use super::context::NodeContext;

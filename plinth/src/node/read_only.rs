@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 
 use base::Root;
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials, VIEW_SOCKET};
+use runtime::control::{ControlHandler, ControlServer, Failure, PeerCredentials, VIEW_SOCKET};
 use serde_json::Value;
 
 use super::control::ControlDispatcher;

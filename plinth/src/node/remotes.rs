@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use base::Root;
 use block::Registry;
-use control::{ControlRequest, Done, Failure, Operation};
 use prometheus_client::encoding::DescriptorEncoder;
 use remote::api::{AddRemote, ListRemotes, RemoveRemote};
 use remote::{AddedDisks, DiskHost};
+use runtime::control::{ControlRequest, Done, Failure, Operation};
 use serde_json::Value;
 
 use super::context::NodeContext;
@@ -29,7 +29,7 @@ pub struct Remotes;
 pub(super) fn users(context: &NodeContext, name: &str) -> Vec<String> {
     let names = remote::aliases(name.to_owned());
     let mut users = context.state::<RunningTarget>().users(&names);
-    users.extend(context.state::<gfs2_fs::MountManager>().users(&names));
+    users.extend(context.state::<gfs2_engine::MountManager>().users(&names));
 
     users.extend(
         names.iter().flat_map(|name| {

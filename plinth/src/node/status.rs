@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use attach::Attachment;
 pub use attach::api::DeviceView;
-use health::{StorageId, Verdict};
 use initiator_engine::api::{DiskView, Sid};
+use runtime::control;
+use runtime::health::{StorageId, Verdict};
 use serde::{Deserialize, Serialize};
-use target_control::summary::TargetSummary;
+use target_config::summary::TargetSummary;
 
 /// The operation that returns the full status.
 pub type GetStatus = control::GetStatus<DaemonStatus>;

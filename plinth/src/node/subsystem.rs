@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Root;
-use control::{ControlRequest, Failure};
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{ControlRequest, Failure};
 use serde_json::Value;
 
 use super::context::NodeContext;

@@ -6,11 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use base::{Root, lock};
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use control::{ControlRequest, Done, Failure, Operation, Reload, ReloadReport, SetLogLevel};
-use ha_engine::operations::JoinCluster;
+use ha_engine::cluster::operations::JoinCluster;
+use linux::disks;
+use pool_cli::diagnostics;
 use prometheus_client::registry::Registry;
+use runtime::control::{ControlRequest, Done, Failure, Operation, Reload, ReloadReport, SetLogLevel};
+use runtime::task::{self, Worker};
+use runtime::{health, service};
 use serde_json::Value;
-use task::Worker;
 
 use super::attachments::Attachments;
 use super::cluster::{Cluster, QuorumDisk};

@@ -5,8 +5,9 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use service::notify;
-use task::{StopSignal, Worker};
+use runtime::health;
+use runtime::service::notify;
+use runtime::task::{StopSignal, Worker};
 
 use super::subsystems::Subsystems;
 

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use base::{Root, lock, shell_command};
+use linux::disks;
 use prometheus_client::encoding::DescriptorEncoder;
-use service::ShutdownReceiver;
-use target_daemon::persist::ConfigStore;
-use target_daemon::tgtd::{METRICS_PREFIX, TargetDaemon, TargetHandle, TgtdOptions};
+use runtime::service::ShutdownReceiver;
+use runtime::task;
+use target_engine::persist::ConfigStore;
+use target_engine::tgtd::{METRICS_PREFIX, TargetDaemon, TargetHandle, TgtdOptions};
 
 use super::context::NodeContext;
 use super::running::target::RunningTarget;
@@ -181,7 +183,7 @@ fn apply_targets_conf(root: &Root, daemon: TargetHandle) -> Result<()> {
         return Ok(());
     }
 
-    let (code, out, err) = tool::Terminal::capture(root, "", |t| target_ctl::update_target(daemon, t));
+    let (code, out, err) = tool::Terminal::capture(root, "", |t| target_cli::update_target(daemon, t));
     let output = out + &err;
     anyhow::ensure!(code == 0, "cannot apply {}:\n{}", path.display(), output.trim_end());
 
@@ -197,7 +199,7 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use block::{BlockDevice, ChannelContext, Features, Geometry, IoError, NullDevice, ResizeWatcher};
-    use target_control::mgmt::{MgmtRequest, Mode, Op};
+    use target_config::mgmt::{MgmtRequest, Mode, Op};
 
     use super::*;
     use crate::node::context::NodeSettings;

@@ -1,23 +1,23 @@
-//! Logical volumes (clvm/daemon). A volume stays active until it is explicitly deactivated, so after a restart the next daemon
+//! Logical volumes (clvm/engine/src/daemon). A volume stays active until it is explicitly deactivated, so after a restart the next daemon
 //! restores the volumes that were active.
 
 use std::collections::HashMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
 use std::time::Duration;
 
 use attach::usage::DeviceUsage;
+use backup::api::{Backup, Restore};
+use backup::serve;
 use base::NodeIncarnation;
-use clvm_backup::api::{Backup, Restore};
-use clvm_backup::serve;
-use clvm_daemon::{
+use clvm_engine::api::ActiveVolume;
+use clvm_engine::daemon::{
     ActivatedVolumes, BlockDeviceHost, ClusterHost, ClusterMembership, VolumeService, VolumeStatus,
 };
-use clvm_engine::api::ActiveVolume;
 use clvm_engine::{HostError, JoinError, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost};
-use control::{ControlRequest, Failure, Operation};
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{ControlRequest, Failure, Operation};
 use serde_json::Value;
 
 use super::context::{NodeContext, names_of};
@@ -50,11 +50,16 @@ impl VolumeHost for VolumeEnvironment {
     }
 
     fn configured_backing_disks(&self) -> Result<Vec<String>, HostError> {
-        Ok(replicator_local::local_backing_disks(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root)?)
+        Ok(replicator_engine::local::local_backing_disks(
+            &self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root,
+        )?)
     }
 
     fn check_unreplicated(&self, path: &str) -> Result<(), HostError> {
-        Ok(replicator_guard::check_writable(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root, path)?)
+        Ok(replicator_api::guard::check_writable(
+            &self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root,
+            path,
+        )?)
     }
 
     fn wait_for_join(&self, timeout: Duration) -> Result<bool, JoinError> {
@@ -144,7 +149,7 @@ impl VolumeHost for VolumeEnvironment {
 
     fn mounts(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
-        let mut mounts = context.state::<gfs2_fs::MountManager>().users(&[name.to_owned()]);
+        let mut mounts = context.state::<gfs2_engine::MountManager>().users(&[name.to_owned()]);
         let attachment = attachments::manager(&context)
             .and_then(|manager| manager.list().into_iter().find(|entry| entry.name == name));
         if let Some(DeviceUsage::Mounted(mount_point)) =
@@ -244,7 +249,7 @@ impl VolumeHost for VolumeEnvironment {
             update_mapper_alias(&context, name);
         }
 
-        context.state::<gfs2_fs::MountManager>().device_renamed(old, new);
+        context.state::<gfs2_engine::MountManager>().device_renamed(old, new);
         super::device_users::device_renamed(&context, new);
         super::automatic_devices::device_renamed(&context, old, new);
 
@@ -294,13 +299,13 @@ impl ClusterHost for VolumeEnvironment {
         }
     }
 
-    fn join_group(&self, name: &str) -> Option<(NodeIncarnation, ha_engine::Group)> {
+    fn join_group(&self, name: &str) -> Option<(NodeIncarnation, ha_engine::cluster::Group)> {
         let context = self.0.upgrade()?;
         let incarnation = context.state::<Membership>().for_session().ok()??;
         Some((incarnation, cluster::join(&context, name).ok()?))
     }
 
-    fn lock_manager(&self) -> Result<Arc<ha_locks::LockManager>, VolumeError> {
+    fn lock_manager(&self) -> Result<Arc<ha_engine::locks::LockManager>, VolumeError> {
         let context = self.0.upgrade().ok_or_else(|| VolumeError::new("the node daemon is shutting down"))?;
         locks::manager(&context).map_err(|e| VolumeError::new(e.to_string()))
     }
@@ -366,12 +371,12 @@ impl Subsystem for LogicalVolumes {
 
     fn operations(&self) -> &'static [&'static str] {
         static ALL: LazyLock<Vec<&str>> =
-            LazyLock::new(|| [clvm_daemon::OPERATIONS, &[Backup::NAME, Restore::NAME]].concat());
+            LazyLock::new(|| [clvm_engine::daemon::OPERATIONS, &[Backup::NAME, Restore::NAME]].concat());
         &ALL
     }
 
     fn views(&self) -> &'static [&'static str] {
-        clvm_daemon::READ_ONLY_OPERATIONS
+        clvm_engine::daemon::READ_ONLY_OPERATIONS
     }
 
     fn serve_request(
@@ -385,11 +390,11 @@ impl Subsystem for LogicalVolumes {
 
         match request.op {
             Backup::NAME => request.serve::<Backup>(|job, request| {
-                let mut report = |socket| request.report_progress(socket);
+                let mut report = |socket: &Path| request.report_progress(socket);
                 service.change(&devices, |engine| serve::backup(engine, root, &job, &mut report))
             }),
             Restore::NAME => request.serve::<Restore>(|job, request| {
-                let mut report = |socket| request.report_progress(socket);
+                let mut report = |socket: &Path| request.report_progress(socket);
                 service.change(&devices, |engine| serve::restore(engine, root, &job, &mut report))
             }),
             _ => service.handle(&devices, request),

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
-use control::{ControlRequest, Failure, Operation};
+use runtime::control::{ControlRequest, Failure, Operation};
 use serde_json::Value;
-use target_control::backend::SessionView;
-use target_control::summary::{TargetView, UnitView};
-use target_daemon::TargetActivity;
+use target_config::backend::SessionView;
+use target_config::summary::{TargetView, UnitView};
+use target_engine::TargetActivity;
 use web::api::{Target, TargetSession, Unit};
 use web::{
     GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, Synchronize, WebHandle,

@@ -1,5 +1,5 @@
 //! The services that this host provides to the clusters whose keys it has: it fences their failed nodes from its target, and acts
-//! as their witness (ha_engine::witness).
+//! as their witness (ha_engine::cluster::witness).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,11 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::{NodeIncarnation, lock};
-use ha_agents::AddressLocality;
-use ha_engine::KEY_PATH;
-use ha_engine::witness::{Admission, AdmissionError, KEYS_DIR, PortalOwner, WitnessService, is_configured};
+use ha_engine::agents::AddressLocality;
+use ha_engine::cluster::KEY_PATH;
+use ha_engine::cluster::witness::{
+    Admission, AdmissionError, KEYS_DIR, PortalOwner, WitnessService, is_configured,
+};
 use prometheus_client::encoding::DescriptorEncoder;
-use target_control::service_targets::covers;
+use target_config::service_targets::covers;
 
 use super::context::NodeContext;
 use super::metrics::gauge;
@@ -35,7 +37,7 @@ struct NoTarget;
 struct FenceableTarget(Arc<RunningTarget>);
 
 impl FenceableTarget {
-    fn admission(&self) -> Result<target_daemon::Admission, NoTarget> {
+    fn admission(&self) -> Result<target_engine::Admission, NoTarget> {
         self.0.admission().ok_or(NoTarget)
     }
 }

@@ -7,6 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use runtime::control;
 use testkit::wait::wait_for_value;
 
 use crate::rig::{PLINTH, Rig, text, tool};

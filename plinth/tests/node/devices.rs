@@ -253,10 +253,10 @@ fn merge_is_deferred_only_for_local_users_outside_a_cluster_needs_root() {
     run(&rig, "lvchange -ay auto-vg/db");
 
     let _user = File::open(run(&rig, "attach /dev/auto-vg/db").trim()).unwrap();
-    rig.write(ha_engine::CONF_PATH, "");
+    rig.write(ha_engine::cluster::CONF_PATH, "");
     assert_refused();
 
-    fs::remove_file(rig.path(ha_engine::CONF_PATH)).unwrap();
+    fs::remove_file(rig.path(ha_engine::cluster::CONF_PATH)).unwrap();
     assert!(run(&rig, "lvconvert --merge auto-vg/snap").contains("will occur on next activation"));
 }
 
@@ -284,14 +284,14 @@ fn deferred_merge_is_cancelled_if_the_origin_could_fail_over_needs_root() {
         if gets_lun {
             add_lun(&rig, 1, origin);
         } else {
-            rig.write(ha_engine::CONF_PATH, "");
+            rig.write(ha_engine::cluster::CONF_PATH, "");
         }
 
         wait_for_value("the cancellation", || is_reported().then_some(()));
         if gets_lun {
             run(&rig, "tgtadm --mode logicalunit --op delete --tid 1 --lun 1");
         } else {
-            fs::remove_file(rig.path(ha_engine::CONF_PATH)).unwrap();
+            fs::remove_file(rig.path(ha_engine::cluster::CONF_PATH)).unwrap();
         }
 
         run(&rig, &format!("lvchange --refresh {origin}"));

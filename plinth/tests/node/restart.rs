@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use runtime::control::{self, ControlHandler, ControlServer, Failure, PeerCredentials};
 use serde_json::{Value, json};
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use base::shell_command;
-use control::Operation;
-use ha_cluster_api::{GetClusterStatus, RunFenceDrill};
+use ha_api::cluster::{GetClusterStatus, RunFenceDrill};
+use ha_api::services::{Administer, GetConfiguration, GetOutline, Preview, WaitUntilSettled};
+use ha_cluster::node::api::DrillCheck;
 use ha_conf::draft::Draft;
-use ha_manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest};
-use ha_node::api::DrillCheck;
-use ha_services_api::{Administer, GetConfiguration, GetOutline, Preview, WaitUntilSettled};
-use replicator_wire::ConnectionState;
+use ha_services::manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest};
+use replicator_formats::wire::ConnectionState;
+use runtime::control::Operation;
 
 use crate::api::{Action, Job, Overview, Plan};
 use crate::app_state::AppState;

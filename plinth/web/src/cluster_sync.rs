@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use base::{SharedSort, lock};
-use ha_node::api::NodeStanding;
-use replicator_wire::Role;
+use ha_cluster::node::api::NodeStanding;
+use replicator_formats::wire::Role;
+use runtime::state;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -207,7 +208,7 @@ impl ClusterSync {
             authority,
             self_signed,
             configured_users: (
-                ha_local::configured(root)?.version,
+                ha_api::local::configured(root)?.version,
                 Vec::from_iter(users::cluster_wide::read(root)?),
             ),
         })
@@ -411,7 +412,7 @@ impl ClusterSync {
         let mut due_at = changed_at;
 
         loop {
-            let path = self.cache.options.root.join(ha_local::CONF_PATH);
+            let path = self.cache.options.root.join(ha_api::local::CONF_PATH);
             let modified = run_blocking(move || Ok(path.metadata()?.modified()?)).await.ok();
             let situation = Some((modified, self.members()));
             if known != situation {

@@ -1,9 +1,11 @@
 //! Converts one node's view of the cluster, its nodes, services and locks for the web UI.
 
 use base::NodeId;
+use ha_cluster::node::api::{FenceProof, MembershipState, NodeStanding, NodeStatus};
 use ha_conf::rm::Score;
-use ha_manager::api::{ExplainReply, FailureStatus, ManagerStatus, NodeState, ServiceState, ServiceStatus};
-use ha_node::api::{FenceProof, MembershipState, NodeStanding, NodeStatus};
+use ha_services::manager::api::{
+    ExplainReply, FailureStatus, ManagerStatus, NodeState, ServiceState, ServiceStatus,
+};
 
 use crate::api::{
     Arbiter, Cluster, ExplainTopic, FailoverTimes, HealthLevel, LockClient, LockWait, Machine, Placement,
@@ -305,7 +307,7 @@ pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
 }
 
 pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockWait> {
-    let to_client = |party: &ha_locks_api::LockParty, mode: Option<String>| LockClient {
+    let to_client = |party: &ha_api::locks::LockParty, mode: Option<String>| LockClient {
         machine: view.name_of(NodeId(party.node)),
         pid: party.pid,
         command: party.command.clone(),
@@ -320,7 +322,7 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
         .flat_map(|space| space.contended.iter().map(move |entry| (&space.lockspace, entry)));
 
     let to_lock_wait =
-        |(lockspace, (resource, contention)): (&String, &(String, ha_locks_api::ResourceContention))| {
+        |(lockspace, (resource, contention)): (&String, &(String, ha_api::locks::ResourceContention))| {
             LockWait {
                 lockspace: lockspace.clone(),
                 resource: resource.clone(),

@@ -5,7 +5,7 @@ use std::io::{BufRead, IsTerminal, Read};
 use std::process::{Command as Process, Stdio};
 
 use clap::{Parser, Subcommand};
-use control::{CallError, Failure};
+use runtime::control::{CallError, Failure};
 use serde_json::json;
 use tool::{ExitError, Table, Terminal, arguments};
 
@@ -165,7 +165,7 @@ fn warn_about_pending_nodes(Distribution { pending_nodes }: &Distribution, t: &m
 
 /// Waits until the other nodes have a change to the user file.
 fn distribute(user: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    if !ha_local::is_configured(&t.root) || users::cluster_wide::read(&t.root)?.contains_key(user) {
+    if !ha_api::local::is_configured(&t.root) || users::cluster_wide::read(&t.root)?.contains_key(user) {
         return Ok(());
     }
 
@@ -190,7 +190,7 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     }
 
     let mut table = Table::new(["USER", "ACCESS"]);
-    let scope = if ha_local::is_configured(&t.root) { ", on all nodes" } else { "" };
+    let scope = if ha_api::local::is_configured(&t.root) { ", on all nodes" } else { "" };
     table.extend(users.iter().map(|(name, user)| [name.clone(), user.role().name().to_owned() + scope]));
     t.print(&if users.is_empty() { NO_USER.into() } else { table.to_string() });
     Ok(())
@@ -229,7 +229,7 @@ fn passwd(
 
     let location = if cluster { UserLocation::ClusterConf } else { UserLocation::Default };
     let role = users::set_at(&t.root, user, &password, role, location)?;
-    let scope = if ha_local::is_configured(&t.root) { "all nodes" } else { "this host" };
+    let scope = if ha_api::local::is_configured(&t.root) { "all nodes" } else { "this host" };
     distribute(user, t)?;
 
     if as_json {

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Error, Result, anyhow, ensure};
 use base::Root;
-use ha_cluster_api::ConfigureCluster;
+use ha_api::cluster::ConfigureCluster;
+use ha_api::services::{GetConfiguration, Preview};
+use ha_cluster::node::api::{ConfigureReply, ConfigureRequest};
 use ha_conf::draft::{Draft, Element};
-use ha_manager::api::PreviewRequest;
-use ha_node::api::{ConfigureReply, ConfigureRequest};
-use ha_services_api::{GetConfiguration, Preview};
+use ha_services::manager::api::PreviewRequest;
 use serde::Serialize;
 
 use crate::api::{ConfEdit, ConfElement, ObjectKind, Plan};

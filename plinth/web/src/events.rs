@@ -1,8 +1,8 @@
 //! Derives events by comparing a subsystem's previous and current replies.
 
 use gfs2_api::{MountState, MountStatus};
-use ha_manager::api::{ManagerStatus, ServiceState};
-use ha_node::api::{FenceProof, NodeStanding, NodeStatus};
+use ha_cluster::node::api::{FenceProof, NodeStanding, NodeStatus};
+use ha_services::manager::api::{ManagerStatus, ServiceState};
 use initiator_api::DiskView;
 use lvs_api::ServiceReport;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base::NodeId;
-use ha_node::api::{ClusterStatus, FenceDomain};
+use ha_cluster::node::api::{ClusterStatus, FenceDomain};
 use initiator_api::DiskView;
 use serde::{Deserialize, Serialize};
 
@@ -18,13 +18,13 @@ pub struct NodeFacts {
     pub view: Option<ClusterFacts>,
     /// When each node that has been seen as a member last joined, as a Unix timestamp.
     pub last_joined: BTreeMap<NodeId, u64>,
-    pub services: Option<ha_manager::api::ManagerStatus>,
+    pub services: Option<ha_services::manager::api::ManagerStatus>,
     /// A `config_version`, and the nodes that it puts in standby.
     pub drained: (u64, Vec<String>),
     /// The service of each resource.
     pub service_by_resource: BTreeMap<String, String>,
-    pub placements: BTreeMap<String, ha_manager::api::ExplainReply>,
-    pub locks: Vec<ha_locks_api::LockspaceWaits>,
+    pub placements: BTreeMap<String, ha_services::manager::api::ExplainReply>,
+    pub locks: Vec<ha_api::locks::LockspaceWaits>,
     pub replicas: Vec<replicator_api::ResourceStatus>,
     pub active: Vec<clvm_api::ActiveVolume>,
     pub groups: Vec<IdentifiedGroup>,

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use runtime::task;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{CertificateAuthority, Distribution};

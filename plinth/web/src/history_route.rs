@@ -50,7 +50,7 @@ impl HistoryQuery {
         let client = pool_client(&cache.options.root);
         client
             .definition(&pool)
-            .and_then(|found| found.ok_or_else(|| pool_client::unknown_pool(&pool)))
+            .and_then(|found| found.ok_or_else(|| pool_api::unknown_pool(&pool)))
             .map_err(api_error)?;
 
         let view =

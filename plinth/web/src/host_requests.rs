@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Error, Result, anyhow, bail};
 use replicator_api::{ResourceStatus, op};
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_wire::ConnectionState;
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::wire::ConnectionState;
 use serde::Serialize;
 use serde_json::Value;
 

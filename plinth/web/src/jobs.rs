@@ -16,8 +16,9 @@ use std::sync::{Arc, Mutex};
 
 use base::SharedSort;
 use base::root::ROOT_VARIABLE;
+use pool_api::procedures::{HELPER_ARGUMENTS, HelperRequest, Job, JobState, Task};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_client::procedures::{HELPER_ARGUMENTS, HelperRequest, Job, JobState, Task};
+use runtime::{service, state, task};
 
 use crate::api::{self, HealthLevel};
 use crate::timeline::{ActionSource, Timeline};

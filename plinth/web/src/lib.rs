@@ -67,8 +67,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
+use app_state::AppState;
 use base::{Root, lock};
-
+use certificates::Certificates;
+use cluster_sync::ClusterSync;
 pub use command::{main, run};
 pub use facts::ServedTarget;
 #[cfg(feature = "fuzzing")]
@@ -77,11 +79,8 @@ pub use handle::{WebEndpoint, WebHandle};
 pub use http::SERVER;
 #[cfg(feature = "fuzzing")]
 pub use overview::fuzz as fuzz_report;
-
-use app_state::AppState;
-use certificates::Certificates;
-use cluster_sync::ClusterSync;
 use peers::Peers;
+use runtime::{control, service, task};
 use status_cache::StatusCache;
 
 control::operations! {

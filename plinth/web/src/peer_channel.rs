@@ -1,12 +1,12 @@
 //! Connections between hosts that share a cluster key. They reuse the witness's handshake and encrypted frames
-//! (`ha_witness::channel`), which do not require either end to be a node. A message is JSON, split across as many frames as
+//! (`ha_cluster::witness::channel`), which do not require either end to be a node. A message is JSON, split across as many frames as
 //! needed and terminated by an empty frame.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ha_witness::channel::{
+use ha_cluster::witness::channel::{
     ChannelCipher, ChannelError, ClientHandshake, ClusterKeys, FrameBuffer, MESSAGE_BYTES_MAX, accept, first,
 };
 use reactor::SystemEntropy;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
 use base::Root;
-use ha_local::served_keys::{is_configured, read as read_keys};
-use ha_witness::channel::ClusterKeys;
+use ha_api::local::served_keys::{is_configured, read as read_keys};
+use ha_cluster::witness::channel::ClusterKeys;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
@@ -35,7 +35,7 @@ impl Keyring {
     /// Ignores invalid keys, because the witness reports them.
     fn read(root: &Root) -> Keyring {
         let own_cluster =
-            ha_local::is_configured(root).then(|| ha_local::configured(root).map(|conf| conf.name));
+            ha_api::local::is_configured(root).then(|| ha_api::local::configured(root).map(|conf| conf.name));
         Keyring(read_keys(root).0, own_cluster.map(Result::unwrap_or_default))
     }
 }

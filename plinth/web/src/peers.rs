@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Error, Result, anyhow};
 use base::Root;
-use ha_witness::channel::ClusterKeys;
+use ha_cluster::witness::channel::ClusterKeys;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -59,8 +59,8 @@ struct Roster {
 impl Roster {
     /// Ignores errors in the files, because the node's status reports them.
     fn read(root: &Root, host: &str) -> Roster {
-        let Ok(conf) = ha_local::configured(root) else {
-            return Roster { is_unreadable: ha_local::is_configured(root), ..Roster::default() };
+        let Ok(conf) = ha_api::local::configured(root) else {
+            return Roster { is_unreadable: ha_api::local::is_configured(root), ..Roster::default() };
         };
         let node = |node: &ha_conf::ClusterNode| ConfiguredHost {
             name: node.name.clone(),
@@ -85,10 +85,10 @@ impl Roster {
         }
 
         hosts.truncate(HOSTS_MAX);
-        let node_name = std::fs::read_to_string(root.join(ha_local::NODE_NAME_PATH));
+        let node_name = std::fs::read_to_string(root.join(ha_api::local::NODE_NAME_PATH));
         let me =
             conf.node_of_host(node_name.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
-        let keys = ha_local::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
+        let keys = ha_api::local::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
 
         Roster { cluster: conf.name, keys, hosts, me, is_unreadable: false }
     }
@@ -203,9 +203,10 @@ impl Peers {
         let mut error = anyhow!("{} has no address", peer.name);
 
         for host in peer.hosts.clone() {
-            let addresses =
-                run_blocking(move || ha_local::addresses_of(&host, port, PEER_TIMEOUT).map_err(Error::msg))
-                    .await;
+            let addresses = run_blocking(move || {
+                ha_api::local::addresses_of(&host, port, PEER_TIMEOUT).map_err(Error::msg)
+            })
+            .await;
             for address in
                 addresses.map_err(|e| error = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
             {

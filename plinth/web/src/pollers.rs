@@ -10,17 +10,18 @@ use std::time::{Duration, Instant};
 
 use base::SharedSort;
 use clvm_api::ListVolumes;
-use control::{CallError, ControlClient, Failure, GetStatus, Operation};
 use gfs2_api::ListMounts;
-use ha_cluster_api::{GetClusterStatus, GetFenceStatus, NOT_JOINED};
+use ha_api::cluster::{GetClusterStatus, GetFenceStatus, NOT_JOINED};
+use ha_api::locks::ExplainWaits;
+use ha_api::services::{Explain, GetOutline, failure_kind};
+use ha_cluster::node::api::NodeStanding;
 use ha_conf::draft::Draft;
-use ha_locks_api::ExplainWaits;
-use ha_manager::api::{AdminRefusal, ExplainRequest, ServiceStatus};
-use ha_node::api::NodeStanding;
-use ha_services_api::{Explain, GetOutline, failure_kind};
+use ha_services::manager::api::{AdminRefusal, ExplainRequest, ServiceStatus};
 use initiator_api::operations::ListDisks;
 use lvs_api::ServiceReport;
 use replicator_api::{EventBatch, EventsRequest, ResourceStatus, op};
+use runtime::control::{self, CallError, ControlClient, Failure, GetStatus, Operation};
+use runtime::task;
 
 use crate::facts::{ClusterFacts, StatusSummary};
 use crate::history::{BALANCER, FILE_SYSTEM, POOL, REPLICA, TARGET};
@@ -153,7 +154,7 @@ impl Poller {
 
 /// Returns `None` if the node has no such subsystem, or is not in a cluster.
 fn optional_reply<T>(reply: Result<T, CallError>) -> Result<Option<T>, PollError> {
-    let absent = [NOT_JOINED, failure_kind(AdminRefusal::Pending), ha_locks_api::SUSPENDED];
+    let absent = [NOT_JOINED, failure_kind(AdminRefusal::Pending), ha_api::locks::SUSPENDED];
     match reply {
         Ok(reply) => Ok(Some(reply)),
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => Ok(None),
@@ -182,7 +183,7 @@ fn status(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 }
 
 fn pools(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    for (name, usage) in query::<pool_client::operations::ListUsage>(cache)?.unwrap_or_default() {
+    for (name, usage) in query::<pool_api::operations::ListUsage>(cache)?.unwrap_or_default() {
         record_sample(cache, POOL, &name, vec![usage.used_bytes, usage.size_bytes]);
     }
     Ok(())
@@ -208,7 +209,7 @@ fn cluster(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 }
 
 fn services(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    let now: Option<ha_manager::api::ManagerStatus> = query::<ha_services_api::GetStatus>(cache)?;
+    let now: Option<ha_services::manager::api::ManagerStatus> = query::<ha_api::services::GetStatus>(cache)?;
     let known_version = lock(&cache.facts).drained.0;
     if let Some(now) = now.as_ref().filter(|now| now.config_version != known_version)
         && let Some(outline) = query::<GetOutline>(cache)?

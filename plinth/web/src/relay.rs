@@ -9,7 +9,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use service::sandbox::RESTART_DELAY;
+use runtime::service::sandbox::RESTART_DELAY;
 use tokio::sync::{Semaphore, watch};
 
 use crate::http::SERVER;

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use base::{SharedSort, lock};
+use runtime::state;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use base::root::ROOT_VARIABLE;
-use service::program::Program;
+use runtime::service::program::Program;
 use tokio::sync::Semaphore;
 
 use crate::api::HealthLevel;

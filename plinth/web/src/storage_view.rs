@@ -3,7 +3,7 @@
 use gfs2_api::{MountState, MountStatus};
 use lvs_api::{RealServerState, ServerReport, ServiceReport};
 use replicator_api::{ResourceStatus, VolumeStatus};
-use replicator_wire::{ConnectionState, DiskState};
+use replicator_formats::wire::{ConnectionState, DiskState};
 
 use crate::api::{
     Balancer, Disk, DiskPath, ExplainTopic, FileSystem, HealthLevel, Mount, Progress, Replica, ReplicaSide,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base::SharedSort;
 use base::text::escape_unprintable;
+use runtime::{state, task};
 use serde::{Deserialize, Serialize};
 
 use crate::api::{Event, HealthLevel};

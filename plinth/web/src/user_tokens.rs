@@ -2,8 +2,9 @@
 
 use anyhow::Result;
 use base::Root;
+use pool_api::PoolClient;
 use pool_catalog::api::{Caller, Credential};
-use pool_client::PoolClient;
+use runtime::control;
 
 use crate::users::{self, Role};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use clvm_helper::{GroupSummary, ListGroups, VolumeSummary};
+use clvm_api::helper::{GroupSummary, ListGroups, VolumeSummary};
 
 use crate::api::{HealthLevel, Volume, VolumeGroup};
 use crate::facts::IdentifiedGroup;
@@ -12,7 +12,8 @@ use crate::status_cache::StatusCache;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn read(cache: &StatusCache) -> Result<Vec<IdentifiedGroup>> {
-    let groups = clvm_helper::call(&cache.options.program, &cache.options.root, ListGroups {}, SCAN_TIMEOUT)?;
+    let groups =
+        clvm_api::helper::call(&cache.options.program, &cache.options.root, ListGroups {}, SCAN_TIMEOUT)?;
 
     Ok(groups.into_iter().map(group).collect())
 }

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use pool_api::rest::Method;
 use pool_catalog::Limits;
 use pool_catalog::api::{MapOptions, NewVolume, PoolView, VolumeView};
-use pool_client::rest::Method;
 use tonic::Status;
 
 use crate::CsiResult;

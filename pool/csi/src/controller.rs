@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use pool_api::rest::Method;
 use pool_catalog::api::{NewVolume, PoolView, VolumeUpdate, VolumeView};
 use pool_catalog::{Limits, SIZE_STEP_BYTES, VOLUME_BYTES_MAX, names};
-use pool_client::rest::Method;
 use tonic::Status;
 
 use crate::CsiResult;

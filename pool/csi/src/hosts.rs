@@ -1,9 +1,9 @@
 //! The hosts that the controller creates for nodes, and their CHAP secrets.
 
 use base::shell_command;
+use pool_api::rest::Method;
 use pool_catalog::Secret;
 use pool_catalog::api::{HostUpdate, HostView, NewHost};
-use pool_client::rest::Method;
 use tonic::{Code, Status};
 
 use crate::CsiResult;

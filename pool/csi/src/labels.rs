@@ -1,6 +1,6 @@
 //! Labels that tell a storage administrator which claim or VolumeSnapshot a volume belongs to.
 
-use pool_client::rest::Method;
+use pool_api::rest::Method;
 use serde::de::IgnoredAny;
 use tonic::Code;
 

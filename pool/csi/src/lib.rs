@@ -43,7 +43,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgGroup, Parser};
-use pool_client::rest::{RestClient, base_url};
+use pool_api::rest::{RestClient, base_url};
+use runtime::service;
 use tool::{ExitError, Terminal};
 
 use crate::programs::HostCommand;

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use pool_api::rest::Method;
 use pool_catalog::api::{HostView, LunRelease, Outcome, PoolState, PoolView, VolumeView};
-use pool_client::rest::Method;
 use tonic::Code;
 
 use crate::CsiResult;

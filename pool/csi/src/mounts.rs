@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 
-use service::mounts::{MountEntry, parse_mountinfo};
+use runtime::service::mounts::{MountEntry, parse_mountinfo};
 
 use crate::CsiResult;
 use crate::programs::{file_error, run};

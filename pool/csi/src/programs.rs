@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use service::program::{Program, ProgramOutput};
+use runtime::service::program::{Program, ProgramOutput};
 use tonic::Status;
 
 use crate::CsiResult;

@@ -1,8 +1,8 @@
 //! The REST API, with its errors as gRPC statuses.
 
+use pool_api::rest::{Method, RestClient};
 use pool_catalog::api::StaleLuns;
 use pool_catalog::{ErrorKind, PoolError};
-use pool_client::rest::{Method, RestClient};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tonic::{Code, Status};

@@ -1,8 +1,8 @@
 //! The controller's snapshots. Each is a clone that is never mapped, because it must outlive its volume, and a pool's snapshots do not.
 
 use base::SharedSort;
+use pool_api::rest::Method;
 use pool_catalog::api::{NewVolume, PoolView, VolumeView};
-use pool_client::rest::Method;
 use tonic::Status;
 
 use crate::CsiResult;

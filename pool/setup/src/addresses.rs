@@ -3,12 +3,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
 use ha_conf::draft::Draft;
-use ha_setup::doctor::{self, Topology};
-use ha_setup::networks::{self, Attachment, InterfaceAddress};
-use ha_setup::service::{ServiceAddress, first_diagnostic, update_step};
-use ha_setup::survey::HostSurvey;
-use pool_client::operations::PoolKind;
+use pool_api::operations::PoolKind;
 
+use crate::cluster::doctor::{self, Topology};
+use crate::cluster::networks::{self, Attachment, InterfaceAddress};
+use crate::cluster::service::{ServiceAddress, first_diagnostic, update_step};
+use crate::cluster::survey::HostSurvey;
 use crate::setup::PoolSetup;
 
 /// The address in `ADDRESS[:PORT][,TAG]`.

@@ -2,9 +2,9 @@
 use anyhow::Result;
 use ha_conf::CEPH_AGENT;
 use ha_conf::draft::{Draft, Element};
-use ha_setup::doctor::{self, Member, Role, Topology};
-use ha_setup::survey::{Finding, Severity};
 
+use crate::cluster::doctor::{self, Member, Role, Topology};
+use crate::cluster::survey::{Finding, Severity};
 use crate::setup::PoolSetup;
 
 /// The length of the random end of the object's name, which keeps a reinstalled cluster from reading its predecessor's fences.
@@ -46,7 +46,7 @@ impl PoolSetup {
         let existing = existing.map(|device| device.text("name").to_owned());
         let name = existing.clone().unwrap_or_else(|| draft.unused_id("ceph"));
         if existing.is_none() {
-            let object = format!("plinth_fences.{}", pool_client::random_text(OBJECT_ID_CHARS)?);
+            let object = format!("plinth_fences.{}", pool_api::random_text(OBJECT_ID_CHARS)?);
             let device = Element::new("fencedevice").with("name", &name).with("agent", CEPH_AGENT);
             draft
                 .cluster_mut()

@@ -1,15 +1,15 @@
 //! Creates and imports pools, and gives them peers.
 use anyhow::{Context as _, Result, bail, ensure};
 use base::shell_command;
-use ha_setup::doctor::{self, Role, Topology};
-use ha_setup::facts::FactsRequest;
-use ha_setup::replicated::{LocalData, ReplicatedSpec};
-use ha_setup::service::{ServiceAddress, ServiceSpec};
-use ha_setup::steps::{Host, Plan, Step};
+use pool_api::operations::{DiskAction, LocalDisk, PoolDefinition, PoolKind};
 use pool_catalog::ErrorKind;
 use pool_catalog::api::{Edit, typed};
-use pool_client::operations::{DiskAction, LocalDisk, PoolDefinition, PoolKind};
 
+use crate::cluster::doctor::{self, Role, Topology};
+use crate::cluster::facts::FactsRequest;
+use crate::cluster::replicated::{LocalData, ReplicatedSpec};
+use crate::cluster::service::{ServiceAddress, ServiceSpec};
+use crate::cluster::steps::{Host, Plan, Step};
 use crate::disks::pair_disks;
 use crate::replicated::check_size;
 use crate::setup::PoolSetup;

@@ -1,16 +1,16 @@
 //! Deletes pools.
 use anyhow::{Result, ensure};
 use base::shell_command;
-use ha_manager::api::WaitRequest;
-use ha_runner::operations::WaitUntilSettled;
-use ha_setup::erasure::Erasure;
-use ha_setup::resource_file;
-use ha_setup::service::{open_draft, replica_clone, update_step};
-use ha_setup::steps::{Host, Plan, Step};
+use ha_engine::services::operations::WaitUntilSettled;
+use ha_services::manager::api::WaitRequest;
+use pool_api::operations::{DiskAction, DiskRequest, PoolDefinition, PoolKind};
 use pool_catalog::api::{Edit, Outcome, typed};
-use pool_claims::target_names;
-use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition, PoolKind};
+use pool_engine::claims::target_names;
 
+use crate::cluster::erasure::Erasure;
+use crate::cluster::resource_file;
+use crate::cluster::service::{open_draft, replica_clone, update_step};
+use crate::cluster::steps::{Host, Plan, Step};
 use crate::setup::PoolSetup;
 
 impl PoolSetup {
@@ -73,7 +73,7 @@ impl PoolSetup {
         // Change nothing if the peer is unreachable.
         self.facts(&peer, 0, None)?;
 
-        let mut draft = open_draft(&ha_admin::files::read_conf(&self.root())?.unwrap_or_default())?;
+        let mut draft = open_draft(&ha_cli::admin::files::read_conf(&self.root())?.unwrap_or_default())?;
         if draft.resource(&name).is_some() {
             draft.delete(&name)?;
             draft.delete(&replica_clone(&name))?;

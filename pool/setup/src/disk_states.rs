@@ -1,13 +1,13 @@
 //! The state of each node's copy of each of a pool's disks.
 
 use anyhow::{Result, ensure};
-use ha_setup::steps::Host;
+use pool_api::operations::{PoolDefinition, PoolKind};
+use pool_api::procedures::{PoolDisk, PoolDiskState};
 use pool_catalog::ErrorKind;
-use pool_client::operations::{PoolDefinition, PoolKind};
-use pool_client::procedures::{PoolDisk, PoolDiskState};
 use replicator_api::VolumeStatus;
-use replicator_wire::{ConnectionState, DiskState};
+use replicator_formats::wire::{ConnectionState, DiskState};
 
+use crate::cluster::steps::Host;
 use crate::setup::PoolSetup;
 
 /// The state of this node's disk, or of the peer's.

@@ -6,16 +6,16 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use base::random::SeededRandom;
 use base::{Entropy, shell_command};
-use ha_setup::facts::{DiskUsage, FactsRequest, HostFacts};
-use ha_setup::replicated::check_disk_path;
-use ha_setup::resource_file::{self, ResourceFile};
-use ha_setup::steps::{Host, Plan, Step};
+use pool_api::operations::{DISKS_MAX, DiskAction, NewDisk, PoolKind};
 use pool_catalog::ErrorKind;
 use pool_catalog::api::{DiskChange, PoolDetails, typed};
-use pool_client::operations::{DISKS_MAX, DiskAction, NewDisk, PoolKind};
-use replicator_ctl::admin::ReplicaChange;
-use replicator_wire::DiskState;
+use replicator_cli::admin::ReplicaChange;
+use replicator_formats::wire::DiskState;
 
+use crate::cluster::facts::{DiskUsage, FactsRequest, HostFacts};
+use crate::cluster::replicated::check_disk_path;
+use crate::cluster::resource_file::{self, ResourceFile};
+use crate::cluster::steps::{Host, Plan, Step};
 use crate::replicated::{ReplicaNode, check_size};
 use crate::setup::PoolSetup;
 

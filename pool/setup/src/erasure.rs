@@ -3,11 +3,12 @@
 //! The pool no longer lists those disks, so a file does, until they are erased. The daemon erases only a disk that it has marked for
 //! that, so listing another one has no effect.
 use anyhow::{Context as _, Result};
-use ha_setup::erasure::Erasure;
-use ha_setup::steps::{Host, Plan, Step};
 use pool_catalog::api::typed;
+use runtime::state;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::erasure::Erasure;
+use crate::cluster::steps::{Host, Plan, Step};
 use crate::setup::PoolSetup;
 
 #[derive(Default, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 
 mod addresses;
 mod ceph;
+pub mod cluster;
 mod creation;
 mod deletion;
 mod disk_states;

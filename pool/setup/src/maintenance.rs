@@ -3,15 +3,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base::shell_command;
-use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
-use ha_manager::api::AdminRequest;
-use ha_runner::operations::{Administer, GetStatus};
-use ha_setup::service::replica_clone;
+use ha_cli::admin::daemon::DEFAULT_WAIT_TIMEOUT;
+use ha_engine::services::operations::{Administer, GetStatus};
+use ha_services::manager::api::AdminRequest;
+use pool_api::operations::{PoolDefinition, PoolKind};
 use pool_catalog::api::typed;
-use pool_client::operations::{PoolDefinition, PoolKind};
-use replicator_ctl::admin::ReplicaChange;
-use replicator_wire::DiskState;
+use replicator_cli::admin::ReplicaChange;
+use replicator_formats::wire::DiskState;
 
+use crate::cluster::service::replica_clone;
 use crate::setup::PoolSetup;
 
 const GROWTH_BYTES_MIN: u64 = 1 << 20;

@@ -2,15 +2,15 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::shell_command;
-use ha_setup::facts::{DiskUsage, FactsRequest};
-use ha_setup::replicated::{ReplicatedSpec, check_disk_path};
-use ha_setup::service::{ServiceSpec, replica_clone};
-use ha_setup::steps::{Plan, Step};
+use pool_api::operations::{DiskAction, NewDisk, PoolDefinition, PoolKind};
 use pool_catalog::api::typed;
-use pool_client::operations::{DiskAction, NewDisk, PoolDefinition, PoolKind};
-use replicator_ctl::admin::ReplicaChange;
-use replicator_wire::DiskState;
+use replicator_cli::admin::ReplicaChange;
+use replicator_formats::wire::DiskState;
 
+use crate::cluster::facts::{DiskUsage, FactsRequest};
+use crate::cluster::replicated::{ReplicatedSpec, check_disk_path};
+use crate::cluster::service::{ServiceSpec, replica_clone};
+use crate::cluster::steps::{Plan, Step};
 use crate::disks::is_same_file;
 use crate::replicated::ReplicaNode;
 use crate::setup::PoolSetup;
@@ -144,7 +144,7 @@ impl PoolSetup {
             None => bail!(self.ambiguous_disk()),
         };
         if self.is_dry_run() {
-            let new = self.disk_facts(&ha_setup::steps::Host::local(), path)?.disk;
+            let new = self.disk_facts(&crate::cluster::steps::Host::local(), path)?.disk;
             pool_catalog::api::PoolDetails::check_new_disk(path, new.bytes, members[index].size_bytes)?;
         }
 

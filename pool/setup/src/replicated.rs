@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use base::shell_command;
-use ha_admin::names::resolve;
-use ha_agents::AddressLocality;
+use ha_cli::admin::names::resolve;
 use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
-use ha_setup::facts::{FactsRequest, HostFacts};
-use ha_setup::inventory::POOL_DISK_BYTES_MIN;
-use ha_setup::replicated::{self, Advice, ReplicatedSpec, Workload};
-use ha_setup::resource_file::{self, ResourceFile};
-use ha_setup::service::{POOL_AGENT, ServiceSpec};
-use ha_setup::steps::{Host, Step};
-use pool_client::operations::{DiskAction, DiskRequest, LATEST_FORMAT};
+use ha_engine::agents::AddressLocality;
+use pool_api::operations::{DiskAction, DiskRequest, LATEST_FORMAT};
 
+use crate::cluster::facts::{FactsRequest, HostFacts};
+use crate::cluster::inventory::POOL_DISK_BYTES_MIN;
+use crate::cluster::replicated::{self, Advice, ReplicatedSpec, Workload};
+use crate::cluster::resource_file::{self, ResourceFile};
+use crate::cluster::service::{POOL_AGENT, ServiceSpec};
+use crate::cluster::steps::{Host, Step};
 use crate::setup::{PoolSetup, pool_resource};
 
 /// How long a replica may take to stop or to grow.
@@ -61,7 +61,7 @@ impl Workload for PoolWorkload {
     }
 
     fn check_earlier_targets(&self, chosen: &str, earlier: &[&String]) -> Result<()> {
-        Ok(pool_claims::target_names::check_unused(chosen, earlier.iter().copied())?)
+        Ok(pool_engine::claims::target_names::check_unused(chosen, earlier.iter().copied())?)
     }
 
     fn format(&self, name: &str, device: &str) -> Option<Step> {
@@ -139,8 +139,8 @@ impl PoolSetup {
             format!("run this command on a node that has one of the pool's disks: cannot read {path}")
         })?;
         let file = ResourceFile::parse(&self.name, &text)?;
-        let cluster = ha_conf::parse(&ha_admin::files::read_conf(&self.root())?.unwrap_or_default())
-            .map_err(ha_setup::service::first_diagnostic)?;
+        let cluster = ha_conf::parse(&ha_cli::admin::files::read_conf(&self.root())?.unwrap_or_default())
+            .map_err(crate::cluster::service::first_diagnostic)?;
 
         let is_first_local = AddressLocality::of(file.sides[0].address.ip())? == AddressLocality::Local;
         let order = if is_first_local { [0, 1] } else { [1, 0] };

@@ -8,21 +8,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use base::Root;
-use ha_setup::erasure::Erasure;
-use ha_setup::facts::DiskUsage;
-use ha_setup::steps::Step;
 use replicator_api::op::View;
-use replicator_wire::DiskState;
+use replicator_formats::wire::DiskState;
+use runtime::state;
 use serde::{Deserialize, Serialize};
 use tool::Progress;
 
+use crate::cluster::erasure::Erasure;
+use crate::cluster::facts::DiskUsage;
+use crate::cluster::steps::Step;
 use crate::replicated::ReplicaNode;
 use crate::setup::PoolSetup;
 
 /// How long the resync may make no progress before the command stops waiting for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const DISKS_MAX: usize = 2 * pool_client::operations::DISKS_MAX;
+const DISKS_MAX: usize = 2 * pool_api::operations::DISKS_MAX;
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 struct RetiredDisk {
@@ -57,7 +58,7 @@ impl RetiredList {
 
     fn store(&self, disks: Vec<RetiredDisk>) -> Result<()> {
         if disks.is_empty() {
-            return Ok(ha_admin::files::remove(&self.0)?);
+            return Ok(ha_cli::admin::files::remove(&self.0)?);
         }
 
         Ok(state::write(&self.0, &RetiredDisks { disks }, 0o644)?)

@@ -2,13 +2,15 @@
 use anyhow::{Result, anyhow};
 use base::Root;
 use ha_conf::draft::{Draft, Element};
-use ha_runner::operations::GetConfiguration;
-use ha_setup::runner::Runner;
-use ha_setup::service::{ServiceSpec, open_draft, primitive};
-use ha_setup::steps::{Host, Plan, Step};
+use ha_engine::services::operations::GetConfiguration;
+use pool_api::PoolClient;
+use pool_api::operations::{DiskAction, DiskRequest, PoolDefinition};
 use pool_catalog::api::Outcome;
-use pool_client::PoolClient;
-use pool_client::operations::{DiskAction, DiskRequest, PoolDefinition};
+use runtime::control;
+
+use crate::cluster::runner::Runner;
+use crate::cluster::service::{ServiceSpec, open_draft, primitive};
+use crate::cluster::steps::{Host, Plan, Step};
 
 /// Runs procedures on one pool.
 pub struct PoolSetup {
@@ -56,7 +58,7 @@ impl PoolSetup {
     }
 
     pub(crate) fn definition(&self) -> Result<PoolDefinition> {
-        Ok(self.client.definition(&self.name)?.ok_or_else(|| pool_client::unknown_pool(&self.name))?)
+        Ok(self.client.definition(&self.name)?.ok_or_else(|| pool_api::unknown_pool(&self.name))?)
     }
 
     /// The pool's definition, if a daemon is running and knows the pool.

@@ -1,12 +1,12 @@
 //! Creates pools on shared disks.
 use anyhow::{Context as _, Result, bail, ensure};
-use ha_agents::AddressLocality;
 use ha_conf::draft::{Draft, Element};
-use ha_setup::doctor::{self, Role, Topology};
-use ha_setup::networks::floating_addresses;
-use ha_setup::service::{ServiceSpec, first_diagnostic, update_step};
-use pool_client::operations::{CheckShared, FormatShared, LocalDisk, PoolKind, SharedDisk, StoredTarget};
+use ha_engine::agents::AddressLocality;
+use pool_api::operations::{CheckShared, FormatShared, LocalDisk, PoolKind, SharedDisk, StoredTarget};
 
+use crate::cluster::doctor::{self, Role, Topology};
+use crate::cluster::networks::floating_addresses;
+use crate::cluster::service::{ServiceSpec, first_diagnostic, update_step};
 use crate::creation::Replication;
 use crate::setup::{PoolSetup, pool_resource};
 use crate::target_name;

@@ -14,7 +14,7 @@ use crate::disk::BLOCK_BYTES;
 /// Whether the other copy of the thin metadata must be tried after this result for the block at `offset`.
 pub(crate) fn is_bad(offset: u64, result: Result<&[u8], &IoError>) -> bool {
     match result {
-        Ok(block) => !clvm_thin::is_intact(offset / BLOCK_BYTES, block),
+        Ok(block) => !clvm_core::thin::is_intact(offset / BLOCK_BYTES, block),
         Err(error) => error.kind == IoErrorKind::Medium,
     }
 }

@@ -9,7 +9,7 @@ use block::{
     BlockDevice, Buf, Channel, ChannelContext, CompletionQueue, Features, Geometry, IoError, IoErrorKind,
     Request, ResizeWatcher,
 };
-use clvm_map::{DeviceOffset, MappedVolume, MappingTable, SegmentTarget, TableSegment};
+use clvm_core::map::{DeviceOffset, MappedVolume, MappingTable, SegmentTarget, TableSegment};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
 /// The alignment of all blocking I/O, which suits every sector size.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
 use checksums::Placement;
-use clvm_map::{DeviceOffset, MappingTable, SegmentTarget, TableSegment};
+use clvm_core::map::{DeviceOffset, MappingTable, SegmentTarget, TableSegment};
 use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::copies::Copies;

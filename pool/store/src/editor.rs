@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use clvm_map::MappedVolume;
+use clvm_core::map::MappedVolume;
 use pool_catalog::api::{AccessEdit, Edit};
 use pool_catalog::mirrors::TransferEdit;
 use pool_catalog::{AuditEntry, Change, ErrorKind, PlanContext, PoolResult, Transaction, names};

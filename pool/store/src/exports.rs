@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use clvm_map::MappedVolume;
+use clvm_core::map::MappedVolume;
 use pool_catalog::{Catalog, LunAccess, PoolResult, SectorSizes};
 
 use crate::disk::{DiskIo, drain, io_error};

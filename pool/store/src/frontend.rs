@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base::{Entropy, Mono};
-use clvm_map::MappedVolume;
+use clvm_core::map::MappedVolume;
 use pool_catalog::{Catalog, Handover, Limits, LunAccess, PoolResult, SectorSizes};
 
 /// A volume or snapshot that at least one host sees. The `Arc` around it is replaced whenever a field changes.

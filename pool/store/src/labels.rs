@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use checksums::{LABEL_OFFSETS, Placement};
-use clvm_metadata::SECTOR_BYTES;
+use clvm_formats::metadata::SECTOR_BYTES;
 use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::disk::{DiskIo, io_error};

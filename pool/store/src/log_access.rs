@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use block::{Buf, IoError, IoErrorKind};
-use clvm_thin::ReplayIo;
+use clvm_core::thin::ReplayIo;
 
 use crate::disk::DiskIo;
 use crate::disk_set::DiskSet;

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use clvm_thin::ReadOnlyCause;
+use clvm_core::thin::ReadOnlyCause;
 use pool_catalog::PoolResult;
 
 use crate::labels::Labels;

@@ -6,11 +6,11 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use block::{Buf, IoError, IoErrorKind};
-use clvm_metadata::SECTOR_BYTES;
-use clvm_thin::{
+use clvm_core::thin::{
     Inspection, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, MappingItem, RecoveredBlock, Recovery, ReplayIo,
     UsedBlocks,
 };
+use clvm_formats::metadata::SECTOR_BYTES;
 use pool_catalog::api::Damage;
 use pool_catalog::{ErrorKind, PoolResult};
 use serde::Serialize;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::shell_command;
 use base::text::escape_unprintable;
-use clvm_thin::ReadOnlyCause;
+use clvm_core::thin::ReadOnlyCause;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{
     AccessRecords, DiskView, HostView, Identity, MappingView, MirrorView, Page, PageRequest, PoolDetails,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::invariant::require;
 use base::shell_command;
-use clvm_thin::Reservation;
+use clvm_core::thin::Reservation;
 use pool_catalog::{Catalog, Change, ErrorKind, PoolResult, Transaction, Volume};
 
 use crate::layout::Layout;

@@ -1,22 +1,25 @@
 //! The replicator's control socket operations, and its status and events as serializable data.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod guard;
 
 use std::fmt;
 use std::time::Duration;
 
-use control::FailureKind;
-use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role};
+use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState, Role};
+use runtime::control::FailureKind;
 use serde::{Deserialize, Serialize};
 
 /// The replicator's control socket operations.
 pub mod op {
-    use replicator_conf::request::{ReplicatorReply, ReplicatorRequest};
+    use replicator_formats::conf::request::{ReplicatorReply, ReplicatorRequest};
 
     use super::{
         DiffRequest, DivergedWrites, DivergenceSnapshots, DropSnapshotRequest, EventBatch, EventsRequest,
         ResourceStatus,
     };
 
-    control::operations! {
+    runtime::control::operations! {
         /// Runs a drbdsetup command.
         Request = "replicator.request": ReplicatorRequest => ReplicatorReply;
         /// Returns all resources. It is read-only and reveals no secrets.
@@ -28,7 +31,7 @@ pub mod op {
         /// Lists the divergence snapshots. It is read-only.
         ListSnapshots = "replicator.kept": () => DivergenceSnapshots;
         /// Shows or changes the checksums of the device with this minor number.
-        Integrity = "replicator.integrity": (u32, integrity::IntegrityAction) => integrity::IntegrityStatus;
+        Integrity = "replicator.integrity": (u32, checksums::integrity::IntegrityAction) => checksums::integrity::IntegrityStatus;
         /// Deletes a divergence snapshot. Released commands accept only `null` as the reply.
         DropSnapshot = "replicator.kept.drop": DropSnapshotRequest => ();
     }
@@ -156,7 +159,7 @@ pub struct VolumeStatus {
     pub stopped_by: Option<String>,
     /// Its checksums, if they were ever turned on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub integrity: Option<integrity::IntegrityStatus>,
+    pub integrity: Option<checksums::integrity::IntegrityStatus>,
 }
 
 /// One caller's suspension of I/O.

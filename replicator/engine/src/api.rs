@@ -8,7 +8,7 @@ pub mod op {
 
     use crate::PersistedConfig;
 
-    control::operations! {
+    runtime::control::operations! {
         /// Returns the configuration, including shared secrets.
         Configuration = "replicator.configuration": () => PersistedConfig;
     }

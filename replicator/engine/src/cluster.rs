@@ -6,15 +6,15 @@
 //!   the peer is a member ─▶ ClusterVerdict::PeerIsMember ─▶ connected ─▶ both are in sync ─▶ primary again, the I/O gate opens
 //! ```
 //!
-//! Each resource has a `ResourceGuard` from `replicator/cluster`, which decides what a verdict requires. The resource executes the
+//! Each resource has a `ResourceGuard` from `replicator/core/src/cluster`, which decides what a verdict requires. The resource executes the
 //! guard's steps.
 
 use std::net::IpAddr;
 
 use base::{NodeId, NodeIncarnation};
 use ha_stream::HandshakeParams;
-pub use replicator_cluster::ClusterVerdict;
-use replicator_conf::HostAddress;
+pub use replicator_core::cluster::ClusterVerdict;
+use replicator_formats::conf::HostAddress;
 
 /// An error of the [`ClusterInterface`]'s implementation. The replicator only reports it.
 pub type ClusterError = Box<dyn std::error::Error + Send + Sync>;

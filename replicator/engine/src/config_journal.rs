@@ -10,9 +10,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use base::Root;
-use replicator_conf::request::ReplicatorRequest;
+use replicator_formats::conf::request::ReplicatorRequest;
+use runtime::state::{self, StateError, Stored};
 use serde::{Deserialize, Serialize};
-use state::{StateError, Stored};
 
 use crate::dual_primary_grant::DualPrimaryGrant;
 use crate::persisted_config::{AutoPromoteState, PersistedConfig};
@@ -236,9 +236,9 @@ impl ConfigJournal {
 
 #[cfg(test)]
 mod tests {
-    use replicator_conf::MetaDisk;
-    use replicator_conf::options::{DiskOptions, ResourceOptions};
-    use replicator_conf::request::OptionChanges;
+    use replicator_formats::conf::MetaDisk;
+    use replicator_formats::conf::options::{DiskOptions, ResourceOptions};
+    use replicator_formats::conf::request::OptionChanges;
 
     use super::*;
 

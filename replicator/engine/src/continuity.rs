@@ -5,7 +5,7 @@
 
 use base::Mono;
 use block::BlockDevice as _;
-use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role};
+use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState, Role};
 
 use crate::io_gate::GatedVolume;
 
@@ -51,7 +51,7 @@ pub(crate) fn track(
 
 #[cfg(test)]
 mod tests {
-    use replicator_peer::state_rules::UNCONFIGURED_STATE;
+    use replicator_core::peer::state_rules::UNCONFIGURED_STATE;
 
     use super::*;
 

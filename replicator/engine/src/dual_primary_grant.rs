@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::Mono;
 use replicator_api as api;
-use replicator_conf::request::OptionChanges;
+use replicator_formats::conf::request::OptionChanges;
 use serde::{Deserialize, Serialize};
 
 use crate::event_log::unix_us;

@@ -10,8 +10,9 @@ use std::sync::Mutex;
 
 use base::lock;
 use reactor::ReactorThread;
-use replicator_conf::HostAddress;
-use replicator_conf::request::{FailureCause, ReplicatorReply, ReplicatorRequest};
+use replicator_formats::conf::HostAddress;
+use replicator_formats::conf::request::{FailureCause, ReplicatorReply, ReplicatorRequest};
+use runtime::task;
 use rustix::thread::CpuSet;
 
 use crate::engine::{EngineRef, ReplicationEngine};

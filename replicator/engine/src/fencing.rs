@@ -1,9 +1,9 @@
 //! Decides when a resource runs `fence-peer` and `unfence-peer`, and applies their results.
 
 use base::{Mono, shell_command};
-use replicator_conf::options::Fencing;
-use replicator_peer::ReplicatedResource;
-use replicator_wire::DiskState;
+use replicator_core::peer::ReplicatedResource;
+use replicator_formats::conf::options::Fencing;
+use replicator_formats::wire::DiskState;
 
 use crate::cluster::ReplicaEvent;
 use crate::resource::{Context, SharedState};
@@ -109,7 +109,7 @@ impl PeerFencing {
         let name = &cx.resource.name;
         match fenced {
             FencePeerResult::PeerIsInconsistent => {
-                cx.with_state_machine(ReplicatedResource::mark_peer_inconsistent)
+                cx.with_state_machine(ReplicatedResource::mark_peer_inconsistent);
             }
             FencePeerResult::PeerIsOutdated => cx.with_state_machine(ReplicatedResource::mark_peer_fenced),
             FencePeerResult::Unknown => tracing::warn!(

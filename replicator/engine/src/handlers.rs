@@ -3,8 +3,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use replicator_conf::options::{AfterSb1Pri, AfterSb2Pri, NetOptions, RrConflict};
-use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainResolution, SyncDecision};
+use replicator_core::peer::sync_decision::{ConnectRefusal, SplitBrainResolution, SyncDecision};
+use replicator_formats::conf::options::{AfterSb1Pri, AfterSb2Pri, NetOptions, RrConflict};
+use runtime::task;
 
 use crate::event_log::{EventLog, unix_us};
 use crate::show;
@@ -101,8 +102,8 @@ pub(crate) fn handlers_for_decision(decision: &SyncDecision, net: &NetOptions) -
 
 #[cfg(test)]
 mod tests {
-    use replicator_peer::generation::{GenerationComparison, GenerationRelation};
-    use replicator_peer::sync_decision::SyncVerdict;
+    use replicator_core::peer::generation::{GenerationComparison, GenerationRelation};
+    use replicator_core::peer::sync_decision::SyncVerdict;
 
     use super::*;
 

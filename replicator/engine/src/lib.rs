@@ -1,7 +1,7 @@
 //! The replication engine. It runs resources, with their connections and disks, on an io_uring, and registers their volumes as
 //! block devices.
 //!
-//! A [`Replicator`] is a handle that any thread may hold. It accepts the drbdsetup requests ([`replicator_conf::request`]).
+//! A [`Replicator`] is a handle that any thread may hold. It accepts the drbdsetup requests ([`replicator_formats::conf::request`]).
 //! A resource's connection, disks and state machines run on one [`reactor::ReactorThread`].
 //!
 //! The modules form layers, and each layer uses only those below it:
@@ -38,6 +38,7 @@ pub mod cluster;
 mod config_journal;
 mod connection;
 mod continuity;
+pub mod daemon;
 mod device_index;
 mod disk;
 mod divergence;
@@ -51,6 +52,7 @@ mod fencing;
 mod handlers;
 mod integrity;
 mod io_gate;
+pub mod local;
 pub mod local_disk;
 mod net_config;
 mod options;
@@ -81,7 +83,7 @@ pub use handlers::HandlerFn;
 pub use integrity::{IntegrityError, PoolUser};
 pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 pub use replicator::{Replicator, RestoreFailure};
-pub use replicator_peer::RoleRecovery;
+pub use replicator_core::peer::RoleRecovery;
 pub use revocation::RevocationError;
 pub use rollback_detection::{REVISIONS_DIRECTORY, recorded_revision};
 pub use suspensions::CallingProcess;

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use block::{BlockDevice, IoError};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
-use replicator_ondisk::{BLOCK_BYTES, MetadataLocation};
+use replicator_formats::ondisk::{BLOCK_BYTES, MetadataLocation};
+use runtime::own_devices;
 
 /// The pause between two attempts to open a disk that is in use.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -4,14 +4,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::Mono;
-use replicator_conf::HostAddress;
-use replicator_conf::options::{self, NetOptions};
-use replicator_conf::request::OptionChanges;
-use replicator_peer::handshake::HandshakeConfig;
-use replicator_peer::sync_decision::SplitBrainPolicies;
-use replicator_wire::auth::SharedSecret;
-use replicator_wire::packet::{ConnectFlags, ProtocolSettings, ResyncController, SyncParam};
-use replicator_wire::{AfterSb0pri, AfterSb1pri, AfterSb2pri, AlgorithmName, FeatureOffer, Protocol};
+use replicator_core::peer::handshake::HandshakeConfig;
+use replicator_core::peer::sync_decision::SplitBrainPolicies;
+use replicator_formats::conf::HostAddress;
+use replicator_formats::conf::options::{self, NetOptions};
+use replicator_formats::conf::request::OptionChanges;
+use replicator_formats::wire::auth::SharedSecret;
+use replicator_formats::wire::packet::{ConnectFlags, ProtocolSettings, ResyncController, SyncParam};
+use replicator_formats::wire::{
+    AfterSb0pri, AfterSb1pri, AfterSb2pri, AlgorithmName, FeatureOffer, Protocol,
+};
 
 use crate::dual_primary_grant::{DualPrimaryGrant, is_temporary_grant};
 use crate::error_code;

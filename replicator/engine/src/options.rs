@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use replicator_conf::options::{
+use replicator_core::peer::epochs::WriteOrdering;
+use replicator_core::peer::state_rules::{FencingPolicy, StateRules};
+use replicator_core::peer::{CongestionPolicy, VolumeConfig};
+use replicator_formats::conf::options::{
     DiskOptions, Fencing, NetOptions, OnCongestion, OnNoDataAccessible, OptionSpec, Protocol,
     ResourceOptions, ignored_reason,
 };
-use replicator_conf::request::ReplicatorRequest;
-use replicator_peer::epochs::WriteOrdering;
-use replicator_peer::state_rules::{FencingPolicy, StateRules};
-use replicator_peer::{CongestionPolicy, VolumeConfig};
-use replicator_wire::Algorithm;
-use replicator_wire::auth::SharedSecret;
+use replicator_formats::conf::request::ReplicatorRequest;
+use replicator_formats::wire::Algorithm;
+use replicator_formats::wire::auth::SharedSecret;
 
 use crate::error_code;
 use crate::reply::RequestRefusal;
@@ -178,8 +178,8 @@ impl IneffectiveOptions {
 
 #[cfg(test)]
 mod tests {
-    use replicator_conf::options::{OptionKind, OptionSection};
-    use replicator_conf::{HostAddress, TransportFamily};
+    use replicator_formats::conf::options::{OptionKind, OptionSection};
+    use replicator_formats::conf::{HostAddress, TransportFamily};
 
     use super::*;
     use crate::disk::DiskPolicy;

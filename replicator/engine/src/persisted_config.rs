@@ -1,14 +1,15 @@
 //! The persisted configuration: the requests that created the resources, with later changes merged in.
 
-use base::Root;
-use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_conf::{HostAddress, MetaDisk};
-use serde::{Deserialize, Serialize};
-use state::{StateError, Stored};
 use std::collections::BTreeMap;
 use std::iter;
 use std::time::Duration;
+
+use base::Root;
+use replicator_formats::conf::options::{DiskOptions, NetOptions, ResourceOptions};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, MetaDisk};
+use runtime::state::{self, StateError, Stored};
+use serde::{Deserialize, Serialize};
 
 use crate::dual_primary_grant::{DualPrimaryGrant, is_temporary_grant};
 use crate::suspensions::Suspensions;

@@ -6,9 +6,9 @@ use std::sync::mpsc::Receiver;
 
 use base::invariant::Violation;
 use reactor::ReactorCallError;
-use replicator_conf::HostAddress;
-use replicator_conf::request::{FailureCause, ReplicatorReply};
-use replicator_wire::state::StateChangeReply;
+use replicator_formats::conf::HostAddress;
+use replicator_formats::conf::request::{FailureCause, ReplicatorReply};
+use replicator_formats::wire::state::StateChangeReply;
 
 use crate::{error_code, violations};
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use base::lock;
-use replicator_wire::{ConnectionState as Conn, ReplicaState};
+use replicator_formats::wire::{ConnectionState as Conn, ReplicaState};
 
 /// A device's position in the resync order, and its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ fn is_blocked_by_predecessor(entries: &BTreeMap<u32, ResyncOrderEntry>, minor: u
 
 #[cfg(test)]
 mod tests {
-    use replicator_peer::state_rules::UNCONFIGURED_STATE;
+    use replicator_core::peer::state_rules::UNCONFIGURED_STATE;
 
     use super::*;
 

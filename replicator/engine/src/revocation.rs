@@ -13,9 +13,9 @@ use std::path::PathBuf;
 
 use base::Root;
 use reactor::ReactorCallError;
-use replicator_peer::{PeerStaleness, RoleRecovery};
+use replicator_core::peer::{PeerStaleness, RoleRecovery};
+use runtime::state::{self, Stored};
 use serde::{Deserialize, Serialize};
-use state::Stored;
 
 use crate::cluster::ClusterError;
 

@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use base::{Entropy, lock};
 use reactor::SystemEntropy;
-use replicator_ondisk::{Superblock, SuperblockFlags};
+use replicator_formats::ondisk::{Superblock, SuperblockFlags};
+use runtime::state::{self, Stored};
+use runtime::task;
 use serde::{Deserialize, Serialize};
-use state::Stored;
 
 use crate::error_code;
 use crate::reply::RequestRefusal;

@@ -1,4 +1,4 @@
-//! Keeps [`replicator_peer::PeerStaleness::data`] on stable storage, in case the node boots without its disk.
+//! Keeps [`replicator_core::peer::PeerStaleness::data`] on stable storage, in case the node boots without its disk.
 //!
 //! A marker is an empty file, so it needs no free space. A thread writes it. Until that is done, the engine delays the completion of the
 //! superblock write that starts the new generation, for which the applications' writes are waiting.
@@ -11,7 +11,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use base::shell_command;
-use replicator_wire::{DiskState, ReplicaState};
+use replicator_formats::wire::{DiskState, ReplicaState};
+use runtime::{state, task};
 
 const SUFFIX: &str = ".stale-peer-v1";
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use reactor::SystemEntropy;
-use replicator_peer::{CallContext, ReplicatedResource};
+use replicator_core::peer::{CallContext, ReplicatedResource};
 
 use crate::environment::Environment;
 use crate::read_fast_path::FastPathDevice;

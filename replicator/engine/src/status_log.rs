@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use base::lock;
-use replicator_wire::ConnectionState;
+use replicator_formats::wire::ConnectionState;
 
 use crate::api::{EventBatch, ResourceStatus};
 use crate::event_log::{EventLog, unix_us};

@@ -7,13 +7,13 @@ use base::invariant::{Checked, require};
 use block::{BlockDevice, Bufs, Features, Geometry, Op, Request};
 use checksums::Access;
 use reactor::{LocalChannel, ServedDevice};
-use replicator_conf::options::DiskOptions;
-use replicator_ondisk::{
+use replicator_core::peer::state_rules::UNCONFIGURED_STATE;
+use replicator_core::peer::{CallContext, DiskToken, ReplicatedResource};
+use replicator_formats::conf::options::DiskOptions;
+use replicator_formats::ondisk::{
     LogStripes, MetadataIo, MetadataIoKind, MetadataLayout, MetadataLocation, Superblock,
 };
-use replicator_peer::state_rules::UNCONFIGURED_STATE;
-use replicator_peer::{CallContext, DiskToken, ReplicatedResource};
-use replicator_wire::{ConnectionState, DiskState, ReplicaState};
+use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState};
 
 use crate::api::{LastPeerState, VolumeCounters};
 use crate::cluster::ReplicaEvent;
@@ -204,7 +204,7 @@ impl VolumeContext<'_> {
             } else {
                 &mut counters.bitmap_writes
             };
-            *counter += request.len / replicator_ondisk::BLOCK_BYTES;
+            *counter += request.len / replicator_formats::ondisk::BLOCK_BYTES;
         }
 
         self.submit_disk_request(DiskIoPurpose::Metadata(io.id), DiskRoute::Metadata, request);
@@ -246,7 +246,7 @@ impl VolumeContext<'_> {
 
         match require(self.volume.disk.as_mut(), "only attached disks are watched")?.watch(&observed) {
             Some(DiskRemedy::RewriteSuperblock) => {
-                self.with_state_machine(ReplicatedResource::rewrite_superblock)
+                self.with_state_machine(ReplicatedResource::rewrite_superblock);
             }
             Some(DiskRemedy::Detach) => self.with_state_machine(ReplicatedResource::detach_hung_disk),
             Some(DiskRemedy::Abandon) => self.volume.abandon_hung_disk(),

@@ -11,20 +11,19 @@ use base::Mono;
 use base::random::SeededRandom;
 use block::BlockDevice;
 use block::{Buf, Bufs, Channel, ChannelContext, CompletionHandler, Op, Pool, Request};
+pub use checksummed::SimChecksums;
 use checksums::Access;
-use replicator_ondisk::activity_log::replay;
-use replicator_ondisk::change::{self, MetadataStep};
-use replicator_ondisk::{
+use replicator_core::peer::{
+    CallContext, DiskAttachment, DiskToken, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent,
+};
+use replicator_formats::ondisk::activity_log::replay;
+use replicator_formats::ondisk::change::{self, MetadataStep};
+use replicator_formats::ondisk::{
     BLOCK_BYTES, LogStripes, MetadataIoId, MetadataIoKind, MetadataLayout, MetadataLocation, Superblock,
     SuperblockFlags,
 };
-use replicator_peer::{
-    CallContext, DiskAttachment, DiskToken, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent,
-};
 use world::FaultDevice;
 use world::disk::InFlightPolicy;
-
-pub use checksummed::SimChecksums;
 
 /// Deliberate faults of the disk or the glue code.
 pub trait InjectedFaults {

@@ -33,10 +33,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use clap::{Parser, Subcommand};
-
 use backing_files::{BackingFiles, BackingKind};
 use cases::CASES;
+use clap::{Parser, Subcommand};
 use server::{BenchPaths, CLIENT_CORE, Program, ServerKind};
 
 #[derive(Parser)]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use interop::node::Node;
 use interop::target::{our_binary, sparse_file};
+use runtime::control;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{CWD, Mode};
 use serde_json::{Value, json};

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::Root;
+use runtime::control;
 use serde_json::{Value, json};
 use testkit::command::Output;
 use testkit::netns::ip;

@@ -1,4 +1,4 @@
-//! Runs an external command in a test. It builds on [`service::program`], and adds an environment, a working directory, separate
+//! Runs an external command in a test. It builds on [`runtime::service::program`], and adds an environment, a working directory, separate
 //! capture of stdout and stderr, and termination when the test run is interrupted.
 
 use std::ffi::{OsStr, OsString};
@@ -9,7 +9,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use service::program::{run_while, scratch, wait_while};
+use runtime::service::program::{run_while, scratch, wait_while};
 
 use crate::interrupt::InterruptibleWait;
 

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use base::Entropy;
 use base::random::SeededRandom;
-use initiator_scsi::cdb;
+use initiator_core::scsi::cdb;
 use world::disk::{FlushToken, Oracle, ReadToken, WriteToken};
 
 use crate::initiator::{CommandEnd, CommandRequest};

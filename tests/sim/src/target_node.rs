@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use base::Mono;
 use world::disk::InFlightPolicy;
+use world::streams::StreamNetwork;
+use world::{FaultDevice, Trace};
 
 use crate::target::{Mutation, Target, TargetConfig};
 use crate::{Failure, fail};
-use world::streams::StreamNetwork;
-use world::{FaultDevice, Trace};
 
 /// The maximum number of buffer bytes that a target may have in use.
 const BUFFERS_MAX: usize = 64 << 20;

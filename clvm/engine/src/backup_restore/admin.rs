@@ -1,6 +1,6 @@
 //! The changes that a backup or restore requests from the administration layer, which takes the VG lock and honors lvm.conf.
 
-pub use clvm_helper::VolumeChange;
+pub use clvm_api::helper::VolumeChange;
 
 use crate::error::VolumeError;
 

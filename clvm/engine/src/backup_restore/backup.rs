@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use base::Entropy;
 use block::{BlockDevice, Buf};
-use clvm_cluster::BackupStep;
-use clvm_metadata::vg::{Flags, PhysicalVolume};
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_snapshot::clustered::{SavedChunkIndex, SnapshotLayout};
-use clvm_volume::extent_map::ExtentMap;
+use clvm_core::cluster::BackupStep;
+use clvm_core::snapshot::clustered::{SavedChunkIndex, SnapshotLayout};
+use clvm_formats::metadata::vg::{Flags, PhysicalVolume};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::extent_map::ExtentMap;
 use reactor::SystemEntropy;
 
 use super::admin::{VolumeAdmin, VolumeChange};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clvm_cluster::BackupStep;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::VgChangeError;
+use clvm_core::cluster::BackupStep;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::VgChangeError;
 
 use super::admin::{VolumeAdmin, VolumeChange};
 use crate::api::{ActivateRequest, ClusterActivation};

@@ -3,7 +3,7 @@
 //! ```text
 //!   copying node: BackupCoordinator          all nodes: BackupSnapshot
 //!   create the store (an LV) ─ Prepare ────▶ activate the store, or ensure that the volume stays inactive
-//!   suspend the volume everywhere ─ Begin ─▶ resume I/O; a write waits until its chunks are copied (clvm_snapshot::clustered)
+//!   suspend the volume everywhere ─ Begin ─▶ resume I/O; a write waits until its chunks are copied (clvm_core::snapshot::clustered)
 //!   read ─ Check (periodic, and last) ─────▶ was all old data preserved? Data that has been read is no longer saved
 //!   End, then remove the store
 //! ```

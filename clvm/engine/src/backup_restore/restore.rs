@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use base::shell_command;
 use block::BlockDevice;
-use clvm_cluster::BackupStep;
-use clvm_metadata::VolumeGroup;
+use clvm_core::cluster::BackupStep;
+use clvm_formats::metadata::VolumeGroup;
 
 use super::admin::VolumeAdmin;
 use super::lock::CopyLock;
@@ -47,8 +47,8 @@ impl<'a> RestoreCoordinator<'a> {
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
 
         // A snapshot is as large as its origin.
-        let size_source =
-            clvm_volume::snapshot::snapshot_of_cow_store(&vg, name).map_or(name, |snapshot| &snapshot.origin);
+        let size_source = clvm_formats::volume::snapshot::snapshot_of_cow_store(&vg, name)
+            .map_or(name, |snapshot| &snapshot.origin);
         let extents = vg.lv(size_source).map_or(0, |lv| u64::from(lv.extents()));
         let size = extents * u64::from(vg.extent_size) * 512;
         if size < bytes {

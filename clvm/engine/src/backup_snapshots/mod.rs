@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use base::lock;
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 use self::snapshot::BackupSnapshot;
 use crate::api::ActivateRequest;

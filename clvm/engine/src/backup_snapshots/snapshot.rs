@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use base::lock;
 use block::{BlockDevice, Buf, ChannelNotifier, IoError, IoErrorKind};
-use clvm_map::{MappedVolume, WriteGuard};
-use clvm_metadata::Uuid;
-use clvm_snapshot::StoreRequest;
-use clvm_snapshot::clustered::{BATCH_MAX, CHUNK_BYTES, SavedChunkIndex, SnapshotLayout};
+use clvm_core::map::{MappedVolume, WriteGuard};
+use clvm_core::snapshot::StoreRequest;
+use clvm_core::snapshot::clustered::{BATCH_MAX, CHUNK_BYTES, SavedChunkIndex, SnapshotLayout};
+use clvm_formats::metadata::Uuid;
 use reactor::BlockingDevice;
-use task::Worker;
+use runtime::task::{self, Worker};
 
 use crate::error::VolumeError;
 

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use base::lock;
 use block::{BlockDevice, Registry};
-use clvm_metadata::Uuid;
-use clvm_store::DiskIdentity;
-use clvm_store::discovery::UnderlyingDevices;
-use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, ScanRules, ScanWarning, scan_with_rules};
+use clvm_api::store::DiskIdentity;
+use clvm_api::store::discovery::UnderlyingDevices;
+use clvm_api::store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, ScanRules, ScanWarning, scan_with_rules};
+use clvm_formats::metadata::Uuid;
 use reactor::{FileDevice, FileError, FileOptions};
 
 use crate::api::{CandidateDevice, DEVICE_IO_BYTES_MAX, DeviceRange};
@@ -34,7 +34,7 @@ struct RecordingDevice {
     reads: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
-impl clvm_store::Device for RecordingDevice {
+impl clvm_api::store::Device for RecordingDevice {
     fn name(&self) -> &str {
         self.device.name()
     }
@@ -112,7 +112,7 @@ impl PvDevices {
         names: impl Iterator<Item = &'n String>,
         rules: &ScanRules,
     ) -> ScanResult {
-        let mut devices: Vec<Arc<dyn clvm_store::Device>> = Vec::new();
+        let mut devices: Vec<Arc<dyn clvm_api::store::Device>> = Vec::new();
         let underlying = self.underlying_devices();
         let mut seen = HashSet::new();
 
@@ -125,7 +125,7 @@ impl PvDevices {
             match self.registry.get(name) {
                 Some(device) if !seen.insert(address(&device)) => {}
                 Some(device) => devices.push(Arc::new(RegistryDevice { name: name.clone(), device })),
-                None => match clvm_store::open(Path::new(name)) {
+                None => match clvm_api::store::open(Path::new(name)) {
                     Ok(device) => devices.push(device),
                     Err(e) => {
                         tracing::debug!(device = %name, error = %e, "cannot open the device for scanning");
@@ -160,14 +160,14 @@ impl PvDevices {
 
     /// Whether `found` is the disk that `pv` has open. In the registry, the same name means the same disk, even if the device
     /// object has been replaced.
-    pub fn is_same_disk(&self, pv: &OpenPv, found: &dyn clvm_store::Device) -> bool {
+    pub fn is_same_disk(&self, pv: &OpenPv, found: &dyn clvm_api::store::Device) -> bool {
         if let Some(open) = pv.identity {
             // Since the file was opened, it may have been added to the registry with its path as the name.
             let now = found.identity().or_else(|| DiskIdentity::of(found.name()));
             return now.is_some_and(|now| now.is_path_to(open));
         }
 
-        let is_alias = |device: Arc<dyn BlockDevice>| clvm_map::is_same(&device, &pv.device);
+        let is_alias = |device: Arc<dyn BlockDevice>| clvm_core::map::is_same(&device, &pv.device);
         found.name() == pv.name || self.registry.get(found.name()).is_some_and(is_alias)
     }
 
@@ -291,7 +291,7 @@ impl PvDevices {
     pub fn read(&self, range: &DeviceRange) -> Result<DeviceRange, VolumeError> {
         let device = self.device_for_range(range, range.bytes)?;
         let mut bytes = vec![0; range.bytes as usize];
-        let read = clvm_store::Device::read(&device, range.offset, &mut bytes);
+        let read = clvm_api::store::Device::read(&device, range.offset, &mut bytes);
         read.map_err(|e| VolumeError::new(format!("{}: {e}", range.device)))?;
 
         Ok(with_data(range, &bytes))
@@ -301,7 +301,7 @@ impl PvDevices {
     pub fn read_metadata(&self, range: &DeviceRange) -> Result<DeviceRange, VolumeError> {
         let device =
             RecordingDevice { device: self.device_for_range(range, range.bytes)?, reads: Mutex::default() };
-        let found = clvm_store::scanner::scan(&device);
+        let found = clvm_api::store::scanner::scan(&device);
         let found = found.map_err(|e| VolumeError::new(format!("{}: {e}", range.device)))?;
         let reads = device.reads.into_inner().unwrap_or_else(PoisonError::into_inner);
 
@@ -333,7 +333,7 @@ impl PvDevices {
         })?;
 
         let device = self.device_for_range(range, bytes.len() as u64)?;
-        let written = clvm_store::Device::write(&device, range.offset, &bytes);
+        let written = clvm_api::store::Device::write(&device, range.offset, &bytes);
         written.map_err(|e| VolumeError::new(format!("{}: {e}", range.device)))
     }
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use base::shell_command;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::ScanResult;
-use clvm_volume::mapping;
+use clvm_api::store::ScanResult;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::mapping;
 
 use super::PvDevices;
 use crate::error::VolumeError;
@@ -52,7 +52,8 @@ impl PvDevices {
         let mut needed: Vec<Uuid> = Vec::new();
         for lv in vg.lvs.iter().filter(|lv| requested_lvs.contains_key(&lv.uuid)) {
             needed.extend(
-                clvm_volume::external_origin::chain(vg, lv).flat_map(|lv| required_pvs(vg, &lv.name)),
+                clvm_formats::volume::external_origin::chain(vg, lv)
+                    .flat_map(|lv| required_pvs(vg, &lv.name)),
             );
         }
 
@@ -72,7 +73,9 @@ impl PvDevices {
                 }
                 // Keep an open PV even if it was too slow to respond to the scan.
                 (Some(open_pv), _) => match self.registry().get(&open_pv.name) {
-                    Some(now) if !clvm_map::is_same(&now, &open_pv.device) => self.open(&open_pv.name)?,
+                    Some(now) if !clvm_core::map::is_same(&now, &open_pv.device) => {
+                        self.open(&open_pv.name)?
+                    }
                     _ => open_pv.clone(),
                 },
                 (None, Some(_)) if is_duplicate => return Err(VolumeError::duplicates(vg, scan)),
@@ -119,12 +122,12 @@ impl PvDevices {
 /// Returns the PVs that an LV needs, including those of its origin and snapshots.
 fn required_pvs(vg: &VolumeGroup, name: &str) -> Vec<Uuid> {
     let mut pvs = mapping::pvs(vg, name);
-    let origin =
-        clvm_volume::snapshot::snapshot_of_cow_store(vg, name).map(|snapshot| snapshot.origin.as_str());
+    let origin = clvm_formats::volume::snapshot::snapshot_of_cow_store(vg, name)
+        .map(|snapshot| snapshot.origin.as_str());
     let origin = origin.unwrap_or(name);
 
     pvs.extend(mapping::pvs(vg, origin));
-    let snapshots = clvm_volume::snapshot::all(vg).filter(|snapshot| snapshot.origin == origin);
+    let snapshots = clvm_formats::volume::snapshot::all(vg).filter(|snapshot| snapshot.origin == origin);
     pvs.extend(snapshots.flat_map(|snapshot| mapping::pvs(vg, &snapshot.store)));
     pvs
 }

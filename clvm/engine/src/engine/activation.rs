@@ -1,10 +1,10 @@
 //! Activates and deactivates volumes, on this node or on all nodes of the cluster.
 
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_store::LvmConf;
-use clvm_store::device_mapper::{self, DeviceMapperLvs};
-use clvm_store::volume_lists::{self, VolumeList};
-use clvm_volume::{component, mapping};
+use clvm_api::store::LvmConf;
+use clvm_api::store::device_mapper::{self, DeviceMapperLvs};
+use clvm_api::store::volume_lists::{self, VolumeList};
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::{component, mapping};
 
 use super::VolumeEngine;
 use crate::api::{ActivateRequest, ClusterActivation, DeactivateRequest};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use block::BlockDevice;
-use clvm_cluster::BackupStep;
-use clvm_metadata::Uuid;
-use clvm_snapshot::clustered::SnapshotLayout;
+use clvm_core::cluster::BackupStep;
+use clvm_core::snapshot::clustered::SnapshotLayout;
+use clvm_formats::metadata::Uuid;
 
 use super::VolumeEngine;
 use crate::api::{ActivateRequest, DeactivateRequest};

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use clvm_metadata::assemble::targets;
-use clvm_metadata::commit::text_for;
-use clvm_metadata::text::LocalTime;
-use clvm_metadata::vg::{CreationInfo, Flags};
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_store::commit::{CommitError, MetadataChange, check, commit_group};
-use clvm_store::zeroing::zero_stripe_starts;
-use clvm_store::{LvmConf, ScanResult, lock as group_lock};
-use clvm_volume::VgChangeError;
-use clvm_volume::mapping::{self, AreaStart, MappingTarget};
+use clvm_api::store::commit::{CommitError, MetadataChange, check, commit_group};
+use clvm_api::store::zeroing::zero_stripe_starts;
+use clvm_api::store::{LvmConf, ScanResult, lock as group_lock};
+use clvm_formats::metadata::assemble::targets;
+use clvm_formats::metadata::commit::text_for;
+use clvm_formats::metadata::text::LocalTime;
+use clvm_formats::metadata::vg::{CreationInfo, Flags};
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::VgChangeError;
+use clvm_formats::volume::mapping::{self, AreaStart, MappingTarget};
 
 use super::VolumeEngine;
 use crate::api::CommitRequest;
@@ -461,7 +461,7 @@ fn check_no_merge_cancelled(group: &ActiveGroup, next: &VolumeGroup) -> Result<(
     for layer in &group.objects.snapshot_layers {
         let Some(merge) = &layer.merge else { continue };
         let Some(store) = next.lvs.iter().find(|lv| lv.uuid == merge.lv) else { continue };
-        let snapshot = clvm_volume::snapshot::snapshot_of_cow_store(next, &store.name);
+        let snapshot = clvm_formats::volume::snapshot::snapshot_of_cow_store(next, &store.name);
         if snapshot.is_none_or(|snapshot| !snapshot.is_merging) {
             return Err(VolumeError::busy(format!(
                 "Cannot cancel the running merge of snapshot {}/{}. Wait until the merge has finished, or deactivate its origin first.",

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
 
 use super::VolumeEngine;
 use crate::clustered::is_clustered;

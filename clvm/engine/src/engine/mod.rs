@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use base::Root;
 use block::Registry;
-use clvm_map::mirror::ScrubMode;
-use clvm_metadata::Uuid;
+use clvm_core::map::mirror::ScrubMode;
+use clvm_formats::metadata::Uuid;
 
 use crate::active_groups::{ActiveGroups, groups_by_pv};
 use crate::api::{DeviceRange, ScrubRequest};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use clvm_store::LvmConf;
+use clvm_api::store::LvmConf;
 
 use super::VolumeEngine;
 use crate::api::{ActivateRequest, DeactivateRequest};

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use clvm_metadata::vg::{Flags, PhysicalVolume as Pv};
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::mapping;
+use clvm_formats::metadata::vg::{Flags, PhysicalVolume as Pv};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::mapping;
 
 use super::VolumeEngine;
 use crate::cluster_locks::VG_LOCK_TIMEOUT;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clvm_metadata::Uuid;
-use clvm_volume::mapping;
+use clvm_formats::metadata::Uuid;
+use clvm_formats::volume::mapping;
 
 use super::VolumeEngine;
 use crate::active_groups::groups_by_pv;

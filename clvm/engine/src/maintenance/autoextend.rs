@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_snapshot::StoreValidity;
-use clvm_store::LvmConf;
-use clvm_volume::autoextend::{self, AutoextendPolicy};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::{ChangeContext, VgChangeError};
+use clvm_api::store::LvmConf;
+use clvm_core::snapshot::StoreValidity;
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::autoextend::{self, AutoextendPolicy};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::{ChangeContext, VgChangeError};
 
 use crate::autoextend_policies::AutoextendPolicies;
 use crate::engine::VolumeEngine;

@@ -1,7 +1,7 @@
 //! Derives the metadata changes that record completed background work.
 
-use clvm_metadata::vg::Flags;
-use clvm_volume::{ChangeResult, convert, pvmove, thin};
+use clvm_formats::metadata::vg::Flags;
+use clvm_formats::volume::{ChangeResult, convert, pvmove, thin};
 
 use crate::group::ActiveGroup;
 use crate::spec::{LegSpec, SegmentSpec, bytes_of};

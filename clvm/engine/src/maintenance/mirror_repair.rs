@@ -1,10 +1,10 @@
 //! Removes the lost images and logs of `mirror` volumes from the VG metadata, as dmeventd does. Writes to such a
 //! mirror wait until then.
 
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::ChangeResult;
-use clvm_volume::mirror::{mark_rebuilt, remove_parts};
-use clvm_volume::pvmove::{abort_moves_of, active_moves};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::ChangeResult;
+use clvm_formats::volume::mirror::{mark_rebuilt, remove_parts};
+use clvm_formats::volume::pvmove::{abort_moves_of, active_moves};
 
 use crate::engine::VolumeEngine;
 use crate::error::VolumeError;

@@ -10,10 +10,11 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use block::{BlockDevice, Registry};
-use clvm_metadata::Uuid;
-use clvm_snapshot::{CowHeader, StoreValidity};
-use clvm_volume::ChangeResult;
+use clvm_core::snapshot::{CowHeader, StoreValidity};
+use clvm_formats::metadata::Uuid;
+use clvm_formats::volume::ChangeResult;
 use reactor::BlockingDevice;
+use runtime::task;
 
 use self::autoextend::Autoextender;
 use self::completed_work::next_metadata_change;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use base::Root;
 use block::BlockDevice;
-use clvm_metadata::VolumeGroup;
-use clvm_store::discovery::{PvCandidate, UnderlyingDevices};
-use clvm_store::identity::{AttachedAs, AttachedDevices};
-use clvm_store::scanner::ScanRules;
-use clvm_store::{LvmConf, ScanResult};
+use clvm_api::store::discovery::{PvCandidate, UnderlyingDevices};
+use clvm_api::store::identity::{AttachedAs, AttachedDevices};
+use clvm_api::store::scanner::ScanRules;
+use clvm_api::store::{LvmConf, ScanResult};
+use clvm_formats::metadata::VolumeGroup;
 
 use crate::active_groups::ActiveGroups;
 use crate::api;
@@ -61,7 +61,7 @@ impl VgScanner {
         };
 
         let discovered = LvmConf::read(&self.root, None, &[])
-            .and_then(|conf| clvm_store::discovery::list_candidates(&conf, &[], &self.devices.underlying_devices()))
+            .and_then(|conf| clvm_api::store::discovery::list_candidates(&conf, &[], &self.devices.underlying_devices()))
             .inspect_err(|e| tracing::warn!(error = %e, "cannot list the host's devices; scanning only the daemon's devices"));
         let paths = discovered.into_iter().flatten().filter(is_scanned);
         let paths = paths.map(|candidate| candidate.path.to_string_lossy().into_owned()).collect();

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clvm_metadata::vg::CreationInfo;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::{LvmConf, ScanResult, system_id};
+use clvm_api::store::{LvmConf, ScanResult, system_id};
+use clvm_formats::metadata::vg::CreationInfo;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
 
 use super::VgScanner;
 use crate::api::ActivateRequest;

@@ -6,17 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use block::{BlockDevice, MemoryDevice};
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::text::TextFormat;
-use clvm_metadata::vg::{CreationInfo, Flags};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::resize::{ExtendLv, extend};
-use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::{ChangeContext, SizeSpec, remove};
-use plinth_clvm_engine::api::{
-    ActivateRequest, ClusterActivation, CommitRequest, DeactivateRequest, DeviceRange,
-};
-use plinth_clvm_engine::{BootActivation, VolumeEngine, VolumeError};
+use clvm_engine::api::{ActivateRequest, ClusterActivation, CommitRequest, DeactivateRequest, DeviceRange};
+use clvm_engine::{BootActivation, VolumeEngine, VolumeError};
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::text::TextFormat;
+use clvm_formats::metadata::vg::{CreationInfo, Flags};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::resize::{ExtendLv, extend};
+use clvm_formats::volume::snapshot::{CreateSnapshot, create_snapshot};
+use clvm_formats::volume::{ChangeContext, SizeSpec, remove};
 use reactor::BlockingDevice;
 
 use crate::node::{MIB, MockVolumeHost};
@@ -114,8 +112,7 @@ fn commands_wait_for_node_to_join_cluster() {
     let start_joining = |pair: &NodePair| {
         let (_, volumes, peer) = pair.nodes[0].clone();
         volumes.set_peer_nodes(None);
-        *pair.host[0].join_error.lock().unwrap() =
-            Some(plinth_clvm_engine::JoinError::NoQuorum("no quorum".into()));
+        *pair.host[0].join_error.lock().unwrap() = Some(clvm_engine::JoinError::NoQuorum("no quorum".into()));
         *pair.host[0].wait_hook.lock().unwrap() = Some(Box::new(move || volumes.set_peer_nodes(Some(peer))));
     };
 
@@ -187,7 +184,7 @@ fn backing_disk_of_pending_replicated_device_is_not_activated() {
     {
         let is_known = configured_backing_disks.is_ok();
         *pair.host[1].configured_backing_disks.lock().unwrap() = Some(configured_backing_disks);
-        BootActivation::default().poll(&volumes);
+        BootActivation::default().poll(volumes);
         assert_eq!(volumes.list().len(), active);
         assert_eq!(volumes.activate_for_peer("vg", &["one".to_owned()]).is_ok(), is_known);
         assert_eq!(volumes.list().len(), active);
@@ -232,8 +229,9 @@ fn volume_in_use_on_another_node_cannot_be_removed_or_reduced() {
     pair.activate(1, "one");
 
     let remove = |group: &VolumeGroup, _: &mut ChangeContext<'_>| remove::remove(group, "one");
-    let reduce =
-        |group: &VolumeGroup, _: &mut ChangeContext<'_>| clvm_volume::resize::reduce(group, "one", 1, None);
+    let reduce = |group: &VolumeGroup, _: &mut ChangeContext<'_>| {
+        clvm_formats::volume::resize::reduce(group, "one", 1, None)
+    };
     let refused = [pair.change(0, remove).unwrap_err(), pair.change(0, reduce).unwrap_err()];
 
     assert!(
@@ -332,7 +330,7 @@ fn read_only_observer_can_read_pv_metadata_but_not_data() {
     /// A device as a read-only observer sees it.
     struct ObserverDevice(Arc<VolumeEngine>, &'static str);
 
-    impl clvm_store::Device for ObserverDevice {
+    impl clvm_api::store::Device for ObserverDevice {
         fn name(&self) -> &str {
             self.1
         }
@@ -366,13 +364,15 @@ fn read_only_observer_can_read_pv_metadata_but_not_data() {
     assert!(pair.nodes[0].0.insert("/dev/plain", plain).is_ok());
 
     let view = |name| ObserverDevice(Arc::clone(&pair.nodes[0].1), name);
-    let found =
-        clvm_store::scan_selected(vec![Arc::new(view(DISK))], clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
+    let found = clvm_api::store::scan_selected(
+        vec![Arc::new(view(DISK))],
+        clvm_api::store::scanner::DEVICE_SCAN_TIMEOUT,
+    );
     assert_eq!(found.group(pair.group.uuid).unwrap().group.lvs.len(), 1);
 
     let read = |name, offset: u64| {
         let mut bytes = [1; 512];
-        clvm_store::Device::read(&view(name), offset, &mut bytes).map(|()| bytes)
+        clvm_api::store::Device::read(&view(name), offset, &mut bytes).map(|()| bytes)
     };
 
     assert_eq!(read("/dev/plain", 0).unwrap(), [0; 512], "a device that is not a PV must read as zeroes");

@@ -5,16 +5,16 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use block::{Geometry, ResizeWatcher};
-use clvm_metadata::Uuid;
-use clvm_metadata::text::TextFormat;
-use clvm_metadata::vg::{Allocation, CreationInfo};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::pvmove::{PvMoveRequest, start_move};
-use clvm_volume::resize::{ExtendLv, extend};
-use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::{SizeSpec, remove};
-use plinth_clvm_engine::api::{CommitRequest, DeactivateRequest};
-use plinth_clvm_engine::{MaintenanceWorker, VolumeEngine};
+use clvm_engine::api::{CommitRequest, DeactivateRequest};
+use clvm_engine::{MaintenanceWorker, VolumeEngine};
+use clvm_formats::metadata::Uuid;
+use clvm_formats::metadata::text::TextFormat;
+use clvm_formats::metadata::vg::{Allocation, CreationInfo};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::pvmove::{PvMoveRequest, start_move};
+use clvm_formats::volume::resize::{ExtendLv, extend};
+use clvm_formats::volume::snapshot::{CreateSnapshot, create_snapshot};
+use clvm_formats::volume::{SizeSpec, remove};
 use reactor::BlockingDevice;
 
 use crate::node::MIB;
@@ -204,7 +204,7 @@ fn snapshots_of_origin_cannot_change_while_another_node_merges_into_it() {
     }
 
     let mut backup = pair.group.clone();
-    pair.change(1, |group, _| clvm_volume::convert::merge_snapshot(group, "merged")).unwrap();
+    pair.change(1, |group, _| clvm_formats::volume::convert::merge_snapshot(group, "merged")).unwrap();
     pair.activate(1, "one");
     backup.seqno = pair.group.seqno + 1;
 
@@ -243,7 +243,7 @@ fn move_is_not_finished_if_volume_was_deactivated_after_the_copy() {
     deactivations.recv().unwrap().unwrap();
     drop(worker);
 
-    let next = clvm_volume::group::tag_group(&pair.group, &["tag"], &[]).unwrap();
+    let next = clvm_formats::volume::group::tag_group(&pair.group, &["tag"], &[]).unwrap();
     pair.commit(0, pair.group.seqno, next).expect("the worker committed the move");
 }
 

@@ -3,14 +3,14 @@
 use std::fs::File;
 
 use base::random::SeededRandom;
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::text::TextFormat;
-use clvm_metadata::vg::CreationInfo;
-use clvm_volume::convert::{add_image, remove_image};
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::{ChangeContext, ChangeResult, SizeSpec};
-use plinth_clvm_engine::api::{ActivateRequest, ClusterActivation, CommitRequest};
+use clvm_engine::api::{ActivateRequest, ClusterActivation, CommitRequest};
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::text::TextFormat;
+use clvm_formats::metadata::vg::CreationInfo;
+use clvm_formats::volume::convert::{add_image, remove_image};
+use clvm_formats::volume::create::{CreateLv, create};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::{ChangeContext, ChangeResult, SizeSpec};
 
 use crate::node::{MIB, TestNode};
 
@@ -77,7 +77,7 @@ fn copy_of_a_disk_never_replaces_the_one_in_use() {
     user.write(0, &[7; 4096], true).unwrap();
     node.disks[0] = copy.to_str().unwrap().to_owned();
 
-    let next = clvm_volume::group::tag_group(&group, &["tag"], &[]).unwrap();
+    let next = clvm_formats::volume::group::tag_group(&group, &["tag"], &[]).unwrap();
     let refused = node.commit(group.seqno, &next).unwrap_err().message;
     assert!(refused.contains("copy is another disk with that UUID"), "{refused}");
 
@@ -131,7 +131,7 @@ fn change_that_lost_a_race_zeroes_nothing() {
         may_defer_merge: false,
     };
 
-    let zero = clvm_store::zeroing::new_metadata_volumes(&planned_from, &late);
+    let zero = clvm_api::store::zeroing::new_metadata_volumes(&planned_from, &late);
     let refused = node.volumes.commit_zeroing(&commit, &zero).unwrap_err().message;
     assert!(refused.contains("reread the metadata"), "{refused}");
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
@@ -175,7 +175,7 @@ fn volume_that_was_deactivated_without_a_daemon_stays_inactive() {
 
     let group = node.change("vgx", linear("running", 1));
     node.activate("vgx", &["stopped", "running"]).unwrap();
-    plinth_clvm_engine::deactivate_persisted(node.test_dir.root(), &group, &["stopped".to_owned()]).unwrap();
+    clvm_engine::deactivate_persisted(node.test_dir.root(), &group, &["stopped".to_owned()]).unwrap();
     node.restart();
     assert_eq!(node.registry.names(), ["/dev/vgx/running"]);
 }

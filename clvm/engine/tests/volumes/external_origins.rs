@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use clvm_metadata::vg::{Discards, Flags};
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::thin::{CreatePool, create_pool};
-use clvm_volume::{SizeSpec, external_origin};
-use plinth_clvm_engine::api::{ActivateRequest, DeactivateRequest};
+use clvm_engine::api::{ActivateRequest, DeactivateRequest};
+use clvm_formats::metadata::vg::{Discards, Flags};
+use clvm_formats::volume::create::{CreateLv, create};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::thin::{CreatePool, create_pool};
+use clvm_formats::volume::{SizeSpec, external_origin};
 
 use crate::node::{MIB, TestNode};
 use crate::ownership::LUN;
@@ -83,7 +83,7 @@ fn thin_volume_with_writable_origin_is_not_activated() {
     let mut node = node_with_pool();
     convert(&mut node);
     node.change("vgx", |group, _| {
-        let mut next = clvm_volume::group::tag_group(group, &[], &[])?;
+        let mut next = clvm_formats::volume::group::tag_group(group, &[], &[])?;
         next.lv_mut("base").unwrap().flags.set(&Flags::WRITE, true);
         Ok(next)
     });
@@ -127,7 +127,7 @@ fn component_is_read_only_and_excludes_its_owner() {
 
     node.deactivate("vgx").unwrap();
     node.activate("vgx", &["pool_tdata"]).unwrap();
-    node.change("vgx", |group, _| clvm_volume::group::tag_group(group, &["unrelated"], &[]));
+    node.change("vgx", |group, _| clvm_formats::volume::group::tag_group(group, &["unrelated"], &[]));
     node.restart();
 
     let data = node.open("/dev/vgx/pool_tdata");

@@ -1,16 +1,18 @@
 //! Tests of changes to a volume group while its volumes are in use.
 
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::scan::FoundPv;
-use clvm_metadata::vg::SegmentArea;
-use clvm_volume::create::{CreateLv, LvLayout, create};
-use clvm_volume::group::tag_group;
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::pvmove::{PvMoveRequest, abort, active_moves, finish, mark_segment_moved, start_move};
-use clvm_volume::resize::{ExtendLv, extend};
-use clvm_volume::{ChangeContext, SizeSpec, remove, rename};
-use plinth_clvm_engine::ReplicatedDevice;
-use plinth_clvm_engine::api::ActivateRequest;
+use clvm_engine::ReplicatedDevice;
+use clvm_engine::api::ActivateRequest;
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::scan::FoundPv;
+use clvm_formats::metadata::vg::SegmentArea;
+use clvm_formats::volume::create::{CreateLv, LvLayout, create};
+use clvm_formats::volume::group::tag_group;
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::pvmove::{
+    PvMoveRequest, abort, active_moves, finish, mark_segment_moved, start_move,
+};
+use clvm_formats::volume::resize::{ExtendLv, extend};
+use clvm_formats::volume::{ChangeContext, SizeSpec, remove, rename};
 
 use crate::node::{MIB, TestNode};
 use crate::writer::{BackgroundWriter, assert_filled_with};
@@ -141,7 +143,7 @@ fn io_continues_while_volume_is_extended_and_moved() {
 
     let group = node.change("vgx", |group, _| rename::rename(group, "lin", "other"));
     let round = writer.stop();
-    let is_on_first_pv = |lv: &clvm_metadata::LogicalVolume| {
+    let is_on_first_pv = |lv: &clvm_formats::metadata::LogicalVolume| {
         lv.segments
             .iter()
             .flat_map(|segment| segment.areas())

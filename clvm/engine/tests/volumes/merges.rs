@@ -1,14 +1,14 @@
 //! Merges that wait for the next activation of their origin.
 
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::vg::Discards;
-use clvm_volume::convert::merge_snapshot;
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin, defer_merge};
-use clvm_volume::{ChangeResult, SizeSpec};
-use plinth_clvm_engine::ReplicatedDevice;
+use clvm_engine::ReplicatedDevice;
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::vg::Discards;
+use clvm_formats::volume::convert::merge_snapshot;
+use clvm_formats::volume::create::{CreateLv, create};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::snapshot::{CreateSnapshot, create_snapshot};
+use clvm_formats::volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin, defer_merge};
+use clvm_formats::volume::{ChangeResult, SizeSpec};
 
 use crate::node::TestNode;
 
@@ -129,7 +129,7 @@ fn thin_merge_into_open_origin_happens_at_next_activation() {
             create_thin(group, &CreateThin { name: Some(name), pool: "pool", content }, context)
         });
         node.activate("vgx", &["home"]).unwrap();
-        node.change("vgx", |group, _| clvm_volume::thin::clear_pool_messages(group, "pool"));
+        node.change("vgx", |group, _| clvm_formats::volume::thin::clear_pool_messages(group, "pool"));
     };
 
     add_thin(&mut node, "home", ThinSource::New(size));

@@ -1,12 +1,14 @@
 //! Volumes of the `mirror` segment type on real files.
 
-use clvm_metadata::vg::Flags;
-use clvm_volume::SizeSpec;
-use clvm_volume::create::{CreateLv, LvLayout, create};
-use clvm_volume::mirror::{LogPlacement, MirrorLayout, MirrorParts, convert_to_raid1, grow, remove_parts};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::pvmove::{PvMoveRequest, active_moves, start_move};
-use plinth_clvm_engine::api::ActivateRequest;
+use clvm_engine::api::ActivateRequest;
+use clvm_formats::metadata::vg::Flags;
+use clvm_formats::volume::SizeSpec;
+use clvm_formats::volume::create::{CreateLv, LvLayout, create};
+use clvm_formats::volume::mirror::{
+    LogPlacement, MirrorLayout, MirrorParts, convert_to_raid1, grow, remove_parts,
+};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::pvmove::{PvMoveRequest, active_moves, start_move};
 use reactor::BlockingDevice;
 
 use crate::node::{MIB, TestNode};

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use block::Registry;
-use clvm_metadata::label::PvLayout;
-use clvm_metadata::text::TextFormat;
-use clvm_metadata::vg::CreationInfo;
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, scan_selected};
-use clvm_volume::group::{CreateGroup, NewPv, create_group};
-use clvm_volume::{ChangeContext, ChangeResult};
-use plinth_clvm_engine::api::{ActivateRequest, ActiveVolume, CommitRequest, DeactivateRequest};
-use plinth_clvm_engine::{
+use clvm_api::store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, scan_selected};
+use clvm_engine::api::{ActivateRequest, ActiveVolume, CommitRequest, DeactivateRequest};
+use clvm_engine::{
     HostError, JoinError, MaintenanceWorker, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost,
 };
+use clvm_formats::metadata::label::PvLayout;
+use clvm_formats::metadata::text::TextFormat;
+use clvm_formats::metadata::vg::CreationInfo;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::group::{CreateGroup, NewPv, create_group};
+use clvm_formats::volume::{ChangeContext, ChangeResult};
 use reactor::BlockingDevice;
 use testkit::wait::wait_for_state;
 use world::TestDir;
@@ -143,8 +143,9 @@ impl TestNode {
             let path = test_dir.write_file(&format!("disk{number}"), "");
             File::options().write(true).open(&path).unwrap().set_len(mib * MIB).unwrap();
 
-            let device = clvm_store::open(&path).unwrap();
-            clvm_store::pv::create(&*device, Uuid::random(&mut random), None, &PvLayout::default()).unwrap();
+            let device = clvm_api::store::open(&path).unwrap();
+            clvm_api::store::pv::create(&*device, Uuid::random(&mut random), None, &PvLayout::default())
+                .unwrap();
             disks.push(path.to_str().unwrap().to_owned());
         }
 
@@ -179,7 +180,7 @@ impl TestNode {
 
     pub fn scan(&self) -> ScanResult {
         scan_selected(
-            self.disks.iter().filter_map(|path| clvm_store::open(&PathBuf::from(path)).ok()).collect(),
+            self.disks.iter().filter_map(|path| clvm_api::store::open(&PathBuf::from(path)).ok()).collect(),
             DEVICE_SCAN_TIMEOUT,
         )
     }

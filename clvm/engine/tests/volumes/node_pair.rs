@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use block::{BlockDevice, MemoryDevice, Registry};
-use clvm_metadata::label::{Label, PvLayout};
-use clvm_metadata::text::TextFormat;
-use clvm_metadata::vg::CreationInfo;
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::group::{CreateGroup, NewPv, create_group};
-use clvm_volume::{ChangeContext, SizeSpec};
-use plinth_clvm_engine::api::{ActivateRequest, CommitRequest};
-use plinth_clvm_engine::{PeerNodes, VolumeEngine, VolumeError};
+use clvm_engine::api::{ActivateRequest, CommitRequest};
+use clvm_engine::{PeerNodes, VolumeEngine, VolumeError};
+use clvm_formats::metadata::label::{Label, PvLayout};
+use clvm_formats::metadata::text::TextFormat;
+use clvm_formats::metadata::vg::CreationInfo;
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::volume::create::{CreateLv, create};
+use clvm_formats::volume::group::{CreateGroup, NewPv, create_group};
+use clvm_formats::volume::{ChangeContext, SizeSpec};
 use reactor::BlockingDevice;
 use world::TestDir;
 
@@ -27,7 +27,7 @@ pub const DISK: &str = "/dev/drbd0";
 /// Adapts the shared disk so that a PV can be created on it.
 struct SharedDisk(Arc<dyn BlockDevice>);
 
-impl clvm_store::Device for SharedDisk {
+impl clvm_api::store::Device for SharedDisk {
     fn name(&self) -> &str {
         DISK
     }
@@ -79,7 +79,7 @@ impl MockPeer {
 }
 
 impl PeerNodes for MockPeer {
-    fn step(&self, _: Uuid, step: clvm_cluster::BackupStep) -> Vec<String> {
+    fn step(&self, _: Uuid, step: clvm_core::cluster::BackupStep) -> Vec<String> {
         panic!("unexpected backup request: {step:?}")
     }
 
@@ -187,7 +187,7 @@ impl NodePair {
 
         let uuid = Uuid::random(&mut random);
         let device = SharedDisk(Arc::clone(&disk));
-        let label = clvm_store::pv::create(&device, uuid, None, &PvLayout::default()).unwrap();
+        let label = clvm_api::store::pv::create(&device, uuid, None, &PvLayout::default()).unwrap();
         let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node1");
         let request = CreateGroup { is_clustered: true, ..CreateGroup::new("vg") };
         let group = create_group(&request, &[NewPv::of(&label, DISK)], &mut context).unwrap();
@@ -219,7 +219,7 @@ impl NodePair {
     pub fn change(
         &mut self,
         node: usize,
-        change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> clvm_volume::ChangeResult,
+        change: impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> clvm_formats::volume::ChangeResult,
     ) -> Result<Vec<String>, VolumeError> {
         let mut context = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");
         let next = change(&self.group, &mut context).unwrap();
@@ -243,7 +243,7 @@ impl NodePair {
 pub fn linear(
     name: &'static str,
     extents: u32,
-) -> impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> clvm_volume::ChangeResult {
+) -> impl FnOnce(&VolumeGroup, &mut ChangeContext<'_>) -> clvm_formats::volume::ChangeResult {
     move |group, context| {
         let request = CreateLv { name: Some(name), ..CreateLv::linear(group, SizeSpec::Extents(extents)) };
         create(group, &request, context)

@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::text::TextFormat;
-use clvm_metadata::vg::{CreationInfo, Discards};
-use clvm_store::commit::{MetadataChange, commit};
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::group::{set_system_id, tag_group};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
-use clvm_volume::{SizeSpec, remove};
-use plinth_clvm_engine::api::{ActivateRequest, CommitRequest, DeactivateRequest};
+use clvm_api::store::commit::{MetadataChange, commit};
+use clvm_engine::api::{ActivateRequest, CommitRequest, DeactivateRequest};
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::text::TextFormat;
+use clvm_formats::metadata::vg::{CreationInfo, Discards};
+use clvm_formats::volume::create::{CreateLv, create};
+use clvm_formats::volume::group::{set_system_id, tag_group};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
+use clvm_formats::volume::{SizeSpec, remove};
 
 use crate::node::{MIB, TestNode};
 
@@ -108,8 +108,8 @@ fn volume_can_be_deactivated_after_its_pv_is_wiped() {
 
     // Another host has reinitialized the disk for its own use.
     let before = std::fs::read(&node.disks[0]).unwrap();
-    let disk = clvm_store::open(Path::new(&node.disks[0])).unwrap();
-    clvm_store::pv::remove(&*disk).unwrap();
+    let disk = clvm_api::store::open(Path::new(&node.disks[0])).unwrap();
+    clvm_api::store::pv::remove(&*disk).unwrap();
     assert_eq!(deactivate_inaccessible_vg(&node), ["/dev/vgx/one"]);
     assert!(node.registry.names().is_empty() && deactivate_inaccessible_vg(&node).is_empty());
 
@@ -121,7 +121,7 @@ fn volume_can_be_deactivated_after_its_pv_is_wiped() {
 
     // A volume that is awaiting reactivation can be deactivated too.
     node.activate("vgx", &["one"]).unwrap();
-    clvm_store::pv::remove(&*disk).unwrap();
+    clvm_api::store::pv::remove(&*disk).unwrap();
     node.restart();
     assert!(
         node.volumes.awaiting_reactivation()[0].1.contains("no longer on its disks"),

@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use base::random::SeededRandom;
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::vg::{Discards, SegmentKind};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
-use clvm_volume::{ChangeContext, ChangeResult, SizeSpec, autoextend};
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::vg::{Discards, SegmentKind};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
+use clvm_formats::volume::{ChangeContext, ChangeResult, SizeSpec, autoextend};
 use reactor::BlockingDevice;
 use testkit::wait::wait_for;
 

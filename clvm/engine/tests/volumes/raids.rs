@@ -1,17 +1,16 @@
 //! raid1 and snapshots on real files.
 
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::vg::{Discards, SegmentKind};
-use clvm_volume::convert::{add_image, merge_snapshot, remove_image, split_image};
-use clvm_volume::create::{CreateLv, LvLayout, create};
-use clvm_volume::pool_convert::{ConvertToPool, PoolMetadata, convert_to_pool};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::resize::{ExtendLv, extend};
-use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
-use clvm_volume::{SizeSpec, remove};
-
-use plinth_clvm_engine::api::DeactivateRequest;
+use clvm_engine::api::DeactivateRequest;
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::vg::{Discards, SegmentKind};
+use clvm_formats::volume::convert::{add_image, merge_snapshot, remove_image, split_image};
+use clvm_formats::volume::create::{CreateLv, LvLayout, create};
+use clvm_formats::volume::pool_convert::{ConvertToPool, PoolMetadata, convert_to_pool};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::resize::{ExtendLv, extend};
+use clvm_formats::volume::snapshot::{CreateSnapshot, create_snapshot};
+use clvm_formats::volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin};
+use clvm_formats::volume::{SizeSpec, remove};
 
 use crate::node::{MIB, TestNode};
 use crate::writer::{BackgroundWriter, assert_filled_with};
@@ -87,7 +86,7 @@ fn change_planned_before_an_image_was_lost_cannot_use_that_image() {
 
     let mut plans = vec![remove_image(&group, "r1", Some(1)).unwrap()];
     let mut random = base::random::SeededRandom::new(7);
-    let context = &mut clvm_volume::ChangeContext::new(&mut random, 1_800_000_000, "node1");
+    let context = &mut clvm_formats::volume::ChangeContext::new(&mut random, 1_800_000_000, "node1");
     plans.extend([0, 1].map(|pv| split_image(&group, "r1", "copy", &[pv], context).unwrap()));
 
     for next in plans {
@@ -117,7 +116,9 @@ fn linear_volume_converts_to_raid1_online() {
     let writer = BackgroundWriter::start(&node, "/dev/vgx/lin");
     node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
 
-    let is_new = |lv: &clvm_metadata::LogicalVolume| lv.flags.has(&clvm_metadata::vg::Flags::REBUILD);
+    let is_new = |lv: &clvm_formats::metadata::LogicalVolume| {
+        lv.flags.has(&clvm_formats::metadata::vg::Flags::REBUILD)
+    };
     node.wait_until("the new image is in sync", |node| !node.group("vgx").lvs.iter().any(is_new));
 
     let round = writer.stop();
@@ -259,7 +260,7 @@ fn snapshot_cannot_be_reduced_below_used_size() {
 
     // Simulate a command that planned the change while the snapshot's usage was still lower.
     let group = node.group("vgx");
-    let reduced = clvm_volume::resize::reduce(&group, "snap", 1, Some(0)).unwrap();
+    let reduced = clvm_formats::volume::resize::reduce(&group, "snap", 1, Some(0)).unwrap();
     let refused = node.commit(group.seqno, &reduced).unwrap_err();
     assert!(
         refused.message.contains(&format!("cannot reduce snapshot snap: it holds {used_bytes} bytes")),
@@ -268,7 +269,7 @@ fn snapshot_cannot_be_reduced_below_used_size() {
     assert_eq!(node.group("vgx").seqno, group.seqno, "the refused change was written");
 
     node.change("vgx", |group, _| {
-        clvm_volume::resize::reduce(group, "snap", 2, Some(used_bytes.div_ceil(512)))
+        clvm_formats::volume::resize::reduce(group, "snap", 2, Some(used_bytes.div_ceil(512)))
     });
     assert_eq!(node.open("/dev/vgx/snap").read(5 * MIB, 512).unwrap()[..], [0; 512]);
 }
@@ -300,7 +301,7 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
 
     node.open("/dev/vgx/one").write(10 * MIB, &vec![1; 65536], true).unwrap();
     node.wait_until("the pool's messages are removed from the metadata", |node| {
-        clvm_volume::thin::clear_pool_messages(&node.group("vgx"), "pool").unwrap().lvs
+        clvm_formats::volume::thin::clear_pool_messages(&node.group("vgx"), "pool").unwrap().lvs
             == node.group("vgx").lvs
     });
 
@@ -329,7 +330,7 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
     node.change("vgx", |group, _| remove::remove(group, "two"));
     node.start_background_worker();
     node.wait_until("the snapshot is gone", |node| {
-        clvm_volume::thin::clear_pool_messages(&node.group("vgx"), "pool").unwrap().lvs
+        clvm_formats::volume::thin::clear_pool_messages(&node.group("vgx"), "pool").unwrap().lvs
             == node.group("vgx").lvs
     });
 }

@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 
 use base::{lock, shell_command};
 use block::BlockDevice;
-
-use crate::{AttachError, AttachOptions, Attachment, AttachmentError, AttachmentManager, ExistingAttachment};
 pub use plan::LunUse;
 use plan::{Action, SkipReason};
+
+use crate::{AttachError, AttachOptions, Attachment, AttachmentError, AttachmentManager, ExistingAttachment};
 
 /// How long a hold lasts if its thread never ends it.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(300);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::{SharedSort, lock};
+use runtime::task;
 
 use super::plan::{Action, BlockDeviceState, Decision, DeviceFacts, plan};
 use super::{ActionFailure, AutomaticDevices, DeviceEntry, DeviceTable};

@@ -8,8 +8,8 @@ use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use block::{BlockDevice, Bufs, Channel, CompletionHandler, IoError, Op, Pool, Request};
-use fuse::wire::{self, Attributes, KernelOffer, OpenOut, Operation, ROOT, Range, StatfsOut};
-use fuse::{Connection, FileSystem, Reply};
+use linux::fuse::wire::{self, Attributes, KernelOffer, OpenOut, Operation, ROOT, Range, StatfsOut};
+use linux::fuse::{self, Connection, FileSystem, Reply};
 use reactor::Ring;
 
 use crate::errno;

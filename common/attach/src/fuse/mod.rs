@@ -20,8 +20,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 use block::BlockDevice;
-use fuse::wire::KernelOffer;
-use fuse::{DetachedMount, FileSystem};
+use file::DeviceFile;
+pub use linux::fuse::FuseServer;
+use linux::fuse::wire::KernelOffer;
+use linux::fuse::{self, DetachedMount, FileSystem};
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 
 use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
@@ -32,9 +34,6 @@ use crate::resize::SizeWatcher;
 use crate::sys::clone_fuse;
 use crate::udev::{VOLUME_ID_PREFIX, VOLUME_SIZE_LIMIT};
 use crate::{AttachError, Backend};
-use file::DeviceFile;
-
-pub use fuse::FuseServer;
 
 /// The timeout for the I/O that attaching causes (the kernel reads the partition table).
 const ATTACH_IO_TIMEOUT: Duration = Duration::from_secs(20);

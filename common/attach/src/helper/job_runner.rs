@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use service::program::{abandon_child, wait_while};
+use runtime::service::program::{abandon_child, wait_while};
 
 use super::COMMAND;
 use crate::AttachError;

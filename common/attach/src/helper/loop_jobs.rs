@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use fuse::device_node;
+use linux::fuse::device_node;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, open, statx};
 
 use super::{is_abandoned, report};

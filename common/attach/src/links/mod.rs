@@ -16,16 +16,17 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use base::Root;
+use names::{links_for, partition_links};
+use runtime::state::{self, Stored};
+use runtime::task;
 use rustix::io::retry_on_intr;
 use rustix::net::netlink::{KOBJECT_UEVENT, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
 use serde::{Deserialize, Serialize};
-use state::Stored;
 
 use crate::loop_identity::LoopIdentity;
 use crate::record::DIR;
 use crate::udev::Udev;
-use names::{links_for, partition_links};
 
 /// The directory of udev's persistent names.
 const DISK_DIR: &str = "/dev/disk";

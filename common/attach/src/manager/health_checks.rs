@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use base::shell_command;
 use base::text::escape_unprintable;
-use health::{FailureScope, Probe, ProbeSubject};
-use task::Worker;
+use runtime::health::{self, FailureScope, Probe, ProbeSubject};
+use runtime::task::Worker;
 
 use super::AttachmentManager;
 use crate::Attachment;

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use base::lock;
+use runtime::own_devices;
 
 use super::AttachmentManager;
 use crate::Attachment;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use base::lock;
+use runtime::state;
 use serde::{Deserialize, Serialize};
 
 /// Pairs of a portal with its target, and a LUN.

@@ -16,20 +16,20 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+pub use automatic::ExistingAttachment;
 use base::{Root, lock, shell_command};
 use block::{BlockDevice, Registry};
-use control::Failure;
-use health::Probe;
+use device_locks::DeviceLocks;
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, ReactorThread};
-use task::Worker;
+use runtime::control::Failure;
+use runtime::health::Probe;
+use runtime::service;
+use runtime::task::{self, Worker};
 
 use crate::api::{DeviceView, NOT_ATTACHED, UNSUPPORTED};
 use crate::device_names::{is_volume_or_replica, names_of};
 use crate::helper::job_runner::HelperJob;
 use crate::{AttachError, AttachOptions, Attacher, Attachment, DiskLinks};
-use device_locks::DeviceLocks;
-
-pub use automatic::ExistingAttachment;
 
 /// How long to wait for unflushed data when a file is closed.
 const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);

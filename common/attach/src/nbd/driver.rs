@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
-use netlink::{Attributes, Family};
+use linux::netlink::{Attributes, Family};
 
 const VERSION: u8 = 1;
 

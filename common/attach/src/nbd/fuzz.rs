@@ -1,6 +1,6 @@
 //! The fuzz entry point for tests/fuzz.
 
-use nbd::wire::{NbdCommand, REQUEST_BYTES, RequestHeader, TRANSFER_BYTES_MAX, parse};
+use remote::nbd::wire::{NbdCommand, REQUEST_BYTES, RequestHeader, TRANSFER_BYTES_MAX, parse};
 
 /// Parses `input` as consecutive requests. Parsing must not panic, or accept more data than fits in a buffer.
 pub fn fuzz_nbd(input: &[u8]) {

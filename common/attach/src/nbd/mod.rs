@@ -20,20 +20,19 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use block::{BlockDevice, Features};
+use driver::{NbdDeviceConfig, NbdDriver};
+#[cfg(feature = "fuzzing")]
+pub use fuzz::fuzz_nbd;
 use reactor::{HandlerRef, ReactorThread};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt};
+use server::ConnectionConfig;
+pub use server::NbdServer;
 
 use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
 use crate::record::AttachmentRecord;
 use crate::resize::SizeWatcher;
 use crate::{AttachError, Backend, helper};
-use driver::{NbdDeviceConfig, NbdDriver};
-use server::ConnectionConfig;
-
-#[cfg(feature = "fuzzing")]
-pub use fuzz::fuzz_nbd;
-pub use server::NbdServer;
 
 /// How long requests wait for the next daemon: a month.
 const DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);

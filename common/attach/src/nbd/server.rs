@@ -17,8 +17,8 @@ use std::sync::mpsc::SyncSender;
 
 use base::Mono;
 use block::{BlockDevice, Buf, Bufs, Channel, CompletionHandler, IoError, Op, Request, RxBatch, TxBatch};
-use nbd::wire::{MalformedMessage, NbdCommand, REQUEST_BYTES, RequestHeader, parse, reply};
 use reactor::{Event, Handle, Handler, ReactorContext, net};
+use remote::nbd::wire::{MalformedMessage, NbdCommand, REQUEST_BYTES, RequestHeader, parse, reply};
 use slab::Slab;
 
 use crate::errno;

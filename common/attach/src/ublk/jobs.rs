@@ -12,7 +12,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use block::Op;
-use nbd::wire::{self, NbdCommand, REPLY_BYTES, RequestHeader};
+use remote::nbd::wire::{self, NbdCommand, REPLY_BYTES, RequestHeader};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 

@@ -17,11 +17,14 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use abi::ControlOp;
 use base::text::escape_unprintable;
 use base::{lock, shell_command};
 use block::{BlockDevice, Features};
-use health::{FailureScope, Probe, ProbeSubject};
 use reactor::{HandlerRef, ReactorThread};
+use runtime::health::{self, FailureScope, Probe, ProbeSubject};
+pub use server::UblkServer;
+use sys::{CONTROL_PATH, UblkControl};
 
 use crate::AttachError;
 use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, kernel_version};
@@ -30,10 +33,6 @@ use crate::nbd::NbdResources;
 use crate::record::AttachmentRecord;
 use crate::resize::SizeWatcher;
 use crate::udev::{UBLK_DISK_MARK, UBLK_VOLUME_MARK, VOLUME_ID_PREFIX};
-use abi::ControlOp;
-use sys::{CONTROL_PATH, UblkControl};
-
-pub use server::UblkServer;
 
 /// The oldest supported kernel. Older drivers recover and delete devices differently.
 const KERNEL_MIN: (u32, u32) = (6, 12);

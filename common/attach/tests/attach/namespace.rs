@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base::Root;
+use linux::fuse;
 use testkit::wait::{until, wait_for};
 
 use crate::cases::Case;

@@ -19,8 +19,9 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::ChannelNotifier;
 pub use device::GatedDevice;
+
+use crate::ChannelNotifier;
 
 /// The state of an I/O gate, which decides what happens to requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -29,10 +29,11 @@ mod unflushed;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::{IoError, IoErrorKind};
 pub use guard::WritebackErrorCheck;
 use ranges::ByteRangeSet;
 use unflushed::UnflushedLog;
+
+use crate::{IoError, IoErrorKind};
 
 /// Tracks a device's unflushed and lost writes across all of its channels.
 #[derive(Debug, Default)]

@@ -19,11 +19,10 @@ use block::{
     BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, ResizeWatcher,
     WritebackErrorCheck,
 };
+use channel::FileChannel;
 
 use crate::Ring;
 use crate::open_file::FileShared;
-use channel::FileChannel;
-
 pub use crate::open_file::{FileError, FileOptions, file_size};
 
 /// A block device backed by a regular file or a kernel block device. Clones share the open file.

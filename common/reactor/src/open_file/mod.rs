@@ -19,13 +19,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use block::{Features, Geometry, IoError, IoErrorKind, Op, ResizeWatchers};
-use rustix::fs::FlockOperation;
-
 use changes::ChangeCounter;
 use disk::DiskRef;
-use properties::{IoPaths, QueueLimits};
-
 pub use properties::file_size;
+use properties::{IoPaths, QueueLimits};
+use runtime::own_devices;
+use rustix::fs::FlockOperation;
 
 /// How to open a file.
 #[derive(Clone, Debug)]

@@ -13,8 +13,10 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{ChannelContext, CompletionQueue, NotifyReceiver, Pool, RxBatch, TxBatch};
+use file_io::FileOp;
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
+use slot::Slot;
 
 use crate::clock;
 use crate::file_table::FileTable;
@@ -26,8 +28,6 @@ use crate::open_file::job::FileJob;
 use crate::open_file::workers;
 use crate::open_file::writer::WriterThread;
 use crate::zero_copy::PipePool;
-use file_io::FileOp;
-use slot::Slot;
 
 /// The longest time that a thread spins for work before it sleeps, in nanoseconds.
 pub const SPIN_NS_MAX: u64 = 50_000;

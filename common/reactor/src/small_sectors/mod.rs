@@ -17,7 +17,6 @@ use block::{
     BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher, ResizeWatchers,
     SharedDiskInfo,
 };
-
 pub use channel::SmallSectorChannel;
 pub use locks::SectorLocks;
 

@@ -16,12 +16,6 @@ mod oracle;
 #[cfg(test)]
 mod tests;
 
-pub use config::{
-    CrashPolicy, CrashReport, DiscardEffect, Fault, FaultConfig, FaultEffect, FaultId, FaultScope, HeldOp,
-    InFlightPolicy, Latency, OpId, TearGranularity, Timing,
-};
-pub use oracle::{FlushToken, Oracle, ReadToken, Stamp, Violation, WriteToken};
-
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,12 +24,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use base::Mono;
-
 use block::{
     BlockDevice, Channel, ChannelContext, CompletionQueue, Features, Geometry, IoError, IoErrorKind, Op,
     Request, ResizeWatcher, ResizeWatchers, check,
 };
+pub use config::{
+    CrashPolicy, CrashReport, DiscardEffect, Fault, FaultConfig, FaultEffect, FaultId, FaultScope, HeldOp,
+    InFlightPolicy, Latency, OpId, TearGranularity, Timing,
+};
 use model::{DiskModel, OpOutcome};
+pub use oracle::{FlushToken, Oracle, ReadToken, Stamp, Violation, WriteToken};
 
 struct FaultDeviceShared {
     /// Distinguishes this process's devices. No outcome depends on it.

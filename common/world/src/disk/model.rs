@@ -18,12 +18,12 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
+use block::{Extent, ExtentState, IoError, IoErrorKind, Op, SparseBytes};
 
 use super::config::{
     CrashPolicy, CrashReport, DiscardEffect, Fault, FaultConfig, FaultEffect, FaultId, FaultScope, HeldOp,
     OpId, TearGranularity, Timing,
 };
-use block::{Extent, ExtentState, IoError, IoErrorKind, Op, SparseBytes};
 
 /// The maximum number of cached versions of a block. Beyond it, the oldest is written to the medium.
 const VERSIONS_MAX: usize = 16;

@@ -1,9 +1,11 @@
-use super::*;
+use std::time::Duration;
+
 use base::Entropy;
 use base::random::SeededRandom;
 use block::{Buf, Bufs, CompletionHandler, ExtentState, WriteLossTracker, WritebackErrorCheck};
 use proptest::prelude::*;
-use std::time::Duration;
+
+use super::*;
 
 const BLOCK_BYTES: u64 = 512;
 

@@ -8,10 +8,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use gfs2_core::{BlockingMount, QuotaMode, Timestamp};
-use gfs2_journal::{JournalLocation, SystemFiles, replay};
-use gfs2_make::{MkfsOptions, MkfsPlan};
-use gfs2_ondisk::{Disk, Overlay};
+use gfs2_core::fs::{BlockingMount, QuotaMode, Timestamp};
+use gfs2_formats::journal::{JournalLocation, SystemFiles, replay};
+use gfs2_formats::make::{MkfsOptions, MkfsPlan};
+use gfs2_formats::ondisk::{Disk, Overlay};
 use plinth_gfs2_kit::{FileDisk, ListingLine, fill, list_tree};
 
 /// Run Plinth's GFS2 implementation on an image file
@@ -100,7 +100,7 @@ fn run(job: Job) -> Result<bool> {
                 replay_all(&mut disk)?;
             }
 
-            let report = gfs2_check::check(&mut disk)?;
+            let report = gfs2_formats::check::check(&mut disk)?;
             for fault in report.faults.iter() {
                 println!("{fault}");
             }
@@ -117,8 +117,10 @@ fn run(job: Job) -> Result<bool> {
         Job::Fill { image, name, names, cut } => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
             let now = Timestamp(now.as_secs().try_into()?, now.subsec_nanos());
-            let options =
-                gfs2_core::FsOptions { quotas: QuotaMode::Account, ..gfs2_core::FsOptions::default() };
+            let options = gfs2_core::fs::FsOptions {
+                quotas: QuotaMode::Account,
+                ..gfs2_core::fs::FsOptions::default()
+            };
             let (mut mount, _) = BlockingMount::open(FileDisk::open(&image, true)?, options, now)?;
 
             mount.reap()?;
@@ -132,7 +134,7 @@ fn run(job: Job) -> Result<bool> {
         }
         Job::List { image, jid, compare: listing } => {
             let disk = Overlay::new(FileDisk::open(&image, false)?);
-            let options = gfs2_core::FsOptions { jid, ..gfs2_core::FsOptions::default() };
+            let options = gfs2_core::fs::FsOptions { jid, ..gfs2_core::fs::FsOptions::default() };
             let (mut mount, _) = BlockingMount::open(disk, options, Timestamp::default())?;
             let found = list_tree(&mut mount)?;
 

@@ -4,34 +4,34 @@ mod namespace;
 
 use std::net::{IpAddr, SocketAddr};
 
-pub use lvs_director::{DrainedServer, RealServerState, ServerReport, ServiceReport};
-use lvs_model::desired::KeepalivedOptions;
-use lvs_model::{
+pub use lvs_core::director::{DrainedServer, RealServerState, ServerReport, ServiceReport};
+use lvs_core::model::desired::KeepalivedOptions;
+use lvs_core::model::{
     CONNECTIONS_DEFAULT, Connection, Counters, PathView, PredictedServer, Protocol, Scheduling, ServiceKey,
     sync, vrrp,
 };
-use lvs_packet::ForwarderCounters;
+use lvs_core::packet::ForwarderCounters;
 use serde::{Deserialize, Serialize};
 
 pub use crate::namespace::{NamespaceError, NamespaceId, namespace_path};
 
 /// The load balancer's operations on the control socket.
 pub mod op {
-    use control::Done;
-    use lvs_model::ServiceKey;
-    use lvs_model::api::{TableChange, TableChangeError, TableView};
+    use lvs_core::model::ServiceKey;
+    use lvs_core::model::api::{TableChange, TableChangeError, TableView};
+    use runtime::control::Done;
 
     use super::{
         ClientExplanation, DirectorStatus, DrainRequest, ExplainClientRequest, KeepalivedStart,
         KeepalivedStartReply, LoadedFilesSummary, PathSettings,
     };
 
-    control::operations! {
+    runtime::control::operations! {
         /// Applies ipvsadm's changes, and returns an optional error for each change. A rejected change does not stop the others.
         Change = "lvs.change": Vec<TableChange> => Vec<Option<TableChangeError>>;
         /// Returns the table, or one of its services. The services may arrive before the reply, in chunks sent as progress messages.
         Table = "lvs.table": Option<ServiceKey> => TableView;
-        /// Streams lists of [`lvs_model::Connection`] as progress messages.
+        /// Streams lists of [`lvs_core::model::Connection`] as progress messages.
         Connections = "lvs.connections": () => Done;
         /// Returns the status. The services may arrive before the reply, in chunks sent as progress messages.
         Status = "lvs.status": () => DirectorStatus;

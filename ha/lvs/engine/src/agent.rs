@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::Root;
-use ha_agents::{AgentCall, AgentOutcome, BuiltInAgent, OcfCode, StartMarker};
 use ha_conf::rm::Operation;
+use ha_engine::agents::{AgentCall, AgentOutcome, BuiltInAgent, OcfCode, StartMarker};
 
 use crate::Engine;
 

@@ -9,12 +9,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use base::{Root, SharedSort};
-use lvs_checks::SystemFiles;
-use lvs_director::{Director, LoadedConfigFile};
-use lvs_model::desired::{DesiredConfig, KeepalivedOptions};
-use lvs_model::{sync, vrrp};
+use lvs_core::director::{Director, LoadedConfigFile};
+use lvs_core::model::desired::{DesiredConfig, KeepalivedOptions};
+use lvs_core::model::{sync, vrrp};
+use runtime::state;
 
 use crate::api::{LoadedFilesSummary, NamespaceId, namespace_path};
+use crate::checks::SystemFiles;
 use crate::error::ConfigError;
 use crate::ftp;
 
@@ -36,10 +37,10 @@ impl ConfigSource {
         ConfigSource { path, keepalived: None }
     }
 
-    fn parse(&self, system: &mut SystemFiles) -> Result<DesiredConfig, lvs_conf::Error> {
+    fn parse(&self, system: &mut SystemFiles) -> Result<DesiredConfig, lvs_core::conf::Error> {
         match &self.keepalived {
-            Some(options) => lvs_conf::read_for_keepalived(&self.path, options, system),
-            None => lvs_conf::read(&self.path, system),
+            Some(options) => lvs_core::conf::read_for_keepalived(&self.path, options, system),
+            None => lvs_core::conf::read(&self.path, system),
         }
     }
 
@@ -238,7 +239,7 @@ pub fn unlink(link: &Path) -> Result<(), ConfigError> {
 /// Checks that these files can be used together, and returns their summary.
 pub fn check(paths: &[String]) -> Result<LoadedFilesSummary, ConfigError> {
     let parse = |path: &String| {
-        let desired = lvs_conf::read(path, &mut SystemFiles::default())?;
+        let desired = lvs_core::conf::read(path, &mut SystemFiles::default())?;
         Ok(LoadedConfigFile { path: path.clone(), checksum: 0, desired })
     };
     Ok(combine(paths.iter().map(parse).collect::<Result<_, ConfigError>>()?)?.loaded)
@@ -246,7 +247,7 @@ pub fn check(paths: &[String]) -> Result<LoadedFilesSummary, ConfigError> {
 
 /// Reads and checks the file of a `keepalived` command.
 pub fn read_keepalived_file(path: &str, options: &KeepalivedOptions) -> Result<DesiredConfig, ConfigError> {
-    let desired = lvs_conf::read_for_keepalived(path, options, &mut SystemFiles::default())?;
+    let desired = lvs_core::conf::read_for_keepalived(path, options, &mut SystemFiles::default())?;
     let combined =
         combine(vec![LoadedConfigFile { path: path.into(), checksum: 0, desired: desired.clone() }])?;
     Ok(DesiredConfig { notices: combined.loaded.notices, ..desired })

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lvs_model::{SharedPlane, Timeouts, sync};
-use lvs_sync_engine::SyncEngine;
+use lvs_core::model::{SharedPlane, Timeouts, sync};
 
 use crate::DirectorHost;
+use crate::sync_daemon::SyncEngine;
 
 /// How long a director waits for the other directors' connections before it may take the virtual addresses without them.
 const TAKEOVER_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,7 +21,7 @@ pub enum SyncError {
     #[error(transparent)]
     Start(#[from] std::io::Error),
     #[error(transparent)]
-    Kernel(#[from] lvs_model::PlaneError),
+    Kernel(#[from] lvs_core::model::PlaneError),
 }
 
 /// The node's information about other directors.

@@ -6,13 +6,14 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use lvs_bpf::{Accelerator, Hook};
-use lvs_kernel::Ipvs;
-use lvs_model::{
+use linux::interfaces;
+use lvs_core::model::{
     Connection, ForwardMethod, PlaneError, Scheduling, Server, Service, ServiceKey, SharedPlane,
 };
-use lvs_table::Table;
-use lvs_trap::{BlockedService, PacketTrap};
+use lvs_core::table::Table;
+use lvs_paths::bpf::{Accelerator, Hook};
+use lvs_paths::kernel::Ipvs;
+use lvs_paths::trap::{BlockedService, PacketTrap};
 
 use crate::api::{DataPathKind, PathSettings, PathStatus};
 use crate::error::DataPathError;
@@ -86,7 +87,7 @@ impl DataPath {
             }
         };
 
-        let options = lvs_bpf::AcceleratorOptions {
+        let options = lvs_paths::bpf::AcceleratorOptions {
             hook,
             interfaces: settings.interfaces.clone(),
             capacity: settings.connections,
@@ -235,7 +236,7 @@ impl DataPath {
 }
 
 fn detach_stale_programs() -> Result<(), DataPathError> {
-    lvs_bpf::withdraw().map_err(DataPathError::DetachStalePrograms)
+    lvs_paths::bpf::withdraw().map_err(DataPathError::DetachStalePrograms)
 }
 
 pub fn connections(plane: &SharedPlane) -> Result<Vec<Connection>, DataPathError> {

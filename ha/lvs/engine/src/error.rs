@@ -6,9 +6,10 @@ use std::path::PathBuf;
 
 use base::shell_command;
 use lvs_api::NamespaceError;
-use lvs_director::{DrainedServer, ServiceConfigError};
-use lvs_model::vrrp::VrrpConfigError;
-use lvs_model::{CONNECTIONS_MAX, PlaneError, ServiceKey};
+use lvs_core::director::{DrainedServer, ServiceConfigError};
+use lvs_core::model::vrrp::VrrpConfigError;
+use lvs_core::model::{CONNECTIONS_MAX, PlaneError, ServiceKey};
+use runtime::state;
 
 use crate::api::DataPathKind;
 
@@ -71,7 +72,7 @@ pub enum ConfigError {
     ConflictingSyncDaemon(String),
     /// A file is invalid.
     #[error(transparent)]
-    Parse(#[from] lvs_conf::Error),
+    Parse(#[from] lvs_core::conf::Error),
     /// The files' virtual routers conflict.
     #[error(transparent)]
     Vrrp(#[from] VrrpConfigError),

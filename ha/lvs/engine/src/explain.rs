@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use lvs_model::{Connection, PredictedServer, Scheduler, SharedPlane, Tuple};
+use lvs_core::model::{Connection, PredictedServer, Scheduler, SharedPlane, Tuple};
 
 use crate::api::{
     ClientExplanation, DirectorStatus, ExplainClientRequest, RealServerState, ServerReport, ServiceReport,
@@ -22,7 +22,8 @@ pub fn explain(
     let report = status.services.iter().find(|report| report.service.key == key);
     let (report, plane) = report.zip(plane).ok_or(ExplainError::UnknownService(key))?;
 
-    if [client, destination].iter().any(|endpoint| lvs_model::Family::of(endpoint.ip()) != key.family()) {
+    if [client, destination].iter().any(|endpoint| lvs_core::model::Family::of(endpoint.ip()) != key.family())
+    {
         return Err(ExplainError::FamilyMismatch { client: client.ip(), service: key });
     }
 

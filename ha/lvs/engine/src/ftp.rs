@@ -1,6 +1,6 @@
 //! The warning for FTP services. ip_vs forwards FTP's data connections with its ip_vs_ftp helper, and Plinth has no such helper.
 
-use lvs_model::{Protocol, ServiceKey};
+use lvs_core::model::{Protocol, ServiceKey};
 
 const CONTROL_PORT: u16 = 21;
 

@@ -8,9 +8,9 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 
 use base::Root;
-use lvs_director::ServiceRecord;
+use lvs_core::director::ServiceRecord;
+use runtime::state::{self, DecodeError, Stored};
 use serde::{Deserialize, Serialize};
-use state::{DecodeError, Stored};
 
 use crate::state_files::{JOURNAL_PATH, RESTART_STATE_PATH, RestartState, STATE_FILE_MODE};
 

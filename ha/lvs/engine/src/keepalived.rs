@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use base::{Root, lock, shell_command};
-use lvs_model::desired::KeepalivedOptions;
+use lvs_core::model::desired::KeepalivedOptions;
+use runtime::state::{self, StateError, Stored};
 use serde::{Deserialize, Serialize};
-use state::{StateError, Stored};
 
 use crate::Engine;
 use crate::api::{DirectorStatus, KeepalivedStart, KeepalivedStartReply, NamespaceId};

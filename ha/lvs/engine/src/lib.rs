@@ -26,6 +26,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agent;
+pub mod checks;
 mod config_files;
 mod connection_sync;
 mod data_path;
@@ -40,6 +41,8 @@ mod runtime;
 mod script_queue;
 mod shared_flags;
 mod state_files;
+pub mod sync_daemon;
+pub mod vrrp;
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -47,12 +50,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::{Duration, Instant};
 
+use ::runtime::health::{self, FailureScope, Probe, ProbeSubject};
+use ::runtime::{state, task};
 use base::{Root, lock};
-use health::{FailureScope, Probe, ProbeSubject};
 pub use lvs_api as api;
-use lvs_model::api::{TableChange, TableChangeError, TableView};
-use lvs_model::{Connection, HEALTH_SCOPE, PlaneError, STALL_TIMEOUT, ServiceKey, sync};
-use lvs_trap::{FlushWatcher, PacketTrap};
+use lvs_core::model::api::{TableChange, TableChangeError, TableView};
+use lvs_core::model::{Connection, HEALTH_SCOPE, PlaneError, STALL_TIMEOUT, ServiceKey, sync};
+use lvs_paths::trap::{FlushWatcher, PacketTrap};
 
 pub use crate::agent::LvsAgent;
 pub use crate::api::namespace_path;
@@ -322,7 +326,7 @@ pub fn withdraw(root: &Root) -> Result<bool, WithdrawError> {
     }
 
     let settings = state::read::<state_files::PersistedSettings>(&root.join(state_files::SETTINGS_PATH))?;
-    let owned: Vec<_> = lvs_director::Director::new(restart_state.director).owned().copied().collect();
+    let owned: Vec<_> = lvs_core::director::Director::new(restart_state.director).owned().copied().collect();
     data_path::DataPath::open(&settings.unwrap_or_default().path)?.close(&owned, false)?;
 
     for path in [state_files::CONNECTIONS_PATH, state_files::JOURNAL_PATH, state_files::RESTART_STATE_PATH]

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use control::{ControlRequest, Done, Failure, Operation};
+use runtime::control::{ControlRequest, Done, Failure, Operation};
 use serde::Serialize;
 use serde_json::Value;
 

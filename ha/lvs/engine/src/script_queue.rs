@@ -4,7 +4,8 @@
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
-use lvs_model::desired::Script;
+use lvs_core::model::desired::Script;
+use runtime::task;
 
 /// Enough for all servers of a large table to go down at once.
 const QUEUED_JOBS_MAX: usize = 4096;
@@ -17,7 +18,7 @@ pub struct ScriptQueue(Option<SyncSender<Job>>);
 impl ScriptQueue {
     pub fn run(&mut self, script: Script) {
         let name = script.args.first().cloned().unwrap_or_default();
-        self.enqueue(&name, || lvs_checks::notify("lvs", script));
+        self.enqueue(&name, || crate::checks::notify("lvs", script));
     }
 
     pub fn enqueue(&mut self, name: &str, job: impl FnOnce() + Send + 'static) {

@@ -1,10 +1,10 @@
 //! The state that a director stores in files.
 
 use base::Root;
-use lvs_director::{DrainedServer, RetainedState};
-use lvs_model::{Connection, Scheduling};
+use lvs_core::director::{DrainedServer, RetainedState};
+use lvs_core::model::{Connection, Scheduling};
+use runtime::state::{self, Stored};
 use serde::{Deserialize, Serialize};
-use state::Stored;
 
 use crate::api::PathSettings;
 

@@ -1,6 +1,6 @@
 //! `attrd_updater`, which reads and changes transient node attributes.
 
-use ha_manager::api::{AttributeChange, AttributeRequest};
+use ha_services::manager::api::{AttributeChange, AttributeRequest};
 use tool::getopt::{JSON, LongOption, OptionSpec};
 use tool::{ExitError, ParsedArgs, Terminal};
 

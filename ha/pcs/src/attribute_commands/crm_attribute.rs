@@ -1,10 +1,10 @@
 //! `crm_attribute` and `crm_master`, which read and change node attributes, promotion scores and cluster properties.
 
-use control::CallError;
 use ha_conf::draft::Draft;
 use ha_conf::rm::{PROMOTION_ATTRIBUTE_PREFIX, Score, is_property};
-use ha_manager::api::{AttributeChange, AttributeRequest, PromotionScore};
-use ha_runner::operations::GetStatus;
+use ha_engine::services::operations::GetStatus;
+use ha_services::manager::api::{AttributeChange, AttributeRequest, PromotionScore};
+use runtime::control::CallError;
 use serde_json::json;
 use tool::getopt::{HasArg, JSON, LongOption, OptionSpec};
 use tool::{ExitError, ParsedArgs, Terminal};

@@ -8,10 +8,10 @@ pub mod crm_attribute;
 use std::collections::BTreeMap;
 
 use base::Root;
-use control::CallError;
-use ha_admin::error::is_not_in_cluster;
-use ha_manager::api::AttributeRequest;
-use ha_runner::operations::Attribute;
+use ha_cli::admin::error::is_not_in_cluster;
+use ha_engine::services::operations::Attribute;
+use ha_services::manager::api::AttributeRequest;
+use runtime::control::CallError;
 use tool::getopt::OptionSpec;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, ParsedArgs, Terminal};
 

@@ -2,7 +2,7 @@
 
 use ha_conf::draft::{Draft, Element, is_resource};
 use ha_conf::rm::{Role, is_default, is_property};
-use ha_manager::api::{InstanceStatus, ManagerStatus, NodeState, NodeStatus};
+use ha_services::manager::api::{InstanceStatus, ManagerStatus, NodeState, NodeStatus};
 
 use crate::arguments::{NameValuePairs, attributes, meta, parameters};
 

@@ -3,11 +3,11 @@
 pub mod document;
 mod xpath;
 
-use control::CallError;
-use ha_admin::error::is_not_in_cluster;
+use ha_cli::admin::error::is_not_in_cluster;
+use ha_cli::mon::EXIT_NOT_CONNECTED;
 use ha_conf::draft::{Draft, Element};
-use ha_ctl::mon::EXIT_NOT_CONNECTED;
-use ha_runner::operations::{GetConfiguration, GetOutline, GetStatus};
+use ha_engine::services::operations::{GetConfiguration, GetOutline, GetStatus};
+use runtime::control::CallError;
 use tool::getopt::{LongOption, OptionSpec};
 use tool::{ExitError, ParsedArgs, SHORT_REQUEST_TIMEOUT, Terminal};
 
@@ -159,6 +159,6 @@ fn format_matches(cib: &Element, path: &str, has_children: bool) -> Result<Strin
 /// For the fuzzer: evaluates `path` on the cluster.conf `text`.
 #[cfg(feature = "fuzzing")]
 pub fn query_offline(text: &str, path: &str) -> Option<String> {
-    let status = ha_manager::api::ManagerStatus::default();
+    let status = ha_services::manager::api::ManagerStatus::default();
     format_matches(&document::cib(&Draft::open(text).ok()?, &status), path, true).ok()
 }

@@ -1,8 +1,8 @@
 //! The `resource`, `node` and `ra` levels of `crm`.
 
 use base::{SharedSort, shell_command};
-use ha_ctl::mon::{self, MonitorLayout};
-use ha_manager::api::{AttributeChange, AttributeRequest};
+use ha_cli::mon::{self, MonitorLayout};
+use ha_services::manager::api::{AttributeChange, AttributeRequest};
 
 use super::define::{agent_name, check};
 use crate::arguments::{assign_meta, assign_parameters, lifetime, meta, parameters, strs, value_of};
@@ -299,10 +299,10 @@ pub fn confirm(session: &mut Session, args: &[String]) -> Result {
 }
 
 pub fn classes(session: &mut Session, args: &[String]) -> Result {
-    let providers = ha_agents::providers(&session.t.root).join(" ");
+    let providers = ha_engine::agents::providers(&session.t.root).join(" ");
     let line =
         |class: &&str| if *class == "ocf" { format!("ocf / {providers}") } else { (*class).to_owned() };
-    let mut all: Vec<String> = ha_agents::standards().iter().chain(&["stonith"]).map(line).collect();
+    let mut all: Vec<String> = ha_engine::agents::standards().iter().chain(&["stonith"]).map(line).collect();
 
     all.shared_sort();
     add_result(&mut session.report, "classes", &all);
@@ -313,11 +313,11 @@ pub fn classes(session: &mut Session, args: &[String]) -> Result {
 pub fn agents(session: &mut Session, args: &[String]) -> Result {
     let all = match strs(args)[..] {
         ["stonith"] => crate::pcs::agent_catalog::all_fence_agents(),
-        [class, ..] if !ha_agents::standards().contains(&class) => {
+        [class, ..] if !ha_engine::agents::standards().contains(&class) => {
             return refuse(format!("class {class} does not exist"));
         }
-        [class] => ha_agents::list(&session.t.root, class, None),
-        [class, provider] => ha_agents::list(&session.t.root, class, Some(provider)),
+        [class] => ha_engine::agents::list(&session.t.root, class, None),
+        [class, provider] => ha_engine::agents::list(&session.t.root, class, Some(provider)),
         _ => return Err(Error::Usage),
     };
 
@@ -327,8 +327,8 @@ pub fn agents(session: &mut Session, args: &[String]) -> Result {
 
 pub fn providers(session: &mut Session, args: &[String]) -> Result {
     let ([name], root) = (args, &session.t.root) else { return Err(Error::Usage) };
-    let mut all = ha_agents::providers(root);
-    all.retain(|provider| ha_agents::list(root, "ocf", Some(provider)).contains(name));
+    let mut all = ha_engine::agents::providers(root);
+    all.retain(|provider| ha_engine::agents::list(root, "ocf", Some(provider)).contains(name));
     add_result(&mut session.report, "providers", &all);
     Ok(())
 }

@@ -5,9 +5,9 @@
 
 use base::Root;
 use base::text::same_name;
-use ha_admin::new_cluster::{has_cman_option, push_node, update_two_node};
+use ha_cli::admin::new_cluster::{has_cman_option, push_node, update_two_node};
+use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::draft::Element;
-use ha_node::api::{ClusterStatus, NodeStanding};
 use serde::{Deserialize, Serialize};
 use tool::Terminal;
 
@@ -126,7 +126,7 @@ impl MembershipChange {
 
         update_two_node(conf);
         let may_skip = subject.is_some() && !cluster.two_node && !has_cman_option(conf, "two_node");
-        let is_absent = |node: &&ha_node::api::NodeStatus| {
+        let is_absent = |node: &&ha_cluster::node::api::NodeStatus| {
             node.standing != NodeStanding::Member && Some(&node.name) != subject
         };
         let absent: Vec<&str> =

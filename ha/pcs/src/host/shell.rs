@@ -6,8 +6,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use runtime::service::program::Program;
 use serde::{Deserialize, Serialize};
-use service::program::Program;
 use sha2::{Digest, Sha256};
 
 use crate::error::{Result, refuse};

@@ -30,12 +30,13 @@ fn optional_arg(args: &[String]) -> Result<&str> {
 
 pub fn standards(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
     super::require_no_args(args)
-        .map(|()| add_result(&mut session.report, "standards", ha_agents::standards()))
+        .map(|()| add_result(&mut session.report, "standards", ha_engine::agents::standards()))
 }
 
 pub fn providers(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::require_no_args(args)
-        .map(|()| add_result(&mut session.report, "providers", &ha_agents::providers(&session.t.root)))
+    super::require_no_args(args).map(|()| {
+        add_result(&mut session.report, "providers", &ha_engine::agents::providers(&session.t.root));
+    })
 }
 
 pub fn agents(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -107,7 +108,7 @@ pub fn describe(session: &mut Session, line: &PcsCommandLine, args: &[String]) -
 /// Prints an agent's metadata. With `full`, includes its deprecated parameters.
 pub fn print_details_of(session: &mut Session, name: &str, full: bool) -> Result {
     let report = &mut session.report;
-    let metadata = ha_agents::describe(&session.t.root, name)
+    let metadata = ha_engine::agents::describe(&session.t.root, name)
         .map_err(|reason| not_installed(name, &reason.to_string()))?;
     report.add_line(format!("{}\n\n{}", title(name, &metadata.short), metadata.long.trim()));
 
@@ -149,7 +150,7 @@ pub fn all_fence_agents() -> Vec<String> {
 
 pub fn fence_agents(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     let short = |name: &str| {
-        if let AgentProbe::Metadata(metadata) = ha_engine::describe_agent(name) {
+        if let AgentProbe::Metadata(metadata) = ha_engine::cluster::describe_agent(name) {
             metadata.short
         } else {
             String::new()

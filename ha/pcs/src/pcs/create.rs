@@ -3,8 +3,8 @@
 use std::fmt::Display;
 
 use base::SharedSort;
-use ha_agents::OcfMetadata;
 use ha_conf::draft::{Element, is_clone_attribute};
+use ha_engine::agents::OcfMetadata;
 
 use super::command_line::PcsCommandLine;
 use super::{groups, ops};

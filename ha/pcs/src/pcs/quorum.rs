@@ -1,6 +1,7 @@
 //! The commands for quorum, Corosync's membership and the quorum device, which is Plinth's witness.
 
-use ha_node::api::NodeStanding;
+use ha_cluster::node::api::NodeStanding;
+use runtime::state;
 use serde_json::json;
 
 use super::command_line::PcsCommandLine;
@@ -145,7 +146,7 @@ pub fn setup_witness(session: &mut Session, line: &PcsCommandLine, args: &[Strin
     let should_start = line.has("--start");
     require_model(args)?;
 
-    let keys = session.t.root.join(ha_engine::witness::KEYS_DIR);
+    let keys = session.t.root.join(ha_engine::cluster::witness::KEYS_DIR);
     state::make_dir(&keys).map_err(|e| format!("{}: {e}", keys.display()))?;
     session.report.add_message("Quorum device 'net' initialized");
 

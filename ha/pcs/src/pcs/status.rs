@@ -1,8 +1,8 @@
 //! The status commands, which show what runs where.
 
 use base::SharedSort;
-use ha_ctl::mon::{self, MonitorLayout};
-use ha_manager::api::NodeState;
+use ha_cli::mon::{self, MonitorLayout};
+use ha_services::manager::api::NodeState;
 use serde_json::{Map, json};
 
 use super::command_line::PcsCommandLine;
@@ -78,7 +78,7 @@ pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resu
     let snapshot = session.live_snapshot()?;
     let kinds = ["Online", "Standby", "Standby with resource(s) running", "Maintenance", "Offline"];
 
-    let kind = |node: &ha_manager::api::NodeStatus| match snapshot
+    let kind = |node: &ha_services::manager::api::NodeStatus| match snapshot
         .rm
         .host(&node.name)
         .map(|host| &snapshot.rm.hosts[host])

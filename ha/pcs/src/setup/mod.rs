@@ -10,15 +10,15 @@ mod witness;
 
 use std::time::Duration;
 
+pub use ha_cli::admin::new_cluster::{ClusterSpec, NodeSpec};
+use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::draft::Draft;
-use ha_node::api::{ClusterStatus, NodeStanding};
 
 use crate::error::{NOT_RUNNING, Result, quoted, refuse};
 use crate::host::ToolRequest;
 use crate::host::membership_change::{ChangeReply, MembershipChange};
 use crate::host::{Hosts, NodeFacts, NodeRequest};
 use crate::session::Session;
-pub use ha_admin::new_cluster::{ClusterSpec, NodeSpec};
 
 /// How long to wait for started nodes if `--wait` does not set a timeout.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);

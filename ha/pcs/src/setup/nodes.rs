@@ -1,7 +1,7 @@
 //! Adds nodes to a running cluster, and removes them.
 
+use ha_cluster::node::api::NodeStanding;
 use ha_conf::ClusterConf;
-use ha_node::api::NodeStanding;
 
 use super::create::{already_in_cluster, check_hosts};
 use super::{Activation, NodeSpec};

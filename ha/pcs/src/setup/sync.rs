@@ -17,7 +17,7 @@ fn existing_key<'a>(hosts: impl Iterator<Item = &'a NodeFacts>) -> Result<Option
     if keys.windows(2).any(|pair| pair[0] != pair[1]) {
         return refuse(format!(
             "the nodes have different keys; copy the right {} to all of them",
-            ha_engine::KEY_PATH
+            ha_engine::cluster::KEY_PATH
         ));
     }
 
@@ -87,7 +87,7 @@ pub fn obtain_key(hosts: &Hosts, root: &Root) -> Result {
     share_key(hosts, &text).or_else(|_| share_key(hosts, &text)).map_err(|error| {
         error.and(&format!(
             "this node has no {}; set up ssh, or run `plinth keygen` on one node and copy that file to the others",
-            ha_engine::KEY_PATH
+            ha_engine::cluster::KEY_PATH
         ))
     })
 }

@@ -13,7 +13,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Session<'_, '_> {
     fn cluster_key(&self) -> Result<Vec<u8>> {
-        files::read_key(&self.t.root)?.ok_or_else(|| format!("{} does not exist", ha_engine::KEY_PATH).into())
+        files::read_key(&self.t.root)?
+            .ok_or_else(|| format!("{} does not exist", ha_engine::cluster::KEY_PATH).into())
     }
 
     /// Makes the host at `address` the witness. By default, it has one vote fewer than there are nodes.
@@ -38,7 +39,9 @@ impl Session<'_, '_> {
             Ok(()) => self.report.add_message(format!("{host}: quorum device added")),
             Err(reason) => self.report.warn(format!(
                 "the quorum device was added, but is offline ({reason}); open TCP port {} on {host}",
-                ha_conf::server(address).and_then(|(_, port)| port).unwrap_or(ha_engine::witness::PORT)
+                ha_conf::server(address)
+                    .and_then(|(_, port)| port)
+                    .unwrap_or(ha_engine::cluster::witness::PORT)
             )),
         }
 
@@ -62,7 +65,7 @@ impl Session<'_, '_> {
         if let Err(error) = hosts.call::<()>(host, &request) {
             self.report.warn(format!(
                 "delete {}/{} on {host} yourself: {error}",
-                ha_engine::witness::KEYS_DIR,
+                ha_engine::cluster::witness::KEYS_DIR,
                 conf.name
             ));
         }

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use ha_cluster::node::api::NodeStanding;
 use ha_conf::UpdateError;
-use ha_manager::api::{FailureStatus, InstanceStatus, ManagerStatus};
-use ha_node::api::NodeStanding;
+use ha_services::manager::api::{FailureStatus, InstanceStatus, ManagerStatus};
+use runtime::control::{ControlHandler, ControlServer, Failure, PeerCredentials};
 use serde_json::{Value, json};
 
 use super::{EMPTY, TestNode};
@@ -72,7 +72,7 @@ impl MockDaemonState {
         if to <= from.max(self.highest_version) {
             let current = from.max(self.highest_version);
             let refusal = UpdateError::NotNewer { current, proposed: to };
-            let failure = Failure::new(ha_engine::operations::NOT_NEWER, refusal);
+            let failure = Failure::new(ha_engine::cluster::operations::NOT_NEWER, refusal);
             return Err(Failure { current_version: Some(current), ..failure });
         }
 

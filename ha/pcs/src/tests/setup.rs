@@ -1,7 +1,7 @@
 //! Cluster setup: the generated cluster.conf, the changes of voters, and the files on a host.
 
+use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::ClusterConf;
-use ha_node::api::{ClusterStatus, NodeStanding};
 use serde_json::json;
 
 use super::{CONF, EMPTY, TestNode};
@@ -164,7 +164,7 @@ fn password_is_never_printed() {
 #[test]
 fn request_of_another_version_is_refused() {
     let error = |text: &str| {
-        ha_admin::protocol::parse_request::<ha_admin::node::NodeRequest>(text.as_bytes())
+        ha_cli::admin::protocol::parse_request::<ha_cli::admin::node::NodeRequest>(text.as_bytes())
             .err()
             .map(|error| error.to_string())
     };

@@ -9,12 +9,13 @@ use std::sync::Arc;
 
 use base::{Epoch, NodeIncarnation, lock};
 use block::BlockDevice;
-use initiator_disk::{
+use initiator_core::disk::{
     Disk, DiskAction, DiskConfig, DiskContext, PathAccessState, PathId, PathView, ResetOutcome, ScanResult,
     UnitInfo,
 };
 use iscsi::pdu::{TmfFunction, TmfResponse};
 use reactor::{LocalChannel, ServedDevice};
+use runtime::journal_files;
 use sha2::{Digest, Sha256};
 
 use super::imported_device::ImportedDevice;

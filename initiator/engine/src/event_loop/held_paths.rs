@@ -3,7 +3,7 @@
 //! A path is new if it joins a known disk, or if its session has recovered at another address. The check may block, so the engine
 //! only reports the path, and the watcher admits it.
 
-use initiator_disk::Disk;
+use initiator_core::disk::Disk;
 
 use super::InitiatorEngine;
 use crate::DiskChange;

@@ -28,7 +28,7 @@ use std::sync::mpsc::SyncSender;
 
 use base::{Mono, NodeIncarnation};
 use block::Registry;
-use initiator_scsi::{Command, CommandOutcome, CompletedCommand};
+use initiator_core::scsi::{Command, CommandOutcome, CompletedCommand};
 use reactor::{DeviceInbox, Event, Handler, HandlerRef, ReactorContext, Ring, SystemEntropy};
 use slab::Slab;
 
@@ -106,7 +106,7 @@ macro_rules! with_session {
             if !std::mem::replace(&mut entry.needs_poll, true) {
                 $self.sessions_to_poll.push(key);
             }
-            let mut cx = initiator_session::SessionContext {
+            let mut cx = initiator_core::session::SessionContext {
                 now: $self.now,
                 pool: $self.ring.pool(),
                 entropy: &mut $self.entropy,
@@ -125,7 +125,7 @@ macro_rules! with_disk {
             if !std::mem::replace(&mut entry.needs_poll, true) {
                 $self.disks_to_poll.push(key);
             }
-            let mut cx = initiator_disk::DiskContext { now: $self.now, pool: $self.ring.pool() };
+            let mut cx = initiator_core::disk::DiskContext { now: $self.now, pool: $self.ring.pool() };
             entry.state_machine.$method(&mut cx $(, $arg)*);
         }
     }};

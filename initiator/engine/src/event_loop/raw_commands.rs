@@ -3,7 +3,7 @@
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status};
+use initiator_core::scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status};
 
 use super::{CommandOwner, InitiatorEngine, with_disk};
 use crate::api::{InitiatorError, InitiatorErrorKind, Sid};

@@ -1,6 +1,6 @@
 //! Session status for management commands, in the terms of iscsid and the kernel's transport class.
 
-use initiator_session::{InitiatorSessionState, SessionStats, SessionStatus};
+use initiator_core::session::{InitiatorSessionState, SessionStats, SessionStatus};
 use iscsi::params::ConnectionParams;
 
 use super::InitiatorEngine;

@@ -4,8 +4,8 @@ use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use base::{Epoch, Mono, NodeIncarnation};
-use initiator_disk::{LunScan, UnitInfo};
-use initiator_session::{
+use initiator_core::disk::{LunScan, UnitInfo};
+use initiator_core::session::{
     ConnId, LoginFailure, Session, SessionAction, SessionConfig, SessionContext, SessionEndReason,
 };
 use iscsi::address::TargetAddress;
@@ -445,7 +445,7 @@ impl InitiatorEngine {
     fn drive_scan(&mut self, key: u32) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let Some(active_scan) = &mut entry.scan else { return };
-        let mut cx = initiator_disk::DiskContext { now: self.now, pool: self.ring.pool() };
+        let mut cx = initiator_core::disk::DiskContext { now: self.now, pool: self.ring.pool() };
         if let Some(command) = active_scan.scan.poll_command(&mut cx) {
             let number = active_scan.number;
             self.issue(key, CommandOwner::Scan(number), command);
@@ -490,11 +490,11 @@ impl InitiatorEngine {
         &mut self,
         key: u32,
         number: u64,
-        completed: initiator_scsi::CompletedCommand,
+        completed: initiator_core::scsi::CompletedCommand,
     ) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if let Some(active_scan) = entry.scan.as_mut().filter(|s| s.number == number) {
-            let mut cx = initiator_disk::DiskContext { now: self.now, pool: self.ring.pool() };
+            let mut cx = initiator_core::disk::DiskContext { now: self.now, pool: self.ring.pool() };
             active_scan.scan.completed(&mut cx, completed);
 
             if let Some(lun) = active_scan.scan.take_reset() {

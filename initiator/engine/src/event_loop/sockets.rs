@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use base::Mono;
-use initiator_session::{ConnId, RxBatch, TxBatch};
+use initiator_core::session::{ConnId, RxBatch, TxBatch};
 use iscsi::address::{Host, TargetAddress};
 use reactor::{Event, Handle, ReactorContext, Ring, net};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use service::program::{Program, ProgramError};
+use runtime::service::program::{Program, ProgramError};
 
 use super::sysfs::{ScsiDevice, SysfsSession};
 use super::transport::{StopMode, Transport, TransportError};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::Root;
-use initiator_session::{Login, LoginFailure, LoginResult, LoginStep, REDIRECTS_MAX, SessionConfig};
+use initiator_core::session::{Login, LoginFailure, LoginResult, LoginStep, REDIRECTS_MAX, SessionConfig};
 use iscsi::address::{Host, TargetAddress};
 use iscsi::isid::Isid;
 use iscsi::params::DigestKind;

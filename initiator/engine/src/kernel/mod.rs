@@ -23,6 +23,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, Root, lock};
+pub use record::{NodeSettings, devices_of_incarnations, is_own_session, sessions_without_daemon};
+pub use recovery::{RECOVERY_COMMAND, recovery_main};
+use runtime::{service, task};
+pub use supervisor::Notice;
+pub use sysfs::{ScsiDevice, SysfsSession, is_iscsid_running};
+pub use uevents::{AddedLun, AddedLuns};
+pub use undeclared::{UndeclaredSession, undeclared_sessions};
 
 use self::connection::{AttemptError, Canceler, Connection};
 use self::record::{SessionRecord, sessions_of_incarnations};
@@ -31,12 +38,6 @@ use self::transport::{Events, Transport, TransportError};
 use crate::api::{ConnectParams, InitiatorError, InitiatorErrorKind, SessionView, Sid};
 use crate::event_loop::session_status::COUNTER_NAMES;
 use crate::{Initiator, config};
-pub use record::{NodeSettings, devices_of_incarnations, is_own_session, sessions_without_daemon};
-pub use recovery::{RECOVERY_COMMAND, recovery_main};
-pub use supervisor::Notice;
-pub use sysfs::{ScsiDevice, SysfsSession, is_iscsid_running};
-pub use uevents::{AddedLun, AddedLuns};
-pub use undeclared::{UndeclaredSession, undeclared_sessions};
 
 /// How long a scan waits for the disks of the LUNs that it has found.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use base::Root;
+use runtime::state::{self, Stored};
 use serde::{Deserialize, Serialize};
-use state::Stored;
 
 use super::connection::session_config;
 use super::recovery_protocol::LoginSettings;

@@ -15,9 +15,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::{Root, lock};
-use initiator_session::LoginFailure;
+use initiator_core::session::LoginFailure;
 use iscsi::address::TargetAddress;
 use iscsi::pdu::{AsyncEvent, ResponsePdu};
+use runtime::task;
 use rustix::mm::MlockAllFlags;
 
 use super::connection::{AttemptError, Connection, Interruption};

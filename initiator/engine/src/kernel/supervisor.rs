@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, Root, lock};
 use iscsi::address::TargetAddress;
+use runtime::service::program::{abandon_child, wait_while};
+use runtime::task;
 use rustix::event::PollFlags;
-use service::program::{abandon_child, wait_while};
 
 use super::KernelHost;
 use super::abort::{AbortError, abort};

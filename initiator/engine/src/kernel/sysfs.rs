@@ -79,7 +79,7 @@ impl ScsiDevice {
         let page = fs::read(self.directory.join("vpd_pg83")).ok()?;
         let text = |name| attribute(&self.directory, name).unwrap_or_default();
         let identification =
-            initiator_scsi::vpd::identification(&page, text("vendor").trim(), text("model").trim());
+            initiator_core::scsi::vpd::identification(&page, text("vendor").trim(), text("model").trim());
 
         Some(identification.designator).filter(|designator| !designator.is_empty())
     }

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use iscsi::pdu::{BHS_LEN, Bhs};
-use netlink::Message;
+use linux::netlink::{self, Message};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::netlink::{ISCSI, SocketAddrNetlink};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};

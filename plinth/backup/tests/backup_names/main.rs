@@ -3,7 +3,7 @@
 
 use std::fs::write;
 
-use plinth_clvm_backup::OutputPaths;
+use backup::OutputPaths;
 
 fn description() -> String {
     let sha256 = "0".repeat(64);

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use runtime::service;
 
 use crate::directory::DemoDir;
 use crate::process::{self, ChildGuard, CommandOutput};

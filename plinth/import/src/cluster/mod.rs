@@ -14,7 +14,7 @@ mod rules;
 mod stonith;
 
 use anyhow::{Error, Result, anyhow, bail};
-use ha_admin::conf_file::CONFIG_PATH;
+use ha_cli::admin::conf_file::CONFIG_PATH;
 use ha_conf::Diagnostic;
 use ha_conf::draft::{Draft, nested_resources};
 
@@ -256,12 +256,12 @@ fn report_missing_agents(draft: &Draft, rm: &ha_conf::rm::Rm, host_info: &HostIn
     {
         let is_installed = match agent.split(':').collect::<Vec<_>>()[..] {
             ["systemd" | "service", _] => true,
-            ["ocf", provider, name] => ha_agents::list(&host_info.root, "ocf", Some(provider))
+            ["ocf", provider, name] => ha_engine::agents::list(&host_info.root, "ocf", Some(provider))
                 .iter()
                 .any(|installed| installed == name),
-            [standard, name] => {
-                ha_agents::list(&host_info.root, standard, None).iter().any(|installed| installed == name)
-            }
+            [standard, name] => ha_engine::agents::list(&host_info.root, standard, None)
+                .iter()
+                .any(|installed| installed == name),
             _ => false,
         };
         if !is_installed {
@@ -275,7 +275,7 @@ impl HostInfo {
     fn fence_agent(&self, name: &str) -> ha_conf::AgentProbe {
         let is_valid_agent_name = name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_"));
         if self.may_probe && is_valid_agent_name {
-            ha_engine::describe_agent(name)
+            ha_engine::cluster::describe_agent(name)
         } else {
             ha_conf::AgentProbe::NoMetadata
         }

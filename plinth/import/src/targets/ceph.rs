@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use target_control::config::ALLOW_IN_USE;
+use target_config::config::ALLOW_IN_USE;
 
 use super::conf::{LunSection, TargetSection, set};
 use crate::input::InputFile;

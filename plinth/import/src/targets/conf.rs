@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use target_control::config::{ALLOW_IN_USE, AccountConf, LocatedValue, StoreConf, TargetConf, TargetsConf};
-use target_ctl::texts::quoted;
+use target_cli::texts::quoted;
+use target_config::config::{ALLOW_IN_USE, AccountConf, LocatedValue, StoreConf, TargetConf, TargetsConf};
 
 /// Options that can occur only once.
 pub type SingleOptions = BTreeMap<String, String>;
@@ -197,7 +197,7 @@ impl TargetSection {
         };
 
         let has_chap = !self.users.incoming.is_empty()
-            || self.options.contains_key(target_control::initiator_access::ACCOUNTS_PARAMETER);
+            || self.options.contains_key(target_config::initiator_access::ACCOUNTS_PARAMETER);
         let units = if self.luns.len() == 1 { "LUN" } else { "LUNs" };
         format!("{} {units}, for {initiators}{}", self.luns.len(), if has_chap { ", with CHAP" } else { "" })
     }
@@ -226,7 +226,7 @@ impl LunSection {
         for word in store.raw.iter().flat_map(|value| value.text.split(',')).filter(|word| !word.is_empty()) {
             match word
                 .split_once('=')
-                .filter(|(name, _)| target_control::lun_params::LunParameter::find(name).is_some())
+                .filter(|(name, _)| target_config::lun_params::LunParameter::find(name).is_some())
             {
                 Some((name, value)) => set(&mut options, name, value),
                 None => lines.push(("params", word.into())),

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use target_control::config::ALLOW_IN_USE;
-use target_control::{check_target_name, check_target_parameter};
+use target_config::config::ALLOW_IN_USE;
+use target_config::{check_target_name, check_target_parameter};
 
 use super::conf::{LunSection, TargetSection, TargetsConfModel, set};
 use super::saveconfig::{FabricTarget, Lun, Map, SaveConfig, StorageObject, flag, text};

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
-use target_control::initiator_access::{self, NO_INITIATORS, OTHER_INITIATORS};
-use target_control::{check_target_parameter, service_targets::covers};
+use target_config::initiator_access::{self, NO_INITIATORS, OTHER_INITIATORS};
+use target_config::{check_target_parameter, service_targets::covers};
 
 use super::conf::{ChapUsers, TargetSection, TargetsConfModel, set};
 use super::saveconfig::{Acl, PortalGroup, flag, text};

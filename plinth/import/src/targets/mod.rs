@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Error, Result, bail};
 use base::shell_command;
-use target_control::config::{ConfigFileSource, LoadedConfig, load};
-use target_ctl::texts::SystemFiles;
+use target_cli::texts::SystemFiles;
+use target_config::config::{ConfigFileSource, LoadedConfig, load};
 
 use self::conf::TargetsConfModel;
 use crate::HostInfo;

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use anyhow::{Error, Result, anyhow, bail};
 use base::SharedSort;
-use target_control::backend::{LunSpec, StoreType};
-use target_control::config::TargetsConf;
-use target_control::lun_params::LUN_PARAMETERS;
-use target_control::{SavedLun, SavedTarget, initiator_access};
-use target_ctl::texts::parse_target_show;
+use target_cli::texts::parse_target_show;
+use target_config::backend::{LunSpec, StoreType};
+use target_config::config::TargetsConf;
+use target_config::lun_params::LUN_PARAMETERS;
+use target_config::{SavedLun, SavedTarget, initiator_access};
 
 use super::conf::{ChapUsers, LunSection, TargetSection, TargetsConfModel, logins, set};
 use super::{Overlay, ceph, report_problems};

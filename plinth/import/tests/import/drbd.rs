@@ -1,6 +1,6 @@
 //! Tests for importing drbd.conf with each kind of on-disk metadata.
 
-use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
+use replicator_formats::ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
 
 use crate::{TestHost, assert_contains, sample};
 

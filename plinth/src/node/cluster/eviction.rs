@@ -4,7 +4,8 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use base::lock;
-use ha_member::{ClusterMember, EvictionAction, Membership, release_evicted};
+use member::{ClusterMember, EvictionAction, Membership, release_evicted};
+use runtime::task;
 
 use crate::node::context::NodeContext;
 use crate::node::initiator::RunningInitiator;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use base::Root;
-use ha_engine::witness::fence_plinth;
-use ha_engine::{BuiltInFencer, FenceAgentError, read_key};
-use ha_member::fence_scsi::{self, RegisteredKey, ScsiFenceAgent};
-use ha_node::{DeviceAction, FenceRun};
+use ha_cluster::node::{DeviceAction, FenceRun};
+use ha_engine::cluster::witness::fence_plinth;
+use ha_engine::cluster::{BuiltInFencer, FenceAgentError, read_key};
+use member::fence_scsi::{self, RegisteredKey, ScsiFenceAgent};
 
 use crate::node::context::{NodeContext, names_of};
 use crate::node::initiator;
@@ -30,7 +30,7 @@ pub fn built_in(context: &Arc<NodeContext>) -> BuiltInFencer {
 
         match run.parameters.get("agent").map(String::as_str) {
             Some("fence_plinth") => Some(run_fence_plinth(&context.root, run)),
-            Some("fence_ceph") => Some(ha_member::fence_ceph::run(run)),
+            Some("fence_ceph") => Some(member::fence_ceph::run(run)),
             Some("fence_scsi") => run_fence_scsi(&context, run, &registered_key),
             _ => None,
         }

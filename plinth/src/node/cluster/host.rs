@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use base::Root;
-use control::Failure;
-use ha_engine::{AttachedAs, DaemonServices, DiskIds, EventWatcher, ProposalCheck};
-use ha_member::{MemberHost, Membership};
+use ha_engine::cluster::{AttachedAs, DaemonServices, DiskIds, EventWatcher, ProposalCheck};
+use member::{MemberHost, Membership};
+use runtime::control::Failure;
+use runtime::health;
 
 use super::fence_agents;
 use crate::node::context::NodeContext;
@@ -41,20 +42,25 @@ impl MemberHost for DaemonHost<'_> {
     }
 
     fn without_services(&self, leave: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
-        let Some(runner) = self.0.state::<ha_runner::RunnerCell>().get().cloned() else { return leave() };
+        let Some(runner) = self.0.state::<ha_engine::services::RunnerCell>().get().cloned() else {
+            return leave();
+        };
         runner.without_services(leave).map_err(|error| Failure::new(Failure::BUSY, error))?
     }
 
     fn shared_mounts(&self) -> Vec<String> {
-        self.0.state::<gfs2_fs::MountManager>().shared()
+        self.0.state::<gfs2_engine::MountManager>().shared()
     }
 
     fn check_configuration(&self, text: &str) -> Result<Option<String>, Failure> {
         fence_coverage::check_proposal(self.0, text)
             .map_err(|error| Failure::new(Failure::INVALID, error))?;
 
-        let checked =
-            self.0.state::<ha_runner::RunnerCell>().get().map_or(Ok(None), |runner| runner.check(text));
+        let checked = self
+            .0
+            .state::<ha_engine::services::RunnerCell>()
+            .get()
+            .map_or(Ok(None), |runner| runner.check(text));
         checked.map_err(|error| Failure::new(Failure::INVALID, error))
     }
 }

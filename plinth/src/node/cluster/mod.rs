@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Error;
-use control::{ControlRequest, Failure, Operation};
-use ha_engine::operations::{GetClusterStatus, JoinCluster, RotateKey};
-use ha_engine::{CONF_PATH, KEY_PATH};
-use ha_member::ClusterMember;
-use ha_member::SessionOwner;
+use ha_engine::cluster::operations::{GetClusterStatus, JoinCluster, RotateKey};
+use ha_engine::cluster::{CONF_PATH, KEY_PATH};
+use host::DaemonHost;
+use member::ClusterMember;
+use member::SessionOwner;
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{ControlRequest, Failure, Operation};
 use serde_json::Value;
 
 use super::cluster_key;
@@ -25,7 +26,6 @@ pub use super::membership::is_configured;
 use super::running::attachments;
 use super::status::{DaemonStatus, EvictionRecord, Problems};
 use super::subsystem::{EnablingConfig, Subsystem};
-use host::DaemonHost;
 
 /// The subsystem that runs the cluster engine.
 pub struct Cluster;

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
-use initiator_manager::RunningInitiator;
-use task::Worker;
+use initiator_engine::manager::RunningInitiator;
+use runtime::task::Worker;
 
 use crate::node::context::NodeContext;
 use crate::node::fence_coverage::shared_devices;

@@ -1,15 +1,15 @@
-//! Connects the HA target's resource agents (ha_target::agents) to the target engine, the cluster and the attachments.
+//! Connects the HA target's resource agents (pool_engine::ha_target::agents) to the target engine, the cluster and the attachments.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use ha_agents::BuiltInAgent;
-use ha_manager::agent::{AgentCall, AgentOutcome};
-pub use ha_target::agents::TARGET_AGENT;
-use ha_target::agents::{self, AgentState, ConnectionAddresses, TargetHost};
-use replicator_daemon::{HostError, ReplicaHost};
-use target_daemon::ServiceTargets;
-use target_daemon::tgtd::TargetHandle;
+use ha_engine::agents::BuiltInAgent;
+use ha_services::manager::agent::{AgentCall, AgentOutcome};
+pub use pool_engine::ha_target::agents::TARGET_AGENT;
+use pool_engine::ha_target::agents::{self, AgentState, ConnectionAddresses, TargetHost};
+use replicator_engine::daemon::{HostError, ReplicaHost};
+use target_engine::ServiceTargets;
+use target_engine::tgtd::TargetHandle;
 
 use super::context::NodeContext;
 use super::running::target::RunningTarget;
@@ -47,17 +47,17 @@ fn last_failure(output: &str) -> anyhow::Error {
 
 impl TargetHost for NodeContext {
     fn adjust_replica(&self, resource: &str, file: String) -> anyhow::Result<()> {
-        replicator_ctl::admin::adjust(&self.root, resource, file)
+        replicator_cli::admin::adjust(&self.root, resource, file)
             .map_err(|error| last_failure(&error.message))
     }
 
     fn attach_replica_disk(&self, resource: &str, volume: u16, file: String) -> anyhow::Result<()> {
-        replicator_ctl::admin::attach(&self.root, resource, volume, file)
+        replicator_cli::admin::attach(&self.root, resource, volume, file)
             .map_err(|error| last_failure(&error.message))
     }
 
     fn connect_replica(&self, resource: &str, file: String) -> anyhow::Result<()> {
-        replicator_ctl::admin::connect(&self.root, resource, file)
+        replicator_cli::admin::connect(&self.root, resource, file)
             .map_err(|error| last_failure(&error.message))
     }
 

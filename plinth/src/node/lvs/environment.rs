@@ -5,9 +5,9 @@ use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
 use base::Root;
-use ha_agents::AddressLocality;
+use ha_engine::agents::AddressLocality;
+use lvs_core::model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
 use lvs_engine::HostError;
-use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
 use sha2::{Digest, Sha256};
 
 use crate::node::context::NodeContext;
@@ -36,38 +36,40 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
     /// Derives the synchronization key from the cluster key. The cluster key is not used directly, because it has other purposes.
     fn key(&self) -> Result<Option<Vec<u8>>, HostError> {
         // A cluster node syncs without being asked to, so it must not fall back to unauthenticated datagrams.
-        if !ha_engine::is_configured(&self.root)
+        if !ha_engine::cluster::is_configured(&self.root)
             && self
                 .root
-                .join(ha_engine::KEY_PATH)
+                .join(ha_engine::cluster::KEY_PATH)
                 .symlink_metadata()
                 .is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound)
         {
             return Ok(None);
         }
 
-        self.key_exposure_warning
-            .call_once(|| ha_engine::warn_if_key_exposed(&self.root.join(ha_engine::KEY_PATH)));
+        self.key_exposure_warning.call_once(|| {
+            ha_engine::cluster::warn_if_key_exposed(&self.root.join(ha_engine::cluster::KEY_PATH));
+        });
 
-        let key = ha_engine::read_key(&self.root)?;
+        let key = ha_engine::cluster::read_key(&self.root)?;
         Ok(Some(
             Sha256::new().chain_update("plinth lvs sync 1").chain_update(key.current).finalize().to_vec(),
         ))
     }
 
     fn peers(&self) -> Result<Option<SyncSettings>, HostError> {
-        if !ha_engine::is_configured(&self.root) {
+        if !ha_engine::cluster::is_configured(&self.root) {
             return Ok(None);
         }
 
-        let conf = ha_engine::configured(&self.root)?;
+        let conf = ha_engine::cluster::configured(&self.root)?;
         let mut local_address = None;
         let mut peer_addresses = Vec::new();
         let mut resolve_error = None;
 
         for node in &conf.nodes {
-            let resolved = ha_engine::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT)
-                .map_err(|e| e.to_string());
+            let resolved =
+                ha_engine::cluster::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT)
+                    .map_err(|e| e.to_string());
             match resolved.map(|addresses| addresses.first().copied()) {
                 Ok(Some(address))
                     if local_address.is_none()

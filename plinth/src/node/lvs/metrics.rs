@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use lvs_core::model::{Counters, PathView, ServiceKey, sync};
 use lvs_engine::api::{DataPathKind, DirectorStatus, RealServerState, ServerReport, ServiceReport};
-use lvs_model::{Counters, PathView, ServiceKey, sync};
 use prometheus_client::encoding::DescriptorEncoder;
 
 use crate::node::metrics::{Labels, counter, gauge};
@@ -169,8 +169,9 @@ fn signed((labels, value): (Labels, u64)) -> (Labels, i64) {
 fn encode_router_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let labeled_routers =
         || status.routers.iter().map(|router| (vec![("router", router.name.clone())], router));
-    let is_master = labeled_routers()
-        .map(|(labels, router)| (labels, i64::from(router.state == lvs_model::vrrp::VrrpState::Master)));
+    let is_master = labeled_routers().map(|(labels, router)| {
+        (labels, i64::from(router.state == lvs_core::model::vrrp::VrrpState::Master))
+    });
 
     gauge(
         encoder,
@@ -180,7 +181,7 @@ fn encode_router_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncode
     )?;
 
     let is_faulty = labeled_routers()
-        .map(|(labels, router)| (labels, i64::from(router.state == lvs_model::vrrp::VrrpState::Fault)));
+        .map(|(labels, router)| (labels, i64::from(router.state == lvs_core::model::vrrp::VrrpState::Fault)));
     gauge(
         encoder,
         "vrrp_fault",

@@ -7,10 +7,10 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use control::{ControlRequest, Failure};
-use ha_agents::BuiltInAgent;
+use ha_engine::agents::BuiltInAgent;
 use lvs_engine::{Engine, LvsAgent};
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{ControlRequest, Failure};
 use serde_json::Value;
 
 use super::context::NodeContext;
@@ -100,7 +100,7 @@ impl Subsystem for Lvs {
                 .then(|| format!("lvs: and {omitted} more; run `plinth lvs status` to list all problems")),
         );
 
-        let lines = lvs_ctl::summary(&director);
+        let lines = lvs_cli::summary(&director);
         if !lines.is_empty() {
             status.sections.insert("Load balancer".into(), lines);
         }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use attach::{Attachment, AutomaticDevices};
 use base::Root;
 use block::Registry;
-use ha_engine::Group;
+use ha_engine::cluster::Group;
 use reactor::ReactorThread;
-use replicator_daemon::{
+use replicator_engine::daemon::{
     DaemonServices, DeviceUsers, Evicted, HostError, IncarnationSource, ReplicaHost, ReplicaManager,
 };
 
@@ -56,7 +56,10 @@ impl DaemonServices for NodeContext {
 }
 
 impl DeviceUsers for NodeContext {
-    fn check_command(&self, request: &replicator_conf::request::ReplicatorRequest) -> Result<(), HostError> {
+    fn check_command(
+        &self,
+        request: &replicator_formats::conf::request::ReplicatorRequest,
+    ) -> Result<(), HostError> {
         Ok(pools::manager(self).map_or(Ok(()), |pools| pools.check_replica_command(request))?)
     }
 

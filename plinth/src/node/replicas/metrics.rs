@@ -4,7 +4,7 @@ use std::fmt;
 
 use prometheus_client::encoding::DescriptorEncoder;
 use replicator_engine::api::{ResourceStatus, VolumeStatus};
-use replicator_wire::{ConnectionState, DiskState, Role};
+use replicator_formats::wire::{ConnectionState, DiskState, Role};
 
 use crate::node::metrics::{Labels, counter, gauge};
 

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use base::shell_command;
 use clvm_engine::ReplicatedDevice;
-use control::{ControlRequest, Failure};
 use prometheus_client::encoding::DescriptorEncoder;
-use replicator_daemon::{ReplicaHost, status};
+use replicator_engine::daemon::{ReplicaHost, status};
 use replicator_engine::{PersistedConfig, Replicator};
+use runtime::control::{ControlRequest, Failure};
+use runtime::task;
 use serde_json::Value;
 
 use super::context::{NodeContext, names_of};
@@ -115,7 +116,7 @@ impl Subsystem for Replicas {
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
             description: "DRBD-compatible replicated devices",
-            is_enabled_by: replicator_daemon::is_configured,
+            is_enabled_by: replicator_engine::daemon::is_configured,
             advice: "create /etc/drbd.conf".to_owned(),
         })
     }
@@ -132,7 +133,7 @@ impl Subsystem for Replicas {
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
-        replicator_daemon::start(&as_host(context))
+        replicator_engine::daemon::start(&as_host(context))
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {
@@ -140,11 +141,11 @@ impl Subsystem for Replicas {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        replicator_daemon::OPERATIONS
+        replicator_engine::daemon::OPERATIONS
     }
 
     fn views(&self) -> &'static [&'static str] {
-        replicator_daemon::READ_ONLY_OPERATIONS
+        replicator_engine::daemon::READ_ONLY_OPERATIONS
     }
 
     fn serve_request(
@@ -152,7 +153,7 @@ impl Subsystem for Replicas {
         context: &Arc<NodeContext>,
         request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
-        replicator_daemon::serve(&as_host(context), request)
+        replicator_engine::daemon::serve(&as_host(context), request)
     }
 
     fn status(&self, context: &NodeContext, daemon: &mut DaemonStatus, problems: &mut Problems) {

@@ -2,11 +2,11 @@
 use std::sync::Arc;
 
 use base::NodeId;
-use control::Failure;
-use ha_engine::{CONF_PATH, Group};
-use ha_member::JoinGroupError;
-pub use ha_member::is_configured;
-pub use ha_member::{ClusterMember, MembershipStatus};
+use ha_engine::cluster::{CONF_PATH, Group};
+use member::JoinGroupError;
+pub use member::is_configured;
+pub use member::{ClusterMember, MembershipStatus};
+use runtime::control::Failure;
 
 use crate::node::context::NodeContext;
 
@@ -16,7 +16,7 @@ pub fn join(context: &NodeContext, group: &str) -> Result<Group, JoinGroupError>
 }
 
 /// Returns the cluster engine, or an error if this node is not in a cluster.
-pub fn engine(context: &NodeContext) -> Result<Arc<ha_engine::Engine>, Failure> {
+pub fn engine(context: &NodeContext) -> Result<Arc<ha_engine::cluster::Engine>, Failure> {
     context.state::<ClusterMember>().engine()
 }
 

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use base::lock;
-use target_daemon::Admission;
-use target_daemon::tgtd::{TargetDaemon, TargetHandle};
+use target_engine::Admission;
+use target_engine::tgtd::{TargetDaemon, TargetHandle};
 
 /// The running target, if there is one. The lock is held only briefly, because fencing needs it and must not wait for a
 /// configuration change or a status request.
@@ -23,7 +23,7 @@ impl RunningTarget {
     }
 
     /// The interface for observing the target's sessions and their activity.
-    pub fn activity_monitor(&self) -> Option<target_daemon::ActivityMonitor> {
+    pub fn activity_monitor(&self) -> Option<target_engine::ActivityMonitor> {
         lock(&self.0).as_ref().map(TargetDaemon::activity_monitor)
     }
 

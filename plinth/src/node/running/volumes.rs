@@ -1,8 +1,8 @@
 //! The volume engine.
 use std::sync::Arc;
 
-use clvm_daemon::VolumeService;
 use clvm_engine::VolumeEngine;
+use clvm_engine::daemon::VolumeService;
 
 use crate::node::context::NodeContext;
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::lock;
-use ha_agents::AgentCall;
+use ha_engine::agents::AgentCall;
 
 use crate::node::context::NodeContext;
 use crate::node::initiator;

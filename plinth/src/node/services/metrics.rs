@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use ha_manager::api::{ManagerStatus, ServiceState, ServiceStatus};
+use ha_services::manager::api::{ManagerStatus, ServiceState, ServiceStatus};
 use prometheus_client::encoding::DescriptorEncoder;
 
 use crate::node::metrics::gauge;

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attach::api::{Attach, AttachRequest};
-use control::{ControlRequest, Failure};
-use ha_agents::{Agents, BuiltInAgent};
-use ha_engine::operations::NOT_JOINED;
-use ha_locks::ClusterError;
-use ha_manager::api;
-use ha_runner::{ConfChangeCheck, Runner, RunnerCell, operations};
+use ha_engine::agents::{Agents, BuiltInAgent};
+use ha_engine::cluster::operations::NOT_JOINED;
+use ha_engine::locks::ClusterError;
+use ha_engine::services::{ConfChangeCheck, Runner, RunnerCell, operations};
+use ha_services::manager::api;
 use prometheus_client::encoding::DescriptorEncoder;
+use runtime::control::{self, ControlRequest, Failure};
+use runtime::service::notify;
 use serde_json::Value;
-use service::notify;
 
 use super::context::NodeContext;
 use super::running::attachments::aliases;
@@ -70,7 +70,7 @@ impl Subsystem for Services {
             let cluster = Box::new(move || super::running::cluster::engine(&*weak.upgrade()?).ok());
             let root = context.root.clone();
 
-            let agents = Agents::new(&context.root, clvm_daemon::VOLUME_AGENT, built_in(context))
+            let agents = Agents::new(&context.root, clvm_engine::daemon::VOLUME_AGENT, built_in(context))
                 .with_attacher(move |name, limit| {
                     let request = AttachRequest { name: name.to_owned(), ..AttachRequest::default() };
                     tool::request::<Attach>(&root, &request, limit)
@@ -82,7 +82,7 @@ impl Subsystem for Services {
 
             let check: ConfChangeCheck = |old, new| {
                 super::ha_target::check(old, new)?;
-                Ok(pool_daemon::check_conf_change(old, new)?)
+                Ok(pool_engine::check_conf_change(old, new)?)
             };
 
             let runner =

@@ -1,10 +1,12 @@
-//! Connects the review of agent outcomes ([`ha_runner::review_outcome`]) to the subsystems that provide a resource's devices.
+//! Connects the review of agent outcomes ([`ha_engine::services::review_outcome`]) to the subsystems that provide a resource's devices.
 
 use std::sync::Arc;
 
-use ha_agents::{AgentCall, AgentOutcome, OcfCode};
 use ha_conf::rm::Operation;
-use replicator_wire::{DiskState, Role};
+use ha_engine::agents::{AgentCall, AgentOutcome, OcfCode};
+use pool_engine::ha_target;
+use replicator_formats::wire::{DiskState, Role};
+use runtime::health;
 
 use crate::node::context::NodeContext;
 use crate::node::fence_coverage::check_device;
@@ -12,7 +14,7 @@ use crate::node::fence_reach::unreached_disk;
 use crate::node::replicas;
 use crate::node::running::attachments::aliases;
 
-/// Returns the review function for [`ha_agents::Agents::with_outcome_review`].
+/// Returns the review function for [`ha_engine::agents::Agents::with_outcome_review`].
 pub fn review(
     context: &Arc<NodeContext>,
 ) -> impl Fn(&AgentCall, AgentOutcome) -> AgentOutcome + Send + Sync + use<> {
@@ -34,12 +36,14 @@ pub fn review(
             return AgentOutcome::because(OcfCode::Error, &reason);
         }
 
-        ha_runner::review_outcome(call, outcome, &health::verdict(), names, || can_fail_over(&context, call))
+        ha_engine::services::review_outcome(call, outcome, &health::verdict(), names, || {
+            can_fail_over(&context, call)
+        })
     }
 }
 
 /// Returns the function that finds out whether a resource needs no guard, because every fence method stops its writes.
-pub fn disk_reach(context: &Arc<NodeContext>) -> ha_runner::DiskReachCheck {
+pub fn disk_reach(context: &Arc<NodeContext>) -> ha_engine::services::DiskReachCheck {
     let context = Arc::downgrade(context);
     Arc::new(move |call| {
         let Some(context) = context.upgrade() else { return false };
@@ -62,7 +66,7 @@ fn replicas(context: &NodeContext) -> Option<Vec<replicator_engine::api::Resourc
 
 /// The names under which probes report the devices that `call` uses. Empty for agents without a built-in equivalent.
 fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
-    match ha_agents::plinth_equivalent(&call.agent) {
+    match ha_engine::agents::plinth_equivalent(&call.agent) {
         "ocf:plinth:Filesystem" | "fs" | "clusterfs" => {
             let directory =
                 parameter(call, &["directory", "mountpoint"]).map(|path| path.trim_end_matches('/'));
@@ -83,7 +87,7 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
                     .map(|group| format!("/dev/{group}/{volume}")),
             )
         }
-        agent if replicator_daemon::services::AGENTS.contains(&agent) => {
+        agent if replicator_engine::daemon::services::AGENTS.contains(&agent) => {
             let name = parameter(call, &["drbd_resource", "resource"]);
             let matching =
                 replicas(context).into_iter().flatten().filter(|replica| Some(replica.name.as_str()) == name);
@@ -95,7 +99,7 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
 
 /// A Ceph image that the resource may have used, and that may still execute a failed write of this node.
 fn image_with_stale_writes(context: &NodeContext, call: &AgentCall) -> Option<String> {
-    let is_used = |image: &String| match ha_agents::plinth_equivalent(&call.agent) {
+    let is_used = |image: &String| match ha_engine::agents::plinth_equivalent(&call.agent) {
         // The next node blocklists this one's client.
         ha_target::agents::POOL_AGENT => false,
         // The disks of a group that has stopped are unknown, but are among those that were added to the node.
@@ -122,7 +126,7 @@ fn can_fail_over(context: &NodeContext, call: &AgentCall) -> bool {
 
     is_replicated
         && context
-            .state::<ha_runner::RunnerCell>()
+            .state::<ha_engine::services::RunnerCell>()
             .get()
             .is_some_and(|runner| runner.has_failover_target(call))
 }

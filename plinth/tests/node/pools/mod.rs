@@ -392,7 +392,7 @@ fn check_reservations_and_fences_move(leave_host: fn(&mut Pool)) {
     let path = format!("/var/lib/plinth/reservations/{}.json", wwn.as_str().unwrap());
     pool.rig.write(&path, &json!({ "persistent_reservations": image }).to_string());
     let fenced = json!([{ "cluster": "web", "node": 2, "last": [[1, 1]], "initiators": ["iqn.2001-04.com.example:a"] }]);
-    let mut table = target_control::admission::AdmissionTable::default();
+    let mut table = target_config::admission::AdmissionTable::default();
     table.add(&serde_json::from_value(fenced[0].clone()).unwrap());
     pool.rig.root.write_file("/var/lib/plinth/gate.0.json", table.to_bytes());
 

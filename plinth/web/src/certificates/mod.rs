@@ -13,8 +13,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 
 use anyhow::{Context as _, Result};
+pub use authority::Authority;
+use authority::ServerCertificate;
 use base::stored::UpgradeError;
 use base::{Root, lock};
+use names::{ClusterNames, NeededNames};
+use runtime::state;
+use scope::Scope;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
@@ -22,10 +27,6 @@ use tokio::sync::watch;
 use crate::status_cache::{StatusCache, ViewerPresence, host_name};
 use crate::tls::{KeyedChain, TlsIdentity, fingerprint};
 use crate::{STATE_DIR, api, is_encrypted, now_ms};
-pub use authority::Authority;
-use authority::ServerCertificate;
-use names::{ClusterNames, NeededNames};
-use scope::Scope;
 
 const INSTALLED_CERTIFICATE: &str = "/etc/plinth/web.crt";
 const INSTALLED_KEY: &str = "/etc/plinth/web.key";

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use base::Root;
 use ha_conf::rm::Resource;
-use interfaces::RtnetlinkSocket;
+use linux::interfaces::RtnetlinkSocket;
 use rustls::pki_types::ServerName;
 
 use super::scope::Scope;
@@ -39,11 +39,11 @@ fn floating_address(resource: &Resource) -> Option<IpAddr> {
 impl ClusterNames {
     /// Returns `None` if cluster.conf is invalid, which the node's status reports.
     pub fn read(root: &Root, node: &str) -> Option<ClusterNames> {
-        if !ha_local::is_configured(root) {
+        if !ha_api::local::is_configured(root) {
             return Some(ClusterNames::default());
         }
 
-        let (text, conf) = ha_local::read_configuration(root).ok()?;
+        let (text, conf) = ha_api::local::read_configuration(root).ok()?;
         let resources = ha_conf::rm::read(&text).ok()?.rm.resources;
 
         Some(ClusterNames {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use base::SharedSort;
 use pool_catalog::api::{PoolActivity, VolumeActivity};
+use runtime::state;
 use serde::{Deserialize, Serialize};
 
 /// A frame keeps this many of the busiest volumes. It exceeds a pool's limit, because volumes come and go during an interval.

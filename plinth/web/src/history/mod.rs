@@ -17,18 +17,18 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use base::{Root, lock};
-use pool_catalog::Role;
-use pool_catalog::api::{Caller, Credential};
-use pool_client::PoolClient;
-use serde::{Deserialize, Serialize};
-
-use crate::now_ms;
 pub use columns::{BALANCER, FILE_SYSTEM, POOL, REPLICA, TARGET};
 use columns::{IO_COLUMNS, POOL_COLUMNS};
 use frame::{Frame, FrameKey, TIERS};
 pub use live::{LiveSamples, TimeSeries};
+use pool_api::PoolClient;
+use pool_catalog::Role;
+use pool_catalog::api::{Caller, Credential};
 pub use recorder::record_pools;
+use serde::{Deserialize, Serialize};
 use store::{FrameStore, read_frame};
+
+use crate::now_ms;
 
 /// The longest period that has history.
 pub const SECONDS_MAX: u64 = TIERS[TIERS.len() - 1].span_s;

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::Root;
+use pool_api::PoolClient;
+use pool_api::operations::ListUsage;
 use pool_catalog::PoolResult;
 use pool_catalog::api::{PoolActivity, PoolUsage, typed};
-use pool_client::PoolClient;
-use pool_client::operations::ListUsage;
-use task::Worker;
+use runtime::service;
+use runtime::task::Worker;
 
 use super::frame::{Frame, FrameKey, PoolTotals, TIERS};
 use super::{HistoryStore, pool_client};

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use base::SharedSort;
+use runtime::state;
 
 use super::frame::{Frame, FrameKey, PoolTotals, TIERS, Tier};
 

@@ -1,8 +1,8 @@
 //! Who may use the operations that no single pool can authorize.
 
+use pool_api::PoolClient;
 use pool_catalog::api::{Caller, Credential, Identity, typed};
 use pool_catalog::{ErrorKind, PoolError, PoolResult, Role};
-use pool_client::PoolClient;
 
 /// What a caller may do in the whole cluster, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

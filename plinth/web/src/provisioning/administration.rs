@@ -1,11 +1,11 @@
 //! The API's operations on nodes, pools, disks, scrubs, mirrors, alerts and jobs.
 
-use pool_catalog::ErrorKind;
-use pool_catalog::api::{MirrorView, Outcome, VolumeView, typed};
-use pool_client::procedures::{
+use pool_api::procedures::{
     AcceptedMirror, AlertDestinations, AlertTest, DoctorReport, ImportablePool, Job, MirrorTask, NewPool,
     NewWebhook, Node, NodeList, PoolDisk, PoolIntegrity, PoolProcedure, PoolTask, TaskAction,
 };
+use pool_catalog::ErrorKind;
+use pool_catalog::api::{MirrorView, Outcome, VolumeView, typed};
 use schemars::JsonSchema;
 use serde::Deserialize;
 

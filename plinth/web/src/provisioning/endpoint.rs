@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use axum::routing::MethodFilter;
 use base::json_error;
+use pool_api::PoolClient;
+use pool_api::procedures::Failure;
 use pool_catalog::api::{PAGE_ITEMS_MAX, PageRequest};
 use pool_catalog::{ErrorKind, PoolError, PoolResult, names};
-use pool_client::PoolClient;
-use pool_client::procedures::Failure;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,10 +1,10 @@
 //! The current problems of the pools and the nodes, as one list.
 
 use base::SharedSort;
+use pool_api::PoolClient;
 use pool_catalog::PoolResult;
 use pool_catalog::api::{PoolState, PoolView, typed};
-use pool_client::PoolClient;
-use replicator_wire::DiskState;
+use replicator_formats::wire::DiskState;
 use schemars::JsonSchema;
 use serde::Serialize;
 

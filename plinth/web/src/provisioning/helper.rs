@@ -3,10 +3,10 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use pool_catalog::{ErrorKind, names};
-use pool_client::procedures::{
+use pool_api::procedures::{
     HELPER_ARGUMENTS, HelperRequest, Job, JobState, PoolProcedure, PoolTask, Task, TaskAction, TaskFlags,
 };
+use pool_catalog::{ErrorKind, names};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
@@ -85,7 +85,7 @@ impl Call {
     /// The name in the path, if that pool exists.
     pub fn existing_pool(&self) -> CallResult<String> {
         let pool = self.get("pool");
-        self.client.definition(&pool)?.ok_or_else(|| pool_client::unknown_pool(&pool))?;
+        self.client.definition(&pool)?.ok_or_else(|| pool_api::unknown_pool(&pool))?;
 
         Ok(pool)
     }

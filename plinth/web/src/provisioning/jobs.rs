@@ -1,8 +1,8 @@
 //! The API's requests for the jobs of all nodes.
 
 use base::SharedSort;
+use pool_api::procedures::Job;
 use pool_catalog::{ErrorKind, PoolResult};
-use pool_client::procedures::Job;
 use schemars::JsonSchema;
 use serde::Serialize;
 

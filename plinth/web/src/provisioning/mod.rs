@@ -15,16 +15,18 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use access::{Access, Owner, Requester};
 use axum::Router;
 use axum::extract::{FromRequestParts, RawPathParams, Request, State};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, on};
+use endpoint::{Call, CallError, CallResult, Endpoint};
+use pool_api::procedures::Failure;
+use pool_api::{PoolClient, token_digest, token_owner};
 use pool_catalog::api::{Caller, Credential};
 use pool_catalog::{ErrorKind, Role};
-use pool_client::procedures::Failure;
-use pool_client::{PoolClient, token_digest, token_owner};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
@@ -34,8 +36,6 @@ use crate::guard::{self, ApiError, json};
 use crate::sessions::AuthenticatedUser;
 use crate::timeline::ActionSource;
 use crate::{accounts, run_blocking, user_tokens, users};
-use access::{Access, Owner, Requester};
-use endpoint::{Call, CallError, CallResult, Endpoint};
 
 static ENDPOINTS: LazyLock<Vec<Endpoint>> =
     LazyLock::new(|| table::endpoints().into_iter().chain(administration::endpoints()).collect());

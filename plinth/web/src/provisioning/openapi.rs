@@ -1,9 +1,9 @@
 //! Generates the OpenAPI document.
 
+use pool_api::procedures::Failure;
 use pool_catalog::PoolError;
 use pool_catalog::api::{PAGE_ITEMS_MAX, patterns};
 use pool_catalog::names::NAME_PATTERN;
-use pool_client::procedures::Failure;
 use schemars::Schema;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;

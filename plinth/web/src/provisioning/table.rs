@@ -127,7 +127,7 @@ fn pools_and_volumes() -> Vec<Endpoint> {
             Get,
             "/pools/{pool}/volumes/{volume}/connection",
             "get_connection_steps",
-            |call, ()| Ok(pool_client::connection_steps(&call.volume()?)),
+            |call, ()| Ok(pool_api::connection_steps(&call.volume()?)),
         )
 .describe("Returns the commands that connect each kind of host to a volume."),
         Endpoint::new(Put, MAPPING, "map_volume", |call, options| {

@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 
 use anyhow::{Context as _, Error, Result};
 use base::Root;
+use ha_api::local::CONF_PATH;
 use ha_conf::draft::{Draft, Element};
-use ha_local::CONF_PATH;
 
 use super::{Role, User};
 use crate::configuration;

@@ -9,8 +9,9 @@ use anyhow::{Error, Result, anyhow};
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use base::Root;
+use runtime::service::lock::LockError;
+use runtime::{service, state};
 use serde::{Deserialize, Serialize};
-use service::lock::LockError;
 
 pub use crate::api::Role;
 use crate::now_ms;
@@ -83,8 +84,7 @@ impl User {
     /// Distinguishes the user from an earlier or later one of the same name. It comes from the salt, because that is the only part of
     /// the record that cluster.conf and earlier releases retain. `None` if the hash is invalid, so that the user cannot log in.
     pub fn account_id(&self, name: &str) -> Option<String> {
-        let digest =
-            pool_client::token_digest(&format!("{name} {}", base::hex::encode(&self.account_bytes()?)));
+        let digest = pool_api::token_digest(&format!("{name} {}", base::hex::encode(&self.account_bytes()?)));
 
         Some(base::hex::encode(&digest[..ACCOUNT_BYTES]))
     }
@@ -235,7 +235,7 @@ fn change(
             return cluster_wide::write(root, name, new.as_ref());
         }
 
-        table.put(name, new, ha_local::is_configured(root), now_ms());
+        table.put(name, new, ha_api::local::is_configured(root), now_ms());
         Ok(())
     })
 }

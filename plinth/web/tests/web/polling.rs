@@ -2,8 +2,8 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use control::Operation;
 use plinth_web::ListTargets;
+use runtime::control::Operation;
 use serde_json::{Value, json};
 use testkit::wait::wait_for;
 

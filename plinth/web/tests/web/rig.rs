@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex};
 
-use control::{ControlHandler, Failure, Operation, PeerCredentials};
 use plinth_web::{ListTargets, WebOptions, WebServer, users};
+use runtime::control::{self, ControlHandler, Failure, Operation, PeerCredentials};
 use serde_json::{Value, json};
 use world::TestDir;
 

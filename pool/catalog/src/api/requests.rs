@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use checksums::integrity;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -80,7 +80,7 @@ requests! {
     Command::Disconnect(host: String) => Outcome;
     Command::Activity => PoolActivity;
     Command::CheckUnreserved => ();
-    Command::Integrity(action: integrity::IntegrityAction) => integrity::IntegrityStatus;
+    Command::Integrity(action: checksums::integrity::IntegrityAction) => checksums::integrity::IntegrityStatus;
     Command::LocateDamage(search: DamageSearch) => DamagePage;
     Command::SyncMirror(request: SyncRequest) => bool;
 }

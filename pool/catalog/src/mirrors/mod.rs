@@ -16,13 +16,13 @@ mod settings;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+pub use settings::{
+    DEFAULT_PORT, IncomingSettings, MirrorSettings, MirrorUrl, OutgoingSettings, key_bytes, new_key,
+};
 
 pub use crate::mirror_role::MirrorRole;
 use crate::stream::{Completion, StreamHeader, TransferScope};
 use crate::{ErrorKind, PoolResult, Secret};
-pub use settings::{
-    DEFAULT_PORT, IncomingSettings, MirrorSettings, MirrorUrl, OutgoingSettings, key_bytes, new_key,
-};
 
 /// The maximum number of mirrors in a pool, and also of unfinished restores.
 pub const MIRRORS_MAX: usize = 64;

@@ -9,14 +9,14 @@ use std::ops::Range;
 use base::Entropy;
 use block::Buf;
 use checksums::Placement;
-use clvm_metadata::area::AreaHeader;
-use clvm_metadata::assemble::AssembledGroups;
-use clvm_metadata::commit::{CommitPhase, CommitTarget, MetadataCommit, text_for};
-use clvm_metadata::scan::{DeviceScan, FoundPv};
-use clvm_metadata::text::LocalTime;
-use clvm_metadata::vg::{CreationInfo, Flags, Segment, SegmentKind, Thin};
-use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
-use clvm_volume::mapping::{self, AreaStart, MappedSegment, MappingTarget};
+use clvm_formats::metadata::area::AreaHeader;
+use clvm_formats::metadata::assemble::AssembledGroups;
+use clvm_formats::metadata::commit::{CommitPhase, CommitTarget, MetadataCommit, text_for};
+use clvm_formats::metadata::scan::{DeviceScan, FoundPv};
+use clvm_formats::metadata::text::LocalTime;
+use clvm_formats::metadata::vg::{CreationInfo, Flags, Segment, SegmentKind, Thin};
+use clvm_formats::metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
+use clvm_formats::volume::mapping::{self, AreaStart, MappedSegment, MappingTarget};
 use pool_catalog::{BLOCK_SIZE_TAG, Catalog, ErrorKind, PoolResult};
 
 use super::planning::{derive_group, plan_group, plan_growth, plan_pv};
@@ -343,7 +343,7 @@ impl Layout {
             return Err(lvm_error("a label is missing"));
         }
 
-        let targets: Vec<CommitTarget> = clvm_metadata::assemble::targets(&next, &scans);
+        let targets: Vec<CommitTarget> = clvm_formats::metadata::assemble::targets(&next, &scans);
         let author =
             CreationInfo { by: AUTHOR.into(), ..CreationInfo::default() }.at(now, LocalTime::default());
         let mut commit =

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use base::Entropy;
 use checksums::{LABEL_OFFSETS, Placement, SIGNATURE_BYTES};
-use clvm_metadata::{SECTOR_BYTES, Uuid};
+use clvm_formats::metadata::{SECTOR_BYTES, Uuid};
 use pool_catalog::{Change, ErrorKind, PoolError, PoolResult, SIZE_STEP_BYTES};
 
 pub(crate) use self::group::{Layout, has_lvm_metadata, scan_recording, write_pv};

@@ -4,15 +4,15 @@ use std::ops::Range;
 
 use base::Entropy;
 use base::random::SeededRandom;
-use clvm_metadata::label::{Label as PvLabel, PvLayout};
-use clvm_metadata::vg::{Discards, Flags, Segment, SegmentArea, SegmentKind, Striped};
-use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::group::{CreateGroup, NewPv, create_group, resize_pv};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::resize::{ExtendLv, extend};
-use clvm_volume::thin::{CreatePool, PoolLayout, create_pool_with};
-use clvm_volume::{ChangeContext, ChangeResult, SizeSpec};
+use clvm_formats::metadata::label::{Label as PvLabel, PvLayout};
+use clvm_formats::metadata::vg::{Discards, Flags, Segment, SegmentArea, SegmentKind, Striped};
+use clvm_formats::metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
+use clvm_formats::volume::create::{CreateLv, create};
+use clvm_formats::volume::group::{CreateGroup, NewPv, create_group, resize_pv};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::resize::{ExtendLv, extend};
+use clvm_formats::volume::thin::{CreatePool, PoolLayout, create_pool_with};
+use clvm_formats::volume::{ChangeContext, ChangeResult, SizeSpec};
 use pool_catalog::{BLOCK_SIZE_TAG, PoolResult};
 
 use super::{

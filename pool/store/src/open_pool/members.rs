@@ -3,7 +3,7 @@
 use base::invariant::ensure;
 use base::{Entropy, shell_command};
 use checksums::LABEL_OFFSETS;
-use clvm_metadata::Uuid;
+use clvm_formats::metadata::Uuid;
 use pool_catalog::{ErrorKind, PoolResult};
 
 use super::OpenPool;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use clvm_thin::PoolDevice;
+use clvm_core::thin::PoolDevice;
 use pool_catalog::PoolResult;
 
 use super::Storage;

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use base::invariant::{Checked, ensure};
-use clvm_map::MappedVolume;
-use clvm_thin::ReadOnlyCause;
+use clvm_core::map::MappedVolume;
+use clvm_core::thin::ReadOnlyCause;
 use pool_catalog::{Catalog, Change, ErrorKind, Extension, PoolError, PoolResult, Transaction};
 
 use crate::disk::{DiskIo, drain, io_error};

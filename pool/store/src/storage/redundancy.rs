@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use checksums::{LABEL_OFFSETS, Placement};
-use clvm_map::MappedVolume;
-use clvm_thin::PoolDevice;
+use clvm_core::map::MappedVolume;
+use clvm_core::thin::PoolDevice;
 use pool_catalog::{Change, ErrorKind, NewDevice, PoolResult};
 
 use super::Storage;

@@ -1,6 +1,6 @@
 //! Pools whose metadata or catalog is full.
 
-use clvm_thin::PoolMessage;
+use clvm_core::thin::PoolMessage;
 use pool_catalog::api::VolumeUpdate;
 use pool_catalog::{Change, Secret};
 
@@ -191,7 +191,7 @@ fn metadata_grows_if_the_write_log_of_an_earlier_release_does_not_fit() {
     areas.metadata_copy.push(end - 4 * MIB..end);
     pool.storage.thin_mut().areas = areas;
     pool.storage.thin().reload_tables().unwrap();
-    pool.storage.thin().run(clvm_thin::Pool::grow).unwrap();
+    pool.storage.thin().run(clvm_core::thin::Pool::grow).unwrap();
 
     // Each write changes two leaves, and all of them fit in half of the log.
     let offset = 126 * CHUNK - 4096;

@@ -5,13 +5,13 @@
 //! - `Incremental`: only the first stream lacks a base.
 //! - `LosslessFailback`: when the first site is the source again, it has every write, and the second site accepts none.
 
+use pool_api::mirror::{LocalEndpoint, Verification, replicate};
 use pool_catalog::api::{MapOptions, SyncMode};
 use pool_catalog::mirrors::{IncomingSettings, Mirror, MirrorEdit, MirrorRole, OutgoingSettings, new_key};
 use pool_catalog::stream::{
     Batch, Completion as StreamCompletion, StreamHeader, TransferReply, TransferRequest, TransferScope,
     TransferSession,
 };
-use pool_mirror::{LocalEndpoint, Verification, replicate};
 use world::RandomExt;
 
 use super::*;

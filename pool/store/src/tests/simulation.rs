@@ -1,6 +1,6 @@
 //! Random edits and writes against a model, with failovers and power failures at any request, also during recovery.
 
-use clvm_map::MappedVolume;
+use clvm_core::map::MappedVolume;
 use pool_catalog::api::{MapOptions, SnapshotMapOptions, VolumeRename, VolumeUpdate};
 use pool_catalog::{Catalog, Volume};
 use world::RandomExt;

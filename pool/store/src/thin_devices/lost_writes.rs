@@ -1,6 +1,6 @@
 //! Reports the writes that the replay of the write log could not recover.
 
-use clvm_thin::{LostWrites, Pool, Replay};
+use clvm_core::thin::{LostWrites, Pool, Replay};
 use pool_catalog::{Catalog, PoolResult};
 
 use super::ThinDevices;

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use base::invariant::ensure;
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
-use clvm_map::{MappedVolume, MappingTable};
-use clvm_metadata::SECTOR_BYTES;
-use clvm_thin::{
+use clvm_core::map::{MappedVolume, MappingTable};
+use clvm_core::thin::{
     Delta, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, Pool, PoolIoFn, PoolIoRequest, PoolMessage,
     PoolMessageError, PoolOpenError, PoolOptions, PoolStatus, ReadOnlyCause, Replay, ThinVolume, WriteLog,
 };
+use clvm_formats::metadata::SECTOR_BYTES;
 use pool_catalog::{Catalog, Change, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
 
 use crate::copies::{Copies, is_bad};
@@ -445,7 +445,8 @@ impl ThinDevices {
         drain(&*self.io, [&self.volumes[0]], MappedVolume::suspend);
         let result = self.run(|pool, io| {
             for at in blocks {
-                let is_free = pool.used_blocks(clvm_thin::PoolDevice::Metadata, at..at + 1, io)?.0.is_empty();
+                let is_free =
+                    pool.used_blocks(clvm_core::thin::PoolDevice::Metadata, at..at + 1, io)?.0.is_empty();
                 let block = if is_free {
                     Buf::zeroed(BLOCK_BYTES as usize)
                 } else {

@@ -5,10 +5,10 @@ mod suspend_io;
 use std::collections::BTreeMap;
 
 use base::invariant::{Checked, ensure, require};
-use replicator_conf::request::DeviceAction;
-use replicator_peer::{AdminAction, ReplicatedResource};
-use replicator_wire::state::StateChangeReply;
-use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role, Uuid};
+use replicator_core::peer::{AdminAction, ReplicatedResource};
+use replicator_formats::conf::request::DeviceAction;
+use replicator_formats::wire::state::StateChangeReply;
+use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState, Role, Uuid};
 
 use crate::connection::{Connection, FIRST_CONNECT_TIMEOUT};
 use crate::error_code;
@@ -332,7 +332,7 @@ impl Administration {
         action: AdminAction,
     ) -> Checked<RequestOutcome> {
         self.start(cx, number, None, |cx| {
-            cx.with_state_machine(|m, cx| m.run_admin_action(cx, number, action))
+            cx.with_state_machine(|m, cx| m.run_admin_action(cx, number, action));
         })
     }
 

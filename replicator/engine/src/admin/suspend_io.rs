@@ -3,7 +3,7 @@
 use base::Mono;
 use base::invariant::Checked;
 use block::Request;
-use replicator_peer::AdminAction;
+use replicator_core::peer::AdminAction;
 
 use super::{Administration, VolumeRequests};
 use crate::api::SuspensionStatus;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base::Mono;
 use base::limits::GATE_WAITING_MAX;
 use block::{BlockDevice as _, IoError, IoErrorKind, Op, Request};
-use replicator_wire::{ConnectionState, DiskState, Role};
+use replicator_formats::wire::{ConnectionState, DiskState, Role};
 
 use super::AutoPromotion;
 use super::device::{PromotingDevice, Stage};

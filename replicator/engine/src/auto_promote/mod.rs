@@ -20,19 +20,18 @@ use std::sync::Arc;
 
 use base::invariant::{Checked, ensure};
 use block::{BlockDevice, Features, Geometry};
-use replicator_conf::AUTO_PROMOTE_TIMEOUT_TENTHS_MAX;
-use replicator_wire::{DiskState, ReplicaState, Role};
+pub use device::DeviceOrigin;
+pub(crate) use io::{HELD_POLL_INTERVAL, PromotingRequest};
+use replicator_formats::conf::AUTO_PROMOTE_TIMEOUT_TENTHS_MAX;
+use replicator_formats::wire::{DiskState, ReplicaState, Role};
 
 use self::device::{PromotingDevice, Stage};
 use crate::cluster::ReplicaEvent;
 use crate::connection::Connection;
 use crate::error_code;
+pub use crate::persisted_config::AutoPromoteState;
 use crate::reply::RequestRefusal;
 use crate::resource::{Context, SharedState};
-
-pub use crate::persisted_config::AutoPromoteState;
-pub use device::DeviceOrigin;
-pub(crate) use io::{HELD_POLL_INTERVAL, PromotingRequest};
 
 /// What the daemon needs to know to change a resource's role.
 #[derive(Clone, Debug, Default)]

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use base::lock;
-use replicator_wire::DiskState;
+use replicator_formats::wire::DiskState;
 use scrub::{
     CheckedDisk, ChecksumFiles, ChecksumStore, DiskContents, DiskStore, IntegrityAction, IntegrityStatus,
     Settings, StoreError,
@@ -190,7 +190,7 @@ impl IntegrityControl {
         let expects_store = settings
             .is_some_and(|settings| settings.enabled && settings.contents == DiskContents::PoolWithChecksums);
         let has_data =
-            backing.attachment.superblock.flags.has(replicator_ondisk::SuperblockFlags::CONSISTENT);
+            backing.attachment.superblock.flags.has(replicator_formats::ondisk::SuperblockFlags::CONSISTENT);
         let history = match found {
             Some(_) if expects_store && is_reinstalled => StoreHistory::Rejoining,
             None if expects_store && has_data => StoreHistory::Lost,
@@ -200,8 +200,8 @@ impl IntegrityControl {
         // A disk that needs a full resync anyway has nothing to prove.
         let superblock = &backing.attachment.superblock;
         let has_label = settings.is_some_and(|settings| settings.contents == DiskContents::PoolWithChecksums)
-            && superblock.current & !1 != replicator_wire::Uuid::JUST_CREATED.0
-            && !superblock.flags.has(replicator_ondisk::SuperblockFlags::FULL_SYNC);
+            && superblock.current & !1 != replicator_formats::wire::Uuid::JUST_CREATED.0
+            && !superblock.flags.has(replicator_formats::ondisk::SuperblockFlags::FULL_SYNC);
         let labels = if has_label { scrub::read_label_generations(&disk.device)? } else { [None; 2] };
 
         let open = store

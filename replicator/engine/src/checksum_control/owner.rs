@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use checksums::WindowSums;
-use replicator_wire::Role;
+use replicator_formats::wire::Role;
 use scrub::{Allocation, DiskOwner, Replica};
 
 use crate::engine::{EngineRef, Router};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use checksums::{BLOCK_BYTES, LABEL_OFFSETS, WindowSums};
 use reactor::BlockingDevice;
-use replicator_peer::{SkipProgress, SkipRequest};
+use replicator_core::peer::{SkipProgress, SkipRequest};
 use scrub::{Allocation, DiskOwner};
 
 use super::owner::VolumeHandle;

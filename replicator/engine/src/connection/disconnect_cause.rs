@@ -1,6 +1,6 @@
 //! Why a connection ended or an attempt failed: a message for people and a kind for programs.
 
-use replicator_peer::handshake::HandshakeFailure;
+use replicator_core::peer::handshake::HandshakeFailure;
 
 use crate::api::DisconnectKind;
 

@@ -12,7 +12,8 @@ use base::Mono;
 use base::invariant::{Checked, Violation, require};
 use ha_stream::{HandshakeParams, HandshakeStep, SecureStreamError, StreamHandshake, is_encrypted};
 use reactor::SystemEntropy;
-use replicator_peer::handshake::{ReconnectDecision, SocketId};
+use replicator_core::peer::handshake::{ReconnectDecision, SocketId};
+use runtime::task;
 
 use super::{Connection, ConnectionStage, INCOMING_SOCKETS_MAX};
 use crate::cluster::{ClusterError, EncryptionMode};
@@ -236,7 +237,7 @@ impl Connection {
             self.send_raw(cx, conn, &first);
         } else {
             self.drive_handshake(cx, |handshake, now, entropy| {
-                handshake.handle_connected(now, entropy, conn)
+                handshake.handle_connected(now, entropy, conn);
             });
         }
         self.arm_recv(cx, conn);
@@ -335,7 +336,7 @@ impl Connection {
                 Ok(0) => return,
                 Ok(count) => {
                     self.drive_handshake(cx, |h, now, entropy| {
-                        h.handle_received(now, entropy, conn, &plaintext[..count])
+                        h.handle_received(now, entropy, conn, &plaintext[..count]);
                     });
                 }
                 Err(error) => {

@@ -5,7 +5,9 @@ use std::time::Duration;
 use base::invariant::{Checked, Violation};
 use base::{Entropy, Mono};
 use reactor::SystemEntropy;
-use replicator_peer::handshake::{Handshake, HandshakeAction, HandshakeOutcome, ReconnectDecision, SocketId};
+use replicator_core::peer::handshake::{
+    Handshake, HandshakeAction, HandshakeOutcome, ReconnectDecision, SocketId,
+};
 
 use super::disconnect_cause::DisconnectCause;
 use super::{Connection, ConnectionStage, ONLY_COPY_LOST, encryption};
@@ -45,7 +47,7 @@ impl Connection {
     pub(super) fn begin_handshake(&mut self, cx: &mut Context<'_>) -> Checked {
         match cx.resource.net()?.config() {
             Ok(config) => {
-                self.stage = ConnectionStage::Handshaking(Box::new(Handshake::new(cx.env.now, config)))
+                self.stage = ConnectionStage::Handshaking(Box::new(Handshake::new(cx.env.now, config)));
             }
             Err(reason) => {
                 tracing::error!(resource = %cx.resource.name, error = %reason, "cannot start the handshake; going StandAlone");
@@ -128,7 +130,7 @@ impl Connection {
             }
             HandshakeAction::Close(conn) => self.close_when_sent(cx, conn),
             HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => {
-                self.handle_link_up(cx, &connected)?
+                self.handle_link_up(cx, &connected)?;
             }
             HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }) => {
                 self.handle_attempt_failed(cx, reason, next);

@@ -6,12 +6,12 @@ use base::Mono;
 use base::invariant::Checked;
 use block::Bufs;
 use ha_stream::Cipher;
-use replicator_peer::generation::ComparisonRules;
-use replicator_peer::handshake::{NegotiatedSockets, SocketId};
-use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainPolicies};
-use replicator_peer::{ConnectionParameters, DisconnectReason};
-use replicator_wire::packet::ConnectFlags;
-use replicator_wire::{
+use replicator_core::peer::generation::ComparisonRules;
+use replicator_core::peer::handshake::{NegotiatedSockets, SocketId};
+use replicator_core::peer::sync_decision::{ConnectRefusal, SplitBrainPolicies};
+use replicator_core::peer::{ConnectionParameters, DisconnectReason};
+use replicator_formats::wire::packet::ConnectFlags;
+use replicator_formats::wire::{
     Algorithm, ConnectionState as State, DataPacket, MetaPacket, PlinthFeatures, Protocol, SocketKind,
     WireFormat,
 };

@@ -22,9 +22,10 @@ use std::time::Duration;
 
 use base::Mono;
 use base::invariant::{Checked, ensure};
-use replicator_peer::ReplicatedResource;
-use replicator_peer::handshake::{Handshake, SocketId};
-use replicator_wire::{ConnectionState as State, ReplicaState};
+pub(crate) use encryption::PeerResolution;
+use replicator_core::peer::ReplicatedResource;
+use replicator_core::peer::handshake::{Handshake, SocketId};
+use replicator_formats::wire::{ConnectionState as State, ReplicaState};
 
 use self::disconnect_cause::DisconnectCause;
 use self::encryption::EncryptionState;
@@ -35,8 +36,6 @@ use crate::dual_primary_grant::DualPrimaryGrant;
 use crate::reply::RequestOutcome;
 use crate::resource::{Context, SharedState};
 use crate::waiters::AwaitedResult;
-
-pub(crate) use encryption::PeerResolution;
 
 const ONLY_COPY_LOST: &str =
     "the peer's data is older than that of the lost disk, so this node does not connect until it has a disk";

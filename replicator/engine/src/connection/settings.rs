@@ -3,10 +3,10 @@
 use base::Mono;
 use base::invariant::{Checked, require};
 use block::Bufs;
-use replicator_conf::options::NetOptions;
-use replicator_conf::request::OptionChanges;
-use replicator_wire::packet::{ProtocolSettings, SyncParam};
-use replicator_wire::{ConnectionState, DataPacket, Role};
+use replicator_formats::conf::options::NetOptions;
+use replicator_formats::conf::request::OptionChanges;
+use replicator_formats::wire::packet::{ProtocolSettings, SyncParam};
+use replicator_formats::wire::{ConnectionState, DataPacket, Role};
 
 use super::{Connection, ConnectionStage};
 use crate::dual_primary_grant::PairRoles;

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use base::invariant::{Checked, require};
 use block::RxBatch;
 use reactor::{Event, net};
-use replicator_peer::handshake::SocketId;
+use replicator_core::peer::handshake::SocketId;
 
 use super::disconnect_cause::DisconnectCause;
 use super::{Connection, ConnectionStage, INCOMING_SOCKETS_MAX};
@@ -139,7 +139,7 @@ impl Connection {
                 self.decrypt_for_handshake(cx, conn);
             }
             (None, SocketPurpose::Authenticating(_)) => {
-                self.on_auth_bytes(cx, conn, &batch.staging[..count])?
+                self.on_auth_bytes(cx, conn, &batch.staging[..count])?;
             }
             (None, _) => {
                 let bytes = &batch.staging[..count];
@@ -168,7 +168,7 @@ impl Connection {
             _ => {
                 cx.env.sockets.close(conn);
                 self.drive_handshake(cx, |handshake, now, entropy| {
-                    handshake.handle_closed(now, entropy, conn)
+                    handshake.handle_closed(now, entropy, conn);
                 });
             }
         }

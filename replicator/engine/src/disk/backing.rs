@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use block::{BlockDevice, Channel, ChannelContext, IoError, IoErrorKind, Op, Registry};
 use reactor::{BlockingDevice, FileDevice, TAKEOVER_TIMEOUT};
-use replicator_conf::MetaDisk;
-use replicator_ondisk::activity_log::replay;
-use replicator_ondisk::change::{self, MetadataStep, relocate};
-use replicator_ondisk::{
+use replicator_core::peer::DiskAttachment;
+use replicator_formats::conf::MetaDisk;
+use replicator_formats::ondisk::activity_log::replay;
+use replicator_formats::ondisk::change::{self, MetadataStep, relocate};
+use replicator_formats::ondisk::{
     BLOCK_BYTES, LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockError, SuperblockFlags,
 };
-use replicator_peer::DiskAttachment;
+use runtime::own_devices;
 
 use super::open_paths::OpenPath;
 use super::truncation::SizeProbe;

@@ -13,20 +13,19 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use block::{AbortableChannel, BlockDevice, Buf, Bufs, Channel, ChannelContext, IoError, Op, Request};
+pub(crate) use checksum_layer::{DiskChecksums, OpenChecksums};
+pub(crate) use open_paths::OpenPaths;
+pub(crate) use progress::{DiskObservation, DiskRemedy};
+pub(crate) use queue::{DiskIoPurpose, DiskQueue};
 use reactor::FileDevice;
-use replicator_conf::options::{DiskOptions, OnIoError};
-use replicator_ondisk::{MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
-use replicator_snapshot::CowChannel;
+use replicator_core::snapshot::CowChannel;
+use replicator_formats::conf::options::{DiskOptions, OnIoError};
+use replicator_formats::ondisk::{MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
 
 use self::backing::BackingDisk;
 use self::open_paths::OpenPath;
 use self::progress::{DEFAULT_TIMEOUT_ROUNDS, DiskProgress};
 use self::truncation::TruncationWatch;
-
-pub(crate) use checksum_layer::{DiskChecksums, OpenChecksums};
-pub(crate) use open_paths::OpenPaths;
-pub(crate) use progress::{DiskObservation, DiskRemedy};
-pub(crate) use queue::{DiskIoPurpose, DiskQueue};
 
 /// The disk options that the engine implements itself, instead of passing them to the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +159,7 @@ impl AttachedDisk {
         self.bytes = bytes;
 
         if layout.location == MetadataLocation::Internal {
-            self.truncation.extend(layout.superblock + replicator_ondisk::BLOCK_BYTES);
+            self.truncation.extend(layout.superblock + replicator_formats::ondisk::BLOCK_BYTES);
         }
     }
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use base::{lock, shell_command};
-use health::{FailureScope, Probe, ProbeSubject};
-use task::Worker;
+use runtime::health::{self, FailureScope, Probe, ProbeSubject};
+use runtime::task::Worker;
 
 /// How often the paths of the disks are checked.
 const PATH_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,8 +8,8 @@
 use std::time::{Duration, Instant};
 
 use base::shell_command;
-use health::{FailureScope, Probe, ProbeSubject};
-use replicator_wire::{ConnectionState, DiskState, ReplicaState};
+use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState};
+use runtime::health::{self, FailureScope, Probe, ProbeSubject};
 
 pub(super) const DISK_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A disk is reported when a request has waited this many rounds.

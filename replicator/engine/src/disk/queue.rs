@@ -7,8 +7,8 @@ use std::rc::{Rc, Weak};
 use base::Mono;
 use base::invariant::{Checked, require};
 use block::{AbortableChannel, Channel, CompletionHandler, CompletionQueue, IoErrorKind, Request};
-use replicator_ondisk::MetadataIoId;
-use replicator_peer::DiskToken;
+use replicator_core::peer::DiskToken;
+use replicator_formats::ondisk::MetadataIoId;
 use slab::Slab;
 
 use super::bulk_reads::BulkReadQueue;

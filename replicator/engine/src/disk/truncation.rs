@@ -8,8 +8,8 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use replicator_ondisk::{BLOCK_BYTES, MetadataLocation, SECTOR_BYTES};
-use replicator_peer::DiskAttachment;
+use replicator_core::peer::DiskAttachment;
+use replicator_formats::ondisk::{BLOCK_BYTES, MetadataLocation, SECTOR_BYTES};
 use rustix::fs::{AtFlags, StatxFlags};
 
 /// A descriptor of a local disk, used only to query its size.

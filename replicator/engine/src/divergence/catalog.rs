@@ -11,11 +11,12 @@ use std::time::Instant;
 use base::lock;
 use block::{BlockDevice, IoError, IoErrorKind, PAGE_BYTES, Registry};
 use reactor::{BlockingDevice, FileDevice, FileOptions};
-use replicator_ondisk::Superblock;
-use replicator_snapshot::{
+use replicator_core::snapshot::{
     ChunkMap, HEADER_BYTES, MAP_PAGE_BYTES, Snapshot, SnapshotDevice, SnapshotOrigin, StoreHeader,
     StoreLayout,
 };
+use replicator_formats::ondisk::Superblock;
+use runtime::state;
 
 use super::error::{CreateError, DivergenceError, LoadError};
 use crate::api::{DivergenceSnapshot, DivergenceSnapshots, ResourceProblem};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use base::shell_command;
 use block::IoError;
 use reactor::{FileError, ReactorCallError};
-use replicator_snapshot::StoreHeaderError;
+use replicator_core::snapshot::StoreHeaderError;
 
 /// Why a query about diverged data, or the deletion of a snapshot, failed.
 #[derive(Debug, thiserror::Error)]

@@ -14,10 +14,14 @@ use std::time::Instant;
 
 use base::shell_command;
 use block::{IoError, IoErrorKind};
+pub(crate) use catalog::SnapshotCatalog;
+pub(crate) use error::CreateError;
+pub use error::DivergenceError;
 use reactor::ReactorCallError;
-use replicator_peer::ReplicatedResource;
-use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainResolution, SyncDecision};
-use replicator_snapshot::{Snapshot, SnapshotEvent, SnapshotOrigin};
+use replicator_core::peer::ReplicatedResource;
+use replicator_core::peer::sync_decision::{ConnectRefusal, SplitBrainResolution, SyncDecision};
+use replicator_core::snapshot::{Snapshot, SnapshotEvent, SnapshotOrigin};
+use runtime::task;
 
 use crate::disk::AttachedDisk;
 use crate::error_code;
@@ -25,10 +29,6 @@ use crate::event_log::unix_us;
 use crate::reply::RequestRefusal;
 use crate::timeouts::{CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT};
 use crate::volume::VolumeContext;
-
-pub(crate) use catalog::SnapshotCatalog;
-pub(crate) use error::CreateError;
-pub use error::DivergenceError;
 
 /// The amount of data that one bitmap bit covers.
 const BLOCK_BYTES: u64 = 4096;

@@ -13,6 +13,7 @@ mod requests;
 mod router;
 
 use std::collections::BTreeMap;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,10 +23,10 @@ use base::Mono;
 use base::invariant::{Checked, require};
 use block::IoErrorKind;
 use reactor::{Event, Handler, HandlerRef, ReactorCallError, ReactorContext};
-use replicator_peer::ReplicatedResource;
-use replicator_peer::handshake::SocketId;
-use replicator_snapshot::Snapshot;
-use slab::Slab;
+use replicator_core::peer::ReplicatedResource;
+use replicator_core::peer::handshake::SocketId;
+use replicator_core::snapshot::Snapshot;
+pub(crate) use router::Router;
 
 use self::router::Resource;
 use crate::api::ResourceStatus;
@@ -41,8 +42,6 @@ use crate::stale_peer_markers::FileNames;
 use crate::timeouts::ENGINE_CALL_TIMEOUT;
 use crate::volume::VolumeContext;
 use crate::{error_code, violations};
-
-pub(crate) use router::Router;
 
 pub(crate) type EngineRef = HandlerRef<ReplicationEngine>;
 
@@ -103,7 +102,9 @@ impl SnapshotOwner for ResourceRef {
 /// The resources of one thread.
 pub(crate) struct ReplicationEngine {
     me: EngineRef,
-    resources: Slab<Resource>,
+    resources: BTreeMap<u32, Resource>,
+    /// Keys are not reused, so that a late completion, such as a fence handler's, cannot reach a new resource.
+    next_key: u32,
     pub env: Environment,
     /// The store of divergence snapshots.
     pub snapshot_catalog: Option<Arc<SnapshotCatalog>>,
@@ -124,7 +125,14 @@ impl ReplicationEngine {
         let resync_order = Arc::clone(&shared.resync_order).join(Box::new(recheck));
 
         let env = Environment::new(shared, me.reactor().clone(), context.ring(), sockets, resync_order);
-        ReplicationEngine { me, resources: Slab::new(), env, snapshot_catalog: None, events: Vec::new() }
+        ReplicationEngine {
+            me,
+            resources: BTreeMap::new(),
+            next_key: 0,
+            env,
+            snapshot_catalog: None,
+            events: Vec::new(),
+        }
     }
 
     // Finding resources.
@@ -132,7 +140,7 @@ impl ReplicationEngine {
     /// The resource of a completion, which is legitimately gone if it was deleted in the meantime. `down` does not wait for handlers,
     /// background threads, aborted disk requests, sockets that are still dialing or closing, or queued outputs.
     fn unless_deleted(&mut self, key: u32) -> Option<Router<'_>> {
-        let resource = self.resources.get_mut(key as usize)?;
+        let resource = self.resources.get_mut(&key)?;
         Some(resource.router(&mut self.env, self.snapshot_catalog.as_ref()))
     }
 
@@ -143,7 +151,7 @@ impl ReplicationEngine {
     }
 
     fn each_resource(&mut self, mut visit: impl FnMut(&mut Router<'_>)) {
-        for (_, resource) in &mut self.resources {
+        for resource in self.resources.values_mut() {
             visit(&mut resource.router(&mut self.env, self.snapshot_catalog.as_ref()));
         }
     }
@@ -181,7 +189,7 @@ impl ReplicationEngine {
     /// The resource of a socket, unless the socket has been closed. A socket that has outlived its resource is closed now.
     fn socket_owner(&mut self, conn: SocketId) -> Option<Router<'_>> {
         let key = self.env.sockets.get(conn)?.resource;
-        let Some(resource) = self.resources.get_mut(key as usize) else {
+        let Some(resource) = self.resources.get_mut(&key) else {
             self.env.sockets.close(conn);
             return None;
         };
@@ -250,7 +258,7 @@ impl ReplicationEngine {
             let target = self.env.promoting.get(id);
             match target.and_then(|(key, number)| Some((violations::report(self.resource(key))?, number))) {
                 Some((mut router, number)) => {
-                    router.route_promoting(PromotingRequest { id, number, request, arrived })
+                    router.route_promoting(PromotingRequest { id, number, request, arrived });
                 }
                 None => self.env.fail(request, IoErrorKind::Fenced),
             }
@@ -334,7 +342,7 @@ impl ReplicationEngine {
         }
 
         let mut entries = BTreeMap::new();
-        for (_, Resource { shared, .. }) in &self.resources {
+        for Resource { shared, .. } in self.resources.values() {
             entries.extend(shared.volumes().map(|volume| {
                 let after = DiskPolicy::of(&volume.options).resync_after;
                 let state = shared.state(volume.number);
@@ -374,7 +382,7 @@ impl ReplicationEngine {
     pub fn clear_snapshot_id(&mut self, uuid: u64) {
         self.env.refresh_now();
         self.each_volume(|mut cx| {
-            cx.with_state_machine(|m, cx, number| m.clear_snapshot_id(cx, number, uuid))
+            cx.with_state_machine(|m, cx, number| m.clear_snapshot_id(cx, number, uuid));
         });
     }
 
@@ -432,7 +440,7 @@ impl ReplicationEngine {
     pub fn stale_peer_problems(&self) -> Vec<String> {
         let markers = &self.env.stale_peers;
         let mut missing = BTreeMap::new();
-        for (_, Resource { shared, .. }) in &self.resources {
+        for Resource { shared, .. } in self.resources.values() {
             missing.extend(shared.volumes().filter_map(|volume| {
                 Some((
                     volume.minor,

@@ -1,8 +1,8 @@
 //! Passes each drbdsetup request to the resource that it names, and creates and deletes resources.
 
-use replicator_conf::HostAddress;
-use replicator_conf::options::ResourceOptions;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::conf::HostAddress;
+use replicator_formats::conf::options::ResourceOptions;
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
 
 use super::router::Resource;
 use super::{ReplicationEngine, ResourceRef, Router};
@@ -44,7 +44,7 @@ impl ReplicationEngine {
                 auto_promote::check_timeout(resource, *timeout_tenths)?;
             }
             ReplicatorRequest::NewMinor { resource, minor, volume } => {
-                self.new_minor(resource, *minor, *volume)?
+                self.new_minor(resource, *minor, *volume)?;
             }
             ReplicatorRequest::Connect { resource, local, peer, options, discard_my_data, tentative } => {
                 let mut router = self.find(resource)?;
@@ -96,9 +96,9 @@ impl ReplicationEngine {
 
     fn new_resource(&mut self, name: &str, options: &ResourceOptions) {
         if self.find(name).is_err() {
-            let entry = self.resources.vacant_entry();
-            let me = ResourceRef { engine: self.me.clone(), key: entry.key() as u32 };
-            entry.insert(Resource::new(me, name, options, self.env.now));
+            let me = ResourceRef { engine: self.me.clone(), key: self.next_key };
+            self.resources.insert(self.next_key, Resource::new(me, name, options, self.env.now));
+            self.next_key += 1;
         }
     }
 
@@ -111,8 +111,8 @@ impl ReplicationEngine {
 
         match is_same {
             Some(true) => Ok(()),
-            Some(false) => Err(RequestRefusal::minor_exists(minor)),
-            None => router.add_volume(number, minor),
+            None if !router.cx.resource.numbers().contains(&number) => router.add_volume(number, minor),
+            _ => Err(RequestRefusal::minor_exists(minor)),
         }
     }
 
@@ -122,7 +122,7 @@ impl ReplicationEngine {
         router.dismantle()?;
 
         let key = router.cx.resource.key();
-        self.resources.remove(key as usize);
+        self.resources.remove(&key);
         self.env.shared.status_log.report_deleted(name);
 
         Ok(())

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use block::Request;
-use replicator_wire::{ConnectionState, DiskState, Role};
+use replicator_formats::wire::{ConnectionState, DiskState, Role};
 
 use super::{Report, StoreHistory, VolumeChecksums, WriteHistory};
 

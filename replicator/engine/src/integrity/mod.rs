@@ -15,21 +15,21 @@ use std::sync::{Arc, Weak};
 
 use block::Request;
 use checksums::Placement;
-use replicator_peer::{AdminAction, SkipProgress, SkipRequest};
-use replicator_wire::{ConnectionState, DiskState, ReplicaState};
+pub(crate) use clones::{OldClone, REJECTED_CLONE};
+pub use error::IntegrityError;
+pub(crate) use queries::{Message, Query, Reply};
+use replicator_core::peer::{AdminAction, SkipProgress, SkipRequest};
+use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState};
+pub(crate) use reports::{Incoming, Report, decode, encode};
+use runtime::task;
 use scrub::{Allocation, DiskContents, DiskStatus, IntegrityAction, IntegrityStatus, Scrubber, Settings};
+pub(crate) use store::{CurrentChecksums, PreparedChecksums};
+pub(crate) use write_history::WriteHistory;
 
 use self::queries::Queries;
 use self::reports::PoolDeclaration;
 use crate::disk::OpenChecksums;
 use crate::volume::VolumeContext;
-
-pub(crate) use clones::{OldClone, REJECTED_CLONE};
-pub use error::IntegrityError;
-pub(crate) use queries::{Message, Query, Reply};
-pub(crate) use reports::{Incoming, Report, decode, encode};
-pub(crate) use store::{CurrentChecksums, PreparedChecksums};
-pub(crate) use write_history::WriteHistory;
 
 /// The pool that this node serves from a device.
 pub struct PoolUser {

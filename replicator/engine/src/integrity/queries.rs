@@ -9,7 +9,8 @@ use std::time::Duration;
 use block::BlockDevice;
 use checksums::{Access, WindowSums};
 use reactor::BlockingDevice;
-use replicator_peer::{SkipRequest, SkipTicket};
+use replicator_core::peer::{SkipRequest, SkipTicket};
+use runtime::task;
 use scrub::Allocation;
 use serde::{Deserialize, Serialize};
 

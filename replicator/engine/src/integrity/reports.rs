@@ -3,7 +3,7 @@
 use base::text::escape_unprintable;
 use block::{Buf, Bufs};
 use checksums::Placement;
-use replicator_wire::{ConnectionState, DataPacket};
+use replicator_formats::wire::{ConnectionState, DataPacket};
 use scrub::{DiskStatus, Settings};
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +49,7 @@ impl Report {
 
 /// What an INTEGRITY_REPORT packet carries.
 pub(crate) enum Incoming {
-    Report(Report),
+    Report(Box<Report>),
     Message(Message),
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn decode(payload: &Bufs) -> Option<Incoming> {
     serde_json::from_slice(&bytes)
         .ok()
         .filter(|report: &Report| report.version == REPORT_VERSION)
-        .map(Incoming::Report)
+        .map(|report| Incoming::Report(Box::new(report)))
 }
 
 /// The packet for a [`Report`] or a [`Message`]; `None` if it would be too large.

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use block::BlockDevice;
 use checksums::{Access, ChecksumDevice, Placement};
-use replicator_wire::DiskState;
+use replicator_formats::wire::DiskState;
+use runtime::task;
 use scrub::{CheckedDisk, Scrubber, Settings};
 
 use super::{IntegrityError, StoreHistory, VolumeChecksums, WriteHistory};

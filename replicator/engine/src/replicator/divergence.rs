@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use replicator_ondisk::Superblock;
-use replicator_peer::OutOfSyncBatch;
+use replicator_core::peer::OutOfSyncBatch;
+use replicator_formats::ondisk::Superblock;
 
 use super::Replicator;
 use crate::api::{DeviceRange, DiffRequest, DivergedWrites, DivergenceSnapshots};

@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 
 use block::Registry;
 use reactor::{ReactorCallError, ReactorThread};
-use replicator_conf::request::{DeviceAction, FailureCause, ReplicatorReply, ReplicatorRequest};
-use replicator_wire::DiskState;
+use replicator_formats::conf::request::{DeviceAction, FailureCause, ReplicatorReply, ReplicatorRequest};
+use replicator_formats::wire::DiskState;
+pub use restore::RestoreFailure;
 
 use self::resize::ResizeRequest;
 use crate::admin::Administration;
@@ -38,8 +39,6 @@ use crate::status_log::StatusLog;
 use crate::suspensions::CallingProcess;
 use crate::timeouts::{CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT};
 use crate::{api, error_code, show};
-
-pub use restore::RestoreFailure;
 
 /// Timeout for an operation that waits for the peer, a disk or a resync.
 const SLOW_OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -228,7 +227,7 @@ impl Replicator {
                 let prepare = move |engine: &mut ReplicationEngine| {
                     if let Ok(mut router) = engine.find(&name) {
                         router.with_connection(|connection, cx| {
-                            connection.prepare(cx, has_peer, is_service, has_alternate_paths)
+                            connection.prepare(cx, has_peer, is_service, has_alternate_paths);
                         });
                     }
                 };
@@ -610,7 +609,7 @@ impl Replicator {
             let engine = self.engines.of_resource(&name);
             engine.call(ENGINE_CALL_TIMEOUT, move |engine| {
                 if let Ok(mut router) = engine.find(&name) {
-                    router.cx.update_guard(replicator_cluster::ResourceGuard::list_peer);
+                    router.cx.update_guard(replicator_core::cluster::ResourceGuard::list_peer);
                 }
             })
         };

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use replicator_conf::MetaDisk;
-use replicator_conf::request::{FailureCause, ReplicatorReply, ReplicatorRequest};
+use replicator_formats::conf::MetaDisk;
+use replicator_formats::conf::request::{FailureCause, ReplicatorReply, ReplicatorRequest};
+use runtime::{own_devices, task};
 
 use super::Replicator;
 use crate::disk::backing;

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use block::BlockDevice;
-use replicator_ondisk::SECTOR_BYTES;
-use replicator_peer::{AdminAction, ResizeProgress};
+use replicator_core::peer::{AdminAction, ResizeProgress};
+use replicator_formats::ondisk::SECTOR_BYTES;
+use runtime::task;
 
 use super::Replicator;
 use crate::engine::Router;

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use replicator_conf::options::Fencing;
-use replicator_conf::request::{DeviceAction, FailureCause, ReplicatorReply, ReplicatorRequest};
-use replicator_peer::RoleRecovery;
+use replicator_core::peer::RoleRecovery;
+use replicator_formats::conf::options::Fencing;
+use replicator_formats::conf::request::{DeviceAction, FailureCause, ReplicatorReply, ReplicatorRequest};
+use runtime::task;
 
 use super::{KERNEL_RELEASE_TIMEOUT, Replicator, timeout_reply};
 use crate::admin::PeerConsultation;

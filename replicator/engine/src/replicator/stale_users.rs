@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use base::Root;
-use replicator_peer::RoleRecovery;
+use replicator_core::peer::RoleRecovery;
 
 use super::Replicator;
 use crate::cluster::ClusterError;

@@ -1,11 +1,11 @@
 //! Changes a resource's volumes and options, and passes them to the state machine.
 
 use base::invariant::{Checked, require};
-use replicator_conf::options::{DiskOptions, ResourceOptions};
-use replicator_conf::request::OptionChanges;
-use replicator_ondisk::SECTOR_BYTES;
-use replicator_peer::state_rules::FencingPolicy;
-use replicator_wire::Algorithm;
+use replicator_core::peer::state_rules::FencingPolicy;
+use replicator_formats::conf::options::{DiskOptions, ResourceOptions};
+use replicator_formats::conf::request::OptionChanges;
+use replicator_formats::ondisk::SECTOR_BYTES;
+use replicator_formats::wire::Algorithm;
 
 use super::{Context, SharedState, VolumeParts};
 use crate::disk::DiskPolicy;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{BlockDevice, IoError, IoErrorKind, Request, SharedDiskInfo};
-use replicator_cluster::ResourceGuard;
-use replicator_conf::options::Fencing;
-use replicator_peer::ReplicatedResource;
-use replicator_wire::Role;
+use replicator_core::cluster::ResourceGuard;
+use replicator_core::peer::ReplicatedResource;
+use replicator_formats::conf::options::Fencing;
+use replicator_formats::wire::Role;
 
 use super::{Context, SharedState};
 use crate::cluster::ReplicaEvent;
@@ -34,7 +34,7 @@ impl SharedState {
 
     /// Whether the resource is waiting for a verdict and all its volumes are UpToDate.
     pub fn awaits_cluster_verdict(&self) -> bool {
-        self.is_guarded() && replicator_cluster::awaits_cluster_verdict(&self.states())
+        self.is_guarded() && replicator_core::cluster::awaits_cluster_verdict(&self.states())
     }
 }
 

@@ -6,11 +6,11 @@ mod guard;
 use std::collections::BTreeMap;
 
 use base::invariant::{Checked, require};
-use replicator_cluster::ResourceGuard;
-use replicator_conf::options::{Fencing, ResourceOptions};
-use replicator_peer::state_rules::UNCONFIGURED_STATE;
-use replicator_peer::{CallContext, ReplicatedResource};
-use replicator_wire::{ReplicaState, Role};
+use replicator_core::cluster::ResourceGuard;
+use replicator_core::peer::state_rules::UNCONFIGURED_STATE;
+use replicator_core::peer::{CallContext, ReplicatedResource};
+use replicator_formats::conf::options::{Fencing, ResourceOptions};
+use replicator_formats::wire::{ReplicaState, Role};
 
 use crate::divergence::VolumeDivergence;
 use crate::environment::Environment;

@@ -2,8 +2,8 @@
 
 use std::fmt::{self, Write as _};
 
-use replicator_conf::options::{OptionKind, OptionSpec, OptionUnit};
-use replicator_conf::{HostAddress, MetaDisk, TransportFamily, quoted};
+use replicator_formats::conf::options::{OptionKind, OptionSpec, OptionUnit};
+use replicator_formats::conf::{HostAddress, MetaDisk, TransportFamily, quoted};
 
 use crate::persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 

@@ -1,8 +1,7 @@
 //! `drbdsetup events2`: the current state, and the differences between two states.
 
-use crate::api::{ConnectionStatus, EventLine, ResourceStatus, VolumeStatus};
-
 use super::{connection, is_suspended, replication, resync_suspended, suspended};
+use crate::api::{ConnectionStatus, EventLine, ResourceStatus, VolumeStatus};
 
 /// The subject of an event: its kind, identifying keys, properties and counters.
 struct EventSubject {

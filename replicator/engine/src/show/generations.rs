@@ -1,7 +1,7 @@
 //! `drbdsetup get-gi` and `show-gi`: the generation identifiers, in the format that `drbdmeta` uses for a detached disk.
 
-use replicator_ondisk::{Superblock, SuperblockFlags};
-use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role, Uuids};
+use replicator_formats::ondisk::{Superblock, SuperblockFlags};
+use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState, Role, Uuids};
 
 fn superblock(uuids: &Uuids, state: &ReplicaState) -> Superblock {
     let peer_is_old = (DiskState::Inconsistent..=DiskState::Outdated).contains(&state.peer_disk);

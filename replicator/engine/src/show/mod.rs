@@ -16,13 +16,12 @@ mod proc;
 mod shell;
 mod status;
 
-use replicator_wire::{ConnectionState as Conn, ReplicaState};
-
 pub use configuration::{RESOURCE_UNKNOWN, configuration};
 pub use events::{changes, exists};
 pub(crate) use events::{handler_call_event, response};
 pub use generations::{explain_generations, generations};
 pub use proc::{VERSION_LINE, proc};
+use replicator_formats::wire::{ConnectionState as Conn, ReplicaState};
 pub use shell::{shell, shell_unconfigured};
 pub use status::{StatusStyle, status};
 

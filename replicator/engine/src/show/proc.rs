@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use replicator_wire::ConnectionState as Conn;
+use replicator_formats::wire::ConnectionState as Conn;
 
 use super::is_suspended;
 use crate::api::{ResourceStatus, SyncProgress, VolumeStatus};

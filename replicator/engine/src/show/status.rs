@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use replicator_wire::{ConnectionState as Conn, ReplicaState};
+use replicator_formats::wire::{ConnectionState as Conn, ReplicaState};
 
 use super::{connection, events, format_local_time, is_suspended, replication, resync_suspended, suspended};
 use crate::api::{ResourceStatus, VolumeStatus};

@@ -1,10 +1,10 @@
 //! Compares the output with what stock DRBD 8.4.11 printed for the same states.
 
-use replicator_conf::options::{AfterSb0Pri, DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{OptionChanges, ReplicatorRequest};
-use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
-use replicator_peer::state_rules::UNCONFIGURED_STATE;
-use replicator_wire::{DiskState, Role};
+use replicator_core::peer::state_rules::UNCONFIGURED_STATE;
+use replicator_formats::conf::options::{AfterSb0Pri, DiskOptions, NetOptions, ResourceOptions};
+use replicator_formats::conf::request::{OptionChanges, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, MetaDisk, TransportFamily};
+use replicator_formats::wire::{DiskState, Role};
 
 use super::*;
 use crate::PersistedConfig;

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 
 use block::{Buf, Bufs, Pool, RxBatch, TxBatch};
-use replicator_wire::packet::PacketHead;
-use replicator_wire::{DataPacket, Frame, MetaPacket, SocketKind, WireError, WireFormat};
+use replicator_formats::wire::packet::PacketHead;
+use replicator_formats::wire::{DataPacket, Frame, MetaPacket, SocketKind, WireError, WireFormat};
 
 /// The buffer size for headers and small payloads.
 const STAGING_BYTES: usize = 64 << 10;
@@ -323,8 +323,8 @@ fn carries_data(packet: &DataPacket) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use replicator_wire::packet::DataHead;
-    use replicator_wire::{Algorithm, BlockId, DpFlags, Extent, Features, ProtocolVersion, Seq};
+    use replicator_formats::wire::packet::DataHead;
+    use replicator_formats::wire::{Algorithm, BlockId, DpFlags, Extent, Features, ProtocolVersion, Seq};
 
     use super::*;
 

@@ -11,19 +11,18 @@ use std::sync::Arc;
 
 use base::Mono;
 use block::{Bufs, RxBatch, TxBatch};
+pub(crate) use framing::Packet;
 use ha_stream::{Cipher, EstablishedStream, NodeIdentity, Opener, SecureStreamError, StreamHandshake};
 use reactor::{Event, Handle, ReactorContext, Ring, net};
-use replicator_peer::handshake::SocketId;
-use replicator_wire::{DataPacket, MetaPacket, SocketKind, WireFormat};
+use replicator_core::peer::handshake::SocketId;
+use replicator_formats::wire::{DataPacket, MetaPacket, SocketKind, WireFormat};
 use rustix::net::RecvFlags;
 use rustix::net::sockopt::set_tcp_user_timeout;
+pub(crate) use sealing::SealResult;
 use slab::Slab;
 
 use self::framing::{PacketReader, PacketWriter, StreamError};
 use self::sealing::SendCipher;
-
-pub(crate) use framing::Packet;
-pub(crate) use sealing::SealResult;
 
 /// The number of low bits in a token that hold the socket's index. The serial number is in the bits above them.
 const SOCKET_INDEX_BITS: u32 = 24;
@@ -108,6 +107,7 @@ impl PeerSocket {
 }
 
 /// A socket can no longer send. Its owner must close it.
+#[derive(Clone, Copy)]
 pub(crate) struct SendFailed;
 
 /// Why a socket yields no further packet.

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use replicator_conf::MetaDisk;
-use replicator_conf::options::DiskOptions;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::conf::MetaDisk;
+use replicator_formats::conf::options::DiskOptions;
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
 use testkit::wait::wait_for_state;
 
 use crate::node::{SIZE, TestNode, create_with};
@@ -17,6 +17,18 @@ fn add_volume(node: &TestNode, dir: &Path, minor: u32, bytes: u64) {
     let disk = disk.display().to_string();
     let options = DiskOptions::default();
     node.call_ok(&ReplicatorRequest::Attach { minor, disk, meta_disk: MetaDisk::Internal, options });
+}
+
+#[test]
+fn new_minor_does_not_replace_a_volume() {
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, _) = TestNode::two(dir.path());
+
+    let reply = a.call(&ReplicatorRequest::NewMinor { resource: "r0".into(), minor: 10, volume: 0 });
+    assert!(reply.stderr.contains("Minor or volume exists already"), "{reply:?}");
+
+    a.stop();
+    b.stop();
 }
 
 #[test]

@@ -3,8 +3,8 @@
 
 use std::sync::mpsc::{Receiver, channel};
 
-use plinth_replicator_engine::{CallingProcess, PersistedConfig, api};
-use replicator_conf::request::OptionChanges;
+use replicator_engine::{CallingProcess, PersistedConfig, api};
+use replicator_formats::conf::request::OptionChanges;
 use testkit::wait::wait_for;
 
 use super::*;

@@ -9,9 +9,9 @@ use block::{
     BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, Request, ResizeWatcher,
 };
 use reactor::{FileDevice, FileOptions};
-use replicator_conf::MetaDisk;
-use replicator_conf::options::{DiskOptions, ResourceOptions};
-use replicator_conf::request::ReplicatorRequest;
+use replicator_formats::conf::MetaDisk;
+use replicator_formats::conf::options::{DiskOptions, ResourceOptions};
+use replicator_formats::conf::request::ReplicatorRequest;
 use testkit::wait::wait_for;
 
 use super::TestNode;

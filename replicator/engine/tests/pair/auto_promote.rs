@@ -1,7 +1,7 @@
 //! The promoting devices of `auto-promote`. The tests take the daemon's part.
 
 use reactor::BlockingDevice;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
 use testkit::wait::wait_for;
 
 use crate::node::TestNode;

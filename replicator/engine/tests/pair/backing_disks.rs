@@ -7,9 +7,10 @@ use std::time::Instant;
 
 use block::{FencedReads, Gate, GateState, GatedDevice, Op};
 use reactor::{FileDevice, FileOptions};
-use replicator_conf::MetaDisk;
-use replicator_conf::options::{DiskOptions, Fencing, OnIoError};
-use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_formats::conf::MetaDisk;
+use replicator_formats::conf::options::{DiskOptions, Fencing, OnIoError};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use runtime::{health, state};
 use testkit::command::TestCommand;
 use testkit::loop_device::LoopDevice;
 use testkit::wait::wait_for;
@@ -312,7 +313,12 @@ fn truncated_disk_is_detached_and_never_consistent_again() {
         let disk = b.disk.display().to_string();
         let metadata = dir.path().join("metadata");
 
-        super::create_at(&metadata, 1 << 20, replicator_ondisk::MetadataLocation::Flexible, SIZE / 512);
+        super::create_at(
+            &metadata,
+            1 << 20,
+            replicator_formats::ondisk::MetadataLocation::Flexible,
+            SIZE / 512,
+        );
         let meta_disk = if is_internal {
             MetaDisk::Internal
         } else {

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use replicator_conf::options::DiskOptions;
-use replicator_conf::request::DeviceAction;
+use replicator_formats::conf::options::DiskOptions;
+use replicator_formats::conf::request::DeviceAction;
 use testkit::loop_device::LoopDevice;
 
 use super::node::{TestNode, create, ports, synced};

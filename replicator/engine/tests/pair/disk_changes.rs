@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use block::{FencedReads, Gate, GateState, GatedDevice};
-use plinth_replicator_engine::cluster::ReplicaEvent;
 use reactor::{FileDevice, FileOptions};
-use replicator_conf::MetaDisk;
-use replicator_conf::options::DiskOptions;
-use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
-use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation};
+use replicator_engine::cluster::ReplicaEvent;
+use replicator_formats::conf::MetaDisk;
+use replicator_formats::conf::options::DiskOptions;
+use replicator_formats::conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_formats::ondisk::{LogStripes, MetadataLayout, MetadataLocation};
 use testkit::wait::{wait_for, wait_for_value};
 
 use super::{SIZE, TestNode, create_at, create_with, handler, mock_clusters, ports, synced};

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use plinth_replicator_engine::api::{DeviceRange, DiffRequest, DivergedWrites, DivergenceSnapshot};
 use reactor::BlockingDevice;
-use replicator_conf::options::{AfterSb0Pri, NetOptions};
-use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
-use replicator_conf::{HostAddress, TransportFamily};
+use replicator_engine::api::{DeviceRange, DiffRequest, DivergedWrites, DivergenceSnapshot};
+use replicator_formats::conf::options::{AfterSb0Pri, NetOptions};
+use replicator_formats::conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, TransportFamily};
 
 use super::{TestNode, ports, synced};
 

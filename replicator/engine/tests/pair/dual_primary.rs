@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use block::IoErrorKind;
-use ha_link::ClusterKey;
+use ha_cluster::link::ClusterKey;
 use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
-use plinth_replicator_engine::cluster::{
+use reactor::Ring;
+use replicator_engine::cluster::{
     ClusterError, ClusterInterface, ClusterVerdict, EncryptionMode, ReplicaEvent,
 };
-use reactor::Ring;
-use replicator_conf::HostAddress;
-use replicator_conf::request::DeviceAction;
+use replicator_formats::conf::HostAddress;
+use replicator_formats::conf::request::DeviceAction;
 use testkit::wait::{wait_for, wait_for_state};
 
 use super::{TestNode, ports, synced};

@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 
 use base::NodeId;
 use ha_stream::Cipher;
-use plinth_replicator_engine::cluster::ReplicaEvent;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_conf::{HostAddress, TransportFamily};
+use replicator_engine::cluster::ReplicaEvent;
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, TransportFamily};
 use testkit::wait::wait_for_state;
 
 use super::{TestNode, mock_clusters, ports, synced};

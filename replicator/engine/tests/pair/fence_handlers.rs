@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 
-use replicator_conf::options::{DiskOptions, Fencing};
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_wire::ConnectionState;
+use replicator_formats::conf::options::{DiskOptions, Fencing};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::wire::ConnectionState;
 use testkit::wait::wait_for;
 
 use super::backing_disks::join;

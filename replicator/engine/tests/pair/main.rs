@@ -27,12 +27,12 @@ use std::time::{Duration, Instant};
 use block::{FencedReads, Gate, GateState, GatedDevice};
 use dual_primary::mock_clusters;
 use node::{HANDLER_CALLS, SIZE, TestNode, create_at, create_with, handler, ports, synced};
-use plinth_replicator_engine::show;
 use reactor::{BlockingDevice, FileDevice, FileOptions};
-use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
-use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
-use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
-use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
+use replicator_engine::show;
+use replicator_formats::conf::options::{DiskOptions, Fencing, NetOptions};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, MetaDisk, TransportFamily};
+use replicator_formats::ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
 use testkit::wait::{wait_for, wait_for_state};
 
 #[test]
@@ -382,7 +382,7 @@ fn resync_respects_configured_rate() {
     // At this rate, the 63 MiB cannot be copied before the test checks the progress.
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "100k".to_owned())];
-    let slow = replicator_conf::request::OptionChanges { set_defaults: false, settings };
+    let slow = replicator_formats::conf::request::OptionChanges { set_defaults: false, settings };
     b.call_ok(&ReplicatorRequest::DiskOptions { minor: 1, changes: slow });
 
     let [one, two] = ports();
@@ -403,7 +403,7 @@ fn resync_respects_configured_rate() {
     let elapsed = began.elapsed();
     assert!((copied as f64) < f64::from(16 << 20) * elapsed.as_secs_f64(), "{copied} bytes in {elapsed:?}");
 
-    let fast = replicator_conf::request::OptionChanges { set_defaults: true, settings: Vec::new() };
+    let fast = replicator_formats::conf::request::OptionChanges { set_defaults: true, settings: Vec::new() };
     b.call_ok(&ReplicatorRequest::DiskOptions { minor: 1, changes: fast });
     b.wait_for("the resync", synced);
     a.stop();

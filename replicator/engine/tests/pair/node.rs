@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use block::Registry;
-use plinth_replicator_engine::Replicator;
-use plinth_replicator_engine::cluster::ClusterInterface;
 use reactor::{BlockingDevice, ReactorThread};
-use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
-use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
-use replicator_ondisk::change::{self, MetadataStep};
-use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
+use replicator_engine::Replicator;
+use replicator_engine::cluster::ClusterInterface;
+use replicator_formats::conf::options::{DiskOptions, NetOptions, ResourceOptions};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, MetaDisk, TransportFamily};
+use replicator_formats::ondisk::change::{self, MetadataStep};
+use replicator_formats::ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_state;
 

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
-use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
-use replicator_conf::{HostAddress, TransportFamily};
+use replicator_formats::conf::options::{DiskOptions, Fencing, NetOptions};
+use replicator_formats::conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, TransportFamily};
 
 use super::{TestNode, ports, synced};
 

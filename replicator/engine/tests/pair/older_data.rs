@@ -6,9 +6,9 @@ use std::sync::Arc;
 use block::{BlockDevice, MemoryDevice};
 use checksums::Access;
 use reactor::BlockingDevice;
-use replicator_conf::MetaDisk;
-use replicator_conf::options::DiskOptions;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::conf::MetaDisk;
+use replicator_formats::conf::options::DiskOptions;
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
 use testkit::wait::wait_for_value;
 
 use crate::node::{TestNode, synced};

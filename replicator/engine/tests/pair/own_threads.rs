@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
+use replicator_formats::conf::options::{DiskOptions, NetOptions, ResourceOptions};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, MetaDisk, TransportFamily};
 use testkit::wait::wait_for_state;
 
 use super::node::{TestNode, create, ports, synced};

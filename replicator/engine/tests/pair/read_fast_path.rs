@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use block::{Buf, Bufs, Channel, CompletionHandler, Gate, GateState, GatedDevice};
 use reactor::{FileDevice, FileOptions, Ring};
-use replicator_conf::options::DiskOptions;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::conf::options::DiskOptions;
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
 use testkit::wait::wait_for;
 use world::disk::contract;
 
@@ -187,7 +187,7 @@ fn detach_releases_disk_and_reads_use_newly_attached_disk() {
 
     let disk = a.disk.display().to_string();
     let options = DiskOptions::default();
-    let meta_disk = replicator_conf::MetaDisk::Internal;
+    let meta_disk = replicator_formats::conf::MetaDisk::Internal;
     a.call_ok(&ReplicatorRequest::Attach { minor: a.minor, disk, meta_disk, options });
     assert_eq!(user.submit_read(0).wait_for_byte(), 2);
 

@@ -4,10 +4,10 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 
-use plinth_replicator_engine::{PersistedConfig, RoleRecovery};
-use replicator_conf::MetaDisk;
-use replicator_conf::options::DiskOptions;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_engine::{PersistedConfig, RoleRecovery};
+use replicator_formats::conf::MetaDisk;
+use replicator_formats::conf::options::DiskOptions;
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
 use testkit::wait::wait_for_value;
 
 use crate::node::{SIZE, TestNode, create, ports, synced};

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use plinth_replicator_engine::PersistedConfig;
-use plinth_replicator_engine::cluster::{ClusterVerdict, ReplicaEvent, ServiceFencing};
-use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
-use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
-use replicator_conf::{HostAddress, TransportFamily};
+use replicator_engine::PersistedConfig;
+use replicator_engine::cluster::{ClusterVerdict, ReplicaEvent, ServiceFencing};
+use replicator_formats::conf::options::{DiskOptions, Fencing, NetOptions};
+use replicator_formats::conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_formats::conf::{HostAddress, TransportFamily};
 
 use super::dual_primary::{MockCluster, mock_clusters};
 use super::{TestNode, handler, ports, synced};
@@ -110,6 +110,9 @@ fn restored_service_has_fencing_before_its_first_monitor() {
 
     a.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember);
     a.wait_for("the promotion", |s| s.contains("r0 role:Primary") && synced(s));
+
+    // The source confirms the end of the resync after a superblock write. A target that loses it earlier becomes Outdated.
+    b.wait_for_superblock();
     assert_primary_waits([a, b], &clusters[0]);
 }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::star_network::StarNetwork;
-
 use nodes::{BenchCluster, ClusterStack};
 
 /// The minimum time between all nodes being healthy and the next kill.

@@ -14,11 +14,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use ha_node::api::FailoverBudget;
+use ha_cluster::node::api::FailoverBudget;
 use interop::log::{LogLine, now};
 use interop::star_network::StarNetwork;
 use interop::target::{Implementation, Programs};
-
 use pacemaker::PacemakerCluster;
 use plinth_cluster::PlinthCluster;
 use report::{FailoverTiming, STEPS};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use ha_node::api::FailoverBudget;
+use ha_cluster::node::api::FailoverBudget;
 use interop::ha_pair::{HaPair, WITNESS_HOST};
 use interop::log::{self, LogLine};
 use interop::star_network::StarNetwork;

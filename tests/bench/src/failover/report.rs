@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use ha_node::api::FailoverBudget;
+use ha_cluster::node::api::FailoverBudget;
 
 use super::{FailoverStack, FailoverTrigger};
 

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-
 use file_systems::{BenchNodes, FileSystemKind, MountedFileSystem};
 
 /// Options of the GFS2 benchmark.

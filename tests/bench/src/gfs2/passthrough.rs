@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use block::Bufs;
-use fuse::wire::{Attributes, Entry, OpenOut, Operation, ROOT, Range, Request, TRANSFER_BYTES_MAX, feature};
-use fuse::{FileSystem, FuseServer, Reply};
+use linux::fuse::wire::{
+    Attributes, Entry, OpenOut, Operation, ROOT, Range, Request, TRANSFER_BYTES_MAX, feature,
+};
+use linux::fuse::{self, FileSystem, FuseServer, Reply};
 use reactor::ReactorThread;
 use rustix::fs::CWD;
 use rustix::mount::MoveMountFlags;

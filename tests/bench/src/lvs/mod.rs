@@ -17,19 +17,19 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use interop::target::{Implementation, Programs, our_binary};
-
-use crate::cpu;
-use crate::server::CLIENT_CORE;
 use directors::{
     DataPath, DirectorKind, DirectorSetup, DirectorVariant, ForwardingMethod, OtherBalancer, RunningDirector,
 };
+use interop::target::{Implementation, Programs, our_binary};
 use net::BenchNetwork;
 use plinth_director::PlinthDirector;
 use report::{Sample, Samples};
 use tcp_load::TcpLoad;
 use testkit::command::TestCommand;
 use udp_load::{FlowRange, UdpLoad};
+
+use crate::cpu;
+use crate::server::CLIENT_CORE;
 
 const STEADY_FLOWS: u32 = 1000;
 /// The number of XDP test runs per millisecond of the load's duration.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use interop::node::{DaemonEnv, Node};
 use interop::target::tail;
-use lvs_model::{PathView, sync};
+use lvs_core::model::{PathView, sync};
 use serde::de::DeserializeOwned;
 use testkit::wait::until;
 

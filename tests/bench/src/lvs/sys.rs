@@ -3,8 +3,8 @@
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 
-use lvs_bpf::asm::Insn;
-use lvs_bpf::sys::{Map, Program, ProgramType};
+use lvs_paths::bpf::asm::Insn;
+use lvs_paths::bpf::sys::{Map, Program, ProgramType};
 
 const MAP_UPDATE_ELEM: u32 = 2;
 const PROG_LOAD: u32 = 5;

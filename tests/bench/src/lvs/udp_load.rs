@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lvs_bpf::sys::{Map, MapDefinition, MappedMemory};
+use lvs_paths::bpf::sys::{Map, MapDefinition, MappedMemory};
 
 use super::directors::ForwardingMethod;
 use super::net::{BenchNetwork, CLIENT, Host, SERVICE, VethEnd};

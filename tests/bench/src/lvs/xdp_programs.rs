@@ -3,9 +3,9 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result};
-use lvs_bpf::asm::{Asm, BpfHelper, Bytecode, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, Reg};
-use lvs_bpf::hooks::Hooks;
-use lvs_bpf::sys::{Map, Program, ProgramType};
+use lvs_paths::bpf::asm::{Asm, BpfHelper, Bytecode, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, Reg};
+use lvs_paths::bpf::hooks::Hooks;
+use lvs_paths::bpf::sys::{Map, Program, ProgramType};
 
 use super::directors::ForwardingMethod;
 use super::net::{BenchNetwork, DIRECTOR_BACK_IP, SERVERS_NET, SERVICE, VethEnd};

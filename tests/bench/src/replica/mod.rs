@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use interop::star_network::StarNetwork;
 use interop::target::sparse_file;
+use pair::{PEER_HOST, PLAIN_LUN, PRIMARY_HOST, REPLICATED_LUN, ReplicaPair};
 
 use crate::load_generator::{IoPattern, LoadGenerator, LoadResult, WireProtocol};
 use crate::protocols::BareProtocol;
 use crate::server::RunningServer;
-use pair::{PEER_HOST, PLAIN_LUN, PRIMARY_HOST, REPLICATED_LUN, ReplicaPair};
 
 const SIZE_BYTES: u64 = 2 << 30;
 const DEPTHS: [u32; 2] = [1, 32];

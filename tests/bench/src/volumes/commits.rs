@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base::random::SeededRandom;
-use clvm_metadata::assemble::targets;
-use clvm_metadata::commit::text_for;
-use clvm_metadata::vg::{CreationInfo, SegmentArea};
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::commit::{MetadataChange, commit_group};
-use clvm_store::{scan_selected, scanner};
-use clvm_volume::create::{CreateLv, create};
-use clvm_volume::group::tag_group;
-use clvm_volume::{ChangeContext, SizeSpec};
+use clvm_api::store::commit::{MetadataChange, commit_group};
+use clvm_api::store::{scan_selected, scanner};
+use clvm_formats::metadata::assemble::targets;
+use clvm_formats::metadata::commit::text_for;
+use clvm_formats::metadata::vg::{CreationInfo, SegmentArea};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::create::{CreateLv, create};
+use clvm_formats::volume::group::tag_group;
+use clvm_formats::volume::{ChangeContext, SizeSpec};
 use interop::lvm::Twin;
 
 const LV_COUNTS: [u32; 3] = [100, 1_000, 10_000];
@@ -113,7 +113,7 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
 
 /// Times only the commit: the new metadata text is formatted, parsed again, checked, and written with its three flushes.
 fn time_commit_only(twin: &Twin) -> Result<Duration> {
-    let open = |device: &interop::lvm::Device| clvm_store::open(device.path.as_ref());
+    let open = |device: &interop::lvm::Device| clvm_api::store::open(device.path.as_ref());
     let scan = scan_selected(
         twin.rig.devices.iter().map(open).collect::<Result<_, _>>()?,
         scanner::DEVICE_SCAN_TIMEOUT,

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::Result;
 use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
 use bytes::Bytes;
-use ha_dlm::{Flags, LockEvent, LockId, LockReply, LockRequest, Lockspace, LockspaceConfig, Mode};
-use ha_node::group::{GroupEvent, GroupMembers};
+use ha_cluster::node::group::{GroupEvent, GroupMembers};
+use ha_locks::{Flags, LockEvent, LockId, LockReply, LockRequest, Lockspace, LockspaceConfig, Mode};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::lock_sessions;

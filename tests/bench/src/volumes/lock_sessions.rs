@@ -5,9 +5,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use ha_dlm::{Flags, LockId, LockStatus, Mode, ResourceName};
+use ha_engine::locks::session::{LockSessionEvent, LockSessionRequest, Session};
 use ha_kit::Nodes;
-use ha_locks::session::{LockSessionEvent, LockSessionRequest, Session};
+use ha_locks::{Flags, LockId, LockStatus, Mode, ResourceName};
 
 /// Timeout for a lock manager's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base::Root;
-use ha_node::api::{ClusterStatus as Shown, FenceDomain, NodeStanding};
+use ha_cluster::node::api::{ClusterStatus as Shown, FenceDomain, NodeStanding};
 use interop::node::{DaemonEnv, Node};
 use interop::star_network::{Host, StarNetwork};
 use interop::target::{Programs, tail};
@@ -500,7 +500,7 @@ fn write_hosts(dir: &Path, ids: &[u8]) -> Result<()> {
 }
 
 fn is_settled(status: &ClusterStatusJson, wanted: &BTreeSet<u32>) -> bool {
-    let is_present = |n: &&ha_node::api::NodeStatus| n.standing != NodeStanding::Absent;
+    let is_present = |n: &&ha_cluster::node::api::NodeStatus| n.standing != NodeStanding::Absent;
     let members: Vec<_> = status.cluster.nodes.iter().filter(is_present).collect();
     status.cluster.quorum.quorate
         && status.fencing.victims.is_empty()

@@ -32,21 +32,20 @@ mod unauthenticated;
 mod upgrade;
 mod volume_failover;
 
-pub use gfs2::unshare_mounts;
-pub use tutorials::output_matches;
-
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
+use fixture::{ClusterSpec, TestCluster};
+pub use gfs2::unshare_mounts;
 use interop::star_network::StarNetwork;
 use interop::target::{Implementation, Programs};
+use storage_server::StorageServer;
+use timeline::Timeline;
+pub use tutorials::output_matches;
 
 use crate::target_fixture::{Tmpfs, isolate_dev};
 use crate::{CaseRegistry, LONG_TIMEOUT};
-use fixture::{ClusterSpec, TestCluster};
-use storage_server::StorageServer;
-use timeline::Timeline;
 
 /// Options of the cluster tests.
 #[derive(Clone, Debug, clap::Args)]

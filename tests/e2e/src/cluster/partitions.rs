@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use interop::star_network::{Host, one_way_pairs, pairs_between};
+use testkit::wait::until;
 
 use super::ClusterEnv;
 use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
-use interop::star_network::{Host, one_way_pairs, pairs_between};
-use testkit::wait::until;
 
 pub fn all(env: &ClusterEnv) -> Result<()> {
     let cluster = env.cluster("partitions", &ClusterSpec::with_short_token(5))?;

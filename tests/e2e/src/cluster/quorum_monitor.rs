@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use base::Root;
-use control::ControlClient;
-use ha_node::api::{ClusterStatus, NodeStanding};
+use ha_cluster::node::api::{ClusterStatus, NodeStanding};
+use runtime::control::ControlClient;
 
 use super::scheduling_delay;
 

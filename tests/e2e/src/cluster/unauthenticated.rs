@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base::Entropy;
 use base::random::SeededRandom;
+use interop::star_network::{Host, NON_MEMBER, STORAGE};
 
 use super::ClusterEnv;
 use super::fencing::assert_contains;
@@ -15,7 +16,6 @@ use super::log::LogLine;
 use super::raw_packets::{PAYLOAD_OFFSET, PORT, PacketCapture, RawSender, datagram, receiver};
 use super::storage_server::StorageServer;
 use crate::target_fixture::{cpu_ticks, resident_kib};
-use interop::star_network::{Host, NON_MEMBER, STORAGE};
 
 /// The number of datagrams of each kind that a node receives.
 const FLOOD_DATAGRAMS: u32 = 5000;

@@ -9,17 +9,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use fio_load::{FioLoad, KernelLog};
+use fixture::{MountGuard, check_file_system, make_file_system, only, paths, wait_for_running_disk};
 use interop::node::{Node, readable};
 use interop::pattern::Pattern;
 use interop::target::{Lun, Target, sparse_file};
+use testkit::command::TestCommand;
 use testkit::wait::{DEFAULT_TIMEOUT, until};
 
 use crate::CaseRegistry;
 use crate::net::{TARGET, TARGET_SECOND_LINK, portal};
 use crate::target_fixture::{IQN, PauseGuard, TargetEnv};
-use fio_load::{FioLoad, KernelLog};
-use fixture::{MountGuard, check_file_system, make_file_system, only, paths, wait_for_running_disk};
-use testkit::command::TestCommand;
 
 const MIB: u64 = 1 << 20;
 /// The target's portal, as written in node records.

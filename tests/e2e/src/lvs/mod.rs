@@ -29,6 +29,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use fixture::{ForwardingPath, LvsFixture};
 use interop::target::{Implementation, Programs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use testkit::wait::until;
@@ -36,7 +37,6 @@ use testkit::wait::until;
 use crate::CaseRegistry;
 use crate::cluster::ClusterOptions;
 use crate::target_fixture::Tmpfs;
-use fixture::{ForwardingPath, LvsFixture};
 
 /// The timeout for anything that must eventually happen. It is not a performance limit.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use prometheus::Prometheus;
 use serde_json::Value;
+use testkit::command::TestCommand;
+use testkit::wait::until;
 
 use crate::tour::Demo;
 use crate::{CaseRegistry, LONG_TIMEOUT};
-use prometheus::Prometheus;
-use testkit::command::TestCommand;
-use testkit::wait::until;
 
 const DASHBOARD: &str = include_str!("../../../../packaging/grafana/plinth.json");
 const RULES: &str = include_str!("../../../../packaging/prometheus/plinth.rules.yml");

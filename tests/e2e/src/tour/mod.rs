@@ -7,9 +7,10 @@ mod parser;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::{CaseRegistry, LONG_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 pub use fixture::{Demo, DemoStatus, UserHost};
+
+use crate::{CaseRegistry, LONG_TIMEOUT};
 
 const TOUR: &str = include_str!("../../../../docs/start/tour.md");
 /// Separates the output of two commands.

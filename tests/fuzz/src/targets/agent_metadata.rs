@@ -1,6 +1,6 @@
 //! Fuzzes resource agent metadata. Any text must be parsed or rejected.
 
-use ha_agents::OcfMetadata;
+use ha_engine::agents::OcfMetadata;
 
 use crate::FuzzTarget;
 

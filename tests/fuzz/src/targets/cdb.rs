@@ -11,7 +11,7 @@ use base::Mono;
 use block::{
     BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, Geometry, MemoryDevice, Op, Request,
 };
-use scsi::{
+use target_core::scsi::{
     AbortScope, Attribute, Command, DataIn, InitiatorPort, IoOp, ItNexusLun, LogicalUnit, LuConfig,
     LunInventory, Nexus, NexusId, ScsiReply, Status, StepContext, TargetPort, Task, TaskInput, TaskStep,
     Waker,

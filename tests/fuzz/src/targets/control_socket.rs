@@ -3,8 +3,8 @@
 
 use std::io::BufReader;
 
-use control::wire::{WireRequest, read_line};
 use initiator_engine::api::ConnectParams;
+use runtime::control::wire::{WireRequest, read_line};
 
 use crate::FuzzTarget;
 

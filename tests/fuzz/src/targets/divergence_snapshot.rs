@@ -1,7 +1,7 @@
 //! Fuzzes the header of a divergence snapshot, which may stay on disk for months. It must be rejected or yield a consistent
 //! layout.
 
-use replicator_snapshot::{MAP_PAGE_BYTES, StoreHeader};
+use replicator_core::snapshot::{MAP_PAGE_BYTES, StoreHeader};
 
 use crate::FuzzTarget;
 

@@ -1,7 +1,7 @@
 //! Fuzzes drbd.conf. Any text must be parsed, or rejected at valid line numbers. A parsed configuration must round-trip through
 //! its dump.
 
-use replicator_conf::{
+use replicator_formats::conf::{
     ConfigDiagnostic, Configuration, LocalHost, PROBLEMS_MAX, SourceFile, dump, dump_xml, read,
 };
 
@@ -60,7 +60,7 @@ fn strip_line_annotations(text: &str) -> String {
 
 /// Checks that the effective options of every volume can be computed.
 fn compute_all_options(conf: &Configuration) {
-    let local_host = |resource: &replicator_conf::ResourceSection| NODE.host(resource).cloned();
+    let local_host = |resource: &replicator_formats::conf::ResourceSection| NODE.host(resource).cloned();
     for resource in &conf.resources {
         let _ = (conf.resource_options(resource), conf.startup_options(resource), NODE.peer(resource, None));
         for host in &resource.hosts {

@@ -1,10 +1,10 @@
 //! Fuzzes the replicator's on-disk metadata and its dumps. Any input must be decoded or rejected, and decoded data must
 //! round-trip. The resulting I/O must stay within the metadata area.
 
-use replicator_ondisk::activity_log::{ActivityLogBlock, LogTransaction, replay};
-use replicator_ondisk::change::{MetadataStep, recover, relocate};
-use replicator_ondisk::dump::{BitmapPrinter, DumpReader, head};
-use replicator_ondisk::{MetadataLayout, MetadataLocation, Superblock};
+use replicator_formats::ondisk::activity_log::{ActivityLogBlock, LogTransaction, replay};
+use replicator_formats::ondisk::change::{MetadataStep, recover, relocate};
+use replicator_formats::ondisk::dump::{BitmapPrinter, DumpReader, head};
+use replicator_formats::ondisk::{MetadataLayout, MetadataLocation, Superblock};
 
 use crate::FuzzTarget;
 
@@ -71,7 +71,8 @@ fn fuzz_superblock(input: &[u8]) {
 
 /// The conversion of DRBD 9 metadata must write only to the new metadata area.
 fn fuzz_conversion(block: &[u8], location: MetadataLocation, device_bytes: u64) {
-    let Ok(conversion) = replicator_ondisk::v09::Conversion::plan(block, location, device_bytes) else {
+    let Ok(conversion) = replicator_formats::ondisk::v09::Conversion::plan(block, location, device_bytes)
+    else {
         return;
     };
 

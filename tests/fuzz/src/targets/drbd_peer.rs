@@ -4,12 +4,12 @@
 use base::Mono;
 use base::random::SeededRandom;
 use block::{Buf, Bufs, Geometry, Pool, Request};
-use replicator_ondisk::{LogStripes, MetadataIoKind, MetadataLayout, MetadataLocation, Superblock};
-use replicator_peer::{
+use replicator_core::peer::{
     AdminAction, CallContext, ConnectionParameters, DiskAttachment, EngineAction, ReplicatedResource,
     VolumeConfig,
 };
-use replicator_wire::{
+use replicator_formats::ondisk::{LogStripes, MetadataIoKind, MetadataLayout, MetadataLocation, Superblock};
+use replicator_formats::wire::{
     ConnectionState, DataPacket, Features, Frame, MetaPacket, Protocol, ProtocolVersion, SocketKind,
     WireFormat,
 };

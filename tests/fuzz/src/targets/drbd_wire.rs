@@ -3,9 +3,9 @@
 
 use std::ops::Range;
 
-use replicator_wire::bitmap::{BitmapDecoder, BitmapEncoder};
-use replicator_wire::wire_format::BITMAP_PACKET_MAX;
-use replicator_wire::{
+use replicator_formats::wire::bitmap::{BitmapDecoder, BitmapEncoder};
+use replicator_formats::wire::wire_format::BITMAP_PACKET_MAX;
+use replicator_formats::wire::{
     Algorithm, DataPacket, Features, Frame, Hello, MetaPacket, PacketHead, ProtocolVersion, SocketKind,
     WireError, WireFormat,
 };

@@ -6,7 +6,7 @@ pub const BLOCKS: FuzzTarget = FuzzTarget {
     name: "gfs2",
     description: "every type of GFS2 block, and modifications of valid blocks",
     input_bytes_max: 512,
-    run: gfs2_ondisk::fuzz,
+    run: gfs2_formats::ondisk::fuzz,
 };
 
 pub const MOUNT: FuzzTarget = FuzzTarget {
@@ -21,12 +21,14 @@ pub const RANGES: FuzzTarget = FuzzTarget {
     description: "another node's messages about its fcntl and flock locks",
     input_bytes_max: 256,
     // Map the ASCII digits to the bytes 0 to 9, so that seed files can be plain text.
-    run: |input| gfs2_node::fuzz(&input.iter().map(|byte| byte.wrapping_sub(b'0')).collect::<Vec<u8>>()),
+    run: |input| {
+        gfs2_core::node::fuzz(&input.iter().map(|byte| byte.wrapping_sub(b'0')).collect::<Vec<u8>>());
+    },
 };
 
 pub const METADATA_FILE: FuzzTarget = FuzzTarget {
     name: "gfs2-savemeta",
     description: "the files that gfs2_edit restoremeta reads",
     input_bytes_max: 1024,
-    run: gfs2_ctl::fuzz_metadata_file,
+    run: gfs2_cli::fuzz_metadata_file,
 };

@@ -1,8 +1,8 @@
 //! Fuzzes `ipvsadm` command lines. If a line adds a service or server, saving that service or server must produce an equivalent line.
 
-use lvs_ctl::ipvsadm::{IpvsadmAction, NameResolver, read, rules};
-use lvs_model::api::TableChange;
-use lvs_model::{Scheduler, Service};
+use lvs_cli::ipvsadm::{IpvsadmAction, NameResolver, read, rules};
+use lvs_core::model::api::TableChange;
+use lvs_core::model::{Scheduler, Service};
 
 use crate::FuzzTarget;
 

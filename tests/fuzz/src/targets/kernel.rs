@@ -1,8 +1,9 @@
 //! Fuzzes data from the kernel: FUSE and NBD requests, and netlink messages. The kernel is trusted, but its versions differ, and
 //! a panic in a parser would take down the host's devices.
 
-use fuse::wire::{HEAD_BYTES, Operation, Request, TRANSFER_BYTES_MAX, is_write, parse};
-use netlink::{Attributes, Message, ReceivedAttributes};
+use linux::fuse::wire::{HEAD_BYTES, Operation, Request, TRANSFER_BYTES_MAX, is_write, parse};
+use linux::netlink::{Attributes, Message, ReceivedAttributes};
+use remote::nbd;
 
 use crate::FuzzTarget;
 

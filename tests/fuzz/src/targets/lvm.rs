@@ -6,56 +6,56 @@ pub const TARGET: FuzzTarget = FuzzTarget {
     name: "lvm",
     description: "the label, metadata areas and metadata text of an untrusted PV",
     input_bytes_max: 16 << 10,
-    run: clvm_metadata::fuzz,
+    run: clvm_formats::metadata::fuzz,
 };
 
 pub const SNAPSHOT: FuzzTarget = FuzzTarget {
     name: "lvm-snapshot",
     description: "a snapshot store's header and exceptions",
     input_bytes_max: 16 << 10,
-    run: clvm_snapshot::fuzz,
+    run: clvm_core::snapshot::fuzz,
 };
 
 pub const THIN: FuzzTarget = FuzzTarget {
     name: "lvm-thin",
     description: "thin pool metadata with valid checksums",
     input_bytes_max: 512,
-    run: clvm_thin::fuzz,
+    run: clvm_core::thin::fuzz,
 };
 
 pub const WRITE_LOG: FuzzTarget = FuzzTarget {
     name: "write-log",
     description: "a pool's write log with valid checksums",
     input_bytes_max: 256,
-    run: clvm_thin::fuzz_log,
+    run: clvm_core::thin::fuzz_log,
 };
 
 pub const RAID: FuzzTarget = FuzzTarget {
     name: "lvm-raid",
     description: "the on-disk metadata of raid1 images",
     input_bytes_max: 256,
-    run: clvm_map::fuzz,
+    run: clvm_core::map::fuzz,
 };
 
 pub const RECORD: FuzzTarget = FuzzTarget {
     name: "lvm-backup-record",
     description: "a node's record of the chunks that it has copied for a backup",
     input_bytes_max: 512,
-    run: clvm_snapshot::clustered::fuzz,
+    run: clvm_core::snapshot::clustered::fuzz,
 };
 
 pub const BACKUP: FuzzTarget = FuzzTarget {
     name: "backup",
     description: "a backup's description file and checksum file",
     input_bytes_max: 512,
-    run: clvm_backup::fuzz,
+    run: backup::fuzz,
 };
 
 pub const MIRROR_STREAM: FuzzTarget = FuzzTarget {
     name: "mirror-stream",
     description: "what a mirror or a restore receives",
     input_bytes_max: 1024,
-    run: pool_mirror::fuzz,
+    run: pool_api::mirror::fuzz,
 };
 
 pub const CHECKSUM_STORE: FuzzTarget = FuzzTarget {

@@ -5,10 +5,10 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
 use std::sync::LazyLock;
 
-use lvs_checks::schedule::CheckOutcome;
-use lvs_conf::InMemoryHost;
-use lvs_model::check::{BodyMatch, Check, Dialogue, Dns, Http, Login, Probe, Secret, SqlQuery};
-use lvs_model::{SERVERS_MAX, SERVICES_MAX};
+use lvs_core::conf::InMemoryHost;
+use lvs_core::model::check::{BodyMatch, Check, Dialogue, Dns, Http, Login, Probe, Secret, SqlQuery};
+use lvs_core::model::{SERVERS_MAX, SERVICES_MAX};
+use lvs_engine::checks::schedule::CheckOutcome;
 
 use crate::FuzzTarget;
 
@@ -40,8 +40,10 @@ fn is_printable(text: &str) -> bool {
 
 fn fuzz_config_file(path: &str, input: &[u8]) {
     let files = [(path.into(), input.into()), ("/d/pool".into(), "real_server 10.0.0.1".into())].into();
-    match lvs_conf::read(path, &mut InMemoryHost { files, hostname: "lb1".into(), ..InMemoryHost::default() })
-    {
+    match lvs_core::conf::read(
+        path,
+        &mut InMemoryHost { files, hostname: "lb1".into(), ..InMemoryHost::default() },
+    ) {
         Ok(config) => {
             assert!(config.services.len() <= SERVICES_MAX && config.vrrp.check().is_ok());
             assert!(config.notices.iter().all(|notice| is_printable(notice)));
@@ -99,7 +101,7 @@ fn fuzz_probe_reply(input: &[u8]) {
                 stream.read_to_end(&mut Vec::new()),
             );
         });
-        lvs_checks::run_check_once(&check)
+        lvs_engine::checks::run_check_once(&check)
     });
 
     if let CheckOutcome::Failed(reason) = outcome {

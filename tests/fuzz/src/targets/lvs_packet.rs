@@ -7,5 +7,5 @@ pub const TARGET: FuzzTarget = FuzzTarget {
     name: "lvs-packet",
     description: "packets, fragments and ICMP errors that a director receives",
     input_bytes_max: 4096,
-    run: lvs_packet::fuzz,
+    run: lvs_core::packet::fuzz,
 };

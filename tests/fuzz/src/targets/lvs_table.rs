@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
-use lvs_model::{
+use lvs_core::model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
+use lvs_core::model::{
     Connection, ExpireScope, Family, Flows, ForwardMethod, PacketInfo, Persistence, Plane, Protocol,
     Scheduler, SchedulerFlags, Server, Service, ServiceKey, TcpFlags, Tunnel, Tuple, WEIGHT_MAX,
 };
-use lvs_sync::SyncStateMachine;
-use lvs_sync::wire::SyncCodec;
-use lvs_table::{Table, is_active};
+use lvs_core::sync::SyncStateMachine;
+use lvs_core::sync::wire::SyncCodec;
+use lvs_core::table::{Table, is_active};
 
 use crate::FuzzTarget;
 
@@ -195,7 +195,7 @@ fn sync(mut input: &[u8]) {
         now = now + Duration::from_millis(u64::from(mode >> 2).pow(3));
         state_machine.exchange_with_plane(&mut table, now);
         assert!(std::iter::from_fn(|| state_machine.transmit(now)).take(1000).count() < 1000);
-        assert!(state_machine.view(now).peers.len() <= lvs_sync::PEERS_MAX);
+        assert!(state_machine.view(now).peers.len() <= lvs_core::sync::PEERS_MAX);
 
         for c in checked_entries(&mut table, now) {
             table.packet(&PacketInfo { tuple: c.tuple, ..make_packet_info(0, *length) }, now);

@@ -1,8 +1,8 @@
 //! Fuzzes management requests: decoding them, applying them to the control state, and saving and restoring that state.
 
-use target_control::fake_backend::FakeBackend;
-use target_control::mgmt::{HEADER_BYTES, MgmtRequest, Mode, Op, RequestHeader};
-use target_control::{ControlState, SavedState};
+use target_config::fake_backend::FakeBackend;
+use target_config::mgmt::{HEADER_BYTES, MgmtRequest, Mode, Op, RequestHeader};
+use target_config::{ControlState, SavedState};
 
 use crate::FuzzTarget;
 

@@ -1,7 +1,7 @@
 //! Fuzzes open-iscsi's records and configuration. Any file must either be parsed or be rejected with a line number, and written
 //! records must round-trip.
 
-use initiator_records::{
+use initiator_core::records::{
     DiscoveryRecord, IfaceRecord, InitiatorName, IscsidConf, NodeRecord, Record, ShowOptions,
 };
 

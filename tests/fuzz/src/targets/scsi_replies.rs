@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{Buf, Bufs, CompletionHandler, Op, Pool, Request};
-use initiator_disk::{Disk, DiskAction, DiskConfig, DiskContext, LunScan, PathId, ResetOutcome, ScanResult};
-use initiator_scsi::{Command, CommandOutcome, CompletedCommand, Status};
+use initiator_core::disk::{
+    Disk, DiskAction, DiskConfig, DiskContext, LunScan, PathId, ResetOutcome, ScanResult,
+};
+use initiator_core::scsi::{Command, CommandOutcome, CompletedCommand, Status};
 
 use crate::FuzzTarget;
 

@@ -2,7 +2,7 @@
 //! able to plan and explain the services, and to plan them again after a resource failure and a node failure.
 
 use ha_conf::rm::{Operation, Rm};
-use ha_services::{Action, PlannerState, Severity, explain, plan};
+use ha_services::planner::{Action, PlannerState, Severity, explain, plan};
 
 use super::cluster_conf::assert_position_valid;
 use crate::FuzzTarget;

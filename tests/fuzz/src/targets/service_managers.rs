@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation, stored};
+use ha_cluster::node::group::{GroupEvent, GroupMembers};
 use ha_conf::rm::{Operation, Score};
-use ha_manager::agent::{AgentOutcome, OcfCode};
-use ha_manager::api::{AdminRequest, ExplainRequest};
-use ha_manager::{Catalog, Manager, ManagerAction, ManagerSetup, TimeAndLease};
-use ha_node::group::{GroupEvent, GroupMembers};
+use ha_services::manager::agent::{AgentOutcome, OcfCode};
+use ha_services::manager::api::{AdminRequest, ExplainRequest};
+use ha_services::manager::{Catalog, Manager, ManagerAction, ManagerSetup, TimeAndLease};
 
 use crate::FuzzTarget;
 

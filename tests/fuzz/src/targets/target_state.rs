@@ -3,10 +3,10 @@
 
 use base::stored;
 use block::{BlockDevice, MemoryDevice};
-use scsi::{LogicalUnit, LuConfig};
-use target_control::admission::AdmissionTable;
-use target_control::fake_backend::FakeBackend;
-use target_control::{ControlState, SavedState, StateDelta};
+use target_config::admission::AdmissionTable;
+use target_config::fake_backend::FakeBackend;
+use target_config::{ControlState, SavedState, StateDelta};
+use target_core::scsi::{LogicalUnit, LuConfig};
 
 use crate::FuzzTarget;
 

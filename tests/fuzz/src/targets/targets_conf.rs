@@ -9,7 +9,7 @@
 use std::io;
 use std::path::Path;
 
-use target_control::config::{ConfigFileSource, load};
+use target_config::config::{ConfigFileSource, load};
 
 use crate::FuzzTarget;
 

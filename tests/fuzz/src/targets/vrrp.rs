@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::vrrp::{Address, Instance, SyncGroup, VrrpConfig};
-use lvs_vrrp::{AddressClaim, TrackedLink, VrrpAction, VrrpPacket, VrrpStateMachine, advert};
+use lvs_core::model::vrrp::{Address, Instance, SyncGroup, VrrpConfig};
+use lvs_core::vrrp::{AddressClaim, TrackedLink, VrrpAction, VrrpPacket, VrrpStateMachine, advert};
 
 use crate::FuzzTarget;
 

@@ -12,15 +12,15 @@ mod store;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use ceph::Ceph;
+use qemu_nbd::QemuNbd;
+use stack::StackFixture;
+use store::{Network, RemoteStore};
 use testkit::suite::Suite;
 
 use crate::apt::RequiredPackage;
 use crate::case_group::{CaseGroup, LONG_TIMEOUT, step};
 use crate::target::{Implementation, Programs};
-use ceph::Ceph;
-use qemu_nbd::QemuNbd;
-use stack::StackFixture;
-use store::{Network, RemoteStore};
 
 const RBD_DRIVER: &str = "/usr/lib/x86_64-linux-gnu/qemu/block-rbd.so";
 const NEEDS: &[RequiredPackage<'_>] = &[

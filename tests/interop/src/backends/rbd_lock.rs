@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use reactor::BlockingDevice;
+use remote::rbd;
 use testkit::wait::until;
 
 use super::ceph::{Ceph, POOL};

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use base::Entropy;
 use base::random::SeededRandom;
-use replicator_ondisk::activity_log::{BeginResult, EXTENT_BLOCKS, ExtentRange, TransactionStep};
-use replicator_ondisk::{
+use replicator_formats::ondisk::activity_log::{BeginResult, EXTENT_BLOCKS, ExtentRange, TransactionStep};
+use replicator_formats::ondisk::{
     ActivityLog, LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags,
 };
 use rustix::fs::{SeekFrom, seek};
@@ -286,7 +286,7 @@ fn write_used_metadata(
     }
 
     for at in (0..layout.log_bytes()).step_by(4096) {
-        file.write_all_at(&replicator_ondisk::activity_log::blank(), layout.log + at)?;
+        file.write_all_at(&replicator_formats::ondisk::activity_log::blank(), layout.log + at)?;
     }
 
     file.write_all_at(&superblock.encode(&layout), layout.superblock)?;

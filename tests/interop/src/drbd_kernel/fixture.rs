@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base::lock;
-use replicator_ondisk::{MetadataLocation, Superblock};
+use replicator_formats::ondisk::{MetadataLocation, Superblock};
 use testkit::wait::until;
 
 use crate::kernel::guest::GuestConfig;

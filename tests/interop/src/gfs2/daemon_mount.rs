@@ -183,7 +183,7 @@ fn create_files(top: &Path) -> Result<()> {
 
     // Make the start of the second block look like metadata.
     let mut content = pattern("journaled", 300_000);
-    content[4096..4100].copy_from_slice(&gfs2_ondisk::MAGIC.to_be_bytes());
+    content[4096..4100].copy_from_slice(&gfs2_formats::ondisk::MAGIC.to_be_bytes());
     Ok(journaled.write_all(&content)?)
 }
 

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use gfs2_core::{BlockingMount, FsOptions, QuotaMode, Timestamp};
+use gfs2_core::fs::{BlockingMount, FsOptions, QuotaMode, Timestamp};
+use gfs2_formats::make::MkfsPlan;
 use gfs2_kit::{FileDisk, fill};
-use gfs2_make::MkfsPlan;
 use testkit::command::TestCommand;
 use testkit::suite::{Suite, logs};
 
@@ -62,12 +62,12 @@ fn mounted(image: &Path) -> Result<BlockingMount<FileDisk>> {
 
 fn make_file_system(image: &Path, mib: u64, block_bytes: u32, journals: u32) -> Result<()> {
     let Timestamp(now, _) = now()?;
-    let options = gfs2_make::MkfsOptions {
+    let options = gfs2_formats::make::MkfsOptions {
         block_bytes,
         journals,
         now,
         uuid: [7; 16],
-        ..gfs2_make::MkfsOptions::default()
+        ..gfs2_formats::make::MkfsOptions::default()
     };
 
     MkfsPlan::new(mib << 20, options)?.write(&mut FileDisk::create(image, mib << 20)?, &mut |_| ())?;
@@ -76,7 +76,7 @@ fn make_file_system(image: &Path, mib: u64, block_bytes: u32, journals: u32) -> 
 
 /// Checks that neither Plinth's checker nor the stock fsck.gfs2 finds a fault.
 fn assert_fsck_clean(image: &Path) -> Result<()> {
-    let report = gfs2_check::check(&mut FileDisk::open(image, false)?)?;
+    let report = gfs2_formats::check::check(&mut FileDisk::open(image, false)?)?;
     ensure!(report.is_clean(), "our checker: {:#?}", report.faults);
 
     let stock =

@@ -8,12 +8,11 @@ mod peer;
 mod steps;
 
 use anyhow::Result;
+use peer::PeerTarget;
 use testkit::suite::{Suite, logs};
 
 use crate::case_group::{CaseGroup, LONG_TIMEOUT, step};
 use crate::target::{Implementation, Programs};
-
-use peer::PeerTarget;
 
 /// A target to run against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

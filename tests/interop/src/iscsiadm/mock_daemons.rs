@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use control::{ControlHandler, ControlServer, Failure, FailureKind, PeerCredentials};
+use runtime::control::{self, ControlHandler, ControlServer, Failure, FailureKind, PeerCredentials};
 use serde_json::{Value, json};
 
 use super::TARGETS;

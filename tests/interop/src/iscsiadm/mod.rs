@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use runtime::control;
 use testkit::command::TestCommand;
 use testkit::suite::Suite;
 

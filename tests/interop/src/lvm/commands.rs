@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use base::random::SeededRandom;
-use clvm_metadata::label::PvLayout;
+use clvm_formats::metadata::label::PvLayout;
 use testkit::command::{Output, TestCommand};
 
 use super::command_lines::{ALLOCATION, GROUPS, PROGRAMS, REPORTS, SITES, VOLUMES};

@@ -2,9 +2,9 @@
 
 use anyhow::{Result, anyhow, bail, ensure};
 use base::Root;
-use clvm_metadata::assemble::AssembledGroups;
-use clvm_metadata::scan::FoundPv;
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_formats::metadata::assemble::AssembledGroups;
+use clvm_formats::metadata::scan::FoundPv;
+use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 use rustix::fs::{FallocateFlags, fallocate};
 use tool::Terminal;
 
@@ -82,7 +82,7 @@ impl Twin {
         let dir = self.rig.dir().to_string_lossy().into_owned();
         let (code, out, err) = Terminal::capture(&Root::new(self.rig.dir()), "", |t| {
             t.variables.insert("LVM_SYSTEM_DIR".to_owned(), dir);
-            clvm_ctl::run(&words, t)
+            clvm_cli::run(&words, t)
         });
 
         let is_usual = |line: &&str| IGNORED_WARNINGS.iter().any(|usual| line.contains(usual));

@@ -6,14 +6,14 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use clvm_metadata::area::AreaHeader;
-use clvm_metadata::assemble::{AssembledGroup, AssembledGroups, targets};
-use clvm_metadata::commit::{MetadataCommit, MetadataWrite, text_for};
-use clvm_metadata::label::{Label, PvLayout};
-use clvm_metadata::scan::{DeviceScan, FoundPv};
-use clvm_metadata::text::{LocalTime, TextFormat};
-use clvm_metadata::vg::CreationInfo;
-use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_formats::metadata::area::AreaHeader;
+use clvm_formats::metadata::assemble::{AssembledGroup, AssembledGroups, targets};
+use clvm_formats::metadata::commit::{MetadataCommit, MetadataWrite, text_for};
+use clvm_formats::metadata::label::{Label, PvLayout};
+use clvm_formats::metadata::scan::{DeviceScan, FoundPv};
+use clvm_formats::metadata::text::{LocalTime, TextFormat};
+use clvm_formats::metadata::vg::CreationInfo;
+use clvm_formats::metadata::{Uuid, VolumeGroup};
 use testkit::command::{Output, TestCommand};
 use testkit::interrupt;
 

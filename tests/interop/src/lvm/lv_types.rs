@@ -2,21 +2,23 @@
 
 use anyhow::{Context, Result, ensure};
 use base::random::SeededRandom;
-use clvm_metadata::assemble::AssembledGroups;
-use clvm_metadata::label::{Label, PvLayout};
-use clvm_metadata::text::{LocalTime, TextFormat};
-use clvm_metadata::vg::{Discards, Flags};
-use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::attributes::{self, LvAttributes, LvRuntimeState};
-use clvm_volume::create::{CreateLv, LvLayout, create};
-use clvm_volume::group::{
+use clvm_formats::metadata::assemble::AssembledGroups;
+use clvm_formats::metadata::label::{Label, PvLayout};
+use clvm_formats::metadata::text::{LocalTime, TextFormat};
+use clvm_formats::metadata::vg::{Discards, Flags};
+use clvm_formats::metadata::{Uuid, VolumeGroup};
+use clvm_formats::volume::attributes::{self, LvAttributes, LvRuntimeState};
+use clvm_formats::volume::create::{CreateLv, LvLayout, create};
+use clvm_formats::volume::group::{
     CreateGroup, NewPv, create_group, remove_missing, set_clustered, set_lock, set_system_id,
 };
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::pvmove::{PvMoveRequest, abort, finish, start_move};
-use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, clear_pool_messages, create_pool, create_thin};
-use clvm_volume::{ChangeContext, SizeSpec, convert};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::pvmove::{PvMoveRequest, abort, finish, start_move};
+use clvm_formats::volume::snapshot::{CreateSnapshot, create_snapshot};
+use clvm_formats::volume::thin::{
+    CreatePool, CreateThin, ThinSource, clear_pool_messages, create_pool, create_thin,
+};
+use clvm_formats::volume::{ChangeContext, SizeSpec, convert};
 
 use super::fixture::LvmFixture;
 use crate::case_group::CaseGroup;
@@ -154,7 +156,7 @@ fn lvm2_changes_plinth_volumes() -> Result<()> {
     let mut listed: Vec<String> = listed.lines().map(|line| line.trim().replace(['[', ']'], "")).collect();
 
     listed.sort();
-    let line = |lv: &clvm_metadata::LogicalVolume| {
+    let line = |lv: &clvm_formats::metadata::LogicalVolume| {
         let kind = match lv.segments[0].type_name() {
             "striped" if lv.segments[0].areas().len() == 1 => "linear",
             other => other,
@@ -174,7 +176,7 @@ fn lvm2_changes_plinth_volumes() -> Result<()> {
     let theirs = fixture.group()?.group;
     ensure!(theirs.seqno == full.seqno + 2 && theirs.lv("theirs").is_some_and(|lv| lv.extents() == 3));
 
-    let last = clvm_volume::remove::remove(&theirs, "pool")?;
+    let last = clvm_formats::volume::remove::remove(&theirs, "pool")?;
     fixture.commit(&last)?;
     fixture.check("vgx")?;
     ensure!(fixture.group()?.group == last);
@@ -284,7 +286,7 @@ fn many_volumes() -> Result<()> {
     let theirs = fixture.group()?.group;
     ensure!(theirs.lvs.len() == 2000 && theirs.lv("two").is_some());
 
-    fixture.commit(&clvm_volume::remove::remove(&theirs, "two")?)?;
+    fixture.commit(&clvm_formats::volume::remove::remove(&theirs, "two")?)?;
     fixture.check("vgx")
 }
 
@@ -423,7 +425,7 @@ fn full_area() -> Result<()> {
     let theirs = fixture.lvm("lvcreate -an -Zn -Wn -y -l 1 vgx")?;
     ensure!(!theirs.ok() && theirs.stderr.contains("exceeds maximum metadata size"), "{}", theirs.text());
 
-    fixture.commit(&clvm_volume::remove::remove(&group, "lvol3")?)?;
+    fixture.commit(&clvm_formats::volume::remove::remove(&group, "lvol3")?)?;
     fixture.check("vgx")
 }
 

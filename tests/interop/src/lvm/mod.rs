@@ -19,7 +19,6 @@ mod shell;
 pub use device_sets::Twin;
 pub use fixture::{Device, LvmFixture};
 pub use shell::LvmOutput;
-
 use testkit::suite::Suite;
 
 use crate::case_group::CaseGroup;

@@ -1,16 +1,17 @@
 //! Simulates a power cut at every write of every command that writes. lvm2 must find the same groups as Plinth, and be able to
 //! continue with them.
 
+use std::os::unix::fs::FileExt;
+
 use anyhow::{Context, Result, ensure};
 use base::random::SeededRandom;
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::assemble::{AreaFault, AssembledGroup, AssembledGroups};
+use clvm_formats::metadata::vg::Flags;
 use clvm_kit::{
     COMMAND_CASES, COMMON_SETUP, CommandCase, DiskImage, SECTOR, SimHost, SurvivingWrites, TRANSFER_CASES,
     groups, power_cuts,
 };
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::assemble::{AreaFault, AssembledGroup, AssembledGroups};
-use clvm_metadata::vg::Flags;
-use std::os::unix::fs::FileExt;
 use testkit::interrupt;
 
 use super::device_sets::Twin;

@@ -6,14 +6,14 @@ use std::fmt::Write;
 use anyhow::{Context, Result, bail, ensure};
 use base::Entropy;
 use base::random::SeededRandom;
-use clvm_metadata::label::PvLayout;
-use clvm_metadata::text::TextFormat;
-use clvm_metadata::vg::{Allocation, CreationInfo, SegmentArea};
-use clvm_metadata::{LogicalVolume, VolumeGroup};
-use clvm_volume::create::{CreateLv, LvLayout, create};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::resize::{ExtendLv, extend, reduce};
-use clvm_volume::{ChangeContext, ChangeResult, SizeSpec, group, remove, rename};
+use clvm_formats::metadata::label::PvLayout;
+use clvm_formats::metadata::text::TextFormat;
+use clvm_formats::metadata::vg::{Allocation, CreationInfo, SegmentArea};
+use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
+use clvm_formats::volume::create::{CreateLv, LvLayout, create};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::resize::{ExtendLv, extend, reduce};
+use clvm_formats::volume::{ChangeContext, ChangeResult, SizeSpec, group, remove, rename};
 
 use super::Args;
 use super::fixture::LvmFixture;
@@ -292,8 +292,8 @@ fn format_extents(group: &VolumeGroup) -> String {
 
 /// Free extents of each PV.
 fn free_extents_per_pv(group: &VolumeGroup) -> Vec<String> {
-    let space = clvm_volume::extent_map::ExtentMap::of(group);
-    let free = |(at, pv): (usize, &clvm_metadata::vg::PhysicalVolume)| {
+    let space = clvm_formats::volume::extent_map::ExtentMap::of(group);
+    let free = |(at, pv): (usize, &clvm_formats::metadata::vg::PhysicalVolume)| {
         format!("pv{at} {} {:?}", pv.device, space.free(at, 0..pv.pe_count))
     };
 

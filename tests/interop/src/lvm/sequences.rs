@@ -7,8 +7,8 @@ use std::sync::{Mutex, PoisonError};
 use anyhow::{Result, bail, ensure};
 use base::Entropy;
 use base::random::SeededRandom;
-use clvm_metadata::VolumeGroup;
-use clvm_metadata::assemble::AssembledGroups;
+use clvm_formats::metadata::VolumeGroup;
+use clvm_formats::metadata::assemble::AssembledGroups;
 use testkit::interrupt;
 
 use super::Args;
@@ -158,7 +158,7 @@ impl ExistingObjects {
         let groups: Vec<VolumeGroup> =
             AssembledGroups::of(&found).groups.into_iter().map(|found| found.group).collect();
 
-        let owner = |found: &Option<clvm_metadata::scan::FoundPv>| {
+        let owner = |found: &Option<clvm_formats::metadata::scan::FoundPv>| {
             let uuid = found.as_ref()?.label.uuid;
             groups.iter().position(|group| group.pvs.iter().any(|pv| pv.uuid == uuid))
         };

@@ -5,10 +5,10 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use ha_cli::mon::{self, MonitorLayout, ServiceSnapshot};
 use ha_conf::rm::Role;
-use ha_ctl::mon::{self, MonitorLayout, ServiceSnapshot};
 use ha_kit::services::{ServiceMix, random};
-use ha_manager::api::{InstanceStatus, ManagerStatus, NodeState, NodeStatus};
+use ha_services::manager::api::{InstanceStatus, ManagerStatus, NodeState, NodeStatus};
 use roxmltree::Document;
 
 use super::cib;

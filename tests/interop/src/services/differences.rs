@@ -2,7 +2,7 @@
 //! can affect every service that is placed after it.
 
 use ha_conf::rm::{Colocation, Rm, Role, Score};
-use ha_services::{Candidate, Explanation, PlannerState, explain};
+use ha_services::planner::{Candidate, Explanation, PlannerState, explain};
 
 use super::crm_simulate::Placement;
 

@@ -14,7 +14,7 @@ use std::path::Path;
 use anyhow::{Result, anyhow, bail, ensure};
 use ha_conf::rm::{Rm, Role};
 use ha_kit::services::{ServiceMix, random};
-use ha_services::{PlannerState, plan};
+use ha_services::planner::{PlannerState, plan};
 use testkit::suite::Suite;
 
 use self::crm_simulate::{CrmSimulate, Placement};

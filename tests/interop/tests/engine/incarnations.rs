@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use base::NodeIncarnation;
 use block::IoErrorKind;
+use initiator_core::scsi::{Status, cdb};
 use initiator_engine::api::{ConnectParams, InitiatorErrorKind};
 use initiator_engine::{DiskChange, RawCommand};
-use initiator_scsi::{Status, cdb};
 use reactor::BlockingDevice;
 
 use crate::fixture::EngineFixture;

@@ -7,8 +7,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use runtime::service::program::wait_while;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use service::program::wait_while;
 
 use super::{CASE_VARIABLE, logs_of};
 use crate::interrupt;

@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::{Entropy, NodeId};
+use ha_cluster::node::{
+    Addresses, ConfChange, ConfJobKind, ConfRejection, ConfigurationJob, Node, StoredConf,
+};
 use ha_conf::ClusterConf;
-use ha_node::{Addresses, ConfChange, ConfJobKind, ConfRejection, ConfigurationJob, Node, StoredConf};
 
 use super::{ClusterEvent, ClusterSim, MS, Mutation, host};
 use crate::{Failure, fail};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base::{Entropy, NodeId};
-use ha_node::{Node, View};
+use ha_cluster::node::{Node, View};
 use world::NetworkConditions;
 
 use super::fence_devices::WRITE_DRAIN_TIME;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use base::random::SeededRandom;
 use base::{Entropy, Epoch, Incarnation, NodeId, NodeIncarnation};
+use ha_cluster::node::{DeviceAction, FenceRun, Node};
 use ha_conf::{ClusterConf, Method, MethodDevice, Parameters};
-use ha_node::{DeviceAction, FenceRun, Node};
 
 use super::{ClusterEvent, ClusterSim, MS, Mutation, S, Scenario};
 use crate::Failure;

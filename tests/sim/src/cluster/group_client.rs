@@ -1,8 +1,8 @@
 //! A simulated group client. It sends messages, acts while its lease is valid, and takes over from fenced incarnations.
 
 use base::{Entropy, NodeId, NodeIncarnation};
-use ha_node::Node;
-use ha_node::group::GroupEvent;
+use ha_cluster::node::Node;
+use ha_cluster::node::group::GroupEvent;
 
 use super::fence_devices::record_latest;
 use super::{ClusterEvent, ClusterSim, MS, Mutation};

@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 
 use base::random::SeededRandom;
 use base::{Entropy, Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
-use ha_conf::ClusterConf;
-use ha_node::{
+use ha_cluster::node::{
     Addresses, ClusterKey, Cx, Datagram, Node, NodeConfig, NodeOutput, PersistedMembership, StartupRecord,
     View,
 };
-use ha_quorum::disk::{self, DiskConfig, Qdisk};
+use ha_cluster::quorum::disk::{self, DiskConfig, Qdisk};
+use ha_conf::ClusterConf;
 use world::{DatagramNetwork, SkewedClock};
 
 use super::configuration::ConfigFile;

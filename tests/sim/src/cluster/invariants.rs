@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base::{Epoch, Incarnation, NodeId, ViewId};
-use ha_node::{MemberStanding, View};
+use ha_cluster::node::{MemberStanding, View};
 
 use crate::{Failure, fail};
 

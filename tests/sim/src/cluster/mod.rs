@@ -1,4 +1,4 @@
-//! Simulates clusters of real [`ha_node::Node`]s. Each host has its own clock, stable storage and pauses. The network loses,
+//! Simulates clusters of real [`ha_cluster::node::Node`]s. Each host has its own clock, stable storage and pauses. The network loses,
 //! duplicates, delays and partitions, and nodes are fenced by the storage and by power switches.
 //!
 //! The following invariants of the high-availability layer are checked at every step. Each check is known to fail under a
@@ -43,20 +43,19 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Incarnation, Mono, NodeId, NodeIncarnation};
+use group_client::GROUP;
+use ha_cluster::node::{Cx, FenceRun, MemberStanding, Node, NodeEvent, NodeOutput, View};
 use ha_conf::{ClusterConf, Cman, Quorumd, Timers};
-use ha_node::{Cx, FenceRun, MemberStanding, Node, NodeEvent, NodeOutput, View};
-use world::{DatagramNetwork, NetworkConditions, Timeline, TimelineStep, Trace};
-
+use host::SimHost;
+use invariants::InvariantChecker;
 pub use mutation::Mutation;
 pub use scenario::{ALL, Scenario};
 pub use schedule::{FaultKind, Schedule, ScheduledFault};
 pub use scripted_faults::FaultScript;
+use world::{DatagramNetwork, NetworkConditions, Timeline, TimelineStep, Trace};
 
 use crate::run::RunSummary;
 use crate::{Failure, fail};
-use group_client::GROUP;
-use host::SimHost;
-use invariants::InvariantChecker;
 
 const US: u64 = 1000;
 const MS: u64 = 1000 * US;

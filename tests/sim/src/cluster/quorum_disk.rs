@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::{Entropy, Incarnation, NodeId};
+use ha_cluster::node::Node;
+use ha_cluster::quorum::disk::{Cx, DiskConfig, Qdisk, QdiskOutput};
 use ha_conf::qdisk::{Layout, StatusBlock};
-use ha_node::Node;
-use ha_quorum::disk::{Cx, DiskConfig, Qdisk, QdiskOutput};
 
 use super::{ClusterEvent, ClusterSim, MS, Mutation, S};
 use crate::Failure;

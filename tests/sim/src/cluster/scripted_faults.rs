@@ -1,7 +1,7 @@
 //! Scripted faults with known outcomes. Each outcome is checked before the next fault.
 
 use base::{Entropy, Incarnation, NodeId};
-use ha_node::{LastPeerState, Node};
+use ha_cluster::node::{LastPeerState, Node};
 
 use super::host::SimHost;
 use super::schedule::{FaultKind, ScheduledFault};

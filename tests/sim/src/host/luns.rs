@@ -4,17 +4,16 @@ use std::time::Duration;
 
 use base::{Entropy, Mono};
 use block::{Buf, IoError, IoErrorKind, Op, Request};
-use initiator_disk::{
+use initiator_core::disk::{
     Disk, DiskAction, DiskContext, LunScan, PathId, PathView, ResetOutcome, ScanError, ScanResult, UnitInfo,
 };
-use initiator_scsi::{CommandOutcome, CompletedCommand, Status};
-
+use initiator_core::scsi::{CommandOutcome, CompletedCommand, Status};
 use iscsi::pdu::{TmfFunction, TmfResponse};
+use world::Trace;
 
 use super::{CommandIssuer, Host, Mutation, session};
 use crate::target::sense_key;
 use crate::{Failure, fail};
-use world::Trace;
 
 impl Host {
     /// Returns the designators of all disks.

@@ -15,8 +15,6 @@ mod luns;
 mod mutation;
 mod sockets;
 
-pub use mutation::Mutation;
-
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,26 +24,27 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{CompletionHandler, Pool, Request};
-use initiator_disk::{Disk, DiskConfig, LunScan, PathId};
-use initiator_scsi::{Command, CommandOutcome, CompletedCommand};
-use initiator_session::{
+use initiator_core::disk::{Disk, DiskConfig, LunScan, PathId};
+use initiator_core::scsi::{Command, CommandOutcome, CompletedCommand};
+use initiator_core::session::{
     ChapCredentials, ConnId, Session, SessionAction, SessionConfig, SessionEndReason, SessionPurpose,
     SessionTimeouts,
 };
 use iscsi::address::{Host as HostName, TargetAddress};
 use iscsi::isid::Isid;
 use iscsi::params::NegotiationSettings;
-
-use crate::target::TARGET;
-use crate::{Failure, fail};
+pub use mutation::Mutation;
 use sockets::{PendingBuffers, Socket};
 use world::Trace;
 use world::streams::{LinkId, StreamNetwork};
 
+use crate::target::TARGET;
+use crate::{Failure, fail};
+
 /// Calls a session's state machine with the host's context.
 macro_rules! session {
     ($self:ident, $at:expr, $method:ident $(, $arg:expr)*) => {{
-        let mut cx = initiator_session::SessionContext { now: $self.now, pool: &$self.pool, entropy: &mut $self.entropy };
+        let mut cx = initiator_core::session::SessionContext { now: $self.now, pool: &$self.pool, entropy: &mut $self.entropy };
         $self.sessions[$at].session.as_mut().map(|s| s.$method(&mut cx $(, $arg)*))
     }};
 }
@@ -299,7 +298,7 @@ impl Host {
             }
         }
 
-        let mut cx = initiator_disk::DiskContext { now: self.now, pool: &self.pool };
+        let mut cx = initiator_core::disk::DiskContext { now: self.now, pool: &self.pool };
         for disk in self.disks.values_mut().filter(|d| d.next_deadline() <= self.now) {
             disk.tick(&mut cx);
             any = true;
@@ -323,8 +322,11 @@ impl Host {
             timeouts: self.config.timeouts,
         };
 
-        let mut cx =
-            initiator_session::SessionContext { now: self.now, pool: &self.pool, entropy: &mut self.entropy };
+        let mut cx = initiator_core::session::SessionContext {
+            now: self.now,
+            pool: &self.pool,
+            entropy: &mut self.entropy,
+        };
         self.sessions[at].session = Some(Session::new(&mut cx, config));
     }
 
@@ -479,7 +481,7 @@ impl Host {
         {
             let outcome = if flush && self.sessions[at].session.is_some() {
                 CommandOutcome::Completed {
-                    status: initiator_scsi::Status::Good,
+                    status: initiator_core::scsi::Status::Good,
                     sense: smallvec::SmallVec::new(),
                     received: 0,
                 }

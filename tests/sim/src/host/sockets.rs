@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use base::{Entropy, Mono};
-use initiator_session::{ConnId, RxBatch, TxBatch};
+use initiator_core::session::{ConnId, RxBatch, TxBatch};
+use world::Trace;
+use world::streams::{LinkId, LinkSide, StreamNetwork};
 
 use super::{Host, Mutation, session};
 use crate::partial_io;
-use world::Trace;
-use world::streams::{LinkId, LinkSide, StreamNetwork};
 
 /// One end of a link.
 pub(super) struct Socket {

@@ -23,9 +23,9 @@ use iscsi::pdu::{
     TaskAttribute, TmfFunction, TmfRequest,
 };
 use iscsi::serial::Serial;
+use world::streams::{LinkId, LinkSide, StreamNetwork};
 
 use crate::target::TARGET;
-use world::streams::{LinkId, LinkSide, StreamNetwork};
 
 /// The time after which a command is aborted.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);

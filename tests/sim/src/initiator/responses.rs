@@ -7,12 +7,12 @@ use iscsi::pdu::{
     SegmentLengths, Tag, TargetSequenceNumbers, TmfFunction, TmfResponse,
 };
 use iscsi::serial::Serial;
+use world::streams::StreamNetwork;
 
 use super::{
     CommandEnd, Initiator, InitiatorEvent, NegotiatedParams, PendingCommand, SessionPhase, defaults,
 };
 use crate::{Failure, fail};
-use world::streams::StreamNetwork;
 
 impl Initiator {
     /// Processes bytes received from the link.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::{Entropy, Mono};
-use lvs_model::{Flows, PacketInfo, PacketVerdict, Protocol, Scheduler, TcpFlags, Tuple};
+use lvs_core::model::{Flows, PacketInfo, PacketVerdict, Protocol, Scheduler, TcpFlags, Tuple};
 use world::RandomExt;
 
 use super::director::{BalancerConfig, Director, SERVERS, VIP, server};

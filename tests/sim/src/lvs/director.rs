@@ -3,11 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use base::{Mono, NodeId};
-use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
-use lvs_model::vrrp::{Instance, VrrpConfig};
-use lvs_model::{ForwardMethod, Plane, PlaneError, Protocol, Scheduler, Server, Service, ServiceKey};
-use lvs_table::Table;
-use lvs_vrrp::{AddressClaim, TrackedLink, VrrpAction, VrrpPacket};
+use lvs_core::model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
+use lvs_core::model::vrrp::{Instance, VrrpConfig};
+use lvs_core::model::{ForwardMethod, Plane, PlaneError, Protocol, Scheduler, Server, Service, ServiceKey};
+use lvs_core::table::Table;
+use lvs_core::vrrp::{AddressClaim, TrackedLink, VrrpAction, VrrpPacket};
 use world::DatagramNetwork;
 
 use super::Mutation;
@@ -45,8 +45,8 @@ pub enum Message {
 
 pub struct Director {
     pub table: Table,
-    sync: lvs_sync::SyncStateMachine,
-    vrrp: lvs_vrrp::VrrpStateMachine,
+    sync: lvs_core::sync::SyncStateMachine,
+    vrrp: lvs_core::vrrp::VrrpStateMachine,
     node: NodeId,
     mutation: Option<Mutation>,
     has_announced: bool,
@@ -73,11 +73,11 @@ impl Director {
             },
         };
 
-        let mut vrrp = lvs_vrrp::VrrpStateMachine::default();
+        let mut vrrp = lvs_core::vrrp::VrrpStateMachine::default();
         vrrp.set(&VrrpConfig { instances: vec![instance.clone()], ..VrrpConfig::default() }, now);
         Director {
             table: Table::new(TABLE_CAPACITY, seed),
-            sync: lvs_sync::SyncStateMachine::new(
+            sync: lvs_core::sync::SyncStateMachine::new(
                 &SyncSettings { id: 1, transport, bytes_max: 0 },
                 None,
                 seed,

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono, NodeId};
-use lvs_model::vrrp::{Address, GarpSettings, Instance, OWNER_PRIORITY};
-use lvs_model::{ForwardMethod, Scheduler};
+use lvs_core::model::vrrp::{Address, GarpSettings, Instance, OWNER_PRIORITY};
+use lvs_core::model::{ForwardMethod, Scheduler};
 use world::{DatagramNetwork, NetworkConditions, RandomExt, Timeline, TimelineStep, Trace};
 
 use self::clients::Clients;

@@ -7,13 +7,13 @@ use base::{Entropy, Mono};
 use block::IoErrorKind;
 use iscsi::pdu::TmfFunction;
 use world::disk::{Fault, FaultEffect, FaultId, FaultScope};
+use world::streams::{LinkId, LinkSide};
 
 use super::path_history::PathHistory;
 use super::requests::is_path_error;
 use super::{BLOCKS, ERROR_DELAY_MAX, FaultKind, SanSim};
 use crate::host::{ConnectAttempt, Host};
 use crate::{Failure, fail};
-use world::streams::{LinkId, LinkSide};
 
 /// How a portal treats connection attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,8 +15,6 @@ mod requests;
 mod scenario;
 mod workload;
 
-pub use scenario::{ALL, FaultKind, Scenario};
-
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -24,10 +22,17 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::Op;
-use initiator_disk::{DiskConfig, PathSelector};
-use initiator_session::SessionTimeouts;
+use faults::{FaultEnd, Portal, PortalMode};
+use initiator_core::disk::{DiskConfig, PathSelector};
+use initiator_core::session::SessionTimeouts;
 use iscsi::params::{DigestKind, NegotiationSettings};
+use path_history::PathHistory;
+use requests::{BLOCK, RequestChecker};
+pub use scenario::{ALL, FaultKind, Scenario};
+use workload::LunWorkload;
 use world::disk::{FaultConfig, FaultDevice, Latency, Timing};
+use world::streams::{Arrival, LinkId, LinkSide, StreamConfig, StreamNetwork};
+use world::{Timeline, Trace};
 
 use crate::host::{Host, HostConfig, Mutation};
 use crate::initiator::Initiator;
@@ -35,12 +40,6 @@ use crate::run::RunSummary;
 use crate::target::TargetConfig;
 use crate::target_node::TargetNode;
 use crate::{Failure, fail};
-use faults::{FaultEnd, Portal, PortalMode};
-use path_history::PathHistory;
-use requests::{BLOCK, RequestChecker};
-use workload::LunWorkload;
-use world::streams::{Arrival, LinkId, LinkSide, StreamConfig, StreamNetwork};
-use world::{Timeline, Trace};
 
 /// The number of blocks used per LUN. It is small so that requests collide.
 const BLOCKS: u64 = 96;

@@ -6,8 +6,6 @@
 mod fencing;
 mod scenario;
 
-pub use scenario::{ALL, Scenario};
-
 use std::time::Duration;
 
 use base::random::SeededRandom;
@@ -15,7 +13,10 @@ use base::{Entropy, Mono};
 use block::IoErrorKind;
 use iscsi::params::NegotiationSettings;
 use iscsi::pdu::TmfFunction;
+pub use scenario::{ALL, Scenario};
 use world::disk::{Fault, FaultConfig, FaultDevice, FaultEffect, FaultId, FaultScope, Latency, Timing};
+use world::streams::{Arrival, LinkSide, StreamConfig, StreamNetwork};
+use world::{Timeline, Trace};
 
 use crate::checker::{BLOCK, CommandChecker, Verdict};
 use crate::initiator::{Initiator, InitiatorEvent};
@@ -23,8 +24,6 @@ use crate::run::RunSummary;
 use crate::target::{Mutation, TargetConfig};
 use crate::target_node::TargetNode;
 use crate::{Failure, fail};
-use world::streams::{Arrival, LinkSide, StreamConfig, StreamNetwork};
-use world::{Timeline, Trace};
 
 /// The number of blocks used per LUN. It is small so that commands collide.
 const BLOCKS: u64 = 96;

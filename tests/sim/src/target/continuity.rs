@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use base::Mono;
+use target_core::scsi;
 
 #[derive(Debug)]
 pub(super) struct IntactSince(pub Mono);

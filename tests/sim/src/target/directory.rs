@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use target_session::{
+use target_core::session::{
     AuthPolicy, FenceScope, LoginDirectory, LoginInitiator, LoginRefusal, RegisterOutcome, SessionKey,
     SessionLocation, TargetListing, TargetLogin,
 };

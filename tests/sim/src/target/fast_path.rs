@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{Channel, FastRead, Pool, Request};
-use target_session::{ConnId, FastPathUnits, MachineContext, SessionId};
+use target_core::session::{ConnId, FastPathUnits, MachineContext, SessionId};
 use world::FaultDevice;
 
 use super::{Session, SimLun, Target, machine};

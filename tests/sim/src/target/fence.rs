@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use base::{Entropy, NodeIncarnation};
-use target_session::{CloseMode, SessionId};
+use target_core::session::{CloseMode, SessionId};
 
 use super::{Mutation, PendingStateWrite, Target, machine};
 

@@ -11,8 +11,6 @@ mod mutation;
 mod sockets;
 mod task_management;
 
-pub use mutation::Mutation;
-
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -23,25 +21,24 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{BlockDevice, Channel, ChannelContext, CompletionHandler, Op, Pool, Request, WriteLossTracker};
+use continuity::IntactSince;
+use directory::SimDirectory;
 use iscsi::params::NegotiationSettings;
-use scsi::{
+pub use mutation::Mutation;
+use target_core::scsi::{
     AbortScope, Command, IoOp, ItNexusLun, LogicalUnit, LuConfig, LunInventory, Nexus, NexusId, ScsiReply,
     StepContext, Task, TaskInput, TaskStep,
 };
-use target_session::{
+use target_core::session::{
     ConnId, MachineConfig, PeerInfo, RxBatch, SessionId, SessionMachine, TargetAction, TaskId, TmfId, TxBatch,
 };
-
-use continuity::IntactSince;
-use directory::SimDirectory;
-
 use world::streams::{LinkId, LinkSide, StreamNetwork};
 use world::{FaultDevice, Trace};
 
 /// Calls the session state machine with the node's context.
 macro_rules! machine {
     ($self:ident, $method:ident $(, $arg:expr)*) => {{
-        let mut cx = target_session::MachineContext {
+        let mut cx = target_core::session::MachineContext {
             now: $self.now,
             pool: &$self.pool,
             entropy: &mut $self.entropy,
@@ -483,8 +480,9 @@ impl Target {
         let incarnation = info.incarnation.clone();
         self.next += 1;
 
-        let initiator = scsi::InitiatorPort { name: key.initiator.to_string(), isid: key.isid };
-        let target = scsi::TargetPort { name: key.target.clone(), portal_group: key.portal_group };
+        let initiator = target_core::scsi::InitiatorPort { name: key.initiator.to_string(), isid: key.isid };
+        let target =
+            target_core::scsi::TargetPort { name: key.target.clone(), portal_group: key.portal_group };
         let nexus =
             Nexus { id: NexusId(self.next), initiator: Arc::new(initiator), target: Arc::new(target) };
         let nexus_luns = self.luns.iter().map(|u| u.lu.attach(&nexus)).collect();
@@ -501,7 +499,7 @@ impl Target {
         let incarnation = state.incarnation.clone();
         let unit = iscsi::lun::decode(lun).map_or(usize::MAX, |n| n as usize);
         let Some(nexus_lun) = state.nexus_luns.get_mut(unit) else {
-            let reply = scsi::no_such_lun(&command, &inventory);
+            let reply = target_core::scsi::no_such_lun(&command, &inventory);
             return machine!(self, task_done, id, reply);
         };
 
@@ -543,7 +541,7 @@ impl Target {
         loop {
             let Some(r) = self.tasks.get_mut(&key) else { return };
             let wakes = &self.wakeups;
-            let waker = || -> scsi::Waker {
+            let waker = || -> target_core::scsi::Waker {
                 let wakes = Arc::clone(wakes);
                 Box::new(move || base::lock(&wakes).push(key))
             };
@@ -619,7 +617,7 @@ impl Target {
     /// session for [`Mutation::SkipReservations`].
     fn retry(&mut self, key: u64, reply: &ScsiReply) -> bool {
         let attention = reply.sense.as_ref().is_some_and(|s| sense_key(s) == Some(6));
-        let conflict = reply.status == scsi::Status::ReservationConflict;
+        let conflict = reply.status == target_core::scsi::Status::ReservationConflict;
         let Some(r) = self.tasks.get_mut(&key) else { return false };
         let Some(command) = r.retry.as_ref().map(copy) else { return false };
 
@@ -645,7 +643,7 @@ impl Target {
     fn deliver(&mut self, key: u64, id: TaskId, mut reply: ScsiReply) {
         self.by_id.retain(|_, k| *k != key);
         if self.mutation == Some(Mutation::WrongBuffer)
-            && let scsi::DataIn::Bufs(bufs) = &mut reply.data_in
+            && let target_core::scsi::DataIn::Bufs(bufs) = &mut reply.data_in
             && let [buf] = &mut bufs[..]
             && self.random.below(8) == 0
         {

@@ -1,11 +1,11 @@
 //! The target's sockets, which send and receive in random pieces.
 
-use crate::partial_io;
+use base::Entropy;
 use world::Trace;
 use world::streams::{LinkId, LinkSide, StreamNetwork};
 
 use super::{Mutation, Target, machine};
-use base::Entropy;
+use crate::partial_io;
 
 impl Target {
     /// Receives and sends one piece on each socket, if possible.

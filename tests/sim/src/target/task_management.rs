@@ -1,10 +1,10 @@
 //! Task management across all sessions, as jobs that finish when the last affected task is gone.
 
-use scsi::{AbortScope, NexusId, ResetKind};
-use target_session::{CloseMode, SessionId, TmfFunction, TmfId, TmfResponse};
+use target_core::scsi::TaskInput;
+use target_core::scsi::{AbortScope, NexusId, ResetKind};
+use target_core::session::{CloseMode, SessionId, TmfFunction, TmfId, TmfResponse};
 
 use super::{AbortCompletion, AbortJob, Target, machine};
-use scsi::TaskInput;
 
 impl Target {
     pub(super) fn manage(&mut self, tmf: TmfId, session: SessionId, lun: u64, function: TmfFunction) {

@@ -16,9 +16,10 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{Buf, Op, Request};
-use initiator_disk::DiskConfig;
-use initiator_session::SessionTimeouts;
+use initiator_core::disk::DiskConfig;
+use initiator_core::session::SessionTimeouts;
 use iscsi::params::NegotiationSettings;
+use oracle::{SharedLunOracle, data_of};
 use world::disk::{CrashPolicy, FaultConfig, FaultDevice, Latency, TearGranularity, Timing};
 use world::streams::{Arrival, LinkId, LinkSide, StreamConfig, StreamNetwork};
 use world::{RandomExt, Trace};
@@ -28,7 +29,6 @@ use crate::run::{AnyMutation, RunSummary};
 use crate::target::TargetConfig;
 use crate::target_node::TargetNode;
 use crate::{Failure, fail};
-use oracle::{SharedLunOracle, data_of};
 
 /// The scenario's name.
 pub const NAME: &str = "two-hosts";

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use lvs_director::{Director, RetainedState, ServiceRecord};
-use lvs_model::api::{CHANGES_MAX, TableChange, TableChangeError};
-use lvs_model::{Plane, ServiceKey};
+use lvs_core::director::{Director, RetainedState, ServiceRecord};
+use lvs_core::model::api::{CHANGES_MAX, TableChange, TableChangeError};
+use lvs_core::model::{Plane, ServiceKey};
 use reactor::clock::now;
 
 use super::{DirectorRuntime, switch_path};

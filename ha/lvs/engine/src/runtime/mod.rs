@@ -12,14 +12,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use base::Root;
-use lvs_checks::Checker;
-use lvs_director::{Director, DirectorEffect, LoadedConfigFile};
-use lvs_model::api::SyncDaemonRole;
-use lvs_model::{ALL_SERVERS_MAX, FlowState, ServiceKey, SharedPlane, sync};
-use lvs_vrrp_engine::VirtualRouters;
+use lvs_core::director::{Director, DirectorEffect, LoadedConfigFile};
+use lvs_core::model::api::SyncDaemonRole;
+use lvs_core::model::{ALL_SERVERS_MAX, FlowState, ServiceKey, SharedPlane, sync};
 use reactor::clock::now;
+use runtime::state;
 
 use crate::api::{DrainRequest, LoadedFilesSummary};
+use crate::checks::Checker;
 use crate::config_files::{self, CombinedConfig};
 use crate::connection_sync::{ConnectionSync, SyncError, SyncPeers};
 use crate::data_path::{self, DataPath};
@@ -29,6 +29,7 @@ use crate::shared_flags::SharedFlags;
 use crate::state_files::{
     PersistedSettings, RESTART_STATE_PATH, RestartState, SETTINGS_PATH, STATE_FILE_MODE,
 };
+use crate::vrrp::VirtualRouters;
 use crate::{DirectorHost, journal, lock};
 
 /// The interval between reconciliation rounds.
@@ -214,7 +215,7 @@ impl DirectorRuntime {
             }
             // Do not restart the routers if they were stopped for a shutdown.
             None => {
-                config.vrrp = lvs_model::vrrp::VrrpConfig::default();
+                config.vrrp = lvs_core::model::vrrp::VrrpConfig::default();
                 true
             }
         };
@@ -242,7 +243,7 @@ impl DirectorRuntime {
             self.checker = Some(checker.map_err(LoadError::StartChecker)?);
         }
 
-        if self.routers.is_none() && config.vrrp != lvs_model::vrrp::VrrpConfig::default() {
+        if self.routers.is_none() && config.vrrp != lvs_core::model::vrrp::VrrpConfig::default() {
             let shared_flags = Arc::clone(&self.shared_flags);
             let routers =
                 VirtualRouters::start(Arc::new(move || shared_flags.is_ready.load(Ordering::Acquire)));

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use lvs_model::api::TableView;
-use lvs_model::{ServiceKey, vrrp};
-use lvs_trap::{BlockedService, BlockingStage};
+use lvs_core::model::api::TableView;
+use lvs_core::model::{ServiceKey, vrrp};
+use lvs_paths::trap::{BlockedService, BlockingStage};
 
 use super::{DirectorRuntime, TOPIC_DATA_PATH};
 use crate::api::{DirectorStatus, RealServerState, ServiceReport};
@@ -79,7 +79,7 @@ impl DirectorRuntime {
             absent_addresses: Vec::new(),
             blocked: Vec::new(),
             warnings: Vec::new(),
-            routers: self.routers.as_ref().map(lvs_vrrp_engine::VirtualRouters::views).unwrap_or_default(),
+            routers: self.routers.as_ref().map(crate::vrrp::VirtualRouters::views).unwrap_or_default(),
             problems: self
                 .problems
                 .values()

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use base::{Mono, SharedSort};
-use lvs_model::api::{TableChange, TableChangeError};
-use lvs_model::sync::SyncTransport;
-use lvs_model::{CONNECTIONS_MAX, Connection, ServiceKey};
+use linux::interfaces;
+use lvs_core::model::api::{TableChange, TableChangeError};
+use lvs_core::model::sync::SyncTransport;
+use lvs_core::model::{CONNECTIONS_MAX, Connection, ServiceKey};
 use reactor::clock::now;
+use runtime::state;
 
 use super::DirectorRuntime;
 use crate::api::{DataPathKind, PathSettings};

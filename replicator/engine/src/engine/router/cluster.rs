@@ -2,10 +2,10 @@
 
 use base::invariant::Checked;
 use block::IoErrorKind;
-use replicator_cluster::GuardStep;
-use replicator_conf::request::{DeviceAction, ReplicatorRequest};
-use replicator_peer::{ReplicatedResource, RoleRecovery};
-use replicator_wire::Role;
+use replicator_core::cluster::GuardStep;
+use replicator_core::peer::{ReplicatedResource, RoleRecovery};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_formats::wire::Role;
 
 use super::Router;
 use crate::cluster::{ClusterVerdict, ServiceFencing};

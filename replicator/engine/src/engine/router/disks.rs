@@ -5,10 +5,10 @@ use std::sync::Arc;
 use base::invariant::Checked;
 use block::{IoErrorKind, Request};
 use checksums::Access;
-use replicator_conf::options::DiskOptions;
-use replicator_ondisk::{Superblock, SuperblockFlags};
-use replicator_peer::DiskToken;
-use replicator_snapshot::Snapshot;
+use replicator_core::peer::DiskToken;
+use replicator_core::snapshot::Snapshot;
+use replicator_formats::conf::options::DiskOptions;
+use replicator_formats::ondisk::{Superblock, SuperblockFlags};
 
 use super::Router;
 use crate::api::LastPeerState;

@@ -4,10 +4,10 @@
 use base::invariant::Checked;
 use base::shell_command;
 use block::BlockDevice as _;
-use replicator_conf::options::Protocol;
-use replicator_peer::VolumeEvent;
-use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
-use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role};
+use replicator_core::peer::VolumeEvent;
+use replicator_core::peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
+use replicator_formats::conf::options::Protocol;
+use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState, Role};
 
 use super::Router;
 use crate::admin::{self, WRITE_ACKS_ADVICE};
@@ -39,7 +39,7 @@ impl Router<'_> {
                     self.admin.handle_result(&mut self.cx, self.connection, number, result)?
                 {
                     self.outdate_peer(minor, move |router, is_fenced| {
-                        promotion.resume(&mut router.cx, is_fenced)
+                        promotion.resume(&mut router.cx, is_fenced);
                     });
                 }
             }

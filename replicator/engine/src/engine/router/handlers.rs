@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use base::invariant::Checked;
-use replicator_peer::sync_decision::SyncDecision;
-use replicator_wire::{ConnectionState, DiskState};
+use replicator_core::peer::sync_decision::SyncDecision;
+use replicator_formats::wire::{ConnectionState, DiskState};
+use runtime::task;
 
 use super::Router;
 use crate::disk::DiskPolicy;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use base::Mono;
 use base::invariant::{Checked, ensure};
-use replicator_conf::options::ResourceOptions;
-use replicator_peer::EngineAction;
+use replicator_core::peer::EngineAction;
+use replicator_formats::conf::options::ResourceOptions;
 
 use super::ResourceRef;
 use crate::admin::Administration;
@@ -111,7 +111,7 @@ impl Router<'_> {
     fn execute(&mut self, output: EngineAction) {
         match output {
             EngineAction::Disk { volume, token, request } => {
-                self.submit_data_request(volume, token, None, request)
+                self.submit_data_request(volume, token, None, request);
             }
             EngineAction::CheckedDisk { volume, token, access, request } => {
                 self.submit_data_request(volume, token, Some(access), request);

@@ -3,8 +3,8 @@
 use std::sync::mpsc::Receiver;
 
 use block::Bufs;
-use replicator_peer::ReplicatedResource;
-use replicator_wire::{ConnectionState, DataPacket};
+use replicator_core::peer::ReplicatedResource;
+use replicator_formats::wire::{ConnectionState, DataPacket};
 use serde::Serialize;
 
 use super::{Router, payload_bytes};
@@ -22,7 +22,7 @@ impl<'a> Router<'a> {
         while let Some((number, packet)) = self.connection.next_packet(&mut self.cx) {
             match packet {
                 Packet::Data(DataPacket::IntegrityReport(_), payload) => {
-                    self.on_integrity_packet(number, &payload)
+                    self.on_integrity_packet(number, &payload);
                 }
                 Packet::Data(packet, payload) => {
                     if let Some(found) = self.cx.find_volume(number) {
@@ -31,7 +31,7 @@ impl<'a> Router<'a> {
                     self.cx.with_state_machine(|m, cx| m.received(cx, number, &packet, payload));
                 }
                 Packet::Meta(packet) => {
-                    self.cx.with_state_machine(|m, cx| m.handle_meta_packet(cx, number, &packet))
+                    self.cx.with_state_machine(|m, cx| m.handle_meta_packet(cx, number, &packet));
                 }
             }
         }
@@ -42,7 +42,7 @@ impl<'a> Router<'a> {
     fn on_integrity_packet(&mut self, number: u16, payload: &Bufs) {
         match integrity::decode(payload) {
             Some(Incoming::Message(message)) => self.on_integrity_message(number, message),
-            Some(Incoming::Report(report)) => self.on_integrity_report(number, report),
+            Some(Incoming::Report(report)) => self.on_integrity_report(number, *report),
             None => self.connection.handle_link_lost(&mut self.cx, "received an invalid INTEGRITY_REPORT"),
         }
     }

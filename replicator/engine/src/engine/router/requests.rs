@@ -2,9 +2,9 @@
 
 use base::invariant::Checked;
 use block::IoErrorKind;
-use replicator_conf::request::DeviceAction;
-use replicator_peer::{InFlightCounts, ReplicatedResource};
-use replicator_wire::{ConnectionState, DiskState, Role};
+use replicator_core::peer::{InFlightCounts, ReplicatedResource};
+use replicator_formats::conf::request::DeviceAction;
+use replicator_formats::wire::{ConnectionState, DiskState, Role};
 
 use super::Router;
 use crate::admin::PeerConsultation;
@@ -15,9 +15,6 @@ use crate::{error_code, show};
 impl Router<'_> {
     pub(in crate::engine) fn add_volume(&mut self, number: u16, minor: u32) -> Result<(), RequestRefusal> {
         self.cx.add_volume(number, minor)?;
-        // The volume replaces any with the same number, whose promoting device must not reach the new data.
-        self.auto_promotion.remove_volume(&mut self.cx, number);
-
         Ok(self.admin.add_volume(&mut self.cx, number, minor)?)
     }
 

@@ -9,18 +9,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use conf::{GROUP, LAST_RESOURCE};
+use host::PacemakerHost;
+pub use host::unpack_packages;
 use interop::ha_pair::{ADDRESSES, EVENT_TIMEOUT, INITIATOR, IQN};
 use interop::log::{LogLine, now};
 use interop::node::Node;
 use interop::star_network::{Host, StarNetwork};
 use interop::target::{Programs, sparse_file};
-
-use super::{ClusterUnderTest, DISK_BYTES, FailoverTrigger};
-use conf::{GROUP, LAST_RESOURCE};
-use host::PacemakerHost;
 use testkit::wait::until;
 
-pub use host::unpack_packages;
+use super::{ClusterUnderTest, DISK_BYTES, FailoverTrigger};
 
 /// The interval between status queries, which cost the cluster CPU time.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);

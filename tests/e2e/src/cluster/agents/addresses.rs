@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base::Root;
-use ha_agents::{AgentCall, Agents, OcfCode, VolumeAgent};
 use ha_conf::rm::Operation::{self, Monitor, Start, Stop};
+use ha_engine::agents::{AgentCall, Agents, OcfCode, VolumeAgent};
 use interop::star_network::{Host, NON_MEMBER, StarNetwork};
 use testkit::command::TestCommand;
 use testkit::wait::{DEFAULT_TIMEOUT, until};
@@ -26,7 +26,11 @@ struct AgentHost<'a> {
 
 impl<'a> AgentHost<'a> {
     fn new(star: &'a StarNetwork, host: Host) -> AgentHost<'a> {
-        AgentHost { star, host, agents: Agents::new(&Root::new("/nonexistent"), VolumeAgent::NONE, Vec::new()) }
+        AgentHost {
+            star,
+            host,
+            agents: Agents::new(&Root::new("/nonexistent"), VolumeAgent::NONE, Vec::new()),
+        }
     }
 
     fn ip(&self, args: &str) -> Result<String> {

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use base::Root;
 use ha_conf::rm::Role;
-use ha_manager::api::ManagerStatus;
+use ha_services::manager::api::ManagerStatus;
 use interop::target::tail;
+use runtime::control;
 use testkit::command::TestCommand;
 use testkit::wait::until;
 

@@ -98,8 +98,8 @@ fn prepare(env: &ClusterEnv, pair: &AgentCluster<'_>, stock: &Path) -> Result<()
     }
 
     for agent in AGENTS.iter().map(|agent| format!("ocf:{}", agent.replace('/', ":"))) {
-        let described =
-            ha_agents::describe(&Root::new(pair.on(1).node.root()), &agent).map_err(anyhow::Error::msg)?;
+        let described = ha_engine::agents::describe(&Root::new(pair.on(1).node.root()), &agent)
+            .map_err(anyhow::Error::msg)?;
         ensure!(agent.ends_with(&described.name) && !described.parameters.is_empty(), "{described:?}");
     }
 

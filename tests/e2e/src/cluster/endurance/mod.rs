@@ -16,13 +16,13 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use interop::target::tail;
+use target_service::{NodeFault, SecondNodeRole, TargetService};
+use unregistered_initiator::UnregisteredInitiator;
 
 use super::dual_primary::{assert_disks_identical, disk};
 use super::gfs2::unshare_mounts;
 use super::{Case, ClusterEnv, ha_target_failover};
 use crate::initiator::fixture::check_file_system;
-use target_service::{NodeFault, SecondNodeRole, TargetService};
-use unregistered_initiator::UnregisteredInitiator;
 
 /// The shell functions that both initiators use.
 const LOAD_SCRIPT: &str = include_str!("load.sh");

@@ -114,7 +114,7 @@ fn assert_point_in_time(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Res
 
 /// Asserts that the image is clean. Stock `fsck.gfs2 -n` fails if a journal needs replay.
 fn assert_clean(image: &Path) -> Result<()> {
-    let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(image, false)?)?;
+    let report = gfs2_formats::check::check(&mut gfs2_kit::FileDisk::open(image, false)?)?;
     ensure!(report.is_clean(), "{report:?}");
     TestCommand::new("fsck.gfs2").arg("-n").arg(image).limit(WAIT_TIMEOUT).success().map(drop)
 }

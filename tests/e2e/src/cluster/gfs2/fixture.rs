@@ -272,7 +272,7 @@ impl<'a> Gfs2Cluster<'a> {
         device.seek(SeekFrom::Start(self.image.1))?;
         io::copy(&mut device, &mut File::create(&copy)?)?;
 
-        let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
+        let report = gfs2_formats::check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
         ensure!(report.is_clean(), "{report:?}");
         Ok(report.unlinked)
     }

@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use interop::node::Node;
 use interop::target::sparse_file;
+use runtime::control;
 use serde_json::{Value, json};
 use testkit::command::TestCommand;
 use testkit::loop_device::LoopDevice;

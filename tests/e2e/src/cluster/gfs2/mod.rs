@@ -18,10 +18,11 @@ mod sys;
 mod use_cases;
 mod workload;
 
-use super::Case;
 use fixture::in_private_mount_namespace;
 pub use fixture::{run_concurrently, wait_until};
 pub use sys::unshare_mounts;
+
+use super::Case;
 
 pub const CASES: &[Case] = &[
     ("e2e::gfs2::posix_calls_match_ext4", 3, |w| in_private_mount_namespace(w, posix::scripts_match_ext4)),

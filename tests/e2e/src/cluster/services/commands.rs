@@ -1,7 +1,7 @@
 //! Tests of administrative commands and configuration changes.
 
 use anyhow::{Result, ensure};
-use ha_manager::api::PreviewRequest;
+use ha_services::manager::api::PreviewRequest;
 
 use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
 use crate::cluster::ClusterEnv;

@@ -1,7 +1,7 @@
 //! Tests of daemons that exit, restart and lose contact while services are running.
 
 use anyhow::{Result, ensure};
-use ha_manager::api::NodeState;
+use ha_services::manager::api::NodeState;
 use interop::star_network::{Host, pairs_between};
 use testkit::wait::until;
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::Root;
-use control::ControlClient;
-use ha_manager::api::{ManagerStatus, NodeState, WaitRequest};
+use ha_services::manager::api::{ManagerStatus, NodeState, WaitRequest};
 use interop::target::tail;
+use runtime::control::ControlClient;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use testkit::command::Output;
@@ -322,7 +322,7 @@ impl<'a> ServiceFixture<'a> {
     }
 
     pub fn wait_until_online(&self, id: u8) -> Result<()> {
-        let is_online = |node: &ha_manager::api::NodeStatus| {
+        let is_online = |node: &ha_services::manager::api::NodeStatus| {
             node.id.0 == u32::from(id) && node.state == NodeState::Online
         };
         self.wait_for_status(id, &format!("web{id} can run services"), |s| {

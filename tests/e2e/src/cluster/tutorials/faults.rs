@@ -245,7 +245,7 @@ impl FaultFixture<'_> {
         // The volume starts after the volume group's metadata.
         hosts.ok(STORAGE, "dd if=/srv/lun2.img of=/srv/www.img bs=64k skip=16 conv=sparse")?;
         let copy = hosts.log_directory(STORAGE).join("srv/www.img");
-        let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
+        let report = gfs2_formats::check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
         ensure!(report.is_clean(), "{report:?}");
 
         Ok(())

@@ -10,13 +10,12 @@ mod parser;
 mod runner;
 mod setup;
 
-pub use parser::output_matches;
-
 use anyhow::Result;
-
-use super::{Case, ClusterEnv};
 pub use faults::DEFAULT_FAULTS;
 use hosts::SimulatedHosts;
+pub use parser::output_matches;
+
+use super::{Case, ClusterEnv};
 
 pub const CASES: &[Case] = &[
     ("e2e::walks::two_nodes", 2, two_node_tutorial),

@@ -6,8 +6,8 @@ use std::time::Duration;
 use base::Mono;
 use base::random::SeededRandom;
 use block::{Buf, Pool};
-use initiator_scsi::{Command, CommandData};
-use initiator_session::{
+use initiator_core::scsi::{Command, CommandData};
+use initiator_core::session::{
     ChapCredentials, ConnId, Session, SessionAction, SessionConfig, SessionContext, SessionPurpose,
     SessionTimeouts,
 };

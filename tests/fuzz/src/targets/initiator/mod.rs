@@ -6,8 +6,9 @@
 
 mod environment;
 
-use crate::FuzzTarget;
 use environment::{InitiatorEnv, PduShape};
+
+use crate::FuzzTarget;
 
 /// The first input byte selects the session's configuration. Operations follow.
 pub const TARGET: FuzzTarget = FuzzTarget {

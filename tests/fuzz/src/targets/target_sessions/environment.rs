@@ -11,8 +11,8 @@ use iscsi::chap::Account;
 use iscsi::digest;
 use iscsi::params::NegotiationSettings;
 use iscsi::pdu::{BHS_LEN, Bhs, Opcode, ResponsePdu, SegmentLengths, Tag, set_data_len};
-use scsi::{DataIn, ScsiReply, Status};
-use target_session::{
+use target_core::scsi::{DataIn, ScsiReply, Status};
+use target_core::session::{
     AsyncEvent, AuthPolicy, CloseMode, ConnId, FastPathUnits, FenceScope, LoginDirectory, LoginInitiator,
     LoginRefusal, MachineConfig, MachineContext, PeerInfo, PortalAddress, RegisterOutcome, SessionId,
     SessionKey, SessionLocation, SessionMachine, TargetAction, TargetListing, TargetLogin, TaskId, TmfId,
@@ -120,7 +120,7 @@ struct FastPathLuns;
 impl FastPathUnits for FastPathLuns {
     fn read(&mut self, _: SessionId, lun: u64, _: &[u8; 16], len: u32, _: bool) -> Option<FastRead> {
         match lun >> 48 {
-            _ if !(1..=scsi::FAST_PATH_BYTES_MAX).contains(&len) => None,
+            _ if !(1..=target_core::scsi::FAST_PATH_BYTES_MAX).contains(&len) => None,
             2 => Some(FastRead::Zeroes),
             3 => Some(FastRead::Bytes(block::Buf::zeroed(len as usize))),
             _ => None,

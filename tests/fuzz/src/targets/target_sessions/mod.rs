@@ -6,11 +6,11 @@
 
 mod environment;
 
+use environment::TargetEnv;
 use iscsi::pdu::Opcode;
-use target_session::{AsyncEvent, CloseMode, TmfResponse};
+use target_core::session::{AsyncEvent, CloseMode, TmfResponse};
 
 use crate::FuzzTarget;
-use environment::TargetEnv;
 
 /// The first input byte selects the policy and the login. Operations follow.
 pub const TARGET: FuzzTarget = FuzzTarget {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::Result;
-use interfaces::RtnetlinkSocket;
+use linux::interfaces::RtnetlinkSocket;
 use testkit::netns::Namespace;
 use testkit::wait::until;
 

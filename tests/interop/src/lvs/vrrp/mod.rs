@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lvs_model::vrrp::VrrpState;
+use lvs_core::model::vrrp::VrrpState;
 use rustix::process::Signal;
 use testkit::wait::until;
 
@@ -160,7 +160,7 @@ fn second_owner_is_reported(pair: &mut RouterPair) -> Result<()> {
     pair.lan.wait_until_served_by(VIP, Plinth)?;
     pair.lan.drop_packets(&[&format!("iifname port1 {ADVERT_FILTER}")])?;
     pair.lan.wait_for_owners(VIP, &[Plinth, Stock])?;
-    let has = |view: &lvs_model::vrrp::VrrpInstanceView, message| {
+    let has = |view: &lvs_core::model::vrrp::VrrpInstanceView, message| {
         view.problems.iter().any(|one| one.contains(message))
     };
     pair.until("the other master is reported", |view| {
@@ -290,7 +290,7 @@ fn reload(pair: &mut RouterPair) -> Result<()> {
     let views = pair.views()?;
     ensure!(!seen.contains("Deleted"), "an address was deleted:\n{seen}");
 
-    let is_untouched = |view: &lvs_model::vrrp::VrrpInstanceView| {
+    let is_untouched = |view: &lvs_core::model::vrrp::VrrpInstanceView| {
         view.counters.became_master == 1 && view.counters.received == 0
     };
     ensure!(views.len() == 21 && views.iter().all(is_untouched), "{views:?}");

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use lvs_model::vrrp::VrrpInstanceView;
+use lvs_core::model::vrrp::VrrpInstanceView;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::command::{ChildGuard, TestCommand};
 use testkit::netns::run_inside;

@@ -12,8 +12,8 @@ use std::rc::Rc;
 
 use base::Entropy;
 use block::{Buf, Bufs, IoError, Request};
+use replicator_formats::wire::{ConnectionState, Role};
 use replicator_kit::CompletionCollector;
-use replicator_wire::{ConnectionState, Role};
 use world::{BlockRegister, RandomExt};
 
 use super::node::{EXTENT, EXTENTS};

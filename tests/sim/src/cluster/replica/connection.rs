@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use base::Mono;
 use block::Bufs;
-use replicator_peer::ConnectionParameters;
-use replicator_peer::generation::ComparisonRules;
-use replicator_peer::sync_decision::SplitBrainPolicies;
-use replicator_wire::{
+use replicator_core::peer::ConnectionParameters;
+use replicator_core::peer::generation::ComparisonRules;
+use replicator_core::peer::sync_decision::SplitBrainPolicies;
+use replicator_formats::wire::{
     Algorithm, ConnectionState as Conn, DataPacket, Features, MetaPacket, Protocol, ProtocolVersion,
     WireFormat,
 };

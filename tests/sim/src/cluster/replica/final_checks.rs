@@ -1,6 +1,6 @@
 //! The checks that run after the faults have ended.
 
-use replicator_wire::{ConnectionState as Conn, DiskState, Role};
+use replicator_formats::wire::{ConnectionState as Conn, DiskState, Role};
 
 use super::clients::{block_offset, block_value, blocks};
 use super::{ClusterSim, ReplicaSim};

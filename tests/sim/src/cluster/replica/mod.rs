@@ -1,9 +1,9 @@
 //! Simulates a dual-primary replicated device on two of three nodes. The third node has no disk and only votes.
 //!
 //! ```text
-//!   clients ─▶ replicator_cluster::ResourceGuard ─▶ replicator_peer::ReplicatedResource ─▶ disk, packets to the other node
+//!   clients ─▶ replicator_core::cluster::ResourceGuard ─▶ replicator_core::peer::ReplicatedResource ─▶ disk, packets to the other node
 //!                       ▲ ClusterVerdict
-//!   ha_node::Node ─ GroupEvent ─▶ replicator_cluster::ReplicaArbiter ─ messages ─▶ ha_node::Node
+//!   ha_cluster::node::Node ─ GroupEvent ─▶ replicator_core::cluster::ReplicaArbiter ─ messages ─▶ ha_cluster::node::Node
 //! ```
 //!
 //! These components are production code. The simulator supplies the threads between them (`node`), the connection (`connection`) and
@@ -27,14 +27,14 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Mono, NodeId};
-use ha_node::Node as ClusterNode;
-use ha_node::group::GroupEvent;
+use clients::ReplicaClients;
+use connection::ReplicaConnection;
+use ha_cluster::node::Node as ClusterNode;
+use ha_cluster::node::group::GroupEvent;
+use node::ReplicaNode;
 use world::RandomExt;
 
 use super::{ClusterEvent, ClusterSim, Mutation};
-use clients::ReplicaClients;
-use connection::ReplicaConnection;
-use node::ReplicaNode;
 
 /// The group in which the nodes agree on which of them continues.
 pub(super) const GROUP: &str = "replicas";

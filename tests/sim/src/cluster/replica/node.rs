@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use base::{Entropy, Mono};
 use block::{IoErrorKind, Op, Request};
-use ha_node::group::GroupEvent;
-use replicator_cluster::{
+use ha_cluster::node::group::GroupEvent;
+use replicator_core::cluster::{
     ArbiterAction, ClusterVerdict, GuardStep, ReplicaArbiter, ResourceGuard, awaits_cluster_verdict,
 };
-use replicator_kit::{InjectedFaults, SimReplica, create};
-use replicator_ondisk::{MetadataLayout, Superblock};
-use replicator_peer::state_rules::{FencingPolicy, UNCONFIGURED_STATE};
-use replicator_peer::{
+use replicator_core::peer::state_rules::{FencingPolicy, UNCONFIGURED_STATE};
+use replicator_core::peer::{
     AdminAction, DisconnectReason, EngineAction, ReplicatedResource, VolumeConfig, VolumeEvent,
 };
-use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState};
+use replicator_formats::ondisk::{MetadataLayout, Superblock};
+use replicator_formats::wire::{ConnectionState as Conn, DiskState, ReplicaState};
+use replicator_kit::{InjectedFaults, SimReplica, create};
 use world::disk::InFlightPolicy;
 use world::{FaultConfig, FaultDevice, RandomExt, SkewedClock};
 
@@ -112,7 +112,7 @@ impl ReplicaNode {
     pub fn call(
         &mut self,
         now: Mono,
-        call: impl FnOnce(&mut ReplicatedResource, &mut replicator_peer::CallContext<'_>),
+        call: impl FnOnce(&mut ReplicatedResource, &mut replicator_core::peer::CallContext<'_>),
     ) {
         let now = self.clock.local(now);
         if let Some(live) = &mut self.live {

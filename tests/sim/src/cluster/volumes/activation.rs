@@ -1,8 +1,8 @@
 //! Simulates exclusive activations of volumes, as by `lvchange -aey`, and the volumes' users.
 
 use base::{Entropy, NodeId};
-use clvm_metadata::Uuid;
-use ha_dlm::{Flags, Mode};
+use clvm_formats::metadata::Uuid;
+use ha_locks::{Flags, Mode};
 use world::RandomExt;
 
 use super::commands::VG_LOCK;

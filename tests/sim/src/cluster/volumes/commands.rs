@@ -8,16 +8,16 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use base::{Entropy, NodeId};
-use clvm_cluster::VolumeTask;
-use clvm_metadata::commit::{MetadataCommit, text_for};
-use clvm_metadata::vg::CreationInfo;
-use clvm_metadata::{LogicalVolume, VolumeGroup};
-use clvm_volume::create::{CreateLv, LvLayout, create};
-use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::remove::remove;
-use clvm_volume::resize::{ExtendLv, extend, reduce};
-use clvm_volume::{ChangeContext, ChangeResult, SizeSpec};
-use ha_dlm::{Flags, Mode};
+use clvm_core::cluster::VolumeTask;
+use clvm_formats::metadata::commit::{MetadataCommit, text_for};
+use clvm_formats::metadata::vg::CreationInfo;
+use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
+use clvm_formats::volume::create::{CreateLv, LvLayout, create};
+use clvm_formats::volume::pv_selection::PvSelection;
+use clvm_formats::volume::remove::remove;
+use clvm_formats::volume::resize::{ExtendLv, extend, reduce};
+use clvm_formats::volume::{ChangeContext, ChangeResult, SizeSpec};
+use ha_locks::{Flags, Mode};
 use world::RandomExt;
 
 use super::disks::{ParsedMetadata, extents};

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_dlm::Mode;
-use ha_dlm::wire::{self, Message};
+use ha_locks::Mode;
+use ha_locks::wire::{self, Message};
 use world::RandomExt;
 
 use super::{ClusterSim, LOCKSPACE, Mutation, VolumeEvent, VolumeSim, us};
@@ -258,7 +258,8 @@ impl VolumeSim {
             return frame;
         }
 
-        let mut other = wire::head(ha_dlm::lockspace_id(LOCKSPACE), wire::epoch(&frame).unwrap_or_default());
+        let mut other =
+            wire::head(ha_locks::lockspace_id(LOCKSPACE), wire::epoch(&frame).unwrap_or_default());
         for message in wire::messages(&frame) {
             let Ok(mut message) = message else { return frame.clone() };
             match (bug, &mut message) {

@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::random::SeededRandom;
-use clvm_metadata::area::AreaHeader;
-use clvm_metadata::assemble::{AreaFault, AssembledGroups};
-use clvm_metadata::commit::{CommitTarget, MetadataCommit, text_for};
-use clvm_metadata::label::{Label, PvLayout};
-use clvm_metadata::scan::{DeviceScan, FoundPv};
-use clvm_metadata::vg::{CreationInfo, SegmentArea};
-use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Sector, Uuid, VolumeGroup};
-use clvm_volume::ChangeContext;
-use clvm_volume::group::{CreateGroup, NewPv, create_group};
+use clvm_formats::metadata::area::AreaHeader;
+use clvm_formats::metadata::assemble::{AreaFault, AssembledGroups};
+use clvm_formats::metadata::commit::{CommitTarget, MetadataCommit, text_for};
+use clvm_formats::metadata::label::{Label, PvLayout};
+use clvm_formats::metadata::scan::{DeviceScan, FoundPv};
+use clvm_formats::metadata::vg::{CreationInfo, SegmentArea};
+use clvm_formats::metadata::{LogicalVolume, SECTOR_BYTES, Sector, Uuid, VolumeGroup};
+use clvm_formats::volume::ChangeContext;
+use clvm_formats::volume::group::{CreateGroup, NewPv, create_group};
 
 use crate::{Failure, fail};
 

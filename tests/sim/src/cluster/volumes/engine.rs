@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use base::{Entropy, NodeId};
-use clvm_cluster::{BroadcastId, VolumeTask};
-use clvm_metadata::Uuid;
+use clvm_core::cluster::{BroadcastId, VolumeTask};
+use clvm_formats::metadata::Uuid;
 use world::RandomExt;
 
 use super::disks::{Extent, extents};

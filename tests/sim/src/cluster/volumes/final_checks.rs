@@ -1,7 +1,7 @@
 //! The checks that run after the faults have ended.
 
 use base::NodeId;
-use ha_dlm::Lockspace;
+use ha_locks::Lockspace;
 
 use super::{ClusterSim, LOCKSPACE, VolumeSim};
 use crate::cluster::{MS, S};

@@ -2,7 +2,7 @@
 //! blocks.
 
 use base::{Entropy, NodeId};
-use ha_dlm::{Flags, Mode};
+use ha_locks::{Flags, Mode};
 use world::RandomExt;
 
 use super::lock_model::ClientEvent;

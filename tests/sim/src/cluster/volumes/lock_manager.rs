@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use base::{Mono, NodeId, NodeIncarnation};
-use clvm_cluster::{BroadcastAction, Broadcaster};
-use clvm_metadata::Uuid;
-use ha_dlm::{Dlm, LockEvent, Lockspace};
-use ha_node::group::{GroupEvent, GroupSendError};
+use clvm_core::cluster::{BroadcastAction, Broadcaster};
+use clvm_formats::metadata::Uuid;
+use ha_cluster::node::group::{GroupEvent, GroupSendError};
+use ha_locks::{Dlm, LockEvent, Lockspace};
 use world::RandomExt;
 
 use super::activation::{ACTIVATIONS, Activation};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{Mono, NodeId, NodeIncarnation};
-use ha_dlm::{Completion, Flags, LockId, LockReply, LockRequest, LockStatus, Mode, VALUE_BYTES};
+use ha_locks::{Completion, Flags, LockId, LockReply, LockRequest, LockStatus, Mode, VALUE_BYTES};
 use world::RandomExt;
 
 use super::super::fence_devices::WRITE_DRAIN_TIME;

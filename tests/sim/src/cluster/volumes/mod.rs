@@ -4,9 +4,9 @@
 //!   clients: commands, activations, others (`commands`, `activation`, `lock_clients`)
 //!     │ lock, unlock                      │ broadcast Suspend, Reload              │ metadata texts, data
 //!     ▼                                   ▼                                        ▼
-//!   ha_dlm::Dlm ─ frames, `connection`   clvm_cluster::Broadcaster ─ `engine`    the shared disks, `disks`
+//!   ha_locks::Dlm ─ frames, `connection`   clvm_core::cluster::Broadcaster ─ `engine`    the shared disks, `disks`
 //!     ▲ GroupEvent                        ▲ GroupEvent                             ▲ rejects fenced nodes
-//!   ha_node::Node, with one group for each of the two state machines
+//!   ha_cluster::node::Node, with one group for each of the two state machines
 //! ```
 //!
 //! The state machines, the metadata texts and the writes of each commit come from production code. The simulator supplies the
@@ -43,17 +43,17 @@ use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Mono, NodeId};
-use clvm_metadata::VolumeGroup;
-use ha_dlm::group_name;
-use ha_node::group::GroupEvent;
-use world::RandomExt;
-
-use super::{ClusterEvent, ClusterSim, Mutation};
+use clvm_formats::metadata::VolumeGroup;
 use connection::DlmConnections;
 use disks::SharedDisks;
+use ha_cluster::node::group::GroupEvent;
+use ha_locks::group_name;
 use lock_manager::RunningNode;
 use lock_model::{ClientEvent, LockModel};
+use world::RandomExt;
 use write_path::InFlightWrite;
+
+use super::{ClusterEvent, ClusterSim, Mutation};
 
 /// The lockspace of all locks in this simulation.
 const LOCKSPACE: &str = "clvmd";
@@ -69,7 +69,7 @@ impl NodeThread {
     fn group(self) -> String {
         match self {
             NodeThread::Locks => group_name(LOCKSPACE),
-            NodeThread::Volumes => clvm_cluster::PROCESS_GROUP.to_owned(),
+            NodeThread::Volumes => clvm_core::cluster::PROCESS_GROUP.to_owned(),
         }
     }
 
@@ -360,7 +360,7 @@ impl ClusterSim {
     /// Returns when a node's lease expires, on its own clock.
     fn lease_expiry(&self, id: NodeId) -> Mono {
         let host = &self.hosts[&id];
-        let until = host.node.as_ref().and_then(ha_node::Node::lease_expiry);
+        let until = host.node.as_ref().and_then(ha_cluster::node::Node::lease_expiry);
         until.filter(|_| host.threads.is_active).unwrap_or(Mono::ZERO)
     }
 

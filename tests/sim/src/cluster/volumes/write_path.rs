@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use base::{Entropy, NodeId, NodeIncarnation};
-use clvm_metadata::Uuid;
+use clvm_formats::metadata::Uuid;
 use world::RandomExt;
 
 use super::super::fence_devices::WRITE_LATENCY_MAX;

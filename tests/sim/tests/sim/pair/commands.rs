@@ -1,6 +1,7 @@
 //! Checks that the initiator's commands match the target's command table.
 
-use initiator_scsi::cdb::{self, ReserveAction};
+use initiator_core::scsi::cdb::{self, ReserveAction};
+use target_core::scsi;
 
 #[test]
 fn target_knows_name_of_every_initiator_command() {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use initiator_scsi::CommandOutcome;
-use initiator_session::{SessionAction, SessionEndReason};
-use target_session::{AsyncEvent, CloseMode};
+use initiator_core::scsi::CommandOutcome;
+use initiator_core::session::{SessionAction, SessionEndReason};
+use target_core::session::{AsyncEvent, CloseMode};
 
 use super::fixture::{PairFixture, call_initiator, config};
 use super::pattern;
@@ -29,7 +29,7 @@ fn write_and_read_back(cut_after: Option<u64>) -> u64 {
         let reads = [r.read(0, 512), r.read(100, 2560)];
         r.run_until_idle();
 
-        let good = |r: &PairFixture, t: &u64| matches!(&r.done[t].outcome, CommandOutcome::Completed { status, .. } if *status == initiator_scsi::Status::Good);
+        let good = |r: &PairFixture, t: &u64| matches!(&r.done[t].outcome, CommandOutcome::Completed { status, .. } if *status == initiator_core::scsi::Status::Good);
         if writes.iter().all(|t| good(&r, t)) {
             for (token, data) in reads.iter().zip(&data) {
                 if good(&r, token) {
@@ -156,7 +156,7 @@ fn lun_reset_aborts_only_commands_of_that_lun() {
     r.target.holds_commands = true;
 
     let stuck = r.read(0, 512);
-    let elsewhere = r.submit(1, [0; 16], initiator_scsi::CommandData::None);
+    let elsewhere = r.submit(1, [0; 16], initiator_core::scsi::CommandData::None);
     r.run_until_idle();
     call_initiator!(r, manage, 7, TmfFunction::LogicalUnitReset, 0);
     r.run_until_idle();
@@ -256,7 +256,7 @@ fn initiator_logs_in_again_after_target_closes_session() {
         // The session must not keep retrying if the target was removed after it closed the session.
         let id = r.target.m.sessions().next().unwrap().id;
         call_target!(r.target, r.now, close_session, id, how);
-        r.target.dir.refusal = Some(target_session::LoginRefusal::Removed);
+        r.target.dir.refusal = Some(target_core::session::LoginRefusal::Removed);
         r.wait(Duration::from_secs(30));
         assert_eq!(r.ended, Some(SessionEndReason::Dropped));
 

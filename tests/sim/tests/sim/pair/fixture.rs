@@ -6,8 +6,8 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use block::{Buf, Pool};
-use initiator_scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Status};
-use initiator_session::{
+use initiator_core::scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Status};
+use initiator_core::session::{
     ChapCredentials, ConnId, RxBatch, Session, SessionAction, SessionConfig, SessionContext,
     SessionEndReason, SessionPurpose, SessionTimeouts, TxBatch,
 };
@@ -19,7 +19,7 @@ use super::target_end::{TARGET, TargetEnd, call_target};
 
 /// An initiator socket, with the data and buffers that its kernel holds.
 struct Socket {
-    target_conn: Option<target_session::ConnId>,
+    target_conn: Option<target_core::session::ConnId>,
     to_target: Vec<u8>,
     to_initiator: Vec<u8>,
     receiving: Option<RxBatch>,
@@ -59,7 +59,7 @@ pub struct PairFixture {
 
 macro_rules! call_initiator {
     ($r:expr, $method:ident $(, $arg:expr)*) => {{
-        let mut cx = initiator_session::SessionContext { now: $r.now, pool: &$r.pool, entropy: &mut $r.rng };
+        let mut cx = initiator_core::session::SessionContext { now: $r.now, pool: &$r.pool, entropy: &mut $r.rng };
         $r.s.$method(&mut cx $(, $arg)*)
     }};
 }

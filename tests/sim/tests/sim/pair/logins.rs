@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use initiator_session::{
+use initiator_core::session::{
     ChapCredentials, LoginFailure, SessionAction, SessionConfig, SessionEndReason, SessionPurpose,
 };
 use iscsi::chap::{Account, Algorithm, AuthError};
 use iscsi::discovery::SendTargetsResponse;
 use iscsi::pdu::LoginStatus;
-use target_session::{AuthPolicy, LoginRefusal, PortalAddress, TargetListing};
+use target_core::session::{AuthPolicy, LoginRefusal, PortalAddress, TargetListing};
 
 use super::fixture::{PairFixture, call_initiator, config};
 use super::target_end::TargetEnd;

@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use base::Entropy;
 use base::random::SeededRandom;
-use initiator_session::SessionEndReason;
-
 use fixture::{PairFixture, call_initiator, config};
+use initiator_core::session::SessionEndReason;
 
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];

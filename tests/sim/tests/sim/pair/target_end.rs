@@ -9,11 +9,11 @@ use base::Mono;
 use base::random::SeededRandom;
 use block::{BlockDevice, Channel, ChannelContext, CompletionHandler, MemoryDevice, Op, Request};
 use iscsi::params::NegotiationSettings;
-use scsi::{
+use target_core::scsi::{
     IoOp, ItNexusLun, LogicalUnit, LuConfig, LunInventory, Nexus, NexusId, ScsiReply, StepContext, TaskInput,
     TaskStep,
 };
-use target_session::*;
+use target_core::session::*;
 
 pub const TARGET: &str = "iqn.2026-11.plinth.pair:target";
 
@@ -34,7 +34,7 @@ pub struct Directory {
     last_tsih: u16,
 }
 
-impl target_session::LoginDirectory for Directory {
+impl target_core::session::LoginDirectory for Directory {
     fn discovery_auth(&self) -> AuthPolicy {
         self.discovery.clone()
     }
@@ -61,10 +61,10 @@ impl target_session::LoginDirectory for Directory {
             max_queue_cmd: self.queue,
         })
     }
-    fn admit(&self, initiator: &LoginInitiator) -> Result<(), target_session::FenceScope> {
+    fn admit(&self, initiator: &LoginInitiator) -> Result<(), target_core::session::FenceScope> {
         match (&initiator.incarnation, &self.fenced) {
             (Some(incarnation), Some(last)) if incarnation.is_covered_by(last) => {
-                Err(target_session::FenceScope::Incarnation)
+                Err(target_core::session::FenceScope::Incarnation)
             }
             _ => Ok(()),
         }
@@ -121,7 +121,7 @@ pub struct TargetEnd {
     nexuses: HashMap<SessionId, (NexusId, Vec<ItNexusLun>)>,
     /// Commands wait instead of being run.
     pub holds_commands: bool,
-    pub held: Vec<(TaskId, SessionId, u64, scsi::Command)>,
+    pub held: Vec<(TaskId, SessionId, u64, target_core::scsi::Command)>,
     /// Aborts and resets are not answered.
     pub ignores_tmfs: bool,
     pub transmit: Vec<ConnId>,
@@ -134,7 +134,7 @@ pub struct TargetEnd {
 macro_rules! call_target {
     ($f:expr, $now:expr, $method:ident $(, $arg:expr)*) => {{
         let pool = $f.context.pool.clone();
-        let mut cx = target_session::MachineContext { now: $now, pool: &pool, entropy: &mut $f.rng, directory: &mut $f.dir };
+        let mut cx = target_core::session::MachineContext { now: $now, pool: &pool, entropy: &mut $f.rng, directory: &mut $f.dir };
         $f.m.$method(&mut cx $(, $arg)*)
     }};
 }
@@ -221,11 +221,14 @@ impl TargetEnd {
                     let key = Arc::clone(&self.m.session(session).unwrap().key);
                     let nexus = Nexus {
                         id: NexusId(session.0),
-                        initiator: Arc::new(scsi::InitiatorPort {
+                        initiator: Arc::new(target_core::scsi::InitiatorPort {
                             name: key.initiator.to_string(),
                             isid: key.isid,
                         }),
-                        target: Arc::new(scsi::TargetPort { name: key.target.clone(), portal_group: 1 }),
+                        target: Arc::new(target_core::scsi::TargetPort {
+                            name: key.target.clone(),
+                            portal_group: 1,
+                        }),
                     };
 
                     let nexus_luns = self.luns.iter().map(|u| u.lu.attach(&nexus)).collect();
@@ -256,20 +259,27 @@ impl TargetEnd {
         }
     }
 
-    fn execute(&mut self, now: Mono, id: TaskId, session: SessionId, lun: u64, command: scsi::Command) {
+    fn execute(
+        &mut self,
+        now: Mono,
+        id: TaskId,
+        session: SessionId,
+        lun: u64,
+        command: target_core::scsi::Command,
+    ) {
         self.ran.push(command.cdb.to_vec());
         let inventory = TestLuns(&self.luns);
         let unit = iscsi::lun::decode(lun).map_or(usize::MAX, |n| n as usize);
         let entry = self.nexuses.get_mut(&session).and_then(|(_, nexus_luns)| nexus_luns.get_mut(unit));
         let Some(entry) = entry else {
-            let reply = scsi::no_such_lun(&command, &inventory);
+            let reply = target_core::scsi::no_such_lun(&command, &inventory);
             return call_target!(self, now, task_done, id, reply);
         };
 
-        let mut task = scsi::Task::new(entry, command, &inventory);
+        let mut task = target_core::scsi::Task::new(entry, command, &inventory);
         let mut input = TaskInput::Start;
         let reply: ScsiReply = loop {
-            let waker = || -> scsi::Waker { Box::new(|| {}) };
+            let waker = || -> target_core::scsi::Waker { Box::new(|| {}) };
             let cx = StepContext { now, pool: &self.context.pool, waker: &waker };
             input = match task.step(&cx, input) {
                 TaskStep::Io { op, .. } => self.io(unit, op),

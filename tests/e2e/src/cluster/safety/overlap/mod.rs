@@ -20,12 +20,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use base::Entropy;
 use base::random::SeededRandom;
+use disks::DiskCondition;
+use fixture::{Fault, NODES, OverlapFixture, REPLICA_PORT, WITNESS};
 
 use crate::CaseRegistry;
 use crate::cluster::tutorials::hosts::name;
 use crate::cluster::{Case, ClusterEnv};
-use disks::DiskCondition;
-use fixture::{Fault, NODES, OverlapFixture, REPLICA_PORT, WITNESS};
 
 const LOCK_MANAGER_PORT: u16 = 21064;
 /// How long the simulated operator waits for the cluster to recover, both before the first intervention and after each one.

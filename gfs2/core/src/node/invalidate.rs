@@ -1,0 +1,260 @@
+//! Invalidates the kernel's caches of files and directory entries before a glock is released.
+//!
+//! Attributes are invalidated immediately. Page invalidation waits for each locked page, and a page stays locked while its request
+//! waits for the glock's next grant. Such a page holds no stale data, so the node starts a second invalidation that skips the locked
+//! pages.
+//!
+//! Invalidating a directory entry needs the kernel's lock on the directory, which a process may hold while it waits for the
+//! directory's glock. Entries are therefore cached only for a short time, and the node waits for them to expire.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use gfs2_formats::ondisk::Dinode;
+
+use crate::fs::{Glock, GlockMode};
+use crate::node::executor::WaitTopic;
+use crate::node::file_id::FileId;
+use crate::node::mounted_node::{Node, NodeError};
+use crate::node::safety_rules::{SafetyRule, is_enforced};
+
+/// How long the kernel may cache a directory entry.
+const DENTRY_LEASE: Duration = Duration::from_millis(25);
+/// The maximum lifetime of a cached entry, counted from the return of the system call. It is longer than `DENTRY_LEASE` because
+/// the kernel counts in ticks.
+pub(crate) const DENTRY_EXPIRY: Duration = Duration::from_millis(50);
+/// The kernel starts an entry's timeout only when the calling process runs again, which may be this much later.
+const DENTRY_START_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The delay before an invalidation is repeated around the locked pages.
+const INVALIDATE_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// How many times to retry if the kernel does not yet know a file that was reported to it.
+const UNKNOWN_FILE_RETRIES_MAX: u32 = 500;
+const PAGE: u64 = 4096;
+const WHOLE_FILE: Range<u64> = 0..u64::MAX;
+
+/// The parts of `bytes` that lie outside the `excluded` ranges.
+fn subtract_ranges(bytes: &Range<u64>, mut excluded: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    excluded.sort_by_key(|range| range.start);
+    let mut remaining = Vec::new();
+    let mut next = bytes.start;
+
+    for range in excluded {
+        remaining.push(next..range.start.min(bytes.end));
+        next = next.max(range.end);
+    }
+
+    remaining.push(next..bytes.end);
+    remaining.retain(|range| !range.is_empty());
+    remaining
+}
+
+/// The whole pages that contain these bytes.
+fn pages_of(bytes: Range<u64>) -> Range<u64> {
+    bytes.start / PAGE * PAGE..bytes.end.checked_next_multiple_of(PAGE).unwrap_or(u64::MAX)
+}
+
+impl Node {
+    /// How long the kernel may cache an entry that was just found in `directory`.
+    ///
+    /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without sending a
+    /// request. A directory's own glock protects its cached owner. A file's cached owner is protected by [`Glock::Owners`]. If the
+    /// file's own glock were used instead, every writer would have to wait after another node's lookup. See
+    /// [`Node::await_owner_cache_expiry`].
+    pub(crate) fn grant_dentry_lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
+        let now = self.is_shared().then(|| self.host.now())?;
+        let owner_glock = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
+        let glocks = [directory.glock(), owner_glock];
+        if glocks.into_iter().any(|glock| self.is_contended(glock, now))
+            || !self.request(owner_glock, GlockMode::Shared)
+        {
+            return Some(Duration::ZERO);
+        }
+
+        for glock in glocks {
+            self.entry(glock, |entry| entry.dentry_lease_until = now + DENTRY_START_DELAY_MAX);
+        }
+
+        Some(DENTRY_LEASE)
+    }
+
+    /// Carries the expiry time of cached entries over to the target directory of a rename, because the kernel moves the entry
+    /// with its timeout.
+    pub(crate) fn transfer_dentry_leases(&self, from: FileId, to: FileId) {
+        if self.is_shared() {
+            let dentry_lease_until = self.peek(from.glock(), |entry| entry.dentry_lease_until);
+            let soon = self.host.now() + DENTRY_EXPIRY;
+            self.entry(to.glock(), |entry| {
+                entry.dentry_lease_until = entry.dentry_lease_until.max(if entry.demote_request.is_some() {
+                    dentry_lease_until.min(soon)
+                } else {
+                    dentry_lease_until
+                });
+            });
+        }
+    }
+
+    /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's timeout
+    /// started late because the calling process was not scheduled. Returns true only once per entry. The caller then returns ESTALE,
+    /// and the kernel repeats the lookup. That lookup is not cached, so the retry passes this check.
+    pub(crate) fn may_have_stale_dentry(&self, file: FileId) -> bool {
+        let Some(Some((directory, since))) = self.update_referenced(file, |state| state.dentry_lease) else {
+            return false;
+        };
+
+        let has_moved = self.peek(directory, |entry| entry.migrations.0 > 0 && entry.migrations.1 >= since);
+        let may_be_stale = has_moved && self.host.now() < since + DENTRY_START_DELAY_MAX;
+        self.update_referenced(file, |state| state.dentry_lease.take_if(|_| may_be_stale));
+        may_be_stale
+    }
+
+    /// Waits until no other node's kernel can still use a file's previous owner. The wait ends when the entries that were cached
+    /// before this node got the glock have expired, or when no other node caches entries. In a series of owner changes, only the first
+    /// one waits, and only briefly. No change waits for a failed node.
+    pub(crate) async fn await_owner_cache_expiry(&self, file: FileId) -> Result<(), NodeError> {
+        let is_private = self.update_referenced(file, |state| state.is_private) == Some(true);
+        let expires_at = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
+        if self.is_shared()
+            && !is_private
+            && self.host.now() < expires_at
+            && is_enforced(SafetyRule::AwaitOwner)
+        {
+            self.until_or_deadline(WaitTopic::Glock(Glock::Owners), expires_at, || {
+                self.request(Glock::Owners, GlockMode::Exclusive)
+            })
+            .await?;
+        }
+
+        Ok(())
+    }
+
+    /// Runs a request for which the kernel may have locked the pages of `bytes`.
+    pub async fn with_locked_pages<T>(
+        &self,
+        file: FileId,
+        bytes: Range<u64>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let number = self.next_number();
+        let pages = pages_of(bytes);
+        self.update_referenced(file, |state| state.locked_pages.push((number, pages)));
+
+        let value = work.await;
+        self.update_referenced(file, |state| {
+            state.locked_pages.retain(|(other, _)| *other != number);
+            state.has_pages = true;
+        });
+        value
+    }
+
+    /// Starts a page invalidation, and returns the number with which its completion is reported.
+    pub(crate) fn start_invalidation(&self, file: FileId, ranges: Vec<Range<u64>>) -> u64 {
+        let number = self.next_number();
+        self.files.borrow_mut().invalidations.insert(number, file);
+        self.host.invalidate_pages(number, file, ranges);
+        number
+    }
+
+    /// Starts an invalidation of all pages of a file, without waiting for it.
+    pub(crate) fn start_page_invalidation(&self, file: FileId) -> u64 {
+        self.start_invalidation(file, std::iter::once(WHOLE_FILE).collect())
+    }
+
+    pub(crate) fn handle_pages_invalidated(&self, number: u64) {
+        if let Some(file) = self.files.borrow_mut().invalidations.remove(&number) {
+            self.tasks.wake(WaitTopic::Glock(file.glock()));
+        }
+    }
+
+    /// Prepares the inode at `at` for a demotion of its glock to `to`, by invalidating whatever the kernel may no longer cache.
+    pub(crate) async fn invalidate_kernel_cache(
+        &self,
+        at: u64,
+        to: Option<GlockMode>,
+    ) -> Result<(), NodeError> {
+        let glock = Glock::Inode(at);
+        let files = self.files.borrow().at(at);
+        for file in files.into_iter().filter(|_| is_enforced(SafetyRule::InvalidatePages)) {
+            self.update_referenced(file, |state| state.is_private = false);
+
+            // A mapped page can become dirty without any request to the file system.
+            let may_be_dirty =
+                self.update_referenced(file, |state| state.writable_map_opens > 0) == Some(true);
+            if to.is_none() || may_be_dirty {
+                self.entry(glock, |entry| entry.is_writing_back = entry.held == Some(GlockMode::Exclusive));
+                self.tasks.wake(WaitTopic::Glock(glock));
+
+                let invalidated = self.invalidate_cached_pages(file).await;
+                self.entry(glock, |entry| entry.is_writing_back = false);
+                invalidated?;
+                self.await_data_io().await?;
+            }
+
+            // The reply that introduces the file to the kernel may not have reached the calling process yet.
+            for _ in (0..UNKNOWN_FILE_RETRIES_MAX).filter(|_| to.is_none()) {
+                if self.update_referenced(file, |_| ()).is_none() || self.host.invalidate_attributes(file) {
+                    break;
+                }
+                self.sleep(INVALIDATE_RETRY_DELAY).await?;
+            }
+        }
+
+        Ok(())
+    }
+
+    async fn invalidate_cached_pages(&self, file: FileId) -> Result<(), NodeError> {
+        if self.update_referenced(file, |state| std::mem::take(&mut state.has_pages)) != Some(true) {
+            return Ok(());
+        }
+
+        self.files.borrow_mut().cached_hole_blocks.remove(&file);
+        self.drop_pages(file).await
+    }
+
+    /// Makes the kernel drop its pages, because the node's lease has expired and another node may soon write without asking for
+    /// glocks. A read or a page fault then waits like any other request. Attributes need no invalidation, because they are never
+    /// valid beyond the lease.
+    pub fn lease_expired(&self) {
+        for file in self.files_where(|state| state.has_pages) {
+            // This fails only if the mount ends, which drops the pages too.
+            self.start(async move |node| _ = node.drop_pages(file).await);
+        }
+    }
+
+    /// Makes the kernel write back and drop all pages of a file, except those that it has locked for requests.
+    pub async fn drop_pages(&self, file: FileId) -> Result<(), NodeError> {
+        self.drop_range(file, WHOLE_FILE).await
+    }
+
+    /// Like `drop_pages`, for the pages that contain `bytes`.
+    pub(crate) async fn drop_range(&self, file: FileId, bytes: Range<u64>) -> Result<(), NodeError> {
+        let bytes = pages_of(bytes);
+        let mut invalidations = vec![self.start_invalidation(file, vec![bytes.clone()])];
+        let mut skipped = Vec::new();
+
+        loop {
+            let is_finished =
+                || invalidations.iter().any(|number| !self.files.borrow().invalidations.contains_key(number));
+            if self
+                .until_or_deadline(
+                    WaitTopic::Glock(file.glock()),
+                    self.host.now() + INVALIDATE_RETRY_DELAY,
+                    is_finished,
+                )
+                .await?
+            {
+                return Ok(());
+            }
+
+            let locked = self.update_referenced(file, |state| state.locked_pages.clone()).unwrap_or_default();
+            if locked.iter().any(|pages_entry| !skipped.contains(pages_entry))
+                && is_enforced(SafetyRule::SkipLockedPages)
+            {
+                invalidations.push(self.start_invalidation(
+                    file,
+                    subtract_ranges(&bytes, locked.iter().map(|(_, pages)| pages.clone()).collect()),
+                ));
+                skipped = locked;
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! One node's mount of a GFS2 file system that other nodes may share. It performs no I/O itself (sans-IO).
+//!
+//! ```text
+//!   users ─▶ Node::lookup, write, ... ─▶ gfs2_core ─ needs a block ─▶ block::Channel
+//!                    ▲                       └────── needs a glock ─▶ NodeHost::request_glock ─▶ Node::handle_event
+//!                    └─ NodeHost::invalidate_pages ◀─ another node wants a glock: stop users, clear it from the journal, drop caches
+//! ```
+//!
+//! Every activity is a future. [`Node::run`] polls all of them on one thread, in an order that depends only on the node's inputs.
+//! An operation of gfs2/core/src/fs runs without interruption once everything that it needs is available. No operation therefore holds a
+//! glock while it waits for another, and nodes cannot deadlock.
+//!
+//! Each invariant has a [`safety_rules::SafetyRule`] that the simulations break on purpose:
+//! 1. A block is live in at most one journal. A glock is released only when no replay of this node's journal would touch its
+//!    blocks.
+//! 2. Nothing is cached without its glock, in the node or in the kernel.
+//! 3. A glock that is granted after a node has gone is not used until all unowned journals are replayed.
+//! 4. A transaction is written after the file data that it references.
+//! 5. Nothing is written without a valid lease.
+//! 6. An inode is freed once, and not while any node has it open.
+//! 7. No node writes between the reply to a freeze and the thaw.
+//! 8. No request acts on a size or a mode that the kernel kept because it discarded a reply.
+//! 9. No other node writes between two requests of one append.
+//! 10. A node that has a directory open either holds its flock glock, or keeps local processes from locking it.
+//! 11. A call that extends a file returns only when each kernel that has the file open has the new size.
+//!
+//! # Differences from the kernel's GFS2
+//!
+//! - **Kernel caches are not trusted.** FUSE discards a GETATTR reply that an invalidation overtakes, and many kernel code paths
+//!   use `i_size` without revalidating it. Cluster mounts therefore bypass the page cache except for mappings. The node pushes file
+//!   sizes to the kernel (`kernel_size.rs`, `growth.rs`), repeats permission and ownership checks (`access_recheck.rs`,
+//!   `permissions.rs`), and holds the glock until an append returns (`append.rs`).
+//! - **No operation holds a glock while waiting for another glock.** There is no lock order and no deadlock, and a node that waits
+//!   for a dead peer still releases glocks.
+//! - **Recovery blocks only new grants,** because no other node's journal contains changes under the glocks that a node already
+//!   holds. Survivors take turns, under one lock, to replay unowned journals.
+//! - **A withdraw acts like a node failure without fencing.** The node stops writing, releases its journal, and makes the other
+//!   nodes enter recovery. Only then does it release its glocks.
+//! - **Glocks are prefetched in batches** for upcoming inodes, listed files, and directories that are being emptied.
+//! - **Small appends are collected in memory** until the commit that makes them reachable, or until other I/O touches their sectors
+//!   (`write_behind.rs`).
+//! - **An open file needs no lock** until its inode's glock leaves the node.
+//! - **fcntl and flock locks** are decided locally by the holder of a per-file glock, which broadcasts those locks before the glock
+//!   moves to another node.
+//! - **flock on a directory** never reaches FUSE. A node that has a directory open therefore holds either an exclusive
+//!   per-directory glock, or a local flock that blocks its own processes (`directory_locks/`). There is no shared mode, because a
+//!   failed flock conversion drops the old lock.
+//! - **A file's number** is its dinode block plus part of its formal inode number, so handles are valid on all nodes. A freed
+//!   dinode looks unchanged, so the node that frees it changes the glock's value. The new value makes other nodes check the bitmap.
+//!
+//! The kernel's cached attributes and pages are invalidated before a glock is released (invalidate.rs). Directory entries cannot be
+//! invalidated safely, so they are cached for 25 ms, and only if no other node wants the directory. Page invalidation waits for
+//! FUSE requests and cannot be killed, so it runs in `gfs2-helper`, which closes the FUSE connection if the daemon dies.
+//!
+//! Most kernels do not pass sync(2) and syncfs(2) on to a FUSE mount. gfs2/engine/src/sync_sentinel explains how they reach the node.
+
+mod accounting;
+mod admin;
+mod caller;
+mod demote;
+mod executor;
+mod file_id;
+mod files;
+mod host;
+mod invalidate;
+mod mmap;
+mod mount;
+mod mounted_node;
+mod namespace;
+mod permissions;
+mod safety_rules;
+#[cfg(test)]
+mod tests;
+mod write;
+mod write_options;
+mod xattr;
+
+pub use caller::{Caller, Capability, Root};
+pub use file_id::FileId;
+pub use host::{DiskJob, GlockRequest, GlockValue, GuardEvent, LogLevel, NodeEvent, NodeHost};
+pub use mmap::PageFault;
+pub use mounted_node::access_recheck::AccessMask;
+pub use mounted_node::data_io::ReadChunk;
+#[cfg(feature = "fuzzing")]
+pub use mounted_node::file_locks::fuzz;
+pub use mounted_node::file_locks::{FileLockHolder, RangeLock};
+pub use mounted_node::inode_table::LookupResult;
+pub use mounted_node::status::{GlockView, NodeStatistics, NodeStatus};
+pub use mounted_node::{Atime, Node, NodeError, NodeOptions};
+pub use namespace::{CreateRequest, ReaddirEntry};
+pub use permissions::SetattrRequest;
+pub use write_options::WriteOptions;
+pub use write_options::{Placement, WriteCall};
+
+pub use crate::fs::{Glock, GlockMode, QuotaMode, Timestamp, UserError};

@@ -1,0 +1,288 @@
+//! The retry loop that fetches whatever an operation of gfs2/core/src/fs lacks, and then runs the operation again.
+
+use std::time::Duration;
+
+use gfs2_formats::ondisk::FieldFault;
+
+use super::glocks::PinnedGlocks;
+use super::{LEASE_POLL_INTERVAL, Node, NodeError};
+use crate::fs::{
+    BlockView, DataWrite, FileSystem, FsChange, Glock, GlockMode, OpError, OpResult, UserError, file_data,
+};
+use crate::node::executor::{CancelState, WaitTopic};
+use crate::node::host::LogLevel;
+
+/// The maximum number of retries, each after a checkpoint, for an operation that finds no journal or disk space. After that, the
+/// operation fails with ENOSPC.
+const NO_SPACE_RETRIES_MAX: u32 = 16;
+/// The maximum number of times that one operation is retried to load missing blocks. On a corrupt disk, two inodes that share a block
+/// could otherwise take turns evicting that block from the cache forever.
+const READS_MAX: u32 = 1 << 17;
+/// How long a user or group without a quota limit waits for the quota file. The file's glock may be held by a failed node that is not
+/// fenced yet.
+const QUOTA_FILE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// On whose behalf an operation runs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct OpContext {
+    /// The caller is exempt from quota limits.
+    pub is_privileged: bool,
+    /// The node runs the operation for itself, and other tasks may be waiting for it.
+    pub is_internal: bool,
+    /// The kernel is writing back pages of this glock's file, possibly because the glock is about to be released.
+    pub writeback_glock: Option<Glock>,
+    pub is_change: bool,
+    /// The operation cleans up after another node. If it finds corruption, this node does not withdraw. Otherwise, the corruption that
+    /// made one node withdraw would make all the others withdraw too.
+    pub is_peer_cleanup: bool,
+}
+
+impl OpContext {
+    pub const INTERNAL: OpContext = OpContext {
+        is_privileged: true,
+        is_internal: true,
+        writeback_glock: None,
+        is_change: true,
+        is_peer_cleanup: false,
+    };
+}
+
+/// The state of one operation across its retries.
+struct RetryState<'a> {
+    op_context: OpContext,
+    pins: PinnedGlocks<'a>,
+    no_space_retries: u32,
+    reads: u32,
+    /// The operation has already waited for space that is about to be freed.
+    has_waited_for_space: bool,
+}
+
+impl Node {
+    /// Retries an operation until it has everything that it needs, such as blocks and glocks. No other task runs between the last
+    /// attempt and the caller's next step.
+    pub(crate) async fn attempt<T>(
+        &self,
+        context: OpContext,
+        mut try_once: impl FnMut(&mut FileSystem) -> OpResult<T>,
+    ) -> Result<T, NodeError> {
+        let mut retry_state = RetryState {
+            op_context: context,
+            pins: PinnedGlocks::new(self),
+            no_space_retries: 0,
+            reads: 0,
+            has_waited_for_space: context.is_internal,
+        };
+        loop {
+            self.check_mounted()?;
+            if self.is_killed() {
+                return Err(NodeError::Interrupted);
+            }
+
+            let mut failure = None;
+            if !self.is_suspended() {
+                let result = self.with_writeback_glock(context.writeback_glock, &mut try_once);
+                if context.is_change {
+                    self.prefetch_spare_glocks();
+                    self.warn_of_quota(result.as_ref().err());
+                }
+
+                match result {
+                    Ok(value) => {
+                        self.fs.borrow_mut().shrink_cache();
+                        return Ok(value);
+                    }
+                    Err(OpError::Refused(refused))
+                        if !matches!(refused, UserError::Frozen | UserError::NoSpace | UserError::Quota) =>
+                    {
+                        return Err(refused.into());
+                    }
+                    Err(error) => failure = Some(error),
+                }
+            }
+
+            // Box the slow path. Most operations lack nothing, so their futures stay small.
+            Box::pin(self.prepare_retry(&mut retry_state, failure)).await?;
+        }
+    }
+
+    /// Fetches what an operation lacks. A `failure` of `None` means that the node has no valid lease.
+    async fn prepare_retry(
+        &self,
+        retry_state: &mut RetryState<'_>,
+        failure: Option<OpError>,
+    ) -> Result<(), NodeError> {
+        let context = retry_state.op_context;
+        let pins = &mut retry_state.pins;
+        let Some(failure) = failure else { return self.sleep(LEASE_POLL_INTERVAL).await };
+        match failure {
+            OpError::Missing(blocks) if retry_state.reads >= READS_MAX => {
+                let block = blocks.first().map_or(0, |b| b.1);
+                let expected = "must belong to only one inode";
+                Err(self.handle_corruption(
+                    context,
+                    FieldFault { block, field: "a pointer", found: block, expected: expected.into() },
+                ))
+            }
+            OpError::Missing(blocks) => {
+                retry_state.reads += 1;
+                if let Some((owner, _)) = blocks.first() {
+                    pins.add(*owner);
+                }
+
+                self.load(&blocks).await
+            }
+            OpError::Lock(glock, _)
+                if context.is_change && !context.is_internal && self.should_await_quota_glock(glock) =>
+            {
+                self.await_quota_file(pins, glock).await
+            }
+            OpError::Lock(glock, mode) => self.acquire(pins, glock, mode, context.writeback_glock).await,
+            OpError::Commit if retry_state.no_space_retries >= NO_SPACE_RETRIES_MAX => {
+                Err(UserError::NoSpace.into())
+            }
+            OpError::Commit => {
+                retry_state.no_space_retries += 1;
+                self.checkpoint_all().await
+            }
+            OpError::Truncating(at) => self.finish_resize(context, at, None).await,
+            OpError::ZeroGap(at, until) => self.finish_resize(context, at, Some(until)).await,
+            OpError::Quotas => self.merge_quota_changes().await,
+            OpError::Refused(UserError::Frozen) => {
+                pins.clear();
+                self.until(WaitTopic::State, || !self.is_frozen.get() || self.is_killed()).await
+            }
+            // Removed files may be about to free space, on this node or on another.
+            OpError::Refused(UserError::NoSpace | UserError::Quota) if !retry_state.has_waited_for_space => {
+                retry_state.has_waited_for_space = true;
+                pins.clear();
+                self.await_orphans_freed().await?;
+                self.fs.borrow_mut().recheck_full_groups();
+                Ok(())
+            }
+            OpError::Refused(refused) => Err(refused.into()),
+            OpError::Corrupt(fault) => Err(self.handle_corruption(context, fault)),
+        }
+    }
+
+    fn should_await_quota_glock(&self, glock: Glock) -> bool {
+        let fs = self.fs.borrow();
+        glock == fs.quota_glock() && !fs.is_quota_file_overdue()
+    }
+
+    /// Waits for the quota file's glock. After [`QUOTA_FILE_TIMEOUT`], users and groups that had no limit continue without the quota
+    /// file until the glock is granted.
+    async fn await_quota_file(&self, pins: &mut PinnedGlocks<'_>, glock: Glock) -> Result<(), NodeError> {
+        let deadline = self.host.now() + QUOTA_FILE_TIMEOUT;
+        if self
+            .until_or_deadline(WaitTopic::Glock(glock), deadline, || self.request(glock, GlockMode::Shared))
+            .await?
+        {
+            pins.add(glock);
+        } else if self.should_await_quota_glock(glock) {
+            self.fs.borrow_mut().set_quota_file_overdue(true);
+            self.start(async move |node| {
+                if node.acquire(&mut PinnedGlocks::new(node), glock, GlockMode::Shared, None).await.is_ok() {
+                    node.fs.borrow_mut().set_quota_file_overdue(false);
+                }
+            });
+        }
+
+        Ok(())
+    }
+
+    /// Handles corruption. A read merely fails, but a change that would build on the corrupt structure withdraws the mount.
+    fn handle_corruption(&self, context: OpContext, fault: FieldFault) -> NodeError {
+        if context.is_change && !context.is_peer_cleanup {
+            let reason = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
+            self.start(async move |node| {
+                // Commit first, because the changes of other operations are valid and need not be lost.
+                let _ = node.commit().await;
+                node.withdraw(&reason);
+            });
+        } else {
+            self.counts.borrow_mut().corruption.get_or_insert_with(|| fault.to_string());
+            self.log(LogLevel::Error, format!("fatal: invalid metadata block: {fault}; run fsck.gfs2"));
+        }
+        fault.into()
+    }
+
+    /// Runs a read-only operation.
+    pub(crate) async fn with_view<T>(
+        &self,
+        operation: impl Fn(&dyn BlockView) -> OpResult<T>,
+    ) -> Result<T, NodeError> {
+        self.attempt(OpContext::default(), |fs| fs.with_view(&operation)).await
+    }
+
+    /// Runs a modifying operation. Also returns the data writes to perform, and whether blocks were allocated or freed.
+    pub(crate) async fn start_change<T>(
+        &self,
+        context: OpContext,
+        operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
+    ) -> Result<(T, Vec<DataWrite>, bool), NodeError> {
+        if self.is_read_only.get() && !context.is_internal {
+            return Err(UserError::ReadOnly.into());
+        }
+
+        let try_once = |fs: &mut FileSystem| {
+            fs.change(self.host.time(), |change| {
+                change.is_privileged = context.is_privileged;
+                Ok((operation(change)?, change.changes_allocation()))
+            })
+        };
+
+        let ((value, changes_allocation), data_writes) =
+            self.attempt(OpContext { is_change: true, ..context }, try_once).await?;
+        self.tasks.cancel_state.set(CancelState::Uninterruptible);
+        self.wake_journal_task();
+
+        Ok((value, data_writes, changes_allocation))
+    }
+
+    /// Runs a modifying operation that takes no user data, and performs its writes.
+    pub(crate) async fn change<T>(
+        &self,
+        context: OpContext,
+        operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
+    ) -> Result<T, NodeError> {
+        let (value, data_writes, _) = self.start_change(context, operation).await?;
+        self.mark_datasync_needed();
+        self.write_data(data_writes, &mut block::Bufs::new(), true).await?;
+        Ok(value)
+    }
+
+    /// Repeats an operation until it returns true.
+    pub(crate) async fn until_done(
+        &self,
+        context: OpContext,
+        operation: impl Fn(&mut FsChange<'_>) -> OpResult<bool>,
+    ) -> Result<(), NodeError> {
+        while !self.change(context, &operation).await? {
+            // Yield to other tasks.
+            self.sleep(Duration::from_micros(1)).await?;
+        }
+        Ok(())
+    }
+
+    /// Finishes a file's truncation. If `gap` is given, zeroes the file's gap up to that offset instead. Stops if the file is freed in
+    /// the meantime.
+    pub(crate) async fn finish_resize(
+        &self,
+        context: OpContext,
+        at: u64,
+        gap: Option<u64>,
+    ) -> Result<(), NodeError> {
+        let era = self.fs.borrow().era(Glock::Inode(at));
+        self.until_done(context, |change| {
+            change.require_exclusive(Glock::Inode(at))?;
+            let is_same_era = change.file_system().era(Glock::Inode(at)) == era;
+
+            match gap {
+                _ if !is_same_era && !crate::fs::orphans::is_inode(change, at)? => Ok(true),
+                Some(until) => file_data::zero_gap(change, at, until),
+                None => file_data::continue_truncate(change, at),
+            }
+        })
+        .await
+    }
+}

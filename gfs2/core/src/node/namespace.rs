@@ -1,0 +1,304 @@
+//! User operations on directory entries.
+
+use std::time::Duration;
+
+use gfs2_formats::ondisk::{Dinode, FieldFault, InodeType, Inum, dirents};
+
+use crate::fs::directory::{self, DirEntry};
+use crate::fs::namespace::{self, NewInode, RenameMode};
+use crate::fs::{BlockView, FsChange, Glock, GlockMode, OpError, OpResult, UserError, acl};
+use crate::node::executor::WaitTopic;
+use crate::node::file_id::FileId;
+use crate::node::mounted_node::inode_table::LookupResult;
+use crate::node::mounted_node::retry::OpContext;
+use crate::node::mounted_node::{Node, NodeError, RemovalStreak};
+use crate::node::safety_rules::{SafetyRule, is_enforced};
+
+/// How long a listing waits for the glocks of its files. If a file's glock is not granted in time, the kernel needs a separate request
+/// for that file's attributes.
+const READDIR_GLOCK_TIMEOUT: Duration = Duration::from_millis(20);
+const SETUID: u32 = 0o4000;
+/// The maximum time between two removals of one streak.
+const REMOVAL_STREAK_GAP: Duration = Duration::from_millis(100);
+/// A streak of this many removals suggests that a whole directory is being emptied.
+const REMOVAL_STREAK_MIN: usize = 8;
+/// The maximum number of glocks that are prefetched for upcoming removals.
+const PREFETCH_MAX: usize = 1024;
+
+/// A request to create an inode.
+#[derive(Clone, Debug, Default)]
+pub struct CreateRequest {
+    /// The attributes of the new inode. Its owner is the caller.
+    pub new: NewInode,
+    /// The permission bits to clear, unless a default ACL applies.
+    pub umask: u32,
+}
+
+/// A directory entry, with its inode if that was available.
+pub type ReaddirEntry = (DirEntry, Option<Dinode>);
+
+/// Reads the inode that a directory entry refers to, and checks its formal number.
+fn read_entry_inode(view: &dyn BlockView, directory: u64, inum: Inum) -> OpResult<Dinode> {
+    let inode = view.inode(inum.addr)?;
+    let field = "de_inum.no_formal_ino";
+    let expected = "must match the inode's formal number";
+    let fault = || FieldFault { block: directory, field, found: inum.formal, expected: expected.into() };
+    if inode.inum == inum { Ok(inode) } else { Err(fault().into()) }
+}
+
+fn context_for(uid: u32) -> OpContext {
+    OpContext { is_privileged: uid == 0, ..OpContext::default() }
+}
+
+impl Node {
+    /// Looks up a name. `.` finds a file by its ID alone, as NFS file handles require.
+    pub async fn lookup(&self, directory: FileId, name: &[u8]) -> Result<Option<LookupResult>, NodeError> {
+        let found = self.with_view(|view| {
+            let parent = self.inode(view, directory)?;
+            if name == b"." {
+                let is_referenced = self.update_referenced(directory, |_| ()).is_some();
+                return if parent.links > 0 || is_referenced {
+                    Ok(Some(parent))
+                } else {
+                    Err(UserError::Stale.into())
+                };
+            }
+
+            let found = directory::lookup(view, directory.block(), name)?;
+            found.map(|(inum, _)| read_entry_inode(view, directory.block(), inum)).transpose()
+        });
+        Ok(found.await?.map(|inode| self.listed(directory, inode)))
+    }
+
+    /// Creates a file, a directory, a symbolic link or a special file.
+    pub async fn create(
+        &self,
+        directory: FileId,
+        name: &[u8],
+        request: &CreateRequest,
+    ) -> Result<LookupResult, NodeError> {
+        let created = self.change(context_for(request.new.uid), |change| {
+            let parent = self.inode(change, directory)?;
+            let mut new = request.new.clone();
+
+            if self.settings.is_suiddir && parent.mode & SETUID != 0 && parent.uid != 0 {
+                let is_directory = gfs2_formats::ondisk::InodeType::of(new.mode)
+                    == Some(gfs2_formats::ondisk::InodeType::Directory);
+                let cleared_bits = if parent.uid == new.uid { 0 } else { 0o7111 };
+                new.mode = if is_directory { new.mode | SETUID } else { new.mode & !cleared_bits };
+                new.uid = parent.uid;
+            }
+
+            if self.settings.has_acls {
+                return acl::create(change, directory.block(), name, &new, request.umask);
+            }
+
+            namespace::create(
+                change,
+                directory.block(),
+                name,
+                &NewInode { mode: new.mode & !request.umask, ..new },
+            )
+        });
+
+        let found = self.listed(directory, created.await?);
+        self.update_referenced(FileId::of(found.inode.inum), |state| state.is_private = true);
+        self.commit_new_entry(found).await
+    }
+
+    /// Creates a hard link.
+    pub async fn link(
+        &self,
+        directory: FileId,
+        name: &[u8],
+        file: FileId,
+        uid: u32,
+    ) -> Result<LookupResult, NodeError> {
+        let linked = self.change(context_for(uid), |change| {
+            self.inode(change, directory)?;
+            self.inode(change, file)?;
+            namespace::link(change, directory.block(), name, file.block())
+        });
+        self.commit_new_entry(self.listed(directory, linked.await?)).await
+    }
+
+    /// Commits after a directory change if [`Node::is_dirsync`].
+    async fn commit_if_dirsync(&self) -> Result<(), NodeError> {
+        if self.is_dirsync() { self.commit().await } else { Ok(()) }
+    }
+
+    /// Like `commit_if_dirsync`, for a new entry. The glocks may move during the commit, so the reply carries fresh attributes and
+    /// the entry is not cached.
+    async fn commit_new_entry(&self, found: LookupResult) -> Result<LookupResult, NodeError> {
+        if !self.is_dirsync() {
+            return Ok(found);
+        }
+
+        let file = FileId::of(found.inode.inum);
+        let inode = async { self.commit().await.and(self.stat(file).await) };
+        let inode = inode.await.inspect_err(|_| self.forget(file, 1))?;
+        self.report(&inode);
+
+        Ok(LookupResult { inode, lease: found.lease.map(|_| Duration::ZERO) })
+    }
+
+    /// Runs an operation that may remove an inode's last link.
+    async fn remove_link(
+        &self,
+        uid: u32,
+        operation: impl Fn(&mut FsChange<'_>) -> OpResult<Option<u64>>,
+    ) -> Result<(), NodeError> {
+        self.await_orphan_capacity().await?;
+        let unlinked =
+            self.change(context_for(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
+        if let Some(file) = unlinked.await?.map(|inode| FileId::of(inode.inum))
+            && self
+                .update_referenced(file, |state| (state.is_orphan, state.may_reopen) = (true, true))
+                .is_none()
+        {
+            self.queue_orphan(file, false);
+        }
+
+        self.commit_if_dirsync().await
+    }
+
+    /// Removes a non-directory or, if `is_directory` is set, an empty directory.
+    pub async fn remove(&self, directory: FileId, name: &[u8], is_directory: bool) -> Result<(), NodeError> {
+        let remove = |change: &mut FsChange<'_>| {
+            self.inode(change, directory)?;
+            namespace::remove(change, directory.block(), name, is_directory)
+        };
+
+        let RemovalStreak(count, last) = self.removal_streak.get();
+        let started_at = self.host.now();
+        let count = if started_at.since(last) < REMOVAL_STREAK_GAP { count + 1 } else { 1 };
+        let requests = self.counts.borrow().requests;
+
+        self.remove_link(0, remove).await?;
+        self.removal_streak.set(RemovalStreak(count, self.host.now()));
+
+        if count >= REMOVAL_STREAK_MIN && self.counts.borrow().requests != requests {
+            self.prefetch_unlink_glocks(directory, name, count.min(PREFETCH_MAX));
+        }
+        Ok(())
+    }
+
+    /// Prefetches the glocks of `count` files that are likely to be removed next: those listed after `name`, and then those
+    /// before it.
+    fn prefetch_unlink_glocks(&self, directory: FileId, name: &[u8], count: usize) {
+        let read = |cookie| {
+            self.fs.borrow().with_view(|view| directory::read(view, directory.block(), cookie, count))
+        };
+
+        // Skip directory blocks that are not cached.
+        let mut entries = read(u64::from(dirents::hash(name)) << 16).unwrap_or_default();
+        if entries.len() < count {
+            entries.extend(read(0).unwrap_or_default());
+        }
+
+        let now = self.host.now();
+        let files = entries.iter().filter(|dirent| dirent.kind != InodeType::Directory);
+        for glock in files.take(count).map(|dirent| Glock::Inode(dirent.inum.addr)) {
+            if !self.is_contended(glock, now) {
+                self.request(glock, GlockMode::Exclusive);
+            }
+        }
+
+        self.shrink_glock_cache();
+    }
+
+    /// Renames an entry, atomically for all nodes.
+    pub async fn rename(
+        &self,
+        (from, old): (FileId, &[u8]),
+        (to, new): (FileId, &[u8]),
+        mode: RenameMode,
+        uid: u32,
+    ) -> Result<(), NodeError> {
+        let rename = |change: &mut FsChange<'_>| {
+            self.inode(change, from)?;
+            self.inode(change, to)?;
+
+            let unlinked = namespace::rename(change, (from.block(), old), (to.block(), new), mode)?;
+            if is_enforced(SafetyRule::MoveLeases) {
+                self.transfer_dentry_leases(from, to);
+            }
+
+            if mode == RenameMode::Exchange {
+                self.transfer_dentry_leases(to, from);
+            }
+            Ok(unlinked)
+        };
+        self.remove_link(uid, rename).await
+    }
+
+    /// Reads `wanted` entries after `cookie`. It may return a few more, and returns fewer at the end of the directory. With `plus`,
+    /// fetches the glocks and blocks of their inodes in one batch. A caller that passes one of these inodes to the kernel must call
+    /// [`Node::listed`] immediately.
+    pub async fn list(
+        &self,
+        directory: FileId,
+        cookie: u64,
+        wanted: usize,
+        plus: bool,
+    ) -> Result<Vec<ReaddirEntry>, NodeError> {
+        let read = |view: &dyn BlockView| {
+            self.inode(view, directory)?;
+            directory::read(view, directory.block(), cookie, wanted)
+        };
+
+        let mut entries = self.with_view(read).await?;
+        if plus && self.prefetch_inodes(&entries).await? {
+            entries = self.with_view(read).await?;
+        }
+
+        let fs = self.fs.borrow();
+        let inode = |dirent: &DirEntry| {
+            fs.with_view(|view| read_entry_inode(view, directory.block(), dirent.inum)).ok()
+        };
+        let wants_inode = |dirent: &DirEntry| plus && dirent.name != b"." && dirent.name != b"..";
+
+        Ok(entries
+            .into_iter()
+            .map(|dirent| (wants_inode(&dirent).then(|| inode(&dirent)).flatten(), dirent))
+            .map(|(inode, dirent)| (dirent, inode))
+            .collect())
+    }
+
+    /// Records that the kernel is about to receive an inode through an entry of `directory`.
+    pub fn listed(&self, directory: FileId, inode: Dinode) -> LookupResult {
+        let found = self.add_reference(inode, self.grant_dentry_lease(directory, &inode));
+        let dentry_lease = (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.host.now()));
+        self.update_referenced(FileId::of(inode.inum), |state| state.dentry_lease = dentry_lease);
+        found
+    }
+
+    /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
+    async fn prefetch_inodes(&self, entries: &[DirEntry]) -> Result<bool, NodeError> {
+        let inodes = || entries.iter().filter(|dirent| dirent.name != b"..").map(|dirent| dirent.inum.addr);
+        let lacks_glock = |at: &u64| self.fs.borrow().granted_mode(Glock::Inode(*at)).is_none();
+        let requested: Vec<Glock> = inodes().filter(lacks_glock).map(Glock::Inode).collect();
+        for glock in requested.iter() {
+            _ = self.request(*glock, GlockMode::Shared);
+        }
+
+        let deadline = self.host.now() + READDIR_GLOCK_TIMEOUT;
+        for glock in &requested {
+            self.until_or_deadline(WaitTopic::Glock(*glock), deadline, || {
+                self.peek(*glock, |entry| entry.is_usable)
+            })
+            .await?;
+        }
+
+        self.shrink_glock_cache();
+        let missing =
+            inodes().filter_map(|at| match self.fs.borrow().with_view(|view| view.block(at, at).map(drop)) {
+                Err(OpError::Missing(blocks)) => Some(blocks),
+                _ => None,
+            });
+
+        let missing: Vec<_> = missing.flatten().collect();
+        self.load(&missing).await?;
+        Ok(!(requested.is_empty() && missing.is_empty()))
+    }
+}

@@ -1,0 +1,183 @@
+//! The helper process that invalidates the kernel's cached pages, places [guards](crate::directory_guards) and arms the
+//! [sentinel](crate::sync_sentinel). It is the daemon's own binary, run as [`COMMAND`].
+//!
+//! An invalidation call waits for FUSE requests, and no signal can interrupt it. If the daemon made the call, the calling thread would
+//! survive kill -9. That thread would wait for the FUSE connection to end, while itself keeping the connection open. The helper aborts
+//! the connection when the daemon dies, even if a daemon thread is still blocked on a file of its own mount. Both processes are the
+//! same build, so their protocol has no version.
+
+use std::collections::VecDeque;
+use std::ffi::OsString;
+use std::io::{stdin, stdout};
+use std::ops::Range;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+
+use gfs2_api::DeviceNumber;
+use linux::fuse;
+use runtime::task;
+use rustix::io::Errno;
+use rustix::net::Shutdown;
+
+use crate::directory_guards::GuardServer;
+pub use crate::helper_protocol::COMMAND;
+use crate::helper_protocol::{
+    FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive, send_packet,
+};
+use crate::{resize, sync_sentinel};
+
+/// The maximum number of concurrent calls. Further calls are queued.
+const THREADS_MAX: usize = 1024;
+/// How often the helper checks whether the daemon was killed.
+const DAEMON_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
+
+#[derive(Default)]
+struct InvalidationQueue {
+    waiting: VecDeque<Vec<u64>>,
+    threads: usize,
+    busy: usize,
+}
+
+/// Invalidates pages. On failure, shuts down the reply socket so that the mount withdraws. Otherwise stale pages could be read after
+/// their glock is released.
+fn invalidate_pages(node: u64, bytes: &Range<u64>) {
+    match fuse::notify::invalidate_pages(stdout(), node, bytes) {
+        // Kernels return these errors for a connection that has ended, and therefore has no pages.
+        Ok(_) | Err(Errno::NODEV | Errno::INVAL | Errno::PERM) => {}
+        Err(e) => {
+            eprintln!("{COMMAND}: cannot invalidate the kernel's cached pages: {e}");
+            // The daemon sees the shutdown even if another helper thread is still blocked on a FUSE request.
+            let _ = rustix::net::shutdown(stdin(), Shutdown::Write);
+        }
+    }
+}
+
+fn run_call(device: DeviceNumber, number: u64, node: u64, payload: &[u64]) {
+    // If the daemon has exited, the main thread ends the process.
+    let reply =
+        |is_done: bool| _ = send_packet(stdin(), &[if is_done { number } else { number | FAILED_BIT }]);
+    match *payload {
+        [size] if number & GROW_BIT != 0 => resize::grow(node, size, reply),
+        [thread] if number & RELOAD_BIT != 0 => reply(resize::reload(device, node, thread as u32)),
+        _ if number & INVALIDATE_ENTRY_BIT != 0 => {
+            let name: Vec<u8> = payload.iter().map(|byte| *byte as u8).collect();
+            // If this fails, the stale entry only makes a rename retry once.
+            let _ = fuse::notify::inval_entry(stdout(), node, &name);
+            reply(true);
+        }
+        _ => {
+            for [start, end] in payload.as_chunks().0 {
+                invalidate_pages(node, &(*start..*end));
+            }
+            reply(true);
+        }
+    }
+}
+
+fn run_worker((pending, work_available): &(Mutex<InvalidationQueue>, Condvar), device: DeviceNumber) {
+    loop {
+        let queue = base::lock(pending);
+        let mut queue = work_available
+            .wait_while(queue, |queue| queue.waiting.is_empty())
+            .unwrap_or_else(PoisonError::into_inner);
+        let words = queue.waiting.pop_front().unwrap_or_default();
+
+        queue.busy += 1;
+        drop(queue);
+
+        if let [number, node, payload @ ..] = &words[..] {
+            run_call(device, *number, *node, payload);
+        }
+
+        base::lock(pending).busy -= 1;
+    }
+}
+
+/// Aborts the connection if the daemon is a zombie. A process whose main thread has exited keeps its files open until its last
+/// thread exits.
+fn abort_if_zombie(daemon: u32, number: DeviceNumber) {
+    let state = || {
+        Some(
+            std::fs::read_to_string(format!("/proc/{daemon}/stat"))
+                .ok()?
+                .rsplit_once(") ")?
+                .1
+                .starts_with('Z'),
+        )
+    };
+
+    while state() == Some(false) {
+        std::thread::sleep(DAEMON_CHECK_INTERVAL);
+    }
+
+    // A daemon that exits completely closes its socket, which ends this process first.
+    std::thread::sleep(DAEMON_CHECK_INTERVAL);
+    if let Some(Err(e)) = (state() == Some(true)).then(|| fuse::abort(number)) {
+        eprintln!("{COMMAND}: cannot abort the FUSE connection: {e}");
+    }
+}
+
+/// The helper's entry point, for the binary's main function. Takes the arguments, starting with the command name, and returns the
+/// exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    let numbers: Option<Vec<u32>> =
+        arguments.iter().skip(1).take(2).map(|word| word.to_str()?.parse().ok()).collect();
+    let Some(&[major, minor]) = numbers.as_deref() else {
+        eprintln!(
+            "{COMMAND}: internal command that the node daemon runs for each GFS2 mount; do not run it manually"
+        );
+        return 2;
+    };
+
+    let daemon = std::os::unix::process::parent_id();
+    if let Err(e) = task::detach("gfs2-watch", move || abort_if_zombie(daemon, (major, minor))) {
+        eprintln!("{COMMAND}: cannot start a thread: {e}");
+        return 1;
+    }
+
+    let shared = Arc::new((Mutex::<InvalidationQueue>::default(), Condvar::new()));
+    let mut bytes = vec![0; WORDS_MAX * 8];
+    let labels: Vec<String> =
+        arguments.iter().skip(3).map(|word| word.to_string_lossy().into_owned()).collect();
+    let labels: &'static [String] = labels.leak();
+    let mut guards = GuardServer::new(labels);
+
+    while let Some((words, descriptors)) = receive(stdin(), &mut bytes) {
+        if let [SENTINEL_BIT, node] = words[..] {
+            sync_sentinel::helper::start(node, labels, &descriptors);
+            continue;
+        }
+        if guards.handle(&words, descriptors) {
+            continue;
+        }
+
+        let mut pending = base::lock(&shared.0);
+        pending.waiting.push_back(words);
+
+        if pending.busy + pending.waiting.len() > pending.threads && pending.threads < THREADS_MAX {
+            let queue = Arc::clone(&shared);
+            let thread = std::thread::Builder::new()
+                .stack_size(128 << 10)
+                .spawn(move || run_worker(&queue, (major, minor)));
+
+            pending.threads += usize::from(thread.is_ok());
+        }
+
+        shared.1.notify_one();
+    }
+
+    let mut pending = base::lock(&shared.0);
+    pending.waiting.clear();
+
+    let is_using_mount = pending.busy > 0 || guards.has_guards();
+    drop(pending);
+
+    // If the connection has ended, another file system may have the device number by now.
+    if is_using_mount && !fuse::has_ended(stdout()).unwrap_or(false) && fuse::abort((major, minor)).is_err() {
+        return 1;
+    }
+
+    // Let the daemon's reader thread finish. This fails only if the daemon has exited.
+    let _ = rustix::net::shutdown(stdin(), Shutdown::Write);
+    guards.outlive_users((major, minor));
+    0
+}

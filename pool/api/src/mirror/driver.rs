@@ -1,0 +1,93 @@
+//! The sequence of requests that transfers one copy.
+
+use pool_catalog::PoolResult;
+use pool_catalog::api::SyncMode;
+use pool_catalog::mirrors::{Mirror, MirrorRole};
+use pool_catalog::stream::{TransferReply, TransferRequest};
+
+use crate::mirror::endpoint::{Endpoint, unexpected_reply};
+use crate::mirror::verification::{Verification, repair_known_damage, verify};
+
+/// Asks for a mirror's role and the names of its copies, oldest first.
+pub fn status(endpoint: &mut dyn Endpoint) -> PoolResult<(MirrorRole, Vec<String>)> {
+    let TransferReply::Status(role, copies) = endpoint.call(TransferRequest::Status)? else {
+        return Err(unexpected_reply());
+    };
+    Ok((role, copies))
+}
+
+/// Transfers one copy, and reports its position and size to `progress`. Returns false if it was an interrupted one, which may lack recent writes.
+pub fn replicate(
+    from: &mut dyn Endpoint,
+    to: &mut dyn Endpoint,
+    mode: SyncMode,
+    verification: Verification,
+    mut progress: impl FnMut(u64, u64),
+) -> PoolResult<bool> {
+    let (role, copies) = status(to)?;
+    Mirror::check_receiving(role)?;
+
+    let TransferReply::Offer { header, is_current, mut completion } =
+        from.call(TransferRequest::Offer { copies, hands_over: mode == SyncMode::HandOver })?
+    else {
+        return Err(unexpected_reply());
+    };
+    let end = header.end();
+    let snapshot = header.snapshot.clone();
+
+    let TransferReply::Position(mut position) = to.call(TransferRequest::Begin(header))? else {
+        return Err(unexpected_reply());
+    };
+    if mode == SyncMode::Restart && !is_current {
+        from.call(TransferRequest::Abort)?;
+        return Ok(false);
+    }
+
+    // A change to a part of a damaged chunk would fail, so the repair comes first.
+    repair_known_damage(from, to, end)?;
+
+    from.call(TransferRequest::Seek(position))?;
+    let mut reads = 0;
+    let mut writes = 0;
+    while position < end {
+        progress(position, end);
+        for _ in reads..from.window() {
+            from.send(TransferRequest::Read)?;
+        }
+        reads = from.window() - 1;
+
+        let TransferReply::Batch(batch) = from.receive()? else { return Err(unexpected_reply()) };
+        position = batch.end;
+        to.send(TransferRequest::Write(batch))?;
+
+        if writes + 1 == to.window() {
+            to.receive()?;
+        } else {
+            writes += 1;
+        }
+    }
+
+    // Replies arrive in order, so the outstanding ones must be received before the next call.
+    for _ in 0..reads {
+        from.receive()?;
+    }
+    for _ in 0..writes {
+        to.receive()?;
+    }
+
+    if verification != Verification::None {
+        verify(from, to, end, &mut progress)?;
+    }
+
+    if completion.is_final {
+        // The sender may have been promoted again during the transfer.
+        let (role, copies) = status(from)?;
+        completion.is_final = role == MirrorRole::HandingBack && copies.last() == Some(&snapshot);
+    }
+
+    to.call(TransferRequest::Commit(completion))?;
+    progress(end, end);
+    from.call(TransferRequest::Confirm)?;
+
+    Ok(is_current)
+}

@@ -1,0 +1,287 @@
+//! The pools' operations on the control socket.
+
+use std::time::Duration;
+
+use pool_catalog::PoolResult;
+use pool_catalog::api::{Caller, Command, Outcome, PoolUsage};
+use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
+use runtime::control;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// How long the daemon waits for a pool's reply. A command that has not started by then never starts.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+control::operations! {
+    /// Lists the pools of this node and of its cluster.
+    ListPools = "pool.list": () => PoolResult<Vec<PoolDefinition>>;
+    /// Asks the other nodes of the cluster for their unreplicated pools.
+    ListRemotePools = "pool.list_remote": () => PoolResult<RemotePools>;
+    /// Sends a command to the node that serves a pool.
+    SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
+    /// Creates or removes a pool on one of this node's disks.
+    ManageDisk = "pool.disk": DiskRequest => PoolResult<Outcome>;
+    /// Erases a further part of a disk that a pool has given up. Any other disk counts as completely erased, and is not changed.
+    ContinueErasure = "pool.continue_erasure": String => PoolResult<EraseProgress>;
+    /// Performs a step of a backup or restore in a pool that this node serves. The caller keeps the session.
+    Transfer = "pool.transfer": (String, TransferSession, TransferRequest) => PoolResult<(TransferSession, TransferReply)>;
+    /// Formats a shared disk, and returns the UUID of the new pool.
+    FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
+    /// Fails if [`FormatShared`] would, and changes nothing.
+    CheckShared = "pool.check_shared": SharedDisk => PoolResult<()>;
+    /// Returns the target name in the label of the pool on a shared disk, if it has one.
+    StoredTarget = "pool.stored_target": String => PoolResult<Option<String>>;
+    /// Examines these disks, or all of this host's, and describes the pools on them.
+    FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
+    /// Returns the usage of the pools that this node serves, without waiting for them.
+    ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
+}
+
+/// How much of a disk has been erased.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct EraseProgress {
+    /// The offset at which the erasure continues.
+    pub position: u64,
+    /// The disk's size.
+    pub end: u64,
+}
+
+impl EraseProgress {
+    /// Whether nothing remains.
+    pub fn is_complete(self) -> bool {
+        self.position >= self.end
+    }
+}
+
+/// The unreplicated pools of other nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RemotePools {
+    /// The pools, as `POOL@NODE`. A [`PoolRequest`] can use that name, and fails if the node is down.
+    pub pools: Vec<String>,
+    /// Describes each node that has not replied, and is not known to have such a pool.
+    pub unreached: Vec<String>,
+}
+
+/// Splits `POOL@NODE`.
+pub fn split_remote(name: &str) -> Option<(&str, &str)> {
+    name.split_once('@')
+}
+
+/// What a node's configuration says about a pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolDefinition {
+    /// Its name.
+    pub name: String,
+    /// Its disk or replicated device.
+    pub device: String,
+    /// The further disks of a pool on one host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_devices: Vec<String>,
+    /// Its iSCSI target.
+    pub target: String,
+    /// Where its data is.
+    pub kind: PoolKind,
+}
+
+impl PoolDefinition {
+    /// `device` and `more_devices`.
+    pub fn devices(&self) -> impl Iterator<Item = &String> {
+        [&self.device].into_iter().chain(&self.more_devices)
+    }
+}
+
+/// Where a pool's data is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PoolKind {
+    /// On a disk of this node.
+    Local,
+    /// On a disk of this node, which is no longer served because it is becoming a replica.
+    Released,
+    /// On the disks of two nodes.
+    Replicated,
+    /// On a disk that several nodes can reach.
+    Shared,
+}
+
+impl PoolKind {
+    /// Whether the pool is a cluster service.
+    pub fn is_clustered(self) -> bool {
+        matches!(self, PoolKind::Replicated | PoolKind::Shared)
+    }
+}
+
+/// A shared disk for a new pool.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SharedDisk {
+    /// The pool.
+    pub pool: String,
+    /// A path, or the name of a Ceph image.
+    pub path: String,
+    /// Whether data on it may be destroyed.
+    pub overwrite: bool,
+    /// The UUID of a pool on it, which is kept instead.
+    pub adopt: Option<String>,
+    /// Whether the disk is taken from a cluster that has not released it.
+    #[serde(default)]
+    pub force: bool,
+    /// The target's name, if the operator has chosen it.
+    #[serde(default)]
+    pub chosen_target: Option<String>,
+    /// Formats the disk now, in this format. Otherwise, the node that first serves the pool does, in the latest one.
+    #[serde(default)]
+    pub format: Option<u32>,
+}
+
+/// A command for a pool.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PoolRequest {
+    /// The pool.
+    pub pool: String,
+    /// Who sent it.
+    pub caller: Caller,
+    /// The command.
+    pub command: Command,
+}
+
+/// An operation on a pool's disk.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DiskRequest {
+    /// The pool.
+    pub pool: String,
+    /// The operation.
+    pub action: DiskAction,
+    /// The format of a new pool, instead of the latest one. Without it, release 0.4 gives a replica format 1.
+    #[serde(default)]
+    pub format: Option<u32>,
+    /// How many disks a new pool will get after its first one.
+    #[serde(default)]
+    pub further_disks: u32,
+    /// The number of the disk to erase.
+    #[serde(default)]
+    pub index: u16,
+}
+
+impl DiskRequest {
+    /// A request with the default options.
+    pub fn new(pool: &str, action: DiskAction) -> DiskRequest {
+        DiskRequest { pool: pool.to_owned(), action, format: None, further_disks: 0, index: 0 }
+    }
+}
+
+/// A further or a replacement disk for a pool on this node alone.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NewDisk {
+    /// The absolute path of a block device or file.
+    pub path: String,
+    /// Whether data on it may be destroyed.
+    pub overwrite: bool,
+}
+
+/// A disk for a pool on this node alone.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LocalDisk {
+    /// The absolute path of a block device or file.
+    pub path: String,
+    /// The target's name, instead of a generated one.
+    pub target: Option<String>,
+    /// For an import: the pool's other disks, in any order.
+    #[serde(default)]
+    pub more_paths: Vec<String>,
+}
+
+/// See [`DiskRequest`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskAction {
+    /// Creates a local pool on an empty disk.
+    Create(LocalDisk),
+    /// Creates a local pool on a disk that may hold data.
+    Overwrite(LocalDisk),
+    /// Starts serving the local pool that a disk already holds.
+    Import(LocalDisk),
+    /// The same, even if the disk is one copy of a replicated pool. It ceases to be a replica.
+    ImportCopy(LocalDisk),
+    /// Stops serving a local pool, and leaves its disk intact.
+    Forget,
+    /// Deletes a local pool that has no volumes.
+    Delete,
+    /// Formats this replicated device, unless it already holds the pool.
+    FormatReplica(String),
+    /// Erases this disk of a replicated pool that was removed from the cluster.
+    EraseReplica(String),
+    /// The same for a shared disk.
+    EraseShared(String),
+    /// The same for a disk that another one has replaced, while the pool continues.
+    EraseRetired(String),
+    /// Makes a local pool [`PoolKind::Released`]. Its hosts keep trying to log in.
+    Release,
+    /// Turns a local pool's checksums on or off, and optionally sets the seconds between scrubs.
+    SetChecksums(bool, Option<u64>),
+    /// Adds a disk to a local pool, unless it has that disk.
+    Add(NewDisk),
+    /// Copies the disk of a local pool with this number to a new one. The caller repeats the request until the outcome is a change.
+    Replace(usize, NewDisk),
+}
+
+/// The format of new pools.
+pub const LATEST_FORMAT: u32 = 2;
+/// The maximum number of disks that a pool has on each node.
+pub const DISKS_MAX: usize = 32;
+
+/// A pool on a disk that nothing on this host uses.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FoundPool {
+    /// Its name.
+    pub name: String,
+    /// Its UUID.
+    pub uuid: String,
+    /// The disk.
+    pub disk: String,
+    /// Its format.
+    pub format: u32,
+    /// The disk's number in the pool.
+    pub index: usize,
+    /// The number of disks that the pool has.
+    pub disk_count: usize,
+    /// How current the disk is.
+    pub copy: CopyState,
+    /// The node that has served it last, as far as this disk knows.
+    pub node: Option<String>,
+    /// Of two copies, the one with the higher number was served later.
+    pub generation: Option<u64>,
+    /// The portals on which it was served last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub portals: Vec<String>,
+}
+
+/// What a disk's metadata says about its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyState {
+    /// The pool was on one host.
+    Only,
+    /// The pool was on a shared disk.
+    Shared,
+    /// The peer's copy was known to be older.
+    Newest,
+    /// The peer may have continued alone.
+    MaybeStale,
+    /// The peer has continued alone, or this disk was replaced.
+    Stale,
+    /// A resync to this disk has not finished.
+    Incomplete,
+}
+
+impl std::fmt::Display for CopyState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            CopyState::Only => "the only copy",
+            CopyState::Shared => "a cluster's shared disk",
+            CopyState::Newest => "the newer of two copies",
+            CopyState::MaybeStale => "one of two copies, which is stale if the other node continued alone",
+            CopyState::Stale => "a stale copy, which lacks later writes",
+            CopyState::Incomplete => "an incomplete copy",
+        })
+    }
+}

@@ -1,0 +1,242 @@
+//! `plinth backup` and `plinth restore` for the volumes of pools. They use the stream of a mirror.
+
+mod restore;
+
+use std::fs::File;
+use std::io::{BufReader, IsTerminal, Write};
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use base::Root;
+use pool_api::PoolClient;
+use pool_api::mirror::{StreamReader, StreamWriter, unexpected_reply};
+use pool_api::operations::Transfer;
+use pool_catalog::api::{Edit, NewSnapshot, SnapshotName, typed};
+use pool_catalog::stream::{StreamHeader, TransferReply, TransferRequest, TransferScope, TransferSession};
+use pool_catalog::{BACKUP_SNAPSHOT_PREFIX, PoolResult};
+use serde::Serialize;
+use tool::Progress;
+
+pub use self::restore::RestoreOptions;
+use crate::connection::shell_caller;
+use crate::operands::ObjectPath;
+
+/// The result of a backup or restore.
+#[derive(Debug, Serialize)]
+pub struct StreamSummary {
+    /// `POOL/VOLUME`.
+    pub volume: String,
+    /// The snapshot, which the pool retains as the base of the next incremental backup.
+    pub snapshot: String,
+    /// The base of an incremental backup.
+    pub since: Option<String>,
+    /// The volume's size.
+    pub bytes: u64,
+    /// The amount of changed data, before compression.
+    pub data_bytes: u64,
+    /// The duration.
+    pub seconds: f64,
+    /// The byte ranges that a salvage could not restore.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<std::ops::Range<u64>>,
+}
+
+/// The options of a backup.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupOptions<'a> {
+    /// The output, or `None` for standard output.
+    pub file: Option<&'a Path>,
+    /// The snapshot of an earlier backup.
+    pub since: Option<&'a str>,
+    /// Read the file back.
+    pub verify: bool,
+    /// Replace an existing file.
+    pub force: bool,
+}
+
+/// A volume or snapshot of a pool.
+#[derive(Debug)]
+pub struct PoolVolume {
+    client: PoolClient,
+    caller: String,
+    path: ObjectPath,
+    snapshot: Option<String>,
+    is_quiet: bool,
+    started: Instant,
+}
+
+fn data_bytes(batch: &pool_catalog::stream::Batch) -> u64 {
+    batch
+        .extents
+        .iter()
+        .filter(|extent| !extent.is_zero)
+        .fold(0, |sum, extent| extent.len.saturating_add(sum))
+}
+
+impl PoolVolume {
+    /// Returns `None` unless `operand` is `POOL/VOLUME[@SNAPSHOT]` for an existing pool.
+    pub fn find(root: &Root, operand: &str, is_quiet: bool) -> Option<PoolVolume> {
+        let (volume, snapshot) =
+            operand.split_once('@').map_or((operand, None), |(volume, name)| (volume, Some(name.to_owned())));
+        let path: ObjectPath = volume.parse().ok()?;
+        let caller = shell_caller(|name| std::env::var(name).ok());
+        let client = PoolClient::new(root, caller.clone());
+
+        client.definition(&path.pool).ok()??;
+        Some(PoolVolume { client, caller: caller.name, path, snapshot, is_quiet, started: Instant::now() })
+    }
+
+    fn call(&self, session: &mut TransferSession, request: TransferRequest) -> PoolResult<TransferReply> {
+        let reply;
+        (*session, reply) =
+            self.client.call::<Transfer>(&(self.path.pool.clone(), session.clone(), request))??;
+        Ok(reply)
+    }
+
+    fn summary(&self, header: StreamHeader, data_bytes: u64) -> StreamSummary {
+        let bytes = header.end();
+        let since = header.volumes.into_iter().find_map(|volume| Some(volume.base?.0));
+        StreamSummary {
+            volume: self.path.to_string(),
+            snapshot: header.snapshot,
+            since,
+            bytes,
+            data_bytes,
+            seconds: self.started.elapsed().as_secs_f64(),
+            lost: Vec::new(),
+        }
+    }
+
+    fn snapshot_name(&self, name: &str) -> SnapshotName {
+        SnapshotName { volume: self.path.name.clone(), name: name.to_owned() }
+    }
+
+    /// Writes a backup. Unless the operand names a snapshot, this takes one, which remains if the backup succeeds.
+    pub fn back_up(&self, mut options: BackupOptions<'_>) -> Result<StreamSummary> {
+        let pool = &self.path.pool;
+        options.since = options.since.map(|since| {
+            since.strip_prefix(&format!("{}@", self.path)).unwrap_or(since).trim_start_matches('@')
+        });
+
+        options
+            .since
+            .map(|since| self.client.send(pool, typed::Snapshot(self.snapshot_name(since))))
+            .transpose()?;
+
+        if let Some(snapshot) = &self.snapshot {
+            return self.back_up_snapshot(snapshot, options);
+        }
+
+        let name = format!("{BACKUP_SNAPSHOT_PREFIX}{}", std::time::UNIX_EPOCH.elapsed()?.as_millis());
+        let new =
+            Edit::CreateSnapshot(NewSnapshot { name: name.clone(), volumes: vec![self.path.name.clone()] });
+        ensure!(
+            self.client.edit(pool, new)?.changed,
+            "snapshot {}@{name} already exists; try again",
+            self.path
+        );
+
+        self.back_up_snapshot(&name, options).map_err(|error| {
+            match self.client.edit(pool, Edit::DeleteSnapshot(self.snapshot_name(&name))) {
+                Ok(_) => error,
+                Err(_) => {
+                    error.context(format!("the backup has failed and left the snapshot {}@{name}", self.path))
+                }
+            }
+        })
+    }
+
+    /// The pool learns that the backup is complete only once the output is durable. Until then, it refuses the snapshot as a base.
+    fn back_up_snapshot(&self, snapshot: &str, options: BackupOptions<'_>) -> Result<StreamSummary> {
+        let scope = TransferScope::Backup {
+            volume: self.path.name.clone(),
+            snapshot: snapshot.to_owned(),
+            since: options.since.map(str::to_owned),
+        };
+        let session = &mut scope.into();
+
+        let summary = self.write_output(session, options)?;
+        self.call(session, TransferRequest::Confirm).context(
+            "the backup was written, but the pool could not record that; repeat it before you build on it",
+        )?;
+
+        Ok(summary)
+    }
+
+    fn write_output(
+        &self,
+        session: &mut TransferSession,
+        BackupOptions { file, since, verify, force }: BackupOptions<'_>,
+    ) -> Result<StreamSummary> {
+        let Some(path) = file else {
+            ensure!(!verify, "--verify requires a FILE, because standard output cannot be read back");
+            ensure!(!std::io::stdout().is_terminal(), "refusing to write a backup to a terminal");
+
+            let output = tool::private_output()?;
+            let summary = self.write_stream(session, &output)?;
+            if output.metadata()?.is_file() {
+                output.sync_all().context("cannot write the backup")?;
+            }
+            return Ok(summary);
+        };
+
+        if let Ok(existing) = path.symlink_metadata() {
+            ensure!(existing.is_file(), "{} is not a regular file; use - and a redirection", path.display());
+            ensure!(force, "{} already exists; use --force to replace it", path.display());
+            ensure!(File::open(path)?.try_lock().is_ok(), "{} is in use as a disk", path.display());
+
+            let old = StreamReader::new(File::open(path)?).ok().map(|(_, header)| header.snapshot);
+            ensure!(
+                since.is_none() || old.as_deref() != since,
+                "{} is the base of this backup, so it cannot be replaced",
+                path.display()
+            );
+        }
+
+        let directory =
+            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let failed = || format!("cannot write {}", path.display());
+        let output = tempfile::Builder::new()
+            .prefix("plinth-backup-")
+            .suffix(".partial")
+            .tempfile_in(directory)
+            .with_context(failed)?;
+
+        let summary = self.write_stream(session, output.as_file())?;
+        output.as_file().sync_all().with_context(failed)?;
+
+        if verify {
+            rustix::fs::fadvise(output.as_file(), 0, None, rustix::fs::Advice::DontNeed)?;
+            let (mut reader, _) = StreamReader::new(BufReader::new(output.reopen()?))?;
+            while reader.read().with_context(failed)?.is_some() {}
+        }
+
+        if force { output.persist(path) } else { output.persist_noclobber(path) }
+            .map_err(|e| e.error)
+            .with_context(failed)?;
+
+        File::open(directory)?.sync_all().with_context(failed).map(|()| summary)
+    }
+
+    fn write_stream(&self, session: &mut TransferSession, output: impl Write) -> Result<StreamSummary> {
+        let TransferReply::Offer { header, .. } =
+            self.call(session, TransferRequest::Offer { copies: Vec::new(), hands_over: false })?
+        else {
+            bail!(unexpected_reply());
+        };
+
+        let progress = Progress::bytes(Some(header.end()), self.is_quiet);
+        let mut total = 0;
+        let mut writer = StreamWriter::new(output, &header).context("cannot write the backup")?;
+
+        while let TransferReply::Batch(batch) = self.call(session, TransferRequest::Read)? {
+            writer.write(&batch).context("cannot write the backup")?;
+            progress.at(batch.end);
+            total += data_bytes(&batch);
+        }
+
+        progress.done();
+        Ok(self.summary(header, total))
+    }
+}

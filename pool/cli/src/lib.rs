@@ -1,0 +1,27 @@
+//! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot`, `plinth mirror`, `plinth token` and `plinth top`.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod alerts;
+pub mod backup;
+mod connection;
+pub mod diagnostics;
+mod host;
+mod mirror;
+mod operands;
+mod pool;
+mod recorder;
+mod session;
+mod shut_out;
+mod snapshot;
+mod token;
+mod top;
+mod volume;
+
+pub use alerts::AlertRequest;
+pub use host::main as host;
+pub use mirror::main as mirror;
+pub use pool::main as pool;
+pub use snapshot::main as snapshot;
+pub use token::main as token;
+pub use top::main as top;
+pub use volume::main as volume;

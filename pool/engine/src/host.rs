@@ -1,0 +1,20 @@
+//! What pools need from the daemon.
+use std::sync::Arc;
+
+use target_engine::ledger_driver::LedgerStore;
+
+use crate::ha_target::agents::TargetHost;
+
+/// The daemon in which pools run.
+pub trait PoolHost: TargetHost {
+    /// The store for the reservations of clustered LUNs.
+    fn ledger(self: Arc<Self>) -> Arc<LedgerStore>;
+    /// Whether `path` is one of the daemon's devices, or the block device of one.
+    fn provides_device(&self, path: &str) -> bool;
+    /// One of the daemon's devices.
+    fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>>;
+    /// This node's incarnation in its cluster.
+    fn cluster_incarnation(&self) -> Option<base::NodeIncarnation>;
+    /// The same with the epoch at which it has joined, while it is a member.
+    fn member_incarnation(&self) -> Option<base::NodeIncarnation>;
+}

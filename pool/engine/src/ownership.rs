@@ -1,0 +1,125 @@
+//! Refuses changes to the cluster resources and replicas that pools own. Placement, monitoring and repairs remain possible.
+
+use base::SharedSort;
+use ha_conf::draft::{Draft, Element, is_clone};
+use ha_conf::rm;
+use pool_api::operations::PoolDefinition;
+use pool_catalog::{ErrorKind, PoolResult};
+use replicator_formats::conf::request::{DeviceAction, ReplicatorRequest};
+
+use crate::config::{config, pool_resources};
+use crate::ha_target::agents::value_in;
+use crate::manager::{PoolManager, check_distinct};
+
+/// The settings that a pool depends on. The list is empty once the pool is deleted.
+fn owned_settings(text: &str, pool: &str) -> Vec<String> {
+    let Ok(draft) = Draft::open(text) else { return Vec::new() };
+    let [service, replica, clone] = ["pool", "disk", "disk-clone"].map(|suffix| format!("{pool}-{suffix}"));
+    let attributes = |element: &Element, names: &[&str]| {
+        names.iter().map(|name| element.text(name)).collect::<Vec<_>>().join(" ")
+    };
+    let mut settings = Vec::new();
+
+    for element in [pool, &service, &replica, &clone].into_iter().filter_map(|id| draft.resource(id)) {
+        settings.push(attributes(
+            element,
+            &["id", "agent", "promotable", "promoted-max", "master-max", "clone-max"],
+        ));
+
+        settings.extend(draft.parent(element.id()).map(|parent| parent.id().to_owned()));
+        let names =
+            ["pool", "device", "uuid", "iqn", "drbd_resource", "attach_devices", "adjust_master_score"];
+        settings.extend(element.children_named("params").map(|parameters| attributes(parameters, &names)));
+    }
+
+    for (_, constraint) in draft.constraints() {
+        if [["rsc", "with-rsc"], ["then", "first"]]
+            .iter()
+            .any(|[own, other]| constraint.text(own) == pool && constraint.text(other) == clone)
+        {
+            settings.push(attributes(constraint, &["with-rsc-role", "score", "first-action", "kind"]));
+        }
+    }
+
+    settings.shared_sort();
+    settings
+}
+
+/// Checks a change to cluster.conf.
+pub fn check_conf_change(old: &str, new: &str) -> PoolResult {
+    // The service manager reports an invalid file.
+    let (Ok(before), Ok(after)) = (rm::read(old), rm::read(new)) else { return Ok(()) };
+    for pool in pool_resources(&before.rm).filter_map(|resource| value_in(&resource.parameters, "pool")) {
+        let settings = owned_settings(new, pool);
+        if !settings.is_empty() && settings != owned_settings(old, pool) {
+            return Err(ErrorKind::Refused.error(format!(
+                "this would change a resource or constraint that pool {pool} owns; use `plinth pool`"
+            )));
+        }
+    }
+
+    let mut pools: Vec<PoolDefinition> = Vec::new();
+    let draft = Draft::open(new).map_err(|e| ErrorKind::Invalid.error(e))?;
+
+    for resource in pool_resources(&after.rm) {
+        let pool = config(&resource.parameters)?;
+        let mut ancestors =
+            std::iter::successors(draft.parent(&resource.name), |parent| draft.parent(parent.id()));
+        if ancestors.any(is_clone) {
+            return Err(ErrorKind::Refused.error(format!(
+                "pool {} cannot be cloned, because only one node may serve it",
+                pool.definition.name
+            )));
+        }
+
+        if pool.uuid.is_some() {
+            crate::shared_pools::check_fencing(new, &pool.definition.device)?;
+        }
+
+        let siblings = after.rm.resources.iter().filter(|other| other.service == resource.service);
+        let addresses: Vec<std::net::IpAddr> =
+            siblings.filter_map(|other| value_in(&other.parameters, "ip")?.parse().ok()).collect();
+        if let Some(ip) =
+            pool.portals.iter().map(|portal| portal.address.ip()).find(|ip| !addresses.contains(ip))
+        {
+            let name = pool.definition.name;
+            return Err(ErrorKind::Refused
+                .error(format!("pool {name} owns the portal {ip}, so its group needs that address")));
+        }
+
+        for other in &pools {
+            check_distinct(other, &pool.definition)?;
+        }
+        pools.push(pool.definition);
+    }
+
+    Ok(())
+}
+
+impl PoolManager {
+    /// Checks a request from drbdadm or drbdsetup. `primary --force` is allowed, because it recovers a pool that has lost its newer copy.
+    pub fn check_replica_command(&self, request: &ReplicatorRequest) -> PoolResult {
+        let (device, resource) = match request {
+            ReplicatorRequest::Device {
+                minor,
+                action: DeviceAction::Primary { force: false } | DeviceAction::NewCurrentUuid { .. },
+            }
+            | ReplicatorRequest::DelMinor { minor } => (Some(format!("/dev/drbd{minor}")), None),
+            ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } => {
+                (None, Some(resource))
+            }
+            _ => return Ok(()),
+        };
+        match self
+            .clustered_pools()
+            .iter()
+            .find(|pool| Some(&pool.device) == device.as_ref() || Some(&pool.name) == resource)
+        {
+            Some(pool) => Err(ErrorKind::Refused.error(format!(
+                "{} belongs to pool {}; use `plinth pool move`, `plinth pool delete` or `pcs node standby`",
+                pool.device, pool.name
+            ))),
+            None => Ok(()),
+        }
+    }
+}

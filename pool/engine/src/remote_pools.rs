@@ -1,0 +1,151 @@
+//! Reaches the unreplicated pools of other nodes. The router addresses such a pool as `POOL@NODE`, and the list of a node's pools as
+//! `@NODE`.
+//!
+//! Each node also announces its list, and the others store it. While the node is down, they thus know which pools miss a change.
+
+use std::collections::BTreeMap;
+
+use pool_api::operations::{RemotePools, split_remote};
+use pool_catalog::{ErrorKind, PoolResult};
+use runtime::state;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::manager::PoolManager;
+use crate::router::Destination;
+
+const ANNOUNCED_FILE: &str = "/var/lib/plinth/remote-pools";
+const NOT_A_MEMBER: &str = "this node is not a cluster member";
+
+#[derive(Serialize, Deserialize)]
+struct Announcement {
+    node: String,
+    pools: Vec<String>,
+}
+
+/// The unreplicated pools that the other nodes last announced. Nodes without any are omitted.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct AnnouncedPools {
+    nodes: BTreeMap<String, Vec<String>>,
+}
+
+impl state::Stored for AnnouncedPools {
+    const VERSION: u32 = 1;
+}
+
+/// The nodes in cluster.conf.
+struct Nodes {
+    /// `None` while this node is not a member.
+    own: Option<String>,
+    others: Vec<String>,
+}
+
+impl PoolManager {
+    /// Joins the other nodes if there is a cluster. Even a node without pools does, so that they can find out that it has none.
+    pub fn join_cluster(&self) -> PoolResult {
+        if self.host()?.cluster_conf().is_some() { self.router.start(&self.this) } else { Ok(()) }
+    }
+
+    fn nodes(&self) -> PoolResult<Nodes> {
+        let host = self.host()?;
+        let mut nodes = Nodes { own: None, others: Vec::new() };
+        let Some(text) = host.cluster_conf() else { return Ok(nodes) };
+        let conf = ha_conf::parse(&text).map_err(|_| ErrorKind::Refused.error("cluster.conf is invalid"))?;
+
+        let own_id = host.cluster_incarnation().map(|incarnation| incarnation.node);
+        let is_alone = conf.nodes.len() == 1;
+        for node in conf.nodes {
+            if is_alone || Some(node.id) == own_id {
+                nodes.own = Some(node.name);
+            } else {
+                nodes.others.push(node.name);
+            }
+        }
+
+        Ok(nodes)
+    }
+
+    fn own_pools(&self) -> PoolResult<Vec<String>> {
+        let unreplicated = self.definitions()?.into_iter().filter(|pool| !pool.kind.is_clustered());
+        Ok(unreplicated.map(|pool| pool.name).collect())
+    }
+
+    pub(crate) fn describe_own_pools(&self) -> PoolResult<Value> {
+        let node = self.nodes()?.own.ok_or_else(|| ErrorKind::Unavailable.error(NOT_A_MEMBER))?;
+        let announcement = Announcement { node, pools: self.own_pools()? };
+
+        serde_json::to_value(announcement).map_err(|e| ErrorKind::Storage.error(e))
+    }
+
+    fn announced_pools(&self) -> PoolResult<AnnouncedPools> {
+        let stored = state::read(&self.host()?.root().join(ANNOUNCED_FILE));
+        Ok(stored.map_err(|e| ErrorKind::Storage.error(e))?.unwrap_or_default())
+    }
+
+    /// Stores an announcement. Only the router's thread calls this.
+    pub(crate) fn record_pools(&self, announcement: Value) -> PoolResult {
+        let Announcement { node, pools } =
+            serde_json::from_value(announcement).map_err(|e| ErrorKind::Invalid.error(e))?;
+        let others = self.nodes()?.others;
+        let old = self.announced_pools()?;
+
+        let mut new = old.clone();
+        new.nodes.insert(node, pools);
+        new.nodes.retain(|node, pools| others.contains(node) && !pools.is_empty());
+        if new == old {
+            return Ok(());
+        }
+
+        state::write(&self.host()?.root().join(ANNOUNCED_FILE), &new, 0o644)
+            .map_err(|e| ErrorKind::Storage.error(e))
+    }
+
+    /// The other nodes' unreplicated pools. For a node that does not reply, these are the ones that it last announced.
+    pub(crate) fn remote_pools(&self) -> PoolResult<RemotePools> {
+        self.join_cluster()?;
+        let mut announced = self.announced_pools()?.nodes;
+        let mut found = RemotePools::default();
+
+        let others = match self.nodes() {
+            Ok(Nodes { own, others }) if own.is_some() || others.is_empty() => others,
+            unknown => {
+                let reason = unknown.map_or_else(|error| error.message, |_| NOT_A_MEMBER.to_owned());
+                found.unreached.push(format!("the other nodes ({reason})"));
+                announced.keys().cloned().collect()
+            }
+        };
+
+        for node in others {
+            let reply = self.router.forward(&format!("@{node}"), Value::Null);
+            let listed = reply.ok().and_then(|names| serde_json::from_value::<Vec<String>>(names).ok());
+
+            match listed.or_else(|| announced.remove(&node)) {
+                Some(names) => found.pools.extend(names.iter().map(|pool| format!("{pool}@{node}"))),
+                None => {
+                    found.unreached.push(format!("node {node} (it is down or cut off)"));
+                }
+            }
+        }
+
+        Ok(found)
+    }
+
+    /// What this node does with a request from the router, or `None` if it is for another node.
+    pub(crate) fn resolve(&self, address: &str) -> Option<Destination> {
+        let Some((pool, node)) = split_remote(address) else {
+            let worker = self.worker(address).filter(|worker| worker.config().definition.kind.is_clustered());
+            return worker.map(Destination::Worker);
+        };
+
+        if self.nodes().ok()?.own? != node {
+            return None;
+        }
+
+        if pool.is_empty() {
+            return Some(Destination::Reply(self.own_pools().map(Value::from)));
+        }
+
+        let stopped = || Destination::Reply(Err(ErrorKind::Unavailable.error("it is not running")));
+        Some(self.worker(pool).map_or_else(stopped, Destination::Worker))
+    }
+}

@@ -1,0 +1,339 @@
+//! An open pool with its disk, target and mirrors, and the execution of commands.
+
+mod disks;
+mod kept_state;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ha_cluster::node::Release;
+use pool_api::operations::{PoolKind, PoolRequest};
+use pool_catalog::api::typed::Reply;
+use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, Timing};
+use pool_catalog::{ErrorKind, PoolError, PoolResult};
+use pool_store::{Frontend, OpenPool, Service};
+use replicator_formats::wire::DiskState;
+use runtime::health;
+use scrub::{Allocation, IntegrityAction};
+use target_config::service_targets::ServiceTargetOp;
+
+use crate::frontend::TargetFrontend;
+use crate::host::PoolHost;
+use crate::import::OpenDisk;
+use crate::members::{Member, Members};
+use crate::mirrors::{Listeners, Mirrors};
+use crate::router::Router;
+use crate::worker::{PoolWorker, TICK_INTERVAL};
+
+/// The LVM metadata is updated once edits pause for a tick, and otherwise after this time.
+const LVM_UPDATE_DELAY_MAX: Duration = Duration::from_secs(10);
+
+fn node_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// A disk of a single-host pool that is being copied.
+struct Replacement {
+    index: usize,
+    new: Member,
+    /// Whether the background copy has finished, or why it has failed.
+    progress: PoolResult<bool>,
+    is_complete: bool,
+}
+
+pub(crate) struct ServedPool {
+    name: String,
+    worker: Arc<PoolWorker>,
+    router: Arc<Router>,
+    mirrors: Mirrors,
+    pub target: TargetFrontend,
+    pub pool: OpenPool,
+    members: Members,
+    replacement: Option<Replacement>,
+    last_edit: Instant,
+    last_lvm_update: Instant,
+    /// When the labels' generation last advanced, and the states of the replicated disks then.
+    last_generation: Instant,
+    disk_states: Vec<[DiskState; 2]>,
+    needs_reopening: bool,
+    pub maintenance_error: Option<PoolError>,
+}
+
+impl ServedPool {
+    pub fn open(
+        host: &Arc<dyn PoolHost>,
+        worker: &Arc<PoolWorker>,
+        listeners: &Arc<Listeners>,
+        router: &Arc<Router>,
+        first: OpenDisk,
+        is_adopted: bool,
+    ) -> PoolResult<ServedPool> {
+        let config = worker.config();
+        let mut members = Members::open(host, worker, first)?;
+        let mut target =
+            TargetFrontend::create(Arc::clone(host), Arc::clone(router), config.clone(), worker.keeper())?;
+
+        // Another host may see the same disk, and must be able to find out that it is in use.
+        let is_local_disk =
+            config.definition.kind == PoolKind::Local && members.first().path.starts_with("/dev/");
+        let mut portals = if is_local_disk {
+            target.target()?.1
+        } else {
+            config.portals.iter().map(|portal| portal.address.to_string()).collect()
+        };
+        portals.truncate(crate::claims::PORTALS_MAX);
+
+        let service = Service { target: config.definition.target.clone(), portals, node: node_name() };
+        let disk_states = target.disk_states();
+        let pool = OpenPool::open(members.disk_set()?, service, &mut target)?;
+        members.follow(&**host, pool.labels());
+
+        let mut served = ServedPool {
+            name: config.definition.name,
+            worker: Arc::clone(worker),
+            router: Arc::clone(router),
+            mirrors: Mirrors::new(Arc::clone(worker), Arc::clone(listeners)),
+            target,
+            pool,
+            members,
+            replacement: None,
+            last_edit: Instant::now(),
+            last_lvm_update: Instant::now(),
+            last_generation: Instant::now(),
+            disk_states,
+            needs_reopening: false,
+            maintenance_error: None,
+        };
+
+        served.start_keeping(is_adopted)?;
+        served.target.open(served.pool.catalog())?;
+        Ok(served)
+    }
+
+    /// Fails if the pool must be closed and opened again.
+    pub fn check(&self) -> PoolResult {
+        self.pool.check()?;
+        if self.needs_reopening {
+            return Err(ErrorKind::Unavailable.error("its disks have changed"));
+        }
+
+        self.target.check_incarnation()
+    }
+
+    pub fn allocation(&self, index: usize, from: u64) -> PoolResult<Allocation> {
+        self.target.check_lease()?;
+        let (used, end) = self.pool.allocation(index, from, Allocation::RANGES_MAX)?;
+
+        Ok(Allocation {
+            used,
+            end,
+            total_bytes: self.pool.details().usage.used_bytes / self.members.0.len() as u64,
+        })
+    }
+
+    /// Tells the pool about the damage that scrubs and reads have found.
+    fn handle_damage(&mut self) -> PoolResult {
+        match self.members.perform(&*self.target.host, IntegrityAction::Status) {
+            Ok(status) => self.pool.handle_damage(&status.damaged, &mut self.target),
+            // A shared disk may have no checksums, and the replicator reports its own failures.
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Stops serving. After an orderly stop, the labels tell a clone of a replicated disk that lacks any write.
+    pub fn close(mut self, is_orderly: bool) {
+        let host = Arc::clone(&self.target.host);
+        let config = self.worker.config();
+        let is_in_sync = || {
+            let states = crate::frontend::health::disk_states(&*host, &config.definition);
+            !states.is_empty() && states.iter().all(|pair| *pair == [DiskState::UpToDate; 2])
+        };
+        let has_lease = is_orderly && self.target.check_lease().is_ok();
+
+        self.pool.suspend_metadata_growth();
+        drop(self.target);
+        self.pool.fence();
+
+        // lvm2 does not read the write log.
+        if has_lease && let Err(error) = self.pool.flush() {
+            tracing::warn!(pool = %self.worker.name(), %error, "cannot empty the write log; the next start replays it");
+        }
+
+        if has_lease
+            && is_in_sync()
+            && let Err(error) = self.pool.write_final_labels(is_in_sync)
+        {
+            tracing::warn!(pool = %self.worker.name(), %error, "cannot write the pool's labels");
+        }
+    }
+
+    /// Does a step of copying a disk, or of freeing or counting space. Returns whether more remains.
+    pub fn work_in_background(&mut self) -> PoolResult<bool> {
+        let is_copying = self.continue_replacement();
+
+        Ok(self.pool.work_in_background(self.target.now())? || is_copying)
+    }
+
+    /// Reports the progress of the disks to the health verdict. A replica does that itself.
+    pub fn report_progress(&self) {
+        for member in self.members.0.iter().filter(|_| !self.target.is_replicated()) {
+            member.disk.timer.ages.report(&self.name, &member.path);
+        }
+    }
+
+    fn write_timing(&self) -> Timing {
+        let mut sum = Timing::default();
+        for member in &self.members.0 {
+            let disk = member.disk.timer.read();
+            sum.count += disk.count;
+            sum.nanoseconds += disk.nanoseconds;
+        }
+
+        sum
+    }
+
+    pub fn details(&self) -> PoolDetails {
+        let mut details = self.pool.details();
+        if let Some(error) = &self.maintenance_error {
+            details.problems.push(format!("its background work fails: {error}"));
+        }
+        details.problems.extend(self.target.pinned_hosts_problem());
+        details.problems.extend(self.replacement_problem());
+        details.problems.extend(self.members.io_problems());
+
+        for (view, member) in details.disks.iter_mut().zip(&self.members.0) {
+            view.device.clone_from(&member.path);
+        }
+
+        details.mirrors = self.mirrors.describe(self.pool.mirror_views(self.target.now()));
+        details.problems.extend(details.mirrors.iter().filter_map(|mirror| mirror.problem.clone()));
+
+        if let Some(status) = self.members.local_status() {
+            details.problems.extend(status.problems("pool", &self.name));
+            details.integrity =
+                status.local.map(|disk| [disk.bad_blocks, disk.damaged_bytes, disk.last_scrub.unwrap_or(0)]);
+        }
+        details
+    }
+
+    /// Does the periodic work. Returns whether background work remains.
+    pub fn maintain(&mut self) -> PoolResult<bool> {
+        self.mirrors.reconcile(self.pool.catalog());
+
+        // A node with release 0.4 could no longer take the pool over, even if it is only rebooting now.
+        if !self.worker.config().definition.kind.is_clustered()
+            || self.pool.has_grown_metadata()
+            || self.router.all_nodes_run(Release::V0_5)
+        {
+            self.pool.allow_metadata_growth();
+        } else {
+            self.pool.suspend_metadata_growth();
+        }
+
+        // A failed repair is reported last, so that it does not hold up the other work.
+        let repaired = self.handle_damage();
+        let kept = self.keep(target_engine::KeptState::Fences);
+        self.pool.tick(&mut self.target)?;
+        self.advance_generation()?;
+        let is_busy = self.work_in_background()?;
+
+        let is_lvm_update_due = self.last_edit.elapsed() >= TICK_INTERVAL
+            || self.last_lvm_update.elapsed() >= LVM_UPDATE_DELAY_MAX;
+        if is_lvm_update_due {
+            self.last_lvm_update = Instant::now();
+            if self.pool.update_lvm_metadata(&mut self.target)? {
+                self.target.delete_orphaned_reservations(&self.pool);
+                self.pool.drop_orphaned_reservations()?;
+            }
+        }
+
+        repaired.and(kept).map(|()| is_busy)
+    }
+
+    pub fn execute(
+        &mut self,
+        PoolRequest { pool: name, caller, command }: &PoolRequest,
+    ) -> PoolResult<Reply> {
+        self.target.check_lease()?;
+        self.pool.check()?;
+        let grant = self.pool.catalog().authorize(caller, command, self.target.now())?;
+        let caller = base::text::escape_unprintable(&grant.name);
+
+        Ok(match command {
+            Command::Query(Query::Pool) => {
+                let mut details =
+                    PoolDetails { node: node_name(), portals: self.target.target()?.1, ..self.details() };
+                details.problems.extend(self.worker.stall(&health::verdict(), &details));
+                details.problems.extend(self.target.address_problems());
+
+                if self.worker.config().definition.kind == PoolKind::Replicated {
+                    self.target.describe_replica(&mut details);
+                    if let Ok(status) = self.members.perform(&*self.target.host, IntegrityAction::Status) {
+                        details.problems.extend(status.problems("pool", name));
+                    }
+                }
+
+                Reply::Pool(details)
+            }
+            Command::Query(Query::Mirrors(page)) => {
+                Reply::Mirrors(Page::of_mirrors(self.details().mirrors, page)?)
+            }
+            Command::SyncMirror(request) => {
+                Reply::SyncMirror(self.mirrors.sync(self.pool.catalog(), request)?)
+            }
+            Command::Integrity(action) => {
+                // Damage that the pool can repair must not show in the result of a scrub.
+                self.maintenance_error = self.handle_damage().err();
+
+                let has_accepted = *action == IntegrityAction::Accept && self.pool.accept_lost_writes()?;
+                let status = match self.members.perform(&*self.target.host, *action) {
+                    // A pool can lose writes while its checksums are off.
+                    Err(error) if has_accepted && error.kind == ErrorKind::Refused => {
+                        self.members.perform(&*self.target.host, IntegrityAction::Status)
+                    }
+                    result => result,
+                };
+
+                Reply::Integrity(status?)
+            }
+            Command::LocateDamage(search) => Reply::LocateDamage(self.pool.locate_damage(search)?),
+            Command::Query(query) => self.pool.query(query, &grant, &self.target)?,
+            Command::Check(edit) => {
+                let transaction = self.pool.plan(edit, &mut self.target)?;
+                Reply::Check(Outcome { changed: !transaction.changes.is_empty() })
+            }
+            Command::Edit(edit) => {
+                let changed = self.pool.edit(edit, Some(&caller), &mut self.target)?;
+                if changed {
+                    tracing::info!(pool = %name, %caller, action = %edit, "changed the pool");
+                    self.last_edit = Instant::now();
+                    self.mirrors.reconcile(self.pool.catalog());
+                }
+
+                Reply::Edit(Outcome { changed })
+            }
+            Command::Activity => {
+                let [disk, peer] =
+                    self.target.replica_timing().unwrap_or_else(|| [self.write_timing(), Timing::default()]);
+                let mut volumes = self.target.volume_activity()?;
+                volumes.retain(|name, _| grant.covers(name));
+
+                Reply::Activity(PoolActivity { node: node_name(), disk, peer, volumes })
+            }
+            Command::CheckUnreserved => self.target.check_unreserved().map(Reply::CheckUnreserved)?,
+            Command::Upgrade(is_dry_run) => Reply::Upgrade(Outcome { changed: self.upgrade(*is_dry_run)? }),
+            Command::Grow => Reply::Grow(Outcome { changed: self.grow()? }),
+            Command::Disks(change) => Reply::Disks(Outcome { changed: self.change_disks(change)? }),
+            Command::Disconnect(host) => {
+                tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
+                self.pool.suspend_metadata_growth();
+
+                let members = self.pool.catalog().members(host);
+                let initiators = members.iter().flat_map(|(_, host)| host.initiators.clone()).collect();
+                self.target.serve(&ServiceTargetOp::Disconnect(initiators))?;
+
+                Reply::Disconnect(Outcome { changed: !members.is_empty() })
+            }
+        })
+    }
+}
