@@ -72,7 +72,7 @@ pub const STEPS: &[Step] = &[
     },
     Step {
         name: "tests",
-        description: "layer rules, unit and property tests, short simulations, one smoke test per subsystem",
+        description: "project rules, unit and property tests, short simulations, one smoke test per subsystem",
         levels: QUICK_AND_ALL,
         run: tests,
     },

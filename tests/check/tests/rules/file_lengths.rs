@@ -29,12 +29,12 @@ mod tests {
     #[test]
     fn only_code_outside_inline_tests_counts_toward_file_length() {
         let lines = |n| "x();\n\n  // A comment.\n".repeat(n);
-        let check = |path: &str, text: String| check(&SourceFile::new("ha/cluster/link", path, text));
+        let check = |path: &str, text: String| check(&SourceFile::new("ha/cluster", path, text));
         assert_eq!(check("src/a.rs", lines(LINES_MAX)), None);
         assert_eq!(check("src/a.rs", lines(700) + "#[cfg(test)]\nmod tests {\n" + &lines(700) + "}\n"), None);
         assert_eq!(check("tests/a.rs", lines(900)), None);
 
         let violation = check("src/a.rs", lines(801)).unwrap();
-        assert!(violation.starts_with("ha/cluster/link/src/a.rs: 801 lines"), "{violation}");
+        assert!(violation.starts_with("ha/cluster/src/a.rs: 801 lines"), "{violation}");
     }
 }

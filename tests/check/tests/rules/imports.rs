@@ -1,119 +1,114 @@
-//! Checks that there are no import cycles between directories, so that each directory can be read, tested and moved without its
-//! dependents. Imports between a directory and its subdirectories are exempt.
+//! Checks that sibling modules do not import each other in a circle, so that each can be read, tested and moved without its
+//! dependents. A module and its submodules count as one, and an import through a re-export counts for the defining module.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use syn::visit::{self, Visit};
-use syn::{ItemUse, Path, UseTree};
+use syn::{ItemUse, Path, UseTree, Visibility};
 
-/// A module and the paths that it refers to, relative to the crate root.
-#[derive(Clone, Debug)]
+/// A path from the crate root.
+type ItemPath = Vec<String>;
+
+/// A chain of re-exports is not followed further than this.
+const REEXPORTS_MAX: usize = 8;
+
+/// A source file and the paths that it refers to.
+#[derive(Clone, Debug, Default)]
 pub struct Module {
-    path: Vec<String>,
-    referenced_paths: BTreeSet<Vec<String>>,
+    path: ItemPath,
+    references: BTreeSet<ItemPath>,
+    /// What each re-exported name stands for.
+    reexports: BTreeMap<String, ItemPath>,
 }
 
 impl Module {
     /// Parses the source text of the module `path`.
-    pub fn parse(path: Vec<String>, text: &str) -> Result<Self> {
-        let mut module = Module { path, referenced_paths: BTreeSet::new() };
+    pub fn parse(path: ItemPath, text: &str) -> Result<Self> {
+        let mut module = Module { path, ..Module::default() };
         module.visit_file(&syn::parse_file(text)?);
         Ok(module)
     }
 
-    fn add_reference(&mut self, segments: &[String]) {
-        let super_count = segments.iter().take_while(|w| *w == "super").count();
-        let base = match segments.first().map(String::as_str) {
-            Some("crate") => &[][..],
-            Some("self") => &self.path[..],
-            Some("super") => &self.path[..self.path.len().saturating_sub(super_count)],
-            // A submodule or another crate. A path into another crate matches no module.
-            _ => &self.path[..],
-        };
+    /// A path into another crate becomes one below this module, where it matches nothing.
+    fn absolute(&self, segments: &[String]) -> ItemPath {
+        let mut path = self.path.clone();
+        for segment in segments {
+            match segment.as_str() {
+                "crate" => path.clear(),
+                "super" => drop(path.pop()),
+                "self" => {}
+                name => path.push(name.to_owned()),
+            }
+        }
 
-        let rest = segments.iter().skip(
-            super_count.max(usize::from(segments.first().is_some_and(|w| w == "crate" || w == "self"))),
-        );
-        self.referenced_paths.insert(base.iter().chain(rest).cloned().collect());
+        path
     }
 
-    fn add_use_tree(&mut self, tree: &UseTree, prefix: &mut Vec<String>) {
-        match tree {
-            UseTree::Path(path) => {
-                prefix.push(path.ident.to_string());
-                self.add_use_tree(&path.tree, prefix);
-                prefix.pop();
-            }
+    fn add_use_tree(&mut self, tree: &UseTree, prefix: &[String], is_public: bool) {
+        let with = |ident: &syn::Ident| [prefix, &[ident.to_string()]].concat();
+        let (segments, name) = match tree {
+            UseTree::Path(path) => return self.add_use_tree(&path.tree, &with(&path.ident), is_public),
             UseTree::Group(group) => {
-                for item in group.items.iter() {
-                    self.add_use_tree(item, prefix);
-                }
+                return group.items.iter().for_each(|item| self.add_use_tree(item, prefix, is_public));
             }
-            UseTree::Name(name) => self.add_reference(&[&prefix[..], &[name.ident.to_string()]].concat()),
-            UseTree::Rename(name) => self.add_reference(&[&prefix[..], &[name.ident.to_string()]].concat()),
-            UseTree::Glob(_) => self.add_reference(prefix),
-        }
+            UseTree::Name(name) => (with(&name.ident), Some(&name.ident)),
+            UseTree::Rename(name) => (with(&name.ident), Some(&name.rename)),
+            UseTree::Glob(_) => (prefix.to_vec(), None),
+        };
+
+        let path = self.absolute(&segments);
+        self.reexports.extend(name.filter(|_| is_public).map(|name| (name.to_string(), path.clone())));
+        self.references.insert(path);
     }
 }
 
 impl<'ast> Visit<'ast> for Module {
     fn visit_item_use(&mut self, item: &'ast ItemUse) {
-        self.add_use_tree(&item.tree, &mut Vec::new());
+        self.add_use_tree(&item.tree, &[], !matches!(item.vis, Visibility::Inherited));
     }
 
+    fn visit_visibility(&mut self, _: &'ast Visibility) {}
+
     fn visit_path(&mut self, path: &'ast Path) {
-        let segments: Vec<String> = path.segments.iter().map(|s| s.ident.to_string()).collect();
+        let segments = Vec::from_iter(path.segments.iter().map(|segment| segment.ident.to_string()));
         if segments.len() > 1 {
-            self.add_reference(&segments);
+            self.references.insert(self.absolute(&segments));
         }
 
         visit::visit_path(self, path);
     }
 }
 
-/// Returns the files below the module `scope` that import themselves through other files.
-pub fn find_file_cycles(modules: &[Module], scope: &[&str]) -> Vec<String> {
-    let in_scope = |module: &&Module| module.path.iter().take(scope.len()).eq(scope);
-    let files: BTreeMap<&[String], &Module> =
-        modules.iter().filter(in_scope).map(|module| (&module.path[..], module)).collect();
-    let file_of = |path: &Vec<String>| (1..=path.len()).rev().find_map(|n| files.get(&path[..n]).copied());
+/// Returns the module that defines the item at `path`.
+fn definition<'a>(modules: &BTreeMap<&[String], &'a Module>, path: &[String]) -> Option<&'a Module> {
+    let mut path = path.to_vec();
 
-    let is_in_cycle = |start: &&&Module| {
-        let mut reached = BTreeSet::new();
-        let mut open: Vec<&Module> = Vec::from_iter(file_of(&start.path));
-        while let Some(from) = open.pop() {
-            open.extend(
-                from.referenced_paths
-                    .iter()
-                    .filter_map(file_of)
-                    .filter(|to| to.path != from.path && reached.insert(&to.path)),
-            );
+    for _ in 0..REEXPORTS_MAX {
+        let module = *(0..=path.len()).rev().find_map(|length| modules.get(&path[..length]))?;
+        let rest = &path[module.path.len()..];
+
+        match rest.first().and_then(|name| module.reexports.get(name)) {
+            Some(origin) => path = [origin, &rest[1..]].concat(),
+            None => return Some(module),
         }
+    }
 
-        reached.contains(&start.path)
-    };
-    files
-        .values()
-        .filter(is_in_cycle)
-        .map(|module| format!("{} is in an import cycle", module.path.join("::")))
-        .collect()
+    None
 }
 
-/// Returns the imports that form a cycle between unrelated directories.
+/// Returns the imports that are part of a circle.
 pub fn find_cycles(modules: &[Module]) -> Vec<String> {
-    let all: BTreeSet<&[String]> = modules.iter().map(|m| &m.path[..]).collect();
-    let mut uses: BTreeMap<&[String], BTreeMap<&[String], String>> = BTreeMap::new();
+    let by_path = BTreeMap::from_iter(modules.iter().map(|module| (&module.path[..], module)));
 
-    for module in modules {
-        for named in &module.referenced_paths {
-            let Some(used) = (1..=named.len()).rev().find_map(|n| all.get(&named[..n])) else { continue };
-            let from = module_directory(&module.path, &all);
-            let to = module_directory(used, &all);
-            if !from.starts_with(to) && !to.starts_with(from) {
-                let import = || format!("{} uses {}", module.path.join("::"), used.join("::"));
-                uses.entry(from).or_default().entry(to).or_insert_with(import);
-            }
+    // Each import becomes an edge between the two siblings that contain its ends.
+    let mut edges: BTreeMap<&[String], BTreeMap<&[String], String>> = BTreeMap::new();
+    for user in modules {
+        for used in user.references.iter().filter_map(|path| definition(&by_path, path)) {
+            let Some(depth) = user.path.iter().zip(&used.path).position(|(a, b)| a != b) else { continue };
+            let import = || format!("{} uses {}", user.path.join("::"), used.path.join("::"));
+
+            edges.entry(&user.path[..=depth]).or_default().entry(&used.path[..=depth]).or_insert_with(import);
         }
     }
 
@@ -121,24 +116,18 @@ pub fn find_cycles(modules: &[Module]) -> Vec<String> {
         let mut reached: BTreeSet<&[String]> = BTreeSet::new();
         let mut open = vec![from];
         while let Some(next) = open.pop() {
-            let new = uses.get(next).into_iter().flat_map(BTreeMap::keys).filter(|f| reached.insert(f));
+            let new = edges.get(next).into_iter().flat_map(BTreeMap::keys).filter(|f| reached.insert(f));
             open.extend(new.copied());
         }
 
         reached.contains(to)
     };
 
-    let edges = uses.iter().flat_map(|(from, to)| to.iter().map(move |(to, import)| (*from, *to, import)));
     edges
-        .filter(|(from, to, _)| reaches(to, from))
-        .map(|(_, _, import)| format!("{import}, which forms an import cycle"))
+        .iter()
+        .flat_map(|(from, used)| used.iter().filter(move |(to, _)| reaches(to, from)))
+        .map(|(_, import)| format!("{import}, which forms an import cycle"))
         .collect()
-}
-
-/// Returns the directory of a module. A module with submodules belongs to its own directory.
-fn module_directory<'a>(path: &'a [String], all: &BTreeSet<&[String]>) -> &'a [String] {
-    let has_submodules = all.iter().any(|other| other.len() > path.len() && other.starts_with(path));
-    if has_submodules { path } else { &path[..path.len() - 1] }
 }
 
 #[cfg(test)]
@@ -147,27 +136,29 @@ mod tests {
 
     fn cycles_in(files: &[(&str, &str)]) -> Vec<String> {
         let module = |(path, text): &(&str, &str)| {
-            Module::parse(path.split("::").map(str::to_owned).collect(), text).unwrap()
+            let path = path.split_terminator("::").map(str::to_owned).collect();
+            Module::parse(path, text).unwrap()
         };
         find_cycles(&files.iter().map(module).collect::<Vec<_>>())
     }
 
     #[test]
-    fn import_cycles_between_directories_are_found_in_any_syntax() {
+    fn import_cycles_are_found_in_any_syntax() {
         let cycle = ["a uses b::x, which forms an import cycle", "b::x uses a, which forms an import cycle"];
         let b = ("b::x", "use super::super::a::{self, Thing as Other};");
-        assert_eq!(cycles_in(&[("a::deep", ""), ("a", "fn f() { crate::b::x::g() }"), b]), cycle);
-        assert_eq!(cycles_in(&[("a::deep", ""), ("a", "use crate::b::{x::{T, *}};"), b]), cycle);
-        assert!(
-            cycles_in(&[("a::deep", ""), ("a", "use b::x::T; use std::fmt;"), b]).is_empty(),
-            "`b` refers to another crate here"
-        );
+
+        assert_eq!(cycles_in(&[("a", "fn f() { crate::b::x::g() }"), b]), cycle);
+        assert_eq!(cycles_in(&[("a", "use crate::b::{x::{T, *}};"), b]), cycle);
+        assert_eq!(cycles_in(&[("", "pub use b::x::T as U;"), ("a", "use crate::U;"), b]), cycle);
+        assert!(cycles_in(&[("a", "use b::x::T;"), b]).is_empty(), "`b` is another crate here");
     }
 
     #[test]
-    fn imports_within_a_directory_or_its_children_are_not_cycles() {
-        assert!(cycles_in(&[("a", "use crate::b::T;"), ("b", "use super::a::U;")]).is_empty());
+    fn module_and_its_submodules_count_as_one() {
         assert!(cycles_in(&[("a", "mod b; use b::T;"), ("a::b", "use super::U;")]).is_empty());
-        assert!(cycles_in(&[("a::x", "use crate::b::x::T;"), ("b::x", "")]).is_empty());
+
+        let through_submodules =
+            [("a::x", "use crate::b::y::T;"), ("a::y", ""), ("b::x", "use crate::a::y::U;"), ("b::y", "")];
+        assert_eq!(cycles_in(&through_submodules).len(), 2);
     }
 }

@@ -1,9 +1,9 @@
-//! Project rules that the compiler does not check: layers, import cycles, file lengths, and the layout of test programs.
+//! Project rules that the compiler does not check: the directions of dependencies, import cycles, file lengths, and the layout of test programs.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod dependencies;
 mod file_lengths;
 mod imports;
-mod layers;
 mod printed_commands;
 mod sources;
 mod test_layout;
@@ -13,35 +13,33 @@ use std::fmt::Display;
 use anyhow::{Context, Result, ensure};
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
+use crate::dependencies::{Crate, Role};
 use crate::imports::{Module, find_cycles};
-use crate::layers::{Crate, Dependency};
 use crate::sources::SourceFile;
 
 #[test]
-fn crates_use_only_lower_layers() -> Result<()> {
-    assert_none(&layers::check(&graph(&metadata()?)));
+fn crates_depend_in_one_direction() -> Result<()> {
+    assert_none(&dependencies::check(&graph(&metadata()?)?));
     Ok(())
 }
 
-/// The code that runs in the daemon must not depend on the imitations of other tools, even indirectly.
+/// clippy.toml forbids sockets, files, threads and the clock to every crate that does not opt out.
 #[test]
-fn daemon_crates_use_no_command_crate() -> Result<()> {
-    const DAEMON_SUFFIXES: [&str; 7] =
-        ["-daemon", "-engine", "-manager", "-member", "-runner", "-ha-target", "-web"];
-    const COMMAND_SUFFIXES: [&str; 4] = ["-ctl", "-adm", "-cli", "-pcs"];
+fn formats_and_cores_do_not_opt_out_of_sans_io() -> Result<()> {
+    let metadata = metadata()?;
+    let mut violations = Vec::new();
 
-    assert_none(&forbidden_uses(&graph(&metadata()?), &DAEMON_SUFFIXES, &COMMAND_SUFFIXES));
-    Ok(())
-}
+    for package in metadata.workspace_packages().into_iter().filter(|p| role(p) == Some(Role::SansIo)) {
+        let opts_out = |source: &SourceFile| {
+            source.path.starts_with("src/")
+                && !source.is_test()
+                && source.text_without_tests().contains("clippy::disallowed_")
+        };
+        violations
+            .extend(sources_of(&metadata, package)?.into_iter().filter(opts_out).map(|s| s.display_path()));
+    }
 
-/// Clients of the control socket use the subsystems' API crates, so that a change to an engine does not rebuild them.
-#[test]
-fn web_ui_and_clients_use_no_engine_crate() -> Result<()> {
-    const CLIENT_SUFFIXES: [&str; 3] = ["-web", "-pool-client", "-diagnostics"];
-    const ENGINE_SUFFIXES: [&str; 7] =
-        ["-engine", "-daemon", "-runner", "-attach", "-gfs2-fs", "-ha-locks", "-lvs-trap"];
-
-    assert_none(&forbidden_uses(&graph(&metadata()?), &CLIENT_SUFFIXES, &ENGINE_SUFFIXES));
+    assert_none(&violations);
     Ok(())
 }
 
@@ -54,15 +52,11 @@ fn files_are_short_and_have_no_import_cycles_long_running() -> Result<()> {
         let sources = sources_of(&metadata, package)?;
         violations.extend(sources.iter().filter_map(file_lengths::check));
 
-        let modules = sources.iter().filter_map(SourceFile::module).collect::<Result<Vec<Module>>>()?;
-        match package.name.as_str() {
-            "plinth" => violations.extend(imports::find_file_cycles(&modules, &["node"])),
-            "plinth-pool-daemon" | "plinth-pool-setup" | "plinth-ha-setup" | "plinth-disks" => {
-                violations.extend(imports::find_file_cycles(&modules, &[]));
-            }
-            _ => {}
+        if role(package) == Some(Role::Test) {
+            continue;
         }
 
+        let modules = sources.iter().filter_map(SourceFile::module).collect::<Result<Vec<Module>>>()?;
         violations
             .extend(find_cycles(&modules).into_iter().map(|cycle| format!("{}: {cycle}", package.name)));
     }
@@ -88,7 +82,7 @@ fn every_test_runs_and_no_test_program_is_empty() -> Result<()> {
 #[test]
 fn product_contains_no_test_code() -> Result<()> {
     let metadata = metadata()?;
-    let product = metadata.workspace_packages().into_iter().filter(|p| p.metadata["plinth"]["layer"] != "T");
+    let product = metadata.workspace_packages().into_iter().filter(|p| role(p) != Some(Role::Test));
     let mut violations = Vec::new();
 
     for package in product {
@@ -111,7 +105,7 @@ fn product_contains_no_test_code() -> Result<()> {
 #[test]
 fn printed_commands_are_quoted() -> Result<()> {
     let metadata = metadata()?;
-    let product = metadata.workspace_packages().into_iter().filter(|p| p.metadata["plinth"]["layer"] != "T");
+    let product = metadata.workspace_packages().into_iter().filter(|p| role(p) != Some(Role::Test));
     let mut violations = Vec::new();
 
     for package in product {
@@ -120,27 +114,6 @@ fn printed_commands_are_quoted() -> Result<()> {
 
     assert_none(&violations);
     Ok(())
-}
-
-/// Describes each dependency through which a crate in `roots` reaches a crate in `forbidden`. Both list suffixes of package names.
-fn forbidden_uses(graph: &[Crate], roots: &[&str], forbidden: &[&str]) -> Vec<String> {
-    let is_one_of = |name: &str, suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
-    let mut reached: Vec<&Crate> = graph.iter().filter(|krate| is_one_of(&krate.name, roots)).collect();
-    let mut violations = Vec::new();
-
-    for index in 0..graph.len() {
-        let Some(&user) = reached.get(index) else { break };
-
-        for used in user.dependencies.iter().filter(|used| used.workspace && !used.dev) {
-            if is_one_of(&used.name, forbidden) {
-                violations.push(format!("{} uses {}", user.name, used.name));
-            } else if reached.iter().all(|krate| krate.name != used.name) {
-                reached.extend(graph.iter().find(|krate| krate.name == used.name));
-            }
-        }
-    }
-
-    violations
 }
 
 #[track_caller]
@@ -160,25 +133,24 @@ fn sources_of(metadata: &Metadata, package: &Package) -> Result<Vec<SourceFile>>
     Ok(sources)
 }
 
-fn graph(metadata: &Metadata) -> Vec<Crate> {
-    let packages = metadata.workspace_packages();
-    let names: Vec<&str> = packages.iter().map(|p| p.name.as_str()).collect();
-    let dependency = |d: &cargo_metadata::Dependency| Dependency {
-        name: d.name.clone(),
-        workspace: names.contains(&d.name.as_str()),
-        dev: d.kind == DependencyKind::Development,
+fn role(package: &Package) -> Option<Role> {
+    Role::parse(package.metadata["plinth"]["role"].as_str()?)
+}
+
+fn graph(metadata: &Metadata) -> Result<Vec<Crate>> {
+    let describe = |package: &Package| {
+        let path = package.manifest_path.strip_prefix(&metadata.workspace_root)?;
+        let used = package.dependencies.iter().filter(|used| used.kind != DependencyKind::Development);
+
+        Ok(Crate {
+            name: package.name.to_string(),
+            directory: path.iter().take(1).collect(),
+            role: role(package).with_context(|| {
+                format!("{path}: set package.metadata.plinth.role to one of the roles in ARCHITECTURE.md")
+            })?,
+            dependencies: used.map(|used| used.name.clone()).collect(),
+        })
     };
 
-    let of = |package: &&cargo_metadata::Package| Crate {
-        name: package.name.to_string(),
-        layer: package.metadata["plinth"]["layer"].as_str().map(str::to_owned),
-        dependencies: package
-            .dependencies
-            .iter()
-            .filter(|d| d.name != *package.name)
-            .map(dependency)
-            .collect(),
-    };
-
-    packages.iter().map(of).collect()
+    metadata.workspace_packages().into_iter().map(describe).collect()
 }

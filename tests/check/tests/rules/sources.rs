@@ -38,14 +38,15 @@ impl SourceFile {
         self.text.find("#[cfg(test)]\nmod tests {").map_or(&self.text, |at| &self.text[..at])
     }
 
-    /// Parses the file as a module. Returns `None` for tests and for crate roots, which only declare modules.
+    /// Parses the file as a module. Returns `None` for tests and programs.
     pub fn module(&self) -> Option<Result<Module>> {
         let inner = self.path.strip_prefix("src/")?.strip_suffix(".rs")?;
-        if self.is_test() || inner.starts_with("bin/") || ["lib", "main"].contains(&inner) {
+        if self.is_test() || inner.starts_with("bin/") || inner == "main" {
             return None;
         }
 
-        let path = inner.strip_suffix("/mod").unwrap_or(inner).split('/').map(str::to_owned).collect();
+        let name = if inner == "lib" { "" } else { inner.strip_suffix("/mod").unwrap_or(inner) };
+        let path = name.split_terminator('/').map(str::to_owned).collect();
         Some(Module::parse(path, self.text_without_tests()).with_context(|| self.display_path()))
     }
 }

@@ -31,9 +31,9 @@ pub fn check(package: &Package, sources: &[SourceFile]) -> Vec<String> {
     }
 
     let programs = package.targets.iter().filter(|target| target.is_test()).count();
-    // Crates in layer T are exempt, because the suites and a test that counts the process's resources each need a program of their
+    // Test crates are exempt, because the suites and a test that counts the process's resources each need a program of their
     // own.
-    if programs > 1 && package.metadata["plinth"]["layer"] != "T" {
+    if programs > 1 && package.metadata["plinth"]["role"] != "test" {
         violations.push(format!("{}: merge the {programs} programs in tests/ into one", package.name));
     }
     violations
@@ -64,9 +64,8 @@ fn only_rust_code_blocks_are_doctests() {
 
 #[test]
 fn fuzz_code_needs_the_feature() {
-    let is_found = |text: &str| {
-        has_ungated_fuzz_code(&SourceFile::new("ha/cluster/link", "src/lib.rs", text.to_owned()))
-    };
+    let is_found =
+        |text: &str| has_ungated_fuzz_code(&SourceFile::new("ha/cluster", "src/lib.rs", text.to_owned()));
     assert!(is_found("mod api;\nmod fuzz;\n"));
     assert!(!is_found("#[cfg(feature = \"fuzzing\")]\nmod fuzz;\n"));
 }
