@@ -13,7 +13,6 @@ mod requests;
 mod router;
 
 use std::collections::BTreeMap;
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
