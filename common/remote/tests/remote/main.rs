@@ -1,4 +1,4 @@
 //! The integration tests of common/remote, with one module for each part.
 
-mod devices;
+mod named;
 mod nbd;

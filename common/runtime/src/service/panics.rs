@@ -82,7 +82,7 @@ mod tests {
             return;
         }
 
-        let name = "panics::tests::panic_aborts_the_daemon_unless_its_thread_is_isolated";
+        let name = "service::panics::tests::panic_aborts_the_daemon_unless_its_thread_is_isolated";
         let mut child = Command::new(std::env::current_exe().unwrap());
         let output = child.args(["--exact", name, "--nocapture"]).env(CHILD, "1").output().unwrap();
         assert_eq!(output.status.signal(), Some(libc::SIGABRT));

@@ -57,7 +57,7 @@ echo $! >daemon";
 
 #[test]
 fn started_service_outlives_daemon_but_pending_start_does_not() {
-    const NAME: &str = "processes::started_service_outlives_daemon_but_pending_start_does_not";
+    const NAME: &str = "agents::processes::started_service_outlives_daemon_but_pending_start_does_not";
 
     if let Some(root) = std::env::var_os("AS_DAEMON_OF") {
         let agents = Agents::new(&Root::new(root), VolumeAgent::NONE, Vec::new());
