@@ -204,7 +204,7 @@ fn config_checks_report_devices_that_never_fence() {
     let text = host.text(CONF);
     assert!(
         text.contains("encoding=\"UTF-8\"")
-            && text.contains("<!-- S\u{fffd} -->")
+            && text.contains("<!-- Sü -->")
             && !text.replace("\r\n", "").contains('\n'),
         "{text}"
     );

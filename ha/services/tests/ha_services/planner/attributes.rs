@@ -66,9 +66,13 @@ fn every_accepted_attribute_is_read_or_reported() {
 
         for name in names.iter().filter(|name| !INERT_ATTRIBUTES.contains(&name.as_str())) {
             let differs = |value| read_with(element, name, value).is_ok_and(|parsed| parsed != base);
+            // Some properties may only state how Plinth behaves anyway.
+            let is_accepted = |value: &&str| read_with(element, name, value).is_ok();
+            let is_fixed = ["true", "false", "none"].into_iter().filter(is_accepted).count() == 1;
+
             // A `node` element with only a name has no effect, whichever node it names.
             assert!(
-                VALUES.split(' ').any(differs) || (element, &**name) == ("node", "name"),
+                VALUES.split(' ').any(differs) || is_fixed || (element, &**name) == ("node", "name"),
                 "{element} ignores {name}"
             );
         }
