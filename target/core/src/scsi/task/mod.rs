@@ -14,7 +14,7 @@ mod durable_operation;
 use std::sync::Arc;
 
 use base::Mono;
-use block::IoError;
+use block::{IoError, IoErrorKind};
 use cluster_wait::ClusterWait;
 use durable_operation::DurableOperation;
 
@@ -167,7 +167,10 @@ impl Task {
     /// Reports the result of an aborted task's operation. The task is not stepped any more, but a failed flush also affects the other
     /// nexuses, so they must still be notified.
     pub fn aborted_io_completed(&mut self, result: Result<(), IoError>) {
-        if let (Some(durable_operation), Err(error)) = (self.durable_operation.take(), result) {
+        // The abort cancels a request that waits at a frozen gate, as during a snapshot. It has not reached the device, and lost nothing.
+        if let (Some(durable_operation), Err(error)) = (self.durable_operation.take(), result)
+            && error.kind != IoErrorKind::Frozen
+        {
             durable_operation.record_unreported_failure(&self.attached, error);
         }
     }

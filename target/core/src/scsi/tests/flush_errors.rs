@@ -72,6 +72,19 @@ fn failure_of_aborted_flush_is_still_reported() {
 }
 
 #[test]
+fn flush_that_is_canceled_at_a_frozen_gate_fails_no_later_flush() {
+    let rig = Rig::with_defaults();
+    let mut a = rig.attach(1);
+    let mut aborted = rig.task(&mut a, &SYNC, b"", 0);
+
+    assert!(matches!(rig.step(&mut aborted, TaskInput::Start), TaskStep::Io { .. }));
+    aborted.aborted_io_completed(Err(IoErrorKind::Frozen.into()));
+    drop(aborted);
+
+    rig.run(&mut a, &SYNC, b"", 0).expect_good();
+}
+
+#[test]
 fn failed_fua_write_is_reported_to_reconnecting_nexus() {
     let rig = Rig::with_defaults();
     let mut a = rig.attach(1);
