@@ -8,7 +8,7 @@
 //! This example lists the host's addresses:
 //!
 //! ```
-//! use plinth_netlink::{Attributes, Protocol, Socket};
+//! use linux::netlink::{Attributes, Protocol, Socket};
 //!
 //! const RTM_GETADDR: u16 = 22;
 //! const IFA_ADDRESS: u16 = 1;

@@ -3,7 +3,7 @@
 //! ```no_run
 //! # use std::time::Duration;
 //! # use ha_cluster::node::group::GroupEvent;
-//! # fn example(engine: &plinth_ha_engine::Engine) -> Result<(), Box<dyn std::error::Error>> {
+//! # fn example(engine: &ha_engine::cluster::Engine) -> Result<(), Box<dyn std::error::Error>> {
 //! let group = engine.join("counter", Duration::from_secs(1))??;
 //! group.send(b"+1", Duration::from_secs(1))?;
 //! let mut count = 0;

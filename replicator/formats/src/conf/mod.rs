@@ -6,7 +6,7 @@
 //! as `drbdadm` does.
 //!
 //! ```
-//! use plinth_replicator_conf::{SourceFile, read};
+//! use replicator_formats::conf::{SourceFile, read};
 //!
 //! let text = "resource r0 {
 //!     device minor 0; disk /dev/sdb1; meta-disk internal;

@@ -14,7 +14,7 @@
 //! A packet is received in steps, so that its payload can go directly into its final buffer:
 //!
 //! ```
-//! use plinth_replicator_wire::{DataPacket, WireFormat, Features, Frame, PacketHead, SocketKind, ProtocolVersion};
+//! use replicator_formats::wire::{DataPacket, WireFormat, Features, Frame, PacketHead, SocketKind, ProtocolVersion};
 //!
 //! # let stream: Vec<u8> = [
 //! #     &[0x86, 0x20, 0xec, 0x20, 0, 0, 0, 0, 0, 0, 2, 0x18, 0, 0, 0, 0][..],
@@ -30,7 +30,7 @@
 //! let mut buffer = PacketHead::default();
 //! let sent = DataPacket::Data(write).encode(&format, frame.volume, &[], &mut buffer)?;
 //! assert_eq!(sent, &stream[..stream.len() - rest.len()]);
-//! # Ok::<(), plinth_replicator_wire::WireError>(())
+//! # Ok::<(), replicator_formats::wire::WireError>(())
 //! ```
 
 pub mod algorithm_name;
