@@ -35,6 +35,19 @@ export const sessionEvents = new EventTarget();
 export const path = (parts, ...names) => String.raw(parts, ...names.map(encodeURIComponent));
 
 /**
+ * Adds an object's ID and version to a request's target, so that it fails if the object is no longer what the user saw.
+ * A pool that release 0.4 serves reports neither.
+ * @type {(target: string, object: Api.Revision) => string}
+ */
+export function ifUnchanged(target, { id, version }) {
+  const query = [id && path`id=${id}`, version && path`version=${version}`].filter(Boolean).join('&');
+  return query ? `${target}${target.includes('?') ? '&' : '?'}${query}` : target;
+}
+
+/** The same with only the ID, for a request that does not depend on the object's settings. @type {typeof ifUnchanged} */
+export const ifSame = (target, { id }) => ifUnchanged(target, { id });
+
+/**
  * @param {'GET' | 'POST' | 'PUT' | 'PATCH' | 'DELETE'} method
  * @param {string} target
  * @param {object} [body]

@@ -96,8 +96,17 @@ export function parseSize(text) {
   const match = /^(\d+(?:\.\d+)?)\s*([BKMGTP])(?:i?B)?$/i.exec(text);
   if (!match) throw new Error(`invalid size "${text}": expected a number with a unit, such as 100 GiB`);
 
-  return Math.round(Number(match[1]) * 1024 ** SIZE_UNITS.indexOf(match[2].toUpperCase()));
+  const size = Math.round(Number(match[1]) * 1024 ** SIZE_UNITS.indexOf(match[2].toUpperCase()));
+  if (!Number.isSafeInteger(size)) throw new Error(`invalid size "${text}": it is too large`);
+
+  return size;
 }
+
+/** Parses a size per second, with or without "/s". @param {string} text */
+export const parseRate = (text) => parseSize(text.replace(/(?<=\S)\s*\/\s*s$/i, ''));
+
+/** Formats a size per second without rounding, for a field's initial value. @param {number} size */
+export const exactRate = (size) => (size === 0 ? '' : `${exactSize(size)}/s`);
 
 /** Formats a size without rounding, for a field's initial value. @param {number} size */
 export function exactSize(size) {

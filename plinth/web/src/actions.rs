@@ -59,7 +59,7 @@ pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
             (Action::Verify { host, resource }, _) => plan_verify(&overview, host, resource),
             (Action::Drill, _) => plan_drill(&overview),
             (_, Some(reason)) => Err(Error::msg(reason)),
-            (Action::Configure(edit), _) => edit.plan(&cache.options.root),
+            (Action::Configure(edit), _) => edit.plan(&cache),
             (Action::Move { service, to }, _) => plan_move(&cache, &overview, service, to),
             (Action::Drain { node }, _) => plan_drain(&cache, &overview, node, true),
             (Action::Undrain { node }, _) => plan_drain(&cache, &overview, node, false),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Error, Result, anyhow, ensure};
+use anyhow::{Context as _, Error, Result, ensure};
 use base::Root;
 use ha_api::cluster::ConfigureCluster;
 use ha_api::services::{GetConfiguration, Preview};
@@ -12,6 +12,8 @@ use ha_services::manager::api::PreviewRequest;
 use serde::Serialize;
 
 use crate::api::{ConfEdit, ConfElement, ObjectKind, Plan};
+use crate::configuration_checks as checks;
+use crate::status_cache::StatusCache;
 
 /// Stands for a password. It is followed by the password's index within its object, so that an edit can keep or move it.
 const MASK: &str = "********";
@@ -208,14 +210,42 @@ impl ConfEdit {
         Ok([before, Some(kind.content(element, &mut secrets))])
     }
 
-    pub(crate) fn plan(&self, root: &Root) -> Result<Plan> {
+    /// Fails if the edit cannot work, and returns the warnings about it.
+    fn check(&self, cache: &StatusCache, old: &Draft, new: &Draft) -> Result<Vec<String>> {
+        let [old_text, text] = [old.text()?, new.text()?];
+        let conf = ha_conf::parse(&text).map_err(checks::invalid)?;
+        checks::check_domains(old, new)?;
+
+        if matches!(self.object, ObjectKind::FailoverDomain | ObjectKind::Service) {
+            // The edit may be the one that repairs the old services.
+            let known = checks::service_warnings(&old_text).unwrap_or_default();
+            return Ok(Vec::from_iter(&checks::service_warnings(&text)? - &known));
+        }
+
+        let problems = &checks::agent_problems(cache, &text)? - &checks::agent_problems(cache, &old_text)?;
+        let mut warnings = Vec::from_iter(problems);
+        ensure!(self.object != ObjectKind::FenceDevice || warnings.is_empty(), warnings.join("; "));
+
+        let unfenced = conf.nodes.iter().filter(|node| node.methods.is_empty());
+        warnings.extend(unfenced.map(|node| {
+            format!(
+                "{} will have no fence method, so its services will not fail over automatically.",
+                node.name
+            )
+        }));
+
+        warnings.push("The fence devices are not contacted. Run a fence drill afterwards.".to_owned());
+        Ok(warnings)
+    }
+
+    pub(crate) fn plan(&self, cache: &StatusCache) -> Result<Plan> {
+        let root = &cache.options.root;
         let mut draft = open(root)?;
+        let unedited = draft.clone();
         let [before, after] = self.apply(&mut draft)?;
         ensure!(before != after, "this would change nothing");
 
-        let text = draft.text()?;
-        let conf = ha_conf::parse(&text)
-            .map_err(|all| anyhow!(Vec::from_iter(all.iter().map(ToString::to_string)).join("; ")))?;
+        let warnings = self.check(cache, &unedited, &draft)?;
 
         let verb = if before.is_none() {
             "Create"
@@ -233,26 +263,13 @@ impl ConfEdit {
         steps.extend(new.iter().filter(|line| !old.contains(line)).map(|line| format!("add {line}")));
         steps.push(format!("store version {} of cluster.conf on all nodes", self.version + 1));
 
-        let preview = PreviewRequest { text: Some(text), request: None };
+        let preview = PreviewRequest { text: Some(draft.text()?), request: None };
         steps.extend(
             tool::request::<Preview>(root, &preview, tool::SHORT_REQUEST_TIMEOUT)
                 .map_err(Error::msg)?
                 .iter()
                 .map(|wave| wave.join(", ")),
         );
-
-        let mut warnings = Vec::new();
-        if matches!(self.object, ObjectKind::FenceDevice | ObjectKind::NodeFencing) {
-            let unfenced = conf.nodes.iter().filter(|node| node.methods.is_empty());
-            warnings.extend(unfenced.map(|node| {
-                format!(
-                    "{} will have no fence method, so its services will not fail over automatically.",
-                    node.name
-                )
-            }));
-
-            warnings.push("The fence devices are not contacted. Run a fence drill afterwards.".to_owned());
-        }
 
         Ok(Plan {
             title: format!("{verb} {} {}", self.object.describe().0, self.name),

@@ -30,6 +30,7 @@ mod cluster_sync;
 mod cluster_view;
 mod command;
 mod configuration;
+mod configuration_checks;
 mod events;
 mod explain;
 mod facts;

@@ -78,6 +78,7 @@ struct PollerState {
     next_poll_at: BTreeMap<String, Instant>,
     failures: u32,
     problem: Option<Arc<anyhow::Error>>,
+    scanner: volume_groups::GroupScanner,
 }
 
 struct Poller {
@@ -329,7 +330,7 @@ fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
         && (is_due || (state.cache_fingerprint != cache_fingerprint && state.failures == 0))
     {
         state.problem =
-            volume_groups::read(cache).map(|groups| lock(&cache.facts).groups = groups).err().map(Arc::new);
+            state.scanner.read(cache).map(|groups| lock(&cache.facts).groups = groups).err().map(Arc::new);
         state.failures = if state.problem.is_some() { (state.failures + 1).min(16) } else { 0 };
         state.cache_fingerprint = cache_fingerprint;
 

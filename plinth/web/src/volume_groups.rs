@@ -1,21 +1,60 @@
 //! Reads the volume groups from their disks. That takes no lock, so nothing waits for the web UI.
 
-use std::time::Duration;
+use std::io::{Read, Seek};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use clvm_api::helper::{GroupSummary, ListGroups, VolumeSummary};
+use anyhow::{Result, bail};
+use base::root::ROOT_VARIABLE;
+use clvm_api::helper::{self, GroupSummary, ListGroups, VolumeSummary};
+use runtime::service::program;
 
 use crate::api::{HealthLevel, Volume, VolumeGroup};
 use crate::facts::IdentifiedGroup;
 use crate::status_cache::StatusCache;
 
 const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
+const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 
-pub fn read(cache: &StatusCache) -> Result<Vec<IdentifiedGroup>> {
-    let groups =
-        clvm_api::helper::call(&cache.options.program, &cache.options.root, ListGroups {}, SCAN_TIMEOUT)?;
+/// Runs one helper process at a time. A helper that hangs on a disk survives its kill, and each further one would hang there too.
+#[derive(Default)]
+pub struct GroupScanner {
+    /// The last helper, until it is known to have exited.
+    helper: Option<Child>,
+}
 
-    Ok(groups.into_iter().map(group).collect())
+impl GroupScanner {
+    pub fn read(&mut self, cache: &StatusCache) -> Result<Vec<IdentifiedGroup>> {
+        let mut command = Command::new(&cache.options.program);
+        command.args([helper::COMMAND, &helper::argument(ListGroups {})]);
+        command.env(ROOT_VARIABLE, cache.options.root.dir()).current_dir("/");
+
+        let groups = helper::reply::<ListGroups>(&self.run(command)?)?;
+        Ok(groups.into_iter().map(group).collect())
+    }
+
+    /// Returns the helper's output.
+    fn run(&mut self, mut command: Command) -> Result<String> {
+        if let Some(helper) = &mut self.helper
+            && helper.try_wait()?.is_none()
+        {
+            bail!("an earlier scan still waits for a disk, in process {}", helper.id());
+        }
+
+        let mut output = program::scratch("")?;
+        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
+        let helper = self.helper.insert(command.spawn()?);
+
+        if program::wait_while(helper, Instant::now() + SCAN_TIMEOUT, || true)?.is_none() {
+            helper.kill()?;
+            bail!("the scan of the disks has timed out after {} s", SCAN_TIMEOUT.as_secs());
+        }
+
+        let mut bytes = Vec::new();
+        output.rewind()?;
+        output.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
 }
 
 fn group(summary: GroupSummary) -> IdentifiedGroup {
@@ -44,6 +83,22 @@ fn volume(VolumeSummary { name, layout, size_bytes, .. }: VolumeSummary) -> Volu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_scan_starts_until_the_previous_helper_has_exited() {
+        let echo = || {
+            let mut command = Command::new("/bin/sh");
+            command.args(["-c", "echo scanned"]);
+            command
+        };
+        let stuck = Command::new("/bin/sh").args(["-c", "read line"]).stdin(Stdio::piped()).spawn().unwrap();
+        let mut scanner = GroupScanner { helper: Some(stuck) };
+        assert!(scanner.run(echo()).is_err());
+
+        // Waiting closes its input.
+        scanner.helper.as_mut().unwrap().wait().unwrap();
+        assert_eq!(scanner.run(echo()).unwrap(), "scanned\n");
+    }
 
     #[test]
     fn replaced_disk_of_a_pool_is_not_a_problem() {

@@ -24,7 +24,8 @@ use operations::{
     COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
 };
 use pool_catalog::api::{
-    Caller, Command, Edit, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView, VolumeRename, typed,
+    Caller, Command, Edit, MapOptions, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView,
+    Precondition, Query, VolumeRename, typed,
 };
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use rest::RestClient;
@@ -46,6 +47,7 @@ pub struct PoolClient {
     retry_timeout: Duration,
     /// Whether the retries also cover a daemon that is down.
     waits_for_daemon: bool,
+    preconditions: Vec<Precondition>,
 }
 
 #[derive(Clone, Debug)]
@@ -96,6 +98,7 @@ impl PoolClient {
             transport: Transport::Daemon(root.clone(), caller),
             retry_timeout: FAILOVER_TIMEOUT,
             waits_for_daemon: false,
+            preconditions: Vec::new(),
         }
     }
 
@@ -105,6 +108,7 @@ impl PoolClient {
             transport: Transport::Rest(Arc::new(api)),
             retry_timeout: Duration::ZERO,
             waits_for_daemon: false,
+            preconditions: Vec::new(),
         }
     }
 
@@ -123,6 +127,22 @@ impl PoolClient {
     #[must_use]
     pub fn across_restarts(self) -> PoolClient {
         PoolClient { retry_timeout: RESTART_TIMEOUT, waits_for_daemon: true, ..self }
+    }
+
+    /// Returns a client whose edits take effect only if `preconditions` hold. A pool that release 0.4 serves refuses those edits.
+    #[must_use]
+    pub fn expecting(&self, preconditions: Vec<Precondition>) -> PoolClient {
+        PoolClient { preconditions, ..self.clone() }
+    }
+
+    /// Fails unless `preconditions` hold now.
+    pub fn check_preconditions(&self, pool: &str, preconditions: &[Precondition]) -> PoolResult {
+        if !preconditions.is_empty() {
+            let command = Command::If(preconditions.to_vec(), Box::new(Query::Identity.into()));
+            self.exchange::<serde::de::IgnoredAny>(pool, command)?;
+        }
+
+        Ok(())
     }
 
     /// Sends an operation to the local daemon. This checks no credentials.
@@ -161,7 +181,14 @@ impl PoolClient {
 
     /// Sends a command. Repeating it after a failover is safe, because no command has a further effect then.
     pub fn send<Q: typed::Request>(&self, pool: &str, request: Q) -> PoolResult<Q::Reply> {
-        self.exchange(pool, request.into())
+        let command = match request.into() {
+            edit @ (Command::Edit(_) | Command::Check(_)) if !self.preconditions.is_empty() => {
+                Command::If(self.preconditions.clone(), Box::new(edit))
+            }
+            other => other,
+        };
+
+        self.exchange(pool, command)
     }
 
     fn exchange<T: DeserializeOwned>(&self, pool: &str, command: Command) -> PoolResult<T> {
@@ -180,10 +207,7 @@ impl PoolClient {
                 Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
                     is_repeated = true;
                 }
-                Err(error)
-                    if is_repeated
-                        && matches!(&request.command, Command::Edit(edit) if edit.may_fail_when_repeated()) =>
-                {
+                Err(error) if is_repeated && request.command.may_fail_when_repeated() => {
                     return Err(ErrorKind::Unavailable.error(format!(
                         "{error}; `{}` shows whether an earlier attempt took effect",
                         shell_command!("plinth pool audit {}", pool)
@@ -207,6 +231,33 @@ impl PoolClient {
         }
 
         self.edit(pool, Edit::RenameVolume(name.to_owned(), rename))
+    }
+
+    /// Maps a volume to hosts or groups.
+    pub fn map_volume(
+        &self,
+        pool: &str,
+        name: &str,
+        hosts: Vec<String>,
+        options: MapOptions,
+    ) -> PoolResult<Outcome> {
+        // Release 0.4 makes a mapping writable unless the request says otherwise.
+        if options.read_only.is_none() {
+            let volume = self.send(pool, typed::Volume(name.to_owned()))?;
+            let mut read_only = volume.mappings.iter().filter(|mapping| mapping.read_only);
+
+            if volume.revision.id.is_none()
+                && let Some(mapping) =
+                    read_only.find(|mapping| mapping.group || hosts.contains(&mapping.host))
+            {
+                return Err(ErrorKind::Refused.error(format!(
+                    "volume {name} is read-only for {}; say whether this mapping is read-only, or upgrade the node that serves pool {pool}",
+                    mapping.host
+                )));
+            }
+        }
+
+        self.edit(pool, Edit::Map(name.to_owned(), hosts, options))
     }
 
     /// Fetches all pages of a list from one pool, or from every pool.

@@ -37,6 +37,9 @@ pub struct Task {
     pub action: TaskAction,
     /// How to do it.
     pub flags: TaskFlags,
+    /// What the request expects of its mirror.
+    #[serde(default)]
+    pub preconditions: Vec<pool_catalog::api::Precondition>,
     /// The record that the helper completes.
     pub job: Job,
     /// The file in which the helper keeps that record current. Without one, it prints the final record.

@@ -103,6 +103,10 @@ impl PoolRoutes<'_> {
                 let body = json!({ "snapshot": name, "restore_size": true });
                 api.send(&Method::POST, &(self.volume(volume)? + "/rollback"), &body).map(changed)
             }
+            Edit::SnapshotAndRollback { to, restores_size, keep_as } => {
+                let body = json!({ "snapshot": to.name, "restore_size": restores_size, "keep_as": keep_as });
+                api.send(&Method::POST, &(self.volume(&to.volume)? + "/rollback"), &body).map(changed)
+            }
             Edit::RenameVolume(name, rename) => {
                 api.send(&Method::POST, &(self.volume(name)? + "/rename"), rename).map(changed)
             }

@@ -2,7 +2,9 @@
 
 use sha2::{Digest, Sha256};
 
-use crate::api::{AccessEdit, Caller, Command, Credential, Edit, LunRelease, Query};
+use crate::api::{
+    AccessEdit, Caller, Command, Credential, Edit, LunRelease, ObjectName, Precondition, Query,
+};
 use crate::{
     Catalog, Creator, ErrorKind, Extension, PoolError, PoolResult, Role, Secret, TokenScope, TokenTerms,
 };
@@ -78,8 +80,14 @@ impl Catalog {
         std::iter::successors(Some(digest), creator).take(self.tokens.len() + 1)
     }
 
-    /// Checks that a caller may send a command at the Unix time `now`. The reply must be filtered with [`Grant::covers`].
+    /// Checks that a caller may send a command at the Unix time `now`, and that its preconditions hold. The reply must be filtered with [`Grant::covers`].
     pub fn authorize(&self, caller: &Caller, command: &Command, now: u64) -> PoolResult<Grant> {
+        if let Command::If(preconditions, command) = command {
+            let grant = self.authorize(caller, command, now)?;
+            self.check_preconditions(&grant, preconditions)?;
+            return Ok(grant);
+        }
+
         let grant = self.authenticate(caller, now)?;
         let required = command.required_role();
         if grant.role < required {
@@ -111,6 +119,24 @@ impl Catalog {
         }
 
         Ok(grant)
+    }
+
+    /// A precondition must not reveal an object that the caller cannot see.
+    fn check_preconditions(&self, grant: &Grant, preconditions: &[Precondition]) -> PoolResult {
+        for precondition in preconditions {
+            match &precondition.object {
+                ObjectName::Volume(name) => grant.check("volume", [name])?,
+                ObjectName::Snapshot(snapshot) => grant.check("volume", [&snapshot.volume])?,
+                ObjectName::Mirror(_) if grant.scope.prefix.is_some() => {
+                    return Err(grant.forbidden("use mirrors"));
+                }
+                ObjectName::Mirror(_) => {}
+            }
+
+            self.check_precondition(precondition)?;
+        }
+
+        Ok(())
     }
 
     fn authenticate(&self, caller: &Caller, now: u64) -> PoolResult<Grant> {
@@ -212,9 +238,10 @@ impl Catalog {
                 _ => Err(grant.forbidden("release the LUNs of an initiator that none of its hosts has")),
             },
             Edit::CreateSnapshot(new) => grant.check("volume", &new.volumes),
-            Edit::DeleteSnapshot(snapshot) | Edit::Rollback(snapshot) | Edit::RollbackWithSize(snapshot) => {
-                grant.check("volume", [&snapshot.volume])
-            }
+            Edit::DeleteSnapshot(snapshot)
+            | Edit::Rollback(snapshot)
+            | Edit::RollbackWithSize(snapshot)
+            | Edit::SnapshotAndRollback { to: snapshot, .. } => grant.check("volume", [&snapshot.volume]),
             Edit::SetSchedule(name, settings) => {
                 grant.check("volume", &settings.volumes)?;
                 self.check_schedule(grant, name)

@@ -24,6 +24,7 @@ pub mod mirrors;
 pub mod names;
 mod records;
 mod rename;
+mod revisions;
 mod rotation;
 mod sectors;
 mod snapshots;

@@ -54,6 +54,17 @@ impl Volume {
 }
 
 impl Catalog {
+    /// Whether a host or group has a read-only mapping of a volume, or a host has none and one of its groups has a read-only one.
+    fn is_read_only_for(&self, volume: &Volume, to: &str) -> bool {
+        let mut groups = self.hosts.get(to).into_iter().flat_map(|host| &host.groups);
+
+        volume
+            .mappings
+            .get(to)
+            .copied()
+            .unwrap_or_else(|| groups.any(|group| volume.mappings.get(group) == Some(&true)))
+    }
+
     /// The initiators that see a volume. A host's own mapping overrides those of its groups, and among groups, a read-only mapping wins.
     pub fn initiators_of(&self, volume: &Volume) -> BTreeMap<&str, LunAccess> {
         let mut all = BTreeMap::new();
@@ -119,8 +130,11 @@ impl Planner<'_> {
             volume.lun = lun;
         }
 
-        for to in hosts {
-            if volume.mappings.insert(to.clone(), options.read_only).is_none() {
+        // The old mappings decide, so that the order of `hosts` does not matter.
+        let read_only =
+            |to: &String| options.read_only.unwrap_or_else(|| self.catalog.is_read_only_for(&volume, to));
+        for (to, is_read_only) in Vec::from_iter(hosts.iter().map(|to| (to, read_only(to)))) {
+            if volume.mappings.insert(to.clone(), is_read_only).is_none() {
                 volume.extras.luns.insert(to.clone(), lun);
             }
         }
@@ -253,7 +267,12 @@ impl Planner<'_> {
             }
         }
 
-        self.map(&key.to_string(), export, hosts, &MapOptions { read_only: true, lun, exclusive: false })
+        self.map(
+            &key.to_string(),
+            export,
+            hosts,
+            &MapOptions { read_only: Some(true), lun, exclusive: false },
+        )
     }
 
     pub fn unmap_snapshot(&mut self, key: &SnapshotName, hosts: &[String]) -> PoolResult {

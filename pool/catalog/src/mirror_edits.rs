@@ -101,6 +101,39 @@ impl Planner<'_> {
         Ok(new)
     }
 
+    /// Gives a source its first volumes, or further ones. Those join with the next copy that it takes.
+    fn with_volumes(&self, name: &str, mirror: Mirror, volumes: &[String]) -> PoolResult<Mirror> {
+        let wanted = BTreeSet::from_iter(volumes.iter().cloned());
+        if self.catalog.mirrors.contains_key(name) && mirror.volumes == wanted {
+            return Ok(mirror);
+        }
+
+        if !mirror.volumes.is_subset(&wanted) {
+            return Err(ErrorKind::Exists.error(format!(
+                "mirror {name} already exists with the volumes {}, and none can leave it; name all of them",
+                Vec::from_iter(mirror.volumes).join(", ")
+            )));
+        }
+        if mirror.role != MirrorRole::Source {
+            return Err(ErrorKind::Refused
+                .error(format!("mirror {name} is failing back; add volumes when that has finished")));
+        }
+
+        // A volume counts as part of a copy if it has that copy's snapshot.
+        for volume in wanted.difference(&mirror.volumes) {
+            if let Some(copy) = mirror.copies().find(|copy| self.catalog.snapshot(volume, &copy.name).is_ok())
+            {
+                return Err(ErrorKind::Exists.error(format!(
+                    "snapshot {volume}@{} has the name of one of the mirror's copies; delete it first",
+                    copy.name
+                )));
+            }
+        }
+
+        self.check_equal_sectors(volumes)?;
+        Ok(Mirror { volumes: self.volume_group(volumes)?, ..mirror })
+    }
+
     fn mapped_volume(&self, mirror: &Mirror) -> Option<String> {
         mirror
             .local_volumes()
@@ -118,18 +151,7 @@ impl Planner<'_> {
                     key,
                     MirrorSettings::Outgoing(settings.clone()),
                 )?;
-                if catalog.mirrors.contains_key(name) && mirror.volumes != volumes.iter().cloned().collect() {
-                    return Err(ErrorKind::Exists.error(format!(
-                        "mirror {name} already exists with the volumes {}, and they cannot change; name all of them", Vec::from_iter(mirror.volumes).join(", ")
-                    )));
-                }
-
-                if catalog.mirrors.contains_key(name) {
-                    mirror
-                } else {
-                    self.check_equal_sectors(volumes)?;
-                    Mirror { volumes: self.volume_group(volumes)?, ..mirror }
-                }
+                self.with_volumes(name, mirror, volumes)?
             }
             MirrorEdit::Accept(key, settings) => {
                 if catalog.mirrors.get(name).is_some_and(|old| old.key != *key) {
@@ -315,8 +337,11 @@ impl Planner<'_> {
                             "volume {volume} receives mirror {name}, so it cannot be mapped or changed; see `plinth mirror test` and `promote`"
                         )
                     }
-                    Change::Snapshot((volume, snapshot), None)
-                        if volumes.contains(volume) && mirror.copies().any(|copy| copy.name == *snapshot) =>
+                    // A new snapshot with a copy's name would count as a part of that copy.
+                    Change::Snapshot(key @ (volume, snapshot), record)
+                        if (record.is_none() || !self.catalog.snapshots.contains_key(key))
+                            && volumes.contains(volume)
+                            && mirror.copies().any(|copy| copy.name == *snapshot) =>
                     {
                         format!("mirror {name} needs snapshot {volume}@{snapshot} for its next transfer")
                     }

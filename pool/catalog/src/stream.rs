@@ -291,6 +291,8 @@ pub enum TransferRequest {
     Resend(u64),
     /// Replaces a unit of the receiver's copy.
     Patch(Batch),
+    /// Asks the receiver whether its mirror can gain these volumes. Release 0.4 closes the connection.
+    CheckNewVolumes(Vec<String>),
 }
 
 /// Describes the units between two positions.

@@ -1,6 +1,6 @@
 //! The rules for receiving a stream, whose sender is not trusted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::check_limit;
 use crate::mirrors::{
@@ -9,8 +9,8 @@ use crate::mirrors::{
 use crate::stream::{Completion, StreamHeader, TransferScope, invalid};
 use crate::transaction::Planner;
 use crate::{
-    Change, ErrorKind, Limits, PoolResult, SNAPSHOTS_MAX, SectorSizes, Snapshot, VOLUMES_MAX, Volume,
-    VolumeExtras, names,
+    Catalog, Change, ErrorKind, Limits, PoolResult, SNAPSHOTS_MAX, SectorSizes, Snapshot, VOLUMES_MAX,
+    Volume, VolumeExtras, names,
 };
 
 impl Mirror {
@@ -30,8 +30,17 @@ impl Mirror {
         let is_resent =
             header.is_full() && partial.is_some_and(|partial| partial.header.snapshot == header.snapshot);
         let continues = is_resent
-            || header.volumes.iter().all(|volume| volume.base.as_ref().map(|(name, _)| name) == newest);
-        let has_other_volumes = !self.volumes.is_empty() && self.volumes != header.names();
+            || header.volumes.iter().all(|volume| {
+                volume.base.as_ref().map(|(name, _)| name)
+                    == newest.filter(|_| self.volumes.contains(&volume.name))
+            });
+
+        // The first site may have added volumes. In a failback, those may never have reached the other site.
+        let has_other_volumes = match self.role {
+            MirrorRole::Destination => !self.volumes.is_subset(&header.names()),
+            MirrorRole::FailingBack => !self.volumes.is_empty() && !self.volumes.is_superset(&header.names()),
+            _ => self.volumes != header.names(),
+        };
         let has_diverged = self.role != MirrorRole::FailingBack && !continues;
         if has_other_volumes || has_diverged {
             return Err(ErrorKind::Refused.error(
@@ -48,7 +57,7 @@ impl Mirror {
 
     fn add_copy(&mut self, header: &StreamHeader, completion: Completion, now: u64) {
         let copy = MirrorCopy { name: header.snapshot.clone(), taken: header.taken.min(now), stored: now };
-        self.volumes = header.names();
+        self.volumes.extend(header.names());
         self.base = Some(copy.clone());
         self.pending = None;
 
@@ -72,29 +81,55 @@ impl Mirror {
     }
 }
 
+impl Catalog {
+    /// Fails if the next copy of a mirror would be refused because it has these further volumes.
+    pub fn check_new_mirror_volumes(&self, mirror: &Mirror, volumes: &[String]) -> PoolResult {
+        Mirror::check_receiving(mirror.role)?;
+        check_limit(self.volumes.len() + volumes.len(), VOLUMES_MAX, "volumes in the pool")?;
+
+        for volume in volumes.iter().filter(|volume| !mirror.volumes.contains(*volume)) {
+            let name = mirror.local_name(volume);
+            names::check("volume", &name)?;
+
+            if self.volumes.contains_key(&name) {
+                return Err(
+                    ErrorKind::Exists.error(format!("volume {name} already exists; rename or delete it"))
+                );
+            }
+        }
+
+        Ok(())
+    }
+}
+
 impl Planner<'_> {
     /// Checks that a stream may be stored now, and returns the local names of its volumes.
     fn stream_targets(&self, scope: &TransferScope, header: &StreamHeader) -> PoolResult<Vec<String>> {
         let catalog = self.catalog;
         header.check()?;
 
-        let (targets, are_new, may_repeat, advice): (Vec<String>, _, _, _) = match scope {
+        let (targets, new, may_repeat, advice): (Vec<String>, BTreeSet<String>, _, _) = match scope {
             TransferScope::Mirror(name, _) => {
                 let mirror = catalog.mirror(name)?;
                 mirror.check_stream(header, catalog.streams.get(&scope.receiver()?))?;
 
                 let targets = header.volumes.iter().map(|volume| mirror.local_name(&volume.name)).collect();
                 let is_failing_back = mirror.role == MirrorRole::FailingBack;
-                let advice = if is_failing_back {
-                    "clone and delete it, or cancel with `plinth mirror delete`"
-                } else {
-                    "delete it, or use `plinth mirror accept --prefix`"
+                let advice = match (is_failing_back, mirror.volumes.is_empty()) {
+                    (true, _) => "clone and delete it, or cancel with `plinth mirror delete`",
+                    (false, true) => "delete it, or use `plinth mirror accept --prefix`",
+                    (false, false) => "rename or delete it",
                 };
-                (targets, mirror.volumes.is_empty(), is_failing_back, advice)
+                let new =
+                    (&header.names() - &mirror.volumes).iter().map(|name| mirror.local_name(name)).collect();
+                (targets, new, is_failing_back, advice)
             }
-            TransferScope::Restore { volume, is_new, .. } if header.volumes.len() == 1 => {
-                (vec![volume.clone()], *is_new, true, "omit --create to replace it")
-            }
+            TransferScope::Restore { volume, is_new, .. } if header.volumes.len() == 1 => (
+                vec![volume.clone()],
+                is_new.then(|| volume.clone()).into_iter().collect(),
+                true,
+                "omit --create to replace it",
+            ),
             _ => return Err(invalid("expected one volume")),
         };
 
@@ -102,16 +137,12 @@ impl Planner<'_> {
             return Err(ErrorKind::Refused.error("the pool is being deleted"));
         }
 
-        check_limit(
-            catalog.volumes.len() + targets.len() * usize::from(are_new),
-            VOLUMES_MAX,
-            "volumes in the pool",
-        )?;
+        check_limit(catalog.volumes.len() + new.len(), VOLUMES_MAX, "volumes in the pool")?;
         check_limit(catalog.snapshots.len() + targets.len(), SNAPSHOTS_MAX, "snapshots in the pool")?;
 
         for (name, volume) in targets.iter().zip(&header.volumes) {
             names::check("volume", name)?;
-            if !are_new {
+            if !new.contains(name) {
                 catalog.volume(name)?;
                 self.check_received_sectors(name, header.block_bytes)?;
             } else if catalog.volumes.contains_key(name) {

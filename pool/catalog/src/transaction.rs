@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use base::Entropy;
 
 use crate::api::Edit;
-use crate::{Catalog, Change, ErrorKind, Extension, PoolResult, SectorSizes, Volume};
+use crate::{Catalog, Change, ErrorKind, Extension, PoolResult, SectorSizes, Volume, names};
 
 /// A thin device that must exist before a transaction is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,6 +83,11 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::DeleteSnapshot(name) => planner.delete_snapshot(&name.volume, &name.name),
         Edit::Rollback(name) => planner.roll_back(name, false)?,
         Edit::RollbackWithSize(name) => planner.roll_back(name, true)?,
+        Edit::SnapshotAndRollback { to, restores_size, keep_as } => {
+            names::check("snapshot", keep_as)?;
+            planner.take_snapshots(&[to.volume.clone()].into(), keep_as, None)?;
+            planner.roll_back(to, *restores_size)?;
+        }
         Edit::SetSchedule(name, settings) => planner.set_schedule(name, settings)?,
         Edit::DeleteSchedule(name) => planner.delete_schedule(name),
         Edit::RunSchedule(name) => planner.run_schedule(name)?,

@@ -65,6 +65,15 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
 
             Site(session, mirror).create(volumes, to, &options)
         }
+        Command::Add { mirror, volumes } => {
+            let added =
+                volumes.iter().map(|volume| within(&mirror.pool, volume)).collect::<PoolResult<Vec<_>>>()?;
+            let mut site = Site(session, mirror);
+            let mut volumes = site.view()?.volumes;
+            volumes.extend(added);
+
+            site.create(Vec::from_iter(volumes), None, &OutgoingOptions::default())
+        }
         Command::Sync { mirror, restart, verify } => {
             let mut site = Site(session, mirror);
             let mode = match (restart, verify) {
@@ -225,9 +234,20 @@ impl Site<'_, '_, '_> {
         let old = self.record()?;
         let has_url = to.is_some();
         let (key, settings) = options.settings(to, "--to", old.as_ref())?;
+        let is_added = |volume: &&String| old.as_ref().is_some_and(|old| !old.volumes.contains(*volume));
+        let added = Vec::from_iter(volumes.iter().filter(is_added).cloned());
         let edit = self.edit(MirrorEdit::Create(key.clone(), settings.clone(), volumes));
 
         self.check(edit.clone())?;
+
+        // A volume cannot leave the mirror, so one that the destination refuses would stop all further copies.
+        if !added.is_empty() {
+            pool_api::mirror::check_new_volumes(
+                &mut pool_api::mirror_socket::connect(&settings, &key)?,
+                added,
+            )?;
+        }
+
         if has_url || old.as_ref().is_some_and(|old| old.key != key) {
             let copies = other_site(&settings, &key)?.1;
             if copies.is_empty() && old.as_ref().is_some_and(|old| old.key != key) {
@@ -286,6 +306,9 @@ impl Site<'_, '_, '_> {
     }
 
     fn test(&mut self, hosts: &[String], suffix: &str) -> Result<()> {
+        // A change to the mirror must not keep the temporary snapshots from being deleted.
+        self.0.client = self.0.client.expecting(Vec::new());
+
         let view = self.view()?;
         let client = self.0.client.clone();
         let pool = self.1.pool.clone();
@@ -355,8 +378,10 @@ impl Site<'_, '_, '_> {
         self.0.confirmed_edit(&self.1.pool, edit, &question)?;
 
         if !hosts.is_empty() {
+            // The promotion has changed the mirror's version.
+            let client = self.0.client.expecting(Vec::new());
             for volume in view.volumes {
-                self.apply(Edit::Map(volume, hosts.to_vec(), MapOptions::default()))?;
+                client.edit(&self.1.pool, Edit::Map(volume, hosts.to_vec(), MapOptions::default()))?;
             }
         }
         self.show()

@@ -41,6 +41,9 @@ enum Command {
         /// Also give the volume the size that it had then
         #[arg(long)]
         restore_size: bool,
+        /// Keep the current contents as a new snapshot with this name
+        #[arg(long, value_name = "NAME")]
+        keep_as: Option<String>,
     },
     /// Let hosts read a snapshot
     Map {
@@ -189,16 +192,18 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             client.edit(&path.pool, Edit::UnmapSnapshot(path.snapshot.clone(), host))?;
             session.show(&view(&path)?, describe)
         }
-        Command::Rollback { snapshot: path, restore_size } => {
+        Command::Rollback { snapshot: path, restore_size, keep_as } => {
             let volume = format!("{}/{}", path.pool, path.snapshot.volume);
             let created = time::iso(view(&path)?.created);
-            let question = format!(
-                "No host may have {volume} mounted. Discard everything written to it since {created}?"
-            );
-            let rollback = if restore_size { Edit::RollbackWithSize } else { Edit::Rollback };
+            let effect = match &keep_as {
+                Some(name) => format!("Keep its contents as snapshot {name}, and return to {created}"),
+                None => format!("Discard everything written to it since {created}"),
+            };
+            let question = format!("No host may have {volume} mounted. {effect}?");
+            let rollback = Edit::rollback(path.snapshot.clone(), restore_size, keep_as);
             let volume_view = || client.send(&path.pool, typed::Volume(path.snapshot.volume.clone()));
             let before = volume_view()?;
-            let outcome = session.confirmed_edit(&path.pool, rollback(path.snapshot.clone()), &question)?;
+            let outcome = session.confirmed_edit(&path.pool, rollback, &question)?;
 
             for notice in crate::shut_out::notices(&before, &volume_view()?) {
                 session.warn(&notice);

@@ -112,6 +112,9 @@ enum Command {
         /// Refuse their writes
         #[arg(long)]
         read_only: bool,
+        /// Allow their writes, even if they see the volume read-only now
+        #[arg(long, conflicts_with = "read_only")]
+        read_write: bool,
         /// The LUN, instead of an automatic one
         #[arg(long)]
         lun: Option<u16>,
@@ -260,8 +263,15 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             ),
             volume,
         ),
-        Command::Map { mapping: Mapping { volume, host }, read_only, lun } => {
-            (Edit::Map(volume.name.clone(), host, MapOptions { read_only, lun, exclusive: false }), volume)
+        Command::Map { mapping: Mapping { volume, host }, read_only, read_write, lun } => {
+            let options = MapOptions {
+                read_only: (read_only || read_write).then_some(read_only),
+                lun,
+                exclusive: false,
+            };
+            session.client.map_volume(&volume.pool, &volume.name, host, options)?;
+
+            return show(session, volume, Some("linux"));
         }
         Command::Unmap(Mapping { volume, host }) => (Edit::Unmap(volume.name.clone(), host), volume),
         Command::Show { volume, system } => return show(session, volume, Some(&system)),
@@ -282,13 +292,12 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         }
     };
 
-    let adds_hosts = matches!(edit, Edit::CreateVolume(_) | Edit::Map(..));
     let is_creation = matches!(edit, Edit::CreateVolume(_));
     if !session.client.edit(&volume.pool, edit)?.changed && is_creation {
         session.warn(&format!("volume {volume} already exists, and keeps its contents"));
     }
 
-    show(session, volume, adds_hosts.then_some("linux"))
+    show(session, volume, is_creation.then_some("linux"))
 }
 
 fn list(session: &mut Session<'_, '_>, pool: Option<&str>, label: Option<String>) -> Result<()> {

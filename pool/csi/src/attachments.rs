@@ -62,7 +62,7 @@ impl Controller {
         }
 
         // The pool gives only an exclusive mapping a new LUN by itself.
-        let mut options = MapOptions { read_only, exclusive, lun: None };
+        let mut options = MapOptions { read_only: Some(read_only), exclusive, lun: None };
         if may_have_old_device && !exclusive {
             options.lun = self.avoid_stale_lun(&id.pool, node, last_lun, read_only)?;
         }
@@ -152,7 +152,7 @@ impl Controller {
             self.api.send::<VolumeView>(&Method::POST, &format!("pools/{}/volumes", id.pool), &new)?;
         }
 
-        self.map(&copy, host, &MapOptions { exclusive: true, ..MapOptions::default() })
+        self.map(&copy, host, &MapOptions { read_only: Some(false), exclusive: true, lun: None })
     }
 
     fn delete_replay_copy(&self, id: &VolumeId, host: &str) -> CsiResult<()> {

@@ -214,7 +214,7 @@ impl PoolThread {
 
                 // The client's next command may read the node's status or metrics before the next tick.
                 let may_change_status = matches!(
-                    request.command,
+                    request.command.unconditional(),
                     Command::Edit(_) | Command::Grow | Command::Integrity(_) | Command::Disks(_)
                 );
                 if result.is_ok() && may_change_status {

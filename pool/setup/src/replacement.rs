@@ -1,5 +1,7 @@
 //! Replaces a pool's disks and nodes.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use base::shell_command;
 use pool_api::operations::{DiskAction, NewDisk, PoolDefinition, PoolKind};
@@ -14,6 +16,9 @@ use crate::cluster::steps::{Plan, Step};
 use crate::disks::is_same_file;
 use crate::replicated::ReplicaNode;
 use crate::setup::PoolSetup;
+
+/// How long an attach that the cluster has started may take.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which disk replaces which.
 #[derive(Clone, Copy, Debug)]
@@ -272,6 +277,9 @@ impl PoolSetup {
             return self.replace_disk(replacement, None);
         }
 
+        if own.replica == Some(DiskState::UpToDate) {
+            self.warn_of_failover(old, source)?;
+        }
         if let Some(retired) = &new.replaces {
             self.record_retired_disk(old, volume, retired)?;
         }
@@ -295,12 +303,45 @@ impl PoolSetup {
         plan.add(&peer.host, file.write_step());
         plan.add(&local.host, file.write_step());
         plan.add(&old.host, replica.step(ReplicaChange::CreateMetadata));
+        self.runner.apply(&std::mem::take(&mut plan))?;
+
         if own.replica.is_some() || own.is_diskless {
-            plan.add(&old.host, replica.step(ReplicaChange::Attach));
+            self.attach_replacement(old, volume, path, replica.step(ReplicaChange::Attach))?;
         }
         plan.add(&old.host, Step::CleanUp(replica_clone(&name)));
         self.runner.apply(&plan)?;
 
         self.erase_retired_disks().map(drop)
+    }
+
+    /// The cluster moves a pool away from a node that lacks an up-to-date disk.
+    fn warn_of_failover(&mut self, old: &ReplicaNode, other: &ReplicaNode) -> Result<()> {
+        if self.client.pool(&self.name)?.node.is_some_and(|serving| old.is_called(&serving)) {
+            self.warn(format!(
+                "replacing a disk of the serving node {} moves the pool to {}, so I/O pauses until the hosts have reconnected",
+                old.host.name, other.host.name
+            ));
+        }
+
+        Ok(())
+    }
+
+    /// The cluster may attach the new disk first, when it restarts the replica or retries a missing disk. `attach` fails then.
+    fn attach_replacement(
+        &mut self,
+        node: &ReplicaNode,
+        volume: usize,
+        path: &str,
+        attach: Step,
+    ) -> Result<()> {
+        let mut plan = Plan::default();
+        plan.add(&node.host, attach);
+        let Err(error) = self.runner.apply(&plan) else { return Ok(()) };
+
+        let is_attached = || match self.facts(node, volume, Some(path)) {
+            Ok(facts) if facts.disk.usage == Some(DiskUsage::Own) && facts.replica.is_some() => Ok(()),
+            _ => Err(()),
+        };
+        tool::retry(Some(ATTACH_TIMEOUT), is_attached).map_err(|()| error)
     }
 }

@@ -38,11 +38,11 @@ impl<'a> Editor<'a> {
         let now = self.frontend.now();
         let sequence = self.storage.sequence().saturating_add(1);
         let fears_old_devices = match edit {
-            Edit::Rollback(_) | Edit::RollbackWithSize(_) | Edit::Transfer(TransferEdit::Commit(..)) => true,
+            Edit::Transfer(TransferEdit::Commit(..)) => true,
             Edit::Retire(true) => {
                 !names::is_generated_target(self.storage.layout().name(), &self.storage.service().target)
             }
-            _ => false,
+            _ => edit.rollback_target().is_some(),
         };
         let device_holders =
             if fears_old_devices { self.frontend.device_holders()? } else { BTreeSet::new() };
@@ -85,6 +85,7 @@ impl<'a> Editor<'a> {
             | Edit::Map(..)
             | Edit::MapSnapshot(..)
             | Edit::CreateSnapshot(_)
+            | Edit::SnapshotAndRollback { .. }
             | Edit::SetSchedule(..)
             | Edit::RunSchedule(_)
             | Edit::Access(AccessEdit::CreateHost(..)) => self.storage.check_headroom(&transaction.changes),
@@ -143,7 +144,7 @@ impl<'a> Editor<'a> {
 
     /// Delays a rollback until it is known whether a host has left, so that the host keeps its mapping. A transfer cannot wait.
     fn check_no_host_is_leaving(&self, edit: &Edit) -> PoolResult {
-        let (Edit::Rollback(snapshot) | Edit::RollbackWithSize(snapshot)) = edit else { return Ok(()) };
+        let Some(snapshot) = edit.rollback_target() else { return Ok(()) };
         let volume = self.storage.catalog().volume(&snapshot.volume)?;
 
         match self.storage.catalog().connected_hosts(volume, &self.frontend.leaving_initiators()?).first() {

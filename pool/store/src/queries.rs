@@ -308,6 +308,7 @@ impl Views<'_> {
             MirrorView {
                 pool: self.storage.layout().name().to_owned(),
                 name: name.clone(),
+                revision: mirror.revision(),
                 role: mirror.role,
                 volumes: mirror.local_volumes(),
                 address,
@@ -340,6 +341,7 @@ impl Views<'_> {
         Ok(VolumeView {
             pool: self.storage.layout().name().to_owned(),
             name: name.to_owned(),
+            revision: self.storage.catalog().volume_revision(name, volume),
             size_bytes: volume.size_bytes,
             used_bytes,
             exclusive_bytes: self.storage.exclusive_bytes(volume.device, budget)?,
@@ -387,6 +389,7 @@ impl Views<'_> {
             pool: self.storage.layout().name().to_owned(),
             volume: volume.to_owned(),
             name: name.to_owned(),
+            revision: self.storage.catalog().snapshot_revision(volume, name, snapshot)?,
             size_bytes: snapshot.size_bytes,
             used_bytes: self.storage.thin().used_bytes(snapshot.device)?,
             exclusive_bytes: self.storage.exclusive_bytes(snapshot.device, budget)?,

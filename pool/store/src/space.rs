@@ -239,12 +239,13 @@ impl SpaceCounts {
             // A renamed volume keeps what it holds.
             let old = namesake.or_else(|| catalog.volumes.values().find(|old| old.id == volume.id));
             let held = old.and_then(|old| current.get(&old.device)).map(|reservation| reservation.blocks);
-            let is_copied = transaction.devices.iter().any(|new| new.origin == Some(volume.device));
+            let is_copied =
+                |volume: &Volume| transaction.devices.iter().any(|new| new.origin == Some(volume.device));
 
             let addition = match (old.filter(|old| old.device == volume.device), held) {
-                // A replaced device frees what it owned, and the new one owns nothing.
+                // A new device owns nothing.
                 (None, _) => chunks(thin, volume),
-                (Some(_), _) if is_copied => chunks(thin, volume),
+                (Some(_), _) if is_copied(volume) => chunks(thin, volume),
                 (Some(old), Some(_)) => {
                     require(chunks(thin, volume).checked_sub(chunks(thin, old)), "a device never shrinks")?
                 }
@@ -256,7 +257,8 @@ impl SpaceCounts {
             };
 
             needed += match old.zip(held) {
-                Some((old, _)) if old.device != volume.device => {
+                // A replaced device frees what it owned, unless a new snapshot keeps that.
+                Some((old, _)) if old.device != volume.device && !is_copied(old) => {
                     chunks(thin, volume).saturating_sub(chunks(thin, old))
                 }
                 Some((_, held)) => chunks(thin, volume).min(held + addition).saturating_sub(held),

@@ -112,7 +112,8 @@ function edit({ version, objects }, object, name) {
 
     const known = settings.map(({ name: key, type }) => {
       const flag = values.flag(key) === isOn(stored[key]) ? stored[key] : String(Number(values.flag(key)));
-      const value = type === 'checkbox' ? flag : values.text(key);
+      const text = type === 'password' ? values.raw(key) : values.text(key);
+      const value = type === 'checkbox' ? flag : text;
       return value ? [key, value] : null;
     });
 

@@ -2,20 +2,21 @@
 
 import { path, request } from '../api.js';
 import { acrossPools, loadDisks, loadNodes, loadPools } from '../data.js';
-import { bytes, percent } from '../format.js';
+import { bytes, names, percent } from '../format.js';
 import { isSuperuser } from '../store.js';
 import { openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { card, link, meter, note, properties, status, whenLoaded } from '../ui/widgets.js';
 import { previewAndRun } from './jobs.js';
-import { DISK_STATES, atLeastOne, disksField, isSameDisk, offering, overwriteField } from './pickers.js';
+import { DISK_STATES, atLeastOne, diskName, disksField, isSameDisk, offering, overwriteField } from './pickers.js';
 
 /** @type {Record<string, string[]>} */
 const STATES = {
   ok: ['ok', 'healthy'],
   outdated: ['warn', 'outdated'],
   failed: ['bad', 'failed'],
-  unknown: ['unknown', 'node disconnected'],
+  unknown: ['unknown', 'unknown'],
+  unfinished: ['warn', 'not added completely'],
 };
 
 /** A node with its disks. Until they are known, the error says why. @type {(name: string) => Api.ClusterNode} */
@@ -42,7 +43,7 @@ function replace(old) {
   const isReplicated = loadPools().data?.find(({ name }) => name === pool)?.replicated;
 
   openForm({
-    title: `Replace ${oldPath} on ${node}`,
+    title: `Replace ${oldPath} of ${pool} on ${node}`,
     action: 'Review',
     intro: `The pool ${pool} stays in use while its data is copied to the new disk.`,
     fields(values) {
@@ -76,9 +77,25 @@ function diskState({ state, ratio, path: diskPath }) {
   return status(level, text);
 }
 
-/** @param {Api.PoolDisk[]} rows */
-export const poolDiskTable = (rows) =>
-  dataTable({
+/** An interrupted Add disks leaves a disk that the pool does not use yet. It has neither failed nor data to lose. @param {Api.PoolDisk} disk */
+function isUnfinished({ pool, index }) {
+  const served = loadPools().data?.find(({ name, usage }) => name === pool && usage);
+  return served !== undefined && index >= served.disks.length;
+}
+
+/** @param {Api.PoolDisk[]} disks */
+export function poolDiskTable(disks) {
+  const rows = disks.map((disk) => (isUnfinished(disk) ? { ...disk, state: 'unfinished' } : disk));
+  const unfinished = Map.groupBy(disks.filter(isUnfinished), ({ pool }) => pool);
+  const advice = [...unfinished].map(([pool, same]) => {
+    const list = names(same.map((disk) => `${disk.path} on ${disk.node}`));
+    return note(
+      'warn',
+      `The pool does not use ${list} yet. If no job is adding them, use \`plinth pool add-disk ${pool}\` with the same disks.`,
+    );
+  });
+
+  const table = dataTable({
     noun: 'pool disks',
     rows,
     keyOf: ({ pool, node, index }) => `disk ${index} of ${pool} on ${node}`,
@@ -91,9 +108,11 @@ export const poolDiskTable = (rows) =>
       { title: 'Size', value: (disk) => disk.size_bytes, cell: (disk) => bytes(disk.size_bytes), numeric: true, secondary: true },
       { title: 'State', value: ({ state }) => state, cell: diskState },
     ],
-    actions: [isSuperuser() && { label: 'Replace', one: replace }],
+    actions: [isSuperuser() && { label: 'Replace', one: replace, applies: ({ state }) => state !== 'unfinished' }],
     empty: 'No disk belongs to a pool.',
   });
+  return [advice, table];
+}
 
 /** @param {Api.NodeDisk & {node: string}} disk */
 const forget = ({ node, id }) =>
@@ -114,7 +133,7 @@ function nodeDiskTable({ items }) {
     keyOf: ({ node, id }) => `${id} on ${node}`,
     order: { title: 'Node', descending: false },
     columns: [
-      { title: 'Disk', value: (disk) => disk.path },
+      { title: 'Disk', value: diskName },
       { title: 'Node', value: ({ node }) => node },
       { title: 'Size', value: (disk) => disk.size_bytes, cell: (disk) => bytes(disk.size_bytes), numeric: true, secondary: true },
       { title: 'Model', value: ({ model }) => model, secondary: true },

@@ -1,12 +1,12 @@
 // Mirrors to and from other sites.
 
-import { path, request, requestList } from '../api.js';
+import { ifSame, ifUnchanged, path, request, requestList } from '../api.js';
 import { acrossPools, loadMirrors, loadPools } from '../data.js';
-import { duration, every, exactSize, names, percent, sentence } from '../format.js';
+import { duration, every, exactRate, names, percent, sentence } from '../format.js';
 import { go } from '../route.js';
 import { isAdmin } from '../store.js';
 import { h } from '../ui/dom.js';
-import { intervalField, nameField } from '../ui/fields.js';
+import { ifEdited, intervalField, nameField } from '../ui/fields.js';
 import { confirmIfAsked, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, copyable, meter, note, status, whenLoaded } from '../ui/widgets.js';
@@ -57,15 +57,21 @@ const senderFields = (mirror) => [
   { name: 'url', label: 'Destination', required: true, value: mirror?.address, placeholder: 'plinth://192.0.2.5/vault' },
   { name: 'key', label: 'Key', type: 'password', required: !mirror, placeholder: mirror && 'unchanged' },
   intervalField('every', 'Interval', INTERVALS, mirror?.every_seconds ?? 300),
-  { name: 'rate', label: 'Bandwidth limit per second', value: exactSize(mirror?.bytes_per_second ?? 0), placeholder: 'none' },
+  {
+    name: 'rate',
+    label: 'Bandwidth limit',
+    value: exactRate(mirror?.bytes_per_second ?? 0),
+    placeholder: 'none',
+    hint: 'Such as 10 MiB/s.',
+  },
 ];
 
-/** @param {Values} values */
-const senderSettings = (values) => ({
-  url: values.text('url'),
+/** @type {(values: Values, old?: Api.Mirror) => object} */
+const senderSettings = (values, old) => ({
+  url: ifEdited(values.text('url'), old?.address),
   key: values.text('key') || undefined,
-  every_seconds: values.number('every'),
-  bytes_per_second: values.size('rate'),
+  every_seconds: ifEdited(values.number('every'), old?.every_seconds),
+  bytes_per_second: ifEdited(values.rate('rate'), old?.bytes_per_second),
 });
 
 /** @type {(pool?: string, volume?: string) => void} */
@@ -102,7 +108,7 @@ const keyDialog =
     const host = ['0.0.0.0', '[::]', '*', ''].includes(listenHost ?? '') ? (portal?.replace(/:\d+$/, '') ?? location.hostname) : listenHost;
 
     return {
-      title: `Ready to receive ${mirror.name}`,
+      title: `Ready to receive ${fullName(mirror)}`,
       body: [
         'At the source, select Mirror to another site, and enter these values.',
         copyable('Destination', `plinth://${host}${port ? `:${port}` : ''}/${mirror.pool}`),
@@ -111,10 +117,16 @@ const keyDialog =
     };
   };
 
-/** @type {(mirror: {pool: string, name: string}, values: Values, more: object) => Promise<unknown>} */
+/** @type {(mirror: Partial<Api.Mirror> & {pool: string, name: string}, values: Values, more: object) => Promise<unknown>} */
 function accept(mirror, values, more) {
-  const body = { keep: values.number('keep'), keep_every_seconds: values.number('every'), ...more };
-  return confirmIfAsked(`Edit ${mirror.name}`, (query) => request('POST', `${mirrorPath(mirror)}/accept${query}`, body).then(keyDialog));
+  const body = {
+    keep: ifEdited(values.number('keep'), mirror.keep),
+    keep_every_seconds: ifEdited(values.number('every'), mirror.every_seconds),
+    ...more,
+  };
+  return confirmIfAsked(`Edit ${fullName(mirror)}`, (query) =>
+    request('POST', ifUnchanged(`${mirrorPath(mirror)}/accept${query}`, mirror), body).then(keyDialog),
+  );
 }
 
 const receiveMirror = () =>
@@ -138,19 +150,35 @@ const receiveMirror = () =>
 /** @param {Api.Mirror} mirror */
 const editSender = (mirror) =>
   openForm({
-    title: `Edit ${mirror.name}`,
+    title: `Edit ${fullName(mirror)}`,
     action: 'Save',
     fields: () => senderFields(mirror),
     submit(values) {
-      const body = { volumes: mirror.volumes, ...senderSettings(values) };
-      return confirmIfAsked(`Edit ${mirror.name}`, (query) => request('PUT', mirrorPath(mirror) + query, body));
+      const body = { volumes: mirror.volumes, ...senderSettings(values, mirror) };
+      return confirmIfAsked(`Edit ${fullName(mirror)}`, (query) => request('PUT', ifUnchanged(mirrorPath(mirror) + query, mirror), body));
     },
+  });
+
+/** @param {Api.Mirror} mirror */
+const addVolumes = (mirror) =>
+  openForm({
+    title: `Add volumes to ${fullName(mirror)}`,
+    action: 'Add',
+    intro: `The next copy includes them with ${names(mirror.volumes)}, and sends all of their data. A volume cannot leave the mirror again.`,
+    fields() {
+      const field = volumesField(mirror.pool);
+      const choices = field.choices?.filter(({ value }) => !mirror.volumes.includes(value));
+
+      return [{ ...field, choices, empty: field.choices?.length ? 'The mirror has all volumes of its pool.' : field.empty }];
+    },
+    submit: (values) =>
+      request('PUT', ifUnchanged(mirrorPath(mirror), mirror), { volumes: [...mirror.volumes, ...atLeastOne(values, 'volumes', 'volume')] }),
   });
 
 /** @param {Api.Mirror} mirror */
 const editReceiver = (mirror) =>
   openForm({
-    title: `Edit ${mirror.name}`,
+    title: `Edit ${fullName(mirror)}`,
     action: 'Save and show key',
     fields: () => [
       ...retentionFields(mirror),
@@ -162,7 +190,7 @@ const editReceiver = (mirror) =>
 /** @param {Api.Mirror} mirror */
 const sync = (mirror) =>
   openForm({
-    title: `Copy ${mirror.name} now`,
+    title: `Copy ${fullName(mirror)} now`,
     action: 'Start',
     fields: () => [
       {
@@ -177,18 +205,18 @@ const sync = (mirror) =>
         ],
       },
     ],
-    submit: (values) => request('POST', `${mirrorPath(mirror)}/sync`, { mode: values.text('mode') }).then(jobDialog),
+    submit: (values) => request('POST', ifSame(`${mirrorPath(mirror)}/sync`, mirror), { mode: values.text('mode') }).then(jobDialog),
   });
 
 /** @param {Api.Mirror} mirror */
 const test = (mirror) =>
   openForm({
-    title: `Test ${mirror.name}`,
+    title: `Test ${fullName(mirror)}`,
     action: 'Create clones',
     intro: 'This makes writable clones of the latest copy, while the mirror continues. Delete them afterwards like any volume.',
     fields: () => [{ name: 'suffix', label: 'Suffix for the names of the clones', value: '-test', required: true }, hostsField()],
     async submit(values) {
-      await request('POST', `${mirrorPath(mirror)}/test`, { suffix: values.text('suffix'), hosts: values.list('hosts') });
+      await request('POST', ifSame(`${mirrorPath(mirror)}/test`, mirror), { suffix: values.text('suffix'), hosts: values.list('hosts') });
       go('volumes');
     },
   });
@@ -196,7 +224,7 @@ const test = (mirror) =>
 /** @param {Api.Mirror} mirror */
 const promote = (mirror) =>
   openForm({
-    title: `Promote ${mirror.name}`,
+    title: `Promote ${fullName(mirror)}`,
     action: 'Promote',
     warning:
       'This site stops receiving, and its volumes become writable. Stop the hosts at the other site first: their later writes are not merged.',
@@ -210,19 +238,22 @@ const promote = (mirror) =>
       },
     ],
     submit: (values) =>
-      confirmIfAsked(`Promote ${mirror.name}`, (query) =>
-        request('POST', `${mirrorPath(mirror)}/promote${query}`, { hosts: values.list('hosts'), force: values.flag('force') }),
+      confirmIfAsked(`Promote ${fullName(mirror)}`, (query) =>
+        request('POST', ifUnchanged(`${mirrorPath(mirror)}/promote${query}`, mirror), {
+          hosts: values.list('hosts'),
+          force: values.flag('force'),
+        }),
       ),
   });
 
 /** @param {Api.Mirror} mirror */
 const failBack = (mirror) =>
   openForm({
-    title: `Fail back ${mirror.name}`,
+    title: `Fail back ${fullName(mirror)}`,
     action: 'Fail back',
     danger: true,
     warning: `The promoted copy replaces the contents of ${names(mirror.volumes)} here. The current contents remain as a snapshot. Unmap the volumes at both sites first.`,
-    submit: () => request('POST', `${mirrorPath(mirror)}/failback?confirm=true`, {}).then(jobDialog),
+    submit: () => request('POST', ifUnchanged(`${mirrorPath(mirror)}/failback?confirm=true`, mirror), {}).then(jobDialog),
   });
 
 /** Fails back into a pool that has no record of the mirror, because the original one was lost. */
@@ -250,7 +281,8 @@ const remove = (mirror) =>
     action: 'Delete',
     danger: true,
     warning: 'No more copies are made. The volumes and the copies at the destination remain.',
-    submit: () => confirmIfAsked(`Delete mirror ${fullName(mirror)}`, (query) => request('DELETE', mirrorPath(mirror) + query)),
+    submit: () =>
+      confirmIfAsked(`Delete mirror ${fullName(mirror)}`, (query) => request('DELETE', ifUnchanged(mirrorPath(mirror) + query, mirror))),
   });
 
 /** @param {Api.Mirror[]} rows */
@@ -260,6 +292,7 @@ const table = (rows) => [
     noun: 'mirrors',
     rows,
     keyOf: fullName,
+    idOf: ({ id }) => id,
     columns: [
       { title: 'Mirror', value: fullName },
       { title: 'This site', value: ({ role }) => ROLES[role] ?? role },
@@ -272,6 +305,7 @@ const table = (rows) => [
       ? [
           { label: 'Copy now', one: sync, applies: ({ role }) => role === 'source' },
           { label: 'Edit', one: (row) => (isSender(row) ? editSender(row) : editReceiver(row)) },
+          { label: 'Add volumes', one: addVolumes, applies: ({ role }) => role === 'source' },
           { label: 'Test', one: test, applies: ({ role }) => role === 'destination' },
           { label: 'Promote', one: promote, applies: ({ role }) => role !== 'source' && role !== 'promoted' },
           { label: 'Fail back', one: failBack, applies: isSender },

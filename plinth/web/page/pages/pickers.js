@@ -4,6 +4,7 @@ import { loadHosts, loadVolumes, onlinePools } from '../data.js';
 import { byName, bytes, plural } from '../format.js';
 import { present } from '../ui/dom.js';
 import { choicesOf } from '../ui/fields.js';
+import { note } from '../ui/widgets.js';
 
 /** @typedef {import('../ui/fields.js').Values} Values */
 
@@ -13,16 +14,23 @@ export const DISK_STATES = {
   has_data: 'contains data',
   in_use: 'in use',
   prepared: 'prepared by an earlier attempt',
+  own: 'holds a copy of this pool',
   too_small: 'too small',
   unreadable: 'unreadable',
   missing: 'missing',
 };
 
+/** The space that a volume without a reservation can still get. @param {Api.Usage} usage */
+export const freeBytes = ({ size_bytes, used_bytes, reserved_bytes }) => Math.max(0, size_bytes - used_bytes - reserved_bytes);
+
+/** A missing disk has no path. @param {Api.NodeDisk} disk */
+export const diskName = ({ id, path }) => path ?? id;
+
 /** @returns {Field} */
 export function poolField() {
   const choices = onlinePools().map(({ name, usage }) => ({
     value: name,
-    label: `${name} (${bytes(usage && usage.size_bytes - usage.used_bytes)} free)`,
+    label: `${name} (${bytes(usage && freeBytes(usage))} free)`,
   }));
   return { name: 'pool', label: 'Pool', type: 'select', required: true, choices };
 }
@@ -36,7 +44,8 @@ export function volumesField(pool, value = []) {
   const choices = choicesOf((data ?? []).map(({ name }) => name).sort(byName));
   const empty = data ? 'This pool has no volumes.' : (error?.message ?? 'Loading…');
 
-  return { name: 'volumes', label: 'Volumes', type: 'checkboxes', value, choices, empty, hint: 'They are captured at the same instant.' };
+  const hint = 'They are captured at the same instant.';
+  return { name: 'volumes', label: 'Volumes', type: 'checkboxes', value, choices, empty, hint, attributes: { key: `volumes of ${pool}` } };
 }
 
 /** @type {(values: Values, name: string, noun: string) => string[]} */
@@ -64,7 +73,7 @@ export function hostsField(label = 'Map to') {
 }
 
 /** @param {Api.NodeDisk} disk */
-const isUsable = ({ state }) => ['free', 'has_data', 'prepared'].includes(state);
+const isUsable = ({ state }) => ['free', 'has_data', 'prepared', 'own'].includes(state);
 
 /** Gives some disks that are in use another state, so that they can be selected. @type {(node: Api.ClusterNode, state: string, applies: (disk: Api.NodeDisk) => boolean) => Api.ClusterNode} */
 export const offering = (node, state, applies) => ({
@@ -77,12 +86,12 @@ export const isSameDisk = ({ id, path }, member) => member.path === id || member
 
 /** Lists the usable disks first, and says why the others are not. @type {(name: string, node: Api.ClusterNode, type: string) => Field} */
 export function disksField(name, node, type) {
-  const disks = node.disks.toSorted((a, b) => Number(isUsable(b)) - Number(isUsable(a)) || byName(a.path, b.path));
+  const disks = node.disks.toSorted((a, b) => Number(isUsable(b)) - Number(isUsable(a)) || byName(diskName(a), diskName(b)));
   const choices = disks.map((disk) => {
     const detail = present([bytes(disk.size_bytes), disk.model, disk.serial, DISK_STATES[disk.state] ?? disk.state, ...disk.uses]).join(
       ' · ',
     );
-    return { value: disk.id, label: disk.path, detail, disabled: !isUsable(disk) };
+    return { value: disk.id, label: diskName(disk), detail, disabled: !isUsable(disk) };
   });
 
   const label = `${type === 'radios' ? 'New disk' : 'Disks'} on ${node.name}`;
@@ -103,6 +112,24 @@ export function pairBySize(sizes, peer, ids) {
   const sortedIndexes = [...sizes.keys()].sort((a, b) => sizes[a] - sizes[b]);
   return sizes.map((_, index) => sortedIds[sortedIndexes.indexOf(index)]);
 }
+
+/** A smaller difference is usual between disks of the same nominal size. */
+const WASTE_RATIO_MIN = 0.05;
+
+/**
+ * Warns if the result of `pairBySize` leaves a part of a disk unused.
+ * @type {(sizes: number[], peer: Api.ClusterNode, ids: string[]) => Child}
+ */
+export const unevenPairNotes = (sizes, peer, ids) =>
+  ids.map((id, index) => {
+    const [small, large] = [sizes[index], diskSize(peer, id)].sort((a, b) => a - b);
+    const pair = `${id} on ${peer.name} has ${bytes(diskSize(peer, id))}, and is paired with ${bytes(sizes[index])} on the other node`;
+
+    return (
+      large - small > large * WASTE_RATIO_MIN &&
+      note('warn', `${pair}. A pair holds only as much as its smaller disk, so ${bytes(large - small)} stay unused.`)
+    );
+  });
 
 /**
  * Makes the user agree to erase the selected disks that contain data. Selecting another such disk withdraws the agreement.

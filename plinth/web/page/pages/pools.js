@@ -12,6 +12,7 @@ import { dataTable } from '../ui/table.js';
 import { button, card, code, link, meter, properties, quiet, status, tile, whenLoaded } from '../ui/widgets.js';
 import { alertTask } from './alerts.js';
 import { poolDiskTable } from './disks.js';
+import { freeBytes } from './pickers.js';
 import * as forms from './pool-forms.js';
 import { scrubState } from './scrubs.js';
 
@@ -79,7 +80,10 @@ function summary(pool, usage) {
   const rates = currentRates(pool);
   const tiles = [
     tile('Used', bytes(usage.used_bytes), capacityMeter(pool, usage, percent(usage.used_bytes / usage.size_bytes))),
-    tile('Free', bytes(usage.size_bytes - usage.used_bytes), `of ${bytes(usage.size_bytes)}`),
+    tile('Free', bytes(freeBytes(usage)), [
+      `of ${bytes(usage.size_bytes)}`,
+      usage.reserved_bytes > 0 && `, besides ${bytes(usage.reserved_bytes)} reserved`,
+    ]),
     tile('Provisioned', bytes(usage.provisioned_bytes), `in ${plural(usage.volumes, 'volume')}`),
     speedTiles(rates && [...rates.values()]),
   ];

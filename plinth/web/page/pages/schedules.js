@@ -16,7 +16,7 @@ const INTERVALS = [300, 900, 1800, 3600, 14400, 43200, 86400, 604800];
 /** Edits a schedule, or without a name, creates one. @param {Partial<Api.Schedule>} schedule */
 export const editSchedule = ({ pool, name, volumes, every_seconds = 3600, keep = 24 }) =>
   openForm({
-    title: name ? `Edit ${name}` : 'New schedule',
+    title: name ? `Edit ${pool}/${name}` : 'New schedule',
     action: 'Save',
     fields: (values) => [
       !name && nameField(),

@@ -27,15 +27,20 @@ function editSettings(pool, { enabled, scrub_every_seconds: seconds }) {
   const title = `Checksums of ${pool}`;
   const interval = intervalField('every', 'Scrub', [DAY, 7 * DAY, 14 * DAY, 30 * DAY], seconds || 30 * DAY);
 
+  // While checksums are off, the pool keeps its schedule, but does not report it.
+  const current = enabled ? String(seconds) : '';
+  const choices = [...(enabled ? [] : [{ value: '', label: 'As before' }]), ...(interval.choices ?? []), { value: '0', label: 'Never' }];
+
   openForm({
     title,
     action: 'Save',
     fields: () => [
       { name: 'enabled', label: 'Verify every read with checksums', type: 'checkbox', value: enabled },
-      { ...interval, value: String(seconds), choices: [...(interval.choices ?? []), { value: '0', label: 'Never' }] },
+      { ...interval, value: current, choices },
     ],
     submit(values) {
-      const body = values.flag('enabled') ? { enabled: true, scrub_every_seconds: values.number('every') } : { enabled: false };
+      const scrub_every_seconds = values.text('every') === current ? undefined : values.number('every');
+      const body = values.flag('enabled') ? { enabled: true, scrub_every_seconds } : { enabled: false };
       return confirmIfAsked(title, (query) => request('PUT', path`pools/${pool}/integrity` + query, body));
     },
   });

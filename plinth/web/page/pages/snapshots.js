@@ -1,28 +1,35 @@
 // Snapshots: the list, and taking, restoring, mapping and deleting them.
 
-import { Failure, path, request } from '../api.js';
-import { acrossPools } from '../data.js';
-import { bytes, clock, dateTime, day, names, plural } from '../format.js';
+import { ifSame, path, request } from '../api.js';
+import { acrossPools, loadVolumes } from '../data.js';
+import { bytes, clock, dateTime, day, names } from '../format.js';
 import { loadList } from '../poll.js';
 import { isAdmin } from '../store.js';
+import { h } from '../ui/dom.js';
 import { nameField } from '../ui/fields.js';
 import { confirmDeletion, forEachRow, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, link, note, tag, whenLoaded } from '../ui/widgets.js';
 import { atLeastOne, chosenPool, hostsField, poolField, volumesField } from './pickers.js';
-import { cloneVolume, volumePath } from './volume-forms.js';
+import { cloneVolume, nameList, subject, volumePath } from './volume-forms.js';
 
 /** @param {Api.Snapshot} snapshot */
-const nameOf = ({ volume, name }) => `${volume}@${name}`;
+const nameOf = ({ pool, volume, name }) => `${pool}/${volume}@${name}`;
 
 /** @param {{pool: string, volume: string, name: string}} snapshot */
 const snapshotPath = ({ pool, volume, name }) => path`pools/${pool}/volumes/${volume}/snapshots/${name}`;
 
+/** @type {(snapshot: Api.Snapshot, host: string) => string} */
+const mappingPath = (snapshot, host) => ifSame(snapshotPath(snapshot) + path`/mappings/${host}`, snapshot);
+
 const timestamp = () => `${day(Date.now())}-${clock(Date.now()).replaceAll(':', '')}`;
 
-/** @type {(pool: string, name: string, volumes: string[]) => Promise<void>} */
+/** @type {(pool: string, name: string, volumes: Api.Volume[]) => Promise<void>} */
 async function create(pool, name, volumes) {
-  const { changed } = await request('POST', path`pools/${pool}/snapshots`, { name, volumes });
+  const ids = volumes.flatMap(({ id }) => id ?? []).join(',');
+  const target = path`pools/${pool}/snapshots` + (ids && path`?ids=${ids}`);
+
+  const { changed } = await request('POST', target, { name, volumes: volumes.map((volume) => volume.name) });
   if (!changed) throw new Error(`snapshot ${name} already exists, so no new snapshot was taken`);
 }
 
@@ -31,14 +38,14 @@ export function takeSnapshots(volumes) {
   const field = nameField(timestamp());
   const pools = [...new Set(volumes.map(({ pool }) => pool))];
   /** @param {string} pool */
-  const namesIn = (pool) => volumes.filter((volume) => volume.pool === pool).map(({ name }) => name);
+  const volumesIn = (pool) => volumes.filter((volume) => volume.pool === pool);
 
   openForm({
-    title: `Snapshot ${volumes.length === 1 ? volumes[0].name : plural(volumes.length, 'volume')}`,
+    title: `Snapshot ${subject(volumes)}`,
     action: 'Take snapshot',
-    intro: volumes.length > 1 && 'The volumes of one pool are captured at the same instant.',
+    intro: volumes.length > 1 && [nameList(volumes), h('p', {}, 'The volumes of one pool are captured at the same instant.')],
     fields: () => [field],
-    submit: forEachRow(pools, String, (pool, values) => create(pool, values.text('name'), namesIn(pool))),
+    submit: forEachRow(pools, String, (pool, values) => create(pool, values.text('name'), volumesIn(pool))),
   });
 }
 
@@ -49,32 +56,29 @@ function newSnapshot() {
     title: 'New snapshot',
     action: 'Take snapshot',
     fields: (values) => [nameField(name), poolField(), volumesField(chosenPool(values))],
-    submit: (values) => create(values.text('pool'), values.text('name'), atLeastOne(values, 'volumes', 'volume')),
+    submit(values) {
+      const pool = values.text('pool');
+      const selected = atLeastOne(values, 'volumes', 'volume');
+      const volumes = loadVolumes(pool).data?.filter((volume) => selected.includes(volume.name)) ?? [];
+
+      return create(pool, values.text('name'), volumes);
+    },
   });
 }
 
 /**
  * Returns the hosts and groups from which the rollback has unmapped the volume.
- * @type {(snapshot: Api.Snapshot, keepsCurrent: boolean, restoresSize: boolean) => Promise<string[]>}
+ * @type {(snapshot: Api.Snapshot, options: {keep_as?: string, restore_size: boolean}) => Promise<string[]>}
  */
-async function rollBack({ pool, volume, name }, keepsCurrent, restoresSize) {
-  const backup = { pool, volume, name: `before-restore-${timestamp()}` };
-  /** @type {Api.Volume} */
-  const before = await request('GET', volumePath({ pool, name: volume }));
-  if (keepsCurrent) await create(pool, backup.name, [volume]);
+async function rollBack(snapshot, options) {
+  const target = volumePath({ pool: snapshot.pool, name: snapshot.volume });
 
-  try {
-    /** @type {Api.Volume} */
-    const after = await request('POST', `${volumePath({ pool, name: volume })}/rollback`, {
-      snapshot: name,
-      ...(restoresSize && { restore_size: true }),
-    });
-    return before.mappings.map(({ host }) => host).filter((host) => !after.mappings.some((mapping) => mapping.host === host));
-  } catch (error) {
-    // Only a refusal proves that the volume is unchanged. After any other failure, the backup may be the only copy.
-    if (keepsCurrent && Failure.of(error).status === 409) await request('DELETE', snapshotPath(backup));
-    throw error;
-  }
+  /** @type {Api.Volume} */
+  const before = await request('GET', target);
+  /** @type {Api.Volume} */
+  const after = await request('POST', ifSame(`${target}/rollback`, snapshot), { snapshot: snapshot.name, ...options });
+
+  return before.mappings.map(({ host }) => host).filter((host) => !after.mappings.some((mapping) => mapping.host === host));
 }
 
 /** @param {Api.Snapshot} snapshot */
@@ -95,11 +99,14 @@ const restore = (snapshot) =>
       { name: 'size', label: `Also restore its size of ${bytes(snapshot.size_bytes)}`, type: 'checkbox' },
     ],
     async submit(values) {
-      const unmapped = await rollBack(snapshot, values.flag('backup'), values.flag('size'));
+      const keep_as = values.flag('backup') ? `before-restore-${timestamp()}` : undefined;
+      const unmapped = await rollBack(snapshot, { keep_as, restore_size: values.flag('size') });
+
       return () => ({
         title: `Restored ${nameOf(snapshot)}`,
         body: [
           `${snapshot.volume} now has its contents of ${dateTime(snapshot.created)}.`,
+          keep_as && ` Snapshot ${keep_as} has the previous ones.`,
           unmapped.length > 0 &&
             note('warn', `It is no longer mapped to ${names(unmapped)}. Remove the old device there or reboot, and then map it again.`),
         ],
@@ -118,7 +125,7 @@ const map = (snapshot) =>
     intro: 'The hosts see the snapshot as a read-only disk, from which they can copy single files.',
     fields: () => [hostsField('Hosts and groups')],
     async submit(values) {
-      for (const host of atLeastOne(values, 'hosts', 'host')) await request('PUT', snapshotPath(snapshot) + path`/mappings/${host}`, {});
+      for (const host of atLeastOne(values, 'hosts', 'host')) await request('PUT', mappingPath(snapshot, host), {});
     },
   });
 
@@ -129,7 +136,7 @@ const unmap = (snapshot) =>
     action: 'Unmap',
     danger: true,
     warning: `Access ends immediately for ${names(hostsOf(snapshot))}. Unmount the snapshot there first.`,
-    submit: forEachRow(hostsOf(snapshot), String, (host) => request('DELETE', snapshotPath(snapshot) + path`/mappings/${host}`)),
+    submit: forEachRow(hostsOf(snapshot), String, (host) => request('DELETE', mappingPath(snapshot, host))),
   });
 
 /** @param {Api.Snapshot[]} rows */
@@ -139,7 +146,7 @@ const remove = (rows) =>
     rows,
     nameOf,
     warning: 'A deleted snapshot cannot be restored. Its volume and its clones are not affected.',
-    remove: (snapshot) => request('DELETE', snapshotPath(snapshot)),
+    remove: (snapshot) => request('DELETE', ifSame(snapshotPath(snapshot), snapshot)),
   });
 
 /** @type {(rows: Api.Snapshot[], scope: 'one volume' | 'all') => Child} */
@@ -149,7 +156,8 @@ export function snapshotTable(rows, scope) {
   return dataTable({
     noun: 'snapshots',
     rows,
-    keyOf: (row) => `${row.pool}/${nameOf(row)}`,
+    keyOf: nameOf,
+    idOf: ({ id }) => id,
     order: { title: 'Created', descending: true },
     columns: [
       { title: 'Snapshot', value: ({ name }) => name, cell: ({ name, schedule }) => [name, schedule && tag('scheduled')] },
@@ -175,7 +183,7 @@ export function snapshotTable(rows, scope) {
     actions: isAdmin()
       ? [
           { label: 'Restore', one: restore },
-          { label: 'Clone', one: (row) => cloneVolume(row.pool, nameOf(row)) },
+          { label: 'Clone', one: (row) => cloneVolume({ ...row, name: `${row.volume}@${row.name}` }) },
           { label: 'Map', one: map },
           hasMappings && { label: 'Unmap', one: unmap, applies: (row) => hostsOf(row).length > 0 },
           { label: 'Delete', many: remove, danger: true },

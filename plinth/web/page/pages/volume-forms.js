@@ -1,11 +1,13 @@
 // The forms that create, change, map and delete volumes.
 
-import { path, request } from '../api.js';
-import { exactSize, names, plural } from '../format.js';
+import { ifSame, ifUnchanged, path, request } from '../api.js';
+import { loadMirrors, loadSchedules } from '../data.js';
+import { bytes, exactRate, exactSize, names, plural } from '../format.js';
 import { load } from '../poll.js';
 import { go, href } from '../route.js';
 import { choose, chosen } from '../store.js';
-import { nameField } from '../ui/fields.js';
+import { h, present } from '../ui/dom.js';
+import { ifEdited, nameField } from '../ui/fields.js';
 import { confirmDeletion, confirmationField, forEachRow, openForm } from '../ui/form.js';
 import { copyable, quiet, segments, whenLoaded } from '../ui/widgets.js';
 import { atLeastOne, hostsField, poolField } from './pickers.js';
@@ -27,6 +29,12 @@ export const volumePath = ({ pool, name }) => path`pools/${pool}/volumes/${name}
 /** @param {{pool: string, name: string}} object */
 export const fullName = ({ pool, name }) => `${pool}/${name}`;
 
+/** The name of one volume, or the number of several. @param {Api.Volume[]} volumes */
+export const subject = (volumes) => (volumes.length === 1 ? fullName(volumes[0]) : plural(volumes.length, 'volume'));
+
+/** Names the volumes that a title only counts. @param {Api.Volume[]} volumes */
+export const nameList = (volumes) => volumes.length > 1 && h('p', { class: 'name-list', tabindex: 0 }, volumes.map(fullName).join(', '));
+
 /** @type {(volume: Api.Volume) => () => DialogContent} */
 export const connectionDialog = (volume) => () => {
   /** @type {Loaded<{system: string, commands: string}[]>} */
@@ -44,10 +52,10 @@ export const connectionDialog = (volume) => () => {
   return { title: `Connect to ${volume.name}`, wide: true, body };
 };
 
-/** Creates a volume and opens its page. @type {(pool: string, body: object) => Promise<void>} */
-async function create(pool, body) {
+/** Creates a volume and opens its page. @type {(pool: string, body: object, source?: Api.Revision) => Promise<void>} */
+async function create(pool, body, source = {}) {
   /** @type {Api.Volume} */
-  const volume = await request('POST', path`pools/${pool}/volumes`, { ...body, fail_if_exists: true });
+  const volume = await request('POST', ifSame(path`pools/${pool}/volumes`, source), { ...body, fail_if_exists: true });
   go('volumes', pool, volume.name);
 }
 
@@ -77,23 +85,20 @@ export const newVolume = () =>
       }),
   });
 
-/** @type {(pool: string, source: string) => void} */
-export const cloneVolume = (pool, source) =>
+/** Clones a volume, or a snapshot that has the name `VOLUME@SNAPSHOT`. @param {Api.Revision & {pool: string, name: string}} source */
+export const cloneVolume = (source) =>
   openForm({
-    title: `Clone ${source}`,
+    title: `Clone ${fullName(source)}`,
     action: 'Clone',
     intro: 'A clone is a writable copy. It is ready immediately, and takes space only for what changes.',
     fields: () => [nameField('', 'Name of the clone'), hostsField()],
-    submit: (values) => create(pool, { name: values.text('name'), source, hosts: values.list('hosts') }),
+    submit: (values) => create(source.pool, { name: values.text('name'), source: source.name, hosts: values.list('hosts') }, source),
   });
-
-/** A form omits unchanged fields, so that it does not undo what others have changed meanwhile. @type {<T>(value: T, old: T) => T | undefined} */
-const ifChanged = (value, old) => (value === old ? undefined : value);
 
 /** @param {Api.Volume} volume */
 export const editVolume = (volume) =>
   openForm({
-    title: `Edit ${volume.name}`,
+    title: `Edit ${fullName(volume)}`,
     action: 'Save',
     fields: () => [
       {
@@ -104,22 +109,28 @@ export const editVolume = (volume) =>
         hint: 'A volume can grow while it is in use. It cannot shrink.',
       },
       { name: 'iops', label: 'IOPS limit', type: 'number', value: volume.limits.iops || '', placeholder: 'none', attributes: { min: 0 } },
-      { name: 'rate', label: 'Throughput limit per second', value: exactSize(volume.limits.bytes_per_second), placeholder: 'none' },
+      {
+        name: 'rate',
+        label: 'Throughput limit',
+        value: exactRate(volume.limits.bytes_per_second),
+        placeholder: 'none',
+        hint: 'Such as 100 MiB/s.',
+      },
       { ...RESERVE_FIELD, value: volume.reserved },
     ],
     submit: (values) =>
-      request('PATCH', volumePath(volume), {
-        size_bytes: ifChanged(values.size('size'), volume.size_bytes),
-        iops: ifChanged(values.number('iops'), volume.limits.iops),
-        bytes_per_second: ifChanged(values.size('rate'), volume.limits.bytes_per_second),
-        reserved: ifChanged(values.flag('reserved'), volume.reserved),
+      request('PATCH', ifUnchanged(volumePath(volume), volume), {
+        size_bytes: ifEdited(values.size('size'), volume.size_bytes),
+        iops: ifEdited(values.number('iops'), volume.limits.iops),
+        bytes_per_second: ifEdited(values.rate('rate'), volume.limits.bytes_per_second),
+        reserved: ifEdited(values.flag('reserved'), volume.reserved),
       }),
   });
 
 /** @param {Api.Volume} volume */
 export const renameVolume = (volume) =>
   openForm({
-    title: `Rename ${volume.name}`,
+    title: `Rename ${fullName(volume)}`,
     action: 'Rename',
     intro: 'Hosts keep their access. Proxmox VE and Kubernetes find their volumes by name, so do not rename those.',
     fields: () => [nameField(volume.name)],
@@ -135,7 +146,7 @@ export const labelLines = ({ labels = {} }) => Object.entries(labels).map(([key,
 /** @param {Api.Volume} volume */
 export const editLabels = (volume) =>
   openForm({
-    title: `Labels of ${volume.name}`,
+    title: `Labels of ${fullName(volume)}`,
     action: 'Save',
     fields: () => [
       {
@@ -159,51 +170,118 @@ export const editLabels = (volume) =>
       }
 
       const changes = [...labels].filter(([key, value]) => value !== volume.labels?.[key]);
-      return request('PATCH', volumePath(volume), { labels: Object.fromEntries(changes) });
+      return request('PATCH', ifUnchanged(volumePath(volume), volume), { labels: Object.fromEntries(changes) });
     },
   });
 
+/** Without a choice, the pool keeps read-only access as it is. @type {(volumes: Api.Volume[]) => Field} */
+function accessField(volumes) {
+  const readers = new Set(volumes.flatMap(({ mappings }) => mappings.filter(({ read_only }) => read_only).map(({ host }) => host)));
+  const choices = present([
+    { value: '', label: 'Read-write', detail: readers.size > 0 && `Access stays read-only for ${names(readers)}.` },
+    { value: 'read-only', label: 'Read-only' },
+    readers.size > 0 && { value: 'read-write', label: 'Read-write, even where it is read-only now' },
+  ]);
+
+  return { name: 'access', label: 'Access', type: 'radios', value: '', choices };
+}
+
+/** @type {(volume: Api.Volume, host: string) => string} */
+const mappingPath = (volume, host) => ifSame(volumePath(volume) + path`/mappings/${host}`, volume);
+
 /** @param {Api.Volume[]} volumes */
-export const mapVolumes = (volumes) =>
-  openForm({
-    title: `Map ${volumes.length === 1 ? volumes[0].name : plural(volumes.length, 'volume')}`,
-    action: 'Map',
-    intro: 'Mount a volume on only one host at a time, unless it has a cluster file system.',
-    fields: () => [hostsField('Hosts and groups'), { name: 'read_only', label: 'Read-only', type: 'checkbox' }],
-    submit: forEachRow(volumes, fullName, async (volume, values) => {
-      for (const host of atLeastOne(values, 'hosts', 'host')) {
-        await request('PUT', volumePath(volume) + path`/mappings/${host}`, { read_only: values.flag('read_only') });
-      }
-    }),
+export function mapVolumes(volumes) {
+  const mapEach = forEachRow(volumes, fullName, async (volume, values) => {
+    const access = values.text('access');
+    for (const host of values.list('hosts'))
+      await request('PUT', mappingPath(volume, host), access ? { read_only: access === 'read-only' } : {});
   });
 
-/** @type {(volume: Api.Volume, mappings: Api.Mapping[]) => void} */
-export const unmapVolume = (volume, mappings) =>
   openForm({
-    title: `Unmap ${volume.name}`,
+    title: `Map ${subject(volumes)}`,
+    action: 'Map',
+    intro: [nameList(volumes), h('p', {}, 'Mount a volume on only one host at a time, unless it has a cluster file system.')],
+    fields: () => [hostsField('Hosts and groups'), accessField(volumes)],
+    submit(values, report) {
+      atLeastOne(values, 'hosts', 'host');
+      return mapEach(values, report);
+    },
+  });
+}
+
+/** @type {(volumes: Api.Volume[], preselected?: Api.Mapping[]) => void} */
+export function unmapVolumes(volumes, preselected = []) {
+  const mappings = Map.groupBy(
+    volumes.flatMap((volume) => volume.mappings),
+    ({ host }) => host,
+  );
+  const choices = [...mappings].map(([host, same]) => ({
+    value: host,
+    label: host,
+    detail: present([same[0].group && 'group', volumes.length > 1 && plural(same.length, 'volume')]).join(' · '),
+  }));
+  const value = choices.length === 1 ? [choices[0].value] : preselected.map(({ host }) => host);
+
+  const unmapEach = forEachRow(volumes, fullName, async (volume, values) => {
+    // A host cannot be unmapped while it also sees the volume through a group.
+    const selected = volume.mappings.filter(({ host }) => values.list('hosts').includes(host));
+    for (const { host } of selected.toSorted((a, b) => Number(b.group) - Number(a.group)))
+      await request('DELETE', mappingPath(volume, host));
+  });
+
+  openForm({
+    title: `Unmap ${subject(volumes)}`,
     action: 'Unmap',
     danger: true,
-    warning: `Access ends immediately for ${names(mappings.map(({ host }) => host))}. Unmount the volume there first.`,
-    submit: forEachRow(
-      mappings,
-      ({ host }) => host,
-      ({ host }) => request('DELETE', volumePath(volume) + path`/mappings/${host}`),
-    ),
+    intro: nameList(volumes),
+    warning: `Access ends immediately for the selected hosts. Unmount the ${volumes.length === 1 ? 'volume' : 'volumes'} there first.`,
+    fields: () => [{ name: 'hosts', label: 'Hosts and groups', type: 'checkboxes', value, choices }],
+    submit(values, report) {
+      atLeastOne(values, 'hosts', 'host');
+      return unmapEach(values, report);
+    },
   });
+}
+
+/** What goes with some volumes, or keeps them from being deleted. @param {Api.Volume[]} volumes */
+function deletionEffects(volumes) {
+  const doomed = new Set(volumes.map(fullName));
+  const pools = [...new Set(volumes.map(({ pool }) => pool))];
+  /** @param {{pool: string, volumes: string[]}} group */
+  const lost = ({ pool, volumes: members }) => members.filter((name) => doomed.has(fullName({ pool, name }))).length;
+  /** @param {(volume: Api.Volume) => number} amount */
+  const total = (amount) => volumes.reduce((sum, volume) => sum + amount(volume), 0);
+
+  const snapshots = total((volume) => volume.snapshots);
+  const hosts = new Set(volumes.flatMap(({ mappings }) => mappings.map(({ host }) => host)));
+  const schedules = pools.flatMap((pool) => loadSchedules(pool).data ?? []).filter(lost);
+  const mirrors = pools.flatMap((pool) => loadMirrors(pool).data ?? []).filter(lost);
+
+  const lines = present([
+    `${bytes(total((volume) => volume.used_bytes))} of data will be destroyed. Clones remain.`,
+    snapshots > 0 && `${plural(snapshots, 'snapshot')} will be deleted.`,
+    hosts.size > 0 && `${names(hosts)} will lose access.`,
+    ...schedules.map(
+      (one) => `Schedule ${fullName(one)} will ${lost(one) === one.volumes.length ? 'be deleted' : 'continue with its other volumes'}.`,
+    ),
+    ...mirrors.map((one) => `Mirror ${fullName(one)} prevents the deletion. Delete it first.`),
+  ]);
+  return lines.map((line) => h('p', {}, line));
+}
 
 /** @param {Api.Volume[]} volumes */
 export function deleteVolumes(volumes) {
-  const snapshots = volumes.reduce((sum, volume) => sum + volume.snapshots, 0);
   const isOne = volumes.length === 1;
 
   confirmDeletion({
     noun: 'volume',
     rows: volumes,
     nameOf: fullName,
-    warning: `This destroys all data of ${isOne ? 'the volume' : 'these volumes'}${snapshots > 0 ? `, and ${plural(snapshots, 'snapshot')}` : ''}. It cannot be undone.`,
+    consequences: () => deletionEffects(volumes),
+    warning: 'This cannot be undone.',
     fields: () => [confirmationField(isOne ? volumes[0].name : 'delete')],
     async remove(volume) {
-      await request('DELETE', volumePath(volume) + path`?snapshots=${String(volume.snapshots > 0)}&wwn=${volume.wwn}`);
+      await request('DELETE', ifUnchanged(volumePath(volume) + path`?snapshots=${String(volume.snapshots > 0)}&wwn=${volume.wwn}`, volume));
       if (location.hash === href('volumes', volume.pool, volume.name)) go('volumes');
     },
   });

@@ -20,10 +20,16 @@ import * as forms from './volume-forms.js';
 const hostNames = ({ mappings }) => mappings.map(({ host }) => host);
 
 /** @param {Api.Volume} volume */
-function accessState({ mappings, connected }) {
-  if (connected.length > 0) return status('ok', 'connected');
-  return quiet(mappings.length > 0 ? 'not connected' : 'not mapped');
+const isMapped = ({ mappings }) => mappings.length > 0;
+
+/** @param {Api.Volume} volume */
+function accessText(volume) {
+  if (volume.connected.length > 0) return 'connected';
+  return isMapped(volume) ? 'not connected' : 'not mapped';
 }
+
+/** @param {Api.Volume} volume */
+const accessState = (volume) => (volume.connected.length > 0 ? status('ok', accessText(volume)) : quiet(accessText(volume)));
 
 /** @param {Api.Volume[]} volumes */
 const volumeTable = (volumes) =>
@@ -31,6 +37,7 @@ const volumeTable = (volumes) =>
     noun: 'volumes',
     rows: volumes,
     keyOf: forms.fullName,
+    idOf: ({ wwn }) => wwn,
     columns: [
       { title: 'Volume', value: ({ name }) => name, cell: ({ pool, name }) => link(name, 'volumes', pool, name) },
       { title: 'Pool', value: ({ pool }) => pool, secondary: true },
@@ -43,12 +50,7 @@ const volumeTable = (volumes) =>
       },
       { title: 'Snapshots', value: ({ snapshots }) => snapshots, numeric: true, secondary: true },
       { title: 'Hosts', value: (volume) => names(hostNames(volume)) },
-      {
-        title: 'State',
-        value: ({ mappings, connected }) => Math.sign(mappings.length) + Math.sign(connected.length),
-        cell: accessState,
-        secondary: true,
-      },
+      { title: 'State', value: accessText, cell: accessState, secondary: true },
       volumes.some((volume) => forms.labelLines(volume).length > 0) && {
         title: 'Labels',
         value: (volume) => forms.labelLines(volume).join(', '),
@@ -59,8 +61,9 @@ const volumeTable = (volumes) =>
     actions: isAdmin()
       ? [
           { label: 'Map', many: forms.mapVolumes },
+          { label: 'Unmap', many: (rows) => forms.unmapVolumes(rows.filter(isMapped)), isUseful: (rows) => rows.some(isMapped) },
           { label: 'Snapshot', many: takeSnapshots },
-          { label: 'Clone', one: ({ pool, name }) => forms.cloneVolume(pool, name) },
+          { label: 'Clone', one: forms.cloneVolume },
           { label: 'Edit', one: forms.editVolume },
           { label: 'Delete', many: forms.deleteVolumes, danger: true },
         ]
@@ -103,7 +106,7 @@ function hostsCard(volume) {
       { title: 'Access', value: ({ read_only }) => (read_only ? 'read-only' : 'read-write') },
       { title: 'CHAP', value: ({ chap }) => (chap ? 'required' : 'off'), secondary: true },
     ],
-    actions: [isAdmin() && { label: 'Unmap', many: (mappings) => forms.unmapVolume(volume, mappings), danger: true }],
+    actions: [isAdmin() && { label: 'Unmap', many: (mappings) => forms.unmapVolumes([volume], mappings), danger: true }],
     empty: 'No host can see this volume.',
   });
 
@@ -192,7 +195,7 @@ export function volumePage(pool, name) {
       isAdmin() && [
         button('Edit', () => forms.editVolume(data)),
         button('Rename', () => forms.renameVolume(data)),
-        button('Clone', () => forms.cloneVolume(pool, name)),
+        button('Clone', () => forms.cloneVolume(data)),
         button('Delete', () => forms.deleteVolumes([data]), 'danger'),
       ],
     body: whenLoaded(loaded, (volume) => [

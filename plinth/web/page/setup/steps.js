@@ -3,8 +3,8 @@
 import { path, request, requestList } from '../api.js';
 import { bytes, names } from '../format.js';
 import { findingList } from '../pages/jobs.js';
-import { atLeastOne, diskSize, disksField, offering, overwriteField, pairBySize } from '../pages/pickers.js';
-import { present } from '../ui/dom.js';
+import { atLeastOne, diskName, diskSize, disksField, offering, overwriteField, pairBySize, unevenPairNotes } from '../pages/pickers.js';
+import { h, present } from '../ui/dom.js';
 import { nameField } from '../ui/fields.js';
 import { contains, sharedNetworks } from './networks.js';
 
@@ -68,6 +68,15 @@ export class Draft {
     return this.layout === 'replicated' ? this.peer : undefined;
   }
 
+  /** The sizes of this node's disks. */
+  get sizes() {
+    return this.existing?.disks.map(({ size_bytes }) => size_bytes) ?? this.disks.map((id) => diskSize(this.local, id));
+  }
+
+  get notes() {
+    return this.replica && unevenPairNotes(this.sizes, this.replica, this.peerDisks);
+  }
+
   get steps() {
     return present([
       !this.existing && layoutStep,
@@ -93,10 +102,7 @@ export class Draft {
   /** @returns {Sparse<[string, Child]>} */
   get summary() {
     /** @type {(node: Api.ClusterNode, ids: string[]) => [string, Child]} */
-    const diskRow = (node, ids) => [
-      `Disks on ${node.name}`,
-      names(node.disks.filter(({ id }) => ids.includes(id)).map((disk) => disk.path)),
-    ];
+    const diskRow = (node, ids) => [`Disks on ${node.name}`, names(node.disks.filter(({ id }) => ids.includes(id)).map(diskName))];
 
     return [
       ['Pool', this.name],
@@ -220,9 +226,7 @@ const disksStep = {
     const { local, replica, existing } = draft;
     draft.disks = existing ? [] : atLeastOne(values, 'disks', `disk on ${local.name}`);
     draft.overwrite = values.flag('overwrite');
-
-    const sizes = existing?.disks.map(({ size_bytes }) => size_bytes) ?? draft.disks.map((id) => diskSize(local, id));
-    draft.peerDisks = replica ? pairBySize(sizes, replica, values.list('peer_disks')) : [];
+    draft.peerDisks = replica ? pairBySize(draft.sizes, replica, values.list('peer_disks')) : [];
   },
 };
 
@@ -232,7 +236,14 @@ const subnetOf = ({ address, prefix }) => `${address}/${prefix}`;
 /** @type {Step} */
 const networkStep = {
   title: 'Network',
-  intro: () => 'Hosts connect to a floating address, which moves with the pool. Select two networks for multipath.',
+  intro: () => [
+    h(
+      'p',
+      {},
+      'The pool needs an IP address of its own, which your hosts connect to. This floating address is always on the node that serves the pool. In a failover, it moves to the other node, and the hosts continue without a change.',
+    ),
+    h('p', {}, 'Select the network through which the hosts reach the nodes, or two for multipath.'),
+  ],
   fields({ local, replica }, values) {
     const networks = sharedNetworks(local, replica);
     const choices = networks.map((network) => ({
@@ -247,7 +258,7 @@ const networkStep = {
         name: `address ${subnetOf(network)}`,
         label: `Floating address on ${network.interface}`,
         required: true,
-        hint: `An unused address in the subnet of ${subnetOf(network)}.`,
+        hint: `A free address in the subnet of ${subnetOf(network)}. It must not be a node's own, or one that DHCP can assign.`,
       }));
     return [
       { name: 'networks', label: 'Storage networks', type: 'checkboxes', choices, empty: 'The nodes have no network in common.' },
@@ -268,3 +279,5 @@ const networkStep = {
       });
   },
 };
+
+export const STEPS = [layoutStep, nodesStep, disksStep, networkStep];

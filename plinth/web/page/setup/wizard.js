@@ -10,7 +10,8 @@ import { PAGE_CHOICES, changed, remembered } from '../store.js';
 import { h, present } from '../ui/dom.js';
 import { Values, drawField } from '../ui/fields.js';
 import { button, card, note, properties, whenLoaded } from '../ui/widgets.js';
-import { Draft } from './steps.js';
+import { saveWizard, savedWizard } from './saved.js';
+import { Draft, STEPS } from './steps.js';
 
 /** @typedef {import('./steps.js').Step} Step */
 
@@ -20,6 +21,8 @@ class Wizard {
   isBusy = false;
   failure = '';
   ignoresChecks = false;
+  /** After a reload during the job, the draft is empty, so going back starts at the first step. */
+  isResumedJob = false;
   /** @type {Map<Step, Values>} */
   answers = new Map();
   /** @type {Api.Job | null} */
@@ -30,6 +33,34 @@ class Wizard {
   /** @param {Draft} draft */
   constructor(draft) {
     this.draft = draft;
+  }
+
+  save() {
+    /** @type {import('./saved.js').SavedWizard['answers']} */
+    const answers = {};
+    for (const [{ title }, { entries }] of this.answers) answers[title] = [...entries].map(([name, value]) => [name, String(value)]);
+
+    saveWizard({ answers, position: this.position, job: this.job });
+  }
+
+  /** Submits the answers from before a reload again, so that they are checked against the nodes as they are now. @param {import('./saved.js').SavedWizard} saved */
+  async resume({ answers, position, job }) {
+    for (const step of STEPS.filter(({ title }) => Object.hasOwn(answers, title))) this.answers.set(step, Values.from(answers[step.title]));
+
+    // The job has changed the nodes, so the answers would no longer pass.
+    if (job) {
+      Object.assign(this, { job, position: this.draft.steps.length + 1, isResumedJob: true });
+      return;
+    }
+
+    while (this.position < Math.min(position, this.draft.steps.length)) {
+      const step = this.draft.steps[this.position];
+      const values = this.answers.get(step) ?? new Values();
+
+      // The user must agree again before data is destroyed.
+      if (values.flag('overwrite')) return;
+      await this.advance(step, values);
+    }
   }
 
   /** Runs one request at a time, and shows its failure. @param {() => Promise<unknown>} work */
@@ -47,6 +78,7 @@ class Wizard {
     }
 
     this.isBusy = false;
+    this.save();
     changed();
     if (position !== this.position) document.getElementById('step-title')?.focus();
   }
@@ -74,7 +106,10 @@ class Wizard {
 
   /** @param {Child[]} buttons */
   footer(...buttons) {
-    const back = () => this.attempt(async () => Object.assign(this, { position: this.position - 1, job: null }));
+    const back = () =>
+      this.attempt(async () =>
+        Object.assign(this, { position: this.isResumedJob ? 0 : this.position - 1, job: null, isResumedJob: false }),
+      );
 
     return [
       this.failure && h('div', { role: 'alert' }, note('bad', this.failure)),
@@ -102,6 +137,7 @@ class Wizard {
     /** @param {Event} event */
     const oninput = (event) => {
       this.answers.set(step, valuesOf(event));
+      this.save();
       changed();
     };
     /** @param {Event} event */
@@ -134,6 +170,7 @@ class Wizard {
       'div',
       { key: 'review', class: 'fields' },
       properties(draft.summary),
+      draft.notes,
       preview && [
         isReady && preview.findings.length === 0 && note('ok', 'All checks of the nodes and networks have passed.'),
         previewView(preview),
@@ -191,10 +228,20 @@ class Wizard {
   }
 }
 
+/** @param {Draft} draft */
+function openWizard(draft) {
+  const wizard = new Wizard(draft);
+  const saved = savedWizard();
+
+  // This runs while the page is drawn, and an attempt draws it again.
+  if (saved) queueMicrotask(() => wizard.attempt(() => wizard.resume(saved)));
+  return wizard;
+}
+
 /** @type {(existing?: Api.Pool) => Child} */
 const wizardView = (existing) =>
   whenLoaded(loadNodes(), (nodes) => {
-    const wizard = remembered(`${PAGE_CHOICES}wizard`, () => new Wizard(new Draft(nodes, existing)));
+    const wizard = remembered(`${PAGE_CHOICES}wizard`, () => openWizard(new Draft(nodes, existing)));
 
     // Show disks that were installed meanwhile, but keep the reviewed summary as it is.
     if (wizard.position < wizard.draft.steps.length) wizard.draft.nodes = nodes;

@@ -35,7 +35,12 @@ declare namespace Api {
     chap: boolean;
   }
 
-  interface Volume {
+  interface Revision {
+    id?: string;
+    version?: string;
+  }
+
+  interface Volume extends Revision {
     pool: string;
     name: string;
     size_bytes: number;
@@ -55,7 +60,7 @@ declare namespace Api {
     snapshots: number;
   }
 
-  interface Snapshot {
+  interface Snapshot extends Revision {
     pool: string;
     volume: string;
     name: string;
@@ -132,7 +137,7 @@ declare namespace Api {
     volumes: Record<string, { reads: Timing; writes: Timing; bytes: number }>;
   }
 
-  interface Mirror {
+  interface Mirror extends Revision {
     pool: string;
     name: string;
     role: string;
@@ -190,8 +195,9 @@ declare namespace Api {
 
   interface NodeDisk {
     id: string;
-    path: string;
-    size_bytes: number;
+    /** Null if the disk is missing. */
+    path: string | null;
+    size_bytes: number | null;
     model: string | null;
     serial: string | null;
     state: string;

@@ -57,8 +57,8 @@ interface Form {
   danger?: boolean;
   /** Called on every redraw, so the fields can depend on each other and on loaded data. */
   fields?: (values: import('../ui/fields.js').Values) => Sparse<Field>;
-  /** If the result is a function, it supplies the dialog's next content. */
-  submit: (values: import('../ui/fields.js').Values) => unknown;
+  /** If the result is a function, it supplies the dialog's next content. `report` shows the progress. */
+  submit: (values: import('../ui/fields.js').Values, report?: (progress: Child) => void) => unknown;
 }
 
 interface Column<Row> {
@@ -67,7 +67,7 @@ interface Column<Row> {
   value: (row: Row) => string | number | null | undefined;
   cell?: (row: Row) => Child;
   numeric?: boolean;
-  /** Omitted on narrow screens. */
+  /** Less prominent on narrow screens. */
   secondary?: boolean;
 }
 
@@ -76,7 +76,10 @@ interface RowAction<Row> {
   label: string;
   one?: (row: Row) => unknown;
   many?: (rows: Row[]) => unknown;
+  /** Each selected row must satisfy this. */
   applies?: (row: Row) => boolean;
+  /** The selection as a whole must satisfy this. */
+  isUseful?: (rows: Row[]) => boolean;
   danger?: boolean;
 }
 
@@ -85,6 +88,8 @@ interface Table<Row> {
   noun: string;
   rows: readonly Row[];
   keyOf: (row: Row) => string;
+  /** Tells a row from another one that later has its key, and must not inherit its selection. */
+  idOf?: (row: Row) => string | undefined;
   columns: Sparse<Column<Row>>;
   actions?: Sparse<RowAction<Row>>;
   /** The initial order. The default is the first column, ascending. */

@@ -1,6 +1,6 @@
 // The fields of forms, and their values.
 
-import { count, every, parseSize, sentence } from '../format.js';
+import { count, every, parseRate, parseSize, sentence } from '../format.js';
 import { h } from './dom.js';
 import { quiet } from './widgets.js';
 
@@ -12,6 +12,14 @@ export class Values {
   /** @param {HTMLFormElement} [form] */
   constructor(form) {
     this.entries = new FormData(form);
+  }
+
+  /** @param {[string, string][]} entries */
+  static from(entries) {
+    const values = new Values();
+    for (const [name, value] of entries) values.entries.append(name, value);
+
+    return values;
   }
 
   /** The exact text, as a password needs it. @param {string} name */
@@ -31,12 +39,20 @@ export class Values {
 
   /** @param {string} name */
   number(name) {
-    return Number(this.text(name));
+    const number = Number(this.text(name));
+    if (Math.abs(number) > Number.MAX_SAFE_INTEGER) throw new Error(`invalid number "${this.text(name)}": it is too large`);
+
+    return number;
   }
 
   /** @param {string} name */
   size(name) {
     return parseSize(this.text(name));
+  }
+
+  /** @param {string} name */
+  rate(name) {
+    return parseRate(this.text(name));
   }
 
   /** The checked choices. @param {string} name */
@@ -51,6 +67,9 @@ export class Values {
       .filter(Boolean);
   }
 }
+
+/** A form sends only what the user has edited. @type {<T>(value: T, old: T) => T | undefined} */
+export const ifEdited = (value, old) => (value === old ? undefined : value);
 
 /** @type {(value?: string, label?: string) => Field} */
 export const nameField = (value, label = 'Name') => ({
@@ -82,7 +101,7 @@ function choiceFilter(name, summary) {
 }
 
 /** @type {(field: Field, values: Values) => HTMLElement} */
-function choiceList({ name, label, type, hint, value, choices = [], empty, required }, values) {
+function choiceList({ name, label, type, hint, value, choices = [], empty, required, attributes }, values) {
   const isRadio = type === 'radios';
   const checked = [value].flat();
 
@@ -100,7 +119,7 @@ function choiceList({ name, label, type, hint, value, choices = [], empty, requi
 
   const list = h('div', { class: 'choices' }, choices.length > 0 ? items : h('p', { class: 'empty' }, empty ?? 'None.'));
   const filter = choices.length > CHOICES_MAX && choiceFilter(name, `Showing ${count(shown.length)} of ${count(choices.length)}`);
-  return h('fieldset', { key: name }, h('legend', {}, label), filter, list, hint && quiet(hint));
+  return h('fieldset', { key: name, ...attributes }, h('legend', {}, label), filter, list, hint && quiet(hint));
 }
 
 /** @param {Field} field */

@@ -1,19 +1,33 @@
 // Dialogs with a form.
 
 import { Failure } from '../api.js';
-import { plural, sentence } from '../format.js';
+import { count, plural, sentence } from '../format.js';
 import { refresh } from '../poll.js';
 import { changed, store } from '../store.js';
 import { closeDialog, openDialog } from './dialog.js';
-import { byId, h, present } from './dom.js';
+import { byId, h, present, toNodes } from './dom.js';
 import { Values, drawField } from './fields.js';
-import { note } from './widgets.js';
+import { meter, note } from './widgets.js';
+
+/** @param {Child} intro */
+function introView(intro) {
+  const nodes = toNodes(intro);
+  return nodes.length > 0 && h('div', { class: 'intro' }, nodes);
+}
 
 /** @param {Form} form */
 export function openForm({ title, action, intro, warning, danger, fields = () => [], submit }) {
   let isBusy = false;
   let failure = '';
   let values = new Values();
+  /** @type {Child} */
+  let progress = null;
+
+  /** @param {Child} current */
+  function report(current) {
+    progress = current;
+    changed();
+  }
 
   /** @param {Event} event */
   function oninput({ currentTarget }) {
@@ -33,7 +47,7 @@ export function openForm({ title, action, intro, warning, danger, fields = () =>
     changed();
 
     try {
-      const next = await submit(values);
+      const next = await submit(values, report);
       if (typeof next === 'function' && store.session) openDialog(() => next());
       else if (element.isConnected) closeDialog();
     } catch (error) {
@@ -42,7 +56,7 @@ export function openForm({ title, action, intro, warning, danger, fields = () =>
     }
 
     isBusy = false;
-    changed();
+    report(null);
     refresh();
     document.getElementById('failure')?.scrollIntoView({ block: 'nearest' });
   }
@@ -51,13 +65,14 @@ export function openForm({ title, action, intro, warning, danger, fields = () =>
     title,
     dismiss: isBusy ? 'Close' : 'Cancel',
     body: [
-      intro && h('div', { class: 'intro' }, typeof intro === 'function' ? intro() : intro),
+      introView(typeof intro === 'function' ? intro() : intro),
       warning && note('warn', warning),
       h(
         'form',
         { id: 'form', class: 'fields', onsubmit, oninput },
         present(fields(values)).map((field) => drawField(field, values)),
       ),
+      progress && h('p', { id: 'progress' }, progress),
       failure && h('div', { id: 'failure' }, note('bad', failure)),
     ],
     buttons: h(
@@ -101,14 +116,18 @@ export const confirmationField = (text) => ({
  * @param {Row[]} rows
  * @param {(row: Row) => string} nameOf
  * @param {(row: Row, values: Values) => Promise<unknown>} change
- * @returns {(values: Values) => Promise<void>}
+ * @returns {(values: Values, report?: (progress: Child) => void) => Promise<void>}
  */
 export function forEachRow(rows, nameOf, change) {
   const remaining = new Set(rows);
 
-  return async (values) => {
+  return async (values, report) => {
     const failures = [];
     for (const row of remaining) {
+      const finished = rows.length - remaining.size + failures.length;
+      if (rows.length > 1)
+        report?.(meter(finished / rows.length, 'Progress', `${count(finished + 1)} of ${count(rows.length)}: ${nameOf(row)}`));
+
       try {
         await change(row, values);
         remaining.delete(row);
@@ -118,8 +137,14 @@ export function forEachRow(rows, nameOf, change) {
       }
     }
 
-    if (failures.length > 0)
-      throw new Error([`${failures.length} of ${rows.length} failed, and the others succeeded.`, ...failures].join('\n'));
+    if (failures.length === 0) return;
+
+    const successes = rows.length - failures.length;
+    const summary =
+      successes > 0
+        ? `${count(failures.length)} of ${count(rows.length)} failed, and ${count(successes)} succeeded.`
+        : `All ${count(rows.length)} failed.`;
+    throw new Error([summary, ...failures].join('\n'));
   };
 }
 
@@ -131,15 +156,16 @@ export function forEachRow(rows, nameOf, change) {
  * @param {Row[]} deletion.rows
  * @param {(row: Row) => string} deletion.nameOf
  * @param {Child} deletion.warning
+ * @param {() => Child} [deletion.consequences] What else goes with the rows.
  * @param {Form['fields']} [deletion.fields]
  * @param {(row: Row, values: Values) => Promise<unknown>} deletion.remove
  */
-export function confirmDeletion({ noun, rows, nameOf, warning, fields, remove }) {
+export function confirmDeletion({ noun, rows, nameOf, warning, consequences, fields, remove }) {
   openForm({
     title: rows.length === 1 ? `Delete ${noun} ${nameOf(rows[0])}` : `Delete ${plural(rows.length, noun)}`,
     action: 'Delete',
     danger: true,
-    intro: rows.length > 1 && h('p', { class: 'name-list', tabindex: 0 }, rows.map(nameOf).join(', ')),
+    intro: () => [rows.length > 1 && h('p', { class: 'name-list', tabindex: 0 }, rows.map(nameOf).join(', ')), consequences?.()],
     warning,
     fields,
     submit: forEachRow(rows, nameOf, remove),

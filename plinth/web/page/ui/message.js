@@ -1,5 +1,6 @@
 // Displays the daemon's messages. They name commands, so each command that the web UI can replace becomes a link to its page.
 
+import { bytes } from '../format.js';
 import { href } from '../route.js';
 import { closeDialog } from './dialog.js';
 import { h } from './dom.js';
@@ -26,7 +27,12 @@ const EQUIVALENTS = [
   ['pool upgrade', 'Pools', 'Upgrade'],
   ['volume delete', 'Volumes', 'Delete'],
   ['volume list', 'Volumes'],
+  ['volume clone', 'Volumes', 'Clone'],
+  ['volume label', 'Volumes', 'Edit labels'],
+  ['volume limit', 'Volumes', 'Edit'],
+  ['volume map', 'Volumes', 'Map'],
   ['volume reserve', 'Volumes', 'Edit'],
+  ['volume resize', 'Volumes', 'Edit'],
   ['volume unmap', 'Volumes', 'Unmap'],
   ['snapshot list', 'Snapshots'],
   ['snapshot unmap', 'Snapshots', 'Unmap'],
@@ -36,6 +42,7 @@ const EQUIVALENTS = [
   ['host stale-luns', 'Hosts', 'Stale LUNs'],
   ['host update', 'Hosts', 'Edit'],
   ['mirror accept', 'Mirrors', 'Receive a mirror'],
+  ['mirror add', 'Mirrors', 'Add volumes'],
   ['mirror delete', 'Mirrors', 'Delete'],
   ['mirror failback', 'Mirrors', 'Fail back'],
   ['mirror list', 'Mirrors'],
@@ -53,6 +60,28 @@ const EQUIVALENTS = [
   ['doctor', 'Alerts', 'Check the nodes'],
   ['test-alert', 'Alerts', 'Send a test'],
 ];
+
+/** Advice for the command line, and what the user of a form does instead. @type {[RegExp, string][]} */
+const FORM_WORDING = [
+  [/(?:use )?--overwrite to (?:discard|destroy) (?:it|the data)/g, 'select "Destroy the data" to erase it'],
+  [/omit --overwrite/g, 'select disks without data'],
+  [/delete them first, or use --snapshots/g, 'start again to delete them too'],
+  [/use --ignore-checks/g, 'select "Continue although a check has failed"'],
+  [/use --suffix/g, 'choose another suffix'],
+  [/with --prefix/g, 'with a prefix'],
+  [/add --force/g, 'confirm that in the form'],
+  [/ with --(?:disk|old)\b/g, ''],
+  [/ \(--witness or --quorum-disk\)/g, ', such as a witness'],
+  [/invalid --(address|node|name)\b/g, 'invalid $1'],
+  [/run the same command again|repeat (?:that|the) command/g, 'start the same action again'],
+];
+
+/** @param {string} text */
+const reworded = (text) =>
+  FORM_WORDING.reduce((current, [pattern, replacement]) => current.replace(pattern, replacement), text).replace(
+    /\b(\d{7,}) (usable )?bytes\b(?! per)/g,
+    (_, size, usable = '') => `${bytes(Number(size))} (${Number(size).toLocaleString('en-US')} ${usable}bytes)`,
+  );
 
 /** @type {Record<string, string>} */
 const PAGE_NAMES = { 'Audit log': 'audit', 'API tokens': 'tokens' };
@@ -81,6 +110,8 @@ export function message(text) {
 
   return parts.map((part, index) => {
     if (index % 2 === 1) return links[index] || h('code', {}, part);
-    return links[index + 1] ? part.replace(/\brun $/, 'use ').replace(/\bRun $/, 'Use ') : part;
+
+    const prose = reworded(part);
+    return links[index + 1] ? prose.replace(/\brun $/, 'use ').replace(/\bRun $/, 'Use ') : prose;
   });
 }

@@ -32,14 +32,20 @@ class TableView {
     this.page = Math.min(this.#chosen('page', 0), this.lastPage);
     this.visible = this.matches.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE);
 
-    // An action never applies to a row that the filter hides.
-    this.selected = this.matches.filter((row) => this.keys.has(table.keyOf(row)));
+    // A row that was deleted, or that the filter hides, loses its selection. Otherwise, it could return into a later action unnoticed.
+    this.selected = this.keys.size > 0 ? this.matches.filter((row) => this.#isSelected(row)) : [];
+    this.keys.clear();
+    for (const row of this.selected) this.keys.add(this.#selectionKey(row));
+  }
 
-    // A new row must not inherit the selection of a deleted one with the same name.
-    const existing = new Set(this.keys.size > 0 ? table.rows.map(table.keyOf) : []);
-    for (const key of this.keys) {
-      if (!existing.has(key)) this.keys.delete(key);
-    }
+  /** @param {Row} row */
+  #selectionKey(row) {
+    return `${this.table.keyOf(row)} ${this.table.idOf?.(row) ?? ''}`;
+  }
+
+  /** @param {Row} row */
+  #isSelected(row) {
+    return this.keys.has(this.#selectionKey(row));
   }
 
   /** @type {<T>(name: string, fallback: T) => T} */
@@ -75,7 +81,7 @@ class TableView {
   /** @type {(rows: Row[], isSelected: boolean) => void} */
   #select(rows, isSelected) {
     const keys = new Set(this.keys);
-    for (const key of rows.map(this.table.keyOf)) {
+    for (const key of rows.map((row) => this.#selectionKey(row))) {
       if (isSelected) keys.add(key);
       else keys.delete(key);
     }
@@ -85,14 +91,14 @@ class TableView {
 
   /** @type {(label: string, rows: Row[]) => HTMLElement} */
   #checkbox(label, rows) {
-    const checked = rows.length > 0 && rows.every((row) => this.keys.has(this.table.keyOf(row)));
+    const checked = rows.length > 0 && rows.every((row) => this.#isSelected(row));
     return h('input', { type: 'checkbox', 'aria-label': label, checked, onchange: () => this.#select(rows, !checked) });
   }
 
   /** @param {RowAction<Row>} action */
-  #actionButton({ label, one, many, applies = () => true, danger }) {
+  #actionButton({ label, one, many, applies = () => true, isUseful = () => true, danger }) {
     const rows = this.selected;
-    const isEnabled = (many ? rows.length > 0 : rows.length === 1) && rows.every(applies) && !isStale();
+    const isEnabled = (many ? rows.length > 0 : rows.length === 1) && rows.every(applies) && isUseful(rows) && !isStale();
     const onclick = () => isEnabled && (many ? many(rows) : one?.(rows[0]));
 
     return h(
@@ -168,11 +174,11 @@ class TableView {
   row(row) {
     const key = this.table.keyOf(row);
     const isSelectable = this.actions.length > 0;
-    const isSelected = this.keys.has(key);
+    const isSelected = this.#isSelected(row);
 
     const cells = this.columns.map((column, index) => {
       const classes = present([this.#classOf(column), !LONG_WORD.test(String(column.value(row))) && 'unbroken']).join(' ');
-      const attributes = { key: column.title, scope: index === 0 && 'row', class: classes };
+      const attributes = { key: column.title, scope: index === 0 && 'row', class: classes, 'data-title': column.title };
       return h(index === 0 ? 'th' : 'td', attributes, (column.cell ?? column.value)(row));
     });
 

@@ -176,9 +176,10 @@ fn integrity() -> Vec<Endpoint> {
 fn mirrors() -> Vec<Endpoint> {
     const MIRROR: &str = "/pools/{pool}/mirrors/{mirror}";
 
-    vec![
-        Endpoint::new(Get, MIRROR, "get_mirror", |call, ()| call.mirror())
-            .describe("Returns this site's side of a mirror."),
+    let get = Endpoint::new(Get, MIRROR, "get_mirror", |call, ()| call.mirror())
+        .describe("Returns this site's side of a mirror.");
+
+    let changes = [
         Endpoint::privileged(Admin, Post, "/pools/{pool}/mirrors/{mirror}/accept", "accept_mirror", |call, settings| {
             call.run_on_pool::<AcceptedMirror>(call.mirror_task(MirrorTask::Accept(settings)))
         })
@@ -187,7 +188,7 @@ fn mirrors() -> Vec<Endpoint> {
         Endpoint::privileged(Admin, Put, MIRROR, "set_mirror", |call, settings| {
             call.run_on_pool::<MirrorView>(call.mirror_task(MirrorTask::Create(settings)))
         })
-        .describe("At the source: starts to mirror volumes, or changes the settings. Switching to an empty destination needs a confirmation.")
+        .describe("At the source: starts to mirror volumes, adds volumes, or changes the settings. Switching to an empty destination needs a confirmation.")
         .confirmed(),
         Endpoint::privileged(Admin, Post, "/pools/{pool}/mirrors/{mirror}/sync", "sync_mirror", |call, sync| {
             call.start("Sync", call.mirror()?.pool, call.mirror_task(MirrorTask::Sync(sync)))
@@ -215,7 +216,9 @@ fn mirrors() -> Vec<Endpoint> {
         })
         .describe("Deletes this site's side of a mirror. The volumes and the destination's snapshots remain. It needs a confirmation.")
         .confirmed(),
-    ]
+    ];
+
+    [get].into_iter().chain(changes.map(Endpoint::conditional)).collect()
 }
 
 fn monitoring() -> Vec<Endpoint> {

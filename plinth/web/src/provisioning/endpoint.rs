@@ -149,8 +149,10 @@ impl Endpoint {
     {
         let handler = Box::new(move |call: &Call, mut body| {
             integers::normalize(&mut body);
-            let body = serde_json::from_value(body)
-                .map_err(|e| ErrorKind::Invalid.error(format!("invalid request body: {}", json_error(&e))))?;
+            let body = serde_json::from_value(body).map_err(|e| {
+                ErrorKind::Invalid
+                    .error(format!("invalid request body: {}", integers::explain(json_error(&e))))
+            })?;
             let reply = handler(call, body).map_err(Into::into)?;
 
             Ok(serde_json::to_value(reply).map_err(|e| ErrorKind::Storage.error(e))?)

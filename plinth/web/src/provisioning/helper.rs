@@ -6,6 +6,7 @@ use std::time::Duration;
 use pool_api::procedures::{
     HELPER_ARGUMENTS, HelperRequest, Job, JobState, PoolProcedure, PoolTask, Task, TaskAction, TaskFlags,
 };
+use pool_catalog::api::ObjectName;
 use pool_catalog::{ErrorKind, names};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
@@ -22,7 +23,14 @@ static AWAITED_HELPERS: Semaphore = Semaphore::const_new(8);
 static PORT_CHECK: Mutex<()> = Mutex::new(());
 
 impl Call {
-    fn task(&self, title: String, action: TaskAction) -> Task {
+    fn task(&self, title: String, action: TaskAction) -> CallResult<Task> {
+        // The helper's edit checks them again. This check also covers the tasks that do not edit the mirror.
+        let mut preconditions = Vec::new();
+        if let TaskAction::Pool(pool, PoolTask::Mirror(name, _)) = &action {
+            preconditions = self.preconditions(ObjectName::Mirror(name.clone()));
+            self.client.check_preconditions(pool, &preconditions)?;
+        }
+
         let job = Job {
             node: self.app.cache.name(),
             operation: self.operation.to_owned(),
@@ -39,7 +47,7 @@ impl Call {
             ignore_checks: self.flag("ignore_checks"),
         };
 
-        Task { action, flags, job, job_file: None }
+        Ok(Task { action, flags, preconditions, job, job_file: None })
     }
 
     fn wait_for(&self, task: Task) -> CallResult<Job> {
@@ -71,7 +79,7 @@ impl Call {
 
     /// Runs a short task, and returns its result.
     pub fn run<R: DeserializeOwned>(&self, action: TaskAction) -> CallResult<R> {
-        let job = self.wait_for(self.task(String::new(), action))?;
+        let job = self.wait_for(self.task(String::new(), action)?)?;
         if let Some(failure) = job.error {
             return Err(CallError::Failed(failure));
         }
@@ -106,7 +114,7 @@ impl Call {
             None => format!("{verb} pool {pool}"),
         };
 
-        let task = self.task(title, TaskAction::Pool(pool, task));
+        let task = self.task(title, TaskAction::Pool(pool, task))?;
         if task.flags.dry_run {
             return self.wait_for(task);
         }

@@ -27,6 +27,23 @@ pub fn normalize(value: &mut Value) {
     }
 }
 
+/// Replaces the name of a Rust type at the end of a parser's message with the numbers that it holds.
+pub fn explain(message: String) -> String {
+    let types = [
+        ("u8", u8::MAX.into()),
+        ("u16", u16::MAX.into()),
+        ("u32", u32::MAX.into()),
+        ("u64", u64::MAX),
+        ("usize", u64::MAX),
+    ];
+    let explained = types.into_iter().find_map(|(name, max)| {
+        let start = message.strip_suffix(name)?.strip_suffix("expected ")?;
+        Some(format!("{start}expected a whole number from 0 to {max}"))
+    });
+
+    explained.unwrap_or(message)
+}
+
 /// States the maximum that an integer's `format` only implies.
 pub fn add_maximum(schema: &mut Schema) {
     let maximum = match schema.get("format").and_then(Value::as_str) {
@@ -41,6 +58,17 @@ pub fn add_maximum(schema: &mut Schema) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_names_the_range_instead_of_the_rust_type() {
+        let error = serde_json::from_value::<u16>(serde_json::json!(-1)).unwrap_err();
+
+        assert_eq!(
+            explain(base::json_error(&error)),
+            "invalid value: integer, expected a whole number from 0 to 65535"
+        );
+        assert_eq!(explain("expected a string".into()), "expected a string");
+    }
 
     #[test]
     fn large_whole_number_with_a_fraction_is_read_exactly() {

@@ -2,8 +2,8 @@
 
 use pool_catalog::PoolResult;
 use pool_catalog::api::{
-    ConnectionSteps, CreatedVolume, Edit, NewVolume, Outcome, Page, SnapshotName, SnapshotView, VolumeRename,
-    VolumeView, typed,
+    ConnectionSteps, CreatedVolume, Edit, NewSnapshot, NewVolume, ObjectName, Outcome, Page, SnapshotName,
+    SnapshotView, VolumeRename, VolumeView, typed,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -20,6 +20,9 @@ struct Rollback {
     /// Also give the volume the size that it had then. Otherwise, it never shrinks.
     #[serde(default)]
     restore_size: bool,
+    /// Keep the current contents as a new snapshot with this name. Either both steps take effect, or neither does.
+    #[schemars(pattern(pool_catalog::names::NAME_PATTERN))]
+    keep_as: Option<String>,
 }
 
 impl Call {
@@ -31,12 +34,21 @@ impl Call {
         self.client.edit(&self.get("pool"), edit)
     }
 
+    /// Performs an edit if `object` is what the request expects.
+    fn edit_if(&self, object: ObjectName, edit: Edit) -> PoolResult<Outcome> {
+        self.client_for(object).edit(&self.get("pool"), edit)
+    }
+
+    fn volume_name(&self) -> ObjectName {
+        ObjectName::Volume(self.get("volume"))
+    }
+
     fn volume(&self) -> PoolResult<VolumeView> {
         self.query(typed::Volume(self.get("volume")))
     }
 
     fn edit_volume(&self, edit: impl FnOnce(String) -> Edit) -> PoolResult<VolumeView> {
-        self.edit(edit(self.get("volume"))).and_then(|_| self.volume())
+        self.edit_if(self.volume_name(), edit(self.get("volume"))).and_then(|_| self.volume())
     }
 
     fn snapshot(&self) -> SnapshotName {
@@ -44,7 +56,7 @@ impl Call {
     }
 
     fn edit_snapshot(&self, edit: impl FnOnce(SnapshotName) -> Edit) -> PoolResult<SnapshotView> {
-        self.edit(edit(self.snapshot()))?;
+        self.edit_if(ObjectName::Snapshot(self.snapshot()), edit(self.snapshot()))?;
         self.query(typed::Snapshot(self.snapshot()))
     }
 
@@ -93,36 +105,41 @@ fn pools_and_volumes() -> Vec<Endpoint> {
         .with("label", ParameterKind::Text, "Only the volumes with the label KEY, or with KEY=VALUE"),
         Endpoint::new(Post, VOLUMES, "create_volume", |call, new: NewVolume| {
             let name = new.name.clone();
-            let Outcome { changed } = call.edit(Edit::CreateVolume(new))?;
+            let client = call.client_for_source(new.source.as_deref())?;
+            let Outcome { changed } = client.edit(&call.get("pool"), Edit::CreateVolume(new))?;
 
             Ok(CreatedVolume { volume: call.query(typed::Volume(name))?, changed })
         })
-.describe("Creates an empty volume, or clones a volume or snapshot. If it exists with the same settings, the reply has `changed: false`."),
+.describe("Creates an empty volume, or clones a volume or snapshot. If it exists with the same settings, the reply has `changed: false`. `id` and `version` are those of the source.")
+        .conditional(),
         Endpoint::new(Post, "/pools/{pool}/volumes/{volume}/rename", "rename_volume", |call, rename: VolumeRename| {
             let name = rename.name.clone();
-            call.client.rename_volume(&call.get("pool"), &call.get("volume"), rename)?;
+            call.client_for(call.volume_name()).rename_volume(&call.get("pool"), &call.get("volume"), rename)?;
 
             call.query(typed::Volume(name))
         })
-.describe("Renames a volume, even while hosts use it. It keeps its WWN, LUNs, snapshots and schedules. A volume in a mirror is refused."),
+.describe("Renames a volume, even while hosts use it. It keeps its WWN, LUNs, snapshots and schedules. A volume in a mirror is refused.")
+        .conditional(),
         Endpoint::new(Get, VOLUME, "get_volume", |call, ()| call.volume())
 .describe("Returns a volume with its usage, labels and mappings."),
         Endpoint::new(Patch, VOLUME, "update_volume", |call, update| {
             call.edit_volume(|name| Edit::UpdateVolume(name, update))
         })
-.describe("Enlarges a volume, or changes its rate limits, reservation, labels or write cache."),
+.describe("Enlarges a volume, or changes its rate limits, reservation, labels or write cache.")
+        .conditional(),
         Endpoint::new(Delete, VOLUME, "delete_volume", |call, ()| {
             let name = call.get("volume");
             let snapshots = call.optional("snapshots") == Some("true");
 
-            call.edit(match call.optional("wwn") {
+            call.edit_if(call.volume_name(), match call.optional("wwn") {
                 Some(wwn) => Edit::DeleteVolumeWithWwn { name, snapshots, wwn: wwn.to_owned() },
                 None => Edit::DeleteVolume { name, snapshots },
             })
         })
 .describe("Deletes a volume and its data. This is refused while one of its hosts is logged in.")
         .with("snapshots", ParameterKind::Flag, "Also delete the volume's snapshots")
-.with("wwn", ParameterKind::Name, "Delete the volume only if it has this WWN"),
+.with("wwn", ParameterKind::Name, "Delete the volume only if it has this WWN")
+        .conditional(),
         Endpoint::new::<(), Vec<ConnectionSteps>>(
             Get,
             "/pools/{pool}/volumes/{volume}/connection",
@@ -132,16 +149,20 @@ fn pools_and_volumes() -> Vec<Endpoint> {
 .describe("Returns the commands that connect each kind of host to a volume."),
         Endpoint::new(Put, MAPPING, "map_volume", |call, options| {
             let host = call.get("host");
-            let volume = call.edit_volume(|name| Edit::Map(name, vec![host.clone()], options))?;
+            let client = call.client_for(call.volume_name());
+            client.map_volume(&call.get("pool"), &call.get("volume"), vec![host.clone()], options)?;
+            let volume = call.volume()?;
 
             // Clients of release 0.3 read the host's LUN from this field.
             Ok(VolumeView { lun: volume.lun_of(&host), ..volume })
         })
-.describe("Lets a host or group see a volume. The reply's `lun` is that of this mapping."),
+.describe("Lets a host or group see a volume. The reply's `lun` is that of this mapping.")
+        .conditional(),
         Endpoint::new(Delete, MAPPING, "unmap_volume", |call, ()| {
             call.edit_volume(|name| Edit::Unmap(name, vec![call.get("host")]))
         })
-.describe("Takes a volume away from a host or group, and waits for its last request. Its LUN becomes stale."),
+.describe("Takes a volume away from a host or group, and waits for its last request. Its LUN becomes stale.")
+        .conditional(),
         Endpoint::new(Get, "/pools/{pool}/stale-luns", "list_stale_luns", |call, ()| {
             call.query(typed::StaleLuns(call.page()))
         })
@@ -167,32 +188,41 @@ fn snapshots() -> Vec<Endpoint> {
 .describe("Lists the snapshots of a pool or of one volume.")
         .paged()
         .with("volume", ParameterKind::Name, "Only the snapshots of this volume"),
-        Endpoint::new(Post, SNAPSHOTS, "create_snapshots", |call, new| call.edit(Edit::CreateSnapshot(new)))
-.describe("Takes snapshots of one or more volumes at the same instant."),
+        Endpoint::new(Post, SNAPSHOTS, "create_snapshots", |call, new: NewSnapshot| {
+            call.client_for_volumes(&new.volumes)?.edit(&call.get("pool"), Edit::CreateSnapshot(new))
+        })
+        .describe("Takes snapshots of one or more volumes at the same instant.")
+        .with("ids", ParameterKind::Text, "Change nothing and fail, unless the volumes have these IDs, in their order and with commas"),
         Endpoint::new(Get, SNAPSHOT, "get_snapshot", |call, ()| call.query(typed::Snapshot(call.snapshot())))
 .describe("Returns a snapshot with its usage and mappings."),
         Endpoint::new(Delete, SNAPSHOT, "delete_snapshot", |call, ()| {
-            call.edit(Edit::DeleteSnapshot(call.snapshot()))
+            call.edit_if(ObjectName::Snapshot(call.snapshot()), Edit::DeleteSnapshot(call.snapshot()))
         })
-.describe("Deletes a snapshot that is not mapped. Its clones are not affected."),
+.describe("Deletes a snapshot that is not mapped. Its clones are not affected.")
+        .conditional(),
         Endpoint::new(
             Post,
             "/pools/{pool}/volumes/{volume}/rollback",
             "roll_back_volume",
-            |call, Rollback { snapshot, restore_size }| {
-                let rollback = if restore_size { Edit::RollbackWithSize } else { Edit::Rollback };
-                call.edit_volume(|volume| rollback(SnapshotName { volume, name: snapshot }))
+            |call, Rollback { snapshot, restore_size, keep_as }| {
+                let to = SnapshotName { volume: call.get("volume"), name: snapshot };
+                call.edit_if(ObjectName::Snapshot(to.clone()), Edit::rollback(to, restore_size, keep_as))?;
+
+                call.volume()
             },
         )
-.describe("Discards everything that was written to a volume since a snapshot. This is refused while one of its hosts is logged in."),
+.describe("Discards everything that was written to a volume since a snapshot. This is refused while one of its hosts is logged in. `id` and `version` are those of the snapshot.")
+        .conditional(),
         Endpoint::new(Put, MAPPING, "map_snapshot", |call, options| {
             call.edit_snapshot(|name| Edit::MapSnapshot(name, vec![call.get("host")], options))
         })
-.describe("Lets a host or group read a snapshot, as a disk with its own WWN and LUN."),
+.describe("Lets a host or group read a snapshot, as a disk with its own WWN and LUN.")
+        .conditional(),
         Endpoint::new(Delete, MAPPING, "unmap_snapshot", |call, ()| {
             call.edit_snapshot(|name| Edit::UnmapSnapshot(name, vec![call.get("host")]))
         })
-.describe("Takes a snapshot away from a host or group. Its LUN becomes stale."),
+.describe("Takes a snapshot away from a host or group. Its LUN becomes stale.")
+        .conditional(),
         Endpoint::new(Get, "/pools/{pool}/schedules", "list_schedules", |call, ()| {
             call.query(typed::Schedules(call.page()))
         })

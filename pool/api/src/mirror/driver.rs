@@ -1,9 +1,9 @@
 //! The sequence of requests that transfers one copy.
 
-use pool_catalog::PoolResult;
 use pool_catalog::api::SyncMode;
 use pool_catalog::mirrors::{Mirror, MirrorRole};
 use pool_catalog::stream::{TransferReply, TransferRequest};
+use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::mirror::endpoint::{Endpoint, unexpected_reply};
 use crate::mirror::verification::{Verification, repair_known_damage, verify};
@@ -14,6 +14,19 @@ pub fn status(endpoint: &mut dyn Endpoint) -> PoolResult<(MirrorRole, Vec<String
         return Err(unexpected_reply());
     };
     Ok((role, copies))
+}
+
+/// Fails unless the destination can receive further volumes.
+pub fn check_new_volumes(destination: &mut dyn Endpoint, volumes: Vec<String>) -> PoolResult {
+    // After this reply, a lost connection most likely means that the next request is unknown there.
+    status(destination)?;
+
+    match destination.call(TransferRequest::CheckNewVolumes(volumes)) {
+        Err(error) if error.kind == ErrorKind::Unavailable => Err(error
+            .kind
+            .error(format!("{error}; to add volumes, the other site needs release 0.5 or later"))),
+        result => result.map(drop),
+    }
 }
 
 /// Transfers one copy, and reports its position and size to `progress`. Returns false if it was an interrupted one, which may lack recent writes.

@@ -18,7 +18,7 @@ mod salvage;
 mod tests;
 mod verification;
 
-pub use driver::{replicate, status};
+pub use driver::{check_new_volumes, replicate, status};
 pub use endpoint::{Endpoint, LocalEndpoint, unexpected_reply};
 pub use file::{StreamReader, StreamWriter};
 #[cfg(feature = "fuzzing")]

@@ -242,7 +242,7 @@ pub struct MirrorDestination {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MirrorSource {
-    /// The volumes, which are copied as one consistent group.
+    /// The volumes, which are copied as one consistent group. An existing mirror can gain volumes, but not lose any.
     #[schemars(length(min = 1), inner(pattern(NAME_PATTERN)))]
     pub volumes: Vec<String>,
     /// Where and how they are copied.

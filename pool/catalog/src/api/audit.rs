@@ -68,7 +68,12 @@ impl Edit {
                 write!(f, "update volume {name}{}", details.concat())
             }
             Edit::Map(name, hosts, options) => {
-                write!(f, "map volume {name}{} read-only={}", clause("hosts", hosts), options.read_only)
+                write!(
+                    f,
+                    "map volume {name}{}{}",
+                    clause("hosts", hosts),
+                    setting("read-only", options.read_only)
+                )
             }
             Edit::Unmap(name, hosts) => write!(f, "unmap volume {name}{}", clause("hosts", hosts)),
             Edit::ReleaseLuns(LunRelease { initiator, luns, .. }) => {
@@ -83,6 +88,13 @@ impl Edit {
             Edit::DeleteSnapshot(name) => write!(f, "delete snapshot {name}"),
             Edit::Rollback(name) => write!(f, "roll back to {name}"),
             Edit::RollbackWithSize(name) => write!(f, "roll back to {name} restore-size=true"),
+            Edit::SnapshotAndRollback { to, restores_size, keep_as } => {
+                write!(
+                    f,
+                    "roll back to {to}{} keep-as={keep_as}",
+                    setting("restore-size", restores_size.then_some(true))
+                )
+            }
             Edit::RenameVolume(old, new) => write!(f, "rename volume {old} to {}", new.name),
             Edit::MapSnapshot(name, hosts, _) => write!(f, "map snapshot {name}{}", clause("hosts", hosts)),
             Edit::UnmapSnapshot(name, hosts) => write!(f, "unmap snapshot {name}{}", clause("hosts", hosts)),

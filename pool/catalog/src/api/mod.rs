@@ -1,10 +1,12 @@
 //! The requests and replies that the commands, the REST API and the nodes exchange as JSON.
 
 mod audit;
+mod objects;
 pub mod patterns;
 mod requests;
 pub mod typed;
 mod views;
 
+pub use objects::*;
 pub use requests::*;
 pub use views::*;

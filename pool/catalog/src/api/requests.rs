@@ -4,12 +4,12 @@
 //! Rules across fields use `if` and `then`, because `anyOf` would change the types in clients that were generated for release 0.3.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use checksums::integrity;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::objects::{Precondition, SnapshotName};
 use super::patterns;
 use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
@@ -67,6 +67,8 @@ pub enum Command {
     Upgrade(bool),
     /// Changes the pool's disks. The outcome counts as a change once the step is complete.
     Disks(DiskChange),
+    /// Performs a command only if all preconditions hold. Nothing can change between their check and the command.
+    If(Vec<Precondition>, Box<Command>),
 }
 
 /// A step of changing a pool's disks. Disks are numbered from 0.
@@ -116,6 +118,20 @@ pub enum SyncMode {
 }
 
 impl Command {
+    /// The command without its preconditions.
+    pub fn unconditional(&self) -> &Command {
+        if let Command::If(_, command) = self { command.unconditional() } else { self }
+    }
+
+    /// Whether the pool can refuse this command because an earlier attempt has taken effect.
+    pub fn may_fail_when_repeated(&self) -> bool {
+        match self {
+            Command::Edit(edit) => edit.may_fail_when_repeated(),
+            Command::If(..) => matches!(self.unconditional(), Command::Edit(_)),
+            _ => false,
+        }
+    }
+
     /// The lowest role that may send the command.
     pub fn required_role(&self) -> Role {
         match self {
@@ -127,6 +143,7 @@ impl Command {
             | Command::Upgrade(_)
             | Command::Disks(_)
             | Command::Disconnect(_) => Role::Admin,
+            Command::If(_, command) => command.required_role(),
             Command::Query(_) | Command::Activity | Command::CheckUnreserved => Role::Viewer,
             Command::Edit(edit) | Command::Check(edit) => match edit {
                 Edit::Access(_)
@@ -186,21 +203,6 @@ pub struct PageRequest {
     pub search: Option<String>,
 }
 
-/// A snapshot within a pool.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotName {
-    /// The volume.
-    pub volume: String,
-    /// The snapshot's own name.
-    pub name: String,
-}
-
-impl fmt::Display for SnapshotName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.volume, self.name)
-    }
-}
-
 /// A change to a pool's catalog. The first field of a variant names the object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -241,6 +243,15 @@ pub enum Edit {
     Rollback(SnapshotName),
     /// The same, and gives the volume the snapshot's size.
     RollbackWithSize(SnapshotName),
+    /// Takes a snapshot of a volume and rolls the volume back, in one transaction.
+    SnapshotAndRollback {
+        /// The snapshot to return to.
+        to: SnapshotName,
+        /// Also give the volume that snapshot's size.
+        restores_size: bool,
+        /// The name of the new snapshot, which keeps the current contents.
+        keep_as: String,
+    },
     /// Maps a snapshot read-only to hosts or groups.
     MapSnapshot(SnapshotName, Vec<String>, SnapshotMapOptions),
     /// Removes a snapshot's mappings to hosts or groups.
@@ -263,10 +274,28 @@ pub enum Edit {
 }
 
 impl Edit {
-    /// Whether the pool can refuse this edit because an earlier attempt has taken effect.
-    pub fn may_fail_when_repeated(&self) -> bool {
+    /// Rolls a volume back, if possible with a request that release 0.4 understands.
+    pub fn rollback(to: SnapshotName, restores_size: bool, keep_as: Option<String>) -> Edit {
+        match keep_as {
+            Some(keep_as) => Edit::SnapshotAndRollback { to, restores_size, keep_as },
+            None if restores_size => Edit::RollbackWithSize(to),
+            None => Edit::Rollback(to),
+        }
+    }
+
+    /// The snapshot to which this edit rolls a volume back.
+    pub fn rollback_target(&self) -> Option<&SnapshotName> {
         match self {
-            Edit::Rollback(_) | Edit::RollbackWithSize(_) => true,
+            Edit::Rollback(to) | Edit::RollbackWithSize(to) | Edit::SnapshotAndRollback { to, .. } => {
+                Some(to)
+            }
+            _ => None,
+        }
+    }
+
+    fn may_fail_when_repeated(&self) -> bool {
+        match self {
+            Edit::Rollback(_) | Edit::RollbackWithSize(_) | Edit::SnapshotAndRollback { .. } => true,
             Edit::CreateVolume(new) => new.fail_if_exists,
             Edit::RenameVolume(_, rename) => rename.wwn.is_none(),
             _ => false,
@@ -407,8 +436,10 @@ pub struct SnapshotMapOptions {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct MapOptions {
-    /// Refuse writes.
-    pub read_only: bool,
+    /// Refuse writes. Without this field, the mapping is writable unless the host or group already sees the volume read-only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub read_only: Option<bool>,
     /// The LUN of this mapping, instead of an automatic one. That of an existing mapping cannot change.
     #[schemars(range(min = 1, max = 16383))]
     pub lun: Option<u16>,

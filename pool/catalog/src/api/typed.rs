@@ -2,7 +2,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::requests::{AccessRecords, Command, DamageSearch, PageRequest, Query, SnapshotName, SyncRequest};
+use super::objects::SnapshotName;
+use super::requests::{AccessRecords, Command, DamageSearch, PageRequest, Query, SyncRequest};
 use super::views::{
     DamagePage, HostView, MirrorView, Outcome, Page, PoolActivity, PoolDetails, ScheduleView, SnapshotView,
     VolumeView,

@@ -6,7 +6,7 @@ use base::SharedSort;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{LunRelease, PAGE_ITEMS_MAX, PageRequest};
+use super::{LunRelease, PAGE_ITEMS_MAX, PageRequest, Revision};
 use crate::mirrors::MirrorRole;
 use crate::{Limits, PoolError, PoolResult, Role, Secret};
 
@@ -213,6 +213,9 @@ pub struct VolumeView {
     pub pool: String,
     /// Its name.
     pub name: String,
+    /// Its ID and version.
+    #[serde(flatten)]
+    pub revision: Revision,
     /// Its size.
     pub size_bytes: u64,
     /// The allocated part, including what it shares with snapshots and clones.
@@ -305,6 +308,9 @@ pub struct SnapshotView {
     pub volume: String,
     /// Its name.
     pub name: String,
+    /// Its ID and version.
+    #[serde(flatten)]
+    pub revision: Revision,
     /// The volume's size when the snapshot was taken.
     pub size_bytes: u64,
     /// The allocated part, including what it shares with the volume.
@@ -487,6 +493,9 @@ pub struct MirrorView {
     pub pool: String,
     /// Its name.
     pub name: String,
+    /// Its ID and version.
+    #[serde(flatten)]
+    pub revision: Revision,
     /// What this site does.
     pub role: MirrorRole,
     /// Its volumes in this pool.

@@ -10,6 +10,7 @@
 //! 2. Both sites share a copy, because the sender keeps its `base` until the receiver is known to have `pending`.
 //! 3. A destination's history advances only with its own clock, so no request can shorten it.
 //! 4. The second site sends data only between a promotion and the end of the failback.
+//! 5. A volume that joins later belongs to the copies whose snapshots it has. It is sent whole, until the shared copy includes it.
 
 mod settings;
 
@@ -118,7 +119,7 @@ pub struct PartialStream {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MirrorEdit {
-    /// Creates the source's record for these volumes, or replaces its key and settings.
+    /// Creates the source's record for these volumes, or replaces its key and settings. It can gain volumes, but not lose any.
     Create(Secret, OutgoingSettings, Vec<String>),
     /// Creates the destination's record, or replaces its key and settings.
     Accept(Secret, IncomingSettings),

@@ -1,5 +1,6 @@
 //! Tests of the catalog's rules and its stored format.
 
+mod revisions;
 mod rotation;
 mod sectors;
 mod tokens;
@@ -139,7 +140,11 @@ fn own_mapping_overrides_groups_and_a_read_only_group_overrides_others() {
         host("c", "readers writers"),
         host("d", "readers"),
         volume("v", "writers d"),
-        Edit::Map("v".into(), words("a readers"), MapOptions { read_only: true, ..MapOptions::default() }),
+        Edit::Map(
+            "v".into(),
+            words("a readers"),
+            MapOptions { read_only: Some(true), ..MapOptions::default() },
+        ),
     ]);
 
     let read_only = fixture.catalog.initiators_of(&fixture.catalog.volumes["v"]);
@@ -334,7 +339,7 @@ fn host_that_stays_logged_in_during_a_rollback_gets_a_new_lun() {
 #[test]
 fn rollback_unmaps_only_the_hosts_that_may_have_a_device_and_lifts_no_restriction() {
     for (holder, remaining) in [("a", "b readers writers"), ("b", "a"), ("other", "a b readers writers")] {
-        let read_only = MapOptions { read_only: true, ..MapOptions::default() };
+        let read_only = MapOptions { read_only: Some(true), ..MapOptions::default() };
         let mut fixture = Fixture::with(&[
             host("a", ""),
             host("b", "readers"),

@@ -235,3 +235,33 @@ fn audit_text_stays_on_one_line() {
 
     assert_eq!(edit.to_string(), "update host a remove-groups=old\\u{1b}[2K\\nforged");
 }
+
+#[test]
+fn read_only_access_changes_only_on_request() {
+    let map_as = |hosts: &str, read_only| {
+        Edit::Map("v".into(), words(hosts), MapOptions { read_only, ..MapOptions::default() })
+    };
+    let mut fixture = format_2(&[
+        host("a", ""),
+        host("b", "readers"),
+        host("c", ""),
+        volume("v", ""),
+        map_as("a readers", Some(true)),
+    ]);
+    let access = |fixture: &Fixture| {
+        Vec::from_iter(
+            fixture
+                .catalog
+                .initiators_of(&fixture.catalog.volumes["v"])
+                .values()
+                .map(|access| access.is_read_only),
+        )
+    };
+
+    fixture.run(&map_as("a b c readers", None)).unwrap();
+    assert_eq!(access(&fixture), [true, true, false]);
+
+    fixture.run(&map_as("a b", Some(false))).unwrap();
+    fixture.run(&map_as("b", None)).unwrap();
+    assert_eq!(access(&fixture), [false; 3]);
+}

@@ -45,6 +45,14 @@ pub enum Command {
         #[command(flatten)]
         options: OutgoingOptions,
     },
+    /// At the source: add volumes to a mirror. The next copy includes them
+    Add {
+        /// POOL/NAME
+        mirror: ObjectPath,
+        /// Volumes of the same pool
+        #[arg(required = true)]
+        volumes: Vec<String>,
+    },
     /// List the mirrors. Exit code 3: a mirror has a problem
     List {
         /// Only those of this pool
@@ -147,7 +155,7 @@ impl IncomingOptions {
     }
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct OutgoingOptions {
     /// The file with the key from `plinth mirror accept`, or - for standard input
     #[arg(long, value_name = "FILE")]

@@ -48,19 +48,21 @@ fn host_names(hosts_file: &str) -> BTreeSet<&str> {
 
 impl PoolCommands<'_, '_, '_> {
     pub(super) fn run_helper(&mut self) -> Result<()> {
-        let Task { action, flags, job, job_file } = match serde_json::from_reader(&mut *self.session.t.input)?
-        {
-            HelperRequest::V1(name, procedure) => {
-                return self
-                    .run_procedure(Procedure::of(Pool { name, run: RunOptions::default() }, *procedure)?);
-            }
-            HelperRequest::V2(task) => *task,
-        };
+        let Task { action, flags, preconditions, job, job_file } =
+            match serde_json::from_reader(&mut *self.session.t.input)? {
+                HelperRequest::V1(name, procedure) => {
+                    return self.run_procedure(Procedure::of(
+                        Pool { name, run: RunOptions::default() },
+                        *procedure,
+                    )?);
+                }
+                HelperRequest::V2(task) => *task,
+            };
 
         // The daemon has authorized the caller.
         let caller = Caller { name: job.caller.clone(), credential: Credential::Role(Role::Admin) };
         let prints_record = job_file.is_none();
-        let client = PoolClient::new(&self.session.t.root, caller);
+        let client = PoolClient::new(&self.session.t.root, caller).expecting(preconditions);
         let client = if prints_record { client } else { client.across_restarts() };
         let recorder = Arc::new(Recorder::new(job, job_file));
 

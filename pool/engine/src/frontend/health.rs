@@ -94,15 +94,18 @@ impl TargetFrontend {
             view.states = Some([volume.state.disk, volume.state.peer_disk].map(|state| state.to_string()));
         }
         if resource.volumes.len() > details.disks.len() {
-            details
-                .problems
-                .push("a disk has not been added completely; repeat `plinth pool add-disk`".to_owned());
+            details.problems.push(
+                "a disk has not been added completely; run `plinth pool add-disk` again with the same disks"
+                    .to_owned(),
+            );
         }
 
         let problems = Vec::from_iter(
             resource
                 .volumes
                 .iter()
+                // A disk that the pool does not use yet needs no replacement.
+                .take(details.disks.len())
                 .filter_map(|volume| self.pair_problem(volume, resource.volumes.len() == 1)),
         );
         if problems.is_empty() && !resource.is_healthy() {

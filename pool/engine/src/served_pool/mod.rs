@@ -259,7 +259,10 @@ impl ServedPool {
         let grant = self.pool.catalog().authorize(caller, command, self.target.now())?;
         let caller = base::text::escape_unprintable(&grant.name);
 
-        Ok(match command {
+        Ok(match command.unconditional() {
+            Command::If(..) => {
+                base::invariant::require(None, "an unconditional command has no preconditions")?
+            }
             Command::Query(Query::Pool) => {
                 let mut details =
                     PoolDetails { node: node_name(), portals: self.target.target()?.1, ..self.details() };

@@ -3,6 +3,7 @@
 //!
 //! - `CompleteCopy`: a receiver's volumes are what the sender's were when it took that copy.
 //! - `Incremental`: only the first stream lacks a base.
+//! - `CompleteJoin`: a third volume, which joins at any time, reaches the second site.
 //! - `LosslessFailback`: when the first site is the source again, it has every write, and the second site accepts none.
 
 use pool_api::mirror::{LocalEndpoint, Verification, replicate};
@@ -17,6 +18,8 @@ use world::RandomExt;
 use super::*;
 
 const VOLUMES: [&str; 2] = ["db", "log"];
+/// The volume that joins the mirror.
+const JOINING: &str = "joining";
 const VOLUME_BYTES: u64 = 1 << 20;
 /// The part of each volume that hosts use.
 const USED_BYTES: u64 = 3 * CHUNK;
@@ -93,12 +96,28 @@ impl Site {
         })
     }
 
+    fn checksum(&self, name: &str) -> u32 {
+        let device = self.pool.storage.thin().device(self.pool.catalog().volumes[name].device, VOLUME_BYTES);
+        crc32c::crc32c(&self.node.handle(&*device).read(0, USED_BYTES as usize).unwrap())
+    }
+
     fn contents(&self) -> [u32; 2] {
-        VOLUMES.map(|name| {
-            let device =
-                self.pool.storage.thin().device(self.pool.catalog().volumes[name].device, VOLUME_BYTES);
-            crc32c::crc32c(&self.node.handle(&*device).read(0, USED_BYTES as usize).unwrap())
-        })
+        VOLUMES.map(|name| self.checksum(name))
+    }
+
+    /// Adds a volume with data to the mirror, unless it has that volume or is failing back.
+    fn join(&mut self) {
+        if self.mirror().role != MirrorRole::Source || self.mirror().volumes.contains(JOINING) {
+            return;
+        }
+
+        self.edit(&new_volume(JOINING, VOLUME_BYTES)).unwrap();
+        self.node.volume(JOINING).write(0, &[7; 8192]).unwrap();
+        self.pool.flush().unwrap();
+        self.edit(&Edit::Unmap(JOINING.into(), vec!["a".into()])).unwrap();
+
+        let volumes = VOLUMES.into_iter().chain([JOINING]).map(str::to_owned).collect();
+        self.edit_mirror(MirrorEdit::Create(key(), outgoing(), volumes));
     }
 
     fn write_randomly(&self, random: &mut SeededRandom) {
@@ -270,6 +289,9 @@ impl Simulation {
     fn run(mut self) {
         self.has_faults = true;
         for _ in 0..14 {
+            if self.random.one_in(6) {
+                self.sites[0].join();
+            }
             if self.random.one_in(3) { self.administer() } else { drop(self.replicate()) }
         }
 
@@ -283,6 +305,10 @@ impl Simulation {
         }
 
         assert_eq!(self.sites[0].contents(), self.sites[1].contents());
+        if self.sites[0].mirror().volumes.contains(JOINING) {
+            assert!(self.sites[0].checksum(JOINING) == self.sites[1].checksum(JOINING), "CompleteJoin");
+        }
+
         for Site { pool, .. } in &mut self.sites {
             while pool.reclaim().unwrap() {}
 
@@ -360,6 +386,50 @@ fn failback_invalidates_the_devices_of_hosts_that_were_cut_off() {
         let binding = own.sites[0].pool.catalog().bindings["iqn.a"][&1];
         assert_eq!(binding.volume.is_none(), is_cut_off);
     }
+}
+
+#[test]
+fn joining_volume_alone_is_sent_whole() {
+    let mut own = Simulation::new(0, None);
+    own.sites[0].node.volume("db").write(0, &[1; 4096]).unwrap();
+    own.replicate().unwrap();
+
+    own.sent_bytes = 0;
+    own.sites[0].join();
+    own.replicate().unwrap();
+    assert_eq!(own.sent_bytes, CHUNK);
+    assert_eq!(own.sites[0].checksum(JOINING), own.sites[1].checksum(JOINING));
+}
+
+#[test]
+fn failback_keeps_a_joining_volume_that_never_reached_the_other_site() {
+    let mut own = Simulation::new(0, None);
+    own.replicate().unwrap();
+    own.sites[0].join();
+    let contents = own.sites[0].checksum(JOINING);
+
+    own.sites[1].edit_mirror(MirrorEdit::Promote);
+    own.administer();
+    for _ in 0..2 {
+        own.replicate().unwrap();
+    }
+
+    assert_eq!(own.sites[0].mirror().role, MirrorRole::Source);
+    assert_eq!(own.sites.each_ref().map(|site| site.checksum(JOINING)), [contents; 2]);
+}
+
+#[test]
+fn joining_volume_cannot_replace_one_of_the_destination() {
+    let mut own = Simulation::new(0, None);
+    own.replicate().unwrap();
+
+    let check = TransferRequest::CheckNewVolumes(vec![JOINING.into()]);
+    own.sites[1].transfer(&mut session(), check.clone()).unwrap();
+    own.sites[1].edit(&new_volume(JOINING, VOLUME_BYTES)).unwrap();
+    assert_eq!(own.sites[1].transfer(&mut session(), check).unwrap_err().kind, ErrorKind::Exists);
+
+    own.sites[0].join();
+    assert_eq!(own.replicate().unwrap_err().kind, ErrorKind::Exists);
 }
 
 #[test]

@@ -67,6 +67,14 @@ impl Model {
                     volume.size_bytes = size_bytes;
                 }
             }
+            Edit::SnapshotAndRollback { to, restores_size, keep_as } => {
+                let backup = NewSnapshot { name: keep_as.clone(), volumes: vec![to.volume.clone()] };
+                return self.after(&Edit::CreateSnapshot(backup)).after(&Edit::rollback(
+                    to.clone(),
+                    *restores_size,
+                    None,
+                ));
+            }
             Edit::MapSnapshot(name, hosts, _) => {
                 next.get_mut(&name.to_string()).unwrap().hosts.extend(hosts.clone());
             }
@@ -120,7 +128,7 @@ impl Simulation {
         let name = format!("s{}", self.random.below(3));
         let hosts = vec![self.random.pick(&["a", "b"]).to_owned()];
 
-        match self.random.below(18) {
+        match self.random.below(20) {
             0 | 1 => new_volume(&volume, 1 << 20),
             2 => {
                 let source = Some(if self.random.one_in(2) { other } else { format!("{other}@{name}") });
@@ -143,6 +151,10 @@ impl Simulation {
             14 => Edit::MapSnapshot(snapshot_name(&volume, &name), hosts, SnapshotMapOptions::default()),
             15 | 16 => Edit::UnmapSnapshot(snapshot_name(&volume, &name), hosts),
             17 => Edit::RollbackWithSize(snapshot_name(&volume, &name)),
+            18 | 19 => {
+                let keep_as = format!("s{}", self.random.below(3));
+                Edit::rollback(snapshot_name(&volume, &name), self.random.one_in(2), Some(keep_as))
+            }
             5 => Edit::Unmap(volume, hosts),
             6 => delete_volume(&volume),
             7..=9 => Edit::CreateSnapshot(NewSnapshot { name, volumes: vec![volume, other] }),

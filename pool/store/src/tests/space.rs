@@ -54,3 +54,22 @@ fn reserved_volume_is_writable_in_a_full_pool() {
     node.edit(&mut pool, &reserve("log", false)).unwrap();
     node.edit(&mut pool, &new_snapshot("log", "second")).unwrap();
 }
+
+#[test]
+fn rollback_that_keeps_the_contents_needs_the_reservation_again() {
+    let (mut node, mut pool) = populated(2, true);
+    node.edit(&mut pool, &new_volume("log", 64 * CHUNK)).unwrap();
+    node.edit(&mut pool, &reserve("log", true)).unwrap();
+    node.edit(&mut pool, &new_snapshot("log", "first")).unwrap();
+    fill(&node, "log", 0..64);
+    fill_pool(&node);
+
+    let rollback = |keep_as: Option<&str>| {
+        Edit::rollback(snapshot_name("log", "first"), false, keep_as.map(str::to_owned))
+    };
+    assert_eq!(node.edit(&mut pool, &rollback(Some("before"))).unwrap_err().kind, ErrorKind::NoSpace);
+    assert!(pool.catalog().snapshot("log", "before").is_err());
+    verify(&node, "log", 0..64);
+
+    node.edit(&mut pool, &rollback(None)).unwrap();
+}

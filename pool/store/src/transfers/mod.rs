@@ -144,6 +144,11 @@ impl TransferStep<'_> {
                 return self.resend(session, position).map(TransferReply::Batch);
             }
             TransferRequest::Patch(batch) => self.patch_unit(session, &batch)?,
+            TransferRequest::CheckNewVolumes(volumes) => {
+                self.storage
+                    .catalog()
+                    .check_new_mirror_volumes(mirror.ok_or_else(out_of_order)?, &volumes)?;
+            }
             TransferRequest::Abort if session.sending.is_some() => self.drop_pending(session)?,
             TransferRequest::Abort => {
                 let (receiver, _, _) = self.reception(session)?;

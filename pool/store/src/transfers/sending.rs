@@ -100,17 +100,25 @@ impl TransferStep<'_> {
                 let copy = copy.ok_or_else(|| ErrorKind::Refused.error("the mirror has no copy to send"))?;
                 let base = mirror.base.as_ref().map(|base| &base.name).filter(|base| copies.contains(base));
 
-                let volumes = mirror.volumes.iter().map(|volume| (volume.clone(), mirror.local_name(volume)));
+                // A volume that has joined the mirror later lacks the snapshots of the earlier copies.
+                let includes =
+                    |copy: &String, local: &str| self.storage.catalog().snapshot(local, copy).is_ok();
+                let volumes = mirror.volumes.iter().filter_map(|volume| {
+                    let local = mirror.local_name(volume);
+                    let base = base.filter(|base| includes(base, &local));
+
+                    includes(&copy.name, &local).then(|| (volume.clone(), local, base))
+                });
                 let completion = Completion {
                     is_final: mirror.role == MirrorRole::HandingBack,
                     max_age_seconds: mirror.max_age_seconds,
                 };
 
-                let header = StreamHeader { taken: copy.taken, ..self.header(volumes, &copy.name, base)? };
+                let header = StreamHeader { taken: copy.taken, ..self.header(volumes, &copy.name)? };
                 (header, is_new || completion.is_final, completion)
             }
             TransferScope::Backup { volume, snapshot, since } => {
-                let header = self.header([(volume.clone(), volume.clone())], snapshot, since.as_ref())?;
+                let header = self.header([(volume.clone(), volume.clone(), since.as_ref())], snapshot)?;
                 if let Some(base) = since {
                     self.storage.catalog().check_backup_base(volume, base)?;
                 }
@@ -125,12 +133,11 @@ impl TransferStep<'_> {
         Ok(TransferReply::Offer { header, is_current, completion })
     }
 
-    /// `volumes` has each volume's name in the stream and in this pool.
-    fn header(
+    /// `volumes` has each volume's name in the stream and in this pool, and its base.
+    fn header<'a>(
         &self,
-        volumes: impl IntoIterator<Item = (String, String)>,
+        volumes: impl IntoIterator<Item = (String, String, Option<&'a String>)>,
         snapshot: &str,
-        base: Option<&String>,
     ) -> PoolResult<StreamHeader> {
         let mut header = StreamHeader {
             snapshot: snapshot.to_owned(),
@@ -139,7 +146,7 @@ impl TransferStep<'_> {
             volumes: Vec::new(),
         };
 
-        for (name, local) in volumes {
+        for (name, local, base) in volumes {
             let record = self.storage.catalog().snapshot(&local, snapshot)?;
             let id = self.storage.catalog().snapshot_id(&local, snapshot)?;
             if let Some(base) = base

@@ -29,16 +29,26 @@ pub fn edits_take_effect(fixture: &WebUiFixture) -> Result<()> {
     fixture.press_button("#main", "New service")?;
     fixture.submit(&[
         ("name", "app"),
-        ("domain", "second"),
+        ("domain", "secnod"),
         ("children", "script name=app file=/bin/true"),
     ])?;
+    browser.wait_for_text("#failure", &["needs the failover domain secnod"])?;
+    fixture.submit(&[("domain", "second")])?;
     browser.wait_for_text("dialog", &["add script", "start", "web2"])?;
     fixture.screenshot_and_audit("configuration-preview")?;
     confirm(fixture, "add script", "#service", "/bin/true")?;
 
     fixture.press_button("#main", "New fence device")?;
-    fixture.submit(&[("name", "spare"), ("agent", "fence_plinth"), ("ipaddr", "san1")])?;
+    fixture.submit(&[
+        ("name", "spare"),
+        ("agent", "fence_plnith"),
+        ("ipaddr", "san1"),
+        ("passwd", " secret "),
+    ])?;
+    browser.wait_for_text("#failure", &["can never fence", "fence_plnith"])?;
+    fixture.submit(&[("agent", "/bin/true")])?;
     confirm(fixture, "fence drill", "#fence_device", "spare")?;
+    fixture.run_on_host("web2", "grep 'passwd=\" secret \"' /etc/cluster/cluster.conf")?;
     fixture.screenshot_and_audit("configuration")?;
 
     fixture.run_on_host(

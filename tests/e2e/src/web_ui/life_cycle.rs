@@ -92,9 +92,21 @@ pub fn lost_volume_is_recovered_from_mirror(fixture: &WebUiFixture) -> Result<()
     fixture.submit(&destination)?;
     browser.wait_for_text("#mirror-list tr", &["tank/db sends copied"])?;
 
+    fixture.run_on_host(NODE, "plinth volume create tank/log --size 1M")?;
+    fixture.select_row("tank/db")?;
+    fixture.press_button("#mirror-list", "Add volumes")?;
+    browser.toggle("#form [name=volumes][value=log]")?;
+    fixture.submit(&[])?;
+    browser.wait_for_text("#mirror-list tr", &["tank/db sends", "db, log"])?;
+    fixture.run_on_host(NODE, "plinth volume create tank/wal --size 1M && plinth mirror add tank/db wal && plinth mirror sync tank/db")?;
+    fixture.run_on_host(OTHER_SITE, "plinth volume show vault/log && plinth volume show vault/wal")?;
+
     fixture.run_on_host(OTHER_SITE, "plinth mirror promote vault/db --yes")?;
     fixture.run_on_host(NODE, "plinth mirror delete tank/db --yes")?;
-    fixture.run_on_host(NODE, "plinth volume delete tank/db --snapshots --yes")?;
+    fixture.run_on_host(
+        NODE,
+        "for name in db log wal; do plinth volume delete tank/$name --snapshots --yes; done",
+    )?;
     fixture.press_button("#main", "Recover")?;
     fixture.submit(&destination)?;
     expect_job(fixture, "recover", "done")?;
@@ -155,7 +167,7 @@ pub fn failing_webhook_is_identified(fixture: &WebUiFixture) -> Result<()> {
 
 pub fn second_node_takes_over(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.run_on_host(PEER, &format!("truncate -s 192M {DISKS}/first; truncate -s 128M {DISKS}/spare"))?;
+    fixture.run_on_host(PEER, &format!("truncate -s 256M {DISKS}/first; truncate -s 128M {DISKS}/spare"))?;
     fixture.open_and_log_in_if_asked(NODE)?;
     open_pool(fixture)?;
     fixture.press_button("#maintenance", "Add a second node")?;
@@ -175,6 +187,7 @@ pub fn second_node_takes_over(fixture: &WebUiFixture) -> Result<()> {
     browser.toggle("[name=networks]")?;
     browser.fill("#wizard [name^=address]", &fixture.status.address.to_string())?;
     next_step(fixture, "Review")?;
+    browser.wait_for_text("#wizard .note", &["first on web2 has 256 MiB", "stay unused"])?;
     fixture.press_button("#wizard", "Add the node")?;
     fixture.press_button("#wizard", "Go to the dashboard")?;
     browser.wait_for_text("#health", &["Your data is safe"])?;

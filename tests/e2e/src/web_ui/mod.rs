@@ -3,6 +3,7 @@
 mod actions;
 mod browser;
 mod configuration;
+mod dialogs;
 mod fixture;
 mod life_cycle;
 mod node_failures;
@@ -45,6 +46,9 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("replaced disk", storage::disk_is_replaced),
     ("tables", storage::tables_sort_and_select),
     ("concurrent changes", storage::forms_keep_concurrent_changes),
+    ("swapped names", dialogs::swapped_volume_is_left_alone),
+    ("mappings and bulk actions", dialogs::bulk_actions_do_what_they_say),
+    ("scrub schedule", dialogs::scrub_schedule_is_kept),
     ("tokens and users", storage::tokens_and_users),
     ("all pages", storage::all_pages_fit_a_phone),
 ];

@@ -63,6 +63,10 @@ pub fn wizard_creates_pool(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("#wizard [role=alert]", &["expected one in the subnet"])?;
     browser.fill(address, &fixture.status.address.to_string())?;
 
+    // A reload keeps the step and all answers.
+    browser.script("document.querySelector('#wizard').remove(); location.reload()", &[])?;
+    browser.wait_for_text("#wizard form:not(:has(.spinner))", &["floating address", "DHCP"])?;
+
     next("Review")?;
     browser.wait_for_text("#wizard", &["Disks on web2", "Witness san1", "What will happen"])?;
     fixture.screenshot_and_audit("wizard-review")?;
@@ -130,7 +134,7 @@ pub fn snapshot_is_restored(fixture: &WebUiFixture) -> Result<()> {
     fixture.press_button("#snapshot-list", "Restore")?;
     browser.wait_for_focus("#dismiss")?;
     fixture.submit(&[])?;
-    fixture.expect_dialog("restored", &["Restored db@monday"])?;
+    fixture.expect_dialog("restored", &["Restored tank/db@monday"])?;
     expect_word(fixture, "monday")?;
     browser.wait_for_text("#snapshot-list", &["before-restore-"])?;
 
@@ -164,6 +168,14 @@ pub fn disk_is_replaced(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("dialog .outcome", &["done"])?;
     fixture.expect_dialog("job", &[])?;
     browser.wait_for_text("#pool-disks tr", &["spare", PEER, "healthy"])?;
+
+    // The cluster prefers the first node, so that one serves the pool.
+    fixture.select_row("disk 0 of tank on web2")?;
+    fixture.select_row("disk 0 of tank on web1")?;
+    fixture.press_button("#pool-disks", "Replace")?;
+    browser.choose("disk", &format!("{DISKS}/spare"))?;
+    fixture.submit(&[])?;
+    fixture.expect_dialog("replace-serving-disk", &["serving node web1 moves the pool to web2"])?;
 
     fixture.go_to("scrubs")?;
     fixture.press_button("#main", "Scrub now")?;
@@ -204,6 +216,8 @@ pub fn tables_sort_and_select(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("dialog", &["Delete 2 volumes", "tank/vm30, tank/vm3"])?;
     fixture.submit(&[("confirmation", "delete")])?;
     browser.wait_for_text("#volume-list", &["No volumes match"])?;
+    browser.fill("[aria-label='Filter volumes']", "db")?;
+    browser.wait_for_text("#volume-list", &["Select a row", "10 GiB"])?;
     expect_word(fixture, "monday")?;
 
     fixture.go_to("audit")?;
@@ -226,7 +240,12 @@ pub fn forms_keep_concurrent_changes(fixture: &WebUiFixture) -> Result<()> {
     fixture.press_button(".page-head", "Edit")?;
     fixture.run_on_host(NODE, "plinth volume limit tank/vm1 --iops 700")?;
     fixture.submit(&[("size", "9 MiB")])?;
-    browser.wait_for_text("#main", &["Size 9 MiB", "700 IOPS"])?;
+    fixture.expect_dialog("changed-volume", &["Edit tank/vm1", "has changed in the meantime"])?;
+    browser.wait_for_text("#main", &["Size 1 MiB", "700 IOPS"])?;
+
+    fixture.press_button(".page-head", "Edit")?;
+    fixture.submit(&[("size", "9 MiB"), ("rate", "100 MiB/s")])?;
+    browser.wait_for_text("#main", &["Size 9 MiB", "700 IOPS, 100 MiB/s"])?;
 
     fixture.press_button(".page-head", "Delete")?;
     fixture.run_on_host(
@@ -234,7 +253,7 @@ pub fn forms_keep_concurrent_changes(fixture: &WebUiFixture) -> Result<()> {
         "plinth volume delete tank/vm1 --yes && plinth volume create tank/vm1 --size 1M",
     )?;
     fixture.submit(&[("confirmation", "vm1")])?;
-    browser.wait_for_count("dialog", 0)?;
+    fixture.expect_dialog("replaced-volume", &["another one has its name"])?;
     fixture.run_on_host(NODE, "plinth volume show tank/vm1").map(drop)
 }
 
@@ -275,6 +294,9 @@ pub fn all_pages_fit_a_phone(fixture: &WebUiFixture) -> Result<()> {
 
         fixture.screenshot_and_audit(&format!("phone-{}", link.trim_start_matches("#/")))?;
         ensure!(browser.texts("#main .note.bad")?.is_empty(), "{link} shows an error");
+
+        let hidden = "return [...document.querySelectorAll('.data tbody td:not(:empty)')].filter((cell) => !cell.checkVisibility()).length";
+        ensure!(browser.script(hidden, &[])? == 0, "{link} hides a column");
     }
 
     browser.resize_window(DESKTOP)
