@@ -34,18 +34,23 @@ export const sessionEvents = new EventTarget();
 /** A template tag that escapes the names in a path. @type {(parts: TemplateStringsArray, ...names: (string | number)[]) => string} */
 export const path = (parts, ...names) => String.raw(parts, ...names.map(encodeURIComponent));
 
+/** @type {(target: string, query: string) => string} */
+const withQuery = (target, query) => (query ? `${target}${target.includes('?') ? '&' : '?'}${query}` : target);
+
 /**
  * Adds an object's ID and version to a request's target, so that it fails if the object is no longer what the user saw.
  * A pool that release 0.4 serves reports neither.
  * @type {(target: string, object: Api.Revision) => string}
  */
-export function ifUnchanged(target, { id, version }) {
-  const query = [id && path`id=${id}`, version && path`version=${version}`].filter(Boolean).join('&');
-  return query ? `${target}${target.includes('?') ? '&' : '?'}${query}` : target;
-}
+export const ifUnchanged = (target, { id, version }) =>
+  withQuery(target, [id && path`id=${id}`, version && path`version=${version}`].filter(Boolean).join('&'));
 
 /** The same with only the ID, for a request that does not depend on the object's settings. @type {typeof ifUnchanged} */
 export const ifSame = (target, { id }) => ifUnchanged(target, { id });
+
+/** The same for a request whose body lists `volumes`. @type {(target: string, volumes: Api.Revision[]) => string} */
+export const ifSameVolumes = (target, volumes) =>
+  withQuery(target, volumes.every(({ id }) => id) ? path`ids=${volumes.map(({ id }) => id).join(',')}` : '');
 
 /**
  * @param {'GET' | 'POST' | 'PUT' | 'PATCH' | 'DELETE'} method
@@ -80,12 +85,11 @@ export async function request(method, target, body) {
 
 /** Requests all pages of a list. @type {(target: string) => Promise<any[]>} */
 export async function requestList(target) {
-  const separator = target.includes('?') ? '&' : '?';
   let page = await request('GET', target);
   const items = [...page.items];
 
   while (page.next) {
-    page = await request('GET', target + separator + path`after=${page.next}`);
+    page = await request('GET', withQuery(target, path`after=${page.next}`));
     items.push(...page.items);
   }
 

@@ -37,7 +37,7 @@ pub struct Task {
     pub action: TaskAction,
     /// How to do it.
     pub flags: TaskFlags,
-    /// What the request expects of its mirror.
+    /// What the request expects of its mirror and of that mirror's volumes.
     #[serde(default)]
     pub preconditions: Vec<pool_catalog::api::Precondition>,
     /// The record that the helper completes.

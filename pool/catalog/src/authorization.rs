@@ -131,6 +131,7 @@ impl Catalog {
                     return Err(grant.forbidden("use mirrors"));
                 }
                 ObjectName::Mirror(_) => {}
+                ObjectName::Schedule(name) => self.check_schedule(grant, name)?,
             }
 
             self.check_precondition(precondition)?;

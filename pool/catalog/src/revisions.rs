@@ -1,12 +1,12 @@
-//! The IDs and versions of volumes, snapshots and mirrors. They are derived from the records, so they need no storage, and are the
-//! same on every node that serves the pool.
+//! The IDs and versions of volumes, snapshots, mirrors and schedules. They are derived from the records, so
+//! they need no storage, and are the same on every node that serves the pool.
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use crate::api::{ObjectName, Precondition, Revision};
 use crate::mirrors::Mirror;
-use crate::{Catalog, ErrorKind, PoolResult, Snapshot, Volume, VolumeExtras};
+use crate::{Catalog, ErrorKind, PoolResult, Schedule, Snapshot, Volume, VolumeExtras};
 
 const VERSION_BYTES: usize = 8;
 
@@ -23,6 +23,13 @@ impl Mirror {
     /// Its ID and version. A transfer changes neither, unless it changes the role or the volumes.
     pub fn revision(&self) -> Revision {
         revision(self.created, &(self.role, &self.key, &self.settings, &self.volumes))
+    }
+}
+
+impl Schedule {
+    /// Its version, which a run does not change.
+    pub fn revision(&self) -> Revision {
+        Revision { id: None, ..revision(0, &(&self.volumes, self.every_seconds, self.keep)) }
     }
 }
 
@@ -48,6 +55,11 @@ impl Catalog {
                 self.snapshot_revision(&key.volume, &key.name, self.snapshot(&key.volume, &key.name)?)
             }
             ObjectName::Mirror(name) => Ok(self.mirror(name)?.revision()),
+            ObjectName::Schedule(name) => self
+                .schedules
+                .get(name)
+                .map(Schedule::revision)
+                .ok_or_else(|| ErrorKind::NotFound.error(format!("{object} does not exist"))),
         }
     }
 

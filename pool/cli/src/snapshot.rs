@@ -250,7 +250,7 @@ fn schedule(command: ScheduleCommand, session: &mut Session<'_, '_>) -> Result<(
         ScheduleCommand::List { pool } => {
             let all: Vec<ScheduleView> = session.fetch(pool.as_deref(), typed::Schedules)?;
             session.list(&all, ["SCHEDULE", "EVERY", "KEEP", "NEXT", "VOLUMES"], |schedule| {
-                let ScheduleView { pool, name, volumes, every_seconds, keep, next_run } = schedule;
+                let ScheduleView { pool, name, volumes, every_seconds, keep, next_run, .. } = schedule;
                 [
                     format!("{pool}/{name}"),
                     interval_text(*every_seconds),

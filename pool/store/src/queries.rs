@@ -181,6 +181,7 @@ impl Views<'_> {
                     Ok(ScheduleView {
                         pool: pool(),
                         name: name.to_owned(),
+                        version: schedule.revision().version,
                         volumes: schedule.volumes,
                         every_seconds,
                         keep,

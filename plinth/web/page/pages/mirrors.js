@@ -1,6 +1,6 @@
 // Mirrors to and from other sites.
 
-import { ifSame, ifUnchanged, path, request, requestList } from '../api.js';
+import { ifSame, ifSameVolumes, ifUnchanged, path, request, requestList } from '../api.js';
 import { acrossPools, loadMirrors, loadPools } from '../data.js';
 import { duration, every, exactRate, names, percent, sentence } from '../format.js';
 import { go } from '../route.js';
@@ -11,7 +11,7 @@ import { confirmIfAsked, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, copyable, meter, note, status, whenLoaded } from '../ui/widgets.js';
 import { jobDialog } from './jobs.js';
-import { atLeastOne, chosenPool, hostsField, poolField, volumesField } from './pickers.js';
+import { VolumePicker, atLeastOne, chosenPool, hostsField, poolField } from './pickers.js';
 import { fullName } from './volume-forms.js';
 
 /** @typedef {import('../ui/fields.js').Values} Values */
@@ -75,7 +75,9 @@ const senderSettings = (values, old) => ({
 });
 
 /** @type {(pool?: string, volume?: string) => void} */
-export const newMirror = (pool, volume) =>
+export function newMirror(pool, volume) {
+  const picker = new VolumePicker();
+
   openForm({
     title: 'Mirror to another site',
     action: 'Start mirroring',
@@ -83,15 +85,21 @@ export const newMirror = (pool, volume) =>
     fields: (values) => [
       nameField(volume),
       !pool && poolField(),
-      volumesField(pool ?? chosenPool(values), volume ? [volume] : []),
+      picker.field(pool ?? chosenPool(values), volume ? [volume] : []),
       ...senderFields(),
     ],
     async submit(values) {
       const mirror = { pool: pool ?? values.text('pool'), name: values.text('name') };
+      const volumes = atLeastOne(values, 'volumes', 'volume');
+
       await checkIsNew(mirror);
-      await request('PUT', mirrorPath(mirror), { volumes: atLeastOne(values, 'volumes', 'volume'), ...senderSettings(values) });
+      await request('PUT', ifSameVolumes(mirrorPath(mirror), picker.identify(mirror.pool, volumes)), {
+        volumes,
+        ...senderSettings(values),
+      });
     },
   });
+}
 
 /** @type {(mirror?: Api.Mirror) => Field[]} */
 const retentionFields = (mirror) => [
@@ -160,20 +168,25 @@ const editSender = (mirror) =>
   });
 
 /** @param {Api.Mirror} mirror */
-const addVolumes = (mirror) =>
+function addVolumes(mirror) {
+  const picker = new VolumePicker();
+
   openForm({
     title: `Add volumes to ${fullName(mirror)}`,
     action: 'Add',
     intro: `The next copy includes them with ${names(mirror.volumes)}, and sends all of their data. A volume cannot leave the mirror again.`,
     fields() {
-      const field = volumesField(mirror.pool);
+      const field = picker.field(mirror.pool);
       const choices = field.choices?.filter(({ value }) => !mirror.volumes.includes(value));
 
       return [{ ...field, choices, empty: field.choices?.length ? 'The mirror has all volumes of its pool.' : field.empty }];
     },
-    submit: (values) =>
-      request('PUT', ifUnchanged(mirrorPath(mirror), mirror), { volumes: [...mirror.volumes, ...atLeastOne(values, 'volumes', 'volume')] }),
+    submit(values) {
+      const volumes = [...mirror.volumes, ...atLeastOne(values, 'volumes', 'volume')];
+      return request('PUT', ifSameVolumes(ifUnchanged(mirrorPath(mirror), mirror), picker.identify(mirror.pool, volumes)), { volumes });
+    },
   });
+}
 
 /** @param {Api.Mirror} mirror */
 const editReceiver = (mirror) =>

@@ -38,14 +38,37 @@ export function poolField() {
 /** The pool in `poolField`, also before the user has touched the form. @param {Values} values */
 export const chosenPool = (values) => values.text('pool') || onlinePools()[0]?.name;
 
-/** @type {(pool: string | undefined, value?: string[]) => Field} */
-export function volumesField(pool, value = []) {
-  const { data, error } = pool ? loadVolumes(pool) : {};
-  const choices = choicesOf((data ?? []).map(({ name }) => name).sort(byName));
-  const empty = data ? 'This pool has no volumes.' : (error?.message ?? 'Loading…');
+/** The volumes of one dialog. A name keeps the ID with which it first appeared, so a request fails if another volume has taken it. */
+export class VolumePicker {
+  /** @type {Map<string, string | undefined>} */
+  #ids = new Map();
 
-  const hint = 'They are captured at the same instant.';
-  return { name: 'volumes', label: 'Volumes', type: 'checkboxes', value, choices, empty, hint, attributes: { key: `volumes of ${pool}` } };
+  /** @type {(pool: string | undefined, value?: string[]) => Field} */
+  field(pool, value = []) {
+    const { data, error } = pool ? loadVolumes(pool) : {};
+    for (const { name, id } of data ?? []) {
+      if (!this.#ids.has(`${pool}/${name}`)) this.#ids.set(`${pool}/${name}`, id);
+    }
+
+    const choices = choicesOf((data ?? []).map(({ name }) => name).sort(byName));
+    const empty = data ? 'This pool has no volumes.' : (error?.message ?? 'Loading…');
+    const hint = 'They are captured at the same instant.';
+    return {
+      name: 'volumes',
+      label: 'Volumes',
+      type: 'checkboxes',
+      value,
+      choices,
+      empty,
+      hint,
+      attributes: { key: `volumes of ${pool}` },
+    };
+  }
+
+  /** @type {(pool: string, volumes: string[]) => (Api.Revision & {name: string})[]} */
+  identify(pool, volumes) {
+    return volumes.map((name) => ({ name, id: this.#ids.get(`${pool}/${name}`) }));
+  }
 }
 
 /** @type {(values: Values, name: string, noun: string) => string[]} */

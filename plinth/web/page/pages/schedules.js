@@ -1,6 +1,6 @@
 // Snapshot schedules.
 
-import { path, request, requestList } from '../api.js';
+import { ifSameVolumes, ifUnchanged, path, request, requestList } from '../api.js';
 import { acrossPools, loadSchedules } from '../data.js';
 import { dateTime, every, names } from '../format.js';
 import { isAdmin } from '../store.js';
@@ -8,20 +8,22 @@ import { intervalField, nameField } from '../ui/fields.js';
 import { confirmDeletion, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, whenLoaded } from '../ui/widgets.js';
-import { atLeastOne, chosenPool, poolField, volumesField } from './pickers.js';
+import { VolumePicker, atLeastOne, chosenPool, poolField } from './pickers.js';
 import { fullName } from './volume-forms.js';
 
 const INTERVALS = [300, 900, 1800, 3600, 14400, 43200, 86400, 604800];
 
 /** Edits a schedule, or without a name, creates one. @param {Partial<Api.Schedule>} schedule */
-export const editSchedule = ({ pool, name, volumes, every_seconds = 3600, keep = 24 }) =>
+export function editSchedule({ pool, name, version, volumes, every_seconds = 3600, keep = 24 }) {
+  const picker = new VolumePicker();
+
   openForm({
     title: name ? `Edit ${pool}/${name}` : 'New schedule',
     action: 'Save',
     fields: (values) => [
       !name && nameField(),
       !pool && poolField(),
-      volumesField(pool ?? chosenPool(values), volumes),
+      picker.field(pool ?? chosenPool(values), volumes),
       intervalField('every', 'Interval', INTERVALS, every_seconds),
       {
         name: 'keep',
@@ -34,7 +36,8 @@ export const editSchedule = ({ pool, name, volumes, every_seconds = 3600, keep =
       },
     ],
     async submit(values) {
-      const list = path`pools/${pool ?? values.text('pool')}/schedules`;
+      const poolName = pool ?? values.text('pool');
+      const list = path`pools/${poolName}/schedules`;
       const exists = !name && (await requestList(list)).some((other) => other.name === values.text('name'));
       if (exists) throw new Error(`schedule ${values.text('name')} already exists`);
 
@@ -43,9 +46,11 @@ export const editSchedule = ({ pool, name, volumes, every_seconds = 3600, keep =
         every_seconds: values.number('every'),
         keep: values.number('keep'),
       };
-      await request('PUT', list + path`/${name ?? values.text('name')}`, settings);
+      const target = ifUnchanged(list + path`/${name ?? values.text('name')}`, { version });
+      await request('PUT', ifSameVolumes(target, picker.identify(poolName, settings.volumes)), settings);
     },
   });
+}
 
 /** @param {Api.Schedule[]} rows */
 const remove = (rows) =>
@@ -54,7 +59,7 @@ const remove = (rows) =>
     rows,
     nameOf: fullName,
     warning: 'No more snapshots are taken. The existing ones remain.',
-    remove: ({ pool, name }) => request('DELETE', path`pools/${pool}/schedules/${name}`),
+    remove: ({ pool, name, version }) => request('DELETE', ifUnchanged(path`pools/${pool}/schedules/${name}`, { version })),
   });
 
 /** @param {Api.Schedule[]} rows */

@@ -1,7 +1,7 @@
 // Snapshots: the list, and taking, restoring, mapping and deleting them.
 
-import { ifSame, path, request } from '../api.js';
-import { acrossPools, loadVolumes } from '../data.js';
+import { ifSame, ifSameVolumes, path, request } from '../api.js';
+import { acrossPools } from '../data.js';
 import { bytes, clock, dateTime, day, names } from '../format.js';
 import { loadList } from '../poll.js';
 import { isAdmin } from '../store.js';
@@ -10,7 +10,7 @@ import { nameField } from '../ui/fields.js';
 import { confirmDeletion, forEachRow, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, link, note, tag, whenLoaded } from '../ui/widgets.js';
-import { atLeastOne, chosenPool, hostsField, poolField, volumesField } from './pickers.js';
+import { VolumePicker, atLeastOne, chosenPool, hostsField, poolField } from './pickers.js';
 import { cloneVolume, nameList, subject, volumePath } from './volume-forms.js';
 
 /** @param {Api.Snapshot} snapshot */
@@ -24,11 +24,9 @@ const mappingPath = (snapshot, host) => ifSame(snapshotPath(snapshot) + path`/ma
 
 const timestamp = () => `${day(Date.now())}-${clock(Date.now()).replaceAll(':', '')}`;
 
-/** @type {(pool: string, name: string, volumes: Api.Volume[]) => Promise<void>} */
+/** @type {(pool: string, name: string, volumes: (Api.Revision & {name: string})[]) => Promise<void>} */
 async function create(pool, name, volumes) {
-  const ids = volumes.flatMap(({ id }) => id ?? []).join(',');
-  const target = path`pools/${pool}/snapshots` + (ids && path`?ids=${ids}`);
-
+  const target = ifSameVolumes(path`pools/${pool}/snapshots`, volumes);
   const { changed } = await request('POST', target, { name, volumes: volumes.map((volume) => volume.name) });
   if (!changed) throw new Error(`snapshot ${name} already exists, so no new snapshot was taken`);
 }
@@ -50,18 +48,16 @@ export function takeSnapshots(volumes) {
 }
 
 function newSnapshot() {
+  const picker = new VolumePicker();
   const name = timestamp();
 
   openForm({
     title: 'New snapshot',
     action: 'Take snapshot',
-    fields: (values) => [nameField(name), poolField(), volumesField(chosenPool(values))],
+    fields: (values) => [nameField(name), poolField(), picker.field(chosenPool(values))],
     submit(values) {
       const pool = values.text('pool');
-      const selected = atLeastOne(values, 'volumes', 'volume');
-      const volumes = loadVolumes(pool).data?.filter((volume) => selected.includes(volume.name)) ?? [];
-
-      return create(pool, values.text('name'), volumes);
+      return create(pool, values.text('name'), picker.identify(pool, atLeastOne(values, 'volumes', 'volume')));
     },
   });
 }

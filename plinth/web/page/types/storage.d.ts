@@ -71,7 +71,7 @@ declare namespace Api {
     mappings?: Mapping[];
   }
 
-  interface Schedule {
+  interface Schedule extends Revision {
     pool: string;
     name: string;
     volumes: string[];

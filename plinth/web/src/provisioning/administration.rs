@@ -189,6 +189,7 @@ fn mirrors() -> Vec<Endpoint> {
             call.run_on_pool::<MirrorView>(call.mirror_task(MirrorTask::Create(settings)))
         })
         .describe("At the source: starts to mirror volumes, adds volumes, or changes the settings. Switching to an empty destination needs a confirmation.")
+        .with_volume_ids()
         .confirmed(),
         Endpoint::privileged(Admin, Post, "/pools/{pool}/mirrors/{mirror}/sync", "sync_mirror", |call, sync| {
             call.start("Sync", call.mirror()?.pool, call.mirror_task(MirrorTask::Sync(sync)))

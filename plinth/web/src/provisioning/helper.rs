@@ -4,7 +4,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use pool_api::procedures::{
-    HELPER_ARGUMENTS, HelperRequest, Job, JobState, PoolProcedure, PoolTask, Task, TaskAction, TaskFlags,
+    HELPER_ARGUMENTS, HelperRequest, Job, JobState, MirrorTask, PoolProcedure, PoolTask, Task, TaskAction,
+    TaskFlags,
 };
 use pool_catalog::api::ObjectName;
 use pool_catalog::{ErrorKind, names};
@@ -26,8 +27,12 @@ impl Call {
     fn task(&self, title: String, action: TaskAction) -> CallResult<Task> {
         // The helper's edit checks them again. This check also covers the tasks that do not edit the mirror.
         let mut preconditions = Vec::new();
-        if let TaskAction::Pool(pool, PoolTask::Mirror(name, _)) = &action {
+        if let TaskAction::Pool(pool, PoolTask::Mirror(name, task)) = &action {
             preconditions = self.preconditions(ObjectName::Mirror(name.clone()));
+            if let MirrorTask::Create(source) = task {
+                preconditions.extend(self.volume_preconditions(&source.volumes)?);
+            }
+
             self.client.check_preconditions(pool, &preconditions)?;
         }
 

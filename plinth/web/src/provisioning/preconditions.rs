@@ -9,11 +9,24 @@ use super::endpoint::{Call, Endpoint, ParameterKind};
 impl Endpoint {
     /// Adds the parameters for [`Call::preconditions`].
     pub fn conditional(self) -> Endpoint {
-        self.with("id", ParameterKind::Name, "Change nothing and fail, unless the object has this `id`").with(
+        self.with("id", ParameterKind::Name, "Change nothing and fail, unless the object has this `id`")
+            .versioned()
+    }
+
+    /// The same for an object that has no ID.
+    pub fn versioned(self) -> Endpoint {
+        self.with(
             "version",
             ParameterKind::Name,
             "Change nothing and fail, unless the object has this `version`",
         )
+    }
+
+    /// Adds the parameter for [`Call::volume_preconditions`].
+    pub fn with_volume_ids(self) -> Endpoint {
+        let description =
+            "Change nothing and fail, unless `volumes` have these IDs, in their order and with commas";
+        self.with("ids", ParameterKind::Text, description)
     }
 }
 
@@ -40,9 +53,9 @@ impl Call {
         }
     }
 
-    /// A client whose edits fail unless `volumes` have the IDs in the parameter `ids`.
-    pub fn client_for_volumes(&self, volumes: &[String]) -> PoolResult<PoolClient> {
-        let Some(ids) = self.optional("ids") else { return Ok(self.client.clone()) };
+    /// What the request expects of the volumes that its body lists.
+    pub fn volume_preconditions(&self, volumes: &[String]) -> PoolResult<Vec<Precondition>> {
+        let Some(ids) = self.optional("ids") else { return Ok(Vec::new()) };
         if ids.split(',').count() != volumes.len() {
             return Err(ErrorKind::Invalid.error("invalid ids: expected one for each volume"));
         }
@@ -51,6 +64,6 @@ impl Call {
             object: ObjectName::Volume(name.clone()),
             expected: Revision { id: Some(id.to_owned()), version: None },
         };
-        Ok(self.client.expecting(volumes.iter().zip(ids.split(',')).map(precondition).collect()))
+        Ok(volumes.iter().zip(ids.split(',')).map(precondition).collect())
     }
 }

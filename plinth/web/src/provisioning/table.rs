@@ -2,8 +2,8 @@
 
 use pool_catalog::PoolResult;
 use pool_catalog::api::{
-    ConnectionSteps, CreatedVolume, Edit, NewSnapshot, NewVolume, ObjectName, Outcome, Page, SnapshotName,
-    SnapshotView, VolumeRename, VolumeView, typed,
+    ConnectionSteps, CreatedVolume, Edit, NewSnapshot, NewVolume, ObjectName, Outcome, Page,
+    ScheduleSettings, SnapshotName, SnapshotView, VolumeRename, VolumeView, typed,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -189,10 +189,11 @@ fn snapshots() -> Vec<Endpoint> {
         .paged()
         .with("volume", ParameterKind::Name, "Only the snapshots of this volume"),
         Endpoint::new(Post, SNAPSHOTS, "create_snapshots", |call, new: NewSnapshot| {
-            call.client_for_volumes(&new.volumes)?.edit(&call.get("pool"), Edit::CreateSnapshot(new))
+            let client = call.client.expecting(call.volume_preconditions(&new.volumes)?);
+            client.edit(&call.get("pool"), Edit::CreateSnapshot(new))
         })
         .describe("Takes snapshots of one or more volumes at the same instant.")
-        .with("ids", ParameterKind::Text, "Change nothing and fail, unless the volumes have these IDs, in their order and with commas"),
+        .with_volume_ids(),
         Endpoint::new(Get, SNAPSHOT, "get_snapshot", |call, ()| call.query(typed::Snapshot(call.snapshot())))
 .describe("Returns a snapshot with its usage and mappings."),
         Endpoint::new(Delete, SNAPSHOT, "delete_snapshot", |call, ()| {
@@ -233,14 +234,21 @@ fn snapshots() -> Vec<Endpoint> {
         })
 .describe("Lists a pool's mirrors, with the age of their last copy and the transfer in progress.")
         .paged(),
-        Endpoint::new(Put, SCHEDULE, "set_schedule", |call, settings| {
-            call.edit(Edit::SetSchedule(call.get("schedule"), settings))
+        Endpoint::new(Put, SCHEDULE, "set_schedule", |call, settings: ScheduleSettings| {
+            let name = call.get("schedule");
+            let mut preconditions = call.preconditions(ObjectName::Schedule(name.clone()));
+            preconditions.extend(call.volume_preconditions(&settings.volumes)?);
+
+            call.client.expecting(preconditions).edit(&call.get("pool"), Edit::SetSchedule(name, settings))
         })
-.describe("Creates a snapshot schedule, or replaces its settings."),
+.describe("Creates a snapshot schedule, or replaces its settings.")
+        .versioned()
+        .with_volume_ids(),
         Endpoint::new(Delete, SCHEDULE, "delete_schedule", |call, ()| {
-            call.edit(Edit::DeleteSchedule(call.get("schedule")))
+            call.edit_if(ObjectName::Schedule(call.get("schedule")), Edit::DeleteSchedule(call.get("schedule")))
         })
-.describe("Deletes a schedule, and keeps its snapshots."),
+.describe("Deletes a schedule, and keeps its snapshots.")
+        .versioned(),
     ]
 }
 

@@ -41,6 +41,8 @@ pub enum ObjectName {
     Snapshot(SnapshotName),
     /// A mirror.
     Mirror(String),
+    /// A schedule. It is nothing but its settings, so it has no ID.
+    Schedule(String),
 }
 
 impl ObjectName {
@@ -61,6 +63,7 @@ impl fmt::Display for ObjectName {
             ObjectName::Volume(name) => write!(f, "volume {name}"),
             ObjectName::Snapshot(name) => write!(f, "snapshot {name}"),
             ObjectName::Mirror(name) => write!(f, "mirror {name}"),
+            ObjectName::Schedule(name) => write!(f, "schedule {name}"),
         }
     }
 }

@@ -343,6 +343,9 @@ pub struct ScheduleView {
     pub pool: String,
     /// Its name.
     pub name: String,
+    /// Changes with its settings. Release 0.4 does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// Its volumes.
     pub volumes: BTreeSet<String>,
     /// The interval.

@@ -110,6 +110,31 @@ fn version_of_a_mirror_follows_its_settings_but_not_its_copies() {
 }
 
 #[test]
+fn version_of_a_schedule_follows_its_settings_but_not_its_runs() {
+    let schedule = |volumes, every_seconds, keep| {
+        Edit::SetSchedule("s".into(), ScheduleSettings { volumes: words(volumes), every_seconds, keep })
+    };
+
+    for (edit, error) in [
+        (schedule("a b", 60, 2), ErrorKind::Refused),
+        (schedule("a", 61, 2), ErrorKind::Refused),
+        (schedule("a", 60, 3), ErrorKind::Refused),
+        (rename("a", "c"), ErrorKind::Refused),
+        (Edit::DeleteSchedule("s".into()), ErrorKind::NotFound),
+    ] {
+        let mut fixture = pool(&[schedule("a", 60, 2)]);
+        let expected = read(&fixture, ObjectName::Schedule("s".into()));
+
+        fixture.now += 60;
+        fixture.run(&Edit::RunSchedule("s".into())).unwrap();
+        assert_eq!((fixture.catalog.snapshots.len(), check(&fixture, &expected)), (1, Ok(())));
+
+        fixture.run(&edit).unwrap();
+        assert_eq!(check(&fixture, &expected), Err(error), "{edit}");
+    }
+}
+
+#[test]
 fn mirror_loses_no_volume_and_takes_no_other_snapshot_for_a_copy() {
     let mut fixture =
         pool(&[volume("c", ""), mirror("a", 60), Edit::Transfer(TransferEdit::TakeCopy("m".into(), false))]);

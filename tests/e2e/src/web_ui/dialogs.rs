@@ -1,10 +1,10 @@
 //! Checks that dialogs change only what the user has asked for, and report what has happened.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::browser::ESCAPE;
 use super::fixture::WebUiFixture;
-use super::storage::NODE;
+use super::storage::{DISKS, NODE};
 
 const SWAP: &str = "plinth volume rename tank/vm4 other && plinth volume rename tank/vm5 vm4 && plinth volume rename tank/other vm5";
 
@@ -38,7 +38,25 @@ pub fn swapped_volume_is_left_alone(fixture: &WebUiFixture) -> Result<()> {
 
     let snapshots = fixture.run_on_host(NODE, "plinth snapshot list tank/vm4")?;
     ensure!(!snapshots.contains("before-restore"), "the refused restore has left a snapshot: {snapshots}");
-    Ok(())
+
+    fixture.press_button("#protection", "Add a schedule")?;
+    browser.wait_for_count("#form [name=volumes]:checked", 1)?;
+    fixture.run_on_host(NODE, SWAP)?;
+    expect_refusal(fixture, &[("name", "daily")], &["Volume vm4 was renamed or deleted"])
+}
+
+pub fn changed_schedule_is_left_alone(fixture: &WebUiFixture) -> Result<()> {
+    fixture.go_to("schedules")?;
+    fixture.select_row("tank/hourly")?;
+    fixture.press_button("#schedule-list", "Edit")?;
+    fixture.browser.wait_for_count("#form [name=volumes]:checked", 2)?;
+
+    fixture.run_on_host(
+        NODE,
+        "plinth snapshot schedule set tank/hourly --volume db --volume vm29 --every 1h --keep 99",
+    )?;
+    expect_refusal(fixture, &[], &["Schedule hourly has changed"])?;
+    fixture.browser.wait_for_text("#schedule-list tr", &["hourly", "99"]).map(drop)
 }
 
 pub fn bulk_actions_do_what_they_say(fixture: &WebUiFixture) -> Result<()> {
@@ -100,4 +118,40 @@ pub fn scrub_schedule_is_kept(fixture: &WebUiFixture) -> Result<()> {
     }
 
     Ok(())
+}
+
+pub fn reserved_space_is_not_offered(fixture: &WebUiFixture) -> Result<()> {
+    let pools: serde_json::Value =
+        serde_json::from_str(&fixture.run_on_host(NODE, "plinth pool list --json")?)?;
+    let usage =
+        |field: &str| pools[0]["usage"][field].as_u64().with_context(|| format!("no {field} in {pools}"));
+    let mebibytes = ((usage("size_bytes")? - usage("used_bytes")?) >> 20) - 64;
+    fixture.run_on_host(NODE, &format!("plinth volume create tank/big --size {mebibytes}M --reserve"))?;
+
+    fixture.go_to("volumes")?;
+    fixture.press_button("#main", "New volume")?;
+    fixture.browser.wait("#form [name=pool]", "offers about 64 MiB", |texts| {
+        let free = texts.first().and_then(|text| text.strip_prefix("tank (")?.strip_suffix(" MiB free)"));
+        free.and_then(|free| free.parse::<f64>().ok()).is_some_and(|free| free < 80.0)
+    })?;
+    fixture.browser.press_keys([ESCAPE])?;
+
+    fixture.run_on_host(NODE, "plinth volume delete tank/big --yes").map(drop)
+}
+
+pub fn disk_of_the_serving_node_is_replaced(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    fixture.go_to("disks")?;
+    fixture.select_row("disk 0 of tank on web1")?;
+    fixture.press_button("#pool-disks", "Replace")?;
+    browser.choose("disk", &format!("{DISKS}/spare"))?;
+    fixture.submit(&[])?;
+
+    // The cluster prefers the first node, so that one serves the pool.
+    browser.wait_for_text("dialog", &["serving node web1 moves the pool to web2"])?;
+    fixture.submit(&[])?;
+    browser.wait_for_text("dialog .outcome", &["done"])?;
+    fixture.expect_dialog("replace-serving-disk", &[])?;
+
+    browser.wait_for_text("#pool-disks tr", &["spare", NODE, "healthy"]).map(drop)
 }

@@ -47,10 +47,13 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("tables", storage::tables_sort_and_select),
     ("concurrent changes", storage::forms_keep_concurrent_changes),
     ("swapped names", dialogs::swapped_volume_is_left_alone),
+    ("changed schedule", dialogs::changed_schedule_is_left_alone),
     ("mappings and bulk actions", dialogs::bulk_actions_do_what_they_say),
+    ("reserved space", dialogs::reserved_space_is_not_offered),
     ("scrub schedule", dialogs::scrub_schedule_is_kept),
     ("tokens and users", storage::tokens_and_users),
     ("all pages", storage::all_pages_fit_a_phone),
+    ("disk of the serving node", dialogs::disk_of_the_serving_node_is_replaced),
 ];
 
 /// These steps also build on each other.

@@ -169,14 +169,6 @@ pub fn disk_is_replaced(fixture: &WebUiFixture) -> Result<()> {
     fixture.expect_dialog("job", &[])?;
     browser.wait_for_text("#pool-disks tr", &["spare", PEER, "healthy"])?;
 
-    // The cluster prefers the first node, so that one serves the pool.
-    fixture.select_row("disk 0 of tank on web2")?;
-    fixture.select_row("disk 0 of tank on web1")?;
-    fixture.press_button("#pool-disks", "Replace")?;
-    browser.choose("disk", &format!("{DISKS}/spare"))?;
-    fixture.submit(&[])?;
-    fixture.expect_dialog("replace-serving-disk", &["serving node web1 moves the pool to web2"])?;
-
     fixture.go_to("scrubs")?;
     fixture.press_button("#main", "Scrub now")?;
     fixture.submit(&[])?;

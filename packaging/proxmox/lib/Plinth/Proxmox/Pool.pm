@@ -132,7 +132,7 @@ sub roll_back ($self, $name, $snapshot) {
 
 # Returns the disk with its new mapping. A snapshot's mappings are always read-only.
 sub map_to ($self, $name, $host, $is_read_only) {
-    my $body = $is_read_only && $name !~ /@/ ? { read_only => JSON::XS::true } : {};
+    my $body = $name =~ /@/ ? {} : { read_only => $is_read_only ? JSON::XS::true : JSON::XS::false };
     return _disk($name, $self->{api}->request(PUT => $self->_path($name) . "/mappings/$host", body => $body));
 }
 
