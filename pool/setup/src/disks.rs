@@ -13,6 +13,7 @@ use replicator_cli::admin::ReplicaChange;
 use replicator_formats::wire::DiskState;
 
 use crate::cluster::facts::{DiskUsage, FactsRequest, HostFacts};
+use crate::cluster::pairing::{PairedDisk, waste_warning};
 use crate::cluster::replicated::check_disk_path;
 use crate::cluster::resource_file::{self, ResourceFile};
 use crate::cluster::steps::{Host, Plan, Step};
@@ -96,21 +97,31 @@ impl PoolSetup {
 
     /// Checks the disks that a new pool will get after its first ones, before anything is changed.
     pub(crate) fn check_further_disks(
-        &self,
+        &mut self,
         pairs: &[[String; 2]],
         peer: Option<&str>,
         chosen_target: Option<&str>,
     ) -> Result<()> {
         let hosts = Vec::from_iter([Host::local()].into_iter().chain(peer.map(Host::remote)));
 
-        for (host, path) in pairs[1..].iter().flat_map(|pair| hosts.iter().zip(pair)) {
-            if peer.is_some() {
-                check_disk_path(path)?;
+        for pair in &pairs[1..] {
+            let mut disks = Vec::new();
+            for (host, path) in hosts.iter().zip(pair) {
+                if peer.is_some() {
+                    check_disk_path(path)?;
+                }
+                let facts = self.disk_facts(host, path)?;
+                self.check_new_disk(host, path, &facts, None)?;
+                if let Some(chosen) = chosen_target {
+                    facts.disk.earlier_target.check(chosen, path).with_context(|| host.name.clone())?;
+                }
+
+                disks.push(PairedDisk { node: &host.name, path, bytes: facts.disk.bytes });
             }
-            let facts = self.disk_facts(host, path)?;
-            self.check_new_disk(host, path, &facts, None)?;
-            if let Some(chosen) = chosen_target {
-                facts.disk.earlier_target.check(chosen, path).with_context(|| host.name.clone())?;
+
+            // A real run warns when it adds the pair.
+            if self.is_dry_run() {
+                self.runner.warnings.extend(disks.try_into().ok().and_then(waste_warning));
             }
         }
 
@@ -284,6 +295,13 @@ impl PoolSetup {
         ];
         let disk_bytes = facts[0].disk.bytes.min(facts[1].disk.bytes);
         PoolSetup::list_volume(&mut file, volume, &nodes, &facts, pair)?;
+
+        let disk = |side: usize| PairedDisk {
+            node: &nodes[side].host.name,
+            path: &pair[side],
+            bytes: facts[side].disk.bytes,
+        };
+        self.runner.warnings.extend(waste_warning([disk(0), disk(1)]));
 
         let mut plan = Plan::default();
         for ((node, facts), path) in

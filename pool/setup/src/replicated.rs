@@ -129,6 +129,7 @@ impl PoolSetup {
         let planned = replicated::prepare(&mut self.runner, spec, &workload)?;
 
         self.runner.warnings.extend(planned.fencing_warning());
+        self.runner.warnings.extend(planned.waste_warnings);
         self.runner.apply(&planned.plan)
     }
 

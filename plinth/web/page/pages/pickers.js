@@ -4,7 +4,6 @@ import { loadHosts, loadVolumes, onlinePools } from '../data.js';
 import { byName, bytes, plural } from '../format.js';
 import { present } from '../ui/dom.js';
 import { choicesOf } from '../ui/fields.js';
-import { note } from '../ui/widgets.js';
 
 /** @typedef {import('../ui/fields.js').Values} Values */
 
@@ -135,24 +134,6 @@ export function pairBySize(sizes, peer, ids) {
   const sortedIndexes = [...sizes.keys()].sort((a, b) => sizes[a] - sizes[b]);
   return sizes.map((_, index) => sortedIds[sortedIndexes.indexOf(index)]);
 }
-
-/** A smaller difference is usual between disks of the same nominal size. */
-const WASTE_RATIO_MIN = 0.05;
-
-/**
- * Warns if the result of `pairBySize` leaves a part of a disk unused.
- * @type {(sizes: number[], peer: Api.ClusterNode, ids: string[]) => Child}
- */
-export const unevenPairNotes = (sizes, peer, ids) =>
-  ids.map((id, index) => {
-    const [small, large] = [sizes[index], diskSize(peer, id)].sort((a, b) => a - b);
-    const pair = `${id} on ${peer.name} has ${bytes(diskSize(peer, id))}, and is paired with ${bytes(sizes[index])} on the other node`;
-
-    return (
-      large - small > large * WASTE_RATIO_MIN &&
-      note('warn', `${pair}. A pair holds only as much as its smaller disk, so ${bytes(large - small)} stay unused.`)
-    );
-  });
 
 /**
  * Makes the user agree to erase the selected disks that contain data. Selecting another such disk withdraws the agreement.

@@ -10,10 +10,10 @@ import { choicesOf } from '../ui/fields.js';
 import { confirmationField, openForm } from '../ui/form.js';
 import { nodeNamed } from './disks.js';
 import { jobDialog, previewAndRun } from './jobs.js';
-import { atLeastOne, diskSize, disksField, isSameDisk, offering, overwriteField, pairBySize, unevenPairNotes } from './pickers.js';
+import { atLeastOne, diskSize, disksField, isSameDisk, offering, overwriteField, pairBySize } from './pickers.js';
 
-/** @type {(pool: string, operation: string, action: string, body?: object, summary?: Child) => Promise<void>} */
-const run = (pool, operation, action, body, summary) => previewAndRun({ path: path`pools/${pool}/${operation}`, body }, action, summary);
+/** @type {(pool: string, operation: string, action: string, body?: object) => Promise<void>} */
+const run = (pool, operation, action, body) => previewAndRun({ path: path`pools/${pool}/${operation}`, body }, action);
 
 /** The nodes that can serve a pool. @param {Api.Pool} pool */
 function nodesOf({ name, shared }) {
@@ -57,10 +57,12 @@ export function addDisks(pool) {
     submit(values) {
       const disks = atLeastOne(values, 'disks', `disk on ${here}`);
       const sizes = disks.map((id) => diskSize(nodeNamed(here), id));
-      const peer_disks = peer ? pairBySize(sizes, nodeNamed(peer), values.list('peer_disks')) : undefined;
-      const notes = peer && peer_disks && unevenPairNotes(sizes, nodeNamed(peer), peer_disks);
 
-      return run(pool.name, 'add-disk', 'Add disks', { disks, peer_disks, overwrite: values.flag('overwrite') }, notes);
+      return run(pool.name, 'add-disk', 'Add disks', {
+        disks,
+        peer_disks: peer && pairBySize(sizes, nodeNamed(peer), values.list('peer_disks')),
+        overwrite: values.flag('overwrite'),
+      });
     },
   });
 }
@@ -141,12 +143,12 @@ export function replaceNode(pool) {
       ),
       overwriteField(values, { disks: nodeNamed(peer) }),
     ],
-    submit(values) {
-      const disks = pairBySize(sizes, nodeNamed(peer), values.list('disks'));
-      const body = { node: peer, disks, overwrite: values.flag('overwrite') };
-
-      return run(pool.name, 'replace-node', 'Set up', body, unevenPairNotes(sizes, nodeNamed(peer), disks));
-    },
+    submit: (values) =>
+      run(pool.name, 'replace-node', 'Set up', {
+        node: peer,
+        disks: pairBySize(sizes, nodeNamed(peer), values.list('disks')),
+        overwrite: values.flag('overwrite'),
+      }),
   });
 }
 

@@ -3,7 +3,7 @@
 import { path, request, requestList } from '../api.js';
 import { bytes, names } from '../format.js';
 import { findingList } from '../pages/jobs.js';
-import { atLeastOne, diskName, diskSize, disksField, offering, overwriteField, pairBySize, unevenPairNotes } from '../pages/pickers.js';
+import { atLeastOne, diskName, diskSize, disksField, offering, overwriteField, pairBySize } from '../pages/pickers.js';
 import { h, present } from '../ui/dom.js';
 import { nameField } from '../ui/fields.js';
 import { contains, sharedNetworks } from './networks.js';
@@ -66,15 +66,6 @@ export class Draft {
   /** The peer, unless the user has since chosen a layout without one. */
   get replica() {
     return this.layout === 'replicated' ? this.peer : undefined;
-  }
-
-  /** The sizes of this node's disks. */
-  get sizes() {
-    return this.existing?.disks.map(({ size_bytes }) => size_bytes) ?? this.disks.map((id) => diskSize(this.local, id));
-  }
-
-  get notes() {
-    return this.replica && unevenPairNotes(this.sizes, this.replica, this.peerDisks);
   }
 
   get steps() {
@@ -226,7 +217,9 @@ const disksStep = {
     const { local, replica, existing } = draft;
     draft.disks = existing ? [] : atLeastOne(values, 'disks', `disk on ${local.name}`);
     draft.overwrite = values.flag('overwrite');
-    draft.peerDisks = replica ? pairBySize(draft.sizes, replica, values.list('peer_disks')) : [];
+
+    const sizes = existing?.disks.map(({ size_bytes }) => size_bytes) ?? draft.disks.map((id) => diskSize(local, id));
+    draft.peerDisks = replica ? pairBySize(sizes, replica, values.list('peer_disks')) : [];
   },
 };
 

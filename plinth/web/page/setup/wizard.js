@@ -170,7 +170,6 @@ class Wizard {
       'div',
       { key: 'review', class: 'fields' },
       properties(draft.summary),
-      draft.notes,
       preview && [
         isReady && preview.findings.length === 0 && note('ok', 'All checks of the nodes and networks have passed.'),
         previewView(preview),

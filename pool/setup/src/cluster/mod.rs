@@ -19,6 +19,7 @@ pub mod hosts;
 mod inspection;
 pub mod inventory;
 pub mod networks;
+pub(crate) mod pairing;
 mod ports;
 mod quoting;
 pub mod replicated;

@@ -187,7 +187,7 @@ pub fn second_node_takes_over(fixture: &WebUiFixture) -> Result<()> {
     browser.toggle("[name=networks]")?;
     browser.fill("#wizard [name^=address]", &fixture.status.address.to_string())?;
     next_step(fixture, "Review")?;
-    browser.wait_for_text("#wizard .note", &["first on web2 has 256 MiB", "stay unused"])?;
+    browser.wait_for_text("#wizard .note", &["first on web2 has 256", "stay unused"])?;
     fixture.press_button("#wizard", "Add the node")?;
     fixture.press_button("#wizard", "Go to the dashboard")?;
     browser.wait_for_text("#health", &["Your data is safe"])?;

@@ -35,6 +35,8 @@ pub struct ServicePlan {
     pub plan: Plan,
     /// The service's resources, if it exists.
     pub existing: Option<Vec<Resource>>,
+    /// The warnings about new pairs whose disks differ in size.
+    pub waste_warnings: Vec<String>,
     cluster: PlannedCluster,
     resource: ResourceFile,
 }
@@ -169,7 +171,13 @@ pub(crate) fn plan(
     }
 
     planner.plan.add(&nodes[0].host, Step::WaitForService(spec.service.name.clone()));
-    Ok(ServicePlan { plan: planner.plan, existing, cluster, resource })
+    Ok(ServicePlan {
+        waste_warnings: planner.waste_warnings(),
+        plan: planner.plan,
+        existing,
+        cluster,
+        resource,
+    })
 }
 
 impl Planner<'_> {

@@ -10,6 +10,7 @@ use super::planner::{Node, Planner};
 use super::spec::LocalData;
 use crate::cluster::erasure::Erasure;
 use crate::cluster::facts::{DRBD_CONF, DiskUsage, EMPTY_CHECK_BYTES};
+use crate::cluster::pairing::{PairedDisk, waste_warning};
 use crate::cluster::resource_file::{self, INCLUDE, ResourceFile};
 use crate::cluster::steps::Step;
 
@@ -176,6 +177,20 @@ impl Planner<'_> {
             }
         }
         Ok(())
+    }
+
+    /// The warnings about new pairs whose disks differ in size.
+    pub(super) fn waste_warnings(&self) -> Vec<String> {
+        let new = self.volumes.iter().filter(|pair| pair.iter().any(|node| !node.has_replica));
+
+        new.filter_map(|pair| {
+            waste_warning(pair.each_ref().map(|node| PairedDisk {
+                node: &node.host.name,
+                path: node.disk,
+                bytes: node.facts.disk.bytes,
+            }))
+        })
+        .collect()
     }
 
     /// Plans the preparation of both disks.
