@@ -121,7 +121,7 @@ pub static GROUPS: &[Group] = &[
             subcommand_only("rotate-key", "replace the key of a running cluster", ha_pcs::rotate_key),
             subcommand_only(
                 "test-alert",
-                "send a test alert to the configured webhooks and scripts",
+                "send a test alert to the configured destinations",
                 diagnostics::alerts::main,
             ),
             subcommand_only(

@@ -14,6 +14,7 @@ mod csync2;
 mod devices;
 mod diagnostics;
 mod disks;
+mod email;
 mod fence_coverage;
 mod fenced;
 mod health;

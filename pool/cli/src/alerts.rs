@@ -40,6 +40,7 @@ fn local_destinations(root: &Root) -> AlertDestinations {
                 name: destination.to_string(),
                 kind: match destination {
                     Destination::Webhook(_) => AlertDestinationKind::Webhook,
+                    Destination::Email(_) => AlertDestinationKind::Email,
                     Destination::Script(_) => AlertDestinationKind::Script,
                 },
                 nodes: Vec::new(),
@@ -72,7 +73,7 @@ impl HostRequest for AlertRequest {
 pub fn copy_webhooks(t: &Terminal<'_>, prompts: Prompts, peer: &str) -> Result<()> {
     let hosts = Hosts { root: t.root.clone(), ssh: Ssh::new(t, None, prompts) };
     let webhook = |destination| match destination {
-        Ok(Destination::Webhook(url)) => Some(Secret(url)),
+        Ok(Destination::Webhook(url) | Destination::Email(url)) => Some(Secret(url)),
         _ => None,
     };
     let urls = Vec::from_iter(destinations::read(&t.root).into_iter().filter_map(webhook));

@@ -73,6 +73,42 @@ const addWebhook = () =>
     submit: (values) => request('POST', 'alert-destinations', { url: values.text('url') }),
   });
 
+/** @param {import('../ui/fields.js').Values} values */
+function mailUrl(values) {
+  const encryption = values.text('encryption');
+  const user = values.text('user');
+  const login = user ? `${encodeURIComponent(user)}:${encodeURIComponent(values.raw('password'))}@` : '';
+  const recipients = values.words('to').map(encodeURIComponent);
+  const query = `from=${encodeURIComponent(values.text('from'))}&to=${recipients.join(',')}${encryption === 'none' ? '&tls=none' : ''}`;
+
+  return `${encryption === 'tls' ? 'smtps' : 'smtp'}://${login}${values.text('server')}?${query}`;
+}
+
+const addEmail = () =>
+  openForm({
+    title: 'Add e-mail recipients',
+    action: 'Add',
+    intro: 'Every node sends its alerts through this mail server.',
+    fields: (values) => [
+      { name: 'to', label: 'Recipients', required: true, placeholder: 'ops@example.com, ann@example.com' },
+      { name: 'from', label: 'Sender', required: true, placeholder: 'san@example.com' },
+      { name: 'server', label: 'Mail server', required: true, placeholder: 'mail.example.com, or with :PORT' },
+      {
+        name: 'encryption',
+        label: 'Encryption',
+        type: 'select',
+        choices: [
+          { value: 'starttls', label: 'STARTTLS (port 587)' },
+          { value: 'tls', label: 'TLS (port 465)' },
+          { value: 'none', label: 'None, without a password (port 25)' },
+        ],
+      },
+      values.text('encryption') !== 'none' && { name: 'user', label: 'User' },
+      values.text('encryption') !== 'none' && { name: 'password', label: 'Password', type: 'password' },
+    ],
+    submit: (values) => request('POST', 'alert-destinations', { url: mailUrl(values) }),
+  });
+
 const sendTest = () =>
   openForm({
     title: 'Send a test alert',
@@ -123,11 +159,11 @@ function destinationsCard() {
         { title: 'Nodes', value: ({ nodes }) => names(nodes), secondary: true },
       ],
       actions: [{ label: 'Delete', many: remove, danger: true }],
-      empty: 'Nobody is notified of alerts. Add a webhook to get them in your chat or pager.',
+      empty: 'Nobody is notified of alerts. Add e-mail recipients, or a webhook for your chat or pager.',
     }),
   ]);
 
-  const tools = [Boolean(destinations.data?.items.length) && button('Send a test', sendTest), button('Add a webhook', addWebhook)];
+  const tools = [Boolean(destinations.data?.items.length) && button('Send a test', sendTest), button('Add a webhook', addWebhook), button('Add e-mail', addEmail)];
   return card({ id: 'destinations', title: 'Notifications', tools }, body);
 }
 

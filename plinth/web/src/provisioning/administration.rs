@@ -235,11 +235,11 @@ fn monitoring() -> Vec<Endpoint> {
         Endpoint::privileged(Superuser, Get, DESTINATIONS, "list_alert_destinations", |call, ()| {
             call.run::<AlertDestinations>(TaskAction::ListAlertDestinations)
         })
-        .describe("Lists the webhooks and scripts to which the nodes send alerts."),
+        .describe("Lists the webhooks, mail servers and scripts to which the nodes send alerts."),
         Endpoint::privileged(Superuser, Post, DESTINATIONS, "add_alert_webhook", |call, NewWebhook { url }| {
             call.run::<AlertDestinations>(TaskAction::AddWebhook(url))
         })
-        .describe("Adds a webhook on all nodes of the cluster."),
+        .describe("Adds a webhook or e-mail recipients on all nodes of the cluster."),
         Endpoint::privileged(Superuser, Delete, "/alert-destinations/{destination}", "delete_alert_destination", |call, ()| {
             call.run::<AlertDestinations>(TaskAction::RemoveAlertDestination(call.get("destination")))
         })

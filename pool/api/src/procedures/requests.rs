@@ -318,14 +318,15 @@ pub struct MirrorPromotion {
     pub force: bool,
 }
 
-/// A webhook that receives alerts.
+/// A webhook or mail server that receives alerts.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewWebhook {
-    /// Its http or https URL. No reply contains more of it than the host.
+    /// Its http or https URL, or `smtp://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`, also with smtps. No reply
+    /// contains more of it than the host and the recipients.
     #[schemars(
         with = "String",
-        pattern(r#"^https?://([!"$-.0->@-~]*@)?[!"$-.0->A-~]+([/?#][!-~]*)?$"#),
+        pattern(r#"^(https?|smtps?)://([!"$-.0->@-~]*@)?[!"$-.0->A-~]+([/?#][!-~]*)?$"#),
         length(max = 2048)
     )]
     pub url: Secret,

@@ -210,7 +210,7 @@ pub struct AlertDestination {
     pub id: String,
     /// How alerts reach it.
     pub kind: AlertDestinationKind,
-    /// The host of its URL, or the script's path.
+    /// The host of its URL, the recipients and their mail server, or the script's path.
     pub name: String,
     /// The nodes that send to it.
     pub nodes: Vec<String>,
@@ -222,6 +222,8 @@ pub struct AlertDestination {
 pub enum AlertDestinationKind {
     /// In a POST request.
     Webhook,
+    /// By e-mail.
+    Email,
     /// On a program's standard input.
     Script,
 }

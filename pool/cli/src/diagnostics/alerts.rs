@@ -139,7 +139,7 @@ pub fn start(
     })
 }
 
-/// Send a test alert to each webhook and script in /etc/plinth/alerts
+/// Send a test alert to each webhook, mail server and script in /etc/plinth/alerts
 #[derive(Parser)]
 #[command(name = "plinth test-alert", version)]
 struct Arguments {

@@ -1,4 +1,4 @@
-//! The webhooks and scripts that receive alerts.
+//! The webhooks, mail servers and scripts that receive alerts.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -10,6 +10,8 @@ use base::Root;
 use runtime::service::program::Program;
 use runtime::{service, state};
 use sha2::{Digest, Sha256};
+
+use crate::diagnostics::email::{self, Mailing};
 
 /// The internal command that calls [`post`].
 pub const POST_COMMAND: &str = "post-webhook";
@@ -30,6 +32,8 @@ const SHORT_ID_DIGITS: usize = 4;
 pub enum Destination {
     /// A URL.
     Webhook(String),
+    /// A valid URL of a mail server.
+    Email(String),
     /// A program's path.
     Script(String),
 }
@@ -38,6 +42,7 @@ pub enum Destination {
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Destination::Email(url) => return Mailing::parse(url).map_or(Ok(()), |mailing| mailing.fmt(f)),
             Destination::Webhook(url) => {
                 url.split(['/', '?', '#']).nth(2).and_then(|host| host.rsplit('@').next()).unwrap_or_default()
             }
@@ -67,7 +72,11 @@ pub fn read(root: &Root) -> Vec<Result<Destination>> {
         }
         None if line.starts_with('/') => Ok(Destination::Script(line.to_owned())),
         Some(("http" | "https", _)) => Ok(Destination::Webhook(line.to_owned())),
-        _ => bail!("{FILE}:{number}: expected an http or https URL, or the absolute path of a program"),
+        _ if email::is_url(line) => match Mailing::parse(line) {
+            Ok(_) => Ok(Destination::Email(line.to_owned())),
+            Err(error) => bail!("{FILE}:{number}: {error}"),
+        },
+        _ => bail!("{FILE}:{number}: expected an http or https URL, an smtp or smtps URL, or the absolute path of a program"),
     };
 
     lines
@@ -82,11 +91,15 @@ fn line_id(line: &str) -> String {
     base::hex::encode(&Sha256::digest(line.trim())[..ID_BYTES])
 }
 
-/// Checks that `url` is a webhook, and stays one line of the file. The error does not quote it.
+/// Checks that `url` is a webhook or a mail server, and stays one line of the file. The error does not quote it.
 pub fn check_webhook(url: &str) -> Result<()> {
     let is_word = url.len() <= URL_BYTES_MAX && url.bytes().all(|byte| byte.is_ascii_graphic());
-    let is_http = url.starts_with("http://") || url.starts_with("https://");
+    if email::is_url(url) {
+        ensure!(is_word, "invalid e-mail URL: expected at most {URL_BYTES_MAX} ASCII characters, and no space");
+        return Mailing::parse(url).map(drop);
+    }
 
+    let is_http = url.starts_with("http://") || url.starts_with("https://");
     ensure!(
         is_word && is_http && !Destination::Webhook(url.to_owned()).to_string().is_empty(),
         "invalid webhook: expected an http or https URL of at most {URL_BYTES_MAX} ASCII characters"
@@ -145,7 +158,7 @@ pub fn remove(root: &Root, id: &str) -> Result<()> {
 impl Destination {
     /// Identifies it on all hosts, without revealing its URL.
     pub fn id(&self) -> String {
-        let (Destination::Webhook(line) | Destination::Script(line)) = self;
+        let (Destination::Webhook(line) | Destination::Email(line) | Destination::Script(line)) = self;
         line_id(line)
     }
 
@@ -155,6 +168,7 @@ impl Destination {
                 let body = crate::diagnostics::chat::body(&self.to_string(), url, alert);
                 (crate::diagnostics::PROGRAM, &[POST_COMMAND], format!("{url}\n{body}"))
             }
+            Destination::Email(url) => (crate::diagnostics::PROGRAM, &[POST_COMMAND], format!("{url}\n{alert}")),
             Destination::Script(path) => (path, &[], format!("{alert}\n")),
         };
 
@@ -180,14 +194,23 @@ impl Destination {
     }
 }
 
-/// Reads a line with a URL from standard input, and posts the rest to it without privileges. Returns the exit code.
+/// Reads a line with a URL from standard input, and sends the rest to it without privileges. Returns the exit code.
 pub fn post(_: &[OsString]) -> i32 {
     let run = || {
         let input = std::io::read_to_string(std::io::stdin())?;
+        let (url, json) = input.split_once('\n').unwrap_or_default();
+
+        if email::is_url(url) {
+            let mailing = Mailing::parse(url)?;
+            let transport = mailing.transport()?;
+            service::sandbox::drop_privileges()?;
+
+            return mailing.send(&transport, &serde_json::from_str(json)?);
+        }
+
         let agent = plinth_http::client::agent(None, WEBHOOK_TIMEOUT)?;
         service::sandbox::drop_privileges()?;
 
-        let (url, json) = input.split_once('\n').unwrap_or_default();
         let response = agent.post(url).content_type("application/json").send(json);
         let mut response = response.map_err(|e| anyhow!(e.to_string().replace(url, "the URL")))?;
         ensure!(response.status().is_success(), "HTTP status {}", response.status());

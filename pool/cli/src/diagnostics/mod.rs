@@ -1,9 +1,10 @@
-//! Reports a node's health to others: alerts for webhooks and scripts, and the support bundle.
+//! Reports a node's health to others: alerts for webhooks, e-mail and scripts, and the support bundle.
 
 pub mod alerts;
 pub mod bundle;
 mod chat;
 pub mod destinations;
+mod email;
 mod redact;
 
 use tool::{ExitError, Terminal};

@@ -129,10 +129,11 @@ pub fn drbd_conf(text: &str) -> String {
 
 /// Redacts a command's output or a log, which can quote the administrator's commands and their errors.
 pub fn output(text: &str) -> String {
-    static RULES: LazyLock<[Regex; 4]> = LazyLock::new(|| {
+    static RULES: LazyLock<[Regex; 5]> = LazyLock::new(|| {
         [
             // A webhook's path is its secret.
             r#"(https?://[^/\s"']+/)[^\s"']+"#,
+            r"(smtps?://)\S+",
             r"(Heuristic: '[^\s']+ ).*",
             r#"(?i)(\s--?(?:pass\w*|secret|token|user)[ =]|\s-[Pu] )[^\s"]{2,}"#,
             // The kernel's command line, on a host that boots from iSCSI.
@@ -186,7 +187,7 @@ mod tests {
     #[test]
     fn logs_lose_quoted_passwords() {
         let text = "Heuristic: 'check -x hunter2' UP\ncurl: cannot reach https://chat/hooks/hunter2\n\
-                    handler: ipmitool -P hunter2 --password hunter2\nnetroot=iscsi:ann:hunter2@10.0.0.1\n$ iscsiadm -P 1";
+                    handler: smtp://ann:1/hunter2@mail?to=a@b ipmitool -P hunter2 --password hunter2\nnetroot=iscsi:ann:hunter2@10.0.0.1\n$ iscsiadm -P 1";
 
         check(output, text, &["Heuristic: 'check", "https://chat/", "10.0.0.1", "-P 1"]);
     }
