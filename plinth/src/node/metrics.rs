@@ -3,7 +3,7 @@
 use std::fmt;
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet};
+use prometheus_client::encoding::{DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
 /// Label names and values.
@@ -21,15 +21,15 @@ pub fn gauge<V: EncodeGaugeValue>(
 }
 
 /// Writes a counter with a value for each of `rows`.
-pub fn counter(
+pub fn counter<V: EncodeCounterValue>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
-    rows: impl IntoIterator<Item = (Labels, u64)>,
+    rows: impl IntoIterator<Item = (Labels, V)>,
 ) -> fmt::Result {
     let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
     rows.into_iter().try_for_each(|(labels, value)| {
-        metric.encode_family(&labels)?.encode_counter::<NoLabelSet, u64, f64>(&value, None)
+        metric.encode_family(&labels)?.encode_counter::<NoLabelSet, V, f64>(&value, None)
     })
 }
 

@@ -38,6 +38,7 @@ mod lun_state;
 mod lvs;
 mod membership;
 mod metrics;
+mod pool_metrics;
 mod pools;
 mod read_only;
 pub(crate) mod remotes;

@@ -104,6 +104,10 @@ impl PoolHost for NodeContext {
         self.registry.get(name)
     }
 
+    fn fence_service(&self) -> Option<pool_engine::FenceService> {
+        super::witness::fence_service(self)
+    }
+
     fn cluster_incarnation(&self) -> Option<base::NodeIncarnation> {
         super::running::cluster::engine(self).ok()?.incarnation()
     }
@@ -189,9 +193,10 @@ impl Subsystem for Pools {
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         type Getter = fn(&PoolUsage) -> u64;
 
-        let gauges: [(&str, &str, Getter); 7] = [
+        let gauges: [(&str, &str, Getter); 8] = [
             ("size_bytes", "Space for data", |usage| usage.size_bytes),
             ("used_bytes", "Space that volumes and snapshots occupy", |usage| usage.used_bytes),
+            ("reserved_bytes", "Free space that only reserving volumes may use", |usage| usage.reserved_bytes),
             ("provisioned_bytes", "Sum of the sizes of the volumes", |usage| usage.provisioned_bytes),
             ("metadata_size_bytes", "Space for block mappings", |usage| usage.metadata_bytes),
             ("metadata_used_bytes", "Space that block mappings occupy", |usage| usage.metadata_used_bytes),
@@ -213,10 +218,9 @@ impl Subsystem for Pools {
             rows().map(|(labels, details)| (labels, i64::from(details.is_some()))),
         )?;
 
-        write_protection_metrics(
-            &Vec::from_iter(rows().filter_map(|(labels, details)| Some((labels, details?)))),
-            &mut encoder,
-        )?;
+        let open = Vec::from_iter(rows().filter_map(|(labels, details)| Some((labels, details?))));
+        write_protection_metrics(&open, &mut encoder)?;
+        super::pool_metrics::write(&open, &mut encoder)?;
 
         gauges.into_iter().try_for_each(|(name, help, getter)| {
             gauge(

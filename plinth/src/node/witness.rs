@@ -10,7 +10,7 @@ use base::{NodeIncarnation, lock};
 use ha_engine::agents::AddressLocality;
 use ha_engine::cluster::KEY_PATH;
 use ha_engine::cluster::witness::{
-    Admission, AdmissionError, KEYS_DIR, PortalOwner, WitnessService, is_configured,
+    Admission, AdmissionError, KEYS_DIR, PortalOwner, WitnessService, is_configured, read_keys,
 };
 use prometheus_client::encoding::DescriptorEncoder;
 use target_config::service_targets::covers;
@@ -96,6 +96,14 @@ fn view(service: &WitnessService) -> Option<WitnessView> {
         requests: status.requests,
         refused: status.refused,
     })
+}
+
+/// This node's service, if it is running.
+pub fn fence_service(context: &NodeContext) -> Option<pool_engine::FenceService> {
+    let address = lock(&context.state::<WitnessState>()).server()?.address();
+
+    // The server also reads a key that has appeared since the last reload.
+    Some(pool_engine::FenceService { address, clusters: read_keys(&context.root).0.into_keys().collect() })
 }
 
 impl Subsystem for Witness {

@@ -317,8 +317,7 @@ impl Frontend for TargetFrontend {
     }
 
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {
-        let initiators = self.engine.service_initiators(&self.pool.target).ok_or_else(closed)?;
-        Ok(initiators.iter().map(|name| base::text::folded(name).collect()).collect())
+        Ok(self.session_views()?.iter().map(|session| base::text::folded(&session.initiator).collect()).collect())
     }
 
     fn device_holders(&self) -> PoolResult<BTreeSet<String>> {

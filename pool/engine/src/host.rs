@@ -1,9 +1,20 @@
 //! What pools need from the daemon.
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use target_engine::ledger_driver::LedgerStore;
 
 use crate::ha_target::agents::TargetHost;
+
+/// A node's service at which other clusters fence their nodes.
+#[derive(Serialize, Deserialize)]
+pub struct FenceService {
+    /// Where it listens.
+    pub address: SocketAddr,
+    /// The clusters whose keys it has.
+    pub clusters: Vec<String>,
+}
 
 /// The daemon in which pools run.
 pub trait PoolHost: TargetHost {
@@ -13,6 +24,8 @@ pub trait PoolHost: TargetHost {
     fn provides_device(&self, path: &str) -> bool;
     /// One of the daemon's devices.
     fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>>;
+    /// This node's fence service, if it is running.
+    fn fence_service(&self) -> Option<FenceService>;
     /// This node's incarnation in its cluster.
     fn cluster_incarnation(&self) -> Option<base::NodeIncarnation>;
     /// The same with the epoch at which it has joined, while it is a member.

@@ -38,9 +38,10 @@ mod served_pool;
 mod shared_pools;
 mod stalls;
 mod timed_disk;
+mod watch;
 mod worker;
 
-pub use host::PoolHost;
+pub use host::{FenceService, PoolHost};
 pub use manager::PoolManager;
 pub use offline::{open_offline, present_disks};
 pub use ownership::check_conf_change;

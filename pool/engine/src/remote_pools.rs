@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::manager::PoolManager;
 use crate::router::Destination;
+use crate::watch::standby::FENCE_SERVICE_PREFIX;
 
 const ANNOUNCED_FILE: &str = "/var/lib/plinth/remote-pools";
 const NOT_A_MEMBER: &str = "this node is not a cluster member";
@@ -132,6 +133,12 @@ impl PoolManager {
 
     /// What this node does with a request from the router, or `None` if it is for another node.
     pub(crate) fn resolve(&self, address: &str) -> Option<Destination> {
+        if let Some(node) = address.strip_prefix(FENCE_SERVICE_PREFIX) {
+            let host = self.host().ok()?;
+            let describe = move || serde_json::to_value(host.fence_service()).ok();
+            return (self.nodes().ok()?.own? == node).then(|| Destination::Task(Box::new(describe)));
+        }
+
         let Some((pool, node)) = split_remote(address) else {
             let worker = self.worker(address).filter(|worker| worker.config().definition.kind.is_clustered());
             return worker.map(Destination::Worker);

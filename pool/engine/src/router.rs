@@ -214,6 +214,13 @@ impl Router {
         group.is_some_and(|group| group.cluster_version().all_nodes >= release)
     }
 
+    /// The cluster's members, while this node is an active one.
+    pub fn members(&self) -> Option<BTreeSet<NodeId>> {
+        let state = lock(&self.state);
+
+        state.group.is_some().then(|| state.members.clone())
+    }
+
     /// Waits a few seconds until this node is active and all of `nodes` are members. Returns whether that is so.
     pub fn wait_for_members(&self, nodes: &[NodeId]) -> bool {
         for _ in 0..MEMBER_POLLS {

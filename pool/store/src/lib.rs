@@ -20,6 +20,7 @@ mod disk_set;
 mod editor;
 mod exports;
 mod fairness;
+mod fill_level;
 mod frontend;
 #[cfg(feature = "fuzzing")]
 mod fuzz;

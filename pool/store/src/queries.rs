@@ -14,14 +14,12 @@ use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
 use pool_catalog::{AuditEntry, Grant, Host, PoolError, PoolResult, Snapshot, Volume};
 
 use crate::disk::BLOCK_BYTES;
+use crate::fill_level::FillLevel;
 use crate::frontend::Frontend;
 use crate::replacement::DiskReplacer;
 use crate::space::CountBudget;
 use crate::storage::Storage;
 use crate::transfers::Transfers;
-
-/// From this usage of data or metadata on, the pool reports a problem.
-const WARNING_PERCENT: u64 = 80;
 
 /// Earlier releases stored the text of requests without escaping it.
 fn printable(entry: &AuditEntry) -> AuditEntry {
@@ -37,6 +35,7 @@ pub(crate) struct Views<'a> {
     pub replacer: &'a DiskReplacer,
     pub transfers: &'a Transfers,
     pub schedule_errors: &'a BTreeMap<String, PoolError>,
+    pub fill_levels: &'a [FillLevel; 2],
 }
 
 impl Views<'_> {
@@ -47,8 +46,8 @@ impl Views<'_> {
         let mut problems = Vec::new();
         let is_metadata_full = status.read_only == Some(ReadOnlyCause::Full);
 
-        for (what, (used, total), is_full) in
-            [("data", status.data, false), ("metadata", status.metadata, is_metadata_full)]
+        for (what, (used, total), is_full, level) in
+            [("data", status.data, false, &self.fill_levels[0]), ("metadata", status.metadata, is_metadata_full, &self.fill_levels[1])]
         {
             let advice = format!(
                 "delete snapshots or volumes, add a disk, or enlarge one and run `{}`",
@@ -57,8 +56,8 @@ impl Views<'_> {
             if is_full || used >= total {
                 problems
                     .push(format!("its {what} space is full, so writes that need new space fail; {advice}"));
-            } else if used * 100 >= total * WARNING_PERCENT {
-                problems.push(format!("its {what} space is {}% full; {advice}", used * 100 / total));
+            } else if let Some(percent) = level.warning(used, total) {
+                problems.push(format!("its {what} space is {percent}% full; {advice}"));
             }
         }
 
@@ -97,6 +96,7 @@ impl Views<'_> {
             hosts: catalog.hosts.len() as u64,
             reclaiming: !self.storage.thin().garbage().is_empty()
                 || self.storage.thin().pool.pending_discards() > 0,
+            ..PoolUsage::default()
         };
 
         PoolDetails {
@@ -185,6 +185,7 @@ impl Views<'_> {
                         every_seconds,
                         keep,
                         next_run,
+                        error: self.schedule_errors.get(name).map(ToString::to_string),
                     })
                 },
             )?),

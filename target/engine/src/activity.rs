@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use target_config::backend::{Backend as _, NexusStats, SessionView};
+use target_config::backend::{Backend as _, LunHandle, NexusStats, SessionView};
 
 use crate::engine::EngineBackend;
 
@@ -44,8 +44,23 @@ impl ActivityMonitor {
     }
 }
 
+/// The completed reads or writes of an initiator.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TrafficTotals {
+    /// Their number.
+    pub commands: u64,
+    /// Their total latency.
+    pub nanoseconds: u64,
+    /// Their data.
+    pub bytes: u64,
+}
+
 /// The activity of one LUN.
 pub struct LunActivity {
+    /// The LUN's handle. The counters start at zero with each new one.
+    pub handle: LunHandle,
+    /// The reads and the writes of each initiator, by its folded name. For a pool's volume, they include ended sessions.
+    pub initiators: BTreeMap<String, [TrafficTotals; 2]>,
     /// The totals over all sessions.
     pub stats: NexusStats,
     /// Whether an initiator has reserved the LUN or registered a key.
@@ -58,11 +73,20 @@ impl EngineBackend {
         let snapshot = self.snapshot();
         let activity = |&(lun, handle)| {
             let mut stats = NexusStats::default();
+            let mut initiators = BTreeMap::<String, [TrafficTotals; 2]>::new();
+
             for session in all.get(&handle).into_iter().flatten() {
                 stats.add(session);
+
+                let totals = initiators.entry(base::text::folded(&session.initiator).collect()).or_default();
+                for (total, io) in totals.iter_mut().zip([&session.read, &session.write]) {
+                    total.commands += io.latency.count();
+                    total.nanoseconds += io.latency.sum_ns();
+                    total.bytes += io.done_bytes;
+                }
             }
 
-            (lun, LunActivity { stats, is_reserved: self.has_reservations(handle) })
+            (lun, LunActivity { handle, initiators, stats, is_reserved: self.has_reservations(handle) })
         };
 
         snapshot.target_by_name(target).iter().flat_map(|target| &target.luns).map(activity).collect()

@@ -46,7 +46,7 @@ pub mod operations;
 pub mod persist;
 pub mod tgtd;
 
-pub use activity::{ActivityMonitor, LunActivity, TargetActivity};
+pub use activity::{ActivityMonitor, LunActivity, TargetActivity, TrafficTotals};
 pub use engine::{
     Admission, FenceError, HolderState, Keeper, Keepers, KeepingPool, KeptCallback, KeptState,
     ServiceCluster, ServiceTargets,

@@ -357,12 +357,11 @@ impl TargetHandle {
             .is_some_and(|plane| lock(&plane).manager.control().open_service_target(name).is_some())
     }
 
-    /// The initiator of each session of a cluster service's target. `None` unless the target accepts logins.
-    pub fn service_initiators(&self, name: &str) -> Option<Vec<String>> {
+    /// The sessions of a cluster service's target. `None` unless the target accepts logins.
+    pub fn service_sessions(&self, name: &str) -> Option<Vec<target_config::backend::SessionView>> {
         let plane = self.plane.upgrade()?;
         let plane = lock(&plane);
-        let sessions = plane.backend.sessions(plane.manager.control().open_service_target(name)?);
-        Some(sessions.into_iter().map(|session| session.initiator).collect())
+        Some(plane.backend.sessions(plane.manager.control().open_service_target(name)?))
     }
 
     /// Sets the contents of a pool's target. `devices` has the backing store of each new LUN, by its path.

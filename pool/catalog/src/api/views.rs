@@ -144,6 +144,9 @@ pub struct PoolDetails {
     /// The mirrors.
     #[serde(skip)]
     pub mirrors: Vec<MirrorView>,
+    /// The counters of a few seconds ago.
+    #[serde(skip)]
+    pub activity: Option<std::sync::Arc<PoolActivity>>,
     /// For a single-machine pool with checksums: its bad blocks so far, its damaged bytes, and the time of its last scrub.
     #[serde(skip)]
     pub integrity: Option<[u64; 3]>,
@@ -204,6 +207,19 @@ pub struct PoolUsage {
     pub hosts: u64,
     /// Whether the space of deleted volumes or snapshots is still being freed.
     pub reclaiming: bool,
+    /// The sustained growth of used and reserved space. Null until the serving node has observed it for 6 hours.
+    #[serde(default)]
+    pub growth_bytes_per_day: Option<u64>,
+    /// The time until it is full at that rate. Null also if it does not grow.
+    #[serde(default)]
+    pub full_in_seconds: Option<u64>,
+}
+
+impl PoolUsage {
+    /// The free space that any volume may use.
+    pub fn available_bytes(&self) -> u64 {
+        self.size_bytes.saturating_sub(self.used_bytes).saturating_sub(self.reserved_bytes)
+    }
 }
 
 /// A volume.
@@ -345,6 +361,9 @@ pub struct ScheduleView {
     pub keep: u32,
     /// When the next run is due, in Unix seconds.
     pub next_run: u64,
+    /// Why its latest run has failed. It is retried until it succeeds.
+    #[serde(default)]
+    pub error: Option<String>,
 }
 
 /// A host.
@@ -439,6 +458,21 @@ pub struct VolumeActivity {
     pub read_bytes: u64,
 }
 
+/// The counters of a host, over all of its volumes in a pool.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct HostActivity {
+    /// Its read commands.
+    pub reads: Timing,
+    /// Its write commands.
+    pub writes: Timing,
+    /// The data that was read and written.
+    pub bytes: u64,
+    /// The part of `bytes` that was read.
+    pub read_bytes: u64,
+    /// The number of its paths, which are connections that differ in an address.
+    pub paths: u32,
+}
+
 /// A pool's counters. Only the differences between two readings from the same node are meaningful.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PoolActivity {
@@ -450,6 +484,9 @@ pub struct PoolActivity {
     pub peer: Timing,
     /// The mapped volumes, by name.
     pub volumes: BTreeMap<String, VolumeActivity>,
+    /// The hosts, by name. Empty if an earlier release serves the pool.
+    #[serde(default)]
+    pub hosts: BTreeMap<String, HostActivity>,
 }
 
 /// The LUNs that an initiator no longer sees, but for which it may still have devices. No other volume gets them until they are released.

@@ -9,6 +9,7 @@ use pool_catalog::api::{PoolDetails, Timing, VolumeActivity};
 use pool_catalog::{ErrorKind, PoolResult};
 use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_formats::wire::{ConnectionState, DiskState};
+use target_config::backend::SessionView;
 use target_engine::LunActivity;
 
 use super::{TargetFrontend, closed};
@@ -157,13 +158,17 @@ impl TargetFrontend {
         self.config.check_incarnation(&*self.host)
     }
 
-    fn lun_activity(&self) -> PoolResult<impl Iterator<Item = (&String, LunActivity)>> {
+    pub fn session_views(&self) -> PoolResult<Vec<SessionView>> {
+        self.engine.service_sessions(&self.pool.target).ok_or_else(closed)
+    }
+
+    pub fn lun_activity(&self) -> PoolResult<impl Iterator<Item = (&String, LunActivity)>> {
         let mut all = self.engine.lun_activity(&self.pool.target).ok_or_else(closed)?;
         Ok(self.luns.iter().filter_map(move |(name, (_, slot))| Some((name, all.remove(slot)?))))
     }
 
-    pub fn volume_activity(&self) -> PoolResult<BTreeMap<String, VolumeActivity>> {
-        let counters = |(name, LunActivity { stats, .. }): (&String, _)| {
+    pub fn volume_activity(&self, luns: &[(&String, LunActivity)]) -> BTreeMap<String, VolumeActivity> {
+        let counters = |&(name, LunActivity { ref stats, .. }): &(&String, _)| {
             let [reads, writes] = [&stats.read, &stats.write]
                 .map(|io| Timing { count: io.latency.count(), nanoseconds: io.latency.sum_ns() });
             let wwn = self.luns[name].0.wwn.clone();
@@ -172,7 +177,7 @@ impl TargetFrontend {
 
             (name.clone(), VolumeActivity { wwn, reads, writes, bytes, read_bytes })
         };
-        Ok(self.lun_activity()?.map(counters).collect())
+        luns.iter().map(counters).collect()
     }
 
     pub fn check_unreserved(&self) -> PoolResult {

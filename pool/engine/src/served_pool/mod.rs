@@ -23,6 +23,7 @@ use crate::import::OpenDisk;
 use crate::members::{Member, Members};
 use crate::mirrors::{Listeners, Mirrors};
 use crate::router::Router;
+use crate::watch::PoolWatch;
 use crate::worker::{PoolWorker, TICK_INTERVAL};
 
 /// The LVM metadata is updated once edits pause for a tick, and otherwise after this time.
@@ -46,6 +47,9 @@ pub(crate) struct ServedPool {
     worker: Arc<PoolWorker>,
     router: Arc<Router>,
     mirrors: Mirrors,
+    watch: PoolWatch,
+    /// The counters at the last observation, which the metrics read without waiting for this thread.
+    activity: Option<Arc<PoolActivity>>,
     pub target: TargetFrontend,
     pub pool: OpenPool,
     members: Members,
@@ -89,6 +93,8 @@ impl ServedPool {
         members.follow(&**host, pool.labels());
 
         let mut served = ServedPool {
+            watch: PoolWatch::start(host, router, &config, pool.details().uuid)?,
+            activity: None,
             name: config.definition.name,
             worker: Arc::clone(worker),
             router: Arc::clone(router),
@@ -192,6 +198,25 @@ impl ServedPool {
         sum
     }
 
+    fn read_activity(&mut self) -> PoolResult<PoolActivity> {
+        let [disk, peer] = self.target.replica_timing().unwrap_or_else(|| [self.write_timing(), Timing::default()]);
+        let sessions = self.target.session_views()?;
+        let luns = Vec::from_iter(self.target.lun_activity()?);
+
+        let volumes = self.target.volume_activity(&luns);
+        let hosts = self.watch.observe_hosts(self.pool.catalog(), &sessions, luns.iter().map(|(_, lun)| lun));
+        Ok(PoolActivity { node: node_name(), disk, peer, volumes, hosts })
+    }
+
+    fn observe(&mut self) {
+        if self.watch.take_turn() {
+            self.watch.observe_usage(self.target.now(), &self.pool.details().usage);
+
+            // It fails only if the target has closed, which the next tick handles.
+            self.activity = self.read_activity().ok().map(Arc::new);
+        }
+    }
+
     pub fn details(&self) -> PoolDetails {
         let mut details = self.pool.details();
         if let Some(error) = &self.maintenance_error {
@@ -200,6 +225,8 @@ impl ServedPool {
         details.problems.extend(self.target.pinned_hosts_problem());
         details.problems.extend(self.replacement_problem());
         details.problems.extend(self.members.io_problems());
+        details.activity.clone_from(&self.activity);
+        self.watch.describe(&mut details);
 
         for (view, member) in details.disks.iter_mut().zip(&self.members.0) {
             view.device.clone_from(&member.path);
@@ -219,6 +246,7 @@ impl ServedPool {
     /// Does the periodic work. Returns whether background work remains.
     pub fn maintain(&mut self) -> PoolResult<bool> {
         self.mirrors.reconcile(self.pool.catalog());
+        self.observe();
 
         // A node with release 0.4 could no longer take the pool over, even if it is only rebooting now.
         if !self.worker.config().definition.kind.is_clustered()
@@ -313,12 +341,11 @@ impl ServedPool {
                 Reply::Edit(Outcome { changed })
             }
             Command::Activity => {
-                let [disk, peer] =
-                    self.target.replica_timing().unwrap_or_else(|| [self.write_timing(), Timing::default()]);
-                let mut volumes = self.target.volume_activity()?;
-                volumes.retain(|name, _| grant.covers(name));
+                let mut activity = self.read_activity()?;
+                activity.volumes.retain(|name, _| grant.covers(name));
+                activity.hosts.retain(|name, _| grant.covers(name));
 
-                Reply::Activity(PoolActivity { node: node_name(), disk, peer, volumes })
+                Reply::Activity(activity)
             }
             Command::CheckUnreserved => self.target.check_unreserved().map(Reply::CheckUnreserved)?,
             Command::Upgrade(is_dry_run) => Reply::Upgrade(Outcome { changed: self.upgrade(*is_dry_run)? }),

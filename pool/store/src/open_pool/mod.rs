@@ -21,6 +21,7 @@ pub use self::members::NewMember;
 use crate::damage::{self, KnownDamage};
 use crate::disk_set::DiskSet;
 use crate::editor::Editor;
+use crate::fill_level::FillLevel;
 use crate::frontend::Frontend;
 use crate::label::{BORROWED_METADATA, Service};
 use crate::metadata_growth::MetadataGrowth;
@@ -40,6 +41,8 @@ pub struct OpenPool {
     damage: KnownDamage,
     /// Why the last run of each schedule failed.
     schedule_errors: BTreeMap<String, PoolError>,
+    /// Those of the data and of the metadata.
+    fill_levels: [FillLevel; 2],
 }
 
 impl OpenPool {
@@ -53,6 +56,7 @@ impl OpenPool {
             marks: WrittenMarks::default(),
             damage: KnownDamage::default(),
             schedule_errors: BTreeMap::new(),
+            fill_levels: Default::default(),
         };
 
         // The target needs the reservations and fences before it serves any volume.
@@ -220,9 +224,9 @@ impl OpenPool {
     }
 
     fn views(&self) -> Views<'_> {
-        let OpenPool { storage, replacer, transfers, schedule_errors, .. } = self;
+        let OpenPool { storage, replacer, transfers, schedule_errors, fill_levels, .. } = self;
 
-        Views { storage, replacer, transfers, schedule_errors }
+        Views { storage, replacer, transfers, schedule_errors, fill_levels }
     }
 
     /// The pool's usage and problems. Does no I/O.

@@ -1,5 +1,6 @@
 //! I/O counters of one initiator on one LUN, maintained by its worker.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -61,29 +62,25 @@ impl DirectionCounters {
 
 /// The totals of a LUN's ended sessions. Monitoring polls once a minute, and could otherwise miss a short session entirely.
 #[derive(Debug, Default)]
-pub(crate) struct EndedSessionTotals(Mutex<Option<Box<IoCounters>>>);
+pub(crate) struct EndedSessionTotals(Mutex<BTreeMap<String, Box<IoCounters>>>);
 
 impl EndedSessionTotals {
     /// The name shown in place of an initiator's.
     pub const NAME: &str = "(ended sessions)";
 
     /// Adds the counters of a session that has ended or no longer has the LUN.
-    pub fn add(&self, counters: &IoCounters) {
-        base::lock(&self.0).get_or_insert_default().absorb(counters);
+    pub fn add(&self, name: &str, counters: &IoCounters) {
+        base::lock(&self.0).entry(name.to_owned()).or_default().absorb(counters);
     }
 
-    /// The totals, reported as session 0. `None` if no session has ended.
-    pub fn view(&self) -> Option<NexusStats> {
-        let mut totals = base::lock(&self.0);
-        let totals = totals.as_mut()?;
-        let (read, write) = totals.view(Mono::ZERO);
-        Some(NexusStats {
-            sid: 0,
-            initiator: EndedSessionTotals::NAME.to_owned(),
-            read,
-            write,
-            errors: totals.errors,
-        })
+    /// The totals under each name, reported as session 0.
+    pub fn view(&self) -> Vec<NexusStats> {
+        let view = |(name, totals): (&String, &mut Box<IoCounters>)| {
+            let (read, write) = totals.view(Mono::ZERO);
+            NexusStats { sid: 0, initiator: name.clone(), read, write, errors: totals.errors }
+        };
+
+        base::lock(&self.0).iter_mut().map(view).collect()
     }
 }
 

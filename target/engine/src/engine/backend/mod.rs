@@ -93,15 +93,17 @@ impl EngineBackend {
     /// Each LUN's statistics by session, with ended sessions summed as session 0. Unused LUNs are omitted.
     pub(crate) fn all_stats(&self) -> HashMap<LunHandle, Vec<NexusStats>> {
         let mut all: HashMap<LunHandle, Vec<NexusStats>> = HashMap::new();
-        let ended = self
-            .shared
-            .units
-            .all()
-            .into_iter()
-            .filter_map(|u| Some((u.handle, u.ended_session_totals.view()?)));
+
+        // The totals are read first, so that a session that ends meanwhile is not counted twice.
+        for unit in self.shared.units.all() {
+            for stats in unit.ended_session_totals.view() {
+                all.entry(unit.handle).or_default().push(stats);
+            }
+        }
+
         let active =
             self.query_workers(|reply| ExecutorMessage::AllStats { reply }.into()).into_iter().flatten();
-        for (unit, stats) in ended.chain(active) {
+        for (unit, stats) in active {
             all.entry(unit).or_default().push(stats);
         }
 
@@ -611,7 +613,7 @@ impl Backend for EngineBackend {
             .flatten()
             .collect();
 
-        all.extend(self.shared.units.get(handle).and_then(|unit| unit.ended_session_totals.view()));
+        all.extend(self.shared.units.get(handle).iter().flat_map(|unit| unit.ended_session_totals.view()));
         all.sort_by_key(|s| s.sid);
         all
     }

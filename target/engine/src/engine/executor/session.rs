@@ -10,7 +10,7 @@ use target_core::scsi::{self, ItNexusLun, Nexus};
 
 use super::liveness::Liveness;
 use super::violations::required;
-use crate::engine::counters::IoCounters;
+use crate::engine::counters::{EndedSessionTotals, IoCounters};
 use crate::engine::units::BackedUnit;
 
 /// The owner of a session. Tasks that outlive the session keep a reference to it.
@@ -35,7 +35,9 @@ impl SessionLun {
     pub fn detach(&self, nexus: scsi::NexusId) {
         self.unit.lu.detach(nexus);
         if let Some(counters) = self.counters.take() {
-            self.unit.ended_session_totals.add(&counters);
+            // Only a pool limits the initiators that can appear.
+            let name = if self.unit.is_pool_volume { &self.owner.initiator.name } else { EndedSessionTotals::NAME };
+            self.unit.ended_session_totals.add(name, &counters);
         }
     }
 }
