@@ -12,7 +12,7 @@ License: Apache-2.0
 Requires: diffutils, findutils, grep, sed
 Requires: (alternatives or update-alternatives)
 Requires(post): diffutils, findutils, grep, sed, (alternatives or update-alternatives), (shadow-utils or shadow)
-Recommends: (iproute or iproute2), kmod, nftables, openssh-clients
+Recommends: (iproute or iproute2), kmod, nftables, openssh-clients, smartmontools
 Suggests: ansible-core, bash-completion, librbd1
 
 %description

@@ -25,6 +25,7 @@ mod context;
 mod control;
 mod daemon;
 mod device_users;
+mod disk_health;
 mod exclusive_locks;
 mod fence_changes;
 mod fence_coverage;

@@ -18,6 +18,7 @@ use serde_json::Value;
 use super::attachments::Attachments;
 use super::cluster::{Cluster, QuorumDisk};
 use super::context::{NodeContext, NodeSettings};
+use super::disk_health::DiskHealth;
 use super::file_systems::FileSystems;
 use super::initiator::Initiator;
 use super::liveness::{self, StatusCollectors};
@@ -43,6 +44,7 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &Services,
     &Lvs,
     &IpvsCompatMetrics,
+    &DiskHealth,
     &Attachments,
     &Pools,
     &Target,

@@ -257,6 +257,19 @@ fn describe_disks(disks: &[DiskView]) -> String {
     format!("\n{table}")
 }
 
+fn describe_growth(usage: &pool_catalog::api::PoolUsage) -> String {
+    let (Some(growth), Some(seconds)) = (usage.growth_bytes_per_day, usage.full_in_seconds) else {
+        return if usage.growth_bytes_per_day.is_some() { "none" } else { "not known yet" }.to_owned();
+    };
+
+    let left = match seconds.div_ceil(3600) {
+        hours @ ..72 => format!("about {hours} h"),
+        hours @ ..8760 => format!("about {} days", hours / 24),
+        _ => "more than a year".to_owned(),
+    };
+    format!("{} per day, full in {left}", size::text(growth))
+}
+
 fn describe(pool: &PoolView) -> String {
     let share = |used, total| format!("{} of {} used", size::text(used), size::text(total));
     let usage = pool.usage.as_ref().map(|usage| {
@@ -282,6 +295,7 @@ fn describe(pool: &PoolView) -> String {
         ("Disk", describe_storage(pool)),
         ("Format", joined(pool.format.map(|format| format.to_string()))),
         ("Data", data),
+        ("Growth", pool.usage.as_ref().map(describe_growth).unwrap_or_default()),
         ("Metadata", metadata),
         ("Volumes", volumes),
         ("Snapshots", snapshots),

@@ -245,12 +245,12 @@ fn schedule(command: ScheduleCommand, session: &mut Session<'_, '_>) -> Result<(
         ScheduleCommand::List { pool } => {
             let all: Vec<ScheduleView> = session.fetch(pool.as_deref(), typed::Schedules)?;
             session.list(&all, ["SCHEDULE", "EVERY", "KEEP", "NEXT", "VOLUMES"], |schedule| {
-                let ScheduleView { pool, name, volumes, every_seconds, keep, next_run } = schedule;
+                let ScheduleView { pool, name, volumes, every_seconds, keep, next_run, error } = schedule;
                 [
                     format!("{pool}/{name}"),
                     interval_text(*every_seconds),
                     keep.to_string(),
-                    time::iso(*next_run),
+                    if error.is_some() { "failing".to_owned() } else { time::iso(*next_run) },
                     joined(volumes),
                 ]
             })

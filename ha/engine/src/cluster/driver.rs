@@ -22,7 +22,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::conf_files::ConfJobError;
 use super::debug_log::{self, DebugLog};
-use super::fence_monitor::FenceMonitor;
+use super::fence_monitor::{CheckKind, FenceMonitor};
 use super::group_queues::GroupMemberships;
 use super::liveness::{HEARTBEAT_INTERVAL, Liveness};
 use super::qdisk::QuorumDiskThread;
@@ -116,7 +116,7 @@ pub(super) struct Driver {
     pub groups: GroupMemberships,
     /// The callers that wait for this node to leave the cluster.
     pub pending_leaves: Vec<SyncSender<()>>,
-    fence_monitor: FenceMonitor,
+    fence_monitors: [FenceMonitor; 2],
     sockets: Sockets,
     store: StoreWriter,
     conf_jobs: SyncSender<ConfigurationJob>,
@@ -214,7 +214,7 @@ impl Driver {
             claimed_disks: Arc::default(),
             groups: GroupMemberships::default(),
             pending_leaves,
-            fence_monitor: FenceMonitor::default(),
+            fence_monitors: [CheckKind::Frequent, CheckKind::External].map(FenceMonitor::new),
             sockets,
             store,
             conf_jobs,
@@ -305,10 +305,12 @@ impl Driver {
 
         self.debug_logger.log_links(cx.now, &self.node);
 
+        for (index, monitor) in self.fence_monitors.iter_mut().enumerate() {
         let inbox = Arc::clone(&self.inbox);
-        self.fence_monitor.poll(cx.now, &self.device_context.root, &self.node, &self.agent, move |check| {
-            inbox.push(Box::new(|driver, cx| driver.fence_monitor.finish_check(cx.now, check)));
+        monitor.poll(cx.now, &self.device_context.root, &self.node, &self.agent, move |check| {
+            inbox.push(Box::new(move |driver, cx| driver.fence_monitors[index].finish_check(cx.now, check)));
         });
+        }
     }
 
     /// Executes the state machine's pending outputs.
@@ -460,7 +462,7 @@ impl Driver {
         let mut problems: Vec<String> =
             store_problem.into_iter().chain(absent).chain(self.node.problems()).collect();
         problems.extend(self.address_problems.iter().map(ToString::to_string));
-        problems.extend_from_slice(self.fence_monitor.problems());
+        problems.extend(self.fence_monitors.iter().flat_map(FenceMonitor::problems).cloned());
         self.report.problems = problems;
     }
 

@@ -46,6 +46,21 @@ pub(super) fn check_external(run: &FenceRun) -> Result<(), ExternalFenceError> {
     Ok(())
 }
 
+/// Asks a device for the state of `run.node`, which is called `name`. It skips agents that do not declare that action, because
+/// they may fence whenever they run.
+pub(super) fn query_external(run: &FenceRun, name: &str) -> Result<(), AgentProgramError> {
+    // `check_external` reports these.
+    let path = find_program(run.parameters.get("agent").map_or("", String::as_str));
+    let Some(path) = path.ok().filter(|_| agent_name(&run.parameters) != SCSI_AGENT) else { return Ok(()) };
+
+    match metadata(&run.parameters, run.limit)? {
+        Some(agent) if run.verb == DeviceAction::Status && agent.actions.iter().any(|action| action.name == "status") => {
+            invoke(&path, run, name, None, run.limit)
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns why an `on` action for another node must be skipped, or `None` if it may run. Unless the agent is known to control power,
 /// the node may still be running, and restoring the node's access would let it write. `declared` is the device's kind according to
 /// cluster.conf.
