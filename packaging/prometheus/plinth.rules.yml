@@ -19,6 +19,42 @@ groups:
           summary: "{{ $labels.instance }} reports {{ $value }} problems"
           description: "Run `plinth status` on that node to list them with their causes."
 
+      - alert: PlinthDiskFailing
+        expr: plinth_disk_healthy == 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.device }} on {{ $labels.instance }} reports a SMART or NVMe health problem"
+          description: "Run `plinth status` on that node for the cause and the disk's pool."
+
+      - alert: PlinthPoolFillsUp
+        expr: plinth_pool_full_in_seconds < 2 * 86400
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "Pool {{ $labels.pool }} will be full in {{ $value | humanizeDuration }} at its present rate"
+
+      - alert: PlinthMirrorLate
+        expr: plinth_pool_mirror_age_seconds{role!="promoted"} > plinth_pool_mirror_max_age_seconds
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last copy of mirror {{ $labels.pool }}/{{ $labels.mirror }} is {{ $value | humanizeDuration }} old"
+
+      - alert: PlinthHostPathLost
+        expr: 0 < plinth_pool_host_paths < quantile_over_time(0.9, plinth_pool_host_paths[1d])
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Host {{ $labels.host }} has only {{ $value }} of its usual paths to pool {{ $labels.pool }}"
+
+      - alert: PlinthSlowVolume
+        expr: rate(plinth_pool_volume_command_seconds_total[5m]) / rate(plinth_pool_volume_commands_total[5m]) > 0.5
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.pool }}/{{ $labels.volume }}: the mean {{ $labels.direction }} latency exceeds 500 ms"
+          description: "`plinth top` shows whether a rate limit, the disk or the peer causes it."
+
       - alert: PlinthDiskErrors
         expr: increase(plinth_target_unit_errors_total[10m]) > 0
         labels: { severity: critical }

@@ -547,6 +547,7 @@ fn different_copy_is_taken_from_the_primary_or_after_an_accept() {
         overwrite(&node.disk, 5 * BLOCK_BYTES, Buf::zeroed(BLOCK_BYTES as usize));
         assert!(!node.succeeds(first, probe(&(5..6))) && !node.succeeds(Access::Normal, read(5)));
         assert!(node.succeeds(Access::Repair(copy), write(5, 2)) && node.succeeds(Access::Verified, read(5)));
+        assert_eq!(node.device.counters().repaired, 0);
     }
 }
 

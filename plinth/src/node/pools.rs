@@ -204,10 +204,7 @@ impl Subsystem for Pools {
             ("snapshots", "Number of snapshots", |usage| usage.snapshots),
         ];
 
-        let Some(pools) = manager(context).map(|manager| manager.running()).filter(|pools| !pools.is_empty())
-        else {
-            return Ok(());
-        };
+        let pools = manager(context).map(|manager| manager.running()).unwrap_or_default();
 
         let rows =
             || pools.iter().map(|(pool, state)| (vec![("pool", pool.name.clone())], state.as_ref().ok()));

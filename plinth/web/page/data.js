@@ -59,26 +59,26 @@ export function acrossPools(loadOne) {
 
 /** @typedef {{ops: number, bytes: number, busy: number}} Rates Commands, bytes and seconds of latency, per second. */
 
-/** @type {(before: Api.Activity, now: Api.Activity, seconds: number) => Map<string, Rates>} */
+/** @type {<T extends Api.Counters>(before: Record<string, T>, now: Record<string, T>, seconds: number) => Map<string, T & Rates>} */
 function ratesBetween(before, now, seconds) {
   const rates = new Map();
-  for (const [name, { reads, writes, bytes }] of Object.entries(now.volumes)) {
-    if (!Object.hasOwn(before.volumes, name)) continue;
+  for (const [name, { reads, writes, bytes }] of Object.entries(now)) {
+    if (!Object.hasOwn(before, name)) continue;
 
-    const old = before.volumes[name];
+    const old = before[name];
     const ops = reads.count + writes.count - old.reads.count - old.writes.count;
     const nanoseconds = reads.nanoseconds + writes.nanoseconds - old.reads.nanoseconds - old.writes.nanoseconds;
 
     // A counter that has decreased was reset.
     if (ops >= 0 && bytes >= old.bytes)
-      rates.set(name, { ops: ops / seconds, bytes: (bytes - old.bytes) / seconds, busy: nanoseconds / 1e9 / seconds });
+      rates.set(name, { ...now[name], ops: ops / seconds, bytes: (bytes - old.bytes) / seconds, busy: nanoseconds / 1e9 / seconds });
   }
 
   return rates;
 }
 
-/** The current rates of a pool's mapped volumes, once two readings have arrived from the same node. @param {string} pool */
-export function currentRates(pool) {
+/** The current rates of a pool's mapped volumes and hosts, once two readings have arrived from the same node. @param {string} pool */
+function poolRates(pool) {
   /** @type {{activity: Api.Activity, at: number} | null} */
   let previous = null;
 
@@ -86,11 +86,21 @@ export function currentRates(pool) {
     const before = previous;
     previous = { activity: await request('GET', path`pools/${pool}/activity`), at: performance.now() };
 
-    return before?.activity.node === previous.activity.node
-      ? ratesBetween(before.activity, previous.activity, (previous.at - before.at) / 1000)
-      : undefined;
+    if (before?.activity.node !== previous.activity.node) return undefined;
+
+    const seconds = (previous.at - before.at) / 1000;
+    return {
+      volumes: ratesBetween(before.activity.volumes, previous.activity.volumes, seconds),
+      hosts: ratesBetween(before.activity.hosts, previous.activity.hosts, seconds),
+    };
   };
 
   const { data, error } = loadWith(`rates ${pool}`, send, ACTIVITY_INTERVAL_MS);
   return error ? undefined : data;
 }
+
+/** @param {string} pool */
+export const currentRates = (pool) => poolRates(pool)?.volumes;
+
+/** @param {string} pool */
+export const currentHostRates = (pool) => poolRates(pool)?.hosts;

@@ -5,6 +5,7 @@ import { bar, staleWarning } from './bar.js';
 import { begin } from './login.js';
 import { currentPage, leadToSetup, menu } from './navigation.js';
 import { verdict } from './pages/dashboard.js';
+import { otherPoolsNotes } from './pages/other-pools.js';
 import { changed, choose, chosen, forgetPageChoices, isStale, store, watch } from './store.js';
 import { byId, h, present, show } from './ui/dom.js';
 import { note } from './ui/widgets.js';
@@ -31,7 +32,14 @@ function pageView({ title, parent, badge, description, tools, body }) {
     h('div', { class: 'tools' }, tools),
   );
 
-  return h('div', { key: location.hash, class: 'stack' }, header, body);
+  const notes = otherPoolsNotes();
+  return h(
+    'div',
+    { key: location.hash, class: 'stack' },
+    header,
+    h('div', { key: 'other-pools', class: 'stack', hidden: notes.length === 0 }, notes),
+    body,
+  );
 }
 
 function draw() {

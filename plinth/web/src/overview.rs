@@ -330,6 +330,7 @@ fn describe_unhealthy_mount(mount: &Mount) -> String {
 /// Adds a host's problem, merging identical lines from several hosts.
 fn add_host_problem(overview: &mut Overview, host: &str, line: &str) {
     match overview.problems.iter_mut().find(|known| known.text == line) {
+        Some(known) if known.machines.iter().any(|name| name == host) => {}
         Some(known) => known.machines.push(host.to_owned()),
         None => overview.problems.push(Problem {
             level: HealthLevel::Warn,

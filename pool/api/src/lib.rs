@@ -260,7 +260,24 @@ impl PoolClient {
             return api.list("pools", "");
         }
 
-        let views = self.definitions()?.into_iter().map(|definition| self.view(definition));
+        self.views(self.definitions()?)
+    }
+
+    /// The same for the unreplicated pools of the other nodes, as `POOL@NODE`. They lack their device and target.
+    pub fn pools_of_other_nodes(&self) -> PoolResult<Vec<PoolView>> {
+        let definition = |name| PoolDefinition {
+            name,
+            device: String::new(),
+            more_devices: Vec::new(),
+            target: String::new(),
+            kind: PoolKind::Local,
+        };
+
+        self.views(self.call::<operations::ListRemotePools>(&())??.pools.into_iter().map(definition).collect())
+    }
+
+    fn views(&self, definitions: Vec<PoolDefinition>) -> PoolResult<Vec<PoolView>> {
+        let views = definitions.into_iter().map(|definition| self.view(definition));
         views.filter(|view| !view.as_ref().is_err_and(|error| error.kind == ErrorKind::Login)).collect()
     }
 

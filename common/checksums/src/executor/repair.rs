@@ -93,6 +93,10 @@ impl Io {
                 self.archive(vec![(block, old.to_vec())]).await.map_err(|_| mismatch(block))?;
             }
 
+            // A copy that differs from what was written, or whose checksum was dropped, is only accepted.
+            let stored = self.inspect(index, |page| page.sum(block)).await;
+            let is_repair = verdict == Verdict::Damaged && (stored == offered || stored < LOST);
+
             self.write_locked(request, &(block..block + 1)).await?;
             if self.current_sum(block).await? != Some(offered) {
                 self.update(index, |page, counters| page.mark_damaged(block, counters)).await;
@@ -100,7 +104,7 @@ impl Io {
             }
 
             let counters = &mut self.state().counters;
-            counters.repaired += u64::from(verdict == Verdict::Damaged);
+            counters.repaired += u64::from(is_repair);
             counters.resolved += u64::from(verdict == Verdict::InDoubt);
             return Ok(());
         }

@@ -345,6 +345,25 @@ mod tests {
     }
 
     #[test]
+    fn only_agents_that_declare_status_are_queried() {
+        let _programs = PROGRAMS.lock();
+        let agents = Agents(world::TestDir::new());
+        let query = |action: &str, code: u8| {
+            let script = format!(
+                "case $(cat) in *action=metadata*) echo \"<resource-agent name='x'><actions><action name='{action}'/></actions></resource-agent>\";;
+                *action=status*) echo wrong password; exit {code};; *) exit 9;; esac"
+            );
+            let path = agents.0.program("fence_case", &script).display().to_string();
+            let run = FenceRun { verb: DeviceAction::Status, ..request(&[("agent", &path)]) };
+
+            query_external(&run, "san1").map_err(|error| error.to_string())
+        };
+
+        assert_eq!([query("status", 0), query("status", 2), query("off", 1)], [Ok(()), Ok(()), Ok(())]);
+        assert!(query("status", 1).unwrap_err().contains("wrong password"));
+    }
+
+    #[test]
     fn agent_result_requires_exit_code_before_timeout() {
         let _programs = PROGRAMS.lock();
         let agents = Agents(world::TestDir::new());

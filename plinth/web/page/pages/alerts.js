@@ -17,6 +17,8 @@ import { findingList } from './jobs.js';
 
 /** The page on which each kind of alert is resolved, as a label and an address. Other advice has its own links. @param {Api.Alert} alert */
 function remedy({ kind, pool, advice }) {
+  if (pool?.includes('@')) return [];
+
   const poolPage = pool ? href('pools', pool) : href('pools');
 
   return (
@@ -138,7 +140,7 @@ const remove = (rows) =>
 function missingNodesNote({ kind, name, nodes }) {
   const missing =
     store.overview?.machines.filter((node) => node.role === 'node' && !nodes.includes(node.name)).map((node) => node.name) ?? [];
-  return kind === 'webhook' && missing.length > 0 && note('warn', `${name} gets no alerts from ${names(missing)}. Add that webhook again.`);
+  return kind !== 'script' && missing.length > 0 && note('warn', `${name} gets no alerts from ${names(missing)}. Add it again.`);
 }
 
 function destinationsCard() {
@@ -163,7 +165,11 @@ function destinationsCard() {
     }),
   ]);
 
-  const tools = [Boolean(destinations.data?.items.length) && button('Send a test', sendTest), button('Add a webhook', addWebhook), button('Add e-mail', addEmail)];
+  const tools = [
+    Boolean(destinations.data?.items.length) && button('Send a test', sendTest),
+    button('Add a webhook', addWebhook),
+    button('Add e-mail', addEmail),
+  ];
   return card({ id: 'destinations', title: 'Notifications', tools }, body);
 }
 

@@ -1,7 +1,7 @@
 // The landing page: is the data safe, how full and how fast are the pools, and what needs doing?
 
 import { acrossPools, currentRates, loadHealth, loadIntegrity, loadJobs, loadMirrors, loadPools, loadSchedules } from '../data.js';
-import { byteRate, bytes, count, names, percent, plural } from '../format.js';
+import { byteRate, bytes, count, duration, names, percent, plural } from '../format.js';
 import { preference, setPreference } from '../preferences.js';
 import { go } from '../route.js';
 import { choose, chosen, isAdmin, isStale, isSuperuser, store } from '../store.js';
@@ -20,6 +20,7 @@ import { newVolume } from './volume-forms.js';
 
 const ALERTS_SHOWN = 5;
 const BUSIEST_SHOWN = 3;
+const YEAR = 365 * 86400;
 
 /** @typedef {{level: string, headline: string, detail?: string}} Verdict */
 
@@ -88,12 +89,15 @@ function poolProtection({ name, node, usage }) {
   const schedules = usage && loadSchedules(name).data;
   const mirrors = usage && loadMirrors(name).data;
   const late = mirrors?.filter(({ problem }) => problem).length;
+  const failing = schedules?.filter(({ error }) => error).length || undefined;
 
   const lines = [
     protectionState(name),
     integrity && scrubState(integrity),
+    failing && status('warn', `${plural(failing, 'schedule')} failing`),
     usage &&
       schedules &&
+      !failing &&
       status(
         schedules.length > 0 ? 'ok' : 'info',
         `${plural(usage.snapshots, 'snapshot')}, ${schedules.length > 0 ? plural(schedules.length, 'schedule') : 'no schedule'}`,
@@ -115,18 +119,37 @@ function poolProtection({ name, node, usage }) {
   );
 }
 
+/** @param {Api.Usage} usage */
+function forecast({ growth_bytes_per_day: growth, full_in_seconds: seconds }) {
+  if (typeof growth !== 'number') return 'Its growth is known after 6 hours.';
+  if (typeof seconds !== 'number') return 'It is not growing.';
+
+  return `It grows by ${bytes(growth)} a day, and will be full in ${seconds < YEAR ? `about ${duration(seconds)}` : 'more than a year'}.`;
+}
+
 /** @param {Api.Pool} pool */
 function poolCapacity({ name, usage }) {
   if (!usage) return h('div', { class: 'pool', key: name }, h('h3', {}, link(name, 'pools', name), quiet('offline')));
 
-  const { used_bytes, size_bytes, provisioned_bytes, volumes } = usage;
+  const { used_bytes, size_bytes, reserved_bytes, provisioned_bytes, volumes } = usage;
+  const reserved = reserved_bytes > 0 ? ` · ${bytes(reserved_bytes)} reserved` : '';
   return h(
     'div',
     { class: 'pool', key: name },
     h('h3', {}, link(name, 'pools', name), quiet(`${percent(used_bytes / size_bytes)} used`)),
-    h('p', {}, h('b', { class: 'figure' }, `${bytes(size_bytes - used_bytes)} free`), quiet(` of ${bytes(size_bytes)}`)),
+    h(
+      'p',
+      {},
+      h('b', { class: 'figure' }, `${bytes(Math.max(0, size_bytes - used_bytes - reserved_bytes))} free`),
+      quiet(` of ${bytes(size_bytes)}`),
+    ),
     capacityMeter(name, usage),
-    h('p', { class: 'quiet' }, `${bytes(used_bytes)} used · ${bytes(provisioned_bytes)} provisioned in ${plural(volumes, 'volume')}`),
+    h(
+      'p',
+      { class: 'quiet' },
+      `${bytes(used_bytes)} used${reserved} · ${bytes(provisioned_bytes)} provisioned in ${plural(volumes, 'volume')}`,
+    ),
+    h('p', { class: 'quiet' }, forecast(usage)),
   );
 }
 

@@ -9,6 +9,7 @@ import { nameField } from '../ui/fields.js';
 import { confirmDeletion, forEachRow, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, copyable, note, quiet, status, whenLoaded } from '../ui/widgets.js';
+import { hostTrafficCard } from './host-traffic.js';
 
 /** The API's limit on the LUNs in one request. */
 const RELEASE_LUNS_MAX = 1000;
@@ -249,5 +250,5 @@ export const hostsPage = () => ({
   title: 'Hosts',
   description: 'A host is a client of the pools. It sees only the volumes that are mapped to it.',
   tools: isAdmin() && button('New host', newHost, 'primary'),
-  body: [card({ id: 'host-list' }, whenLoaded(loadHosts(), hostTable)), staleLunsCard()],
+  body: [card({ id: 'host-list' }, whenLoaded(loadHosts(), hostTable)), hostTrafficCard(), staleLunsCard()],
 });

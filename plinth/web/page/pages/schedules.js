@@ -7,7 +7,7 @@ import { isAdmin } from '../store.js';
 import { intervalField, nameField } from '../ui/fields.js';
 import { confirmDeletion, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, whenLoaded } from '../ui/widgets.js';
+import { button, card, status, whenLoaded } from '../ui/widgets.js';
 import { atLeastOne, chosenPool, poolField, volumesField } from './pickers.js';
 import { fullName } from './volume-forms.js';
 
@@ -65,6 +65,11 @@ const table = (rows) =>
     keyOf: fullName,
     columns: [
       { title: 'Schedule', value: ({ name }) => name },
+      {
+        title: 'State',
+        value: ({ error }) => error ?? '',
+        cell: ({ error }) => (error ? status('warn', `Failing: ${error}`) : status('ok', 'Active')),
+      },
       { title: 'Pool', value: ({ pool }) => pool, secondary: true },
       { title: 'Interval', value: (row) => row.every_seconds, cell: (row) => every(row.every_seconds) },
       { title: 'Keeps', value: ({ keep }) => keep, numeric: true, secondary: true },

@@ -53,9 +53,11 @@ const acceptDamage = (pool) =>
   });
 
 /** @param {Api.Integrity} integrity */
-export function scrubState({ enabled, scrubbing, ratio, last_scrub, damaged_bytes }) {
+export function scrubState({ enabled, scrubbing, ratio, last_scrub, damaged_bytes, complete, problems }) {
   if (damaged_bytes > 0) return status('bad', `${bytes(damaged_bytes)} damaged`);
+  if (problems.length > 0) return status('warn', 'Scrubs or checksums have a problem');
   if (!enabled) return status('info', 'No checksums');
+  if (!complete) return status('warn', 'Not every copy can be scrubbed');
   if (scrubbing) return status('info', `Scrubbing: ${percent(ratio)}`);
 
   return status('ok', last_scrub ? `Scrubbed ${ago(last_scrub)}` : 'Checksums on, not scrubbed yet');
@@ -101,7 +103,7 @@ function details(pool, integrity) {
 
   return [
     h('dl', { class: 'tiles' }, tiles),
-    integrity.problems.map((problem) => note('warn', sentence(problem))),
+    integrity.problems.map((problem) => note(damaged_bytes > 0 ? 'bad' : 'warn', sentence(problem))),
     damageTable(pool, integrity.affected),
   ];
 }

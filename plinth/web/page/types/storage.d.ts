@@ -25,6 +25,8 @@ declare namespace Api {
     volumes: number;
     snapshots: number;
     hosts: number;
+    growth_bytes_per_day?: number | null;
+    full_in_seconds?: number | null;
   }
 
   interface Mapping {
@@ -73,6 +75,7 @@ declare namespace Api {
     every_seconds: number;
     keep: number;
     next_run: number;
+    error?: string | null;
   }
 
   interface Host {
@@ -129,7 +132,14 @@ declare namespace Api {
 
   interface Activity {
     node: string;
-    volumes: Record<string, { reads: Timing; writes: Timing; bytes: number }>;
+    volumes: Record<string, Counters>;
+    hosts: Record<string, Counters & { paths: number }>;
+  }
+
+  interface Counters {
+    reads: Timing;
+    writes: Timing;
+    bytes: number;
   }
 
   interface Mirror {

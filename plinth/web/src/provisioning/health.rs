@@ -9,11 +9,14 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::endpoint::Call;
-use crate::api::{HealthLevel, Problem};
+use super::repetitions::{self, Reported};
+use crate::api::HealthLevel;
 use crate::overview;
 
-/// The usage from which a pool reports that it is nearly full.
-const FULL_PERCENT: u64 = 80;
+/// The usage down to which a pool reports that it is nearly full.
+const FULL_PERCENT: u64 = 78;
+/// How far ahead a pool reports that it will be full.
+const FULL_SOON_SECONDS: u64 = 7 * 86_400;
 
 /// How bad something is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
@@ -89,7 +92,7 @@ enum Protection {
 /// A pool's redundancy.
 #[derive(Serialize, JsonSchema)]
 struct PoolHealth {
-    /// The pool.
+    /// The pool. Another node's unreplicated pool is named `POOL@NODE`.
     name: String,
     /// What it survives.
     protection: Protection,
@@ -168,19 +171,21 @@ fn main_cause(pool: &PoolView) -> (AlertLevel, AlertKind) {
     let percent =
         spaces.filter_map(|(used, total)| used.saturating_mul(100).checked_div(total)).max().unwrap_or(0);
 
+    let is_filling = pool.usage.iter().filter_map(|usage| usage.full_in_seconds).any(|left| left <= FULL_SOON_SECONDS);
+
     match replication_fault(pool) {
         _ if pool.state == PoolState::Offline => (AlertLevel::Bad, AlertKind::PoolOffline),
         _ if percent >= 100 => (AlertLevel::Bad, AlertKind::PoolFull),
         Some(fault) => (AlertLevel::Warn, fault),
-        None if percent >= FULL_PERCENT => (AlertLevel::Warn, AlertKind::PoolFull),
+        None if percent >= FULL_PERCENT || is_filling => (AlertLevel::Warn, AlertKind::PoolFull),
         None => (AlertLevel::Warn, AlertKind::Pool),
     }
 }
 
 /// If a query fails, the problems that it would have classified stay in the pool's general alert.
-fn pool_alerts(client: &PoolClient, pool: &PoolView) -> Vec<Alert> {
+fn add_pool_alerts<'a>(client: &PoolClient, pool: &'a PoolView, alerts: &mut Vec<Alert>) -> Reported<'a> {
     let mut remaining = pool.problems.clone();
-    let mut alerts = Vec::new();
+    let mut covers_checksums = false;
 
     if pool.state == PoolState::Degraded {
         for mirror in client.list(Some(&pool.name), typed::Mirrors).unwrap_or_default() {
@@ -194,6 +199,7 @@ fn pool_alerts(client: &PoolClient, pool: &PoolView) -> Vec<Alert> {
         if let Some(integrity) = client.integrity(&pool.name).ok().filter(|found| !found.problems.is_empty())
         {
             let level = if integrity.damaged_bytes > 0 { AlertLevel::Bad } else { AlertLevel::Warn };
+            covers_checksums = integrity.complete;
             remaining.retain(|known| !integrity.problems.contains(known));
             alerts.push(Alert::of_pool(pool, level, AlertKind::Corruption, &integrity.problems));
         }
@@ -203,24 +209,18 @@ fn pool_alerts(client: &PoolClient, pool: &PoolView) -> Vec<Alert> {
         let (level, kind) = main_cause(pool);
         alerts.push(Alert::of_pool(pool, level, kind, &remaining));
     }
-    alerts
-}
 
-/// Whether a node's status only repeats a problem that `pool` has reported.
-fn repeats(problem: &Problem, pool: &PoolView) -> bool {
-    let message = problem.text.strip_prefix(&format!("pool {}: ", pool.name)).unwrap_or(&problem.text);
-    pool.problems.iter().any(|known| known == message)
+    Reported { pool, lacks_copy: matches!(protection(pool), Protection::Degraded), covers_checksums }
 }
 
 pub fn get(call: &Call) -> PoolResult<Health> {
     tokio::runtime::Handle::current().block_on(call.app.peers.register_viewer());
     let overview = overview::of(&call.app.peers.snapshots());
-    let pools = call.client.pools()?;
+    let pools = [call.client.pools()?, call.client.pools_of_other_nodes()?].concat();
 
-    let mut alerts = Vec::from_iter(pools.iter().flat_map(|pool| pool_alerts(&call.client, pool)));
-    for problem in
-        overview.problems.into_iter().filter(|problem| !pools.iter().any(|pool| repeats(problem, pool)))
-    {
+    let mut alerts = Vec::new();
+    let reported = Vec::from_iter(pools.iter().map(|pool| add_pool_alerts(&call.client, pool, &mut alerts)));
+    for problem in repetitions::remaining(&overview, &reported) {
         let level = if problem.level == HealthLevel::Bad { AlertLevel::Bad } else { AlertLevel::Warn };
         alerts.push(Alert { nodes: problem.machines, ..Alert::new(level, AlertKind::Node, &[problem.text]) });
     }

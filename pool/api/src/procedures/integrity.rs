@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::PoolClient;
+use crate::operations::split_remote;
 
 /// The maximum number of ranges in [`PoolIntegrity::affected`].
 const AFFECTED_MAX: usize = 1000;
@@ -61,6 +62,11 @@ pub fn scrub_ratio(status: &IntegrityStatus) -> Option<f64> {
     running.map(ratio).reduce(f64::min)
 }
 
+/// A block stays damaged only if both copies are, so their amounts describe the same data.
+fn damaged_bytes(status: &IntegrityStatus) -> u64 {
+    status.local.iter().chain(&status.peer).map(|disk| disk.damaged_bytes).max().unwrap_or(0)
+}
+
 impl PoolClient {
     /// Finds what uses the damaged ranges, until it has at least `limit` results. Also returns whether the list is complete.
     pub fn locate_damage(
@@ -104,10 +110,23 @@ impl PoolClient {
             last_scrub: disks.iter().map(|disk| disk.last_scrub).min().flatten(),
             bad_blocks: sum(|disk| disk.bad_blocks),
             repaired_blocks: sum(|disk| disk.repaired_blocks),
-            damaged_bytes: sum(|disk| disk.damaged_bytes),
+            damaged_bytes: damaged_bytes(&status),
             complete: !status.lacks_disk && disks.len() > status.is_replicated.into(),
             affected: affected.into_iter().take(AFFECTED_MAX).map(range).collect(),
-            problems: status.problems("pool", pool),
+            problems: status.problems("pool", split_remote(pool).map_or(pool, |(name, _)| name)),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn block_that_is_damaged_on_both_disks_counts_once() {
+        let disk = Some(DiskStatus { damaged_bytes: 4096, ..DiskStatus::default() });
+        let status = IntegrityStatus { local: disk.clone(), peer: disk, ..IntegrityStatus::default() };
+
+        assert_eq!(damaged_bytes(&status), 4096);
     }
 }

@@ -67,3 +67,14 @@ tests:
             exp_annotations:
               summary: "web1: the pool or snapshot data/pool is 95% full"
               description: "Extend it with `lvextend`."
+
+  - name: a lost path raises an alert, but a host that is off or has always had one path does not
+    interval: 1m
+    input_series:
+      - { series: 'plinth_pool_host_paths{pool="tank",host="lost"}', values: "2x20 1x10" }
+      - { series: 'plinth_pool_host_paths{pool="tank",host="off"}', values: "2x20 0x10" }
+      - { series: 'plinth_pool_host_paths{pool="tank",host="single"}', values: "1x31" }
+    promql_expr_test:
+      - expr: count by (alertname, host) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{ labels: '{alertname="PlinthHostPathLost",host="lost"}', value: 1 }]

@@ -125,6 +125,7 @@ pub fn damage_is_found_and_accepted(fixture: &WebUiFixture) -> Result<()> {
 
     fixture.go_to("dashboard")?;
     browser.wait_for_text("#health", &["Data is damaged"])?;
+    browser.wait_for_text("#protection", &["damaged"])?;
     browser.press("#tasks a.equivalent[href='#/scrubs']")?;
     browser.wait_for_text("#scrub-vault tr", &["db-drill"])?;
     fixture.screenshot_and_audit("damage")?;
@@ -147,7 +148,17 @@ pub fn failing_webhook_is_identified(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("#alert-list li", &[&format!("127.0.0.1:9 (ID {id})"), "Alerts › Send a test"])?;
     fixture.screenshot_and_audit("webhook")?;
 
-    browser.toggle("#destinations tbody input")?;
+    fixture.press_button("#destinations", "Add e-mail")?;
+    fixture.submit(&[
+        ("to", "ops@example.com"),
+        ("from", "san@example.com"),
+        ("server", "127.0.0.1:9"),
+        ("user", "ann"),
+        ("password", "a/b#c"),
+    ])?;
+    browser.wait_for_text("#destinations tbody tr", &["ops@example.com via 127.0.0.1", "email"])?;
+
+    browser.toggle("#destinations [aria-label='Select all on this page']")?;
     fixture.press_button("#destinations", "Delete")?;
     fixture.submit(&[])?;
     browser.wait_for_text("#alert-list", &["No alerts"]).map(drop)
