@@ -196,7 +196,9 @@ impl Subsystem for Pools {
         let gauges: [(&str, &str, Getter); 8] = [
             ("size_bytes", "Space for data", |usage| usage.size_bytes),
             ("used_bytes", "Space that volumes and snapshots occupy", |usage| usage.used_bytes),
-            ("reserved_bytes", "Free space that only reserving volumes may use", |usage| usage.reserved_bytes),
+            ("reserved_bytes", "Free space that only reserving volumes may use", |usage| {
+                usage.reserved_bytes
+            }),
             ("provisioned_bytes", "Sum of the sizes of the volumes", |usage| usage.provisioned_bytes),
             ("metadata_size_bytes", "Space for block mappings", |usage| usage.metadata_bytes),
             ("metadata_used_bytes", "Space that block mappings occupy", |usage| usage.metadata_used_bytes),

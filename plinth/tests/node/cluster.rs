@@ -9,7 +9,7 @@ use testkit::wait::wait_for_value;
 use crate::rig::{Rig, text};
 
 /// Fetches the response of the metrics endpoint.
-fn scrape(port: u16) -> Option<String> {
+pub fn scrape(port: u16) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;
 

@@ -106,7 +106,8 @@ fn alert_reaches_all_recipients_through_tls() {
 
 #[test]
 fn relay_without_tls_must_be_chosen() {
-    let (output, [plain, _]) = send(Server::Plain, &format!("smtp://127.0.0.1:PORT?tls=none&{ADDRESSES}"), true);
+    let (output, [plain, _]) =
+        send(Server::Plain, &format!("smtp://127.0.0.1:PORT?tls=none&{ADDRESSES}"), true);
 
     assert!(output.contains("Sent a test alert") && plain.contains("Subject: Test alert"), "{output}{plain}");
 }
@@ -125,7 +126,8 @@ fn password_is_not_sent_without_verified_tls() {
 
 #[test]
 fn refused_login_is_reported_without_the_password() {
-    let (output, _) = send(Server::RefusingLogin, &format!("smtps://ann:hunter2@127.0.0.1:PORT?{ADDRESSES}"), true);
+    let (output, _) =
+        send(Server::RefusingLogin, &format!("smtps://ann:hunter2@127.0.0.1:PORT?{ADDRESSES}"), true);
 
     assert!(output.contains("535") && output.contains("is wrong"), "{output}");
 }

@@ -273,7 +273,9 @@ impl PoolClient {
             kind: PoolKind::Local,
         };
 
-        self.views(self.call::<operations::ListRemotePools>(&())??.pools.into_iter().map(definition).collect())
+        self.views(
+            self.call::<operations::ListRemotePools>(&())??.pools.into_iter().map(definition).collect(),
+        )
     }
 
     fn views(&self, definitions: Vec<PoolDefinition>) -> PoolResult<Vec<PoolView>> {

@@ -317,7 +317,11 @@ impl Frontend for TargetFrontend {
     }
 
     fn sessions(&self) -> PoolResult<BTreeSet<String>> {
-        Ok(self.session_views()?.iter().map(|session| base::text::folded(&session.initiator).collect()).collect())
+        Ok(self
+            .session_views()?
+            .iter()
+            .map(|session| base::text::folded(&session.initiator).collect())
+            .collect())
     }
 
     fn device_holders(&self) -> PoolResult<BTreeSet<String>> {

@@ -46,9 +46,10 @@ impl Views<'_> {
         let mut problems = Vec::new();
         let is_metadata_full = status.read_only == Some(ReadOnlyCause::Full);
 
-        for (what, (used, total), is_full, level) in
-            [("data", status.data, false, &self.fill_levels[0]), ("metadata", status.metadata, is_metadata_full, &self.fill_levels[1])]
-        {
+        for (what, (used, total), is_full, level) in [
+            ("data", status.data, false, &self.fill_levels[0]),
+            ("metadata", status.metadata, is_metadata_full, &self.fill_levels[1]),
+        ] {
             let advice = format!(
                 "delete snapshots or volumes, add a disk, or enlarge one and run `{}`",
                 shell_command!("plinth pool grow {}", name)

@@ -306,10 +306,12 @@ impl Driver {
         self.debug_logger.log_links(cx.now, &self.node);
 
         for (index, monitor) in self.fence_monitors.iter_mut().enumerate() {
-        let inbox = Arc::clone(&self.inbox);
-        monitor.poll(cx.now, &self.device_context.root, &self.node, &self.agent, move |check| {
-            inbox.push(Box::new(move |driver, cx| driver.fence_monitors[index].finish_check(cx.now, check)));
-        });
+            let inbox = Arc::clone(&self.inbox);
+            monitor.poll(cx.now, &self.device_context.root, &self.node, &self.agent, move |check| {
+                inbox.push(Box::new(move |driver, cx| {
+                    driver.fence_monitors[index].finish_check(cx.now, check)
+                }));
+            });
         }
     }
 

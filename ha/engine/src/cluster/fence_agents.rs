@@ -54,7 +54,10 @@ pub(super) fn query_external(run: &FenceRun, name: &str) -> Result<(), AgentProg
     let Some(path) = path.ok().filter(|_| agent_name(&run.parameters) != SCSI_AGENT) else { return Ok(()) };
 
     match metadata(&run.parameters, run.limit)? {
-        Some(agent) if run.verb == DeviceAction::Status && agent.actions.iter().any(|action| action.name == "status") => {
+        Some(agent)
+            if run.verb == DeviceAction::Status
+                && agent.actions.iter().any(|action| action.name == "status") =>
+        {
             invoke(&path, run, name, None, run.limit)
         }
         _ => Ok(()),

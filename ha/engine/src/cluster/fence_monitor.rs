@@ -164,7 +164,8 @@ impl FenceMonitor {
         let scope = (node.conf().version, peers(node));
         if scope != self.scope {
             // A new configuration may have repaired a device.
-            let is_urgent = self.kind == CheckKind::Frequent || scope.0 != self.scope.0 && !self.problems.is_empty();
+            let is_urgent =
+                self.kind == CheckKind::Frequent || scope.0 != self.scope.0 && !self.problems.is_empty();
             let own_delay = EXTERNAL_SETTLE_DELAY + EXTERNAL_DELAY_PER_NODE * (node.me().0 % 16);
 
             self.scope = scope;

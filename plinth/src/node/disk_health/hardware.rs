@@ -44,7 +44,9 @@ pub fn disks_below(path: &str) -> BTreeSet<PhysicalDisk> {
     let metadata = path.starts_with("/dev/").then(|| std::fs::metadata(path).ok()).flatten();
     let mut disks = BTreeSet::new();
 
-    if let Some(device) = metadata.filter(|found| found.file_type().is_block_device()).map(|found| found.rdev()) {
+    if let Some(device) =
+        metadata.filter(|found| found.file_type().is_block_device()).map(|found| found.rdev())
+    {
         let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
         collect(&Path::new("/sys/dev/block").join(number), &mut disks);
     }

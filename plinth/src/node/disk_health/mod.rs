@@ -89,7 +89,11 @@ impl DiskRecord {
             Reading::Healthy | Reading::Asleep | Reading::Unknown(_) => return None,
         };
 
-        Some(format!("disk {} {finding}, and see `{}`", self.name(disk), shell_command!("smartctl -x {}", disk.path)))
+        Some(format!(
+            "disk {} {finding}, and see `{}`",
+            self.name(disk),
+            shell_command!("smartctl -x {}", disk.path)
+        ))
     }
 }
 

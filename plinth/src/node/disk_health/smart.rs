@@ -60,9 +60,11 @@ fn failure(report: &Value, status: u64) -> Option<String> {
 fn interpret(report: &Value) -> Reading {
     let status = report["smartctl"]["exit_status"].as_u64().unwrap_or(0);
     let warnings = report["nvme_smart_health_information_log"]["critical_warning"].as_u64().unwrap_or(0);
-    let has_unreadable_sectors = report["ata_smart_attributes"]["table"].as_array().into_iter().flatten().any(|row| {
-        UNREADABLE_ATTRIBUTES.iter().any(|name| row["name"] == *name) && row["raw"]["value"].as_u64() > Some(0)
-    });
+    let has_unreadable_sectors =
+        report["ata_smart_attributes"]["table"].as_array().into_iter().flatten().any(|row| {
+            UNREADABLE_ATTRIBUTES.iter().any(|name| row["name"] == *name)
+                && row["raw"]["value"].as_u64() > Some(0)
+        });
 
     if status == ASLEEP_STATUS {
         Reading::Asleep
@@ -95,7 +97,9 @@ pub fn read(path: &str, is_sata: bool) -> Reading {
 
     match program.run().map(|output| serde_json::from_str(&output.first(OUTPUT_BYTES_MAX))) {
         Ok(Ok(report)) => interpret(&report),
-        Ok(Err(_)) => Reading::Unknown("smartctl prints no JSON; install smartmontools 7.0 or later".to_owned()),
+        Ok(Err(_)) => {
+            Reading::Unknown("smartctl prints no JSON; install smartmontools 7.0 or later".to_owned())
+        }
         Err(ProgramError::System { source, .. }) if source.kind() == ErrorKind::NotFound => {
             Reading::Unknown("smartctl is missing; install smartmontools".to_owned())
         }

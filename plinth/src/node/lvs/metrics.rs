@@ -90,12 +90,12 @@ pub fn encode_director_metrics(status: &DirectorStatus, encoder: &mut Descriptor
 
     let checked = || servers(status).filter(|(_, server)| !server.checks.is_empty());
     let failures = checked().map(|(service, server)| {
-        (server_labels(service, server), server.checks.iter().map(|(_, check)| check.failures).sum())
+        (server_labels(service, server), server.checks.iter().map(|(_, check)| check.failures).sum::<u64>())
     });
 
     counter(encoder, "check_failures", "Failed health checks", failures)?;
     let changes = checked().map(|(service, server)| {
-        (server_labels(service, server), server.checks.iter().map(|(_, check)| check.changes).sum())
+        (server_labels(service, server), server.checks.iter().map(|(_, check)| check.changes).sum::<u64>())
     });
 
     counter(encoder, "check_changes", "Health check state changes", changes)?;

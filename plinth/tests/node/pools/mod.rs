@@ -4,6 +4,7 @@ mod checksums;
 mod mirrors;
 mod new_disks;
 mod platforms;
+mod warnings;
 mod write_cache;
 
 use std::collections::BTreeMap;

@@ -171,7 +171,8 @@ fn main_cause(pool: &PoolView) -> (AlertLevel, AlertKind) {
     let percent =
         spaces.filter_map(|(used, total)| used.saturating_mul(100).checked_div(total)).max().unwrap_or(0);
 
-    let is_filling = pool.usage.iter().filter_map(|usage| usage.full_in_seconds).any(|left| left <= FULL_SOON_SECONDS);
+    let is_filling =
+        pool.usage.iter().filter_map(|usage| usage.full_in_seconds).any(|left| left <= FULL_SOON_SECONDS);
 
     match replication_fault(pool) {
         _ if pool.state == PoolState::Offline => (AlertLevel::Bad, AlertKind::PoolOffline),

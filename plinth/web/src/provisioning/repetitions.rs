@@ -34,8 +34,9 @@ impl Reported<'_> {
         // Only its own node knows why a replica stands alone or has stopped.
         let replicas = overview.replicas.iter().filter(|replica| replica.resource == name);
         let mut sides = replicas.flat_map(|replica| &replica.sides).filter(|side| side.machine == node);
-        let is_symptom =
-            sides.all(|side| side.level < HealthLevel::Bad && side.connection != ConnectionState::StandAlone.to_string());
+        let is_symptom = sides.all(|side| {
+            side.level < HealthLevel::Bad && side.connection != ConnectionState::StandAlone.to_string()
+        });
 
         match line.strip_prefix(name).filter(|_| pool.replicated) {
             Some(rest) if rest.starts_with(": ") => self.covers_checksums,
@@ -78,7 +79,8 @@ mod tests {
             text: (*text).to_owned(),
             ..Problem::default()
         };
-        let side = ReplicaSide { machine: "b".into(), connection: connection.into(), ..ReplicaSide::default() };
+        let side =
+            ReplicaSide { machine: "b".into(), connection: connection.into(), ..ReplicaSide::default() };
         let overview = Overview {
             machine: "a".into(),
             problems: lines.iter().map(problem).collect(),
@@ -106,7 +108,8 @@ mod tests {
 
     #[test]
     fn unreplicated_pool_covers_only_its_own_node() {
-        let lines = [("a", "pool tank: its data space is 90% full"), ("b", "pool tank: its data space is 82% full")];
+        let lines =
+            [("a", "pool tank: its data space is 90% full"), ("b", "pool tank: its data space is 82% full")];
 
         assert_eq!(left(&pool("tank", false), "", &lines), [lines[1].1]);
         assert_eq!(left(&pool("tank@b", false), "", &lines), [lines[0].1]);

@@ -76,7 +76,9 @@ pub fn read(root: &Root) -> Vec<Result<Destination>> {
             Ok(_) => Ok(Destination::Email(line.to_owned())),
             Err(error) => bail!("{FILE}:{number}: {error}"),
         },
-        _ => bail!("{FILE}:{number}: expected an http or https URL, an smtp or smtps URL, or the absolute path of a program"),
+        _ => bail!(
+            "{FILE}:{number}: expected an http or https URL, an smtp or smtps URL, or the absolute path of a program"
+        ),
     };
 
     lines
@@ -95,7 +97,10 @@ fn line_id(line: &str) -> String {
 pub fn check_webhook(url: &str) -> Result<()> {
     let is_word = url.len() <= URL_BYTES_MAX && url.bytes().all(|byte| byte.is_ascii_graphic());
     if email::is_url(url) {
-        ensure!(is_word, "invalid e-mail URL: expected at most {URL_BYTES_MAX} ASCII characters, and no space");
+        ensure!(
+            is_word,
+            "invalid e-mail URL: expected at most {URL_BYTES_MAX} ASCII characters, and no space"
+        );
         return Mailing::parse(url).map(drop);
     }
 
@@ -168,7 +173,9 @@ impl Destination {
                 let body = crate::diagnostics::chat::body(&self.to_string(), url, alert);
                 (crate::diagnostics::PROGRAM, &[POST_COMMAND], format!("{url}\n{body}"))
             }
-            Destination::Email(url) => (crate::diagnostics::PROGRAM, &[POST_COMMAND], format!("{url}\n{alert}")),
+            Destination::Email(url) => {
+                (crate::diagnostics::PROGRAM, &[POST_COMMAND], format!("{url}\n{alert}"))
+            }
             Destination::Script(path) => (path, &[], format!("{alert}\n")),
         };
 

@@ -68,7 +68,8 @@ impl Mailing {
         let host = url.host_str().filter(|host| !host.is_empty()).ok_or_else(malformed)?;
         ensure!(matches!(url.path(), "" | "/") && url.fragment().is_none(), malformed());
 
-        let mut encryption = if url.scheme() == "smtps" { Encryption::Implicit } else { Encryption::StartTls };
+        let mut encryption =
+            if url.scheme() == "smtps" { Encryption::Implicit } else { Encryption::StartTls };
         let mut sender = None;
         let mut recipients = Vec::new();
 
@@ -82,7 +83,9 @@ impl Mailing {
                     }
                 }
                 Some(("tls", "none")) if encryption == Encryption::StartTls => encryption = Encryption::None,
-                _ => bail!("invalid parameter in an e-mail URL: expected one from=, to=, and for smtp://, tls=none"),
+                _ => bail!(
+                    "invalid parameter in an e-mail URL: expected one from=, to=, and for smtp://, tls=none"
+                ),
             }
         }
 
@@ -118,8 +121,10 @@ impl Mailing {
             Encryption::None => Tls::None,
         };
 
-        let mut builder =
-            SmtpTransport::builder_dangerous(&self.host).port(self.port).tls(tls).timeout(Some(REPLY_TIMEOUT));
+        let mut builder = SmtpTransport::builder_dangerous(&self.host)
+            .port(self.port)
+            .tls(tls)
+            .timeout(Some(REPLY_TIMEOUT));
 
         // Servers may refuse a name that is not fully qualified (RFC 5321 2.3.5). The default is an address.
         let own_name = crate::diagnostics::host_name();
@@ -160,9 +165,11 @@ impl Mailing {
     /// An RFC 5322 message. The headers have only printable ASCII, and the body is encoded, so any text stays text.
     fn message(&self, alert: &Value, now: SystemTime) -> String {
         let text = alert["text"].as_str().unwrap_or_default();
-        let summary = Vec::from_iter(text.lines().take(2).map(|line| line.split("; ").next().unwrap_or(line)));
+        let summary =
+            Vec::from_iter(text.lines().take(2).map(|line| line.split("; ").next().unwrap_or(line)));
         let printable = |c: char| if c.is_ascii_graphic() { c } else { ' ' };
-        let subject = String::from_iter(summary.join(" ").chars().map(printable).take(SUBJECT_CHARACTERS_MAX));
+        let subject =
+            String::from_iter(summary.join(" ").chars().map(printable).take(SUBJECT_CHARACTERS_MAX));
 
         let mut body = format!("{text}\n");
         let raised = alert["raised"].as_array().map_or(&[][..], Vec::as_slice);

@@ -199,7 +199,8 @@ impl ServedPool {
     }
 
     fn read_activity(&mut self) -> PoolResult<PoolActivity> {
-        let [disk, peer] = self.target.replica_timing().unwrap_or_else(|| [self.write_timing(), Timing::default()]);
+        let [disk, peer] =
+            self.target.replica_timing().unwrap_or_else(|| [self.write_timing(), Timing::default()]);
         let sessions = self.target.session_views()?;
         let luns = Vec::from_iter(self.target.lun_activity()?);
 

@@ -11,7 +11,8 @@ const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 const SAMPLE_INTERVAL: u64 = HOUR / 4;
 /// How far each window looks back, and how far ahead it warns. The long ones have whole days as their thirds.
-const WINDOWS: [(u64, u64); 4] = [(6 * HOUR, 12 * HOUR), (DAY, 2 * DAY), (3 * DAY, 5 * DAY), (6 * DAY, 7 * DAY)];
+const WINDOWS: [(u64, u64); 4] =
+    [(6 * HOUR, 12 * HOUR), (DAY, 2 * DAY), (3 * DAY, 5 * DAY), (6 * DAY, 7 * DAY)];
 const HISTORY_SECONDS: u64 = 6 * DAY + HOUR;
 
 /// A pool's recent usage.
@@ -135,7 +136,10 @@ mod tests {
         let (forecast, warnings) = run(900, |hour| hour);
 
         assert_eq!(warnings, [1000 - 7 * 24]);
-        assert_eq!((forecast.growth_bytes_per_day, forecast.full_in_seconds), (Some(24 * GIB), Some(100 * HOUR)));
+        assert_eq!(
+            (forecast.growth_bytes_per_day, forecast.full_in_seconds),
+            (Some(24 * GIB), Some(100 * HOUR))
+        );
     }
 
     #[test]

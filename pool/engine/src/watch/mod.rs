@@ -81,11 +81,14 @@ impl PoolWatch {
             tracing::warn!(pool = %name, %error, "cannot read the pool's past usage; its forecast starts again");
             None
         });
-        let history = stored.filter(|history| history.uuid == uuid).unwrap_or_else(|| UsageHistory::new(uuid));
+        let history =
+            stored.filter(|history| history.uuid == uuid).unwrap_or_else(|| UsageHistory::new(uuid));
 
-        let standby = kind.is_clustered().then(|| StandbyWatch::start(Arc::downgrade(host), Arc::clone(router), kind));
         let standby =
-            standby.transpose().map_err(|e| ErrorKind::Unavailable.error(format!("cannot start a thread: {e}")))?;
+            kind.is_clustered().then(|| StandbyWatch::start(Arc::downgrade(host), Arc::clone(router), kind));
+        let standby = standby
+            .transpose()
+            .map_err(|e| ErrorKind::Unavailable.error(format!("cannot start a thread: {e}")))?;
 
         Ok(PoolWatch {
             name,
@@ -117,7 +120,8 @@ impl PoolWatch {
         if self.history.record(now, usage.size_bytes - free_bytes) {
             let history = self.history.clone();
             let file = self.history_file.clone();
-            let warn = |error: &dyn std::fmt::Display| tracing::warn!(%error, "cannot store a pool's past usage");
+            let warn =
+                |error: &dyn std::fmt::Display| tracing::warn!(%error, "cannot store a pool's past usage");
             let store = move || state::write(&file, &history, 0o644).unwrap_or_else(|error| warn(&error));
 
             task::detach("pool-usage", store).unwrap_or_else(|error| warn(&error));
@@ -137,7 +141,9 @@ impl PoolWatch {
         self.traffic.update(catalog, luns);
 
         if let Some(standby) = &self.standby {
-            standby.set_clients(BTreeSet::from_iter(sessions.iter().filter_map(|session| session.cluster.clone())));
+            standby.set_clients(BTreeSet::from_iter(
+                sessions.iter().filter_map(|session| session.cluster.clone()),
+            ));
         }
 
         let paths = self.paths.counts();

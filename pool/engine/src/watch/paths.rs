@@ -65,8 +65,10 @@ impl InitiatorPaths {
         }
 
         // An IPv4 and an IPv6 address are usually on the same link, and a node does not use a link to reach itself.
-        let only = self.current.first().filter(|path| self.current.len() == 1 && path.source != path.portal)?;
-        let is_alternative = |portal: &&IpAddr| **portal != only.portal && portal.is_ipv4() == only.portal.is_ipv4();
+        let only =
+            self.current.first().filter(|path| self.current.len() == 1 && path.source != path.portal)?;
+        let is_alternative =
+            |portal: &&IpAddr| **portal != only.portal && portal.is_ipv4() == only.portal.is_ipv4();
         let unused = list(portals.iter().filter(is_alternative).map(IpAddr::to_string));
 
         (portals.contains(&only.portal) && !unused.is_empty()).then(|| {

@@ -55,7 +55,12 @@ fn fence_gap(cluster: &str, own: SocketAddr, node: &str, standby: Option<&FenceS
     Some(format!("cluster {cluster} could not fence its nodes after a failover to {node}, because {cause}"))
 }
 
-fn find_fence_gap(router: &Router, own: &FenceService, clients: &[&String], nodes: &[&str]) -> Option<String> {
+fn find_fence_gap(
+    router: &Router,
+    own: &FenceService,
+    clients: &[&String],
+    nodes: &[&str],
+) -> Option<String> {
     nodes.iter().filter(|_| !clients.is_empty()).find_map(|node| {
         // A node that does not reply is leaving, or runs an earlier release.
         let reply = router.forward(&format!("{FENCE_SERVICE_PREFIX}{node}"), Value::Null).ok()?;
@@ -96,7 +101,11 @@ fn check(host: &dyn PoolHost, router: &Router, kind: PoolKind, findings: &Mutex<
 }
 
 impl StandbyWatch {
-    pub fn start(host: Weak<dyn PoolHost>, router: Arc<Router>, kind: PoolKind) -> std::io::Result<StandbyWatch> {
+    pub fn start(
+        host: Weak<dyn PoolHost>,
+        router: Arc<Router>,
+        kind: PoolKind,
+    ) -> std::io::Result<StandbyWatch> {
         let findings = Arc::<Mutex<Findings>>::default();
         let shared = Arc::clone(&findings);
 

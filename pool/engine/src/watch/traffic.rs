@@ -34,7 +34,8 @@ impl HostTraffic {
         for lun in luns {
             existing.insert(lun.handle);
             for (initiator, readings) in &lun.initiators {
-                let counted = self.counted.entry(lun.handle).or_default().entry(initiator.clone()).or_default();
+                let counted =
+                    self.counted.entry(lun.handle).or_default().entry(initiator.clone()).or_default();
                 let Some(host) = owners.get(initiator.as_str()) else { continue };
                 let sums = self.hosts.entry((*host).to_owned()).or_default();
 
@@ -50,7 +51,8 @@ impl HostTraffic {
 
     pub fn of(&self, host: &str, paths: u32) -> HostActivity {
         let [read, write] = self.hosts.get(host).copied().unwrap_or_default();
-        let [reads, writes] = [read, write].map(|io| Timing { count: io.commands, nanoseconds: io.nanoseconds });
+        let [reads, writes] =
+            [read, write].map(|io| Timing { count: io.commands, nanoseconds: io.nanoseconds });
 
         HostActivity { reads, writes, bytes: read.bytes + write.bytes, read_bytes: read.bytes, paths }
     }

@@ -43,6 +43,7 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("mapped volume", storage::volume_is_mapped),
     ("restored snapshot", storage::snapshot_is_restored),
     ("replaced disk", storage::disk_is_replaced),
+    ("other pools", storage::other_pools_and_failing_schedules_are_shown),
     ("tables", storage::tables_sort_and_select),
     ("concurrent changes", storage::forms_keep_concurrent_changes),
     ("tokens and users", storage::tokens_and_users),

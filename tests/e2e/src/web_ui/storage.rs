@@ -176,6 +176,38 @@ pub fn disk_is_replaced(fixture: &WebUiFixture) -> Result<()> {
     expect_word(fixture, "monday")
 }
 
+pub fn other_pools_and_failing_schedules_are_shown(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    let create = format!("truncate -s 64M {DISKS}/side; plinth pool create side --disk {DISKS}/side");
+    fixture.run_on_host(PEER, &create)?;
+    browser.wait_for_text("#health", &["only one copy of side@web2"])?;
+    fixture.go_to("volumes")?;
+    browser.wait_for_text("#main", &["Pool side is only on web2", "Open web2"])?;
+    fixture.run_on_host(PEER, &format!("plinth pool delete side --yes; rm {DISKS}/side"))?;
+
+    // A snapshot of a reserving volume needs as much free space as the volume has written.
+    let fill = format!(
+        "{create}; size=$(plinth pool show side --json | grep -A1 '\"usage\"' | tr -dc 0-9)
+        plinth volume create side/all --size $((size / 1048576 - 1))M --host app; plinth volume reserve side/all
+        head -c 4M /dev/urandom > /run/data
+        plinth iscsi write --initiator {INITIATOR} iscsi://127.0.0.1/$(plinth pool show side | sed -n 's/^Target: *//p')/1 /run/data
+        plinth snapshot schedule set side/often --volume all --every 1s --keep 1"
+    );
+    fixture.run_on_host(NODE, &fill)?;
+    fixture.go_to("schedules")?;
+    browser.wait_for_text("#schedule-list tr", &["often", "Failing"])?;
+    fixture.go_to("dashboard")?;
+    browser.wait_for_text("#protection", &["1 schedule failing"])?;
+    browser.wait_for_text("#capacity .pool", &["side", "reserved", "known after 6 hours"])?;
+
+    let delete = format!(
+        "plinth snapshot schedule delete side/often; plinth volume unmap side/all --host app
+        plinth volume delete side/all --yes; plinth pool delete side --yes; rm {DISKS}/side"
+    );
+    fixture.run_on_host(NODE, &delete)?;
+    browser.wait_for_text("#health", &["Your data is safe"]).map(drop)
+}
+
 pub fn tables_sort_and_select(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     let starts_with = |first: [&str; 3]| {

@@ -36,7 +36,8 @@ impl SessionLun {
         self.unit.lu.detach(nexus);
         if let Some(counters) = self.counters.take() {
             // Only a pool limits the initiators that can appear.
-            let name = if self.unit.is_pool_volume { &self.owner.initiator.name } else { EndedSessionTotals::NAME };
+            let name =
+                if self.unit.is_pool_volume { &self.owner.initiator.name } else { EndedSessionTotals::NAME };
             self.unit.ended_session_totals.add(name, &counters);
         }
     }
