@@ -64,7 +64,10 @@ fn send(server: Server, url: &str, is_trusted: bool) -> (String, [String; 2]) {
     rig.write("/ca.pem", &if is_trusted { own.cert.pem() } else { identity().cert.pem() });
 
     let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
-    let config = ServerConfig::builder().with_no_client_auth();
+    #[allow(deprecated, reason = "the product has no other provider")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let config = config.unwrap().with_no_client_auth();
     let config = config.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap();
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -309,7 +309,7 @@ impl Driver {
             let inbox = Arc::clone(&self.inbox);
             monitor.poll(cx.now, &self.device_context.root, &self.node, &self.agent, move |check| {
                 inbox.push(Box::new(move |driver, cx| {
-                    driver.fence_monitors[index].finish_check(cx.now, check)
+                    driver.fence_monitors[index].finish_check(cx.now, check);
                 }));
             });
         }

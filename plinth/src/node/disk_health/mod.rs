@@ -144,14 +144,14 @@ impl Monitor {
         due
     }
 
-    fn check(&self, disk: PhysicalDisk) {
+    fn check(&self, disk: &PhysicalDisk) {
         let reading = smart::read(&disk.path, disk.is_sata);
         let mut disks = lock(&self.disks);
-        let Some(record) = disks.get_mut(&disk) else { return };
+        let Some(record) = disks.get_mut(disk) else { return };
 
-        let known = record.problem(&disk);
+        let known = record.problem(disk);
         record.record(reading);
-        if let Some(problem) = record.problem(&disk).filter(|problem| Some(problem) != known.as_ref()) {
+        if let Some(problem) = record.problem(disk).filter(|problem| Some(problem) != known.as_ref()) {
             tracing::warn!("{problem}");
         }
     }
@@ -176,7 +176,7 @@ impl Subsystem for DiskHealth {
             let Some((monitor, in_use)) = found else { return ControlFlow::Break(()) };
 
             for disk in monitor.update(in_use) {
-                monitor.check(disk);
+                monitor.check(&disk);
             }
             ControlFlow::Continue(())
         };
