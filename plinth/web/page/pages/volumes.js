@@ -119,7 +119,15 @@ function protectionCard({ pool, name }) {
   const schedules = whenLoaded(loadSchedules(pool), (all) => {
     const lines = all
       .filter(({ volumes }) => volumes.includes(name))
-      .map((one) => h('p', {}, link(one.name, 'schedules'), `: ${every(one.every_seconds)}, keeps ${one.keep} `, one.error && status('warn', 'failing')));
+      .map((one) =>
+        h(
+          'p',
+          {},
+          link(one.name, 'schedules'),
+          `: ${every(one.every_seconds)}, keeps ${one.keep} `,
+          one.error && status('warn', 'failing'),
+        ),
+      );
     return lines.length > 0
       ? lines
       : [quiet('None. '), isAdmin() && button('Add a schedule', () => editSchedule({ pool, volumes: [name] }), 'link')];
