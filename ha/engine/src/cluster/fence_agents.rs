@@ -46,6 +46,24 @@ pub(super) fn check_external(run: &FenceRun) -> Result<(), ExternalFenceError> {
     Ok(())
 }
 
+/// Asks a device for the state of `run.node`, which is called `name`. It skips agents that do not declare that action, because
+/// they may fence whenever they run.
+pub(super) fn query_external(run: &FenceRun, name: &str) -> Result<(), AgentProgramError> {
+    // `check_external` reports these.
+    let path = find_program(run.parameters.get("agent").map_or("", String::as_str));
+    let Some(path) = path.ok().filter(|_| agent_name(&run.parameters) != SCSI_AGENT) else { return Ok(()) };
+
+    match metadata(&run.parameters, run.limit)? {
+        Some(agent)
+            if run.verb == DeviceAction::Status
+                && agent.actions.iter().any(|action| action.name == "status") =>
+        {
+            invoke(&path, run, name, None, run.limit)
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns why an `on` action for another node must be skipped, or `None` if it may run. Unless the agent is known to control power,
 /// the node may still be running, and restoring the node's access would let it write. `declared` is the device's kind according to
 /// cluster.conf.
@@ -327,6 +345,25 @@ mod tests {
             let path = self.0.program("fence_case", text).display().to_string();
             probe_agent(&Parameters::from([("agent".to_owned(), path)]), METADATA_TIMEOUT)
         }
+    }
+
+    #[test]
+    fn only_agents_that_declare_status_are_queried() {
+        let _programs = PROGRAMS.lock();
+        let agents = Agents(world::TestDir::new());
+        let query = |action: &str, code: u8| {
+            let script = format!(
+                "case $(cat) in *action=metadata*) echo \"<resource-agent name='x'><actions><action name='{action}'/></actions></resource-agent>\";;
+                *action=status*) echo wrong password; exit {code};; *) exit 9;; esac"
+            );
+            let path = agents.0.program("fence_case", &script).display().to_string();
+            let run = FenceRun { verb: DeviceAction::Status, ..request(&[("agent", &path)]) };
+
+            query_external(&run, "san1").map_err(|error| error.to_string())
+        };
+
+        assert_eq!([query("status", 0), query("status", 2), query("off", 1)], [Ok(()), Ok(()), Ok(())]);
+        assert!(query("status", 1).unwrap_err().contains("wrong password"));
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod integers;
 mod jobs;
 mod openapi;
 mod preconditions;
+mod repetitions;
 mod table;
 
 use std::net::IpAddr;
