@@ -13,6 +13,7 @@ macro_rules! eprintln {
 pub mod adm;
 mod bench;
 mod checkpoint;
+pub mod connect;
 mod copy;
 mod endpoint;
 mod identity;

@@ -71,7 +71,7 @@ fn portal(connect: &ConnectParams) -> Result<TargetAddress, InitiatorError> {
     Ok(TargetAddress { host, port: connect.port, group: u16::try_from(connect.group).ok() })
 }
 
-fn credentials(connect: &ConnectParams) -> Result<ChapCredentials, InitiatorError> {
+pub fn credentials(connect: &ConnectParams) -> Result<ChapCredentials, InitiatorError> {
     let account = |a: &Account| chap::Account { user: a.user.clone(), secret: a.secret.clone().into_bytes() };
     if connect.target_account.is_some() && connect.account.is_none() {
         return Err(invalid(

@@ -238,6 +238,17 @@ impl Initiator {
         self.remove_login_marker(target)
     }
 
+    /// Makes the session use the CHAP accounts of `connect` from its next login on.
+    pub fn set_accounts(&self, sid: Sid, connect: &ConnectParams) -> Result<(), InitiatorError> {
+        let credentials = config::credentials(connect)?;
+
+        self.call_engine(move |engine| {
+            let key = engine.session_of(sid)?;
+            engine.sessions[key as usize].machine.set_credentials(credentials);
+            Ok(())
+        })?
+    }
+
     /// Removes a target's marker, if the target has no sessions and no stale writes left.
     fn remove_login_marker(&self, target: Option<String>) -> Result<(), InitiatorError> {
         let Some(target) = target else { return Ok(()) };

@@ -27,6 +27,7 @@ pub mod kernel;
 pub mod local;
 mod login_markers;
 pub mod manager;
+mod probe;
 mod resolve;
 mod stale_luns;
 
@@ -36,3 +37,4 @@ pub use event_loop::raw_commands::{RawCommand, RawResponse};
 pub use handle::Initiator;
 pub use initiator_api as api;
 pub use login_markers::has_ever_logged_in;
+pub use probe::probe_login;

@@ -1,11 +1,122 @@
 //! The commands that connect each kind of host to a volume.
 
-use pool_catalog::api::{ConnectionSteps, VolumeView};
+use base::{ShellCommand, shell_command};
+use pool_catalog::api::{ConnectionSteps, HostView, VolumeView};
+use pool_catalog::{PoolResult, Secret};
 
-/// Returns the steps for Linux, Windows, ESXi and Proxmox VE, in this order. They use the first portal.
-pub fn connection_steps(volume: &VolumeView) -> Vec<ConnectionSteps> {
-    let VolumeView { pool, target, lun, wwn, .. } = volume;
-    let portal = volume.portals.first().map_or("ADDRESS:3260", String::as_str);
+use crate::PoolClient;
+
+impl PoolClient {
+    /// The command that connects a Linux host to all of its pools, or `None` if none has a portal.
+    pub fn host_connect_command(&self, host: &HostView) -> PoolResult<Option<String>> {
+        let mut pools = self.pools()?;
+        pools.retain(|pool| !pool.portals.is_empty() && host.pools.contains(&pool.name));
+
+        let targets = Vec::from_iter(pools.iter().map(|pool| (pool.target.as_str(), &pool.portals[..])));
+        Ok((!targets.is_empty()).then(|| connect_command(host, &targets)))
+    }
+}
+
+/// Returns the steps for Linux, Windows, ESXi, Proxmox VE and Linux with Plinth, in this order. With `mapped`, they are only
+/// for that host or group.
+pub fn connection_steps(mut volume: VolumeView, mapped: Option<&str>) -> PoolResult<Vec<ConnectionSteps>> {
+    if let Some(name) = mapped {
+        volume.mappings.retain(|mapping| mapping.host == name);
+        if volume.mappings.is_empty() {
+            let message = format!("volume {} is not mapped to {name:?}", volume.name);
+            return Err(pool_catalog::ErrorKind::NotFound.error(message));
+        }
+    }
+
+    Ok(steps_for_each_system(&volume))
+}
+
+/// The secret goes through `echo`, which is built into every shell, so that it is in no process's arguments.
+fn connect_command(host: &HostView, targets: &[(&str, &[String])]) -> String {
+    let mut command = shell_command!("plinth host connect {}", host.name);
+    for initiator in &host.initiators {
+        command = command.args(["--initiator", initiator]);
+    }
+    for (target, portals) in targets {
+        command = command.args(["--target", &format!("{target}@{}", portals.join(","))]);
+    }
+
+    match &host.secret {
+        Some(Secret(secret)) => format!("{} | {command} --secret-stdin", shell_command!("echo {}", secret)),
+        None if host.chap => command.to_string(),
+        None => format!("{command} --no-chap"),
+    }
+}
+
+/// Says which LUN each host sees.
+fn lun_comment(volume: &VolumeView) -> String {
+    let luns =
+        Vec::from_iter(volume.mappings.iter().map(|mapping| (volume.lun_of(&mapping.host), &mapping.host)));
+    let first = luns.first().map_or(volume.lun, |(lun, _)| *lun);
+    if luns.iter().all(|(lun, _)| *lun == first) {
+        return format!("# The disk is LUN {first}");
+    }
+
+    let luns = Vec::from_iter(luns.iter().map(|(lun, host)| format!("LUN {lun} on {host}")));
+    format!("# The disk is {}", luns.join(", "))
+}
+
+/// What `plinth host connect` does, as commands for open-iscsi and multipath-tools.
+fn linux_steps(volume: &VolumeView, portals: &[String], user: &str, uses_chap: bool) -> String {
+    let node = shell_command!("iscsiadm -m node -T {}", volume.target);
+    let mut lines = Vec::new();
+
+    if volume.connected.contains(user) {
+        lines.push(format!("{node} --rescan"));
+    } else {
+        let mut settings = vec![("startup", "automatic"), ("session.timeo.replacement_timeout", "120")];
+        if uses_chap {
+            settings.push(("session.auth.authmethod", "CHAP"));
+            settings.push(("session.auth.username", user));
+        }
+        let update = |update: ShellCommand, (name, value): &(&str, &str)| {
+            update.args(["-n", &format!("node.{name}"), "-v", value])
+        };
+
+        lines.push("# A discovery does not replace the records of an interface that has no file.".to_owned());
+        lines.push("iscsiadm -m iface -I plinth -o new".to_owned());
+        for portal in portals {
+            lines.push(
+                node.clone().args(["-p", &format!("{portal},1"), "-I", "plinth", "-o", "new"]).to_string(),
+            );
+        }
+
+        let own_records = node.clone().args(["-I", "plinth"]);
+        lines.push(settings.iter().fold(own_records.clone().args(["-o", "update"]), update).to_string());
+        if uses_chap {
+            lines.push(format!("{own_records} -o update -n node.session.auth.password -v SECRET"));
+        }
+
+        lines.push(format!("{own_records} --login"));
+        lines.push("rm -f /etc/iscsi/ifaces/plinth /var/lib/iscsi/ifaces/plinth".to_owned());
+        lines.push("systemctl enable open-iscsi || systemctl enable iscsi".to_owned());
+    }
+
+    let wwid = format!("3{}", volume.wwn);
+    lines.extend([
+        "# With multipath-tools (device-mapper-multipath on RHEL), I/O uses every portal, and waits for a failover.".to_owned(),
+        "test -e /etc/multipath.conf || printf 'defaults {\\n find_multipaths strict\\n}\\n' > /etc/multipath.conf".to_owned(),
+        "mkdir -p /etc/multipath/conf.d".to_owned(),
+        format!(
+            "printf 'multipaths {{\\n multipath {{\\n  wwid {wwid}\\n  no_path_retry queue\\n }}\\n}}\\n' \
+             > /etc/multipath/conf.d/plinth-{wwid}.conf"
+        ),
+        format!("systemctl enable --now multipathd && multipath -a {wwid} && multipathd reconfigure"),
+        format!("{}: /dev/disk/by-id/dm-uuid-mpath-{wwid}\n", lun_comment(volume)),
+    ]);
+    lines.join("\n")
+}
+
+fn steps_for_each_system(volume: &VolumeView) -> Vec<ConnectionSteps> {
+    let VolumeView { pool, target, wwn, .. } = volume;
+    let placeholder = ["ADDRESS:3260".to_owned()];
+    let portals = if volume.portals.is_empty() { &placeholder[..] } else { &volume.portals };
+    let portal = &portals[0];
     let (address, port) = portal.rsplit_once(':').unwrap_or_default();
     let address = address.trim_matches(['[', ']']);
 
@@ -13,27 +124,17 @@ pub fn connection_steps(volume: &VolumeView) -> Vec<ConnectionSteps> {
         [only] if !only.group => only.host.as_str(),
         _ => "HOST",
     };
+    let uses_chap = volume.mappings.iter().any(|mapping| mapping.chap);
+    let if_chap = |text: String| if uses_chap { text } else { String::new() };
 
-    let if_chap =
-        |text: String| if volume.mappings.iter().any(|mapping| mapping.chap) { text } else { String::new() };
-    let node = base::shell_command!("iscsiadm -m node -T {} -p {}", target, portal);
-    let set = |name: &str, value: &str| format!("{node} -o update -n node.{name} -v {value}\n");
-    let login = [
-        format!("{node} -o new\n"),
-        if_chap(
-            set("session.auth.authmethod", "CHAP")
-                + &set("session.auth.username", user)
-                + &set("session.auth.password", "SECRET"),
-        ),
-        set("startup", "automatic"),
-        format!("{node} --login\n"),
-    ];
-
-    let linux = if volume.connected.contains(user) {
-        format!("iscsiadm -m node -T {target} --rescan\n")
-    } else {
-        login.concat()
-    };
+    // A host that is logged in has its secret.
+    let secret = (uses_chap && !volume.connected.contains(user)).then(|| Secret("SECRET".to_owned()));
+    let host = HostView { name: user.to_owned(), chap: uses_chap, secret, ..HostView::default() };
+    let plinth = format!(
+        "{}\n{}, with the WWN {wwn}\n",
+        connect_command(&host, &[(target, portals)]),
+        lun_comment(volume)
+    );
 
     let windows = [
         format!("New-IscsiTargetPortal -TargetPortalAddress {address} -TargetPortalPortNumber {port}\n"),
@@ -72,12 +173,12 @@ pub fn connection_steps(volume: &VolumeView) -> Vec<ConnectionSteps> {
         format!("pvesm add iscsi {pool} --portal {portal} --target {target}\n# The disk is scsi-3{wwn}\n"),
     ];
 
-    let linux = format!("{linux}# The disk is LUN {lun}: /dev/disk/by-id/wwn-0x{wwn}\n");
     let all = [
-        ("linux", linux),
+        ("linux", linux_steps(volume, portals, user, uses_chap)),
         ("windows", windows.concat()),
         ("esxi", esxi.concat()),
         ("proxmox", proxmox.concat()),
+        ("plinth", plinth),
     ];
 
     all.map(|(system, commands)| ConnectionSteps { system: system.to_owned(), commands }).into()
@@ -90,6 +191,10 @@ mod tests {
     use super::*;
 
     fn proxmox_steps(chap: bool) -> String {
+        steps("proxmox", chap, |_| ())
+    }
+
+    fn steps(system: &str, chap: bool, change: fn(&mut VolumeView)) -> String {
         let volume = json!({
             "pool": "tank", "name": "vms", "size_bytes": 1, "used_bytes": 0, "created": 0, "snapshots": 0,
             "limits": pool_catalog::Limits::default(), "wwn": "60", "target": "iqn.a", "lun": 1,
@@ -97,8 +202,31 @@ mod tests {
             "mappings": [{ "host": "pve1", "read_only": false, "group": false, "chap": chap, "lun": 1 }],
         });
 
-        let steps = connection_steps(&serde_json::from_value(volume).unwrap());
-        steps.into_iter().find(|steps| steps.system == "proxmox").unwrap().commands
+        let mut volume = serde_json::from_value(volume).unwrap();
+        change(&mut volume);
+
+        steps_for_each_system(&volume).into_iter().find(|steps| steps.system == system).unwrap().commands
+    }
+
+    #[test]
+    fn linux_steps_use_every_portal_and_name_each_hosts_lun() {
+        let change = |volume: &mut VolumeView| {
+            let mut second = volume.mappings[0].clone();
+            (second.host, second.lun) = ("pve2".to_owned(), Some(7));
+            volume.mappings.push(second);
+            volume.portals.push("10.0.1.5:3260".to_owned());
+        };
+
+        let linux = steps("linux", true, change);
+        for part in
+            ["10.0.0.5:3260,1", "10.0.1.5:3260,1", "no_path_retry queue", "LUN 1 on pve1, LUN 7 on pve2"]
+        {
+            assert!(linux.contains(part), "{linux}");
+        }
+
+        let plinth = steps("plinth", true, change);
+        assert!(plinth.starts_with("echo SECRET | plinth host connect HOST --target "), "{plinth}");
+        assert!(plinth.contains("iqn.a@10.0.0.5:3260,10.0.1.5:3260"), "{plinth}");
     }
 
     #[test]

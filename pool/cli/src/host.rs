@@ -31,6 +31,8 @@ enum Command {
         #[command(flatten)]
         chap: ChapOptions,
     },
+    /// On a Linux host: log in to pools with multipath, now and at boot, and list the devices. Repeat it after changes
+    Connect(crate::host_connect::ConnectArguments),
     /// List the hosts
     List(Scope),
     /// Show a host
@@ -174,6 +176,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
 
             client.update_host(host.pool(), &host.name, update)?
         }
+        Command::Connect(arguments) => return arguments.run(session),
         Command::Show(host) => client.host(host.pool(), &host.name)?,
         Command::List(Scope { pool }) => return list(session, pool.as_deref()),
         Command::StaleLuns(Scope { pool }) => {
@@ -200,7 +203,8 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
     };
 
     session.warn_of_unreached(&host.unreached);
-    session.show(&host, describe)
+    let hint = if session.json { String::new() } else { crate::host_connect::hint(session, &host) };
+    session.show(&host, |host| describe(host).trim_end().to_owned() + &hint)
 }
 
 fn list(session: &mut Session<'_, '_>, pool: Option<&str>) -> Result<()> {

@@ -6,6 +6,7 @@ pub mod backup;
 mod connection;
 pub mod diagnostics;
 mod host;
+mod host_connect;
 mod mirror;
 mod operands;
 mod pool;

@@ -7,7 +7,6 @@ use anyhow::Result;
 use base::shell_command;
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
-use pool_api::connection_steps;
 use pool_catalog::api::{
     Edit, MapOptions, MappingView, NewVolume, VolumeRename, VolumeUpdate, VolumeView, typed,
 };
@@ -379,14 +378,15 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
         ("Logged in", joined(&volume.connected)),
     ]);
 
+    let all_steps = pool_api::connection_steps(volume.clone(), None)?;
+    let steps_for = |system| all_steps.iter().find(|steps| Some(steps.system.as_str()) == system);
+
     if volume.mappings.is_empty() {
         text += &format!(
             "\nNo host sees this volume. Map it with `{}`.",
             shell_command!("plinth volume map {} --host HOST", name)
         );
-    } else if let Some(steps) =
-        connection_steps(&volume).iter().find(|steps| Some(steps.system.as_str()) == system)
-    {
+    } else if let Some(steps) = steps_for(system) {
         if volume
             .mappings
             .iter()
@@ -407,6 +407,10 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
         }
 
         text += "\nTo connect, run on the host:\n";
+        if let Some(plinth) = steps_for(Some("plinth")).filter(|_| system == Some("linux")) {
+            text.extend(plinth.commands.lines().take(1).map(|line| format!("    {line}\n")));
+            text += "\nOr, if the host does not have Plinth:\n";
+        }
         text.extend(steps.commands.lines().map(|line| format!("    {line}\n")));
     }
 

@@ -4,7 +4,7 @@
 //! invoked by, and returns the exit code. Options, messages and exit codes match open-iscsi's (docs/migration/open-iscsi.md lists the
 //! differences).
 
-mod daemon_client;
+pub(crate) mod daemon_client;
 mod iname;
 mod iscsiadm;
 

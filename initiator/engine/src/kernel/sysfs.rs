@@ -113,7 +113,7 @@ impl ScsiDevice {
     }
 
     /// The name of the multipath device that has this LUN as a path.
-    pub(super) fn multipath_name(&self) -> Option<String> {
+    pub fn multipath_name(&self) -> Option<String> {
         let disks = entries(&self.directory.join("block"));
         let mut holders = disks.flat_map(|(_, disk)| entries(&disk.join("holders")));
 

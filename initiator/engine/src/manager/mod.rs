@@ -14,4 +14,5 @@ mod write_protection;
 
 pub use lifecycle::{INITIATOR_NAME_FILE, NotRunning, RunningInitiator, configuration_advice};
 pub use node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
+pub use open_iscsi::enabled_login_unit;
 pub use sessions::{EndIncarnationError, degraded};

@@ -278,12 +278,31 @@ impl SessionManager {
         Ok(disks)
     }
 
+    /// Lets a session whose secret was replaced recover without a logout, which would remove its disks.
+    fn reread_accounts(&self, sid: Sid) -> Result<(), InitiatorError> {
+        let session = self.initiator.sessions()?.into_iter().find(|session| session.sid == sid);
+        let Some(key) = session.and_then(|session| RecordSessionKey::of(&session.connect)) else {
+            return Ok(());
+        };
+
+        match key.read(&self.root) {
+            Ok(Some(login)) if login.connect.account.is_some() => {
+                self.initiator.set_accounts(sid, &login.connect)?
+            }
+            // open-iscsi's discovery erases a record's account.
+            Ok(_) => {}
+            Err(error) => tracing::warn!(session = sid, %error, "cannot read the session's record again"),
+        }
+        Ok(())
+    }
+
     /// Scans a session for new LUNs. If the record requests it, they are attached before this returns.
     pub fn rescan(&self, sid: Sid) -> Result<(), InitiatorError> {
         if let Some(session) = self.kernel.find(sid) {
             return self.kernel.rescan(&session);
         }
 
+        self.reread_accounts(sid)?;
         self.initiator.rescan(sid)?;
         // If a disk has moved to another LUN, its name must not lead to the old block device any more.
         let (waiter, handled) = sync_channel(0);

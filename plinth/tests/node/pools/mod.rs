@@ -1,6 +1,7 @@
 //! Tests a pool on one host through its commands, its target and the REST API.
 
 mod checksums;
+mod host_connect;
 mod mirrors;
 mod new_disks;
 mod platforms;

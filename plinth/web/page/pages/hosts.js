@@ -9,6 +9,7 @@ import { nameField } from '../ui/fields.js';
 import { confirmDeletion, forEachRow, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, copyable, note, quiet, status, whenLoaded } from '../ui/widgets.js';
+import { connectCommand } from './host-connect.js';
 
 /** The API's limit on the LUNs in one request. */
 const RELEASE_LUNS_MAX = 1000;
@@ -52,6 +53,7 @@ function resultDialog(reply) {
         note('warn', 'Store the secret now. It is not shown again.'),
         copyable('CHAP user', name),
         copyable('CHAP secret', secret),
+        connectCommand(name, secret),
       ],
     ],
   });

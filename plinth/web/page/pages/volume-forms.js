@@ -11,7 +11,7 @@ import { copyable, quiet, segments, whenLoaded } from '../ui/widgets.js';
 import { atLeastOne, hostsField, poolField } from './pickers.js';
 
 /** @type {Record<string, string>} */
-const SYSTEMS = { linux: 'Linux', windows: 'Windows', esxi: 'ESXi', proxmox: 'Proxmox VE' };
+const SYSTEMS = { plinth: 'Linux with Plinth', linux: 'Other Linux', windows: 'Windows', esxi: 'ESXi', proxmox: 'Proxmox VE' };
 
 /** @type {Field} */
 const RESERVE_FIELD = {
@@ -29,13 +29,17 @@ export const fullName = ({ pool, name }) => `${pool}/${name}`;
 
 /** @type {(volume: Api.Volume) => () => DialogContent} */
 export const connectionDialog = (volume) => () => {
+  const hosts = volume.mappings.map(({ host }) => [host, host]);
+  const [host] = hosts.find(([name]) => name === chosen('connection-host', '')) ?? hosts[0];
+
   /** @type {Loaded<{system: string, commands: string}[]>} */
-  const steps = load(`${volumePath(volume)}/connection`, 60000);
+  const steps = load(`${volumePath(volume)}/connection?${new URLSearchParams({ host })}`, 60000);
 
   const body = whenLoaded(steps, (all) => {
-    const shown = all.find(({ system }) => system === chosen('system', '')) ?? all[0];
-    const systems = all.map(({ system }) => [system, SYSTEMS[system] ?? system]);
+    const shown = all.find(({ system }) => system === chosen('system', 'plinth')) ?? all[0];
+    const systems = Object.entries(SYSTEMS).filter(([name]) => all.some(({ system }) => system === name));
     return [
+      hosts.length > 1 && segments('Host', hosts, host, (name) => choose('connection-host', name)),
       segments('Operating system', systems, shown.system, (system) => choose('system', system)),
       copyable('Run on the host', shown.commands),
       quiet('Replace the words in capitals, such as SECRET.'),

@@ -127,9 +127,10 @@ fn pools_and_volumes() -> Vec<Endpoint> {
             Get,
             "/pools/{pool}/volumes/{volume}/connection",
             "get_connection_steps",
-            |call, ()| Ok(pool_api::connection_steps(&call.volume()?)),
+            |call, ()| pool_api::connection_steps(call.volume()?, call.optional("host")),
         )
-.describe("Returns the commands that connect each kind of host to a volume."),
+.describe("Returns the commands that connect each kind of host to a volume.")
+.with("host", ParameterKind::Name, "Return the commands and the LUN of this mapped host or group"),
         Endpoint::new(Put, MAPPING, "map_volume", |call, options| {
             let host = call.get("host");
             let volume = call.edit_volume(|name| Edit::Map(name, vec![host.clone()], options))?;
@@ -226,6 +227,14 @@ fn access() -> Vec<Endpoint> {
             call.client.create_host(call.optional("pool"), new)
         })
 .describe("Creates a host in every pool. Only this reply has a generated CHAP secret."),
+        Endpoint::new(Get, "/hosts/{host}/connection", "get_host_connection", |call, ()| {
+            let mut host = call.client.host(call.optional("pool"), &call.get("host"))?;
+            host.secret = host.chap.then(|| pool_catalog::Secret("SECRET".to_owned()));
+
+            let commands = call.client.host_connect_command(&host)?;
+            Ok(Vec::from_iter(commands.map(|commands| ConnectionSteps { system: "plinth".to_owned(), commands })))
+        })
+.describe("Returns the `plinth host connect` command for a Linux host, if it has an online pool."),
         Endpoint::new(Get, HOST, "get_host", |call, ()| {
             call.client.host(call.optional("pool"), &call.get("host"))
         })

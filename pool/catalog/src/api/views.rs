@@ -407,7 +407,7 @@ pub struct TokenView {
 /// The steps that connect one kind of host to a volume.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ConnectionSteps {
-    /// `linux`, `windows`, `esxi` or `proxmox`.
+    /// `linux`, `windows`, `esxi`, `proxmox`, or `plinth` for Linux with Plinth.
     pub system: String,
     /// The commands. Words in capitals, such as `SECRET`, are placeholders.
     pub commands: String,

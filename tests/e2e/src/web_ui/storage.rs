@@ -93,7 +93,7 @@ pub fn volume_is_mapped(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("#mappings tbody tr", &["app", "read-write"])?;
 
     fixture.press_button("#mappings", "How to connect")?;
-    fixture.expect_dialog("connection", &["iscsiadm", &fixture.status.address.to_string()])
+    fixture.expect_dialog("connection", &["plinth host connect app", &fixture.status.address.to_string()])
 }
 
 /// The arguments with which `plinth iscsi` reaches the volume through the floating address.

@@ -53,6 +53,11 @@ impl Session {
         }
     }
 
+    /// Uses `credentials` from the next login on.
+    pub fn set_credentials(&mut self, credentials: crate::session::ChapCredentials) {
+        self.config.credentials = credentials;
+    }
+
     /// Closes a connection.
     fn close(&mut self, conn: ConnId) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase != ConnectionPhase::Dead) else {
