@@ -78,7 +78,6 @@ fn linux_steps(volume: &VolumeView, portals: &[String], user: &str, uses_chap: b
             update.args(["-n", &format!("node.{name}"), "-v", value])
         };
 
-        lines.push("# A discovery does not replace the records of an interface that has no file.".to_owned());
         lines.push("iscsiadm -m iface -I plinth -o new".to_owned());
         for portal in portals {
             lines.push(
@@ -93,7 +92,11 @@ fn linux_steps(volume: &VolumeView, portals: &[String], user: &str, uses_chap: b
         }
 
         lines.push(format!("{own_records} --login"));
-        lines.push("rm -f /etc/iscsi/ifaces/plinth /var/lib/iscsi/ifaces/plinth".to_owned());
+        lines.push(
+            "# A discovery skips an interface without a transport, and so does not replace its records."
+                .to_owned(),
+        );
+        lines.push("find /etc/iscsi /var/lib -maxdepth 3 -path '*/iscsi/ifaces/plinth' -exec sed -i /transport_name/d {} +".to_owned());
         lines.push("systemctl enable open-iscsi || systemctl enable iscsi".to_owned());
     }
 

@@ -1,6 +1,6 @@
 //! `plinth host connect`, which runs on a host, and the hint that prints it on a storage node.
 
-use std::io::{BufRead, Read};
+use std::io::{BufRead, IsTerminal, Read};
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result};
@@ -8,7 +8,7 @@ use clap::Args;
 use initiator_cli::connect::{Account, Chap, ConnectRequest, Portal, Target, connect};
 use pool_catalog::api::HostView;
 use pool_catalog::{ErrorKind, names};
-use tool::{Progress, Table, size};
+use tool::{Table, size};
 
 use crate::session::{PROBLEM_EXIT_CODE, Session};
 
@@ -81,10 +81,12 @@ impl ConnectArguments {
         let chap = self.chap(&mut *session.t.input)?;
         let request = ConnectRequest { initiator_names: self.initiator, targets: self.target, chap };
 
-        let progress = Progress::steps("Connecting", session.json);
-        let report = connect(session.t, &request, &|step| progress.set_message(step));
-        progress.done();
-        let report = report?;
+        let shows_progress = !session.json && std::io::stderr().is_terminal();
+        let report = connect(session.t, &request, &|step| {
+            if shows_progress {
+                tool::output::print_stderr(format_args!("{step}\n"));
+            }
+        })?;
 
         for problem in &report.problems {
             session.warn(problem);

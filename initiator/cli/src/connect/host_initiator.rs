@@ -159,12 +159,11 @@ impl HostInitiator {
         }
 
         if session.is_none() {
-            // -I would need an interface file. Without it, the command also fails for the portal's other records that have
-            // a session, so only the resulting session counts.
             let portal = Portal::of(record).to_string();
-            let (_, output) =
-                programs::status(iscsiadm, &["-m", "node", "-T", &record.name, "-p", &portal, "--login"])?;
-            ensure!(self.session_of(record)?.is_some(), "the login failed: {}", output.trim());
+            programs::run(
+                iscsiadm,
+                &["-m", "node", "-T", &record.name, "-p", &portal, "-I", &record.iface.name, "--login"],
+            )?;
         }
 
         let sid = self.wait_for_login(record)?;

@@ -1,16 +1,17 @@
 //! Decides which node records a host needs, and writes them.
 //!
 //! A discovery replaces the records of the interfaces that it uses, which erases their secrets. These records therefore name
-//! an interface of their own. It has no file in `ifaces`, because every later discovery, also of other targets, would use it.
+//! an interface of their own. Its file names no transport, so that no discovery uses it. The file must exist, because open-iscsi
+//! reads it for `-m session -r`.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use initiator_core::records::NodeRecord;
 use initiator_core::records::iface::DEFAULT;
 use initiator_core::records::node::AuthSettings;
 use initiator_core::records::value::{AuthMethod, BoundedString, Startup, Switch};
+use initiator_core::records::{IfaceRecord, NodeRecord};
 use initiator_engine::api::{Account, SessionView};
 use initiator_engine::local::db::{Database, StoredNode};
 
@@ -179,6 +180,10 @@ impl Plan {
     pub fn write(&self, db: &Database) -> Result<()> {
         let lock = db.lock()?;
 
+        db.write_iface(
+            &lock,
+            &IfaceRecord { name: bounded(IFACE, "interface name")?, ..IfaceRecord::default() },
+        )?;
         for stored in &self.obsolete {
             db.remove_node(&lock, stored)?;
         }
