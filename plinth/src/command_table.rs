@@ -57,7 +57,8 @@ pub static GROUPS: &[Group] = &[
                 commands::attach,
             ),
             subcommand_only("detach", "remove an attached block device", commands::detach),
-            subcommand_only("cluster", "create a cluster, or show and explain its state", ha_cli::cluster),
+            subcommand_only("cluster", "create, explain, upgrade or shut down a cluster", pool_cli::cluster),
+            subcommand_only("node", "take a cluster node out of service, and back", pool_cli::node),
             subcommand_only(
                 "replica",
                 "show and explain the state of replicated devices",

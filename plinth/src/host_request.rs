@@ -17,6 +17,7 @@ enum AnyRequest {
     Tool(ToolRequest),
     Setup(SetupRequest),
     Alert(AlertRequest),
+    Site(pool_setup::site::SiteRequest),
 }
 
 impl HostRequest for AnyRequest {
@@ -24,6 +25,7 @@ impl HostRequest for AnyRequest {
         match self {
             AnyRequest::Node(request) => request.perform(root),
             AnyRequest::Tool(request) => request.perform(root),
+            AnyRequest::Site(request) => request.perform(root),
             AnyRequest::Setup(request) => request.perform(root),
             AnyRequest::Alert(request) => request.perform(root),
         }

@@ -24,6 +24,9 @@ const INITIAL_TOKEN_MS: u32 = 500;
 /// Create a cluster, or show and explain its state
 #[derive(Debug, Parser)]
 #[command(name = "plinth cluster", version)]
+#[command(after_help = "Commands for all hosts:
+  upgrade   Run a command, such as a package upgrade or a reboot, on each host in turn
+  shutdown  Stop all pools and services, and make all nodes leave")]
 struct ClusterArgs {
     /// Print JSON
     #[arg(long, global = true)]

@@ -244,7 +244,7 @@ impl Initiator {
 
         self.call_engine(move |engine| {
             let key = engine.session_of(sid)?;
-            engine.sessions[key as usize].machine.set_credentials(credentials);
+            engine.sessions[key as usize].state_machine.set_credentials(credentials);
             Ok(())
         })?
     }

@@ -49,6 +49,7 @@ mod subsystem;
 mod subsystems;
 mod supervisor;
 mod target;
+mod upgrade;
 mod volumes;
 mod web;
 mod witness;

@@ -33,6 +33,7 @@ use super::services::Services;
 use super::status::{DaemonStatus, EngineView, GetStatus, Problems};
 use super::subsystem::Subsystem;
 use super::target::Target;
+use super::upgrade::Upgrade;
 use super::volumes::LogicalVolumes;
 use super::web::Web;
 use super::witness::Witness;
@@ -56,6 +57,7 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &Locks,
     &Cluster,
     &Witness,
+    &Upgrade,
     &Web,
 ];
 

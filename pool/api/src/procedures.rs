@@ -6,6 +6,7 @@ mod integrity;
 mod jobs;
 mod remote;
 mod requests;
+mod site;
 mod views;
 
 use std::path::PathBuf;
@@ -14,6 +15,7 @@ pub use jobs::*;
 use pool_catalog::Secret;
 pub use requests::*;
 use serde::{Deserialize, Serialize};
+pub use site::*;
 pub use views::*;
 
 pub use self::integrity::*;
@@ -59,6 +61,8 @@ pub struct TaskFlags {
 pub enum TaskAction {
     /// Acts on the pool with this name.
     Pool(String, PoolTask),
+    /// Acts on the hosts of the site.
+    Site(SiteTask),
     /// Returns a [`NodeList`].
     ListNodes,
     /// Returns the [`Node`] with this name.

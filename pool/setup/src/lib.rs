@@ -15,6 +15,7 @@ mod replicated;
 mod retired_disks;
 mod setup;
 mod shared;
+pub mod site;
 mod target_name;
 
 pub use creation::Replication;

@@ -6,6 +6,7 @@ import { quiet, status, tag, tile } from '../ui/widgets.js';
 import { actionButton } from './actions.js';
 import { state } from './explain.js';
 import { paged, table } from './lists.js';
+import { maintenanceButton, siteButtons } from './site.js';
 
 /** @type {Record<string, string>} */
 const STATES = { unclean: 'failed, not fenced yet' };
@@ -71,7 +72,7 @@ const columns = (here) => [
   ['Version', ({ version }) => version, 'whole'],
   ['Fence methods', ({ fence_methods }) => fence_methods.join(', ')],
   ['If it fails', ({ if_lost }) => if_lost],
-  ['Actions', drain, 'actions'],
+  ['Actions', (node) => [drain(node), maintenanceButton(node)], 'actions'],
 ];
 
 /** @param {Api.Machine[]} all */
@@ -97,6 +98,7 @@ export const nodes = {
     cluster && [
       quiet(`view ${cluster.generation}, cluster.conf ${cluster.config_version}`),
       actionButton('Fence drill', 'Fence drill', { kind: 'drill' }),
+      siteButtons(),
     ],
   draw: ({ machines: all, cluster, machine }) => [
     cluster && quorum(cluster),

@@ -56,7 +56,11 @@ impl Call {
 
 pub fn endpoints() -> Vec<Endpoint> {
     let procedures = life_cycle().into_iter().chain(maintenance()).map(Endpoint::procedure);
-    procedures.chain([disks(), integrity(), mirrors(), monitoring()].into_iter().flatten()).collect()
+    procedures
+        .chain(
+            [disks(), integrity(), mirrors(), monitoring(), super::site::endpoints()].into_iter().flatten(),
+        )
+        .collect()
 }
 
 fn life_cycle() -> Vec<Endpoint> {

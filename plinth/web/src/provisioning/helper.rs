@@ -106,7 +106,12 @@ impl Call {
             None => format!("{verb} pool {pool}"),
         };
 
-        let task = self.task(title, TaskAction::Pool(pool, task));
+        self.start_job(title, TaskAction::Pool(pool, task))
+    }
+
+    /// Starts a job, or performs its dry run.
+    pub fn start_job(&self, title: String, action: TaskAction) -> CallResult<Job> {
+        let task = self.task(title, action);
         if task.flags.dry_run {
             return self.wait_for(task);
         }

@@ -9,6 +9,7 @@ mod helper;
 mod integers;
 mod jobs;
 mod openapi;
+mod site;
 mod table;
 
 use std::net::IpAddr;

@@ -112,6 +112,7 @@ impl PoolCommands<'_, '_, '_> {
                 names::check_pool(&name)?;
                 self.run_pool_task(Pool { name, run }, task)
             }
+            TaskAction::Site(task) => crate::site::run_task(self.session, task, run.dry_run),
             TaskAction::ListNodes => self.reply(&self.list_nodes()?),
             TaskAction::InspectNode(name) => self.reply(&self.inspect_node(&name)?),
             TaskAction::ForgetDisk(node, missing) => self.reply(&self.forget_disk(&node, &missing.disk)?),
