@@ -17,7 +17,7 @@ use initiator_engine::local::session_params;
 use initiator_engine::local::startup::LoginParams;
 use initiator_engine::manager::enabled_login_unit;
 use runtime::control::CallError;
-use runtime::control::daemon::Reload;
+use runtime::control::Reload;
 
 use super::programs::{self, Programs};
 use super::records::{Portal, is_same_path};

@@ -287,7 +287,7 @@ impl SessionManager {
 
         match key.read(&self.root) {
             Ok(Some(login)) if login.connect.account.is_some() => {
-                self.initiator.set_accounts(sid, &login.connect)?
+                self.initiator.set_accounts(sid, &login.connect)?;
             }
             // open-iscsi's discovery erases a record's account.
             Ok(_) => {}

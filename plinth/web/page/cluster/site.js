@@ -14,6 +14,10 @@ import { button, note, whenLoaded } from '../ui/widgets.js';
 
 const UPGRADE_PATH = 'cluster/upgrade';
 
+/** @type {(text: string, label: string, onclick: () => unknown) => HTMLElement} */
+const dialogButton = (text, label, onclick) =>
+  h('button', { class: 'action', 'aria-label': label, 'aria-haspopup': 'dialog', onclick }, `${text}…`);
+
 /** @param {Api.Machine} node */
 function maintenanceForm({ name, drained }) {
   const target = path`nodes/${name}/maintenance`;
@@ -37,8 +41,10 @@ function maintenanceForm({ name, drained }) {
 }
 
 /** @param {Api.Machine} node */
-export const maintenanceButton = (node) =>
-  isSuperuser() && node.role === 'node' && button(node.drained ? 'End maintenance…' : 'Maintenance…', () => maintenanceForm(node), 'action');
+export function maintenanceButton(node) {
+  const text = node.drained ? 'End maintenance' : 'Maintenance';
+  return isSuperuser() && node.role === 'node' && dialogButton(text, `${text} of ${node.name}`, () => maintenanceForm(node));
+}
 
 const upgradeForm = () =>
   openForm({
@@ -116,4 +122,7 @@ const shutdownForm = () =>
   });
 
 export const siteButtons = () =>
-  isSuperuser() && [button('Upgrade…', () => openDialog(upgradeDialog), 'action'), button('Shut down…', shutdownForm, 'action')];
+  isSuperuser() && [
+    dialogButton('Upgrade', 'Upgrade the cluster', () => openDialog(upgradeDialog)),
+    dialogButton('Shut down', 'Shut the site down', shutdownForm),
+  ];
