@@ -146,6 +146,14 @@ impl SiteState {
     }
 }
 
+/// What else would stop with the witness.
+pub fn witness_blockers(witness: &HostReport) -> Vec<String> {
+    match witness.membership {
+        Some(_) => vec!["it is a node of another cluster".to_owned()],
+        None => SiteState::default().maintenance_blockers(witness),
+    }
+}
+
 /// The order in which the nodes restart. `local` is last, because its restart ends the command.
 pub fn upgrade_order(nodes: &[String], witness: Option<&str>, local: &str) -> Vec<String> {
     let others = nodes.iter().map(String::as_str).filter(|node| *node != local);
@@ -271,6 +279,19 @@ mod tests {
             node.problems = vec!["pool tank is 82% full".to_owned()];
         }
         assert_eq!(state.new_problems(&accepted), ["san2: pool tank is 82% full"]);
+    }
+
+    #[test]
+    fn witness_with_other_work_is_not_restarted() {
+        let mut witness = healthy().nodes.remove(0);
+        assert_eq!(witness_blockers(&witness), ["it is a node of another cluster"]);
+
+        witness.membership = None;
+        witness.pools[0].kind = PoolKind::Local;
+        assert!(witness_blockers(&witness).is_empty());
+
+        witness.pools[0].hosts.insert("web1".to_owned());
+        assert_eq!(witness_blockers(&witness).len(), 1);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use base::shell_command;
 use ha_cli::admin::daemon;
 use ha_cluster::node::api::NodeStanding;
+use ha_conf::draft::Draft;
 use ha_engine::services::operations::{Explain, GetStatus};
 use ha_services::manager::api::{ExplainRequest, ManagerStatus, ServiceState};
 use pool_catalog::ErrorKind;
@@ -71,10 +72,8 @@ impl Site<'_> {
         require_none(&blockers).with_context(|| format!("cannot take {node} out of service"))
     }
 
-    /// Returns once the services have settled.
-    fn set_standby(&self, node: &str, is_on: bool) -> Result<ManagerStatus> {
-        let mut draft = self.configuration()?;
-
+    /// Returns once the services have settled. The cluster refuses the change if `draft` is no longer its latest configuration.
+    fn set_standby(&self, mut draft: Draft, node: &str, is_on: bool) -> Result<ManagerStatus> {
         if draft.is_node_in_mode(node, "standby") != is_on {
             draft.set_node_mode(node, "standby", is_on);
             let Step::UpdateCluster(text) = update_step(&mut draft)? else {
@@ -95,6 +94,8 @@ impl Site<'_> {
 
     /// Moves the node's services away. Unless `force` is set, it undoes that if the node was not safe to take out after all.
     pub fn begin_maintenance(&mut self, node: &str, force: bool) -> Result<()> {
+        // Read this before the checks, so that two nodes cannot pass them concurrently and both leave.
+        let draft = self.configuration()?;
         let state = self.state()?;
         let is_new = !state.in_maintenance.contains(node);
         if !force {
@@ -103,7 +104,7 @@ impl Site<'_> {
 
         (self.announce)(node, "move its pools and services away");
         let before = tool::query::<GetStatus>(self.root())?;
-        let after = self.set_standby(node, true)?;
+        let after = self.set_standby(draft, node, true)?;
 
         let is_started = |status: &ManagerStatus, name: &str| {
             status
@@ -120,7 +121,7 @@ impl Site<'_> {
                 shell_command!("plinth service explain {}", name)
             );
             if !force && is_new && state.running_pools().contains(name) {
-                self.set_standby(node, false)?;
+                self.set_standby(self.configuration()?, node, false)?;
                 bail!("pool {problem}; the maintenance of {node} was ended again");
             }
             self.warnings.push(problem);
@@ -140,6 +141,6 @@ impl Site<'_> {
     /// Lets the node run services again.
     pub fn end_maintenance(&self, node: &str) -> Result<()> {
         (self.announce)(node, "let it run pools and services again");
-        self.set_standby(node, false).map(drop)
+        self.set_standby(self.configuration()?, node, false).map(drop)
     }
 }

@@ -10,7 +10,7 @@ use base::text::escape_unprintable;
 use pool_api::procedures::{NewUpgrade, UpgradeStatus};
 use pool_catalog::ErrorKind;
 
-use super::checks::upgrade_order;
+use super::checks::{upgrade_order, witness_blockers};
 use super::command::{LOG_PATH, RunStatus, Verdict};
 use super::hosts::{Site, SiteRequest, require_none};
 use super::record::{RecordLock, Stage, StoredUpgrade, UpgradeRecord};
@@ -210,7 +210,9 @@ impl Site<'_> {
                 self.await_health(host, record)?;
 
                 // The nodes reach the witness, so it is up, but it may accept nothing else from them.
-                if let Err(error) = self.report(host) {
+                if let Err(error) =
+                    self.report(host).and_then(|report| require_none(&witness_blockers(&report)))
+                {
                     self.warnings.push(format!(
                         "the witness {host} was skipped, so run the command there yourself ({error:#})"
                     ));
