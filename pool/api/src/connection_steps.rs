@@ -109,7 +109,7 @@ fn linux_steps(volume: &VolumeView, portals: &[String], user: &str, uses_chap: b
             "printf 'multipaths {{\\n multipath {{\\n  wwid {wwid}\\n  no_path_retry queue\\n }}\\n}}\\n' \
              > /etc/multipath/conf.d/plinth-{wwid}.conf"
         ),
-        format!("systemctl enable --now multipathd && multipath -a {wwid} && multipathd reconfigure"),
+        format!("systemctl enable --now multipathd; multipath -a {wwid}; multipathd reconfigure"),
         format!("{}: /dev/disk/by-id/dm-uuid-mpath-{wwid}\n", lun_comment(volume)),
     ]);
     lines.join("\n")

@@ -57,8 +57,9 @@ impl Multipath {
             );
             self.write(&format!("{DROP_IN_DIRECTORY}/plinth-{wwid}.conf"), &settings)?;
 
-            // Without this, `find_multipaths` skips a disk that has one path at the moment.
-            programs::run(&self.multipath, &["-a", &wwid])?;
+            // Without this, `find_multipaths` skips a disk that has one path at the moment. It fails for a
+            // blacklisted disk, which the caller reports as a missing device after the others have got theirs.
+            programs::status(&self.multipath, &["-a", &wwid])?;
             disk.device = format!("/dev/disk/by-id/dm-uuid-mpath-{wwid}");
         }
 

@@ -100,7 +100,7 @@ fn open_iscsi_gets_records_and_multipath_settings_but_no_secret_in_its_arguments
 
     let host = client("a");
     for tool in ["iscsiadm", "multipath", "multipathd"] {
-        let path = host.root.write_file(format!("/usr/sbin/{tool}"), STOCK_TOOL);
+        let path = host.root.write_file(&format!("/usr/sbin/{tool}"), STOCK_TOOL);
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
