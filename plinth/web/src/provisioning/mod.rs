@@ -11,6 +11,7 @@ mod jobs;
 mod openapi;
 mod preconditions;
 mod repetitions;
+mod site;
 mod table;
 
 use std::net::IpAddr;
