@@ -426,6 +426,7 @@ static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
     subcommand_only(initiator_engine::kernel::RECOVERY_COMMAND, "", initiator_engine::kernel::recovery_main),
     subcommand_only(ha_cli::admin::protocol::COMMAND, "", crate::host_request::main),
+    subcommand_only(ha_cli::admin::pcsd::COMMAND, "", ha_cli::admin::pcsd::main),
     subcommand_only(pool_setup::cluster::LISTENER_COMMAND, "", pool_setup::cluster::listener_main),
     subcommand_only(ha_cli::LOCK_GUARD_COMMAND, "", ha_cli::lock_guard),
     subcommand_only(ha_engine::services::guard::process::COMMAND, "", |args| {

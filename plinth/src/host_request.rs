@@ -28,9 +28,23 @@ impl HostRequest for AnyRequest {
             AnyRequest::Alert(request) => request.perform(root),
         }
     }
+
+    fn perform_for_served(
+        self,
+        root: &Root,
+        cluster: &str,
+    ) -> Option<ha_cli::admin::error::Result<serde_json::Value>> {
+        match self {
+            AnyRequest::Node(request) => request.perform_for_served(root, cluster),
+            AnyRequest::Setup(request) => request.perform_for_served(root, cluster),
+            _ => None,
+        }
+    }
 }
 
 /// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
-    Terminal::run("plinth host-request", args, protocol::serve::<AnyRequest>)
+    Terminal::run("plinth host-request", args, |args, t| {
+        protocol::serve::<AnyRequest>(args, t, ha_pcs::admit)
+    })
 }

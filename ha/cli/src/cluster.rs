@@ -9,7 +9,8 @@ use ha_engine::cluster::operations::ExplainCluster;
 use runtime::control::CallError;
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments, time};
 
-use crate::admin::new_cluster::{ClusterSpec, NodeSpec, Tiebreaker};
+use crate::admin::new_cluster::{ClusterSpec, INITIAL_TOKEN_MS, NodeSpec, Tiebreaker};
+use crate::cluster_join::JoinCommand;
 use crate::conf_file::{self, CONFIG_PATH};
 use crate::daemon_client::{cluster, fencing, is_not_in_cluster};
 use crate::{config_validate, keygen};
@@ -18,8 +19,6 @@ use crate::{config_validate, keygen};
 pub const EXIT_DEGRADED: i32 = 3;
 /// The exit code if no cluster responds.
 const EXIT_NO_CLUSTER: i32 = 20;
-/// The token timeout of a new cluster, after which a silent node is declared dead. RHCS files without `token` use 10 s.
-const INITIAL_TOKEN_MS: u32 = 500;
 
 /// Create a cluster, or show and explain its state
 #[derive(Debug, Parser)]
@@ -34,6 +33,8 @@ struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
+    #[command(flatten)]
+    Join(JoinCommand),
     /// Create an initial /etc/cluster/cluster.conf, and the cluster key if there is none
     Init {
         /// Cluster name (at most 15 characters)
@@ -67,6 +68,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
 
     let result = match arguments.command {
+        ClusterCommand::Join(command) => command.run(arguments.json, t),
         ClusterCommand::Init { name, nodes, witness } => {
             init(name, &nodes, witness, arguments.json, t).map(|()| 0)
         }

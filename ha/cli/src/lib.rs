@@ -17,6 +17,7 @@ mod ccs_tool;
 mod clustat;
 mod clustat_services;
 mod cluster;
+mod cluster_join;
 mod clusvcadm;
 mod cman_tool;
 mod config_validate;

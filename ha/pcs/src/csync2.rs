@@ -1,6 +1,6 @@
 //! `csync2`: copies changed configuration files to the other nodes, as SUSE's guides expect after `crm cluster init`.
 //!
-//! It uses ssh instead of csync2's daemon and key. Each file has a version vector, so a node never overwrites a change that it has
+//! It uses `Hosts` instead of csync2's daemon and key. Each file has a version vector, so a node never overwrites a change that it has
 //! not seen, even if it was down while the others synchronized.
 
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use crate::setup::node_names;
 
 const USAGE: &str = "Usage: csync2 [-v] [-r] {-x [-d] [PATH...] | -f PATH...}
 
-Copy this node's changes to the files in /etc/csync2/csync2.cfg to the other cluster nodes, through ssh.
+Copy this node's changes to the files in /etc/csync2/csync2.cfg to the other cluster nodes.
 
 Options:
   -x  Copy changed files, and propagate deletions

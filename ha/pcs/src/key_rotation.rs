@@ -6,11 +6,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base::Root;
 use clap::Parser;
+use ha_cli::admin::channel::credentials::servers;
 use ha_conf::ClusterConf;
 use ha_engine::cluster::key_file::{KeyFile, KeyRequest, KeyRotation, RotationStage};
 use ha_engine::cluster::operations::{GetClusterStatus, RotateKey};
 use tool::{ExitError, Progress, Terminal};
 
+use crate::host::{Hosts, NodeRequest};
 use crate::ssh::{Prompts, Ssh};
 
 /// The time between stages, in which handshakes finish and cached copies of the key expire.
@@ -18,8 +20,8 @@ const SETTLE_DELAY: Duration = Duration::from_secs(3);
 const STEP_VERSION: &str = "1";
 const REQUEST_BYTES_MAX: u64 = 4096;
 
-/// Replace the cluster key on all nodes, the witness and the storage servers, without interrupting them. Root must be able to reach each
-/// host over ssh. If the command is interrupted, run it again on any node.
+/// Replace the cluster key on all nodes, the witness and the storage servers, without interrupting them. All must
+/// be reachable. If the command is interrupted, run it again on any node.
 #[derive(Debug, Parser)]
 #[command(name = "plinth rotate-key", version)]
 struct Arguments {
@@ -29,6 +31,14 @@ struct Arguments {
     /// Pass one request of this protocol version from standard input to the local daemon
     #[arg(long, hide = true, value_parser = [STEP_VERSION])]
     step: Option<String>,
+}
+
+/// The reply to one step. Through ssh, it comes from `--step`, which release 0.4 has too.
+#[derive(serde::Deserialize)]
+#[serde(untagged)]
+enum StepReply {
+    Channel(Result<KeyFile, Vec<String>>),
+    Ssh(KeyFile),
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -53,26 +63,7 @@ fn serve(t: &mut Terminal<'_>) -> Result<()> {
 
 /// The hosts that have the key. The order is the same on every node, so that of two concurrent rotations, one fails at its first step.
 fn key_holders(conf: &ClusterConf) -> Vec<String> {
-    let mut hosts: Vec<String> = conf.nodes.iter().map(|node| node.name.clone()).collect();
-    let uses = conf
-        .nodes
-        .iter()
-        .flat_map(|node| node.methods.iter().flat_map(|method| &method.devices).chain(&node.unfence));
-
-    let servers = uses.filter_map(|used| {
-        let device = conf
-            .devices
-            .get(&used.name)
-            .filter(|device| ha_conf::agent_name(device) == ha_conf::STORAGE_AGENT)?;
-        used.parameters.get("ipaddr").or(device.get("ipaddr"))
-    });
-
-    let witness = conf.quorumd.iter().filter_map(|quorumd| quorumd.witness.as_deref());
-    for server in witness.chain(servers.flat_map(|list| list.split([',', ' ']))) {
-        let host = ha_conf::server(server).map(|(host, _)| host.to_owned());
-        hosts.extend(host.filter(|host| !hosts.contains(host)));
-    }
-    hosts
+    conf.nodes.iter().map(|node| node.name.clone()).chain(servers(conf)).collect()
 }
 
 /// Returns the rotation that some host has started, or else one to the key `new`.
@@ -98,7 +89,7 @@ fn rotate(json: bool, t: &mut Terminal<'_>) -> Result<()> {
         .map_err(|e| anyhow!("this command must run on a member of the cluster: {e}"))?
         .me;
     let conf = read_conf()?;
-    let ssh = Ssh::new(t, None, Prompts::Allowed);
+    let remote = Hosts { root: t.root.clone(), ssh: Ssh::new(t, None, Prompts::Allowed) };
     let hosts = key_holders(&conf);
     let send = |host: &String, step| -> Result<KeyFile> {
         let request = KeyRequest { cluster: conf.name.clone(), step };
@@ -106,9 +97,12 @@ fn rotate(json: bool, t: &mut Terminal<'_>) -> Result<()> {
             return send_locally(&t.root, &request);
         }
 
-        Ok(ssh
-            .spawn(host, &["rotate-key", "--step", STEP_VERSION], &serde_json::to_string(&request)?)?
-            .reply()?)
+        let input = serde_json::to_string(&request)?;
+        let args = &["rotate-key", "--step", STEP_VERSION];
+        match remote.send_or_run(host, &NodeRequest::RotateKey(request), args, input)?.reply()? {
+            StepReply::Channel(reply) => reply.map_err(|problems| anyhow!(problems.join("; "))),
+            StepReply::Ssh(file) => Ok(file),
+        }
     };
     let read = |host| {
         let advice = "nothing was changed; every host must run the plinthd of this release, or be removed from cluster.conf";

@@ -5,6 +5,7 @@
 //! committed first.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod admission;
 mod agents;
 mod arguments;
 mod attempt;
@@ -36,6 +37,7 @@ pub use ha_cli::admin::error::Error as CommandError;
 use ha_cli::admin::{error, ssh};
 use tool::Terminal;
 
+pub use crate::admission::admit;
 use crate::attempt::{CommandAttempt, ReportMessage};
 pub use crate::host::ToolRequest;
 use crate::host_info::FenceAgentsOnly;

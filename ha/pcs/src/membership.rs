@@ -159,7 +159,7 @@ impl Session<'_, '_> {
         })?;
 
         refuse_all(self.run_on_nodes(&others, &NodeRequest::Ping, DEFAULT_WAIT_TIMEOUT)).map_err(|error| {
-            error.and("nothing was stopped: stopping other nodes requires ssh access as root; without it, run `plinth service halt`, and \
+            error.and("nothing was stopped: this host cannot command the other nodes; as an alternative, run `plinth service halt`, and \
                      then `pcs cluster stop --force` on each node")
         })?;
 

@@ -11,7 +11,7 @@ use clvm_cli::admin as volumes;
 use ha_cli::admin::daemon::DEFAULT_WAIT_TIMEOUT;
 use ha_cli::admin::error::{Error, NOT_RUNNING, Result, refuse};
 use ha_cli::admin::protocol::Hosts;
-use ha_cli::admin::{daemon, files, units};
+use ha_cli::admin::{daemon, files, pcsd, units};
 use ha_engine::services::operations::Suspend;
 use initiator_cli::adm::admin as sessions;
 use initiator_engine::local::db::Database;
@@ -25,7 +25,7 @@ const USAGE: &str = "Usage: plinth init-script SERVICE start|stop|restart|reload
 Start or stop the part of plinthd that replaces a stock service. `service` and `systemctl` run this command through the package's
 units. The exit code of status is 3 if the service is stopped. Only tgtd and drbd can be reloaded.
 
-Services: cman, corosync, rgmanager, pacemaker, qdiskd, dlm, clvmd, gfs2, iscsi, open-iscsi, iscsid, tgtd, tgt, drbd
+Services: cman, corosync, rgmanager, pacemaker, pcsd, qdiskd, dlm, clvmd, gfs2, iscsi, open-iscsi, iscsid, tgtd, tgt, drbd
 ";
 /// The exit code of `status` for a stopped service (LSB).
 const EXIT_STOPPED: i32 = 3;
@@ -50,6 +50,7 @@ enum Part {
     Sessions,
     Target,
     Replicas,
+    Pcsd,
 }
 
 impl Part {
@@ -65,6 +66,7 @@ impl Part {
             "iscsi" | "open-iscsi" => Part::Sessions,
             "tgtd" | "tgt" => Part::Target,
             "drbd" => Part::Replicas,
+            "pcsd" => Part::Pcsd,
             _ => return None,
         })
     }
@@ -105,6 +107,7 @@ impl Part {
                 sessions::log_in_automatic(root).map_err(refusal)
             }
             Part::Target => start_target(root),
+            Part::Pcsd => pcsd::start(root),
             Part::Replicas => {
                 daemon::start(root)?;
                 warnings.extend(replicas::start_all(root).map_err(refusal)?);
@@ -133,6 +136,7 @@ impl Part {
             Part::FileSystems => run_for_gfs2(root, "umount"),
             Part::Sessions => sessions::log_out_all(root).map_err(refusal),
             Part::Target => stop_target(root),
+            Part::Pcsd => pcsd::stop(root),
             Part::Replicas => replicas::stop_all(root).map_err(refusal),
         }
     }
@@ -148,6 +152,7 @@ impl Part {
                 let mounts = service::mounts::all().map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
                 Ok(mounts.iter().any(|mount| GFS2_TYPES.contains(&&*mount.kind)))
             }
+            Part::Pcsd => Ok(pcsd::is_running(root)),
             Part::Initiator | Part::Sessions => runs("initiator"),
             Part::Target => Ok(units::is_active(root, STANDALONE_TARGET_UNIT) || runs("target")?),
             Part::Replicas => Ok(daemon::status(root)?.is_some() && replicas::is_any_up(root)?),

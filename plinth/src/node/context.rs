@@ -15,6 +15,8 @@ use reactor::ReactorThread;
 pub struct NodeSettings {
     /// The witness's listen address. `None` means its default port on all addresses.
     pub witness: Option<SocketAddr>,
+    /// The administration channel's listen address. `None` means all addresses.
+    pub admin: Option<std::net::IpAddr>,
     /// The web UI's listen address. `None` disables the web UI.
     pub web: Option<SocketAddr>,
     /// The address for exchanging status with other hosts' web UIs. `None` means the default port on all addresses.

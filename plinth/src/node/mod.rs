@@ -17,6 +17,7 @@
 //! socket without a thread switch. The target's first worker also runs on that reactor. The other workers have their own threads,
 //! and reach the reactor's devices through a relay.
 
+mod admin;
 mod attachments;
 mod automatic_devices;
 pub(crate) mod cluster;
@@ -92,6 +93,9 @@ struct Arguments {
     /// Listen address for the witness and storage fencing service; defaults to port 5406 on all addresses
     #[arg(long, value_name = "ADDRESS:PORT")]
     witness: Option<SocketAddr>,
+    /// Listen address for the administration channel, whose port is 5409; defaults to all addresses
+    #[arg(long, value_name = "ADDRESS")]
+    admin: Option<std::net::IpAddr>,
     /// Serve the web UI (see `plinth web`). It uses TLS, or plain HTTP on a loopback address. A PORT without an address listens on
     /// loopback.
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = ::web::address)]
@@ -158,6 +162,7 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
         view_group: arguments.view_group,
         settings: NodeSettings {
             witness: arguments.witness,
+            admin: arguments.admin,
             web: arguments.web,
             web_peers: arguments.web_peers,
             iscsi: arguments.iscsi.into_iter().filter(|s| !s.is_empty()).collect::<Vec<_>>().join(","),

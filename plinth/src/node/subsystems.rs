@@ -15,6 +15,7 @@ use runtime::task::{self, Worker};
 use runtime::{health, service};
 use serde_json::Value;
 
+use super::admin::Admin;
 use super::attachments::Attachments;
 use super::cluster::{Cluster, QuorumDisk};
 use super::context::{NodeContext, NodeSettings};
@@ -56,6 +57,7 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &Locks,
     &Cluster,
     &Witness,
+    &Admin,
     &Web,
 ];
 

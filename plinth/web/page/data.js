@@ -4,7 +4,7 @@ import { Failure, path, request } from './api.js';
 import { byName } from './format.js';
 import { load, loadList, loadWith } from './poll.js';
 
-/** The node list is collected over ssh. */
+/** The node list is collected from all nodes. */
 const NODES_INTERVAL_MS = 60000;
 const ACTIVITY_INTERVAL_MS = 2000;
 

@@ -3,6 +3,7 @@
 //! A procedure opens disks that the daemon may serve, and waits for the daemon, so it cannot run in the daemon's process.
 
 mod integrity;
+mod invitations;
 mod jobs;
 mod remote;
 mod requests;
@@ -10,6 +11,7 @@ mod views;
 
 use std::path::PathBuf;
 
+pub use invitations::*;
 pub use jobs::*;
 use pool_catalog::Secret;
 pub use requests::*;
@@ -63,6 +65,8 @@ pub enum TaskAction {
     ListNodes,
     /// Returns the [`Node`] with this name.
     InspectNode(String),
+    /// Returns an [`Invitation`].
+    Invite(NewInvitation),
     /// Forgets a missing disk of this node.
     ForgetDisk(String, MissingDisk),
     /// Returns a [`DoctorReport`].

@@ -4,6 +4,7 @@ mod check;
 mod helper;
 mod import;
 mod integrity;
+mod invitation;
 mod listed_disks;
 mod procedures;
 mod remote;

@@ -18,13 +18,13 @@ use crate::setup::PoolSetup;
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Options for a highly available pool")]
 pub struct Replication {
-    /// The host that holds the second copy; root must be able to reach it over ssh
+    /// The host that holds the second copy; join it first with `plinth cluster invite`
     #[arg(long, value_name = "HOST", requires = "address", group = "failover")]
     pub peer: Option<String>,
     /// A floating address for initiators, not yet assigned to any host; can be repeated
     #[arg(long, value_name = "IP[/PREFIX]", requires = "failover")]
     pub address: Vec<ServiceAddress>,
-    /// A third host that breaks ties and fences nodes
+    /// A third host that breaks ties and fences nodes; the default is the cluster's witness
     #[arg(long, value_name = "HOST", requires = "peer", conflicts_with = "quorum_disk")]
     pub witness: Option<String>,
     /// A small shared disk to use instead of a witness
@@ -128,7 +128,11 @@ impl PoolSetup {
                 self.name
             )));
         } else {
-            self.complete(&self.spec(disk.target, pairs[..1].to_vec(), options)?)?;
+            let spec = self.spec(disk.target, pairs[..1].to_vec(), options)?;
+            self.complete(&spec)?;
+            if is_new {
+                self.use_storage_networks(&spec)?;
+            }
         }
 
         for (index, pair) in pairs.iter().enumerate().skip(1) {
@@ -218,7 +222,31 @@ impl PoolSetup {
         }
 
         self.complete(&spec)?;
-        self.manage_disk("remove the pool from this host's own list", DiskAction::Forget).map(drop)
+        self.manage_disk("remove the pool from this host's own list", DiskAction::Forget)?;
+        self.use_storage_networks(&spec)
+    }
+
+    /// A cluster that hosts have joined has only one network. Like one that is created with its pool, it also gets those of the
+    /// pool's addresses.
+    fn use_storage_networks(&mut self, spec: &ReplicatedSpec) -> Result<()> {
+        if self.is_dry_run() || ha_cli::admin::files::read_admin_key(&self.root())?.is_none() {
+            return Ok(());
+        }
+
+        for address in &spec.service.addresses {
+            if let Err(error) = self.add_address(address.clone()) {
+                let fix = shell_command!("plinth pool address add {} {}", self.name, address.ip);
+                self.warn(format!(
+                    "the cluster may not use the network of {} yet: {error:#}; run `{fix}`",
+                    address.ip
+                ));
+            }
+        }
+
+        // The same hosts have been checked several times.
+        let mut seen = std::collections::BTreeSet::new();
+        self.runner.warnings.retain(|warning| seen.insert(warning.clone()));
+        Ok(())
     }
 
     fn peer_has(&self, options: &Replication, disk: &str) -> bool {

@@ -18,9 +18,23 @@ use crate::admin::error::{Error, Result, refuse};
 use crate::admin::names::{cluster_name, host_name};
 use crate::admin::{daemon, units};
 
+/// The secret with which the nodes command each other. Unlike the cluster key, witnesses do not have it.
+pub const ADMIN_KEY_PATH: &str = "/etc/cluster/admin-key";
+/// The directory of the administration channel. The daemon listens if it exists.
+pub const CHANNEL_DIR: &str = "/var/lib/plinth/admin";
+/// The invitations that this node has issued.
+pub const INVITATIONS_PATH: &str = "/var/lib/plinth/admin/invitations";
+/// The file that makes the daemon run its target.
+pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
+/// A targets.conf without targets.
+pub const EMPTY_TARGETS_CONF: &str =
+    "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
+
 const KEY_BYTES: usize = 32;
 /// The state that is valid only for one cluster. Reservations and fencing records are kept, because the disks outlive the cluster.
-const STATE_FILES: [&str; 3] = [
+const STATE_FILES: [&str; 5] = [
+    ADMIN_KEY_PATH,
+    INVITATIONS_PATH,
     "/var/lib/plinth/cluster/state",
     "/var/lib/plinth/cluster/configuration",
     "/var/lib/plinth/services/wishes",
@@ -104,6 +118,45 @@ fn write_key(path: &Path, key: &[u8]) -> Result {
         return refuse(format!("the cluster key has {} bytes; expected {KEY_BYTES}", key.len()));
     }
     write(path, key, 0o600)
+}
+
+/// Reads the administration key, if it exists.
+pub fn read_admin_key(root: &Root) -> Result<Option<Vec<u8>>> {
+    match read(&root.join(ADMIN_KEY_PATH))? {
+        Some(key) if key.len() != KEY_BYTES => refuse(format!(
+            "{ADMIN_KEY_PATH} has {} bytes; expected {KEY_BYTES}. Delete it, and join again with `plinth cluster invite`",
+            key.len()
+        )),
+        key => Ok(key),
+    }
+}
+
+/// Replaces the administration key.
+pub fn write_admin_key(root: &Root, key: &[u8]) -> Result {
+    write(&root.join(ADMIN_KEY_PATH), key, 0o600)
+}
+
+/// Generates the administration key, unless it exists.
+pub fn create_admin_key(root: &Root) -> Result {
+    let _lock = conf_file::lock(&root.join(ADMIN_KEY_PATH))?;
+
+    match read_admin_key(root)? {
+        Some(_) => Ok(()),
+        None => write_admin_key(root, &new_key()?),
+    }
+}
+
+/// Whether the daemon should listen on the administration channel.
+pub fn is_channel_enabled(root: &Root) -> bool {
+    root.join(CHANNEL_DIR).exists() || root.join(ADMIN_KEY_PATH).exists()
+}
+
+/// Makes the daemon listen on the administration channel, now and after a restart.
+pub fn open_channel(root: &Root) -> Result {
+    let dir = root.join(CHANNEL_DIR);
+    state::make_dir(&dir).map_err(io_error(&dir))?;
+
+    daemon::start_engine(root, "admin")
 }
 
 fn remove_state(root: &Root) -> Result {

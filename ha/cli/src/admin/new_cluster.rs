@@ -11,6 +11,10 @@ use crate::admin::ssh::check_host;
 
 /// The default token timeout of Corosync 3.
 const DEFAULT_TOKEN_MS: &str = "3000";
+/// The token timeout of a cluster that `plinth cluster` creates. RHCS files without `token` use 10 s.
+pub const INITIAL_TOKEN_MS: u32 = 500;
+/// The name of the fence device that a tiebreaker provides.
+pub const TIEBREAKER_DEVICE: &str = "third";
 
 /// A node, with the addresses of its links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,7 +73,7 @@ impl Tiebreaker {
     }
 
     fn add_fence_device(&self, conf: &mut Draft) {
-        let named = |tag: &str| Element::new(tag).with("name", "third");
+        let named = |tag: &str| Element::new(tag).with("name", TIEBREAKER_DEVICE);
         let device = match self {
             Tiebreaker::Witness(host) => {
                 named("fencedevice").with("agent", ha_conf::STORAGE_AGENT).with("ipaddr", host)

@@ -1,12 +1,16 @@
 //! The requests that make a host a node or the witness of a cluster. Each is idempotent, so a command that failed halfway can be run again.
 use base::Root;
 use ha_cluster::node::api::ClusterStatus;
+use ha_engine::cluster::key_file::KeyRequest;
+use ha_engine::cluster::operations::RotateKey;
 use ha_engine::services::operations::GetStatus;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::admin::error::Result;
 use crate::admin::files::{self, Installation};
+use crate::admin::invitations::{self, Invitation};
+use crate::admin::known_hosts::{self, KnownHosts};
 use crate::admin::names::{cluster_name, host_name, resolve};
 use crate::admin::protocol::{HostRequest, Hosts};
 use crate::admin::{daemon, units};
@@ -37,6 +41,14 @@ pub enum NodeRequest {
     AddWitnessKey { cluster: String, key: Vec<u8> },
     /// Undoes `AddWitnessKey`.
     RemoveWitnessKey { cluster: String, key: Vec<u8> },
+    /// Reads a cluster's key, or advances its rotation. Replies with the key file.
+    RotateKey(KeyRequest),
+    /// Replies with the host's invitations.
+    ListInvitations,
+    /// Revokes the invitations with this ID or for this host, and replies with them.
+    RevokeInvitation(String),
+    /// Stores keys from `pcs host auth`.
+    AddKnownHosts(KnownHosts),
 }
 
 /// What cluster setup needs to know about a host.
@@ -107,7 +119,27 @@ impl HostRequest for NodeRequest {
             NodeRequest::RemoveWitnessKey { cluster, key } => {
                 done(files::remove_witness_key(root, &cluster, &key))
             }
+            NodeRequest::RotateKey(request) => {
+                let file = tool::request::<RotateKey>(root, &request, tool::LONG_REQUEST_TIMEOUT);
+                Ok(json!(file.map_err(|error| error.to_string())?))
+            }
+            NodeRequest::ListInvitations => {
+                Ok(json!(Vec::from_iter(invitations::read(root)?.into_iter().map(Invitation::view))))
+            }
+            NodeRequest::RevokeInvitation(name) => invitations::revoke(root, &name).map(|all| json!(all)),
+            NodeRequest::AddKnownHosts(hosts) => done(known_hosts::add(root, hosts)),
         }
+    }
+
+    fn perform_for_served(self, root: &Root, served: &str) -> Option<Result<Value>> {
+        let is_permitted = match &self {
+            NodeRequest::Ping => true,
+            NodeRequest::RemoveWitnessKey { cluster, .. }
+            | NodeRequest::RotateKey(KeyRequest { cluster, .. }) => cluster == served,
+            _ => false,
+        };
+
+        is_permitted.then(|| self.perform(root))
     }
 }
 

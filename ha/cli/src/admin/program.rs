@@ -1,6 +1,8 @@
 //! Runs other programs on behalf of a node.
 
 use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read, Seek};
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,6 +14,8 @@ use crate::admin::error::{Result, refuse};
 
 const TIMEOUT: Duration = Duration::from_secs(3600);
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
+/// The maximum size of a reply to a request from another host.
+const REPLY_BYTES_MAX: u64 = 16 << 20;
 
 /// Runs a program for the node at `root`.
 pub fn output_of(root: &Root, path: &Path, arguments: &[&str]) -> Result<ProgramOutput> {
@@ -35,4 +39,12 @@ pub fn run(root: &Root, path: &Path, arguments: &[&str]) -> Result {
     let text = output.first(OUTPUT_BYTES_MAX);
     let command = base::ShellCommand::from_words([name]).args(arguments);
     refuse(format!("`{command}` failed ({}): {}", output.status, text.trim()))
+}
+
+/// The last line that a program has written to `file`.
+pub fn last_line(mut file: &File) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.take(REPLY_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).trim().lines().next_back().unwrap_or_default().to_owned())
 }

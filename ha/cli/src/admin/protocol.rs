@@ -1,5 +1,6 @@
 //! The protocol to other hosts. The local host handles a request in this process. Any other host handles it in
-//! `plinth host-request`, which ssh starts and which exchanges JSON on its standard streams.
+//! `plinth host-request`, which exchanges JSON on its standard streams. The administration channel starts that command, or
+//! else ssh does.
 use std::io::Read;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -11,13 +12,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tool::Terminal;
 
+use crate::admin::channel::client::{ExchangeError, exchange};
+use crate::admin::channel::credentials::{self, Credential};
+pub use crate::admin::channel::server::COMMAND;
+use crate::admin::channel::server::{EXIT_NOT_PERMITTED, INVITATION_OPTION, SERVED_CLUSTER_OPTION};
 use crate::admin::error::{Error, Result, refuse, refuse_all};
 use crate::admin::files;
 use crate::admin::names::{host_name, resolve};
-use crate::admin::ssh::{Prompts, RemoteCommand, Ssh, SshError};
+use crate::admin::ssh::{Prompts, RemoteCommand, Ssh, SshError, check_host};
 
-/// The internal command that serves a request from another host.
-pub const COMMAND: &str = "host-request";
 /// The version of [`VersionedRequest`] and its replies.
 const VERSION: u32 = 1;
 const REQUEST_BYTES_MAX: u64 = 16 << 20;
@@ -26,6 +29,12 @@ const REQUEST_BYTES_MAX: u64 = 16 << 20;
 pub trait HostRequest: Clone + Serialize + DeserializeOwned {
     /// Performs the request on this host.
     fn perform(self, root: &Root) -> Result<Value>;
+
+    /// Performs the request for a cluster whose witness or storage server this host is. Returns `None` unless
+    /// the request concerns only that cluster's own key and vote.
+    fn perform_for_served(self, _root: &Root, _cluster: &str) -> Option<Result<Value>> {
+        None
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -37,8 +46,16 @@ struct VersionedRequest<R> {
 /// The result of a request, or its problems.
 pub type Reply = Result<Value, Vec<String>>;
 
+/// Serves a request of the host that holds the invitation with the given ID.
+pub type Admission = fn(&Terminal<'_>, &str, &[u8]) -> Result<Value>;
+
+/// Encodes a request.
+pub(super) fn encode(request: &impl Serialize) -> String {
+    json!(VersionedRequest { version: VERSION, request }).to_string()
+}
+
 /// Parses a request. The error never quotes the input, because that may contain a key.
-pub fn parse_request<Q: HostRequest>(bytes: &[u8]) -> Result<Q> {
+pub fn parse_request<Q: DeserializeOwned>(bytes: &[u8]) -> Result<Q> {
     let invalid = |_| Error::from("invalid request; both hosts need the same release of Plinth".to_owned());
     let VersionedRequest::<Value> { version, request } = serde_json::from_slice(bytes).map_err(invalid)?;
     if version != VERSION {
@@ -50,22 +67,63 @@ pub fn parse_request<Q: HostRequest>(bytes: &[u8]) -> Result<Q> {
     serde_json::from_value(request).map_err(invalid)
 }
 
-/// Runs `plinth host-request`: reads one request, performs it, and prints the reply.
-pub fn serve<Q: HostRequest>(_: &[String], t: &mut Terminal<'_>) -> i32 {
+/// Runs `plinth host-request`: reads one request, performs it, and prints the reply. Its options, which the
+/// channel's listener sets, restrict what the request may do.
+pub fn serve<Q: HostRequest>(args: &[String], t: &mut Terminal<'_>, admit: Admission) -> i32 {
     let mut bytes = Vec::new();
     let read = Read::take(&mut *t.input, REQUEST_BYTES_MAX).read_to_end(&mut bytes);
-    let request = read.map_err(|e| format!("standard input: {e}").into()).and_then(|_| parse_request(&bytes));
-    let reply = request.and_then(|request: Q| request.perform(&t.root)).map_err(|error| error.messages());
 
-    t.print(&format!("{}\n", json!(reply)));
+    let root = &t.root;
+    let result = match (read, args.get(1..).unwrap_or_default()) {
+        (Err(error), _) => Some(refuse(format!("standard input: {error}"))),
+        (Ok(_), []) => Some(parse_request(&bytes).and_then(|request: Q| request.perform(root))),
+        (Ok(_), [option, cluster]) if option == SERVED_CLUSTER_OPTION => {
+            parse_request(&bytes).ok().and_then(|request: Q| request.perform_for_served(root, cluster))
+        }
+        (Ok(_), [option, id]) if option == INVITATION_OPTION => Some(admit(t, id, &bytes)),
+        (Ok(_), _) => None,
+    };
+    let Some(result) = result else { return EXIT_NOT_PERMITTED };
+
+    t.print(&format!("{}\n", json!(result.map_err(|error| error.messages()))));
     0
+}
+
+/// Tries each credential, and then ssh. A request that may have arrived is never sent again.
+fn deliver(
+    host: &str,
+    credentials: &[Credential],
+    request: &str,
+    through_ssh: impl FnOnce() -> Result<String, SshError>,
+) -> Result<String, SshError> {
+    let failed = |reason| SshError::ChannelFailed { host: host.to_owned(), reason };
+
+    let mut errors = Vec::new();
+    for credential in credentials {
+        match exchange(host, credential, request) {
+            Ok(reply) => return Ok(reply),
+            Err(ExchangeError::Failed(reason)) => return Err(SshError::Failed(reason)),
+            Err(error) if error.had_no_effect() => errors.push(error),
+            Err(error) => return Err(failed(error.to_string())),
+        }
+    }
+
+    through_ssh().map_err(|error| match (error, errors.first()) {
+        (SshError::Unreachable { .. }, Some(refusal @ ExchangeError::NotPermitted)) => {
+            SshError::Failed(format!("{refusal}; run the command on {host} itself"))
+        }
+        (SshError::Unreachable { .. }, Some(_)) => {
+            failed(Vec::from_iter(errors.iter().map(ToString::to_string)).join("; "))
+        }
+        (error, _) => error,
+    })
 }
 
 fn remote_reply(command: Result<RemoteCommand, SshError>) -> Reply {
     command.and_then(RemoteCommand::reply).unwrap_or_else(|error| Err(vec![error.to_string()]))
 }
 
-fn parse_reply<R: DeserializeOwned>(host: &str, reply: Reply) -> Result<R> {
+pub(super) fn parse_reply<R: DeserializeOwned>(host: &str, reply: Reply) -> Result<R> {
     let parse = |value| {
         serde_json::from_value(value).map_err(|_| vec![SshError::InvalidReply(host.into()).to_string()])
     };
@@ -79,7 +137,7 @@ fn parse_reply<R: DeserializeOwned>(host: &str, reply: Reply) -> Result<R> {
 pub struct Hosts {
     /// The root of this host.
     pub root: Root,
-    /// The remote shell.
+    /// The remote shell, for hosts that the administration channel does not reach.
     pub ssh: Ssh,
 }
 
@@ -108,7 +166,7 @@ impl Hosts {
 
         let is_own = |ip: IpAddr| AddressLocality::of(ip).is_ok_and(|at| at == AddressLocality::Local);
         ha_conf::is_same_host(name, &host_name())
-            || crate::admin::ssh::check_host(name).is_ok() && resolve(name).into_iter().any(is_own)
+            || check_host(name).is_ok() && resolve(name).into_iter().any(is_own)
     }
 
     /// Sends `request` to all `names` concurrently, and returns their replies in the same order.
@@ -167,7 +225,46 @@ impl Hosts {
 
     /// Starts `request` on another host. The command prints a [`Reply`].
     pub fn send(&self, name: &str, request: &impl HostRequest) -> Result<RemoteCommand, SshError> {
-        self.ssh.spawn(name, &[COMMAND], &json!(VersionedRequest { version: VERSION, request }).to_string())
+        self.send_or_run(name, request, &[COMMAND], encode(request))
+    }
+
+    /// Like `send`, but if it comes to ssh, runs `plinth` with `args` and `input` instead.
+    pub fn send_or_run(
+        &self,
+        name: &str,
+        request: &impl HostRequest,
+        args: &'static [&'static str],
+        input: String,
+    ) -> Result<RemoteCommand, SshError> {
+        check_host(name)?;
+        let credentials =
+            credentials::for_host(&self.root, name).map_err(|error| SshError::Failed(error.to_string()))?;
+        if credentials.is_empty() {
+            return self.ssh.spawn(name, args, &input);
+        }
+
+        let (host, ssh, request) = (name.to_owned(), self.ssh.clone(), encode(request));
+        RemoteCommand::on_thread(name, move || {
+            deliver(&host, &credentials, &request, || ssh.spawn(&host, args, &input)?.output())
+        })
+    }
+
+    /// Sends `request` to a witness or storage server that cluster.conf need not list.
+    pub fn call_server(&self, name: &str, request: &impl HostRequest) -> Result {
+        let conf = ha_engine::cluster::configured(&self.root).map_err(|error| error.to_string())?;
+        let key = ha_engine::cluster::read_key(&self.root).map_err(|error| error.to_string())?;
+        let credentials = [Credential::served_cluster(&conf.name, &key)];
+        let (host, ssh, request) = (name.to_owned(), self.ssh.clone(), encode(request));
+
+        let command = RemoteCommand::on_thread(name, move || {
+            deliver(&host, &credentials, &request, || ssh.spawn(&host, &[COMMAND], &request)?.output())
+        });
+        parse_reply(name, remote_reply(command))
+    }
+
+    /// Sends `request` through root's ssh, even to this host.
+    pub fn call_through_ssh(&self, name: &str, request: &impl HostRequest) -> Result {
+        parse_reply(name, remote_reply(self.ssh.spawn(name, &[COMMAND], &encode(request))))
     }
 
     /// Sends `request` to one host.

@@ -1,17 +1,20 @@
-//! Runs `plinth` on other hosts through root's ssh. This is the only way in which commands reach other hosts, because a host that is
-//! not a member yet cannot be reached through the cluster.
+//! Runs `plinth` on other hosts through root's ssh. Commands use it for hosts that the administration channel does not
+//! reach.
 //!
 //! The remote shell parses the command line, so that line has only validated words. Files, keys and other input travel on standard
 //! input and standard output.
 
 use std::fs::File;
-use std::io::{self, Read, Seek};
+use std::io;
 use std::process::{Child, Command};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Instant;
 
 use runtime::service::program::{scratch, wait_while};
 use serde::de::DeserializeOwned;
 use tool::Terminal;
+
+use crate::admin::program::last_line;
 
 /// The environment variable that names a program, with options, to use instead of ssh. The host and the command are appended to its
 /// arguments.
@@ -19,8 +22,6 @@ const ENV_SSH: &str = "PLINTH_SSH";
 const DEFAULT_COMMAND: &str = "ssh -l root -o ConnectTimeout=10 -o ServerAliveInterval=10";
 /// The default for commands that send no key or file. It leaves the user and the host key policy to ssh's configuration.
 const PLAIN_COMMAND: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10";
-/// The maximum size of a remote command's output.
-const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 const HOST_BYTES_MAX: usize = 255;
 /// ssh's exit code if it cannot connect or log in.
 const EXIT_SSH_FAILED: i32 = 255;
@@ -50,9 +51,10 @@ pub enum SshError {
     /// The local program could not be run.
     #[error("cannot run {0}: {1}")]
     Io(String, io::Error),
-    /// ssh could not connect or log in.
+    /// ssh could not connect or log in, and this host has no other credential.
     #[error(
-        "cannot log in to {host} as root: {reason}\n  To set up access, run these commands as root on this host:\n    \
+        "cannot log in to {host} as root: {reason}\n  To join it without ssh, run `plinth cluster invite {host}`. To set up ssh \
+         instead, run these commands as root on this host:\n    \
          [ -e ~/.ssh/id_ed25519 ] || ssh-keygen -t ed25519 -N '' -f ~/.ssh/id_ed25519\n    \
          ssh-copy-id -i ~/.ssh/id_ed25519 root@{host}\n  Before you accept the host key, compare it with the output of \
          `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on {host}."
@@ -61,6 +63,17 @@ pub enum SshError {
         /// The remote host.
         host: String,
         /// ssh's message.
+        reason: String,
+    },
+    /// The administration channel has failed, and so has ssh if it was worth trying.
+    #[error(
+        "{host} is unreachable: {reason}\n  Check that it is up and runs plinthd, and that its firewall is open. If it is new or was \
+         reinstalled, run `plinth cluster invite {host}`."
+    )]
+    ChannelFailed {
+        /// The remote host.
+        host: String,
+        /// Why the channel has failed.
         reason: String,
     },
     /// The host has no `plinth`, or a release that lacks the command.
@@ -136,16 +149,82 @@ impl Ssh {
 
             let child =
                 command.stdin(scratch(input)?).stdout(out.try_clone()?).stderr(err.try_clone()?).spawn()?;
-            Ok(RemoteCommand { program: self.program.clone(), host: host.into(), child, out, err })
+            Ok(SshProcess { program: self.program.clone(), host: host.into(), child, out, err })
         };
 
-        spawn().map_err(|error| SshError::Io(self.program.clone(), error))
+        let process = spawn().map_err(|error: io::Error| match error.kind() {
+            io::ErrorKind::NotFound => SshError::Unreachable {
+                host: host.into(),
+                reason: format!("{} is not installed", self.program),
+            },
+            _ => SshError::Io(self.program.clone(), error),
+        })?;
+        Ok(RemoteCommand { host: host.into(), state: CommandState::Ssh(process) })
     }
 }
 
-/// A command that is running on another host.
-#[derive(Debug)]
+/// A command that is running on another host. It does not implement `Debug`, because its reply may contain a key.
 pub struct RemoteCommand {
+    host: String,
+    state: CommandState,
+}
+
+enum CommandState {
+    Ssh(SshProcess),
+    Thread(Receiver<Result<String, SshError>>),
+    Finished(String),
+}
+
+impl RemoteCommand {
+    /// Runs `exchange`, which returns the output of a command on `host`, on its own thread.
+    pub(super) fn on_thread(
+        host: &str,
+        exchange: impl FnOnce() -> Result<String, SshError> + Send + 'static,
+    ) -> Result<RemoteCommand, SshError> {
+        let (sender, receiver) = mpsc::channel();
+        // The send fails only if the caller has stopped waiting.
+        runtime::task::detach("host-request", move || drop(sender.send(exchange())))
+            .map_err(|error| SshError::Io("a thread".into(), error))?;
+
+        Ok(RemoteCommand { host: host.into(), state: CommandState::Thread(receiver) })
+    }
+
+    /// Waits for the command, and stops waiting if it is still running at `deadline`.
+    pub fn finish_by(self, deadline: Instant) -> Result<RemoteCommand, SshError> {
+        let state = match self.state {
+            CommandState::Ssh(process) => CommandState::Ssh(process.finish_by(deadline)?),
+            CommandState::Thread(receiver) => {
+                match receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                    Ok(output) => CommandState::Finished(output?),
+                    Err(RecvTimeoutError::Timeout) => return Err(SshError::TimedOut),
+                    Err(RecvTimeoutError::Disconnected) => return Err(SshError::InvalidReply(self.host)),
+                }
+            }
+            finished @ CommandState::Finished(_) => finished,
+        };
+
+        Ok(RemoteCommand { host: self.host, state })
+    }
+
+    /// Waits for the command, and returns the last line of its output.
+    pub(super) fn output(self) -> Result<String, SshError> {
+        match self.state {
+            CommandState::Ssh(process) => process.output(),
+            CommandState::Thread(receiver) => {
+                receiver.recv().map_err(|_| SshError::InvalidReply(self.host))?
+            }
+            CommandState::Finished(output) => Ok(output),
+        }
+    }
+
+    /// Waits for the command, and parses the JSON on the last line of its output.
+    pub fn reply<R: DeserializeOwned>(self) -> Result<R, SshError> {
+        let host = self.host.clone();
+        serde_json::from_str(&self.output()?).map_err(|_| SshError::InvalidReply(host))
+    }
+}
+
+struct SshProcess {
     program: String,
     host: String,
     child: Child,
@@ -153,9 +232,9 @@ pub struct RemoteCommand {
     err: File,
 }
 
-impl RemoteCommand {
+impl SshProcess {
     /// Waits for the command, and disconnects if it is still running at `deadline`.
-    pub fn finish_by(mut self, deadline: Instant) -> Result<RemoteCommand, SshError> {
+    fn finish_by(mut self, deadline: Instant) -> Result<SshProcess, SshError> {
         let failed = |error| SshError::Io(self.program.clone(), error);
         if wait_while(&mut self.child, deadline, || true).map_err(failed)?.is_some() {
             return Ok(self);
@@ -183,19 +262,6 @@ impl RemoteCommand {
             _ => SshError::Failed(reason),
         })
     }
-
-    /// Waits for the command, and parses the JSON on the last line of its output.
-    pub fn reply<R: DeserializeOwned>(self) -> Result<R, SshError> {
-        let host = self.host.clone();
-        serde_json::from_str(&self.output()?).map_err(|_| SshError::InvalidReply(host))
-    }
-}
-
-fn last_line(mut file: &File) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    file.rewind()?;
-    file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).trim().lines().next_back().unwrap_or_default().to_owned())
 }
 
 #[cfg(test)]
@@ -266,6 +332,7 @@ mod tests {
         let denied = error("echo Permission denied >&2; exit 255");
         assert!(
             denied.contains("Permission denied")
+                && denied.contains("plinth cluster invite n2")
                 && denied.contains("ssh-copy-id -i ~/.ssh/id_ed25519 root@n2")
         );
         assert!(error("exit 127").contains("install this release of Plinth on n2"));

@@ -63,6 +63,14 @@ pub fn enable_daemon(root: &Root, is_on: bool) -> Result {
     systemctl(root, if is_on { &["enable", "plinthd"] } else { &["disable", "plinthd", "plinthd.socket"] })
 }
 
+/// Makes the daemon start at boot, if systemd has a unit for it.
+pub fn enable_at_boot(root: &Root) -> Result {
+    if !has_daemon_unit(root) || is_enabled(root, "plinthd") {
+        return Ok(());
+    }
+    systemctl(root, &["enable", "plinthd.socket", "plinthd"])
+}
+
 /// Sets whether the node joins its cluster at boot.
 pub fn enable_cluster(root: &Root, is_on: bool) -> Result {
     enable_daemon(root, is_on)?;

@@ -5,9 +5,9 @@
 
 use base::Root;
 use base::text::same_name;
-use ha_cli::admin::new_cluster::{has_cman_option, push_node, update_two_node};
+use ha_cli::admin::new_cluster::{TIEBREAKER_DEVICE, has_cman_option, push_node, update_two_node};
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
-use ha_conf::draft::Element;
+use ha_conf::draft::{Draft, Element};
 use serde::{Deserialize, Serialize};
 use tool::Terminal;
 
@@ -36,6 +36,9 @@ pub enum MembershipChange {
         votes: Option<u32>,
     },
     RemoveWitness,
+    /// Makes this host the only witness, and the fence device unless there is another. A cluster of one node uses its vote once
+    /// the second node has a vote too.
+    SetWitness(String),
 }
 
 /// The result of a change.
@@ -60,6 +63,41 @@ fn remove_references(parent: &mut Element, name: &str) {
     }
 }
 
+/// The host in the fence device that a witness provides.
+fn fencing_witness(conf: &Draft) -> Option<String> {
+    let device =
+        conf.device(TIEBREAKER_DEVICE).filter(|device| device.text("agent") == ha_conf::STORAGE_AGENT)?;
+    Some(device.text("ipaddr").to_owned())
+}
+
+fn add_fence_method(node: &mut Element, device: &str) {
+    let device = Element::new("device").with("name", device);
+    node.section("fence").push(Element::new("method").with("name", "1").with_child(device));
+}
+
+fn set_witness(conf: &mut Draft, host: &str) {
+    let has_vote = |node: &&Element| node.text("votes").trim() != "0";
+    if conf.nodes().filter(has_vote).count() > 1 {
+        let old = conf.cluster_mut().remove_children(|child| child.tag() == "quorumd");
+        let mut device = Element::new("quorumd").with("witness", host);
+
+        device.assign("votes", old.first().map_or("", |old| old.text("votes")));
+        conf.cluster_mut().insert(0, device);
+    }
+
+    if fencing_witness(conf).is_some() {
+        conf.device_mut(TIEBREAKER_DEVICE).set("ipaddr", host);
+    } else if conf.devices().next().is_none() {
+        let device = Element::new("fencedevice").with("name", TIEBREAKER_DEVICE);
+        let device = device.with("agent", ha_conf::STORAGE_AGENT).with("ipaddr", host);
+        conf.cluster_mut().section("fencedevices").push(device);
+
+        for node in conf.cluster_mut().section("clusternodes").children_mut() {
+            add_fence_method(node, TIEBREAKER_DEVICE);
+        }
+    }
+}
+
 impl MembershipChange {
     /// Applies the change to the configuration. `cluster` is the state of the cluster that uses it.
     pub fn apply(&self, attempt: &mut CommandAttempt, cluster: &ClusterStatus) -> Result {
@@ -73,13 +111,14 @@ impl MembershipChange {
             MembershipChange::AddNode { name, alternatives, skip_offline } => {
                 let is_second = conf.nodes().count() == 1;
                 let ceph = conf.devices().find(|device| device.text("agent") == ha_conf::CEPH_AGENT);
-                let ceph = ceph.map(|device| Element::new("device").with("name", device.text("name")));
+                let device = ceph.map(|device| device.text("name").to_owned());
+                let device = device.or_else(|| fencing_witness(conf).map(|_| TIEBREAKER_DEVICE.to_owned()));
 
                 let node = push_node(conf, name, alternatives);
                 node.assign("votes", if is_second { "0" } else { "" });
-                // That device needs nothing to be known about a node.
-                if let Some(device) = ceph {
-                    node.section("fence").push(Element::new("method").with("name", "1").with_child(device));
+                // These devices need nothing to be known about a node.
+                if let Some(device) = device {
+                    add_fence_method(node, &device);
                 }
                 (Some(name), *skip_offline)
             }
@@ -89,6 +128,10 @@ impl MembershipChange {
                     node.assign("votes", "");
                 }
 
+                let has_tiebreaker = conf.cluster().children_named("quorumd").next().is_some();
+                if let Some(witness) = fencing_witness(conf).filter(|_| !has_tiebreaker) {
+                    set_witness(conf, &witness);
+                }
                 (None, false)
             }
             MembershipChange::RemoveNode { name, skip_offline } => {
@@ -111,6 +154,18 @@ impl MembershipChange {
                 let mut device = Element::new("quorumd").with("witness", address);
                 device.assign("votes", &votes.map(|votes| votes.to_string()).unwrap_or_default());
                 conf.cluster_mut().insert(0, device);
+
+                (None, false)
+            }
+            MembershipChange::SetWitness(host) => {
+                set_witness(conf, host);
+                if fencing_witness(conf).is_none()
+                    && conf.cluster().children_named("quorumd").next().is_none()
+                {
+                    return refuse(
+                        "a quorum device requires a cluster of at least two nodes; join the second node first",
+                    );
+                }
 
                 (None, false)
             }

@@ -1,12 +1,9 @@
 //! The commands that create a cluster and change its nodes, in the syntax of pcs 0.9, 0.10 and 0.11.
 
-use serde_json::{Map, json};
-
 use super::command_line::{LEGACY_OPTIONS, PcsCommandLine};
 use crate::arguments::{NameValuePairs, pairs, sections};
 use crate::attempt::CommandReport;
-use crate::error::{Error, Result, refuse, refuse_all};
-use crate::host::NodeRequest;
+use crate::error::{Error, Result, refuse};
 use crate::session::Session;
 use crate::setup::{Activation, ClusterSpec, NodeSpec, node_names, sync};
 
@@ -32,7 +29,7 @@ const SECTION_OPTIONS: [(&str, &str); 6] = [
 ];
 
 /// Parses `NODE [addr=ADDRESS]...`, or `NODE[,ADDRESS]` from pcs 0.9.
-fn nodes(words: &[String]) -> Result<Vec<NodeSpec>> {
+pub(super) fn nodes(words: &[String]) -> Result<Vec<NodeSpec>> {
     let mut all: Vec<NodeSpec> = Vec::new();
     for word in words {
         match (word.split_once('='), all.last_mut()) {
@@ -172,42 +169,4 @@ pub fn sync(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resul
 
     session.report_nodes(&node_names(&text)?, "Succeeded");
     Ok(())
-}
-
-/// Checks access to the hosts, and prints `INDENT NAME: STATE` for each.
-fn check_access(session: &mut Session, names: &[String], indent: &str, [good, bad]: [&str; 2]) -> Result {
-    let names = if names.is_empty() { node_names(&session.text()?)? } else { names.to_vec() };
-    let mut problems = Vec::new();
-    let mut states = Map::new();
-
-    for (name, result) in names.iter().zip(session.hosts().call_all::<()>(&names, &NodeRequest::Ping)) {
-        session.report.add_line(format!("{indent}{name}: {}", if result.is_ok() { good } else { bad }));
-        states.insert(name.clone(), json!(result.is_ok()));
-        problems.extend(result.err().iter().flat_map(Error::messages));
-    }
-
-    session.report.add_result("reachable", states.into());
-    refuse_all(problems)
-}
-
-pub fn auth(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
-    if line.has("-u") | line.has("-p") {
-        session.report.warn(
-            "the user name and password are not checked, sent or stored: there is no pcsd, and nodes are reached through root's ssh",
-        );
-    }
-
-    let nodes = nodes(args)?;
-    if nodes.iter().any(|node| !node.addresses.is_empty()) {
-        session.report.warn_omitted(
-            "ignoring addr: ssh connects to the node's name; give cluster addresses to `pcs cluster setup`",
-        );
-    }
-
-    let names: Vec<String> = nodes.into_iter().map(|node| node.name).collect();
-    check_access(session, &names, "", ["Authorized", "Not authorized"])
-}
-
-pub fn pcsd_status(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    check_access(session, args, "  ", ["Online", "Offline"])
 }

@@ -2,8 +2,8 @@
 
 use super::command_line::{ConfigHandlerFn, PcsCommandLine};
 use super::{
-    agent_catalog, cluster, cluster_setup, constraint_listing, constraints, create, groups, ops, quorum,
-    resource_config, resources, settings, status, stonith,
+    agent_catalog, auth, cluster, cluster_setup, constraint_listing, constraints, create, groups, ops,
+    quorum, resource_config, resources, settings, status, stonith,
 };
 use crate::error::Result;
 use crate::session::Session;
@@ -79,14 +79,14 @@ pub static COMMANDS: &[PcsCommand] = &[
     command(
         "host auth",
         "[NODE [addr=ADDRESS]]... [-u USER] [-p PASSWORD]",
-        "Check that root's ssh reaches the hosts; the user and password are not used",
-        PcsHandler::Request(cluster_setup::auth),
+        "Log in to pcsd on the hosts, so that this host can set them up",
+        PcsHandler::Request(auth::auth),
     ),
     command(
         "cluster auth",
         "[NODE...] [-u USER] [-p PASSWORD] [--force]",
         "",
-        PcsHandler::Request(cluster_setup::auth),
+        PcsHandler::Request(auth::auth),
     ),
     command(
         "cluster setup",
@@ -133,12 +133,12 @@ pub static COMMANDS: &[PcsCommand] = &[
         "Stop nodes, destroy their configuration, and remove them from the running cluster",
         PcsHandler::Request(cluster_setup::remove_nodes),
     ),
-    command("cluster pcsd-status", "[NODE...]", "", PcsHandler::Request(cluster_setup::pcsd_status)),
+    command("cluster pcsd-status", "[NODE...]", "", PcsHandler::Request(auth::pcsd_status)),
     command(
         "status pcsd",
         "[NODE...]",
-        "Show which nodes root's ssh reaches",
-        PcsHandler::Request(cluster_setup::pcsd_status),
+        "Show which nodes this host can command",
+        PcsHandler::Request(auth::pcsd_status),
     ),
     command("status corosync", "", "Show the members and their votes", PcsHandler::Request(quorum::members)),
     command(
@@ -195,13 +195,13 @@ pub static COMMANDS: &[PcsCommand] = &[
     command(
         "cluster start",
         "[NODE...] [--all] [--wait[=N]]",
-        "Start plinthd and join the cluster; other nodes are started over ssh",
+        "Start plinthd and join the cluster; other nodes need pcsd or root's ssh",
         PcsHandler::Request(cluster::start),
     ),
     command(
         "cluster stop",
         "[NODE...] [--all] [--force] [--wait[=N]]",
-        "Stop this node's services, and leave the cluster; other nodes are stopped over ssh",
+        "Stop this node's services, and leave the cluster",
         PcsHandler::Request(cluster::stop),
     ),
     command(

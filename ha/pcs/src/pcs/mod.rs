@@ -1,6 +1,7 @@
 //! `pcs`, with the syntax and messages of version 0.11, plus the older syntax that scripts still use.
 
 pub(crate) mod agent_catalog;
+mod auth;
 mod cluster;
 pub(crate) mod cluster_setup;
 pub(crate) mod command_line;
@@ -36,7 +37,7 @@ Configure and manage the cluster services defined in cluster.conf. `pcs COMMAND 
 
 Commands:
   status      Show the status of nodes and resources
-  host        Check that this host can reach others through root's ssh
+  host        Log in to other hosts
   cluster     Create, start, stop or change the cluster; save or apply copies of the configuration
   quorum      Show the votes; add or remove a quorum device
   qdevice     Make this host a quorum device for other clusters

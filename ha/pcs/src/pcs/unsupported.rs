@@ -32,7 +32,7 @@ const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
     ("alert", "put alert programs in /etc/plinth/alerts.d"),
     ("acl", "root can change the cluster from any of its nodes"),
 ];
-const NO_PCSD_HINT: &str = "there is no pcsd; commands reach other nodes through root's ssh";
+const NO_PCSD_HINT: &str = "pcsd's stand-in has no certificates or settings; use `pcs host auth`";
 
 /// Returns the error message if `words` starts with an unimplemented command.
 pub fn unsupported_command_message(words: &[String]) -> Option<String> {

@@ -1,6 +1,6 @@
 //! Creates and destroys whole clusters.
 
-use super::{Activation, ClusterSpec, node_names, stop_hosts};
+use super::{Activation, ClusterSpec, node_names, share_known_hosts, stop_hosts};
 use crate::error::{Result, quoted, refuse, refuse_all};
 use crate::host::files::{Installation, new_key};
 use crate::host::{NodeFacts, NodeRequest, cluster_name, resolve};
@@ -90,6 +90,7 @@ impl Session<'_, '_> {
             self.report.add_message(format!("{name}: successful distribution of the key and cluster.conf"));
         }
 
+        share_known_hosts(&hosts, &names)?;
         self.report.add_message("Cluster has been successfully set up.");
         let Some(first) = names.first() else { return refuse("No nodes have been specified") };
         self.activate_nodes(&names, first, activation)

@@ -57,6 +57,18 @@ pub fn stop_hosts(hosts: &Hosts, names: &[String], facts: &[NodeFacts]) -> Resul
     })
 }
 
+/// Gives each of `names` the keys that `pcs host auth` has obtained for them, so that any node can command the others.
+fn share_known_hosts(hosts: &Hosts, names: &[String]) -> Result {
+    let mut known = ha_cli::admin::known_hosts::read(&hosts.root)?;
+    known.retain(|name, _| names.contains(name));
+    if known.is_empty() {
+        return Ok(());
+    }
+
+    let recipients = Vec::from_iter(known.keys().cloned());
+    hosts.run_all(&recipients, &NodeRequest::AddKnownHosts(known))
+}
+
 impl Session<'_, '_> {
     pub fn hosts(&self) -> Hosts {
         Hosts::new(self.t)

@@ -4,7 +4,7 @@ use ha_cluster::node::api::NodeStanding;
 use ha_conf::ClusterConf;
 
 use super::create::{already_in_cluster, check_hosts};
-use super::{Activation, NodeSpec};
+use super::{Activation, NodeSpec, node_names, share_known_hosts};
 use crate::error::diagnostics_to_error;
 use crate::error::{Error, NOT_RUNNING, Result, refuse};
 use crate::host::files::Installation;
@@ -83,6 +83,10 @@ impl Session<'_, '_> {
 
             hosts.call::<()>(name, &NodeRequest::Install(files)).map_err(resume)?;
             self.report.add_message(format!("{name}: successful distribution of the key and cluster.conf"));
+        }
+
+        if let Err(error) = share_known_hosts(&hosts, &node_names(&text)?) {
+            self.report.warn(format!("{error}; run `pcs host auth` on that node when it is back"));
         }
 
         self.activate_nodes(std::slice::from_ref(name), member, activation)?;

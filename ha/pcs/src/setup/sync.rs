@@ -86,7 +86,7 @@ pub fn obtain_key(hosts: &Hosts, root: &Root) -> Result {
     // If two nodes generate a key concurrently, the first node in the file accepts only one. The other node then copies that key.
     share_key(hosts, &text).or_else(|_| share_key(hosts, &text)).map_err(|error| {
         error.and(&format!(
-            "this node has no {}; set up ssh, or run `plinth keygen` on one node and copy that file to the others",
+            "this node has no {}; run `pcs host auth`, or run `plinth keygen` on one node and copy that file to the others",
             ha_engine::cluster::KEY_PATH
         ))
     })

@@ -62,7 +62,7 @@ impl Session<'_, '_> {
             conf.devices.values().any(|device| ha_conf::agent_name(device) == ha_conf::STORAGE_AGENT);
         let Some((host, _)) = ha_conf::server(&address).filter(|_| !fences) else { return Ok(()) };
         let request = NodeRequest::RemoveWitnessKey { cluster: conf.name.clone(), key: self.cluster_key()? };
-        if let Err(error) = hosts.call::<()>(host, &request) {
+        if let Err(error) = hosts.call::<()>(host, &request).or_else(|_| hosts.call_server(host, &request)) {
             self.report.warn(format!(
                 "delete {}/{} on {host} yourself: {error}",
                 ha_engine::cluster::witness::KEYS_DIR,

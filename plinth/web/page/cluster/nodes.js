@@ -1,8 +1,10 @@
 // Quorum, the failover budget, and the list of nodes.
 
 import { duration, latency, names, plural } from '../format.js';
+import { inviteHost } from '../setup/invite.js';
+import { isSuperuser } from '../store.js';
 import { h } from '../ui/dom.js';
-import { quiet, status, tag, tile } from '../ui/widgets.js';
+import { button, quiet, status, tag, tile } from '../ui/widgets.js';
 import { actionButton } from './actions.js';
 import { state } from './explain.js';
 import { paged, table } from './lists.js';
@@ -97,6 +99,7 @@ export const nodes = {
     cluster && [
       quiet(`view ${cluster.generation}, cluster.conf ${cluster.config_version}`),
       actionButton('Fence drill', 'Fence drill', { kind: 'drill' }),
+      isSuperuser() && button('Invite a host', () => inviteHost(false)),
     ],
   draw: ({ machines: all, cluster, machine }) => [
     cluster && quorum(cluster),

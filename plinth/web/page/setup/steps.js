@@ -4,8 +4,11 @@ import { path, request, requestList } from '../api.js';
 import { bytes, names } from '../format.js';
 import { findingList } from '../pages/jobs.js';
 import { atLeastOne, diskSize, disksField, offering, overwriteField, pairBySize } from '../pages/pickers.js';
+import { refresh } from '../poll.js';
 import { present } from '../ui/dom.js';
 import { nameField } from '../ui/fields.js';
+import { button } from '../ui/widgets.js';
+import { inviteHost, TOKEN_FIELD } from './invite.js';
 import { contains, sharedNetworks } from './networks.js';
 
 /** @typedef {import('../ui/fields.js').Values} Values */
@@ -21,18 +24,6 @@ import { contains, sharedNetworks } from './networks.js';
 /** No host name looks like these. */
 const OTHER = '(other)';
 const NONE = '(none)';
-
-/** @type {Field} */
-const TOKEN_FIELD = {
-  name: 'token',
-  label: 'Declare a silent node dead after',
-  type: 'select',
-  choices: [
-    { value: '500', label: '0.5 seconds: dedicated hardware' },
-    { value: '3000', label: '3 seconds: virtual machines' },
-    { value: '10000', label: '10 seconds: heavily loaded nodes' },
-  ],
-};
 
 /** A pool to create, or an existing pool that gets a peer. */
 export class Draft {
@@ -175,7 +166,11 @@ async function inspect(name) {
 /** @type {Step} */
 const nodesStep = {
   title: 'Nodes',
-  intro: ({ local }) => `Plinth must be installed on the other nodes, and root on ${local.name} must be able to reach them over ssh.`,
+  intro: ({ local }) => [
+    `Invite a second node and a witness, and run the command that you get on each. Hosts that root on ${local.name} reaches over ssh need no invitation. `,
+    button('Invite a host', () => inviteHost(!local.member)),
+    button('Look for new nodes', () => refresh()),
+  ],
   fields({ nodes, local }, values) {
     const members = nodes.items.slice(1).map(({ name, error }) => ({ value: name, label: name, detail: error ?? 'cluster member' }));
     const candidates = local.member ? members : nodes.suggestions.map((name) => ({ value: name, label: name }));

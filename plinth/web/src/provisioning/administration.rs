@@ -123,11 +123,15 @@ fn disks() -> Vec<Endpoint> {
         Endpoint::privileged(Superuser, Get, "/nodes", "list_nodes", |call, ()| {
             call.run::<NodeList>(TaskAction::ListNodes)
         })
-        .describe("Lists the cluster's nodes with their disks, networks and findings. It reaches them through root's ssh."),
+        .describe("Lists the cluster's nodes with their disks, networks and findings."),
         Endpoint::privileged(Superuser, Get, "/nodes/{node}", "get_node", |call, ()| {
             call.run::<Node>(TaskAction::InspectNode(call.get("node")))
         })
-        .describe("Examines a host that need not be in the cluster, such as a future peer or witness, through root's ssh."),
+        .describe("Examines a host that need not be in the cluster, such as a future peer or witness."),
+        Endpoint::privileged(Superuser, Post, "/invitations", "create_invitation", |call, new| {
+            call.run::<pool_api::procedures::Invitation>(TaskAction::Invite(new))
+        })
+        .describe("Returns the command with which a host joins the cluster within 30 minutes. A node without a cluster starts one."),
         Endpoint::privileged(Superuser, Post, "/nodes/{node}/forget-disk", "forget_disk", |call, disk| {
             call.run::<Outcome>(TaskAction::ForgetDisk(call.get("node"), disk))
         })
@@ -227,7 +231,7 @@ fn monitoring() -> Vec<Endpoint> {
         Endpoint::privileged(Admin, Get, "/doctor", "run_doctor", |call, ()| {
             call.run::<DoctorReport>(TaskAction::Doctor)
         })
-        .describe("Checks the cluster's hosts, networks and disks through root's ssh, as `plinth doctor` does. It takes a few seconds."),
+        .describe("Checks the cluster's hosts, networks and disks, as `plinth doctor` does. It takes a few seconds."),
         Endpoint::privileged(Viewer, Get, "/jobs", "list_jobs", |call, ()| Ok(jobs::list(call)?))
             .describe("Lists the latest jobs of all nodes."),
         Endpoint::privileged(Viewer, Get, "/jobs/{job}", "get_job", |call, ()| Ok(jobs::get(call)?))

@@ -68,7 +68,7 @@ pub struct Failover {
     /// The floating addresses for initiators, as IP or IP/PREFIX. No host may have them yet.
     #[schemars(length(min = 1))]
     pub addresses: Vec<String>,
-    /// The host that holds the second copy. Root must be able to reach it over ssh.
+    /// The host that holds the second copy. It must have joined the cluster, or accept root's ssh.
     pub peer: Option<String>,
     /// The peer's disks, one for each of the pool's.
     #[serde(default)]

@@ -114,6 +114,7 @@ impl PoolCommands<'_, '_, '_> {
             }
             TaskAction::ListNodes => self.reply(&self.list_nodes()?),
             TaskAction::InspectNode(name) => self.reply(&self.inspect_node(&name)?),
+            TaskAction::Invite(new) => self.reply(&super::invitation::create(&self.session.t.root, new)?),
             TaskAction::ForgetDisk(node, missing) => self.reply(&self.forget_disk(&node, &missing.disk)?),
             TaskAction::Doctor => {
                 let (nodes, findings) = pool_setup::cluster::doctor_command::examine(self.session.t, false)?;

@@ -26,7 +26,7 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the disks of this host, and through ssh those of the other nodes. Exit code 3: a node or a disk is missing
+    /// List the disks of this host, and those of the other nodes. Exit code 3: a node or a disk is missing
     List {
         /// List only this host's disks
         #[arg(long)]

@@ -147,6 +147,10 @@ impl Surveyed<'_> {
         self.survey.resolved.get(name)?.first().copied()
     }
 
+    fn has_channel(&self) -> bool {
+        self.survey.engines.iter().any(|engine| engine == PortUse::Administration.engine())
+    }
+
     /// The ports of `target` that this host connects to.
     fn endpoints_of(&self, target: &Surveyed<'_>, topology: &Topology) -> Vec<Endpoint> {
         if !self.member.is_node() || self.member.host == target.member.host {
@@ -172,6 +176,11 @@ impl Surveyed<'_> {
             } else if target.interface(address.ip()).is_some() {
                 endpoints.push(Endpoint { address, purpose: PortUse::Replication, is_alternative: false });
             }
+        }
+
+        if let Some(&ip) = ips.first().filter(|_| self.has_channel() && target.has_channel()) {
+            let address = SocketAddr::new(ip, ha_cli::admin::channel::stream::DAEMON_PORT);
+            endpoints.push(Endpoint { address, purpose: PortUse::Administration, is_alternative: false });
         }
 
         for (index, &ip) in ips.iter().enumerate() {
@@ -219,8 +228,18 @@ impl Report {
                     "ssh",
                     format!("root cannot log in: {reason}"),
                     format!(
-                        "check that the host is up, and run `{}`",
+                        "check that the host is up, and run `{}`, or else `{}`",
+                        shell_command!("plinth cluster invite {}", host),
                         shell_command!("ssh-copy-id root@{}", host)
+                    ),
+                ),
+                Some(SshError::ChannelFailed { host, reason }) => Severity::Error.finding(
+                    "unreachable",
+                    format!("it is unreachable: {reason}"),
+                    format!(
+                        "check that it runs plinthd, and that its firewall allows {}; if it is new or was reinstalled, run `{}`",
+                        if matches!(member.role, Role::Witness(_)) { "plinth-witness" } else { "plinth-node" },
+                        shell_command!("plinth cluster invite {}", host)
                     ),
                 ),
                 _ => Severity::Error.finding(
@@ -348,14 +367,15 @@ impl Report {
         endpoint: Endpoint,
         failure: &ProbeFailure,
     ) {
-        // A firewall may admit only clients to the iSCSI port, and pools need no locks.
-        let is_essential = !matches!(endpoint.purpose, PortUse::Iscsi | PortUse::Locks);
+        // A firewall may admit only clients to the iSCSI port, pools need no locks, and ssh can stand in for the channel.
+        let is_essential =
+            !matches!(endpoint.purpose, PortUse::Iscsi | PortUse::Locks | PortUse::Administration);
         let severity =
             if is_essential && !endpoint.is_alternative { Severity::Error } else { Severity::Warning };
         self.has_blocked_alternative |= is_essential && endpoint.is_alternative;
 
         let from = &from.host.name;
-        let profile = endpoint.purpose.firewall_profile();
+        let profile = if target.is_node() { endpoint.purpose } else { PortUse::Witness }.firewall_profile();
         let finding = match failure {
             ProbeFailure::Unreachable(reason) => severity.finding(
                 "ports",

@@ -17,7 +17,7 @@ use crate::cluster::survey::{Finding, Severity};
 
 const EXIT_PROBLEMS: i32 = 3;
 
-/// Check this host, or through ssh its whole cluster: kernel features, names, ports, MTUs, addresses, clocks, units, disks, Ceph and conflicting
+/// Check this host, or its whole cluster: kernel features, names, ports, MTUs, addresses, clocks, units, disks, Ceph and conflicting
 /// services. Exit code 3: there are errors or warnings. To check hosts before a setup, give that command --dry-run.
 #[derive(Debug, Parser)]
 #[command(name = "plinth doctor", version)]

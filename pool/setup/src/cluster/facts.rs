@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use base::{Root, shell_command};
+pub(crate) use ha_cli::admin::files::{EMPTY_TARGETS_CONF, TARGETS_CONF};
 use ha_cli::admin::{daemon, units};
 use ha_engine::agents::AddressLocality;
 use ha_engine::cluster::witness::KEYS_DIR;
@@ -28,10 +29,6 @@ use crate::cluster::steps::{DaemonState, Host, Plan, Step};
 
 pub(crate) const CLUSTER_CONF: &str = ha_engine::cluster::CONF_PATH;
 pub(crate) const DRBD_CONF: &str = "/etc/drbd.conf";
-pub(crate) const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
-/// An empty targets.conf, which makes the daemon start the target engine at startup.
-pub(crate) const EMPTY_TARGETS_CONF: &str =
-    "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
 /// The bytes at each end of a disk that hold its signatures.
 pub const EMPTY_CHECK_BYTES: u64 = 1 << 20;
 /// The number of disk bytes that one byte of the bitmap covers.

@@ -33,7 +33,7 @@ enum Command {
 
 #[derive(Clone, Debug, Parser)]
 pub(crate) struct InitOptions {
-    /// The peer host; root must be able to reach it over ssh
+    /// The peer host; see `plinth cluster invite`
     #[arg(long, value_name = "HOST")]
     peer: String,
     /// The disk or file to replicate, on both hosts
@@ -42,7 +42,7 @@ pub(crate) struct InitOptions {
     /// A service address for initiators, not yet assigned to any host; can be repeated
     #[arg(long, value_name = "IP[/PREFIX]", required = true)]
     address: Vec<ServiceAddress>,
-    /// A third host that breaks ties and fences nodes; root must be able to reach it over ssh
+    /// A third host that breaks ties and fences nodes
     #[arg(long, value_name = "HOST", conflicts_with = "quorum_disk")]
     witness: Option<String>,
     /// A small shared disk to use instead of a witness; it must support persistent reservations and have this path on both hosts

@@ -11,10 +11,10 @@ use tool::Terminal;
 
 use crate::cluster::erasure::Erasure;
 use crate::cluster::facts::{self, FactsRequest, HostFacts};
-use crate::cluster::ports::{self, Endpoint};
+use crate::cluster::ports::{self, Endpoint, PortUse};
 use crate::cluster::steps::{Host, Step};
 use crate::cluster::survey::{self, SurveyRequest};
-use crate::cluster::{apply, disk_list, inventory};
+use crate::cluster::{apply, disk_list, inventory, served};
 
 /// A request to a host. Its error is part of a successful [`Reply`], so a failed one means that the host does not know the request.
 #[derive(Clone, Serialize, Deserialize)]
@@ -60,9 +60,35 @@ impl SetupRequest {
     }
 }
 
+fn encode_reply(reply: Result<Value>) -> Value {
+    json!(reply.map_err(|error| format!("{error:#}")))
+}
+
 impl HostRequest for SetupRequest {
     fn perform(self, root: &Root) -> ha_cli::admin::error::Result<Value> {
-        Ok(json!(self.run(root).map_err(|error| format!("{error:#}"))))
+        Ok(encode_reply(self.run(root)))
+    }
+
+    fn perform_for_served(self, root: &Root, cluster: &str) -> Option<ha_cli::admin::error::Result<Value>> {
+        let reply = match self {
+            SetupRequest::GatherFacts(request) if request.disk.is_none() => {
+                served::facts(root, cluster, request).map(|facts| json!(facts))
+            }
+            SetupRequest::Survey(request) => served::survey(root, request).map(|survey| json!(survey)),
+            SetupRequest::Inventory => served::inventory(root).map(|node| json!(node)),
+            // A witness that has the key listens already, and connects to nobody.
+            SetupRequest::Listen(endpoints)
+                if endpoints
+                    .iter()
+                    .all(|one| matches!(one.purpose, PortUse::Witness | PortUse::Administration)) =>
+            {
+                Ok(json!([]))
+            }
+            SetupRequest::Probe(endpoints) if endpoints.is_empty() => Ok(json!([])),
+            _ => return None,
+        };
+
+        Some(Ok(encode_reply(reply)))
     }
 }
 

@@ -175,9 +175,13 @@ pub(crate) fn gather(root: &Root) -> Result<Node> {
     let mut disks = kernel_disks(root, &configured)?;
     disks.extend(extra_disks(root, &configured)?);
 
+    Ok(Node { disks, ..gather_without_disks(root)? })
+}
+
+/// This host's release and networks.
+pub(crate) fn gather_without_disks(root: &Root) -> Result<Node> {
     Ok(Node {
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-        disks,
         networks: networks(root)?,
         ..Node::default()
     })

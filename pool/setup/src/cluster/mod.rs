@@ -24,6 +24,7 @@ mod quoting;
 pub mod replicated;
 pub mod resource_file;
 pub mod runner;
+mod served;
 pub mod service;
 pub mod steps;
 pub mod survey;

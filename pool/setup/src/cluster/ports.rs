@@ -1,7 +1,7 @@
 //! Checks that hosts reach each other's ports, even before a daemon listens on them.
 //!
 //! A closed port looks the same as a firewall that rejects connections. A helper process therefore listens on the unused ports until
-//! the next request. It must be a process, because each request is its own ssh command.
+//! the next request. It must be a process, because each request is its own process.
 use std::ffi::OsString;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
@@ -42,6 +42,7 @@ pub enum PortUse {
     Witness,
     Locks,
     Iscsi,
+    Administration,
 }
 
 impl PortUse {
@@ -52,13 +53,16 @@ impl PortUse {
             PortUse::Replication => "replicator",
             PortUse::Witness => "witness",
             PortUse::Iscsi => "target",
+            PortUse::Administration => "admin",
         }
     }
 
     /// The package's firewalld service and ufw application.
     pub fn firewall_profile(self) -> &'static str {
         match self {
-            PortUse::Membership | PortUse::Replication | PortUse::Locks => "plinth-node",
+            PortUse::Membership | PortUse::Replication | PortUse::Locks | PortUse::Administration => {
+                "plinth-node"
+            }
             PortUse::Witness => "plinth-witness",
             PortUse::Iscsi => "plinth-iscsi",
         }
@@ -82,6 +86,7 @@ impl fmt::Display for Endpoint {
             PortUse::Witness => ("TCP", "witness"),
             PortUse::Locks => ("TCP", "locks"),
             PortUse::Iscsi => ("TCP", "iSCSI"),
+            PortUse::Administration => ("TCP", "administration"),
         };
 
         write!(f, "{protocol} port {} ({purpose}) at {}", self.address.port(), self.address.ip())

@@ -151,7 +151,7 @@ impl Host {
         Host { name: ha_cli::admin::names::host_name(), is_local: true }
     }
 
-    /// A host that is reached through ssh.
+    /// Another host.
     pub fn remote(name: &str) -> Host {
         Host { name: name.to_owned(), is_local: false }
     }

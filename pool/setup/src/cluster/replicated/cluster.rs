@@ -103,7 +103,7 @@ impl Planner<'_> {
         ensure!(
             wanted == (&None, &None)
                 || conf.quorumd.as_ref().map(|device| (&device.witness, &device.device)) == Some(wanted),
-            "cluster {} already exists, but does not use this witness or quorum disk; omit that option, or edit {CLUSTER_CONF}",
+            "cluster {} already exists, but does not use this witness or quorum disk; omit that option, or run `plinth cluster invite HOST --witness`",
             conf.name
         );
         Ok(PlannedCluster { text, conf, names: [local, peer], is_new })

@@ -43,7 +43,7 @@ impl ServicePlan {
     /// A warning if failovers will need an operator.
     pub fn fencing_warning(&self) -> Option<String> {
         let text = "These nodes have no fence device: if one fails, the other waits until you run `fence_ack_manual NODE`. To avoid this, \
-                    add a power switch to cluster.conf, or create the cluster with a third vote (--witness or --quorum-disk).";
+                    add a power switch to cluster.conf, or a witness with `plinth cluster invite HOST --witness`.";
         self.cluster.conf.nodes.iter().any(|node| node.methods.is_empty()).then(|| text.to_owned())
     }
 
