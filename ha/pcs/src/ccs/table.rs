@@ -177,7 +177,7 @@ pub(super) fn usage() -> String {
     format!(
         "Usage: ccs [-h HOST | -f FILE] [ACTION] [--sync [--activate]]
 
-Edit a cluster.conf, copy it to the nodes, and start or stop them. Other hosts are reached through root's ssh.
+Edit a cluster.conf, copy it to the nodes, and start or stop them. Other hosts are reached as `pcs` reaches them.
 
 Options:
   -h, --host HOST          Work on this host's cluster.conf (default: the local host)

@@ -49,6 +49,7 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::pools::replicated_pool_survives_failures_under_load", 2, |env| {
         runner::run(env, "replicated_pool.txt", 2)
     }),
+    ("e2e::pools::hosts_join_and_run_a_pool_without_ssh", 2, |env| runner::run(env, "pool_join.txt", 2)),
     ("e2e::pools::pool_leaves_a_node_without_storage_links", 2, |env| runner::run(env, "pool_links.txt", 2)),
     ("e2e::pools::pool_survives_the_loss_of_each_network", 2, |env| runner::run(env, "pool_networks.txt", 2)),
     ("e2e::pools::pool_is_upgraded_rebuilt_and_imported", 2, |env| runner::run(env, "pool_format.txt", 2)),
