@@ -2,12 +2,14 @@
 //!
 //! Every change of the voters is one [`MembershipChange`], which the members adopt atomically.
 
-use std::time::Duration;
+use std::fs::File;
+use std::time::{Duration, Instant};
 
 use base::Root;
 use ha_cli::admin::channel::client::connect;
 use ha_cli::admin::channel::credentials::{servers, witness_host};
 use ha_cli::admin::channel::stream::DAEMON_PORT;
+use ha_cli::admin::conf_file;
 use ha_cli::admin::invitations::{self, Invitation, Progress, Role};
 use ha_cli::admin::invite::{check_role, is_member};
 use ha_cli::admin::join::{Grant, JoinRequest, JoinStep, Offer, key_proof};
@@ -15,6 +17,7 @@ use ha_cli::admin::new_cluster::NodeSpec;
 use ha_cli::admin::protocol::parse_request;
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::ClusterConf;
+use ha_conf::draft::Draft;
 use ha_engine::cluster::witness::{KEYS_DIR, PORT as WITNESS_PORT};
 use serde_json::{Value, json};
 use tool::Terminal;
@@ -25,11 +28,16 @@ use crate::host::{Hosts, NodeFacts, NodeRequest, daemon, files, resolve};
 
 /// How long a new node or witness may take to appear.
 const APPEAR_TIMEOUT: Duration = Duration::from_secs(60);
+/// Its directory is locked during a step.
+const LOCK_PATH: &str = "/run/plinth/join/lock";
 
 /// Serves one request of the holder of the invitation `id`.
 pub fn admit(t: &Terminal<'_>, id: &str, request: &[u8]) -> Result<Value> {
     let JoinRequest { step, claimant, key_proofs } = parse_request(request)?;
     let root = &t.root;
+    invitations::find(root, id)?.check_claimant(&claimant)?;
+
+    let _lock = wait_for_turn(root, id)?;
     let invitation = invitations::find(root, id)?;
     invitation.check_claimant(&claimant)?;
 
@@ -54,6 +62,7 @@ pub fn admit(t: &Terminal<'_>, id: &str, request: &[u8]) -> Result<Value> {
             refuse("the host has not installed the cluster's key")
         }
         JoinStep::Complete => {
+            admission.check()?;
             let mut warnings = match admission.invitation.role {
                 Role::Node => admission.complete_node()?,
                 Role::Witness => admission.complete_witness()?,
@@ -63,6 +72,25 @@ pub fn admit(t: &Terminal<'_>, id: &str, request: &[u8]) -> Result<Value> {
             advance(Progress::Used)?;
             Ok(json!(warnings))
         }
+    }
+}
+
+/// Lets hosts that are joined at the same time take turns. A node that is halfway goes first, unless it has stalled.
+fn wait_for_turn(root: &Root, id: &str) -> Result<File> {
+    let path = root.join(LOCK_PATH);
+    conf_file::create_directory(&path)?;
+    let deadline = Instant::now() + APPEAR_TIMEOUT;
+
+    loop {
+        let lock = conf_file::lock(&path)?;
+        let mut halfway = invitations::read(root)?;
+        halfway.retain(|one| one.role == Role::Node && one.progress == Progress::Joining);
+        if halfway.is_empty() || halfway.iter().any(|one| one.id == id) || Instant::now() >= deadline {
+            return Ok(lock);
+        }
+
+        drop(lock);
+        std::thread::sleep(tool::POLL_INTERVAL);
     }
 }
 
@@ -134,6 +162,10 @@ impl Admission<'_> {
                 refuse(format!("another host is running as the node {host}; stop it first"))
             }
             Role::Node if is_listed => Ok(()),
+            Role::Node if cluster.nodes.len() == 2 && cluster.nodes[1].votes == 0 => refuse(format!(
+                "{0} has not finished joining; repeat its join, or run `pcs cluster node remove {0}`",
+                cluster.nodes[1].name
+            )),
             Role::Witness if self.has_key && witness_host(&self.conf()?) == Some(host) => Ok(()),
             _ => require_all_members(&cluster),
         }
@@ -221,7 +253,7 @@ impl Admission<'_> {
         let mut warnings = self.check_other_nodes_resolve(&before)?;
 
         if witness_host(&before) != Some(host) {
-            warnings.extend(MembershipChange::SetWitness(host.clone()).commit(self.root)?.warnings);
+            warnings.extend(self.switch_witness()?);
         }
         self.wait_for_witness()?;
 
@@ -240,6 +272,20 @@ impl Admission<'_> {
             }
         }
         Ok(warnings)
+    }
+
+    fn switch_witness(&self) -> Result<Vec<String>> {
+        let text = files::read_conf(self.root)?.unwrap_or_default();
+        let draft = Draft::open(&text).map_err(|problem| format!("cluster.conf: {problem}"))?;
+        let former = draft.cluster().children_named("quorumd").next();
+        let votes = former.and_then(|device| device.text("votes").trim().parse().ok());
+
+        if former.is_some() {
+            MembershipChange::SuspendWitness.commit(self.root)?;
+        }
+        Ok(MembershipChange::SetWitness { host: self.invitation.host.clone(), votes }
+            .commit(self.root)?
+            .warnings)
     }
 
     /// Returns a warning for each node that cannot be asked.

@@ -217,6 +217,11 @@ fn each_login_and_token_gets_only_its_access() {
         assert_eq!(statuses, expected, "{name}");
     }
 
+    let invitation = json!({ "host": "localhost" });
+    assert_eq!(error(&admin.post("invitations", &invitation)), (403, json!("forbidden")));
+    assert!(site.api.post("invitations", &invitation).body.contains("localhost is this host"));
+    assert!(!site.rig.path("/etc/cluster/cluster.conf").exists());
+
     let escalation = admin.post("tokens", &json!({ "name": "mine", "role": "admin", "superuser": true }));
     assert_eq!(error(&escalation), (403, json!("forbidden")));
 }

@@ -234,7 +234,7 @@ impl PoolSetup {
         }
 
         for address in &spec.service.addresses {
-            if let Err(error) = self.add_address(address.clone()) {
+            if let Err(error) = self.add_address(*address) {
                 let fix = shell_command!("plinth pool address add {} {}", self.name, address.ip);
                 self.warn(format!(
                     "the cluster may not use the network of {} yet: {error:#}; run `{fix}`",

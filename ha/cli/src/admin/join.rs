@@ -151,7 +151,7 @@ fn check_this_host(root: &Root, offer: &Offer) -> Result {
     let own_cluster = files::read_conf(root)?.as_deref().map(cluster_name);
     if let Some(own) = own_cluster.filter(|own| own != cluster || !offer.has_key) {
         return refuse(format!(
-            "this host already has a cluster.conf of cluster {own}, with another key; run `pcs cluster destroy` here first"
+            "this host belongs to another cluster, named {own}; run `pcs cluster destroy` here first"
         ));
     }
 

@@ -36,9 +36,15 @@ pub enum MembershipChange {
         votes: Option<u32>,
     },
     RemoveWitness,
-    /// Makes this host the only witness, and the fence device unless there is another. A cluster of one node uses its vote once
+    /// Makes this host the witness, and the fence device unless there is another. A cluster of one node uses its vote once
     /// the second node has a vote too.
-    SetWitness(String),
+    SetWitness {
+        host: String,
+        votes: Option<u32>,
+    },
+    /// Removes the witness's vote without turning `two_node` on, so that no minority can continue until the next `SetWitness`.
+    /// If the nodes switched witnesses in one change, a partition at that moment could leave each side with the vote of its own.
+    SuspendWitness,
 }
 
 /// The result of a change.
@@ -75,13 +81,15 @@ fn add_fence_method(node: &mut Element, device: &str) {
     node.section("fence").push(Element::new("method").with("name", "1").with_child(device));
 }
 
-fn set_witness(conf: &mut Draft, host: &str) {
+fn is_witness(element: &Element) -> bool {
+    element.tag() == "quorumd" && element.get("witness").is_some()
+}
+
+fn set_witness(conf: &mut Draft, host: &str, votes: Option<u32>) {
     let has_vote = |node: &&Element| node.text("votes").trim() != "0";
     if conf.nodes().filter(has_vote).count() > 1 {
-        let old = conf.cluster_mut().remove_children(|child| child.tag() == "quorumd");
         let mut device = Element::new("quorumd").with("witness", host);
-
-        device.assign("votes", old.first().map_or("", |old| old.text("votes")));
+        device.assign("votes", &votes.map(|votes| votes.to_string()).unwrap_or_default());
         conf.cluster_mut().insert(0, device);
     }
 
@@ -130,7 +138,7 @@ impl MembershipChange {
 
                 let has_tiebreaker = conf.cluster().children_named("quorumd").next().is_some();
                 if let Some(witness) = fencing_witness(conf).filter(|_| !has_tiebreaker) {
-                    set_witness(conf, &witness);
+                    set_witness(conf, &witness, None);
                 }
                 (None, false)
             }
@@ -157,8 +165,16 @@ impl MembershipChange {
 
                 (None, false)
             }
-            MembershipChange::SetWitness(host) => {
-                set_witness(conf, host);
+            MembershipChange::SuspendWitness => {
+                conf.cluster_mut().remove_children(is_witness);
+                (None, false)
+            }
+            MembershipChange::SetWitness { host, votes } => {
+                if conf.cluster().children_named("quorumd").next().is_some() {
+                    return refuse("quorum device is already defined");
+                }
+
+                set_witness(conf, host, *votes);
                 if fencing_witness(conf).is_none()
                     && conf.cluster().children_named("quorumd").next().is_none()
                 {
@@ -170,7 +186,6 @@ impl MembershipChange {
                 (None, false)
             }
             MembershipChange::RemoveWitness => {
-                let is_witness = |child: &Element| child.tag() == "quorumd" && child.get("witness").is_some();
                 if conf.cluster_mut().remove_children(is_witness).is_empty() {
                     return refuse("no quorum device is defined in this cluster");
                 }
@@ -179,7 +194,10 @@ impl MembershipChange {
             }
         };
 
-        update_two_node(conf);
+        if !matches!(self, MembershipChange::SuspendWitness) {
+            update_two_node(conf);
+        }
+
         let may_skip = subject.is_some() && !cluster.two_node && !has_cman_option(conf, "two_node");
         let is_absent = |node: &&ha_cluster::node::api::NodeStatus| {
             node.standing != NodeStanding::Member && Some(&node.name) != subject

@@ -117,6 +117,39 @@ fn two_node_changes_only_while_all_other_nodes_are_members() {
 }
 
 #[test]
+fn witness_joins_in_either_order_and_never_overlaps_with_its_successor() {
+    let apply = |text: &str, changes: &[&MembershipChange]| {
+        changes.iter().fold(text.to_owned(), |text, next| change(&text, "", next).unwrap())
+    };
+    let summary = |text: &str| {
+        let conf = ha_conf::parse(text).unwrap();
+        assert!(
+            !conf.cman.two_node && conf.nodes.iter().all(|node| node.votes == 1 && node.methods.len() == 1),
+            "{text}"
+        );
+
+        (conf.quorumd.and_then(|device| device.witness), conf.devices["third"]["ipaddr"].clone())
+    };
+
+    let one = apply(EMPTY, &[&MembershipChange::RemoveNode { name: "n2".into(), skip_offline: false }]);
+    let add = MembershipChange::AddNode { name: "n2".into(), alternatives: Vec::new(), skip_offline: false };
+    let vote = MembershipChange::GrantVote("n2".into());
+    let [first, second] =
+        ["w1", "w2"].map(|host| MembershipChange::SetWitness { host: host.into(), votes: None });
+
+    let joined = apply(&one, &[&first, &add, &vote]);
+    assert_eq!(summary(&joined), (Some("w1".into()), "w1".into()));
+    assert_eq!(summary(&apply(&one, &[&add, &vote, &first])), summary(&joined));
+
+    assert!(change(&joined, "", &second).is_err());
+    assert!(change(&joined, "n2", &MembershipChange::SuspendWitness).is_err());
+
+    let suspended = apply(&joined, &[&MembershipChange::SuspendWitness]);
+    assert_eq!(summary(&suspended).0, None);
+    assert_eq!(summary(&apply(&suspended, &[&second])), (Some("w2".into()), "w2".into()));
+}
+
+#[test]
 fn installation_replaces_leftovers_but_never_another_clusters_files() {
     let dir = world::TestDir::new();
     let state = dir.write_file("var/lib/plinth/cluster/state", "leftover");
@@ -153,11 +186,13 @@ fn installation_replaces_leftovers_but_never_another_clusters_files() {
 #[test]
 fn password_is_never_printed() {
     let node = TestNode::with(EMPTY);
-    node.0.write_file("etc/cluster/nodename", "n1");
+    node.0.write_file("etc/cluster/nodename", "n1.invalid");
 
-    for line in ["pcs host auth n1 -u hacluster -p secret", "pcs cluster auth n1 -psecret --json"] {
+    for line in
+        ["pcs host auth n1.invalid -u hacluster -p secret", "pcs cluster auth n1.invalid -psecret --json"]
+    {
         let output = node.ok(line);
-        assert!(output.contains("not checked, sent or stored") && !output.contains("secret"), "{output}");
+        assert!(output.contains("n1.invalid") && !output.contains("secret"), "{output}");
     }
 }
 
