@@ -5,9 +5,9 @@
 
 use base::Root;
 use base::text::same_name;
-use ha_cli::admin::new_cluster::{has_cman_option, push_node, update_two_node};
+use ha_cli::admin::new_cluster::{TIEBREAKER_DEVICE, has_cman_option, push_node, update_two_node};
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
-use ha_conf::draft::Element;
+use ha_conf::draft::{Draft, Element};
 use serde::{Deserialize, Serialize};
 use tool::Terminal;
 
@@ -36,6 +36,15 @@ pub enum MembershipChange {
         votes: Option<u32>,
     },
     RemoveWitness,
+    /// Makes this host the witness, and the fence device unless there is another. A cluster of one node uses its vote once
+    /// the second node has a vote too.
+    SetWitness {
+        host: String,
+        votes: Option<u32>,
+    },
+    /// Removes the witness's vote without turning `two_node` on, so that no minority can continue until the next `SetWitness`.
+    /// If the nodes switched witnesses in one change, a partition at that moment could leave each side with the vote of its own.
+    SuspendWitness,
 }
 
 /// The result of a change.
@@ -60,6 +69,43 @@ fn remove_references(parent: &mut Element, name: &str) {
     }
 }
 
+/// The host in the fence device that a witness provides.
+fn fencing_witness(conf: &Draft) -> Option<String> {
+    let device =
+        conf.device(TIEBREAKER_DEVICE).filter(|device| device.text("agent") == ha_conf::STORAGE_AGENT)?;
+    Some(device.text("ipaddr").to_owned())
+}
+
+fn add_fence_method(node: &mut Element, device: &str) {
+    let device = Element::new("device").with("name", device);
+    node.section("fence").push(Element::new("method").with("name", "1").with_child(device));
+}
+
+fn is_witness(element: &Element) -> bool {
+    element.tag() == "quorumd" && element.get("witness").is_some()
+}
+
+fn set_witness(conf: &mut Draft, host: &str, votes: Option<u32>) {
+    let has_vote = |node: &&Element| node.text("votes").trim() != "0";
+    if conf.nodes().filter(has_vote).count() > 1 {
+        let mut device = Element::new("quorumd").with("witness", host);
+        device.assign("votes", &votes.map(|votes| votes.to_string()).unwrap_or_default());
+        conf.cluster_mut().insert(0, device);
+    }
+
+    if fencing_witness(conf).is_some() {
+        conf.device_mut(TIEBREAKER_DEVICE).set("ipaddr", host);
+    } else if conf.devices().next().is_none() {
+        let device = Element::new("fencedevice").with("name", TIEBREAKER_DEVICE);
+        let device = device.with("agent", ha_conf::STORAGE_AGENT).with("ipaddr", host);
+        conf.cluster_mut().section("fencedevices").push(device);
+
+        for node in conf.cluster_mut().section("clusternodes").children_mut() {
+            add_fence_method(node, TIEBREAKER_DEVICE);
+        }
+    }
+}
+
 impl MembershipChange {
     /// Applies the change to the configuration. `cluster` is the state of the cluster that uses it.
     pub fn apply(&self, attempt: &mut CommandAttempt, cluster: &ClusterStatus) -> Result {
@@ -73,13 +119,14 @@ impl MembershipChange {
             MembershipChange::AddNode { name, alternatives, skip_offline } => {
                 let is_second = conf.nodes().count() == 1;
                 let ceph = conf.devices().find(|device| device.text("agent") == ha_conf::CEPH_AGENT);
-                let ceph = ceph.map(|device| Element::new("device").with("name", device.text("name")));
+                let device = ceph.map(|device| device.text("name").to_owned());
+                let device = device.or_else(|| fencing_witness(conf).map(|_| TIEBREAKER_DEVICE.to_owned()));
 
                 let node = push_node(conf, name, alternatives);
                 node.assign("votes", if is_second { "0" } else { "" });
-                // That device needs nothing to be known about a node.
-                if let Some(device) = ceph {
-                    node.section("fence").push(Element::new("method").with("name", "1").with_child(device));
+                // These devices need nothing to be known about a node.
+                if let Some(device) = device {
+                    add_fence_method(node, &device);
                 }
                 (Some(name), *skip_offline)
             }
@@ -89,6 +136,10 @@ impl MembershipChange {
                     node.assign("votes", "");
                 }
 
+                let has_tiebreaker = conf.cluster().children_named("quorumd").next().is_some();
+                if let Some(witness) = fencing_witness(conf).filter(|_| !has_tiebreaker) {
+                    set_witness(conf, &witness, None);
+                }
                 (None, false)
             }
             MembershipChange::RemoveNode { name, skip_offline } => {
@@ -114,8 +165,27 @@ impl MembershipChange {
 
                 (None, false)
             }
+            MembershipChange::SuspendWitness => {
+                conf.cluster_mut().remove_children(is_witness);
+                (None, false)
+            }
+            MembershipChange::SetWitness { host, votes } => {
+                if conf.cluster().children_named("quorumd").next().is_some() {
+                    return refuse("quorum device is already defined");
+                }
+
+                set_witness(conf, host, *votes);
+                if fencing_witness(conf).is_none()
+                    && conf.cluster().children_named("quorumd").next().is_none()
+                {
+                    return refuse(
+                        "a quorum device requires a cluster of at least two nodes; join the second node first",
+                    );
+                }
+
+                (None, false)
+            }
             MembershipChange::RemoveWitness => {
-                let is_witness = |child: &Element| child.tag() == "quorumd" && child.get("witness").is_some();
                 if conf.cluster_mut().remove_children(is_witness).is_empty() {
                     return refuse("no quorum device is defined in this cluster");
                 }
@@ -124,7 +194,10 @@ impl MembershipChange {
             }
         };
 
-        update_two_node(conf);
+        if !matches!(self, MembershipChange::SuspendWitness) {
+            update_two_node(conf);
+        }
+
         let may_skip = subject.is_some() && !cluster.two_node && !has_cman_option(conf, "two_node");
         let is_absent = |node: &&ha_cluster::node::api::NodeStatus| {
             node.standing != NodeStanding::Member && Some(&node.name) != subject
