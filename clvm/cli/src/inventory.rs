@@ -132,7 +132,7 @@ impl ActivationStates {
         };
 
         let is_pool =
-            matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
+            lv.thin_pool().is_some();
         self.active(lv).is_some_and(|active| !active.users.is_empty())
             || is_pool && group.lvs.iter().filter(is_in_pool).any(|other| self.active(other).is_some())
     }

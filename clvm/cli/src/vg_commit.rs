@@ -515,9 +515,7 @@ fn check_external_origins(
 
     let old_lvs = old.by_uuid();
     for lv in &next.lvs {
-        let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) else {
-            continue;
-        };
+        let Some(thin) = lv.thin() else { continue };
 
         let Some(origin) = name_of(lv).and_then(|name| next.lv(name)) else { continue };
         let chunk = thin_pool(next, &thin.pool).map_or(1, |pool| u64::from(pool.chunk_size));

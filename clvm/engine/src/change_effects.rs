@@ -11,10 +11,7 @@ use clvm_formats::volume::mirror::MirrorParts;
 /// Returns the pools whose metadata LV a change sets, replaces or removes, together with those metadata LVs.
 pub(crate) fn changed_pool_parts(before: &VolumeGroup, next: &VolumeGroup) -> BTreeSet<Uuid> {
     let pairs = |group: &VolumeGroup| -> BTreeSet<[Uuid; 2]> {
-        let pair = |lv: &LogicalVolume| match &lv.segments.first()?.kind {
-            SegmentKind::ThinPool(pool) => Some([lv.uuid, group.lv(&pool.metadata)?.uuid]),
-            _ => None,
-        };
+        let pair = |lv: &LogicalVolume| Some([lv.uuid, group.lv(&lv.thin_pool()?.metadata)?.uuid]);
         group.lvs.iter().filter_map(pair).collect()
     };
     pairs(before).symmetric_difference(&pairs(next)).flatten().copied().collect()
@@ -100,7 +97,7 @@ pub(crate) fn copied_lvs<'g>(before: &'g VolumeGroup, next: &'g VolumeGroup) -> 
         next.lvs.iter().filter(has_new_origin).map(|lv| lv.name.as_str()).collect();
 
     for lv in next.lvs.iter().filter(|lv| !old.contains_key(&lv.uuid)) {
-        match lv.segments.first().map(|segment| &segment.kind) {
+        match lv.kind() {
             Some(SegmentKind::Snapshot(snapshot)) => copied.extend([snapshot.origin.as_str()]),
             Some(SegmentKind::Thin(thin)) => copied.extend(thin.origin.as_deref()),
             _ => {

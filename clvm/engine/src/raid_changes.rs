@@ -53,9 +53,7 @@ pub(crate) fn check_images_in_sync(
         };
     }
 
-    let Some(SegmentKind::Raid(raid)) = old.segments.first().map(|segment| &segment.kind) else {
-        return Ok(());
-    };
+    let Some(raid) = old.raid() else { return Ok(()) };
 
     let remains = |image: &LogicalVolume| next.lvs.iter().any(|lv| lv.uuid == image.uuid);
     let mut states = images.mirror.progress().images.into_iter();

@@ -45,10 +45,7 @@ impl Drop for ReservationGuard<'_> {
 /// Returns the LV whose reservation covers `lv`: a component's owner, a thin volume's pool, a snapshot's origin, or else `lv` itself.
 fn exclusive_unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
     let lv = component::owner(vg, lv).unwrap_or(lv);
-    let pool = lv.segments.first().and_then(|segment| match &segment.kind {
-        SegmentKind::Thin(thin) => Some(thin.pool.as_str()),
-        _ => None,
-    });
+    let pool = lv.thin().map(|thin| thin.pool.as_str());
 
     let origin = || snapshot::snapshot_of_cow_store(vg, &lv.name).map(|snapshot| snapshot.origin.as_str());
     pool.or_else(origin).and_then(|name| vg.lv(name)).unwrap_or(lv)

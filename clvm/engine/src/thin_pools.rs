@@ -197,12 +197,12 @@ impl ActivePool {
                     }
                     ThinMessage::Delete(_) => {}
                     ThinMessage::Create(name) => {
-                        let Some(thin) = find_thin(vg, name).filter(|thin| !has(thin.device_id)) else {
+                        let Some(thin) = vg.lv(name).and_then(LogicalVolume::thin).filter(|thin| !has(thin.device_id)) else {
                             continue;
                         };
 
                         let volume = thin.device_id;
-                        let origin = thin.origin.as_ref().and_then(|origin| find_thin(vg, origin));
+                        let origin = thin.origin.as_ref().and_then(|origin| vg.lv(origin)?.thin());
                         let message = match origin {
                             Some(origin) => PoolMessage::CreateSnap { volume, origin: origin.device_id },
                             None => PoolMessage::CreateThin(volume),
@@ -228,27 +228,18 @@ impl ActivePool {
     }
 }
 
-fn find_thin<'t>(vg: &'t VolumeGroup, name: &str) -> Option<&'t Thin> {
-    match &vg.lv(name)?.segments.first()?.kind {
-        SegmentKind::Thin(thin) => Some(thin),
-        _ => None,
-    }
-}
 
 /// Looks up a pool in a VG's metadata.
 pub(crate) fn find_pool_in_vg(vg: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &ThinPool)> {
     let lv = vg.lvs.iter().find(|other| other.uuid == lv)?;
-    match &lv.segments.first()?.kind {
-        SegmentKind::ThinPool(pool) => Some((lv, pool)),
-        _ => None,
-    }
+    Some((lv, lv.thin_pool()?))
 }
 
 /// Returns the thin volumes that pending messages will snapshot. They must be suspended while that happens.
 pub(crate) fn pending_snapshot_origins(vg: &VolumeGroup) -> Vec<Uuid> {
     let pools = vg.lvs.iter().filter_map(|lv| find_pool_in_vg(vg, lv.uuid));
     let created = pools.flat_map(|(_, pool)| &pool.messages).filter_map(|message| match message {
-        ThinMessage::Create(name) => find_thin(vg, name)?.origin.as_ref(),
+        ThinMessage::Create(name) => vg.lv(name)?.thin()?.origin.as_ref(),
         ThinMessage::Delete(_) => None,
     });
 

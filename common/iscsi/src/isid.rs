@@ -6,18 +6,6 @@ use base::Entropy;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Isid(pub [u8; 6]);
 
-/// The naming authority format of an ISID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IsidKind {
-    /// An IEEE OUI.
-    Oui,
-    /// An IANA enterprise number.
-    Enterprise,
-    /// A random number.
-    Random,
-    /// Reserved.
-    Reserved,
-}
 
 impl Isid {
     /// An ISID of the random type. `qualifier` distinguishes the sessions of one initiator.
@@ -29,20 +17,7 @@ impl Isid {
         Isid(isid)
     }
 
-    /// The format given by the type bits.
-    pub const fn kind(self) -> IsidKind {
-        match self.0[0] >> 6 {
-            0 => IsidKind::Oui,
-            1 => IsidKind::Enterprise,
-            2 => IsidKind::Random,
-            _ => IsidKind::Reserved,
-        }
-    }
 
-    /// The qualifier.
-    pub const fn qualifier(self) -> u16 {
-        u16::from_be_bytes([self.0[4], self.0[5]])
-    }
 }
 
 /// Twelve hexadecimal digits, as persistent reservations report it (SPC-4 7.6.4.6).
@@ -56,15 +31,11 @@ impl std::fmt::Display for Isid {
 mod tests {
     use super::*;
 
-    #[test]
-    fn isid_type_and_qualifier_are_decoded() {
-        let isid = Isid::random(&mut base::random::SeededRandom::new(3), 0x0102);
-        assert_eq!(isid.kind(), IsidKind::Random);
-        assert_eq!(isid.qualifier(), 0x0102);
-        assert_ne!(isid.0[1..4], [0, 0, 0]);
-        assert_eq!(Isid([0, 0x02, 0x3d, 1, 2, 0xff]).to_string(), "00023d0102ff");
-        assert_eq!([0x00, 0x40, 0x80, 0xc0].map(|b| Isid([b, 0, 0, 0, 0, 0]).kind()), {
-            [IsidKind::Oui, IsidKind::Enterprise, IsidKind::Random, IsidKind::Reserved]
-        });
-    }
+#[test]
+fn random_isid_has_its_type_and_qualifier() {
+let isid = Isid::random(&mut base::random::SeededRandom::new(3), 0x0102);
+assert_eq!((isid.0[0], &isid.0[4..]), (0x80, &[1, 2][..]));
+assert_ne!(isid.0[1..4], [0, 0, 0]);
+assert_eq!(Isid([0, 0x02, 0x3d, 1, 2, 0xff]).to_string(), "00023d0102ff");
+}
 }

@@ -8,8 +8,6 @@ const FLAT_LIMIT: u32 = 1 << 14;
 /// Numbers below this are written in extended flat space addressing (24 bits).
 const EXTENDED_FLAT_LIMIT: u32 = 1 << 24;
 
-/// The REPORT LUNS well-known logical unit (SAM-5 4.7.7.5.4).
-pub const REPORT_LUNS_WELL_KNOWN: u64 = 0xc101_0000_0000_0000;
 
 /// A LUN field that names no single-level logical unit number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -81,7 +79,7 @@ mod tests {
             0x0001_0000_0000_0001,  // second level
             0x4001_0001_0000_0000,  // second level
             0x8001_0000_0000_0000,  // logical unit addressing
-            REPORT_LUNS_WELL_KNOWN, // well-known
+            0xc101_0000_0000_0000, // well-known
             0xd200_0001_0000_0001,  // second level after extended flat
             u64::MAX,
         ] {

@@ -92,7 +92,7 @@ impl ClusterMember {
         change: impl FnOnce(&Node) -> Result<String, ConfRejection> + Send + 'static,
     ) -> Result<ConfigureReply, Failure> {
         let result = self.engine()?.configure(CONFIGURE_TIMEOUT, change)?;
-        result.map(ConfigureReply::from).map_err(|rejection| rejection_failure(&rejection))
+        result.map_err(|rejection| rejection_failure(&rejection))
     }
 
     fn explain(&self, ClusterQuery { node: name }: ClusterQuery) -> Result<Vec<String>, Failure> {

@@ -73,10 +73,7 @@ impl MgmtSocket {
         Ok(MgmtSocket { listener, _lock: lock })
     }
 
-    /// The listener.
-    pub fn listener(&self) -> &UnixListener {
-        &self.listener
-    }
+    
 
     /// Accepts one client, and reads its request. Returns `None` for a client that has a different user or group than the daemon, or
     /// sends no valid request.

@@ -231,7 +231,7 @@ fn check_lv_type(args: &ParsedArgs, group: &VolumeGroup, lv: &LogicalVolume) -> 
         return Err(CommandError::failed(format!("Can't change locked logical volume {path}.")));
     }
 
-    let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
+    let is_pool = lv.thin_pool().is_some();
     if is_pool && args.has("permission") {
         let message = format!("Command on LV {path} uses options invalid with LV type thinpool.");
         return Err(CommandError {

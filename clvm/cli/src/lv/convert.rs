@@ -189,7 +189,7 @@ fn requested_region_size(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -
         return Err(session.usage_error("Region size must be a power of 2, and at least 4 KiB."));
     };
 
-    if let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind)
+    if let Some(raid) = lv.raid()
         && raid.region_size != Some(sectors)
         && session.args.is_typed_any(&["regionsize"])
     {

@@ -171,7 +171,7 @@ fn pool_of_origin(
         .ok_or_else(|| session.usage_error("Please specify an origin volume, or a size."))?;
     match (
         &request.pool,
-        crate::operands::find_lv(group, origin)?.segments.first().map(|segment| &segment.kind),
+        crate::operands::find_lv(group, origin)?.kind(),
     ) {
         (Some(pool), _) => Ok(pool.clone()),
         (None, Some(SegmentKind::Thin(thin))) => Ok(thin.pool.clone()),

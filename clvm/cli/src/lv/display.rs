@@ -80,7 +80,7 @@ pub fn print_full_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'
         format!("LV Creation host, time {host}, {time}"),
     ]);
 
-    match lv.segments.first().map(|segment| &segment.kind) {
+    match lv.kind() {
         Some(SegmentKind::ThinPool(pool)) => lines.extend([
             format!("LV Pool metadata       {}", pool.metadata),
             format!("LV Pool data           {}", pool.data),

@@ -19,8 +19,7 @@ const NEW_POOL_OPTIONS: [&str; 6] =
 
 /// Whether a snapshot of `origin` in `pool` uses it as an external origin, because it is not a thin volume of that pool.
 pub fn is_outside_pool(group: &VolumeGroup, origin: &str, pool: &str) -> bool {
-    let kind = group.lv(origin).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind);
-    !matches!(kind, Some(SegmentKind::Thin(thin)) if thin.pool == pool)
+    group.lv(origin).and_then(|lv| lv.thin()).is_none_or(|thin| thin.pool != pool)
 }
 
 /// Checks that `lvcreate` may use `origin` as an external origin.

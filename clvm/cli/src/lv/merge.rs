@@ -96,7 +96,7 @@ fn merge_one_snapshot(
     name: &str,
 ) -> CommandResult<bool> {
     let lv = crate::operands::find_lv(group, name)?;
-    if let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) {
+    if let Some(thin) = lv.thin() {
         return merge_thin_snapshot(
             session,
             inventory,

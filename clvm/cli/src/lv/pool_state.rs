@@ -46,8 +46,7 @@ pub fn without_processed_messages(
 /// # Errors
 /// The pool already has a device with this ID.
 pub fn check_device_id_unused(inventory: &Inventory, next: &VolumeGroup, name: &str) -> CommandResult {
-    let kind = next.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind);
-    let Some(SegmentKind::Thin(thin)) = kind else { return Ok(()) };
+    let Some(thin) = next.lv(name).and_then(|lv| lv.thin()) else { return Ok(()) };
     if status(inventory, next, &thin.pool).is_some_and(|status| status.device_ids.contains(&thin.device_id)) {
         return Err(CommandError::failed(format!(
             "Thin pool {}/{} already has a device with ID {}, which the VG metadata does not list. Restore the VG metadata that \
@@ -68,8 +67,7 @@ pub fn snapshot_in_inactive_pool(
     next: &VolumeGroup,
     name: &str,
 ) {
-    let kind = next.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind);
-    let Some(SegmentKind::Thin(thin)) = kind else { return };
+    let Some(thin) = next.lv(name).and_then(|lv| lv.thin()) else { return };
     let Some(pool) = next.lv(&thin.pool).filter(|pool| inventory.states.active(pool).is_none()) else {
         return;
     };

@@ -69,7 +69,7 @@ fn confirm(
     let is_forced = session.args.has("force");
     let path = format!("{}/{name}", group.name);
     let dependents = dependents(group, name);
-    let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
+    let is_pool = lv.thin_pool().is_some();
 
     // A pool's volumes are removed with it, so check their users instead of the pool's.
     let to_check = dependents.iter().filter_map(|name| group.lv(name)).chain((!is_pool).then_some(lv));

@@ -178,10 +178,7 @@ impl FsPolicy {
 
 /// Returns the LV whose segments a resize changes: the data LV of a pool, or otherwise `lv` itself.
 fn data_lv<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
-    match lv.segments.first().map(|segment| &segment.kind) {
-        Some(SegmentKind::ThinPool(pool)) => group.lv(&pool.data).unwrap_or(lv),
-        _ => lv,
-    }
+    lv.thin_pool().and_then(|pool| group.lv(&pool.data)).unwrap_or(lv)
 }
 
 /// Checks that `--type` and `--mirrors` match the volume, because new extents get the existing layout.
@@ -202,7 +199,7 @@ fn check_layout(session: &CommandSession<'_, '_>, group: &VolumeGroup, lv: &Logi
         )));
     }
 
-    let mirrors = match data.segments.first().map(|segment| &segment.kind) {
+    let mirrors = match data.kind() {
         Some(SegmentKind::Raid(raid)) => (raid.legs.len() / raid.stripes()).saturating_sub(1),
         Some(SegmentKind::Mirror(mirror)) => mirror.images.len().saturating_sub(1),
         _ => 0,
@@ -317,10 +314,7 @@ fn data_extents(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
 
 /// Returns the metadata LV that `--poolmetadatasize` resizes. `lv` is the pool or that LV.
 fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> CommandResult<&'g LogicalVolume> {
-    let pool = group.lvs.iter().find_map(|other| match &other.segments.first()?.kind {
-        SegmentKind::ThinPool(pool) if other.name == lv.name || pool.metadata == lv.name => Some(pool),
-        _ => None,
-    });
+    let pool = group.lvs.iter().find_map(|other| other.thin_pool().filter(|pool| other.name == lv.name || pool.metadata == lv.name));
 
     let metadata = pool.and_then(|pool| group.lv(&pool.metadata));
     metadata.ok_or_else(|| VgChangeError::NoPool(lv.name.clone()).into())
@@ -350,7 +344,7 @@ impl RequestedSize {
             SizeSpec::Sectors(sectors) => Ok(round_to_extents(self.sign, sectors, group.extent_size.into())),
             percentage => {
                 let all = session.plan(|context| percentage.new_extents(group, choice, context))?;
-                Ok(match lv.segments.first().map(|segment| &segment.kind) {
+                Ok(match lv.kind() {
                     // A percentage covers all images together.
                     Some(SegmentKind::Raid(raid)) => {
                         (all / (raid.legs.len() / raid.stripes()).max(1) as u32).max(1)
@@ -406,7 +400,7 @@ fn requested_resize(
         return Ok(Some(RequestedSize { sign: ValueSign::Plus, amount: SizeSpec::PercentPvs(100) }));
     }
 
-    let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
+    let is_pool = lv.thin_pool().is_some();
     let kind = if is_pool { "thin_pool" } else { "snapshot" };
     let conf = if is_pool { session.conf.for_volume(group, Some(lv))? } else { session.conf.clone() };
 

@@ -27,14 +27,10 @@ pub fn run(
         return super::mirror::resync(session, inventory, (group, &parts), name);
     }
 
-    let raid = match lv.segments.first().map(|segment| &segment.kind) {
-        Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid,
-        _ => {
+    let Some(raid) = lv.raid().filter(|raid| raid.level == "raid1") else {
             return Err(CommandError::failed(format!(
                 "Command not permitted on LV {path}: only raid1 volumes and mirrors can be resynced."
-            )));
-        }
-    };
+            ))); };
 
     clvm_formats::volume::group::check_no_missing_pvs(group)?;
     if !inventory

@@ -45,7 +45,7 @@ pub fn check(
     group: &VolumeGroup,
     lv: &LogicalVolume,
 ) -> CommandResult {
-    let result = match (MirrorParts::of(group, lv), lv.segments.first().map(|segment| &segment.kind)) {
+    let result = match (MirrorParts::of(group, lv), lv.kind()) {
         (Some(parts), _) => check_mirror(inventory, group, lv, &parts),
         (None, Some(SegmentKind::Raid(raid))) => check_raid(inventory, group, lv, raid),
         _ => Ok(()),

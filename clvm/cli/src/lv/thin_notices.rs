@@ -37,7 +37,7 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
     let sums = |is_selected: &dyn Fn(&str) -> bool| {
         let mut sums = (0, 0);
         for lv in &group.lvs {
-            match lv.segments.first().map(|segment| &segment.kind) {
+            match lv.kind() {
                 Some(SegmentKind::ThinPool(_)) if is_selected(&lv.name) => sums.0 += sectors(lv),
                 Some(SegmentKind::Thin(thin)) if is_selected(&thin.pool) => sums.1 += sectors(lv),
                 _ => {}
@@ -113,5 +113,5 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
 }
 
 fn first_segment_kind<'g>(group: &'g VolumeGroup, lv: &str) -> Option<&'g SegmentKind> {
-    group.lv(lv)?.segments.first().map(|segment| &segment.kind)
+    group.lv(lv)?.kind()
 }

@@ -191,16 +191,6 @@ impl MetadataCommit {
         if self.targets.is_empty() { Err(CommitPlanError::NoArea) } else { Ok(()) }
     }
 
-    /// Aborts the commit. Returns the writes that remove the new text from all headers. Returns `None` if it is too late, because an
-    /// area may already have committed the new text.
-    pub fn revert(mut self) -> Option<Vec<MetadataWrite>> {
-        let phase = std::mem::replace(&mut self.phase, CommitPhase::Done);
-        match phase {
-            CommitPhase::Texts | CommitPhase::Precommit => Some(Vec::new()),
-            CommitPhase::Commit => Some(self.headers(|previous, _| (previous, None))),
-            CommitPhase::Done => None,
-        }
-    }
 
     fn texts(&self) -> Vec<MetadataWrite> {
         // Most areas have the text at the same offset, so their writes share one buffer.

@@ -90,7 +90,7 @@ impl<'g> LvAttributes<'g> {
             () => '-',
         };
 
-        let pool = match lv.segments.first().map(|segment| &segment.kind) {
+        let pool = match lv.kind() {
             Some(SegmentKind::ThinPool(pool)) => Some(pool),
             Some(SegmentKind::Thin(thin)) => {
                 let pool = self.group.lv(&thin.pool).and_then(|lv| lv.segments.first());

@@ -47,7 +47,7 @@ fn add_one_image(
     let choice = choice.clone().without(&pvs_of_surviving_images(group, lv));
     let extents = lv.extents();
 
-    let raid = match lv.segments.first().map(|segment| &segment.kind) {
+    let raid = match lv.kind() {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid.clone(),
         Some(SegmentKind::Striped(striped)) if striped.stripes.len() == 1 => {
             let region_size = region_size_for(
@@ -129,9 +129,7 @@ fn wrong_type_error(lv: &LogicalVolume) -> VgChangeError {
 /// Returns the PVs that a new image must avoid. An image that has lost one of its PVs gives no redundancy, so its other PVs may be
 /// used.
 fn pvs_of_surviving_images(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<usize> {
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return pvs(group, &lv.name);
-    };
+    let Some(raid) = lv.raid() else { return pvs(group, &lv.name) };
 
     let legs = raid.legs.iter().filter(|leg| !is_on_missing_pv(group, &leg.image));
     legs.flat_map(|leg| leg.metadata.iter().chain([&leg.image])).flat_map(|part| pvs(group, part)).collect()
@@ -144,9 +142,7 @@ pub fn is_placeholder(part: &LogicalVolume) -> bool {
 
 /// Whether a raid has an image or a metadata volume for which [`is_placeholder`] is true.
 pub fn has_placeholder(group: &VolumeGroup, lv: &LogicalVolume) -> bool {
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return false;
-    };
+    let Some(raid) = lv.raid() else { return false };
 
     let parts = raid.legs.iter().flat_map(|leg| leg.metadata.iter().chain([&leg.image]));
     parts.filter_map(|part| group.lv(part)).any(is_placeholder)
@@ -189,7 +185,7 @@ fn is_image_complete(group: &VolumeGroup, image: &str) -> bool {
 
 /// Returns the positions of a raid1's images that are not in sync.
 pub fn incomplete_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
-    match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
+    match group.lv(name).and_then(|lv| lv.kind()) {
         Some(SegmentKind::Raid(raid)) => {
             let legs = raid.legs.iter().enumerate();
             legs.filter(|(_, leg)| !is_image_complete(group, &leg.image)).map(|(at, _)| at).collect()
@@ -209,9 +205,7 @@ pub fn repair(
     context: &mut ChangeContext<'_>,
 ) -> Result<(VolumeGroup, usize), VgChangeError> {
     let lv = find_convertible_lv(group, name)?;
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return Err(wrong_type_error(lv));
-    };
+    let raid = lv.raid().ok_or_else(|| wrong_type_error(lv))?;
 
     let count = raid.legs.iter().filter(|leg| is_on_missing_pv(group, &leg.image)).count();
     if raid.level != "raid1" && count > 0 {
@@ -253,9 +247,7 @@ fn replace_legs(
     choice: &PvSelection,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return Err(wrong_type_error(lv));
-    };
+    let raid = lv.raid().ok_or_else(|| wrong_type_error(lv))?;
     if !raid.legs.iter().any(&is_replaced) {
         return Err(VgChangeError::NoImageOnPvs(lv.name.clone()));
     }
@@ -345,7 +337,7 @@ pub fn has_image_on(group: &VolumeGroup, name: &str, pv: usize) -> bool {
 
 /// The names of a raid's images, in order. Empty for other volumes.
 pub fn images<'g>(group: &'g VolumeGroup, name: &str) -> Vec<&'g str> {
-    match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
+    match group.lv(name).and_then(|lv| lv.kind()) {
         Some(SegmentKind::Raid(raid)) => raid.legs.iter().map(|leg| leg.image.as_str()).collect(),
         _ => Vec::new(),
     }
@@ -369,9 +361,7 @@ pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -
 
 fn remove_one_image(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
     let lv = find_convertible_lv(group, name)?;
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return Err(wrong_type_error(lv));
-    };
+    let raid = lv.raid().ok_or_else(|| wrong_type_error(lv))?;
     if raid.level != "raid1" {
         return Err(wrong_type_error(lv));
     }

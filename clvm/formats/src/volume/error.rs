@@ -76,9 +76,6 @@ pub enum VgChangeError {
     /// The size is zero extents, either as given or as a percentage of zero free extents.
     #[error("Calculated size of logical volume is 0 extents. Needs to be larger.")]
     CalculatedSizeZero,
-    /// There are fewer extents than stripes.
-    #[error("Adjusted size of logical volume is 0 extents. Needs to be larger.")]
-    AdjustedSizeZero,
     /// The VG has too few free extents. The fields are the VG, the free extents and the needed extents.
     #[error("Volume group \"{0}\" has insufficient free space ({1} extents): {2} required.")]
     GroupFull(String, u64, u64),

@@ -44,10 +44,7 @@ pub struct ConvertToPool<'a> {
 
 /// Returns the fields of a thin pool, or `None` if the LV is not one.
 pub fn thin_pool<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g ThinPool> {
-    match &group.lv(name)?.segments.first()?.kind {
-        SegmentKind::ThinPool(pool) => Some(pool),
-        _ => None,
-    }
+    group.lv(name)?.thin_pool()
 }
 
 /// Looks up an LV that is to become a pool's data or metadata.

@@ -155,7 +155,7 @@ pub fn start_move(
         Some(name) if group.lv(name).is_none() => {
             return Err(VgChangeError::NoLv(name.to_owned(), group.name.clone()));
         }
-        Some(name) => match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
+        Some(name) => match group.lv(name).and_then(|lv| lv.kind()) {
             // The extents of a thin volume are those of its pool.
             Some(SegmentKind::Thin(thin)) => Some(lv_with_sub_lvs(group, &thin.pool)),
             _ => Some(lv_with_sub_lvs(group, name)),

@@ -40,7 +40,7 @@ fn extent_holding_lv<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g Logic
     crate::volume::unsupported::check(group, name, "resize")?;
     crate::volume::thin::check_no_pending_merge(group, name, "resize")?;
 
-    match lv.segments.first().map(|segment| &segment.kind) {
+    match lv.kind() {
         Some(SegmentKind::ThinPool(pool)) => group.lv(&pool.data).ok_or_else(no_lv),
         _ if !group.visible()[at] && !name.ends_with("_tmeta") => Err(VgChangeError::Hidden(name.to_owned())),
         _ => Ok(lv),
@@ -53,9 +53,7 @@ fn physical_extents_used(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
     if let Some(parts) = MirrorParts::of(group, lv) {
         return parts.all().map(LogicalVolume::extents).sum();
     }
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return lv.extents();
-    };
+    let Some(raid) = lv.raid() else { return lv.extents() };
 
     let parts = raid.legs.iter().flat_map(|leg| leg.metadata.iter().chain([&leg.image]));
     parts.filter_map(|name| group.lv(name)).map(LogicalVolume::extents).sum()
@@ -64,7 +62,7 @@ fn physical_extents_used(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
 /// The error for a request whose `requested` size does not exceed the current size of `lv`.
 fn nothing_to_extend(lv: &LogicalVolume, request: &ExtendLv<'_>, requested: u32) -> VgChangeError {
     let old = lv.extents();
-    let requested = match lv.segments.first().map(|segment| &segment.kind) {
+    let requested = match lv.kind() {
         // A percentage covers all images together.
         Some(SegmentKind::Raid(raid)) if request.size.allows_fewer() => {
             (requested / (raid.legs.len() / raid.stripes()).max(1) as u32).min(old)
@@ -341,7 +339,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
     }
 
     let mut lv = lv.clone();
-    let images: Vec<String> = match lv.segments.first().map(|segment| &segment.kind) {
+    let images: Vec<String> = match lv.kind() {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => {
             raid.legs.iter().map(|leg| leg.image.clone()).collect()
         }

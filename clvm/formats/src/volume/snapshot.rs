@@ -248,7 +248,7 @@ fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
     let at = group.lvs.iter().position(|lv| lv.name == name);
     let at = at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     let lv = &group.lvs[at];
-    let first = lv.segments.first().map(|segment| &segment.kind);
+    let first = lv.kind();
 
     let unsupported_kind = if snapshot_of_cow_store(group, name).is_some() {
         "snapshots"

@@ -263,9 +263,7 @@ pub fn create_thin(
         ThinSource::Snapshot(origin) => {
             let no_lv = || VgChangeError::NoLv(origin.to_owned(), group.name.clone());
             let lv = group.lv(origin).ok_or_else(no_lv)?;
-            let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) else {
-                return Err(VgChangeError::Origin("volumes outside the pool"));
-            };
+            let thin = lv.thin().ok_or(VgChangeError::Origin("volumes outside the pool"))?;
             if thin.pool != request.pool || lv.flags.has(&Flags::LOCKED) {
                 return Err(VgChangeError::Origin("locked volumes or volumes in another pool"));
             }

@@ -4,16 +4,12 @@ use crate::metadata::vg::{SegmentKind, Thin, ThinMessage};
 use crate::metadata::{LogicalVolume, VolumeGroup};
 
 pub(crate) fn thin<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g Thin> {
-    match &group.lv(name)?.segments.first()?.kind {
-        SegmentKind::Thin(thin) => Some(thin),
-        _ => None,
-    }
+    group.lv(name)?.thin()
 }
 
 /// Returns the thin volumes that a pool has not created yet.
 pub(crate) fn pending_thin_volumes<'g>(group: &'g VolumeGroup, pool: &str) -> impl Iterator<Item = &'g Thin> {
-    let pool = group.lv(pool).and_then(|pool| pool.segments.first()).map(|segment| &segment.kind);
-    let messages = if let Some(SegmentKind::ThinPool(pool)) = pool { &pool.messages[..] } else { &[] };
+    let messages = group.lv(pool).and_then(LogicalVolume::thin_pool).map_or(&[][..], |pool| &pool.messages);
     messages.iter().filter_map(|message| match message {
         ThinMessage::Create(name) => thin(group, name),
         ThinMessage::Delete(_) => None,
@@ -22,18 +18,12 @@ pub(crate) fn pending_thin_volumes<'g>(group: &'g VolumeGroup, pool: &str) -> im
 
 /// Returns each thin snapshot that replaces its origin at the origin's next activation, followed by that origin.
 pub fn pending_merges(group: &VolumeGroup) -> impl Iterator<Item = (&LogicalVolume, &LogicalVolume)> {
-    group.lvs.iter().filter_map(|lv| match &lv.segments.first()?.kind {
-        SegmentKind::Thin(thin) => Some((lv, group.lv(thin.merge.as_ref()?)?)),
-        _ => None,
-    })
+    group.lvs.iter().filter_map(|lv| Some((lv, group.lv(lv.thin()?.merge.as_ref()?)?)))
 }
 
 /// Returns the name of a thin volume's external origin.
 pub fn name_of(lv: &LogicalVolume) -> Option<&str> {
-    match &lv.segments.first()?.kind {
-        SegmentKind::Thin(thin) => thin.external_origin.as_deref(),
-        _ => None,
-    }
+    lv.thin()?.external_origin.as_deref()
 }
 
 /// Whether an LV is the external origin of a thin volume.

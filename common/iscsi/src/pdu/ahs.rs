@@ -4,8 +4,6 @@ use super::{Opcode, PduError};
 
 /// The longest CDB (SPC-4 4.2.4: 8 bytes, and at most 252 more).
 pub const CDB_BYTES_MAX: usize = 260;
-/// The largest size that TotalAHSLength can express.
-pub const AHS_BYTES_MAX: usize = 255 * 4;
 
 const TYPE_EXTENDED_CDB: u8 = 1;
 const TYPE_BIDI_READ_LENGTH: u8 = 2;

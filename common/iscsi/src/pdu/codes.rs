@@ -340,8 +340,4 @@ impl LoginStatus {
         (self.code() >> 8) as u8
     }
 
-    /// The detail.
-    pub const fn detail(self) -> u8 {
-        self.code() as u8
-    }
 }

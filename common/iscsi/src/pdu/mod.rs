@@ -17,7 +17,7 @@ mod response;
 mod tests;
 mod wire;
 
-pub use ahs::{AHS_BYTES_MAX, Ahs, CDB_BYTES_MAX};
+pub use ahs::{ Ahs, CDB_BYTES_MAX};
 pub use codes::{
     AsyncEvent, LoginStage, LoginStatus, LogoutReason, LogoutResponse, RejectReason, ScsiResponseCode,
     SnackType, TaskAttribute, TmfFunction, TmfResponse,

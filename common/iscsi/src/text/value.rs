@@ -42,13 +42,6 @@ pub fn number(value: &str) -> Option<u64> {
     if plain { value.parse().ok() } else { None }
 }
 
-/// A numerical range: two numbers joined by a tilde, the first not above the second.
-pub fn number_range(value: &str) -> Option<(u64, u64)> {
-    let (low, high) = value.split_once('~')?;
-    let low = number(low)?;
-    let high = number(high)?;
-    (low <= high).then_some((low, high))
-}
 
 /// The elements of a list. `None` if any of them is empty.
 pub fn list(value: &str) -> Option<impl Iterator<Item = &str> + Clone> {
@@ -142,11 +135,6 @@ mod tests {
         {
             assert_eq!(number(text), None, "{text:?}");
         }
-
-        assert_eq!(number_range("512~0x400"), Some((512, 1024)));
-        for text in ["2~1", "1", "~", "1~", "~1", "1~2~3"] {
-            assert_eq!(number_range(text), None, "{text:?}");
-        }
     }
 
     #[test]
@@ -203,7 +191,7 @@ mod tests {
 
         #[test]
         fn value_parsers_never_panic(text in any::<String>(), max in 0usize..64) {
-            let _ = (number(&text), number_range(&text), boolean(&text), list(&text).map(Iterator::count));
+            let _ = (number(&text),  boolean(&text), list(&text).map(Iterator::count));
             for prefix in ["", "0x", "0b"] {
                 if let Some(bytes) = binary(&format!("{prefix}{text}"), max) {
                     prop_assert!(bytes.len() <= max);

@@ -70,8 +70,6 @@ impl DinodeFlags {
     pub const EXHASH: u32 = 2;
     /// `di_eattr` points to an indirect block.
     pub const EA_INDIRECT: u32 = 8;
-    /// Only GFS1 sets this flag.
-    pub const DIRECTIO: u32 = 0x10;
     /// The inode cannot be changed.
     pub const IMMUTABLE: u32 = 0x20;
     /// The file can only be appended to.
@@ -86,8 +84,6 @@ impl DinodeFlags {
     pub const TOP_DIRECTORY: u32 = 0x400;
     /// A truncation is in progress, and blocks past the end have yet to be freed.
     pub const TRUNCATING: u32 = 0x2000_0000;
-    /// Only GFS1 sets this flag.
-    pub const INHERIT_DIRECTIO: u32 = 0x4000_0000;
     /// New files in the directory get [`DinodeFlags::JDATA`].
     pub const INHERIT_JDATA: u32 = 0x8000_0000;
     /// All known flags.

@@ -7,6 +7,7 @@ use base::{Epoch, Incarnation, NODES_MAX, NodeId};
 use ha_conf::fence_agent::sanitize;
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::fence::{FenceRecord, MemberStanding, View};
 
 /// The maximum number of records in the fence history.
@@ -116,16 +117,11 @@ pub(crate) enum FenceBroadcast {
 
 impl FenceBroadcast {
     pub fn encode(&self) -> Vec<u8> {
-        let encoded = postcard::to_stdvec(self);
-        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-        encoded.unwrap_or_default()
+        codec::encode(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<FenceBroadcast> {
-        match postcard::take_from_bytes::<FenceBroadcast>(bytes) {
-            Ok((broadcast, [])) => Some(broadcast.sanitized()),
-            _ => None,
-        }
+        codec::decode(bytes).map(FenceBroadcast::sanitized)
     }
 
     /// Removes terminal control sequences from the text in a received message. That text is displayed to users, and may contain

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::{Epoch, Incarnation, NodeId, ViewId};
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::membership::View;
 
 /// One incarnation of a node.
@@ -157,29 +158,19 @@ pub const VIEWS_FORMAT: u32 = 1;
 
 /// Encodes views for stable storage.
 pub(crate) fn encode_views(views: &[AcceptedView]) -> Vec<u8> {
-    let encoded = postcard::to_stdvec(views);
-    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-    encoded.unwrap_or_default()
+    codec::encode(views)
 }
 
 pub(crate) fn decode_views(bytes: &[u8]) -> Vec<AcceptedView> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((views, [])) => views,
-        _ => Vec::new(),
-    }
+    codec::decode(bytes).unwrap_or_default()
 }
 
 impl MembershipMessage {
     pub fn encode(&self) -> Vec<u8> {
-        let encoded = postcard::to_stdvec(self);
-        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-        encoded.unwrap_or_default()
+        codec::encode(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<MembershipMessage> {
-        match postcard::take_from_bytes(bytes) {
-            Ok((message, [])) => Some(message),
-            _ => None,
-        }
+        codec::decode(bytes)
     }
 }

@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use base::NodeId;
 use serde::{Deserialize, Serialize};
 
+pub use crate::node::ConfChange as ConfigureReply;
+
 pub use crate::fence::{DrillCheck, FenceProof, FenceRecord, VictimStatus};
 pub use crate::quorum::QuorumStatus as Quorum;
 
@@ -59,25 +61,7 @@ pub struct ConfigureRequest {
     pub text: String,
 }
 
-/// The reply once every member uses the new configuration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConfigureReply {
-    /// The previous `config_version`.
-    pub from: u64,
-    /// The new `config_version`.
-    pub to: u64,
-    /// What has not taken effect yet, one sentence each.
-    #[serde(default)]
-    #[serde(rename = "later")]
-    pub deferred: Vec<String>,
-}
 
-impl From<crate::node::ConfChange> for ConfigureReply {
-    fn from(change: crate::node::ConfChange) -> Self {
-        let crate::node::ConfChange { from, to, deferred } = change;
-        ConfigureReply { from, to, deferred }
-    }
-}
 
 /// This node's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

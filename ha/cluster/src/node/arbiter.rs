@@ -33,6 +33,7 @@ use base::NodeId;
 use ha_conf::ClusterConf;
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::membership::{Member, MemberStanding, QuorumInput, QuorumPolicy, QuorumVerdict, View};
 use crate::node::configuration::{Configuration, HighestVersion, QuorateView};
 use crate::quorum::{Quorum, QuorumRules};
@@ -65,29 +66,21 @@ struct ArbiterState {
 }
 
 fn decode(bytes: &[u8]) -> ArbiterState {
-    match postcard::take_from_bytes(bytes) {
-        Ok((state, [])) => state,
-        _ => ArbiterState::default(),
-    }
+    codec::decode(bytes).unwrap_or_default()
 }
 
 /// Whether `stored` is an intact encoded judge state, or is empty.
 pub fn is_valid_arbiter_state(stored: &[u8]) -> bool {
     let is_valid = |s: &ArbiterState| s.quorum.is_empty() || crate::quorum::is_valid_state(&s.quorum);
-    stored.is_empty() || matches!(postcard::take_from_bytes(stored), Ok((state, [])) if is_valid(&state))
+    stored.is_empty() || codec::decode(stored).is_some_and(|state| is_valid(&state))
 }
 
-fn encode(state: &ArbiterState) -> Vec<u8> {
-    let encoded = postcard::to_stdvec(state);
-    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-    encoded.unwrap_or_default()
-}
 
 /// Returns the judge's state without the older half of its unconfirmed history, or `None` if there is nothing to drop.
 pub(crate) fn drop_oldest_attempts(encoded: &[u8]) -> Option<Vec<u8>> {
     let state = decode(encoded);
     let quorum = crate::quorum::drop_oldest_attempts(&state.quorum)?;
-    Some(encode(&ArbiterState { quorum, ..state }))
+    Some(codec::encode(&ArbiterState { quorum, ..state }))
 }
 
 /// The judge that combines quorum, fence races and the quorum device.
@@ -255,7 +248,7 @@ impl QuorumPolicy for Arbiter {
         let device = self.holds_device.then_some(self.me);
         let quorum = self.quorum.encoded_state();
         let races = self.race.into_iter().collect();
-        encode(&ArbiterState {
+        codec::encode(&ArbiterState {
             quorum,
             races,
             device,
@@ -286,7 +279,7 @@ impl QuorumPolicy for Arbiter {
             highest_version.merge(s.highest_version)
         });
 
-        let encoded_state = encode(&ArbiterState {
+        let encoded_state = codec::encode(&ArbiterState {
             quorum: decision.encoded_state,
             races,
             device,

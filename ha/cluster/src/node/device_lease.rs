@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base::Mono;
 
+use crate::codec;
 use crate::node::{PersistedMembership, arbiter};
 use crate::quorum::disk::RECORD_PAYLOAD_MAX;
 
@@ -76,10 +77,7 @@ impl QuorumDeviceLease {
 /// Encodes the record for the quorum device. The device has little space, so the oldest views are dropped if many were attempted.
 pub(crate) fn encode_device_record(mut stored: PersistedMembership) -> Vec<u8> {
     loop {
-        let encoded = postcard::to_stdvec(&stored);
-        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-
-        let bytes = encoded.unwrap_or_default();
+        let bytes = codec::encode(&stored);
         let trimmed =
             (bytes.len() > RECORD_PAYLOAD_MAX).then(|| arbiter::drop_oldest_attempts(&stored.quorum_state));
         let Some(trimmed) = trimmed else { return bytes };
@@ -95,10 +93,7 @@ pub(crate) fn encode_device_record(mut stored: PersistedMembership) -> Vec<u8> {
 
 /// Decodes the device's record. Returns `None` if there is no valid one.
 pub(crate) fn decode_device_record(record: &[u8]) -> Option<PersistedMembership> {
-    match postcard::take_from_bytes::<PersistedMembership>(record) {
-        Ok((stored, [])) if stored.is_valid() => Some(stored),
-        _ => None,
-    }
+    codec::decode(record).filter(PersistedMembership::is_valid)
 }
 
 #[cfg(test)]

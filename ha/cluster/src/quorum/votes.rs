@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::{NodeId, SharedSort};
 
+use crate::codec;
 use crate::quorum::{
     ExpectedOverride, QuorumDecision, QuorumInput, QuorumRules, QuorumStatus, VoterHistory, Voters,
 };
@@ -530,16 +531,11 @@ pub fn drop_oldest_attempts(state: &[u8]) -> Option<Vec<u8>> {
 }
 
 pub(crate) fn encode(history: &VoterHistory) -> Vec<u8> {
-    let encoded = postcard::to_stdvec(history);
-    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-    encoded.unwrap_or_default()
+    codec::encode(history)
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Option<VoterHistory> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((history, [])) => Some(history),
-        _ => None,
-    }
+    codec::decode(bytes)
 }
 
 #[cfg(test)]

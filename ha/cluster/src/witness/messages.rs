@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use serde::{Deserialize, Serialize};
 
+use crate::codec::{decode, encode};
 use crate::fence::DeviceAction;
 
 /// The maximum number of third-party initiator names in one request.
@@ -145,18 +146,7 @@ pub enum WitnessReply {
     Portal(PortalOwner),
 }
 
-fn encode(message: &impl Serialize) -> Vec<u8> {
-    let encoded = postcard::to_stdvec(message);
-    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-    encoded.unwrap_or_default()
-}
 
-fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((message, [])) => Some(message),
-        _ => None,
-    }
-}
 
 impl WitnessRequest {
     /// Encodes the request.

@@ -315,7 +315,7 @@ impl Layout {
     }
 
     pub fn chunk_sectors(&self) -> PoolResult<u32> {
-        match self.group.lv(POOL_LV).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
+        match self.group.lv(POOL_LV).and_then(|lv| lv.kind()) {
             // Another transaction ID means that lvm2 has created or deleted devices behind the catalog's back.
             Some(SegmentKind::ThinPool(pool)) if pool.transaction_id == 0 => Ok(pool.chunk_size),
             _ => Err(lvm_error(format!("another program has changed {POOL_LV}"))),

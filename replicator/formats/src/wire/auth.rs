@@ -114,10 +114,7 @@ impl SharedSecret {
         Ok(SharedSecret { algorithm, secret: secret.as_bytes().to_vec() })
     }
 
-    /// The algorithm.
-    pub fn algorithm(&self) -> Algorithm {
-        self.algorithm
-    }
+    
 
     fn response(&self, challenge: &Challenge) -> Result<Digest, AuthError> {
         let response = self.algorithm.hmac(&self.secret, challenge);

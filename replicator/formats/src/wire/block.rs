@@ -37,10 +37,6 @@ impl Sector {
         self.0 * SECTOR_BYTES as u64
     }
 
-    /// The bitmap bit that covers it.
-    pub const fn bit(self) -> u64 {
-        self.0 / (BLOCK_BYTES / SECTOR_BYTES) as u64
-    }
 }
 
 impl fmt::Display for Sector {
@@ -168,17 +164,6 @@ impl DpFlags {
         }
     }
 
-    /// Adds the acknowledgement flag that `protocol` implies. Before version 100, writes do not carry this flag, and the connection's
-    /// protocol determines the acknowledgement.
-    #[must_use]
-    pub fn with_ack_flag(self, version: ProtocolVersion, protocol: Protocol) -> DpFlags {
-        match protocol {
-            _ if version.get() >= crate::wire::version::VOLUMES => self,
-            Protocol::A => self,
-            Protocol::B => self | DpFlags::SEND_RECEIVE_ACK,
-            Protocol::C => self | DpFlags::SEND_WRITE_ACK,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -188,7 +173,7 @@ mod tests {
     #[test]
     fn extent_must_be_sector_aligned_and_within_maximum_size() {
         let extent = Extent::new(80, 4096).unwrap();
-        assert_eq!((extent.sector().bit(), extent.end().get(), extent.end().bit()), (10, 88, 11));
+        assert_eq!((extent.sector().get(), extent.end().get()), (80, 88));
         assert!(Extent::new(SECTORS_MAX, 0).is_some());
         assert!(Extent::new(SECTORS_MAX - 1, 512).is_some());
 
@@ -205,14 +190,12 @@ mod tests {
     }
 
     #[test]
-    fn ack_type_comes_from_write_flags_or_protocol_by_version() {
+    fn write_flags_are_limited_to_those_of_the_version() {
         let old = ProtocolVersion::new(99).unwrap();
         let new = ProtocolVersion::MAX;
         let wanted = DpFlags::SYNC | DpFlags::SEND_WRITE_ACK;
         assert_eq!(wanted.supported_in_version(new), wanted);
         assert_eq!(wanted.supported_in_version(old), DpFlags::SYNC);
-        assert_eq!(DpFlags::SYNC.with_ack_flag(old, Protocol::C), wanted);
-        assert_eq!(DpFlags::SYNC.with_ack_flag(new, Protocol::C), DpFlags::SYNC);
 
         let oldest = (wanted | DpFlags::FUA).supported_in_version(ProtocolVersion::MIN);
         assert_eq!(oldest, DpFlags::SYNC);

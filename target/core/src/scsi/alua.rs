@@ -95,20 +95,13 @@ struct PortGroupState {
 }
 
 /// The target port groups of a LUN.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Alua {
     groups: BTreeMap<u16, PortGroupState>,
     /// If several nodes serve the LUN, the target ports of all those nodes, each with whether it is usable.
     cluster_ports: Vec<(u16, bool)>,
-    implicit: bool,
-    explicit: bool,
-}
-
-impl Default for Alua {
-    fn default() -> Self {
-        Alua { groups: BTreeMap::new(), cluster_ports: Vec::new(), implicit: true, explicit: true }
     }
-}
+
 
 impl Alua {
     /// Adds a group through which the LUN is reached.
@@ -136,13 +129,7 @@ impl Alua {
         self.set(group, to, AluaStatusCode::Implicit)
     }
 
-    pub(crate) fn set_modes(&mut self, implicit: bool, explicit: bool) {
-        (self.implicit, self.explicit) = (implicit, explicit);
-    }
 
-    pub(crate) fn allows_explicit_changes(&self) -> bool {
-        self.explicit
-    }
 
     /// This node's groups.
     pub(crate) fn groups(&self) -> Vec<u16> {
@@ -159,11 +146,10 @@ impl Alua {
         self.groups.get(&group).map_or(AccessState::ActiveOptimized, |g| g.state)
     }
 
-    /// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 and 4 of byte 5.
-    pub(crate) fn tpgs(&self, config: &LuConfig) -> u8 {
-        u8::from(self.explicit && !config.is_shared && !config.is_cluster_managed) << 5
-            | u8::from(self.implicit) << 4
-    }
+/// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 (explicit) and 4 (implicit) of byte 5.
+pub(crate) fn tpgs(config: &LuConfig) -> u8 {
+u8::from(!config.is_shared && !config.is_cluster_managed) << 5 | 1 << 4
+}
 
     fn set(&mut self, group: u16, state: AccessState, cause: AluaStatusCode) -> bool {
         let Some(g) = self.groups.get_mut(&group) else { return false };

@@ -49,7 +49,7 @@ pub use api::{
     StepContext, TargetPort, TaskInput, Waker,
 };
 pub use commands::command_name;
-pub use config::mode_pages::parse_mode_page;
+
 pub use config::{ConfigError, IDENTITY_MAX, LuChange, LuConfig, LuKind, ModePage};
 pub use continuity::ContinuitySource;
 pub use fast_path::{FAST_PATH_BYTES_MAX, blocks_of};

@@ -147,9 +147,7 @@ fn check_values(text: &Text) {
             assert_eq!(value::number(&n.to_string()), Some(n));
         }
 
-        if let Some((low, high)) = value::number_range(value) {
-            assert!(low <= high);
-        }
+        
 
         if settings.set(key, value).is_ok() {
             let text = Key::parse(key).and_then(|key| settings.get(key));

@@ -6,7 +6,7 @@ use clvm_formats::metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 
 use super::field::ObjectType::Lv;
 use super::relations::{
-    self, ancestors, descendants, layout, modules, origin, parent_and_role, pool, pool_of, roles,
+    self, ancestors, descendants, layout, modules, origin, parent_and_role, pool_of, roles,
 };
 use crate::daemon::DaemonState;
 use crate::report::value::FieldValue;
@@ -103,15 +103,12 @@ fn recovery_rate(
     row: &ReportRow<'_>,
     rate_of: fn(&clvm_formats::metadata::vg::Raid) -> Option<u32>,
 ) -> FieldValue {
-    let raid = row.lv().and_then(|lv| lv.segments.first()).and_then(|segment| match &segment.kind {
-        SegmentKind::Raid(raid) => rate_of(raid),
-        _ => None,
-    });
+    let raid = row.lv().and_then(|lv| rate_of(lv.raid()?));
     FieldValue::text(raid)
 }
 
 fn mirror_log<'v>(row: &ReportRow<'v>) -> Option<&'v LogicalVolume> {
-    match &row.lv()?.segments.first()?.kind {
+    match row.lv()?.kind()? {
         SegmentKind::Mirror(mirror) => row.group()?.lv(mirror.log.as_ref()?),
         _ => None,
     }
@@ -141,7 +138,7 @@ fn is_raid_or_mirror(row: &ReportRow<'_>) -> bool {
 
 fn active_raid<'v>(row: &ReportRow<'v>) -> Option<&'v ActiveVolume> {
     active(row).filter(|_| {
-        matches!(row.lv().and_then(|lv| lv.segments.first()).map(|s| &s.kind), Some(SegmentKind::Raid(_)))
+        row.lv().is_some_and(|lv| lv.raid().is_some())
     })
 }
 
@@ -198,7 +195,7 @@ super::field::fields! { Lv;
     "lv_name" "LV" 4 '<' "Name, in brackets if the LV is part of another LV" |r| lv_display_name(r, r.lv());
     "lv_full_name" "LV" 0 '<' "Full name, as VG/LV" |r| path(r, "", false);
     "lv_path" "Path" 0 '<' "Device path; blank if the LV is part of another LV"
-        |r| if is_visible(r) && r.lv().and_then(pool).is_none() { path(r, "/dev/", false) } else { Blank };
+        |r| if is_visible(r) && r.lv().and_then(|lv| lv.thin_pool()).is_none() { path(r, "/dev/", false) } else { Blank };
     "lv_dm_path" "DMPath" 0 '<' "Device-mapper path" |r| path(r, "/dev/mapper/", true);
     "lv_parent" "Parent" 0 '<' "LV that this LV is part of" |r| lv_bare_name(related_lv(r, |group, lv| parent_and_role(group, lv).map(|(parent, _)| parent)));
     "lv_layout" "Layout" 10 '<' "Layout of the LV" |r| r.lv().map_or(Text("unknown".into()), |lv| List(layout(lv), ','));
@@ -226,7 +223,7 @@ super::field::fields! { Lv;
         |r| flag(r, &Flags::ACTIVATION_SKIP, "skip activation");
     "lv_autoactivation" "AutoAct" 0 '>' "Whether the LV is activated at boot"
         |r| YesNo(Some(!r.lv().is_some_and(|lv| lv.flags.has(&Flags::NOAUTOACTIVATE))), "enabled");
-    "lv_when_full" "WhenFull" 15 '<' "How a full thin pool handles writes" |r| FieldValue::text(r.lv().filter(|lv| pool(lv).is_some())
+    "lv_when_full" "WhenFull" 15 '<' "How a full thin pool handles writes" |r| FieldValue::text(r.lv().filter(|lv| lv.thin_pool().is_some())
         .map(|lv| if lv.flags.has(&Flags::ERROR_WHEN_FULL) { "error" } else { "queue" }));
     "lv_active" "Active" 0 '<' "Activation state" |r| Text(match is_active(r) {
         None => "unknown",
@@ -240,13 +237,13 @@ super::field::fields! { Lv;
     "lv_minor" "Min" 0 '>' "Persistent minor device number" |r| Number(r.lv().and_then(|lv| lv.minor).unwrap_or(-1).into());
     "lv_read_ahead" "Rahead" 0 '>' "Read-ahead setting" read_ahead;
     "lv_size" "LSize" 0 '>' "Size of the LV" |r| if r.lv.is_none() { Size(0) } else { size(r, r.lv()) };
-    "lv_metadata_size" "MSize" 0 '>' "Size of a thin pool's metadata" |r| size(r, related_lv(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "lv_metadata_size" "MSize" 0 '>' "Size of a thin pool's metadata" |r| size(r, related_lv(r, |group, lv| group.lv(&lv.thin_pool()?.metadata)));
     "seg_count" "#Seg" 0 '>' "Number of segments" |r| Number(r.lv().map_or(0, |lv| lv.segments.len() as i64));
     "origin" "Origin" 0 '<' "Origin of a snapshot" |r| lv_display_name(r, related_lv(r, origin));
     "origin_uuid" "Origin UUID" 38 '<' "UUID of the origin" |r| uuid(related_lv(r, origin));
     "origin_size" "OSize" 0 '>' "Size of the origin" |r| {
         let is_thick = |group: &clvm_formats::metadata::VolumeGroup, lv: &LogicalVolume| clvm_formats::volume::snapshot::has_snapshots(group, &lv.name);
-        size(r, related_lv(r, |group, lv| origin(group, lv).filter(|_| relations::thin(lv).is_none()).or(is_thick(group, lv).then_some(lv))))
+        size(r, related_lv(r, |group, lv| origin(group, lv).filter(|_| lv.thin().is_none()).or(is_thick(group, lv).then_some(lv))))
     };
     "lv_ancestors" "Ancestors" 0 '<' "Origin of the LV, its origin, and so on" |r| string_list_field(r, ancestors);
     "lv_full_ancestors" "FAncestors" 0 '<' "Same as lv_ancestors" |r| string_list_field(r, ancestors);
@@ -268,10 +265,10 @@ super::field::fields! { Lv;
     "convert_lv_uuid" "Convert UUID" 38 '<' "" |_| Blank;
     "mirror_log" "Log" 0 '<' "LV that holds a mirror's log" |r| lv_display_name(r, mirror_log(r));
     "mirror_log_uuid" "Log UUID" 38 '<' "UUID of the mirror log LV" |r| uuid(mirror_log(r));
-    "data_lv" "Data" 0 '<' "LV that holds a thin pool's data" |r| lv_display_name(r, related_lv(r, |group, lv| group.lv(&pool(lv)?.data)));
-    "data_lv_uuid" "Data UUID" 38 '<' "UUID of the data LV" |r| uuid(related_lv(r, |group, lv| group.lv(&pool(lv)?.data)));
-    "metadata_lv" "Meta" 0 '<' "LV that holds a thin pool's metadata" |r| lv_display_name(r, related_lv(r, |group, lv| group.lv(&pool(lv)?.metadata)));
-    "metadata_lv_uuid" "Meta UUID" 38 '<' "UUID of the metadata LV" |r| uuid(related_lv(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "data_lv" "Data" 0 '<' "LV that holds a thin pool's data" |r| lv_display_name(r, related_lv(r, |group, lv| group.lv(&lv.thin_pool()?.data)));
+    "data_lv_uuid" "Data UUID" 38 '<' "UUID of the data LV" |r| uuid(related_lv(r, |group, lv| group.lv(&lv.thin_pool()?.data)));
+    "metadata_lv" "Meta" 0 '<' "LV that holds a thin pool's metadata" |r| lv_display_name(r, related_lv(r, |group, lv| group.lv(&lv.thin_pool()?.metadata)));
+    "metadata_lv_uuid" "Meta UUID" 38 '<' "UUID of the metadata LV" |r| uuid(related_lv(r, |group, lv| group.lv(&lv.thin_pool()?.metadata)));
     "pool_lv" "Pool" 0 '<' "Pool of a thin volume" |r| lv_display_name(r, related_lv(r, pool_of));
     "pool_lv_uuid" "Pool UUID" 38 '<' "UUID of the pool" |r| uuid(related_lv(r, pool_of));
     "lv_tags" "LV Tags" 0 '<' "Tags of the LV" |r| FieldValue::sorted(r.lv().map_or_else(Vec::new, |lv| lv.tags.clone()));

@@ -4,32 +4,18 @@ use clvm_formats::metadata::vg::{Flags, SegmentArea, SegmentKind, Thin, ThinPool
 use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
 use clvm_formats::volume::snapshot;
 
-/// Returns the thin pool segment of an LV that is a pool.
-pub fn pool(lv: &LogicalVolume) -> Option<&ThinPool> {
-    match &lv.segments.first()?.kind {
-        SegmentKind::ThinPool(pool) => Some(pool),
-        _ => None,
-    }
-}
 
-/// Returns the thin segment of an LV that is a thin volume.
-pub fn thin(lv: &LogicalVolume) -> Option<&Thin> {
-    match &lv.segments.first()?.kind {
-        SegmentKind::Thin(thin) => Some(thin),
-        _ => None,
-    }
-}
 
 /// The pool of a thin volume.
 pub fn pool_of<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Option<&'g LogicalVolume> {
-    group.lv(&thin(lv)?.pool)
+    group.lv(&lv.thin()?.pool)
 }
 
 /// Returns the origin of a snapshot.
 pub fn origin<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> Option<&'g LogicalVolume> {
     let name = match snapshot::snapshot_of_cow_store(group, &lv.name) {
         Some(snapshot) => Some(&snapshot.origin),
-        None => thin(lv).and_then(|thin| thin.origin.as_ref().or(thin.external_origin.as_ref())),
+        None => lv.thin().and_then(|thin| thin.origin.as_ref().or(thin.external_origin.as_ref())),
     };
     group.lv(name?)
 }
@@ -39,7 +25,7 @@ pub fn snapshots<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Vec<&'g Logi
     let stores = snapshot::all(group).filter(|snapshot| snapshot.origin == lv.name);
     let mut found: Vec<&LogicalVolume> = stores.filter_map(|snapshot| group.lv(&snapshot.store)).collect();
     let is_thin_snapshot =
-        |other: &&LogicalVolume| thin(other).is_some_and(|thin| thin.origin.as_ref() == Some(&lv.name));
+        |other: &&LogicalVolume| other.thin().is_some_and(|thin| thin.origin.as_ref() == Some(&lv.name));
 
     found.extend(group.lvs.iter().filter(is_thin_snapshot));
     found
@@ -99,7 +85,7 @@ pub fn parent_and_role<'g>(
 
 /// `lv_role`
 pub fn roles(group: &VolumeGroup, lv: &LogicalVolume, is_visible: bool) -> Vec<String> {
-    let mut roles = vec![if is_visible && pool(lv).is_none() { "public" } else { "private" }];
+    let mut roles = vec![if is_visible && lv.thin_pool().is_none() { "public" } else { "private" }];
     if let Some((_, labels)) = parent_and_role(group, lv) {
         roles.extend(labels);
     }
@@ -123,7 +109,7 @@ pub fn roles(group: &VolumeGroup, lv: &LogicalVolume, is_visible: bool) -> Vec<S
 
     if snapshot::snapshot_of_cow_store(group, &lv.name).is_some() {
         roles.extend(["snapshot", "thicksnapshot"]);
-    } else if thin(lv).is_some_and(|thin| thin.origin.is_some()) {
+    } else if lv.thin().is_some_and(|thin| thin.origin.is_some()) {
         roles.extend(["snapshot", "thinsnapshot"]);
     }
 

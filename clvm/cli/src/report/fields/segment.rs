@@ -59,7 +59,7 @@ fn ranges(row: &ReportRow<'_>, is_metadata: bool, separator: char) -> FieldValue
 /// Returns the pool segment of a thin pool, or of the pool that contains a thin volume.
 fn pool<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_formats::metadata::vg::ThinPool> {
     let (group, lv) = row.group().zip(row.lv())?;
-    relations::pool(lv).or_else(|| relations::pool(relations::pool_of(group, lv)?))
+    lv.thin_pool().or_else(|| relations::pool_of(group, lv)?.thin_pool())
 }
 
 fn stripe_count(segment: &Segment) -> usize {
@@ -80,7 +80,7 @@ fn chunk(row: &ReportRow<'_>) -> FieldValue {
         .zip(row.lv())
         .and_then(|(group, lv)| clvm_formats::volume::snapshot::snapshot_of_cow_store(group, &lv.name));
 
-    let pool = row.lv().and_then(relations::pool).map(|pool| pool.chunk_size);
+    let pool = row.lv().and_then(|lv| lv.thin_pool()).map(|pool| pool.chunk_size);
     Size(store.map(|snapshot| snapshot.chunk_size).or(pool).unwrap_or(0).into())
 }
 
@@ -123,9 +123,9 @@ super::field::fields! { SegmentObject;
     });
     "chunk_size" "Chunk" 0 '>' "Chunk size of a snapshot or thin pool" chunk;
     "thin_count" "#Thins" 0 '>' "Number of thin volumes in a pool" |r| {
-        let name = r.lv().filter(|lv| relations::pool(lv).is_some()).map(|lv| &lv.name);
+        let name = r.lv().filter(|lv| lv.thin_pool().is_some()).map(|lv| &lv.name);
         let lvs = r.group().into_iter().flat_map(|group| &group.lvs);
-        let count = |name: &String| lvs.filter(|lv| relations::thin(lv).is_some_and(|thin| thin.pool == *name)).count();
+        let count = |name: &String| lvs.filter(|lv| lv.thin().is_some_and(|thin| thin.pool == *name)).count();
         FieldValue::number(name.map(|name| count(name) as i64))
     };
     "discards" "Discards" 0 '<' "How a thin pool handles discards" |r| FieldValue::text(pool(r).map(|pool| pool.discards.name()));
@@ -138,7 +138,7 @@ super::field::fields! { SegmentObject;
         _ => None,
     });
     "thin_id" "ThId" 0 '>' "Device ID of a thin volume in its pool"
-        |r| FieldValue::number(r.lv().and_then(relations::thin).map(|thin| thin.device_id));
+        |r| FieldValue::number(r.lv().and_then(|lv| lv.thin()).map(|thin| thin.device_id));
     "seg_start" "Start" 0 '>' "Offset of the segment in the LV" |r| size(r, r.segment().map_or(0, |segment| segment.start_extent));
     "seg_start_pe" "Start" 0 '>' "Offset of the segment in the LV, in extents"
         |r| Number(r.segment().map_or(0, |segment| segment.start_extent).into());

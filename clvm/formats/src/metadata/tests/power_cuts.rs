@@ -304,26 +304,6 @@ fn corrupt_and_stale_copies_are_reported_and_repaired() {
     assert!(repaired.groups[0].repair(&found).unwrap().is_none(), "nothing must be left to repair");
 }
 
-#[test]
-fn commit_can_be_reverted_until_its_last_step() {
-    for steps in 0..4 {
-        let mut world = CommitSimulation::new(4);
-        let next = world.change();
-        let mut commit = world.commit(&next).unwrap();
-
-        for _ in 0..steps {
-            apply(&mut world.disks, &sectors(&commit.next_step()));
-        }
-
-        let revert = commit.revert();
-        assert_eq!(revert.is_some(), steps < 3);
-
-        apply(&mut world.disks, &sectors(&revert.unwrap_or_default()));
-        let group = AssembledGroups::of(&scan_all(&world.disks)).groups.remove(0);
-        let expected = if steps < 3 { &world.group } else { &next };
-        assert_eq!((&group.group, group.findings), (expected, Vec::new()));
-    }
-}
 
 #[test]
 fn removal_fits_in_full_metadata_area() {

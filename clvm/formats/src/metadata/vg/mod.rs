@@ -247,9 +247,7 @@ impl VolumeGroup {
 
         self.lvs.iter().map(is_visible).collect()
     }
-}
 
-impl VolumeGroup {
     /// Sorts the LVs into the order of the text: visible ones first, then hidden ones.
     pub fn sort_lvs_visible_first(&mut self) {
         let visible = self.visible();
@@ -283,6 +281,26 @@ impl LogicalVolume {
             segments: Vec::new(),
             unknown: Vec::new(),
         }
+    }
+
+    /// The LV's type, which is that of its first segment.
+    pub fn kind(&self) -> Option<&SegmentKind> {
+        self.segments.first().map(|segment| &segment.kind)
+    }
+
+    /// The fields of an LV that is a raid.
+    pub fn raid(&self) -> Option<&Raid> {
+        if let SegmentKind::Raid(raid) = self.kind()? { Some(raid) } else { None }
+    }
+
+    /// The fields of an LV that is a thin volume.
+    pub fn thin(&self) -> Option<&Thin> {
+        if let SegmentKind::Thin(thin) = self.kind()? { Some(thin) } else { None }
+    }
+
+    /// The fields of an LV that is a thin pool.
+    pub fn thin_pool(&self) -> Option<&ThinPool> {
+        if let SegmentKind::ThinPool(pool) = self.kind()? { Some(pool) } else { None }
     }
 
     /// Returns the LV's size in extents.

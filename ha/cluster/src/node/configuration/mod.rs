@@ -186,13 +186,14 @@ pub enum ConfJobKind {
 }
 
 /// The result of a successful change, after which every member has agreed to the new cluster.conf.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfChange {
     /// The previous `config_version`.
     pub from: u64,
     /// The new `config_version`.
     pub to: u64,
     /// What has not taken effect yet: settings that apply from each node's next start, and nodes that could not write the file.
+    #[serde(default, rename = "later")]
     pub deferred: Vec<String>,
 }
 

@@ -1,9 +1,10 @@
 //! The messages about cluster.conf: ordered broadcasts to the group, and direct messages over a link.
 
 use base::Epoch;
-use serde::de::DeserializeOwned;
+
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use super::{Ballot, ConfVersion};
 
 /// The first byte of a direct message. No membership message starts with it.
@@ -116,22 +117,14 @@ impl TextAssembler {
     }
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Some(value),
-        _ => None,
-    }
-}
 
 impl ConfBroadcast {
     pub fn encode(&self) -> Vec<u8> {
-        let encoded = postcard::to_stdvec(self);
-        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-        encoded.unwrap_or_default()
+        codec::encode(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<ConfBroadcast> {
-        decode(bytes)
+codec::decode(bytes)
     }
 }
 
@@ -142,16 +135,11 @@ pub(crate) fn is_conf_message(bytes: &[u8]) -> bool {
 
 impl DirectMessage {
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = vec![DIRECT_MESSAGE_TAG];
-        let encoded = postcard::to_stdvec(self);
-        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-
-        bytes.extend(encoded.unwrap_or_default());
-        bytes
+        [vec![DIRECT_MESSAGE_TAG], codec::encode(self)].concat()
     }
 
     pub fn decode(bytes: &[u8]) -> Option<DirectMessage> {
-        decode(bytes.strip_prefix(&[DIRECT_MESSAGE_TAG])?)
+codec::decode(bytes.strip_prefix(&[DIRECT_MESSAGE_TAG])?)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use base::limits::TRANSFER_BYTES_MAX;
 
+use crate::scsi::alua::Alua;
 use crate::scsi::cdb::{ParameterDataBuilder, be16, flag, u8_at};
 use crate::scsi::context::CommandContext;
 use crate::scsi::handler::{CommandEntry, HandlerOutcome, INQUIRY_LIKE, MediumAccess};
@@ -100,7 +101,7 @@ fn standard(kind: LuKind, state: &LogicalUnitState) -> Vec<u8> {
 /// Byte 5: TPGS and 3PC.
 fn capabilities(kind: LuKind, state: &LogicalUnitState) -> u8 {
     const THIRD_PARTY_COPY: u8 = 0x08;
-    state.alua.tpgs(&state.config) | if kind == LuKind::Disk { THIRD_PARTY_COPY } else { 0 }
+    Alua::tpgs(&state.config) | if kind == LuKind::Disk { THIRD_PARTY_COPY } else { 0 }
 }
 
 /// The standard data for a LUN with no logical unit: qualifier 011b, type 1Fh (SPC-4 6.6.2).

@@ -214,14 +214,6 @@ pub enum ConfigError {
         /// The reason.
         reason: &'static str,
     },
-    /// The text of a `mode_page` parameter cannot be parsed.
-    #[error("invalid mode page {text:?}: {reason}")]
-    ModePageSyntax {
-        /// The given text.
-        text: String,
-        /// The reason.
-        reason: &'static str,
-    },
     /// The persisted state cannot be parsed.
     #[error("cannot read the LUN's persistent state: {0}")]
     State(String),

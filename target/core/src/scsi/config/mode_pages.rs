@@ -165,44 +165,6 @@ pub(crate) fn change(
     Ok(())
 }
 
-/// Parses tgt's `mode_page` parameter: `page:subpage:length:byte:byte...`, with decimal or 0x hexadecimal numbers.
-pub fn parse_mode_page(text: &str) -> Result<ModePage, ConfigError> {
-    let bad = |reason| ConfigError::ModePageSyntax { text: text.to_owned(), reason };
-    let number = |part: &str| -> Result<u16, ConfigError> {
-        let part = part.trim();
-        match part.strip_prefix("0x").or_else(|| part.strip_prefix("0X")) {
-            Some(hex) => u16::from_str_radix(hex, 16),
-            None => part.parse(),
-        }
-        .map_err(|_| bad("expected page:subpage:length:byte:byte..., with decimal or 0x hexadecimal numbers"))
-    };
-
-    let mut parts = text.split(':');
-    let mut next =
-        || parts.next().ok_or_else(|| bad("expected page:subpage:length:byte:byte...")).and_then(number);
-    let page = next()?;
-    let subpage = next()?;
-    let len = next()?;
-
-    let (Ok(page), Ok(subpage)) = (u8::try_from(page), u8::try_from(subpage)) else {
-        return Err(bad("the page and subpage codes must each fit in one byte"));
-    };
-
-    let data = parts
-        .map(|p| number(p).and_then(|n| u8::try_from(n).map_err(|_| bad("each parameter must be 0 to 255"))))
-        .collect::<Result<Vec<u8>, _>>()?;
-    let out = ModePage { page, subpage, data };
-    if out.data.len() != usize::from(len) {
-        return Err(ConfigError::ModePage {
-            page,
-            subpage,
-            reason: "the length does not match the number of bytes given",
-        });
-    }
-
-    check(&out)?;
-    Ok(out)
-}
 
 /// Maximum number of manually configured pages.
 pub(crate) const CUSTOM_PAGES_MAX: usize = 32;
@@ -245,19 +207,12 @@ pub(crate) fn adopt(config: &mut LuConfig, p: &ModePage) {
 mod tests {
     use super::*;
 
-    #[test]
-    fn tgt_mode_page_notation_is_parsed() {
-        let p = parse_mode_page("0x1c:0:10:8:0:0:0:0:0:0:0:0:0").unwrap();
-        assert_eq!((p.page, p.subpage, p.data[0], p.data.len()), (0x1c, 0, 8, 10));
+#[test]
+fn page_code_and_standard_length_are_checked() {
+let is_valid = |page, len| check(&ModePage { page, subpage: 0, data: vec![0; len] }).is_ok();
 
-        for bad in ["", "8", "8:0:2:1", "8:0:1:256", "8:0:1:x", "0:0:0", "63:0:0", "8:0:1:0", "300:0:0"] {
-            assert!(parse_mode_page(bad).is_err(), "{bad}");
-        }
-    }
+assert!(is_valid(0x1c, 10));
+assert!(!is_valid(0, 0) && !is_valid(63, 0) && !is_valid(8, 1));
+}
 
-    #[test]
-    fn syntax_error_quotes_the_text() {
-        let error = parse_mode_page("8:0:1:256").unwrap_err().to_string();
-        assert_eq!(error, r#"invalid mode page "8:0:1:256": each parameter must be 0 to 255"#);
-    }
 }

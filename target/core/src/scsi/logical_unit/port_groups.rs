@@ -39,20 +39,10 @@ impl LogicalUnit {
         self.lock().alua.state(group)
     }
 
-    /// Sets whether the LUN reports implicit state changes, and whether initiators may change states explicitly.
-    pub fn set_access_modes(&self, implicit: bool, explicit: bool) {
-        let mut state = self.lock();
-        state.alua.set_modes(implicit, explicit);
-        state.raise(Asc::INQUIRY_DATA_CHANGED, None);
-        drop(state);
-        self.advance_epoch();
-    }
 
     pub(crate) fn set_target_port_groups(&self, by: NexusId, list: &[u8]) -> Result<(), Sense> {
         let mut state = self.lock();
-        if !state.alua.allows_explicit_changes() {
-            return Err(Sense::field_bit(1, 4));
-        }
+        
 
         let LogicalUnitState { alua, config, .. } = &mut *state;
         let changed = alua.set_explicitly(config, list)?;

@@ -356,9 +356,6 @@ fn alua_states_reject_commands_and_raise_unit_attentions() {
 
     rig.run(&mut a, &[0xa3, 0x4a, 0, 0, 0, 0, 0, 0, 0, 64, 0, 0], b"", 64).expect_sense(5, 0x2400);
     rig.run(&mut a, &set, &[0, 0, 0, 0, 0xf, 0, 0, 1], 0).expect_sense(5, 0x2600);
-    rig.unit.set_access_modes(true, false);
-    rig.run(&mut a, &TUR, b"", 0).expect_sense(6, 0x3f03);
-    rig.run(&mut a, &set, &[0, 0, 0, 0, 0, 0, 0, 1], 0).expect_sense(5, 0x2400);
 }
 
 /// Writes on one thread while another thread reserves and releases. A write must never be admitted if it starts after RESERVE has
