@@ -163,7 +163,6 @@ pub fn warn_of_unused_devices_file(session: &mut CommandSession<'_, '_>) {
     }
 }
 
-/// Whether `-a` applies to this LV.
 fn activation_applies(
     session: &CommandSession<'_, '_>,
     group: &VolumeGroup,

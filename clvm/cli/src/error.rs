@@ -66,5 +66,4 @@ impl From<control::CallError> for CommandError {
     }
 }
 
-/// The result of a step of a command.
 pub type CommandResult<T = ()> = Result<T, CommandError>;

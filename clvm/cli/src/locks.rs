@@ -30,7 +30,6 @@ use crate::session::CommandSession;
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a lock before reporting its holder.
 const LOCK_REPORT_DELAY: Duration = Duration::from_secs(3);
-/// The timeout for joining a lockspace.
 const LOCKSPACE_JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The locks that this command holds. They are released on drop.
@@ -78,7 +77,6 @@ fn has_pending_pool_messages(inventory: &Inventory, group: &VolumeGroup) -> bool
     group.lvs.iter().any(|lv| has_messages(lv) && is_active(lv))
 }
 
-/// A cluster-wide lock.
 struct ClusterLock {
     /// What the lock protects, as shown in messages, for example `VG data`.
     subject: String,

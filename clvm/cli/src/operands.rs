@@ -10,7 +10,6 @@ use crate::inventory::{Inventory, VgView};
 use crate::report_row::{ReportRow, is_duplicate};
 use crate::session::CommandSession;
 
-/// The objects that the operands resolved to.
 pub struct ResolvedOperands<T> {
     /// The objects, in VG order.
     pub found: Vec<T>,

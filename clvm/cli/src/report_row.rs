@@ -31,12 +31,10 @@ impl<'v> ReportRow<'v> {
         ReportRow { inventory, view, lv: None, segment: None, pv: None, device: None, extents: None }
     }
 
-    /// Returns the row's VG.
     pub fn group(&self) -> Option<&'v VolumeGroup> {
         self.view.map(|view| view.group)
     }
 
-    /// Returns the row's LV.
     pub fn lv(&self) -> Option<&'v LogicalVolume> {
         self.group()?.lvs.get(self.lv?)
     }
@@ -46,7 +44,6 @@ impl<'v> ReportRow<'v> {
         self.lv()?.segments.get(self.segment.unwrap_or(0))
     }
 
-    /// Returns the row's PV.
     pub fn pv(&self) -> Option<&'v PhysicalVolume> {
         self.group()?.pvs.get(self.pv?)
     }

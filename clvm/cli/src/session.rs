@@ -47,13 +47,11 @@ pub enum SelectedObjects {
 pub struct CommandSession<'s, 't> {
     /// Streams and environment.
     pub t: &'s mut Terminal<'t>,
-    /// The command that is running.
     pub command: &'static LvmCommand,
     /// Options and operands.
     pub args: ParsedArgs,
     /// The settings from lvm.conf.
     pub conf: LvmConf,
-    /// The units for sizes.
     pub units: Units,
     /// The host's time zone.
     pub local: LocalTime,
@@ -177,7 +175,6 @@ impl<'s, 't> CommandSession<'s, 't> {
         }
     }
 
-    /// Prints the deferred warnings.
     pub fn print_deferred_warnings(&mut self) {
         self.print_initial_notices();
         for message in std::mem::take(&mut self.deferred_warnings).iter() {
@@ -209,7 +206,6 @@ impl<'s, 't> CommandSession<'s, 't> {
         CommandError::already_reported(code)
     }
 
-    /// Creates a usage error.
     pub fn usage_error(&self, message: impl Into<String>) -> CommandError {
         let usage = format!("Run `{} --help' for more information.", self.command.name);
         CommandError { code: 3, lines: vec![message.into(), usage] }

@@ -11,14 +11,12 @@ pub struct Units {
     is_decimal: bool,
     /// Prefix a number with `<` if it was rounded up.
     marks_rounding: bool,
-    /// Whether the suffix is shown.
     pub has_suffix: bool,
 }
 
 const UNIT_LETTERS: &str = "kmgtpe";
 
 impl Units {
-    /// Returns the default units.
     pub fn default_units() -> Units {
         Units { factor: None, letter: 'r', is_decimal: false, marks_rounding: true, has_suffix: true }
     }

@@ -122,7 +122,6 @@ impl CommandSession<'_, '_> {
         )))
     }
 
-    /// Returns this host's system ID.
     pub fn system_id(&self) -> Option<String> {
         system_id::system_id(&self.conf, &self.t.root)
     }

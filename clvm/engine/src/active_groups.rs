@@ -138,7 +138,6 @@ impl ActiveGroups {
             .map(|active_group| active_group.vg.clone())
     }
 
-    /// Returns the VG of an active LV.
     pub fn vg_of_active_lv(&self, lv: Uuid) -> Option<ActiveGroup> {
         self.view().iter().find(|group| group.requested_lvs.contains_key(&lv)).cloned()
     }

@@ -116,7 +116,6 @@ impl ActiveGroup {
         }
     }
 
-    /// The name of an LV's device.
     pub fn device_name(&self, lv: Uuid) -> Option<String> {
         let lv = self.vg.lvs.iter().find(|other| other.uuid == lv)?;
         Some(format!("/dev/{}/{}", self.vg.name, lv.name))

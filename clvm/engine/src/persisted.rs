@@ -112,7 +112,6 @@ impl PersistedGroup {
         self.errors.get(&volume.uuid).unwrap_or(&self.reason)
     }
 
-    /// The device names of its volumes.
     pub fn device_names(&self) -> impl Iterator<Item = String> {
         self.volumes.iter().map(|volume| format!("/dev/{}/{}", self.name, volume.name))
     }
@@ -216,7 +215,6 @@ pub(crate) fn remove_volumes(root: &Root, group: &VolumeGroup, volumes: &[String
 /// The UUIDs of volumes, by device name.
 pub(crate) type VolumeNames = BTreeMap<String, String>;
 
-/// Returns the names of the volumes in `groups`.
 pub(crate) fn names_in(groups: &[PersistedGroup]) -> VolumeNames {
     let names = groups.iter().flat_map(|group| group.device_names().zip(&group.volumes));
     names.map(|(name, volume)| (name, volume.uuid.clone())).collect()

@@ -29,7 +29,6 @@ thread_local! {
     static MERGERS: RefCell<HashMap<u64, Merger>> = RefCell::default();
 }
 
-/// Returns a unique worker ID.
 fn next_worker_id() -> u64 {
     static NEXT_WORKER_ID: AtomicU64 = AtomicU64::new(0);
     NEXT_WORKER_ID.fetch_add(1, Ordering::Relaxed)
@@ -117,7 +116,6 @@ impl ResyncThread {
         }
     }
 
-    /// Stops the thread.
     pub fn stop(&self) {
         if let Some(thread) = base::lock(&self.reactor).take() {
             thread.stop();

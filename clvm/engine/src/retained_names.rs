@@ -31,7 +31,6 @@ impl state::Stored for SavedNames {
     const VERSION: u32 = 1;
 }
 
-/// The names of the volumes in `active`.
 pub(crate) fn volume_names<T>(vg: &VolumeGroup, active: &BTreeMap<Uuid, T>) -> VolumeNames {
     let lvs = vg.lvs.iter().filter(|lv| active.contains_key(&lv.uuid));
     lvs.map(|lv| (format!("/dev/{}/{}", vg.name, lv.name), lv.uuid.to_string())).collect()

@@ -56,7 +56,6 @@ pub(crate) struct LegSpec {
     pub is_new: bool,
 }
 
-/// A snapshot's COW store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CowStoreSpec {
     pub lv: Uuid,
@@ -98,7 +97,6 @@ pub(crate) fn bytes_of(sectors: u64) -> u64 {
     sectors.saturating_mul(SECTOR_BYTES)
 }
 
-/// Returns whether a PV is present.
 pub(crate) type IsPvPresentFn<'a> = dyn Fn(Uuid) -> bool + 'a;
 
 /// Returns the specifications of the `wanted` LVs and all their dependencies. Each LV comes after the LVs that it is stacked on.
@@ -386,7 +384,6 @@ fn check_own_pvs_present(
     Ok(())
 }
 
-/// A mirror.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MirrorSpec {
     pub region_bytes: u64,

@@ -44,7 +44,6 @@ impl PoolSpec {
     }
 }
 
-/// An active thin pool.
 #[derive(Debug)]
 pub(crate) struct ActivePool {
     pub lv: Uuid,

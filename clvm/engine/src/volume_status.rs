@@ -15,7 +15,6 @@ use crate::mirrors_and_snapshots::ImageSet;
 use crate::spec::{AreaLocation, LvSpec, SegmentSpec, SnapshotRole};
 use crate::thin_pools::{ActivePool, find_pool_in_vg};
 
-/// The status fields of an LV.
 #[derive(Default)]
 struct LvStatus {
     sync: Option<u32>,

@@ -31,7 +31,6 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// to probe it.
 const UDEV_PROBE_GRACE: Duration = Duration::from_secs(2);
 
-/// The timeout for a device's final flush.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]

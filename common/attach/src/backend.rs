@@ -12,7 +12,6 @@ use crate::helper::holder_client::HolderClient;
 use crate::record::AttachmentRecord;
 use crate::resize::ResizeThread;
 
-/// The timeout for a job on the reactor.
 pub const REACTOR_JOB_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The resources of a backend. All but `server` are shared with the other backends.

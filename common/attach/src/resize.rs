@@ -37,7 +37,6 @@ impl fmt::Debug for SizeWatcher {
 }
 
 impl ResizeThread {
-    /// Starts the thread.
     pub fn start() -> io::Result<ResizeThread> {
         let (queue, waiting) = channel::<Arc<SizeWatcher>>();
         let pending = Arc::new((Mutex::new(0), Condvar::new()));

@@ -147,7 +147,6 @@ impl Request {
         self.frames.0.push(CompletionFrame { handler, token });
     }
 
-    /// The token of the last frame.
     pub(crate) fn last_token(&self) -> Option<u64> {
         self.frames.0.last().map(|frame| frame.token)
     }

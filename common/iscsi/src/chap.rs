@@ -208,7 +208,6 @@ pub enum AuthProgress {
     Done,
 }
 
-/// An outstanding challenge.
 #[derive(Clone, Debug)]
 struct Challenge {
     algorithm: Algorithm,

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
-/// The listen backlog.
 const BACKLOG: i32 = 1024;
 
 /// Creates a listening TCP socket on `address`. An IPv6 socket accepts only IPv6, so that both address families can use one port.

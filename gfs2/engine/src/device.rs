@@ -85,7 +85,6 @@ pub fn autoclear_backing_file(path: &Path) -> Option<PathBuf> {
     loop_backing_file(path).filter(|_| is_autoclear)
 }
 
-/// Whether the path is write-protected.
 pub fn is_write_protected(path: &str) -> bool {
     let is_on_read_only_fs =
         || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);

@@ -53,7 +53,6 @@ pub struct Dispatcher {
     pub waiting: RefCell<IntMap<u64, (u64, CallingProcess)>>,
     /// A counter for file handles.
     pub handles: Cell<u64>,
-    /// The latencies of requests.
     pub latencies: RefCell<Histogram>,
 }
 

@@ -142,7 +142,6 @@ impl DlmGlocks {
         None
     }
 
-    /// Handles an event from the lock manager.
     pub fn handle_event(&mut self, now: Mono, event: LockSessionEvent) -> Option<NodeEvent> {
         match event {
             LockSessionEvent::Pending { .. } => None,

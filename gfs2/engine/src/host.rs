@@ -46,7 +46,6 @@ pub enum NodeMessage {
 pub struct Inbox {
     queue: Arc<Mutex<Vec<NodeMessage>>>,
     reactor: ReactorThread,
-    /// The node has lost its glocks.
     has_lost_glocks: Arc<AtomicBool>,
 }
 

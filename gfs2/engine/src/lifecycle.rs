@@ -559,7 +559,6 @@ impl MountHandle {
         Some(error.clone().map_or(Ok(()), Err))
     }
 
-    /// The mount's current status.
     pub fn status(&self) -> gfs2_api::MountStatus {
         let reported =
             self.runner.call(REACTOR_CALL_TIMEOUT, |runner| node_status(&runner.node, &runner.dispatcher));

@@ -20,7 +20,6 @@ pub const MOUNT_TYPE: &str = "fuse.gfs2";
 /// Returns whether the name of a mount's device still refers to the device that was opened.
 pub type DeviceCheck = Box<dyn Fn() -> bool + Send + Sync>;
 
-/// The probes of one mount.
 pub struct MountProbes {
     /// Watches the mount's thread and state.
     pub mount: Probe,

@@ -7,7 +7,6 @@ use serde_json::{Map, Value};
 use crate::error::{Error, Result, refuse};
 use crate::host_info::HostInfo;
 
-/// The output of a command.
 #[derive(Clone, Debug, Default)]
 pub struct CommandReport {
     /// The text for standard output.
@@ -79,7 +78,6 @@ pub struct CommandAttempt<'a> {
     pub expected: Vec<(String, ExpectedState)>,
 }
 
-/// The result of one attempt.
 pub struct AttemptResult {
     pub report: CommandReport,
     pub expected: Vec<(String, ExpectedState)>,

@@ -32,7 +32,6 @@ impl CommandAttempt<'_> {
         self.conf.rm().children_named("op-defaults").flat_map(|defaults| attributes(defaults, &[])).collect()
     }
 
-    /// The default values of the properties.
     pub fn default_properties(&self) -> NameValuePairs {
         let reported = REPORTED_PROPERTIES.into_iter().zip([
             "plinth",
@@ -109,7 +108,6 @@ impl CommandAttempt<'_> {
         }
     }
 
-    /// The node that the command runs on.
     pub fn local_node(&self) -> Result<String> {
         self.host.local_node().ok_or_else(|| {
             "specify a node: the local node's name is known only in a running cluster".to_owned().into()

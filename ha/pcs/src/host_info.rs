@@ -26,7 +26,6 @@ pub enum AgentMetadataError {
 }
 
 pub trait HostInfo {
-    /// Returns a resource agent's metadata.
     fn agent(&self, name: &str) -> Result<OcfMetadata, AgentMetadataError>;
     /// Lists all resource agents by their full names.
     fn agents(&self) -> Vec<String>;
@@ -34,7 +33,6 @@ pub trait HostInfo {
     fn is_installed(&self, _name: &str) -> bool {
         true
     }
-    /// Returns a fence agent's metadata.
     fn fence_agent(&self, name: &str) -> AgentProbe;
     /// Returns the status of the services, or `None` if no running cluster uses the configuration being changed.
     fn status(&self) -> Result<Option<ManagerStatus>, CallError>;
@@ -46,7 +44,6 @@ pub trait HostInfo {
     fn now(&self) -> u64;
 }
 
-/// The local host.
 pub struct LocalHost {
     root: Root,
     is_live: bool,

@@ -18,7 +18,6 @@ pub enum Cipher {
 }
 
 impl Cipher {
-    /// Returns the cipher's code in the handshake.
     pub(crate) fn code(self) -> u8 {
         match self {
             Cipher::ChaCha20Poly1305 => 1,

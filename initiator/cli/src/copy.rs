@@ -34,7 +34,6 @@ pub struct CopyArgs {
     flow: IoOptions,
 }
 
-/// The result of a copy.
 #[derive(Debug, Default)]
 struct CopyResult {
     /// The number of bytes in holes and all-zero chunks.

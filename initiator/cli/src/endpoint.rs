@@ -21,7 +21,6 @@ use crate::ReactorDiagnosis;
 
 /// The initiator name to use if this host has none.
 const DEFAULT_INITIATOR_NAME: &str = "iqn.2026-11.org.plinth:tool";
-/// The timeout for the final logout.
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of login attempts. It is small so that the command fails quickly.
 const LOGIN_ATTEMPTS: u32 = 3;

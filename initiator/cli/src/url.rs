@@ -46,7 +46,6 @@ impl fmt::Display for Url {
     }
 }
 
-/// The error for an invalid URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}; expected iscsi://[user[%password]@]host[:port]/iqn.../lun")]
 pub struct UrlError {

@@ -65,7 +65,6 @@ impl ChangeFeed {
         Ok(feed)
     }
 
-    /// Adds a change.
     pub fn push(&self, change: DiskChange) {
         let mut queue = self.lock();
         if let DiskChange::Removed { device: removed, .. } = &change {

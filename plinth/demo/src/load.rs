@@ -60,7 +60,6 @@ struct LoadStats {
     last_success: Duration,
 }
 
-/// The result of one request.
 struct RequestResult {
     node: io::Result<String>,
     attempts: u32,

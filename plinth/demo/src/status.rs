@@ -29,7 +29,6 @@ struct DemoStatus {
     host_statuses: Vec<DemoHostStatus>,
 }
 
-/// The status of one demo host.
 #[derive(Debug, Default)]
 struct DemoHostStatus {
     mounted: Vec<String>,

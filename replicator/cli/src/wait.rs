@@ -8,7 +8,6 @@ use tool::{ExitError, Terminal};
 
 use crate::daemon_client::{self, RequestFailure};
 
-/// The exit code for a timeout.
 const EXIT_TIMEOUT: i32 = 5;
 
 /// What to wait for. Timeouts are in seconds, and 0 means no limit.

@@ -52,7 +52,6 @@ impl AutoPromoteState {
     }
 }
 
-/// The contents of the state file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StateFileContents {

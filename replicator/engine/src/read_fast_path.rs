@@ -161,7 +161,6 @@ impl FastPathDevice {
         }
     }
 
-    /// The number of fast-path reads in flight.
     pub fn reads_in_flight(&self) -> u64 {
         self.shared.in_flight.iter().map(|group| group.load(Relaxed)).sum()
     }

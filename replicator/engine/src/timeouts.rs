@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-/// Timeout for a simple call to the engine.
 pub(crate) const ENGINE_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retry delay for a request that conflicted with another operation.

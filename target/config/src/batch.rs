@@ -75,7 +75,6 @@ pub struct ExcludedSession {
     pub address: Option<IpAddr>,
 }
 
-/// Whether the request is a batch.
 pub(super) fn is_batch(request: &MgmtRequest) -> bool {
     request.payload.split(' ').next() == Some(verb::BATCH)
 }

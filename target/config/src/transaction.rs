@@ -42,7 +42,6 @@ pub(super) struct ConfigTransaction {
     pub base_revision: Option<u64>,
 }
 
-/// A savepoint for rollback.
 pub(super) struct Savepoint {
     conf: ControlConfig,
     undo_len: usize,

@@ -295,9 +295,7 @@ pub(super) fn check_not_in_use(name: &str) -> CommandResult {
 
 /// A PV that is about to be created.
 pub struct PlannedPv {
-    /// The index of its device.
     pub device_index: usize,
-    /// Its label.
     pub label: Label,
     wipe: Vec<Signature>,
     ignores_metadata: bool,

@@ -119,7 +119,6 @@ fn display_pv_in_vg(
     }
 }
 
-/// Prints an orphan PV.
 fn display_orphan_pv(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let Some((index, found)) = row.device.zip(row.scanned_pv()) else { return };
     let name = row.inventory.scan.devices[index].name();

@@ -9,7 +9,6 @@ use std::{fs, io};
 use base::Root;
 use clvm_formats::metadata::Uuid;
 
-/// The online files of a host.
 pub struct OnlineFiles {
     dir: PathBuf,
 }

@@ -125,7 +125,6 @@ fn unknown_name_error(subject: &str, name: &str) -> CommandError {
     CommandError { code: 5, lines: vec![message, "Use -o help to see all fields.".to_owned()] }
 }
 
-/// Returns the fields that a name selects.
 fn fields_named(name: &str, kind: ReportKind) -> CommandResult<Vec<&'static ReportField>> {
     if name == SELECTED_FIELD.name {
         return Ok(vec![&SELECTED_FIELD]);

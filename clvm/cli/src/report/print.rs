@@ -6,7 +6,6 @@ use serde_json::Value as Json;
 use super::fields::ReportField;
 use super::value::{FieldValue, ValueStyle};
 
-/// The output format of a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReportFormat {
     /// Plain text, for people and most programs.
@@ -26,7 +25,6 @@ pub struct ReportPrinter<'p> {
     pub fields: &'p [&'static ReportField],
     /// The formatting options for values.
     pub style: &'p ValueStyle,
-    /// The output format.
     pub format: ReportFormat,
     /// `--noheadings` was not given.
     pub has_headings: bool,

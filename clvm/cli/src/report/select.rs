@@ -140,7 +140,6 @@ impl SelectExpr {
         }
     }
 
-    /// Whether a row matches the selection.
     pub fn matches(&self, row: &ReportRow<'_>) -> bool {
         match self {
             SelectExpr::All(parts) => parts.iter().all(|part| part.matches(row)),

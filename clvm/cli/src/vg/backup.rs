@@ -188,7 +188,6 @@ fn check_removed_images(
     Ok(())
 }
 
-/// Returns the name of the VG to restore.
 fn restored_name(session: &mut CommandSession<'_, '_>) -> CommandResult<String> {
     let Some(name) = session.args.operands.first().map(|operand| strip_dev_prefix(operand)) else {
         return Err(session.syntax_error());

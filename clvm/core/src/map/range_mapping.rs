@@ -61,7 +61,6 @@ impl TargetRange {
 }
 
 impl MappingTable {
-    /// Returns the segment that contains `offset`.
     pub(crate) fn segment_at(&self, offset: u64) -> Option<&IndexedSegment> {
         let after = self.segments.partition_point(|segment| segment.start <= offset);
         self.segments.get(after.checked_sub(1)?).filter(|segment| offset - segment.start < segment.bytes)

@@ -30,7 +30,6 @@ pub(crate) trait CopyListener {
     fn failed(&self, chunk: u64, error: IoError);
 }
 
-/// The reason for a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CopyCause {
     /// A write to the origin. It must proceed, even if that invalidates the snapshot.
@@ -39,7 +38,6 @@ pub(crate) enum CopyCause {
     Snapshot,
 }
 
-/// The outcome of starting a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CopyStart {
     /// A copy is in progress, and the owner will be notified.

@@ -16,7 +16,6 @@ const EXCEPTION_BYTES: u64 = 16;
 /// The highest chunk number of an origin: 2^63 bytes divided by the smallest chunk size.
 const CHUNK_MAX: u64 = 1 << 51;
 
-/// The in-memory exception table.
 #[derive(Clone, Debug)]
 pub(crate) struct ExceptionTable {
     chunk_bytes: u64,

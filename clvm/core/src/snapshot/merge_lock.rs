@@ -6,7 +6,6 @@ use std::sync::{Mutex, MutexGuard};
 use block::ChannelNotifier;
 use slab::Slab;
 
-/// The range lock of a merging volume.
 #[derive(Debug, Default)]
 pub(crate) struct MergeRangeLock(Mutex<RangeLockState>);
 

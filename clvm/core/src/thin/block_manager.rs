@@ -26,7 +26,6 @@ pub(crate) enum MetadataError {
     Missing(Vec<(u64, BlockKind)>),
     /// No metadata block is free.
     Full,
-    /// The metadata is corrupt.
     Corrupt(PoolCorruption),
 }
 
@@ -36,7 +35,6 @@ pub(crate) fn corruption_error<T>(block: u64, problem: &'static str) -> Metadata
     Err(MetadataError::Corrupt(PoolCorruption { block, problem }))
 }
 
-/// A source of metadata blocks.
 pub(crate) trait BlockSource {
     fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes>;
 }
@@ -66,7 +64,6 @@ pub(crate) struct BlockManager {
     pending: Option<PendingCommit>,
     /// The cache, indexed by block number. It ends at the highest block that was ever cached.
     cached: Vec<Option<MetadataBlock>>,
-    /// The number of cached blocks.
     cached_count: usize,
     /// Whether eviction is suspended, because a step needs many blocks in memory at the same time.
     pub is_eviction_suspended: bool,

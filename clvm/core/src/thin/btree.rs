@@ -39,7 +39,6 @@ pub(crate) struct DataReferences {
     pub check_loaded: fn(&MetadataUpdate<'_>, u64) -> MetadataResult<()>,
 }
 
-/// A kind of tree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BtreeKind {
     pub value_bytes: u8,

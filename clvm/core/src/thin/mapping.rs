@@ -346,7 +346,6 @@ impl MetadataUpdate<'_> {
         self.insert_thin_device(volume, root, details.mapped).map(Ok)
     }
 
-    /// Deletes a volume.
     pub fn delete(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
         if details(self, self.superblock.details, volume)?.is_none() {
             return Ok(Err(MessageRefusal::Unknown(volume)));

@@ -103,7 +103,6 @@ impl MetadataUpdate<'_> {
     }
 }
 
-/// Creates the metadata of a new pool.
 pub(crate) fn format_metadata(total: u64, chunk_sectors: u32) -> MetadataResult<BlockManager> {
     let superblock = Superblock {
         needs_check: false,

@@ -75,7 +75,6 @@ impl<'a> CopyLock<'a> {
         errors.first().map_or(Ok(()), |error| Err(VolumeError::new(error)))
     }
 
-    /// Runs a step on all nodes.
     pub fn run_on_all_nodes(&self, step: BackupStep) -> Result<(), VolumeError> {
         self.volumes.step(self.lv, &step)?;
         self.run_on_peers(step)
@@ -114,7 +113,6 @@ impl<'a> CopyLock<'a> {
         })
     }
 
-    /// Deactivates the volume on this node.
     pub fn deactivate(&self) -> Result<(), VolumeError> {
         let active = self.volumes.groups.reactivation_request(self.lv);
         active.map_or(Ok(()), |request| self.volumes.deactivate_locally(&request.group, &request.volumes[0]))

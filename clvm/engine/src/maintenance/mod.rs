@@ -29,7 +29,6 @@ use crate::resync_thread::ResyncThread;
 use crate::spec::SnapshotRole;
 use crate::table_swap::start_resync_workers;
 
-/// The poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A raid region's dirty mark is cleared after this long without writes.
 const DIRTY_CLEAR_DELAY: Duration = Duration::from_secs(5);

@@ -74,7 +74,6 @@ impl VgScanner {
         Ok(all)
     }
 
-    /// Scans all devices of this host.
     pub fn scan_all_devices(&self) -> Result<ScanResult, VolumeError> {
         Ok(self.devices.scan_with_rules(self.candidates()?.iter().flatten(), &self.scan_rules()?))
     }

@@ -25,7 +25,6 @@ use crate::volume::VgChangeError;
 use crate::volume::extent_map::ExtentMap;
 use crate::volume::pv_selection::PvSelection;
 
-/// An allocation request.
 #[derive(Clone, Debug)]
 pub(crate) struct AllocationRequest<'g> {
     /// The LV's name, for messages.
@@ -44,7 +43,6 @@ pub(crate) struct AllocationRequest<'g> {
     pub allows_fewer: bool,
 }
 
-/// The location of an existing leg.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LegLocation {
     /// The PV of its first extent.
@@ -62,7 +60,6 @@ pub(crate) struct AllocatedAreas {
     pub at: Vec<(usize, u32)>,
 }
 
-/// A free area.
 #[derive(Clone, Copy, Debug)]
 struct FreeArea {
     id: usize,
@@ -91,7 +88,6 @@ struct Allocator<'w> {
     missing: u32,
 }
 
-/// Allocates extents for a request.
 pub(crate) fn allocate(
     group: &VolumeGroup,
     choice: &PvSelection,
@@ -453,7 +449,6 @@ fn reserve_tentatively(areas: &mut Vec<FreeArea>, at: usize, needed: u32) -> usi
     1 + insert(areas, area, area.remaining)
 }
 
-/// Returns the locations of an LV's legs.
 pub(crate) fn leg_locations(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<LegLocation>> {
     let first = lv.segments.first()?;
     let last = lv.segments.last()?;

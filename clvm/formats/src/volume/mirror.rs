@@ -21,7 +21,6 @@ use crate::volume::{ChangeContext, ChangeResult, VgChangeError, display_size};
 
 /// The minimum region size, in sectors.
 const REGION_SIZE_MIN: u32 = 8;
-/// The size of the log's header.
 const LOG_HEADER_BYTES: u64 = 1024;
 
 /// Where a new mirror keeps its log.

@@ -38,7 +38,6 @@ pub fn check_lv_name(name: &str) -> Result<(), VgChangeError> {
     }
 }
 
-/// Checks that a tag is valid.
 pub(crate) fn check_tag(tag: &str) -> Result<(), VgChangeError> {
     let is_tag_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
     let is_valid = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.bytes().all(is_tag_char);

@@ -46,7 +46,6 @@ impl fmt::Display for SkipReason {
     }
 }
 
-/// The state of a device's block device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockDeviceState {
     Absent,

@@ -44,7 +44,6 @@ const KERNEL_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub type FuseResources = BackendResources<HandlerRef<FuseServer>>;
 
-/// Starts the FUSE server on `reactor`.
 pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<FuseServer>> {
     reactor.install(REACTOR_JOB_TIMEOUT, |context, token_range| Ok(FuseServer::new(context, token_range)))
 }

@@ -23,7 +23,6 @@ const BACKEND_IDENTIFIER: u16 = 10;
 const SOCK_ITEM: u16 = 1;
 const SOCK_FD: u16 = 1;
 
-/// The parameters of a new NBD device.
 #[derive(Clone, Copy, Debug)]
 pub struct NbdDeviceConfig<'a> {
     /// The device size in bytes.
@@ -71,7 +70,6 @@ impl NbdDriver {
         })
     }
 
-    /// Resizes device `index`.
     pub fn resize(&self, index: u32, identifier: &str, size: u64) -> io::Result<()> {
         self.change(index, identifier, |attributes| attributes.u64(SIZE_BYTES, size))
     }

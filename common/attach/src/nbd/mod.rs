@@ -43,7 +43,6 @@ const SOCKET_BYTES: usize = 4 << 20;
 
 pub type NbdResources = BackendResources<HandlerRef<NbdServer>>;
 
-/// Starts the NBD server on `reactor`.
 pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<NbdServer>> {
     reactor.install(REACTOR_JOB_TIMEOUT, |context, token_range| Ok(NbdServer::new(context, token_range)))
 }

@@ -30,7 +30,6 @@ const IN_FLIGHT_BYTES_MAX: u64 = 128 << 20;
 /// The maximum number of replies per send. Each needs one iovec, plus one per buffer.
 const REPLIES_MAX: usize = 128;
 
-/// The parameters of a new connection.
 pub struct ConnectionConfig {
     /// Our end of the socket pair.
     pub socket: Arc<OwnedFd>,

@@ -45,7 +45,6 @@ pub enum ControlOp {
 
 /// The size of the buffer of a control command. Every structure fits.
 pub const CONTROL_BUFFER_BYTES: usize = 64;
-/// The buffer of a control command.
 pub type ControlBuffer = [u8; CONTROL_BUFFER_BYTES];
 
 fn put<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
@@ -162,10 +161,8 @@ pub fn sectors(geometry: &Geometry) -> u64 {
 /// The size of `struct ublksrv_io_desc`.
 pub const DESCRIPTOR_BYTES: usize = 24;
 
-/// A request of the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KernelRequest {
-    /// The operation.
     pub op: Op,
     /// The offset in bytes.
     pub offset: u64,

@@ -95,7 +95,6 @@ impl Dispatcher {
         }
     }
 
-    /// Handles a new request of the kernel.
     pub fn dispatch(&mut self, tag: u16, request: KernelRequest) {
         let session = match &mut self.state {
             DispatchState::Holding(held) => return held.push((tag, request)),

@@ -48,7 +48,6 @@ static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
 
 pub type UblkResources = BackendResources<HandlerRef<UblkServer>>;
 
-/// Starts the ublk server on `reactor`.
 pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<UblkServer>> {
     reactor.install(REACTOR_JOB_TIMEOUT, |context, token_range| Ok(UblkServer::new(context, token_range)))
 }

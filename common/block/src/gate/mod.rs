@@ -70,7 +70,6 @@ const STATE_MASK: u64 = 3;
 /// The bookkeeping for gate transitions, which the fast path does not access.
 #[derive(Default)]
 struct GateTransitions {
-    /// The number of transitions.
     count: u64,
     /// The number of transitions to the fenced state.
     fence_count: u64,

@@ -442,7 +442,6 @@ impl Negotiator {
         Ok(())
     }
 
-    /// Answers a proposal.
     fn respond_to_proposal(
         &mut self,
         key: Key,

@@ -24,7 +24,6 @@ impl NegotiatedValue {
     }
 }
 
-/// The outcome of a proposal.
 pub(super) enum ProposalOutcome {
     Agreed(NegotiatedValue),
     /// Answer `Reject`, and keep the current value.

@@ -13,7 +13,6 @@ use rustix::net::{
 
 use crate::netlink::Message;
 
-/// The timeout for the kernel's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The receive buffer size. The kernel returns at most this many bytes per receive call.
 const BUFFER_BYTES: usize = 32 * 1024;

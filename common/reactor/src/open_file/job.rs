@@ -35,7 +35,6 @@ pub(crate) struct FileJob {
 }
 
 impl FileJob {
-    /// Runs the operation.
     pub fn run(mut self) -> OffloadResult {
         let mut extents = Vec::new();
         let is_flush_or_fua = matches!(self.op, Op::Flush | Op::Write { fua: true })

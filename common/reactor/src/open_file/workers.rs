@@ -58,7 +58,6 @@ impl FileQueue {
         slow_until > 0 && clock::now() < Mono::from_nanos(slow_until)
     }
 
-    /// Records that a write is blocked.
     pub fn mark_write_blocked(&self) {
         self.slow_until.store(u64::MAX, Ordering::Relaxed);
     }

@@ -345,7 +345,6 @@ impl Ring {
         self.offloaded.borrow().as_ref().map(Mailbox::sender)
     }
 
-    /// Completes a parked request.
     pub(crate) fn complete_parked(&self, done: OffloadResult) {
         let parked = self.parked.borrow_mut().try_remove(done.key as usize);
         let Some(mut request) = parked else { return };

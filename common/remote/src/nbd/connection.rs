@@ -23,7 +23,6 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// The reply delay after which the server is reported as unresponsive.
 const SLOW_REPLY_THRESHOLD: Duration = Duration::from_secs(10);
-/// The timeout for the final flush.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a connection failed or was dropped.

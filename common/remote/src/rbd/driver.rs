@@ -27,7 +27,6 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// The error that OSDs return to a blocklisted client.
 const EBLOCKLISTED: i32 = libc::ESHUTDOWN;
 
-/// The health of an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ImageHealth {
     #[default]

@@ -556,7 +556,6 @@ impl PoolClient {
         Image::open_pool(address, Some(timeout)).map(PoolClient)
     }
 
-    /// Reads a sector of an image.
     pub fn read_image(&mut self, image: &str, offset: u64) -> io::Result<()> {
         let Image { f, pool, image: handle, .. } = &mut self.0;
         debug_assert!(handle.is_null(), "a client opens only one image");

@@ -20,7 +20,6 @@ use crate::{state, task};
 const CONNECTIONS_MAX: usize = 64;
 /// How long a connection may be idle between two requests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The listen backlog.
 const BACKLOG: i32 = 128;
 
 /// The users who may use a socket.

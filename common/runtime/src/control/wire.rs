@@ -54,7 +54,6 @@ pub fn read_line<T: for<'a> Deserialize<'a>>(reader: &mut impl BufRead) -> io::R
         .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, base::json_error(&e)))
 }
 
-/// Writes one line.
 pub(crate) fn write_line(writer: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
     let mut line = serde_json::to_vec(message)?;
     line.push(b'\n');

@@ -43,7 +43,6 @@ impl Syslog {
         Syslog { socket: UnixDatagram::unbound().ok(), path: path.to_owned(), prefix }
     }
 
-    /// Whether a syslog daemon is listening.
     pub fn is_listening() -> bool {
         UnixDatagram::unbound().is_ok_and(|socket| socket.connect(SOCKET).is_ok())
     }

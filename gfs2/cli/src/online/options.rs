@@ -106,7 +106,6 @@ const OPTIONS: &[(&str, OptionEffect)] = &[
     ),
 ];
 
-/// The parsed `-o` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParsedMountOptions {
     pub request: MountRequest,

@@ -20,7 +20,6 @@ use crate::fs::glock::{Glock, GlockMode};
 use crate::fs::resource_groups::GroupSummary;
 use crate::fs::view::BlockView;
 
-/// The kind of allocation.
 #[derive(Clone, Copy, Debug)]
 enum AllocationKind {
     Inode,

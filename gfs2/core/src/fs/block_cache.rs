@@ -143,7 +143,6 @@ impl BlockCache {
         owner
     }
 
-    /// Returns a private copy of a block.
     pub fn copy(&mut self, owner: Glock, at: u64) -> OpResult<Arc<[u8]>> {
         let mut buffer = self.spare_buffers.pop();
         let block = self.block(owner, at)?;

@@ -36,7 +36,6 @@ impl FsChange<'_> {
         Ok((at, count))
     }
 
-    /// Allocates one metadata block for an inode.
     pub(crate) fn allocate_metadata_block(&mut self, inode: &mut Dinode, kind: MetaType) -> OpResult<u64> {
         let (at, _) = self.allocate_for_inode(inode, 1)?;
         self.init_metadata(inode.inum.addr, at, kind)?;

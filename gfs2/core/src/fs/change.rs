@@ -156,7 +156,6 @@ impl<'a> FsChange<'a> {
         self.statfs_change.free != 0 || !self.freed.is_empty()
     }
 
-    /// Whether the change has modified the block.
     pub(crate) fn has_modified(&self, at: u64) -> bool {
         self.modified.contains_key(&at)
     }
@@ -219,7 +218,6 @@ impl<'a> FsChange<'a> {
         Ok(())
     }
 
-    /// Queues a data write.
     pub(crate) fn queue_write(&mut self, at: u64, source: WriteSource) {
         let is_empty = match &source {
             WriteSource::CallerBuffer(range) => range.is_empty(),
@@ -231,7 +229,6 @@ impl<'a> FsChange<'a> {
         }
     }
 
-    /// Frees a block of an inode.
     pub(crate) fn free_inode_block(&mut self, inode: &mut Dinode, at: u64) -> OpResult<()> {
         self.require_exclusive(Glock::Inode(inode.inum.addr))?;
         self.free(at)?;

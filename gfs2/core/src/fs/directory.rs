@@ -212,7 +212,6 @@ pub(crate) fn add(
     Ok(())
 }
 
-/// Removes an entry.
 pub(crate) fn remove(change: &mut FsChange<'_>, inode: &mut Dinode, name: &[u8]) -> OpResult<()> {
     let location = locate_dirent(change, inode, name)?.ok_or(UserError::NotFound)?;
     let now = change.now;

@@ -169,7 +169,6 @@ struct Admission {
     is_abandoned: Arc<AtomicBool>,
 }
 
-/// The result of a challenge.
 struct ChallengeResult {
     node: u32,
     is_same_device: bool,

@@ -208,7 +208,6 @@ impl SyncSentinel {
         self.node.wake_host_tasks();
     }
 
-    /// Handles a reply of the helper.
     pub fn handle_reply(&self, word: u64) {
         if let Some(result) = helper::parse_reply(word, self.file.borrow().node()) {
             self.step_result.replace(Some(result));

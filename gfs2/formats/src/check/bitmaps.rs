@@ -17,7 +17,6 @@ struct GroupBitmaps {
     rebuilt: StateMap,
 }
 
-/// The result of marking a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkResult {
     New,

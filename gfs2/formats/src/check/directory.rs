@@ -16,7 +16,6 @@ struct DirentBlock {
     prefix: (u32, u16),
 }
 
-/// The entries found in a directory.
 #[derive(Default)]
 struct FoundEntries {
     names: HashSet<Vec<u8>>,

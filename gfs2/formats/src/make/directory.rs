@@ -2,7 +2,6 @@
 
 use crate::ondisk::{Dinode, Geometry, InodeType, Inum, Leaf, MetaType, dirents};
 
-/// The entries of a directory.
 pub type DirEntries = Vec<(String, Inum, InodeType)>;
 
 /// A hashed directory. Its table holds indexes into `leaves`.

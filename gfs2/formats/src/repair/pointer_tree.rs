@@ -73,7 +73,6 @@ impl TreeWalk {
 }
 
 impl RepairRun<'_> {
-    /// Skips a faulty part of a walk.
     pub fn skip_faulty(
         &mut self,
         walk: &mut TreeWalk,

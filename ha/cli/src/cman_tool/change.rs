@@ -19,7 +19,6 @@ use crate::{ccs_tool, conf_file};
 /// cman_tool's exit code for a timeout.
 const EXIT_TIMED_OUT: i32 = 2;
 
-/// Performs `operation`.
 pub fn run(operation: CmanOperation, args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     match operation {
         CmanOperation::Join => join(args, t),

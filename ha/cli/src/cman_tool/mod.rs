@@ -13,7 +13,6 @@ use crate::daemon_client;
 const CMAN_INTERFACE_VERSION: &str = "6.2.0";
 const GRAMMAR: OptionSpec = OptionSpec::short("m:n:v:e:2p:c:r::i:N:t:o:k:F:C:VAPwfqah?XD::Sd::");
 
-/// The requested operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CmanOperation {
     Join,

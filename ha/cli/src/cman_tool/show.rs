@@ -10,7 +10,6 @@ use tool::{ExitError, Terminal, time};
 use super::{CMAN_INTERFACE_VERSION, CmanToolArgs, connection_error};
 use crate::{daemon_client, fence_tool};
 
-/// Runs `cman_tool status`.
 pub fn status(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let cluster = daemon_client::cluster(&t.root).map_err(|e| connection_error(&e))?;
     if args.json {
@@ -82,7 +81,6 @@ fn addresses(node: &NodeStatus, terminator: &str) -> String {
     node.paths.iter().map(|p| format!("{}{terminator}", p.address)).collect()
 }
 
-/// Runs `cman_tool nodes`.
 pub fn nodes(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let fields = args.format.iter().flat_map(|format| format.split(','));
     if let Some(word) = fields.into_iter().find(|word| !FIELDS.contains(word)) {
@@ -228,7 +226,6 @@ pub fn services(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitErr
     Ok(())
 }
 
-/// Runs `cman_tool version`.
 pub fn version(args: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let cluster = daemon_client::cluster(&t.root).map_err(|e| connection_error(&e))?;
     if args.json {

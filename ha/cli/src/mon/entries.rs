@@ -48,7 +48,6 @@ pub struct PrimitiveOrGroup {
     pub disabled: bool,
 }
 
-/// One service in the listing.
 #[derive(Clone, Debug)]
 pub struct ServiceListing<'a> {
     /// The service's index, or `None` for an orphan.

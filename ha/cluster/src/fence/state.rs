@@ -48,7 +48,6 @@ pub(crate) struct FenceVictim {
     pub cause: FenceCause,
     /// The member that fences the victim.
     pub executor: Option<NodeId>,
-    /// The number of failed attempts.
     pub failed_attempts: u32,
     /// The reason for the last failure.
     pub last_error: Option<String>,

@@ -494,7 +494,6 @@ impl Association {
         self.timers.deadtime
     }
 
-    /// Returns the status of each path.
     pub fn paths(&self) -> Vec<PathStatus> {
         let status = |(n, path): (usize, &Path)| PathStatus {
             is_up: path.is_up,

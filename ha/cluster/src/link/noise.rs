@@ -71,7 +71,6 @@ pub fn handshake(
 pub(crate) struct Hello {
     /// The key index that datagrams to the sender must carry.
     pub index: u32,
-    /// The sender's incarnation.
     pub incarnation: Incarnation,
     /// The sender's configured timers, in whole milliseconds.
     pub timers: Timers,

@@ -375,7 +375,6 @@ impl Peer {
         Some(datagram)
     }
 
-    /// Changes the peer's addresses.
     pub fn readdress(&mut self, now: Mono, addresses: Vec<SocketAddr>) {
         let is_unchanged: Vec<_> =
             addresses.iter().enumerate().map(|(n, a)| self.addresses.get(n) == Some(a)).collect();

@@ -24,7 +24,6 @@ pub(crate) struct StatusRow {
     pub reaches: Vec<MemberIncarnation>,
     /// The quorate view whose state the node holds.
     pub state_view: Option<ViewId>,
-    /// Whether this incarnation has had a view.
     pub has_had_view: bool,
     /// Whether the node is leaving the cluster.
     pub is_leaving: bool,
@@ -36,7 +35,6 @@ pub(crate) struct StatusRow {
     /// The latest view that the node has forfeited. The node no longer acts in that view or any earlier one, and the other members
     /// must stop too.
     pub forfeits: Option<ViewId>,
-    /// The node's votes.
     pub votes: u32,
 }
 
@@ -88,7 +86,6 @@ pub(crate) struct Install {
     pub groups_sender: Option<NodeId>,
 }
 
-/// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogEntry {
     pub from: NodeId,

@@ -46,7 +46,6 @@ pub const ARBITER_STATE_FORMAT: u32 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FenceRace {
     by: NodeId,
-    /// Whether a fence device has been run.
     has_run_device: bool,
     /// Whether the peer has been fenced.
     won: bool,

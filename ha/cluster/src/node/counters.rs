@@ -28,7 +28,6 @@ pub(crate) struct CounterTracker {
     pub counts: NodeCounters,
     /// When the last heartbeat from each silent or lost node arrived.
     last_received: BTreeMap<NodeId, Mono>,
-    /// The device requests that are outstanding.
     outstanding_requests: BTreeSet<u64>,
 }
 
@@ -53,7 +52,6 @@ impl CounterTracker {
         self.last_received.remove(&node);
     }
 
-    /// Records a new view.
     pub fn record_view(&mut self, now: Mono, view: &View) {
         self.counts.views += 1;
         if !view.quorate {
@@ -65,7 +63,6 @@ impl CounterTracker {
         self.counts.failover = last_received.map(|at| now.since(at)).or(self.counts.failover);
     }
 
-    /// Records a device request.
     pub fn record_device_request(&mut self, run: &FenceRun) {
         if matches!(run.verb, DeviceAction::Off | DeviceAction::Reboot) {
             self.counts.fence_attempts += 1;
@@ -73,7 +70,6 @@ impl CounterTracker {
         }
     }
 
-    /// Records a device's result.
     pub fn record_device_result(&mut self, id: u64, success: bool) {
         if self.outstanding_requests.remove(&id) && !success {
             self.counts.fence_failures += 1;

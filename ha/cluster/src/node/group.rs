@@ -279,7 +279,6 @@ impl Groups {
         self.pending_ops.push_front(operation);
     }
 
-    /// Whether no operation is pending.
     pub fn has_no_pending_ops(&self) -> bool {
         self.pending_ops.is_empty()
     }
@@ -442,7 +441,6 @@ impl Groups {
         }
     }
 
-    /// Takes the pending events, in order.
     pub fn take_pending_events(&mut self) -> Vec<(String, GroupEvent)> {
         std::mem::take(&mut self.pending_events)
     }

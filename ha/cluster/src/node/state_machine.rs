@@ -35,7 +35,6 @@ const CONFIGURATION_GROUP: &str = "configuration";
 /// How long a leaving node waits for the others to agree, and then again for its messages to arrive.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The stages of leaving the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaveStage {
     /// The node is not leaving.

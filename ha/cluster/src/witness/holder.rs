@@ -10,7 +10,6 @@ use crate::witness::{IncarnationId, LEASE_MS_MAX, VoteRequest, WitnessReply};
 /// The lease duration for a node that is alone in its partition. It is long, so that a slow witness does not cost the node its
 /// quorum.
 const LONE_NODE_LEASE: Duration = Duration::from_secs(10);
-/// The minimum lease.
 const LEASE_MIN: Duration = Duration::from_secs(1);
 /// The minimum lease in a two-node cluster.
 const TWO_NODE_LEASE_MIN: Duration = Duration::from_millis(500);

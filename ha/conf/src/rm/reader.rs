@@ -52,7 +52,6 @@ impl RmReader {
         count < max
     }
 
-    /// Checks the limit for adding a constraint.
     pub fn check_constraint_limit(&mut self, node: Xml) -> bool {
         let Rm { locations, rules, colocations, orders, stop_orders, .. } = &self.rm;
         let count = locations.len() + rules.len() + colocations.len() + orders.len() + stop_orders.len();

@@ -40,7 +40,6 @@ pub(super) enum ConfJobError {
 pub(super) struct ConfFiles {
     pub conf: PathBuf,
     pub record: PathBuf,
-    /// The local node.
     pub me: NodeId,
 }
 

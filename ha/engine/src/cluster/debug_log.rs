@@ -9,7 +9,6 @@ use ha_cluster::node::group::GroupEvent;
 use ha_cluster::node::{Node, NodeEvent, NodeOutput};
 use tracing::Level;
 
-/// The interval between link reports.
 const LINK_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Rate-limits the link reports.

@@ -39,7 +39,6 @@ pub(super) fn start(
     HeuristicThreads(heuristics.iter().enumerate().filter_map(start_thread).collect())
 }
 
-/// A heuristic's program.
 trait HeuristicProgram {
     /// Runs the program and returns whether it succeeded. If it is still running at `deadline`, kills it and its descendants and
     /// returns `None`.
@@ -73,7 +72,6 @@ fn run_periodically(
     }
 }
 
-/// A shell command line.
 struct ShellCommand {
     command_line: String,
     /// The last process that was killed, which may still exist.

@@ -482,7 +482,6 @@ impl QdiskWorker {
         *base::lock(&self.absent) = overdue.map(|(id, _)| *id).collect();
     }
 
-    /// Publishes the current status.
     fn publish_status(&self) {
         let mut status = base::lock(&self.status);
         let Some(disk) = &self.disk else {

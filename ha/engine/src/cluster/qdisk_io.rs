@@ -33,7 +33,6 @@ pub(super) enum QdiskIoRequest {
     Write { offset: u64, data: Vec<u8> },
 }
 
-/// The result of a request.
 pub(super) enum QdiskIoResult {
     Found { name: String, layout: Layout, disk_created_s: u64 },
     Missing(QdiskIoError),

@@ -36,7 +36,6 @@ const CLOCK_STEP_MIN: u64 = 60;
 /// The content of the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PersistedNodeState {
-    /// The node's current incarnation.
     #[serde(rename = "life")]
     incarnation: u64,
     /// The highest epoch that the node has promised.
@@ -201,7 +200,6 @@ impl Store {
         self.stored.clone()
     }
 
-    /// Returns the latest startup record.
     pub fn startup_record(&self) -> StartupRecord {
         self.startup_record.clone()
     }

@@ -67,7 +67,6 @@ pub(crate) enum LinkError {
     MessageSize(usize),
 }
 
-/// The type of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageKind {
     /// The connecting node's first message, which proves that it is live.

@@ -23,7 +23,6 @@ use crate::locks::{links, processes};
 const INPUTS_MAX: usize = 8192;
 /// The timeout for a reply from the lock manager's thread.
 pub(crate) const DRIVER_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for joining a lockspace.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of callers that block concurrently while they wait for a lock.
 const BLOCKED_POLLS_MAX: usize = 32;

@@ -13,7 +13,6 @@ use crate::locks::api::{
     RequestLock, SUSPENDED,
 };
 
-/// The timeout for a reply from the daemon.
 const DAEMON_REPLY_TIMEOUT: Duration = Duration::from_millis(LONG_POLL_MS + 30_000);
 /// The delay between two requests while the lockspace is not usable.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

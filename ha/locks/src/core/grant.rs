@@ -117,7 +117,6 @@ impl LockTable {
         self.effects.push(HolderNotification::Done(done));
     }
 
-    /// Grants `mode` to a lock.
     pub fn grant(&mut self, now: Mono, l: u32, mode: Mode) {
         self.dequeue(l);
         let lock = self.lock_mut(l);

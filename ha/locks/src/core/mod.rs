@@ -47,7 +47,6 @@ fn index_hash(name: &[u8]) -> u32 {
     (hash(name) >> 32) as u32
 }
 
-/// The queue that a lock is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum LockQueue {
@@ -142,7 +141,6 @@ pub(crate) enum GrantGate {
     AwaitingFence,
 }
 
-/// A notification for a holder.
 #[derive(Clone, Debug)]
 pub(crate) enum HolderNotification {
     Done(RequestDone),
@@ -182,7 +180,6 @@ pub(crate) struct RequestDone {
 pub(crate) struct LockTable {
     pub locks: Vec<Lock>,
     free_lock_head: u32,
-    /// The generation of a new lock slot.
     pub first_generation: u32,
     pub lock_count: usize,
     /// How many of the locks belong to this node.
@@ -253,14 +250,12 @@ impl LockTable {
         &mut self.resources[r as usize]
     }
 
-    /// Finds a resource by name.
     pub fn find(&self, name: &[u8]) -> Option<u32> {
         let hash = index_hash(name);
         let is_match = |r: u32| self.resource(r).hash == hash && self.resource(r).name.as_bytes() == name;
         self.index.find(hash, is_match)
     }
 
-    /// Finds a resource by name, or creates it.
     pub fn find_or_create_resource(&mut self, name: &ResourceName, shard: u16) -> u32 {
         let hash = index_hash(name.as_bytes());
         let is_match = |r: u32| self.resource(r).hash == hash && self.resource(r).name == *name;
@@ -305,7 +300,6 @@ impl LockTable {
         r
     }
 
-    /// All resources of a shard.
     pub fn shard_resources(&self, shard: u16) -> Vec<u32> {
         let first = self.shard_heads[usize::from(shard)];
         let next = |r: &u32| Some(self.resource(*r).next).filter(|r| *r != NONE);

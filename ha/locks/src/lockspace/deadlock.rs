@@ -28,7 +28,6 @@ use crate::wire::{LockVersion, Message, Process, WaitEdge};
 
 /// A wait this long may be part of a deadlock.
 const DEADLOCK_SEARCH_DELAY: Duration = Duration::from_millis(1500);
-/// The number of rounds in a search.
 const SEARCH_ROUNDS: u8 = 3;
 /// The maximum number of waits or released locks in one message.
 const WAITS_PER_MESSAGE: usize = 256;

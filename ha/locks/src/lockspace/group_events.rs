@@ -331,7 +331,6 @@ impl Lockspace {
         }
     }
 
-    /// Handles a membership change.
     fn handle_membership_change(&mut self, now: Mono, group: &Group) {
         let mut affected = Vec::new();
         for node in &group.left {

@@ -42,7 +42,6 @@ const FLAGS: [(&str, &str); 6] = [
     ("--help", "--help"),
 ];
 
-/// A parsed command line.
 #[derive(Default)]
 struct CommandLine {
     action: Option<&'static Action>,

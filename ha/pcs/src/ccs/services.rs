@@ -67,7 +67,6 @@ pub(super) fn remove_domain_node(c: &mut Context, args: &[String]) -> Result {
     )
 }
 
-/// Creates the element of a resource.
 fn resource(kind: &str, words: &[String]) -> Result<Element> {
     check_id(kind, "resource type").and_then(|()| element(kind, None, words))
 }

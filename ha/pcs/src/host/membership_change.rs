@@ -38,7 +38,6 @@ pub enum MembershipChange {
     RemoveWitness,
 }
 
-/// The result of a change.
 #[derive(Serialize, Deserialize)]
 pub struct ChangeReply {
     /// The cluster.conf that the cluster uses now.

@@ -55,7 +55,6 @@ pub struct CopiedFile {
 }
 
 impl CopiedFile {
-    /// Reads the file at `path`.
     pub fn read(path: &Path) -> Result<CopiedFile> {
         let failed = |error: io::Error| format!("cannot read {}: {error}", path.display());
         let metadata = fs::metadata(path).map_err(failed)?;

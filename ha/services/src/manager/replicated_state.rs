@@ -39,7 +39,6 @@ pub(crate) struct ReplicatedState {
     pub settings: AdminSettings,
     /// The planner's state. Its node list and administrative settings are not used; they come from `members` and `settings`.
     pub state: PlannerState,
-    /// The orders that are in flight.
     pub in_flight: BTreeMap<Instance, Operation>,
     /// Details of the running instances.
     pub instance_info: BTreeMap<Instance, InstanceInfo>,

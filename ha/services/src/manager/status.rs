@@ -20,12 +20,10 @@ pub(crate) struct StatusBuilder<'a> {
     pub at: ClockReadings,
 }
 
-/// The current activity of one service.
 #[derive(Default)]
 struct ServiceActivity {
     owners: BTreeSet<NodeId>,
     failed: BTreeSet<Operation>,
-    /// The operations in flight.
     in_flight_operations: BTreeSet<Operation>,
     /// The operations that are planned but have not started.
     planned: BTreeSet<Operation>,

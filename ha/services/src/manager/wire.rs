@@ -37,7 +37,6 @@ pub(crate) struct ProbeResult {
     pub serial: u64,
 }
 
-/// The details of an agent's failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AgentFailure {
     pub operation: Operation,
@@ -129,7 +128,6 @@ pub(crate) enum ManagerMessage {
         ticket: u64,
         change: AdminChange,
     },
-    /// A move has finished.
     MoveFinished {
         generation: u64,
         service: String,

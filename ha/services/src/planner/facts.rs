@@ -18,7 +18,6 @@ pub(crate) struct PlacementFacts<'a> {
     pub state: &'a PlannerState,
     /// Whether there is quorum, or the policy ignores it.
     pub may_start: bool,
-    /// The nodes that must be fenced.
     pub nodes_to_fence: BTreeMap<NodeId, PlacementReason>,
     /// For each node, the reason why it accepts no resources, if any.
     pub unavailable_reasons: Vec<Option<PlacementReason>>,

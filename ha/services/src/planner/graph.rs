@@ -38,7 +38,6 @@ struct ResourceStep {
 struct Graph<'a> {
     rm: &'a Rm,
     steps: Vec<Step>,
-    /// The steps of each resource.
     resource_steps: Vec<Vec<ResourceStep>>,
 }
 

@@ -465,7 +465,6 @@ impl PlacementPass<'_> {
         ranked
     }
 
-    /// Chooses the nodes for the instances of `service`.
     fn choose_nodes(&self, service: &Service, sum: &Scores, eligible: NodeMask) -> Vec<PlacedInstance> {
         let (max, node_max, is_unique) =
             service.clone.map_or((1, 1, false), |c| (c.max, c.node_max, c.unique));

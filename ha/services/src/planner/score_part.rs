@@ -5,7 +5,6 @@ use ha_conf::rm::Score;
 use crate::planner::placement::NodeMask;
 use crate::planner::reasons::PlacementReason;
 
-/// A part of a score.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScorePart {
     pub nodes: NodeMask,

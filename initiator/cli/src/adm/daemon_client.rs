@@ -46,7 +46,6 @@ pub fn login_reply_timeout(connect: &ConnectParams) -> Duration {
     Duration::from_secs(u64::from(connect.limits.login_timeout.max(1))) * attempts + DAEMON_TIMEOUT_MARGIN
 }
 
-/// Returns the timeout for a logout.
 pub fn logout_reply_timeout(connect: &ConnectParams) -> Duration {
     Duration::from_secs(u64::from(connect.limits.logout_timeout)) + DAEMON_TIMEOUT_MARGIN
 }

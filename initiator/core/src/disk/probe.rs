@@ -20,7 +20,6 @@ use crate::scsi::parameter_data::{self, Capacity, Inquiry, ModeParameters};
 use crate::scsi::vpd::{self, BlockLimits, CacheContinuity, Identification, Provisioning};
 use crate::scsi::{Command, CommandData, CommandOutcome, CompletedCommand, Sense, SenseKey, Status};
 
-/// The timeout for each command of a probe.
 const PROBE_COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 /// The retry delay if the LUN is busy or not ready.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -149,7 +148,6 @@ impl LunProbe {
         self.lun
     }
 
-    /// Whether this is a full probe.
     pub(crate) fn is_full_probe(&self) -> bool {
         self.scope == ProbeScope::All
     }

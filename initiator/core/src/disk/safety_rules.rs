@@ -72,7 +72,6 @@ pub(crate) fn is_enforced(rule: SafetyRule) -> bool {
     DISABLED_RULE.get() != Some(rule)
 }
 
-/// Whether the rule is enforced.
 #[cfg(not(test))]
 #[inline(always)]
 pub(crate) fn is_enforced(_: SafetyRule) -> bool {

@@ -47,7 +47,6 @@ pub enum ScanError {
 /// The allocation length of the first REPORT LUNS, enough for 511 LUNs.
 const LIST_BYTES: usize = 4096;
 const LIST_BYTES_MAX: usize = 8 + 8 * LUNS_PER_TARGET_MAX;
-/// The timeout for REPORT LUNS.
 const REPORT_LUNS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of retries of REPORT LUNS.
 const RETRIES_MAX: u32 = 20;

@@ -7,7 +7,6 @@ use crate::records::value::{RecordValue, ValueError};
 /// The open-iscsi version whose record format is used.
 pub const VERSION: &str = "2.1.8";
 
-/// The prefix of Plinth's own keys.
 pub const PLINTH_KEY_PREFIX: &str = "node.plinth.";
 
 /// A key with its value.

@@ -22,7 +22,6 @@ use iscsi::text::{DuplicateKeyPolicy, OutgoingText, Text, TextAccumulator, TextL
 
 use crate::session::{LoginFailure, SessionConfig, SessionPurpose};
 
-/// A login in progress.
 pub(crate) struct LoginState {
     negotiator: Negotiator,
     auth: InitiatorAuth,
@@ -173,7 +172,6 @@ impl LoginState {
         (pdu, data)
     }
 
-    /// Handles a Login Response.
     pub fn response(
         &mut self,
         entropy: &mut dyn Entropy,

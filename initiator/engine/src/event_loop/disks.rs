@@ -153,7 +153,6 @@ impl InitiatorEngine {
         );
     }
 
-    /// Runs the actions of a disk.
     pub fn run_disk_actions(&mut self, key: u32) -> bool {
         let mut any = false;
         if let Some(entry) = self.disks.get_mut(key as usize) {

@@ -10,7 +10,6 @@ use crate::api::{InitiatorError, InitiatorErrorKind, Sid};
 
 /// The maximum amount of data that a command sends or receives.
 pub(crate) const BYTES_MAX: usize = 64 * 1024;
-/// The maximum timeout of a command.
 pub(crate) const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent raw commands.
 const COMMANDS_MAX: usize = 64;

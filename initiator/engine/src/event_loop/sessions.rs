@@ -22,14 +22,12 @@ pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The channel for a reply that another thread is waiting for. It always has capacity for that reply.
 pub(crate) type ReplySender<T> = SyncSender<Result<T, InitiatorError>>;
 
-/// A LUN of a session.
 pub(crate) struct SessionLun {
     pub info: UnitInfo,
     /// The LUN's path, if it is a disk.
     pub path: Option<u32>,
 }
 
-/// A scan in progress.
 pub(crate) struct ActiveScan {
     /// Distinguishes this scan's commands from those of an earlier scan.
     pub number: u64,
@@ -92,7 +90,6 @@ impl SessionEntry {
             && current.qualifier == connect.qualifier
     }
 
-    /// The slot of a connection's socket.
     pub fn socket_slot(&self, id: ConnId) -> Option<u32> {
         self.sockets.iter().find(|&&(conn, _)| conn == id).map(|&(_, slot)| slot)
     }
@@ -207,7 +204,6 @@ impl InitiatorEngine {
         false
     }
 
-    /// Runs the actions of a session.
     pub fn run_session_actions(&mut self, key: u32) -> bool {
         let mut any = false;
         if let Some(entry) = self.sessions.get_mut(key as usize) {

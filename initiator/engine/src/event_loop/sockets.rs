@@ -38,7 +38,6 @@ enum SocketState {
     Closed,
 }
 
-/// A connection of a session.
 pub(crate) struct SessionSocket {
     serial: u32,
     session: u32,

@@ -150,7 +150,6 @@ impl SessionManager {
         self.store.problem()
     }
 
-    /// The initiator engine.
     pub fn engine(&self) -> &Initiator {
         &self.initiator
     }
@@ -455,7 +454,6 @@ impl SessionManager {
         if ended { Ok(()) } else { Err(EndIncarnationError::SessionRemains) }
     }
 
-    /// The disk policy of session `sid`.
     fn policy_of(&self, sid: Sid) -> DiskPolicy {
         let mut found = DiskPolicy::default();
         self.change_policy(sid, |policy| found = policy.clone());

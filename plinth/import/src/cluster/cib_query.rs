@@ -74,7 +74,6 @@ pub fn is_on(text: Option<&str>) -> Option<bool> {
     text.and_then(base::parse_bool)
 }
 
-/// A node's permanent attributes.
 pub fn node_attributes(document: &Document<'_>, name: &str) -> Pairs {
     let nodes = section(document, "nodes")
         .filter(|node| node.attribute("uname").is_some_and(|uname| base::text::same_name(uname, name)));

@@ -45,7 +45,6 @@ pub(super) struct FabricTarget {
     pub other_fields: Map,
 }
 
-/// A target portal group.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct PortalGroup {

@@ -109,7 +109,6 @@ impl LunPath<'_> {
         self.send(cdb::persistent_reserve_out(action), &list, 0).map(drop)
     }
 
-    /// Registers this path with `key`.
     pub fn register(&self, key: u64, aptpl: bool) -> Result<(), LunError> {
         self.reserve(ReserveAction::RegisterAndIgnore, 0, key, aptpl)?;
         self.check_registered(key)

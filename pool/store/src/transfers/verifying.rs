@@ -16,7 +16,6 @@ struct Unit {
     device: u32,
     /// The unit's offset in the volume.
     offset: u64,
-    /// The volume's size.
     size_bytes: u64,
 }
 

@@ -17,7 +17,6 @@ pub(super) enum CommandScope {
     OneVolume,
 }
 
-/// A command's intended audience.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CommandAudience {
     Administrators,
@@ -93,7 +92,6 @@ const DEFAULTS: &[(&str, bool)] = &[("set-defaults", false)];
 
 use CommandScope::{AnyResources, File, OneVolume, Resources, Volumes};
 
-/// All commands.
 pub(super) const COMMANDS: &[DrbdadmCommand] = &[
     with_options(
         admin_command("attach", Volumes, "Attach the backing disks"),

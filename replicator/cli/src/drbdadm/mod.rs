@@ -34,7 +34,6 @@ pub(crate) use self::plan::becomes_primary;
 /// Exit code: the configuration is invalid.
 const EXIT_INVALID_CONFIG: i32 = 10;
 
-/// The context of a command.
 struct DrbdadmContext<'j> {
     arguments: &'j DrbdadmArguments,
     command: &'static DrbdadmCommand,

@@ -13,7 +13,6 @@ use super::selection::SelectedResource;
 use super::{DrbdadmContext, config_files, handler, meta, show};
 use crate::daemon_client::{self, RequestFailure};
 
-/// Runs the command and returns its exit code.
 pub(super) fn run_command(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if context.command.scope == CommandScope::File && !context.arguments.names.is_empty() {
         t.print_stderr(&format!(

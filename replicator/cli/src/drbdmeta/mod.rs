@@ -82,7 +82,6 @@ Options:
     --help                    Print this help
 ";
 
-/// The context of a command.
 struct DrbdmetaContext<'a, 't> {
     t: &'a mut Terminal<'t>,
     args: &'a ParsedArgs,
@@ -93,7 +92,6 @@ struct DrbdmetaContext<'a, 't> {
     location: MetadataLocation,
 }
 
-/// Existing metadata.
 #[derive(Clone, Copy, Debug)]
 struct ExistingMetadata {
     superblock: Superblock,
@@ -102,7 +100,6 @@ struct ExistingMetadata {
 
 struct DrbdmetaCommand {
     name: &'static str,
-    /// Whether the command writes to the device.
     writes: bool,
     /// Whether the command takes an argument.
     operand: bool,
@@ -275,7 +272,6 @@ impl DrbdmetaContext<'_, '_> {
         Some((self.find_in(bytes).ok()?, bytes))
     }
 
-    /// Replaces the superblock.
     fn replace(&mut self, found: &ExistingMetadata, superblock: Superblock) -> Result<(), ExitError> {
         self.device.write(found.layout.superblock, &superblock.encode(&found.layout))?;
         self.device.flush()?;

@@ -62,7 +62,6 @@ impl DrbdsetupArguments {
         }
     }
 
-    /// The value of an option.
     pub fn option(&self, name: &str) -> Option<&str> {
         self.options.iter().rfind(|(option_name, _)| *option_name == name).map(|(_, value)| value.as_str())
     }
@@ -77,7 +76,6 @@ impl DrbdsetupArguments {
         self.option(name).and_then(|text| number(text, OptionUnit::Sectors)).unwrap_or_default()
     }
 
-    /// The argument at index `at`.
     pub fn argument(&self, at: usize) -> &str {
         self.arguments.get(at).map_or("", String::as_str)
     }
@@ -174,7 +172,6 @@ pub(super) fn address(text: &str) -> anyhow::Result<HostAddress> {
     fits.then(|| HostAddress { family, ip: ip.to_owned(), port }).ok_or_else(invalid)
 }
 
-/// The default port.
 const DEFAULT_PORT: u16 = 7788;
 
 #[cfg(test)]

@@ -101,7 +101,6 @@ use PositionalArgument::{
     Any, Disk, Local, MetaDisk, MetaIndex, Minor, Remote, Resource, ResourceOrAll, Volume,
 };
 
-/// All commands.
 pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     with_options(
         command("new-resource", &[Resource], "Create a resource"),

@@ -69,7 +69,6 @@ pub(super) fn parse_diff_request(text: &str) -> anyhow::Result<DiffRequest> {
     Ok(DiffRequest { resource: resource.to_owned(), volume: Some(volume) })
 }
 
-/// Runs the command.
 pub(super) fn run(
     request: &DiffRequest,
     peer_list_path: Option<&str>,

@@ -28,7 +28,6 @@ pub(super) fn all(t: &Terminal<'_>) -> Result<DivergenceSnapshots, ExitError> {
     Ok(tool::query::<op::ListSnapshots>(&t.root)?)
 }
 
-/// Runs the command.
 pub(super) fn run(
     command: Option<&SnapshotCommand>,
     json: bool,

@@ -7,7 +7,6 @@ use replicator_engine::api::{ResourceStatus, SyncProgress, VolumeStatus};
 use replicator_formats::wire::ConnectionState as Conn;
 use tool::{Table, size, time};
 
-/// The width of a progress bar.
 const PROGRESS_BAR_WIDTH: usize = 24;
 /// How long a new resync or verify may make no progress before it is shown as stalled.
 const START_GRACE_SECONDS: f64 = 10.0;

@@ -25,7 +25,6 @@ pub struct ReplicaArbiter {
     has_demoted: bool,
     /// The cluster has two nodes and no third vote. See [`ReplicaArbiter::set_two_node`].
     two_node: bool,
-    /// Time of the last check.
     last_check: Mono,
 }
 

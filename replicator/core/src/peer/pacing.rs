@@ -39,7 +39,6 @@ const REQUEST_MAX: u64 = 1 << 20;
 /// The maximum resync request size during application I/O, because application requests cannot preempt a resync request that a thread
 /// is processing.
 const BUSY_REQUEST_MAX: u64 = 128 << 10;
-/// The number of requests per window.
 const REQUESTS_PER_WINDOW: u64 = 4;
 
 /// The adaptive window of a resync or verify.
@@ -162,7 +161,6 @@ impl ResyncWindow {
         Some(WINDOW_MIN)
     }
 
-    /// Records the duration of a flush.
     pub fn record_flush(&mut self, duration: Duration) {
         self.flush = duration;
     }

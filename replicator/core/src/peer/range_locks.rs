@@ -7,7 +7,6 @@ use std::ops::Range;
 
 use crate::peer::operation::OperationId;
 
-/// The kind of request that locks a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RangeLockKind {
     /// A local application read. It waits for overlapping writes, so that it never returns data that the peer's applications cannot
@@ -19,7 +18,6 @@ pub enum RangeLockKind {
     Write,
     /// A local write that lost a conflict, or failed on the peer. It yields to peer writes and to nothing else.
     Yielding,
-    /// A write from the peer.
     PeerWrite,
     /// Like a peer write, but a waiting local write does not yield to it. The repair may be queued behind a resync request that waits
     /// for that write.

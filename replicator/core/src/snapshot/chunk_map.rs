@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 /// The size of a page.
 pub const MAP_PAGE_BYTES: u64 = 4096;
-/// Chunks per page.
 pub(crate) const PAGE_CHUNKS: u64 = MAP_PAGE_BYTES * 4;
 
 /// Where the content of a chunk is.

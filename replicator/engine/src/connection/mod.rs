@@ -50,7 +50,6 @@ const LOGGED_REASONS_MAX: usize = 8;
 /// abandoned attempt.
 const INCOMING_SOCKETS_MAX: usize = 4;
 
-/// The stage of a connection.
 enum ConnectionStage {
     /// No attempt is made until a command requests one.
     StandAlone,

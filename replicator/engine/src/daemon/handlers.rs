@@ -11,7 +11,6 @@ use crate::local::handler;
 
 /// How many trailing bytes of a failed handler's output are logged.
 const HANDLER_OUTPUT_BYTES_MAX: usize = 500;
-/// The timeout for a handler.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs a drbd.conf handler for a device through `drbdadm HANDLER minor-N`, as the kernel does.

@@ -46,7 +46,6 @@ pub(crate) struct UserNotifier {
 }
 
 impl UserNotifier {
-    /// Starts the thread.
     pub fn start(
         self,
         host: Weak<dyn DaemonServices>,

@@ -86,7 +86,6 @@ impl BackingDisk {
     }
 }
 
-/// An open disk.
 #[derive(Clone)]
 struct OpenedDisk {
     device: Arc<dyn BlockDevice>,

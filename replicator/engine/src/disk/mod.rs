@@ -50,7 +50,6 @@ impl DiskPolicy {
     }
 }
 
-/// A volume's attached disk.
 pub(crate) struct AttachedDisk {
     pub path: String,
     data: Rc<AbortableChannel>,
@@ -64,7 +63,6 @@ pub(crate) struct AttachedDisk {
     /// The size of the data area.
     pub data_sectors: u64,
     pub block_bytes: u32,
-    /// An error of this disk has been logged.
     has_logged_error: bool,
     /// The `local-io-error` handler has run for this disk.
     has_run_handler: bool,

@@ -23,7 +23,6 @@ pub(crate) struct DiskIo {
     pub purpose: DiskIoPurpose,
 }
 
-/// The purpose of a disk request.
 pub(crate) enum DiskIoPurpose {
     Data(DiskToken),
     Metadata(MetadataIoId),

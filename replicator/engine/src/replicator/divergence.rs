@@ -15,7 +15,6 @@ use crate::timeouts::ENGINE_CALL_TIMEOUT;
 
 /// Maximum number of ranges per volume in a reply. Beyond that, a tool that compares both disks is more useful.
 const RANGES_MAX: usize = 10_000;
-/// Timeout for reading the bitmap for a reply.
 const BITMAP_READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before polling again for a bitmap page that is being read.
 const BITMAP_POLL_INTERVAL: Duration = Duration::from_millis(1);

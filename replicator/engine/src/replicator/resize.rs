@@ -25,7 +25,6 @@ const RESIZE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a resize waits for a peer that answers only if its disk has grown.
 const SILENT_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The parameters of a resize.
 #[derive(Clone, Copy)]
 pub(super) struct ResizeRequest {
     /// The new value of the option `size`, or 0 for no limit.

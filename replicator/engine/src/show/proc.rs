@@ -12,7 +12,6 @@ use crate::api::{ResourceStatus, SyncProgress, VolumeStatus};
 
 /// The first line, which programs use to detect the version.
 pub const VERSION_LINE: &str = "version: 8.4.11 (api:1/proto:86-101)\n";
-/// The width of a progress bar.
 const PROGRESS_BAR_WIDTH: usize = 20;
 /// Larger resyncs are reported in MiB.
 const LARGE_BYTES: u64 = 4 << 30;

@@ -44,7 +44,6 @@ struct PartialPacket {
 
 /// The result of parsing a packet's header.
 enum HeaderProgress {
-    /// The header is incomplete.
     Incomplete,
     /// A meta packet, which has no payload.
     Meta(u16, MetaPacket),
@@ -221,12 +220,10 @@ impl PacketWriter {
         &mut self.waiting[last]
     }
 
-    /// Queues raw bytes.
     pub fn queue_raw_bytes(&mut self, bytes: &[u8]) {
         self.open_batch().put(bytes);
     }
 
-    /// Queues a packet for the data socket.
     pub fn queue_data_packet(
         &mut self,
         format: &WireFormat,
@@ -272,7 +269,6 @@ impl PacketWriter {
         Ok(())
     }
 
-    /// Queues a packet for the meta socket.
     pub fn queue_meta_packet(
         &mut self,
         format: &WireFormat,

@@ -27,7 +27,6 @@ use self::sealing::SendCipher;
 /// The number of low bits in a token that hold the socket's index. The serial number is in the bits above them.
 const SOCKET_INDEX_BITS: u32 = 24;
 
-/// A socket's current purpose.
 pub(crate) enum SocketPurpose {
     /// Accepts the peer's connections.
     Listening,

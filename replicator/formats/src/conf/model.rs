@@ -106,7 +106,6 @@ impl OptionSections {
         }
     }
 
-    /// The options of a section, mutably.
     pub(crate) fn section_options_mut(&mut self, section: OptionSection) -> &mut Settings {
         match section {
             OptionSection::Options => &mut self.options,

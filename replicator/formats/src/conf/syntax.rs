@@ -28,7 +28,6 @@ pub(crate) enum WordKind {
 }
 
 impl StatementWord {
-    /// Whether the word is the given punctuation mark.
     pub fn is_punctuation(&self, mark: &str) -> bool {
         self.kind == WordKind::Mark && self.text == mark
     }

@@ -52,7 +52,6 @@ impl<'a> FieldReader<'a> {
         std::mem::take(&mut self.rest)
     }
 
-    /// An error for an invalid field.
     pub(crate) fn invalid_field(
         &self,
         field: &'static str,

@@ -22,7 +22,6 @@ impl KnownAccounts {
         KnownAccounts { existing, planned: BTreeSet::new() }
     }
 
-    /// Whether the account already exists.
     pub fn exists(&self, user: &str) -> bool {
         self.existing.contains(user)
     }
@@ -107,7 +106,6 @@ pub(super) fn account(
     steps
 }
 
-/// The steps that create a LUN.
 pub(super) fn create_lun_steps(
     builder: &StepBuilder,
     store: &StoreConf,

@@ -22,14 +22,12 @@ pub(super) enum ApplyMode {
     Stock,
 }
 
-/// The state of a daemon.
 #[derive(Clone, Debug)]
 pub(super) struct DaemonState {
     pub saved: SavedState,
     pub apply_mode: ApplyMode,
     /// The number of sessions by target ID.
     pub sessions: BTreeMap<i32, usize>,
-    /// The revision of this state.
     pub revision: u64,
     /// Whether the daemon persists its configuration.
     pub persistent: bool,

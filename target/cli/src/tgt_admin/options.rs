@@ -3,7 +3,6 @@
 
 use anyhow::{anyhow, bail};
 
-/// The requested action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum TgtAdminAction {
     Execute,

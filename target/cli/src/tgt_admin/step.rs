@@ -5,7 +5,6 @@ use target_config::backend::Secret;
 use target_config::config::SourceLocation;
 use target_config::mgmt::{MgmtRequest, Mode, Op, TID_ALL};
 
-/// One step of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PlanStep {
     /// What --verbose and --pretend print: a command, a comment that begins with `#`, or nothing.
@@ -254,7 +253,6 @@ fn double_quoted(word: &str) -> String {
     format!("\"{word}\"")
 }
 
-/// The options for creating a LUN.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LunOptions<'a> {
     pub path: Option<&'a str>,

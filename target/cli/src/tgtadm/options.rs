@@ -103,7 +103,6 @@ impl EarlyExit {
     }
 }
 
-/// The parsed options.
 #[derive(Debug)]
 pub(super) struct TgtadmOptions {
     pub op: Option<(Op, String)>,

@@ -42,7 +42,6 @@ impl Stored for FenceMessage {
     const VERSION: u32 = 1;
 }
 
-/// Whether a group message is a fence message.
 pub(crate) fn is_fence_message(bytes: &[u8]) -> bool {
     bytes.first() == Some(&VERSION)
 }

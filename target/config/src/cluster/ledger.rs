@@ -265,7 +265,6 @@ impl Ledger {
         (ledger.units.len() <= UNITS_MAX && ledger.units.iter().all(is_self_consistent)).then_some(ledger)
     }
 
-    /// The state to persist.
     pub fn to_persisted(&self) -> PersistedLedger {
         let non_empty = self.units.iter().filter(|(_, unit)| unit.record != PersistedUnit::default());
         PersistedLedger {

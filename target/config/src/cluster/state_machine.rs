@@ -294,7 +294,6 @@ impl LedgerMachine {
         }
     }
 
-    /// Applies a group event to the ledger.
     fn apply_group_event(&mut self, event: &GroupEvent) {
         let Some(ledger) = &mut self.membership.ledger else { return };
         match event {

@@ -134,7 +134,6 @@ pub enum LedgerFileStatus {
 /// Members that are sent the ledger, each with the sequence number of its join.
 pub type JoiningMembers = Vec<(NodeId, u64)>;
 
-/// A message to the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LedgerMessage {
     /// The sender has no ledger in the membership with sequence number `membership_seq`.
@@ -152,7 +151,6 @@ pub enum LedgerMessage {
     Unit { name: String, id: u64, op: UnitOperation },
 }
 
-/// An operation on a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UnitOperation {
     /// The sender asks to become a server.

@@ -20,7 +20,6 @@ pub(super) enum PatternError {
     TooManyAlternatives,
 }
 
-/// Whether a path is a pattern.
 pub(super) fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?', '[', '{', '\\'])
 }

@@ -141,7 +141,6 @@ impl Alua {
         std::mem::replace(&mut self.cluster_ports, cluster_ports) != self.cluster_ports
     }
 
-    /// The state of a group.
     pub(crate) fn state(&self, group: u16) -> AccessState {
         self.groups.get(&group).map_or(AccessState::ActiveOptimized, |g| g.state)
     }

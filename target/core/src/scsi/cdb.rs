@@ -1,7 +1,6 @@
 //! Big-endian fields of CDBs and parameter lists. A field beyond the end reads as zeroes. That is safe because the dispatcher has
 //! checked the CDB's length, and each parser of a parameter list checks the lengths that it declares.
 
-/// The byte at `at`.
 pub(crate) fn u8_at(b: &[u8], at: usize) -> u8 {
     b.get(at).copied().unwrap_or(0)
 }

@@ -9,7 +9,6 @@ use crate::scsi::nexus::AttachedNexus;
 use crate::scsi::range_lock::{ByteRange, RangeAccess, RangeLockTicket};
 use crate::scsi::sense::{Asc, Sense};
 
-/// A handler's context.
 pub(crate) struct CommandContext<'a> {
     pub(crate) attached: &'a Arc<AttachedNexus>,
     pub(crate) command: &'a mut Command,
@@ -79,7 +78,6 @@ impl CommandContext<'_> {
         ScsiReply { status: Status::Good, sense: None, data_in: DataIn::None, transfer_len }
     }
 
-    /// Releases the range lock.
     pub(crate) fn release_range(&mut self) {
         if let Some(ticket) = self.range_lock.take() {
             self.attached.unit.ranges.release(ticket);

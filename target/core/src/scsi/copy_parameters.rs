@@ -70,7 +70,6 @@ pub(crate) enum SegmentLength {
     },
 }
 
-/// A segment descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentDescriptor {
     pub(crate) source: u16,
@@ -80,7 +79,6 @@ pub(crate) struct SegmentDescriptor {
     pub(crate) amount: SegmentLength,
 }
 
-/// A parameter list.
 #[derive(Debug)]
 pub(crate) struct CopyParameterList {
     /// LIST IDENTIFIER, if the results can be queried.

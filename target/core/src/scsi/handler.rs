@@ -64,7 +64,6 @@ pub(crate) const READS: Preconditions = Preconditions { medium: true, allows_any
 /// Changes the medium.
 pub(crate) const WRITES: Preconditions = Preconditions { writable: true, ..READS };
 
-/// One command.
 pub(crate) struct CommandEntry {
     pub(crate) opcode: u8,
     /// SERVICE ACTION (bits 4-0 of byte 1), if the operation code has one.
@@ -132,7 +131,6 @@ impl CommandEntry {
 /// Executes a command, or returns the job that does.
 pub(crate) type CommandHandler = fn(&mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>;
 
-/// The result of a handler.
 pub(crate) enum HandlerOutcome {
     /// GOOD without data.
     Good,

@@ -15,7 +15,6 @@ use crate::session::api::*;
 use crate::session::session_state::{Session, SessionKind};
 use crate::session::tx::Payload;
 
-/// A text exchange in progress.
 struct TextExchange {
     itt: Tag,
     ttt: Tag,

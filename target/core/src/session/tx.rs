@@ -109,7 +109,6 @@ impl TxItem {
     }
 }
 
-/// The PDU format of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PduFormat {
     pub header_digest: bool,

@@ -51,7 +51,6 @@ struct DataOutSequence {
     data_sn: Serial,
 }
 
-/// How a Data-Out's data is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DataOutHandling {
     /// Store the data at this offset.
@@ -292,7 +291,6 @@ impl WriteData {
         Some((ttt, range))
     }
 
-    /// The outstanding R2Ts.
     pub fn outstanding(&self) -> impl Iterator<Item = (Tag, R2tRange)> + '_ {
         self.solicited
             .iter()

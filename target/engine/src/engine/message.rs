@@ -35,7 +35,6 @@ pub(crate) struct FenceProgress {
     pub busy_luns: Vec<String>,
 }
 
-/// A message to a worker.
 pub(crate) enum WorkerMessage {
     /// A message for the worker's executor.
     Executor(ExecutorMessage),

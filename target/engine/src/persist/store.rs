@@ -28,7 +28,6 @@ const BYTES_MAX: u64 = 256 << 20;
 /// The change log may always grow to this size, even if the state file is smaller.
 const CHANGE_LOG_ALLOWANCE: u64 = 64 << 10;
 
-/// An operation on the store.
 pub(super) type StoreOperation = Box<dyn FnOnce(&mut ConfigStore) -> Result<(), PersistError> + Send>;
 
 /// A daemon's state file and change log.
@@ -203,7 +202,6 @@ impl ConfigStore {
     }
 }
 
-/// The change log.
 #[derive(Debug)]
 struct ChangeLog {
     file: File,

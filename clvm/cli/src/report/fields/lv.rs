@@ -90,7 +90,6 @@ fn attributes(row: &ReportRow<'_>) -> Option<String> {
     Some(view.attributes.lv(lv, row.inventory.states.state(view.group, lv)))
 }
 
-/// Returns the source PV of a pvmove.
 fn pvmove_source<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_formats::metadata::vg::PhysicalVolume> {
     let lv = row.lv().filter(|lv| lv.flags.has(&Flags::PVMOVE))?;
     match lv.segments.first()?.areas().first()? {

@@ -9,7 +9,6 @@ mod vg;
 
 pub use field::{ObjectType, ReportField};
 
-/// Returns all fields.
 pub fn all() -> impl Iterator<Item = &'static ReportField> {
     [lv::FIELDS, pv::FIELDS, vg::FIELDS, segment::FIELDS, segment::PV_SEGMENT_FIELDS].into_iter().flatten()
 }

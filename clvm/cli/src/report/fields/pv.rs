@@ -30,7 +30,6 @@ fn extents(row: &ReportRow<'_>, extents: impl Fn(&crate::inventory::VgView<'_>, 
     row.view.zip(row.pv).map_or(0, |(view, pv)| extents(view, pv).into())
 }
 
-/// Returns the size of the device in sectors.
 fn device_sectors(row: &ReportRow<'_>) -> u64 {
     let device = row.device.and_then(|index| row.inventory.scan.devices.get(index));
     device.map_or(0, |device| device.size_bytes() / 512)

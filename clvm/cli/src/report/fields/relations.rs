@@ -11,7 +11,6 @@ pub fn pool_of<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Option<&'g Log
     group.lv(&lv.thin()?.pool)
 }
 
-/// Returns the origin of a snapshot.
 pub fn origin<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> Option<&'g LogicalVolume> {
     let name = match snapshot::snapshot_of_cow_store(group, &lv.name) {
         Some(snapshot) => Some(&snapshot.origin),

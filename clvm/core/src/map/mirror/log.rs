@@ -16,7 +16,6 @@ use thiserror::Error;
 use super::bitmap::RegionBitmap;
 use super::state::{IMAGES_MAX, ImageMask, ImageState, MirrorState, images};
 
-/// The offset of the bitmap.
 const BITMAP_AT: usize = 4096;
 /// The offset of the bits within the bitmap.
 const BITS_AT: usize = 256;

@@ -207,7 +207,6 @@ impl ResyncWorker {
         self.submit_to_images(live, ImageArea::Data, |_| Request::flush(), then);
     }
 
-    /// Submits a request to each image in `mask`.
     fn submit_to_images(
         self: &Rc<Self>,
         mask: ImageMask,

@@ -23,7 +23,6 @@ pub struct RecordId {
     pub number: u32,
 }
 
-/// A saved chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SavedChunk {
     pub chunk: u64,

@@ -98,7 +98,6 @@ pub(super) fn skip_whitespace(text: &str) -> ParseResult<'_, ()> {
     Ok((rest, ()))
 }
 
-/// Parses a comment and returns its text.
 pub(super) fn comment(text: &str) -> ParseResult<'_, &str> {
     preceded(char('#'), take_till(|c| c == '\n')).parse(text)
 }

@@ -58,7 +58,6 @@ impl<'r, 't> SectionFields<'r, 't> {
         self.reader.error(format!("{lv}{separator}{key}: {message}"))
     }
 
-    /// Returns the value of a required field.
     pub fn require<T>(&self, key: &str, value: Option<T>) -> ReadResult<T> {
         value.ok_or_else(|| self.error(format_args!("missing field {key}")))
     }

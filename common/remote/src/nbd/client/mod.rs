@@ -35,7 +35,6 @@ const IN_DOUBT_WINDOW: Duration = Duration::from_secs(300);
 /// How often the sectors of in-doubt writes are read back.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The originator of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommandOrigin {
     /// The block request with this key in `user_requests`.

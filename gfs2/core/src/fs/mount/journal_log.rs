@@ -47,7 +47,6 @@ pub enum CommitReason {
     Unmount,
 }
 
-/// A commit in flight.
 #[derive(Clone, Debug)]
 struct InFlightCommit {
     number: u64,

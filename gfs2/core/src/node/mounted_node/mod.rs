@@ -156,7 +156,6 @@ pub enum NodeError {
     Other(String),
 }
 
-/// The state of the mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MountState {
     Up,

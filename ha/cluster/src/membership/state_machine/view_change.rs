@@ -20,7 +20,6 @@ const MISSED_VIEWS_MAX: u64 = 1 << 32;
 /// How many epochs a partition skips when an operator forces its quorum. It is more than the missing nodes can have used without it.
 const FORCED_EPOCHS: u64 = 1 << 20;
 
-/// The phase of a view change.
 #[derive(Debug)]
 pub(super) enum ViewChangePhase {
     /// No view change is in progress.

@@ -67,7 +67,6 @@ impl VersionedConf {
     }
 }
 
-/// The purpose of a job.
 #[derive(Clone, Debug)]
 enum JobPurpose {
     /// Prepare this node's vote on an offer.

@@ -2,7 +2,6 @@
 
 use ha_conf::Heuristic;
 
-/// The state of one heuristic.
 #[derive(Clone, Debug)]
 struct HeuristicState {
     program: String,

@@ -83,13 +83,11 @@ pub struct Qdisk {
     records: [QdiskRecord; 2],
     /// The index of the record that is certainly on the disk. A new record replaces the other one.
     durable_index: usize,
-    /// The index of the newest record.
     newest_index: usize,
     /// The number of the newest record, if it is not on the disk yet.
     unsaved_record: Option<u64>,
     writes: u64,
     io: Option<(InFlightIo, Mono)>,
-    /// When the current cycle began.
     cycle_began: Mono,
     /// When the next cycle starts.
     next_cycle: Mono,

@@ -14,7 +14,6 @@ use reactor::SystemEntropy;
 
 use super::PORT;
 
-/// The read buffer size.
 const READ_BUFFER_BYTES: usize = 4096;
 
 /// Why a request to a server failed.

@@ -128,7 +128,6 @@ impl ClientConnection {
         Ok(Some((cluster.clone(), request)))
     }
 
-    /// Sends the reply to the current request.
     pub fn send_reply(&mut self, now: Mono, reply: &WitnessReply) -> PollOutcome {
         let Some((_, cipher)) = &mut self.session else { return PollOutcome::Closed(None) };
         match cipher.seal(&reply.encode()) {

@@ -21,7 +21,6 @@ use crate::cluster::quorum_device::{CallQueue, QuorumDeviceContext, QuorumDevice
 
 /// The timeout for connecting and authenticating.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for releasing the vote.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long `stop` waits for the thread. It is short because the caller may be the cluster thread, which must not block for long.
 const STOP_TIMEOUT: Duration = Duration::from_millis(100);
@@ -234,7 +233,6 @@ impl VoteWorker {
         IncarnationId::from(&self.shared.lock_state().incarnation)
     }
 
-    /// Runs `work` on the cluster thread.
     fn queue_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let shared = Arc::clone(&self.shared);
         (self.cluster_thread)(Box::new(move |node, cx| {

@@ -9,7 +9,6 @@ use lvs_core::model::{Family, Protocol};
 /// Maximum number of host names cached during a listing.
 const HOSTS_MAX: usize = 65_536;
 
-/// A line of /etc/services.
 #[derive(Debug)]
 struct EtcServicesEntry {
     number: u16,

@@ -11,7 +11,6 @@ use base::Root;
 use lvs_core::model::vrrp::{VrrpCounters, VrrpInstanceView, VrrpState};
 use serde_json::{Value, json};
 
-/// A kind of dump.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Dump {
     Data,

@@ -36,7 +36,6 @@ const EXIT_INVALID_FILE: i32 = 2;
 const EXIT_TEST_FAILED: i32 = 5;
 const EXIT_NO_FILE: i32 = 6;
 
-/// What a signal requests.
 #[derive(Clone, Copy)]
 enum SignalRequest {
     Stop,

@@ -72,7 +72,6 @@ impl Director {
         self.table_of(self.actual.get_key_value(key).into_iter())
     }
 
-    /// The service without the flags that the director has added.
     fn without_added_flags(&self, actual: &Service) -> Service {
         let plan = self.plans.get(&actual.key).filter(|plan| plan.effective_service() == *actual);
         plan.map_or(actual, |plan| &plan.service).clone()

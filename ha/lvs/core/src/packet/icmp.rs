@@ -21,7 +21,6 @@ pub(crate) fn family_min_mtu(ip: IpAddr) -> usize {
     if ip.is_ipv4() { 576 } else { 1280 }
 }
 
-/// The kind of error to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IcmpErrorKind {
     Port,
@@ -37,7 +36,6 @@ fn is_error(ip: &Ip, packet: &[u8]) -> bool {
     )
 }
 
-/// An error that was received.
 pub(crate) struct ReceivedIcmpError<'a> {
     /// The MTU, if the error reports that a packet was too big.
     pub(crate) mtu: Option<usize>,
@@ -90,7 +88,6 @@ pub(crate) fn build_error(from: IpAddr, error_kind: IcmpErrorKind, ip: &Ip, pack
     build::icmp(from, ip.source, kind, word, &packet[..bytes])
 }
 
-/// A rate limiter for errors.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IcmpRateLimiter {
     /// The time at which the full burst is available again.

@@ -21,7 +21,6 @@ const TEMPLATE: u32 = 0x1000;
 /// The flags of connections that Plinth cannot take over: those with sequence numbers shifted for FTP, with an unknown client port, or
 /// with one-packet scheduling.
 const UNSUPPORTED_FLAGS: u32 = 0x0600 | 0x0800 | 0x2000;
-/// The port of an invalidated template.
 const INVALIDATED_PORT: u16 = 0xffff;
 const FTP_PORT: u16 = 21;
 

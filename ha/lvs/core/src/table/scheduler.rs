@@ -9,7 +9,6 @@ use crate::table::locality::Locality;
 use crate::table::real_server::{RealServer, ServerPool};
 use crate::table::wrr::Wrr;
 
-/// The scheduler state of a service.
 #[derive(Default)]
 pub(crate) struct SchedulerState {
     /// Number of servers that rr has passed in the current round.

@@ -50,7 +50,6 @@ enum TrackerVerdict {
     },
 }
 
-/// The known state of the host.
 #[derive(Debug, Default)]
 pub struct HostState {
     pub links: BTreeMap<String, TrackedLink>,

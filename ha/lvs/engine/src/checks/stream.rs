@@ -39,7 +39,6 @@ impl ProbeStream {
         Ok(stream)
     }
 
-    /// Starts TLS on the connection.
     pub(crate) async fn start_tls(&mut self, settings: &Tls) -> ProbeResult {
         if self.at < self.bytes.len() {
             return fail("unexpected data before the TLS handshake");

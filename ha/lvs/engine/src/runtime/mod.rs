@@ -54,7 +54,6 @@ pub struct DirectorRuntime {
     settings: PersistedSettings,
     /// The state as last written to its file.
     saved_state: RestartState,
-    /// The number of entries in the journal.
     journal_entries: usize,
     director: Director,
     loaded: LoadedFilesSummary,

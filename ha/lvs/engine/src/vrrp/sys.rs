@@ -13,7 +13,6 @@ const WORD_BYTES: usize = size_of::<usize>();
 #[repr(C, align(8))]
 struct CmsgBuffer([u8; 128]);
 
-/// A received datagram.
 pub struct ReceivedDatagram {
     pub bytes: usize,
     /// The sender's `struct sockaddr`.

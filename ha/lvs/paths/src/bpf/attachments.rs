@@ -20,7 +20,6 @@ use crate::bpf::maps::Maps;
 use crate::bpf::sys::{Program, ProgramType};
 use crate::bpf::{AcceleratorOptions, Hook, program};
 
-/// The name of the attached programs.
 const PROGRAM_NAME: &str = "plinth_lvs";
 /// The device of the trap, which delivers packets from the kernel to the daemon.
 const TRAP_DEVICE: &str = "plinth-lvs";
@@ -65,7 +64,6 @@ fn load(maps: &Maps, kind: ProgramType, scheduling: Scheduling) -> io::Result<Pr
     Ok(program)
 }
 
-/// The owner of a hook.
 enum HookOwner {
     Unattached,
     /// This daemon or an earlier one.

@@ -307,7 +307,6 @@ impl Maps {
         self.all().map(|map| bytes(map.definition())).sum()
     }
 
-    /// Drains the ring buffer.
     pub fn drain_change_ring(&self) -> Vec<Flow> {
         const IS_BUSY: u32 = 1 << 31;
 

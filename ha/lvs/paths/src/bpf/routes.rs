@@ -46,7 +46,6 @@ const RT_TABLE_DEFAULT: u32 = 253;
 /// An address and a prefix length.
 pub(crate) type Prefix = (IpAddr, u8);
 
-/// The next hop of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RouteNextHop {
     pub link: u32,
@@ -77,7 +76,6 @@ fn covers(outer: Prefix, inner: Prefix) -> bool {
     outer.1 <= inner.1 && masked_prefix(inner.0, outer.1) == masked_prefix(outer.0, outer.1)
 }
 
-/// A route or a rule.
 struct RouteOrRule<'a> {
     header: &'a [u8; HEADER_BYTES],
     fields: ReceivedAttributes<'a>,

@@ -58,7 +58,6 @@ impl Flows for FlowsWithClosed<'_> {
     }
 }
 
-/// The packet thread's counters.
 #[derive(Debug, Default)]
 pub struct PacketThreadCounters {
     pub received: u64,

@@ -110,7 +110,6 @@ fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
     Ok(if from.is_ipv4() { sockopt::ip_mtu(&socket) } else { sockopt::ipv6_mtu(&socket) }?)
 }
 
-/// A cache of the kernel's routes.
 pub struct RouteCache {
     kernel: RtnetlinkSocket,
     /// The key is the destination. For replies, it also includes the source and the mark.

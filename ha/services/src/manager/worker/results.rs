@@ -54,7 +54,6 @@ pub(super) fn agent_failure(run: &RunningAgent, outcome: &AgentOutcome, now: Mon
 }
 
 impl Worker {
-    /// Handles an agent's result.
     pub fn on_agent_result(
         &mut self,
         ticket: Ticket,

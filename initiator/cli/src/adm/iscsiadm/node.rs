@@ -43,12 +43,10 @@ impl RecordFilter {
             && self.host.as_deref().is_none_or(|h| same_host(h, host))
     }
 
-    /// Whether the filter matches this record.
     pub fn matches_node(&self, node: &NodeRecord) -> bool {
         self.matches_fields(&node.name, &node.conn.address, node.conn.port, &node.iface.name)
     }
 
-    /// Whether the filter matches this session.
     pub fn matches_session(&self, s: &SessionView) -> bool {
         let target = s.connect.target.as_deref().unwrap_or_default();
         self.matches_fields(target, &s.connect.host, i32::from(s.connect.port), &s.connect.iface)
@@ -483,7 +481,6 @@ pub(super) fn format_iface(iface: &IfaceRecord) -> String {
     )
 }
 
-/// Returns a summary of a record as JSON.
 pub(super) fn summary_json(node: &NodeRecord) -> Value {
     json!({
         "target": &*node.name, "address": &*node.conn.address, "port": node.conn.port, "group": node.tpgt,

@@ -85,7 +85,6 @@ const MODES: &[(&str, IscsiadmMode, &str, &str)] = &[
     ("fw", IscsiadmMode::Firmware, "fw", "dmlWnv"),
 ];
 
-/// A set of `--op`s.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OperationSet(u16);
 
@@ -116,7 +115,6 @@ impl OperationSet {
         }
     }
 
-    /// Whether the set contains `op`.
     pub fn has(self, op: OperationSet) -> bool {
         self.0 & op.0 != 0
     }

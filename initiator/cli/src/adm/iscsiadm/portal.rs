@@ -2,7 +2,6 @@
 
 use initiator_core::records::node::GROUP_UNKNOWN;
 
-/// A parsed `--portal` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortalArgument {
     /// An address or a name, without brackets.
@@ -14,7 +13,6 @@ pub struct PortalArgument {
 }
 
 impl PortalArgument {
-    /// Parses `text`.
     pub fn parse(text: &str) -> anyhow::Result<PortalArgument> {
         let bad = |reason: &str| {
             Err(anyhow::anyhow!("Invalid portal '{text}': {reason}; expected <ipaddr>[:<ipport>][,<tpgt>]"))

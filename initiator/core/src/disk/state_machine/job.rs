@@ -31,7 +31,6 @@ const STATUS_BYTES: usize = 4096;
 /// The maximum number of extents per Map request. The rest of the range needs another request.
 const EXTENTS_MAX: usize = 4096;
 
-/// The origin of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JobOrigin {
     /// A user's request.

@@ -12,7 +12,6 @@ const BUSY_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::
 /// The queue depth grows by one after `depth * QUEUE_RAMP_UP_COMMANDS` successful commands.
 const QUEUE_RAMP_UP_COMMANDS: u32 = 8;
 
-/// The state of a path's session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PathState {
     /// The LUN responds on this path.

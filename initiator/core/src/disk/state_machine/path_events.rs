@@ -28,7 +28,6 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval for probing a path on which the LUN is gone.
 const LUN_GONE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 impl DiskPath {
-    /// Schedules a probe of the LUN on this path.
     pub(super) fn schedule_probe(&mut self, at: Mono, needed: ProbeNeeded) {
         self.probe_due_at =
             if self.probe_needed == ProbeNeeded::NotNeeded { at } else { self.probe_due_at.min(at) };
@@ -256,7 +255,6 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// Applies the results of a probe on a path.
     fn apply_probe_result(&mut self, cx: &mut DiskContext<'_>, id: PathId, probe: &LunProbe) {
         let designator = self.info.designator.clone();
         let geometry = self.info.geometry;

@@ -96,7 +96,6 @@ pub(super) struct RetainedWriteLog {
     bytes: usize,
     reserved: usize,
     chunks: VecDeque<Buf>,
-    /// The index of the first chunk.
     first_chunk: u64,
     /// The number of bytes used in the last chunk.
     last_chunk_used: usize,

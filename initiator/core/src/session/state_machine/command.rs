@@ -190,7 +190,6 @@ impl Session {
         self.update_cmd_window(p.sn)
     }
 
-    /// Handles a SCSI Response.
     pub(super) fn scsi_response(
         &mut self,
         index: usize,

@@ -53,7 +53,6 @@ impl Session {
         }
     }
 
-    /// Closes a connection.
     fn close(&mut self, conn: ConnId) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase != ConnectionPhase::Dead) else {
             return;
@@ -309,7 +308,6 @@ impl Session {
         self.max_cmd_sn = Serial(0);
     }
 
-    /// Ends the session.
     pub(super) fn end_session(&mut self, end: SessionEndReason) {
         if self.phase == SessionPhase::Ended {
             return;
@@ -371,7 +369,6 @@ impl Session {
         self.send(conn, &RequestPdu::Logout(pdu), Vec::new());
     }
 
-    /// Handles the Logout Response.
     pub(super) fn logged_out(
         &mut self,
         cx: &mut SessionContext<'_>,

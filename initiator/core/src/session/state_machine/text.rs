@@ -17,7 +17,6 @@ use crate::session::{ConnId, Session, SessionAction, SessionContext};
 /// The maximum number of Text Responses in one exchange: enough for the 16 MiB text limit at 512 bytes each.
 const RESPONSES_MAX: u32 = 32 * 1024;
 
-/// A text exchange in progress.
 pub(super) struct TextExchange {
     conn: ConnId,
     itt: Tag,

@@ -10,7 +10,6 @@ use crate::session::{
     ConnId, LoginFailure, Session, SessionAction, SessionContext, SessionEndReason, SessionTimeouts,
 };
 
-/// Returns a connection's next deadline.
 fn connection_deadline(c: &Conn, timeouts: &SessionTimeouts) -> Mono {
     match (c.phase, c.ping) {
         (ConnectionPhase::Opening | ConnectionPhase::Login, _) => c.login_deadline,

@@ -60,7 +60,6 @@ impl StagedFiles {
         written
     }
 
-    /// Unstages the file for `path`.
     pub fn unstage(&mut self, path: &Path) -> io::Result<()> {
         match self.files.iter().position(|(_, at)| at == path) {
             Some(index) => ignore_not_found(std::fs::remove_file(self.files.remove(index).0)),

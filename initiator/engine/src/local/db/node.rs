@@ -147,7 +147,6 @@ impl Database {
         Ok(found)
     }
 
-    /// Returns the path of the file for `node`.
     fn node_path(&self, node: &NodeRecord) -> Result<PathBuf, DbError> {
         let dir = self.dir.join("nodes").join(validate_name_field(&node.name)?);
         let portal = format!("{},{}", validate_name_field(&node.conn.address)?, node.conn.port);

@@ -23,7 +23,6 @@ pub enum WaitReason {
     PeerEpoch,
 }
 
-/// The waiting requests.
 #[derive(Debug, Default)]
 pub struct WaitQueues {
     /// Requests that arrived while I/O was suspended, and have not started.

@@ -52,7 +52,6 @@ impl Negotiation {
         self.packet_len.saturating_sub(self.bytes.len())
     }
 
-    /// The name of the expected packet.
     pub(super) fn expected_packet(&self) -> &'static str {
         match self.stage {
             NegotiationStage::Features => "FEATURES",

@@ -7,7 +7,6 @@ use replicator_formats::wire::{ConnectionState as Conn, DiskState, ReplicaState,
 use crate::peer::shared::SharedState;
 use crate::peer::state_rules::{check, sanitize_state};
 
-/// The terms of a disconnect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DisconnectTerms {
     /// This node's data is outdated afterwards.

@@ -52,7 +52,6 @@ impl VolumeSet {
         result
     }
 
-    /// Routes an event to every volume.
     pub(super) fn route_to_all(
         &mut self,
         cx: &mut CallContext<'_>,

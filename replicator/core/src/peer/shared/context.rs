@@ -56,7 +56,6 @@ impl Context<'_> {
         self.emit(Effect::ChangeState(new));
     }
 
-    /// Marks all blocks as out of sync.
     pub fn mark_all_out_of_sync(&mut self) {
         self.disk.mark_all_out_of_sync();
         self.emit(ResyncStep::DiscardFallback);
@@ -207,7 +206,6 @@ impl Context<'_> {
         Request::read(sectors.start * SECTOR_BYTES, Bufs::from_iter([self.pool.get(bytes as usize)]))
     }
 
-    /// A packet's payload.
     pub fn payload(&self, bytes: &[u8]) -> Bufs {
         if bytes.is_empty() {
             return Bufs::new();

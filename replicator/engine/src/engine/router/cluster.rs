@@ -12,7 +12,6 @@ use crate::cluster::{ClusterVerdict, ServiceFencing};
 use crate::waiters::AwaitedResult;
 
 impl Router<'_> {
-    /// Applies a verdict of the cluster.
     pub fn apply_verdict(&mut self, verdict: ClusterVerdict) {
         let is_guarded = self.cx.resource.is_guarded();
         self.cx.update_guard(|guard| guard.apply_verdict(verdict, is_guarded));

@@ -60,7 +60,6 @@ pub enum OptionKind {
     Volume,
 }
 
-/// A parsed value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OptionValue<'t> {
     Boolean(bool),
@@ -74,7 +73,6 @@ pub(crate) enum OptionValue<'t> {
 pub struct InvalidOptionValue(pub(crate) String);
 
 impl OptionKind {
-    /// Parses `text`.
     pub(crate) fn read(self, text: &str) -> Result<OptionValue<'_>, InvalidOptionValue> {
         let invalid = || {
             InvalidOptionValue(format!(

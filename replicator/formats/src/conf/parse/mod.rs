@@ -320,7 +320,6 @@ fn block(statement: &Statement) -> StatementResult<&[Statement]> {
     })
 }
 
-/// Checks that the statement has no block.
 fn expect_no_block(statement: &Statement) -> StatementResult<()> {
     if statement.block.is_none() {
         return Ok(());

@@ -12,7 +12,6 @@ use crate::conf::syntax::Statement;
 /// Maximum length of a resource name.
 pub const NAME_BYTES_MAX: usize = 127;
 
-/// Keywords allowed in a resource.
 pub(super) const RESOURCE_KEYWORDS: &[&str] = &[
     "protocol",
     "on",

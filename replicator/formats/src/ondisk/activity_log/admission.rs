@@ -126,7 +126,6 @@ enum TransactionStage {
     Writing,
 }
 
-/// The transaction in flight.
 #[derive(Debug)]
 struct PendingTransaction {
     stage: TransactionStage,
@@ -141,7 +140,6 @@ enum Admission {
     Logged,
     /// The current transaction will add the extents.
     InTransaction,
-    /// The transaction is full.
     TransactionFull,
     /// There are not enough idle slots.
     NoSlots,

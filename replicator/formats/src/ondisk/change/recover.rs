@@ -6,7 +6,6 @@ use super::{MetadataStep, blank_log, superblock};
 use crate::ondisk::activity_log::{EXTENT_BLOCKS, LogReplay};
 use crate::ondisk::{BLOCK_BYTES, MetadataLayout, Superblock, SuperblockFlags};
 
-/// Bitmap bytes per extent.
 const EXTENT_BITMAP_BYTES: u64 = EXTENT_BLOCKS / 8;
 
 /// The steps of a recovery, and its results.

@@ -5,7 +5,6 @@ use std::iter::Peekable;
 /// Maximum length of a word.
 const WORD_BYTES_MAX: usize = 80;
 
-/// A lexical token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Token {
     Word(String),

@@ -88,7 +88,6 @@ pub(super) struct RunReader<'a> {
     code: &'a [u8],
     /// The number of bits read.
     at: usize,
-    /// The total number of bits.
     total_bits: usize,
 }
 

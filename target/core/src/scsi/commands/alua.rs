@@ -6,7 +6,6 @@ use crate::scsi::context::CommandContext;
 use crate::scsi::handler::{CommandEntry, HandlerOutcome, MediumAccess, UNIT_ANY_TIME};
 use crate::scsi::sense::{CommandError, Sense};
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
         opcode: 0xa3,

@@ -35,7 +35,6 @@ const fn entry(
     }
 }
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     entry(
         0x89,

@@ -7,7 +7,6 @@ use crate::scsi::limits::PARAMETER_BYTES_MAX;
 use crate::scsi::sense::{CommandError, Sense};
 use crate::scsi::{IoOp, LuKind, TaskInput, TaskStep};
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
         opcode: 0x1c,

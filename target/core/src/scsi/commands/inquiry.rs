@@ -14,7 +14,6 @@ use crate::scsi::logical_unit::LogicalUnitState;
 use crate::scsi::sense::{Asc, CommandError, Sense};
 use crate::scsi::{LogicalUnit, LuKind, TargetPort, continuity};
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[CommandEntry {
     opcode: 0x12,
     service_action: None,

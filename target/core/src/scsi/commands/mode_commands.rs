@@ -16,7 +16,6 @@ use crate::scsi::{IoOp, LogicalUnit, LuKind, TaskInput, TaskStep};
 /// SBC-3 4.11.2 allows MODE SENSE during a sanitize operation.
 const SENSE_NEEDS: Preconditions = UNIT_ANY_TIME;
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
         opcode: 0x15,

@@ -5,7 +5,6 @@ use crate::scsi::context::{CommandContext, InventoryResults};
 use crate::scsi::handler::{CommandEntry, HandlerOutcome, INQUIRY_LIKE, MediumAccess, UNIT_ANY_TIME};
 use crate::scsi::sense::{Asc, CommandError, Sense, SenseKey};
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
         opcode: 0x00,

@@ -19,7 +19,6 @@ use crate::scsi::sense::{Asc, CommandError, Sense};
 use crate::scsi::transfer::{LbaRange, check_no_protection, take_exactly};
 use crate::scsi::{IoOp, TaskInput, TaskStep};
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
         opcode: 0x41,

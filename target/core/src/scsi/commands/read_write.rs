@@ -33,7 +33,6 @@ const fn entry(
 /// Bits of byte 1: RDPROTECT or WRPROTECT, DPO, FUA, and the obsolete FUA_NV, which is accepted and ignored.
 const FLAGS: u8 = 0xfa;
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     entry(0x08, "READ(6)", &[0x08, 0x1f, 0xff, 0xff, 0xff, 0x04], false, read),
     entry(0x0a, "WRITE(6)", &[0x0a, 0x1f, 0xff, 0xff, 0xff, 0x04], true, write),

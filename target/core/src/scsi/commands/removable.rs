@@ -11,7 +11,6 @@ use crate::scsi::{IoOp, LogicalUnit, NexusId, TaskInput, TaskStep};
 
 const DISK: Preconditions = Preconditions { allows_any_lun_kind: false, ..UNIT };
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
         opcode: 0x1b,

@@ -49,7 +49,6 @@ const fn sanitize_entry(
     }
 }
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
         opcode: 0x04,
@@ -539,7 +538,6 @@ impl SanitizeJob {
         IoOp::Write { offset: range.start, bufs, fua: false }
     }
 
-    /// Publishes the progress.
     fn publish_progress(&self) {
         let done = (self.total - self.passes.len() as u64) * self.size + self.at;
         let all = (self.total * self.size).max(1);

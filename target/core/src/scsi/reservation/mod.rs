@@ -204,7 +204,6 @@ fn same_port(a: &InitiatorPort, b: &InitiatorPort) -> bool {
     a.isid == b.isid && same_name(&a.name, &b.name)
 }
 
-/// The persistent reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PersistentReservation {
     kind: ReservationType,
@@ -466,7 +465,6 @@ impl Reservations {
             .is_some_and(|h| h.kind.all_registrants() || r.is(&h.initiator, h.target_port))
     }
 
-    /// All known target ports.
     fn known_target_ports(&self) -> Vec<TargetPortId> {
         let targets = 0..self.targets.len().max(1);
         let groups =

@@ -241,7 +241,6 @@ impl Conn {
         }
     }
 
-    /// Resends unanswered R2Ts.
     fn resend_r2ts(&mut self, task: &Task, pdu: &Snack, actions: &mut Actions) -> bool {
         if task.conn != self.id || task.state != TaskState::ReceivingData {
             return false;

@@ -81,7 +81,6 @@ pub(crate) struct LoginSite<'a> {
     pub sessions: &'a Sessions,
 }
 
-/// A login in progress.
 pub(crate) struct LoginState {
     text: TextAccumulator,
     negotiator: Negotiator,

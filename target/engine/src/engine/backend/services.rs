@@ -11,7 +11,6 @@ use target_config::service_targets::covers;
 use super::EngineBackend;
 use crate::engine::message::WorkerMessage;
 
-/// The listen backlog.
 const BACKLOG: i32 = 1024;
 /// The portal group tag of a service's portal, as the node's own targets see it. The service has its own tag for the portal.
 const PORTAL_GROUP: u16 = 1;

@@ -17,7 +17,6 @@ pub(super) struct PendingLunCloses {
 }
 
 impl PendingLunCloses {
-    /// Whether the LUN is being closed.
     pub fn is_closing(&self, unit: LunHandle) -> bool {
         self.closing_units.iter().any(|(closing, _)| *closing == unit)
     }

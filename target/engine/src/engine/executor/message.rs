@@ -26,7 +26,6 @@ pub(crate) struct AbortRequest {
     pub close: Option<Tid>,
 }
 
-/// A message to the executor of a worker.
 pub(crate) enum ExecutorMessage {
     /// A waiting task may continue.
     Wake { key: usize, serial: u64 },

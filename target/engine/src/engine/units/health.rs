@@ -12,7 +12,6 @@ use super::BackedUnit;
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl BackedUnit {
-    /// Creates a probe for the backing store.
     pub fn probe(&self) -> Probe {
         Probe::new(ProbeSubject {
             name: format!("the backing store of {} LUN {}", self.target, self.lun),

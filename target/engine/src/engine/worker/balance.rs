@@ -11,7 +11,6 @@ use target_core::session::{IdMap, SessionId, SessionStats};
 use super::Worker;
 use crate::engine::message::WorkerMessage;
 
-/// The interval between load checks.
 const LOAD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The load at which a worker moves sessions to other workers, in thousandths of its time.
 const BUSY_LOAD_THRESHOLD: u64 = 800;
@@ -127,7 +126,6 @@ impl Worker {
         }
     }
 
-    /// Reports this worker's load to worker `from`.
     pub fn report_load(&mut self, from: u32) {
         // After a long time without input, the average covers a long period and says little about the current load.
         let is_recent = self.transport.now.since(self.load.sampled_at) < LOAD_CHECK_INTERVAL * 4;

@@ -33,7 +33,6 @@ const REINSTATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The target's state on one reactor thread.
 pub(super) struct Worker {
     index: u32,
-    /// The worker's token range on its reactor.
     token_range: u8,
     shared: Arc<EngineShared>,
     ring: Rc<Ring>,

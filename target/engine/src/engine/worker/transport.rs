@@ -17,7 +17,6 @@ use crate::engine::message::WorkerMessage;
 /// How long a ping may stay unacknowledged before TCP closes the connection. TCP sends no keepalives during that time.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A connection's socket.
 pub(super) struct ConnectionSocket {
     pub id: ConnId,
     pub handle: Rc<Handle>,

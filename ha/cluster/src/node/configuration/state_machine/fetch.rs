@@ -34,7 +34,6 @@ impl Fetch {
 }
 
 impl Configuration {
-    /// Reports a new link to `peer`.
     pub fn handle_link_up(&mut self, peer: NodeId) {
         self.fetch.links.insert(peer, None);
         let (version, valid) = self.local_version();
@@ -67,7 +66,6 @@ impl Configuration {
         }
     }
 
-    /// Handles a message from a peer's link.
     pub fn handle_peer_message(&mut self, now: Mono, peer: NodeId, bytes: &[u8]) {
         match DirectMessage::decode(bytes) {
             Some(DirectMessage::Announce { version, valid }) => {

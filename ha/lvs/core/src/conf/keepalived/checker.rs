@@ -357,7 +357,6 @@ fn hex_bytes(args: &mut KeywordArgs<'_>) -> Result<Vec<(u8, u8)>> {
     Ok(bytes)
 }
 
-/// A parsed checker block.
 pub(super) struct CheckerBlock {
     kind: &'static (KeywordTable<CheckerDraft>, ProbeBuilder),
     location: SourceLocation,

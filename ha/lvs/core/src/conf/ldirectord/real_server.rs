@@ -15,7 +15,6 @@ const FORWARDING_METHODS: [(&str, ForwardMethod); 5] = [
     ("fullnat", ForwardMethod::FullNat),
 ];
 
-/// A parsed `real=` line.
 pub(super) struct RealServerLine {
     /// The servers, with their ports as written.
     pub servers: Vec<Server>,

@@ -88,7 +88,6 @@ impl CodeEmitter<'_> {
         self.family == Family::Inet6
     }
 
-    /// The word indexes of an address.
     fn address_word_indexes(self) -> std::ops::Range<usize> {
         0..address_words(self.family)
     }

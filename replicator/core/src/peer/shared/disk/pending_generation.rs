@@ -1,6 +1,5 @@
 //! Tracks whether a new data generation must start before the next write completes.
 
-/// Whether a new generation is due.
 #[derive(Debug, Default)]
 pub struct PendingGeneration {
     /// The data has changed without the peer, and no generation records that yet.

@@ -116,7 +116,6 @@ pub(super) struct CopyJob {
     copy_manager: Arc<LogicalUnit>,
     list: CopyParameterList,
     record: CopyRecordId,
-    /// The index of the current segment.
     segment_index: usize,
     plan: Option<ResolvedSegment>,
     /// Bytes copied in the current segment.

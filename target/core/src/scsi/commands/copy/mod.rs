@@ -53,7 +53,6 @@ macro_rules! result {
     };
 }
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
         opcode: 0x83,

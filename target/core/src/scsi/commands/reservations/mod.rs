@@ -68,7 +68,6 @@ macro_rules! persistent {
 /// The fields for extent reservations are ignored if EXTENT is 0 (SPC-2 7.21).
 const EXTENT_FIELDS_MASK: [u8; 4] = [0, 0xff, 0xff, 0xff];
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     entry(
         0x16,
