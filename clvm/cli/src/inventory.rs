@@ -131,8 +131,7 @@ impl ActivationStates {
             kinds.into_iter().any(|kind| matches!(kind, SegmentKind::Thin(thin) if thin.pool == lv.name))
         };
 
-        let is_pool =
-            lv.thin_pool().is_some();
+        let is_pool = lv.thin_pool().is_some();
         self.active(lv).is_some_and(|active| !active.users.is_empty())
             || is_pool && group.lvs.iter().filter(is_in_pool).any(|other| self.active(other).is_some())
     }

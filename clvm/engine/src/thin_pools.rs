@@ -196,7 +196,9 @@ impl ActivePool {
                     }
                     ThinMessage::Delete(_) => {}
                     ThinMessage::Create(name) => {
-                        let Some(thin) = vg.lv(name).and_then(LogicalVolume::thin).filter(|thin| !has(thin.device_id)) else {
+                        let Some(thin) =
+                            vg.lv(name).and_then(LogicalVolume::thin).filter(|thin| !has(thin.device_id))
+                        else {
                             continue;
                         };
 
@@ -226,7 +228,6 @@ impl ActivePool {
             .is_none_or(|(_, pool)| pool.messages.is_empty() || pool.transaction_id == transaction_id)
     }
 }
-
 
 /// Looks up a pool in a VG's metadata.
 pub(crate) fn find_pool_in_vg(vg: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &ThinPool)> {

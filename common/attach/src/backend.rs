@@ -1,11 +1,13 @@
 //! What the backends have in common: the resources that they use, and the interface that they implement.
 
 use std::fmt;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use block::BlockDevice;
+use reactor::ReactorCallError;
 
 use crate::AttachError;
 use crate::helper::holder_client::HolderClient;
@@ -60,4 +62,13 @@ pub fn kernel_version() -> (u32, u32) {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+}
+
+/// Returns a function that turns the error of `operation` into an attachment error.
+pub fn failed(operation: &str) -> impl Fn(io::Error) -> AttachError {
+    move |e| AttachError::system(operation, e)
+}
+
+pub fn reactor_unreachable(error: ReactorCallError) -> AttachError {
+    AttachError::system("reach the reactor that serves devices", io::Error::other(error))
 }

@@ -116,11 +116,8 @@ impl AttachmentRecord {
     pub fn remove(&self, dir: &Path) {
         let guard = (self.backend == Backend::Ublk).then(|| self.guard().file(dir));
         for file in guard.into_iter().chain([self.file(dir)]) {
-            match std::fs::remove_file(&file) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %file.display(), error = %e, "cannot remove the attachment record");
-                }
-                _ => {}
+            if let Err(e) = state::remove_if_exists(&file) {
+                tracing::warn!(path = %file.display(), error = %e, "cannot remove the attachment record");
             }
         }
     }

@@ -109,8 +109,7 @@ impl Udev {
         let name = device.file_name().unwrap_or_default();
         let file = self.properties.join(name);
         if links.is_empty() {
-            return fs::remove_file(file)
-                .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) });
+            return state::remove_if_exists(&file);
         }
 
         let text = format!("SYSTEMD_ALIAS={}\n", links.join(" "));

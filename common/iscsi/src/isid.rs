@@ -6,7 +6,6 @@ use base::Entropy;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Isid(pub [u8; 6]);
 
-
 impl Isid {
     /// An ISID of the random type. `qualifier` distinguishes the sessions of one initiator.
     pub fn random(entropy: &mut dyn Entropy, qualifier: u16) -> Isid {
@@ -16,8 +15,6 @@ impl Isid {
         isid[4..].copy_from_slice(&qualifier.to_be_bytes());
         Isid(isid)
     }
-
-
 }
 
 /// Twelve hexadecimal digits, as persistent reservations report it (SPC-4 7.6.4.6).
@@ -31,11 +28,11 @@ impl std::fmt::Display for Isid {
 mod tests {
     use super::*;
 
-#[test]
-fn random_isid_has_its_type_and_qualifier() {
-let isid = Isid::random(&mut base::random::SeededRandom::new(3), 0x0102);
-assert_eq!((isid.0[0], &isid.0[4..]), (0x80, &[1, 2][..]));
-assert_ne!(isid.0[1..4], [0, 0, 0]);
-assert_eq!(Isid([0, 0x02, 0x3d, 1, 2, 0xff]).to_string(), "00023d0102ff");
-}
+    #[test]
+    fn random_isid_has_its_type_and_qualifier() {
+        let isid = Isid::random(&mut base::random::SeededRandom::new(3), 0x0102);
+        assert_eq!((isid.0[0], &isid.0[4..]), (0x80, &[1, 2][..]));
+        assert_ne!(isid.0[1..4], [0, 0, 0]);
+        assert_eq!(Isid([0, 0x02, 0x3d, 1, 2, 0xff]).to_string(), "00023d0102ff");
+    }
 }

@@ -8,7 +8,6 @@ const FLAT_LIMIT: u32 = 1 << 14;
 /// Numbers below this are written in extended flat space addressing (24 bits).
 const EXTENDED_FLAT_LIMIT: u32 = 1 << 24;
 
-
 /// A LUN field that names no single-level logical unit number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("LUN field {0:#018x} is not a single-level peripheral or flat address")]
@@ -75,12 +74,12 @@ mod tests {
     #[test]
     fn unsupported_addressing_methods_are_rejected() {
         for field in [
-            0x0100_0000_0000_0000,  // bus 1
-            0x0001_0000_0000_0001,  // second level
-            0x4001_0001_0000_0000,  // second level
-            0x8001_0000_0000_0000,  // logical unit addressing
+            0x0100_0000_0000_0000, // bus 1
+            0x0001_0000_0000_0001, // second level
+            0x4001_0001_0000_0000, // second level
+            0x8001_0000_0000_0000, // logical unit addressing
             0xc101_0000_0000_0000, // well-known
-            0xd200_0001_0000_0001,  // second level after extended flat
+            0xd200_0001_0000_0001, // second level after extended flat
             u64::MAX,
         ] {
             assert_eq!(decode(field), Err(LunError(field)));

@@ -16,7 +16,7 @@ use tool::{LONG_REQUEST_TIMEOUT, Terminal};
 use crate::conf_file::{
     CONFIG_FILE_MODE, CONFIG_PATH, ConfFileError, create_directory, install, lock, read, replace_with_backup,
 };
-use crate::config_validate::validate_conf_text;
+use crate::config_validate::{print_diagnostics, validate_conf_text};
 use crate::daemon_client::{cluster, is_not_in_cluster};
 
 /// Why a command failed.
@@ -421,7 +421,7 @@ fn update(invocation: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsTo
     let validated = validate_conf_text(&text)
         .map_err(|p| CcsToolError::Unprefixed(UpdateError::Problems(p).to_string()))?;
 
-    validated.print_report(&path, t);
+    print_diagnostics(&validated, &path, t);
     match tool::request::<ConfigureCluster>(
         &t.root,
         &ConfigureRequest { text: text.clone() },

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::SharedSort;
 use ha_cluster::node::Timing;
-use ha_conf::{ClusterConf, Diagnostic};
+use ha_conf::{ClusterConf, Diagnostic, ParsedConf};
 use ha_engine::cluster::check_agents;
 use serde_json::json;
 use tool::getopt::OptionSpec;
@@ -17,37 +17,24 @@ use crate::conf_file::{CONFIG_PATH, read};
 /// The exit code of `plinth cluster check` for a valid file with warnings.
 const EXIT_WARNINGS: i32 = 3;
 
-/// A valid configuration file, with its notes and warnings.
-pub struct ValidatedConfig {
-    /// The parsed configuration.
-    pub conf: ClusterConf,
-    /// Settings that have no effect, or a different effect than expected.
-    pub notes: Vec<Diagnostic>,
-    /// Fencing settings that can never work.
-    pub warnings: Vec<Diagnostic>,
-}
-
 /// Parses `text` and checks it against this host's fence agents. If it is invalid, returns all of its problems.
-pub fn validate_conf_text(text: &str) -> Result<ValidatedConfig, Vec<Diagnostic>> {
-    let ha_conf::ParsedConf { conf, mut notes, mut warnings } = ha_conf::read(text)?;
+pub fn validate_conf_text(text: &str) -> Result<ParsedConf, Vec<Diagnostic>> {
+    let ParsedConf { conf, mut notes, mut warnings } = ha_conf::read(text)?;
     let agents = check_agents(text);
     notes.extend(agents.notes);
     notes.shared_sort();
     warnings.extend(agents.warnings);
     warnings.shared_sort();
 
-    Ok(ValidatedConfig { conf, notes, warnings })
+    Ok(ParsedConf { conf, notes, warnings })
 }
 
-impl ValidatedConfig {
-    /// Prints the notes and warnings for the file at `path`, in file order.
-    pub fn print_report(&self, path: &Path, t: &mut Terminal<'_>) {
-        let mut all: Vec<&Diagnostic> = self.notes.iter().chain(&self.warnings).collect();
-        all.shared_sort();
-
-        for problem in all.iter() {
-            t.print_stderr(&format!("{}: {problem}\n", path.display()));
-        }
+/// Prints the notes and warnings for the file at `path`, in file order.
+pub fn print_diagnostics(parsed: &ParsedConf, path: &Path, t: &mut Terminal<'_>) {
+    let mut all: Vec<&Diagnostic> = parsed.notes.iter().chain(&parsed.warnings).collect();
+    all.shared_sort();
+    for problem in all.iter() {
+        t.print_stderr(&format!("{}: {problem}\n", path.display()));
     }
 }
 
@@ -77,7 +64,7 @@ pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result
             }
         }
         Ok(validated) => {
-            validated.print_report(&path, t);
+            print_diagnostics(&validated, &path, t);
             t.print(&summary(&path, &validated.conf));
         }
     }
@@ -168,7 +155,7 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
             }
 
             if !quiet {
-                validated.print_report(&path, t);
+                print_diagnostics(&validated, &path, t);
                 t.print("Configuration validates\n");
             }
             0

@@ -23,7 +23,7 @@ impl std::fmt::Debug for Account {
 }
 
 /// The parameters of a session, from a node record or a discovery record.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ConnectParams {
     /// The portal's host: an address or a name, IPv6 without brackets.
     pub host: String,
@@ -68,20 +68,10 @@ impl ConnectParams {
             host: host.into(),
             port,
             group: -1,
-            target: None,
             iface: "default".into(),
-            device: None,
-            source: None,
             initiator: initiator.into(),
-            alias: None,
-            account: None,
-            target_account: None,
-            chap_algs: Vec::new(),
-            keys: Vec::new(),
-            qualifier: 0,
             connections: 1,
-            limits: SessionLimits::default(),
-            shared: false,
+            ..ConnectParams::default()
         }
     }
 }
@@ -166,6 +156,13 @@ pub struct InitiatorError {
     pub kind: InitiatorErrorKind,
     /// The message, which says what failed, where, and how to correct it.
     pub message: String,
+}
+
+impl InitiatorError {
+    /// Creates an error.
+    pub fn new(kind: InitiatorErrorKind, message: impl std::fmt::Display) -> InitiatorError {
+        InitiatorError { kind, message: message.to_string() }
+    }
 }
 
 /// A target that a discovery found, at one portal.

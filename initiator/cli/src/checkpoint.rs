@@ -130,12 +130,7 @@ impl Checkpoint {
 
     /// Removes the checkpoint, because the copy is complete or starts over.
     pub fn remove(&self) -> Result<()> {
-        match std::fs::remove_file(&self.path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                Err(e).with_context(|| self.path.display().to_string())
-            }
-            _ => Ok(()),
-        }
+        state::remove_if_exists(&self.path).with_context(|| self.path.display().to_string())
     }
 }
 

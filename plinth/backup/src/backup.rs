@@ -12,6 +12,7 @@ use base::Root;
 use base::bytes::is_zero;
 use clvm_engine::backup_restore::MountScope;
 use runtime::state;
+use runtime::state::with_suffix;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use tool::Progress;
@@ -19,7 +20,7 @@ use tool::size::Size;
 
 use crate::api::{Backup, BackupPrepared, BackupRequest, IO_CHUNK_BYTES, VolumeName};
 use crate::data_socket::{DataConnection, run_exchange};
-use crate::description::{ImageDescription, VERSION, checksum_line, with_suffix};
+use crate::description::{ImageDescription, VERSION, checksum_line};
 use crate::freeze::FreezeGuard;
 use crate::image::{self, SparseImage, parent_directory};
 use crate::output_paths::OutputPaths;

@@ -73,13 +73,6 @@ pub fn normalize_checksum(text: &str) -> Result<String> {
     Ok(text.to_ascii_lowercase())
 }
 
-/// Returns the path of `image` with `suffix` appended.
-pub fn with_suffix(image: &Path, suffix: &str) -> PathBuf {
-    let mut name = image.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
-}
-
 /// Returns the line that `sha256sum NAME` would print.
 pub fn checksum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
     let escape = |byte: &u8| match byte {

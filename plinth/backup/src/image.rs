@@ -7,12 +7,12 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use base::bytes::is_zero;
+use runtime::state::{self, with_suffix};
 use rustix::fs::{Advice, AtFlags, CWD};
 use sha2::{Digest, Sha256};
 use tool::Progress;
 
 use crate::api::IO_CHUNK_BYTES;
-use crate::description::with_suffix;
 
 /// The size of the smallest hole that is left in an image.
 const HOLE_BYTES: usize = 4096;
@@ -98,8 +98,7 @@ impl SparseImage {
     pub fn link(&mut self, path: &Path) -> io::Result<()> {
         if self.partial_path.is_none() {
             let partial_path = with_suffix(path, ".partial");
-            fs::remove_file(&partial_path)
-                .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
+            state::remove_if_exists(&partial_path)?;
 
             let fd_path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
             rustix::fs::linkat(CWD, fd_path, CWD, &partial_path, AtFlags::SYMLINK_FOLLOW)?;

@@ -4,8 +4,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use runtime::state::with_suffix;
 
-use crate::description::{ImageDescription, read_checksum, with_suffix};
+use crate::description::{ImageDescription, read_checksum};
 
 /// The output paths of a backup.
 #[derive(Clone, Copy, Debug)]

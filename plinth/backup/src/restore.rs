@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::Root;
+use runtime::state::with_suffix;
 use serde::Serialize;
 use tool::Progress;
 
 use crate::api::{IO_CHUNK_BYTES, Restore, RestoreRequest, VolumeName};
 use crate::data_socket::run_exchange;
-use crate::description::{ImageDescription, normalize_checksum, read_checksum, with_suffix};
+use crate::description::{ImageDescription, normalize_checksum, read_checksum};
 use crate::image::{self, SparseImage};
 
 /// The timeout of the dry run. The daemon may have to wait for a failed node to be fenced.

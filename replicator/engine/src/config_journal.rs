@@ -222,12 +222,8 @@ impl ConfigJournal {
         self.saved.clone().save(root)?;
 
         let path = root.join(JOURNAL_PATH);
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(io_error(&path, "remove")(error));
-            }
-            _ => self.journal_bytes = 0,
-        }
+        state::remove_if_exists(&path).map_err(io_error(&path, "remove"))?;
+        self.journal_bytes = 0;
 
         self.main = Some(fingerprint(root)?);
         Ok(())

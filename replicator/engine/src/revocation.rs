@@ -117,8 +117,7 @@ impl Revocations {
             })
         } else {
             // After a reboot, only the marker exists.
-            std::fs::remove_file(&path)
-                .or_else(|e| if e.kind() == std::io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
+            state::remove_if_exists(&path)
         };
 
         if let Err(error) = result {

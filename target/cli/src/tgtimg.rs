@@ -10,20 +10,16 @@ use tool::getopt::{HasArg, LongOption, OptionSpec, ParsedOption, parse};
 use crate::tgtadm::EINVAL;
 use crate::{Terminal, version_text};
 
-const fn long(name: &'static str, code: char) -> LongOption {
-    LongOption { name, has_arg: HasArg::Argument, code }
-}
-
 const GRAMMAR: OptionSpec = OptionSpec {
     short: "ho:Y:b:s:t:f:",
     long: &[
         LongOption { name: "help", has_arg: HasArg::NoArgument, code: 'h' },
-        long("op", 'o'),
-        long("device-type", 'Y'),
-        long("barcode", 'b'),
-        long("size", 's'),
-        long("type", 't'),
-        long("file", 'f'),
+        LongOption::value("op", 'o'),
+        LongOption::value("device-type", 'Y'),
+        LongOption::value("barcode", 'b'),
+        LongOption::value("size", 's'),
+        LongOption::value("type", 't'),
+        LongOption::value("file", 'f'),
         LongOption { name: "thin-provisioning", has_arg: HasArg::NoArgument, code: 'T' },
     ],
     exact_only: &[],

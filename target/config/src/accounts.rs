@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::backend::{Account, Backend, Secret};
 use super::error::{MgmtError, TgtError};
 use super::initiator_access::InitiatorAccount;
@@ -9,14 +11,16 @@ use super::{ControlState, Tid};
 use crate::mgmt::{MgmtRequest, MgmtResponse, Op, TID_ALL};
 
 /// The accounts bound to one target, or to discovery, by user name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct AccountBindings {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AccountBindings {
     /// The accounts that initiators can authenticate as, in the order in which they were bound.
     pub incoming: Vec<String>,
     /// The account that the target authenticates as.
     pub outgoing: Option<String>,
     /// Requires authentication even though no incoming account is left. Set when the last incoming account is deleted, because
     /// deleting an account is meant to lock someone out, not to admit everyone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub required: bool,
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backend::{Account, Portal, Tid};
 use super::saved_state::ReadySelector;
-use super::{ControlConfig, Lun, SavedBindings, SavedState, SavedSystem, SavedTarget, Target};
+use super::{AccountBindings, ControlConfig, Lun, SavedState, SavedSystem, SavedTarget, Target};
 
 /// The difference between two saved states. An absent field is unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct StateDelta {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     accounts: Vec<Account>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    discovery: Option<SavedBindings>,
+    discovery: Option<AccountBindings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     portals: Option<Vec<Portal>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -52,7 +52,7 @@ impl StateDelta {
     /// Computes the delta between two states, skipping the data that they share.
     pub(super) fn between(before: &ControlConfig, after: &ControlConfig) -> StateDelta {
         let system = after.system.saved();
-        let discovery = after.discovery.saved();
+
         let portals = after.portals.saved();
         let (removed_accounts, accounts) = accounts(&before.accounts, &after.accounts);
 
@@ -60,7 +60,7 @@ impl StateDelta {
             system: (system != before.system.saved()).then_some(system),
             removed_accounts,
             accounts,
-            discovery: (discovery != before.discovery.saved()).then_some(discovery),
+            discovery: (after.discovery != before.discovery).then(|| after.discovery.clone()),
             portals: (portals != before.portals.saved()).then_some(portals),
             ..StateDelta::default()
         };

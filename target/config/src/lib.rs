@@ -63,7 +63,7 @@ mod transaction;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use accounts::AccountBindings;
+pub use accounts::AccountBindings;
 use backend::{Account, Backend, LunHandle, LunSpec, Redirect, Tid};
 pub use change::{PendingChange, PersistFn};
 pub use delta::StateDelta;
@@ -73,9 +73,7 @@ pub use luns::{check_lun_options, check_lun_parameter};
 use portal_set::PortalSet;
 use publisher::Publisher;
 use report::Report;
-pub use saved_state::{
-    RestoreError, SavedAcl, SavedBindings, SavedLun, SavedState, SavedSystem, SavedTarget,
-};
+pub use saved_state::{RestoreError, SavedAcl, SavedLun, SavedState, SavedSystem, SavedTarget};
 use target_params::TargetParams;
 pub use targets::{check_target_name, check_target_parameter, target_parameters};
 use transaction::ConfigTransaction;

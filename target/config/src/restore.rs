@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::accounts::AccountBindings;
 use super::backend::{Backend, DeviceType};
 use super::error::TgtError;
-use super::saved_state::{RestoreError, SavedBindings, SavedLun, SavedState, SavedTarget};
+use super::saved_state::{RestoreError, SavedLun, SavedState, SavedTarget};
 use super::{ControlState, Lun, luns, targets};
 
 impl ControlState {
@@ -108,7 +108,7 @@ impl ControlState {
         Ok(())
     }
 
-    fn load_bindings(&self, owner: &str, saved: &SavedBindings) -> Result<AccountBindings, RestoreError> {
+    fn load_bindings(&self, owner: &str, saved: &AccountBindings) -> Result<AccountBindings, RestoreError> {
         let users = saved.incoming.iter().chain(&saved.outgoing);
         for user in users {
             if !self.conf.accounts.iter().any(|a| a.user == *user) {
@@ -118,6 +118,6 @@ impl ControlState {
         }
 
         let required = saved.required && saved.incoming.is_empty();
-        Ok(AccountBindings { incoming: saved.incoming.clone(), outgoing: saved.outgoing.clone(), required })
+        Ok(AccountBindings { required, ..saved.clone() })
     }
 }

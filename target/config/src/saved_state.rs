@@ -21,7 +21,7 @@ pub struct SavedState {
     /// Accounts, newest first.
     pub accounts: Vec<Account>,
     /// Discovery accounts.
-    pub discovery: SavedBindings,
+    pub discovery: AccountBindings,
     /// Portals, newest first.
     pub portals: Vec<Portal>,
     /// Targets, oldest first.
@@ -40,19 +40,6 @@ pub struct SavedSystem {
     pub isns_port: i32,
     /// iSNSAccessControl
     pub isns_access_control: bool,
-}
-
-/// Account bindings, by user name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SavedBindings {
-    /// Incoming accounts.
-    pub incoming: Vec<String>,
-    /// The outgoing account.
-    pub outgoing: Option<String>,
-    /// The last incoming account was deleted, so all logins are refused.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub required: bool,
 }
 
 /// Access rules as they were given.
@@ -79,7 +66,7 @@ pub struct SavedTarget {
     /// The target's name.
     pub name: String,
     /// Whether the target is or was in targets.conf.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_file: bool,
     /// Whether the target's state is `ready`.
     pub ready: bool,
@@ -90,17 +77,13 @@ pub struct SavedTarget {
     /// The number of unanswered NOP-Ins after which a connection is dropped.
     pub nop_count: i32,
     /// Accounts.
-    pub bindings: SavedBindings,
+    pub bindings: AccountBindings,
     /// The access rules.
     pub acl: SavedAcl,
     /// The login redirect. An empty address means none.
     pub redirect: Redirect,
     /// The LUNs, including LUN 0.
     pub luns: Vec<SavedLun>,
-}
-
-fn is_false(flag: &bool) -> bool {
-    !flag
 }
 
 /// Why a saved state could not be restored.
@@ -145,7 +128,7 @@ impl SavedState {
                 isns_access_control: false,
             },
             accounts: Vec::new(),
-            discovery: SavedBindings::default(),
+            discovery: AccountBindings::default(),
             portals: Vec::new(),
             targets: Vec::new(),
         }
@@ -196,7 +179,7 @@ impl ControlConfig {
         SavedState {
             system: self.system.saved(),
             accounts: self.accounts.iter().map(|a| Account::clone(a)).collect(),
-            discovery: self.discovery.saved(),
+            discovery: self.discovery.clone(),
             portals: self.portals.saved(),
             targets: targets.iter().map(all).collect(),
         }
@@ -229,7 +212,7 @@ impl Target {
             params: self.params.explicit_settings().map(|(k, v)| (k.to_owned(), v)).collect(),
             nop_interval: self.params.nop_interval,
             nop_count: self.params.nop_count,
-            bindings: self.bindings.saved(),
+            bindings: self.bindings.clone(),
             acl: SavedAcl {
                 addresses: self.acl.addresses().map(str::to_owned).collect(),
                 names: self.acl.names().map(str::to_owned).collect(),
@@ -270,15 +253,5 @@ impl Lun {
         })?;
 
         Ok(Lun::new(spec, handle, true))
-    }
-}
-
-impl AccountBindings {
-    pub(super) fn saved(&self) -> SavedBindings {
-        SavedBindings {
-            incoming: self.incoming.clone(),
-            outgoing: self.outgoing.clone(),
-            required: self.required,
-        }
     }
 }

@@ -3,12 +3,7 @@
 /// Emulates `strtol(text, NULL, 0)`: whitespace, a sign, 0x for hexadecimal or 0 for octal, and digits up to the first other
 /// character.
 pub fn strtol(text: &str) -> i64 {
-    let text = text.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
-    let (negative, digits) = match text.as_bytes().first() {
-        Some(b'-') => (true, text.get(1..).unwrap_or_default()),
-        Some(b'+') => (false, text.get(1..).unwrap_or_default()),
-        _ => (false, text),
-    };
+    let (negative, digits) = split_sign(text);
 
     let (radix, digits) = radix(digits);
     let value = accumulate(digits, radix).map_or(i64::MAX, |v| i64::try_from(v).unwrap_or(i64::MAX));
@@ -17,16 +12,17 @@ pub fn strtol(text: &str) -> i64 {
 
 /// Emulates `atoi(text)`, which is decimal only.
 pub fn atoi(text: &str) -> i32 {
-    let text = text.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
-    let (negative, digits) = match text.as_bytes().first() {
-        Some(b'-') => (true, text.get(1..).unwrap_or_default()),
-        Some(b'+') => (false, text.get(1..).unwrap_or_default()),
-        _ => (false, text),
-    };
+    let (negative, digits) = split_sign(text);
 
     let value = accumulate(digits, 10).map_or(i64::MAX, |v| i64::try_from(v).unwrap_or(i64::MAX));
     let value = if negative { -value } else { value };
     i32::try_from(value).unwrap_or(if negative { i32::MIN } else { i32::MAX })
+}
+
+/// Skips whitespace and a sign. Returns whether the number is negative, and the rest.
+fn split_sign(text: &str) -> (bool, &str) {
+    let text = text.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
+    (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text))
 }
 
 /// Detects the radix as C does for base 0, and returns it with the digits after the prefix. A bare `0x` is zero.

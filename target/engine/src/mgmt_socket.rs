@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use base::Root;
 use runtime::service;
+use runtime::state;
 use rustix::fs::FlockOperation;
 use target_config::mgmt::{
     ClientReply, HEADER_BYTES, MalformedMessage, MgmtRequest, MgmtResponse, RESPONSE_BYTES, RequestHeader,
@@ -33,9 +34,7 @@ pub fn path(root: &Root, variable: Option<&str>, control_port: i16) -> PathBuf {
         None => root.join(PATH_DEFAULT),
     };
 
-    let mut name = prefix.into_os_string();
-    name.push(format!(".{control_port}"));
-    PathBuf::from(name)
+    state::with_suffix(&prefix, &format!(".{control_port}"))
 }
 
 /// A listening management socket. As in tgt, the file remains after the daemon exits, so a client that waits for the exit sees
@@ -54,26 +53,16 @@ impl MgmtSocket {
             std::fs::create_dir_all(dir).map_err(|e| describe(&dir.display().to_string(), e))?;
         }
 
-        let mut lock_path = path.as_os_str().to_owned();
-        lock_path.push(".lock");
-
-        let lock_path = PathBuf::from(lock_path);
+        let lock_path = state::with_suffix(path, ".lock");
         let lock =
             service::lock::open(&lock_path).map_err(|e| describe(&lock_path.display().to_string(), e))?;
         take_lock(&lock, &lock_path)?;
 
-        match std::fs::remove_file(path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                return Err(describe(&path.display().to_string(), e));
-            }
-            _ => {}
-        }
+        state::remove_if_exists(path).map_err(|e| describe(&path.display().to_string(), e))?;
 
         let listener = UnixListener::bind(path).map_err(|e| describe(&path.display().to_string(), e))?;
         Ok(MgmtSocket { listener, _lock: lock })
     }
-
-    
 
     /// Accepts one client, and reads its request. Returns `None` for a client that has a different user or group than the daemon, or
     /// sends no valid request.

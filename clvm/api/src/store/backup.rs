@@ -115,10 +115,7 @@ impl MetadataBackups {
     /// # Errors
     /// The file could not be removed.
     pub fn remove_backup(&self, group: &str) -> io::Result<()> {
-        match self.backup.as_ref().map(|dir| fs::remove_file(dir.join(group))) {
-            Some(Err(e)) if e.kind() != io::ErrorKind::NotFound => Err(e),
-            _ => Ok(()),
-        }
+        self.backup.as_ref().map_or(Ok(()), |dir| state::remove_if_exists(&dir.join(group)))
     }
 
     /// Whether backups are enabled.

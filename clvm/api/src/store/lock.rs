@@ -89,16 +89,9 @@ impl Drop for VgLock {
         // Remove the file, because the lock files of removed VGs would otherwise stay forever. Only the sole holder may do so,
         // and only if the path still refers to this file.
         let is_sole_holder = flock(&self.file, FlockOperation::NonBlockingLockExclusive).is_ok();
-        if is_sole_holder && is_file_at_path(&self.file, &self.path) {
+        if is_sole_holder && runtime::service::lock::is_at(&self.file, &self.path) {
             let _ = std::fs::remove_file(&self.path);
         }
-    }
-}
-
-fn is_file_at_path(file: &File, path: &Path) -> bool {
-    match (file.metadata(), std::fs::metadata(path)) {
-        (Ok(a), Ok(b)) => (a.dev(), a.ino()) == (b.dev(), b.ino()),
-        _ => false,
     }
 }
 
@@ -167,7 +160,7 @@ fn wait(
         })?;
 
         // The previous holder may have removed the file.
-        if is_file_at_path(&file, path) {
+        if runtime::service::lock::is_at(&file, path) {
             return Ok(VgLock { file, path: path.to_owned() });
         }
     }

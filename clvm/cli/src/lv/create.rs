@@ -169,10 +169,7 @@ fn pool_of_origin(
         .origin
         .as_deref()
         .ok_or_else(|| session.usage_error("Please specify an origin volume, or a size."))?;
-    match (
-        &request.pool,
-        crate::operands::find_lv(group, origin)?.kind(),
-    ) {
+    match (&request.pool, crate::operands::find_lv(group, origin)?.kind()) {
         (Some(pool), _) => Ok(pool.clone()),
         (None, Some(SegmentKind::Thin(thin))) => Ok(thin.pool.clone()),
         _ => Err(session.usage_error("Please specify either size or extents with snapshots.")),
@@ -262,9 +259,7 @@ fn parse_create_args(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCr
     // The VG may be given as a prefix of the name or of the pool.
     let others = [name.as_deref(), args.value("thinpool")];
     let with_group = others.into_iter().flatten().find(|other| other.contains('/')).map(str::to_owned);
-    let Some(first) = operands.first().cloned().or(with_group) else {
-        return Err(session.syntax_error());
-    };
+    let first = operands.first().cloned().or(with_group).ok_or_else(|| session.syntax_error())?;
     if !is_size_known {
         return Err(session.syntax_error());
     }

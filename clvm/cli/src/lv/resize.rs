@@ -314,7 +314,10 @@ fn data_extents(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
 
 /// Returns the metadata LV that `--poolmetadatasize` resizes. `lv` is the pool or that LV.
 fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> CommandResult<&'g LogicalVolume> {
-    let pool = group.lvs.iter().find_map(|other| other.thin_pool().filter(|pool| other.name == lv.name || pool.metadata == lv.name));
+    let pool = group
+        .lvs
+        .iter()
+        .find_map(|other| other.thin_pool().filter(|pool| other.name == lv.name || pool.metadata == lv.name));
 
     let metadata = pool.and_then(|pool| group.lv(&pool.metadata));
     metadata.ok_or_else(|| VgChangeError::NoPool(lv.name.clone()).into())

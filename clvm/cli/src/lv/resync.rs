@@ -28,9 +28,10 @@ pub fn run(
     }
 
     let Some(raid) = lv.raid().filter(|raid| raid.level == "raid1") else {
-            return Err(CommandError::failed(format!(
-                "Command not permitted on LV {path}: only raid1 volumes and mirrors can be resynced."
-            ))); };
+        return Err(CommandError::failed(format!(
+            "Command not permitted on LV {path}: only raid1 volumes and mirrors can be resynced."
+        )));
+    };
 
     clvm_formats::volume::group::check_no_missing_pvs(group)?;
     if !inventory

@@ -56,7 +56,7 @@ struct PendingCommit {
 }
 
 /// The current in-memory state of the metadata.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct BlockManager {
     pub superblock: Superblock,
     /// The superblock as it is on stable storage.
@@ -99,17 +99,9 @@ impl BlockManager {
         BlockManager {
             committed_superblock: superblock.clone(),
             superblock,
-            pending: None,
-            cached: Vec::new(),
-            cached_count: 0,
-            is_eviction_suspended: false,
-            fresh: BTreeSet::new(),
             counts: vec![0; total as usize],
-            committed_counts: BTreeMap::new(),
             free: total,
-            bitmaps: Vec::new(),
-            has_unwritten_bitmap: false,
-            cursor: 0,
+            ..BlockManager::default()
         }
     }
 

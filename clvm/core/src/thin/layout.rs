@@ -110,7 +110,7 @@ const LOST_WRITES: u32 = 1 << 31;
 const CHUNK_SECTORS_RANGE: std::ops::RangeInclusive<u32> = 128..=2 << 20;
 
 /// The superblock (block 0), from which everything else is reachable.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Superblock {
     pub needs_check: bool,
     pub uuid: [u8; 16],

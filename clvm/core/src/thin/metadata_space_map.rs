@@ -104,23 +104,8 @@ impl MetadataUpdate<'_> {
 }
 
 pub(crate) fn format_metadata(total: u64, chunk_sectors: u32) -> MetadataResult<BlockManager> {
-    let superblock = Superblock {
-        needs_check: false,
-        uuid: [0; 16],
-        log_epoch: None,
-        time: 0,
-        transaction_id: 0,
-        held_root: 0,
-        data: SpaceMap::default(),
-        metadata: SpaceMap::default(),
-        mappings: 0,
-        details: 0,
-        chunk_sectors,
-        metadata_blocks: total,
-        compat_flags: 0,
-        ro_compat_flags: 0,
-        has_lost_writes: false,
-    };
+    let superblock =
+        Superblock { uuid: [0; 16], chunk_sectors, metadata_blocks: total, ..Superblock::default() };
 
     let mut blocks = BlockManager::new(superblock, total);
     let mut update = blocks.begin_update();

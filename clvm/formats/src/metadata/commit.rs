@@ -191,7 +191,6 @@ impl MetadataCommit {
         if self.targets.is_empty() { Err(CommitPlanError::NoArea) } else { Ok(()) }
     }
 
-
     fn texts(&self) -> Vec<MetadataWrite> {
         // Most areas have the text at the same offset, so their writes share one buffer.
         let mut shared: Vec<(usize, [Arc<[u8]>; 2])> = Vec::new();

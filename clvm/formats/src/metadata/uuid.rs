@@ -31,6 +31,12 @@ pub enum UuidError {
     InvalidCharacter(char),
 }
 
+impl Default for Uuid {
+    fn default() -> Uuid {
+        Uuid::NONE
+    }
+}
+
 impl Uuid {
     /// A placeholder for a UUID that has not been assigned yet.
     pub const NONE: Uuid = Uuid([b'0'; UUID_BYTES]);

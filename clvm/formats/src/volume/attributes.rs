@@ -92,10 +92,7 @@ impl<'g> LvAttributes<'g> {
 
         let pool = match lv.kind() {
             Some(SegmentKind::ThinPool(pool)) => Some(pool),
-            Some(SegmentKind::Thin(thin)) => {
-                let pool = self.group.lv(&thin.pool).and_then(|lv| lv.segments.first());
-                pool.and_then(|s| if let SegmentKind::ThinPool(pool) = &s.kind { Some(pool) } else { None })
-            }
+            Some(SegmentKind::Thin(thin)) => self.group.lv(&thin.pool).and_then(LogicalVolume::thin_pool),
             _ => None,
         };
 

@@ -115,18 +115,11 @@ pub fn create_group(
         format: Some("lvm2".to_owned()),
         flags,
         tags: request.tags.clone(),
-        system_id: None,
-        lock_type: None,
-        lock_args: None,
         extent_size: request.extent_size,
         max_lv: request.max_lv,
         max_pv: request.max_pv,
         allocation: request.allocation.filter(|policy| *policy != Allocation::Normal),
-        profile: None,
-        metadata_copies: 0,
-        pvs: Vec::new(),
-        lvs: Vec::new(),
-        unknown: Vec::new(),
+        ..VolumeGroup::default()
     };
 
     pvs.iter().try_for_each(|pv| add_pv(&mut group, pv))?;

@@ -24,9 +24,9 @@ use file::DeviceFile;
 pub use linux::fuse::FuseServer;
 use linux::fuse::wire::KernelOffer;
 use linux::fuse::{self, DetachedMount, FileSystem};
-use reactor::{HandlerRef, ReactorCallError, ReactorThread};
+use reactor::{HandlerRef, ReactorThread};
 
-use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
+use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, failed, reactor_unreachable};
 use crate::helper::job_runner::{self, HelperJob};
 use crate::loop_identity::LoopIdentity;
 use crate::record::AttachmentRecord;
@@ -87,7 +87,7 @@ impl LoopDevice {
         device: &Arc<dyn BlockDevice>,
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Fuse;
-        record.save(&resources.dir).map_err(|e| AttachError::system("write the attachment record", e))?;
+        record.save(&resources.dir).map_err(failed("write the attachment record"))?;
 
         // The file is the root of the file system.
         let mounted = match fuse::mount(&tag(&record.id), libc::S_IFREG, &[]) {
@@ -112,9 +112,7 @@ impl LoopDevice {
         let deadline = Instant::now() + ATTACH_IO_TIMEOUT;
         let fds = vec![Arc::clone(&self.mounted.fuse), Arc::clone(&self.mounted.root)];
         let stored = self.resources.holder.store(&self.record.id, fds);
-        stored.map_err(|e| {
-            AttachError::system("start the helper process that holds devices across a restart", e)
-        })?;
+        stored.map_err(failed("start the helper process that holds devices across a restart"))?;
 
         let session = self.serve(device, Arc::clone(&self.mounted.fuse), false)?;
         let first = session.ended.recv_timeout(KERNEL_CALL_TIMEOUT);
@@ -148,7 +146,7 @@ impl LoopDevice {
     }
 
     fn create_loop_device(&mut self, deadline: Instant) -> Result<(), AttachError> {
-        let setup_error = |e| AttachError::system("set up a loop device", e);
+        let setup_error = &failed("set up a loop device");
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let block = self.record.block.to_string();
         let mode = if self.record.read_only { "ro" } else { "rw" };
@@ -224,7 +222,7 @@ impl LoopDevice {
             clone_fuse(fd.as_fd(), self.mounted.fuse.as_fd())?;
             Ok(Arc::new(fd))
         });
-        cloned.map_err(|e| AttachError::system("clone the FUSE descriptor", e))
+        cloned.map_err(failed("clone the FUSE descriptor"))
     }
 
     /// Starts serving the requests from `fuse` with `device`.
@@ -246,7 +244,7 @@ impl LoopDevice {
             })
         });
 
-        let opened = added.map_err(|e| reactor_call_error(&e))?;
+        let opened = added.map_err(reactor_unreachable)?;
         opened
             .map_err(|e| AttachError::system(&format!("open {}", self.record.name), io::Error::other(e)))?;
 
@@ -377,8 +375,4 @@ pub fn tag(id: &str) -> String {
 pub fn detach_loop(path: &Path, tag: &str, mode: &str, timeout: Duration) -> Result<(), AttachError> {
     let args = ["loop-detach", path.to_str().unwrap_or_default(), tag, mode];
     job_runner::run_exclusive(&args, path, timeout)
-}
-
-fn reactor_call_error(error: &ReactorCallError) -> AttachError {
-    AttachError::system("reach the reactor that serves devices", io::Error::other(*error))
 }

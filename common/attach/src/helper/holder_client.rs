@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use runtime::state;
 use runtime::task;
 use rustix::io::retry_on_intr;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
@@ -183,10 +184,7 @@ impl HolderClient {
 
     fn start(&self) -> io::Result<OwnedFd> {
         let listener = seqpacket_socket()?;
-        match std::fs::remove_file(self.0.dir.join("holder")) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        state::remove_if_exists(&self.0.dir.join("holder"))?;
 
         bind(&listener, &self.address()?)?;
         listen(&listener, 16)?;

@@ -388,9 +388,8 @@ impl AttachmentManager {
         }
 
         let path = inherited::canonical_path(name).map_err(|e| no_device(&e))?;
-        let Some(name) = path.to_str().map(str::to_owned) else {
-            return Err(no_device(&"the path is not valid UTF-8"));
-        };
+        let name =
+            path.to_str().map(str::to_owned).ok_or_else(|| no_device(&"the path is not valid UTF-8"))?;
         if let Some(device) = self.registry.get(&name) {
             return Ok((name, device));
         }

@@ -29,7 +29,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt};
 use server::ConnectionConfig;
 pub use server::NbdServer;
 
-use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
+use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, failed, reactor_unreachable};
 use crate::record::AttachmentRecord;
 use crate::resize::SizeWatcher;
 use crate::{AttachError, Backend, helper};
@@ -70,10 +70,6 @@ struct NbdSession {
     /// Signals the end of the connection. The connection owns the sender, so this receiver disconnects when the connection is dropped.
     ended: Receiver<()>,
     _resizes: Arc<SizeWatcher>,
-}
-
-fn failed(operation: &str) -> impl Fn(io::Error) -> AttachError {
-    move |e| AttachError::system(operation, e)
 }
 
 /// Creates a socket pair: our end, then the kernel's.
@@ -193,8 +189,7 @@ fn serve(
     };
 
     let added = resources.server.call(REACTOR_JOB_TIMEOUT, move |server| server.add(config));
-    let opened = added
-        .map_err(|e| AttachError::system("reach the reactor that serves devices", io::Error::other(e)))?;
+    let opened = added.map_err(reactor_unreachable)?;
     opened.map_err(|e| AttachError::system(&format!("open {}", record.name), io::Error::other(e)))?;
 
     Ok((socket, ended))

@@ -27,7 +27,9 @@ pub use server::UblkServer;
 use sys::{CONTROL_PATH, UblkControl};
 
 use crate::AttachError;
-use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, kernel_version};
+use crate::backend::{
+    AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, failed, kernel_version, reactor_unreachable,
+};
 use crate::helper::job_runner::{self, HelperJob};
 use crate::nbd::NbdResources;
 use crate::record::AttachmentRecord;
@@ -95,10 +97,6 @@ fn read_attribute(index: u32, attribute: &str) -> io::Result<Option<u64>> {
 /// The value that marks a ublk device as belonging to an attachment: the random part of its ID.
 fn owner_of(record: &AttachmentRecord) -> Option<u64> {
     u64::from_str_radix(record.id.trim_start_matches(VOLUME_ID_PREFIX), 16).ok()
-}
-
-fn failed(operation: &str) -> impl Fn(io::Error) -> AttachError {
-    move |e| AttachError::system(operation, e)
 }
 
 /// Identifies a ublk device, even if its index is reused.
@@ -256,7 +254,7 @@ impl UblkDevice {
     ) -> Result<T, AttachError> {
         let key = self.key;
         let result = self.resources.server.call(REACTOR_JOB_TIMEOUT, move |server| job(server, key));
-        result.map_err(|e| AttachError::system("reach the reactor that serves devices", io::Error::other(e)))
+        result.map_err(reactor_unreachable)
     }
 
     /// Opens the device's queue on the reactor, unless it is open, and lets the kernel send requests to it.

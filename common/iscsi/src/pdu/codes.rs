@@ -339,5 +339,4 @@ impl LoginStatus {
     pub const fn class(self) -> u8 {
         (self.code() >> 8) as u8
     }
-
 }

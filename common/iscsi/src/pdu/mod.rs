@@ -17,7 +17,7 @@ mod response;
 mod tests;
 mod wire;
 
-pub use ahs::{ Ahs, CDB_BYTES_MAX};
+pub use ahs::{Ahs, CDB_BYTES_MAX};
 pub use codes::{
     AsyncEvent, LoginStage, LoginStatus, LogoutReason, LogoutResponse, RejectReason, ScsiResponseCode,
     SnackType, TaskAttribute, TmfFunction, TmfResponse,
@@ -58,11 +58,27 @@ impl Tag {
     }
 }
 
-/// The PDU type in a header's first byte (RFC 7143 11.2.1.2).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[repr(u8)]
-#[allow(missing_docs)]
-pub enum Opcode {
+macro_rules! opcodes {
+    ($($variant:ident = $code:literal,)*) => {
+        /// The PDU type in a header's first byte (RFC 7143 11.2.1.2).
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        #[repr(u8)]
+        #[allow(missing_docs)]
+        pub enum Opcode { $($variant = $code,)* }
+
+        impl Opcode {
+            /// Every opcode.
+            pub const ALL: [Opcode; 18] = [$(Opcode::$variant,)*];
+
+            /// The opcode in the low 6 bits of a header's first byte, if it is valid.
+            pub const fn of(byte: u8) -> Option<Opcode> {
+                match byte & 0x3f { $($code => Some(Opcode::$variant),)* _ => None }
+            }
+        }
+    };
+}
+
+opcodes! {
     NopOut = 0x00,
     ScsiCommand = 0x01,
     TmfRequest = 0x02,
@@ -84,53 +100,6 @@ pub enum Opcode {
 }
 
 impl Opcode {
-    /// Every opcode.
-    pub const ALL: [Opcode; 18] = [
-        Opcode::NopOut,
-        Opcode::ScsiCommand,
-        Opcode::TmfRequest,
-        Opcode::LoginRequest,
-        Opcode::TextRequest,
-        Opcode::DataOut,
-        Opcode::LogoutRequest,
-        Opcode::Snack,
-        Opcode::NopIn,
-        Opcode::ScsiResponse,
-        Opcode::TmfResponse,
-        Opcode::LoginResponse,
-        Opcode::TextResponse,
-        Opcode::DataIn,
-        Opcode::LogoutResponse,
-        Opcode::R2t,
-        Opcode::AsyncMessage,
-        Opcode::Reject,
-    ];
-
-    /// The opcode in the low 6 bits of a header's first byte, if it is valid.
-    pub const fn of(byte: u8) -> Option<Opcode> {
-        Some(match byte & 0x3f {
-            0x00 => Opcode::NopOut,
-            0x01 => Opcode::ScsiCommand,
-            0x02 => Opcode::TmfRequest,
-            0x03 => Opcode::LoginRequest,
-            0x04 => Opcode::TextRequest,
-            0x05 => Opcode::DataOut,
-            0x06 => Opcode::LogoutRequest,
-            0x10 => Opcode::Snack,
-            0x20 => Opcode::NopIn,
-            0x21 => Opcode::ScsiResponse,
-            0x22 => Opcode::TmfResponse,
-            0x23 => Opcode::LoginResponse,
-            0x24 => Opcode::TextResponse,
-            0x25 => Opcode::DataIn,
-            0x26 => Opcode::LogoutResponse,
-            0x31 => Opcode::R2t,
-            0x32 => Opcode::AsyncMessage,
-            0x3f => Opcode::Reject,
-            _ => return None,
-        })
-    }
-
     /// Whether an initiator sends this PDU type.
     pub const fn is_request(self) -> bool {
         (self as u8) < 0x20

@@ -173,10 +173,7 @@ impl ScsiCommand {
             return r.invalid_field("immediate data in a command whose W bit is 0");
         }
 
-        let itt = r.tag(16);
-        if itt.is_reserved() {
-            return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
-        }
+        let itt = r.require_task_tag()?;
 
         let mut cdb = [0; 16];
         cdb.copy_from_slice(&r.bhs[32..48]);
@@ -246,10 +243,7 @@ impl TmfRequest {
         r.require_final()?;
         r.require_no_data()?;
 
-        let itt = r.tag(16);
-        if itt.is_reserved() {
-            return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
-        }
+        let itt = r.require_task_tag()?;
 
         Ok(TmfRequest {
             immediate: r.immediate(),
@@ -374,10 +368,7 @@ impl TextRequest {
             return r.invalid_field("F and C must not both be 1: continued text cannot be final");
         }
 
-        let itt = r.tag(16);
-        if itt.is_reserved() {
-            return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
-        }
+        let itt = r.require_task_tag()?;
 
         Ok(TextRequest {
             immediate: r.immediate(),
@@ -476,10 +467,7 @@ impl LogoutRequest {
         r.require_final()?;
         r.require_no_data()?;
 
-        let itt = r.tag(16);
-        if itt.is_reserved() {
-            return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
-        }
+        let itt = r.require_task_tag()?;
 
         Ok(LogoutRequest {
             immediate: r.immediate(),

@@ -108,6 +108,16 @@ impl<'a> BhsReader<'a> {
         Ok(())
     }
 
+    #[inline]
+    pub(super) fn require_task_tag(&self) -> Result<Tag, PduError> {
+        let itt = self.tag(16);
+        if itt.is_reserved() {
+            return self.invalid_field("the Initiator Task Tag must not be 0xffffffff");
+        }
+
+        Ok(itt)
+    }
+
     pub(super) fn require_final(&self) -> Result<(), PduError> {
         if !self.flag(0x80) {
             return self.invalid_field("bit 7 of byte 1 (final) must be 1");

@@ -168,9 +168,7 @@ impl Text {
 /// Where the key ends and where the value begins.
 fn split_pair(pair: &[u8]) -> Result<(usize, usize), TextError> {
     let lossy = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(KEY_BYTES_MAX)]).into_owned();
-    let Some(key_len) = pair.iter().position(|&b| b == b'=') else {
-        return Err(TextError::NoEqualsSign(lossy(pair)));
-    };
+    let key_len = pair.iter().position(|&b| b == b'=').ok_or_else(|| TextError::NoEqualsSign(lossy(pair)))?;
 
     let key = &pair[..key_len];
     let value = &pair[key_len + 1..];

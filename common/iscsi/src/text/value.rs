@@ -42,7 +42,6 @@ pub fn number(value: &str) -> Option<u64> {
     if plain { value.parse().ok() } else { None }
 }
 
-
 /// The elements of a list. `None` if any of them is empty.
 pub fn list(value: &str) -> Option<impl Iterator<Item = &str> + Clone> {
     let elements = value.split(',');

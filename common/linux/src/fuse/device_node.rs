@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
+use runtime::state;
 use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, makedev, mknodat};
 
 /// Opens the kernel's block device `name` without leaving a new node. Another container may claim a free loop device first, and a node
@@ -50,7 +51,7 @@ pub fn remove_own(path: &str, device: impl AsFd) -> io::Result<()> {
     if !Mode::from_raw_mode(fstat(device)?.st_mode).contains(Mode::SVTX) {
         return Ok(());
     }
-    std::fs::remove_file(path).or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
+    state::remove_if_exists(path)
 }
 
 #[test]

@@ -91,10 +91,7 @@ impl ControlServer {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
         }
 
-        match std::fs::remove_file(path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        state::remove_if_exists(path)?;
 
         let listener = listen(path, access)?;
         ControlServer::serve(listener, Some(path.to_owned()), path, (access, handler))
@@ -145,8 +142,7 @@ impl Drop for ControlServer {
         // Wake the accepting thread. If this fails, nothing is listening any more.
         let _ = UnixStream::connect(&self.wake_path);
         if let Some(path) = &self.path
-            && let Err(e) = std::fs::remove_file(path)
-            && e.kind() != io::ErrorKind::NotFound
+            && let Err(e) = state::remove_if_exists(path)
         {
             tracing::warn!(path = %path.display(), error = %e, "cannot remove the control socket");
         }

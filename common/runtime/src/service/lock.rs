@@ -61,7 +61,8 @@ pub fn acquire(path: &Path) -> Result<File, LockError> {
     }
 }
 
-fn is_at(file: &File, path: &Path) -> bool {
+/// Whether `file` is still the file at `path`. Another process may have removed or replaced it.
+pub fn is_at(file: &File, path: &Path) -> bool {
     match (file.metadata(), std::fs::metadata(path)) {
         (Ok(a), Ok(b)) => (a.dev(), a.ino()) == (b.dev(), b.ino()),
         _ => false,

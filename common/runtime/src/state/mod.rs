@@ -16,7 +16,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 pub use base::stored::{DecodeError, Stored, UpgradeError, checksum, from_bytes, to_bytes};
-pub use durable::{make_dir, write_durably};
+pub use durable::{make_dir, remove_if_exists, with_suffix, write_durably};
 pub use spare_files::write_with_reserve;
 
 /// The maximum size of a state file.

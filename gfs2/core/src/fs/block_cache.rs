@@ -34,7 +34,7 @@ struct CachedBlock {
 }
 
 /// The cached blocks of a mount, and their state in the journal.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct BlockCache {
     /// The size of the device in blocks.
     blocks: u64,
@@ -70,23 +70,7 @@ pub struct BlockCache {
 
 impl BlockCache {
     pub fn new(blocks: u64, cached_max: usize, is_shared: bool) -> Self {
-        BlockCache {
-            blocks,
-            is_shared,
-            cached_max,
-            eviction_threshold: cached_max,
-            cached: IntMap::default(),
-            by_glock: BTreeSet::new(),
-            spare_buffers: Vec::new(),
-            clock: 0,
-            reads_in_flight: IntMap::default(),
-            pending: BTreeMap::new(),
-            pending_data_blocks: 0,
-            revokes: BTreeSet::new(),
-            committing: IntMap::default(),
-            live: BTreeMap::new(),
-            pending_free: BTreeMap::new(),
-        }
+        BlockCache { blocks, is_shared, cached_max, eviction_threshold: cached_max, ..BlockCache::default() }
     }
 
     /// Records that the device has grown.

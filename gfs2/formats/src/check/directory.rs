@@ -2,10 +2,10 @@
 
 use std::collections::HashSet;
 
-use crate::check::inode::pointers;
 use crate::check::walk::Checker;
 use crate::journal::FsReadError;
 use crate::ondisk::dirents::{self, ParsedDirent};
+use crate::ondisk::pointers;
 use crate::ondisk::resource_group::BlockState;
 use crate::ondisk::{Dinode, DinodeFlags, InodeType, Leaf, MetaType};
 

@@ -3,12 +3,9 @@
 use crate::check::bitmaps::MarkResult;
 use crate::check::walk::{Checker, VisitedInode};
 use crate::journal::FsReadError;
+use crate::ondisk::pointers;
 use crate::ondisk::resource_group::BlockState;
 use crate::ondisk::{Dinode, DinodeFlags, HEADER_BYTES, InodeType, Inum, MetaType, Owner};
-
-pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
-    bytes.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer))
-}
 
 impl Checker<'_> {
     /// Records that block `from` references block `at`. Returns true if `at` lies in a resource group and has no other owner.

@@ -1,8 +1,8 @@
 //! Checks the extended attributes of an inode.
 
-use crate::check::inode::pointers;
 use crate::check::walk::Checker;
 use crate::journal::FsReadError;
+use crate::ondisk::pointers;
 use crate::ondisk::resource_group::BlockState;
 use crate::ondisk::{Dinode, DinodeFlags, HEADER_BYTES, MetaType, xattr};
 

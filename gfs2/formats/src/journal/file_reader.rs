@@ -2,6 +2,7 @@
 
 use block::IoError;
 
+use crate::ondisk::pointers;
 use crate::ondisk::{
     Dinode, DinodeFlags, Disk, FieldFault, Geometry, HEADER_BYTES, Inum, Leaf, MetaType, dirents,
 };
@@ -154,10 +155,6 @@ impl FileReader<'_> {
 
         Ok(names)
     }
-}
-
-fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
-    bytes.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer))
 }
 
 fn append_entries(

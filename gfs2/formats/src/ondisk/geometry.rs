@@ -44,3 +44,8 @@ impl Geometry {
         self.block_bytes / 16
     }
 }
+
+/// The block pointers in the pointer area of a dinode, an indirect block or a hash table.
+pub(crate) fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
+    bytes.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer))
+}

@@ -42,6 +42,7 @@ pub use disk::{Disk, Overlay};
 pub use fault::{BlockFaults, FieldFault};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub(crate) use geometry::pointers;
 pub use geometry::{BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, Geometry, HEIGHT_MAX};
 pub use header::{HEADER_BYTES, MAGIC, MetaType};
 pub use record::{Field, Inum};

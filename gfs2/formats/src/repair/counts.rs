@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 
+use crate::ondisk::pointers;
 use crate::ondisk::{Dinode, InodeType, InumRange, StatfsChange};
 use crate::repair::inode::NUMBER_MAX;
-use crate::repair::run::{RepairResult, RepairRun, differences, fault, pointers};
+use crate::repair::run::{RepairResult, RepairRun, differences, fault};
 use crate::repair::system_files::SystemInodes;
 
 impl RepairRun<'_> {

@@ -3,11 +3,12 @@
 use std::collections::{BTreeSet, HashSet};
 
 use crate::ondisk::dirents::{self, Dirent, NAME_BYTES_MAX};
+use crate::ondisk::pointers;
 use crate::ondisk::{
     Dinode, DinodeFlags, FieldFault, HEADER_BYTES, HEIGHT_MAX, InodeType, Inum, Leaf, MetaType,
 };
 use crate::repair::inode::LoadedInode;
-use crate::repair::run::{RepairResult, RepairRun, fault, pointers, resembles};
+use crate::repair::run::{RepairResult, RepairRun, fault, resembles};
 
 /// The maximum number of hash bits that index a table.
 pub const DEPTH_MAX: u16 = 17;

@@ -51,10 +51,6 @@ pub fn fault(
     FieldFault { block, field, found: found.into(), expected: expected.into() }
 }
 
-pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
-    bytes.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer))
-}
-
 /// Whether at least two of the three fields in a block's header match this kind.
 pub fn resembles(kind: MetaType, block: &[u8]) -> bool {
     let has_word = |at: usize, word: u32| u8::from(block[at..].starts_with(&word.to_be_bytes()));

@@ -1,5 +1,6 @@
 //! Repairs the extended attributes of an inode, keeping those that are intact.
 
+use crate::ondisk::pointers;
 use crate::ondisk::xattr::{self, VALUE_BYTES_MAX, XattrEntry, XattrStorage};
 use crate::ondisk::{Dinode, DinodeFlags, FORMAT_OLD, FORMAT_XATTR, FieldFault, HEADER_BYTES, MetaType};
 use crate::repair::pointer_tree::{TreeWalk, WalkMode};

@@ -54,7 +54,7 @@ struct Segment {
     order: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     bytes: VecDeque<u8>,
     /// The stream offset of `bytes[0]`.
@@ -84,21 +84,10 @@ pub(crate) struct Outgoing {
 impl Outgoing {
     pub fn new() -> Self {
         Outgoing {
-            bytes: VecDeque::new(),
-            base_offset: 0,
-            segments: VecDeque::new(),
-            first_sequence: 0,
-            in_flight: 0,
-            lost_segments: 0,
-            order: 0,
             window: INITIAL_WINDOW,
             slow_start_threshold: WINDOW_MAX,
-            acks_since_growth: 0,
-            recovery_order: 0,
-            reordered_until: 0,
-            backoff: 0,
             retransmit_at: Mono::NEVER,
-            retransmit_count: 0,
+            ..Outgoing::default()
         }
     }
 

@@ -25,7 +25,7 @@ pub(crate) fn path_timeout(timers: &Timers) -> Duration {
     (timers.keepalive * 4).min(timers.deadtime / 2)
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Path {
     /// When the last datagram arrived on this path.
     pub last_received: Mono,
@@ -56,17 +56,11 @@ impl Path {
     pub fn new(now: Mono) -> Self {
         Path {
             last_received: now,
-            stamp: 0,
             stamp_received_at: now,
-            echo: 0,
-            reported_silence: Duration::ZERO,
-            is_up: false,
-            suspect_since: None,
-            refusals: None,
             last_unhealthy: now,
-            rtt: None,
             keepalive_at: now,
             is_heartbeat_due: true,
+            ..Path::default()
         }
     }
 

@@ -61,8 +61,6 @@ pub struct ConfigureRequest {
     pub text: String,
 }
 
-
-
 /// This node's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -74,7 +74,6 @@ pub fn is_valid_arbiter_state(stored: &[u8]) -> bool {
     stored.is_empty() || codec::decode(stored).is_some_and(|state| is_valid(&state))
 }
 
-
 /// Returns the judge's state without the older half of its unconfirmed history, or `None` if there is nothing to drop.
 pub(crate) fn drop_oldest_attempts(encoded: &[u8]) -> Option<Vec<u8>> {
     let state = decode(encoded);

@@ -78,7 +78,7 @@ impl VoteCount {
 impl Quorum {
     /// Creates the state from stable storage. `stored` is empty on a node that has never been in a cluster.
     pub fn new(rules: QuorumRules, stored: &[u8]) -> Self {
-        let history = decode(stored).unwrap_or_default();
+        let history: VoterHistory = codec::decode(stored).unwrap_or_default();
         let fenced = BTreeSet::new();
         let present = Vec::new();
         let no_longer_expected = BTreeSet::new();
@@ -98,17 +98,18 @@ impl Quorum {
 
     /// Returns this node's encoded state, for a view's proposer and for stable storage.
     pub fn encoded_state(&self) -> Vec<u8> {
-        encode(&self.history)
+        codec::encode(&self.history)
     }
 
     /// Decides whether a view is quorate. `device` says whether one of its members holds the quorum device.
     pub fn evaluate(&self, input: &QuorumInput<'_>, device: bool) -> QuorumDecision {
-        let mut history = self.merge(input.reported_states.iter().filter_map(|(_, bytes)| decode(bytes)));
+        let mut history =
+            self.merge(input.reported_states.iter().filter_map(|(_, bytes)| codec::decode(bytes)));
         let has_history = history.installed.generation > 0 || !history.attempts.is_empty();
 
         // Use only each node's report about itself, because other nodes may have missed the view that readmitted that node.
         let stateless_nodes = |(id, bytes): &(NodeId, Vec<u8>)| {
-            let reported = decode(bytes).unwrap_or_default();
+            let reported: VoterHistory = codec::decode(bytes).unwrap_or_default();
             (reported == VoterHistory::default() || reported.stateless_nodes.contains(id)).then_some(*id)
         };
 
@@ -139,7 +140,7 @@ impl Quorum {
                 quorate,
                 may_fence: alone,
                 outlives_fenced_peers,
-                encoded_state: encode(&history),
+                encoded_state: codec::encode(&history),
             };
         }
 
@@ -148,7 +149,12 @@ impl Quorum {
 
         let surplus = history.attempts.len().saturating_sub(ATTEMPTS_MAX);
         history.attempts.drain(..surplus);
-        QuorumDecision { quorate, may_fence: true, outlives_fenced_peers, encoded_state: encode(&history) }
+        QuorumDecision {
+            quorate,
+            may_fence: true,
+            outlives_fenced_peers,
+            encoded_state: codec::encode(&history),
+        }
     }
 
     /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, there is
@@ -201,7 +207,7 @@ impl Quorum {
 
     /// Adopts the device's stored state. From now on, this node also represents the device in view changes.
     pub fn adopt_device_state(&mut self, state: &[u8]) {
-        self.history = self.merge(decode(state).into_iter());
+        self.history = self.merge(codec::decode(state).into_iter());
     }
 
     /// Merges this node's state with `others`.
@@ -314,7 +320,7 @@ impl Quorum {
 
     /// Adopts `state`, the state of a view that may be installed.
     pub fn adopt_state(&mut self, state: &[u8]) {
-        if let Some(history) = decode(state) {
+        if let Some(history) = codec::decode::<VoterHistory>(state) {
             self.history = history;
         }
     }
@@ -519,23 +525,15 @@ fn deciding_override(history: &VoterHistory) -> Option<u32> {
 /// Whether the stored state can be decoded. A node that starts without its state could make two partitions quorate.
 #[must_use]
 pub fn is_valid_state(stored: &[u8]) -> bool {
-    decode(stored).is_some()
+    codec::decode::<VoterHistory>(stored).is_some()
 }
 
 /// Drops the older half of the attempts, for storage that is too small for all of them. Returns `None` if there is at most one.
 pub fn drop_oldest_attempts(state: &[u8]) -> Option<Vec<u8>> {
-    let mut history = decode(state)?;
+    let mut history: VoterHistory = codec::decode(state)?;
     let half = history.attempts.len() / 2;
     history.attempts.drain(..half);
-    (half > 0).then(|| encode(&history))
-}
-
-pub(crate) fn encode(history: &VoterHistory) -> Vec<u8> {
-    codec::encode(history)
-}
-
-pub(crate) fn decode(bytes: &[u8]) -> Option<VoterHistory> {
-    codec::decode(bytes)
+    (half > 0).then(|| codec::encode(&history))
 }
 
 #[cfg(test)]

@@ -146,8 +146,6 @@ pub enum WitnessReply {
     Portal(PortalOwner),
 }
 
-
-
 impl WitnessRequest {
     /// Encodes the request.
     pub fn encode(&self) -> Vec<u8> {

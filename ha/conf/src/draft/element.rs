@@ -8,7 +8,7 @@ use crate::xml::escape;
 const DEPTH_MAX: usize = 32;
 
 /// An XML element and its contents.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Element {
     /// The tag name as written in the source.
     tag: String,
@@ -77,13 +77,7 @@ impl LeadingText {
 impl Element {
     /// Creates an empty element.
     pub fn new(tag: &str) -> Element {
-        Element {
-            tag: tag.into(),
-            attributes: Vec::new(),
-            trailing_text: String::new(),
-            items: Vec::new(),
-            close: None,
-        }
+        Element { tag: tag.into(), ..Element::default() }
     }
 
     /// Returns the element with an attribute added.

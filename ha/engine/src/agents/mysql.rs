@@ -12,6 +12,7 @@ use base::Root;
 use ha_conf::draft::{Draft, Element};
 use ha_conf::rm::Operation;
 use ha_services::manager::agent::{AgentCall, AgentOutcome, OcfCode};
+use runtime::state;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
@@ -252,12 +253,7 @@ fn stop(root: &Root, call: &AgentCall, deadline: Instant) -> StepResult {
     }
 
     for path in [pid_file(root, call), group_file(root, call)] {
-        match fs::remove_file(&path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                return Err(error(format!("{}: {e}", path.display())));
-            }
-            _ => {}
-        }
+        state::remove_if_exists(&path).map_err(|e| error(format!("{}: {e}", path.display())))?;
     }
 
     Ok(AgentOutcome::of(OcfCode::Ok))

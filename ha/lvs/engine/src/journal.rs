@@ -37,8 +37,7 @@ pub fn append(root: &Root, generation: u64, services: Vec<ServiceRecord>) -> io:
 }
 
 pub fn remove(root: &Root) -> io::Result<()> {
-    std::fs::remove_file(root.join(JOURNAL_PATH))
-        .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })
+    state::remove_if_exists(&root.join(JOURNAL_PATH))
 }
 
 /// Reads the previous daemon's state and applies its journal. Also returns the number of entries in the journal.

@@ -40,10 +40,6 @@ pub struct RawResponse {
     pub data: Vec<u8>,
 }
 
-fn error_of(kind: InitiatorErrorKind, message: String) -> InitiatorError {
-    InitiatorError { kind, message }
-}
-
 impl InitiatorEngine {
     /// Sends a raw command. `reply_tx` receives its result.
     pub fn send_raw_command(
@@ -55,7 +51,7 @@ impl InitiatorEngine {
     ) -> Result<(), InitiatorError> {
         let session = self.session_of(sid)?;
         if !self.sessions[session as usize].up {
-            return Err(error_of(
+            return Err(InitiatorError::new(
                 InitiatorErrorKind::Transport,
                 format!("session {sid} is not currently logged in"),
             ));
@@ -63,19 +59,22 @@ impl InitiatorEngine {
 
         if raw.out.len().max(raw.data_in_len) > BYTES_MAX {
             let message = format!("the command's data exceeds the limit of {BYTES_MAX} bytes");
-            return Err(error_of(InitiatorErrorKind::Invalid, message));
+            return Err(InitiatorError::new(InitiatorErrorKind::Invalid, message));
         }
 
         if self.commands.iter().filter(|(_, o)| matches!(o, CommandOwner::Raw { .. })).count() >= COMMANDS_MAX
         {
             let message = format!("too many raw SCSI commands in flight (limit {COMMANDS_MAX})");
-            return Err(error_of(InitiatorErrorKind::Other, message));
+            return Err(InitiatorError::new(InitiatorErrorKind::Other, message));
         }
 
         let units = &self.sessions[session as usize].luns;
         let unit = units.iter().find(|u| iscsi::lun::decode(u.info.lun) == Ok(lun));
         let Some(lun) = unit.map(|u| u.info.lun) else {
-            return Err(error_of(InitiatorErrorKind::Invalid, format!("session {sid} has no LUN {lun}")));
+            return Err(InitiatorError::new(
+                InitiatorErrorKind::Invalid,
+                format!("session {sid} has no LUN {lun}"),
+            ));
         };
 
         let pool = self.ring.pool();
@@ -108,13 +107,13 @@ impl InitiatorEngine {
                 Ok(RawResponse { status: *status, sense, data: completed.received() })
             }
             CommandOutcome::ConnectionLost { .. } => {
-                Err(error_of(InitiatorErrorKind::Transport, "the session was lost".into()))
+                Err(InitiatorError::new(InitiatorErrorKind::Transport, "the session was lost"))
             }
             CommandOutcome::Aborted => {
-                Err(error_of(InitiatorErrorKind::Other, "the command was aborted by a LUN reset".into()))
+                Err(InitiatorError::new(InitiatorErrorKind::Other, "the command was aborted by a LUN reset"))
             }
             CommandOutcome::TimedOut => {
-                Err(error_of(InitiatorErrorKind::PduTimeout, "the LUN did not answer in time".into()))
+                Err(InitiatorError::new(InitiatorErrorKind::PduTimeout, "the LUN did not answer in time"))
             }
         };
         // The caller may have timed out.

@@ -95,10 +95,6 @@ impl SessionEntry {
     }
 }
 
-fn error(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
-    InitiatorError { kind, message: message.into() }
-}
-
 impl InitiatorEngine {
     fn add_session(&mut self, sid: Sid, connect: ConnectParams, config: SessionConfig) -> u32 {
         let mut cx = SessionContext { now: self.now, pool: self.ring.pool(), entropy: &mut self.entropy };
@@ -143,7 +139,10 @@ impl InitiatorEngine {
     ) -> Result<Sid, InitiatorError> {
         self.reject_ended_incarnation(config.incarnation.as_ref())?;
         if self.sessions.len() >= base::limits::SESSIONS_MAX {
-            return Err(error(InitiatorErrorKind::Other, "the maximum number of sessions has been reached"));
+            return Err(InitiatorError::new(
+                InitiatorErrorKind::Other,
+                "the maximum number of sessions has been reached",
+            ));
         }
 
         if let Some((_, existing)) = self.sessions.iter().find(|(_, s)| s.matches_connect_params(&connect)) {
@@ -154,7 +153,7 @@ impl InitiatorEngine {
                 connect.iface, connect.host, connect.port
             );
 
-            return Err(error(InitiatorErrorKind::SessionExists, message));
+            return Err(InitiatorError::new(InitiatorErrorKind::SessionExists, message));
         }
 
         let sid = self.last_sid.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
@@ -176,9 +175,9 @@ impl InitiatorEngine {
 
     pub fn session_of(&self, sid: Sid) -> Result<u32, InitiatorError> {
         let found = self.sessions.iter().find(|(_, s)| s.sid == sid && sid != 0);
-        found
-            .map(|(key, _)| key as u32)
-            .ok_or_else(|| error(InitiatorErrorKind::NoSession, format!("session {sid} does not exist")))
+        found.map(|(key, _)| key as u32).ok_or_else(|| {
+            InitiatorError::new(InitiatorErrorKind::NoSession, format!("session {sid} does not exist"))
+        })
     }
 
     /// Begins a logout.
@@ -462,7 +461,7 @@ impl InitiatorEngine {
             }
             Err(reason) => {
                 tracing::error!(session = sid, error = %reason, "cannot list the LUNs");
-                Err(error(
+                Err(InitiatorError::new(
                     InitiatorErrorKind::Other,
                     format!("session {sid}: cannot list the LUNs: {reason}"),
                 ))
@@ -563,7 +562,8 @@ impl SessionEntry {
         );
 
         // A redirection may lead into another group.
-        (is_configured_portal && !self.was_up).then(|| error(InitiatorErrorKind::FatalLogin, message))
+        (is_configured_portal && !self.was_up)
+            .then(|| InitiatorError::new(InitiatorErrorKind::FatalLogin, message))
     }
 
     /// Reports the session's end to all waiters.
@@ -571,9 +571,10 @@ impl SessionEntry {
         let failed = match (self.local_error.clone(), end) {
             (Some(local_error), _) => local_error,
             (None, SessionEndReason::Failed(failure)) => login_error(failure, self.tcp_connected),
-            (None, other) => {
-                error(InitiatorErrorKind::Login, format!("{}: {}", self.target(), describe_end_reason(other)))
-            }
+            (None, other) => InitiatorError::new(
+                InitiatorErrorKind::Login,
+                format!("{}: {}", self.target(), describe_end_reason(other)),
+            ),
         };
 
         if let Some(login) = self.login_waiter {
@@ -593,8 +594,10 @@ impl SessionEntry {
         let scans =
             self.scan.into_iter().flat_map(|s| s.waiters).chain(self.rescan_waiters.into_iter().flatten());
         for reply_tx in scans {
-            let _ = reply_tx
-                .send(Err(error(InitiatorErrorKind::NoSession, format!("session {} has ended", self.sid))));
+            let _ = reply_tx.send(Err(InitiatorError::new(
+                InitiatorErrorKind::NoSession,
+                format!("session {} has ended", self.sid),
+            )));
         }
     }
 }
@@ -632,7 +635,7 @@ pub(crate) fn login_error(failure: &LoginFailure, tcp_connected: bool) -> Initia
         }
         LoginFailure::Refused(_) => InitiatorErrorKind::Login,
     };
-    error(kind, failure.to_string())
+    InitiatorError::new(kind, failure.to_string())
 }
 
 #[cfg(test)]

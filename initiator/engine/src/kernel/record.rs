@@ -60,9 +60,7 @@ impl SessionRecord {
     }
 
     pub fn remove(root: &Root, sid: Sid) {
-        if let Err(error) = std::fs::remove_file(path(root, sid))
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
+        if let Err(error) = state::remove_if_exists(&path(root, sid)) {
             tracing::warn!(session = sid, %error, "cannot remove the file of an ended session");
         }
     }

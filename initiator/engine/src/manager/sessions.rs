@@ -425,10 +425,7 @@ impl SessionManager {
             let user = self.services.user_of(device);
             let usage = self.attachments.in_use(device).or_else(|| user.map(|u| format!("is used by {u}")));
             if let Some(usage) = usage {
-                return Err(InitiatorError {
-                    kind: InitiatorErrorKind::Busy,
-                    message: format!("{device} {usage}"),
-                });
+                return Err(InitiatorError::new(InitiatorErrorKind::Busy, format!("{device} {usage}")));
             }
         }
         Ok(())

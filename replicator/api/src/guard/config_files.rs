@@ -8,6 +8,7 @@ use base::{Root, SharedSort, glob};
 use replicator_formats::conf::{
     ConfigDiagnostic, FILE_BYTES_MAX, FILES_MAX, ParsedConfig, SourceFile, read_all,
 };
+use runtime::state;
 
 /// Overrides the host name, as in drbd-utils.
 pub const NODE_VARIABLE: &str = "__DRBD_NODE__";
@@ -82,10 +83,7 @@ pub fn config_exists(root: &Root) -> bool {
 /// Records the configuration file from which a device is created, as drbd-utils does. Handlers are looked up in that file.
 pub fn record_device_config(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
     let link = config_link_path(root, minor);
-    match std::fs::remove_file(&link) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
+    state::remove_if_exists(&link)?;
 
     let Some(named) = named.filter(|path| *path != "-") else { return Ok(()) };
     std::fs::create_dir_all(link.parent().unwrap_or(root.dir()))?;

@@ -90,11 +90,8 @@ impl Minor {
     /// Deletes the record. A failure is only a warning.
     pub fn remove_size_record(self, t: &mut Terminal<'_>) {
         let path = self.path(&t.root);
-        match fs::remove_file(&path) {
-            Err(e) if e.kind() != ErrorKind::NotFound => {
-                t.print_stderr(&format!("{}: {e}\n", path.display()));
-            }
-            _ => {}
+        if let Err(e) = state::remove_if_exists(&path) {
+            t.print_stderr(&format!("{}: {e}\n", path.display()));
         }
     }
 }

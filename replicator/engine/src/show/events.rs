@@ -1,6 +1,8 @@
 //! `drbdsetup events2`: the current state, and the differences between two states.
 
-use super::{connection, is_suspended, replication, resync_suspended, suspended};
+use replicator_core::peer::state_rules::is_suspended;
+
+use super::{connection, replication, resync_suspended, suspended};
 use crate::api::{ConnectionStatus, EventLine, ResourceStatus, VolumeStatus};
 
 /// The subject of an event: its kind, identifying keys, properties and counters.

@@ -31,10 +31,6 @@ pub(crate) fn format_local_time(unix: u64) -> String {
     format!("{}-{:02}-{:02} {:02}:{:02}:{:02}", t.year, t.month, t.day, t.hour, t.minute, t.second)
 }
 
-pub(crate) fn is_suspended(state: &ReplicaState) -> bool {
-    state.suspended || state.suspended_no_data || state.suspended_fencing
-}
-
 /// Joins the reasons that apply with commas. Returns `no` if none applies.
 fn reasons(all: [(bool, &str); 3]) -> String {
     let held: Vec<&str> = all.iter().filter(|(holds, _)| *holds).map(|(_, word)| *word).collect();

@@ -5,9 +5,9 @@
 
 use std::fmt::Write as _;
 
+use replicator_core::peer::state_rules::is_suspended;
 use replicator_formats::wire::ConnectionState as Conn;
 
-use super::is_suspended;
 use crate::api::{ResourceStatus, SyncProgress, VolumeStatus};
 
 /// The first line, which programs use to detect the version.

@@ -4,8 +4,8 @@
 use std::fmt::Write as _;
 
 use base::text::escape_for_shell;
+use replicator_core::peer::state_rules::is_suspended;
 
-use super::is_suspended;
 use crate::api::VolumeStatus;
 
 /// Prints a volume of the resource `name`.

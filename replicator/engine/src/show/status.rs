@@ -2,9 +2,10 @@
 
 use std::fmt::Write as _;
 
+use replicator_core::peer::state_rules::is_suspended;
 use replicator_formats::wire::{ConnectionState as Conn, ReplicaState};
 
-use super::{connection, events, format_local_time, is_suspended, replication, resync_suspended, suspended};
+use super::{connection, events, format_local_time, replication, resync_suspended, suspended};
 use crate::api::{ResourceStatus, VolumeStatus};
 
 /// The level of detail.

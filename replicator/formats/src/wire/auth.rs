@@ -114,8 +114,6 @@ impl SharedSecret {
         Ok(SharedSecret { algorithm, secret: secret.as_bytes().to_vec() })
     }
 
-    
-
     fn response(&self, challenge: &Challenge) -> Result<Digest, AuthError> {
         let response = self.algorithm.hmac(&self.secret, challenge);
         response.ok_or_else(|| AuthError::Algorithm(self.algorithm.to_string()))

@@ -36,7 +36,6 @@ impl Sector {
     pub const fn byte(self) -> u64 {
         self.0 * SECTOR_BYTES as u64
     }
-
 }
 
 impl fmt::Display for Sector {
@@ -163,7 +162,6 @@ impl DpFlags {
             _ => self & (DpFlags::SYNC | DpFlags::MAY_SET_IN_SYNC),
         }
     }
-
 }
 
 #[cfg(test)]

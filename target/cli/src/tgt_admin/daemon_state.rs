@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use target_config::backend::{Account, DeviceType, LunSpec, OpenFlags, Portal, Redirect, Secret, StoreType};
 use target_config::lun_params::LUN_PARAMETERS;
 use target_config::mgmt::{ClientReply, MgmtRequest, Mode, Op, verb};
-use target_config::{InspectReply, SavedAcl, SavedBindings, SavedLun, SavedState, SavedTarget};
+use target_config::{AccountBindings, InspectReply, SavedAcl, SavedLun, SavedState, SavedTarget};
 
 use super::connection::{ConnectionFailure, ControlPlane};
 use crate::tgtadm::EINVAL;
@@ -167,8 +167,8 @@ fn portal(line: &str) -> Option<Portal> {
     Some(Portal { address: address.parse().ok()?, tag: tag.parse().ok()? })
 }
 
-fn bindings<'a>(lines: impl Iterator<Item = &'a str>) -> SavedBindings {
-    let mut bindings = SavedBindings::default();
+fn bindings<'a>(lines: impl Iterator<Item = &'a str>) -> AccountBindings {
+    let mut bindings = AccountBindings::default();
     for user in lines.map(str::trim).filter(|u| !u.is_empty()) {
         match user.strip_suffix(" (outgoing)") {
             Some(user) => bindings.outgoing = Some(user.to_owned()),
@@ -298,7 +298,7 @@ Target 4: iqn.b
         assert_eq!((t.tid, t.name.as_str(), t.ready), (3, "iqn.a", false));
         assert_eq!(
             t.bindings,
-            SavedBindings { incoming: vec!["bob".into()], outgoing: Some("carol".into()), required: false }
+            AccountBindings { incoming: vec!["bob".into()], outgoing: Some("carol".into()), required: false }
         );
         assert_eq!(t.acl.addresses, ["10.0.0.0/8", "[::1]"]);
         assert_eq!(t.acl.names, ["iqn.n"]);

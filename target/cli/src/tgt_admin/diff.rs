@@ -7,7 +7,7 @@ use target_config::backend::LunSpec;
 use target_config::config::ALLOW_IN_USE;
 use target_config::lun_params::LUN_PARAMETERS;
 use target_config::target_params::TargetParams;
-use target_config::{SavedAcl, SavedBindings, SavedLun, SavedTarget, initiator_access};
+use target_config::{AccountBindings, SavedAcl, SavedLun, SavedTarget, initiator_access};
 
 use super::step::{PlanStep, StepBuilder};
 
@@ -59,8 +59,8 @@ pub(super) fn target(builder: &StepBuilder, old: &SavedTarget, new: &SavedTarget
 fn bindings(
     builder: &StepBuilder,
     tid: i32,
-    from: &SavedBindings,
-    to: &SavedBindings,
+    from: &AccountBindings,
+    to: &AccountBindings,
     steps: &mut Vec<PlanStep>,
 ) {
     let tid = Some(tid);

@@ -8,7 +8,7 @@ use base::shell_command;
 use target_config::backend::{Portal, Secret};
 use target_config::config::{AccountConf, LocatedValue, TargetConf, TargetsConf};
 use target_config::dry_run::DryRunBackend;
-use target_config::{ControlState, SavedBindings, SavedTarget};
+use target_config::{AccountBindings, ControlState, SavedTarget};
 
 use super::backing_stores::BackingStoreChecker;
 use super::create_target::{ForcedPaths, KnownAccounts, account, add};
@@ -262,8 +262,9 @@ impl Planner<'_> {
         let saved = &self.current.saved;
         let others = saved.targets.iter().filter(|t| t.tid != old.tid).map(|t| &t.bindings);
         let others: Vec<_> = others.chain([&saved.discovery]).collect();
-        let has =
-            |b: &SavedBindings, user: &String| b.incoming.contains(user) || b.outgoing.as_ref() == Some(user);
+        let has = |b: &AccountBindings, user: &String| {
+            b.incoming.contains(user) || b.outgoing.as_ref() == Some(user)
+        };
         let is_exclusive =
             |l: &&AccountConf| has(&old.bindings, &l.user) && !others.iter().any(|b| has(b, &l.user));
         let logins = target.incoming.iter().chain(&target.outgoing).filter(is_exclusive);

@@ -14,7 +14,7 @@ use base::Root;
 use runtime::state::Stored;
 use serde::{Deserialize, Serialize};
 use target_config::config::{TargetConf, TargetsConf};
-use target_config::{SavedAcl, SavedBindings, SavedState, SavedTarget, acl};
+use target_config::{AccountBindings, SavedAcl, SavedState, SavedTarget, acl};
 
 const ANY_INITIATOR: &str = "ALL";
 
@@ -120,14 +120,14 @@ impl AccessRules {
         }
     }
 
-    fn restrict_accounts(&self, running: &SavedBindings) -> SavedBindings {
+    fn restrict_accounts(&self, running: &AccountBindings) -> AccountBindings {
         if running.required && running.incoming.is_empty() {
             return running.clone();
         }
 
         match intersection(&running.incoming, &self.incoming, |one, other| one == other) {
-            Some(incoming) => SavedBindings { incoming, ..running.clone() },
-            None => SavedBindings { incoming: Vec::new(), required: true, ..running.clone() },
+            Some(incoming) => AccountBindings { incoming, ..running.clone() },
+            None => AccountBindings { incoming: Vec::new(), required: true, ..running.clone() },
         }
     }
 

@@ -2,7 +2,7 @@
 
 use target_config::mgmt::{Mode, Op, TID_ALL, device_type};
 use target_config::strtol::{accumulate, radix};
-use tool::getopt::{HasArg, LongOption, OptionSpec, ParsedOption, parse};
+use tool::getopt::{LongOption, OptionSpec, ParsedOption, parse};
 
 use super::{EINVAL, help};
 use crate::{Terminal, version_text};
@@ -14,50 +14,42 @@ pub(super) const EXTENDED: char = '\u{2}';
 /// `--root`
 pub(super) const ROOT: char = '\u{3}';
 
-const fn long(name: &'static str, code: char) -> LongOption {
-    LongOption { name, has_arg: HasArg::Argument, code }
-}
-
-const fn flag(name: &'static str, code: char) -> LongOption {
-    LongOption { name, has_arg: HasArg::NoArgument, code }
-}
-
 /// In tgt, the short options -F and -O take an argument, but their long forms do not.
 pub(super) const GRAMMAR: OptionSpec = OptionSpec {
     short: "dhVL:o:m:t:s:c:l:n:v:b:E:f:y:T:I:Q:u:p:H:F:P:B:Y:O:C:S:",
     long: &[
-        flag("debug", 'd'),
-        flag("help", 'h'),
-        flag("version", 'V'),
-        long("lld", 'L'),
-        long("op", 'o'),
-        long("mode", 'm'),
-        long("tid", 't'),
-        long("sid", 's'),
-        long("cid", 'c'),
-        long("lun", 'l'),
-        long("name", 'n'),
-        long("value", 'v'),
-        long("backing-store", 'b'),
-        long("bstype", 'E'),
-        long("bsopts", 'S'),
-        long("bsoflags", 'f'),
-        long("blocksize", 'y'),
-        long("targetname", 'T'),
-        long("initiator-address", 'I'),
-        long("initiator-name", 'Q'),
-        long("user", 'u'),
-        long("password", 'p'),
-        long("host", 'H'),
-        flag("force", 'F'),
-        long("params", 'P'),
-        long("bus", 'B'),
-        long("device-type", 'Y'),
-        flag("outgoing", 'O'),
-        long("control-port", 'C'),
-        flag("json", JSON),
-        flag("extended", EXTENDED),
-        long("root", ROOT),
+        LongOption::flag("debug", 'd'),
+        LongOption::flag("help", 'h'),
+        LongOption::flag("version", 'V'),
+        LongOption::value("lld", 'L'),
+        LongOption::value("op", 'o'),
+        LongOption::value("mode", 'm'),
+        LongOption::value("tid", 't'),
+        LongOption::value("sid", 's'),
+        LongOption::value("cid", 'c'),
+        LongOption::value("lun", 'l'),
+        LongOption::value("name", 'n'),
+        LongOption::value("value", 'v'),
+        LongOption::value("backing-store", 'b'),
+        LongOption::value("bstype", 'E'),
+        LongOption::value("bsopts", 'S'),
+        LongOption::value("bsoflags", 'f'),
+        LongOption::value("blocksize", 'y'),
+        LongOption::value("targetname", 'T'),
+        LongOption::value("initiator-address", 'I'),
+        LongOption::value("initiator-name", 'Q'),
+        LongOption::value("user", 'u'),
+        LongOption::value("password", 'p'),
+        LongOption::value("host", 'H'),
+        LongOption::flag("force", 'F'),
+        LongOption::value("params", 'P'),
+        LongOption::value("bus", 'B'),
+        LongOption::value("device-type", 'Y'),
+        LongOption::flag("outgoing", 'O'),
+        LongOption::value("control-port", 'C'),
+        LongOption::flag("json", JSON),
+        LongOption::flag("extended", EXTENDED),
+        LongOption::value("root", ROOT),
     ],
     exact_only: &[],
 };
@@ -103,7 +95,7 @@ impl EarlyExit {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct TgtadmOptions {
     pub op: Option<(Op, String)>,
     pub mode: Option<Mode>,
@@ -134,26 +126,10 @@ impl TgtadmOptions {
     pub fn read(args: &[String]) -> Result<Self, EarlyExit> {
         let parsed = parse(args, &GRAMMAR);
         let mut options = TgtadmOptions {
-            op: None,
-            mode: None,
-            lld: String::new(),
             tid: TID_ALL,
-            sid: 0,
-            cid: 0,
             lun: u64::MAX,
-            host_no: 0,
             device_type: device_type::DISK,
-            outgoing: false,
-            force: false,
-            control_port: 0,
-            debug: false,
-            json: false,
-            extended: false,
-            root: None,
-            payload_args: Vec::new(),
-            portal_params: None,
-            lun_params_text: None,
-            given: Vec::new(),
+            ..TgtadmOptions::default()
         };
 
         let mut arguments = std::collections::BTreeMap::new();

@@ -6,9 +6,7 @@ use super::options::{EXTENDED, EarlyExit, JSON, ROOT, TgtadmOptions};
 
 /// Validates the options, and returns the mode and operation.
 pub(super) fn check(options: &mut TgtadmOptions) -> Result<(Mode, Op), EarlyExit> {
-    let Some((op, name)) = options.op.clone() else {
-        return Err(EarlyExit::error("specify the operation type"));
-    };
+    let (op, name) = options.op.clone().ok_or_else(|| EarlyExit::error("specify the operation type"))?;
 
     let Some(mode) = options.mode else { return Err(EarlyExit::error("specify the mode")) };
     match mode {

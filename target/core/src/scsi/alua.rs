@@ -100,8 +100,7 @@ pub(crate) struct Alua {
     groups: BTreeMap<u16, PortGroupState>,
     /// If several nodes serve the LUN, the target ports of all those nodes, each with whether it is usable.
     cluster_ports: Vec<(u16, bool)>,
-    }
-
+}
 
 impl Alua {
     /// Adds a group through which the LUN is reached.
@@ -129,8 +128,6 @@ impl Alua {
         self.set(group, to, AluaStatusCode::Implicit)
     }
 
-
-
     /// This node's groups.
     pub(crate) fn groups(&self) -> Vec<u16> {
         self.groups.keys().copied().collect()
@@ -145,10 +142,10 @@ impl Alua {
         self.groups.get(&group).map_or(AccessState::ActiveOptimized, |g| g.state)
     }
 
-/// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 (explicit) and 4 (implicit) of byte 5.
-pub(crate) fn tpgs(config: &LuConfig) -> u8 {
-u8::from(!config.is_shared && !config.is_cluster_managed) << 5 | 1 << 4
-}
+    /// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 (explicit) and 4 (implicit) of byte 5.
+    pub(crate) fn tpgs(config: &LuConfig) -> u8 {
+        u8::from(!config.is_shared && !config.is_cluster_managed) << 5 | 1 << 4
+    }
 
     fn set(&mut self, group: u16, state: AccessState, cause: AluaStatusCode) -> bool {
         let Some(g) = self.groups.get_mut(&group) else { return false };
@@ -294,7 +291,7 @@ mod tests {
     #[test]
     fn access_states_are_consistent_with_command_table() {
         for e in crate::scsi::commands::table() {
-            let cdb = [e.opcode, e.service_action.map_or(0, |action| action as u8)];
+            let cdb = [e.opcode(), e.service_action.map_or(0, |action| action as u8)];
             let passes = |state: AccessState| state.admit(&cdb).is_ok();
             assert!(!e.needs.ignores_attention || passes(AccessState::Unavailable), "{}", e.name);
             assert!(!e.needs.medium || !passes(AccessState::Standby), "{}", e.name);

@@ -40,14 +40,7 @@ pub(crate) struct Preconditions {
 }
 
 /// The preconditions of commands that are always answered, such as INQUIRY.
-pub(crate) const INQUIRY_LIKE: Preconditions = Preconditions {
-    ignores_attention: true,
-    medium: false,
-    writable: false,
-    during_sanitize: true,
-    allows_any_lun_kind: true,
-    thin: false,
-};
+pub(crate) const INQUIRY_LIKE: Preconditions = Preconditions { ignores_attention: true, ..UNIT_ANY_TIME };
 /// Reports or changes the LUN's state, not the medium.
 pub(crate) const UNIT: Preconditions = Preconditions {
     ignores_attention: false,
@@ -65,7 +58,6 @@ pub(crate) const READS: Preconditions = Preconditions { medium: true, allows_any
 pub(crate) const WRITES: Preconditions = Preconditions { writable: true, ..READS };
 
 pub(crate) struct CommandEntry {
-    pub(crate) opcode: u8,
     /// SERVICE ACTION (bits 4-0 of byte 1), if the operation code has one.
     pub(crate) service_action: Option<u16>,
     pub(crate) name: &'static str,
@@ -80,6 +72,10 @@ pub(crate) struct CommandEntry {
 }
 
 impl CommandEntry {
+    pub(crate) fn opcode(&self) -> u8 {
+        self.usage[0]
+    }
+
     /// Whether a LUN with this configuration supports the command.
     pub(crate) fn is_supported_by(&self, config: &LuConfig) -> bool {
         let needs = self.needs;
@@ -90,7 +86,7 @@ impl CommandEntry {
 
     /// Whether the configuration rules the command out, mostly because other nodes would not see the state that it creates.
     fn is_disabled(&self, config: &LuConfig) -> bool {
-        match (self.opcode, self.service_action) {
+        match (self.opcode(), self.service_action) {
             // Reservation commands, and atomic commands, which must exclude other writes.
             (0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f | 0x89 | 0x8b | 0x9c, _) => {
                 config.has_uncoordinated_writers()
@@ -107,7 +103,7 @@ impl CommandEntry {
     /// Whether the command changes the LUN for other nexuses without changing its data: mode parameters, reservations, port
     /// states, or loading and ejecting.
     pub(crate) fn changes_shared_settings(&self, cdb: &[u8]) -> bool {
-        match self.opcode {
+        match self.opcode() {
             0x15 | 0x16 | 0x55 | 0x56 | 0x5f | 0xa4 => true,
             // LOEJ
             0x1b => u8_at(cdb, 4) & 0x02 != 0,

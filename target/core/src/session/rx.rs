@@ -173,9 +173,7 @@ impl Rx {
         let Some(bhs) = bytes.first_chunk::<BHS_LEN>() else { return Err(HeaderError::Incomplete) };
         let frame = SegmentLengths::of(bhs);
         let digest = if has_digest { DIGEST_LEN } else { 0 };
-        let Some(header) = bytes.get(..frame.header_len() + digest) else {
-            return Err(HeaderError::Incomplete);
-        };
+        let header = bytes.get(..frame.header_len() + digest).ok_or(HeaderError::Incomplete)?;
         let ahs = &header[BHS_LEN..frame.header_len()];
         let intact = digest == 0 || iscsi::digest::header(bhs, ahs) == header[frame.header_len()..];
 

@@ -171,15 +171,12 @@ impl ConfigStore {
         self.changes = None;
 
         // The log belongs to the previous state, and would be ignored.
-        match fs::remove_file(&self.changes_path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(
-                    path = %self.changes_path.display(),
-                    error = %e,
-                    "cannot remove the obsolete change log"
-                );
-            }
-            _ => {}
+        if let Err(e) = state::remove_if_exists(&self.changes_path) {
+            tracing::warn!(
+                path = %self.changes_path.display(),
+                error = %e,
+                "cannot remove the obsolete change log"
+            );
         }
 
         Ok(())

@@ -147,8 +147,6 @@ fn check_values(text: &Text) {
             assert_eq!(value::number(&n.to_string()), Some(n));
         }
 
-        
-
         if settings.set(key, value).is_ok() {
             let text = Key::parse(key).and_then(|key| settings.get(key));
             assert!(text.is_some_and(|text| settings.set(key, &text).is_ok()));

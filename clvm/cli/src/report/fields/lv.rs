@@ -136,9 +136,7 @@ fn is_raid_or_mirror(row: &ReportRow<'_>) -> bool {
 }
 
 fn active_raid<'v>(row: &ReportRow<'v>) -> Option<&'v ActiveVolume> {
-    active(row).filter(|_| {
-        row.lv().is_some_and(|lv| lv.raid().is_some())
-    })
+    active(row).filter(|_| row.lv().is_some_and(|lv| lv.raid().is_some()))
 }
 
 fn sync_progress(active: &ActiveVolume) -> Option<u32> {

@@ -9,7 +9,8 @@ use clvm_formats::metadata::vg::Flags;
 use clvm_formats::volume::attributes;
 
 use super::field::ObjectType::Pv;
-use super::vg::{free, is_used};
+use super::vg::free;
+use crate::inventory::is_in_use;
 use crate::report::value::FieldValue;
 use crate::report::value::FieldValue::{Blank, Number, Size, Text, YesNo};
 use crate::report_row::{ReportRow, is_duplicate};
@@ -91,7 +92,7 @@ super::field::fields! { Pv;
     "pv_tags" "PV Tags" 0 '<' "Tags of the PV" |r| FieldValue::sorted(r.pv().map_or_else(Vec::new, |pv| pv.tags.clone()));
     "pv_mda_count" "#PMda" 0 '>' "Number of metadata areas" |r| Number(areas(r).len() as i64);
     "pv_mda_used_count" "#PMdaUse" 0 '>' "Number of metadata areas in use"
-        |r| Number(areas(r).iter().collect::<Vec<_>>().iter().filter(is_used).count() as i64);
+        |r| Number(areas(r).iter().filter(|area| is_in_use(area)).count() as i64);
     "pv_ba_start" "BA Start" 0 '>' "Offset of the bootloader area" |r| bootloader(r, |area| area.offset);
     "pv_ba_size" "BA Size" 0 '>' "Size of the bootloader area" |r| bootloader(r, |area| area.bytes);
     "pv_in_use" "PInUse" 0 '>' "Whether the PV belongs to a VG"

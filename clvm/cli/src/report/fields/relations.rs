@@ -4,8 +4,6 @@ use clvm_formats::metadata::vg::{Flags, SegmentArea, SegmentKind, Thin, ThinPool
 use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
 use clvm_formats::volume::snapshot;
 
-
-
 /// The pool of a thin volume.
 pub fn pool_of<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Option<&'g LogicalVolume> {
     group.lv(&lv.thin()?.pool)

@@ -6,6 +6,7 @@ use clvm_formats::metadata::vg::{Allocation, Flags};
 use clvm_formats::volume::attributes;
 
 use super::field::ObjectType::Vg;
+use crate::inventory::is_in_use;
 use crate::report::value::FieldValue;
 use crate::report::value::FieldValue::{Number, Size, Text, YesNo};
 use crate::report_row::ReportRow;
@@ -22,11 +23,6 @@ fn areas<'v>(row: &ReportRow<'v>) -> Vec<&'v FoundArea> {
     let pvs = row.group().into_iter().flat_map(|group| &group.pvs);
     let found = pvs.filter_map(|pv| scan.pvs.get(scan.device_index(pv.uuid)?)?.as_ref());
     found.flat_map(|found| &found.areas).collect()
-}
-
-/// Whether a metadata area is in use, rather than ignored.
-pub fn is_used(area: &&&FoundArea) -> bool {
-    !area.header.as_ref().is_ok_and(|header| header.is_ignored)
 }
 
 fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
@@ -79,9 +75,9 @@ super::field::fields! { Vg;
     "vg_tags" "VG Tags" 0 '<' "Tags of the VG" |r| FieldValue::sorted(r.group().map_or_else(Vec::new, |g| g.tags.clone()));
     "vg_profile" "VProfile" 0 '<' "Configuration profile of the VG" |r| FieldValue::text(r.group().and_then(|g| g.profile.as_ref()));
     "vg_mda_count" "#VMda" 0 '>' "Number of metadata areas" |r| Number(areas(r).len() as i64);
-    "vg_mda_used_count" "#VMdaUse" 0 '>' "Number of metadata areas in use" |r| Number(areas(r).iter().filter(is_used).count() as i64);
+    "vg_mda_used_count" "#VMdaUse" 0 '>' "Number of metadata areas in use" |r| Number(areas(r).iter().filter(|area| is_in_use(area)).count() as i64);
     "vg_mda_free" "VMdaFree" 9 '>' "Free space in the fullest metadata area in use"
-        |r| Size(areas(r).iter().filter(is_used).map(|area| free(area)).min().unwrap_or(0));
+        |r| Size(areas(r).iter().filter(|area| is_in_use(area)).map(|area| free(area)).min().unwrap_or(0));
     "vg_mda_size" "VMdaSize" 9 '>' "Size of the smallest metadata area"
         |r| Size(areas(r).iter().map(|area| area.area.bytes / 512).min().unwrap_or(0));
     "vg_mda_copies" "#VMdaCps" 0 '>' "Target number of metadata areas in use" |r| match r.group().map_or(0, |g| g.metadata_copies) {

@@ -17,7 +17,7 @@ pub(crate) struct LoggedMapping {
     pub contents: Contents,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LogState {
     half_bytes: u64,
     /// The epoch of the open transaction, and what its records take in the log and map.
@@ -53,17 +53,9 @@ impl LogState {
         LogState {
             half_bytes,
             epoch,
-            used_bytes: 0,
-            mapped_bytes: 0,
-            committing_bytes: 0,
-            unsettled: BTreeMap::new(),
-            volatile: BTreeSet::new(),
             durable_end: half_of(epoch) as u64 * half_bytes,
             batches_in_flight: [0; 2],
-            current: HashMap::new(),
-            committing: HashMap::new(),
-            whole_block_volumes: Default::default(),
-            overwrites: Vec::new(),
+            ..LogState::default()
         }
     }
 

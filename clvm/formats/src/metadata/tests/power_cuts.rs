@@ -304,7 +304,6 @@ fn corrupt_and_stale_copies_are_reported_and_repaired() {
     assert!(repaired.groups[0].repair(&found).unwrap().is_none(), "nothing must be left to repair");
 }
 
-
 #[test]
 fn removal_fits_in_full_metadata_area() {
     let target = |protected_text| CommitTarget { device: 0, area: SMALL_AREA, protected_text };

@@ -148,9 +148,7 @@ fn float<'t>(
 
 /// Parses a double-quoted string and removes its escapes.
 fn string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
-    let Some(inside) = text.strip_prefix('"') else {
-        return Err(Err::Error(SyntaxError::default()));
-    };
+    let inside = text.strip_prefix('"').ok_or_else(|| Err::Error(SyntaxError::default()))?;
 
     let bytes = inside.as_bytes();
     let is_special = |byte: &u8| *byte == b'"' || *byte == b'\\';

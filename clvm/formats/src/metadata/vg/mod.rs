@@ -35,7 +35,7 @@ use crate::metadata::Uuid;
 pub use crate::metadata::text::UnknownEntry;
 
 /// A volume group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeGroup {
     /// The VG's name.
     pub name: String,
@@ -76,7 +76,7 @@ pub struct VolumeGroup {
 }
 
 /// A physical volume of a VG.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PhysicalVolume {
     /// The UUID, as in the PV's label.
     pub uuid: Uuid,
@@ -99,7 +99,7 @@ pub struct PhysicalVolume {
 }
 
 /// A logical volume.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalVolume {
     /// The LV's name.
     pub name: String,
@@ -266,21 +266,7 @@ impl VolumeGroup {
 impl LogicalVolume {
     /// Creates an LV without extents that is hidden, unreadable and unwritable.
     pub fn new(name: String, uuid: Uuid) -> LogicalVolume {
-        LogicalVolume {
-            name,
-            uuid,
-            flags: Flags::default(),
-            tags: Vec::new(),
-            created: None,
-            lock_args: None,
-            allocation: None,
-            profile: None,
-            read_ahead: None,
-            major: None,
-            minor: None,
-            segments: Vec::new(),
-            unknown: Vec::new(),
-        }
+        LogicalVolume { name, uuid, ..LogicalVolume::default() }
     }
 
     /// The LV's type, which is that of its first segment.

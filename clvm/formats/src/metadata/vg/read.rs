@@ -84,26 +84,7 @@ fn read_group(reader: &mut TextReader<'_>, name: &str) -> ReadResult<VolumeGroup
     let mut extent_size = None;
     let mut pv_names = Vec::new();
 
-    let mut group = VolumeGroup {
-        name: name.to_owned(),
-        uuid: Uuid::NONE,
-        seqno: 0,
-        format: None,
-        flags: Flags::default(),
-        tags: Vec::new(),
-        system_id: None,
-        lock_type: None,
-        lock_args: None,
-        extent_size: 0,
-        max_lv: 0,
-        max_pv: 0,
-        allocation: None,
-        profile: None,
-        metadata_copies: 0,
-        pvs: Vec::new(),
-        lvs: Vec::new(),
-        unknown: Vec::new(),
-    };
+    let mut group = VolumeGroup { name: name.to_owned(), ..VolumeGroup::default() };
 
     loop {
         let (key, item) = match fields.next()? {
@@ -182,17 +163,7 @@ fn read_pv(reader: &mut TextReader<'_>, name: &str) -> ReadResult<PhysicalVolume
     let mut id = None;
     let mut id_type = None;
 
-    let mut pv = PhysicalVolume {
-        uuid: Uuid::NONE,
-        device: String::new(),
-        device_id: None,
-        flags: Flags::default(),
-        tags: Vec::new(),
-        dev_size: 0,
-        pe_start: 0,
-        pe_count: 0,
-        unknown: Vec::new(),
-    };
+    let mut pv = PhysicalVolume::default();
 
     loop {
         let (key, item) = match fields.next()? {

@@ -4,8 +4,8 @@ use base::Epoch;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
 use super::{Ballot, ConfVersion};
+use crate::codec;
 
 /// The first byte of a direct message. No membership message starts with it.
 const DIRECT_MESSAGE_TAG: u8 = 0xff;
@@ -117,14 +117,13 @@ impl TextAssembler {
     }
 }
 
-
 impl ConfBroadcast {
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<ConfBroadcast> {
-codec::decode(bytes)
+        codec::decode(bytes)
     }
 }
 
@@ -139,7 +138,7 @@ impl DirectMessage {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<DirectMessage> {
-codec::decode(bytes.strip_prefix(&[DIRECT_MESSAGE_TAG])?)
+        codec::decode(bytes.strip_prefix(&[DIRECT_MESSAGE_TAG])?)
     }
 }
 

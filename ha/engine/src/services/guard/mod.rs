@@ -137,11 +137,8 @@ impl Guard {
             return;
         }
 
-        match fs::remove_file(&self.files.lease) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::error!(%error, "cannot disarm the guard; it will stop the resources that no fence covers");
-            }
-            _ => {}
+        if let Err(error) = state::remove_if_exists(&self.files.lease) {
+            tracing::error!(%error, "cannot disarm the guard; it will stop the resources that no fence covers");
         }
     }
 }

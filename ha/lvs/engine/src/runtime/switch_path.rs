@@ -221,7 +221,7 @@ impl DirectorRuntime {
 
     fn remove_saved_connections(&self) {
         let path = self.root.join(CONNECTIONS_PATH);
-        if let Some(e) = std::fs::remove_file(&path).err().filter(|e| e.kind() != ErrorKind::NotFound) {
+        if let Err(e) = state::remove_if_exists(&path) {
             tracing::warn!(path = %path.display(), error = %e, "lvs: cannot remove the saved connections");
         }
     }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use base::Mono;
 use base::invariant::{Checked, ensure, require};
 use block::{Bufs, CopyHint, Op, Request};
-use replicator_formats::wire::packet::{DataHead, RangeWrite};
+use replicator_formats::wire::packet::DataHead;
 use replicator_formats::wire::{ConnectionState as Conn, DataPacket, DiskState, DpFlags, Protocol, Seq};
 
 use super::wait_queues::WaitReason;
@@ -154,11 +154,11 @@ fn send_to_peer(cx: &mut Context<'_>, key: WriteKey, write: &Write) -> Checked<(
 
     match write.op {
         Op::Discard => {
-            cx.send(DataPacket::Trim(RangeWrite { extent, id, seq, flags: flags | DpFlags::DISCARD }));
+            cx.send(DataPacket::Trim(DataHead { extent, id, seq, flags: flags | DpFlags::DISCARD }));
         }
         Op::WriteZeroes { unmap } if cx.peer().zeroes => {
             let flags = (flags | DpFlags::ZEROES).with(DpFlags::DISCARD, unmap);
-            cx.send(DataPacket::Zeroes(RangeWrite { extent, id, seq, flags }));
+            cx.send(DataPacket::Zeroes(DataHead { extent, id, seq, flags }));
         }
         op => {
             let flags = flags.with(DpFlags::FUA, op == Op::Write { fua: true });

@@ -2,7 +2,7 @@
 
 use base::invariant::Checked;
 use block::Bufs;
-use replicator_formats::wire::packet::{BlockAck, BlockRequest, DataHead, RangeWrite, Sizes};
+use replicator_formats::wire::packet::{BlockAck, BlockRequest, DataHead, Sizes};
 use replicator_formats::wire::{
     ConnectionState as Conn, DataPacket, Digest, DpFlags, MetaPacket, ReplicaState, Seq,
 };
@@ -17,10 +17,6 @@ use crate::peer::resync::SourceRequestKind;
 use crate::peer::shared::context::Context;
 use crate::peer::shared::sizes;
 use crate::peer::units::{blocks, sectors};
-
-fn head_of(write: &RangeWrite) -> DataHead {
-    DataHead { extent: write.extent, id: write.id, seq: write.seq, flags: write.flags }
-}
 
 /// The reply to a read, a repair or a probe. It has no data if the peer could not read it.
 fn read_reply(parts: &mut Parts, cx: &mut Context<'_>, head: &DataHead, data: Option<Bufs>) -> Checked {
@@ -141,8 +137,8 @@ impl Router<'_> {
         match packet {
             DataPacket::Data(head) => self.peer_write(*head, PeerWriteOp::Write, payload),
             DataPacket::Copy(copy) => self.peer_write(copy.head, PeerWriteOp::Copy(*copy), payload),
-            DataPacket::Trim(write) => self.peer_write(head_of(write), PeerWriteOp::Discard, Bufs::new()),
-            DataPacket::Zeroes(write) => self.peer_write(head_of(write), PeerWriteOp::Zeroes, Bufs::new()),
+            DataPacket::Trim(write) => self.peer_write(*write, PeerWriteOp::Discard, Bufs::new()),
+            DataPacket::Zeroes(write) => self.peer_write(*write, PeerWriteOp::Zeroes, Bufs::new()),
             DataPacket::Sizes(sizes) => self.peer_sizes(sizes),
             DataPacket::State(state) => self.peer_state(state),
             _ => self.try_run(|parts, cx| route_data(parts, cx, packet, payload)),

@@ -5,6 +5,7 @@ use base::invariant::Checked;
 use base::shell_command;
 use block::BlockDevice as _;
 use replicator_core::peer::VolumeEvent;
+use replicator_core::peer::state_rules::is_suspended;
 use replicator_core::peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
 use replicator_formats::conf::options::Protocol;
 use replicator_formats::wire::{ConnectionState, DiskState, ReplicaState, Role};
@@ -271,7 +272,7 @@ fn format_state_change(old: &ReplicaState, new: &ReplicaState) -> String {
     put("disk", old.disk.word(), new.disk.word());
     put("pdsk", old.peer_disk.word(), new.peer_disk.word());
 
-    let suspended = |state: &ReplicaState| u8::from(crate::show::is_suspended(state)).to_string();
+    let suspended = |state: &ReplicaState| u8::from(is_suspended(state)).to_string();
     put("susp", &suspended(old), &suspended(new));
     line
 }

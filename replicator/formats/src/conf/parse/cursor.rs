@@ -124,9 +124,7 @@ impl<'s> WordCursor<'s> {
         }
 
         let at = self.clone();
-        let Some(word) = self.next() else {
-            return Err(at.error(format!("{}: {EXPECTED}", self.name)));
-        };
+        let word = self.next().ok_or_else(|| at.error(format!("{}: {EXPECTED}", self.name)))?;
 
         let is_inet6 = word.kind == WordKind::Inet6;
         let plain = word.text.split('%').next().unwrap_or_default();

@@ -98,7 +98,7 @@ impl CachedPage {
 }
 
 /// The page cache and bit counts of an on-disk bitmap.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Bitmap {
     blocks: u64,
     /// The cache's capacity, which grows by each page that is stored as full.
@@ -132,20 +132,9 @@ impl Bitmap {
         Bitmap {
             blocks,
             pages_max: pages_max.max(1),
-            pages: HashMap::new(),
-            unpinned: BTreeMap::new(),
-            clock: 0,
             counts: vec![UNKNOWN_BIT_COUNT; pages as usize],
-            total: 0,
             unknown: pages,
-            loads: VecDeque::new(),
-            saves: VecDeque::new(),
-            count_position: None,
-            is_count_read_in_flight: false,
-            is_count_read_stale: false,
-            version: BitmapVersion::default(),
-            set_calls: 0,
-            has_failed: false,
+            ..Bitmap::default()
         }
     }
 

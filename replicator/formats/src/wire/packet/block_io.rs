@@ -5,7 +5,8 @@ use crate::wire::fields::{FieldReader, PacketHead};
 use crate::wire::wire_format::DISCARD_BYTES_MAX;
 use crate::wire::{WireError, WireFormat};
 
-/// A write, or a reply with data. The data follows, and has the extent's length.
+/// A write, or a reply with data. The data follows, and has the extent's length. In a discard, a write-zeroes request or a WRITE
+/// SAME, the length differs from the payload's, and is a field of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataHead {
     /// The data's location on the device.
@@ -15,19 +16,6 @@ pub struct DataHead {
     /// The sequence number; 0 in replies.
     pub seq: Seq,
     /// The write's flags. Replies have none, except for a repair.
-    pub flags: DpFlags,
-}
-
-/// A discard, a write-zeroes request or a WRITE SAME: a write whose range length differs from its payload length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RangeWrite {
-    /// The affected range.
-    pub extent: Extent,
-    /// The sender's ID for the request.
-    pub id: BlockId,
-    /// The sequence number.
-    pub seq: Seq,
-    /// The write's flags.
     pub flags: DpFlags,
 }
 
@@ -135,10 +123,9 @@ impl DataHead {
         out.u32(self.seq.0);
         out.u32(self.flags.supported_in_version(format.version).bits());
     }
-}
 
-impl RangeWrite {
-    pub(super) fn decode(reader: &mut FieldReader<'_>, format: &WireFormat) -> Result<Self, WireError> {
+    /// Decodes a head that is followed by the extent's length.
+    pub(super) fn decode_range(reader: &mut FieldReader<'_>, format: &WireFormat) -> Result<Self, WireError> {
         let sector = reader.u64()?;
         let id = BlockId(reader.array()?);
         let seq = Seq(reader.u32()?);
@@ -149,13 +136,12 @@ impl RangeWrite {
         }
 
         let extent = validate_extent(reader, sector, bytes, format.discard_bytes_max())?;
-        Ok(RangeWrite { extent, id, seq, flags })
+        Ok(DataHead { extent, id, seq, flags })
     }
 
-    pub(super) fn encode(&self, format: &WireFormat, out: &mut PacketHead) {
-        let RangeWrite { extent, id, seq, flags } = *self;
-        DataHead { extent, id, seq, flags }.encode(format, out);
-        out.u32(extent.bytes());
+    pub(super) fn encode_range(&self, format: &WireFormat, out: &mut PacketHead) {
+        self.encode(format, out);
+        out.u32(self.extent.bytes());
     }
 }
 
@@ -174,11 +160,12 @@ impl CopyWrite {
         format: &WireFormat,
         patch_bytes: u32,
     ) -> Result<Self, WireError> {
-        let RangeWrite { extent, id, seq, flags } = RangeWrite::decode(reader, format)?;
+        let head = DataHead::decode_range(reader, format)?;
         let source = reader.u64()?;
         let copy = CopyWrite {
-            head: DataHead { extent, id, seq, flags },
-            source: validate_extent(reader, source, extent.bytes(), format.request_bytes_max())?.sector(),
+            head,
+            source: validate_extent(reader, source, head.extent.bytes(), format.request_bytes_max())?
+                .sector(),
             patch_offset: reader.u32()?,
             patch_bytes,
             checksum: reader.u32()?,
@@ -195,8 +182,7 @@ impl CopyWrite {
     }
 
     pub(super) fn encode(&self, format: &WireFormat, out: &mut PacketHead) {
-        self.head.encode(format, out);
-        out.u32(self.head.extent.bytes());
+        self.head.encode_range(format, out);
         out.u64(self.source.get());
         out.u32(self.patch_offset);
         out.u32(self.checksum);

@@ -1,6 +1,6 @@
 //! Packets of the data socket.
 
-use super::block_io::{self, BarrierId, BlockRequest, DataHead, DelayProbe, RangeWrite};
+use super::block_io::{self, BarrierId, BlockRequest, DataHead, DelayProbe};
 use super::setup::{ProtocolSettings, Sizes, SyncParam};
 use super::{check_head_length, finish};
 use crate::wire::auth::Challenge;
@@ -72,11 +72,11 @@ pub enum DataPacket {
     /// The reply to [`DataPacket::RsThinReq`] for an extent that reads as zeroes.
     RsDeallocated(Extent),
     /// A discard.
-    Trim(RangeWrite),
+    Trim(DataHead),
     /// Writes zeroes.
-    Zeroes(RangeWrite),
+    Zeroes(DataHead),
     /// Fills the extent by repeating one logical block of this size, which follows as the payload.
-    WriteSame(RangeWrite, u32),
+    WriteSame(DataHead, u32),
     /// A write that the receiver computes from its own disk. It needs [`crate::wire::PlinthFeatures::COPIES`].
     Copy(super::CopyWrite),
 }
@@ -118,9 +118,11 @@ impl DataPacket {
             Command::CsumRsRequest => DataPacket::CsumRsRequest(BlockRequest::decode(reader, format)?),
             Command::OvRequest => DataPacket::OvRequest(BlockRequest::decode(reader, format)?),
             Command::OvReply => DataPacket::OvReply(BlockRequest::decode(reader, format)?),
-            Command::Trim => DataPacket::Trim(RangeWrite::decode(reader, format)?),
-            Command::Zeroes => DataPacket::Zeroes(RangeWrite::decode(reader, format)?),
-            Command::WriteSame => DataPacket::WriteSame(RangeWrite::decode(reader, format)?, frame.payload),
+            Command::Trim => DataPacket::Trim(DataHead::decode_range(reader, format)?),
+            Command::Zeroes => DataPacket::Zeroes(DataHead::decode_range(reader, format)?),
+            Command::WriteSame => {
+                DataPacket::WriteSame(DataHead::decode_range(reader, format)?, frame.payload)
+            }
             Command::Copy => DataPacket::Copy(super::CopyWrite::decode(reader, format, frame.payload)?),
             _ => return DataPacket::decode_control_packet(format, frame, reader),
         })
@@ -273,7 +275,7 @@ impl DataPacket {
                 block_io::encode_extent(*extent, out);
             }
             DataPacket::Trim(write) | DataPacket::Zeroes(write) | DataPacket::WriteSame(write, _) => {
-                write.encode(format, out);
+                write.encode_range(format, out);
             }
             DataPacket::Copy(copy) => copy.encode(format, out),
         }

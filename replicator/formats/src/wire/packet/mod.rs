@@ -8,7 +8,7 @@ mod setup;
 mod tests;
 
 pub use block_io::{
-    BarrierAck, BarrierId, BlockAck, BlockRequest, CopyWrite, DataHead, DelayProbe, OvResult, RangeWrite,
+    BarrierAck, BarrierId, BlockAck, BlockRequest, CopyWrite, DataHead, DelayProbe, OvResult,
 };
 pub use data::DataPacket;
 pub use meta::MetaPacket;

@@ -203,7 +203,7 @@ fn one_of_each(random: &mut SeededRandom, format: &WireFormat) -> Vec<DataPacket
     let resync = head();
     let request = BlockRequest { extent: random_extent(random, max), id };
     let range_write = random_extent(random, format.discard_bytes_max());
-    let range_write = RangeWrite { extent: range_write, id, seq, flags };
+    let range_write = DataHead { extent: range_write, id, seq, flags };
     let version = format.version.get();
 
     let settings = ProtocolSettings {

@@ -8,7 +8,6 @@ use crate::scsi::sense::{CommandError, Sense};
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0xa3,
         service_action: Some(0x0a),
         name: "REPORT TARGET PORT GROUPS",
         usage: &[0xa3, 0xea, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
@@ -18,7 +17,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: report,
     },
     CommandEntry {
-        opcode: 0xa4,
         service_action: Some(0x0a),
         name: "SET TARGET PORT GROUPS",
         usage: &[0xa4, 0x0a, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],

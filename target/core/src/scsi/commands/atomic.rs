@@ -7,7 +7,7 @@ use super::inquiry::atomic_granularity;
 use crate::scsi::buffers::total;
 use crate::scsi::cdb::{be16, be64, u8_at};
 use crate::scsi::context::CommandContext;
-use crate::scsi::handler::{CommandEntry, CommandJob, HandlerOutcome, MediumAccess, WRITES};
+use crate::scsi::handler::{CommandEntry, CommandHandler, CommandJob, HandlerOutcome, MediumAccess, WRITES};
 use crate::scsi::limits::ATOMIC_BLOCKS_MAX;
 use crate::scsi::logical_unit::AtomicWriteGuard;
 use crate::scsi::logical_unit::cluster::{ClusterRangeLock, ClusterVerdict};
@@ -17,14 +17,8 @@ use crate::scsi::step::retry_later;
 use crate::scsi::transfer::{LbaRange, check_no_protection, has_fua_bit, take_exactly, transfer_span};
 use crate::scsi::{IoOp, TaskInput, TaskStep};
 
-const fn entry(
-    opcode: u8,
-    name: &'static str,
-    usage: &'static [u8],
-    handler: crate::scsi::handler::CommandHandler,
-) -> CommandEntry {
+const fn entry(name: &'static str, usage: &'static [u8], handler: CommandHandler) -> CommandEntry {
     CommandEntry {
-        opcode,
         service_action: None,
         name,
         usage,
@@ -37,19 +31,16 @@ const fn entry(
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     entry(
-        0x89,
         "COMPARE AND WRITE",
         &[0x89, 0xfa, 255, 255, 255, 255, 255, 255, 255, 255, 0, 0, 0, 255, 0x3f, 0x04],
         compare_and_write,
     ),
     entry(
-        0x8b,
         "ORWRITE(16)",
         &[0x8b, 0xfa, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
         or_write,
     ),
     entry(
-        0x9c,
         "WRITE ATOMIC(16)",
         &[0x9c, 0xf8, 255, 255, 255, 255, 255, 255, 255, 255, 0, 0, 255, 255, 0x3f, 0x04],
         write_atomic,

@@ -4,56 +4,42 @@ use block::IoError;
 
 use crate::scsi::cdb::flag;
 use crate::scsi::context::CommandContext;
-use crate::scsi::handler::{CommandEntry, CommandJob, HandlerOutcome, MediumAccess, READS};
+use crate::scsi::handler::{CommandEntry, CommandHandler, CommandJob, HandlerOutcome, MediumAccess, READS};
 use crate::scsi::range_lock::ByteRange;
 use crate::scsi::sense::{CommandError, Sense};
 use crate::scsi::transfer::LbaRange;
 use crate::scsi::{IoOp, ScsiReply, Status, TaskInput, TaskStep};
 
 const fn entry(
-    opcode: u8,
     name: &'static str,
     usage: &'static [u8],
     access: MediumAccess,
-    handler: crate::scsi::handler::CommandHandler,
+    handler: CommandHandler,
 ) -> CommandEntry {
-    CommandEntry {
-        opcode,
-        service_action: None,
-        name,
-        usage,
-        access,
-        needs: READS,
-        timeout_seconds: 60,
-        handler,
-    }
+    CommandEntry { service_action: None, name, usage, access, needs: READS, timeout_seconds: 60, handler }
 }
 
 /// This module's commands. The obsolete SYNC_NV bit is accepted and ignored.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     entry(
-        0x34,
         "PRE-FETCH(10)",
         &[0x34, 0x02, 255, 255, 255, 255, 0x1f, 255, 255, 0x04],
         MediumAccess::Read,
         prefetch,
     ),
     entry(
-        0x35,
         "SYNCHRONIZE CACHE(10)",
         &[0x35, 0x06, 255, 255, 255, 255, 0x1f, 255, 255, 0x04],
         MediumAccess::Write,
         synchronize,
     ),
     entry(
-        0x90,
         "PRE-FETCH(16)",
         &[0x90, 0x02, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
         MediumAccess::Read,
         prefetch,
     ),
     entry(
-        0x91,
         "SYNCHRONIZE CACHE(16)",
         &[0x91, 0x06, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
         MediumAccess::Write,

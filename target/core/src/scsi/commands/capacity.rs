@@ -8,7 +8,6 @@ use crate::scsi::sense::{CommandError, Sense};
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x25,
         service_action: None,
         name: "READ CAPACITY(10)",
         usage: &[0x25, 0, 0xff, 0xff, 0xff, 0xff, 0, 0, 0x01, 0x04],
@@ -18,7 +17,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: read_capacity_10,
     },
     CommandEntry {
-        opcode: 0x9e,
         service_action: Some(0x10),
         name: "READ CAPACITY(16)",
         usage: &[0x9e, 0x1f, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x01, 0x04],

@@ -9,7 +9,6 @@ use crate::scsi::{IoOp, LuKind, TaskInput, TaskStep};
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x1c,
         service_action: None,
         name: "RECEIVE DIAGNOSTIC RESULTS",
         usage: &[0x1c, 0x01, 0xff, 0xff, 0xff, 0x04],
@@ -19,7 +18,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: receive,
     },
     CommandEntry {
-        opcode: 0x1d,
         service_action: None,
         name: "SEND DIAGNOSTIC",
         usage: &[0x1d, 0xf7, 0, 0xff, 0xff, 0x04],
@@ -29,7 +27,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: send,
     },
     CommandEntry {
-        opcode: 0x4d,
         service_action: None,
         name: "LOG SENSE",
         usage: &[0x4d, 0x01, 0xff, 0xff, 0, 255, 255, 255, 255, 0x04],

@@ -15,7 +15,6 @@ use crate::scsi::sense::{Asc, CommandError, Sense};
 use crate::scsi::{LogicalUnit, LuKind, TargetPort, continuity};
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[CommandEntry {
-    opcode: 0x12,
     service_action: None,
     name: "INQUIRY",
     usage: &[0x12, 0x01, 0xff, 0xff, 0xff, 0x04],

@@ -47,7 +47,7 @@ const TABLES: &[&[CommandEntry]] = &[
 static INDEX: LazyLock<Vec<Vec<&'static CommandEntry>>> = LazyLock::new(|| {
     let mut index: Vec<Vec<&CommandEntry>> = (0..256).map(|_| Vec::new()).collect();
     for entry in TABLES.iter().flat_map(|t| t.iter()) {
-        index[usize::from(entry.opcode)].push(entry);
+        index[usize::from(entry.opcode())].push(entry);
     }
 
     for entries in &mut index {

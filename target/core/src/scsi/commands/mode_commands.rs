@@ -18,7 +18,6 @@ const SENSE_NEEDS: Preconditions = UNIT_ANY_TIME;
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x15,
         service_action: None,
         name: "MODE SELECT(6)",
         usage: &[0x15, 0x11, 0, 0, 0xff, 0x04],
@@ -28,7 +27,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: select,
     },
     CommandEntry {
-        opcode: 0x1a,
         service_action: None,
         name: "MODE SENSE(6)",
         usage: &[0x1a, 0x08, 0xff, 0xff, 0xff, 0x04],
@@ -38,7 +36,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: sense,
     },
     CommandEntry {
-        opcode: 0x55,
         service_action: None,
         name: "MODE SELECT(10)",
         usage: &[0x55, 0x11, 0, 0, 0, 0, 0, 0xff, 0xff, 0x04],
@@ -48,7 +45,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: select,
     },
     CommandEntry {
-        opcode: 0x5a,
         service_action: None,
         name: "MODE SENSE(10)",
         usage: &[0x5a, 0x18, 0xff, 0xff, 0, 0, 0, 0xff, 0xff, 0x04],

@@ -7,7 +7,6 @@ use crate::scsi::sense::{Asc, CommandError, Sense, SenseKey};
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x00,
         service_action: None,
         name: "TEST UNIT READY",
         usage: &[0x00, 0, 0, 0, 0, 0x04],
@@ -17,7 +16,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: test_unit_ready,
     },
     CommandEntry {
-        opcode: 0x03,
         service_action: None,
         name: "REQUEST SENSE",
         usage: &[0x03, 0x01, 0, 0, 0xff, 0x04],
@@ -27,7 +25,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: request_sense,
     },
     CommandEntry {
-        opcode: 0xa0,
         service_action: None,
         name: "REPORT LUNS",
         usage: &[0xa0, 0, 0xff, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],

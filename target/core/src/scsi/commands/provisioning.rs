@@ -21,7 +21,6 @@ use crate::scsi::{IoOp, TaskInput, TaskStep};
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x41,
         service_action: None,
         name: "WRITE SAME(10)",
         usage: &[0x41, 0xf8, 255, 255, 255, 255, 0x1f, 255, 255, 0x04],
@@ -31,7 +30,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: write_same,
     },
     CommandEntry {
-        opcode: 0x42,
         service_action: None,
         name: "UNMAP",
         usage: &[0x42, 0, 0, 0, 0, 0, 0x1f, 255, 255, 0x04],
@@ -41,7 +39,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: unmap,
     },
     CommandEntry {
-        opcode: 0x93,
         service_action: None,
         name: "WRITE SAME(16)",
         usage: &[0x93, 0xf9, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
@@ -51,7 +48,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: write_same,
     },
     CommandEntry {
-        opcode: 0x9e,
         service_action: Some(0x12),
         name: "GET LBA STATUS",
         usage: &[0x9e, 0x12, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0, 0x04],

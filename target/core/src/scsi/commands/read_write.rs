@@ -3,7 +3,7 @@
 use block::Bufs;
 
 use crate::scsi::context::CommandContext;
-use crate::scsi::handler::{CommandEntry, HandlerOutcome, MediumAccess, READS, WRITES};
+use crate::scsi::handler::{CommandEntry, CommandHandler, HandlerOutcome, MediumAccess, READS, WRITES};
 use crate::scsi::range_lock::ByteRange;
 use crate::scsi::sense::{CommandError, Sense};
 use crate::scsi::transfer::{
@@ -12,14 +12,12 @@ use crate::scsi::transfer::{
 };
 
 const fn entry(
-    opcode: u8,
     name: &'static str,
     usage: &'static [u8],
     write: bool,
-    handler: crate::scsi::handler::CommandHandler,
+    handler: CommandHandler,
 ) -> CommandEntry {
     CommandEntry {
-        opcode,
         service_action: None,
         name,
         usage,
@@ -34,26 +32,24 @@ const fn entry(
 const FLAGS: u8 = 0xfa;
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
-    entry(0x08, "READ(6)", &[0x08, 0x1f, 0xff, 0xff, 0xff, 0x04], false, read),
-    entry(0x0a, "WRITE(6)", &[0x0a, 0x1f, 0xff, 0xff, 0xff, 0x04], true, write),
-    entry(0x28, "READ(10)", &[0x28, FLAGS, 255, 255, 255, 255, 0x1f, 255, 255, 0x04], false, read),
-    entry(0x2a, "WRITE(10)", &[0x2a, FLAGS, 255, 255, 255, 255, 0x1f, 255, 255, 0x04], true, write),
+    entry("READ(6)", &[0x08, 0x1f, 0xff, 0xff, 0xff, 0x04], false, read),
+    entry("WRITE(6)", &[0x0a, 0x1f, 0xff, 0xff, 0xff, 0x04], true, write),
+    entry("READ(10)", &[0x28, FLAGS, 255, 255, 255, 255, 0x1f, 255, 255, 0x04], false, read),
+    entry("WRITE(10)", &[0x2a, FLAGS, 255, 255, 255, 255, 0x1f, 255, 255, 0x04], true, write),
     entry(
-        0x88,
         "READ(16)",
         &[0x88, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
         false,
         read,
     ),
     entry(
-        0x8a,
         "WRITE(16)",
         &[0x8a, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
         true,
         write,
     ),
-    entry(0xa8, "READ(12)", &[0xa8, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04], false, read),
-    entry(0xaa, "WRITE(12)", &[0xaa, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04], true, write),
+    entry("READ(12)", &[0xa8, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04], false, read),
+    entry("WRITE(12)", &[0xaa, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04], true, write),
 ];
 
 fn read(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {

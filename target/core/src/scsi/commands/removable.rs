@@ -13,7 +13,6 @@ const DISK: Preconditions = Preconditions { allows_any_lun_kind: false, ..UNIT }
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x1b,
         service_action: None,
         name: "START STOP UNIT",
         usage: &[0x1b, 0x01, 0, 0x0f, 0xf7, 0x04],
@@ -23,7 +22,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: start_stop,
     },
     CommandEntry {
-        opcode: 0x1e,
         service_action: None,
         name: "PREVENT ALLOW MEDIUM REMOVAL",
         usage: &[0x1e, 0, 0, 0, 0x03, 0x04],
@@ -33,7 +31,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: prevent_allow,
     },
     CommandEntry {
-        opcode: 0x37,
         service_action: None,
         name: "READ DEFECT DATA(10)",
         usage: &[0x37, 0, 0x1f, 0, 0, 0, 0, 255, 255, 0x04],
@@ -43,7 +40,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: defects_10,
     },
     CommandEntry {
-        opcode: 0xb7,
         service_action: None,
         name: "READ DEFECT DATA(12)",
         usage: &[0xb7, 0x1f, 255, 255, 255, 255, 255, 255, 255, 255, 0, 0x04],

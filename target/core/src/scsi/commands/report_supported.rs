@@ -8,7 +8,6 @@ use crate::scsi::sense::{CommandError, Sense};
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0xa3,
         service_action: Some(0x0c),
         name: "REPORT SUPPORTED OPERATION CODES",
         usage: &[0xa3, 0x0c, 0x87, 255, 255, 255, 255, 255, 255, 255, 0, 0x04],
@@ -18,7 +17,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: operation_codes,
     },
     CommandEntry {
-        opcode: 0xa3,
         service_action: Some(0x0d),
         name: "REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS",
         usage: &[0xa3, 0x0d, 0x80, 0, 0, 0, 255, 255, 255, 255, 0, 0x04],
@@ -42,7 +40,7 @@ fn operation_codes(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comm
     let bytes = match u8_at(cdb, 2) & 0x07 {
         0 => all_commands_data(table().filter(is_supported), timeouts),
         option @ 1..=3 => {
-            let with_action = table().any(|e| e.opcode == opcode && e.service_action.is_some());
+            let with_action = table().any(|e| e.opcode() == opcode && e.service_action.is_some());
             match option {
                 1 if with_action => return Err(Sense::field_bit(2, 2).into()),
                 2 if !with_action => return Err(Sense::field_bit(2, 2).into()),
@@ -55,7 +53,7 @@ fn operation_codes(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comm
             let exists = with_action || action == 0 || option == 1;
             let found = table()
                 .filter(is_supported)
-                .find(|e| exists && e.opcode == opcode && e.service_action == wanted);
+                .find(|e| exists && e.opcode() == opcode && e.service_action == wanted);
 
             one_command_data(found, timeouts)
         }
@@ -78,7 +76,7 @@ fn all_commands_data(entries: impl Iterator<Item = &'static CommandEntry>, timeo
     b.u32(0);
 
     for e in entries {
-        b.u8(e.opcode);
+        b.u8(e.opcode());
         b.u8(0);
         b.u16(e.service_action.unwrap_or(0));
         b.u8(0);

@@ -38,7 +38,6 @@ const fn sanitize_entry(
     needs: Preconditions,
 ) -> CommandEntry {
     CommandEntry {
-        opcode: 0x48,
         service_action: Some(action),
         name,
         usage,
@@ -51,7 +50,6 @@ const fn sanitize_entry(
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x04,
         service_action: None,
         name: "FORMAT UNIT",
         usage: &[0x04, 0x30, 0, 0, 0, 0x04],

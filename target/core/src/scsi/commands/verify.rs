@@ -12,9 +12,8 @@ use crate::scsi::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::scsi::transfer::{LbaRange, check_no_protection, take_blocks, take_exactly, transfer_span};
 use crate::scsi::{IoOp, TaskInput, TaskStep};
 
-const fn verify_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> CommandEntry {
+const fn verify_entry(name: &'static str, usage: &'static [u8]) -> CommandEntry {
     CommandEntry {
-        opcode,
         service_action: None,
         name,
         usage,
@@ -25,9 +24,8 @@ const fn verify_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> C
     }
 }
 
-const fn write_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> CommandEntry {
+const fn write_entry(name: &'static str, usage: &'static [u8]) -> CommandEntry {
     CommandEntry {
-        opcode,
         service_action: None,
         name,
         usage,
@@ -40,24 +38,18 @@ const fn write_entry(opcode: u8, name: &'static str, usage: &'static [u8]) -> Co
 
 /// This module's commands. Byte 1 has VRPROTECT or WRPROTECT, DPO and BYTCHK.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
-    write_entry(0x2e, "WRITE AND VERIFY(10)", &[0x2e, 0xf6, 255, 255, 255, 255, 0x1f, 255, 255, 0x04]),
-    verify_entry(0x2f, "VERIFY(10)", &[0x2f, 0xf6, 255, 255, 255, 255, 0x1f, 255, 255, 0x04]),
+    write_entry("WRITE AND VERIFY(10)", &[0x2e, 0xf6, 255, 255, 255, 255, 0x1f, 255, 255, 0x04]),
+    verify_entry("VERIFY(10)", &[0x2f, 0xf6, 255, 255, 255, 255, 0x1f, 255, 255, 0x04]),
     write_entry(
-        0x8e,
         "WRITE AND VERIFY(16)",
         &[0x8e, 0xf6, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
     ),
     verify_entry(
-        0x8f,
         "VERIFY(16)",
         &[0x8f, 0xf6, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x3f, 0x04],
     ),
-    write_entry(
-        0xae,
-        "WRITE AND VERIFY(12)",
-        &[0xae, 0xf6, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04],
-    ),
-    verify_entry(0xaf, "VERIFY(12)", &[0xaf, 0xf6, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04]),
+    write_entry("WRITE AND VERIFY(12)", &[0xae, 0xf6, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04]),
+    verify_entry("VERIFY(12)", &[0xaf, 0xf6, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04]),
 ];
 
 /// The number of bytes read per operation.

@@ -165,7 +165,6 @@ pub(crate) fn change(
     Ok(())
 }
 
-
 /// Maximum number of manually configured pages.
 pub(crate) const CUSTOM_PAGES_MAX: usize = 32;
 
@@ -207,12 +206,11 @@ pub(crate) fn adopt(config: &mut LuConfig, p: &ModePage) {
 mod tests {
     use super::*;
 
-#[test]
-fn page_code_and_standard_length_are_checked() {
-let is_valid = |page, len| check(&ModePage { page, subpage: 0, data: vec![0; len] }).is_ok();
+    #[test]
+    fn page_code_and_standard_length_are_checked() {
+        let is_valid = |page, len| check(&ModePage { page, subpage: 0, data: vec![0; len] }).is_ok();
 
-assert!(is_valid(0x1c, 10));
-assert!(!is_valid(0, 0) && !is_valid(63, 0) && !is_valid(8, 1));
-}
-
+        assert!(is_valid(0x1c, 10));
+        assert!(!is_valid(0, 0) && !is_valid(63, 0) && !is_valid(8, 1));
+    }
 }

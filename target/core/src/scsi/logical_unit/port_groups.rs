@@ -39,10 +39,8 @@ impl LogicalUnit {
         self.lock().alua.state(group)
     }
 
-
     pub(crate) fn set_target_port_groups(&self, by: NexusId, list: &[u8]) -> Result<(), Sense> {
         let mut state = self.lock();
-        
 
         let LogicalUnitState { alua, config, .. } = &mut *state;
         let changed = alua.set_explicitly(config, list)?;

@@ -299,7 +299,7 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
 
     let Some(entry) = entry else { return Ok(()) };
     if !entry.is_supported_by(&state.config) {
-        return Err(unsupported_command(entry.service_action.map(|_| entry.opcode)));
+        return Err(unsupported_command(entry.service_action.map(|_| entry.opcode())));
     }
 
     let deferred = state

@@ -31,7 +31,7 @@ fn dual_node_lun_rejects_commands_that_need_shared_state() {
 
     for opcode in [0x16, 0x17, 0x56, 0x57, 0x5e, 0x5f, 0x89, 0x8b, 0x9c, 0x04, 0x48, 0x15, 0x55] {
         let mut cdb =
-            vec![0; crate::scsi::commands::table().find(|e| e.opcode == opcode).unwrap().usage.len()];
+            vec![0; crate::scsi::commands::table().find(|e| e.opcode() == opcode).unwrap().usage.len()];
         cdb[0] = opcode;
 
         let reply = rig.run(&mut at, &cdb, b"", 0);
@@ -62,7 +62,7 @@ fn dual_node_lun_rejects_commands_that_need_shared_state() {
 #[test]
 fn the_command_table_and_the_reservation_table_agree() {
     for e in crate::scsi::commands::table() {
-        let mut rows: Vec<&ConflictRule> = RULES.iter().filter(|r| r.opcode == e.opcode).collect();
+        let mut rows: Vec<&ConflictRule> = RULES.iter().filter(|r| r.opcode == e.opcode()).collect();
         if let Some(action) = e.service_action {
             rows.retain(|r| !matches!(r.selector, CdbSelector::Action(a) if u16::from(a) != action));
             rows.truncate(1);

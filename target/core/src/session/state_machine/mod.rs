@@ -88,9 +88,7 @@ impl SessionMachine {
         };
 
         if let Some(refused) = full {
-            let Some(other) = self.unauthenticated_conns.eviction_candidate(origin, cx.now) else {
-                return Err(refused);
-            };
+            let other = self.unauthenticated_conns.eviction_candidate(origin, cx.now).ok_or(refused)?;
             self.end_conn(
                 cx,
                 other,

@@ -338,15 +338,12 @@ impl UnitTable {
     /// Removes a state file, so that the next LUN with the same identity does not inherit it.
     fn remove_state_file(&self, file: &str) {
         let path = self.writer.path(file);
-        match fs::remove_file(&path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::error!(
-                    path = %path.display(),
-                    error = %e,
-                    "cannot remove a reservation file that no LUN uses"
-                );
-            }
-            _ => {}
+        if let Err(e) = state::remove_if_exists(&path) {
+            tracing::error!(
+                path = %path.display(),
+                error = %e,
+                "cannot remove a reservation file that no LUN uses"
+            );
         }
     }
 

@@ -147,7 +147,7 @@ fn merge_definitions<T: PartialEq>(
 }
 
 /// `vrrp_instance`
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Instance {
     /// The instance's name.
     pub name: String,
@@ -219,35 +219,15 @@ impl Instance {
         Instance {
             name,
             location,
-            interface: String::new(),
-            id: 0,
             version: 2,
-            starts_as_master: false,
             priority: 100,
             advert_ms: 1000,
             down_adverts: 3,
             preempts: true,
-            preempt_delay_ms: 0,
-            startup_delay_ms: 0,
-            password: None,
-            source: None,
-            group: None,
-            peers: Vec::new(),
-            checks_source: false,
             checks_addresses: true,
-            checksum_as_v2: false,
-            addresses: Vec::new(),
-            excluded: Vec::new(),
-            routes: Vec::new(),
-            rules: Vec::new(),
-            vmac: None,
-            vmac_xmit_base: false,
             tracks_interface: true,
-            tracks: Vec::new(),
-            announcements: GarpSettings::default(),
             replies_to_lower_prio: true,
-            replies_to_higher_prio: false,
-            notify: NotifyScripts::default(),
+            ..Instance::default()
         }
     }
 

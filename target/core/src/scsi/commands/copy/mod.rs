@@ -41,7 +41,6 @@ const NEEDS: Preconditions = Preconditions { allows_any_lun_kind: false, ..UNIT 
 macro_rules! result {
     ($action:literal, $name:literal, $handler:path) => {
         CommandEntry {
-            opcode: 0x84,
             service_action: Some($action),
             name: $name,
             usage: &[0x84, $action, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
@@ -55,7 +54,6 @@ macro_rules! result {
 
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x83,
         service_action: Some(0x00),
         name: "EXTENDED COPY(LID1)",
         usage: &[0x83, 0x00, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0x04],
@@ -106,8 +104,8 @@ pub(crate) fn vital_product_data(b: &mut crate::scsi::cdb::ParameterDataBuilder)
     for e in COMMANDS {
         let action = e.service_action.unwrap_or(0) as u8;
         match commands.last_mut() {
-            Some((opcode, actions)) if *opcode == e.opcode => actions.push(action),
-            _ => commands.push((e.opcode, vec![action])),
+            Some((opcode, actions)) if *opcode == e.opcode() => actions.push(action),
+            _ => commands.push((e.opcode(), vec![action])),
         }
     }
 

@@ -10,7 +10,7 @@ use proposal::ProposalJob;
 use crate::scsi::cdb::{be16, be32};
 use crate::scsi::context::CommandContext;
 use crate::scsi::handler::{
-    CommandEntry, CommandJob, HandlerOutcome, MediumAccess, Preconditions, UNIT, finish,
+    CommandEntry, CommandHandler, CommandJob, HandlerOutcome, MediumAccess, Preconditions, UNIT, finish,
 };
 use crate::scsi::logical_unit::shared_disk::SharedDiskState;
 use crate::scsi::reservation::{ReservationEffect, ReservationError, Reservations, TransportId};
@@ -25,14 +25,12 @@ const PREEMPT_AND_ABORT: u8 = 0x05;
 const PARAMETERS_MAX: usize = 28 + base::limits::REGISTRATIONS_MAX * TransportId::BYTES_MAX;
 
 const fn entry(
-    opcode: u8,
     service_action: Option<u16>,
     name: &'static str,
     usage: &'static [u8],
-    handler: crate::scsi::handler::CommandHandler,
+    handler: CommandHandler,
 ) -> CommandEntry {
     CommandEntry {
-        opcode,
         service_action,
         name,
         usage,
@@ -47,7 +45,6 @@ const fn entry(
 macro_rules! persistent {
     (in $action:literal, $name:literal) => {
         entry(
-            0x5e,
             Some($action),
             concat!("PERSISTENT RESERVE IN, ", $name),
             &[0x5e, $action, 0, 0, 0, 0, 0, 0xff, 0xff, 0x04],
@@ -56,7 +53,6 @@ macro_rules! persistent {
     };
     (out $action:literal, $name:literal) => {
         entry(
-            0x5f,
             Some($action),
             concat!("PERSISTENT RESERVE OUT, ", $name),
             &[0x5f, $action, 0xff, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x04],
@@ -65,40 +61,12 @@ macro_rules! persistent {
     };
 }
 
-/// The fields for extent reservations are ignored if EXTENT is 0 (SPC-2 7.21).
-const EXTENT_FIELDS_MASK: [u8; 4] = [0, 0xff, 0xff, 0xff];
-
+/// The fields for extent reservations in RESERVE(6) and RELEASE(6) are ignored if EXTENT is 0 (SPC-2 7.21).
 pub(crate) const COMMANDS: &[CommandEntry] = &[
-    entry(
-        0x16,
-        None,
-        "RESERVE(6)",
-        &[
-            0x16,
-            EXTENT_FIELDS_MASK[0],
-            EXTENT_FIELDS_MASK[1],
-            EXTENT_FIELDS_MASK[2],
-            EXTENT_FIELDS_MASK[3],
-            0x04,
-        ],
-        reserve,
-    ),
-    entry(
-        0x17,
-        None,
-        "RELEASE(6)",
-        &[
-            0x17,
-            EXTENT_FIELDS_MASK[0],
-            EXTENT_FIELDS_MASK[1],
-            EXTENT_FIELDS_MASK[2],
-            EXTENT_FIELDS_MASK[3],
-            0x04,
-        ],
-        release,
-    ),
-    entry(0x56, None, "RESERVE(10)", &[0x56, 0, 0xff, 0xff, 0, 0, 0, 0xff, 0xff, 0x04], reserve),
-    entry(0x57, None, "RELEASE(10)", &[0x57, 0, 0xff, 0xff, 0, 0, 0, 0xff, 0xff, 0x04], release),
+    entry(None, "RESERVE(6)", &[0x16, 0, 0xff, 0xff, 0xff, 0x04], reserve),
+    entry(None, "RELEASE(6)", &[0x17, 0, 0xff, 0xff, 0xff, 0x04], release),
+    entry(None, "RESERVE(10)", &[0x56, 0, 0xff, 0xff, 0, 0, 0, 0xff, 0xff, 0x04], reserve),
+    entry(None, "RELEASE(10)", &[0x57, 0, 0xff, 0xff, 0, 0, 0, 0xff, 0xff, 0x04], release),
     persistent!(in 0x00, "READ KEYS"),
     persistent!(in 0x01, "READ RESERVATION"),
     persistent!(in 0x02, "REPORT CAPABILITIES"),
