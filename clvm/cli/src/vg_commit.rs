@@ -11,7 +11,7 @@ use clvm_engine::api;
 use clvm_formats::metadata::assemble::targets;
 use clvm_formats::metadata::commit::text_for;
 use clvm_formats::metadata::transfer::Transfer;
-use clvm_formats::metadata::vg::{Segment, SegmentKind};
+use clvm_formats::metadata::vg::Segment;
 use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
 use clvm_formats::volume::external_origin::{self, name_of};
 use clvm_formats::volume::pool_convert::thin_pool;

@@ -130,27 +130,8 @@ pub fn remapped_lvs(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     };
 
     let repurposed = repurposed_lvs(old, next);
-    let mut moved: Vec<&str> = old
-        .lvs
-        .iter()
-        .filter(|lv| !is_same(lv) || repurposed.contains(&lv.uuid))
-        .map(|lv| lv.name.as_str())
-        .collect();
-
-    let mut visited = 0;
-    while let Some(&name) = moved.get(visited) {
-        visited += 1;
-        for lv in &old.lvs {
-            let mut is_stacked_on_it = false;
-            for segment in lv.segments.iter() {
-                segment.for_each_underlying_lv(|below| is_stacked_on_it |= below == name);
-            }
-
-            if is_stacked_on_it && !moved.contains(&lv.name.as_str()) {
-                moved.push(&lv.name);
-            }
-        }
-    }
+    let changed = old.lvs.iter().filter(|lv| !is_same(lv) || repurposed.contains(&lv.uuid));
+    let moved = old.with_lvs_above(changed.map(|lv| lv.name.as_str()).collect());
 
     old.lvs.iter().filter(|lv| moved.contains(&lv.name.as_str())).map(|lv| lv.uuid).collect()
 }

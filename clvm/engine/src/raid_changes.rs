@@ -2,7 +2,7 @@
 //! command has planned the change, for example while the command waits for confirmation.
 
 use clvm_core::map::mirror::ImageState;
-use clvm_formats::metadata::vg::{Flags, Segment, SegmentArea, SegmentKind};
+use clvm_formats::metadata::vg::{Flags, Segment, SegmentArea};
 use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_formats::volume::mapping;
 use clvm_formats::volume::mirror::MirrorParts;

@@ -14,7 +14,6 @@ use std::time::Duration;
 use base::lock;
 use clvm_api::store::ScanResult;
 use clvm_formats::metadata::transfer::Transfer;
-use clvm_formats::metadata::vg::SegmentKind;
 use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_formats::volume::{component, external_origin, mapping, snapshot};
 use runtime::{state, task};

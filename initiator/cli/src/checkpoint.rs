@@ -1,6 +1,5 @@
 //! Records a copy's progress and checksum state in a file, so that an interrupted copy can resume.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};

@@ -297,23 +297,21 @@ pub struct TargetHandle {
 }
 
 impl TargetHandle {
+    fn running_plane(&self) -> Result<Arc<Mutex<DaemonControl>>, MgmtError> {
+        self.plane.upgrade().ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))
+    }
+
     /// Applies a tgtadm request. A request to stop the daemon takes effect only if it arrives on the management socket, not through
     /// this method.
     pub fn apply(&self, request: &MgmtRequest) -> MgmtResponse {
-        let plane = self
-            .plane
-            .upgrade()
-            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+        let plane = self.running_plane()?;
         change(&plane, |control| control.apply(request).0)
     }
 
     /// Applies an operation to the target called `name`, which is a cluster service. A close fails with `TargetActive` if a disk
     /// does not complete the commands of the target's sessions. The target is closed all the same.
     pub fn serve(&self, name: &str, operation: &ServiceTargetOp) -> Result<(), MgmtError> {
-        let plane = self
-            .plane
-            .upgrade()
-            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+        let plane = self.running_plane()?;
 
         let (result, closes) = begin_change(&plane, |control| control.serve(name, operation));
         if !finish_closes(&plane, closes) && matches!(operation, ServiceTargetOp::Closed) {
@@ -372,10 +370,7 @@ impl TargetHandle {
         exports: PoolExports,
         devices: Vec<(String, Arc<dyn block::BlockDevice>)>,
     ) -> Result<(), MgmtError> {
-        let plane = self
-            .plane
-            .upgrade()
-            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+        let plane = self.running_plane()?;
 
         change(&plane, |DaemonControl { manager, backend }| {
             backend.pool_devices = devices.into_iter().collect();
@@ -393,10 +388,7 @@ impl TargetHandle {
 
     /// Writes the reservations of a closed target's LUNs to [`crate::RESERVATIONS_DIR`], including those without APTPL.
     pub fn save_reservations(&self, target: &str) -> Result<(), MgmtError> {
-        let plane = self
-            .plane
-            .upgrade()
-            .ok_or_else(|| MgmtError::new(TgtError::Unknown, "the target has shut down"))?;
+        let plane = self.running_plane()?;
 
         lock(&plane).backend.save_reservations(target)
     }

@@ -145,6 +145,7 @@ mod tests {
                 &group,
                 name,
                 &PvSelection::all(&group),
+                None,
                 &mut context,
             );
             assert_eq!(is_outdated(&mirrored.unwrap()), expected);

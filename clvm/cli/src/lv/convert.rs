@@ -1,11 +1,9 @@
 //! `lvconvert`: selects the conversion, and adds, removes and repairs raid images.
 
 use base::shell_command;
-use clvm_formats::metadata::vg::{Flags, SegmentKind};
+use clvm_formats::metadata::vg::Flags;
 use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
-use clvm_formats::volume::convert::{
-    self, add_image_with_region_size, incomplete_images, remove_image_on, repair,
-};
+use clvm_formats::volume::convert::{self, add_image, incomplete_images, remove_image, repair};
 use clvm_formats::volume::mirror::MirrorParts;
 use clvm_formats::volume::pool_convert::thin_pool;
 
@@ -171,7 +169,7 @@ fn change_raid_images(
     for _ in old..new {
         let choice = session.pv_selection(&next, &pvs)?;
         next = with_policy(session, &next, |group, context| {
-            add_image_with_region_size(group, &name, &choice, region_size, context)
+            add_image(group, &name, &choice, region_size, context)
         })?;
     }
 
@@ -211,7 +209,7 @@ fn without_images(
     let path = format!("{}/{name}", group.name);
     let pv_indices = pvs_with_images(group, name, pvs)?;
     let live = with_live_state(inventory, group, name);
-    let next = (0..count).try_fold(live.clone(), |next, _| remove_image_on(&next, name, &pv_indices))?;
+    let next = (0..count).try_fold(live.clone(), |next, _| remove_image(&next, name, &pv_indices))?;
 
     // The last remaining image is folded into the volume and loses its own name, so identify it by its segments.
     let remains = |image: &str| {

@@ -2,7 +2,6 @@
 
 use base::shell_command;
 use clvm_formats::metadata::VolumeGroup;
-use clvm_formats::metadata::vg::SegmentKind;
 use clvm_formats::volume::external_origin::{self, name_of};
 use clvm_formats::volume::pool_convert::thin_pool;
 

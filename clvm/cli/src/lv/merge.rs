@@ -7,7 +7,6 @@ use clvm_api::store::Device;
 use clvm_api::store::inactive_lv::InactiveLv;
 use clvm_engine::api::ProblemKind;
 use clvm_formats::metadata::VolumeGroup;
-use clvm_formats::metadata::vg::SegmentKind;
 use clvm_formats::volume::convert::merge_snapshot;
 use clvm_formats::volume::snapshot::snapshot_of_cow_store;
 use clvm_formats::volume::thin::{defer_merge, replace_origin};

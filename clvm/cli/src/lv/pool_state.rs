@@ -3,7 +3,6 @@
 use clvm_api::store::volume_lists::{VOLUME_LIST, VolumeList};
 use clvm_engine::api::{ActivePoolStatus, ClusterActivation};
 use clvm_formats::metadata::VolumeGroup;
-use clvm_formats::metadata::vg::SegmentKind;
 use clvm_formats::volume::pool_convert::thin_pool;
 use clvm_formats::volume::thin::clear_pool_messages;
 

@@ -1,7 +1,6 @@
 //! `lvremove`
 
 use clvm_formats::metadata::VolumeGroup;
-use clvm_formats::metadata::vg::SegmentKind;
 use clvm_formats::volume::convert::snapshot_merged;
 use clvm_formats::volume::remove::{dependents, remove};
 

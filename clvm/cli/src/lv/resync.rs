@@ -3,7 +3,7 @@
 use clvm_api::store::zeroing::zero_stripe_starts;
 use clvm_engine::api::ClusterActivation;
 use clvm_formats::metadata::VolumeGroup;
-use clvm_formats::metadata::vg::{Flags, SegmentKind};
+use clvm_formats::metadata::vg::Flags;
 use clvm_formats::volume::mirror::MirrorParts;
 
 use crate::activate::{activate_as, deactivate};

@@ -100,22 +100,7 @@ fn is_newly_locked(before: &VolumeGroup, lv: &LogicalVolume) -> bool {
 
 /// Returns the visible volumes that are stacked on an LV.
 fn visible_lvs_above(group: &VolumeGroup, name: &str) -> Vec<String> {
-    let mut stack = vec![name];
-    let mut seen = 0;
-    while let Some(&below) = stack.get(seen) {
-        seen += 1;
-        for lv in &group.lvs {
-            let mut is_above = false;
-            for segment in lv.segments.iter() {
-                segment.for_each_underlying_lv(|underlying| is_above |= underlying == below);
-            }
-
-            if is_above && !stack.contains(&lv.name.as_str()) {
-                stack.push(&lv.name);
-            }
-        }
-    }
-
+    let stack = group.with_lvs_above(vec![name]);
     let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
     visible.map(|(lv, _)| lv.name.clone()).filter(|lv| stack.contains(&lv.as_str())).collect()
 }

@@ -12,7 +12,7 @@ use crate::thin::block_manager::{
 };
 use crate::thin::btree::{BITMAPS_TREE, DETAILS_TREE, REFCOUNT_TREE};
 use crate::thin::data_space_map::{bits, set_bits};
-use crate::thin::layout::{BITMAP_ENTRIES, BlockKind, IndexEntry, SpaceMap, Superblock};
+use crate::thin::layout::{BITMAP_ENTRIES, BlockKind, IndexEntry, Superblock};
 use crate::thin::mapping::VOLUMES_TREE;
 
 /// The size of the header before the entries of an index.
@@ -104,8 +104,7 @@ impl MetadataUpdate<'_> {
 }
 
 pub(crate) fn format_metadata(total: u64, chunk_sectors: u32) -> MetadataResult<BlockManager> {
-    let superblock =
-        Superblock { uuid: [0; 16], chunk_sectors, metadata_blocks: total, ..Superblock::default() };
+    let superblock = Superblock { chunk_sectors, metadata_blocks: total, ..Superblock::default() };
 
     let mut blocks = BlockManager::new(superblock, total);
     let mut update = blocks.begin_update();

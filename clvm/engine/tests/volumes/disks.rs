@@ -55,12 +55,12 @@ fn disk_removed_from_idle_open_volume_can_be_added_again() {
     node.create("vgx");
     node.change("vgx", linear("lin", 1));
     node.activate("vgx", &["lin"]).unwrap();
-    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
+    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), None, context));
 
     let user = node.open("/dev/vgx/lin");
     user.write(0, &[7; 4096], true).unwrap();
-    node.change("vgx", |group, _| remove_image(group, "lin", None));
-    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
+    node.change("vgx", |group, _| remove_image(group, "lin", &[]));
+    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), None, context));
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
 }
 
@@ -112,7 +112,7 @@ fn change_that_lost_a_race_zeroes_nothing() {
     let planned_from = node.change("vgx", linear("old", 1));
     let mut random = SeededRandom::new(9);
     let mut context = ChangeContext::new(&mut random, 1_800_000_000, "node2");
-    let late = add_image(&planned_from, "old", &PvSelection::all(&planned_from), &mut context).unwrap();
+    let late = add_image(&planned_from, "old", &PvSelection::all(&planned_from), None, &mut context).unwrap();
 
     // The change that wins the race allocates the extent that `late` planned to use for its first raid log.
     node.change("vgx", linear("new", 1));

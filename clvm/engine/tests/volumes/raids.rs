@@ -84,7 +84,7 @@ fn change_planned_before_an_image_was_lost_cannot_use_that_image() {
     node.open("/dev/vgx/r1").write(0, &[99; 4096], true).unwrap();
     std::fs::rename(&hidden_path, &path).unwrap();
 
-    let mut plans = vec![remove_image(&group, "r1", Some(1)).unwrap()];
+    let mut plans = vec![remove_image(&group, "r1", &[1]).unwrap()];
     let mut random = base::random::SeededRandom::new(7);
     let context = &mut clvm_formats::volume::ChangeContext::new(&mut random, 1_800_000_000, "node1");
     plans.extend([0, 1].map(|pv| split_image(&group, "r1", "copy", &[pv], context).unwrap()));
@@ -94,7 +94,7 @@ fn change_planned_before_an_image_was_lost_cannot_use_that_image() {
         assert!(refused.to_string().contains("is not in sync"), "{refused}");
     }
 
-    node.commit(group.seqno, &remove_image(&group, "r1", Some(0)).unwrap()).unwrap();
+    node.commit(group.seqno, &remove_image(&group, "r1", &[0]).unwrap()).unwrap();
     assert_eq!(node.open("/dev/vgx/r1").read(0, 4096).unwrap()[..], [99; 4096]);
 }
 
@@ -114,7 +114,7 @@ fn linear_volume_converts_to_raid1_online() {
     node.start_background_worker();
 
     let writer = BackgroundWriter::start(&node, "/dev/vgx/lin");
-    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
+    node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), None, context));
 
     let is_new = |lv: &clvm_formats::metadata::LogicalVolume| {
         lv.flags.has(&clvm_formats::metadata::vg::Flags::REBUILD)

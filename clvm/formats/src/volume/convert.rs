@@ -10,23 +10,11 @@ use crate::volume::segment_limits::{ERROR_SEGMENT_TYPE, IMAGES_MAX, metadata_ext
 use crate::volume::{ChangeContext, ChangeResult, VgChangeError};
 
 /// `lvconvert -m1`: adds an image to a linear LV or a raid1, on PVs that hold no image yet. The new image is marked for rebuild.
+/// If the LV is linear, the new raid1 gets regions of `region_size` sectors.
 ///
 /// # Errors
 /// No other PV has enough free space, or the LV has another type.
 pub fn add_image(
-    group: &VolumeGroup,
-    name: &str,
-    choice: &PvSelection,
-    context: &mut ChangeContext<'_>,
-) -> ChangeResult {
-    add_image_with_region_size(group, name, choice, None, context)
-}
-
-/// Like [`add_image`]. If the LV is linear, the new raid1 gets regions of `region_size` sectors.
-///
-/// # Errors
-/// As for [`add_image`].
-pub fn add_image_with_region_size(
     group: &VolumeGroup,
     name: &str,
     choice: &PvSelection,
@@ -312,20 +300,12 @@ pub fn split_image(
     finish_change(next)
 }
 
-/// `lvconvert -m0` or `-m-1`: removes one image. If `pv` is given, only the images on that PV are candidates. Removes a candidate that
-/// is not in sync if there is one, and otherwise the last candidate. If only one image remains, the LV becomes linear.
+/// `lvconvert -m0` or `-m-1`: removes one image. Unless `on` is empty, only the images on those PVs are candidates. Removes a candidate
+/// that is not in sync if there is one, and otherwise the last candidate. If only one image remains, the LV becomes linear.
 ///
 /// # Errors
-/// The LV is not a raid1 or has no image on `pv`, or no in-sync image would remain.
-pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> ChangeResult {
-    remove_image_on(group, name, pv.as_slice())
-}
-
-/// Like [`remove_image`], for an image on any of the PVs `on`. An empty list allows any image.
-///
-/// # Errors
-/// See [`remove_image`].
-pub fn remove_image_on(group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
+/// The LV is not a raid1 or has no image on those PVs, or no in-sync image would remain.
+pub fn remove_image(group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
     // Allow missing PVs, because a failed disk is a common reason to remove an image.
     remove_one_image(begin_change_allowing_missing_pvs(group)?, group, name, on)
 }

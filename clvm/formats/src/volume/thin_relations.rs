@@ -1,6 +1,6 @@
 //! How thin volumes relate to other LVs: pending creations and merges, and external origins.
 
-use crate::metadata::vg::{SegmentKind, Thin, ThinMessage};
+use crate::metadata::vg::{Thin, ThinMessage};
 use crate::metadata::{LogicalVolume, VolumeGroup};
 
 pub(crate) fn thin<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g Thin> {

@@ -51,7 +51,7 @@ pub fn remove_own(path: &str, device: impl AsFd) -> io::Result<()> {
     if !Mode::from_raw_mode(fstat(device)?.st_mode).contains(Mode::SVTX) {
         return Ok(());
     }
-    state::remove_if_exists(path)
+    state::remove_if_exists(Path::new(path))
 }
 
 #[test]

@@ -15,7 +15,7 @@ impl RepairRun<'_> {
         if is_indirect {
             // Make sure that the block points to attributes, and not to file data.
             let block = self.disk.block(first)?;
-            let next = crate::repair::run::pointers(&block[HEADER_BYTES..]).next().unwrap_or(0);
+            let next = pointers(&block[HEADER_BYTES..]).next().unwrap_or(0);
             is_indirect = dinode.has(DinodeFlags::EA_INDIRECT)
                 || self.is_in_data_area(next) && MetaType::Attributes.is(&self.disk.block(next)?);
         }
@@ -59,7 +59,7 @@ impl RepairRun<'_> {
             }
         };
 
-        let old: Vec<u64> = crate::repair::run::pointers(&block[HEADER_BYTES..]).collect();
+        let old: Vec<u64> = pointers(&block[HEADER_BYTES..]).collect();
         let mut new = Vec::new();
 
         for to in old.iter().filter(|to| **to != 0) {

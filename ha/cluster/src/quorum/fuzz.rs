@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base::{NODES_MAX, NodeId};
 
-use crate::quorum::votes::{decode, encode};
+use crate::codec::decode;
 use crate::quorum::{Quorum, QuorumInput, QuorumRules, VoterHistory};
 
 fn rules(two_node: bool) -> QuorumRules {
@@ -20,7 +20,7 @@ fn rules(two_node: bool) -> QuorumRules {
 
 fn check(quorum: &Quorum) {
     let bytes = quorum.encoded_state();
-    let history = decode(&bytes);
+    let history = decode::<VoterHistory>(&bytes);
     assert_eq!(history.as_ref().map(encode), Some(bytes), "the state must survive a round trip");
 
     let largest = history.iter().flat_map(|k| &k.attempts).map(|v| v.votes.len()).max().unwrap_or(0);
@@ -60,12 +60,13 @@ pub fn fuzz(input: &[u8]) {
         };
 
         let decision = judge(states.clone().into_iter().collect());
-        let readable =
-            |(id, bytes): (_, Vec<u8>)| (id, if decode(&bytes).is_some() { bytes } else { Vec::new() });
+        let readable = |(id, bytes): (_, Vec<u8>)| {
+            (id, if decode::<VoterHistory>(&bytes).is_some() { bytes } else { Vec::new() })
+        };
         let readable = states.into_iter().map(readable).collect();
 
         assert_eq!(decision, judge(readable), "undecodable state changed the verdict");
-        assert!(decode(&decision.encoded_state).is_some());
+        assert!(decode::<VoterHistory>(&decision.encoded_state).is_some());
 
         quorum.adopt_state(&decision.encoded_state);
         quorum.installed(&members, decision.quorate, device);
@@ -79,7 +80,7 @@ pub fn fuzz(input: &[u8]) {
         }
 
         if decision.quorate {
-            let history = decode(&quorum.encoded_state()).unwrap_or_default();
+            let history = decode::<VoterHistory>(&quorum.encoded_state()).unwrap_or_default();
             assert!(
                 history.attempts.is_empty() && history.installed != VoterHistory::default().installed,
                 "{history:?}"
@@ -93,6 +94,7 @@ mod tests {
     use base::{Entropy, random::SeededRandom};
 
     use super::*;
+    use crate::codec::encode;
     use crate::quorum::Voters;
 
     #[test]

@@ -26,6 +26,7 @@ pub struct Rm {
     pub resources: Vec<Resource>,
     /// The range of resources that each name in the file refers to.
     pub names: BTreeMap<String, Range<usize>>,
+    /// The `location` constraints.
     pub locations: Vec<Location>,
     /// The `rule` children of `location` constraints.
     pub rules: Vec<LocationRule>,
@@ -198,6 +199,7 @@ pub struct Service {
 /// The order in which resources are acted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sequence {
+    /// A resource.
     Resource(usize),
     /// Sequentially: each item waits for the previous one.
     Sequential(Vec<Sequence>),

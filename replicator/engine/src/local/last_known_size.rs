@@ -1,7 +1,7 @@
 //! Records the size that a device had when its metadata was last written, so that the metadata can be found after the device grows.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use crate::wire::ProtocolVersion;
 use crate::wire::codes::flags;
-use crate::wire::{Protocol, ProtocolVersion};
 
 /// The size of a sector.
 pub const SECTOR_BYTES: u32 = 512;

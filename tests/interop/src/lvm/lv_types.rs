@@ -241,7 +241,7 @@ fn intermediate_states() -> Result<()> {
     let moving = PvMoveRequest { from: whole(0), lv: None, choice: choice.clone(), allocation: None };
     let moving = start_move(&full, &moving, &mut ctx)?;
     let merging = convert::merge_snapshot(&full, "snap")?;
-    let filling = convert::add_image(&full, "r1", &choice, &mut ctx)?;
+    let filling = convert::add_image(&full, "r1", &choice, None, &mut ctx)?;
     let states = [moving.clone(), finish(&moving, "pvmove0")?, abort(&moving, "pvmove0")?, merging, filling];
 
     for (seqno, state) in (1..).zip(states) {

@@ -5,9 +5,7 @@ use clvm_formats::metadata::LogicalVolume;
 use clvm_formats::metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 
 use super::field::ObjectType::Lv;
-use super::relations::{
-    self, ancestors, descendants, layout, modules, origin, parent_and_role, pool_of, roles,
-};
+use super::relations::{ancestors, descendants, layout, modules, origin, parent_and_role, pool_of, roles};
 use crate::daemon::DaemonState;
 use crate::report::value::FieldValue;
 use crate::report::value::FieldValue::{

@@ -1,6 +1,6 @@
 //! Relationships between LVs.
 
-use clvm_formats::metadata::vg::{Flags, SegmentArea, SegmentKind, Thin, ThinPool};
+use clvm_formats::metadata::vg::{Flags, SegmentArea};
 use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
 use clvm_formats::volume::snapshot;
 

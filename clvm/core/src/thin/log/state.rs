@@ -50,13 +50,7 @@ pub(super) fn half_of(epoch: u64) -> usize {
 
 impl LogState {
     pub fn new(half_bytes: u64, epoch: u64) -> LogState {
-        LogState {
-            half_bytes,
-            epoch,
-            durable_end: half_of(epoch) as u64 * half_bytes,
-            batches_in_flight: [0; 2],
-            ..LogState::default()
-        }
+        LogState { half_bytes, epoch, durable_end: half_of(epoch) as u64 * half_bytes, ..LogState::default() }
     }
 
     pub fn half_bytes(&self) -> u64 {

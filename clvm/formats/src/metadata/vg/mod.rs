@@ -248,6 +248,26 @@ impl VolumeGroup {
         self.lvs.iter().map(is_visible).collect()
     }
 
+    /// Returns the LVs `names`, followed by all LVs that are stacked on them, directly or not.
+    pub fn with_lvs_above<'g>(&'g self, mut names: Vec<&'g str>) -> Vec<&'g str> {
+        let mut visited = 0;
+        while let Some(&below) = names.get(visited) {
+            visited += 1;
+            for lv in &self.lvs {
+                let mut is_above = false;
+                for segment in &lv.segments {
+                    segment.for_each_underlying_lv(|underlying| is_above |= underlying == below);
+                }
+
+                if is_above && !names.contains(&lv.name.as_str()) {
+                    names.push(&lv.name);
+                }
+            }
+        }
+
+        names
+    }
+
     /// Sorts the LVs into the order of the text: visible ones first, then hidden ones.
     pub fn sort_lvs_visible_first(&mut self) {
         let visible = self.visible();

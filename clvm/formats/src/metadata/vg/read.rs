@@ -3,7 +3,7 @@
 use super::creation_info::{CONTENTS, GENERATED, VERSION};
 use super::flags::FlagField;
 use super::section_fields::{ReadResult, SectionFields};
-use super::{CreationInfo, Flags, LogicalVolume, PhysicalVolume, Segment, SegmentArea, VolumeGroup};
+use super::{CreationInfo, LogicalVolume, PhysicalVolume, Segment, SegmentArea, VolumeGroup};
 use crate::metadata::Uuid;
 use crate::metadata::text::{COMMENT, ParseEvent, TextError, TextReader};
 

@@ -90,7 +90,7 @@ fn extent_allocation_matches_lvm2() {
     };
 
     step(&mut group, |group, context| extend(group, &extend_request, context));
-    step(&mut group, |group, context| add_image(group, "lin", &choice, context));
+    step(&mut group, |group, context| add_image(group, "lin", &choice, None, context));
 
     let from = (0, std::iter::once(0..63).collect());
     let move_request = PvMoveRequest { from, lv: Some("r2"), choice: choice.clone(), allocation: None };

@@ -93,8 +93,8 @@ fn step(
             None,
         ),
         10 => (clear_pool_messages(group, name), None),
-        11 => (add_image(group, name, &choice, context), Some(name.to_owned())),
-        12 => (remove_image(group, name, None), Some(name.to_owned())),
+        11 => (add_image(group, name, &choice, None, context), Some(name.to_owned())),
+        12 => (remove_image(group, name, &[]), Some(name.to_owned())),
         _ => {
             let pv = random.below(group.pvs.len() as u64) as usize;
             let from = (pv, std::iter::once(0..extents * 3).collect());

@@ -109,30 +109,30 @@ fn raid_survives_removal_of_missing_pv() {
 fn raid_images_can_be_added_and_removed() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
-    let two = apply(&before, |group, context| add_image(group, "lv", &choice, context)).unwrap();
+    let two = apply(&before, |group, context| add_image(group, "lv", &choice, None, context)).unwrap();
     assert_eq!(two.lvs.len(), 5);
     assert!(two.lv("lv_rimage_1").unwrap().flags.has(&Flags::REBUILD));
     assert_eq!(pvs(&two, "lv_rimage_0"), [two.pvs[1].uuid], "the original extents must not move");
 
-    let three = apply(&two, |group, context| add_image(group, "lv", &choice, context)).unwrap();
+    let three = apply(&two, |group, context| add_image(group, "lv", &choice, None, context)).unwrap();
     assert_eq!(pvs(&three, "lv").len(), 3);
-    assert!(apply(&three, |group, context| add_image(group, "lv", &choice, context)).is_err());
+    assert!(apply(&three, |group, context| add_image(group, "lv", &choice, None, context)).is_err());
 
-    let again = remove_image(&remove_image(&three, "lv", Some(0)).unwrap(), "lv", Some(2)).unwrap();
+    let again = remove_image(&remove_image(&three, "lv", &[0]).unwrap(), "lv", &[2]).unwrap();
     assert_eq!(again.lvs, before.lvs);
 
     // Only the original image has all data so far. If no image is named, an incomplete one is removed.
     assert_eq!(incomplete_images(&two, "lv"), [1]);
-    assert!(matches!(remove_image(&two, "lv", Some(1)), Err(crate::volume::VgChangeError::LastImage(_))));
+    assert!(matches!(remove_image(&two, "lv", &[1]), Err(crate::volume::VgChangeError::LastImage(_))));
 
     let full = mark_image_rebuilt(&two, "lv_rimage_1").unwrap();
     assert_eq!(with_current_images(&two, "lv", &[0, 1]).lvs, full.lvs);
-    assert_eq!(pvs(&remove_image(&full, "lv", Some(1)).unwrap(), "lv"), [full.pvs[0].uuid]);
+    assert_eq!(pvs(&remove_image(&full, "lv", &[1]).unwrap(), "lv"), [full.pvs[0].uuid]);
 
     let mut lost = full.clone();
     lost.pvs[1].flags.set(&Flags::MISSING, true);
     assert_eq!(
-        pvs(&remove_image(&lost, "lv", None).unwrap(), "lv"),
+        pvs(&remove_image(&lost, "lv", &[]).unwrap(), "lv"),
         [full.pvs[0].uuid],
         "the missing image must be removed"
     );
@@ -142,7 +142,7 @@ fn raid_images_can_be_added_and_removed() {
 fn raid_is_repaired_onto_another_pv() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
-    let two = apply(&before, |group, context| add_image(group, "lv", &choice, context)).unwrap();
+    let two = apply(&before, |group, context| add_image(group, "lv", &choice, None, context)).unwrap();
     let mut lost = mark_image_rebuilt(&two, "lv_rimage_1").unwrap();
 
     lost.pvs[1].flags.set(&Flags::MISSING, true);

@@ -9,7 +9,9 @@ use crate::packet::parse::{DONT_FRAGMENT, number};
 /// An IP header without options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
+    /// The source address.
     pub source: IpAddr,
+    /// The destination address.
     pub destination: IpAddr,
     /// The protocol of the payload.
     pub protocol: u8,
@@ -100,11 +102,13 @@ pub fn udp(source: SocketAddr, destination: SocketAddr, data: &[u8]) -> Vec<u8> 
 pub struct Segment<'a> {
     /// The bits of [`crate::model::TcpFlags`].
     pub flags: u8,
+    /// The sequence number.
     pub sequence: u32,
     /// The acknowledgement number.
     pub acknowledged: u32,
     /// At most 40 bytes. The last word is padded with zeros.
     pub options: &'a [u8],
+    /// The payload.
     pub data: &'a [u8],
 }
 

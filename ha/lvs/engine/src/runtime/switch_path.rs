@@ -1,6 +1,5 @@
 //! Opens, closes and switches the data path, and carries connections over from one path to the next.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -21,7 +21,7 @@ impl TruncatedData {
 impl Reservations {
     /// PERSISTENT RESERVE IN. Returns the parameter data, truncated to the allocation length.
     pub fn handle_pr_in(&self, _nexus: &Nexus, cdb: &[u8]) -> Result<Vec<u8>, ReservationError> {
-        let cdb = cdb.first_chunk::<10>().ok_or_else(|| ReservationError::InvalidFieldInCdb(0, None))?;
+        let cdb = cdb.first_chunk::<10>().ok_or(ReservationError::InvalidFieldInCdb(0, None))?;
 
         // A SCSI-2 reservation excludes all persistent reservation commands, even for its holder (SPC-2 5.5.1).
         if self.legacy.is_some() {

@@ -65,7 +65,7 @@ impl Reservations {
         cdb: &[u8],
         data: &[u8],
     ) -> Result<ReservationEffect, ReservationError> {
-        let cdb = cdb.first_chunk::<10>().ok_or_else(|| ReservationError::InvalidFieldInCdb(0, None))?;
+        let cdb = cdb.first_chunk::<10>().ok_or(ReservationError::InvalidFieldInCdb(0, None))?;
 
         let action = cdb[1] & 0x1f;
         if action > 0x07 {

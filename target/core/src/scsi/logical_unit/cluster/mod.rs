@@ -48,6 +48,7 @@ pub enum ClusterVerdict {
     Full,
 }
 
+/// Callback that receives a verdict.
 pub type VerdictCallback = Box<dyn FnOnce(ClusterVerdict) + Send>;
 
 /// A LUN's request to its cluster.
