@@ -9,7 +9,7 @@ use clvm_core::map::MappedVolume;
 use clvm_core::thin::{
     DeviceDetails, Pool, PoolDevice, PoolIoFn, PoolIoRequest, PoolMessage, PoolMessageError, PoolOptions,
 };
-use clvm_formats::metadata::vg::{Discards, Thin, ThinMessage, ThinPool};
+use clvm_formats::metadata::vg::{Discards, ThinMessage, ThinPool};
 use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 use reactor::BlockingDevice;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base::{NODES_MAX, NodeId};
 
-use crate::codec::decode;
+use crate::codec::{decode, encode};
 use crate::quorum::{Quorum, QuorumInput, QuorumRules, VoterHistory};
 
 fn rules(two_node: bool) -> QuorumRules {
@@ -94,7 +94,6 @@ mod tests {
     use base::{Entropy, random::SeededRandom};
 
     use super::*;
-    use crate::codec::encode;
     use crate::quorum::Voters;
 
     #[test]

@@ -1,7 +1,7 @@
 //! Asymmetric logical unit access (SPC-4 5.15): target port groups, their states, and the commands that each state allows.
 //!
 //! Each portal group is a target port group with one target port, whose relative identifier is the portal group tag. The
-//! high-availability layer changes states with [`LogicalUnit::set_access_state`](crate::scsi::LogicalUnit::set_access_state) (implicit). If allowed, an initiator changes
+//! high-availability layer changes states with [`LogicalUnit::set_access_state`](crate::scsi::LogicalUnit::set_access_state) (implicit). An initiator changes
 //! them with SET TARGET PORT GROUPS (explicit).
 //!
 //! ```text

@@ -11,7 +11,7 @@
 //! and the logged changes are intact, except that the last change, which was never acknowledged, may be truncated. The files
 //! contain secrets, so their mode is 0600.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -247,6 +247,8 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, PersistError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use target_config::fake_backend::FakeBackend;
     use target_config::mgmt::{MgmtRequest, Mode, Op};
 
