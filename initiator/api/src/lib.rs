@@ -158,13 +158,6 @@ pub struct InitiatorError {
     pub message: String,
 }
 
-impl InitiatorError {
-    /// Creates an error.
-    pub fn new(kind: InitiatorErrorKind, message: impl std::fmt::Display) -> InitiatorError {
-        InitiatorError { kind, message: message.to_string() }
-    }
-}
-
 /// A target that a discovery found, at one portal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiscoveredTarget {

@@ -45,8 +45,12 @@ pub struct Initiator {
     pub(crate) host_id: Arc<[u8]>,
 }
 
+fn error_of(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
+    InitiatorError { kind, message: message.into() }
+}
+
 fn not_responding(e: ReactorCallError) -> InitiatorError {
-    InitiatorError::new(InitiatorErrorKind::Other, format!("the initiator is not responding: {e}"))
+    error_of(InitiatorErrorKind::Other, format!("the initiator is not responding: {e}"))
 }
 
 fn seconds(n: u32) -> Duration {
@@ -137,7 +141,7 @@ impl Initiator {
         match resolve_with_timeout(&connect.host, connect.port, seconds(connect.limits.login_timeout)) {
             // `Busy` does not mean that the name is invalid, and the session retries the lookup.
             Ok(_) | Err(LookupError::Busy) => Ok(()),
-            Err(error) => Err(InitiatorError::new(InitiatorErrorKind::HostNotFound, error.to_string())),
+            Err(error) => Err(error_of(InitiatorErrorKind::HostNotFound, error.to_string())),
         }
     }
 
@@ -153,7 +157,7 @@ impl Initiator {
         self.call_engine(move |engine| engine.discover(connect, config, reply_tx))?;
 
         wait(&reply_rx, limit).unwrap_or_else(|| {
-            Err(InitiatorError::new(
+            Err(error_of(
                 InitiatorErrorKind::PduTimeout,
                 format!("discovery at {portal} timed out after {limit:?}"),
             ))
@@ -173,7 +177,7 @@ impl Initiator {
         incarnation: Option<NodeIncarnation>,
     ) -> Result<Sid, InitiatorError> {
         if connect.target.is_none() {
-            return Err(InitiatorError::new(InitiatorErrorKind::Invalid, "a login requires a target name"));
+            return Err(error_of(InitiatorErrorKind::Invalid, "a login requires a target name"));
         }
 
         let config = SessionConfig {
@@ -206,7 +210,7 @@ impl Initiator {
 
         let host = &connect.host;
         let port = connect.port;
-        Err(InitiatorError::new(
+        Err(error_of(
             InitiatorErrorKind::TransportTimeout,
             format!("login to {host},{port} timed out after {limit:?}"),
         ))
@@ -225,7 +229,7 @@ impl Initiator {
         })??;
 
         wait(&reply_rx, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
-            Err(InitiatorError::new(
+            Err(error_of(
                 InitiatorErrorKind::Logout,
                 format!("logout of session {sid} timed out after {:?}", limit + ENGINE_REPLY_TIMEOUT),
             ))
@@ -276,7 +280,7 @@ impl Initiator {
 
         // Allow extra time, because a command that times out is aborted first.
         wait(&reply_rx, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
-            Err(InitiatorError::new(
+            Err(error_of(
                 InitiatorErrorKind::PduTimeout,
                 format!("session {sid} LUN {lun}: no response within {limit:?}"),
             ))
@@ -294,7 +298,7 @@ impl Initiator {
 
         wait(&reply_rx, SCAN_TIMEOUT).unwrap_or_else(|| {
             let message = format!("session {sid}: not all LUNs responded within {SCAN_TIMEOUT:?}");
-            Err(InitiatorError::new(InitiatorErrorKind::PduTimeout, message))
+            Err(error_of(InitiatorErrorKind::PduTimeout, message))
         })?;
 
         // Each disk rereads its own size between its requests. Wait for that, so that the caller sees the new sizes.

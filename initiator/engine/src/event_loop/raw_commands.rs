@@ -10,6 +10,7 @@ use crate::api::{InitiatorError, InitiatorErrorKind, Sid};
 
 /// The maximum amount of data that a command sends or receives.
 pub(crate) const BYTES_MAX: usize = 64 * 1024;
+/// The maximum timeout of a command.
 pub(crate) const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of concurrent raw commands.
 const COMMANDS_MAX: usize = 64;
@@ -40,6 +41,10 @@ pub struct RawResponse {
     pub data: Vec<u8>,
 }
 
+fn error_of(kind: InitiatorErrorKind, message: String) -> InitiatorError {
+    InitiatorError { kind, message }
+}
+
 impl InitiatorEngine {
     /// Sends a raw command. `reply_tx` receives its result.
     pub fn send_raw_command(
@@ -51,7 +56,7 @@ impl InitiatorEngine {
     ) -> Result<(), InitiatorError> {
         let session = self.session_of(sid)?;
         if !self.sessions[session as usize].up {
-            return Err(InitiatorError::new(
+            return Err(error_of(
                 InitiatorErrorKind::Transport,
                 format!("session {sid} is not currently logged in"),
             ));
@@ -59,22 +64,19 @@ impl InitiatorEngine {
 
         if raw.out.len().max(raw.data_in_len) > BYTES_MAX {
             let message = format!("the command's data exceeds the limit of {BYTES_MAX} bytes");
-            return Err(InitiatorError::new(InitiatorErrorKind::Invalid, message));
+            return Err(error_of(InitiatorErrorKind::Invalid, message));
         }
 
         if self.commands.iter().filter(|(_, o)| matches!(o, CommandOwner::Raw { .. })).count() >= COMMANDS_MAX
         {
             let message = format!("too many raw SCSI commands in flight (limit {COMMANDS_MAX})");
-            return Err(InitiatorError::new(InitiatorErrorKind::Other, message));
+            return Err(error_of(InitiatorErrorKind::Other, message));
         }
 
         let units = &self.sessions[session as usize].luns;
         let unit = units.iter().find(|u| iscsi::lun::decode(u.info.lun) == Ok(lun));
         let Some(lun) = unit.map(|u| u.info.lun) else {
-            return Err(InitiatorError::new(
-                InitiatorErrorKind::Invalid,
-                format!("session {sid} has no LUN {lun}"),
-            ));
+            return Err(error_of(InitiatorErrorKind::Invalid, format!("session {sid} has no LUN {lun}")));
         };
 
         let pool = self.ring.pool();
@@ -107,13 +109,13 @@ impl InitiatorEngine {
                 Ok(RawResponse { status: *status, sense, data: completed.received() })
             }
             CommandOutcome::ConnectionLost { .. } => {
-                Err(InitiatorError::new(InitiatorErrorKind::Transport, "the session was lost"))
+                Err(error_of(InitiatorErrorKind::Transport, "the session was lost".into()))
             }
             CommandOutcome::Aborted => {
-                Err(InitiatorError::new(InitiatorErrorKind::Other, "the command was aborted by a LUN reset"))
+                Err(error_of(InitiatorErrorKind::Other, "the command was aborted by a LUN reset".into()))
             }
             CommandOutcome::TimedOut => {
-                Err(InitiatorError::new(InitiatorErrorKind::PduTimeout, "the LUN did not answer in time"))
+                Err(error_of(InitiatorErrorKind::PduTimeout, "the LUN did not answer in time".into()))
             }
         };
         // The caller may have timed out.

@@ -22,12 +22,14 @@ pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The channel for a reply that another thread is waiting for. It always has capacity for that reply.
 pub(crate) type ReplySender<T> = SyncSender<Result<T, InitiatorError>>;
 
+/// A LUN of a session.
 pub(crate) struct SessionLun {
     pub info: UnitInfo,
     /// The LUN's path, if it is a disk.
     pub path: Option<u32>,
 }
 
+/// A scan in progress.
 pub(crate) struct ActiveScan {
     /// Distinguishes this scan's commands from those of an earlier scan.
     pub number: u64,
@@ -90,9 +92,14 @@ impl SessionEntry {
             && current.qualifier == connect.qualifier
     }
 
+    /// The slot of a connection's socket.
     pub fn socket_slot(&self, id: ConnId) -> Option<u32> {
         self.sockets.iter().find(|&&(conn, _)| conn == id).map(|&(_, slot)| slot)
     }
+}
+
+fn error(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
+    InitiatorError { kind, message: message.into() }
 }
 
 impl InitiatorEngine {
@@ -139,10 +146,7 @@ impl InitiatorEngine {
     ) -> Result<Sid, InitiatorError> {
         self.reject_ended_incarnation(config.incarnation.as_ref())?;
         if self.sessions.len() >= base::limits::SESSIONS_MAX {
-            return Err(InitiatorError::new(
-                InitiatorErrorKind::Other,
-                "the maximum number of sessions has been reached",
-            ));
+            return Err(error(InitiatorErrorKind::Other, "the maximum number of sessions has been reached"));
         }
 
         if let Some((_, existing)) = self.sessions.iter().find(|(_, s)| s.matches_connect_params(&connect)) {
@@ -153,7 +157,7 @@ impl InitiatorEngine {
                 connect.iface, connect.host, connect.port
             );
 
-            return Err(InitiatorError::new(InitiatorErrorKind::SessionExists, message));
+            return Err(error(InitiatorErrorKind::SessionExists, message));
         }
 
         let sid = self.last_sid.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
@@ -175,9 +179,9 @@ impl InitiatorEngine {
 
     pub fn session_of(&self, sid: Sid) -> Result<u32, InitiatorError> {
         let found = self.sessions.iter().find(|(_, s)| s.sid == sid && sid != 0);
-        found.map(|(key, _)| key as u32).ok_or_else(|| {
-            InitiatorError::new(InitiatorErrorKind::NoSession, format!("session {sid} does not exist"))
-        })
+        found
+            .map(|(key, _)| key as u32)
+            .ok_or_else(|| error(InitiatorErrorKind::NoSession, format!("session {sid} does not exist")))
     }
 
     /// Begins a logout.
@@ -203,6 +207,7 @@ impl InitiatorEngine {
         false
     }
 
+    /// Runs the actions of a session.
     pub fn run_session_actions(&mut self, key: u32) -> bool {
         let mut any = false;
         if let Some(entry) = self.sessions.get_mut(key as usize) {
@@ -461,7 +466,7 @@ impl InitiatorEngine {
             }
             Err(reason) => {
                 tracing::error!(session = sid, error = %reason, "cannot list the LUNs");
-                Err(InitiatorError::new(
+                Err(error(
                     InitiatorErrorKind::Other,
                     format!("session {sid}: cannot list the LUNs: {reason}"),
                 ))
@@ -562,8 +567,7 @@ impl SessionEntry {
         );
 
         // A redirection may lead into another group.
-        (is_configured_portal && !self.was_up)
-            .then(|| InitiatorError::new(InitiatorErrorKind::FatalLogin, message))
+        (is_configured_portal && !self.was_up).then(|| error(InitiatorErrorKind::FatalLogin, message))
     }
 
     /// Reports the session's end to all waiters.
@@ -571,10 +575,9 @@ impl SessionEntry {
         let failed = match (self.local_error.clone(), end) {
             (Some(local_error), _) => local_error,
             (None, SessionEndReason::Failed(failure)) => login_error(failure, self.tcp_connected),
-            (None, other) => InitiatorError::new(
-                InitiatorErrorKind::Login,
-                format!("{}: {}", self.target(), describe_end_reason(other)),
-            ),
+            (None, other) => {
+                error(InitiatorErrorKind::Login, format!("{}: {}", self.target(), describe_end_reason(other)))
+            }
         };
 
         if let Some(login) = self.login_waiter {
@@ -594,10 +597,8 @@ impl SessionEntry {
         let scans =
             self.scan.into_iter().flat_map(|s| s.waiters).chain(self.rescan_waiters.into_iter().flatten());
         for reply_tx in scans {
-            let _ = reply_tx.send(Err(InitiatorError::new(
-                InitiatorErrorKind::NoSession,
-                format!("session {} has ended", self.sid),
-            )));
+            let _ = reply_tx
+                .send(Err(error(InitiatorErrorKind::NoSession, format!("session {} has ended", self.sid))));
         }
     }
 }
@@ -635,7 +636,7 @@ pub(crate) fn login_error(failure: &LoginFailure, tcp_connected: bool) -> Initia
         }
         LoginFailure::Refused(_) => InitiatorErrorKind::Login,
     };
-    InitiatorError::new(kind, failure.to_string())
+    error(kind, failure.to_string())
 }
 
 #[cfg(test)]

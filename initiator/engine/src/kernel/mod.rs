@@ -45,8 +45,12 @@ const DISK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time for removing a session, after its logout.
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(10);
 
+fn error(kind: InitiatorErrorKind, message: impl Display) -> InitiatorError {
+    InitiatorError { kind, message: message.to_string() }
+}
+
 fn other_error(cause: impl Display) -> InitiatorError {
-    InitiatorError::new(InitiatorErrorKind::Other, cause)
+    error(InitiatorErrorKind::Other, cause)
 }
 
 /// What the kernel data path needs from its owner.
@@ -330,15 +334,12 @@ impl KernelInitiator {
 
         let mut table = lock(&self.table);
         if let Some((sid, _)) = table.sessions.iter().find(|(_, session)| session.is_for(connect)) {
-            return Err(InitiatorError::new(
-                InitiatorErrorKind::SessionExists,
-                format!("session {sid} already exists"),
-            ));
+            return Err(error(InitiatorErrorKind::SessionExists, format!("session {sid} already exists")));
         }
         if let Some((own, last)) = incarnation.as_ref().zip(table.last_ended_incarnation.as_ref())
             && own.is_covered_by(last)
         {
-            return Err(InitiatorError::new(
+            return Err(error(
                 InitiatorErrorKind::FatalLogin,
                 format!("cannot log in as incarnation {own}, which has ended"),
             ));
@@ -348,7 +349,7 @@ impl KernelInitiator {
         if let Some(SysfsSession { sid, .. }) =
             sessions_of_incarnations(&self.root).find(|session| !table.sessions.contains_key(&session.sid))
         {
-            return Err(InitiatorError::new(
+            return Err(error(
                 InitiatorErrorKind::Busy,
                 format!("session {sid} of an earlier incarnation has not ended yet"),
             ));
@@ -395,9 +396,8 @@ impl KernelInitiator {
         let (reply, result) = sync_channel(1);
         let table = lock(&self.table);
         let session = table.sessions.get(&sid);
-        let session = session.ok_or_else(|| {
-            InitiatorError::new(InitiatorErrorKind::NoSession, format!("session {sid} does not exist"))
-        })?;
+        let session = session
+            .ok_or_else(|| error(InitiatorErrorKind::NoSession, format!("session {sid} does not exist")))?;
         let timeout =
             2 * Duration::from_secs(session.record().connect.limits.logout_timeout.into()) + DESTROY_TIMEOUT;
 
@@ -405,10 +405,9 @@ impl KernelInitiator {
         drop(table);
 
         let result = result.recv_timeout(timeout);
-        let result = result.map_err(|_| {
-            InitiatorError::new(InitiatorErrorKind::Logout, format!("session {sid} is still ending"))
-        })?;
-        result.map_err(|cause| InitiatorError::new(InitiatorErrorKind::Logout, cause))?;
+        let result = result
+            .map_err(|_| error(InitiatorErrorKind::Logout, format!("session {sid} is still ending")))?;
+        result.map_err(|cause| error(InitiatorErrorKind::Logout, cause))?;
 
         // A login that follows must not find the session.
         lock(&self.table).sessions.remove(&sid);

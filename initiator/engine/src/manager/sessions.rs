@@ -150,6 +150,7 @@ impl SessionManager {
         self.store.problem()
     }
 
+    /// The initiator engine.
     pub fn engine(&self) -> &Initiator {
         &self.initiator
     }
@@ -425,7 +426,10 @@ impl SessionManager {
             let user = self.services.user_of(device);
             let usage = self.attachments.in_use(device).or_else(|| user.map(|u| format!("is used by {u}")));
             if let Some(usage) = usage {
-                return Err(InitiatorError::new(InitiatorErrorKind::Busy, format!("{device} {usage}")));
+                return Err(InitiatorError {
+                    kind: InitiatorErrorKind::Busy,
+                    message: format!("{device} {usage}"),
+                });
             }
         }
         Ok(())
@@ -451,6 +455,7 @@ impl SessionManager {
         if ended { Ok(()) } else { Err(EndIncarnationError::SessionRemains) }
     }
 
+    /// The disk policy of session `sid`.
     fn policy_of(&self, sid: Sid) -> DiskPolicy {
         let mut found = DiskPolicy::default();
         self.change_policy(sid, |policy| found = policy.clone());
