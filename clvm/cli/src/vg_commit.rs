@@ -11,7 +11,7 @@ use clvm_engine::api;
 use clvm_formats::metadata::assemble::targets;
 use clvm_formats::metadata::commit::text_for;
 use clvm_formats::metadata::transfer::Transfer;
-use clvm_formats::metadata::vg::{Segment, SegmentKind};
+use clvm_formats::metadata::vg::Segment;
 use clvm_formats::metadata::{LogicalVolume, VolumeGroup};
 use clvm_formats::volume::external_origin::{self, name_of};
 use clvm_formats::volume::pool_convert::thin_pool;
@@ -122,7 +122,6 @@ impl CommandSession<'_, '_> {
         )))
     }
 
-    /// Returns this host's system ID.
     pub fn system_id(&self) -> Option<String> {
         system_id::system_id(&self.conf, &self.t.root)
     }
@@ -515,9 +514,7 @@ fn check_external_origins(
 
     let old_lvs = old.by_uuid();
     for lv in &next.lvs {
-        let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) else {
-            continue;
-        };
+        let Some(thin) = lv.thin() else { continue };
 
         let Some(origin) = name_of(lv).and_then(|name| next.lv(name)) else { continue };
         let chunk = thin_pool(next, &thin.pool).map_or(1, |pool| u64::from(pool.chunk_size));

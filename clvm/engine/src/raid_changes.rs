@@ -2,7 +2,7 @@
 //! command has planned the change, for example while the command waits for confirmation.
 
 use clvm_core::map::mirror::ImageState;
-use clvm_formats::metadata::vg::{Flags, Segment, SegmentArea, SegmentKind};
+use clvm_formats::metadata::vg::{Flags, Segment, SegmentArea};
 use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_formats::volume::mapping;
 use clvm_formats::volume::mirror::MirrorParts;
@@ -53,9 +53,7 @@ pub(crate) fn check_images_in_sync(
         };
     }
 
-    let Some(SegmentKind::Raid(raid)) = old.segments.first().map(|segment| &segment.kind) else {
-        return Ok(());
-    };
+    let Some(raid) = old.raid() else { return Ok(()) };
 
     let remains = |image: &LogicalVolume| next.lvs.iter().any(|lv| lv.uuid == image.uuid);
     let mut states = images.mirror.progress().images.into_iter();

@@ -1,6 +1,5 @@
 //! Records a copy's progress and checksum state in a file, so that an interrupted copy can resume.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -130,12 +129,7 @@ impl Checkpoint {
 
     /// Removes the checkpoint, because the copy is complete or starts over.
     pub fn remove(&self) -> Result<()> {
-        match std::fs::remove_file(&self.path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                Err(e).with_context(|| self.path.display().to_string())
-            }
-            _ => Ok(()),
-        }
+        state::remove_if_exists(&self.path).with_context(|| self.path.display().to_string())
     }
 }
 

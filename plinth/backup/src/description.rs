@@ -1,7 +1,7 @@
 //! The description file and the checksum file that accompany an image.
 
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -71,13 +71,6 @@ pub fn normalize_checksum(text: &str) -> Result<String> {
         "invalid SHA-256 checksum: expected 64 hexadecimal digits"
     );
     Ok(text.to_ascii_lowercase())
-}
-
-/// Returns the path of `image` with `suffix` appended.
-pub fn with_suffix(image: &Path, suffix: &str) -> PathBuf {
-    let mut name = image.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
 }
 
 /// Returns the line that `sha256sum NAME` would print.

@@ -7,7 +7,6 @@ use clvm_api::store::Device;
 use clvm_api::store::inactive_lv::InactiveLv;
 use clvm_engine::api::ProblemKind;
 use clvm_formats::metadata::VolumeGroup;
-use clvm_formats::metadata::vg::SegmentKind;
 use clvm_formats::volume::convert::merge_snapshot;
 use clvm_formats::volume::snapshot::snapshot_of_cow_store;
 use clvm_formats::volume::thin::{defer_merge, replace_origin};
@@ -96,7 +95,7 @@ fn merge_one_snapshot(
     name: &str,
 ) -> CommandResult<bool> {
     let lv = crate::operands::find_lv(group, name)?;
-    if let Some(SegmentKind::Thin(thin)) = lv.segments.first().map(|segment| &segment.kind) {
+    if let Some(thin) = lv.thin() {
         return merge_thin_snapshot(
             session,
             inventory,

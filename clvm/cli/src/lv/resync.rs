@@ -3,7 +3,7 @@
 use clvm_api::store::zeroing::zero_stripe_starts;
 use clvm_engine::api::ClusterActivation;
 use clvm_formats::metadata::VolumeGroup;
-use clvm_formats::metadata::vg::{Flags, SegmentKind};
+use clvm_formats::metadata::vg::Flags;
 use clvm_formats::volume::mirror::MirrorParts;
 
 use crate::activate::{activate_as, deactivate};
@@ -27,13 +27,10 @@ pub fn run(
         return super::mirror::resync(session, inventory, (group, &parts), name);
     }
 
-    let raid = match lv.segments.first().map(|segment| &segment.kind) {
-        Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid,
-        _ => {
-            return Err(CommandError::failed(format!(
-                "Command not permitted on LV {path}: only raid1 volumes and mirrors can be resynced."
-            )));
-        }
+    let Some(raid) = lv.raid().filter(|raid| raid.level == "raid1") else {
+        return Err(CommandError::failed(format!(
+            "Command not permitted on LV {path}: only raid1 volumes and mirrors can be resynced."
+        )));
     };
 
     clvm_formats::volume::group::check_no_missing_pvs(group)?;

@@ -26,7 +26,6 @@ pub(crate) enum MetadataError {
     Missing(Vec<(u64, BlockKind)>),
     /// No metadata block is free.
     Full,
-    /// The metadata is corrupt.
     Corrupt(PoolCorruption),
 }
 
@@ -36,7 +35,6 @@ pub(crate) fn corruption_error<T>(block: u64, problem: &'static str) -> Metadata
     Err(MetadataError::Corrupt(PoolCorruption { block, problem }))
 }
 
-/// A source of metadata blocks.
 pub(crate) trait BlockSource {
     fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes>;
 }
@@ -58,7 +56,7 @@ struct PendingCommit {
 }
 
 /// The current in-memory state of the metadata.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct BlockManager {
     pub superblock: Superblock,
     /// The superblock as it is on stable storage.
@@ -66,7 +64,6 @@ pub(crate) struct BlockManager {
     pending: Option<PendingCommit>,
     /// The cache, indexed by block number. It ends at the highest block that was ever cached.
     cached: Vec<Option<MetadataBlock>>,
-    /// The number of cached blocks.
     cached_count: usize,
     /// Whether eviction is suspended, because a step needs many blocks in memory at the same time.
     pub is_eviction_suspended: bool,
@@ -102,17 +99,9 @@ impl BlockManager {
         BlockManager {
             committed_superblock: superblock.clone(),
             superblock,
-            pending: None,
-            cached: Vec::new(),
-            cached_count: 0,
-            is_eviction_suspended: false,
-            fresh: BTreeSet::new(),
             counts: vec![0; total as usize],
-            committed_counts: BTreeMap::new(),
             free: total,
-            bitmaps: Vec::new(),
-            has_unwritten_bitmap: false,
-            cursor: 0,
+            ..BlockManager::default()
         }
     }
 

@@ -12,7 +12,7 @@ use crate::thin::block_manager::{
 };
 use crate::thin::btree::{BITMAPS_TREE, DETAILS_TREE, REFCOUNT_TREE};
 use crate::thin::data_space_map::{bits, set_bits};
-use crate::thin::layout::{BITMAP_ENTRIES, BlockKind, IndexEntry, SpaceMap, Superblock};
+use crate::thin::layout::{BITMAP_ENTRIES, BlockKind, IndexEntry, Superblock};
 use crate::thin::mapping::VOLUMES_TREE;
 
 /// The size of the header before the entries of an index.
@@ -103,25 +103,8 @@ impl MetadataUpdate<'_> {
     }
 }
 
-/// Creates the metadata of a new pool.
 pub(crate) fn format_metadata(total: u64, chunk_sectors: u32) -> MetadataResult<BlockManager> {
-    let superblock = Superblock {
-        needs_check: false,
-        uuid: [0; 16],
-        log_epoch: None,
-        time: 0,
-        transaction_id: 0,
-        held_root: 0,
-        data: SpaceMap::default(),
-        metadata: SpaceMap::default(),
-        mappings: 0,
-        details: 0,
-        chunk_sectors,
-        metadata_blocks: total,
-        compat_flags: 0,
-        ro_compat_flags: 0,
-        has_lost_writes: false,
-    };
+    let superblock = Superblock { chunk_sectors, metadata_blocks: total, ..Superblock::default() };
 
     let mut blocks = BlockManager::new(superblock, total);
     let mut update = blocks.begin_update();

@@ -10,23 +10,11 @@ use crate::volume::segment_limits::{ERROR_SEGMENT_TYPE, IMAGES_MAX, metadata_ext
 use crate::volume::{ChangeContext, ChangeResult, VgChangeError};
 
 /// `lvconvert -m1`: adds an image to a linear LV or a raid1, on PVs that hold no image yet. The new image is marked for rebuild.
+/// If the LV is linear, the new raid1 gets regions of `region_size` sectors.
 ///
 /// # Errors
 /// No other PV has enough free space, or the LV has another type.
 pub fn add_image(
-    group: &VolumeGroup,
-    name: &str,
-    choice: &PvSelection,
-    context: &mut ChangeContext<'_>,
-) -> ChangeResult {
-    add_image_with_region_size(group, name, choice, None, context)
-}
-
-/// Like [`add_image`]. If the LV is linear, the new raid1 gets regions of `region_size` sectors.
-///
-/// # Errors
-/// As for [`add_image`].
-pub fn add_image_with_region_size(
     group: &VolumeGroup,
     name: &str,
     choice: &PvSelection,
@@ -47,7 +35,7 @@ fn add_one_image(
     let choice = choice.clone().without(&pvs_of_surviving_images(group, lv));
     let extents = lv.extents();
 
-    let raid = match lv.segments.first().map(|segment| &segment.kind) {
+    let raid = match lv.kind() {
         Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid.clone(),
         Some(SegmentKind::Striped(striped)) if striped.stripes.len() == 1 => {
             let region_size = region_size_for(
@@ -129,9 +117,7 @@ fn wrong_type_error(lv: &LogicalVolume) -> VgChangeError {
 /// Returns the PVs that a new image must avoid. An image that has lost one of its PVs gives no redundancy, so its other PVs may be
 /// used.
 fn pvs_of_surviving_images(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<usize> {
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return pvs(group, &lv.name);
-    };
+    let Some(raid) = lv.raid() else { return pvs(group, &lv.name) };
 
     let legs = raid.legs.iter().filter(|leg| !is_on_missing_pv(group, &leg.image));
     legs.flat_map(|leg| leg.metadata.iter().chain([&leg.image])).flat_map(|part| pvs(group, part)).collect()
@@ -144,9 +130,7 @@ pub fn is_placeholder(part: &LogicalVolume) -> bool {
 
 /// Whether a raid has an image or a metadata volume for which [`is_placeholder`] is true.
 pub fn has_placeholder(group: &VolumeGroup, lv: &LogicalVolume) -> bool {
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return false;
-    };
+    let Some(raid) = lv.raid() else { return false };
 
     let parts = raid.legs.iter().flat_map(|leg| leg.metadata.iter().chain([&leg.image]));
     parts.filter_map(|part| group.lv(part)).any(is_placeholder)
@@ -189,7 +173,7 @@ fn is_image_complete(group: &VolumeGroup, image: &str) -> bool {
 
 /// Returns the positions of a raid1's images that are not in sync.
 pub fn incomplete_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
-    match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
+    match group.lv(name).and_then(|lv| lv.kind()) {
         Some(SegmentKind::Raid(raid)) => {
             let legs = raid.legs.iter().enumerate();
             legs.filter(|(_, leg)| !is_image_complete(group, &leg.image)).map(|(at, _)| at).collect()
@@ -209,9 +193,7 @@ pub fn repair(
     context: &mut ChangeContext<'_>,
 ) -> Result<(VolumeGroup, usize), VgChangeError> {
     let lv = find_convertible_lv(group, name)?;
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return Err(wrong_type_error(lv));
-    };
+    let raid = lv.raid().ok_or_else(|| wrong_type_error(lv))?;
 
     let count = raid.legs.iter().filter(|leg| is_on_missing_pv(group, &leg.image)).count();
     if raid.level != "raid1" && count > 0 {
@@ -253,9 +235,7 @@ fn replace_legs(
     choice: &PvSelection,
     context: &mut ChangeContext<'_>,
 ) -> ChangeResult {
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return Err(wrong_type_error(lv));
-    };
+    let raid = lv.raid().ok_or_else(|| wrong_type_error(lv))?;
     if !raid.legs.iter().any(&is_replaced) {
         return Err(VgChangeError::NoImageOnPvs(lv.name.clone()));
     }
@@ -320,20 +300,12 @@ pub fn split_image(
     finish_change(next)
 }
 
-/// `lvconvert -m0` or `-m-1`: removes one image. If `pv` is given, only the images on that PV are candidates. Removes a candidate that
-/// is not in sync if there is one, and otherwise the last candidate. If only one image remains, the LV becomes linear.
+/// `lvconvert -m0` or `-m-1`: removes one image. Unless `on` is empty, only the images on those PVs are candidates. Removes a candidate
+/// that is not in sync if there is one, and otherwise the last candidate. If only one image remains, the LV becomes linear.
 ///
 /// # Errors
-/// The LV is not a raid1 or has no image on `pv`, or no in-sync image would remain.
-pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> ChangeResult {
-    remove_image_on(group, name, pv.as_slice())
-}
-
-/// Like [`remove_image`], for an image on any of the PVs `on`. An empty list allows any image.
-///
-/// # Errors
-/// See [`remove_image`].
-pub fn remove_image_on(group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
+/// The LV is not a raid1 or has no image on those PVs, or no in-sync image would remain.
+pub fn remove_image(group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
     // Allow missing PVs, because a failed disk is a common reason to remove an image.
     remove_one_image(begin_change_allowing_missing_pvs(group)?, group, name, on)
 }
@@ -345,7 +317,7 @@ pub fn has_image_on(group: &VolumeGroup, name: &str, pv: usize) -> bool {
 
 /// The names of a raid's images, in order. Empty for other volumes.
 pub fn images<'g>(group: &'g VolumeGroup, name: &str) -> Vec<&'g str> {
-    match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
+    match group.lv(name).and_then(|lv| lv.kind()) {
         Some(SegmentKind::Raid(raid)) => raid.legs.iter().map(|leg| leg.image.as_str()).collect(),
         _ => Vec::new(),
     }
@@ -369,9 +341,7 @@ pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -
 
 fn remove_one_image(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
     let lv = find_convertible_lv(group, name)?;
-    let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
-        return Err(wrong_type_error(lv));
-    };
+    let raid = lv.raid().ok_or_else(|| wrong_type_error(lv))?;
     if raid.level != "raid1" {
         return Err(wrong_type_error(lv));
     }

@@ -339,9 +339,4 @@ impl LoginStatus {
     pub const fn class(self) -> u8 {
         (self.code() >> 8) as u8
     }
-
-    /// The detail.
-    pub const fn detail(self) -> u8 {
-        self.code() as u8
-    }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::HashSet;
 
-use crate::check::inode::pointers;
 use crate::check::walk::Checker;
 use crate::journal::FsReadError;
 use crate::ondisk::dirents::{self, ParsedDirent};
+use crate::ondisk::pointers;
 use crate::ondisk::resource_group::BlockState;
 use crate::ondisk::{Dinode, DinodeFlags, InodeType, Leaf, MetaType};
 
@@ -16,7 +16,6 @@ struct DirentBlock {
     prefix: (u32, u16),
 }
 
-/// The entries found in a directory.
 #[derive(Default)]
 struct FoundEntries {
     names: HashSet<Vec<u8>>,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::{Epoch, Incarnation, NodeId, ViewId};
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::membership::View;
 
 /// One incarnation of a node.
@@ -23,7 +24,6 @@ pub(crate) struct StatusRow {
     pub reaches: Vec<MemberIncarnation>,
     /// The quorate view whose state the node holds.
     pub state_view: Option<ViewId>,
-    /// Whether this incarnation has had a view.
     pub has_had_view: bool,
     /// Whether the node is leaving the cluster.
     pub is_leaving: bool,
@@ -35,7 +35,6 @@ pub(crate) struct StatusRow {
     /// The latest view that the node has forfeited. The node no longer acts in that view or any earlier one, and the other members
     /// must stop too.
     pub forfeits: Option<ViewId>,
-    /// The node's votes.
     pub votes: u32,
 }
 
@@ -87,7 +86,6 @@ pub(crate) struct Install {
     pub groups_sender: Option<NodeId>,
 }
 
-/// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogEntry {
     pub from: NodeId,
@@ -157,29 +155,19 @@ pub const VIEWS_FORMAT: u32 = 1;
 
 /// Encodes views for stable storage.
 pub(crate) fn encode_views(views: &[AcceptedView]) -> Vec<u8> {
-    let encoded = postcard::to_stdvec(views);
-    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-    encoded.unwrap_or_default()
+    codec::encode(views)
 }
 
 pub(crate) fn decode_views(bytes: &[u8]) -> Vec<AcceptedView> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((views, [])) => views,
-        _ => Vec::new(),
-    }
+    codec::decode(bytes).unwrap_or_default()
 }
 
 impl MembershipMessage {
     pub fn encode(&self) -> Vec<u8> {
-        let encoded = postcard::to_stdvec(self);
-        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-        encoded.unwrap_or_default()
+        codec::encode(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<MembershipMessage> {
-        match postcard::take_from_bytes(bytes) {
-            Ok((message, [])) => Some(message),
-            _ => None,
-        }
+        codec::decode(bytes)
     }
 }

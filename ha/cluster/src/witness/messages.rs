@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use serde::{Deserialize, Serialize};
 
+use crate::codec::{decode, encode};
 use crate::fence::DeviceAction;
 
 /// The maximum number of third-party initiator names in one request.
@@ -143,19 +144,6 @@ pub enum WitnessReply {
     Identity(u64),
     /// Whose portal it is.
     Portal(PortalOwner),
-}
-
-fn encode(message: &impl Serialize) -> Vec<u8> {
-    let encoded = postcard::to_stdvec(message);
-    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
-    encoded.unwrap_or_default()
-}
-
-fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((message, [])) => Some(message),
-        _ => None,
-    }
 }
 
 impl WitnessRequest {

@@ -47,7 +47,6 @@ pub enum MembershipChange {
     SuspendWitness,
 }
 
-/// The result of a change.
 #[derive(Serialize, Deserialize)]
 pub struct ChangeReply {
     /// The cluster.conf that the cluster uses now.

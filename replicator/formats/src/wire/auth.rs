@@ -114,11 +114,6 @@ impl SharedSecret {
         Ok(SharedSecret { algorithm, secret: secret.as_bytes().to_vec() })
     }
 
-    /// The algorithm.
-    pub fn algorithm(&self) -> Algorithm {
-        self.algorithm
-    }
-
     fn response(&self, challenge: &Challenge) -> Result<Digest, AuthError> {
         let response = self.algorithm.hmac(&self.secret, challenge);
         response.ok_or_else(|| AuthError::Algorithm(self.algorithm.to_string()))

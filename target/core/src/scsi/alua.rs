@@ -1,7 +1,7 @@
 //! Asymmetric logical unit access (SPC-4 5.15): target port groups, their states, and the commands that each state allows.
 //!
 //! Each portal group is a target port group with one target port, whose relative identifier is the portal group tag. The
-//! high-availability layer changes states with [`LogicalUnit::set_access_state`](crate::scsi::LogicalUnit::set_access_state) (implicit). If allowed, an initiator changes
+//! high-availability layer changes states with [`LogicalUnit::set_access_state`](crate::scsi::LogicalUnit::set_access_state) (implicit). An initiator changes
 //! them with SET TARGET PORT GROUPS (explicit).
 //!
 //! ```text
@@ -95,19 +95,11 @@ struct PortGroupState {
 }
 
 /// The target port groups of a LUN.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Alua {
     groups: BTreeMap<u16, PortGroupState>,
     /// If several nodes serve the LUN, the target ports of all those nodes, each with whether it is usable.
     cluster_ports: Vec<(u16, bool)>,
-    implicit: bool,
-    explicit: bool,
-}
-
-impl Default for Alua {
-    fn default() -> Self {
-        Alua { groups: BTreeMap::new(), cluster_ports: Vec::new(), implicit: true, explicit: true }
-    }
 }
 
 impl Alua {
@@ -136,14 +128,6 @@ impl Alua {
         self.set(group, to, AluaStatusCode::Implicit)
     }
 
-    pub(crate) fn set_modes(&mut self, implicit: bool, explicit: bool) {
-        (self.implicit, self.explicit) = (implicit, explicit);
-    }
-
-    pub(crate) fn allows_explicit_changes(&self) -> bool {
-        self.explicit
-    }
-
     /// This node's groups.
     pub(crate) fn groups(&self) -> Vec<u16> {
         self.groups.keys().copied().collect()
@@ -154,15 +138,13 @@ impl Alua {
         std::mem::replace(&mut self.cluster_ports, cluster_ports) != self.cluster_ports
     }
 
-    /// The state of a group.
     pub(crate) fn state(&self, group: u16) -> AccessState {
         self.groups.get(&group).map_or(AccessState::ActiveOptimized, |g| g.state)
     }
 
-    /// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 and 4 of byte 5.
-    pub(crate) fn tpgs(&self, config: &LuConfig) -> u8 {
-        u8::from(self.explicit && !config.is_shared && !config.is_cluster_managed) << 5
-            | u8::from(self.implicit) << 4
+    /// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 (explicit) and 4 (implicit) of byte 5.
+    pub(crate) fn tpgs(config: &LuConfig) -> u8 {
+        u8::from(!config.is_shared && !config.is_cluster_managed) << 5 | 1 << 4
     }
 
     fn set(&mut self, group: u16, state: AccessState, cause: AluaStatusCode) -> bool {
@@ -309,7 +291,7 @@ mod tests {
     #[test]
     fn access_states_are_consistent_with_command_table() {
         for e in crate::scsi::commands::table() {
-            let cdb = [e.opcode, e.service_action.map_or(0, |action| action as u8)];
+            let cdb = [e.opcode(), e.service_action.map_or(0, |action| action as u8)];
             let passes = |state: AccessState| state.admit(&cdb).is_ok();
             assert!(!e.needs.ignores_attention || passes(AccessState::Unavailable), "{}", e.name);
             assert!(!e.needs.medium || !passes(AccessState::Standby), "{}", e.name);

@@ -11,7 +11,7 @@
 //! and the logged changes are intact, except that the last change, which was never acknowledged, may be truncated. The files
 //! contain secrets, so their mode is 0600.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,6 @@ const BYTES_MAX: u64 = 256 << 20;
 /// The change log may always grow to this size, even if the state file is smaller.
 const CHANGE_LOG_ALLOWANCE: u64 = 64 << 10;
 
-/// An operation on the store.
 pub(super) type StoreOperation = Box<dyn FnOnce(&mut ConfigStore) -> Result<(), PersistError> + Send>;
 
 /// A daemon's state file and change log.
@@ -172,15 +171,12 @@ impl ConfigStore {
         self.changes = None;
 
         // The log belongs to the previous state, and would be ignored.
-        match fs::remove_file(&self.changes_path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(
-                    path = %self.changes_path.display(),
-                    error = %e,
-                    "cannot remove the obsolete change log"
-                );
-            }
-            _ => {}
+        if let Err(e) = state::remove_if_exists(&self.changes_path) {
+            tracing::warn!(
+                path = %self.changes_path.display(),
+                error = %e,
+                "cannot remove the obsolete change log"
+            );
         }
 
         Ok(())
@@ -203,7 +199,6 @@ impl ConfigStore {
     }
 }
 
-/// The change log.
 #[derive(Debug)]
 struct ChangeLog {
     file: File,
@@ -252,6 +247,8 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, PersistError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use target_config::fake_backend::FakeBackend;
     use target_config::mgmt::{MgmtRequest, Mode, Op};
 

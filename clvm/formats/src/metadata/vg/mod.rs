@@ -35,7 +35,7 @@ use crate::metadata::Uuid;
 pub use crate::metadata::text::UnknownEntry;
 
 /// A volume group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeGroup {
     /// The VG's name.
     pub name: String,
@@ -76,7 +76,7 @@ pub struct VolumeGroup {
 }
 
 /// A physical volume of a VG.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PhysicalVolume {
     /// The UUID, as in the PV's label.
     pub uuid: Uuid,
@@ -99,7 +99,7 @@ pub struct PhysicalVolume {
 }
 
 /// A logical volume.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalVolume {
     /// The LV's name.
     pub name: String,
@@ -247,9 +247,27 @@ impl VolumeGroup {
 
         self.lvs.iter().map(is_visible).collect()
     }
-}
 
-impl VolumeGroup {
+    /// Returns the LVs `names`, followed by all LVs that are stacked on them, directly or not.
+    pub fn with_lvs_above<'g>(&'g self, mut names: Vec<&'g str>) -> Vec<&'g str> {
+        let mut visited = 0;
+        while let Some(&below) = names.get(visited) {
+            visited += 1;
+            for lv in &self.lvs {
+                let mut is_above = false;
+                for segment in &lv.segments {
+                    segment.for_each_underlying_lv(|underlying| is_above |= underlying == below);
+                }
+
+                if is_above && !names.contains(&lv.name.as_str()) {
+                    names.push(&lv.name);
+                }
+            }
+        }
+
+        names
+    }
+
     /// Sorts the LVs into the order of the text: visible ones first, then hidden ones.
     pub fn sort_lvs_visible_first(&mut self) {
         let visible = self.visible();
@@ -268,21 +286,27 @@ impl VolumeGroup {
 impl LogicalVolume {
     /// Creates an LV without extents that is hidden, unreadable and unwritable.
     pub fn new(name: String, uuid: Uuid) -> LogicalVolume {
-        LogicalVolume {
-            name,
-            uuid,
-            flags: Flags::default(),
-            tags: Vec::new(),
-            created: None,
-            lock_args: None,
-            allocation: None,
-            profile: None,
-            read_ahead: None,
-            major: None,
-            minor: None,
-            segments: Vec::new(),
-            unknown: Vec::new(),
-        }
+        LogicalVolume { name, uuid, ..LogicalVolume::default() }
+    }
+
+    /// The LV's type, which is that of its first segment.
+    pub fn kind(&self) -> Option<&SegmentKind> {
+        self.segments.first().map(|segment| &segment.kind)
+    }
+
+    /// The fields of an LV that is a raid.
+    pub fn raid(&self) -> Option<&Raid> {
+        if let SegmentKind::Raid(raid) = self.kind()? { Some(raid) } else { None }
+    }
+
+    /// The fields of an LV that is a thin volume.
+    pub fn thin(&self) -> Option<&Thin> {
+        if let SegmentKind::Thin(thin) = self.kind()? { Some(thin) } else { None }
+    }
+
+    /// The fields of an LV that is a thin pool.
+    pub fn thin_pool(&self) -> Option<&ThinPool> {
+        if let SegmentKind::ThinPool(pool) = self.kind()? { Some(pool) } else { None }
     }
 
     /// Returns the LV's size in extents.

@@ -1,6 +1,5 @@
 //! Opens, closes and switches the data path, and carries connections over from one path to the next.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -221,7 +220,7 @@ impl DirectorRuntime {
 
     fn remove_saved_connections(&self) {
         let path = self.root.join(CONNECTIONS_PATH);
-        if let Some(e) = std::fs::remove_file(&path).err().filter(|e| e.kind() != ErrorKind::NotFound) {
+        if let Err(e) = state::remove_if_exists(&path) {
             tracing::warn!(path = %path.display(), error = %e, "lvs: cannot remove the saved connections");
         }
     }

@@ -6,10 +6,8 @@ use crate::scsi::context::CommandContext;
 use crate::scsi::handler::{CommandEntry, HandlerOutcome, MediumAccess, READS};
 use crate::scsi::sense::{CommandError, Sense};
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x25,
         service_action: None,
         name: "READ CAPACITY(10)",
         usage: &[0x25, 0, 0xff, 0xff, 0xff, 0xff, 0, 0, 0x01, 0x04],
@@ -19,7 +17,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: read_capacity_10,
     },
     CommandEntry {
-        opcode: 0x9e,
         service_action: Some(0x10),
         name: "READ CAPACITY(16)",
         usage: &[0x9e, 0x1f, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 0x01, 0x04],

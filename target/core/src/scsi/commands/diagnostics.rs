@@ -7,10 +7,8 @@ use crate::scsi::limits::PARAMETER_BYTES_MAX;
 use crate::scsi::sense::{CommandError, Sense};
 use crate::scsi::{IoOp, LuKind, TaskInput, TaskStep};
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x1c,
         service_action: None,
         name: "RECEIVE DIAGNOSTIC RESULTS",
         usage: &[0x1c, 0x01, 0xff, 0xff, 0xff, 0x04],
@@ -20,7 +18,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: receive,
     },
     CommandEntry {
-        opcode: 0x1d,
         service_action: None,
         name: "SEND DIAGNOSTIC",
         usage: &[0x1d, 0xf7, 0, 0xff, 0xff, 0x04],
@@ -30,7 +27,6 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         handler: send,
     },
     CommandEntry {
-        opcode: 0x4d,
         service_action: None,
         name: "LOG SENSE",
         usage: &[0x4d, 0x01, 0xff, 0xff, 0, 255, 255, 255, 255, 0x04],

@@ -2,6 +2,7 @@
 
 use base::limits::TRANSFER_BYTES_MAX;
 
+use crate::scsi::alua::Alua;
 use crate::scsi::cdb::{ParameterDataBuilder, be16, flag, u8_at};
 use crate::scsi::context::CommandContext;
 use crate::scsi::handler::{CommandEntry, HandlerOutcome, INQUIRY_LIKE, MediumAccess};
@@ -13,9 +14,7 @@ use crate::scsi::logical_unit::LogicalUnitState;
 use crate::scsi::sense::{Asc, CommandError, Sense};
 use crate::scsi::{LogicalUnit, LuKind, TargetPort, continuity};
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[CommandEntry {
-    opcode: 0x12,
     service_action: None,
     name: "INQUIRY",
     usage: &[0x12, 0x01, 0xff, 0xff, 0xff, 0x04],
@@ -100,7 +99,7 @@ fn standard(kind: LuKind, state: &LogicalUnitState) -> Vec<u8> {
 /// Byte 5: TPGS and 3PC.
 fn capabilities(kind: LuKind, state: &LogicalUnitState) -> u8 {
     const THIRD_PARTY_COPY: u8 = 0x08;
-    state.alua.tpgs(&state.config) | if kind == LuKind::Disk { THIRD_PARTY_COPY } else { 0 }
+    Alua::tpgs(&state.config) | if kind == LuKind::Disk { THIRD_PARTY_COPY } else { 0 }
 }
 
 /// The standard data for a LUN with no logical unit: qualifier 011b, type 1Fh (SPC-4 6.6.2).

@@ -38,7 +38,6 @@ const fn sanitize_entry(
     needs: Preconditions,
 ) -> CommandEntry {
     CommandEntry {
-        opcode: 0x48,
         service_action: Some(action),
         name,
         usage,
@@ -49,10 +48,8 @@ const fn sanitize_entry(
     }
 }
 
-/// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[
     CommandEntry {
-        opcode: 0x04,
         service_action: None,
         name: "FORMAT UNIT",
         usage: &[0x04, 0x30, 0, 0, 0, 0x04],
@@ -539,7 +536,6 @@ impl SanitizeJob {
         IoOp::Write { offset: range.start, bufs, fua: false }
     }
 
-    /// Publishes the progress.
     fn publish_progress(&self) {
         let done = (self.total - self.passes.len() as u64) * self.size + self.at;
         let all = (self.total * self.size).max(1);
