@@ -5,3 +5,4 @@ pub mod cluster;
 pub mod local;
 pub mod locks;
 pub mod services;
+pub mod state;

@@ -6,3 +6,4 @@ pub mod cluster;
 pub mod lock_service;
 pub mod locks;
 pub mod services;
+pub mod state;

@@ -1,0 +1,170 @@
+//! What the state's thread publishes to the handles and enforcers. No lock here is held during I/O.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::{Root, lock};
+use ha_state::{CommitError, NotCurrent, State, Transaction, Version};
+
+/// How often a waiting login checks again. A lease is renewed without a notification.
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The progress of an enforcer. Generations count the published states, because versions can fall when a host joins a cluster.
+struct DerivedCopy {
+    name: String,
+    sections: Vec<String>,
+    /// The last generation that changed its sections.
+    wanted: u64,
+    /// The generation that it needs to admit anyone.
+    required: u64,
+    applied: u64,
+    error: Option<String>,
+}
+
+#[derive(Default)]
+struct Published {
+    state: Arc<State>,
+    /// Zero until the state is active.
+    generation: u64,
+    copies: BTreeMap<u64, DerivedCopy>,
+    last_copy_id: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Shared {
+    published: Mutex<Published>,
+    changed: Condvar,
+}
+
+impl Shared {
+    pub fn new(_root: &Root) -> Shared {
+        let shared = Shared::default();
+        shared.publish(Arc::default());
+        shared
+    }
+
+    pub fn commit(&self, transaction: Transaction, timeout: Duration) -> Result<Version, CommitError> {
+        let next = Arc::new(self.read().with(&transaction)?);
+        self.publish(Arc::clone(&next));
+        self.enforce(timeout);
+        Ok(next.version())
+    }
+
+    pub fn admission(&self) -> Result<(), NotCurrent> {
+        Ok(())
+    }
+
+    pub fn read(&self) -> Arc<State> {
+        Arc::clone(&lock(&self.published).state)
+    }
+
+    pub fn is_active(&self) -> bool {
+        lock(&self.published).generation > 0
+    }
+
+    /// Repeats `check` until it succeeds, fails for a lasting reason, or `timeout` has passed.
+    pub fn wait_for(
+        &self,
+        timeout: Duration,
+        check: impl Fn() -> Result<(), NotCurrent>,
+    ) -> Result<(), NotCurrent> {
+        let start = Instant::now();
+        loop {
+            match check() {
+                Err(cause) if cause.is_transient() && start.elapsed() < timeout => {
+                    std::thread::sleep(ADMISSION_POLL_INTERVAL);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Makes `state` the one that consumers read, and wakes the enforcers of the sections that have changed.
+    pub fn publish(&self, state: Arc<State>) {
+        let published = &mut *lock(&self.published);
+        let is_first = published.generation == 0;
+        published.generation += 1;
+
+        for copy in published.copies.values_mut() {
+            if is_first
+                || copy.sections.iter().any(|section| !state.has_same_section(&published.state, section))
+            {
+                copy.wanted = published.generation;
+            }
+        }
+
+        published.state = state;
+        self.changed.notify_all();
+    }
+
+    /// Waits up to `timeout` for the enforcers to apply the published state. Those that have not done so stop admitting.
+    pub fn enforce(&self, timeout: Duration) {
+        // A copy that is already behind admits nobody, so a hung pool delays only one commit.
+        let is_busy =
+            |copy: &DerivedCopy| (copy.required..copy.wanted).contains(&copy.applied) && copy.error.is_none();
+        let waited = self.changed.wait_timeout_while(lock(&self.published), timeout, |published| {
+            published.copies.values().any(is_busy)
+        });
+
+        for copy in waited.unwrap_or_else(PoisonError::into_inner).0.copies.values_mut() {
+            copy.required = copy.wanted;
+        }
+    }
+
+    pub fn add_copy(&self, name: &str, sections: &[&str]) -> u64 {
+        let published = &mut *lock(&self.published);
+        let copy = DerivedCopy {
+            name: name.to_owned(),
+            sections: sections.iter().map(|&section| section.to_owned()).collect(),
+            wanted: published.generation,
+            required: published.generation,
+            applied: 0,
+            error: None,
+        };
+
+        published.last_copy_id += 1;
+        published.copies.insert(published.last_copy_id, copy);
+        published.last_copy_id
+    }
+
+    pub fn remove_copy(&self, id: u64) {
+        lock(&self.published).copies.remove(&id);
+        self.changed.notify_all();
+    }
+
+    /// Waits until the copy lacks a change, and returns the state to apply. Returns `None` once the copy has been removed.
+    pub fn next_work(&self, id: u64) -> Option<(u64, Arc<State>)> {
+        let is_idle = |published: &mut Published| {
+            published.copies.get(&id).is_some_and(|copy| copy.applied >= copy.wanted)
+        };
+        let published =
+            self.changed.wait_while(lock(&self.published), is_idle).unwrap_or_else(PoisonError::into_inner);
+        published.copies.contains_key(&id).then(|| (published.generation, Arc::clone(&published.state)))
+    }
+
+    pub fn finish_work(&self, id: u64, generation: u64, result: Result<(), String>) {
+        if let Some(copy) = lock(&self.published).copies.get_mut(&id) {
+            if result.is_ok() {
+                copy.applied = generation;
+            }
+            copy.error = result.err();
+        }
+        self.changed.notify_all();
+    }
+
+    pub fn check_copy(&self, id: u64) -> Result<(), NotCurrent> {
+        lock(&self.published).copies.get(&id).map_or(Ok(()), DerivedCopy::check)
+    }
+}
+
+impl DerivedCopy {
+    fn check(&self) -> Result<(), NotCurrent> {
+        if self.applied >= self.required {
+            return Ok(());
+        }
+
+        let reason = self.error.clone().unwrap_or_else(|| "it is still busy".into());
+        Err(NotCurrent::NotEnforced { enforcer: self.name.clone(), reason })
+    }
+}
