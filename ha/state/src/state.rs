@@ -116,6 +116,23 @@ impl State {
         Ok(next)
     }
 
+    /// Starts a later era. The entries keep their versions.
+    pub(crate) fn enter_era(&mut self, era: u64) {
+        self.version.era = self.version.era.max(era);
+    }
+
+    /// Returns the transaction that adds those entries of `other` that this state neither has nor had.
+    pub(crate) fn merge(&self, other: &State) -> Transaction {
+        let mut transaction = Transaction::default();
+        for section in other.sections.keys() {
+            transaction = transaction.require_section(section, self.section_version(section));
+            for (name, entry) in other.section(section).filter(|(name, _)| !self.has_or_had(section, name)) {
+                transaction = transaction.put(Key::new(section, name), entry.value.clone());
+            }
+        }
+        transaction
+    }
+
     /// Applies `transaction` in place. After an error, the state must be discarded.
     pub(crate) fn apply(&mut self, transaction: &Transaction) -> Result<(), CommitError> {
         check_limits(transaction)?;

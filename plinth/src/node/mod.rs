@@ -44,6 +44,7 @@ pub(crate) mod remotes;
 mod replicas;
 mod running;
 mod services;
+mod state;
 pub(crate) mod status;
 mod subsystem;
 mod subsystems;

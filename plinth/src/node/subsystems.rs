@@ -30,6 +30,7 @@ use super::remotes::Remotes;
 use super::replicas::Replicas;
 use super::running::attachments;
 use super::services::Services;
+use super::state::ReplicatedState;
 use super::status::{DaemonStatus, EngineView, GetStatus, Problems};
 use super::subsystem::Subsystem;
 use super::target::Target;
@@ -53,6 +54,7 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &Remotes,
     &Initiator,
     &LunStateStore,
+    &ReplicatedState,
     &Locks,
     &Cluster,
     &Witness,

@@ -1,8 +1,11 @@
 //! The replicated state, for commands: its control operations, and functions that send them. All operations need root.
 
+mod files;
+
 use std::time::Duration;
 
 use base::Root;
+pub use files::{FilesError, StateFiles};
 pub use ha_state::{
     AuditEntry, AuditRecord, CommitError, Condition, Entry, Key, NotCurrent, State, Transaction, Version,
 };
@@ -21,6 +24,9 @@ control::operations! {
     ReadAudit = "state.audit": AuditQuery => Vec<AuditEntry>;
     /// Commits a transaction.
     CommitState = "state.commit": Transaction => Result<Version, CommitError>;
+    /// Continues with the best state that the members have, even if an absent node may have a newer one. The reply is false if
+    /// this node was current already.
+    AcceptState = "state.accept": () => bool;
 }
 
 /// Sections of the state as one node has them.
@@ -49,18 +55,40 @@ pub enum StateRequestError {
     /// The daemon is unreachable.
     #[error(transparent)]
     Call(#[from] CallError),
+    /// The daemon is stopped, and its files are unreadable.
+    #[error(transparent)]
+    Files(#[from] FilesError),
     /// The transaction failed.
     #[error(transparent)]
     Commit(#[from] CommitError),
 }
 
+/// Returns `None` if the daemon is stopped.
+fn connect(root: &Root) -> Result<Option<ControlClient>, CallError> {
+    match ControlClient::connect(root) {
+        Err(CallError::NoDaemon { source, .. }) if source.kind() != std::io::ErrorKind::PermissionDenied => {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
 /// Reads sections. If the daemon is stopped, this reads its files.
 pub fn read(root: &Root, sections: &[&str]) -> Result<StateView, StateRequestError> {
-    let sections = sections.iter().map(|&section| section.to_owned()).collect();
-    Ok(ControlClient::connect(root)?.request::<ReadState>(&sections, REQUEST_TIMEOUT)?)
+    let sections: Vec<String> = sections.iter().map(|&section| section.to_owned()).collect();
+    if let Some(mut client) = connect(root)? {
+        return Ok(client.request::<ReadState>(&sections, REQUEST_TIMEOUT)?);
+    }
+
+    let (state, is_active) = StateFiles::peek(root)?;
+    let not_current = crate::local::is_configured(root).then_some(NotCurrent::NoQuorum);
+    Ok(StateView { state: state.only(&sections), is_active, not_current })
 }
 
 /// Commits a transaction. If the daemon of a host without a cluster is stopped, this changes its files.
 pub fn commit(root: &Root, transaction: &Transaction) -> Result<Version, StateRequestError> {
+    if !crate::local::is_configured(root) && connect(root)?.is_none() {
+        return Ok(StateFiles::open(root)?.commit(transaction)?.version());
+    }
     Ok(ControlClient::connect(root)?.request::<CommitState>(transaction, REQUEST_TIMEOUT)??)
 }

@@ -28,6 +28,7 @@ mod connectivity;
 mod decide;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod history;
 mod log;
 mod outbox;
 pub mod partitions;
@@ -38,5 +39,6 @@ mod wire;
 pub use api::*;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub use history::{PastView, ViewHistory};
 pub use state_machine::Membership;
 pub use wire::VIEWS_FORMAT;

@@ -10,6 +10,7 @@ use base::{Incarnation, Mono, NodeId, ViewId};
 use view_change::{ATTEMPTS_MAX, ViewChangePhase};
 
 use crate::membership::connectivity::Connectivity;
+use crate::membership::history::ViewHistory;
 use crate::membership::log::PrimaryView;
 use crate::membership::outbox::Outbox;
 use crate::membership::total_order::TotalOrder;
@@ -38,6 +39,7 @@ pub struct Membership {
     fresh_in_attempts: BTreeSet<NodeId>,
     /// The quorate views that this node has seen but holds no state of.
     past_views: Vec<AcceptedView>,
+    history: ViewHistory,
     /// The writes to stable storage in flight, with their start times.
     pending_persists: VecDeque<(u64, ViewId, Mono)>,
     /// Whether a write to stable storage has timed out. This node stays out of all rounds until its pending writes finish.
@@ -70,6 +72,7 @@ impl Membership {
             attempts: Vec::new(),
             fresh_in_attempts: BTreeSet::new(),
             past_views: decode_views(&config.stored.views),
+            history: ViewHistory { promised_at_start: config.stored.epoch, ..ViewHistory::default() },
             pending_persists: VecDeque::new(),
             is_storage_stalled: false,
             persist_number: 0,
@@ -81,8 +84,14 @@ impl Membership {
             config,
         };
 
+        this.history.inherit(&this.past_views);
         this.evaluate_view(cx);
         this
+    }
+
+    /// Returns the quorate views that this incarnation has learned of.
+    pub fn history(&self) -> &ViewHistory {
+        &self.history
     }
 
     /// Reports that a link to this incarnation of `peer` is up.
@@ -264,6 +273,10 @@ impl Membership {
             self.promised = ViewId { epoch: stored.epoch, proposer: u32::MAX };
         }
 
+        let views = decode_views(&stored.views);
+        self.history.inherit(&views);
+        self.history.has_device_record |= !views.is_empty();
+
         let local_member = (self.config.me, self.config.incarnation);
         let known = self.known_views();
 
@@ -271,7 +284,7 @@ impl Membership {
         // therefore never installed.
         let is_new =
             |a: &AcceptedView| !a.members.contains(&local_member) && !known.iter().any(|s| s.view == a.view);
-        self.past_views.extend(decode_views(&stored.views).into_iter().filter(is_new));
+        self.past_views.extend(views.into_iter().filter(is_new));
         self.past_views.drain(..self.past_views.len().saturating_sub(ATTEMPTS_MAX));
     }
 
@@ -362,6 +375,7 @@ impl Membership {
         let number = self.persist_number;
         self.pending_persists.push_back((number, ballot, cx.now));
 
+        self.history.accept(&self.attempts);
         let views = encode_views(&self.known_views());
         let stored =
             PersistedMembership { epoch: self.promised.epoch, quorum_state: cx.judge.encoded_state(), views };

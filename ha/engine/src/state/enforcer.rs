@@ -52,7 +52,7 @@ impl Enforcer {
     /// Whether this node is current, and the copy has every acknowledged change. It never blocks. The consumer must check it for
     /// each login, before it reads the copy.
     pub fn admission(&self) -> Result<(), NotCurrent> {
-        self.shared.admission().and_then(|()| self.shared.check_copy(self.id))
+        self.shared.admission_of(Some(self.id))
     }
 
     /// Like [`Enforcer::admission`], but waits up to `timeout` while the cause is transient.

@@ -2,15 +2,17 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use base::{Root, lock};
 use ha_api::state::COMMIT_TIMEOUT;
-use ha_state::{CommitError, Key, NotCurrent, State, Transaction, Version};
-use runtime::task::Worker;
+use ha_state::{CommitError, Consent, Key, NotCurrent, State, Transaction, Version};
+use runtime::task::{self, Worker};
 use serde_json::{Value, json};
 
 use super::ConsumerError;
+use super::driver::{self, ClusterSource, Request};
 use super::enforcer::Enforcer;
 use super::shared::Shared;
 
@@ -18,6 +20,8 @@ use super::shared::Shared;
 const MIGRATIONS: &str = "migrations";
 /// How often a job of [`StateHandle::when_current`] checks whether it can run.
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long after its deadline the state's thread may take to reply to a commit.
+const REPLY_GRACE: Duration = Duration::from_secs(5);
 const JOB_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Makes a section part of `plinth config export` and `apply`. Sections without rules, such as sessions, are not exported.
@@ -33,8 +37,24 @@ pub struct SectionRules {
 /// A handle to this node's state. All clones refer to the same state.
 #[derive(Clone)]
 pub struct StateHandle {
-    pub(super) shared: Arc<Shared>,
+    shared: Arc<Shared>,
+    requests: Arc<Requests>,
     rules: Arc<std::sync::Mutex<Vec<SectionRules>>>,
+}
+
+/// Stops the state's thread when the last handle is dropped.
+struct Requests {
+    sender: Sender<Request>,
+    thread: Option<task::Task>,
+}
+
+impl Drop for Requests {
+    fn drop(&mut self) {
+        // Waiting for the thread releases the files before the state can be opened again.
+        if self.sender.send(Request::Stop).is_ok() {
+            self.thread.take().and_then(task::Task::join);
+        }
+    }
 }
 
 impl std::fmt::Debug for StateHandle {
@@ -46,7 +66,32 @@ impl std::fmt::Debug for StateHandle {
 impl StateHandle {
     /// Opens the state of a host without a cluster. It is active and current at once, which suits tests.
     pub fn standalone(root: &Root) -> StateHandle {
-        StateHandle { shared: Arc::new(Shared::new(root)), rules: Arc::default() }
+        StateHandle::start(root, Box::new(|| None))
+    }
+
+    /// Opens this host's state, which follows the cluster whenever cluster.conf exists. It must be opened before the cluster engine
+    /// first starts. Any failure is reported by [`StateHandle::admission`].
+    pub fn start(root: &Root, cluster: ClusterSource) -> StateHandle {
+        let shared = Arc::new(Shared::default());
+        let (sender, thread) = driver::start(root, cluster, &shared);
+        StateHandle { shared, requests: Arc::new(Requests { sender, thread }), rules: Arc::default() }
+    }
+
+    /// Lets the members continue with the best state that they have. It has no effect if this node is current, and otherwise lasts
+    /// until it is, or until the cluster engine stops.
+    pub fn accept(&self, consent: Consent) {
+        // If the thread has ended, `admission` says so.
+        let _ = self.requests.sender.send(Request::Accept(consent));
+    }
+
+    /// Describes what needs an operator: why this node admits nobody, or cannot store changes.
+    pub fn problems(&self) -> Vec<String> {
+        self.shared.problems()
+    }
+
+    /// Returns the registered sections.
+    pub fn sections(&self) -> Vec<SectionRules> {
+        lock(&self.rules).clone()
     }
 
     /// Returns this node's latest state, which may be outdated unless [`StateHandle::admission`] has just succeeded. It is cheap.
@@ -63,7 +108,7 @@ impl StateHandle {
     /// Whether this node has every acknowledged change right now. It never blocks, and checks the lease. It also succeeds if the
     /// state is known not to be active.
     pub fn admission(&self) -> Result<(), NotCurrent> {
-        self.shared.admission()
+        self.shared.admission_of(None)
     }
 
     /// Like [`StateHandle::admission`], but waits up to `timeout` while the cause is transient, such as a view change.
@@ -79,7 +124,14 @@ impl StateHandle {
 
     /// Like [`StateHandle::commit`], with another timeout.
     pub fn commit_within(&self, transaction: Transaction, timeout: Duration) -> Result<Version, CommitError> {
-        self.shared.commit(transaction, timeout)
+        let (reply, result) = task::reply_channel(1);
+        let request = Request::Commit { transaction, deadline: Instant::now() + timeout, reply };
+        if self.requests.sender.send(request).is_err() {
+            return Err(CommitError::Storage("the state's thread is not running".into()));
+        }
+
+        let hung = |_| CommitError::UnknownOutcome("this node's system disk is not responding".into());
+        result.recv_timeout(timeout + REPLY_GRACE).map_err(hung)?
     }
 
     /// Commits the transaction that `build` derives from the current state, and starts again after a conflict. The transaction
@@ -156,7 +208,8 @@ impl StateHandle {
     /// Registers a derived copy of `sections`, until the result is dropped. `name` describes the copy in messages, as in
     /// "pool tank".
     ///
-    /// `apply` runs on its own thread: first as soon as the state is active, and then after each change of these sections. It may
+    /// `apply` runs on its own thread: first as soon as the state is active and this node is current, and then after each
+    /// change of these sections. It never starts with a state that may be stale. It may
     /// skip versions, and is retried after an error. A commit waits a few seconds for it. If `apply` takes longer or fails, the
     /// commit is acknowledged anyway, and [`Enforcer::admission`] fails until the copy has caught up.
     pub fn enforce(

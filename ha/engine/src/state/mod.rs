@@ -3,13 +3,17 @@
 //! A consumer that reads the state for each login calls [`StateHandle::admission`] and then [`StateHandle::read`], in that order.
 //! One that keeps a derived copy registers an [`Enforcer`], and calls [`Enforcer::admission`] before it reads that copy.
 
+mod driver;
 mod enforcer;
 mod handle;
+mod session;
 mod shared;
 
+pub use driver::ClusterSource;
 pub use enforcer::Enforcer;
 pub use ha_state::{
-    AuditEntry, AuditRecord, CommitError, Condition, Entry, Key, NotCurrent, State, Transaction, Version,
+    AuditEntry, AuditRecord, CommitError, Condition, Consent, Entry, Key, NotCurrent, State, Transaction,
+    Version,
 };
 pub use handle::{SectionRules, StateHandle};
 

@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use base::{Root, lock};
-use ha_state::{CommitError, NotCurrent, State, Transaction, Version};
+use base::lock;
+use ha_state::{NotCurrent, State};
 
+use crate::cluster::Group;
+
+/// How long a commit waits for a derived copy, which then stops admitting logins.
+pub(super) const ENFORCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a waiting login checks again. A lease is renewed without a notification.
 const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -22,10 +26,27 @@ struct DerivedCopy {
     error: Option<String>,
 }
 
+/// When the node admits logins.
+pub(super) enum Verdict {
+    Always,
+    WithLease(Arc<Group>),
+    Refuse(NotCurrent),
+}
+
+impl Default for Verdict {
+    fn default() -> Self {
+        Verdict::Refuse(NotCurrent::NoQuorum)
+    }
+}
+
 #[derive(Default)]
 struct Published {
     state: Arc<State>,
-    /// Zero until the state is active.
+    verdict: Verdict,
+    is_active: bool,
+    /// Whether enforcers may apply `state`. They must not write a stale state to a pool.
+    is_current: bool,
+    storage_error: Option<String>,
     generation: u64,
     copies: BTreeMap<u64, DerivedCopy>,
     last_copy_id: u64,
@@ -38,21 +59,52 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub fn new(_root: &Root) -> Shared {
-        let shared = Shared::default();
-        shared.publish(Arc::default());
-        shared
+    /// Checks the node, and then the given derived copy.
+    pub fn admission_of(&self, copy: Option<u64>) -> Result<(), NotCurrent> {
+        let published = lock(&self.published);
+        match &published.verdict {
+            Verdict::Refuse(cause) => return Err(cause.clone()),
+            Verdict::WithLease(group) if !group.has_lease() => return Err(NotCurrent::NoQuorum),
+            Verdict::WithLease(_) | Verdict::Always => {}
+        }
+
+        let copy = copy.filter(|_| published.is_active).and_then(|id| published.copies.get(&id));
+        copy.map_or(Ok(()), DerivedCopy::check)
     }
 
-    pub fn commit(&self, transaction: Transaction, timeout: Duration) -> Result<Version, CommitError> {
-        let next = Arc::new(self.read().with(&transaction)?);
-        self.publish(Arc::clone(&next));
-        self.enforce(timeout);
-        Ok(next.version())
+    pub fn set_verdict(&self, verdict: Verdict) {
+        lock(&self.published).verdict = verdict;
     }
 
-    pub fn admission(&self) -> Result<(), NotCurrent> {
-        Ok(())
+    pub fn set_active(&self, is_active: bool) {
+        lock(&self.published).is_active = is_active;
+    }
+
+    pub fn set_storage_error(&self, error: Option<&str>) {
+        lock(&self.published).storage_error = error.map(str::to_owned);
+    }
+
+    /// Omits a lack of quorum, which the cluster reports, and whatever ends without help.
+    pub fn problems(&self) -> Vec<String> {
+        let published = lock(&self.published);
+        let refusal = match &published.verdict {
+            Verdict::Refuse(cause) if !cause.is_transient() => {
+                Some(format!("this node admits no new logins: {cause}"))
+            }
+            _ => None,
+        };
+
+        let storage = published.storage_error.iter().map(|error| {
+            format!(
+                "the cluster's configuration cannot be changed, because this node cannot store it: {error}"
+            )
+        });
+        let copies = published.copies.values().filter(|copy| copy.error.is_some());
+        refusal
+            .into_iter()
+            .chain(storage)
+            .chain(copies.filter_map(|copy| Some(copy.check().err()?.to_string())))
+            .collect()
     }
 
     pub fn read(&self) -> Arc<State> {
@@ -60,7 +112,7 @@ impl Shared {
     }
 
     pub fn is_active(&self) -> bool {
-        lock(&self.published).generation > 0
+        lock(&self.published).is_active
     }
 
     /// Repeats `check` until it succeeds, fails for a lasting reason, or `timeout` has passed.
@@ -80,21 +132,23 @@ impl Shared {
         }
     }
 
-    /// Makes `state` the one that consumers read, and wakes the enforcers of the sections that have changed.
-    pub fn publish(&self, state: Arc<State>) {
+    /// Makes `state` the one that consumers read. If it is current, wakes the enforcers of the sections that have changed.
+    pub fn publish(&self, state: &Arc<State>, is_current: bool) {
         let published = &mut *lock(&self.published);
-        let is_first = published.generation == 0;
-        published.generation += 1;
+        if Arc::ptr_eq(state, &published.state) && is_current == published.is_current {
+            return;
+        }
 
+        published.generation += 1;
         for copy in published.copies.values_mut() {
-            if is_first
-                || copy.sections.iter().any(|section| !state.has_same_section(&published.state, section))
-            {
+            if copy.sections.iter().any(|section| !state.has_same_section(&published.state, section)) {
                 copy.wanted = published.generation;
             }
         }
 
-        published.state = state;
+        published.is_current = is_current;
+        published.is_active |= is_current;
+        published.state = Arc::clone(state);
         self.changed.notify_all();
     }
 
@@ -117,8 +171,8 @@ impl Shared {
         let copy = DerivedCopy {
             name: name.to_owned(),
             sections: sections.iter().map(|&section| section.to_owned()).collect(),
-            wanted: published.generation,
-            required: published.generation,
+            wanted: published.generation.max(1),
+            required: published.generation.max(1),
             applied: 0,
             error: None,
         };
@@ -136,7 +190,7 @@ impl Shared {
     /// Waits until the copy lacks a change, and returns the state to apply. Returns `None` once the copy has been removed.
     pub fn next_work(&self, id: u64) -> Option<(u64, Arc<State>)> {
         let is_idle = |published: &mut Published| {
-            published.copies.get(&id).is_some_and(|copy| copy.applied >= copy.wanted)
+            published.copies.get(&id).is_some_and(|copy| copy.applied >= copy.wanted || !published.is_current)
         };
         let published =
             self.changed.wait_while(lock(&self.published), is_idle).unwrap_or_else(PoisonError::into_inner);
@@ -151,10 +205,6 @@ impl Shared {
             copy.error = result.err();
         }
         self.changed.notify_all();
-    }
-
-    pub fn check_copy(&self, id: u64) -> Result<(), NotCurrent> {
-        lock(&self.published).copies.get(&id).map_or(Ok(()), DerivedCopy::check)
     }
 }
 

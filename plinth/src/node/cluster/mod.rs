@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Error;
-use ha_engine::cluster::operations::{GetClusterStatus, JoinCluster, RotateKey};
+use ha_engine::cluster::operations::{GetClusterStatus, JoinCluster, RotateKey, SetExpectedVotes};
 use ha_engine::cluster::{CONF_PATH, KEY_PATH};
+use ha_engine::state::Consent;
 use host::DaemonHost;
 use member::ClusterMember;
 use member::SessionOwner;
@@ -23,7 +24,7 @@ use super::cluster_key;
 use super::context::NodeContext;
 use super::membership::Membership;
 pub use super::membership::is_configured;
-use super::running::attachments;
+use super::running::{attachments, state};
 use super::status::{DaemonStatus, EvictionRecord, Problems};
 use super::subsystem::{EnablingConfig, Subsystem};
 
@@ -108,7 +109,13 @@ impl Subsystem for Cluster {
                 .map_err(|e| Failure::new(Failure::SYSTEM, e))?;
         }
 
-        context.state::<ClusterMember>().serve(&DaemonHost(context), request)
+        let reply = context.state::<ClusterMember>().serve(&DaemonHost(context), request)?;
+
+        // An operator who lowers the votes has declared the missing nodes lost.
+        if request.op == SetExpectedVotes::NAME {
+            state::handle(context).accept(Consent::Stale);
+        }
+        Ok(reply)
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {

@@ -5,7 +5,7 @@ use ha_conf::ClusterConf;
 
 use super::{LeaveStage, Node, fence_cx};
 use crate::fence::{Fence, VictimStatus};
-use crate::membership::View;
+use crate::membership::{View, ViewHistory};
 use crate::node::counters::NodeCounters;
 use crate::node::network::Network;
 use crate::node::{ClusterVersion, Cx, Timing, log_lines};
@@ -15,6 +15,11 @@ impl Node {
     /// Returns the current view.
     pub fn view(&self) -> Option<&View> {
         self.membership.view()
+    }
+
+    /// Returns the quorate views that this incarnation has learned of.
+    pub fn view_history(&self) -> &ViewHistory {
+        self.membership.history()
     }
 
     /// Whether this node is active in a quorate view that is not being changed. Work that needs quorum may start only while this

@@ -1,0 +1,105 @@
+//! Serves the replicated state ([`ha_engine::state`]) to commands, and reports its problems.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ha_api::state::{AcceptState, AuditQuery, CommitState, ReadAudit, ReadState, StateView};
+use ha_engine::state::{AuditEntry, Consent, NotCurrent, StateHandle};
+use runtime::control::{ControlRequest, Failure, Operation};
+use serde_json::Value;
+
+use super::context::NodeContext;
+use super::running::state::handle;
+use super::status::{DaemonStatus, Problems};
+use super::subsystem::Subsystem;
+
+/// How long a read waits for this node to become current, for example after a start.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const AUDIT_REPLY_MAX: usize = 1000;
+
+/// The subsystem of the replicated state.
+pub struct ReplicatedState;
+
+fn read(state: &StateHandle, sections: &[String]) -> StateView {
+    let not_current = state.wait_for_admission(READ_TIMEOUT).err();
+    StateView { state: state.read().only(sections), is_active: state.is_active(), not_current }
+}
+
+fn audit(state: &StateHandle, query: AuditQuery) -> Vec<AuditEntry> {
+    let state = state.read();
+    let records = state.audit().rev().filter(|entry| query.before.is_none_or(|before| entry.number < before));
+    records.take(query.limit.min(AUDIT_REPLY_MAX)).cloned().collect()
+}
+
+/// Returns whether there was anything to accept.
+fn accept(state: &StateHandle) -> Result<bool, Failure> {
+    let busy = |cause: &dyn std::fmt::Display| {
+        Failure::new(Failure::BUSY, format!("cannot accept the configuration: {cause}"))
+    };
+    match state.wait_for_admission(READ_TIMEOUT) {
+        Ok(()) if state.is_active() => return Ok(false),
+        Ok(()) | Err(NotCurrent::MayBeStale(_)) => state.accept(Consent::Activate),
+        Err(cause) => return Err(busy(&cause)),
+    }
+
+    let start = Instant::now();
+    while !(state.is_active() && state.admission().is_ok()) {
+        if start.elapsed() > ACCEPT_TIMEOUT {
+            state.accept(Consent::None);
+            return Err(state
+                .admission()
+                .map_or_else(|cause| busy(&cause), |()| busy(&"a member runs release 0.4; upgrade it")));
+        }
+        std::thread::sleep(ACCEPT_POLL_INTERVAL);
+    }
+
+    tracing::warn!("an operator has accepted a configuration that may be stale");
+    Ok(true)
+}
+
+impl Subsystem for ReplicatedState {
+    fn name(&self) -> &'static str {
+        "state"
+    }
+
+    /// Opens the state before any subsystem starts.
+    fn prepare(&self, context: &Arc<NodeContext>) {
+        handle(context);
+    }
+
+    fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    fn is_running(&self, _: &NodeContext) -> bool {
+        true
+    }
+
+    fn operations(&self) -> &'static [&'static str] {
+        &["state."]
+    }
+
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
+        let state = handle(context);
+        match request.op {
+            ReadState::NAME => request.serve::<ReadState>(|sections, _| Ok(read(&state, &sections))),
+            ReadAudit::NAME => request.serve::<ReadAudit>(|query, _| Ok(audit(&state, query))),
+            CommitState::NAME => request.serve::<CommitState>(|transaction, _| Ok(state.commit(transaction))),
+            AcceptState::NAME => request.serve::<AcceptState>(|(), _| accept(&state)),
+            _ => Err(request.unknown()),
+        }
+    }
+
+    fn status(&self, context: &NodeContext, _: &mut DaemonStatus, problems: &mut Problems) {
+        problems.failures.extend(handle(context).problems());
+    }
+
+    /// Does nothing. The state runs until the cluster subsystem stops and notifies it.
+    fn stop(&self, _: &NodeContext, _: Duration) {}
+}
