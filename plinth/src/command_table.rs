@@ -63,6 +63,11 @@ pub static GROUPS: &[Group] = &[
                 "show and explain the state of replicated devices",
                 replicator_cli::replica,
             ),
+            subcommand_only(
+                "config",
+                "set, export and apply the settings that all nodes share",
+                commands::config,
+            ),
             subcommand_only("web", "show the web UI's address and manage its users", web::main),
             subcommand_only(
                 "doctor",

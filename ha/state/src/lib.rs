@@ -8,7 +8,7 @@
 //!
 //! A *holder* is a member of the group that has the current state. A node admits logins only while it is a holder and has a lease.
 //!
-//! Invariants (tests/simulation.rs checks them, and breaks each on purpose):
+//! Invariants (tests/simulation checks them, and breaks each on purpose):
 //! 1. A commit is acknowledged only after every member of the cluster's view has stored and enforces it, and every lost node is
 //!    fenced. A holder therefore has every acknowledged commit.
 //! 2. A node receives the state only after every holder has stored that node's name. A stored state therefore names the nodes that

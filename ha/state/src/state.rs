@@ -84,9 +84,13 @@ impl State {
     /// Whether the entry exists or was deleted. A migration must not add such an entry, because that could undo a revocation.
     /// Each section remembers its last 10,000 deletions.
     pub fn has_or_had(&self, section: &str, name: &str) -> bool {
-        let section = self.sections.get(section);
-        section
-            .is_some_and(|section| section.entries.contains_key(name) || section.deleted.contains_key(name))
+        self.last_change(section, name).is_some()
+    }
+
+    /// The version at which the entry was last written or deleted.
+    pub fn last_change(&self, section: &str, name: &str) -> Option<Version> {
+        let section = self.sections.get(section)?;
+        section.entries.get(name).map(|entry| entry.version).or_else(|| section.deleted.get(name).copied())
     }
 
     /// Returns the audit log, oldest first.

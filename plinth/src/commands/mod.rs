@@ -4,6 +4,7 @@
 mod attach;
 mod backup;
 mod common;
+mod config;
 mod devices;
 mod explain;
 mod init_script;
@@ -16,6 +17,7 @@ mod status;
 
 pub use attach::{attach, detach};
 pub use backup::{backup, restore};
+pub use config::main as config;
 pub use devices::main as devices;
 pub use explain::main as explain;
 pub use init_script::main as init_script;

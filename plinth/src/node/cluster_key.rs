@@ -7,6 +7,7 @@ use ha_engine::cluster::key_file::{KeyFile, KeyRequest};
 use runtime::control::Failure;
 
 use super::context::NodeContext;
+use super::mirrored_files;
 use super::running::cluster;
 use super::subsystem::Subsystem;
 use super::witness::Witness;
@@ -17,7 +18,11 @@ struct RotationLock(Mutex<()>);
 pub fn rotate(context: &NodeContext, request: &KeyRequest) -> Result<KeyFile, Failure> {
     let rotation = context.state::<RotationLock>();
     let _guard = lock(&rotation.0);
-    let (file, is_node) = request.apply(&context.root).map_err(|e| Failure::new(Failure::SYSTEM, e))?;
+    let apply = || request.apply(&context.root).map_err(|e| Failure::new(Failure::SYSTEM, e));
+
+    // A client cluster's key must reach every node that can serve its storage.
+    let is_own = ha_engine::cluster::configured(&context.root).is_ok_and(|conf| conf.name == request.cluster);
+    let (file, is_node) = if is_own { apply()? } else { mirrored_files::edit_keys(context, apply)? };
 
     // A node that is joining might have read its key already, so every node must have a running engine.
     let engine = is_node.then(|| cluster::engine(context)).transpose()?;

@@ -19,6 +19,8 @@ pub struct NodeSettings {
     pub web: Option<SocketAddr>,
     /// The address for exchanging status with other hosts' web UIs. `None` means the default port on all addresses.
     pub web_peers: Option<SocketAddr>,
+    /// The listen address for metrics.
+    pub metrics: Option<SocketAddr>,
     /// The target's driver options.
     pub iscsi: String,
     /// The number of target threads.

@@ -1,6 +1,5 @@
 //! The daemon: the node's subsystems and the sockets that serve requests.
 
-use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -9,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use base::{Root, lock};
-use plinth_http::metrics::MetricsEndpoint;
 use runtime::control::{self, ControlServer};
 use runtime::service::PidFile;
 use runtime::task;
@@ -17,6 +15,7 @@ use runtime::task;
 use super::context::NodeSettings;
 use super::control::ControlDispatcher;
 use super::read_only;
+use super::settings::SettingFollowers;
 use super::subsystems::Subsystems;
 
 /// The path of the PID file, relative to the root.
@@ -31,8 +30,6 @@ pub struct DaemonOptions {
     pub engines: Option<Vec<String>>,
     /// Overrides the default PID file.
     pub pid_file: Option<PathBuf>,
-    /// The listen address for metrics.
-    pub metrics: Option<SocketAddr>,
     /// The group with read-only access. `None` selects the default group.
     pub view_group: Option<String>,
     /// The settings for the subsystems.
@@ -45,13 +42,14 @@ pub struct Daemon {
     pub subsystems: Arc<Subsystems>,
     /// The control socket and the read-only socket.
     servers: Vec<ControlServer>,
+    followers: SettingFollowers,
     pid_file: PidFile,
 }
 
 impl Daemon {
     /// Starts the daemon. `listener` is the control socket if a supervisor created it.
     pub fn start(options: DaemonOptions, listener: Option<UnixListener>) -> Result<Daemon> {
-        let DaemonOptions { root, engines, pid_file, metrics, view_group, settings } = options;
+        let DaemonOptions { root, engines, pid_file, view_group, settings } = options;
         let pid_file = PidFile::acquire(&pid_file.unwrap_or_else(|| root.join(PID_FILE)))?;
         let subsystems = Subsystems::start(root.clone(), settings, engines)?;
         let handler = Arc::new(ControlDispatcher(Arc::downgrade(&subsystems)));
@@ -67,18 +65,17 @@ impl Daemon {
         let servers =
             read_only_server.into_iter().chain([server.context("cannot open the control socket")?]).collect();
 
-        if let Some(address) = metrics {
-            MetricsEndpoint::bind(address)?.serve(subsystems.metrics())?;
-        }
+        let followers = SettingFollowers::start(&subsystems)?;
 
         tracing::info!(version = %env!("CARGO_PKG_VERSION"), commit = %crate::version::COMMIT, status = %subsystems.status_line(), "plinthd started");
-        Ok(Daemon { subsystems, servers, pid_file })
+        Ok(Daemon { subsystems, servers, followers, pid_file })
     }
 
     /// Hands the services over, and then stops the daemon within `limit`. The handover does not count against `limit`, because the
     /// services have their own timeouts. If `limit` is exceeded, the error names what the daemon was waiting for.
     pub fn stop(self, limit: Duration) -> Result<()> {
-        let Daemon { subsystems, servers, pid_file } = self;
+        let Daemon { subsystems, servers, followers, pid_file } = self;
+        drop(followers);
         subsystems.hand_over();
 
         let current_stage = Arc::new(Mutex::new("the control socket".to_owned()));

@@ -38,12 +38,14 @@ mod lun_state;
 mod lvs;
 mod membership;
 mod metrics;
+mod mirrored_files;
 mod pools;
 mod read_only;
 pub(crate) mod remotes;
 mod replicas;
 mod running;
 mod services;
+mod settings;
 mod state;
 pub(crate) mod status;
 mod subsystem;
@@ -64,6 +66,7 @@ use base::Root;
 use clap::Parser;
 use context::NodeSettings;
 use daemon::{Daemon, DaemonOptions};
+pub(crate) use running::settings::{SECTION as SETTINGS_SECTION, Setting};
 use runtime::service::{self, ShutdownReceiver, StartOptions, WatchdogFeeder, notify};
 
 /// Run the node daemon, which provides this host's iSCSI target, initiator and attached devices
@@ -155,12 +158,12 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
         root: arguments.root.map_or_else(tool::root, Root::new),
         engines: arguments.engines,
         pid_file: arguments.pid_file,
-        metrics: arguments.metrics,
         view_group: arguments.view_group,
         settings: NodeSettings {
             witness: arguments.witness,
             web: arguments.web,
             web_peers: arguments.web_peers,
+            metrics: arguments.metrics,
             iscsi: arguments.iscsi.into_iter().filter(|s| !s.is_empty()).collect::<Vec<_>>().join(","),
             threads: arguments.threads,
             no_automatic_devices: arguments.no_automatic_devices,

@@ -3,12 +3,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ha_api::state::{AcceptState, AuditQuery, CommitState, ReadAudit, ReadState, StateView};
-use ha_engine::state::{AuditEntry, Consent, NotCurrent, StateHandle};
-use runtime::control::{ControlRequest, Failure, Operation};
+use ha_api::state::{
+    AcceptLoss, AcceptState, ApplyConfig, ApplyRequest, AuditQuery, CommitState, ConfigChange, ConfigFile,
+    ExportConfig, ReadAudit, ReadState, StateView, SynchronizeFiles,
+};
+use ha_engine::state::{AuditEntry, AuditRecord, CommitError, Consent, NotCurrent, StateHandle, export};
+use runtime::control::{ControlRequest, Done, Failure, Operation};
 use serde_json::Value;
 
 use super::context::NodeContext;
+use super::mirrored_files;
+use super::running::settings;
 use super::running::state::handle;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
@@ -59,6 +64,48 @@ fn accept(state: &StateHandle) -> Result<bool, Failure> {
     Ok(true)
 }
 
+fn export_config(context: &NodeContext) -> Result<(ConfigFile, Option<NotCurrent>), Failure> {
+    let state = handle(context);
+    let not_current = state.wait_for_admission(READ_TIMEOUT).err();
+    if !state.is_active() {
+        return Err(Failure::new(
+            Failure::BUSY,
+            not_current.map_or(CommitError::NodesTooOld, CommitError::NotCurrent),
+        ));
+    }
+
+    // A node that is cut off can still export what it has.
+    if not_current.is_none() {
+        mirrored_files::synchronize(context)?;
+    }
+    Ok((export::export(&state.read(), &state.sections()), not_current))
+}
+
+fn apply_config(context: &NodeContext, request: &ApplyRequest) -> Result<Vec<ConfigChange>, Failure> {
+    mirrored_files::synchronize(context)?;
+    let state = handle(context);
+    let mut planned = Vec::new();
+
+    let result = state.update::<CommitError>(|current| {
+        let (transaction, changes) = export::plan_apply(current, &state.sections(), &request.file)?;
+        let action = format!("plinth config apply: {} changes", changes.len());
+        planned = changes;
+
+        Ok(match request.is_dry_run || planned.is_empty() {
+            true => Default::default(),
+            false => transaction.audit(AuditRecord {
+                time: tool::time::now(),
+                actor: "root".into(),
+                action,
+                ..AuditRecord::default()
+            }),
+        })
+    });
+
+    let kind = if matches!(result, Err(CommitError::Invalid(_))) { Failure::INVALID } else { Failure::BUSY };
+    result.map(|_| planned).map_err(|error| Failure::new(kind, error))
+}
+
 impl Subsystem for ReplicatedState {
     fn name(&self) -> &'static str {
         "state"
@@ -66,11 +113,20 @@ impl Subsystem for ReplicatedState {
 
     /// Opens the state before any subsystem starts.
     fn prepare(&self, context: &Arc<NodeContext>) {
-        handle(context);
+        let state = handle(context);
+        mirrored_files::RULES
+            .into_iter()
+            .chain([settings::RULES])
+            .for_each(|rules| state.register_section(rules));
     }
 
-    fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
-        Ok(())
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        Ok(mirrored_files::start(context)?)
+    }
+
+    /// Shares edits immediately, so that the other nodes have them when `plinth reload` returns.
+    fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
+        Ok(mirrored_files::share_edits(context)?)
     }
 
     fn is_running(&self, _: &NodeContext) -> bool {
@@ -92,12 +148,21 @@ impl Subsystem for ReplicatedState {
             ReadAudit::NAME => request.serve::<ReadAudit>(|query, _| Ok(audit(&state, query))),
             CommitState::NAME => request.serve::<CommitState>(|transaction, _| Ok(state.commit(transaction))),
             AcceptState::NAME => request.serve::<AcceptState>(|(), _| accept(&state)),
+            AcceptLoss::NAME => request.serve::<AcceptLoss>(|(), _| {
+                state.accept(Consent::Stale);
+                Ok(Done {})
+            }),
+            SynchronizeFiles::NAME => request
+                .serve::<SynchronizeFiles>(|(), _| mirrored_files::synchronize(context).map(|()| Done {})),
+            ExportConfig::NAME => request.serve::<ExportConfig>(|(), _| export_config(context)),
+            ApplyConfig::NAME => request.serve::<ApplyConfig>(|body, _| apply_config(context, &body)),
             _ => Err(request.unknown()),
         }
     }
 
     fn status(&self, context: &NodeContext, _: &mut DaemonStatus, problems: &mut Problems) {
         problems.failures.extend(handle(context).problems());
+        problems.missing.extend(mirrored_files::problems(context));
     }
 
     /// Does nothing. The state runs until the cluster subsystem stops and notifies it.

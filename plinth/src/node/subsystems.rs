@@ -240,6 +240,21 @@ impl Subsystems {
         Ok(report)
     }
 
+    /// The context that the subsystems share.
+    pub fn context(&self) -> &Arc<NodeContext> {
+        &self.context
+    }
+
+    /// Stops a subsystem and starts it again. A failure is reported and retried like any other failed start.
+    pub fn restart(&self, subsystem: &dyn Subsystem, limit: Duration) -> Result<()> {
+        let mut failed = lock(&self.starting);
+        subsystem.stop(&self.context, limit);
+        failed.push(subsystem.name());
+        drop(failed);
+
+        self.start_enabled_subsystems(StartTrigger::Retry).map(drop)
+    }
+
     /// Retries failed starts with backoff, until the result is dropped.
     pub fn retry_failed_starts(self: &Arc<Self>) -> std::io::Result<Worker> {
         let subsystems = Arc::downgrade(self);

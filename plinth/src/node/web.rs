@@ -1,6 +1,7 @@
 //! Runs the web UI (web). The web UI queries the daemon through the control socket, as any command does. This module handles only the
 //! requests that are specific to the web UI.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use web::{
 };
 
 use super::context::NodeContext;
+use super::running::settings::Setting;
 use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
@@ -28,6 +30,23 @@ const PROGRAM: &str = "/proc/self/exe";
 pub struct Web;
 
 type WebState = Mutex<Option<WebServer>>;
+
+/// The addresses of the web UI and of its status exchange at its last start.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Addresses(Option<SocketAddr>, Option<SocketAddr>);
+
+impl Addresses {
+    fn of(context: &NodeContext) -> Addresses {
+        Addresses(Setting::Web.address(context), Setting::WebPeers.address(context))
+    }
+}
+
+impl Web {
+    /// Whether its addresses have changed since its last start.
+    pub fn has_other_settings(&self, context: &NodeContext) -> bool {
+        *lock(&context.state::<Mutex<Addresses>>()) != Addresses::of(context)
+    }
+}
 
 fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
     let Some(summary) = running.handle().and_then(|daemon| daemon.summary()) else { return Vec::new() };
@@ -85,9 +104,14 @@ impl Subsystem for Web {
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
-        let Some(address) = context.settings.web.filter(|_| !self.is_running(context)) else { return Ok(()) };
+        if self.is_running(context) {
+            return Ok(());
+        }
+
+        let addresses = Addresses::of(context);
+        *lock(&context.state::<Mutex<Addresses>>()) = addresses;
+        let Addresses(Some(address), peers) = addresses else { return Ok(()) };
         let root = context.root.clone();
-        let peers = context.settings.web_peers;
         let server = WebServer::start(WebOptions { root, address, peers, program: PROGRAM.into() })?;
         let web::WebEndpoint { url, fingerprint, .. } = server.handle().endpoint();
 

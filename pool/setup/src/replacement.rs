@@ -94,6 +94,11 @@ impl PoolSetup {
             paths = self.match_disks(&local, &peer, paths)?;
         }
 
+        // If the peer had a newer configuration, that was lost with its system disk.
+        if !self.is_dry_run() {
+            tool::request::<ha_api::state::AcceptLoss>(&self.root(), &(), tool::SHORT_REQUEST_TIMEOUT)?;
+        }
+
         let replaces_peer_disk = has_new_paths || paths != peer.disks;
         let mut pairs = Vec::from_iter(local.disks.into_iter().zip(paths).map(<[String; 2]>::from));
         let [disk, peer_disk] = pairs.remove(0);

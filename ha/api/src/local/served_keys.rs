@@ -13,7 +13,7 @@ pub use crate::local::node_files::KEYS_DIR;
 use crate::local::{CONF_PATH, KEY_PATH, SetupError, read_key};
 
 /// The maximum number of clusters that one host serves.
-const CLUSTERS_MAX: usize = 256;
+pub const CLUSTERS_MAX: usize = 256;
 
 /// Why the key of a cluster was not loaded.
 #[derive(Debug, thiserror::Error)]

@@ -140,6 +140,13 @@ impl StateFiles {
         Ok(())
     }
 
+    /// Makes the state the host's own if its cluster was destroyed, because a new cluster with the same name starts with low epochs.
+    pub fn forget_destroyed_cluster(&mut self) -> Result<(), StateError> {
+        let is_destroyed = self.header != Header::default()
+            && matches!(self.root.join(MEMBERSHIP_PATH).try_exists(), Ok(false));
+        if is_destroyed { self.write(&Write::Header(Header::default())) } else { Ok(()) }
+    }
+
     /// Reads the state without a lock, and returns whether it is active.
     pub fn peek(root: &Root) -> Result<(State, bool), FilesError> {
         let header: Header = state::read(&root.join(HEADER_PATH))?.unwrap_or_default();

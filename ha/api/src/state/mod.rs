@@ -2,6 +2,7 @@
 
 mod files;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Root;
@@ -9,13 +10,13 @@ pub use files::{FilesError, StateFiles};
 pub use ha_state::{
     AuditEntry, AuditRecord, CommitError, Condition, Entry, Key, NotCurrent, State, Transaction, Version,
 };
-use runtime::control::{self, CallError, ControlClient};
+use runtime::control::{self, CallError, ControlClient, Done};
 use serde::{Deserialize, Serialize};
 
 /// How long a commit waits for the node to become current, and for the members' confirmations.
 pub const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of a control request, which outlasts the daemon's own.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 
 control::operations! {
     /// Returns the named sections.
@@ -27,6 +28,14 @@ control::operations! {
     /// Continues with the best state that the members have, even if an absent node may have a newer one. The reply is false if
     /// this node was current already.
     AcceptState = "state.accept": () => bool;
+    /// Declares the nodes lost that may have a newer state. It takes effect once there is quorum, and the reply does not wait.
+    AcceptLoss = "state.accept-loss": () => Done;
+    /// Commits pending edits of the files that mirror a section.
+    SynchronizeFiles = "state.synchronize": () => Done;
+    /// Returns all sections that belong in an export, and why they may be outdated.
+    ExportConfig = "state.export": () => (ConfigFile, Option<NotCurrent>);
+    /// Applies an export in one transaction.
+    ApplyConfig = "state.apply": ApplyRequest => Vec<ConfigChange>;
 }
 
 /// Sections of the state as one node has them.
@@ -38,6 +47,52 @@ pub struct StateView {
     pub is_active: bool,
     /// Why the sections may be outdated.
     pub not_current: Option<NotCurrent>,
+}
+
+/// The content of the file of `plinth config export`. It contains secrets.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigFile {
+    /// The version of the file's format.
+    pub version: u32,
+    /// Each section's values by name.
+    pub sections: BTreeMap<String, BTreeMap<String, serde_json::Value>>,
+}
+
+impl ConfigFile {
+    /// The version that this release reads and writes.
+    pub const VERSION: u32 = 1;
+}
+
+/// The arguments of [`ApplyConfig`].
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ApplyRequest {
+    /// The sections to replace.
+    pub file: ConfigFile,
+    /// Whether to report the changes without making them.
+    pub is_dry_run: bool,
+}
+
+/// What happens to an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeKind {
+    /// It is created.
+    Add,
+    /// It gets another value.
+    Change,
+    /// It is deleted.
+    Delete,
+}
+
+/// A change that an export causes. It has no values, because they may be secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigChange {
+    /// What happens.
+    pub kind: ChangeKind,
+    /// The entry.
+    #[serde(flatten)]
+    pub key: Key,
 }
 
 /// Selects records of the audit log.
@@ -71,6 +126,12 @@ fn connect(root: &Root) -> Result<Option<ControlClient>, CallError> {
         }
         result => result.map(Some),
     }
+}
+
+/// Commits pending edits of the files that mirror a section. If the daemon is stopped, it does so when it starts.
+pub fn synchronize_files(root: &Root) -> Result<(), CallError> {
+    connect(root)?
+        .map_or(Ok(()), |mut client| client.request::<SynchronizeFiles>(&(), REQUEST_TIMEOUT).map(drop))
 }
 
 /// Reads sections. If the daemon is stopped, this reads its files.

@@ -132,6 +132,9 @@ impl Driver {
     }
 
     fn serve_without_session(&mut self) {
+        let forgotten = self.files.as_mut().map_or(Ok(()), StateFiles::forget_destroyed_cluster);
+        self.shared.set_storage_error(forgotten.err().map(|error| error.to_string()).as_deref());
+
         let files = match &mut self.files {
             Ok(files) if !is_configured(&self.root) => files,
             Ok(files) => {
@@ -153,7 +156,6 @@ impl Driver {
         };
 
         enforce(files.state());
-        self.shared.set_storage_error(None);
         self.shared.set_verdict(Verdict::Always);
         self.consent = None;
 

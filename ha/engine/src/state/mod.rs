@@ -5,7 +5,9 @@
 
 mod driver;
 mod enforcer;
+pub mod export;
 mod handle;
+pub mod mirror;
 mod session;
 mod shared;
 

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 /// The internal command that calls [`post`].
 pub const POST_COMMAND: &str = "post-webhook";
 pub(crate) const FILE: &str = "/etc/plinth/alerts";
-const DESTINATIONS_MAX: usize = 16;
+pub(super) const DESTINATIONS_MAX: usize = 16;
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
@@ -78,7 +78,7 @@ pub fn read(root: &Root) -> Vec<Result<Destination>> {
         .collect()
 }
 
-fn line_id(line: &str) -> String {
+pub(super) fn line_id(line: &str) -> String {
     base::hex::encode(&Sha256::digest(line.trim())[..ID_BYTES])
 }
 
@@ -95,7 +95,7 @@ pub fn check_webhook(url: &str) -> Result<()> {
 }
 
 /// Changes the file's lines. The lock keeps concurrent changes from undoing each other.
-fn edit(root: &Root, change: impl FnOnce(&mut Vec<String>) -> Result<()>) -> Result<()> {
+pub(super) fn edit(root: &Root, change: impl FnOnce(&mut Vec<String>) -> Result<()>) -> Result<()> {
     let path = root.join(FILE);
     let directory = path.parent().context("the file has no directory")?;
     state::make_dir(directory)?;
@@ -107,39 +107,15 @@ fn edit(root: &Root, change: impl FnOnce(&mut Vec<String>) -> Result<()>) -> Res
         text => text.with_context(|| format!("cannot read {FILE}"))?,
     };
     let mut lines = Vec::from_iter(base::text::file_text(text.as_bytes()).lines().map(str::to_owned));
-    let count = lines.len();
+    let before = lines.clone();
     change(&mut lines)?;
 
-    if lines.len() != count {
+    if lines != before {
         let text = String::from_iter(lines.iter().map(|line| format!("{line}\n")));
         state::write_durably(&path, text.as_bytes(), 0o600)
             .with_context(|| format!("cannot write {FILE}"))?;
     }
     Ok(())
-}
-
-/// Adds a webhook, unless the file has it.
-pub fn add_webhook(root: &Root, url: &str) -> Result<()> {
-    check_webhook(url)?;
-
-    edit(root, |lines| {
-        if lines.iter().all(|line| line_id(line) != line_id(url)) {
-            ensure!(
-                read(root).len() < DESTINATIONS_MAX,
-                "too many destinations; the limit is {DESTINATIONS_MAX}"
-            );
-            lines.push(url.to_owned());
-        }
-        Ok(())
-    })
-}
-
-/// Removes the destination with this [`Destination::id`], if the file has it.
-pub fn remove(root: &Root, id: &str) -> Result<()> {
-    edit(root, |lines| {
-        lines.retain(|line| line_id(line) != id);
-        Ok(())
-    })
 }
 
 impl Destination {

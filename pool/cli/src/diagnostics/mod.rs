@@ -5,6 +5,7 @@ pub mod bundle;
 mod chat;
 pub mod destinations;
 mod redact;
+pub mod shared_destinations;
 
 use tool::{ExitError, Terminal};
 

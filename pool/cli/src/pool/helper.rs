@@ -121,8 +121,8 @@ impl PoolCommands<'_, '_, '_> {
             }
             TaskAction::FindPools => self.reply(&self.importable_pools()?),
             TaskAction::ListAlertDestinations => self.reply(&alerts()?.list()),
-            TaskAction::AddWebhook(url) => self.reply(&alerts()?.add_webhook(url)?),
-            TaskAction::RemoveAlertDestination(id) => self.reply(&alerts()?.remove(id)?),
+            TaskAction::AddWebhook(url) => self.reply(&alerts()?.add_webhook(&url)?),
+            TaskAction::RemoveAlertDestination(id) => self.reply(&alerts()?.remove(&id)?),
             TaskAction::TestAlerts => self.reply(&alerts()?.test()),
         }
     }

@@ -292,19 +292,7 @@ impl PoolCommands<'_, '_, '_> {
         }
 
         let is_import = matches!(procedure, Procedure::Import(..));
-        let sets_up_peer = match &procedure {
-            Procedure::Create { replication, .. } => replication.peer.is_some(),
-            other => matches!(other, Procedure::AddPeer { .. } | Procedure::ReplaceNode { .. }),
-        };
-
         let result = self.call(&mut setup, procedure);
-        if result.is_ok()
-            && sets_up_peer
-            && !setup.runner.options.dry_run
-            && let Err(error) = self.copy_webhooks(&setup)
-        {
-            self.session.warn(&format!("cannot copy this node's alert webhooks to its peer: {error:#}"));
-        }
 
         let PoolSetup { name, runner, .. } = setup;
         for warning in &runner.warnings {
@@ -324,11 +312,6 @@ impl PoolCommands<'_, '_, '_> {
                 self.show(&name, WaitOptions::default())
             }
         }
-    }
-
-    fn copy_webhooks(&self, setup: &PoolSetup) -> Result<()> {
-        let peer = setup.peer()?.context("the pool is not replicated")?;
-        crate::alerts::copy_webhooks(self.session.t, self.session.prompts(), &peer.name)
     }
 
     pub(super) fn show_dry_run(&mut self, steps: &[ShownStep]) -> Result<()> {
