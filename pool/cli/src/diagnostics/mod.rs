@@ -6,6 +6,7 @@ mod chat;
 pub mod destinations;
 mod email;
 mod redact;
+pub mod shared_destinations;
 
 use tool::{ExitError, Terminal};
 
