@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::shell_command;
-use pool_catalog::api::{AccessEdit, AccessOutcome, Edit, HostUpdate, HostView, NewHost, Outcome, typed};
+use pool_catalog::api::{
+    AccessEdit, AccessOutcome, Edit, HostSession, HostUpdate, HostView, NewHost, Outcome, typed,
+};
 use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret};
 use sha2::{Digest, Sha256};
 
@@ -120,10 +122,18 @@ impl PoolClient {
                 merged.chap &= host.chap;
                 merged.has_old_secret |= host.has_old_secret;
                 merged.connected |= host.connected;
+                merged.sessions.extend(
+                    host.sessions.into_iter().map(|session| HostSession { pool: pool.clone(), ..session }),
+                );
             }
         }
 
-        Ok(all.into_values().collect())
+        Ok(all.into_values().map(|host| HostView { revision: host.settings_revision(), ..host }).collect())
+    }
+
+    /// Fails if a host is not what the caller has read.
+    fn check_host(&self, pool: Option<&str>, name: &str) -> PoolResult {
+        self.preconditions.iter().try_for_each(|expected| expected.check(self.host(pool, name)?.revision))
     }
 
     /// Describes each host whose initiators, groups or secret differ between pools.
@@ -191,6 +201,8 @@ impl PoolClient {
             return api.send(&Method::PATCH, &scoped(&object_path("host", name)?, pool), &update);
         }
 
+        self.check_host(pool, name)?;
+
         let needs_secret = update.chap == Some(true) && update.secret.is_none();
         let generated = needs_secret.then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
         update.secret = update.secret.or(generated.clone());
@@ -243,6 +255,8 @@ impl PoolClient {
             return api.delete(&scoped(&(object_path("host", name)? + "/sessions"), pool));
         }
 
+        self.check_host(pool, name)?;
+
         let revocation = self.revoke(pool, &typed::Disconnect(name.to_owned()))?;
         revocation.check()?;
         if !revocation.changed {
@@ -257,6 +271,8 @@ impl PoolClient {
         if let Transport::Rest(api) = &self.transport {
             return api.delete(&scoped(&object_path("host", name)?, pool));
         }
+
+        self.check_host(pool, name)?;
 
         let Replies { pools, unreached } = self.access_records(pool)?;
         let Outcome { changed } = self.edit_all(&pools, &AccessEdit::DeleteHost(name.to_owned()))?;

@@ -182,7 +182,9 @@ impl PoolClient {
     /// Sends a command. Repeating it after a failover is safe, because no command has a further effect then.
     pub fn send<Q: typed::Request>(&self, pool: &str, request: Q) -> PoolResult<Q::Reply> {
         let command = match request.into() {
-            edit @ (Command::Edit(_) | Command::Check(_)) if !self.preconditions.is_empty() => {
+            edit @ (Command::Edit(_) | Command::Check(_))
+                if self.preconditions.iter().any(|precondition| precondition.object.is_in_pool()) =>
+            {
                 Command::If(self.preconditions.clone(), Box::new(edit))
             }
             other => other,

@@ -81,12 +81,13 @@ impl PoolClient {
 
         let mut all = BTreeMap::new();
         for (pool, mut records) in self.access_records(pool)?.pools {
-            for (name, Token { role, .. }) in records.tokens {
+            for (name, token) in records.tokens {
                 let TokenScope { is_cluster_wide, is_superuser, prefix, expires } =
                     records.token_scopes.remove(&name).unwrap_or_default();
-                let view = all.entry((name.clone(), role, prefix.clone(), expires)).or_insert(TokenView {
+                let view = all.entry((name.clone(), token.digest)).or_insert(TokenView {
                     name,
-                    role,
+                    revision: token.revision(),
+                    role: token.role,
                     pools: Vec::new(),
                     cluster_wide: false,
                     superuser: false,
@@ -121,9 +122,14 @@ impl PoolClient {
             },
         };
 
-        let NewToken { name, role, prefix, expires, superuser } = new;
+        let NewToken { name, role, prefix, expires, superuser, fail_if_exists } = new;
         let Replies { pools: all, unreached } = self.access_records(pool)?;
         let (digest, secret, terms) = match all.iter().find_map(|(_, records)| records.tokens.get(&name)) {
+            Some(_) if fail_if_exists => {
+                return Err(
+                    ErrorKind::Exists.error(format!("token {name} already exists; choose another name"))
+                );
+            }
             Some(token) => (token.digest, None, stored_terms(all.iter().map(|(_, records)| records), &name)),
             None => {
                 let suffix = owner.map(|account| format!("_{account}")).unwrap_or_default();
@@ -160,7 +166,19 @@ impl PoolClient {
         self.edit_each(&edits)?;
 
         let pools = all.into_iter().map(|(pool, _)| pool).collect();
-        Ok(TokenView { name, role, pools, cluster_wide, superuser, prefix, expires, unreached, secret })
+        let revision = Token { digest, role }.revision();
+        Ok(TokenView {
+            name,
+            revision,
+            role,
+            pools,
+            cluster_wide,
+            superuser,
+            prefix,
+            expires,
+            unreached,
+            secret,
+        })
     }
 
     /// Deletes the tokens that a user has created, in the pools that reply. Returns those that did not.
@@ -183,6 +201,25 @@ impl PoolClient {
         }
 
         let deletion = typed::Edit(Edit::Access(AccessEdit::DeleteToken(name.to_owned())));
+        if let Some(expected) = self.preconditions.first() {
+            let Replies { pools, unreached } = self.access_records(pool)?;
+            let copies = pools.iter().filter_map(|(pool, records)| Some((pool, records.tokens.get(name)?)));
+            let (matching, others): (Vec<_>, Vec<_>) =
+                copies.partition(|(_, token)| expected.check(token.revision()).is_ok());
+
+            // Only if the name is ambiguous do some pools keep their token.
+            if let Some((_, other)) = others.first() {
+                if matching.is_empty() {
+                    expected.check(other.revision())?;
+                }
+
+                let edit = AccessEdit::DeleteToken(name.to_owned());
+                let edits =
+                    Vec::from_iter(matching.into_iter().map(|(pool, _)| (pool.clone(), edit.clone())));
+                return Ok(AccessOutcome { changed: self.edit_each(&edits)?.changed, unreached });
+            }
+        }
+
         let revocation = self.revoke(pool, &deletion)?;
 
         // A new pool may have copied the token meanwhile. The failures of this round say nothing new: a pool that has just revoked the

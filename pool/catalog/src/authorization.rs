@@ -130,7 +130,7 @@ impl Catalog {
                 ObjectName::Mirror(_) if grant.scope.prefix.is_some() => {
                     return Err(grant.forbidden("use mirrors"));
                 }
-                ObjectName::Mirror(_) => {}
+                ObjectName::Mirror(_) | ObjectName::Host(_) | ObjectName::Token(_) => {}
             }
 
             self.check_precondition(precondition)?;

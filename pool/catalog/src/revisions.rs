@@ -1,12 +1,12 @@
-//! The IDs and versions of volumes, snapshots and mirrors. They are derived from the records, so they need no storage, and are the
+//! The IDs and versions of objects. They are derived from the records, so they need no storage, and are the
 //! same on every node that serves the pool.
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use crate::api::{ObjectName, Precondition, Revision};
+use crate::api::{HostView, ObjectName, Precondition, Revision};
 use crate::mirrors::Mirror;
-use crate::{Catalog, ErrorKind, PoolResult, Snapshot, Volume, VolumeExtras};
+use crate::{Catalog, ErrorKind, PoolResult, Snapshot, Token, Volume, VolumeExtras};
 
 const VERSION_BYTES: usize = 8;
 
@@ -23,6 +23,25 @@ impl Mirror {
     /// Its ID and version. A transfer changes neither, unless it changes the role or the volumes.
     pub fn revision(&self) -> Revision {
         revision(self.created, &(self.role, &self.key, &self.settings, &self.volumes))
+    }
+}
+
+impl HostView {
+    /// The version of the settings that this view shows. A viewer could guess a weak secret from a digest of it.
+    pub fn settings_revision(&self) -> Revision {
+        Revision {
+            id: None,
+            ..revision(0, &(&self.initiators, &self.groups, self.chap, self.has_old_secret))
+        }
+    }
+}
+
+impl Token {
+    /// Its ID and version. Its settings never change.
+    pub fn revision(&self) -> Revision {
+        let id = self.digest.iter().take(size_of::<u64>()).fold(0, |id, byte| id << 8 | u64::from(*byte));
+
+        revision(id, &self.role)
     }
 }
 
@@ -48,12 +67,22 @@ impl Catalog {
                 self.snapshot_revision(&key.volume, &key.name, self.snapshot(&key.volume, &key.name)?)
             }
             ObjectName::Mirror(name) => Ok(self.mirror(name)?.revision()),
+            ObjectName::Host(_) | ObjectName::Token(_) => {
+                Err(ErrorKind::Invalid.error(format!("a single pool cannot check the version of {object}")))
+            }
         }
     }
 
     /// Fails if an object is not what the caller has read.
-    pub(crate) fn check_precondition(&self, Precondition { object, expected }: &Precondition) -> PoolResult {
-        let Revision { id, version } = self.revision(object)?;
+    pub(crate) fn check_precondition(&self, precondition: &Precondition) -> PoolResult {
+        precondition.check(self.revision(&precondition.object)?)
+    }
+}
+
+impl Precondition {
+    /// Fails unless the object's current revision is what the caller has read.
+    pub fn check(&self, Revision { id, version }: Revision) -> PoolResult {
+        let Precondition { object, expected } = self;
 
         let change = if expected.id.is_some() && expected.id != id {
             "was renamed or deleted, and another one has its name"

@@ -61,7 +61,14 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             let expires = expires.map(|seconds| time::now().saturating_add(seconds));
             let created = client.create_token(
                 token.pool(),
-                NewToken { name: token.name.clone(), role, prefix, expires, superuser },
+                NewToken {
+                    name: token.name.clone(),
+                    role,
+                    prefix,
+                    expires,
+                    superuser,
+                    fail_if_exists: false,
+                },
                 None,
             )?;
 

@@ -7,8 +7,8 @@ use base::text::escape_unprintable;
 use clvm_core::thin::ReadOnlyCause;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{
-    AccessRecords, DiskView, HostView, Identity, MappingView, MirrorView, Page, PageRequest, PoolDetails,
-    PoolUsage, Query, ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView,
+    AccessRecords, DiskView, HostSession, HostView, Identity, MappingView, MirrorView, Page, PageRequest,
+    PoolDetails, PoolUsage, Query, Revision, ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView,
 };
 use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
 use pool_catalog::{AuditEntry, Grant, Host, PoolError, PoolResult, Snapshot, Volume};
@@ -406,6 +406,7 @@ impl Views<'_> {
         let pool = self.storage.layout().name();
         HostView {
             name: name.to_owned(),
+            revision: Revision::default(),
             initiators: host.initiators.clone(),
             groups: host.groups.clone(),
             chap: host.secret.is_some(),
@@ -420,6 +421,11 @@ impl Views<'_> {
                 .map(|(volume, _)| format!("{pool}/{volume}"))
                 .collect(),
             connected: !host.initiators.is_disjoint(sessions),
+            sessions: host
+                .initiators
+                .intersection(sessions)
+                .map(|initiator| HostSession { pool: pool.to_owned(), initiator: initiator.clone() })
+                .collect(),
             unreached: Vec::new(),
         }
     }

@@ -1,5 +1,6 @@
 //! Tests a pool on one host through its commands, its target and the REST API.
 
+mod access;
 mod checksums;
 mod mirrors;
 mod new_disks;

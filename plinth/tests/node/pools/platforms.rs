@@ -3,7 +3,7 @@
 use super::*;
 
 impl Pool {
-    fn api(&self, token_options: &str) -> Browser {
+    pub(super) fn api(&self, token_options: &str) -> Browser {
         let token = self.run(&format!("token create {token_options}"));
 
         Browser::new(self.run("web")["url"].as_str().unwrap())

@@ -1,6 +1,6 @@
 // The hosts that may log in to pools, and their stale LUNs.
 
-import { path, request } from '../api.js';
+import { ifUnchanged, path, request } from '../api.js';
 import { acrossPools, loadHosts } from '../data.js';
 import { names } from '../format.js';
 import { loadList } from '../poll.js';
@@ -18,17 +18,39 @@ export const unreachedNote = ({ unreached = [] }) =>
   unreached.length > 0 && note('warn', `The change has not reached: ${unreached.join('; ')}`);
 
 /** @param {Api.Host} host */
-const hostPath = ({ name }) => path`hosts/${name}`;
+const hostPath = (host) => ifUnchanged(path`hosts/${host.name}`, host);
 
-/** @type {(host?: Api.Host) => Field[]} */
-const identityFields = (host) => [
+/** Names the sessions that a change ends. @type {(host: Api.Host, initiators?: string[]) => string} */
+function endingSessions({ name, initiators: all }, initiators = all) {
+  // Sessions come and go while a dialog is open.
+  const current = loadHosts().data?.find((host) => host.name === name);
+  const ending = current?.sessions.filter(({ initiator }) => initiators.includes(initiator)) ?? [];
+  if (ending.length === 0) return '';
+
+  return `These sessions will end: ${ending.map(({ pool, initiator }) => `${initiator} in pool ${pool}`).join(', ')}.`;
+}
+
+/** @type {(host: Api.Host) => () => Child} */
+const sessionsNote = (host) => () => endingSessions(host);
+
+/** @type {(value: boolean, hint?: Child) => Field} */
+const chapField = (value, hint) => ({
+  name: 'chap',
+  label: 'Require CHAP with a generated secret',
+  type: 'checkbox',
+  value,
+  hint: hint || 'Without CHAP, any machine that claims the initiator name can log in.',
+});
+
+/** @type {(host?: Api.Host, warning?: Child) => Field[]} */
+const identityFields = (host, warning) => [
   {
     name: 'initiators',
     label: 'Initiator names',
     required: true,
     value: host?.initiators.join(' '),
     placeholder: 'iqn.2001-04.com.example:web1',
-    hint: 'On Linux, the name is in /etc/iscsi/initiatorname.iscsi. Separate several with spaces.',
+    hint: warning || 'On Linux, the name is in /etc/iscsi/initiatorname.iscsi. Separate several with spaces.',
   },
   {
     name: 'groups',
@@ -61,57 +83,70 @@ export const newHost = () =>
   openForm({
     title: 'New host',
     action: 'Create',
-    fields: () => [
-      nameField(),
-      ...identityFields(),
-      {
-        name: 'chap',
-        label: 'Require CHAP with a generated secret',
-        type: 'checkbox',
-        value: true,
-        hint: 'Without CHAP, any machine that claims the initiator name can log in.',
-      },
-    ],
-    submit(values) {
-      const host = {
+    fields: () => [nameField(), ...identityFields(), chapField(true)],
+    async submit(values) {
+      /** @type {Api.Host & Api.AccessChange} */
+      const host = await request('POST', 'hosts', {
         name: values.text('name'),
         initiators: values.words('initiators'),
         groups: values.words('groups'),
         chap: values.flag('chap'),
-      };
-      return request('POST', 'hosts', host).then(resultDialog);
+      });
+
+      const isSecretLost = host.chap && !host.secret;
+      return isSecretLost ? newSecret(host, 'This host already exists, and its secret cannot be shown again.') : resultDialog(host);
     },
   });
+
+/** @type {(host: Api.Host, values: import('../ui/fields.js').Values) => string[]} */
+function removedInitiators(host, values) {
+  const kept = values.words('initiators').map((name) => name.toLowerCase());
+  return host.initiators.filter((name) => !kept.includes(name));
+}
 
 /** @param {Api.Host} host */
 const edit = (host) =>
   openForm({
     title: `Edit ${host.name}`,
     action: 'Save',
-    fields: () => identityFields(host),
-    submit(values) {
-      /** @param {'initiators' | 'groups'} kind */
-      const changes = (kind) => ({
-        [`add_${kind}`]: values.words(kind).filter((word) => !host[kind].includes(word)),
-        [`remove_${kind}`]: host[kind].filter((word) => !values.words(kind).includes(word)),
+    fields(values) {
+      // There are no values until the user has changed one.
+      const removed = values.flag('initiators') ? removedInitiators(host, values) : [];
+      const [byName, bySecret] = [removed, !host.chap && values.flag('chap') ? host.initiators : []].map((initiators) => {
+        const text = endingSessions(host, initiators);
+        return text && status('warn', text);
       });
 
-      return request('PATCH', hostPath(host), { ...changes('initiators'), ...changes('groups') }).then(resultDialog);
+      return [...identityFields(host, byName), chapField(host.chap, bySecret)];
     },
+    submit: (values) =>
+      request('PATCH', hostPath(host), {
+        add_initiators: values.words('initiators').filter((name) => !host.initiators.includes(name.toLowerCase())),
+        remove_initiators: removedInitiators(host, values),
+        add_groups: values.words('groups').filter((name) => !host.groups.includes(name)),
+        remove_groups: host.groups.filter((name) => !values.words('groups').includes(name)),
+        ...(values.flag('chap') !== host.chap && { chap: !host.chap }),
+      }).then(resultDialog),
   });
 
-/** @param {Api.Host} host */
-const newSecret = (host) =>
+/** @type {(host: Api.Host, reason?: string) => void} */
+const newSecret = (host, reason) =>
   openForm({
     title: `New secret for ${host.name}`,
     action: 'Generate',
-    warning: 'Unless you keep the old secret, this ends the sessions of the host, and it needs the new secret to log in again.',
-    fields: () => [
+    intro: host.chap ? reason : sessionsNote(host),
+    warning: host.chap
+      ? 'Unless you keep the old secret, the host needs the new one to log in again.'
+      : 'This host does not use CHAP yet. From now on, it needs the secret to log in. Edit can turn CHAP off again.',
+    fields: (values) => [
       host.chap && {
         name: 'keep',
         label: 'Keep the old secret valid',
         type: 'checkbox',
-        hint: 'For a rotation without downtime. Drop the old secret once the host uses the new one.',
+        hint: [
+          'For a rotation without downtime. Drop the old secret once the host uses the new one. ',
+          !values.flag('keep') && endingSessions(host),
+        ],
       },
     ],
     submit: (values) =>
@@ -137,7 +172,8 @@ const disconnect = (host) =>
     action: 'Disconnect',
     danger: true,
     warning: 'This ends the sessions of the host. It can log in again if it has the current secret.',
-    submit: () => request('DELETE', `${hostPath(host)}/sessions`),
+    intro: sessionsNote(host),
+    submit: () => request('DELETE', ifUnchanged(path`hosts/${host.name}/sessions`, host)),
   });
 
 /** @param {Api.Host[]} rows */
@@ -147,6 +183,11 @@ const remove = (rows) =>
     rows,
     nameOf: ({ name }) => name,
     warning: 'Deleting a host ends its sessions.',
+    consequences: () =>
+      rows
+        .map((host) => endingSessions(host))
+        .join(' ')
+        .trim(),
     async remove(host) {
       const { unreached = [] } = await request('DELETE', hostPath(host));
       if (unreached.length > 0) throw new Error(`the host may still exist on: ${unreached.join('; ')}`);
@@ -159,6 +200,7 @@ const hostTable = (rows) =>
     noun: 'hosts',
     rows,
     keyOf: ({ name }) => name,
+    idOf: ({ id }) => id,
     columns: [
       { title: 'Host', value: ({ name }) => name },
       {
@@ -182,7 +224,7 @@ const hostTable = (rows) =>
     actions: isAdmin()
       ? [
           { label: 'Edit', one: edit },
-          { label: 'New secret', one: newSecret },
+          { label: 'New secret', one: (host) => newSecret(host) },
           { label: 'Drop old secret', one: dropOldSecret, applies: (host) => Boolean(host.has_old_secret) },
           { label: 'Disconnect', one: disconnect, applies: ({ connected }) => connected },
           { label: 'Delete', many: remove, danger: true },

@@ -1,6 +1,6 @@
 // API tokens, and the certificate authority that their clients trust.
 
-import { path, request } from '../api.js';
+import { ifSame, path, request } from '../api.js';
 import { onlinePools } from '../data.js';
 import { dateTime, names } from '../format.js';
 import { load, loadList } from '../poll.js';
@@ -48,15 +48,13 @@ const newToken = () =>
       const days = values.number('days');
       const expires = days > 0 ? Math.round(Date.now() / 1000) + days * 86400 : undefined;
       const token = { name: values.text('name'), role: values.text('role'), prefix: values.text('prefix') || undefined, expires };
+      const target = values.text('pool') ? path`tokens?pool=${values.text('pool')}` : 'tokens';
 
-      /** @type {Api.AccessChange} */
-      const reply = await request('POST', values.text('pool') ? path`tokens?pool=${values.text('pool')}` : 'tokens', token);
-      if (!reply.secret) throw new Error(`token ${token.name} already exists`);
-
-      const { secret } = reply;
+      /** @type {Api.AccessChange & {secret: string}} */
+      const reply = await request('POST', target, { ...token, fail_if_exists: true });
       return () => ({
         title: `Token ${token.name}`,
-        body: [unreachedNote(reply), note('warn', 'Store the token now. It is not shown again.'), copyable('Token', secret)],
+        body: [unreachedNote(reply), note('warn', 'Store the token now. It is not shown again.'), copyable('Token', reply.secret)],
       });
     },
   });
@@ -66,9 +64,9 @@ const remove = (rows) =>
   confirmDeletion({
     noun: 'token',
     rows,
-    nameOf: ({ name }) => name,
+    nameOf: ({ name, pools, cluster_wide }) => (cluster_wide ? name : `${name} of ${names(pools)}`),
     warning: 'Programs that use a deleted token lose their access immediately. So do the tokens that it has created.',
-    remove: ({ name }) => request('DELETE', path`tokens/${name}`),
+    remove: (token) => request('DELETE', ifSame(path`tokens/${token.name}`, token)),
   });
 
 /** @param {Api.Token} token */
@@ -82,7 +80,7 @@ const table = (rows) =>
   dataTable({
     noun: 'tokens',
     rows,
-    keyOf: ({ name }) => name,
+    keyOf: ({ name, id }) => `${name} ${id}`,
     columns: [
       { title: 'Token', value: ({ name }) => name },
       { title: 'Role', value: ({ role, superuser }) => (superuser ? 'superuser' : role) },

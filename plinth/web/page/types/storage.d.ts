@@ -80,7 +80,7 @@ declare namespace Api {
     next_run: number;
   }
 
-  interface Host {
+  interface Host extends Revision {
     name: string;
     initiators: string[];
     groups: string[];
@@ -88,6 +88,7 @@ declare namespace Api {
     has_old_secret?: boolean;
     volumes: string[];
     connected: boolean;
+    sessions: { pool: string; initiator: string }[];
   }
 
   /** The reply to a change of a host or token. */
@@ -105,7 +106,7 @@ declare namespace Api {
     sequence: number;
   }
 
-  interface Token {
+  interface Token extends Revision {
     name: string;
     role: string;
     pools: string[];

@@ -60,10 +60,8 @@ impl Call {
         self.query(typed::Snapshot(self.snapshot()))
     }
 
-    fn page_of<T>(&self, items: Vec<T>, name: fn(&T) -> &String) -> PoolResult<Page<T>> {
-        Page::select(items.into_iter().map(|item| (name(&item).clone(), item)), &self.page(), |_, item| {
-            Ok(item)
-        })
+    fn page_of<T>(&self, items: Vec<T>, key: fn(&T) -> String) -> PoolResult<Page<T>> {
+        Page::select(items.into_iter().map(|item| (key(&item), item)), &self.page(), |_, item| Ok(item))
     }
 }
 
@@ -81,7 +79,7 @@ fn pools_and_volumes() -> Vec<Endpoint> {
 
     vec![
         Endpoint::new(Get, "/pools", "list_pools", |call, ()| {
-            call.page_of(call.client.pools()?, |pool| &pool.name)
+            call.page_of(call.client.pools()?, |pool| pool.name.clone())
         })
         .describe("Lists the cluster's pools, with their state and usage.")
         .paged(),
@@ -248,7 +246,7 @@ fn access() -> Vec<Endpoint> {
     const HOST: &str = "/hosts/{host}";
     vec![
         Endpoint::new(Get, "/hosts", "list_hosts", |call, ()| {
-            call.page_of(call.client.hosts(call.optional("pool"))?, |host| &host.name)
+            call.page_of(call.client.hosts(call.optional("pool"))?, |host| host.name.clone())
         })
 .describe("Lists the hosts that may log in to the pools.")
         .paged(),
@@ -261,19 +259,28 @@ fn access() -> Vec<Endpoint> {
         })
 .describe("Returns a host, and the volumes that it sees."),
         Endpoint::new(Patch, HOST, "update_host", |call, update| {
-            call.client.update_host(call.optional("pool"), &call.get("host"), update)
+            call.client_for(ObjectName::Host(call.get("host"))).update_host(call.optional("pool"), &call.get("host"), update)
         })
-.describe("Changes a host's initiators, groups or CHAP secret in every pool."),
+.describe("Changes a host's initiators, groups or CHAP secret in every pool.")
+        .conditional(),
         Endpoint::new(Delete, HOST, "delete_host", |call, ()| {
-            call.client.delete_host(call.optional("pool"), &call.get("host"))
+            call.client_for(ObjectName::Host(call.get("host"))).delete_host(call.optional("pool"), &call.get("host"))
         })
-.describe("Deletes a host that has no mappings of its own, and ends its sessions."),
+.describe("Deletes a host that has no mappings of its own, and ends its sessions.")
+        .conditional(),
         Endpoint::new(Delete, "/hosts/{host}/sessions", "disconnect_host", |call, ()| {
-            call.client.disconnect_host(call.optional("pool"), &call.get("host"))
+            call.client_for(ObjectName::Host(call.get("host"))).disconnect_host(call.optional("pool"), &call.get("host"))
         })
-.describe("Ends a host's sessions, so that it has to authenticate again."),
+.describe("Ends a host's sessions, so that it has to authenticate again.")
+        .conditional(),
         Endpoint::new(Get, "/tokens", "list_tokens", |call, ()| {
-            call.page_of(call.client.tokens(call.optional("pool"))?, |token| &token.name)
+            let mut tokens = call.client.tokens(call.optional("pool"))?;
+            tokens.retain(|token| token.name.contains(call.optional("search").unwrap_or_default()));
+
+            // The name alone is not unique.
+            call.page_of(tokens, |token| {
+                format!("{} {}", token.name, token.revision.id.as_deref().unwrap_or_default())
+            })
         })
 .describe("Lists the API tokens, without their secrets.")
         .paged(),
@@ -282,8 +289,9 @@ fn access() -> Vec<Endpoint> {
         })
 .describe("Creates an API token for the cluster, or with `pool`, for one pool. It ends with the token or user that creates it. Only this reply has its secret."),
         Endpoint::new(Delete, "/tokens/{token}", "delete_token", |call, ()| {
-            call.client.delete_token(call.optional("pool"), &call.get("token"))
+            call.client_for(ObjectName::Token(call.get("token"))).delete_token(call.optional("pool"), &call.get("token"))
         })
-.describe("Revokes a token, and those that it has created, in every pool of every node. The request fails if it cannot reach one of them. `unreached` lists the nodes that did not reply, and are not known to have an unreplicated pool."),
+.describe("Revokes a token, and those that it has created, in every pool of every node. The request fails if it cannot reach one of them. `unreached` lists the nodes that did not reply, and are not known to have an unreplicated pool.")
+        .conditional(),
     ]
 }

@@ -41,9 +41,18 @@ pub enum ObjectName {
     Snapshot(SnapshotName),
     /// A mirror.
     Mirror(String),
+    /// A host.
+    Host(String),
+    /// An API token.
+    Token(String),
 }
 
 impl ObjectName {
+    /// Whether it belongs to one pool, which can therefore check its revision.
+    pub fn is_in_pool(&self) -> bool {
+        !matches!(self, ObjectName::Host(_) | ObjectName::Token(_))
+    }
+
     /// The source of a clone, which is `VOLUME` or `VOLUME@SNAPSHOT`.
     pub fn of_source(source: &str) -> ObjectName {
         match source.split_once('@') {
@@ -61,6 +70,8 @@ impl fmt::Display for ObjectName {
             ObjectName::Volume(name) => write!(f, "volume {name}"),
             ObjectName::Snapshot(name) => write!(f, "snapshot {name}"),
             ObjectName::Mirror(name) => write!(f, "mirror {name}"),
+            ObjectName::Host(name) => write!(f, "host {name}"),
+            ObjectName::Token(name) => write!(f, "token {name}"),
         }
     }
 }

@@ -566,4 +566,7 @@ pub struct NewToken {
     /// Also let it change pools and disks, which is equivalent to root. It needs the role `admin`, and no pool or prefix.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub superuser: bool,
+    /// Fail if a token has this name. Otherwise, a token with the same settings is extended to the pools that lack it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fail_if_exists: bool,
 }

@@ -358,6 +358,9 @@ pub struct ScheduleView {
 pub struct HostView {
     /// Its name, which is also its CHAP user name.
     pub name: String,
+    /// Its ID and version.
+    #[serde(flatten)]
+    pub revision: Revision,
     /// Its iSCSI names.
     pub initiators: BTreeSet<String>,
     /// Its groups.
@@ -376,16 +379,31 @@ pub struct HostView {
     pub volumes: Vec<String>,
     /// Whether it is logged in to a pool.
     pub connected: bool,
+    /// Where it is logged in. A pool that release 0.4 serves does not report this.
+    #[serde(default)]
+    pub sessions: Vec<HostSession>,
     /// The other nodes, or their unreplicated pools, that a change did not reach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreached: Vec<String>,
 }
 
+/// An initiator that is logged in to a pool, on one or more paths.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct HostSession {
+    /// The pool.
+    pub pool: String,
+    /// The initiator's iSCSI name.
+    pub initiator: String,
+}
+
 /// An API token.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct TokenView {
-    /// Its name.
+    /// Its name. Tokens of different pools can have the same one.
     pub name: String,
+    /// Its ID and version.
+    #[serde(flatten)]
+    pub revision: Revision,
     /// Its role.
     pub role: Role,
     /// The pools that accept it.

@@ -5,6 +5,7 @@ mod browser;
 mod configuration;
 mod dialogs;
 mod fixture;
+mod hosts;
 mod life_cycle;
 mod node_failures;
 mod storage;
@@ -49,6 +50,7 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("swapped names", dialogs::swapped_volume_is_left_alone),
     ("mappings and bulk actions", dialogs::bulk_actions_do_what_they_say),
     ("scrub schedule", dialogs::scrub_schedule_is_kept),
+    ("hosts", hosts::dialogs_give_a_secret_and_can_undo_it),
     ("tokens and users", storage::tokens_and_users),
     ("all pages", storage::all_pages_fit_a_phone),
 ];
