@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pool_catalog::api::{PoolDetails, PoolUsage};
-use pool_engine::{PoolHost, PoolManager};
+use pool_engine::{AccessStore, PoolHost, PoolManager};
 use prometheus_client::encoding::DescriptorEncoder;
 use runtime::control::{ControlRequest, Failure};
 use serde_json::Value;
@@ -100,6 +100,11 @@ impl PoolHost for NodeContext {
         lun_state::ledger_store(&self)
     }
 
+    fn access_store(&self) -> Arc<AccessStore> {
+        let store: Arc<OnceLock<Arc<AccessStore>>> = self.state();
+        Arc::clone(store.get_or_init(|| Arc::new(AccessStore::new(super::running::state::handle(self)))))
+    }
+
     fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>> {
         self.registry.get(name)
     }
@@ -125,6 +130,9 @@ impl Subsystem for Pools {
     }
 
     fn prepare(&self, context: &Arc<NodeContext>) {
+        // This registers its sections, even on a node without pools.
+        context.access_store();
+
         context
             .state::<PoolsState>()
             .get_or_init(|| PoolManager::new(Arc::<NodeContext>::downgrade(context)));

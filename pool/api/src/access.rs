@@ -1,24 +1,19 @@
-//! Hosts. Each pool stores its own copy, so that it never depends on state that could be older than its data. A change is checked in
-//! all pools before it is made in any, and repeating an interrupted change completes it.
+//! Hosts.
 //!
 //! The `pool` parameters restrict an operation to one pool.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use base::shell_command;
-use pool_catalog::api::{
-    AccessEdit, AccessOutcome, Edit, HostSession, HostUpdate, HostView, NewHost, Outcome, typed,
-};
+use pool_catalog::api::{AccessEdit, AccessOutcome, HostSession, HostUpdate, HostView, NewHost, typed};
 use pool_catalog::{ErrorKind, Host, PoolError, PoolResult, Secret};
 use sha2::{Digest, Sha256};
 
-use crate::everywhere::Replies;
+use crate::directory::Replies;
 use crate::rest::Method;
 use crate::routes::{object_path, scoped};
 use crate::{PoolClient, Transport};
 
-/// How often an update compares the pools before it gives up on concurrent changes.
-const RECONCILE_ROUNDS_MAX: usize = 20;
 /// The longest secret that Windows accepts.
 const CHAP_SECRET_CHARS: usize = 16;
 
@@ -47,26 +42,6 @@ fn unknown_host(name: &str) -> PoolError {
     ErrorKind::NotFound.error(format!("host {name:?} does not exist; see `plinth host list`"))
 }
 
-/// The update that turns `host` into `model`, in the settings that `update` names.
-fn correction(update: &HostUpdate, host: &Host, model: &Host) -> HostUpdate {
-    let initiators = update.add_initiators.iter().chain(&update.remove_initiators);
-    let initiators: BTreeSet<String> = initiators.map(|name| name.to_ascii_lowercase()).collect();
-    let groups: BTreeSet<String> = update.add_groups.iter().chain(&update.remove_groups).cloned().collect();
-    let only_in = |named: &BTreeSet<String>, a: &BTreeSet<String>, b| Vec::from_iter(&(a - b) & named);
-
-    let has_wrong_secret = (update.chap.is_some() || update.secret.is_some()) && host.secret != model.secret;
-    HostUpdate {
-        add_initiators: only_in(&initiators, &model.initiators, &host.initiators),
-        remove_initiators: only_in(&initiators, &host.initiators, &model.initiators),
-        add_groups: only_in(&groups, &model.groups, &host.groups),
-        remove_groups: only_in(&groups, &host.groups, &model.groups),
-        chap: has_wrong_secret.then_some(model.secret.is_some()),
-        secret: model.secret.clone().filter(|_| has_wrong_secret),
-        keep_old_secret: update.keep_old_secret && has_wrong_secret && model.secret.is_some(),
-        drop_old_secret: false,
-    }
-}
-
 impl PoolClient {
     /// Checks that `pool` accepts the caller or, if there is no such pool, that any pool does. The error reveals nothing about them.
     pub fn authenticate(&self, pool: Option<&str>) -> PoolResult {
@@ -92,28 +67,27 @@ impl PoolClient {
         Err(failure)
     }
 
-    fn edit_all<T>(&self, pools: &[(String, T)], edit: &AccessEdit) -> PoolResult<Outcome> {
-        self.edit_each(&Vec::from_iter(pools.iter().map(|(pool, _)| (pool.clone(), edit.clone()))))
-    }
-
     /// Lists the hosts.
     pub fn hosts(&self, pool: Option<&str>) -> PoolResult<Vec<HostView>> {
         if let Transport::Rest(api) = &self.transport {
             return api.list(&scoped("hosts", pool), "");
         }
 
+        let Replies { pools, unreached } = self.query_access(pool, &typed::Hosts)?;
         let mut all: BTreeMap<String, HostView> = BTreeMap::new();
-        for (pool, hosts) in self.query_everywhere(pool, &typed::Hosts)?.pools {
+        for (pool, hosts) in pools {
             for host in hosts {
                 let merged = all.entry(host.name.clone()).or_insert_with(|| HostView {
                     name: host.name,
+                    revision: host.revision,
                     chap: true,
+                    unreached: unreached.clone(),
                     ..HostView::default()
                 });
 
                 merged.initiators.extend(host.initiators);
                 merged.groups.extend(host.groups);
-                merged.pools.push(pool.clone());
+                merged.pools.extend((!pool.is_empty()).then(|| pool.clone()));
                 merged.volumes.extend(
                     host.volumes
                         .iter()
@@ -128,12 +102,7 @@ impl PoolClient {
             }
         }
 
-        Ok(all.into_values().map(|host| HostView { revision: host.settings_revision(), ..host }).collect())
-    }
-
-    /// Fails if a host is not what the caller has read.
-    fn check_host(&self, pool: Option<&str>, name: &str) -> PoolResult {
-        self.preconditions.iter().try_for_each(|expected| expected.check(self.host(pool, name)?.revision))
+        Ok(all.into_values().collect())
     }
 
     /// Describes each host whose initiators, groups or secret differ between pools.
@@ -141,7 +110,7 @@ impl PoolClient {
         let mut first_seen = BTreeMap::new();
         let mut conflicts = Vec::new();
 
-        for (pool, records) in self.access_records(pool)?.pools {
+        for (pool, records) in self.query_access(pool, &typed::Access)?.pools {
             for (name, host) in records.hosts {
                 let (other, expected) =
                     first_seen.entry(name.clone()).or_insert((pool.clone(), host.clone()));
@@ -176,7 +145,7 @@ impl PoolClient {
             return api.send(&Method::POST, &scoped("hosts", pool), &NewHost { chap: Some(chap), ..new });
         }
 
-        let Replies { pools, unreached } = self.access_records(pool)?;
+        let Replies { pools, .. } = self.query_access(pool, &typed::Access)?;
         let stored = pools.iter().find_map(|(_, records)| records.hosts.get(&new.name)?.secret.clone());
         let known = new.secret.or(stored.filter(|_| chap));
         let generated =
@@ -185,7 +154,8 @@ impl PoolClient {
 
         let groups = new.groups.into_iter().collect();
         let host = Host { initiators, groups, secret: known.or(generated.clone()) };
-        self.edit_all(&pools, &AccessEdit::CreateHost(new.name.clone(), host))?;
+        let AccessOutcome { unreached, .. } =
+            self.change_access(pool, AccessEdit::CreateHost(new.name.clone(), host))?;
 
         Ok(HostView { secret: generated, unreached, ..self.host(pool, &new.name)? })
     }
@@ -201,52 +171,15 @@ impl PoolClient {
             return api.send(&Method::PATCH, &scoped(&object_path("host", name)?, pool), &update);
         }
 
-        self.check_host(pool, name)?;
-
         let needs_secret = update.chap == Some(true) && update.secret.is_none();
         let generated = needs_secret.then(|| random_text(CHAP_SECRET_CHARS).map(Secret)).transpose()?;
         update.secret = update.secret.or(generated.clone());
 
-        let Replies { mut pools, unreached } = self.access_records(pool)?;
-        pools.retain(|(_, records)| records.hosts.contains_key(name));
-        if pools.is_empty() {
-            return Err(unknown_host(name));
-        }
-
-        self.edit_all(&pools, &AccessEdit::UpdateHost(name.to_owned(), update.clone()))?;
-        if pools.len() > 1 {
-            self.reconcile(&Vec::from_iter(pools.into_iter().map(|(pool, _)| pool)), name, &update)?;
-        }
+        self.host(pool, name)?;
+        let AccessOutcome { unreached, .. } =
+            self.change_access(pool, AccessEdit::UpdateHost(name.to_owned(), update))?;
 
         Ok(HostView { secret: generated, unreached, ..self.host(pool, name)? })
-    }
-
-    /// Makes all pools agree with the first one about what `update` has changed. Concurrent updates can reach the pools in different
-    /// orders. Each caller compares after its own last write, so the caller that writes last leaves them equal.
-    fn reconcile(&self, pools: &[String], name: &str, update: &HostUpdate) -> PoolResult {
-        for _ in 0..RECONCILE_ROUNDS_MAX {
-            let mut copies = Vec::new();
-            for pool in pools {
-                copies.extend(self.send(pool, typed::Access)?.hosts.remove(name).map(|host| (pool, host)));
-            }
-
-            let mut is_settled = true;
-            for (pool, host) in &copies {
-                let correction = correction(update, host, &copies[0].1);
-                if correction != HostUpdate::default() {
-                    self.edit(pool, Edit::Access(AccessEdit::UpdateHost(name.to_owned(), correction)))?;
-                    is_settled = false;
-                }
-            }
-
-            if is_settled {
-                return Ok(());
-            }
-        }
-
-        Err(ErrorKind::Unavailable.error(format!(
-            "other requests keep changing host {name}; repeat this one, so that all pools agree"
-        )))
     }
 
     /// Drops a host's sessions.
@@ -255,15 +188,12 @@ impl PoolClient {
             return api.delete(&scoped(&(object_path("host", name)? + "/sessions"), pool));
         }
 
-        self.check_host(pool, name)?;
-
-        let revocation = self.revoke(pool, &typed::Disconnect(name.to_owned()))?;
-        revocation.check()?;
-        if !revocation.changed {
-            return Err(unknown_host(name));
+        for expected in &self.preconditions {
+            expected.check(self.host(pool, name)?.revision)?;
         }
 
-        Ok(AccessOutcome { changed: true, unreached: revocation.unreached() })
+        let outcome = self.revoke(pool, &typed::Disconnect(name.to_owned()))?;
+        if outcome.changed { Ok(outcome) } else { Err(unknown_host(name)) }
     }
 
     /// Deletes a host.
@@ -272,11 +202,6 @@ impl PoolClient {
             return api.delete(&scoped(&object_path("host", name)?, pool));
         }
 
-        self.check_host(pool, name)?;
-
-        let Replies { pools, unreached } = self.access_records(pool)?;
-        let Outcome { changed } = self.edit_all(&pools, &AccessEdit::DeleteHost(name.to_owned()))?;
-
-        Ok(AccessOutcome { changed, unreached })
+        self.change_access(pool, AccessEdit::DeleteHost(name.to_owned()))
     }
 }

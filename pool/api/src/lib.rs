@@ -4,8 +4,7 @@
 
 mod access;
 mod connection_steps;
-mod everywhere;
-mod inheritance;
+mod directory;
 pub mod mirror;
 pub mod mirror_socket;
 pub mod operations;
@@ -282,9 +281,7 @@ impl PoolClient {
         let advise = |error: PoolError| match error.kind {
             _ if pools.len() == 1 => error,
             ErrorKind::Forbidden => error,
-            kind => kind.error(format!(
-                "{error}; restrict the request to one of the other pools, for hosts and tokens with --pool"
-            )),
+            kind => kind.error(format!("{error}; restrict the request to one of the other pools")),
         };
 
         pools.iter().map(|pool| read(pool).map_err(advise)).collect()

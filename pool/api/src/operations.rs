@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pool_catalog::PoolResult;
 use pool_catalog::api::{Caller, Command, Outcome, PoolUsage};
+use pool_catalog::directory::AccessChange;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use runtime::control;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,12 @@ control::operations! {
     ListRemotePools = "pool.list_remote": () => PoolResult<RemotePools>;
     /// Sends a command to the node that serves a pool.
     SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
+    /// Returns whether the replicated state is the authority for hosts and tokens.
+    HasDirectory = "pool.has_directory": () => PoolResult<bool>;
+    /// Changes a host or token in the replicated state.
+    ChangeAccess = "pool.change_access": AccessChange => PoolResult<Outcome>;
+    /// Answers a query for hosts or tokens from the replicated state, if that has the pool. The empty name stands for a new pool.
+    QueryDirectory = "pool.query_directory": PoolRequest => PoolResult<Option<Value>>;
     /// Creates or removes a pool on one of this node's disks.
     ManageDisk = "pool.disk": DiskRequest => PoolResult<Outcome>;
     /// Erases a further part of a disk that a pool has given up. Any other disk counts as completely erased, and is not changed.

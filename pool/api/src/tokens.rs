@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 
 use pool_catalog::api::{
-    AccessEdit, AccessOutcome, AccessRecords, Credential, Edit, Identity, NewToken, TokenView, typed,
+    AccessEdit, AccessOutcome, AccessRecords, Credential, Edit, Identity, NewToken, ObjectName, Precondition,
+    TokenView, typed,
 };
 use pool_catalog::{Creator, ErrorKind, PoolResult, Secret, Token, TokenScope, TokenTerms};
 
 use crate::access::{random_text, token_digest};
-use crate::everywhere::Replies;
+use crate::directory::Replies;
 use crate::rest::Method;
 use crate::routes::{object_path, scoped};
 use crate::{PoolClient, Transport, requires_storage_node};
@@ -24,7 +25,7 @@ pub fn token_owner(token: &str) -> Option<&str> {
 }
 
 /// The terms of an existing token. A pool that release 0.4 serves does not report them.
-pub(crate) fn stored_terms<'a>(pools: impl IntoIterator<Item = &'a AccessRecords>, name: &str) -> TokenTerms {
+fn stored_terms<'a>(pools: impl IntoIterator<Item = &'a AccessRecords>, name: &str) -> TokenTerms {
     pools.into_iter().find_map(|records| records.token_terms.get(name)).cloned().unwrap_or_default()
 }
 
@@ -59,8 +60,13 @@ impl PoolClient {
         restricted.ok_or_else(|| unavailable.unwrap_or_else(unknown))
     }
 
-    /// Checks that a clustered pool accepts the caller, if there is such a pool. An unreplicated one may have missed a revocation.
+    /// Checks that a clustered pool accepts the caller, if there is such a pool and a node may still run release 0.4. An
+    /// unreplicated pool can miss a revocation then.
     pub fn confirm_token(&self) -> PoolResult {
+        if self.has_directory()? {
+            return Ok(());
+        }
+
         let mut failures = Vec::new();
         for pool in self.definitions()?.iter().filter(|pool| pool.kind.is_clustered()) {
             match self.without_retries().send(&pool.name, typed::Identity) {
@@ -79,8 +85,9 @@ impl PoolClient {
             return api.list(&scoped("tokens", pool), "");
         }
 
+        let Replies { pools, .. } = self.query_access(pool, &typed::Access)?;
         let mut all = BTreeMap::new();
-        for (pool, mut records) in self.access_records(pool)?.pools {
+        for (pool, mut records) in pools {
             for (name, token) in records.tokens {
                 let TokenScope { is_cluster_wide, is_superuser, prefix, expires } =
                     records.token_scopes.remove(&name).unwrap_or_default();
@@ -97,7 +104,7 @@ impl PoolClient {
                     secret: None,
                 });
 
-                view.pools.push(pool.clone());
+                view.pools.extend((!pool.is_empty()).then(|| pool.clone()));
                 view.cluster_wide |= is_cluster_wide;
                 view.superuser |= is_superuser;
             }
@@ -123,7 +130,7 @@ impl PoolClient {
         };
 
         let NewToken { name, role, prefix, expires, superuser, fail_if_exists } = new;
-        let Replies { pools: all, unreached } = self.access_records(pool)?;
+        let Replies { pools: all, .. } = self.query_access(pool, &typed::Access)?;
         let (digest, secret, terms) = match all.iter().find_map(|(_, records)| records.tokens.get(&name)) {
             Some(_) if fail_if_exists => {
                 return Err(
@@ -149,23 +156,18 @@ impl PoolClient {
         let may_be_cluster_wide =
             pool.is_none() && (secret.is_some() || all.iter().any(|(_, records)| was_cluster_wide(records)));
 
-        // A pool of format 1 takes a token without limits, but cannot record that it is cluster-wide.
-        let mut cluster_wide = false;
-        let mut edits = Vec::new();
-        for (target, records) in &all {
-            let is_cluster_wide = may_be_cluster_wide && (records.accepts_cluster_tokens || superuser);
-            let scope =
-                TokenScope { is_cluster_wide, is_superuser: superuser, prefix: prefix.clone(), expires };
+        let scope = TokenScope {
+            is_cluster_wide: may_be_cluster_wide,
+            is_superuser: superuser,
+            prefix: prefix.clone(),
+            expires,
+        };
+        let edit = AccessEdit::create_token(&name, Token { digest, role }, scope, terms);
+        let AccessOutcome { unreached, .. } = self.change_access(pool, edit)?;
 
-            cluster_wide |= is_cluster_wide;
-            edits.push((
-                target.clone(),
-                AccessEdit::create_token(&name, Token { digest, role }, scope, terms.clone()),
-            ));
-        }
-        self.edit_each(&edits)?;
-
-        let pools = all.into_iter().map(|(pool, _)| pool).collect();
+        let cluster_wide =
+            may_be_cluster_wide && all.iter().any(|(_, records)| records.accepts_cluster_tokens);
+        let pools = all.into_iter().map(|(pool, _)| pool).filter(|pool| !pool.is_empty()).collect();
         let revision = Token { digest, role }.revision();
         Ok(TokenView {
             name,
@@ -181,61 +183,40 @@ impl PoolClient {
         })
     }
 
-    /// Deletes the tokens that a user has created, in the pools that reply. Returns those that did not.
+    /// Deletes the tokens that a user has created. Returns the pools that may still have some.
     pub fn delete_tokens_of(&self, account: &str) -> PoolResult<Vec<String>> {
         let creator = Some(Creator::User(account.to_owned()));
-        let Replies { pools, unreached } = self.access_records(None)?;
+        let has_directory = self.has_directory()?;
+        let Replies { pools, unreached } = self.query_access(None, &typed::Access)?;
 
+        // Another user's token can have the same name in another pool.
         for (pool, records) in pools {
             for (name, _) in records.token_terms.into_iter().filter(|(_, terms)| terms.creator == creator) {
-                self.edit(&pool, Edit::Access(AccessEdit::DeleteToken(name)))?;
+                let edit = AccessEdit::DeleteToken(name.clone());
+                match records.tokens.get(&name).filter(|_| has_directory) {
+                    Some(token) => {
+                        let expected =
+                            Precondition { object: ObjectName::Token(name), expected: token.revision() };
+                        match self.expecting(vec![expected]).change_access(None, edit) {
+                            // An earlier round has deleted it.
+                            Err(error) if error.kind == ErrorKind::Refused => {}
+                            result => drop(result?),
+                        }
+                    }
+                    None => drop(self.edit(&pool, Edit::Access(edit))?),
+                }
             }
         }
-        Ok(unreached)
+
+        Ok(if has_directory { Vec::new() } else { unreached })
     }
 
-    /// Revokes a token in every pool that can be reached, and fails if it knows of another one.
+    /// Revokes a token, and those that it has created.
     pub fn delete_token(&self, pool: Option<&str>, name: &str) -> PoolResult<AccessOutcome> {
         if let Transport::Rest(api) = &self.transport {
             return api.delete(&scoped(&object_path("token", name)?, pool));
         }
 
-        let deletion = typed::Edit(Edit::Access(AccessEdit::DeleteToken(name.to_owned())));
-        if let Some(expected) = self.preconditions.first() {
-            let Replies { pools, unreached } = self.access_records(pool)?;
-            let copies = pools.iter().filter_map(|(pool, records)| Some((pool, records.tokens.get(name)?)));
-            let (matching, others): (Vec<_>, Vec<_>) =
-                copies.partition(|(_, token)| expected.check(token.revision()).is_ok());
-
-            // Only if the name is ambiguous do some pools keep their token.
-            if let Some((_, other)) = others.first() {
-                if matching.is_empty() {
-                    expected.check(other.revision())?;
-                }
-
-                let edit = AccessEdit::DeleteToken(name.to_owned());
-                let edits =
-                    Vec::from_iter(matching.into_iter().map(|(pool, _)| (pool.clone(), edit.clone())));
-                return Ok(AccessOutcome { changed: self.edit_each(&edits)?.changed, unreached });
-            }
-        }
-
-        let revocation = self.revoke(pool, &deletion)?;
-
-        // A new pool may have copied the token meanwhile. The failures of this round say nothing new: a pool that has just revoked the
-        // caller's own token refuses it.
-        if revocation.changed && pool.is_none() {
-            self.without_retries().revoke(None, &deletion)?;
-        }
-
-        revocation.check()?;
-        if !revocation.missed_pools.is_empty() {
-            return Err(ErrorKind::Unavailable.error(format!(
-                "token {name} is revoked in the pools that replied, but not in {}; repeat the request later, or on that node",
-                revocation.missed_pools.join(", ")
-            )));
-        }
-
-        Ok(AccessOutcome { changed: revocation.changed, unreached: revocation.unreached_nodes })
+        self.change_access(pool, AccessEdit::DeleteToken(name.to_owned()))
     }
 }

@@ -10,7 +10,7 @@ use crate::mappings::check_single_lun;
 use crate::transaction::Planner;
 use crate::{
     Catalog, Change, ErrorKind, Extension, HOST_NAMES_MAX, HOSTS_MAX, Host, PoolResult, Role, SCHEDULES_MAX,
-    Token, TokenScope, VOLUME_INITIATORS_MAX, names,
+    Stamp, Token, TokenScope, VOLUME_INITIATORS_MAX, names,
 };
 
 fn updated(mut host: Host, update: &HostUpdate) -> PoolResult<Host> {
@@ -28,6 +28,25 @@ fn updated(mut host: Host, update: &HostUpdate) -> PoolResult<Host> {
         _ => return Err(ErrorKind::Invalid.error("expected a secret if and only if CHAP is turned on")),
     }
     Ok(host)
+}
+
+pub(crate) fn check_token(name: &str, token: &Token, scope: &TokenScope) -> PoolResult {
+    names::check("token", name)?;
+    if let Some(prefix) = &scope.prefix {
+        names::check("prefix", prefix)?;
+    }
+    if scope.is_superuser && (token.role != Role::Admin || scope.prefix.is_some()) {
+        return Err(
+            ErrorKind::Invalid.error("a superuser token needs the role admin, and cannot have a prefix")
+        );
+    }
+    if scope.is_superuser && !scope.is_cluster_wide {
+        return Err(ErrorKind::Refused.error(format!(
+                "token {name} cannot be a superuser, because it is limited to a pool; create a new token for the whole cluster"
+            )));
+    }
+
+    Ok(())
 }
 
 impl Planner<'_> {
@@ -50,7 +69,7 @@ impl Planner<'_> {
                 };
                 let host = updated(hosts.get(name).ok_or_else(missing)?.clone(), update)?;
 
-                self.put_host(name, Some(self.validated(name, host)?))?;
+                self.set_host(name, host)?;
                 self.rotate_secret(name, update)?;
             }
             AccessEdit::DeleteHost(name)
@@ -74,27 +93,34 @@ impl Planner<'_> {
                 }
             }
             AccessEdit::DeleteToken(name) => self.delete_token(name),
+            AccessEdit::Adopt => self.adopt(),
+            AccessEdit::Follow(changes) => self.transaction.changes.clone_from(changes),
         }
 
         Ok(())
     }
 
+    fn adopt(&mut self) {
+        let catalog = self.catalog;
+        self.transaction.changes.extend(catalog.tokens.keys().map(|name| Change::Token(name.clone(), None)));
+        self.transaction
+            .changes
+            .extend(catalog.token_scopes.keys().map(|name| Change::TokenScope(name.clone(), None)));
+        self.replace_extensions(|old| matches!(old, Extension::TokenTerms(..)), &[]);
+
+        let time = catalog.stamp().map_or(0, |stamp| stamp.time);
+        let stamp = Stamp { id: self.context.sequence, time, ..Stamp::default() };
+        self.transaction.changes.extend(catalog.replace_stamp(stamp));
+    }
+
+    /// Creates or replaces a host.
+    pub fn set_host(&mut self, name: &str, host: Host) -> PoolResult {
+        self.put_host(name, Some(self.validated(name, host)?))
+    }
+
     fn create_token(&mut self, name: &str, token: &Token, scope: &TokenScope) -> PoolResult {
         let catalog = self.catalog;
-        names::check("token", name)?;
-        if let Some(prefix) = &scope.prefix {
-            names::check("prefix", prefix)?;
-        }
-        if scope.is_superuser && (token.role != Role::Admin || scope.prefix.is_some()) {
-            return Err(
-                ErrorKind::Invalid.error("a superuser token needs the role admin, and cannot have a prefix")
-            );
-        }
-        if scope.is_superuser && !scope.is_cluster_wide {
-            return Err(ErrorKind::Refused.error(format!(
-                "token {name} cannot be a superuser, because it is limited to a pool; create a new token for the whole cluster"
-            )));
-        }
+        check_token(name, token, scope)?;
 
         let old_scope = catalog.token_scopes.get(name).cloned().unwrap_or_default();
         let scope = TokenScope {

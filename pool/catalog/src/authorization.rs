@@ -208,6 +208,7 @@ impl Catalog {
                 | Query::StaleLuns(_)
                 | Query::Access,
             )
+            | Command::UpdateAccess
             | Command::Activity => Ok(()),
             Command::Edit(edit) | Command::Check(edit) => self.check_edit(grant, edit),
             Command::Disconnect(name) => self.check_hosts(grant, std::slice::from_ref(name)),
@@ -294,6 +295,8 @@ impl Catalog {
             AccessEdit::CreateToken(..)
             | AccessEdit::CreateScopedToken(..)
             | AccessEdit::CreateTokenWithTerms(..)
+            | AccessEdit::Adopt
+            | AccessEdit::Follow(_)
             | AccessEdit::DeleteToken(_) => Err(grant.forbidden("change tokens")),
         }
     }

@@ -43,6 +43,25 @@ pub enum Extension {
     },
     /// A volume's ID, and its logical and physical sector size in bytes.
     Sectors(u64, u32, u32),
+    /// Which change of the cluster's hosts and tokens the pool has.
+    AccessStamp(Stamp),
+}
+
+/// Says which change of the cluster's [directory](crate::directory) a pool's copy has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Stamp {
+    /// Identifies the directory. It is 0 after an import.
+    pub(crate) origin: u64,
+    /// Identifies the pool's registration.
+    pub(crate) registration: u64,
+    pub(crate) serial: u64,
+    /// Tells changes with the same serial apart, which exist after a system disk was restored.
+    pub(crate) id: u64,
+    /// The time of the change, in Unix milliseconds.
+    pub(crate) time: u64,
+    /// The digest of the copy. Release 0.4 changes the copy without the stamp.
+    pub(crate) digest: String,
 }
 
 /// The state that keeps hosts out of a pool, and that its nodes store. The target defines the encoding of the texts.

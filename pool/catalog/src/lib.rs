@@ -7,10 +7,13 @@
 //! An edit that is already in effect gives an empty transaction, so every request can be repeated.
 
 mod access;
+mod access_set;
+mod access_views;
 pub mod api;
 mod authorization;
 mod backups;
 mod catalog;
+pub mod directory;
 mod error;
 mod extensions;
 #[cfg(feature = "fuzzing")]
@@ -36,11 +39,12 @@ mod token_terms;
 mod transaction;
 mod volumes;
 
+pub use access_set::{AccessSet, HostRecord, TokenRecord};
 pub use authorization::Grant;
 pub use backups::BACKUP_SNAPSHOT_PREFIX;
 pub use catalog::{Catalog, Change};
 pub use error::{ErrorKind, PoolError, PoolResult};
-pub use extensions::{Extension, Handover};
+pub use extensions::{Extension, Handover, Stamp};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use mappings::LunAccess;

@@ -4,7 +4,7 @@
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use crate::api::{HostView, ObjectName, Precondition, Revision};
+use crate::api::{ObjectName, Precondition, Revision};
 use crate::mirrors::Mirror;
 use crate::{Catalog, ErrorKind, PoolResult, Snapshot, Token, Volume, VolumeExtras};
 
@@ -23,16 +23,6 @@ impl Mirror {
     /// Its ID and version. A transfer changes neither, unless it changes the role or the volumes.
     pub fn revision(&self) -> Revision {
         revision(self.created, &(self.role, &self.key, &self.settings, &self.volumes))
-    }
-}
-
-impl HostView {
-    /// The version of the settings that this view shows. A viewer could guess a weak secret from a digest of it.
-    pub fn settings_revision(&self) -> Revision {
-        Revision {
-            id: None,
-            ..revision(0, &(&self.initiators, &self.groups, self.chap, self.has_old_secret))
-        }
     }
 }
 

@@ -107,6 +107,34 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
     Ok(planner.transaction)
 }
 
+/// Plans a change of hosts or tokens, which needs neither devices nor random numbers.
+pub(crate) fn plan_without_devices(
+    catalog: &Catalog,
+    now: u64,
+    sequence: u64,
+    has_format_2: bool,
+    edit: impl FnOnce(&mut Planner<'_>) -> PoolResult,
+) -> PoolResult<Vec<Change>> {
+    let context = PlanContext {
+        now,
+        sequence,
+        device_holders: &BTreeSet::new(),
+        has_format_2,
+        disks_have_cache: false,
+        pool_sector_bytes: SectorSizes::DEFAULT.logical_bytes,
+        new_sectors: SectorSizes::DEFAULT,
+        entropy: &mut base::random::SeededRandom::new(0),
+        unused_device: &mut || 0,
+    };
+
+    let mut planner = Planner { catalog, context, transaction: Transaction::default() };
+    edit(&mut planner)?;
+    planner.check_format()?;
+
+    debug_assert!(planner.transaction.devices.is_empty());
+    Ok(planner.transaction.changes)
+}
+
 impl Planner<'_> {
     pub fn change(&mut self, change: Change) {
         if let Change::Snapshot(key, None) = &change

@@ -82,7 +82,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 pub struct Scope {
-    /// Use only this pool, for example while another one is offline
+    /// Use only this pool, instead of all
     #[arg(long, value_parser = pool_name)]
     pub pool: Option<String>,
 }
@@ -205,6 +205,8 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
 
 fn list(session: &mut Session<'_, '_>, pool: Option<&str>) -> Result<()> {
     let hosts = session.client.hosts(pool)?;
+
+    session.warn_of_unreached(hosts.first().map_or(&[], |host| &host.unreached));
 
     // The comparison needs the secrets, which the API does not reveal.
     if !session.client.is_remote() {

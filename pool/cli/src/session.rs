@@ -225,9 +225,7 @@ impl<'a, 't> Session<'a, 't> {
 
     pub fn warn_of_unreached(&mut self, unreached: &[String]) {
         for what in unreached {
-            self.warn(&format!(
-                "cannot reach {what}; if you have unreplicated pools there, repeat the command later"
-            ));
+            self.warn(&format!("cannot reach {what}"));
         }
     }
 }

@@ -33,7 +33,7 @@ enum Command {
     },
     /// List the tokens
     List(Scope),
-    /// Revoke a token, and the tokens that it has created, in every pool of every node
+    /// Revoke a token, and the tokens that it has created
     Delete(Selection),
 }
 

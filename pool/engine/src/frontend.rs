@@ -380,6 +380,7 @@ impl Drop for TargetFrontend {
             tracing::warn!(pool = %self.pool.name, %error, "cannot remove the pool's target");
         }
 
+        self.host.service_targets().login_gates.remove(&self.pool.target);
         self.host.service_targets().device_holders.forget(&self.pool.target);
     }
 }

@@ -3,12 +3,15 @@ use std::sync::Arc;
 
 use target_engine::ledger_driver::LedgerStore;
 
+use crate::access_store::AccessStore;
 use crate::ha_target::agents::TargetHost;
 
 /// The daemon in which pools run.
 pub trait PoolHost: TargetHost {
     /// The store for the reservations of clustered LUNs.
     fn ledger(self: Arc<Self>) -> Arc<LedgerStore>;
+    /// The cluster's hosts and tokens.
+    fn access_store(&self) -> Arc<AccessStore>;
     /// Whether `path` is one of the daemon's devices, or the block device of one.
     fn provides_device(&self, path: &str) -> bool;
     /// One of the daemon's devices.

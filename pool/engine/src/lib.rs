@@ -8,6 +8,8 @@
 //! The resource agent starts the worker of a replicated pool. The workers of local pools start with the daemon.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod access_requests;
+mod access_store;
 mod agent;
 mod ceph_failover;
 mod ceph_path;
@@ -29,6 +31,7 @@ mod local_pools;
 mod manager;
 mod members;
 mod mirrors;
+mod nodes;
 mod offline;
 mod ownership;
 mod pool_thread;
@@ -40,6 +43,7 @@ mod stalls;
 mod timed_disk;
 mod worker;
 
+pub use access_store::AccessStore;
 pub use host::PoolHost;
 pub use manager::PoolManager;
 pub use offline::{open_offline, present_disks};

@@ -12,7 +12,7 @@ use linux::disks::{self, DiskUser};
 use pool_api::operations::{
     COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind,
 };
-use pool_catalog::api::{AccessEdit, Edit, typed};
+use pool_catalog::api::{Edit, typed};
 use pool_catalog::{ErrorKind, PoolResult, names};
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
@@ -317,7 +317,10 @@ impl PoolManager {
         let config = PoolConfig { is_imported: is_import, ..config((name.to_owned(), pool.clone())) };
         local.pools.insert(name.to_owned(), pool);
         let prepared = if is_import {
-            self.revoke_tokens(&config)
+            // Its first opening deletes its tokens, so that must happen before the file lists it.
+            self.start_worker(config.clone())
+                .and_then(|worker| worker.wait_until_online(COMMAND_TIMEOUT))
+                .map(drop)
         } else {
             // An exported pool of this name may have left its settings.
             remove_checksums(&integrity::files(&*self.host()?, name))
@@ -349,18 +352,6 @@ impl PoolManager {
             .flat_map(|summary| summary.targets);
         if targets.any(|other| base::text::same_name(&other.name, target)) {
             return Err(ErrorKind::Exists.error(format!("this host already has the target {target}")));
-        }
-
-        Ok(())
-    }
-
-    /// Opens a pool that the file does not list yet, and deletes its tokens, because it may have missed revocations.
-    fn revoke_tokens(&self, config: &PoolConfig) -> PoolResult {
-        self.start_worker(config.clone())?.wait_until_online(COMMAND_TIMEOUT)?;
-        let name = &config.definition.name;
-
-        for token in self.send(name, typed::Access)?.tokens.into_keys() {
-            self.send(name, typed::Edit(Edit::Access(AccessEdit::DeleteToken(token))))?;
         }
 
         Ok(())

@@ -8,8 +8,9 @@ use std::time::Duration;
 use base::invariant::require;
 use base::{SharedSort, lock};
 use pool_api::operations::{
-    CheckShared, ContinueErasure, FindPools, FormatShared, ListPools, ListRemotePools, ListUsage, ManageDisk,
-    PoolDefinition, PoolKind, PoolRequest, SendCommand, StoredTarget, Transfer, split_remote,
+    ChangeAccess, CheckShared, ContinueErasure, FindPools, FormatShared, HasDirectory, ListPools,
+    ListRemotePools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest, QueryDirectory,
+    SendCommand, StoredTarget, Transfer, split_remote,
 };
 use pool_catalog::api::typed::{Reply, Request};
 use pool_catalog::api::{Caller, Credential, Outcome, PoolDetails};
@@ -217,6 +218,11 @@ impl PoolManager {
             SendCommand::NAME => {
                 request.serve::<SendCommand>(|body, _| Ok(self.route(body).and_then(RoutedReply::into_json)))
             }
+            HasDirectory::NAME => request.serve::<HasDirectory>(|(), _| Ok(self.has_directory())),
+            ChangeAccess::NAME => request.serve::<ChangeAccess>(|body, _| Ok(self.change_access(body))),
+            QueryDirectory::NAME => {
+                request.serve::<QueryDirectory>(|body, _| Ok(self.query_directory(&body)))
+            }
             Transfer::NAME => request.serve::<Transfer>(|(pool, mut session, step), _| {
                 let reply = match self.worker(&pool) {
                     Some(worker) => worker.transfer(&mut session, step),
@@ -228,7 +234,12 @@ impl PoolManager {
                 Ok(reply.map(|reply| (session, reply)))
             }),
             ManageDisk::NAME => request.serve::<ManageDisk>(|body, _| {
-                Ok(self.manage_disk(&body).map(|changed| Outcome { changed }))
+                // A new pool gets what all others agree on, so a removed one must not count.
+                self.forget_removed_pools();
+                let result = self.manage_disk(&body);
+                self.forget_removed_pools();
+
+                Ok(result.map(|changed| Outcome { changed }))
             }),
             FormatShared::NAME => request.serve::<FormatShared>(|disk, _| {
                 let _guard = lock(&self.local_changes);

@@ -1,7 +1,7 @@
 //! Reaches the unreplicated pools of other nodes. The router addresses such a pool as `POOL@NODE`, and the list of a node's pools as
 //! `@NODE`.
 //!
-//! Each node also announces its list, and the others store it. While the node is down, they thus know which pools miss a change.
+//! Each node also announces its list, and the others store it. While the node is down, they can thus name its pools.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::manager::PoolManager;
+use crate::nodes::Nodes;
 use crate::router::Destination;
 
 const ANNOUNCED_FILE: &str = "/var/lib/plinth/remote-pools";
@@ -33,13 +34,6 @@ impl state::Stored for AnnouncedPools {
     const VERSION: u32 = 1;
 }
 
-/// The nodes in cluster.conf.
-struct Nodes {
-    /// `None` while this node is not a member.
-    own: Option<String>,
-    others: Vec<String>,
-}
-
 impl PoolManager {
     /// Joins the other nodes if there is a cluster. Even a node without pools does, so that they can find out that it has none.
     pub fn join_cluster(&self) -> PoolResult {
@@ -47,22 +41,7 @@ impl PoolManager {
     }
 
     fn nodes(&self) -> PoolResult<Nodes> {
-        let host = self.host()?;
-        let mut nodes = Nodes { own: None, others: Vec::new() };
-        let Some(text) = host.cluster_conf() else { return Ok(nodes) };
-        let conf = ha_conf::parse(&text).map_err(|_| ErrorKind::Refused.error("cluster.conf is invalid"))?;
-
-        let own_id = host.cluster_incarnation().map(|incarnation| incarnation.node);
-        let is_alone = conf.nodes.len() == 1;
-        for node in conf.nodes {
-            if is_alone || Some(node.id) == own_id {
-                nodes.own = Some(node.name);
-            } else {
-                nodes.others.push(node.name);
-            }
-        }
-
-        Ok(nodes)
+        Nodes::of(&*self.host()?)
     }
 
     fn own_pools(&self) -> PoolResult<Vec<String>> {

@@ -76,6 +76,8 @@ pub(crate) struct PoolWorker {
     is_stopping: AtomicBool,
     /// A volume has had I/O recently.
     has_clients: AtomicBool,
+    /// The pool is being imported, and has not been opened yet.
+    pub is_foreign: AtomicBool,
     state: Mutex<WorkerState>,
     state_changed: Condvar,
     /// These outlast each attempt to open the pool.
@@ -101,6 +103,7 @@ impl PoolWorker {
 
         let worker = PoolWorker {
             name: config.definition.name.clone(),
+            is_foreign: config.is_imported.into(),
             config: config.into(),
             queue,
             is_stopping: false.into(),

@@ -237,27 +237,18 @@ impl PoolSetup {
         }
 
         self.client.edit(&name, Edit::Retire(false))?;
-        if !self.client.list(Some(&name), typed::Audit)?.is_empty() {
-            if self.overwrite {
-                self.warn(format!(
-                    "pool {name} already existed, so its data was kept; see `plinth pool delete`"
-                ));
-            }
-            return Ok(());
+        if self.overwrite && !self.client.list(Some(&name), typed::Audit)?.is_empty() {
+            self.warn(format!("pool {name} already existed, so its data was kept; see `plinth pool delete`"));
         }
 
-        let problem = match self.client.inherit_hosts(&name) {
-            Ok(omitted) if omitted.is_empty() => return Ok(()),
-            Ok(omitted) => format!(
-                "these hosts were not copied, because the other pools differ: {}",
-                Vec::from_iter(omitted).join(", ")
-            ),
-            Err(error) => format!("cannot copy the hosts of the other pools: {error}"),
-        };
-        self.warn(format!(
-            "{problem}; add hosts with `{}`",
-            shell_command!("plinth host create --pool {}", name)
-        ));
+        if self.client.has_directory()? {
+            self.client.send(&name, typed::UpdateAccess)?;
+        } else if self.client.scope(None)?.len() > 1 {
+            self.warn(format!(
+                "a new pool gets the cluster's hosts and tokens only after all nodes are upgraded; until then, add hosts with `{}`",
+                shell_command!("plinth host create --pool {}", name)
+            ));
+        }
         Ok(())
     }
 }

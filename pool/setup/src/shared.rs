@@ -132,12 +132,15 @@ impl PoolSetup {
         self.apply_here(update_step(&mut draft)?)?;
         self.wait_for_service()?;
 
-        // The pool may have missed revocations.
         if request.adopt.is_some() && !self.is_dry_run() {
-            for token in self.client.tokens(Some(&name))? {
-                self.client.delete_token(Some(&name), &token.name)?;
+            // The pool may have missed revocations. A node with release 0.4 does not delete its tokens when it opens it.
+            if !self.client.has_directory()? {
+                for token in self.client.tokens(Some(&name))? {
+                    self.client.delete_token(Some(&name), &token.name)?;
+                }
             }
-            self.warn("an adopted pool accepts no API token until you repeat `plinth token create`");
+
+            self.warn("the adopted pool's own API tokens were deleted; see `plinth token list`");
             self.warn("volumes with persistent SCSI reservations, if any, were unmapped; stop their hosts' cluster before you map them again");
         }
         self.finish_creation()

@@ -7,11 +7,11 @@ use base::text::escape_unprintable;
 use clvm_core::thin::ReadOnlyCause;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{
-    AccessRecords, DiskView, HostSession, HostView, Identity, MappingView, MirrorView, Page, PageRequest,
-    PoolDetails, PoolUsage, Query, Revision, ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView,
+    DiskView, Identity, MappingView, MirrorView, Page, PageRequest, PoolDetails, PoolUsage, Query,
+    ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView,
 };
 use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
-use pool_catalog::{AuditEntry, Grant, Host, PoolError, PoolResult, Snapshot, Volume};
+use pool_catalog::{AuditEntry, Grant, PoolError, PoolResult, Snapshot, Volume};
 
 use crate::disk::BLOCK_BYTES;
 use crate::frontend::Frontend;
@@ -192,19 +192,9 @@ impl Views<'_> {
                 Reply::Mirrors(Page::of_mirrors(self.mirror_views(frontend.now()), page)?)
             }
             Query::MirrorRecord(name) => Reply::MirrorRecord(catalog.mirrors.get(name).cloned()),
-            Query::Hosts => {
-                let sessions = frontend.sessions()?;
-                Reply::Hosts(
-                    catalog
-                        .hosts
-                        .iter()
-                        .filter(|(name, _)| grant.covers(name))
-                        .map(|(name, host)| self.host_view(name, host, &sessions, grant))
-                        .collect::<Vec<_>>(),
-                )
-            }
+            Query::Hosts => Reply::Hosts(catalog.host_views(&pool(), &frontend.sessions()?, grant)),
             Query::StaleLuns(page) => Reply::StaleLuns(self.stale_luns(page, grant)?),
-            Query::Access => Reply::Access(self.access_records(grant)),
+            Query::Access => Reply::Access(catalog.access_records(grant, self.storage.has_format_2())),
             Query::Identity => Reply::Identity(Identity {
                 name: grant.name.clone(),
                 role: grant.role,
@@ -236,28 +226,6 @@ impl Views<'_> {
         Page::select(selected.map(|(name, volume)| (name.clone(), volume)), page, |name, volume| {
             self.volume_view(name, volume, target.clone(), &sessions, budget)
         })
-    }
-
-    fn access_records(&self, grant: &Grant) -> AccessRecords {
-        let mut hosts = self.storage.catalog().hosts.clone();
-        if grant.scope.prefix.is_some() {
-            hosts.retain(|name, _| grant.covers(name));
-            return AccessRecords { hosts, ..AccessRecords::default() };
-        }
-
-        AccessRecords {
-            hosts,
-            tokens: self.storage.catalog().tokens.clone(),
-            token_scopes: self.storage.catalog().token_scopes.clone(),
-            token_terms: self
-                .storage
-                .catalog()
-                .tokens
-                .iter()
-                .map(|(name, token)| (name.clone(), self.storage.catalog().token_terms(&token.digest)))
-                .collect(),
-            accepts_cluster_tokens: self.storage.has_format_2() && grant.scope.is_cluster_wide,
-        }
     }
 
     fn stale_luns(&self, page: &PageRequest, grant: &Grant) -> PoolResult<Page<StaleLuns>> {
@@ -400,33 +368,5 @@ impl Views<'_> {
             portals,
             mappings: export.map(|export| self.mapping_views(export)).unwrap_or_default(),
         })
-    }
-
-    fn host_view(&self, name: &str, host: &Host, sessions: &BTreeSet<String>, grant: &Grant) -> HostView {
-        let pool = self.storage.layout().name();
-        HostView {
-            name: name.to_owned(),
-            revision: Revision::default(),
-            initiators: host.initiators.clone(),
-            groups: host.groups.clone(),
-            chap: host.secret.is_some(),
-            has_old_secret: self.storage.catalog().old_secrets(name).next().is_some(),
-            secret: None,
-            pools: vec![pool.to_owned()],
-            volumes: self
-                .storage
-                .catalog()
-                .volumes_of(name, host)
-                .filter(|(volume, _)| grant.covers(volume))
-                .map(|(volume, _)| format!("{pool}/{volume}"))
-                .collect(),
-            connected: !host.initiators.is_disjoint(sessions),
-            sessions: host
-                .initiators
-                .intersection(sessions)
-                .map(|initiator| HostSession { pool: pool.to_owned(), initiator: initiator.clone() })
-                .collect(),
-            unreached: Vec::new(),
-        }
     }
 }

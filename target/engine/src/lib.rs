@@ -48,7 +48,7 @@ pub mod tgtd;
 
 pub use activity::{ActivityMonitor, LunActivity, TargetActivity};
 pub use engine::{
-    Admission, FenceError, HolderState, Keeper, Keepers, KeepingPool, KeptCallback, KeptState,
+    Admission, FenceError, HolderState, Keeper, Keepers, KeepingPool, KeptCallback, KeptState, LoginGate,
     ServiceCluster, ServiceTargets,
 };
 

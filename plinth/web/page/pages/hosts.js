@@ -15,7 +15,7 @@ const RELEASE_LUNS_MAX = 1000;
 
 /** @param {Api.AccessChange} reply */
 export const unreachedNote = ({ unreached = [] }) =>
-  unreached.length > 0 && note('warn', `The change has not reached: ${unreached.join('; ')}`);
+  unreached.length > 0 && note('warn', `These get the change when they are back: ${unreached.join('; ')}`);
 
 /** @param {Api.Host} host */
 const hostPath = (host) => ifUnchanged(path`hosts/${host.name}`, host);
@@ -188,10 +188,7 @@ const remove = (rows) =>
         .map((host) => endingSessions(host))
         .join(' ')
         .trim(),
-    async remove(host) {
-      const { unreached = [] } = await request('DELETE', hostPath(host));
-      if (unreached.length > 0) throw new Error(`the host may still exist on: ${unreached.join('; ')}`);
-    },
+    remove: (host) => request('DELETE', hostPath(host)),
   });
 
 /** @param {Api.Host[]} rows */

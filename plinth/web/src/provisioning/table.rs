@@ -291,7 +291,7 @@ fn access() -> Vec<Endpoint> {
         Endpoint::new(Delete, "/tokens/{token}", "delete_token", |call, ()| {
             call.client_for(ObjectName::Token(call.get("token"))).delete_token(call.optional("pool"), &call.get("token"))
         })
-.describe("Revokes a token, and those that it has created, in every pool of every node. The request fails if it cannot reach one of them. `unreached` lists the nodes that did not reply, and are not known to have an unreplicated pool.")
+.describe("Revokes a token, and those that it has created. The pools and nodes in `unreached` apply that before they accept any token.")
         .conditional(),
     ]
 }

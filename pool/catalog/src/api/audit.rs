@@ -171,6 +171,8 @@ impl AccessEdit {
                 write!(f, "create token {name} role={}{}", token.role, details.concat())
             }
             AccessEdit::DeleteToken(name) => write!(f, "delete token {name}"),
+            AccessEdit::Adopt => f.write_str("adopt the pool, and delete its tokens"),
+            AccessEdit::Follow(_) => f.write_str("update the hosts and tokens"),
         }
     }
 }

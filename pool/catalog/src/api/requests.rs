@@ -14,7 +14,7 @@ use super::patterns;
 use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
 use crate::{
-    Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, TokenTerms, VOLUME_BYTES_MAX,
+    Change, Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, TokenTerms, VOLUME_BYTES_MAX,
 };
 
 /// The maximum and default number of items on a page.
@@ -53,6 +53,8 @@ pub enum Command {
     Grow,
     /// Drops a host's sessions. The outcome counts as a change if the pool has the host.
     Disconnect(String),
+    /// Fails unless the pool's catalog and sessions reflect the cluster's latest hosts and tokens.
+    UpdateAccess,
     /// Returns the [`PoolActivity`](super::PoolActivity).
     Activity,
     /// Fails if a volume has SCSI reservations or registrations.
@@ -144,7 +146,9 @@ impl Command {
             | Command::Disks(_)
             | Command::Disconnect(_) => Role::Admin,
             Command::If(_, command) => command.required_role(),
-            Command::Query(_) | Command::Activity | Command::CheckUnreserved => Role::Viewer,
+            Command::Query(_) | Command::Activity | Command::CheckUnreserved | Command::UpdateAccess => {
+                Role::Viewer
+            }
             Command::Edit(edit) | Command::Check(edit) => match edit {
                 Edit::Access(_)
                 | Edit::Retire(_)
@@ -303,7 +307,7 @@ impl Edit {
     }
 }
 
-/// A change to hosts or tokens, which clients make in every pool.
+/// A change to hosts or tokens. Only the pool itself can use the last two.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AccessEdit {
@@ -321,9 +325,44 @@ pub enum AccessEdit {
     CreateTokenWithTerms(String, Token, TokenScope, TokenTerms),
     /// Revokes a token, and those that it has created.
     DeleteToken(String),
+    /// Marks the pool as coming from elsewhere, and deletes its tokens, because it may have missed their revocation.
+    #[serde(skip)]
+    Adopt,
+    /// Commits a [`FollowPlan`](crate::directory::FollowPlan).
+    #[serde(skip)]
+    Follow(Vec<Change>),
 }
 
 impl AccessEdit {
+    /// The edit for one of several pools. One of format 1 takes a token without limits, but cannot record that it is cluster-wide.
+    #[must_use]
+    pub fn for_format(&self, has_format_2: bool) -> AccessEdit {
+        let mut edit = self.clone();
+        if let AccessEdit::CreateScopedToken(.., scope) | AccessEdit::CreateTokenWithTerms(.., scope, _) =
+            &mut edit
+        {
+            scope.is_cluster_wide &= has_format_2 || scope.is_superuser;
+        }
+
+        edit
+    }
+
+    /// Whether a pool's volumes can be a reason to refuse it.
+    pub fn is_about_host(&self) -> bool {
+        matches!(self, AccessEdit::CreateHost(..) | AccessEdit::UpdateHost(..) | AccessEdit::DeleteHost(_))
+    }
+
+    /// Whether it can end a host or group.
+    pub fn may_orphan_mappings(&self) -> bool {
+        matches!(self, AccessEdit::DeleteHost(_))
+            || matches!(self, AccessEdit::UpdateHost(_, update) if !update.remove_groups.is_empty())
+    }
+
+    /// Whether the edit concerns a pool with these hosts.
+    pub fn applies_to<T>(&self, hosts: &BTreeMap<String, T>) -> bool {
+        !matches!(self, AccessEdit::UpdateHost(name, _) if !hosts.contains_key(name))
+    }
+
     /// Creates a token, if possible with a request that release 0.4 understands.
     pub fn create_token(name: &str, token: Token, scope: TokenScope, terms: TokenTerms) -> AccessEdit {
         if terms != TokenTerms::default() {

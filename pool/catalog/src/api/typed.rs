@@ -79,6 +79,7 @@ requests! {
     Command::Upgrade(is_dry_run: bool) => Outcome;
     Command::Disks(change: super::requests::DiskChange) => Outcome;
     Command::Disconnect(host: String) => Outcome;
+    Command::UpdateAccess => ();
     Command::Activity => PoolActivity;
     Command::CheckUnreserved => ();
     Command::Integrity(action: checksums::integrity::IntegrityAction) => checksums::integrity::IntegrityStatus;

@@ -22,7 +22,7 @@ pub struct Outcome {
 pub struct AccessOutcome {
     /// False if the change was already in effect.
     pub changed: bool,
-    /// The other nodes, or their unreplicated pools, that the request did not reach.
+    /// The pools and nodes that did not reply. They apply a change before they admit anyone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreached: Vec<String>,
 }
@@ -382,7 +382,7 @@ pub struct HostView {
     /// Where it is logged in. A pool that release 0.4 serves does not report this.
     #[serde(default)]
     pub sessions: Vec<HostSession>,
-    /// The other nodes, or their unreplicated pools, that a change did not reach.
+    /// The pools and nodes that did not reply. They apply a change before they admit anyone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreached: Vec<String>,
 }
@@ -420,7 +420,7 @@ pub struct TokenView {
     /// The Unix time from which it is refused.
     #[serde(default)]
     pub expires: Option<u64>,
-    /// The other nodes, or their unreplicated pools, that a change did not reach.
+    /// The pools and nodes that did not reply. They apply a change before they admit anyone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreached: Vec<String>,
     /// The bearer token. Only the reply to the request that created it has this field.

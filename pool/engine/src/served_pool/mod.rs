@@ -1,15 +1,17 @@
 //! An open pool with its disk, target and mirrors, and the execution of commands.
 
+mod access;
 mod disks;
 mod kept_state;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ha_cluster::node::Release;
 use pool_api::operations::{PoolKind, PoolRequest};
 use pool_catalog::api::typed::Reply;
-use pool_catalog::api::{Command, Outcome, Page, PoolActivity, PoolDetails, Query, Timing};
+use pool_catalog::api::{Command, Edit, Outcome, Page, PoolActivity, PoolDetails, Query, Timing};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_store::{Frontend, OpenPool, Service};
 use replicator_formats::wire::DiskState;
@@ -17,6 +19,7 @@ use runtime::health;
 use scrub::{Allocation, IntegrityAction};
 use target_config::service_targets::ServiceTargetOp;
 
+use self::access::AccessFollower;
 use crate::frontend::TargetFrontend;
 use crate::host::PoolHost;
 use crate::import::OpenDisk;
@@ -48,6 +51,7 @@ pub(crate) struct ServedPool {
     mirrors: Mirrors,
     pub target: TargetFrontend,
     pub pool: OpenPool,
+    access: AccessFollower,
     members: Members,
     replacement: Option<Replacement>,
     last_edit: Instant,
@@ -89,6 +93,7 @@ impl ServedPool {
         members.follow(&**host, pool.labels());
 
         let mut served = ServedPool {
+            access: AccessFollower::new(host.access_store(), &config.definition.name, &pool),
             name: config.definition.name,
             worker: Arc::clone(worker),
             router: Arc::clone(router),
@@ -106,6 +111,9 @@ impl ServedPool {
         };
 
         served.start_keeping(is_adopted)?;
+        served.start_following(is_adopted || worker.is_foreign.load(Ordering::Relaxed))?;
+        worker.is_foreign.store(false, Ordering::Relaxed);
+
         served.target.open(served.pool.catalog())?;
         Ok(served)
     }
@@ -199,6 +207,7 @@ impl ServedPool {
         }
         details.problems.extend(self.target.pinned_hosts_problem());
         details.problems.extend(self.replacement_problem());
+        details.problems.extend(self.access.problems());
         details.problems.extend(self.members.io_problems());
 
         for (view, member) in details.disks.iter_mut().zip(&self.members.0) {
@@ -219,6 +228,9 @@ impl ServedPool {
     /// Does the periodic work. Returns whether background work remains.
     pub fn maintain(&mut self) -> PoolResult<bool> {
         self.mirrors.reconcile(self.pool.catalog());
+
+        // The details report a failure of the pool, and the node reports that it is not current.
+        drop(self.update_access());
 
         // A node with release 0.4 could no longer take the pool over, even if it is only rebooting now.
         if !self.worker.config().definition.kind.is_clustered()
@@ -250,12 +262,25 @@ impl ServedPool {
         repaired.and(kept).map(|()| is_busy)
     }
 
-    pub fn execute(
-        &mut self,
-        PoolRequest { pool: name, caller, command }: &PoolRequest,
-    ) -> PoolResult<Reply> {
+    pub fn execute(&mut self, request: &PoolRequest) -> PoolResult<Reply> {
         self.target.check_lease()?;
         self.pool.check()?;
+
+        let directory = self.admit(request)?;
+        if let (Some(_), Command::Edit(Edit::Access(edit))) = (&directory, request.command.unconditional()) {
+            return self.change_directory(request, edit);
+        }
+
+        let reply = self.perform(request)?;
+        self.review_access(request.command.unconditional())?;
+
+        Ok(match (reply, directory) {
+            (Reply::Hosts(hosts), Some(directory)) => Reply::Hosts(directory.with_revisions(hosts)),
+            (reply, _) => reply,
+        })
+    }
+
+    fn perform(&mut self, PoolRequest { pool: name, caller, command }: &PoolRequest) -> PoolResult<Reply> {
         let grant = self.pool.catalog().authorize(caller, command, self.target.now())?;
         let caller = base::text::escape_unprintable(&grant.name);
 
@@ -323,6 +348,7 @@ impl ServedPool {
 
                 Reply::Activity(PoolActivity { node: node_name(), disk, peer, volumes })
             }
+            Command::UpdateAccess => Reply::UpdateAccess(()),
             Command::CheckUnreserved => self.target.check_unreserved().map(Reply::CheckUnreserved)?,
             Command::Upgrade(is_dry_run) => Reply::Upgrade(Outcome { changed: self.upgrade(*is_dry_run)? }),
             Command::Grow => Reply::Grow(Outcome { changed: self.grow()? }),

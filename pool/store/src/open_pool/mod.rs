@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use pool_catalog::api::typed::Reply;
-use pool_catalog::api::{DamagePage, DamageSearch, Edit, MirrorView, PoolDetails, Query};
+use pool_catalog::api::{AccessEdit, DamagePage, DamageSearch, Edit, MirrorView, PoolDetails, Query};
+use pool_catalog::directory::{FollowPlan, PoolCopy, Registration};
 use pool_catalog::mirrors::TransferEdit;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{Catalog, Grant, PoolError, PoolResult, Transaction, Volume};
@@ -112,6 +113,26 @@ impl OpenPool {
         self.growth.pause_during(&mut self.storage, frontend.now(), |storage| {
             Editor::new(storage, frontend).perform(edit, caller)
         })
+    }
+
+    /// The pool's copy of the hosts and tokens.
+    pub fn access_copy(&self) -> PoolCopy {
+        PoolCopy::of(self.catalog(), &self.storage.layout().uuid(), self.storage.has_format_2())
+    }
+
+    /// Updates that copy. Returns the [conflicts](FollowPlan::conflicts).
+    pub fn follow_directory(
+        &mut self,
+        registration: &Registration,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<Vec<String>> {
+        let FollowPlan { changes, conflicts } =
+            self.catalog().follow(registration, self.storage.sequence().saturating_add(1));
+        if !changes.is_empty() {
+            self.edit(&Edit::Access(AccessEdit::Follow(changes)), None, frontend)?;
+        }
+
+        Ok(conflicts)
     }
 
     /// Performs a step of a transfer.

@@ -41,6 +41,11 @@ impl LoginDirectory for SharedDirectory {
     }
 
     fn login(&self, client: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
+        // A pool publishes its access list before it tells its gate, so the snapshot must be taken after this check.
+        if !self.0.config.services.login_gates.admit(target, client.initiator.as_str()) {
+            return Err(LoginRefusal::Unavailable);
+        }
+
         let snapshot = self.0.snapshot();
         if !snapshot.online || snapshot.targets.is_empty() {
             // This happens after a restart, until `tgt-admin -e` has created the targets. Initiators retry after "unavailable",

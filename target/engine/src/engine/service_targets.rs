@@ -14,6 +14,7 @@ use target_core::scsi::NexusId;
 
 use super::device_holders::DeviceHolders;
 use super::keepers::Keepers;
+use super::login_gates::LoginGates;
 use super::units::BackedUnit;
 
 /// The limit of a login hold, so that a LUN that never returns does not block its target's other LUNs.
@@ -43,6 +44,8 @@ pub struct ServiceTargets {
     pub device_holders: DeviceHolders,
     /// The pools that keep reservations and fences on their disks.
     pub keepers: Keepers,
+    /// The pools' checks of whether their access lists are current.
+    pub login_gates: LoginGates,
 }
 
 impl fmt::Debug for ServiceTargets {
