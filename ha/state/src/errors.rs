@@ -14,9 +14,8 @@ pub enum NotCurrent {
     CatchingUp,
     /// Absent nodes, whose names are given, may have a newer state.
     #[error(
-        "{} may have a newer cluster configuration than this node; start {0}, or if that is impossible, run `plinth config \
-         accept`, which can bring back revoked credentials",
-        .0
+        "{0} may have a newer cluster configuration than this node; start {0}, or if that is impossible, run `plinth config \
+         accept`, which can bring back revoked credentials"
     )]
     MayBeStale(String),
     /// A derived copy lacks a change.
@@ -52,8 +51,14 @@ pub enum CommitError {
     /// This node has no quorum or is catching up.
     #[error("{0}")]
     NotCurrent(NotCurrent),
+    /// Another node keeps the cluster from confirming changes, for the given reason.
+    #[error("the cluster cannot confirm changes: {0}")]
+    Blocked(String),
     /// The state is not active yet.
-    #[error("a node may still run release 0.4; upgrade and start all nodes of the cluster, and try again")]
+    #[error(
+        "a node is down or still runs release 0.4; upgrade and start all nodes of the cluster once, or if a node is lost for \
+         good, run `plinth config accept`"
+    )]
     NodesTooOld,
     /// This node cannot store the change, for example because its disk is full.
     #[error("cannot store the change: {0}")]

@@ -156,7 +156,10 @@ fn pool_is_created_changed_and_deleted_with_listed_disks_only() {
     site.succeed("POST pools/tank/import?confirm=true", &json!({}));
 
     let unconfirmed = site.job("DELETE pools/tank", &json!({}));
-    assert_eq!(unconfirmed["error"]["question"], "Delete pool tank, with its hosts and tokens?");
+    assert_eq!(
+        unconfirmed["error"]["question"],
+        "Delete pool tank, with the hosts and tokens that are limited to it?"
+    );
     assert_eq!(site.succeed("DELETE pools/tank?confirm=true", &json!({})), json!({ "changed": true }));
 
     site.api.until("events", |reply| {

@@ -213,9 +213,10 @@ impl PoolClient {
         }
 
         let Replies { pools, unreached } = self.query_access(only, &typed::Access)?;
-        if let Some(missed) = unreached.first() {
+        if pools.len() < self.all_pools(only)?.pools.len() {
             return Err(ErrorKind::Unavailable.error(format!(
-                "cannot reach {missed}; until all nodes are upgraded, a change needs all of them, or --pool"
+                "cannot reach {}; until all nodes are upgraded, a change needs every pool, or --pool",
+                unreached.join(", ")
             )));
         }
         if pools.is_empty() {

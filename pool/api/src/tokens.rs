@@ -189,21 +189,23 @@ impl PoolClient {
         let has_directory = self.has_directory()?;
         let Replies { pools, unreached } = self.query_access(None, &typed::Access)?;
 
-        // Another user's token can have the same name in another pool.
         for (pool, records) in pools {
-            for (name, _) in records.token_terms.into_iter().filter(|(_, terms)| terms.creator == creator) {
+            let is_owned =
+                |name: &String| records.token_terms.get(name).is_some_and(|terms| terms.creator == creator);
+
+            for (name, token) in records.tokens.iter().filter(|(name, _)| is_owned(name)) {
                 let edit = AccessEdit::DeleteToken(name.clone());
-                match records.tokens.get(&name).filter(|_| has_directory) {
-                    Some(token) => {
-                        let expected =
-                            Precondition { object: ObjectName::Token(name), expected: token.revision() };
-                        match self.expecting(vec![expected]).change_access(None, edit) {
-                            // An earlier round has deleted it.
-                            Err(error) if error.kind == ErrorKind::Refused => {}
-                            result => drop(result?),
-                        }
-                    }
-                    None => drop(self.edit(&pool, Edit::Access(edit))?),
+                if !has_directory {
+                    self.edit(&pool, Edit::Access(edit))?;
+                    continue;
+                }
+
+                // Another user's token can have the same name. It is a reason to refuse only once this one is gone.
+                let expected =
+                    Precondition { object: ObjectName::Token(name.clone()), expected: token.revision() };
+                match self.expecting(vec![expected]).change_access(None, edit) {
+                    Err(error) if error.kind != ErrorKind::Refused => return Err(error),
+                    _ => {}
                 }
             }
         }

@@ -57,7 +57,7 @@ pub struct AccessStore {
     latest: Mutex<Option<Arc<Snapshot>>>,
 }
 
-fn commit_error(error: CommitError) -> PoolError {
+fn commit_error(error: &CommitError) -> PoolError {
     let kind = match error {
         CommitError::Invalid(_) => ErrorKind::Limit,
         CommitError::Storage(_) => ErrorKind::Storage,
@@ -128,7 +128,7 @@ impl AccessStore {
         let remaining = || deadline.saturating_duration_since(Instant::now());
 
         loop {
-            let old = self.current(remaining())?.ok_or_else(|| commit_error(CommitError::NodesTooOld))?;
+            let old = self.current(remaining())?.ok_or_else(|| commit_error(&CommitError::NodesTooOld))?;
             let time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
 
             let mut new = old.directory.clone();
@@ -140,7 +140,7 @@ impl AccessStore {
             match self.state.commit_within(old.transaction(&new), remaining()) {
                 Ok(_) => return Ok(result),
                 Err(CommitError::Conflict(_)) if !remaining().is_zero() => {}
-                Err(error) => return Err(commit_error(error)),
+                Err(error) => return Err(commit_error(&error)),
             }
         }
     }

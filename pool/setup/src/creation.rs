@@ -237,18 +237,38 @@ impl PoolSetup {
         }
 
         self.client.edit(&name, Edit::Retire(false))?;
-        if self.overwrite && !self.client.list(Some(&name), typed::Audit)?.is_empty() {
-            self.warn(format!("pool {name} already existed, so its data was kept; see `plinth pool delete`"));
+        if !self.client.list(Some(&name), typed::Audit)?.is_empty() {
+            if self.overwrite {
+                self.warn(format!(
+                    "pool {name} already existed, so its data was kept; see `plinth pool delete`"
+                ));
+            }
+            return Ok(());
         }
 
-        if self.client.has_directory()? {
+        let cause = if self.client.has_directory()? {
             self.client.send(&name, typed::UpdateAccess)?;
-        } else if self.client.scope(None)?.len() > 1 {
-            self.warn(format!(
-                "a new pool gets the cluster's hosts and tokens only after all nodes are upgraded; until then, add hosts with `{}`",
-                shell_command!("plinth host create --pool {}", name)
-            ));
-        }
+            "the other pools differ"
+        } else {
+            "not all nodes are upgraded"
+        };
+
+        let problem = match self.client.without_retries().hosts(None) {
+            Ok(mut hosts) => {
+                hosts.retain(|host| !host.pools.contains(&name));
+                if hosts.is_empty() {
+                    return Ok(());
+                }
+
+                let names = Vec::from_iter(hosts.into_iter().map(|host| host.name));
+                format!("the pool lacks these hosts, because {cause}: {}", names.join(", "))
+            }
+            Err(error) => format!("cannot check that the pool has all hosts: {error}"),
+        };
+        self.warn(format!(
+            "{problem}; add hosts with `{}`",
+            shell_command!("plinth host create --pool {}", name)
+        ));
         Ok(())
     }
 }

@@ -47,3 +47,66 @@ fn request_for_a_changed_host_is_refused() {
     );
     assert_eq!(pool.run("host show b")["chap"], false);
 }
+
+#[test]
+fn pool_that_was_offline_refuses_a_replaced_secret_and_a_deleted_token() {
+    let mut pool = Pool::new(&[]);
+    pool.run("volume create tank/db --size 8M --host a");
+    pool.run("token create ci --role admin");
+    assert!(pool.write("a", 1, 1));
+
+    let hidden = format!("{}.hidden", pool.disk);
+    pool.rig.stop_with_signal("TERM");
+    std::fs::rename(&pool.disk, &hidden).unwrap();
+    pool.rig.start(&[]);
+    let secret = pool.run("host update a --chap")["secret"].as_str().unwrap().to_owned();
+    pool.run("token delete ci");
+
+    std::fs::rename(&hidden, &pool.disk).unwrap();
+    pool.crash();
+    assert_eq!((pool.read("a", 1), pool.run("token list --pool tank")), (None, json!([])));
+    pool.secret = secret;
+    assert_eq!(pool.read("a", 1), Some(1));
+}
+
+#[test]
+fn restored_or_lost_state_brings_back_no_revoked_credential() {
+    let mut pool = Pool::new(&[]);
+    pool.run("volume create tank/db --size 8M --host a");
+    pool.run("token create ci --role admin");
+    assert!(pool.write("a", 1, 1));
+
+    let [state, backup] = ["/var/lib/plinth/state", "/backup"].map(|path| pool.rig.path(path));
+    crate::rig::tool("cp", &["-a", state.to_str().unwrap(), backup.to_str().unwrap()]);
+    let current = pool.run("host update a --chap")["secret"].as_str().unwrap().to_owned();
+    let revoked = std::mem::replace(&mut pool.secret, current);
+    pool.run("token delete ci");
+
+    for has_backup in [true, false] {
+        pool.rig.stop_with_signal("TERM");
+        std::fs::remove_dir_all(&state).unwrap();
+        if has_backup {
+            std::fs::rename(&backup, &state).unwrap();
+        }
+
+        pool.rig.start(&[]);
+        pool.run("volume list tank");
+        assert_eq!((pool.read("a", 1), pool.run("token list")), (Some(1), json!([])));
+
+        let current = std::mem::replace(&mut pool.secret, revoked.clone());
+        assert_eq!(pool.read("a", 1), None);
+        pool.secret = current;
+    }
+}
+
+#[test]
+fn hosts_outlast_the_last_pool() {
+    let pool = Pool::new(&[]);
+    pool.run("pool delete tank --yes");
+    pool.run("host delete b --yes");
+    assert_eq!(pool.run("host create c --initiator iqn.2001-04.com.example:c")["pools"], json!([]));
+
+    pool.rig.create_pool(&pool.disk, 2);
+    let hosts = pool.run("host list --pool tank");
+    assert_eq!(Vec::from_iter(hosts.as_array().unwrap().iter().map(|host| &host["name"])), ["a", "c"]);
+}

@@ -300,8 +300,8 @@ fn offline_pool_does_not_block_a_revocation_elsewhere() {
     pool.run("token create ci --role admin");
     std::fs::remove_file(disk).unwrap();
     pool.crash();
-    pool.refuses("token delete ci", "not in effect in pool other");
-    assert_eq!(pool.run("token list --pool tank"), json!([]));
+    assert!(pool.run("token delete ci")["unreached"][0].as_str().unwrap().starts_with("pool other"));
+    assert_eq!(pool.run("token list"), json!([]));
 
     pool.refuses("status", "pool other is offline");
 }
@@ -341,14 +341,16 @@ fn new_pool_cannot_take_the_target_of_an_exported_one() {
 }
 
 #[test]
-fn import_deletes_tokens_and_reports_secrets_that_were_rotated_meanwhile() {
+fn import_deletes_tokens_and_reports_secrets_that_differ() {
     let pool = Pool::new(&[]);
     let [second, third] = ["second", "third"].map(|name| pool.rig.image(name, 64));
     pool.run(&format!("pool create other --disk {second}"));
 
-    for line in
-        ["token create ci --role admin", "pool export other --yes", "token delete ci", "host update a --chap"]
-    {
+    for line in [
+        "token create ci --role admin --pool other",
+        "host update a --chap --pool other",
+        "pool export other --yes",
+    ] {
         pool.run(line);
     }
 

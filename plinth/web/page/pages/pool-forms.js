@@ -181,7 +181,7 @@ export const deletePool = ({ name }) =>
     title: `Delete pool ${name}`,
     action: 'Review',
     danger: true,
-    warning: 'This erases the pool with its hosts and tokens. Delete its volumes first.',
+    warning: 'This erases the pool with the hosts and tokens that are limited to it. Delete its volumes first.',
     fields: () => [confirmationField(name)],
     submit: () => previewAndRun({ method: 'DELETE', path: path`pools/${name}` }, 'Delete').then(() => go('pools')),
   });

@@ -34,7 +34,7 @@ impl Access {
 /// What a request has presented.
 pub struct Requester {
     pub caller: Caller,
-    /// The access of a login. That of a token is stored in the pools.
+    /// The access of a login. That of a token comes from the pools.
     pub session: Option<Access>,
     /// The user who has logged in, or to whom the token belongs.
     pub owner: Option<Owner>,

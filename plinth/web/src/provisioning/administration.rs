@@ -73,7 +73,7 @@ fn life_cycle() -> Vec<Endpoint> {
         Endpoint::privileged(Superuser, Delete, "/pools/{pool}", "delete_pool", |call, ()| {
             call.start_procedure("Delete", call.get("pool"), PoolProcedure::Delete)
         })
-        .describe("Starts a job that erases a pool without volumes, with its hosts and tokens. It needs a confirmation. Its result is an outcome."),
+        .describe("Starts a job that erases a pool without volumes, with the hosts and tokens that are limited to it. It needs a confirmation. Its result is an outcome."),
     ]
 }
 

@@ -179,8 +179,8 @@ impl Directory {
                 .filter_map(|(name, other)| Some(((*name).to_owned(), other.record_of(address)?.host())));
             let catalog = Catalog { hosts: hosts.collect(), ..Catalog::default() };
 
-            if !plan_without_devices(&catalog, 0, 0, true, |planner| planner.set_host(name, host))?.is_empty()
-            {
+            plan_without_devices(&catalog, 0, 0, true, |planner| planner.set_host(name, host.clone()))?;
+            if host.initiators.iter().any(|initiator| *initiator != initiator.to_ascii_lowercase()) {
                 return Err(
                     ErrorKind::Invalid.error(format!("the initiators of host {name} must be in lowercase"))
                 );

@@ -1,5 +1,6 @@
 //! Tests of the catalog's rules and its stored format.
 
+mod directory;
 mod revisions;
 mod rotation;
 mod sectors;

@@ -353,7 +353,7 @@ impl PoolCommands<'_, '_, '_> {
             }
             Procedure::Delete(_) if client.definition(name)?.is_some() => {
                 client.send(name, typed::Check(Edit::Retire(true)))?;
-                vec![format!("Delete pool {name}, with its hosts and tokens?")]
+                vec![format!("Delete pool {name}, with the hosts and tokens that are limited to it?")]
             }
             _ => Vec::new(),
         })
