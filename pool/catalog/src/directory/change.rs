@@ -6,8 +6,8 @@ use crate::api::{AccessEdit, Caller, Command, Edit, ObjectName, Precondition};
 use crate::transaction::plan_without_devices;
 use crate::{ErrorKind, PoolResult};
 
-/// Bounds the size of a pool's log.
-const AUDIT_TEXT_CHARS_MAX: usize = 500;
+/// Keeps a registration within the size limit of an entry.
+const AUDIT_TEXT_CHARS_MAX: usize = 300;
 
 /// A request to change hosts or tokens.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]

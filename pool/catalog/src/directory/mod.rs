@@ -35,7 +35,7 @@ use crate::access_set::{AccessSet, TokenRecord};
 /// A pool that has missed more changes gets them all, but its audit log shows only these.
 const LOGGED_CHANGES_MAX: usize = 64;
 /// The number of revocations that the directory remembers, and of removed names that it remembers for each pool.
-const REMEMBERED_MAX: usize = 2000;
+const REMEMBERED_MAX: usize = 1500;
 
 /// The inputs of a change that a state machine cannot get itself.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use base::lock;
+use base::{NodeId, lock};
 use pool_api::operations::PoolRequest;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{AccessEdit, Command, Credential, Edit, Outcome, Query};
@@ -54,6 +54,8 @@ pub(super) struct AccessFollower {
     gate: Arc<Gate>,
     /// The directory that the catalog has.
     followed: Option<Arc<Snapshot>>,
+    /// This node's ID at that time. The address of an unreplicated pool changes when its node joins or leaves a cluster.
+    node: Option<NodeId>,
     /// See [`pool_catalog::directory::FollowPlan::conflicts`].
     conflicts: Vec<String>,
     /// Why the catalog lacks a change that this node has.
@@ -67,6 +69,7 @@ impl AccessFollower {
         AccessFollower {
             gate: Arc::new(Gate { store, enforced }),
             followed: None,
+            node: None,
             conflicts: Vec::new(),
             failure: None,
         }
@@ -111,6 +114,10 @@ impl ServedPool {
         Ok(())
     }
 
+    fn node_id(&self) -> Option<NodeId> {
+        self.target.host.cluster_incarnation().map(|incarnation| incarnation.node)
+    }
+
     fn read_copy(&self) -> PoolResult<Enforced> {
         let pool = self.worker.config().definition;
         let address = match pool.kind.is_clustered() {
@@ -123,6 +130,7 @@ impl ServedPool {
 
     /// Updates the catalog. Returns false if the directory must register it first.
     fn follow(&mut self, snapshot: &Arc<Snapshot>) -> PoolResult<bool> {
+        self.access.node = self.node_id();
         let Enforced { address, copy } = self.read_copy()?;
         let Some(registration) =
             snapshot.directory.authority(&address, &copy).filter(|pool| pool.is_settled(&copy))
@@ -162,6 +170,10 @@ impl ServedPool {
     /// Brings the catalog up to date. Returns `None` if it is its own authority.
     pub(super) fn update_access(&mut self) -> PoolResult<Option<Arc<Snapshot>>> {
         let Some(snapshot) = self.access.gate.store.current(Duration::ZERO)? else { return Ok(None) };
+        if self.access.node != self.node_id() {
+            self.access.followed = None;
+        }
+
         if self.access.followed.as_ref().is_some_and(|followed| Arc::ptr_eq(followed, &snapshot)) {
             return Ok(Some(snapshot));
         }
