@@ -30,6 +30,7 @@ use super::remotes::Remotes;
 use super::replicas::Replicas;
 use super::running::attachments;
 use super::services::Services;
+use super::state::ReplicatedState;
 use super::status::{DaemonStatus, EngineView, GetStatus, Problems};
 use super::subsystem::Subsystem;
 use super::target::Target;
@@ -53,6 +54,7 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &Remotes,
     &Initiator,
     &LunStateStore,
+    &ReplicatedState,
     &Locks,
     &Cluster,
     &Witness,
@@ -236,6 +238,21 @@ impl Subsystems {
         }
 
         Ok(report)
+    }
+
+    /// The context that the subsystems share.
+    pub fn context(&self) -> &Arc<NodeContext> {
+        &self.context
+    }
+
+    /// Stops a subsystem and starts it again. A failure is reported and retried like any other failed start.
+    pub fn restart(&self, subsystem: &dyn Subsystem, limit: Duration) -> Result<()> {
+        let mut failed = lock(&self.starting);
+        subsystem.stop(&self.context, limit);
+        failed.push(subsystem.name());
+        drop(failed);
+
+        self.start_enabled_subsystems(StartTrigger::Retry).map(drop)
     }
 
     /// Retries failed starts with backoff, until the result is dropped.
