@@ -4,8 +4,7 @@
 
 mod access;
 mod connection_steps;
-mod everywhere;
-mod inheritance;
+mod directory;
 pub mod mirror;
 pub mod mirror_socket;
 pub mod operations;
@@ -182,7 +181,9 @@ impl PoolClient {
     /// Sends a command. Repeating it after a failover is safe, because no command has a further effect then.
     pub fn send<Q: typed::Request>(&self, pool: &str, request: Q) -> PoolResult<Q::Reply> {
         let command = match request.into() {
-            edit @ (Command::Edit(_) | Command::Check(_)) if !self.preconditions.is_empty() => {
+            edit @ (Command::Edit(_) | Command::Check(_))
+                if self.preconditions.iter().any(|precondition| precondition.object.is_in_pool()) =>
+            {
                 Command::If(self.preconditions.clone(), Box::new(edit))
             }
             other => other,
@@ -280,9 +281,7 @@ impl PoolClient {
         let advise = |error: PoolError| match error.kind {
             _ if pools.len() == 1 => error,
             ErrorKind::Forbidden => error,
-            kind => kind.error(format!(
-                "{error}; restrict the request to one of the other pools, for hosts and tokens with --pool"
-            )),
+            kind => kind.error(format!("{error}; restrict the request to one of the other pools")),
         };
 
         pools.iter().map(|pool| read(pool).map_err(advise)).collect()

@@ -130,7 +130,7 @@ impl Catalog {
                 ObjectName::Mirror(_) if grant.scope.prefix.is_some() => {
                     return Err(grant.forbidden("use mirrors"));
                 }
-                ObjectName::Mirror(_) => {}
+                ObjectName::Mirror(_) | ObjectName::Host(_) | ObjectName::Token(_) => {}
                 ObjectName::Schedule(name) => self.check_schedule(grant, name)?,
             }
 
@@ -209,6 +209,7 @@ impl Catalog {
                 | Query::StaleLuns(_)
                 | Query::Access,
             )
+            | Command::UpdateAccess
             | Command::Activity => Ok(()),
             Command::Edit(edit) | Command::Check(edit) => self.check_edit(grant, edit),
             Command::Disconnect(name) => self.check_hosts(grant, std::slice::from_ref(name)),
@@ -295,6 +296,8 @@ impl Catalog {
             AccessEdit::CreateToken(..)
             | AccessEdit::CreateScopedToken(..)
             | AccessEdit::CreateTokenWithTerms(..)
+            | AccessEdit::Adopt
+            | AccessEdit::Follow(_)
             | AccessEdit::DeleteToken(_) => Err(grant.forbidden("change tokens")),
         }
     }

@@ -1,12 +1,12 @@
-//! The IDs and versions of volumes, snapshots, mirrors and schedules. They are derived from the records, so
-//! they need no storage, and are the same on every node that serves the pool.
+//! The IDs and versions of objects. They are derived from the records, so they need no storage, and are the
+//! same on every node that serves the pool.
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use crate::api::{ObjectName, Precondition, Revision};
 use crate::mirrors::Mirror;
-use crate::{Catalog, ErrorKind, PoolResult, Schedule, Snapshot, Volume, VolumeExtras};
+use crate::{Catalog, ErrorKind, PoolResult, Schedule, Snapshot, Token, Volume, VolumeExtras};
 
 const VERSION_BYTES: usize = 8;
 
@@ -30,6 +30,15 @@ impl Schedule {
     /// Its version, which a run does not change.
     pub fn revision(&self) -> Revision {
         Revision { id: None, ..revision(0, &(&self.volumes, self.every_seconds, self.keep)) }
+    }
+}
+
+impl Token {
+    /// Its ID and version. Its settings never change.
+    pub fn revision(&self) -> Revision {
+        let id = self.digest.iter().take(size_of::<u64>()).fold(0, |id, byte| id << 8 | u64::from(*byte));
+
+        revision(id, &self.role)
     }
 }
 
@@ -60,12 +69,22 @@ impl Catalog {
                 .get(name)
                 .map(Schedule::revision)
                 .ok_or_else(|| ErrorKind::NotFound.error(format!("{object} does not exist"))),
+            ObjectName::Host(_) | ObjectName::Token(_) => {
+                Err(ErrorKind::Invalid.error(format!("a single pool cannot check the version of {object}")))
+            }
         }
     }
 
     /// Fails if an object is not what the caller has read.
-    pub(crate) fn check_precondition(&self, Precondition { object, expected }: &Precondition) -> PoolResult {
-        let Revision { id, version } = self.revision(object)?;
+    pub(crate) fn check_precondition(&self, precondition: &Precondition) -> PoolResult {
+        precondition.check(self.revision(&precondition.object)?)
+    }
+}
+
+impl Precondition {
+    /// Fails unless the object's current revision is what the caller has read.
+    pub fn check(&self, Revision { id, version }: Revision) -> PoolResult {
+        let Precondition { object, expected } = self;
 
         let change = if expected.id.is_some() && expected.id != id {
             "was renamed or deleted, and another one has its name"

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use target_engine::ledger_driver::LedgerStore;
 
+use crate::access_store::AccessStore;
 use crate::ha_target::agents::TargetHost;
 
 /// A node's service at which other clusters fence their nodes.
@@ -20,6 +21,8 @@ pub struct FenceService {
 pub trait PoolHost: TargetHost {
     /// The store for the reservations of clustered LUNs.
     fn ledger(self: Arc<Self>) -> Arc<LedgerStore>;
+    /// The cluster's hosts and tokens.
+    fn access_store(&self) -> Arc<AccessStore>;
     /// Whether `path` is one of the daemon's devices, or the block device of one.
     fn provides_device(&self, path: &str) -> bool;
     /// One of the daemon's devices.

@@ -274,13 +274,24 @@ impl PoolSetup {
             return Ok(());
         }
 
-        let problem = match self.client.inherit_hosts(&name) {
-            Ok(omitted) if omitted.is_empty() => return Ok(()),
-            Ok(omitted) => format!(
-                "these hosts were not copied, because the other pools differ: {}",
-                Vec::from_iter(omitted).join(", ")
-            ),
-            Err(error) => format!("cannot copy the hosts of the other pools: {error}"),
+        let cause = if self.client.has_directory()? {
+            self.client.send(&name, typed::UpdateAccess)?;
+            "the other pools differ"
+        } else {
+            "not all nodes are upgraded"
+        };
+
+        let problem = match self.client.without_retries().hosts(None) {
+            Ok(mut hosts) => {
+                hosts.retain(|host| !host.pools.contains(&name));
+                if hosts.is_empty() {
+                    return Ok(());
+                }
+
+                let names = Vec::from_iter(hosts.into_iter().map(|host| host.name));
+                format!("the pool lacks these hosts, because {cause}: {}", names.join(", "))
+            }
+            Err(error) => format!("cannot check that the pool has all hosts: {error}"),
         };
         self.warn(format!(
             "{problem}; add hosts with `{}`",

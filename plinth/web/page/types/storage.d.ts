@@ -83,7 +83,7 @@ declare namespace Api {
     error?: string | null;
   }
 
-  interface Host {
+  interface Host extends Revision {
     name: string;
     initiators: string[];
     groups: string[];
@@ -91,6 +91,7 @@ declare namespace Api {
     has_old_secret?: boolean;
     volumes: string[];
     connected: boolean;
+    sessions: { pool: string; initiator: string }[];
   }
 
   /** The reply to a change of a host or token. */
@@ -108,7 +109,7 @@ declare namespace Api {
     sequence: number;
   }
 
-  interface Token {
+  interface Token extends Revision {
     name: string;
     role: string;
     pools: string[];

@@ -43,9 +43,18 @@ pub enum ObjectName {
     Mirror(String),
     /// A schedule. It is nothing but its settings, so it has no ID.
     Schedule(String),
+    /// A host.
+    Host(String),
+    /// An API token.
+    Token(String),
 }
 
 impl ObjectName {
+    /// Whether it belongs to one pool, which can therefore check its revision.
+    pub fn is_in_pool(&self) -> bool {
+        !matches!(self, ObjectName::Host(_) | ObjectName::Token(_))
+    }
+
     /// The source of a clone, which is `VOLUME` or `VOLUME@SNAPSHOT`.
     pub fn of_source(source: &str) -> ObjectName {
         match source.split_once('@') {
@@ -64,6 +73,8 @@ impl fmt::Display for ObjectName {
             ObjectName::Snapshot(name) => write!(f, "snapshot {name}"),
             ObjectName::Mirror(name) => write!(f, "mirror {name}"),
             ObjectName::Schedule(name) => write!(f, "schedule {name}"),
+            ObjectName::Host(name) => write!(f, "host {name}"),
+            ObjectName::Token(name) => write!(f, "token {name}"),
         }
     }
 }

@@ -22,7 +22,7 @@ pub struct Outcome {
 pub struct AccessOutcome {
     /// False if the change was already in effect.
     pub changed: bool,
-    /// The other nodes, or their unreplicated pools, that the request did not reach.
+    /// The pools and nodes that did not reply. They apply a change before they admit anyone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreached: Vec<String>,
 }
@@ -380,6 +380,9 @@ pub struct ScheduleView {
 pub struct HostView {
     /// Its name, which is also its CHAP user name.
     pub name: String,
+    /// Its ID and version.
+    #[serde(flatten)]
+    pub revision: Revision,
     /// Its iSCSI names.
     pub initiators: BTreeSet<String>,
     /// Its groups.
@@ -398,16 +401,31 @@ pub struct HostView {
     pub volumes: Vec<String>,
     /// Whether it is logged in to a pool.
     pub connected: bool,
-    /// The other nodes, or their unreplicated pools, that a change did not reach.
+    /// Where it is logged in. A pool that release 0.4 serves does not report this.
+    #[serde(default)]
+    pub sessions: Vec<HostSession>,
+    /// The pools and nodes that did not reply. They apply a change before they admit anyone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreached: Vec<String>,
+}
+
+/// An initiator that is logged in to a pool, on one or more paths.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct HostSession {
+    /// The pool.
+    pub pool: String,
+    /// The initiator's iSCSI name.
+    pub initiator: String,
 }
 
 /// An API token.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct TokenView {
-    /// Its name.
+    /// Its name. Tokens of different pools can have the same one.
     pub name: String,
+    /// Its ID and version.
+    #[serde(flatten)]
+    pub revision: Revision,
     /// Its role.
     pub role: Role,
     /// The pools that accept it.
@@ -424,7 +442,7 @@ pub struct TokenView {
     /// The Unix time from which it is refused.
     #[serde(default)]
     pub expires: Option<u64>,
-    /// The other nodes, or their unreplicated pools, that a change did not reach.
+    /// The pools and nodes that did not reply. They apply a change before they admit anyone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreached: Vec<String>,
     /// The bearer token. Only the reply to the request that created it has this field.

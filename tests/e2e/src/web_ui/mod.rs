@@ -5,6 +5,7 @@ mod browser;
 mod configuration;
 mod dialogs;
 mod fixture;
+mod hosts;
 mod life_cycle;
 mod node_failures;
 mod storage;
@@ -52,6 +53,7 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("mappings and bulk actions", dialogs::bulk_actions_do_what_they_say),
     ("reserved space", dialogs::reserved_space_is_not_offered),
     ("scrub schedule", dialogs::scrub_schedule_is_kept),
+    ("hosts", hosts::dialogs_give_a_secret_and_can_undo_it),
     ("tokens and users", storage::tokens_and_users),
     ("all pages", storage::all_pages_fit_a_phone),
     ("disk of the serving node", dialogs::disk_of_the_serving_node_is_replaced),
