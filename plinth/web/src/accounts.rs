@@ -1,5 +1,6 @@
 //! Authenticates requests, and serves the routes for logins and users.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,6 +38,7 @@ pub fn router() -> Router<Arc<AppState>> {
         .route("/session/password", post(change_password))
         .route("/users", get(list_users).post(create_user))
         .route("/users/{name}", patch(update_user).delete(delete_user))
+        .route("/users/id/{id}", patch(update_user).delete(delete_user))
 }
 
 pub fn require_superuser(caller: &AuthenticatedUser) -> Result<(), ApiError> {
@@ -266,7 +268,15 @@ async fn change_password(
 async fn list_users(State(app): AppStateExtractor, caller: AuthenticatedUser) -> RouteResult {
     require_superuser(&caller)?;
     let all = run_blocking(move || users::read(&app.cache.options.root)).await.map_err(user_store_error)?;
-    let users = all.into_iter().map(|(name, user)| api::UserView { name, role: user.role() }).collect();
+    let users = all
+        .into_iter()
+        .map(|(name, user)| api::UserView {
+            id: user.account_id(&name),
+            version: user.version(),
+            name,
+            role: user.role(),
+        })
+        .collect();
     Ok(json(&api::Users { users }))
 }
 
@@ -284,24 +294,61 @@ async fn create_user(
     Ok(json(&change_user(&app, &caller, &name, description, change).await?))
 }
 
-/// Superusers cannot change themselves, so at least one remains, and a stolen session cannot change its own password.
-fn require_other_user(caller: &AuthenticatedUser, name: &str) -> Result<(), ApiError> {
-    require_superuser(caller)?;
-    if caller.name == name {
-        return Err(ApiError::Refused(
-            "you cannot change or delete your own user here; ask another superuser".into(),
-        ));
+/// The user that a superuser's request names.
+struct TargetUser {
+    name: String,
+    /// The version that the user must still have.
+    version: Option<String>,
+    caller: AuthenticatedUser,
+}
+
+impl FromRequestParts<Arc<AppState>> for TargetUser {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<AppState>) -> Result<TargetUser, ApiError> {
+        let caller = AuthenticatedUser::from_request_parts(parts, app).await?;
+        require_superuser(&caller)?;
+
+        let mut version = None;
+        for (key, value) in form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()) {
+            if key != "version" || version.replace(value.into_owned()).is_some() {
+                return Err(ApiError::Invalid(format!("unknown or repeated query parameter {key:?}")));
+            }
+        }
+
+        let Path(mut path) = Path::<BTreeMap<String, String>>::from_request_parts(parts, app)
+            .await
+            .map_err(|error| ApiError::Invalid(error.body_text()))?;
+        let name = match path.remove("name") {
+            Some(name) => name,
+            None => {
+                let root = app.cache.options.root.clone();
+                let all = run_blocking(move || users::read(&root)).await.map_err(user_store_error)?;
+                let found = all.into_iter().find(|(name, user)| user.account_id(name) == path["id"]);
+                let (name, user) =
+                    found.ok_or_else(|| ApiError::NotFound("this user no longer exists".into()))?;
+
+                // The name must not pass to another user before the change.
+                version.get_or_insert_with(|| user.version());
+                name
+            }
+        };
+
+        // Superusers cannot change themselves, so at least one remains, and a stolen session cannot change its own password.
+        if caller.name == name {
+            return Err(ApiError::Refused(
+                "you cannot change or delete your own user here; ask another superuser".into(),
+            ));
+        }
+        Ok(TargetUser { name, version, caller })
     }
-    Ok(())
 }
 
 async fn update_user(
     State(app): AppStateExtractor,
-    caller: AuthenticatedUser,
-    Path(name): Path<String>,
+    TargetUser { name, version, caller }: TargetUser,
     request_body: Body,
 ) -> RouteResult {
-    require_other_user(&caller, &name)?;
     let UserUpdate { password, role } = body(request_body).await?;
     let description = match (&password, role) {
         (None, None) => return Err(ApiError::Invalid("expected a password, a role or both".into())),
@@ -311,20 +358,18 @@ async fn update_user(
     };
 
     let user = name.clone();
-    let change = move |root: &Root| users::update(root, &user, password.as_deref(), role);
+    let change = move |root: &Root| users::update(root, &user, version.as_deref(), password.as_deref(), role);
     Ok(json(&change_user(&app, &caller, &name, description, change).await?))
 }
 
 async fn delete_user(
     State(app): AppStateExtractor,
-    caller: AuthenticatedUser,
-    Path(name): Path<String>,
+    TargetUser { name, version, caller }: TargetUser,
 ) -> RouteResult {
-    require_other_user(&caller, &name)?;
     let description = format!("Delete user {name}");
     let user = name.clone();
     let change = move |root: &Root| {
-        if let Some(warning) = crate::user_tokens::remove_user(root, &user)? {
+        if let Some(warning) = crate::user_tokens::remove_user(root, &user, version.as_deref())? {
             tracing::warn!("{warning}");
         }
         Ok(())

@@ -8,8 +8,8 @@
 //! | `POST session/password` | [`PasswordChange`] | [`Session`], and a new cookie |
 //! | `GET users` | | [`Users`]; this and the next three only for superusers |
 //! | `POST users` | [`NewUser`] | [`Distribution`] |
-//! | `PATCH users/NAME` | [`UserUpdate`] | [`Distribution`] |
-//! | `DELETE users/NAME` | | [`Distribution`] |
+//! | `PATCH users/id/ID?version=VERSION` | [`UserUpdate`] | [`Distribution`]; also `users/NAME`, and without a version |
+//! | `DELETE users/id/ID?version=VERSION` | | [`Distribution`] |
 //! | `GET ca`, `GET ca.crt` | | [`CertificateAuthority`], or only its PEM text |
 //! | `GET overview` | | [`Overview`] |
 //! | `GET history` | | [`History`] of the last hour, from memory |
@@ -210,6 +210,10 @@ pub struct UserUpdate {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct UserView {
+    /// Differs from that of an earlier or later user of the same name.
+    pub id: String,
+    /// Changes with the role and the password. A request with another version is refused.
+    pub version: String,
     pub name: String,
     pub role: Role,
 }

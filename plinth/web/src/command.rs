@@ -197,7 +197,7 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 }
 
 fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    if let Some(warning) = crate::user_tokens::remove_user(&t.root, user)? {
+    if let Some(warning) = crate::user_tokens::remove_user(&t.root, user, None)? {
         t.print_stderr(&format!("warning: {warning}\n"));
     }
     distribute(user, t)?;

@@ -11,15 +11,15 @@ use crate::users::{self, Role};
 /// The role of the user with this account ID, if that user still exists.
 pub fn owner_role(root: &Root, account: &str) -> Result<Option<Role>> {
     let users = users::read(root)?;
-    let owner = users.iter().find(|(name, user)| user.account_id(name).as_deref() == Some(account));
+    let owner = users.iter().find(|(name, user)| user.account_id(name) == account);
 
     Ok(owner.map(|(_, user)| user.role()))
 }
 
 /// Removes a user, which invalidates the user's tokens, and then deletes them. Returns a warning if a pool may still list some.
-pub fn remove_user(root: &Root, name: &str) -> Result<Option<String>> {
-    let account = users::read(root)?.get(name).and_then(|user| user.account_id(name));
-    users::remove(root, name)?;
+pub fn remove_user(root: &Root, name: &str, version: Option<&str>) -> Result<Option<String>> {
+    let account = users::read(root)?.get(name).map(|user| user.account_id(name));
+    users::remove(root, name, version)?;
 
     let has_daemon = control::ControlClient::connect(root).is_ok();
     let Some(account) = account.filter(|_| has_daemon) else { return Ok(None) };

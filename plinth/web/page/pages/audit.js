@@ -1,60 +1,76 @@
-// The audit log: the changes that the pools have recorded, and the actions on the cluster.
+// The audit log of the cluster and its pools. The daemon searches it and divides it into pages.
 
 import { path } from '../api.js';
-import { acrossPools, mapLoaded } from '../data.js';
-import { dateTime, sentence } from '../format.js';
-import { load, loadList } from '../poll.js';
-import { dataTable } from '../ui/table.js';
-import { card, whenLoaded } from '../ui/widgets.js';
+import { count, dateTime, sentence } from '../format.js';
+import { load } from '../poll.js';
+import { PAGE_CHOICES, choose, chosen } from '../store.js';
+import { h, valueOf } from '../ui/dom.js';
+import { card, note, quiet, whenLoaded } from '../ui/widgets.js';
 
-/** @typedef {{key: string, time: number, scope: string, caller: string, action: string}} Entry */
+const PAGE_SIZE = 25;
+const POSITION = `${PAGE_CHOICES}audit position`;
 
-/** @type {(pool: string) => Loaded<Entry[]>} */
-function poolEntries(pool) {
-  /** @type {Loaded<Api.AuditEntry[]>} */
-  const entries = loadList(path`pools/${pool}/audit`);
-  return mapLoaded(entries, (all) => all.map((entry) => ({ ...entry, key: `${pool} ${entry.sequence}`, scope: `pool ${pool}` })));
-}
+/** @typedef {{search: string, cursors: string[]}} Position `cursors` has the `next` value of each newer page. */
 
-/** @returns {Loaded<Entry[]>} */
-function clusterEntries() {
-  /** @type {Loaded<{events: Api.TimelineEvent[]}>} */
-  const timeline = load('events');
+/** @param {Api.Change} change */
+const row = ({ time, source, sequence, caller, action }) =>
+  h(
+    'tr',
+    { key: `${source} ${sequence}` },
+    h('th', { scope: 'row' }, sentence(action)),
+    h('td', { class: 'unbroken' }, dateTime(time)),
+    h('td', {}, caller, h('br'), quiet(source)),
+  );
 
-  return mapLoaded(timeline, ({ events }) =>
-    events
-      .filter(({ user }) => user)
-      .map(({ at_ms, machine, user, text }) => ({
-        key: `${machine} ${at_ms} ${text}`,
-        time: at_ms / 1000,
-        scope: `node ${machine}`,
-        caller: `user ${user}`,
-        action: text,
-      })),
+/** @type {(log: Api.AuditLog, position: Position) => Child} */
+function pager({ items, total, next }, { search, cursors }) {
+  /** @type {(text: string, target: string[] | false) => HTMLElement} */
+  const turn = (text, target) => {
+    const onclick = () => target && choose(POSITION, { search, cursors: target });
+    return h('button', { key: text, 'data-action': text, 'aria-disabled': !target && 'true', onclick }, text);
+  };
+
+  return h(
+    'div',
+    { class: 'pager' },
+    quiet(`${count(items.length)} of ${count(total)}`),
+    turn('Newer', cursors.length > 0 && cursors.slice(0, -1)),
+    turn('Older', next !== null && [...cursors, next]),
   );
 }
 
-/** @param {Entry[]} rows */
-const table = (rows) =>
-  dataTable({
-    noun: 'changes',
-    rows,
-    keyOf: ({ key }) => key,
-    order: { title: 'Time', descending: true },
-    columns: [
-      { title: 'Change', value: ({ action }) => sentence(action) },
-      { title: 'Time', value: ({ time }) => dateTime(time) },
-      { title: 'Who', value: ({ caller }) => caller },
-      { title: 'Where', value: ({ scope }) => scope, secondary: true },
-    ],
-    empty: 'No changes yet.',
-  });
+/** @type {(log: Api.AuditLog, position: Position) => Child} */
+function table(log, position) {
+  const titles = ['Change', 'Time', 'Who and where'].map((title) => h('th', { key: title, scope: 'col' }, title));
+  const isComplete = log.unreachable.length === 0;
+  const nothing = position.search || !isComplete ? 'No changes were found.' : 'No changes yet.';
+
+  return [
+    !isComplete && note('warn', `Changes may be missing, because these could not be read: ${log.unreachable.join('; ')}.`),
+    log.items.length === 0
+      ? h('div', { class: 'blank' }, nothing)
+      : h('table', { class: 'data', 'aria-label': 'Changes' }, h('thead', {}, h('tr', {}, titles)), h('tbody', {}, log.items.map(row))),
+    (log.next !== null || position.cursors.length > 0) && pager(log, position),
+  ];
+}
 
 /** @returns {Page} */
 export function auditPage() {
-  const pools = acrossPools(poolEntries);
-  const cluster = clusterEntries();
-  const entries = { data: pools.data && [...pools.data, ...(cluster.data ?? [])], error: pools.error ?? cluster.error };
+  const position = chosen(POSITION, /** @type {Position} */ ({ search: '', cursors: [] }));
+  const { search, cursors } = position;
+  const log = load(path`audit?limit=${PAGE_SIZE}&search=${search}&after=${cursors.at(-1) ?? ''}`);
 
-  return { title: 'Audit log', description: 'Who changed what, and when.', body: card({ id: 'audit-list' }, whenLoaded(entries, table)) };
+  /** @param {Event} event */
+  const oninput = (event) => choose(POSITION, { search: valueOf(event), cursors: [] });
+  const filter = h('input', { type: 'search', value: search, placeholder: 'Filter', 'aria-label': 'Filter changes', oninput });
+
+  return {
+    title: 'Audit log',
+    description: 'Who changed what, and when.',
+    body: card(
+      { id: 'audit-list' },
+      h('div', { class: 'toolbar', key: 'toolbar' }, filter),
+      whenLoaded(log, (data) => table(data, position)),
+    ),
+  };
 }

@@ -52,25 +52,32 @@ const newUser = () =>
       request('POST', 'users', { name: values.text('name'), password: newPassword(values), role: values.text('role') }).then(pendingDialog),
   });
 
+/** Names the user as the dialog has shown it, so that a request fails if that user has changed since. @param {Api.User} user */
+const target = ({ id, version }) => path`users/id/${id}?version=${version}`;
+
 /** @param {Api.User} user */
-const edit = ({ name, role }) =>
+const edit = (user) =>
   openForm({
-    title: `Edit ${name}`,
+    title: `Edit ${user.name}`,
     action: 'Save',
     intro: 'A change ends the sessions of the user.',
-    fields: () => [roleField(role), ...passwordFields('New password', false)],
-    submit: (values) =>
-      request('PATCH', path`users/${name}`, { role: values.text('role'), password: newPassword(values) || undefined }).then(pendingDialog),
+    fields: () => [roleField(user.role), ...passwordFields('New password', false)],
+    submit: async (values) => {
+      const role = values.text('role') === user.role ? undefined : values.text('role');
+      const password = newPassword(values) || undefined;
+
+      return (role || password) && request('PATCH', target(user), { role, password }).then(pendingDialog);
+    },
   });
 
 /** @param {Api.User} user */
-const remove = ({ name }) =>
+const remove = (user) =>
   openForm({
-    title: `Delete user ${name}`,
+    title: `Delete user ${user.name}`,
     action: 'Delete',
     danger: true,
-    warning: 'This ends the sessions of the user.',
-    submit: () => request('DELETE', path`users/${name}`).then(pendingDialog),
+    warning: 'This ends the sessions of the user, and revokes the API tokens that the user has created.',
+    submit: () => request('DELETE', target(user)).then(pendingDialog),
   });
 
 export const changeOwnPassword = () =>

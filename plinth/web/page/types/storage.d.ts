@@ -111,11 +111,21 @@ declare namespace Api {
   }
 
   interface User {
+    id: string;
+    version: string;
     name: string;
     role: string;
   }
 
-  interface AuditEntry {
+  interface AuditLog {
+    items: Change[];
+    total: number;
+    next: string | null;
+    unreachable: string[];
+  }
+
+  interface Change {
+    source: string;
     sequence: number;
     time: number;
     caller: string;

@@ -3,6 +3,7 @@
 
 mod access;
 mod administration;
+mod audit;
 mod endpoint;
 mod health;
 mod helper;
@@ -37,8 +38,9 @@ use crate::sessions::AuthenticatedUser;
 use crate::timeline::ActionSource;
 use crate::{accounts, run_blocking, user_tokens, users};
 
-static ENDPOINTS: LazyLock<Vec<Endpoint>> =
-    LazyLock::new(|| table::endpoints().into_iter().chain(administration::endpoints()).collect());
+static ENDPOINTS: LazyLock<Vec<Endpoint>> = LazyLock::new(|| {
+    table::endpoints().into_iter().chain(administration::endpoints()).chain([audit::endpoint()]).collect()
+});
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| openapi::document(&ENDPOINTS));
 /// Leaves most of the control socket's connections to commands. The limit on HTTP requests bounds the queue.
 static CONCURRENT_CALLS: Semaphore = Semaphore::const_new(16);
@@ -102,7 +104,7 @@ async fn requester(parts: &mut Parts, app: &Arc<AppState>) -> Result<Requester, 
     };
 
     let caller = Caller { name: format!("user {name} from {from}"), credential: Credential::Role(role) };
-    let account = user.account_id(&name).ok_or(ApiError::Login("login required"))?;
+    let account = user.account_id(&name);
     Ok(Requester { caller, session: Some(access), owner: Some(Owner { account, access }) })
 }
 
@@ -147,6 +149,7 @@ impl PendingCall {
         let client = self.client(caller.clone());
         let PendingCall { endpoint, app, requester, parts, path, body } = self;
 
+        let objects = Vec::from_iter(path.iter().map(|(kind, name)| format!("{kind} {name}")));
         let mut call =
             Call::new(app, client, caller.name, endpoint, path, parts.uri.query().unwrap_or_default())?;
         call.owner = requester.owner.map(|owner| owner.account);
@@ -159,7 +162,9 @@ impl PendingCall {
                 Err(CallError::Failed(failure)) => (HealthLevel::Warn, format!("failed: {failure}")),
                 Err(CallError::Overloaded) => (HealthLevel::Warn, "throttled".to_owned()),
             };
-            let text = format!("{} {}: {outcome}", parts.method, parts.uri);
+            let objects =
+                if objects.is_empty() { String::new() } else { format!(" ({})", objects.join("; ")) };
+            let text = format!("{}{objects}: {outcome}", endpoint.id.replace('_', " "));
             call.app.cache.timeline.audit(ActionSource::Api, &call.caller, level, text);
         }
         result

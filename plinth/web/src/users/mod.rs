@@ -35,7 +35,7 @@ pub(crate) const PASSWORD_BYTES_MAX: usize = 1024;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UserError {
     #[error(
-        "invalid user name: expected 1 to {NAME_BYTES_MAX} characters, using only letters, digits and ._-@"
+        "invalid user name: expected 1 to {NAME_BYTES_MAX} characters, using only letters, digits and ._-@, and not only dots"
     )]
     InvalidName,
     #[error(
@@ -46,7 +46,9 @@ pub(crate) enum UserError {
     Exists(String),
     #[error("unknown user {0:?}; list the users with `plinth web users`")]
     Unknown(String),
-    #[error("user {0:?} was changed meanwhile; log in again")]
+    #[error(
+        "user {0:?} was changed meanwhile, so this request has changed nothing; check the user, and try again"
+    )]
     Changed(String),
     #[error("cannot add a user: the limit of {USERS_MAX} users has been reached")]
     Limit,
@@ -82,11 +84,17 @@ impl User {
     }
 
     /// Distinguishes the user from an earlier or later one of the same name. It comes from the salt, because that is the only part of
-    /// the record that cluster.conf and earlier releases retain. `None` if the hash is invalid, so that the user cannot log in.
-    pub fn account_id(&self, name: &str) -> Option<String> {
-        let digest = pool_api::token_digest(&format!("{name} {}", base::hex::encode(&self.account_bytes()?)));
+    /// the record that cluster.conf and earlier releases retain.
+    pub fn account_id(&self, name: &str) -> String {
+        // A user with an invalid hash cannot log in, but needs an ID to be repaired or deleted.
+        let account = self.account_bytes().unwrap_or_default();
 
-        Some(base::hex::encode(&digest[..ACCOUNT_BYTES]))
+        short_digest(&format!("{name} {}", base::hex::encode(&account)))
+    }
+
+    /// Changes with every change to the user.
+    pub fn version(&self) -> String {
+        short_digest(&format!("{} {} {}", self.role().name(), self.changed_ms, self.hash))
     }
 
     pub fn role(&self) -> Role {
@@ -96,6 +104,10 @@ impl User {
             _ => Role::Admin,
         }
     }
+}
+
+fn short_digest(text: &str) -> String {
+    base::hex::encode(&pool_api::token_digest(text)[..ACCOUNT_BYTES])
 }
 
 /// The contents of the user file. Earlier releases ignore the fields that they do not know.
@@ -227,6 +239,11 @@ fn change(
         let configured = cluster_wide::read(root)?;
         let users = table.effective(&configured);
         let new = edit(users.get(name))?;
+
+        // No URL can name such a user. One from an earlier release remains valid.
+        if !users.contains_key(name) && name.chars().all(|c| c == '.') {
+            return Err(UserError::InvalidName.into());
+        }
         if !users.contains_key(name) && users.len() >= USERS_MAX {
             return Err(UserError::Limit.into());
         }
@@ -295,13 +312,27 @@ pub(crate) fn create(root: &Root, name: &str, password: &str, role: Role) -> Res
     })
 }
 
+/// Returns the user, who must exist, and have `version` if that is given.
+fn expect_user<'u>(user: Option<&'u User>, name: &str, version: Option<&str>) -> Result<&'u User, UserError> {
+    match user.ok_or_else(|| UserError::Unknown(name.to_owned()))? {
+        user if version.is_none_or(|version| version == user.version()) => Ok(user),
+        _ => Err(UserError::Changed(name.to_owned())),
+    }
+}
+
 /// Changes an existing user.
-pub(crate) fn update(root: &Root, name: &str, password: Option<&str>, role: Option<Role>) -> Result<()> {
+pub(crate) fn update(
+    root: &Root,
+    name: &str,
+    version: Option<&str>,
+    password: Option<&str>,
+    role: Option<Role>,
+) -> Result<()> {
     let users = read(root)?;
     let hash = password.map(|password| new_hash(password, users.get(name))).transpose()?;
 
     change(root, name, UserLocation::Default, |old| {
-        let old = old.ok_or_else(|| UserError::Unknown(name.to_owned()))?;
+        let old = expect_user(old, name, version)?;
         Ok(Some(User::new(hash.unwrap_or_else(|| old.hash.clone()), role.unwrap_or(old.role()))))
     })
 }
@@ -317,11 +348,8 @@ pub(crate) fn change_own_password(root: &Root, name: &str, verified: &User, pass
 }
 
 /// Removes a user.
-pub fn remove(root: &Root, name: &str) -> Result<()> {
-    change(root, name, UserLocation::Default, |old| match old {
-        Some(_) => Ok(None),
-        None => Err(UserError::Unknown(name.to_owned())),
-    })
+pub fn remove(root: &Root, name: &str, version: Option<&str>) -> Result<()> {
+    change(root, name, UserLocation::Default, |old| expect_user(old, name, version).map(|_| None))
 }
 
 fn hash(password: &str, salt: &[u8]) -> Result<String> {
@@ -367,7 +395,7 @@ mod tests {
         set(&root, "ann", "stolen password", None).unwrap();
         let verified = admit(&root, "ann", "stolen password").unwrap().unwrap();
 
-        update(&root, "ann", Some("reset password"), None).unwrap();
+        update(&root, "ann", None, Some("reset password"), None).unwrap();
         assert!(change_own_password(&root, "ann", &verified, "another password").is_err());
         assert!(admit(&root, "ann", "reset password").unwrap().is_some());
     }

@@ -183,11 +183,10 @@ fn superuser_manages_users_on_all_nodes() {
     assert_eq!(renewed.get("session").status, 401);
     assert_eq!(root.send("DELETE /api/v1/users/ann", "").status, 200);
 
-    let user = |name, role| json!({ "name": name, "role": role });
-    assert_eq!(
-        moved(&root, &two).get("users").json()["users"],
-        json!([user("bob", "admin"), user("eve", "admin"), user("root", "superuser")])
-    );
+    let users = moved(&root, &two).get("users").json()["users"].take();
+    let users =
+        Vec::from_iter(users.as_array().unwrap().iter().map(|user| json!([user["name"], user["role"]])));
+    assert_eq!(json!(users), json!([["bob", "admin"], ["eve", "admin"], ["root", "superuser"]]));
 }
 
 fn chain_at(node: &Browser, address: &str, trusted: &str) -> Option<Vec<CertificateDer<'static>>> {

@@ -8,3 +8,4 @@ mod cluster;
 mod polling;
 mod rig;
 mod tls_client;
+mod users;

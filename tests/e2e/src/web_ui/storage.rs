@@ -254,7 +254,21 @@ pub fn tokens_and_users(fixture: &WebUiFixture) -> Result<()> {
 
     let users = fixture.run_on_host(PEER, "plinth web users")?;
     ensure!(users.contains("ann"), "{PEER} has only these users: {users}");
-    Ok(())
+
+    // A dialog that was open during a demotion must not undo it.
+    fixture.select_row("ann")?;
+    fixture.press_button("#user-list", "Edit")?;
+    fixture.run_on_host(PEER, "echo only-looking | plinth web passwd ann --view-only --stdin")?;
+    fixture.submit(&[("password", "another horse"), ("repeated", "another horse")])?;
+    fixture.expect_dialog("user-changed", &["was changed meanwhile"])?;
+    browser.wait_for_text("#user-list tr", &["ann view-only"])?;
+
+    fixture.go_to("audit")?;
+    browser.wait_for_count("#audit-list tbody tr", 25)?;
+    fixture.press_button("#audit-list", "Older")?;
+    browser.wait_for_text("#audit-list tr", &["Create volume vm1 (size 1.0 MiB)"])?;
+    browser.fill("[aria-label='Filter changes']", "create user")?;
+    browser.wait_for_text("#audit-list tr", &["Create user ann with the role admin"]).map(drop)
 }
 
 pub fn all_pages_fit_a_phone(fixture: &WebUiFixture) -> Result<()> {
