@@ -12,7 +12,7 @@ use target_config::summary::{TargetView, UnitView};
 use target_engine::TargetActivity;
 use web::api::{Target, TargetSession, Unit};
 use web::{
-    GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, Synchronize, WebHandle,
+    GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, WebHandle,
     WebOptions, WebServer,
 };
 
@@ -105,7 +105,7 @@ impl Subsystem for Web {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[GetEndpoint::NAME, ListTargets::NAME, GetAuthority::NAME, ReplaceAuthority::NAME, Synchronize::NAME]
+        &[GetEndpoint::NAME, ListTargets::NAME, GetAuthority::NAME, ReplaceAuthority::NAME]
     }
 
     fn views(&self) -> &'static [&'static str] {
@@ -125,13 +125,11 @@ impl Subsystem for Web {
                 request.serve::<GetEndpoint>(|(), _| Ok(server().as_ref().map(WebHandle::endpoint)))
             }
             GetAuthority::NAME => {
-                request.serve::<GetAuthority>(|(), _| Ok(server().as_ref().map(WebHandle::authority)))
+                request.serve::<GetAuthority>(|(), _| server().as_ref().map(WebHandle::authority).transpose().map_err(failure))
             }
-            ReplaceAuthority::NAME => request.serve::<ReplaceAuthority>(|(), _| {
-                server().as_ref().map(WebHandle::replace_authority).transpose().map_err(failure)
-            }),
-            Synchronize::NAME => request.serve::<Synchronize>(|(), _| {
-                server().as_ref().map(WebHandle::synchronize).transpose().map_err(failure)
+            ReplaceAuthority::NAME => request.serve::<ReplaceAuthority>(|caller, _| {
+                let caller = caller.as_deref().unwrap_or("root in a shell");
+                server().map(|server| server.replace_authority(caller)).transpose().map_err(failure)
             }),
             ListTargets::NAME => {
                 request.serve::<ListTargets>(|(), _| Ok(targets(&context.state::<RunningTarget>())))

@@ -19,17 +19,17 @@ use subtle::ConstantTimeEq;
 
 use crate::api::{self, CSRF_HEADER, HealthLevel, LoginCredentials, NewUser, PasswordChange, UserUpdate};
 use crate::app_state::AppState;
-use crate::cluster_sync::Freshness;
 use crate::guard::{self, ApiError, SessionCookie, body, json};
 use crate::sessions::AuthenticatedUser;
+use crate::shared_state::Standing;
 use crate::timeline::ActionSource;
-use crate::users::{self, User, UserError};
+use crate::users::{self, Applied, Directory, User, UserEdit, UserError};
 use crate::{is_encrypted, now_ms, run_blocking};
 
 type RouteResult = Result<Response, ApiError>;
 type AppStateExtractor = State<Arc<AppState>>;
 
-/// The routes that an isolated node serves with any method, because they give no access and change no storage.
+/// The routes that a stale node serves with any method, because they give no access and change no storage.
 const HARMLESS_PATHS: [&str; 2] = ["/session", "/explain"];
 
 pub fn router() -> Router<Arc<AppState>> {
@@ -52,21 +52,28 @@ fn cookie(app: &AppState, headers: &HeaderMap) -> SessionCookie {
 
 /// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
 pub(crate) fn user_store_error(error: impl std::fmt::Display) -> ApiError {
-    tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's user file; all logins fail");
-    ApiError::Unavailable("cannot read the user file; see the daemon's log for the reason".into())
+    tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's users; all logins fail");
+    ApiError::Unavailable("cannot read the users; see the daemon's log for the reason".into())
 }
 
-/// Fails if the node may have missed a change to `user`. The error is the same for an unknown user and a wrong password.
-fn check_confirmed(app: &AppState, freshness: &Freshness, user: Option<&User>) -> Result<(), ApiError> {
-    match freshness {
-        Freshness::Unconfirmed(nodes) if !user.is_some_and(|user| app.sync.is_recent(user)) => {
-            Err(ApiError::Unavailable(format!(
-                "this node's users may be out of date, because it has not received them from {nodes}; wait for that, or \
-                 create a user on this node with `plinth web passwd`"
-            )))
-        }
-        _ => Ok(()),
-    }
+pub(crate) async fn read_users(app: &AppState) -> Result<Directory, ApiError> {
+    let root = app.cache.options.root.clone();
+    run_blocking(move || Directory::read(&root)).await.map_err(user_store_error)
+}
+
+/// Fails if the node may have missed a change to the user `name`.
+pub(crate) fn check_current(directory: &Directory, name: Option<&str>) -> Result<(), ApiError> {
+    let reason = match directory.standing() {
+        Standing::Current | Standing::Inactive => return Ok(()),
+        _ if name.is_some_and(|name| directory.is_provisional(name)) => return Ok(()),
+        Standing::Stale(reason) => reason,
+        Standing::Stopped => "its daemon is starting or stopping",
+    };
+
+    Err(ApiError::Unavailable(format!(
+        "this node admits nobody, because its users may be out of date: {reason}. Use another node. To look at this \
+         one, run `plinth status` there as root, or create a new user there with `plinth web passwd`"
+    )))
 }
 
 impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
@@ -76,24 +83,22 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
         parts: &mut Parts,
         app: &Arc<AppState>,
     ) -> Result<AuthenticatedUser, ApiError> {
-        let token =
-            cookie(app, &parts.headers).read(&parts.headers).ok_or(ApiError::Login("login required"))?;
-        let find = || lock(&app.sync.sessions.table).find(token, now_ms());
+        let Some(token) = cookie(app, &parts.headers).read(&parts.headers) else {
+            // The login page asks for the session, and shows why a login would fail.
+            if parts.uri.path() == "/session" {
+                check_current(&read_users(app).await?, None)?;
+            }
+            return Err(ApiError::Login("login required"));
+        };
 
-        app.sync.wait_for_first_round().await;
-        if app.sync.should_catch_up() && find().is_some() {
-            synchronize_for_login(app).await;
-        }
+        let (sessions, wanted) = (Arc::clone(&app.sessions), token.to_owned());
+        let session = run_blocking(move || sessions.find(&wanted, now_ms())).await.map_err(user_store_error)?;
+        let directory = read_users(app).await?;
+        check_current(&directory, session.as_ref().map(|session| session.user.as_str()))?;
 
-        let freshness = app.sync.freshness();
-        let session = find().ok_or(ApiError::Login("login required"))?;
-
-        let root = app.cache.options.root.clone();
-        let user =
-            run_blocking(move || users::read(&root)).await.map_err(user_store_error)?.remove(&session.user);
-        let user = user.filter(|user| session.belongs_to(user));
+        let session = session.ok_or(ApiError::Login("login required"))?;
+        let user = directory.get(&session.user).filter(|user| session.belongs_to(user)).cloned();
         let user = user.ok_or(ApiError::Login("the user was changed or removed; log in again"))?;
-        check_confirmed(app, &freshness, Some(&user))?;
 
         let caller = AuthenticatedUser::new(token.to_owned(), session.user, user);
         if parts.method == Method::GET {
@@ -107,29 +112,12 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
             ));
         }
 
-        match freshness {
-            Freshness::Isolated(nodes) if !HARMLESS_PATHS.contains(&parts.uri.path()) => {
-                Err(ApiError::Refused(format!(
-                    "this node has no quorum and cannot reach {nodes}, so it accepts no changes"
-                )))
+        match directory.standing() {
+            Standing::Stale(reason) if !HARMLESS_PATHS.contains(&parts.uri.path()) => {
+                Err(ApiError::Refused(format!("this node accepts no changes: {reason}")))
             }
             _ => Ok(caller),
         }
-    }
-}
-
-/// Distributes a change, and returns the nodes that do not have it yet.
-async fn distribute(app: &AppState) -> Result<api::Distribution, ApiError> {
-    let pending_nodes = app.sync.synchronize().await.map_err(|error| {
-        ApiError::Unavailable(format!("the change may be in effect only on this node: {error:#}"))
-    })?;
-    Ok(api::Distribution { pending_nodes })
-}
-
-/// Exchanges the state for a login, which must work even if the cluster's files are broken.
-async fn synchronize_for_login(app: &AppState) {
-    if let Err(error) = app.sync.synchronize().await {
-        tracing::warn!(error = %format_args!("{error:#}"), "cannot share a web UI login with the other nodes");
     }
 }
 
@@ -155,14 +143,13 @@ async fn check_password(
     name: &str,
     password: String,
 ) -> Result<Option<User>, ApiError> {
+    // Such an attempt tests no password, so it must not delay the login after a failover.
+    check_current(&read_users(app).await?, Some(name))?;
     lock(&app.logins).begin_attempt(from, Instant::now()).map_err(ApiError::Throttled)?;
-    synchronize_for_login(app).await;
 
     let name = name.to_owned();
-    let user = with_hashing(app, move |root| users::admit(root, &name, &password))
-        .await
-        .map_err(user_store_error)?;
-    check_confirmed(app, &app.sync.freshness(), user.as_ref())?;
+    let verify = move |root: &Root| users::verify(Directory::read(root)?.get(&name).cloned(), &password);
+    let user = with_hashing(app, verify).await.map_err(user_store_error)?;
 
     match user {
         Some(_) => lock(&app.logins).record_login_success(from),
@@ -184,8 +171,9 @@ fn describe_session(app: &AppState, caller: AuthenticatedUser) -> Response {
 }
 
 async fn start_session(app: &AppState, headers: &HeaderMap, name: &str, user: User) -> RouteResult {
-    let caller = lock(&app.sync.sessions.table).create(name, user, now_ms())?;
-    synchronize_for_login(app).await;
+    let (sessions, name) = (Arc::clone(&app.sessions), name.to_owned());
+    let caller = run_blocking(move || sessions.create(&name, user, now_ms())).await.map_err(user_store_error)?;
+
     Ok((cookie(app, headers).set(Some(&caller.token)), describe_session(app, caller)).into_response())
 }
 
@@ -207,20 +195,32 @@ async fn session(State(app): AppStateExtractor, caller: AuthenticatedUser) -> Re
     describe_session(&app, caller)
 }
 
-async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, headers: HeaderMap) -> Response {
-    lock(&app.sync.sessions.table).log_out(&caller.token, now_ms());
-    (cookie(&app, &headers).set(None), distribute(&app).await.map(|reply| json(&reply))).into_response()
+async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, headers: HeaderMap) -> RouteResult {
+    let sessions = Arc::clone(&app.sessions);
+    run_blocking(move || sessions.log_out(&caller.token))
+        .await
+        .map_err(|error| ApiError::Unavailable(format!("cannot end the session: {error:#}")))?;
+
+    Ok((cookie(&app, &headers).set(None), done()).into_response())
 }
 
-/// Changes the user `name`, ends the user's sessions, and records that in the log and the timeline.
+fn done() -> Response {
+    json(&api::Distribution::default())
+}
+
+/// Changes a user, which ends the user's sessions. Returns the changed user.
 async fn change_user(
     app: &AppState,
-    caller: &AuthenticatedUser,
-    name: &str,
-    description: String,
-    change: impl FnOnce(&Root) -> Result<()> + Send + 'static,
-) -> Result<api::Distribution, ApiError> {
-    with_hashing(app, change).await.map_err(|error| {
+    from: IpAddr,
+    TargetUser { name, version, caller }: TargetUser,
+    change: impl FnOnce(&UserEdit<'_>) -> Result<Applied> + Send + 'static,
+) -> Result<Option<User>, ApiError> {
+    let author = format!("user {} from {}", caller.name, from.to_canonical());
+    let change = move |root: &Root| {
+        change(&UserEdit { version: version.as_deref(), ..UserEdit::new(root, &author, &name) })
+    };
+
+    let applied = with_hashing(app, change).await.map_err(|error| {
         let message = format!("{error:#}");
         match error.downcast_ref() {
             Some(UserError::InvalidName | UserError::InvalidPassword) => ApiError::Invalid(message),
@@ -228,15 +228,17 @@ async fn change_user(
             Some(UserError::Exists(_) | UserError::Changed(_) | UserError::Limit) => {
                 ApiError::Refused(message)
             }
-            None => ApiError::Unavailable(message),
+            Some(UserError::Stale { .. } | UserError::Stopped(_)) | None => ApiError::Unavailable(message),
         }
     })?;
 
-    lock(&app.sync.sessions.table).log_out_user(name, now_ms());
-
-    app.cache.timeline.audit(ActionSource::WebUi, &caller.name, HealthLevel::Ok, description);
-
-    distribute(app).await
+    // A commit has its own audit record. The timeline passes the others on to the audit log.
+    if applied.standing == Standing::Current {
+        tracing::info!(user = %caller.name, action = %applied.description, "web UI action");
+    } else {
+        app.cache.timeline.audit(ActionSource::WebUi, &caller.name, HealthLevel::Ok, applied.description);
+    }
+    Ok(applied.new)
 }
 
 async fn change_password(
@@ -250,51 +252,41 @@ async fn change_password(
     let user = check_password(&app, from, &caller.name, current_password).await?;
     let verified = user.ok_or(ApiError::Forbidden("the current password is incorrect"))?;
 
+    // The version keeps this from overwriting a reset that a superuser has made in the meantime.
     let name = caller.name.clone();
-    let new_password = password.clone();
-    let change = move |root: &Root| users::change_own_password(root, &name, &verified, &new_password);
-    change_user(&app, &caller, &caller.name, format!("Change the password of {}", caller.name), change)
-        .await?;
+    let target = TargetUser { name: name.clone(), version: Some(verified.version()), caller };
+    let user = change_user(&app, from, target, move |edit| edit.update(Some(&password), None)).await?;
 
-    // Check the new password, because a superuser may have reset it in the meantime.
-    let name = caller.name.clone();
-    let user = with_hashing(&app, move |root| users::admit(root, &name, &password))
-        .await
-        .map_err(user_store_error)?;
     let user = user.ok_or(ApiError::Login("the user was changed or removed; log in again"))?;
-    start_session(&app, &headers, &caller.name, user).await
+    start_session(&app, &headers, &name, user).await
 }
 
 async fn list_users(State(app): AppStateExtractor, caller: AuthenticatedUser) -> RouteResult {
     require_superuser(&caller)?;
-    let all = run_blocking(move || users::read(&app.cache.options.root)).await.map_err(user_store_error)?;
-    let users = all
-        .into_iter()
-        .map(|(name, user)| api::UserView {
-            id: user.account_id(&name),
-            version: user.version(),
-            name,
-            role: user.role(),
-        })
-        .collect();
-    Ok(json(&api::Users { users }))
+    let view = |(name, user): (&String, &User)| api::UserView {
+        id: user.account_id(name),
+        version: user.version(),
+        name: name.clone(),
+        role: user.role(),
+    };
+
+    Ok(json(&api::Users { users: read_users(&app).await?.users().into_iter().map(view).collect() }))
 }
 
 async fn create_user(
     State(app): AppStateExtractor,
     caller: AuthenticatedUser,
+    Extension(from): Extension<IpAddr>,
     request_body: Body,
 ) -> RouteResult {
     require_superuser(&caller)?;
     let NewUser { name, password, role } = body(request_body).await?;
 
-    let description = format!("Create user {name} with the role {}", role.name());
-    let user = name.clone();
-    let change = move |root: &Root| users::create(root, &user, &password, role);
-    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
+    let target = TargetUser { name, version: None, caller };
+    change_user(&app, from, target, move |edit| edit.create(&password, role)).await.map(|_| done())
 }
 
-/// The user that a superuser's request names.
+/// The user that a request changes. As an extractor, it needs a superuser.
 struct TargetUser {
     name: String,
     /// The version that the user must still have.
@@ -322,15 +314,13 @@ impl FromRequestParts<Arc<AppState>> for TargetUser {
         let name = match path.remove("name") {
             Some(name) => name,
             None => {
-                let root = app.cache.options.root.clone();
-                let all = run_blocking(move || users::read(&root)).await.map_err(user_store_error)?;
-                let found = all.into_iter().find(|(name, user)| user.account_id(name) == path["id"]);
-                let (name, user) =
-                    found.ok_or_else(|| ApiError::NotFound("this user no longer exists".into()))?;
+                let directory = read_users(app).await?;
+                let found = directory.by_account(&path["id"]);
+                let (name, user) = found.ok_or_else(|| ApiError::NotFound("this user no longer exists".into()))?;
 
                 // The name must not pass to another user before the change.
                 version.get_or_insert_with(|| user.version());
-                name
+                name.clone()
             }
         };
 
@@ -346,33 +336,30 @@ impl FromRequestParts<Arc<AppState>> for TargetUser {
 
 async fn update_user(
     State(app): AppStateExtractor,
-    TargetUser { name, version, caller }: TargetUser,
+    target: TargetUser,
+    Extension(from): Extension<IpAddr>,
     request_body: Body,
 ) -> RouteResult {
     let UserUpdate { password, role } = body(request_body).await?;
-    let description = match (&password, role) {
-        (None, None) => return Err(ApiError::Invalid("expected a password, a role or both".into())),
-        (Some(_), None) => format!("Change the password of {name}"),
-        (None, Some(role)) => format!("Give {name} the role {}", role.name()),
-        (Some(_), Some(role)) => format!("Give {name} a new password and the role {}", role.name()),
-    };
+    if password.is_none() && role.is_none() {
+        return Err(ApiError::Invalid("expected a password, a role or both".into()));
+    }
 
-    let user = name.clone();
-    let change = move |root: &Root| users::update(root, &user, version.as_deref(), password.as_deref(), role);
-    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
+    change_user(&app, from, target, move |edit| edit.update(password.as_deref(), role)).await.map(|_| done())
 }
 
 async fn delete_user(
     State(app): AppStateExtractor,
-    TargetUser { name, version, caller }: TargetUser,
+    target: TargetUser,
+    Extension(from): Extension<IpAddr>,
 ) -> RouteResult {
-    let description = format!("Delete user {name}");
-    let user = name.clone();
-    let change = move |root: &Root| {
-        if let Some(warning) = crate::user_tokens::remove_user(root, &user, version.as_deref())? {
+    let remove = |edit: &UserEdit<'_>| {
+        let (applied, warning) = crate::user_tokens::remove_user(edit)?;
+        if let Some(warning) = warning {
             tracing::warn!("{warning}");
         }
-        Ok(())
+        Ok(applied)
     };
-    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
+
+    change_user(&app, from, target, remove).await.map(|_| done())
 }

@@ -223,9 +223,9 @@ data! {
         pub users: Vec<UserView>,
     }
 
-    /// How far a change has spread.
+    /// The reply to a change, which is in effect on every node that admits anyone.
     pub struct Distribution {
-        /// The nodes whose web UI cannot be reached. They receive the change when it can.
+        /// Always empty.
         pub pending_nodes: Vec<String>,
     }
 

@@ -4,9 +4,10 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::Semaphore;
 
-use crate::cluster_sync::ClusterSync;
+use crate::certificates::Certificates;
 use crate::peers::Peers;
 use crate::plans::PendingPlans;
+use crate::sessions::SessionStore;
 use crate::status_cache::StatusCache;
 use crate::throttle::LoginThrottle;
 
@@ -16,7 +17,8 @@ const HISTORY_REQUESTS_MAX: usize = 16;
 pub struct AppState {
     pub cache: Arc<StatusCache>,
     pub peers: Arc<Peers>,
-    pub sync: Arc<ClusterSync>,
+    pub certificates: Arc<Certificates>,
+    pub sessions: Arc<SessionStore>,
     pub plans: Mutex<PendingPlans>,
     pub history_permits: Arc<Semaphore>,
     pub logins: Mutex<LoginThrottle>,
@@ -25,11 +27,12 @@ pub struct AppState {
 }
 
 impl AppState {
-    pub fn new(cache: Arc<StatusCache>, peers: Arc<Peers>, sync: Arc<ClusterSync>) -> AppState {
+    pub fn new(cache: Arc<StatusCache>, peers: Arc<Peers>, certificates: Arc<Certificates>) -> AppState {
         AppState {
+            sessions: Arc::new(SessionStore::open(&cache.options.root)),
             peers,
             cache,
-            sync,
+            certificates,
             plans: Mutex::default(),
             history_permits: Arc::new(Semaphore::new(HISTORY_REQUESTS_MAX)),
             logins: Mutex::default(),

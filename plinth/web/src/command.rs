@@ -9,9 +9,9 @@ use runtime::control::{CallError, Failure};
 use serde_json::json;
 use tool::{ExitError, Table, Terminal, arguments};
 
-use crate::api::Distribution;
-use crate::users::{self, PASSWORD_BYTES_MAX, Role, UserLocation};
-use crate::{GetAuthority, GetEndpoint, ReplaceAuthority, Synchronize, WebEndpoint};
+use crate::shared_state::Standing;
+use crate::users::{self, Directory, PASSWORD_BYTES_MAX, Role, User, UserEdit};
+use crate::{GetAuthority, GetEndpoint, ReplaceAuthority, WebEndpoint};
 
 const NOT_SERVING: &str = "the node daemon is not serving the web UI; enable it with `plinthd --web ADDRESS:PORT`, or run \
                            `plinth status` to see why it failed to start";
@@ -43,7 +43,7 @@ enum Command {
         /// Also let the user change users, pools, fence devices and services, which is equivalent to root on all nodes
         #[arg(long, conflicts_with_all = ["view_only", "admin"])]
         superuser: bool,
-        /// Store the user in cluster.conf, so that changes need quorum. Other users are shared by all nodes too
+        /// Fail unless the change reaches the whole cluster now. All users are valid on all nodes
         #[arg(long)]
         cluster: bool,
         /// Read the password as one line from standard input instead of prompting
@@ -107,7 +107,7 @@ fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         optional(tool::query::<GetEndpoint>(&t.root))?.ok_or(NOT_SERVING)?;
     let authority = optional(tool::query::<GetAuthority>(&t.root))?.filter(|authority| authority.in_use);
     let ca_fingerprint = authority.map(|authority| authority.fingerprint);
-    let names: Vec<String> = users::read(&t.root)?.into_keys().collect();
+    let names: Vec<String> = Directory::read(&t.root)?.users().into_keys().cloned().collect();
 
     if as_json {
         return Ok(t.json(&json!({
@@ -134,8 +134,8 @@ fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn authority(replace: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     if replace {
-        let replaced = tool::request::<ReplaceAuthority>(&t.root, &(), tool::LONG_REQUEST_TIMEOUT);
-        warn_about_pending_nodes(&optional(replaced)?.ok_or(NOT_SERVING)?, t);
+        let replaced = tool::request::<ReplaceAuthority>(&t.root, &Some(users::shell_caller()), tool::LONG_REQUEST_TIMEOUT);
+        optional(replaced)?.ok_or(NOT_SERVING)?;
     }
 
     let authority = optional(tool::query::<GetAuthority>(&t.root))?.ok_or(NOT_SERVING)?;
@@ -155,52 +155,34 @@ fn authority(replace: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), E
     Ok(())
 }
 
-fn warn_about_pending_nodes(Distribution { pending_nodes }: &Distribution, t: &mut Terminal<'_>) {
-    for node in pending_nodes {
-        t.print_stderr(&format!(
-            "warning: {node} gets the change once its web UI runs this release and can be reached\n"
-        ));
-    }
-}
-
-/// Waits until the other nodes have a change to the user file.
-fn distribute(user: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    if !ha_api::local::is_configured(&t.root) || users::cluster_wide::read(&t.root)?.contains_key(user) {
-        return Ok(());
-    }
-
-    match optional(tool::request::<Synchronize>(&t.root, &(), tool::LONG_REQUEST_TIMEOUT)) {
-        Ok(Some(distribution)) => warn_about_pending_nodes(&distribution, t),
-        Ok(None) | Err(CallError::NoDaemon { .. }) => {
-            t.print_stderr("warning: the other nodes get the change once this node's web UI is running\n");
-        }
-        Err(error) => {
-            t.print_stderr(&format!("warning: the other nodes do not have the change yet: {error}\n"));
-        }
-    }
-    Ok(())
-}
-
 fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let users = users::read(&t.root)?;
-    let shared = users::cluster_wide::read(&t.root)?;
+    let directory = Directory::read(&t.root)?;
+    let users = directory.users();
+    if let Standing::Stale(reason) = directory.standing() {
+        t.print_stderr(&format!("warning: this list may be out of date: {reason}\n"));
+    }
+
     if as_json {
-        let to_json = |(name, user): (&String, &users::User)| json!({ "user": name, "view_only": user.view_only, "superuser": user.superuser, "cluster": shared.contains_key(name) });
-        return Ok(t.json(&users.iter().map(to_json).collect::<Vec<_>>())?);
+        let to_json = |(name, user): (&String, &User)| json!({ "user": name, "view_only": user.view_only, "superuser": user.superuser, "cluster": directory.is_cluster_user(name) });
+        return Ok(t.json(&users.into_iter().map(to_json).collect::<Vec<_>>())?);
     }
 
     let mut table = Table::new(["USER", "ACCESS"]);
-    let scope = if ha_api::local::is_configured(&t.root) { ", on all nodes" } else { "" };
-    table.extend(users.iter().map(|(name, user)| [name.clone(), user.role().name().to_owned() + scope]));
+    let scope = |name| match directory.is_in_cluster() {
+        true if directory.is_provisional(name) => ", on this node",
+        true => ", on all nodes",
+        false => "",
+    };
+    table.extend(users.iter().map(|(&name, user)| [name.clone(), user.role().name().to_owned() + scope(name)]));
     t.print(&if users.is_empty() { NO_USER.into() } else { table.to_string() });
     Ok(())
 }
 
 fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    if let Some(warning) = crate::user_tokens::remove_user(&t.root, user, None)? {
+    let (_, warning) = crate::user_tokens::remove_user(&UserEdit::new(&t.root, &users::shell_caller(), user))?;
+    if let Some(warning) = warning {
         t.print_stderr(&format!("warning: {warning}\n"));
     }
-    distribute(user, t)?;
 
     if as_json {
         return Ok(t.json(&json!({ "removed": user }))?);
@@ -220,17 +202,25 @@ fn passwd(
 ) -> Result<(), ExitError> {
     users::check_name(user)?;
     let password = if stdin { read_password_line(t)? } else { prompt_password(t)? };
-    let shared = users::cluster_wide::read(&t.root)?.remove(user);
-    if shared == Some(None) && !cluster {
-        return Err(
-            format!("{user} was removed from all nodes; use --cluster to create that user again").into()
-        );
-    }
 
-    let location = if cluster { UserLocation::ClusterConf } else { UserLocation::Default };
-    let role = users::set_at(&t.root, user, &password, role, location)?;
-    let scope = if ha_api::local::is_configured(&t.root) { "all nodes" } else { "this host" };
-    distribute(user, t)?;
+    let caller = users::shell_caller();
+    let applied = UserEdit { cluster, ..UserEdit::new(&t.root, &caller, user) }.set(&password, role)?;
+    let role = applied.new.as_ref().map_or(Role::Admin, User::role);
+
+    let scope = match applied.standing {
+        _ if !ha_api::local::is_configured(&t.root) => "this host",
+        Standing::Current | Standing::Inactive => "all nodes",
+        Standing::Stopped => {
+            t.print_stderr("warning: the change takes effect once plinthd runs on this node, and has quorum\n");
+            "all nodes"
+        }
+        Standing::Stale(reason) => {
+            t.print_stderr(&format!(
+                "warning: {reason}; until this node has caught up, {user} can log in only here, and can only look\n"
+            ));
+            "this node"
+        }
+    };
 
     if as_json {
         return Ok(t.json(&json!({ "user": user, "view_only": role == Role::ViewOnly }))?);

@@ -3,12 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
-use runtime::task;
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{CertificateAuthority, Distribution};
-use crate::cluster_sync::ClusterSync;
+use crate::certificates::Certificates;
 use crate::status_cache::StatusCache;
 
 /// The web UI's addresses and certificates.
@@ -27,8 +26,7 @@ pub struct WebEndpoint {
 #[derive(Clone)]
 pub struct WebHandle {
     pub(crate) cache: Arc<StatusCache>,
-    pub(crate) sync: Arc<ClusterSync>,
-    pub(crate) runtime: tokio::runtime::Handle,
+    pub(crate) certificates: Arc<Certificates>,
 }
 
 impl WebHandle {
@@ -43,32 +41,19 @@ impl WebHandle {
 
         WebEndpoint {
             url: self.cache.url(&self.cache.host),
-            fingerprint: self.sync.certificates.node_fingerprint(&self.cache.host),
-            floating: self.sync.certificates.floating_fingerprints().into_iter().map(floating).collect(),
+            fingerprint: self.certificates.node_fingerprint(&self.cache.host),
+            floating: self.certificates.floating_fingerprints().into_iter().map(floating).collect(),
         }
     }
 
-    /// What clients must trust.
-    pub fn authority(&self) -> CertificateAuthority {
-        self.sync.certificates.trust_anchors()
+    /// What clients must trust, including the changes that other nodes have just made.
+    pub fn authority(&self) -> Result<CertificateAuthority> {
+        self.certificates.adopt_shared(&self.cache)?;
+        Ok(self.certificates.trust_anchors())
     }
 
-    /// Replaces the CA on all nodes.
-    pub fn replace_authority(&self) -> Result<Distribution> {
-        // A root that this node does not know yet would survive.
-        self.synchronize()?;
-        self.sync.certificates.replace_authority(&self.cache)?;
-        self.synchronize()
-    }
-
-    /// Exchanges users, sessions and the CA with the other nodes.
-    pub fn synchronize(&self) -> Result<Distribution> {
-        let (sender, reply) = task::reply_channel(1);
-        let sync = Arc::clone(&self.sync);
-        self.runtime.spawn(async move { sender.send(sync.synchronize().await) });
-
-        let result =
-            reply.recv_timeout(tool::LONG_REQUEST_TIMEOUT).context("the web server does not reply")?;
-        Ok(Distribution { pending_nodes: result? })
+    /// Replaces the CA on all nodes. `caller` is for the audit log.
+    pub fn replace_authority(&self, caller: &str) -> Result<Distribution> {
+        self.certificates.replace_authority(&self.cache, caller).map(|()| Distribution::default())
     }
 }

@@ -15,7 +15,8 @@
 //! unresponsive. While there are no viewers, the pollers fetch only what the timeline and graphs need, and other hosts are not
 //! asked for their status.
 //!
-//! The nodes of a cluster share users, sessions and the CA (`cluster_sync`), and the pools' graphs (`history_sync`).
+//! Users, sessions, the CA and the audit log are in the replicated state (`shared_state`). The nodes also copy the
+//! pools' graphs from each other (`history_sync`).
 //!
 //! Explanations and actions run the real commands in separate processes, so the UI can do nothing that the shell cannot.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -26,7 +27,6 @@ pub mod api;
 mod app_state;
 mod assets;
 mod certificates;
-mod cluster_sync;
 mod cluster_view;
 mod command;
 mod configuration;
@@ -53,11 +53,13 @@ mod relay_protocol;
 mod report;
 mod routes;
 mod sessions;
+mod shared_state;
 mod status_cache;
 mod storage_view;
 mod throttle;
 mod timeline;
 mod tls;
+mod upkeep;
 mod user_tokens;
 pub mod users;
 mod volume_groups;
@@ -70,7 +72,6 @@ use anyhow::{Context as _, Result, anyhow};
 use app_state::AppState;
 use base::{Root, lock};
 use certificates::Certificates;
-use cluster_sync::ClusterSync;
 pub use command::{main, run};
 pub use facts::ServedTarget;
 #[cfg(feature = "fuzzing")]
@@ -90,10 +91,8 @@ control::operations! {
     ListTargets = "web.targets": () => Vec<ServedTarget>;
     /// Returns the certificates that clients must trust, or `None` if the web UI is not running.
     GetAuthority = "web.authority": () => Option<api::CertificateAuthority>;
-    /// Replaces the CA on all nodes. Returns `None` if the web UI is not running.
-    ReplaceAuthority = "web.replace_authority": () => Option<api::Distribution>;
-    /// Exchanges the users with the other nodes. Returns `None` if the web UI is not running.
-    Synchronize = "web.synchronize": () => Option<api::Distribution>;
+    /// Replaces the CA on all nodes, on behalf of the named caller. Returns `None` if the web UI is not running.
+    ReplaceAuthority = "web.replace_authority": Option<String> => Option<api::Distribution>;
 }
 
 /// The TCP port on which hosts exchange their status, next to the witness's 5406.
@@ -121,6 +120,7 @@ pub struct WebOptions {
 pub struct WebServer {
     handle: WebHandle,
     _recorder: task::Worker,
+    _upkeep: task::Worker,
     _shutdown: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -142,12 +142,11 @@ impl WebServer {
             .with_context(|| format!("cannot listen on TCP {requested}"))?;
 
         options.address = listener.local_addr()?;
-        let certificates = Certificates::open(&options.root, options.address)?;
+        let certificates = Arc::new(Certificates::open(&options.root, options.address)?);
         let cache = Arc::new(StatusCache::new(options)?);
         certificates.refresh(&cache)?;
 
         let peers = Arc::new(Peers::new(Arc::clone(&cache)));
-        let sync = Arc::new(ClusterSync::open(Arc::clone(&cache), Arc::clone(&peers), certificates)?);
 
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -156,25 +155,25 @@ impl WebServer {
             .on_thread_start(service::panics::isolate_thread)
             .build()?;
 
-        let app = Arc::new(AppState::new(Arc::clone(&cache), Arc::clone(&peers), Arc::clone(&sync)));
+        let app = Arc::new(AppState::new(Arc::clone(&cache), Arc::clone(&peers), Arc::clone(&certificates)));
         {
             let _runtime_guard = runtime.enter();
             runtime.spawn(relay::supervise(
                 listener,
-                sync.certificates.subscribe(),
-                routes::router(app),
+                certificates.subscribe(),
+                routes::router(Arc::clone(&app)),
                 Arc::clone(&cache),
             ));
 
-            runtime.spawn(peer_server::serve(Arc::clone(&cache), Arc::clone(&sync)));
-            runtime.spawn(Arc::clone(&sync).run());
+            runtime.spawn(peer_server::serve(Arc::clone(&cache)));
             runtime.spawn(history_sync::replicate(Arc::clone(&cache), peers));
         }
 
         let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel();
         let server = WebServer {
             _recorder: history::record_pools(&cache.options.root, Arc::clone(&cache.history))?,
-            handle: WebHandle { cache, sync, runtime: runtime.handle().clone() },
+            _upkeep: upkeep::start(app)?,
+            handle: WebHandle { cache, certificates },
             _shutdown: shutdown_sender,
         };
 
@@ -203,8 +202,8 @@ impl WebServer {
     pub fn reload_certificate(&mut self) -> anyhow::Result<()> {
         const PROBLEM_KEY: &str = "certificate";
 
-        let WebHandle { cache, sync, .. } = &self.handle;
-        match sync.certificates.reload(cache) {
+        let WebHandle { cache, certificates } = &self.handle;
+        match certificates.reload(cache) {
             Ok(()) => {
                 lock(&cache.local_problems).remove(PROBLEM_KEY);
                 Ok(())

@@ -15,11 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use crate::api::{Event, ExplainTopic};
-use crate::certificates::Authority;
 use crate::history::{FrameRequest, TimeSeries};
 use crate::report::HostReport;
-use crate::sessions::SessionTable;
-use crate::users::{User, UserTable};
 
 /// The prefix of every message. It carries the version, and distinguishes the message from the witness protocol.
 const MESSAGE_PREFIX: &[u8] = b"plinth web 1\n";
@@ -49,28 +46,9 @@ pub enum PeerRequest {
 /// A request that nodes send each other in the background. Unlike a [`PeerRequest`], it does not count as a viewer.
 #[derive(Serialize, Deserialize)]
 pub enum SyncRequest {
-    /// See [`crate::cluster_sync::ClusterSync::serve`].
-    #[serde(rename = "exchange")]
-    Exchange(Box<NodeState>),
     /// Returns a [`crate::history::FrameBatch`].
     #[serde(rename = "frames_v1")]
     Frames(FrameRequest),
-}
-
-/// The state that nodes share. Both the request and the reply of an exchange contain one.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct NodeState {
-    pub version: u32,
-    /// See [`crate::status_cache::StatusCache::instance`].
-    pub instance: String,
-    /// Whether the sender has missed no change, as far as it knows.
-    pub is_current: bool,
-    pub users: UserTable,
-    pub sessions: SessionTable,
-    pub authority: Authority,
-    pub self_signed: Option<String>,
-    /// The sender's `config_version`, and the users in that version of cluster.conf.
-    pub configured_users: (u64, Vec<(String, Option<User>)>),
 }
 
 /// The reply to a [`PeerRequest`] or a [`SyncRequest`].

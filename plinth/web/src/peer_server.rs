@@ -13,7 +13,6 @@ use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster_sync::ClusterSync;
 use crate::host_requests::{Requester, handle_request};
 use crate::peer_channel::{PeerChannel, PeerRefusal, PeerRequest, SyncRequest};
 use crate::status_cache::StatusCache;
@@ -68,7 +67,7 @@ async fn listen(address: Option<SocketAddr>) -> std::io::Result<TcpListener> {
 }
 
 /// Listens for other hosts as soon as this host has a key.
-pub async fn serve(cache: Arc<StatusCache>, sync: Arc<ClusterSync>) {
+pub async fn serve(cache: Arc<StatusCache>) {
     let listener = loop {
         let root = cache.options.root.clone();
         let address = cache.options.peers;
@@ -77,7 +76,7 @@ pub async fn serve(cache: Arc<StatusCache>, sync: Arc<ClusterSync>) {
             let bound = listen(address).await;
             let port = address.map_or(PEERS_PORT, |address| address.port());
             let problem = bound.as_ref().err().map(|e| {
-                format!("cannot listen on TCP port {port}: {e}; the other nodes cannot show this node, or share their users and CA with it; choose another port \
+                format!("cannot listen on TCP port {port}: {e}; the other nodes cannot show this node; choose another port \
                          with `plinthd --web-peers`")
             });
 
@@ -101,11 +100,10 @@ pub async fn serve(cache: Arc<StatusCache>, sync: Arc<ClusterSync>) {
 
         let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
         let cache = Arc::clone(&cache);
-        let sync = Arc::clone(&sync);
         let keyring_cache = Arc::clone(&keyring_cache);
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = serve_connection(&cache, &sync, stream, &keyring_cache).await {
+            if let Err(error) = serve_connection(&cache, stream, &keyring_cache).await {
                 tracing::debug!(peer = %from, error = %format_args!("{error:#}"), "web UI peer connection ended");
             }
         });
@@ -114,7 +112,6 @@ pub async fn serve(cache: Arc<StatusCache>, sync: Arc<ClusterSync>) {
 
 async fn serve_connection(
     cache: &Arc<StatusCache>,
-    sync: &Arc<ClusterSync>,
     stream: TcpStream,
     keyring_cache: &KeyringCache,
 ) -> Result<()> {
@@ -137,8 +134,9 @@ async fn serve_connection(
         let requester = if is_member { Requester::Member } else { Requester::Client(&cluster) };
 
         let reply = match (SyncRequest::deserialize(&request), PeerRequest::deserialize(&request)) {
-            (Ok(request), _) if requester == Requester::Member => {
-                handle_sync_request(cache, sync, request).await
+            (Ok(SyncRequest::Frames(request)), _) if requester == Requester::Member => {
+                let cache = Arc::clone(cache);
+                run_blocking(move || Ok(serde_json::to_value(cache.history.export(request)?)?)).await
             }
             (_, Ok(request)) => handle_request(cache, requester, request).await,
             (_, Err(e)) => Err(anyhow!(
@@ -149,19 +147,4 @@ async fn serve_connection(
 
         timeout(PEER_TIMEOUT, channel.send(&reply.map_err(PeerRefusal::from))).await.map_err(timed_out)??;
     }
-}
-
-async fn handle_sync_request(
-    cache: &Arc<StatusCache>,
-    sync: &Arc<ClusterSync>,
-    request: SyncRequest,
-) -> Result<Value> {
-    let cache = Arc::clone(cache);
-    let sync = Arc::clone(sync);
-
-    run_blocking(move || match request {
-        SyncRequest::Exchange(state) => Ok(serde_json::to_value(sync.serve(*state))?),
-        SyncRequest::Frames(request) => Ok(serde_json::to_value(cache.history.export(request)?)?),
-    })
-    .await
 }

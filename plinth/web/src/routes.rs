@@ -61,7 +61,7 @@ async fn file(uri: Uri) -> RouteResult {
 }
 
 async fn trust_anchors(app: Arc<AppState>) -> Result<api::CertificateAuthority, ApiError> {
-    let anchors = run_blocking(move || Ok(app.sync.certificates.trust_anchors())).await;
+    let anchors = run_blocking(move || Ok(app.certificates.trust_anchors())).await;
     anchors.map_err(|error| ApiError::Unavailable(error.to_string()))
 }
 

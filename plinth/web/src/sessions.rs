@@ -1,29 +1,33 @@
-//! Login sessions. They are stored on disk and shared with the other nodes, but only under the digests of their tokens.
+//! Login sessions. They are stored only under the digests of their tokens.
+//!
+//! A login and a logout are commits to the replicated state, but a request only reads it. A session that cannot be
+//! committed, for example during an upgrade from release 0.4 or on a full disk, stays on its node until it can.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use base::{SharedSort, lock};
+use anyhow::Result;
+use base::{Root, SharedSort, lock};
 use runtime::state;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::token;
+use crate::shared_state::{self, CHANGES_MAX, Section, Standing, Update};
 use crate::users::User;
+use crate::{STATE_DIR, token};
 
+const SECTION: &str = "web-sessions";
 /// A session ends after this long without a request.
 const IDLE_TIMEOUT_MS: u64 = 30 * 60_000;
 /// The maximum lifetime of a session.
 const AGE_MS_MAX: u64 = 12 * 3_600_000;
-/// A session's use is recorded at most this often, because each record is written to disk.
-const USE_INTERVAL_MS: u64 = 60_000;
-/// The maximum number of sessions per user. Beyond it, the least recently used session ends.
+/// A session's use is stored at most this often.
+const USE_INTERVAL_MS: u64 = 5 * 60_000;
+/// The maximum number of records per user. Beyond it, logouts are forgotten, and then the least recently used
+/// session ends.
 const SESSIONS_MAX: usize = 32;
-/// The maximum number of logouts that are remembered per user.
-const LOGOUTS_MAX: usize = 256;
 
 /// A logged-in user.
 #[derive(Clone)]
@@ -52,12 +56,16 @@ fn credentials_digest(user: &User) -> String {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRecord {
     pub user: String,
-    /// The digest of the user's record at the login. The session therefore ends on every node that learns of a change to the user.
+    /// The digest of the user's record at the login. A change to the user therefore ends the session.
     credentials: String,
     created_ms: u64,
     last_used_ms: u64,
-    /// The record outlives a logout, so that another node's copy cannot restore the session.
+    /// The record outlives a logout, so that a node's session file cannot restore the session.
     is_logged_out: bool,
+}
+
+impl state::Stored for SessionRecord {
+    const VERSION: u32 = 1;
 }
 
 impl SessionRecord {
@@ -72,22 +80,75 @@ impl SessionRecord {
     }
 }
 
-/// The sessions of a cluster.
+/// The sessions that are not in the replicated state yet, by the digest of their token.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SessionTable {
-    /// By the digest of their token.
+struct SessionFile {
     sessions: BTreeMap<String, SessionRecord>,
-    /// When a user's oldest logout is forgotten, all sessions of the user that were created up to that one end.
-    ended_until_ms: BTreeMap<String, u64>,
 }
 
-impl state::Stored for SessionTable {
+impl state::Stored for SessionFile {
     const VERSION: u32 = 1;
 }
 
-impl SessionTable {
-    pub fn create(&mut self, name: &str, user: User, now_ms: u64) -> io::Result<AuthenticatedUser> {
+/// The records of `user` that must go to make room for one more.
+fn surplus<'a>(records: impl Iterator<Item = (&'a String, &'a SessionRecord)>, user: &str) -> Vec<String> {
+    let mut own = Vec::from_iter(records.filter(|(_, record)| record.user == user));
+    own.shared_sort_by_key(|(_, record)| (record.is_logged_out, Reverse(record.last_used_ms)));
+
+    own.into_iter().skip(SESSIONS_MAX - 1).map(|(id, _)| id.clone()).collect()
+}
+
+/// The sessions that this node accepts. The methods block.
+pub struct SessionStore {
+    root: Root,
+    path: PathBuf,
+    local: Mutex<SessionFile>,
+    /// When each session was last used on this node.
+    used_ms: Mutex<BTreeMap<String, u64>>,
+}
+
+impl SessionStore {
+    pub fn open(root: &Root) -> SessionStore {
+        let path = root.join(STATE_DIR).join("sessions");
+        let stored = state::read(&path).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the web UI's sessions; users must log in again");
+            None
+        });
+
+        let local = Mutex::new(stored.unwrap_or_default());
+        SessionStore { root: root.clone(), path, local, used_ms: Mutex::default() }
+    }
+
+    fn read(&self) -> Result<Section<SessionRecord>> {
+        Section::read(&self.root, SECTION)
+    }
+
+    /// Changes the local sessions. Users can log in even if the disk is full, so this deletes a file that it cannot
+    /// replace, and fails only if a restart could restore an ended session.
+    fn edit_local(&self, edit: impl FnOnce(&mut BTreeMap<String, SessionRecord>)) -> Result<()> {
+        let mut local = lock(&self.local);
+        let before = local.clone();
+        edit(&mut local.sessions);
+        if *local == before {
+            return Ok(());
+        }
+
+        if !local.sessions.is_empty() {
+            match state::write(&self.path, &*local, 0o600) {
+                Ok(()) => return Ok(()),
+                Err(error) => tracing::warn!(%error, "cannot store the web UI's sessions; a restart will end them"),
+            }
+        }
+
+        if self.path.exists() {
+            std::fs::remove_file(&self.path)?;
+        }
+        Ok(())
+    }
+
+    pub fn create(&self, name: &str, user: User, now_ms: u64) -> Result<AuthenticatedUser> {
         let token = token()?;
+        let id = digest("session", &token);
         let record = SessionRecord {
             user: name.to_owned(),
             credentials: credentials_digest(&user),
@@ -96,197 +157,122 @@ impl SessionTable {
             is_logged_out: false,
         };
 
-        self.sessions.insert(digest("session", &token), record);
-        self.prune(now_ms);
+        let committed = shared_state::retry_conflicts(|| {
+            let stored = self.read()?;
+            let mut update = Update::default();
+            update.put(&stored, &id, &record)?;
+            surplus(stored.iter(), name).iter().for_each(|id| update.delete(&stored, id));
+            update.commit(&self.root)
+        });
+
+        if let Err(error) = committed {
+            tracing::info!(error = %format_args!("{error:#}"), "a web UI login is valid only on this node for now");
+            self.edit_local(|sessions| {
+                surplus(sessions.iter(), name).iter().for_each(|id| drop(sessions.remove(id)));
+                sessions.insert(id, record);
+            })?;
+        }
         Ok(AuthenticatedUser::new(token, name.to_owned(), user))
     }
 
+    /// The record with its latest use on this node.
+    fn with_use(&self, id: &str, record: &SessionRecord) -> SessionRecord {
+        let used_ms = lock(&self.used_ms).get(id).copied().unwrap_or(0);
+        SessionRecord { last_used_ms: record.last_used_ms.max(used_ms), ..record.clone() }
+    }
+
     /// Looks up a session, and records that it was used.
-    pub fn find(&mut self, token: &str, now_ms: u64) -> Option<SessionRecord> {
-        let record = self.sessions.get_mut(&digest("session", token))?;
-        if record.is_logged_out || record.has_expired(now_ms) {
-            return None;
+    pub fn find(&self, token: &str, now_ms: u64) -> Result<Option<SessionRecord>> {
+        let id = digest("session", token);
+
+        // The local record comes first, because a migration deletes it after its commit.
+        let local = lock(&self.local).sessions.get(&id).cloned();
+        let stored = self.read()?;
+        let records = || stored.get(&id).into_iter().chain(&local);
+
+        let record = records().next().map(|record| self.with_use(&id, record));
+        let record = record.filter(|record| !record.has_expired(now_ms));
+        if record.is_none() || records().any(|record| record.is_logged_out) {
+            return Ok(None);
         }
 
-        if now_ms.saturating_sub(record.last_used_ms) >= USE_INTERVAL_MS {
-            record.last_used_ms = now_ms;
-        }
-        Some(record.clone())
+        lock(&self.used_ms).insert(id, now_ms);
+        Ok(record)
     }
 
-    pub fn log_out(&mut self, token: &str, now_ms: u64) {
-        if let Some(record) = self.sessions.get_mut(&digest("session", token)) {
-            record.is_logged_out = true;
-        }
-        self.prune(now_ms);
+    /// Ends a session on every node that accepts it.
+    pub fn log_out(&self, token: &str) -> Result<()> {
+        let id = digest("session", token);
+        let mut local = None;
+        self.edit_local(|sessions| {
+            sessions.entry(id.clone()).and_modify(|record| record.is_logged_out = true);
+            local = sessions.get(&id).cloned();
+        })?;
+
+        shared_state::retry_conflicts(|| {
+            let stored = self.read()?;
+            let local = local.as_ref().filter(|_| stored.standing == Standing::Current);
+            let Some(record) = stored.get(&id).or(local) else { return Ok(()) };
+
+            let mut update = Update::default();
+            update.put(&stored, &id, &SessionRecord { is_logged_out: true, ..record.clone() })?;
+            update.commit(&self.root)
+        })
     }
 
-    /// Ends a user's sessions for good, even if the user's record later returns to its present state.
-    pub fn log_out_user(&mut self, user: &str, now_ms: u64) {
-        for record in self.sessions.values_mut().filter(|record| record.user == user) {
-            record.is_logged_out = true;
-        }
-        self.prune(now_ms);
+    /// The record with its latest use, if it is time to store that.
+    fn renewed(&self, id: &str, record: &SessionRecord, now_ms: u64) -> Option<SessionRecord> {
+        let is_due = now_ms.saturating_sub(record.last_used_ms) >= USE_INTERVAL_MS;
+        Some(self.with_use(id, record)).filter(|used| is_due && used != record)
     }
 
-    /// Adds another node's table.
-    pub fn merge(&mut self, other: SessionTable, now_ms: u64) {
-        for (id, offered) in other.sessions {
-            let own = self.sessions.entry(id).or_insert_with(|| offered.clone());
-            own.last_used_ms = own.last_used_ms.max(offered.last_used_ms);
-            own.is_logged_out |= offered.is_logged_out;
-        }
+    /// Stores the use of sessions, deletes the expired ones, and moves the local ones into the replicated state.
+    pub fn maintain(&self, now_ms: u64) -> Result<()> {
+        lock(&self.used_ms).retain(|_, used_ms| now_ms.abs_diff(*used_ms) < IDLE_TIMEOUT_MS);
+        self.edit_local(|sessions| {
+            sessions.retain(|id, record| {
+                *record = self.renewed(id, record, now_ms).unwrap_or_else(|| record.clone());
+                !record.has_expired(now_ms)
+            });
+        })?;
 
-        for (user, until_ms) in other.ended_until_ms {
-            self.end_until(user, until_ms);
-        }
-        self.prune(now_ms);
-    }
-
-    fn end_until(&mut self, user: String, until_ms: u64) {
-        let own = self.ended_until_ms.entry(user).or_default();
-        *own = until_ms.max(*own);
-    }
-
-    fn prune(&mut self, now_ms: u64) {
-        let mut records = Vec::from_iter(std::mem::take(&mut self.sessions));
-        records.retain(|(_, record)| !record.has_expired(now_ms));
-        records.shared_sort_by_key(|(_, record)| {
-            Reverse(if record.is_logged_out { record.created_ms } else { record.last_used_ms })
-        });
-
-        let mut counts = BTreeMap::<(String, bool), usize>::new();
-        for (id, record) in records {
-            let count = counts.entry((record.user.clone(), record.is_logged_out)).or_default();
-            *count += 1;
-
-            if *count <= if record.is_logged_out { LOGOUTS_MAX } else { SESSIONS_MAX } {
-                self.sessions.insert(id, record);
-            } else if record.is_logged_out {
-                self.end_until(record.user, record.created_ms);
-            }
-        }
-
-        self.ended_until_ms.retain(|_, until_ms| now_ms.abs_diff(*until_ms) < AGE_MS_MAX);
-        self.sessions.retain(|_, record| {
-            self.ended_until_ms.get(&record.user).is_none_or(|until_ms| record.created_ms > *until_ms)
-        });
-    }
-}
-
-/// The session table and its file.
-pub struct SessionStore {
-    pub table: Mutex<SessionTable>,
-    path: PathBuf,
-    /// What was last written. The lock is held during a write.
-    saved: Mutex<SessionTable>,
-}
-
-impl SessionStore {
-    pub fn open(path: PathBuf) -> SessionStore {
-        let stored = state::read(&path).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the web UI's sessions; users must log in again");
-            None
-        });
-
-        let table: SessionTable = stored.unwrap_or_default();
-        SessionStore { saved: Mutex::new(table.clone()), table: Mutex::new(table), path }
-    }
-
-    /// Writes the table if it has changed. Users can log in even if the disk is full, so this deletes a file that it cannot
-    /// replace, and fails only if a restart could restore an ended session.
-    pub fn save(&self) -> io::Result<()> {
-        let mut saved = lock(&self.saved);
-        let table = lock(&self.table).clone();
-        if table == *saved {
+        let stored = self.read()?;
+        if stored.standing != Standing::Current {
             return Ok(());
         }
 
-        if let Err(error) = state::write(&self.path, &table, 0o600) {
-            if self.path.exists() {
-                std::fs::remove_file(&self.path).map_err(|_| io::Error::other(error.to_string()))?;
+        let mut update = Update::default();
+        for (id, record) in stored.iter() {
+            match self.renewed(id, record, now_ms) {
+                _ if update.len() >= CHANGES_MAX => break,
+                Some(renewed) => update.put(&stored, id, &renewed)?,
+                None if record.has_expired(now_ms) => update.delete(&stored, id),
+                None => {}
             }
-            tracing::warn!(%error, "cannot store the web UI's sessions; a restart will end them");
         }
+        update.commit(&self.root)?;
 
-        *saved = table;
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::users::Role;
-
-    const START_MS: u64 = 1_800_000_000_000;
-
-    fn log_in(table: &mut SessionTable, name: &str, now_ms: u64) -> String {
-        table.create(name, User::new(String::new(), Role::Admin), now_ms).unwrap().token
+        self.migrate_local()
     }
 
-    #[test]
-    fn change_to_a_user_ends_only_that_users_sessions_on_all_nodes() {
-        let mut table = SessionTable::default();
-        let [ann, bob] = ["ann", "bob"].map(|name| log_in(&mut table, name, START_MS));
-        let stale = table.clone();
-
-        table.log_out_user("ann", START_MS);
-        table.merge(stale, START_MS);
-        assert!(table.find(&ann, START_MS).is_none() && table.find(&bob, START_MS).is_some());
-    }
-
-    #[test]
-    fn sessions_expire_when_idle_or_old_and_are_limited_per_user() {
-        let mut table = SessionTable::default();
-        let [idle, busy] = [(); 2].map(|()| log_in(&mut table, "ann", START_MS));
-        let mut now_ms = START_MS;
-        while now_ms - START_MS < AGE_MS_MAX {
-            assert!(table.find(&busy, now_ms).is_some());
-            now_ms += IDLE_TIMEOUT_MS / 2;
-            assert!(now_ms - START_MS != IDLE_TIMEOUT_MS || table.find(&idle, now_ms).is_none());
+    fn migrate_local(&self) -> Result<()> {
+        let local = Vec::from_iter(lock(&self.local).sessions.clone().into_iter().take(CHANGES_MAX));
+        if local.is_empty() {
+            return Ok(());
         }
 
-        assert!(table.find(&busy, now_ms).is_none());
-        let bob = log_in(&mut table, "bob", now_ms);
-        for _ in 0..100 {
-            log_in(&mut table, "ann", now_ms + IDLE_TIMEOUT_MS / 2);
+        // The nodes of release 0.4 have copies of the same sessions, so a logout on any of them counts.
+        let stored = self.read()?;
+        let mut update = Update::default();
+        for (id, record) in &local {
+            if stored.get(id).is_none_or(|known| record.is_logged_out && !known.is_logged_out) {
+                update.put(&stored, id, record)?;
+            }
         }
+        update.commit(&self.root)?;
 
-        assert_eq!(table.sessions.len(), SESSIONS_MAX + 1);
-        assert!(table.find(&bob, now_ms).is_some());
-    }
-
-    #[test]
-    fn use_on_one_node_keeps_a_session_alive_on_another() {
-        let mut active = SessionTable::default();
-        let token = log_in(&mut active, "ann", START_MS);
-        let mut standby = active.clone();
-
-        active.find(&token, START_MS + IDLE_TIMEOUT_MS - 1);
-        standby.merge(active, START_MS + IDLE_TIMEOUT_MS);
-        assert!(standby.find(&token, START_MS + IDLE_TIMEOUT_MS).is_some());
-    }
-
-    #[test]
-    fn stale_copy_does_not_restore_a_session_after_many_logouts() {
-        let mut active = SessionTable::default();
-        let first = log_in(&mut active, "ann", START_MS);
-        let bob = log_in(&mut active, "bob", START_MS);
-        let mut stale = active.clone();
-        active.log_out(&first, START_MS);
-
-        for now_ms in START_MS + 1..START_MS + 2 * LOGOUTS_MAX as u64 {
-            let token = log_in(&mut active, "ann", now_ms);
-            active.log_out(&token, now_ms);
-        }
-        assert_eq!(active.sessions.len(), LOGOUTS_MAX + 1);
-
-        let now_ms = START_MS + 1000;
-        active.merge(stale.clone(), now_ms);
-        stale.merge(active.clone(), now_ms);
-        for table in [&mut active, &mut stale] {
-            assert!(table.find(&first, now_ms).is_none() && table.find(&bob, now_ms).is_some());
-        }
+        self.edit_local(|sessions| {
+            sessions.retain(|id, record| !local.iter().any(|(known, migrated)| known == id && migrated == record));
+        })
     }
 }

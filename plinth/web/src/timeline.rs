@@ -1,6 +1,6 @@
 //! This host's event timeline: the latest events of each kind, which a separate thread persists to a file.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -64,6 +64,15 @@ pub enum ActionSource {
 struct PersistedEvents {
     /// The events, oldest first.
     events: Vec<Event>,
+    /// The actions that are not in the audit log yet. Release 0.4 had no such log, and does not write this field.
+    #[serde(default)]
+    unrecorded: Option<VecDeque<Event>>,
+}
+
+impl PersistedEvents {
+    fn migrate_actions(&self) -> VecDeque<Event> {
+        self.events.iter().filter(|event| event.user.is_some()).cloned().collect()
+    }
 }
 
 impl state::Stored for PersistedEvents {
@@ -72,6 +81,7 @@ impl state::Stored for PersistedEvents {
 
 struct TimelineState {
     events: Vec<Event>,
+    unrecorded: VecDeque<Event>,
     /// A version that changes whenever the events change, and also across daemon restarts.
     mark: u64,
     persisted_mark: u64,
@@ -85,21 +95,23 @@ pub struct Timeline {
 }
 
 /// Reads the persisted events. An unreadable file is renamed, so that it does not make the web UI unavailable.
-fn read(path: &Path) -> Vec<Event> {
+fn read(path: &Path) -> PersistedEvents {
     let persisted = state::read::<PersistedEvents>(path).unwrap_or_else(|e| {
         let aside = path.with_extension("unread");
         let moved = std::fs::rename(path, &aside).map(|()| aside.display().to_string());
         tracing::error!(error = %e, moved_to = moved.as_deref().ok(), "cannot read the web UI's timeline; starting a new one");
         None
     });
-    persisted.unwrap_or_default().events
+    persisted.unwrap_or_default()
 }
 
 impl Timeline {
     pub fn open(path: PathBuf) -> io::Result<Arc<Timeline>> {
         let mark = now_ms() << 10;
+        let mut persisted = read(&path);
         let inner = TimelineState {
-            events: read(&path),
+            unrecorded: persisted.unrecorded.take().unwrap_or_else(|| persisted.migrate_actions()),
+            events: persisted.events,
             mark,
             persisted_mark: mark,
             problem: None,
@@ -112,7 +124,7 @@ impl Timeline {
         Ok(timeline)
     }
 
-    /// Adds an administrator's action to the log and to the timeline.
+    /// Adds an administrator's action to the log and to the timeline, and queues it for the audit log.
     pub fn audit(&self, source: ActionSource, user: &str, level: HealthLevel, text: String) {
         let source = match source {
             ActionSource::WebUi => "web UI",
@@ -120,11 +132,26 @@ impl Timeline {
         };
         tracing::info!(user = %escape_unprintable(user), action = %escape_unprintable(&text), "{source} action");
 
-        self.add([Event {
-            at_ms: now_ms(),
-            user: Some(user.to_owned()),
-            ..event(EventKind::Action, level, text)
-        }]);
+        let text = text.chars().take(TEXT_CHARS_MAX).collect();
+        let action = Event { at_ms: now_ms(), user: Some(user.to_owned()), ..event(EventKind::Action, level, text) };
+        {
+            let unrecorded = &mut lock(&self.inner).unrecorded;
+            unrecorded.push_back(action.clone());
+            unrecorded.drain(..unrecorded.len().saturating_sub(EVENTS_MAX));
+        }
+        self.add([action]);
+    }
+
+    /// The oldest action that is not in the audit log yet.
+    pub fn next_unrecorded(&self) -> Option<Event> {
+        lock(&self.inner).unrecorded.front().cloned()
+    }
+
+    pub fn mark_recorded(&self, action: &Event) {
+        let mut inner = lock(&self.inner);
+        inner.unrecorded.pop_front_if(|oldest| oldest == action);
+        inner.mark += 1;
+        self.changed.notify_all();
     }
 
     pub fn add(&self, events: impl IntoIterator<Item = Event>) {
@@ -189,7 +216,7 @@ impl Timeline {
                 continue;
             }
 
-            let persisted = PersistedEvents { events: inner.events.clone() };
+            let persisted = PersistedEvents { events: inner.events.clone(), unrecorded: Some(inner.unrecorded.clone()) };
             let mark = inner.mark;
             drop(inner);
 

@@ -149,7 +149,7 @@ fn tokens_survive_a_new_password_but_end_with_their_user() {
     // The pool can miss a removal, and the name can return.
     set_password();
     let missed = create(&anonymous.login("ann"), "missed");
-    web::users::remove(&root, "ann", None).unwrap();
+    web::users::remove(&root, "ann").unwrap();
     set_password();
     assert_eq!(missed.get("pools").status, 401);
 }

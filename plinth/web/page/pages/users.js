@@ -1,13 +1,12 @@
 // The users of the web UI.
 
 import { changePassword, path, request } from '../api.js';
-import { names } from '../format.js';
 import { announceSession } from '../login.js';
 import { load } from '../poll.js';
 import { store } from '../store.js';
 import { openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, note, tag, whenLoaded } from '../ui/widgets.js';
+import { button, card, tag, whenLoaded } from '../ui/widgets.js';
 
 /** @type {Choice[]} */
 const ROLES = [
@@ -38,18 +37,13 @@ function newPassword(values) {
   return values.raw('password');
 }
 
-/** @param {{pending_nodes: string[]}} reply */
-const pendingDialog = ({ pending_nodes: nodes }) =>
-  nodes.length > 0 &&
-  (() => ({ title: 'The change is saved', body: note('warn', `It reaches ${names(nodes)} only after a reconnection.`) }));
-
 const newUser = () =>
   openForm({
     title: 'New user',
     action: 'Create',
     fields: () => [{ name: 'name', label: 'Name', required: true }, ...passwordFields('Password', true), roleField('admin')],
     submit: (values) =>
-      request('POST', 'users', { name: values.text('name'), password: newPassword(values), role: values.text('role') }).then(pendingDialog),
+      request('POST', 'users', { name: values.text('name'), password: newPassword(values), role: values.text('role') }),
   });
 
 /** Names the user as the dialog has shown it, so that a request fails if that user has changed since. @param {Api.User} user */
@@ -66,7 +60,7 @@ const edit = (user) =>
       const role = values.text('role') === user.role ? undefined : values.text('role');
       const password = newPassword(values) || undefined;
 
-      return (role || password) && request('PATCH', target(user), { role, password }).then(pendingDialog);
+      return (role || password) && request('PATCH', target(user), { role, password });
     },
   });
 
@@ -77,7 +71,7 @@ const remove = (user) =>
     action: 'Delete',
     danger: true,
     warning: 'This ends the sessions of the user, and revokes the API tokens that the user has created.',
-    submit: () => request('DELETE', target(user)).then(pendingDialog),
+    submit: () => request('DELETE', target(user)),
   });
 
 export const changeOwnPassword = () =>

@@ -195,11 +195,6 @@ impl Authority {
         Ok((first, certificates))
     }
 
-    /// Whether the node that has sent this state runs a release that understands a succession.
-    pub fn accepts_succession(&self) -> bool {
-        self.needed.is_some() || !self.is_unrestricted()
-    }
-
     /// Records names that the clients of an unrestricted root must still accept after [`Authority::restrict`].
     pub fn add_needed(&mut self, scope: &Scope) {
         if self.is_unrestricted() {
@@ -209,7 +204,7 @@ impl Authority {
         }
     }
 
-    /// Replaces all roots with a successor if one of them is unrestricted. The states of all other nodes must have been merged,
+    /// Replaces all roots with a successor if one of them is unrestricted. The names of all other nodes must have been merged,
     /// because the successor's cross-signed certificate keeps its scope forever.
     pub fn restrict(&mut self) -> Result<()> {
         let Some(mut scope) = self.needed.clone().filter(|_| self.is_unrestricted()) else { return Ok(()) };
@@ -276,7 +271,7 @@ impl Authority {
         self.needed = None;
     }
 
-    /// Adds another node's state. The order of merges does not affect the result.
+    /// Adds another copy's roots. The order of merges does not affect the result.
     pub fn merge(&mut self, other: Authority, now_s: u64) {
         self.retired.extend(other.retired);
         self.roots.extend(other.roots);
@@ -450,7 +445,7 @@ mod tests {
     #[test]
     fn clients_of_unrestricted_roots_accept_only_the_cluster_from_their_successor() {
         let hosts: Vec<Authority> = (0..ROOTS_MAX as u64).map(|index| unrestricted(NOW_S + index)).collect();
-        assert!(accepts_name(&hosts[0], &hosts[0], "bank.example.org") && !hosts[0].accepts_succession());
+        assert!(accepts_name(&hosts[0], &hosts[0], "bank.example.org"));
 
         let mut before = Authority::default();
         hosts.iter().for_each(|host| pull(&mut before, host, NOW_S));

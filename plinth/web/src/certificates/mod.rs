@@ -1,11 +1,12 @@
 //! Chooses, stores and renews the server's certificates.
 //!
-//! The administrator's certificate, if there is one, is presented everywhere. Otherwise the cluster's CA issues one certificate for
+//! A node keeps a copy of the CA, so that it serves HTTPS before it has quorum. The administrator's certificate, if there is one, is presented everywhere. Otherwise the cluster's CA issues one certificate for
 //! the node and one for each floating address. A node that was upgraded from a release without a CA presents its self-signed
 //! certificate instead of the former, because OpenSSL and Go accept nothing else from a server whose certificate they have pinned.
 
 mod authority;
 mod names;
+mod replicated;
 mod scope;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,11 +14,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 
 use anyhow::{Context as _, Result};
-pub use authority::Authority;
-use authority::ServerCertificate;
+use authority::{Authority, ServerCertificate};
 use base::stored::UpgradeError;
 use base::{Root, lock};
 use names::{ClusterNames, NeededNames};
+pub use replicated::OtherNodes;
 use runtime::state;
 use scope::Scope;
 use serde::{Deserialize, Serialize};
@@ -206,43 +207,16 @@ impl Certificates {
         self.update(cache, |_| Ok(()))
     }
 
-    pub fn merge(&self, cache: &StatusCache, other: Authority) -> Result<()> {
-        self.update(cache, |stored| {
-            stored.authority.merge(other, now_ms() / 1000);
-            Ok(())
-        })
-    }
-
     /// Whether a key of the CA is valid for any site.
     pub fn is_unrestricted(&self) -> bool {
         lock(&self.state).current.authority.is_unrestricted()
     }
 
-    /// See [`Authority::restrict`].
-    pub fn restrict_authority(&self, cache: &StatusCache) -> Result<()> {
-        self.update(cache, |stored| stored.authority.restrict())
-    }
-
-    /// Records what other nodes have reported as their self-signed certificates, and forgets those of former nodes.
-    pub fn set_self_signed(&self, nodes: &[String], reported: Vec<(String, Option<String>)>) {
-        let known = &mut lock(&self.state).current.self_signed_by_node;
-        known.retain(|node, _| nodes.contains(node));
-
-        for (node, certificate) in reported {
-            match certificate {
-                Some(certificate) => known.insert(node, certificate),
-                None => known.remove(&node),
-            };
-        }
-    }
-
-    /// Replaces the CA with a new one.
-    pub fn replace_authority(&self, cache: &StatusCache) -> Result<()> {
-        self.update(cache, |stored| {
-            stored.authority.retire_roots();
-            Ok(())
-        })?;
-        self.save(&mut lock(&self.state))
+    fn cluster_names(&self, cache: &StatusCache, authority: &Authority) -> ClusterNames {
+        ClusterNames::read(&self.root, &cache.name()).unwrap_or_else(|| ClusterNames {
+            floating: authority.floating().keys().copied().collect(),
+            ..ClusterNames::default()
+        })
     }
 
     fn update(
@@ -253,10 +227,7 @@ impl Certificates {
         let mut state = lock(&self.state);
         let mut next = state.current.clone();
         let now_s = now_ms() / 1000;
-        let names = ClusterNames::read(&self.root, &cache.name()).unwrap_or_else(|| ClusterNames {
-            floating: next.authority.floating().keys().copied().collect(),
-            ..ClusterNames::default()
-        });
+        let names = self.cluster_names(cache, &next.authority);
 
         if let Some(cluster) = &names.cluster {
             // One cluster's key must not reach another.
@@ -315,12 +286,6 @@ impl Certificates {
                 .with_context(|| path.display().to_string())?;
         }
         Ok(())
-    }
-
-    /// The CA and this node's self-signed certificate, for another node.
-    pub fn shared(&self) -> (Authority, Option<String>) {
-        let state = lock(&self.state);
-        (state.current.authority.clone(), state.preferred.self_signed_certificate())
     }
 
     /// What clients must trust.

@@ -36,7 +36,7 @@ use crate::app_state::AppState;
 use crate::guard::{self, ApiError, json};
 use crate::sessions::AuthenticatedUser;
 use crate::timeline::ActionSource;
-use crate::{accounts, run_blocking, user_tokens, users};
+use crate::{accounts, users};
 
 static ENDPOINTS: LazyLock<Vec<Endpoint>> = LazyLock::new(|| {
     table::endpoints().into_iter().chain(administration::endpoints()).chain([audit::endpoint()]).collect()
@@ -73,11 +73,10 @@ fn error_response(error: &Failure) -> Response {
 /// Fails if a token belongs to a user who no longer has the right to create one.
 async fn owner_of_token(token: &str, app: &AppState) -> Result<Option<Owner>, ApiError> {
     let Some(account) = token_owner(token).map(str::to_owned) else { return Ok(None) };
-    let root = app.cache.options.root.clone();
-    let wanted = account.clone();
-    let role = run_blocking(move || user_tokens::owner_role(&root, &wanted)).await;
+    let directory = accounts::read_users(app).await?;
+    accounts::check_current(&directory, None)?;
 
-    let access = match role.map_err(accounts::user_store_error)? {
+    let access = match directory.by_account(&account).map(|(_, user)| user.role()) {
         Some(users::Role::Superuser) => Access::Superuser,
         Some(users::Role::Admin) => Access::Admin,
         Some(users::Role::ViewOnly) | None => {

@@ -1,4 +1,5 @@
-//! The users in cluster.conf, who can log in on every node. They take precedence over a host's own users.
+//! The users in cluster.conf. It is the only store that this release shares with the nodes of release 0.4, so it
+//! takes all changes until those are upgraded.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -8,7 +9,8 @@ use base::Root;
 use ha_api::local::CONF_PATH;
 use ha_conf::draft::{Draft, Element};
 
-use super::{Role, User};
+use super::record::User;
+use crate::api::Role;
 use crate::configuration;
 
 const SECTION: &str = "webusers";

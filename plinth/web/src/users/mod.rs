@@ -1,33 +1,33 @@
-//! The web UI's users. The server reads their file for each request, and merges it with the files of the other nodes.
+//! The web UI's users, and the changes to them.
+//!
+//! Users are in the replicated state. Where a change goes depends on the node's [`Standing`]:
+//!
+//! | standing | a change goes to |
+//! |---|---|
+//! | current | the replicated state, with its audit record |
+//! | inactive | cluster.conf, which the nodes of release 0.4 obey too |
+//! | stale | the user file, and only for a new name, so that root can look at the node |
+//! | stopped | the user file, unless it removes a user of a cluster |
 
-pub(crate) mod cluster_wide;
+mod cluster_wide;
+mod directory;
+mod file;
+mod record;
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant, UNIX_EPOCH};
-
-use anyhow::{Error, Result, anyhow};
-use argon2::Argon2;
-use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
+use anyhow::Result;
 use base::Root;
-use runtime::service::lock::LockError;
-use runtime::{service, state};
-use serde::{Deserialize, Serialize};
+use base::text::escape_unprintable;
+pub(crate) use directory::{Directory, migrate_users};
+pub use file::FILE;
+use record::UserRecord;
+pub(crate) use record::{User, verify};
 
 pub use crate::api::Role;
 use crate::now_ms;
+use crate::shared_state::{self, Standing};
 
-/// The path of the user file, relative to the root.
-pub const FILE: &str = "/etc/plinth/web-users";
-const LOCK: &str = "/run/plinth/web-users.lock";
-/// How long to wait for another command's lock on the file.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const USERS_MAX: usize = 1000;
-/// The maximum number of removals that are remembered. Beyond it, the oldest is forgotten.
-const REMOVALS_MAX: usize = 10_000;
 const NAME_BYTES_MAX: usize = 64;
-const SALT_BYTES: usize = 16;
-/// This much of the salt stays the same for as long as a user exists. See [`User::account_id`].
-const ACCOUNT_BYTES: usize = 8;
 const PASSWORD_CHARS_MIN: usize = 8;
 pub(crate) const PASSWORD_BYTES_MAX: usize = 1024;
 
@@ -46,215 +46,17 @@ pub(crate) enum UserError {
     Exists(String),
     #[error("unknown user {0:?}; list the users with `plinth web users`")]
     Unknown(String),
-    #[error(
-        "user {0:?} was changed meanwhile, so this request has changed nothing; check the user, and try again"
-    )]
+    #[error("user {0:?} was changed meanwhile, so this request has changed nothing; check the user, and try again")]
     Changed(String),
     #[error("cannot add a user: the limit of {USERS_MAX} users has been reached")]
     Limit,
-}
-
-/// A user's record.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct User {
-    /// Whether the record is a cluster's. It then wins a merge against that of a host that joins. The derived order decides merges.
-    #[serde(default)]
-    is_shared: bool,
-    /// When the record was written, or 0 for a user in cluster.conf.
-    #[serde(default)]
-    pub changed_ms: u64,
-    /// The Argon2id password hash, as a PHC string.
-    pub hash: String,
-    pub view_only: bool,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub superuser: bool,
-}
-
-impl User {
-    pub fn new(hash: String, role: Role) -> User {
-        let view_only = role == Role::ViewOnly;
-        User { is_shared: false, changed_ms: 0, hash, view_only, superuser: role == Role::Superuser }
-    }
-
-    fn account_bytes(&self) -> Option<[u8; ACCOUNT_BYTES]> {
-        let mut buffer = [0; 64];
-        let salt = PasswordHash::new(&self.hash).ok()?.salt?.decode_b64(&mut buffer).ok()?;
-
-        salt.first_chunk().copied()
-    }
-
-    /// Distinguishes the user from an earlier or later one of the same name. It comes from the salt, because that is the only part of
-    /// the record that cluster.conf and earlier releases retain.
-    pub fn account_id(&self, name: &str) -> String {
-        // A user with an invalid hash cannot log in, but needs an ID to be repaired or deleted.
-        let account = self.account_bytes().unwrap_or_default();
-
-        short_digest(&format!("{name} {}", base::hex::encode(&account)))
-    }
-
-    /// Changes with every change to the user.
-    pub fn version(&self) -> String {
-        short_digest(&format!("{} {} {}", self.role().name(), self.changed_ms, self.hash))
-    }
-
-    pub fn role(&self) -> Role {
-        match (self.view_only, self.superuser) {
-            (true, _) => Role::ViewOnly,
-            (_, true) => Role::Superuser,
-            _ => Role::Admin,
-        }
-    }
-}
-
-fn short_digest(text: &str) -> String {
-    base::hex::encode(&pool_api::token_digest(text)[..ACCOUNT_BYTES])
-}
-
-/// The contents of the user file. Earlier releases ignore the fields that they do not know.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct UserTable {
-    users: BTreeMap<String, User>,
-    /// When each former user of the cluster was removed, so that a node that was down cannot bring the user back.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    removed_ms: BTreeMap<String, u64>,
-}
-
-impl state::Stored for UserTable {
-    const VERSION: u32 = 1;
-}
-
-impl UserTable {
-    pub fn read(root: &Root) -> Result<UserTable> {
-        let path = root.join(FILE);
-        let mut table: UserTable = state::read(&path).map_err(Error::msg)?.unwrap_or_default();
-
-        // Earlier releases did not record the time of a change.
-        for user in table.users.values_mut().filter(|user| user.changed_ms == 0) {
-            let modified = path.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-            user.changed_ms = (modified.as_millis() as u64).max(1);
-        }
-        Ok(table)
-    }
-
-    /// Stores or removes a user. The change is newer than the previous one, even if the clock is behind.
-    fn put(&mut self, name: &str, user: Option<User>, is_shared: bool, now_ms: u64) {
-        let old = self.users.remove(name);
-        let previous_ms = old.as_ref().map(|old| old.changed_ms).max(self.removed_ms.remove(name));
-        let changed_ms = now_ms.max(previous_ms.unwrap_or(0) + 1);
-
-        if let Some(user) = user {
-            self.users.insert(name.to_owned(), User { is_shared, changed_ms, ..user });
-        } else if is_shared {
-            self.removed_ms.insert(name.to_owned(), changed_ms);
-        }
-    }
-
-    /// Adds another node's table. For each name, the latest change in the cluster wins.
-    fn merge(&mut self, other: UserTable) {
-        for (name, offered) in other.users {
-            if self.users.get(&name).is_none_or(|own| offered > *own) {
-                self.users.insert(name, offered);
-            }
-        }
-
-        for (name, removed_ms) in other.removed_ms {
-            let own = self.removed_ms.entry(name).or_default();
-            *own = removed_ms.max(*own);
-        }
-
-        self.users.retain(|name, user| {
-            self.removed_ms.get(name).is_none_or(|removed_ms| user.is_shared && user.changed_ms > *removed_ms)
-        });
-        self.removed_ms.retain(|name, _| !self.users.contains_key(name));
-
-        for user in self.users.values_mut() {
-            user.is_shared = true;
-        }
-
-        while self.removed_ms.len() > REMOVALS_MAX {
-            let oldest_ms = self.removed_ms.values().min().copied();
-            self.removed_ms.retain(|_, removed_ms| Some(*removed_ms) != oldest_ms);
-        }
-    }
-
-    /// The users who can log in, given those in cluster.conf.
-    fn effective(&self, configured: &BTreeMap<String, Option<User>>) -> BTreeMap<String, User> {
-        let mut users = self.users.clone();
-        users.retain(|name, _| !configured.contains_key(name));
-        users.extend(configured.iter().filter_map(|(name, user)| Some((name.clone(), user.clone()?))));
-        users
-    }
-}
-
-/// The users who can log in on this host.
-pub(crate) fn read(root: &Root) -> Result<BTreeMap<String, User>> {
-    Ok(UserTable::read(root)?.effective(&cluster_wide::read(root)?))
-}
-
-fn edit_file<T>(root: &Root, edit: impl FnOnce(&mut UserTable) -> Result<T>) -> Result<T> {
-    let started_at = Instant::now();
-    let _lock = loop {
-        match service::lock::acquire(&root.join(LOCK)) {
-            Err(LockError::Busy { .. }) if started_at.elapsed() < LOCK_TIMEOUT => {
-                std::thread::sleep(tool::POLL_INTERVAL);
-            }
-            taken => break taken.map_err(Error::msg)?,
-        }
-    };
-
-    let old = UserTable::read(root)?;
-    let mut table = old.clone();
-    let result = edit(&mut table)?;
-
-    if table != old {
-        state::write(&root.join(FILE), &table, 0o600).map_err(Error::msg)?;
-    }
-    Ok(result)
-}
-
-/// Merges another node's users into the file.
-pub(crate) fn merge(root: &Root, other: UserTable) -> Result<()> {
-    edit_file(root, |table| {
-        table.merge(other);
-        Ok(())
-    })
-}
-
-/// Where a user is stored.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UserLocation {
-    /// In cluster.conf if the name is listed there, and otherwise in the user file.
-    Default,
-    ClusterConf,
-}
-
-/// Replaces a user's record with the result of `edit`, which receives the present one. `None` means that the user does not exist.
-fn change(
-    root: &Root,
-    name: &str,
-    location: UserLocation,
-    edit: impl FnOnce(Option<&User>) -> Result<Option<User>, UserError>,
-) -> Result<()> {
-    edit_file(root, |table| {
-        let configured = cluster_wide::read(root)?;
-        let users = table.effective(&configured);
-        let new = edit(users.get(name))?;
-
-        // No URL can name such a user. One from an earlier release remains valid.
-        if !users.contains_key(name) && name.chars().all(|c| c == '.') {
-            return Err(UserError::InvalidName.into());
-        }
-        if !users.contains_key(name) && users.len() >= USERS_MAX {
-            return Err(UserError::Limit.into());
-        }
-
-        if location == UserLocation::ClusterConf || configured.contains_key(name) {
-            return cluster_wide::write(root, name, new.as_ref());
-        }
-
-        table.put(name, new, ha_api::local::is_configured(root), now_ms());
-        Ok(())
-    })
+    #[error(
+        "cannot change user {name:?} on this node: {reason}; use a node that has quorum, or, to look at this one, \
+         create a user with a new name"
+    )]
+    Stale { name: String, reason: String },
+    #[error("cannot change user {0:?} on all nodes, because plinthd is not running; start it, or use another node")]
+    Stopped(String),
 }
 
 pub(crate) fn check_name(name: &str) -> Result<()> {
@@ -263,174 +65,168 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     if is_valid { Ok(()) } else { Err(UserError::InvalidName.into()) }
 }
 
-/// Hashes a password for a new user, or for the user `old`.
-fn new_hash(password: &str, old: Option<&User>) -> Result<String> {
+/// The result of an edit that sets a password.
+fn with_password(password: &str, role: Role, old: Option<&User>) -> Result<Option<User>> {
     if password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
         return Err(UserError::InvalidPassword.into());
     }
 
-    let mut salt = [0; SALT_BYTES];
-    getrandom::fill(&mut salt).map_err(|e| anyhow!("cannot get random bytes: {e}"))?;
-    if let Some(account) = old.and_then(User::account_bytes) {
-        salt[..ACCOUNT_BYTES].copy_from_slice(&account);
-    }
-
-    hash(password, &salt)
+    Ok(Some(User::new(record::new_hash(password, old)?, role)))
 }
 
-/// Creates a user, or changes a password. Without a `role`, an existing user's role is unchanged, and a new user is an admin. Returns
-/// the role.
-pub fn set(root: &Root, name: &str, password: &str, role: Option<Role>) -> Result<Role> {
-    set_at(root, name, password, role, UserLocation::Default)
-}
-
-pub(crate) fn set_at(
-    root: &Root,
-    name: &str,
-    password: &str,
-    mut role: Option<Role>,
-    location: UserLocation,
-) -> Result<Role> {
-    check_name(name)?;
-    let hash = new_hash(password, read(root)?.get(name))?;
-
-    change(root, name, location, |old| {
-        role = role.or(old.map(User::role));
-        Ok(Some(User::new(hash, role.unwrap_or(Role::Admin))))
-    })?;
-    Ok(role.unwrap_or(Role::Admin))
-}
-
-/// Creates a user whose name is not in use.
-pub(crate) fn create(root: &Root, name: &str, password: &str, role: Role) -> Result<()> {
-    check_name(name)?;
-    let user = User::new(new_hash(password, None)?, role);
-
-    change(root, name, UserLocation::Default, |old| match old {
-        Some(_) => Err(UserError::Exists(name.to_owned())),
-        None => Ok(Some(user)),
-    })
-}
-
-/// Returns the user, who must exist, and have `version` if that is given.
-fn expect_user<'u>(user: Option<&'u User>, name: &str, version: Option<&str>) -> Result<&'u User, UserError> {
-    match user.ok_or_else(|| UserError::Unknown(name.to_owned()))? {
-        user if version.is_none_or(|version| version == user.version()) => Ok(user),
-        _ => Err(UserError::Changed(name.to_owned())),
+fn describe(name: &str, old: Option<&User>, new: Option<&User>) -> String {
+    match (old, new) {
+        (_, None) => format!("delete user {name}"),
+        (None, Some(new)) => format!("create user {name} with the role {}", new.role().name()),
+        (Some(old), Some(new)) if old.hash == new.hash => format!("give {name} the role {}", new.role().name()),
+        (Some(old), Some(new)) if old.role() == new.role() => format!("change the password of {name}"),
+        (Some(_), Some(new)) => format!("give {name} a new password and the role {}", new.role().name()),
     }
 }
 
-/// Changes an existing user.
-pub(crate) fn update(
-    root: &Root,
-    name: &str,
-    version: Option<&str>,
-    password: Option<&str>,
-    role: Option<Role>,
-) -> Result<()> {
-    let users = read(root)?;
-    let hash = password.map(|password| new_hash(password, users.get(name))).transpose()?;
-
-    change(root, name, UserLocation::Default, |old| {
-        let old = expect_user(old, name, version)?;
-        Ok(Some(User::new(hash.unwrap_or_else(|| old.hash.clone()), role.unwrap_or(old.role()))))
-    })
+/// A change that was made.
+pub(crate) struct Applied {
+    pub old: Option<User>,
+    pub new: Option<User>,
+    pub description: String,
+    /// The standing of the node at that time, which says where the change was stored.
+    pub standing: Standing,
 }
 
-/// Changes a user's password, unless the record is no longer the one against which the old password was `verified`.
-pub(crate) fn change_own_password(root: &Root, name: &str, verified: &User, password: &str) -> Result<()> {
-    let hash = new_hash(password, Some(verified))?;
-
-    change(root, name, UserLocation::Default, |old| match old {
-        Some(old) if old.hash == verified.hash => Ok(Some(User::new(hash, old.role()))),
-        _ => Err(UserError::Changed(name.to_owned())),
-    })
+/// A change to one user.
+pub(crate) struct UserEdit<'a> {
+    pub root: &'a Root,
+    /// Who makes the change, for the audit log.
+    pub caller: &'a str,
+    pub name: &'a str,
+    /// The [`User::version`] that the user must have.
+    pub version: Option<&'a str>,
+    /// Whether the change must reach the whole cluster now, or else fail.
+    pub cluster: bool,
 }
 
-/// Removes a user.
-pub fn remove(root: &Root, name: &str, version: Option<&str>) -> Result<()> {
-    change(root, name, UserLocation::Default, |old| expect_user(old, name, version).map(|_| None))
-}
-
-fn hash(password: &str, salt: &[u8]) -> Result<String> {
-    let salt = SaltString::encode_b64(salt).map_err(Error::msg)?;
-    let hash = Argon2::default().hash_password(password.as_bytes(), &salt);
-    hash.map(|hash| hash.to_string()).map_err(Error::msg)
-}
-
-/// Returns the user if the password is correct. The check takes the same time for an unknown name.
-pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<User>> {
-    let Some(user) = read(root)?.remove(name) else {
-        return hash(password, &[0; SALT_BYTES]).map(|_| None);
-    };
-
-    let hash = PasswordHash::new(&user.hash)
-        .map_err(|e| anyhow!("{FILE}: invalid password hash for {name}: {e}"))?;
-    let is_correct = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
-    Ok(is_correct.then_some(user))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn user(hash: &str) -> Option<User> {
-        Some(User::new(hash.into(), Role::Admin))
+impl<'a> UserEdit<'a> {
+    pub fn new(root: &'a Root, caller: &'a str, name: &'a str) -> UserEdit<'a> {
+        UserEdit { root, caller, name, version: None, cluster: false }
     }
 
-    /// Merges in both directions, and returns each user's name and hash.
-    fn exchange(one: &mut UserTable, other: &mut UserTable) -> Vec<String> {
-        let before = one.clone();
-        one.merge(other.clone());
-        other.merge(before);
-
-        assert_eq!(one, other);
-        one.users.iter().map(|(name, user)| format!("{name} {}", user.hash)).collect()
+    /// Creates the user, or changes the password. Without a `role`, an existing user's role is unchanged, and a new
+    /// user is an admin.
+    pub fn set(&self, password: &str, role: Option<Role>) -> Result<Applied> {
+        self.apply(|old| with_password(password, role.or(old.map(User::role)).unwrap_or(Role::Admin), old))
     }
 
-    #[test]
-    fn own_password_change_does_not_overwrite_a_reset() {
-        let directory = world::TestDir::new();
-        let root = directory.root().clone();
-        set(&root, "ann", "stolen password", None).unwrap();
-        let verified = admit(&root, "ann", "stolen password").unwrap().unwrap();
-
-        update(&root, "ann", None, Some("reset password"), None).unwrap();
-        assert!(change_own_password(&root, "ann", &verified, "another password").is_err());
-        assert!(admit(&root, "ann", "reset password").unwrap().is_some());
+    /// Creates a user whose name is not in use.
+    pub fn create(&self, password: &str, role: Role) -> Result<Applied> {
+        self.apply(|old| match old {
+            Some(_) => Err(UserError::Exists(self.name.to_owned()).into()),
+            None => with_password(password, role, None),
+        })
     }
 
-    #[test]
-    fn changes_win_against_a_stale_copy_even_if_the_clock_is_behind() {
-        let mut active = UserTable::default();
-        for name in ["ann", "bob", "eve"] {
-            active.put(name, user("old"), true, 1000);
+    /// Changes an existing user.
+    pub fn update(&self, password: Option<&str>, role: Option<Role>) -> Result<Applied> {
+        self.apply(|old| {
+            let old = self.expect(old)?;
+            let role = role.unwrap_or(old.role());
+
+            match password {
+                Some(password) => with_password(password, role, Some(old)),
+                None => Ok(Some(User::new(old.hash.clone(), role))),
+            }
+        })
+    }
+
+    pub fn remove(&self) -> Result<Applied> {
+        self.apply(|old| self.expect(old).map(|_| None))
+    }
+
+    fn expect<'u>(&self, user: Option<&'u User>) -> Result<&'u User> {
+        match user.ok_or_else(|| UserError::Unknown(self.name.to_owned()))? {
+            user if self.version.is_none_or(|version| version == user.version()) => Ok(user),
+            _ => Err(UserError::Changed(self.name.to_owned()).into()),
+        }
+    }
+
+    /// Replaces the user with the result of `edit`. `None` means that the user does not exist.
+    fn apply(&self, edit: impl Fn(Option<&User>) -> Result<Option<User>>) -> Result<Applied> {
+        let attempt = || {
+            let directory = Directory::read_migrated(self.root)?;
+            let old = directory.get(self.name);
+            let new = edit(old)?;
+
+            if old.is_none() {
+                self.check_addition(&directory)?;
+            }
+
+            let description = describe(self.name, old, new.as_ref());
+            let new = self.store(&directory, new, &description)?;
+            Ok(Applied { old: old.cloned(), new, description, standing: directory.standing().clone() })
+        };
+
+        file::with_lock(self.root, || shared_state::retry_conflicts(attempt))
+    }
+
+    fn check_addition(&self, directory: &Directory) -> Result<()> {
+        check_name(self.name)?;
+
+        // No URL can name such a user. One from an earlier release remains valid.
+        if self.name.chars().all(|c| c == '.') {
+            return Err(UserError::InvalidName.into());
+        }
+        if directory.users().len() >= USERS_MAX {
+            return Err(UserError::Limit.into());
+        }
+        Ok(())
+    }
+
+    /// Returns the user as it was stored.
+    fn store(&self, directory: &Directory, user: Option<User>, description: &str) -> Result<Option<User>> {
+        let UserEdit { root, name, .. } = *self;
+        let previous = directory.record(name);
+
+        // The change is newer than the previous one, even if the clock is behind.
+        let changed_ms = now_ms().max(previous.map_or(0, |previous| previous.changed_ms + 1));
+        let record = UserRecord {
+            changed_ms,
+            cluster: self.cluster || directory.is_cluster_user(name),
+            user: user.clone().map(|user| User { changed_ms, ..user }),
+        };
+
+        match directory.standing() {
+            Standing::Current => {
+                let mut update = directory.update(name, &record)?;
+                update.audit(self.caller, description.to_owned());
+                update.commit(root)?;
+            }
+            Standing::Inactive => return cluster_wide::write(root, name, user.as_ref()).map(|()| user),
+            Standing::Stale(reason) if self.cluster || previous.is_some() && !directory.is_provisional(name) => {
+                return Err(UserError::Stale { name: name.to_owned(), reason: reason.clone() }.into());
+            }
+            Standing::Stopped
+                if self.cluster || directory.is_in_cluster_conf(name) || directory.is_in_cluster() && user.is_none() =>
+            {
+                return Err(UserError::Stopped(name.to_owned()).into());
+            }
+            Standing::Stale(_) | Standing::Stopped => directory.write_file(root, name, record.clone())?,
         }
 
-        let mut stale = active.clone();
-        active.put("ann", user("new"), true, 10);
-        active.put("bob", None, true, 10);
-        active.put("eve", None, true, 10);
-        assert_eq!(exchange(&mut active, &mut stale), ["ann new"]);
-
-        stale.put("bob", user("again"), true, 5);
-        assert_eq!(exchange(&mut active, &mut stale), ["ann new", "bob again"]);
+        Ok(record.user)
     }
+}
 
-    #[test]
-    fn joining_host_adds_users_but_does_not_override_the_clusters() {
-        let mut cluster = UserTable::default();
-        for name in ["ann", "bob", "eve"] {
-            cluster.put(name, user("cluster"), true, 10);
-        }
-        cluster.put("eve", None, true, 20);
+/// The administrator who runs this command, for the audit log.
+pub(crate) fn shell_caller() -> String {
+    let user = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER"));
+    format!("{} in a shell", escape_unprintable(user.as_deref().unwrap_or("root")))
+}
 
-        let mut host = UserTable::default();
-        for name in ["ann", "bob", "dan", "eve"] {
-            host.put(name, user("host"), false, 1000);
-        }
-        host.put("bob", None, false, 2000);
+/// Creates a user, or changes a password, as `plinth web passwd` does.
+pub fn set(root: &Root, name: &str, password: &str, role: Option<Role>) -> Result<()> {
+    UserEdit::new(root, &shell_caller(), name).set(password, role).map(drop)
+}
 
-        assert_eq!(exchange(&mut cluster, &mut host), ["ann cluster", "bob cluster", "dan host"]);
-    }
+/// Removes a user. The pools still list the user's tokens, which are refused.
+pub fn remove(root: &Root, name: &str) -> Result<()> {
+    UserEdit::new(root, &shell_caller(), name).remove().map(drop)
 }
