@@ -1,4 +1,4 @@
-//! Tests what the nodes of a cluster share: users, sessions and the CA. The mock nodes never have quorum.
+//! Tests what the nodes of a cluster share: users, sessions and the CA.
 
 use std::net::SocketAddr;
 
@@ -8,6 +8,7 @@ use testkit::ports::reserve_port;
 use testkit::wait::{wait_for, wait_for_value};
 
 use crate::browser::{Browser, PASSWORD};
+use crate::mock_state::Mode;
 use crate::rig::TestHost;
 use crate::tls_client::handshake;
 
@@ -15,17 +16,20 @@ const NODES: [&str; 2] = ["127.0.20.1", "127.0.20.2"];
 const FLOATING: [&str; 2] = ["127.0.20.50", "127.0.20.51"];
 const COOKIE_HOST: &str = "localhost:8443";
 
-struct Cluster {
-    hosts: [TestHost; 2],
+pub struct Cluster {
+    pub hosts: [TestHost; 2],
     peers_port: u16,
 }
 
 impl Cluster {
-    fn new() -> Cluster {
-        Cluster { hosts: [TestHost::new(), TestHost::new()], peers_port: reserve_port() }
+    /// Two hosts with one replicated state, and no users.
+    pub fn new() -> Cluster {
+        let first = TestHost::without_users();
+        let second = first.peer();
+        Cluster { hosts: [first, second], peers_port: reserve_port() }
     }
 
-    fn configure(&self, index: usize, floating: &[&str], key: u8) {
+    pub fn configure(&self, index: usize, floating: &[&str], key: u8) {
         let service = |address| format!("<service name='s{address}'><ip address='{address}/8'/></service>");
         let services: String = floating.iter().map(service).collect();
         let [one, two] = NODES;
@@ -41,7 +45,7 @@ impl Cluster {
     }
 
     /// Starts or restarts a node, and waits until it listens for its peer if it has one.
-    fn start(&mut self, index: usize, address: &str) -> Browser {
+    pub fn start(&mut self, index: usize, address: &str) -> Browser {
         let peers = SocketAddr::new(NODES[index].parse().unwrap(), self.peers_port);
         self.stop(index);
 
@@ -58,19 +62,18 @@ impl Cluster {
         wait_for("the peer port to close", || std::net::TcpStream::connect(peers).is_err());
     }
 
-    fn synchronize(&self, index: usize) {
-        let server = self.hosts[index].server.as_ref().unwrap().handle();
-        wait_for("the peer", || server.synchronize().unwrap().pending_nodes.is_empty());
+    pub fn set_mode(&self, index: usize, mode: Mode) {
+        self.hosts[index].node.state.set_mode(mode);
     }
 
     fn authority(&self, index: usize) -> String {
-        self.hosts[index].server.as_ref().unwrap().handle().authority().pem
+        self.hosts[index].server.as_ref().unwrap().handle().authority().unwrap().pem
     }
 
-    /// Starts two nodes with plain HTTP. Only the first has the users root and bob.
+    /// Starts two nodes with plain HTTP. They have the users root, ann and bob.
     fn with_users() -> (Cluster, [Browser; 2]) {
         let mut cluster = Cluster::new();
-        for line in ["passwd root --superuser --stdin", "passwd bob --stdin"] {
+        for line in ["passwd root --superuser --stdin", "passwd ann --stdin", "passwd bob --stdin"] {
             assert_eq!(cluster.hosts[0].web(line, PASSWORD).0, 0);
         }
 
@@ -78,20 +81,18 @@ impl Cluster {
             cluster.configure(index, &[], 1);
             cluster.start(index, "0")
         });
-        cluster.synchronize(0);
-        cluster.synchronize(1);
         (cluster, browsers)
     }
 }
 
 /// The same browser, after its address has moved to the server of `node`.
-fn moved(browser: &Browser, node: &Browser) -> Browser {
+pub fn moved(browser: &Browser, node: &Browser) -> Browser {
     let mut moved = browser.clone();
     moved.address = node.address;
     moved
 }
 
-fn login_status(node: &Browser, user: &str) -> u16 {
+pub fn login_status(node: &Browser, user: &str) -> u16 {
     node.post("session", &json!({ "user": user, "password": PASSWORD })).status
 }
 
@@ -109,39 +110,65 @@ fn login_survives_restart_and_failover_and_logout_reaches_the_peer() {
     cluster.stop(0);
     assert_eq!(on_two.get("session").json()["user"], "bob");
 
-    // Without quorum and without its peer, a node cannot know whether the user still exists.
-    wait_for("the refusal", || {
-        on_two.post("plan", &json!({ "kind": "drill" })).body.contains("accepts no changes")
-    });
-    assert_eq!(on_two.send("DELETE /api/v1/session", "").json(), json!({ "pending_nodes": [NODES[0]] }));
+    assert_eq!(on_two.send("DELETE /api/v1/session", "").status, 200);
 
     let one = cluster.start(0, "0");
     assert_eq!(moved(&kept, &one).get("session").status, 401);
 }
 
 #[test]
-fn returning_node_never_accepts_a_deleted_user_or_an_old_password() {
-    let (mut cluster, [one, _]) = Cluster::with_users();
+fn requests_commit_nothing() {
+    let (cluster, [one, _]) = Cluster::with_users();
     let bob = one.login("bob");
-    cluster.stop(1);
+    let sessions = || cluster.hosts[0].node.state.section("web-sessions");
+
+    let before = sessions();
+    assert!((0..20).all(|_| bob.get("session").status == 200));
+    assert_eq!((before.len(), sessions()), (1, before));
+}
+
+#[test]
+fn isolated_node_admits_nobody_and_says_why() {
+    let (cluster, [one, two]) = Cluster::with_users();
+    let [bob, root] = ["bob", "root"].map(|user| moved(&one.login(user), &two));
+    cluster.set_mode(1, Mode::Isolated);
     assert_eq!(cluster.hosts[0].web("remove bob", "").0, 0);
     assert_eq!(cluster.hosts[0].web("passwd ann --stdin", "another password").0, 0);
 
-    cluster.stop(0);
-    let two = cluster.start(1, "0");
-    assert_eq!([login_status(&two, "bob"), login_status(&two, "ann")], [503, 503]);
-    assert_eq!(moved(&bob, &two).get("session").status, 503);
+    // Refused attempts do not count as guesses.
+    assert!((0..10).all(|_| login_status(&two, "bob") == 503));
+    assert_eq!([bob.get("overview").status, root.get("overview").status], [503, 503]);
+    let login_page = two.get("session");
+    assert!(login_page.status == 503 && login_page.body.contains("quorum"), "{login_page:?}");
 
-    assert_eq!(cluster.hosts[1].web("passwd rescue --stdin", PASSWORD).0, 0);
-    assert_eq!(two.login("rescue").get("session").status, 200);
-
-    let one = cluster.start(0, "0");
-    cluster.synchronize(1);
-    cluster.synchronize(0);
-    for node in [&one, &two] {
-        assert_eq!(["rescue", "bob", "ann"].map(|user| login_status(node, user)), [200, 401, 401]);
-        assert_eq!(moved(&bob, node).get("session").status, 401);
+    // The logout cannot reach the other node, so it must not succeed.
+    assert_eq!(root.send("DELETE /api/v1/session", "").status, 503);
+    for line in ["passwd bob --stdin", "passwd new --stdin --cluster", "remove ann"] {
+        let (code, _, stderr) = cluster.hosts[1].web(line, PASSWORD);
+        assert!(code == 1 && stderr.contains("quorum"), "{line}: {stderr}");
     }
+
+    cluster.set_mode(1, Mode::Current);
+    assert_eq!(["root", "bob", "ann"].map(|user| login_status(&two, user)), [200, 401, 401]);
+    assert_eq!([bob.get("session").status, root.get("session").status], [401, 200]);
+}
+
+#[test]
+fn root_can_create_a_user_to_look_at_an_isolated_node() {
+    let (cluster, [one, two]) = Cluster::with_users();
+    cluster.set_mode(1, Mode::Isolated);
+    for (index, line) in [(1, "passwd rescue --stdin"), (1, "passwd eve --stdin"), (0, "passwd eve --stdin --view-only")] {
+        assert_eq!(cluster.hosts[index].web(line, PASSWORD).0, 0);
+    }
+
+    let rescue = two.login("rescue");
+    assert_eq!(rescue.get("overview").status, 200);
+    assert!(rescue.post("plan", &json!({ "kind": "drill" })).body.contains("accepts no changes"));
+    assert_eq!(login_status(&one, "rescue"), 401);
+
+    cluster.set_mode(1, Mode::Current);
+    wait_for("the login on the other node", || moved(&rescue, &one).get("session").status == 200);
+    assert_eq!(two.login("eve").get("session").json()["view_only"], true, "the cluster's user must remain");
 }
 
 #[test]
@@ -196,6 +223,7 @@ fn chain_at(node: &Browser, address: &str, trusted: &str) -> Option<Vec<Certific
 #[test]
 fn one_authority_covers_later_floating_addresses_a_new_key_and_a_reinstalled_node() {
     let mut cluster = Cluster::new();
+    cluster.hosts[1] = TestHost::without_users();
     let mut nodes = [0, 1].map(|index| cluster.start(index, "0.0.0.0:0"));
     let standalone = [0, 1].map(|index| cluster.authority(index));
     let wait_for_equal_chains = |nodes: &[Browser; 2], address, trusted: &str| {
@@ -208,6 +236,7 @@ fn one_authority_covers_later_floating_addresses_a_new_key_and_a_reinstalled_nod
     for index in [0, 1] {
         cluster.configure(index, &FLOATING[..1], 1);
     }
+    cluster.hosts[1].node.state.join(&cluster.hosts[0].node.state);
     wait_for_equal_chains(&nodes, FLOATING[0], &standalone[0]);
     wait_for_value("the other node's address", || chain_at(&nodes[1], NODES[1], &standalone[0]));
     let first = wait_for_equal_chains(&nodes, FLOATING[0], &standalone[1]);
@@ -220,14 +249,20 @@ fn one_authority_covers_later_floating_addresses_a_new_key_and_a_reinstalled_nod
     assert_eq!(wait_for_equal_chains(&nodes, FLOATING[0], &standalone[0]), first);
 
     cluster.stop(0);
-    cluster.hosts[0] = TestHost::new();
+    cluster.hosts[0] = cluster.hosts[1].peer();
     cluster.configure(0, &FLOATING, 2);
     nodes[0] = cluster.start(0, "0.0.0.0:0");
     wait_for_equal_chains(&nodes, FLOATING[0], &standalone[0]);
     wait_for_value("the node's own certificate", || chain_at(&nodes[0], NODES[0], &standalone[0]));
 
-    cluster.synchronize(0);
-    cluster.hosts[0].server.as_ref().unwrap().handle().replace_authority().unwrap();
+    let replace = |index: usize| cluster.hosts[index].server.as_ref().unwrap().handle().replace_authority("root");
+    let before = cluster.authority(1);
+    cluster.set_mode(1, Mode::Isolated);
+    assert!(replace(1).is_err());
+    assert_eq!(cluster.authority(1), before);
+
+    cluster.set_mode(1, Mode::Current);
+    replace(0).unwrap();
     wait_for_equal_chains(&nodes, FLOATING[0], &cluster.authority(1));
     assert!(standalone.iter().all(|old| chain_at(&nodes[1], FLOATING[0], old).is_none()));
 }
@@ -244,10 +279,11 @@ fn upgraded_node_keeps_its_pinned_certificate_except_at_floating_addresses() {
     });
     assert_eq!(chain_at(&one, NODES[0], &pinned.cert.pem()).unwrap(), [pinned.cert.der().clone()]);
 
-    cluster.synchronize(1);
-    let trusted = cluster.authority(1);
+    let pinned_pem = pinned.cert.pem();
+    let trusted = wait_for_value("the pinned certificate", || Some(cluster.authority(1)).filter(|pem| pem.contains(&pinned_pem)));
     assert!(!trusted.contains("PRIVATE"));
-    assert!(chain_at(&one, NODES[0], &trusted).is_some() && chain_at(&one, FLOATING[0], &trusted).is_some());
+    assert!(chain_at(&one, NODES[0], &trusted).is_some());
+    wait_for_value("the floating address's certificate", || chain_at(&one, FLOATING[0], &trusted));
 
     std::fs::remove_file(path).unwrap();
     cluster.hosts[0].server.as_mut().unwrap().reload_certificate().unwrap();
@@ -285,14 +321,13 @@ fn unrestricted_root_loses_its_key_once_all_nodes_run() {
     };
 
     let one = cluster.start(0, "0.0.0.0:0");
-    cluster.hosts[0].server.as_ref().unwrap().handle().synchronize().unwrap();
-    assert!(has_key(&cluster.hosts[0]), "the other node may still run release 0.4");
+    let shared = || json!(cluster.hosts[0].node.state.section("web-authority")).to_string();
+    wait_for("the shared CA", || shared().contains(&secret_line));
+    assert!(has_key(&cluster.hosts[0]), "the other node has not added its names");
 
     let nodes = [one, cluster.start(1, "0.0.0.0:0")];
-    for index in [1, 0, 1] {
-        cluster.synchronize(index);
-    }
-    assert!(!cluster.hosts.iter().any(has_key));
+    wait_for("the key's removal", || !cluster.hosts.iter().any(has_key));
+    assert!(!json!(cluster.hosts[0].node.state.section("web-authority")).to_string().contains(&secret_line));
 
     for (node, name) in nodes.iter().zip(NODES) {
         wait_for_value("the floating address's certificate", || chain_at(node, FLOATING[0], &trusted));
