@@ -8,11 +8,14 @@ import { closeDialog, openDialog } from './ui/dialog.js';
 import { byId } from './ui/dom.js';
 import { note } from './ui/widgets.js';
 
+const RETRY_INTERVAL_MS = 3000;
+
 const userInput = /** @type {HTMLInputElement} */ (byId('user'));
 const passwordInput = /** @type {HTMLInputElement} */ (byId('password'));
 /** All tabs share the session's cookie, so a tab that replaces it tells the others. */
 const tabs = new BroadcastChannel('session');
 let isSubmitting = false;
+let retryTimer = 0;
 
 export const announceSession = () => tabs.postMessage(null);
 
@@ -50,6 +53,7 @@ async function submit(event) {
   if (isSubmitting) return;
 
   isSubmitting = true;
+  clearTimeout(retryTimer);
   byId('refusal').textContent = '';
   await logIn(userInput.value.trim(), passwordInput.value)
     .then(startSession)
@@ -81,8 +85,28 @@ function adoptSession(session) {
   }
 }
 
+/** A node that admits nobody may catch up at any time. The form then drops its notice, or the session continues. */
+function waitForNode() {
+  clearTimeout(retryTimer);
+  retryTimer = setTimeout(async () => {
+    try {
+      const session = await resumeSession();
+      if (!store.session) startSession(session);
+    } catch (error) {
+      if (store.session) return;
+
+      const failure = Failure.of(error);
+      byId('refusal').textContent = failure.status === 401 ? '' : describe(failure);
+      if (failure.status !== 401) waitForNode();
+    }
+  }, RETRY_INTERVAL_MS);
+}
+
 /** @param {Failure} failure */
-const askForLogin = (failure) => showLogin(failure.status === 401 ? '' : describe(failure));
+function askForLogin(failure) {
+  showLogin(failure.status === 401 ? '' : describe(failure));
+  if (failure.status !== 401) waitForNode();
+}
 
 /** Resumes the browser's session, or shows the login form. */
 export function begin() {
