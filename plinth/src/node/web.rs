@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
+use ha_engine::state::SectionRules;
 use runtime::control::{ControlRequest, Failure, Operation};
 use serde_json::Value;
 use target_config::backend::SessionView;
@@ -17,6 +18,7 @@ use web::{
 };
 
 use super::context::NodeContext;
+use super::running::state;
 use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
@@ -82,6 +84,19 @@ fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
 impl Subsystem for Web {
     fn name(&self) -> &'static str {
         "web UI"
+    }
+
+    fn prepare(&self, context: &Arc<NodeContext>) {
+        let state = state::handle(context);
+
+        state.register_section(SectionRules {
+            section: web::users::SECTION,
+            validate: |name, value, _| Ok(web::users::check_entry(name, value)?),
+        });
+        state.register_section(SectionRules {
+            section: web::AUTHORITY_SECTION,
+            validate: |name, value, _| Ok(web::check_authority_entry(name, value)?),
+        });
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use axum::body::Body;
@@ -16,6 +16,7 @@ use axum::{Extension, Router};
 use base::text::escape_unprintable;
 use base::{Root, lock};
 use subtle::ConstantTimeEq;
+use tokio::sync::Semaphore;
 
 use crate::api::{self, CSRF_HEADER, HealthLevel, LoginCredentials, NewUser, PasswordChange, UserUpdate};
 use crate::app_state::AppState;
@@ -31,6 +32,10 @@ type AppStateExtractor = State<Arc<AppState>>;
 
 /// The routes that a stale node serves with any method, because they give no access and change no storage.
 const HARMLESS_PATHS: [&str; 2] = ["/session", "/explain"];
+/// For this long after a node has stopped admitting users, requests wait for it, because a failover looks the same.
+/// It is shorter than the page's timeout.
+const CATCH_UP_PERIOD: Duration = Duration::from_secs(5);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn router() -> Router<Arc<AppState>> {
     Router::new()
@@ -56,9 +61,27 @@ pub(crate) fn user_store_error(error: impl std::fmt::Display) -> ApiError {
     ApiError::Unavailable("cannot read the users; see the daemon's log for the reason".into())
 }
 
+async fn read_state<T: Send + 'static>(
+    app: &AppState,
+    read: impl FnOnce(&Root) -> Result<T> + Send + 'static,
+) -> Result<T, ApiError> {
+    with_permit(app, &app.user_read_permits, read).await.map_err(user_store_error)
+}
+
 pub(crate) async fn read_users(app: &AppState) -> Result<Directory, ApiError> {
-    let root = app.cache.options.root.clone();
-    run_blocking(move || Directory::read(&root)).await.map_err(user_store_error)
+    loop {
+        let directory = read_state(app, Directory::read).await?;
+        let may_end_soon = match directory.standing() {
+            Standing::Current | Standing::Inactive => false,
+            Standing::Stale(cause) => cause.is_transient(),
+            Standing::Stopped => true,
+        };
+
+        if !may_end_soon || lock(&app.admitting_at).elapsed() > CATCH_UP_PERIOD {
+            return Ok(directory);
+        }
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
 }
 
 /// Fails if the node may have missed a change to the user `name`.
@@ -66,8 +89,8 @@ pub(crate) fn check_current(directory: &Directory, name: Option<&str>) -> Result
     let reason = match directory.standing() {
         Standing::Current | Standing::Inactive => return Ok(()),
         _ if name.is_some_and(|name| directory.is_provisional(name)) => return Ok(()),
-        Standing::Stale(reason) => reason,
-        Standing::Stopped => "its daemon is starting or stopping",
+        Standing::Stale(reason) => reason.to_string(),
+        Standing::Stopped => "its daemon is starting or stopping".to_owned(),
     };
 
     Err(ApiError::Unavailable(format!(
@@ -91,9 +114,10 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
             return Err(ApiError::Login("login required"));
         };
 
-        let (sessions, wanted) = (Arc::clone(&app.sessions), token.to_owned());
-        let session = run_blocking(move || sessions.find(&wanted, now_ms())).await.map_err(user_store_error)?;
+        // The standing comes first, so that the session is at least as recent.
         let directory = read_users(app).await?;
+        let (sessions, wanted) = (Arc::clone(&app.sessions), token.to_owned());
+        let session = read_state(app, move |_| sessions.find(&wanted, now_ms())).await?;
         check_current(&directory, session.as_ref().map(|session| session.user.as_str()))?;
 
         let session = session.ok_or(ApiError::Login("login required"))?;
@@ -121,12 +145,13 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
     }
 }
 
-/// Runs work that may hash a password.
-async fn with_hashing<T: Send + 'static>(
+/// Runs blocking work, which keeps its permit even if the request is canceled.
+async fn with_permit<T: Send + 'static>(
     app: &AppState,
+    permits: &Arc<Semaphore>,
     work: impl FnOnce(&Root) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let permit = Arc::clone(&app.hashing).acquire_owned().await;
+    let permit = Arc::clone(permits).acquire_owned().await;
     let root = app.cache.options.root.clone();
 
     run_blocking(move || {
@@ -144,12 +169,13 @@ async fn check_password(
     password: String,
 ) -> Result<Option<User>, ApiError> {
     // Such an attempt tests no password, so it must not delay the login after a failover.
-    check_current(&read_users(app).await?, Some(name))?;
+    let directory = read_users(app).await?;
+    check_current(&directory, Some(name))?;
     lock(&app.logins).begin_attempt(from, Instant::now()).map_err(ApiError::Throttled)?;
 
-    let name = name.to_owned();
-    let verify = move |root: &Root| users::verify(Directory::read(root)?.get(&name).cloned(), &password);
-    let user = with_hashing(app, verify).await.map_err(user_store_error)?;
+    let user = directory.get(name).cloned();
+    let verify = move |_: &Root| users::verify(user, &password);
+    let user = with_permit(app, &app.hashing, verify).await.map_err(user_store_error)?;
 
     match user {
         Some(_) => lock(&app.logins).record_login_success(from),
@@ -220,7 +246,7 @@ async fn change_user(
         change(&UserEdit { version: version.as_deref(), ..UserEdit::new(root, &author, &name) })
     };
 
-    let applied = with_hashing(app, change).await.map_err(|error| {
+    let applied = with_permit(app, &app.hashing, change).await.map_err(|error| {
         let message = format!("{error:#}");
         match error.downcast_ref() {
             Some(UserError::InvalidName | UserError::InvalidPassword) => ApiError::Invalid(message),

@@ -1,6 +1,7 @@
 //! The state that all requests share.
 
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use tokio::sync::Semaphore;
 
@@ -13,12 +14,17 @@ use crate::throttle::LoginThrottle;
 
 /// The maximum number of concurrent requests for stored history.
 const HISTORY_REQUESTS_MAX: usize = 16;
+/// The maximum number of requests that read their user at once. It leaves the control socket's connections to commands.
+const USER_READS_MAX: usize = 4;
 
 pub struct AppState {
     pub cache: Arc<StatusCache>,
     pub peers: Arc<Peers>,
     pub certificates: Arc<Certificates>,
     pub sessions: Arc<SessionStore>,
+    pub user_read_permits: Arc<Semaphore>,
+    /// When this node last admitted users, or when the server started.
+    pub admitting_at: Mutex<Instant>,
     pub plans: Mutex<PendingPlans>,
     pub history_permits: Arc<Semaphore>,
     pub logins: Mutex<LoginThrottle>,
@@ -33,6 +39,8 @@ impl AppState {
             peers,
             cache,
             certificates,
+            user_read_permits: Arc::new(Semaphore::new(USER_READS_MAX)),
+            admitting_at: Mutex::new(Instant::now()),
             plans: Mutex::default(),
             history_permits: Arc::new(Semaphore::new(HISTORY_REQUESTS_MAX)),
             logins: Mutex::default(),

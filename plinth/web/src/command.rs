@@ -211,7 +211,7 @@ fn passwd(
         _ if !ha_api::local::is_configured(&t.root) => "this host",
         Standing::Current | Standing::Inactive => "all nodes",
         Standing::Stopped => {
-            t.print_stderr("warning: the change takes effect once plinthd runs on this node, and has quorum\n");
+            t.print_stderr("warning: the change takes effect once this node runs `plinthd --web` and has quorum\n");
             "all nodes"
         }
         Standing::Stale(reason) => {

@@ -72,6 +72,7 @@ use anyhow::{Context as _, Result, anyhow};
 use app_state::AppState;
 use base::{Root, lock};
 use certificates::Certificates;
+pub use certificates::{SECTION as AUTHORITY_SECTION, check_entry as check_authority_entry};
 pub use command::{main, run};
 pub use facts::ServedTarget;
 #[cfg(feature = "fuzzing")]

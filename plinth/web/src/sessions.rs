@@ -14,7 +14,7 @@ use runtime::state;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::shared_state::{self, CHANGES_MAX, Section, Standing, Update};
+use crate::shared_state::{self, Section, Standing, Update};
 use crate::users::User;
 use crate::{STATE_DIR, token};
 
@@ -192,7 +192,7 @@ impl SessionStore {
 
         let record = records().next().map(|record| self.with_use(&id, record));
         let record = record.filter(|record| !record.has_expired(now_ms));
-        if record.is_none() || records().any(|record| record.is_logged_out) {
+        if record.is_none() || stored.was_deleted(&id) || records().any(|record| record.is_logged_out) {
             return Ok(None);
         }
 
@@ -244,7 +244,6 @@ impl SessionStore {
         let mut update = Update::default();
         for (id, record) in stored.iter() {
             match self.renewed(id, record, now_ms) {
-                _ if update.len() >= CHANGES_MAX => break,
                 Some(renewed) => update.put(&stored, id, &renewed)?,
                 None if record.has_expired(now_ms) => update.delete(&stored, id),
                 None => {}
@@ -256,7 +255,7 @@ impl SessionStore {
     }
 
     fn migrate_local(&self) -> Result<()> {
-        let local = Vec::from_iter(lock(&self.local).sessions.clone().into_iter().take(CHANGES_MAX));
+        let local = Vec::from_iter(lock(&self.local).sessions.clone());
         if local.is_empty() {
             return Ok(());
         }
@@ -265,7 +264,8 @@ impl SessionStore {
         let stored = self.read()?;
         let mut update = Update::default();
         for (id, record) in &local {
-            if stored.get(id).is_none_or(|known| record.is_logged_out && !known.is_logged_out) {
+            let is_new_logout = |known: &SessionRecord| record.is_logged_out && !known.is_logged_out;
+            if !stored.was_deleted(id) && stored.get(id).is_none_or(is_new_logout) {
                 update.put(&stored, id, record)?;
             }
         }

@@ -142,14 +142,17 @@ impl Timeline {
         self.add([action]);
     }
 
-    /// The oldest action that is not in the audit log yet.
-    pub fn next_unrecorded(&self) -> Option<Event> {
-        lock(&self.inner).unrecorded.front().cloned()
+    /// The actions that are not in the audit log yet, oldest first.
+    pub fn unrecorded(&self) -> Vec<Event> {
+        lock(&self.inner).unrecorded.iter().cloned().collect()
     }
 
-    pub fn mark_recorded(&self, action: &Event) {
+    pub fn mark_recorded(&self, actions: &[Event]) {
         let mut inner = lock(&self.inner);
-        inner.unrecorded.pop_front_if(|oldest| oldest == action);
+        for action in actions {
+            inner.unrecorded.pop_front_if(|oldest| oldest == action);
+        }
+
         inner.mark += 1;
         self.changed.notify_all();
     }

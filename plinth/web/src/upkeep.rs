@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result};
 use base::lock;
+use ha_api::state::Version;
 use ha_cluster::node::api::NodeStanding;
 use runtime::service;
 use runtime::task::Worker;
@@ -26,7 +27,7 @@ const SETTLING_PERIOD: Duration = Duration::from_secs(60);
 const UPGRADE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 /// A round is due when this changes: the state's version, the node's standing, and the time of cluster.conf.
-type Situation = (Option<(u64, Standing)>, Option<SystemTime>);
+type Situation = (Option<(Version, Standing)>, Option<SystemTime>);
 
 struct Upkeep {
     app: Arc<AppState>,
@@ -43,9 +44,12 @@ impl Upkeep {
         let modified = root.join(ha_api::local::CONF_PATH).metadata().and_then(|file| file.modified());
         let situation = (shared_state::status(root).ok(), modified.ok());
         let is_current = matches!(situation.0, Some((_, Standing::Current)));
+        if matches!(situation.0, Some((_, Standing::Current | Standing::Inactive))) {
+            *lock(&self.app.admitting_at) = Instant::now();
+        }
 
         let is_unchanged = |(at, known): &(Instant, Situation)| at.elapsed() < ROUND_INTERVAL && *known == situation;
-        let has_actions = is_current && self.app.cache.timeline.next_unrecorded().is_some();
+        let has_actions = is_current && !self.app.cache.timeline.unrecorded().is_empty();
         if self.last_round.as_ref().is_some_and(is_unchanged) && !has_actions {
             return;
         }
@@ -116,14 +120,18 @@ impl Upkeep {
     /// Moves the timeline's actions into the audit log. They do not wait for this, because some repair the quorum.
     fn record_actions(&self) -> Result<()> {
         let cache = &self.app.cache;
-
-        while let Some(action) = cache.timeline.next_unrecorded() {
-            let mut update = Update::default();
-            update.audit_at(action.at_ms, action.user.as_deref().unwrap_or_default(), action.text.clone());
-            update.commit(&cache.options.root)?;
-
-            cache.timeline.mark_recorded(&action);
+        let actions = cache.timeline.unrecorded();
+        if actions.is_empty() {
+            return Ok(());
         }
+
+        let mut update = Update::default();
+        for action in &actions {
+            update.audit_at(action.at_ms, action.user.as_deref().unwrap_or_default(), action.text.clone());
+        }
+        update.commit(&cache.options.root)?;
+
+        cache.timeline.mark_recorded(&actions);
         Ok(())
     }
 }

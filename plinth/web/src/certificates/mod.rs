@@ -18,7 +18,7 @@ use authority::{Authority, ServerCertificate};
 use base::stored::UpgradeError;
 use base::{Root, lock};
 use names::{ClusterNames, NeededNames};
-pub use replicated::OtherNodes;
+pub use replicated::{OtherNodes, SECTION, check_entry};
 use runtime::state;
 use scope::Scope;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use base::lock;
 use runtime::state;
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,8 @@ use crate::now_ms;
 use crate::shared_state::{self, Section, Standing, Update};
 use crate::status_cache::StatusCache;
 
-const SECTION: &str = "web-authority";
+/// The section of the replicated state that has the CA.
+pub const SECTION: &str = "web-authority";
 const KEY: &str = "authority";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -31,6 +32,15 @@ struct SharedAuthority {
 
 impl state::Stored for SharedAuthority {
     const VERSION: u32 = 1;
+}
+
+/// Checks an entry of [`SECTION`] that comes from a file.
+pub fn check_entry(name: &str, value: &serde_json::Value) -> Result<()> {
+    ensure!(name == KEY, "unknown name; expected {KEY}");
+
+    // The decoder's message could quote a key.
+    let shared: SharedAuthority = shared_state::decode(value).map_err(|_| anyhow!("not a certificate authority"))?;
+    shared.authority.issue("check", ["localhost".to_owned()].into(), now_ms() / 1000).map(drop)
 }
 
 /// The other nodes in cluster.conf.

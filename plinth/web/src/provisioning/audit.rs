@@ -1,5 +1,6 @@
 //! The audit log of the whole cluster: its own records, together with those of every pool.
 
+use anyhow::Result;
 use pool_api::PoolClient;
 use pool_api::operations::{ListRemotePools, RemotePools};
 use pool_catalog::PoolResult;
@@ -9,7 +10,9 @@ use serde::Serialize;
 
 use super::access::Access;
 use super::endpoint::{Call, CallResult, Endpoint, Method};
+use crate::api::Event;
 use crate::facts::HostRole;
+use crate::shared_state::{self, Standing};
 
 /// A change that someone has made.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -27,6 +30,17 @@ struct Change {
 }
 
 impl Change {
+    /// Returns `None` unless the event is someone's action.
+    fn of_event(event: &Event, node: &str) -> Option<Change> {
+        Some(Change {
+            time: event.at_ms / 1000,
+            source: format!("node {node}"),
+            sequence: event.at_ms,
+            caller: event.user.clone()?,
+            action: event.text.clone(),
+        })
+    }
+
     /// Sorts the newest change first, and stays valid as a cursor while records are added.
     fn key(&self) -> String {
         format!("{:020} {} {:020}", u64::MAX - self.time, self.source, u64::MAX - self.sequence)
@@ -54,7 +68,35 @@ struct Sources {
 }
 
 impl Sources {
-    fn add_nodes(&mut self, call: &Call) {
+    fn add_cluster(&mut self, call: &Call) -> Result<()> {
+        let cache = &call.app.cache;
+        let root = &cache.options.root;
+
+        match shared_state::status(root)?.1 {
+            Standing::Inactive => {
+                self.add_timelines(call);
+                return Ok(());
+            }
+            Standing::Stale(cause) => self.unreachable.push(format!("the cluster's latest records ({cause})")),
+            Standing::Current | Standing::Stopped => {}
+        }
+
+        let node = cache.name();
+        let log = shared_state::audit_log(root);
+        let unrecorded = cache.timeline.unrecorded();
+        self.changes.extend(unrecorded.iter().filter_map(|event| Change::of_event(event, &node)));
+        self.changes.extend(log?.into_iter().map(|entry| Change {
+            time: entry.record.time,
+            source: "cluster".into(),
+            sequence: entry.number,
+            caller: entry.record.actor,
+            action: entry.record.action,
+        }));
+        Ok(())
+    }
+
+    /// Until all nodes are upgraded from release 0.4, each has its actions only in its timeline.
+    fn add_timelines(&mut self, call: &Call) {
         let peers = &call.app.peers;
         tokio::runtime::Handle::current().block_on(peers.register_viewer());
 
@@ -64,15 +106,9 @@ impl Sources {
             .filter(|host| host.role == HostRole::Node && host.received_report().is_none());
         self.unreachable.extend(silent.map(|host| format!("node {} (its web UI does not reply)", host.name)));
 
-        self.changes.extend(peers.events().events.into_iter().filter_map(|event| {
-            Some(Change {
-                time: event.at_ms / 1000,
-                source: format!("node {}", event.machine),
-                sequence: event.at_ms,
-                caller: event.user?,
-                action: event.text,
-            })
-        }));
+        for event in peers.events().events {
+            self.changes.extend(Change::of_event(&event, &event.machine));
+        }
     }
 
     fn add_pools(&mut self, client: &PoolClient) {
@@ -149,7 +185,9 @@ fn readable_setting(name: &str, value: &str) -> Option<String> {
 
 fn list(call: &Call, (): ()) -> CallResult<AuditLog> {
     let mut sources = Sources::default();
-    sources.add_nodes(call);
+    if let Err(error) = sources.add_cluster(call) {
+        sources.unreachable.push(format!("the cluster's records ({error:#})"));
+    }
     sources.add_pools(&call.client);
 
     Ok(sources.select(call.page())?)

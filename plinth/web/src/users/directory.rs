@@ -10,11 +10,14 @@ use super::cluster_wide;
 use super::file::{self, FILE, LocalUser, UserFile};
 use super::record::{User, UserRecord};
 use crate::now_ms;
-use crate::shared_state::{self, CHANGES_MAX, Section, Standing, Update};
+use crate::shared_state::{self, Section, Standing, Update};
 
-const SECTION: &str = "web-users";
+/// The section of the replicated state that has the users.
+pub const SECTION: &str = "web-users";
 /// The maximum number of removals that are remembered. Beyond it, the oldest is forgotten.
 const REMOVALS_MAX: usize = 1000;
+/// The maximum number of users that are imported together. Their names fit into one audit record.
+const IMPORTS_MAX: usize = 32;
 
 pub(crate) struct Directory {
     stored: Section<UserRecord>,
@@ -35,7 +38,8 @@ impl Directory {
         let mut pending = BTreeMap::new();
         let mut offer = |name: &String, changed_ms, user: Option<&User>, may_replace: bool| {
             let known = stored.get(name);
-            if known.is_none_or(|known| may_replace && known.changed_ms < changed_ms) {
+            let is_newer = |known: &UserRecord| may_replace && known.changed_ms < changed_ms;
+            if known.is_none_or(is_newer) {
                 let cluster = known.is_some_and(|known| known.cluster);
                 pending.insert(name.clone(), UserRecord { changed_ms, cluster, user: user.cloned() });
             }
@@ -51,7 +55,7 @@ impl Directory {
         }
 
         for (name, user) in configured {
-            if !stored.get(&name).is_some_and(|known| known.cluster) {
+            if !stored.was_deleted(&name) && !stored.get(&name).is_some_and(|known| known.cluster) {
                 pending.insert(name, UserRecord { changed_ms: now_ms(), cluster: true, user });
             }
         }
@@ -158,7 +162,7 @@ impl Directory {
         let mut update = Update::default();
         let mut changes = Vec::new();
 
-        for (name, record) in self.pending.iter().take(CHANGES_MAX) {
+        for (name, record) in self.pending.iter().take(IMPORTS_MAX) {
             update.put(&self.stored, name, record)?;
             changes.push(format!("{name} ({})", record.user.as_ref().map_or("removed", |user| user.role().name())));
         }

@@ -14,9 +14,10 @@ mod directory;
 mod file;
 mod record;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use base::Root;
 use base::text::escape_unprintable;
+pub use directory::SECTION;
 pub(crate) use directory::{Directory, migrate_users};
 pub use file::FILE;
 use record::UserRecord;
@@ -201,7 +202,7 @@ impl<'a> UserEdit<'a> {
             }
             Standing::Inactive => return cluster_wide::write(root, name, user.as_ref()).map(|()| user),
             Standing::Stale(reason) if self.cluster || previous.is_some() && !directory.is_provisional(name) => {
-                return Err(UserError::Stale { name: name.to_owned(), reason: reason.clone() }.into());
+                return Err(UserError::Stale { name: name.to_owned(), reason: reason.to_string() }.into());
             }
             Standing::Stopped
                 if self.cluster || directory.is_in_cluster_conf(name) || directory.is_in_cluster() && user.is_none() =>
@@ -213,6 +214,15 @@ impl<'a> UserEdit<'a> {
 
         Ok(record.user)
     }
+}
+
+/// Checks an entry of [`SECTION`] that comes from a file.
+pub fn check_entry(name: &str, value: &serde_json::Value) -> Result<()> {
+    check_name(name)?;
+
+    // The decoder's message could quote a hash.
+    let record: UserRecord = shared_state::decode(value).map_err(|_| anyhow!("not the record of a user"))?;
+    record.user.as_ref().map_or(Ok(()), |user| user.parsed_hash().map(drop))
 }
 
 /// The administrator who runs this command, for the audit log.

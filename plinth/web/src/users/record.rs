@@ -30,9 +30,13 @@ impl User {
         User { changed_ms: 0, hash, view_only: role == Role::ViewOnly, superuser: role == Role::Superuser }
     }
 
+    pub(super) fn parsed_hash(&self) -> Result<PasswordHash<'_>> {
+        PasswordHash::new(&self.hash).map_err(|e| anyhow!("invalid password hash: {e}"))
+    }
+
     fn account_bytes(&self) -> Option<[u8; ACCOUNT_BYTES]> {
         let mut buffer = [0; 64];
-        let salt = PasswordHash::new(&self.hash).ok()?.salt?.decode_b64(&mut buffer).ok()?;
+        let salt = self.parsed_hash().ok()?.salt?.decode_b64(&mut buffer).ok()?;
 
         salt.first_chunk().copied()
     }
@@ -100,7 +104,7 @@ pub(crate) fn verify(user: Option<User>, password: &str) -> Result<Option<User>>
         return hash(password, &[0; SALT_BYTES]).map(|_| None);
     };
 
-    let hash = PasswordHash::new(&user.hash).map_err(|e| anyhow!("invalid password hash: {e}"))?;
+    let hash = user.parsed_hash()?;
     let is_correct = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
     Ok(is_correct.then_some(user))
 }

@@ -108,9 +108,10 @@ fn sessions_end_on_logout_password_change_and_user_removal() {
 }
 
 #[test]
-fn users_file_stores_hashes_and_is_owner_only() {
-    let host = TestHost::new();
-    let file = host.directory.path(users::FILE);
+fn user_from_before_the_first_start_is_hashed_private_and_imported() {
+    let unstarted = world::TestDir::new();
+    users::set(unstarted.root(), "ann", PASSWORD, None).unwrap();
+    let file = unstarted.path(users::FILE);
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(
         text.contains("$argon2id$") && text.contains("\"version\"") && !text.contains(PASSWORD),
@@ -118,6 +119,8 @@ fn users_file_stores_hashes_and_is_owner_only() {
     );
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
+    let host = TestHost::without_users();
+    let file = host.directory.write_file(users::FILE, text);
     for (line, input, expected) in [
         ("passwd bob --stdin", "short\n", "8 characters"),
         ("passwd bob --stdin", &"x".repeat(2000), "1024 bytes"),
@@ -130,6 +133,7 @@ fn users_file_stores_hashes_and_is_owner_only() {
     }
 
     assert_eq!(host.web("users", "").1, "USER  ACCESS\nann   admin\n");
+    assert!(!file.exists());
 }
 
 #[test]

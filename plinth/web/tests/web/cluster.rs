@@ -139,18 +139,32 @@ fn isolated_node_admits_nobody_and_says_why() {
     assert!((0..10).all(|_| login_status(&two, "bob") == 503));
     assert_eq!([bob.get("overview").status, root.get("overview").status], [503, 503]);
     let login_page = two.get("session");
-    assert!(login_page.status == 503 && login_page.body.contains("quorum"), "{login_page:?}");
+    assert!(login_page.status == 503 && login_page.body.contains("quorate"), "{login_page:?}");
 
     // The logout cannot reach the other node, so it must not succeed.
     assert_eq!(root.send("DELETE /api/v1/session", "").status, 503);
     for line in ["passwd bob --stdin", "passwd new --stdin --cluster", "remove ann"] {
         let (code, _, stderr) = cluster.hosts[1].web(line, PASSWORD);
-        assert!(code == 1 && stderr.contains("quorum"), "{line}: {stderr}");
+        assert!(code == 1 && stderr.contains("quorate"), "{line}: {stderr}");
     }
 
     cluster.set_mode(1, Mode::Current);
     assert_eq!(["root", "bob", "ann"].map(|user| login_status(&two, user)), [200, 401, 401]);
     assert_eq!([bob.get("session").status, root.get("session").status], [401, 200]);
+}
+
+#[test]
+fn login_works_on_a_full_disk_and_is_shared_later() {
+    let (cluster, [one, two]) = Cluster::with_users();
+    cluster.set_mode(0, Mode::DiskFull);
+    let bob = one.login("bob");
+    assert_eq!([bob.get("session").status, moved(&bob, &two).get("session").status], [200, 401]);
+
+    let (code, _, stderr) = cluster.hosts[0].web("remove bob", "");
+    assert!(code == 1 && stderr.contains("No space left"), "{stderr}");
+
+    cluster.set_mode(0, Mode::Current);
+    wait_for("the login on the other node", || moved(&bob, &two).get("session").status == 200);
 }
 
 #[test]

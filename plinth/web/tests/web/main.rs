@@ -5,6 +5,8 @@
 mod authentication;
 mod browser;
 mod cluster;
+mod migration;
+mod mock_state;
 mod polling;
 mod rig;
 mod tls_client;

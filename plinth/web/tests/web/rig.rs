@@ -10,12 +10,14 @@ use serde_json::{Value, json};
 use world::TestDir;
 
 use crate::browser::{Browser, PASSWORD};
+use crate::mock_state::MockState;
 
 /// Replaces every command, so that the output shows the arguments.
 const ECHO: &str = "/bin/echo";
 
 #[derive(Default)]
 pub struct MockNode {
+    pub state: MockState,
     /// The number of requests for each operation.
     request_counts: Mutex<BTreeMap<String, u64>>,
     hanging: Mutex<Vec<&'static str>>,
@@ -39,7 +41,7 @@ impl ControlHandler for MockNode {
         &self,
         _: PeerCredentials,
         op: &str,
-        _: Value,
+        arguments: Value,
         _: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         *self.request_counts.lock().unwrap().entry(op.into()).or_default() += 1;
@@ -52,7 +54,7 @@ impl ControlHandler for MockNode {
                 "target": { "name": "iqn.t", "sessions": [{ "id": 1, "initiator": "iqn.i", "cluster": "own" }] },
                 "bytes": [count << 20, 0], "commands": [count, 0], "nanoseconds": [count * 250_000, 0],
             }])),
-            _ => Err(Failure::new(Failure::UNKNOWN_OP, op)),
+            _ => self.state.serve(op, arguments).ok_or_else(|| Failure::new(Failure::UNKNOWN_OP, op)),
         }
     }
 }
@@ -67,12 +69,24 @@ pub struct TestHost {
 impl TestHost {
     /// Creates a host with the user ann. The web server is not started yet.
     pub fn new() -> TestHost {
+        let host = TestHost::without_users();
+        users::set(host.directory.root(), "ann", PASSWORD, None).unwrap();
+        host
+    }
+
+    /// Creates a host that shares this one's replicated state.
+    pub fn peer(&self) -> TestHost {
+        let peer = TestHost::without_users();
+        peer.node.state.join(&self.node.state);
+        peer
+    }
+
+    pub fn without_users() -> TestHost {
         let dir = TestDir::new();
         let node = Arc::<MockNode>::default();
         let control =
             control::ControlServer::bind(&dir.root().join(control::SOCKET), Arc::clone(&node) as _).unwrap();
 
-        users::set(dir.root(), "ann", PASSWORD, None).unwrap();
         TestHost { server: None, node, _control: control, directory: dir }
     }
 

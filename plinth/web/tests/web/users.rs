@@ -1,5 +1,6 @@
 //! Tests of the requests that manage users.
 
+use ha_api::state::{AuditRecord, Transaction};
 use serde_json::{Value, json};
 
 use crate::browser::{Browser, PASSWORD, find};
@@ -54,8 +55,32 @@ fn audit_log_is_for_admins_and_names_what_it_cannot_read() {
         log["items"][0]["action"].as_str().unwrap().to_lowercase(),
         "create user eve with the role view-only"
     );
+    assert!(log["items"][0]["caller"].as_str().unwrap().starts_with("user root from 127.0.0.1"), "{log}");
     assert!(log["unreachable"][0].as_str().unwrap().starts_with("the pools ("), "{log}");
     assert_eq!(root.login("eve").get("audit").status, 403);
+}
+
+#[test]
+fn audit_log_has_changes_from_a_shell_on_another_node_and_all_their_pages() {
+    let mut host = TestHost::new();
+    let root = superuser(&mut host);
+    let peer = host.peer();
+
+    let record = |number| AuditRecord { time: 1, action: format!("set option {number}"), ..AuditRecord::default() };
+    let settings = Transaction { audit: (0..1500).map(record).collect(), ..Transaction::default() };
+    ha_api::state::commit(peer.directory.root(), &settings).unwrap();
+    assert_eq!(peer.web("remove ann", "").0, 0);
+    host.server.as_ref().unwrap().handle().replace_authority("root in a shell").unwrap();
+
+    let log = root.get("audit?search=shell").json();
+    for action in ["delete user ann", "replace the certificate authority"] {
+        assert_eq!(find(&log["items"], "action", action)["source"], "cluster", "{log}");
+    }
+
+    let first = root.get("audit?search=option&limit=1000").json();
+    let after = String::from_iter(form_urlencoded::byte_serialize(first["next"].as_str().unwrap().as_bytes()));
+    let last = root.get(&format!("audit?search=option&limit=1000&after={after}")).json();
+    assert_eq!((&last["items"][499]["action"], &last["next"]), (&json!("set option 0"), &Value::Null));
 }
 
 #[test]
