@@ -99,13 +99,13 @@ impl San {
         ]);
     }
 
-    fn login(&self, index: usize) -> Browser {
-        let mut passwd = self.rigs[index].command(&["web", "passwd", "ann", "--stdin"]);
+    fn login(&self, index: usize, user: &str) -> Browser {
+        let mut passwd = self.rigs[index].command(&["web", "passwd", user, "--stdin"]);
         let mut passwd = passwd.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         passwd.stdin.take().unwrap().write_all(PASSWORD.as_bytes()).unwrap();
         assert!(passwd.wait().unwrap().success());
 
-        Browser::new(self.rigs[index].json(&["web"])["url"].as_str().unwrap()).login("ann")
+        Browser::new(self.rigs[index].json(&["web"])["url"].as_str().unwrap()).login(user)
     }
 }
 
@@ -205,7 +205,7 @@ fn check_overview(san: &San, ann: &Browser) {
     let mut commands = Vec::new();
     explain_all(ann, &overview, &mut commands);
 
-    let storage = san.login(2);
+    let storage = san.login(2, "ann");
     let overview = storage.until("overview", |overview| overview["targets"][0].is_object());
     explain_all(&storage, &overview, &mut commands);
 
@@ -272,9 +272,10 @@ fn check_actions(san: &San, ann: &Browser) {
 #[test]
 fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
     let mut san = San::new();
-    let ann = san.login(0);
+    san.rigs[0].run(&["cman_tool", "wait", "-q"]);
+    let ann = san.login(0, "ann");
     check_overview(&san, &ann);
-    check_graphs(&san, &san.login(2));
+    check_graphs(&san, &san.login(2, "ann"));
     check_actions(&san, &ann);
 
     let hold = |rig: &Rig| {
@@ -306,7 +307,12 @@ fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
     san.rigs[2].stop_with_signal("KILL");
     assert_eq!(san.rigs[0].stop_with_signal("TERM"), Some(0));
     san.start(0);
-    let ann = san.login(0);
+
+    // Without quorum, the node admits only a user that root creates there.
+    let ann = san.login(0, "rescue");
+    let refused = ann.post("session", &json!({ "user": "ann", "password": PASSWORD }));
+    assert!(refused.status == 503 && refused.body.contains("admits nobody"), "{refused:?}");
+
     let overview = ann.until("overview", |overview| overview["cluster"]["quorate"] == false);
     assert!(
         overview["level"] == "bad" && find(&overview["problems"], "text", "no quorum: ").is_object(),

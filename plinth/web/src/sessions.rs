@@ -276,3 +276,46 @@ impl SessionStore {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::users::Role;
+
+    const START_MS: u64 = 1_800_000_000_000;
+
+    fn log_in(store: &SessionStore, name: &str, now_ms: u64) -> String {
+        store.create(name, User::new(String::new(), Role::Admin), now_ms).unwrap().token
+    }
+
+    fn is_valid(store: &SessionStore, token: &str, now_ms: u64) -> bool {
+        store.find(token, now_ms).unwrap().is_some()
+    }
+
+    #[test]
+    fn sessions_expire_when_idle_or_old() {
+        let directory = world::TestDir::new();
+        let store = SessionStore::open(directory.root());
+        let [idle, busy] = [(); 2].map(|()| log_in(&store, "ann", START_MS));
+
+        for age_ms in (0..AGE_MS_MAX).step_by(IDLE_TIMEOUT_MS as usize / 2) {
+            assert!(is_valid(&store, &busy, START_MS + age_ms));
+            assert!(age_ms != IDLE_TIMEOUT_MS || !is_valid(&store, &idle, START_MS + age_ms));
+        }
+        assert!(!is_valid(&store, &busy, START_MS + AGE_MS_MAX));
+    }
+
+    #[test]
+    fn too_many_logins_end_only_that_users_oldest_sessions() {
+        let directory = world::TestDir::new();
+        let store = SessionStore::open(directory.root());
+        let bob = log_in(&store, "bob", START_MS);
+
+        let logins = (0..SESSIONS_MAX as u64 + 2).map(|number| log_in(&store, "ann", START_MS + number));
+        let tokens = Vec::from_iter(logins);
+        let ended = tokens.iter().map(|token| !is_valid(&store, token, START_MS + 100));
+
+        assert!(ended.eq((0..SESSIONS_MAX + 2).map(|number| number < 2)));
+        assert!(is_valid(&store, &bob, START_MS + 100));
+    }
+}

@@ -35,7 +35,7 @@ pub enum Standing {
 fn read(root: &Root, sections: &[&str]) -> Result<(State, Standing)> {
     let names = sections.iter().map(|&section| section.to_owned()).collect();
 
-    match tool::request::<ReadState>(root, &names, tool::REQUEST_TIMEOUT) {
+    match tool::request::<ReadState>(root, &names, tool::SHORT_REQUEST_TIMEOUT) {
         Ok(view) => {
             let standing = if view.is_active { Standing::Current } else { Standing::Inactive };
             Ok((view.state, view.not_current.map_or(standing, Standing::Stale)))
@@ -62,7 +62,7 @@ pub fn audit_log(root: &Root) -> Result<Vec<AuditEntry>> {
 
     loop {
         let query = AuditQuery { before: log.last().map(|entry| entry.number), limit: AUDIT_PAGE_RECORDS };
-        let page = tool::request::<ReadAudit>(root, &query, tool::REQUEST_TIMEOUT)?;
+        let page = tool::request::<ReadAudit>(root, &query, tool::SHORT_REQUEST_TIMEOUT)?;
         if page.is_empty() {
             return Ok(log);
         }
