@@ -13,8 +13,7 @@ use target_config::summary::{TargetView, UnitView};
 use target_engine::TargetActivity;
 use web::api::{Target, TargetSession, Unit};
 use web::{
-    GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, WebHandle,
-    WebOptions, WebServer,
+    GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, WebHandle, WebOptions, WebServer,
 };
 
 use super::context::NodeContext;
@@ -139,9 +138,9 @@ impl Subsystem for Web {
             GetEndpoint::NAME => {
                 request.serve::<GetEndpoint>(|(), _| Ok(server().as_ref().map(WebHandle::endpoint)))
             }
-            GetAuthority::NAME => {
-                request.serve::<GetAuthority>(|(), _| server().as_ref().map(WebHandle::authority).transpose().map_err(failure))
-            }
+            GetAuthority::NAME => request.serve::<GetAuthority>(|(), _| {
+                server().as_ref().map(WebHandle::authority).transpose().map_err(failure)
+            }),
             ReplaceAuthority::NAME => request.serve::<ReplaceAuthority>(|caller, _| {
                 let caller = caller.as_deref().unwrap_or("root in a shell");
                 server().map(|server| server.replace_authority(caller)).transpose().map_err(failure)

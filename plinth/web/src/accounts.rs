@@ -198,7 +198,8 @@ fn describe_session(app: &AppState, caller: AuthenticatedUser) -> Response {
 
 async fn start_session(app: &AppState, headers: &HeaderMap, name: &str, user: User) -> RouteResult {
     let (sessions, name) = (Arc::clone(&app.sessions), name.to_owned());
-    let caller = run_blocking(move || sessions.create(&name, user, now_ms())).await.map_err(user_store_error)?;
+    let caller =
+        run_blocking(move || sessions.create(&name, user, now_ms())).await.map_err(user_store_error)?;
 
     Ok((cookie(app, headers).set(Some(&caller.token)), describe_session(app, caller)).into_response())
 }
@@ -262,7 +263,7 @@ async fn change_user(
     if applied.standing == Standing::Current {
         tracing::info!(user = %caller.name, action = %applied.description, "web UI action");
     } else {
-        app.cache.timeline.audit(ActionSource::WebUi, &caller.name, HealthLevel::Ok, applied.description);
+        app.cache.timeline.audit(ActionSource::WebUi, &caller.name, HealthLevel::Ok, &applied.description);
     }
     Ok(applied.new)
 }
@@ -342,7 +343,8 @@ impl FromRequestParts<Arc<AppState>> for TargetUser {
             None => {
                 let directory = read_users(app).await?;
                 let found = directory.by_account(&path["id"]);
-                let (name, user) = found.ok_or_else(|| ApiError::NotFound("this user no longer exists".into()))?;
+                let (name, user) =
+                    found.ok_or_else(|| ApiError::NotFound("this user no longer exists".into()))?;
 
                 // The name must not pass to another user before the change.
                 version.get_or_insert_with(|| user.version());

@@ -134,7 +134,11 @@ fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn authority(replace: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     if replace {
-        let replaced = tool::request::<ReplaceAuthority>(&t.root, &Some(users::shell_caller()), tool::LONG_REQUEST_TIMEOUT);
+        let replaced = tool::request::<ReplaceAuthority>(
+            &t.root,
+            &Some(users::shell_caller()),
+            tool::LONG_REQUEST_TIMEOUT,
+        );
         optional(replaced)?.ok_or(NOT_SERVING)?;
     }
 
@@ -173,13 +177,16 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         true => ", on all nodes",
         false => "",
     };
-    table.extend(users.iter().map(|(&name, user)| [name.clone(), user.role().name().to_owned() + scope(name)]));
+    table.extend(
+        users.iter().map(|(&name, user)| [name.clone(), user.role().name().to_owned() + scope(name)]),
+    );
     t.print(&if users.is_empty() { NO_USER.into() } else { table.to_string() });
     Ok(())
 }
 
 fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let (_, warning) = crate::user_tokens::remove_user(&UserEdit::new(&t.root, &users::shell_caller(), user))?;
+    let (_, warning) =
+        crate::user_tokens::remove_user(&UserEdit::new(&t.root, &users::shell_caller(), user))?;
     if let Some(warning) = warning {
         t.print_stderr(&format!("warning: {warning}\n"));
     }
@@ -211,7 +218,9 @@ fn passwd(
         _ if !ha_api::local::is_configured(&t.root) => "this host",
         Standing::Current | Standing::Inactive => "all nodes",
         Standing::Stopped => {
-            t.print_stderr("warning: the change takes effect once this node runs `plinthd --web` and has quorum\n");
+            t.print_stderr(
+                "warning: the change takes effect once this node runs `plinthd --web` and has quorum\n",
+            );
             "all nodes"
         }
         Standing::Stale(reason) => {

@@ -312,7 +312,7 @@ impl JobStore {
 
     fn audit(&self, job: &Job, level: HealthLevel, outcome: &str) {
         let source = if job.operation == ACTION { ActionSource::WebUi } else { ActionSource::Api };
-        self.timeline.audit(source, &job.caller, level, format!("{}: {outcome}", job.title));
+        self.timeline.audit(source, &job.caller, level, &format!("{}: {outcome}", job.title));
     }
 }
 

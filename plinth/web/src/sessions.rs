@@ -136,7 +136,9 @@ impl SessionStore {
         if !local.sessions.is_empty() {
             match state::write(&self.path, &*local, 0o600) {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::warn!(%error, "cannot store the web UI's sessions; a restart will end them"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot store the web UI's sessions; a restart will end them")
+                }
             }
         }
 
@@ -272,7 +274,9 @@ impl SessionStore {
         update.commit(&self.root)?;
 
         self.edit_local(|sessions| {
-            sessions.retain(|id, record| !local.iter().any(|(known, migrated)| known == id && migrated == record));
+            sessions.retain(|id, record| {
+                !local.iter().any(|(known, migrated)| known == id && migrated == record)
+            });
         })
     }
 }

@@ -125,15 +125,16 @@ impl Timeline {
     }
 
     /// Adds an administrator's action to the log and to the timeline, and queues it for the audit log.
-    pub fn audit(&self, source: ActionSource, user: &str, level: HealthLevel, text: String) {
+    pub fn audit(&self, source: ActionSource, user: &str, level: HealthLevel, text: &str) {
         let source = match source {
             ActionSource::WebUi => "web UI",
             ActionSource::Api => "API",
         };
-        tracing::info!(user = %escape_unprintable(user), action = %escape_unprintable(&text), "{source} action");
+        tracing::info!(user = %escape_unprintable(user), action = %escape_unprintable(text), "{source} action");
 
         let text = text.chars().take(TEXT_CHARS_MAX).collect();
-        let action = Event { at_ms: now_ms(), user: Some(user.to_owned()), ..event(EventKind::Action, level, text) };
+        let action =
+            Event { at_ms: now_ms(), user: Some(user.to_owned()), ..event(EventKind::Action, level, text) };
         {
             let unrecorded = &mut lock(&self.inner).unrecorded;
             unrecorded.push_back(action.clone());
@@ -149,10 +150,7 @@ impl Timeline {
 
     pub fn mark_recorded(&self, actions: &[Event]) {
         let mut inner = lock(&self.inner);
-        for action in actions {
-            inner.unrecorded.pop_front_if(|oldest| oldest == action);
-        }
-
+        inner.unrecorded.retain(|action| !actions.contains(action));
         inner.mark += 1;
         self.changed.notify_all();
     }
@@ -219,7 +217,8 @@ impl Timeline {
                 continue;
             }
 
-            let persisted = PersistedEvents { events: inner.events.clone(), unrecorded: Some(inner.unrecorded.clone()) };
+            let persisted =
+                PersistedEvents { events: inner.events.clone(), unrecorded: Some(inner.unrecorded.clone()) };
             let mark = inner.mark;
             drop(inner);
 

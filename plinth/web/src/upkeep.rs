@@ -48,7 +48,8 @@ impl Upkeep {
             *lock(&self.app.admitting_at) = Instant::now();
         }
 
-        let is_unchanged = |(at, known): &(Instant, Situation)| at.elapsed() < ROUND_INTERVAL && *known == situation;
+        let is_unchanged =
+            |(at, known): &(Instant, Situation)| at.elapsed() < ROUND_INTERVAL && *known == situation;
         let has_actions = is_current && !self.app.cache.timeline.unrecorded().is_empty();
         if self.last_round.as_ref().is_some_and(is_unchanged) && !has_actions {
             return;
@@ -102,7 +103,8 @@ impl Upkeep {
         let AppState { cache, certificates, .. } = &*self.app;
 
         // Certificates are renewed even if cluster.conf or the state cannot be read.
-        let shared = others.and_then(|others| shared_state::retry_conflicts(|| certificates.share(cache, &others)));
+        let shared =
+            others.and_then(|others| shared_state::retry_conflicts(|| certificates.share(cache, &others)));
         let awaited = shared.or_else(|error| certificates.refresh(cache).and(Err(error)))?;
 
         let is_overdue = certificates.is_unrestricted() && self.started_at.elapsed() > UPGRADE_PERIOD;

@@ -20,11 +20,12 @@ pub fn remove_user(edit: &UserEdit<'_>) -> Result<(Applied, Option<String>)> {
         credential: Credential::Role(pool_catalog::Role::Admin),
     };
 
-    let problem = match PoolClient::new(root, caller).without_retries().delete_tokens_of(&user.account_id(name)) {
-        Ok(unreached) if unreached.is_empty() => return Ok((applied, None)),
-        Ok(unreached) => unreached.join("; "),
-        Err(error) => error.to_string(),
-    };
+    let problem =
+        match PoolClient::new(root, caller).without_retries().delete_tokens_of(&user.account_id(name)) {
+            Ok(unreached) if unreached.is_empty() => return Ok((applied, None)),
+            Ok(unreached) => unreached.join("; "),
+            Err(error) => error.to_string(),
+        };
 
     let warning = format!("the tokens of {name} are refused from now on, but may still be listed: {problem}");
     Ok((applied, Some(warning)))

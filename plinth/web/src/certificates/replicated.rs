@@ -39,7 +39,8 @@ pub fn check_entry(name: &str, value: &serde_json::Value) -> Result<()> {
     ensure!(name == KEY, "unknown name; expected {KEY}");
 
     // The decoder's message could quote a key.
-    let shared: SharedAuthority = shared_state::decode(value).map_err(|_| anyhow!("not a certificate authority"))?;
+    let shared: SharedAuthority =
+        shared_state::decode(value).map_err(|_| anyhow!("not a certificate authority"))?;
     shared.authority.issue("check", ["localhost".to_owned()].into(), now_ms() / 1000).map(drop)
 }
 
@@ -58,14 +59,16 @@ impl Certificates {
         let mut nodes = BTreeMap::new();
 
         self.update(cache, |stored| {
-            let is_ours = |shared: &&SharedAuthority| shared.cluster.is_none() || shared.cluster == stored.cluster;
+            let is_ours =
+                |shared: &&SharedAuthority| shared.cluster.is_none() || shared.cluster == stored.cluster;
             let Some(shared) = section.get(KEY).filter(is_ours) else { return Ok(()) };
 
             stored.authority.merge(shared.authority.clone(), now_ms() / 1000);
             nodes.clone_from(&shared.nodes);
 
             let others = nodes.iter().filter(|(name, _)| **name != node);
-            stored.self_signed_by_node = others.filter_map(|(name, pem)| Some((name.clone(), pem.clone()?))).collect();
+            stored.self_signed_by_node =
+                others.filter_map(|(name, pem)| Some((name.clone(), pem.clone()?))).collect();
             Ok(())
         })?;
 
@@ -103,8 +106,11 @@ impl Certificates {
             if !next.authority.is_unrestricted() {
                 update.audit("plinthd", "restrict the certificate authority to the cluster's names".into());
             }
-        } else if next.authority.roots().count() > section.get(KEY).map_or(0, |old| old.authority.roots().count()) {
-            update.audit("plinthd", format!("add the root certificate of {own} to the certificate authority"));
+        } else if next.authority.roots().count()
+            > section.get(KEY).map_or(0, |old| old.authority.roots().count())
+        {
+            update
+                .audit("plinthd", format!("add the root certificate of {own} to the certificate authority"));
         }
 
         if section.get(KEY) != Some(&next) {

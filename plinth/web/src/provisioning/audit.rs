@@ -77,7 +77,9 @@ impl Sources {
                 self.add_timelines(call);
                 return Ok(());
             }
-            Standing::Stale(cause) => self.unreachable.push(format!("the cluster's latest records ({cause})")),
+            Standing::Stale(cause) => {
+                self.unreachable.push(format!("the cluster's latest records ({cause})"))
+            }
             Standing::Current | Standing::Stopped => {}
         }
 

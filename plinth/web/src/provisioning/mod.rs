@@ -164,7 +164,7 @@ impl PendingCall {
             let objects =
                 if objects.is_empty() { String::new() } else { format!(" ({})", objects.join("; ")) };
             let text = format!("{}{objects}: {outcome}", endpoint.id.replace('_', " "));
-            call.app.cache.timeline.audit(ActionSource::Api, &call.caller, level, text);
+            call.app.cache.timeline.audit(ActionSource::Api, &call.caller, level, &text);
         }
         result
     }

@@ -111,9 +111,11 @@ impl Directory {
         let mut update = Update::default();
         update.put(&self.stored, name, record)?;
 
-        let removals = || self.stored.iter().filter(|(other, record)| record.user.is_none() && *other != name);
+        let removals =
+            || self.stored.iter().filter(|(other, record)| record.user.is_none() && *other != name);
         // The record of a user from cluster.conf must stay, because the entry there would be valid again.
-        let oldest = removals().filter(|(_, record)| !record.cluster).min_by_key(|(_, record)| record.changed_ms);
+        let oldest =
+            removals().filter(|(_, record)| !record.cluster).min_by_key(|(_, record)| record.changed_ms);
         if let Some((oldest, _)) = oldest.filter(|_| removals().count() >= REMOVALS_MAX) {
             update.delete(&self.stored, oldest);
         }
@@ -164,7 +166,10 @@ impl Directory {
 
         for (name, record) in self.pending.iter().take(IMPORTS_MAX) {
             update.put(&self.stored, name, record)?;
-            changes.push(format!("{name} ({})", record.user.as_ref().map_or("removed", |user| user.role().name())));
+            changes.push(format!(
+                "{name} ({})",
+                record.user.as_ref().map_or("removed", |user| user.role().name())
+            ));
         }
 
         update.audit("root", format!("import users from this host's files: {}", changes.join(", ")));

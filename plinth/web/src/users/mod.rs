@@ -47,7 +47,9 @@ pub(crate) enum UserError {
     Exists(String),
     #[error("unknown user {0:?}; list the users with `plinth web users`")]
     Unknown(String),
-    #[error("user {0:?} was changed meanwhile, so this request has changed nothing; check the user, and try again")]
+    #[error(
+        "user {0:?} was changed meanwhile, so this request has changed nothing; check the user, and try again"
+    )]
     Changed(String),
     #[error("cannot add a user: the limit of {USERS_MAX} users has been reached")]
     Limit,
@@ -56,7 +58,9 @@ pub(crate) enum UserError {
          create a user with a new name"
     )]
     Stale { name: String, reason: String },
-    #[error("cannot change user {0:?} on all nodes, because plinthd is not running; start it, or use another node")]
+    #[error(
+        "cannot change user {0:?} on all nodes, because plinthd is not running; start it, or use another node"
+    )]
     Stopped(String),
 }
 
@@ -79,7 +83,9 @@ fn describe(name: &str, old: Option<&User>, new: Option<&User>) -> String {
     match (old, new) {
         (_, None) => format!("delete user {name}"),
         (None, Some(new)) => format!("create user {name} with the role {}", new.role().name()),
-        (Some(old), Some(new)) if old.hash == new.hash => format!("give {name} the role {}", new.role().name()),
+        (Some(old), Some(new)) if old.hash == new.hash => {
+            format!("give {name} the role {}", new.role().name())
+        }
         (Some(old), Some(new)) if old.role() == new.role() => format!("change the password of {name}"),
         (Some(_), Some(new)) => format!("give {name} a new password and the role {}", new.role().name()),
     }
@@ -201,11 +207,15 @@ impl<'a> UserEdit<'a> {
                 update.commit(root)?;
             }
             Standing::Inactive => return cluster_wide::write(root, name, user.as_ref()).map(|()| user),
-            Standing::Stale(reason) if self.cluster || previous.is_some() && !directory.is_provisional(name) => {
+            Standing::Stale(reason)
+                if self.cluster || previous.is_some() && !directory.is_provisional(name) =>
+            {
                 return Err(UserError::Stale { name: name.to_owned(), reason: reason.to_string() }.into());
             }
             Standing::Stopped
-                if self.cluster || directory.is_in_cluster_conf(name) || directory.is_in_cluster() && user.is_none() =>
+                if self.cluster
+                    || directory.is_in_cluster_conf(name)
+                    || directory.is_in_cluster() && user.is_none() =>
             {
                 return Err(UserError::Stopped(name.to_owned()).into());
             }

@@ -171,7 +171,9 @@ fn login_works_on_a_full_disk_and_is_shared_later() {
 fn root_can_create_a_user_to_look_at_an_isolated_node() {
     let (cluster, [one, two]) = Cluster::with_users();
     cluster.set_mode(1, Mode::Isolated);
-    for (index, line) in [(1, "passwd rescue --stdin"), (1, "passwd eve --stdin"), (0, "passwd eve --stdin --view-only")] {
+    for (index, line) in
+        [(1, "passwd rescue --stdin"), (1, "passwd eve --stdin"), (0, "passwd eve --stdin --view-only")]
+    {
         assert_eq!(cluster.hosts[index].web(line, PASSWORD).0, 0);
     }
 
@@ -269,7 +271,8 @@ fn one_authority_covers_later_floating_addresses_a_new_key_and_a_reinstalled_nod
     wait_for_equal_chains(&nodes, FLOATING[0], &standalone[0]);
     wait_for_value("the node's own certificate", || chain_at(&nodes[0], NODES[0], &standalone[0]));
 
-    let replace = |index: usize| cluster.hosts[index].server.as_ref().unwrap().handle().replace_authority("root");
+    let replace =
+        |index: usize| cluster.hosts[index].server.as_ref().unwrap().handle().replace_authority("root");
     let before = cluster.authority(1);
     cluster.set_mode(1, Mode::Isolated);
     assert!(replace(1).is_err());
@@ -294,7 +297,9 @@ fn upgraded_node_keeps_its_pinned_certificate_except_at_floating_addresses() {
     assert_eq!(chain_at(&one, NODES[0], &pinned.cert.pem()).unwrap(), [pinned.cert.der().clone()]);
 
     let pinned_pem = pinned.cert.pem();
-    let trusted = wait_for_value("the pinned certificate", || Some(cluster.authority(1)).filter(|pem| pem.contains(&pinned_pem)));
+    let trusted = wait_for_value("the pinned certificate", || {
+        Some(cluster.authority(1)).filter(|pem| pem.contains(&pinned_pem))
+    });
     assert!(!trusted.contains("PRIVATE"));
     assert!(chain_at(&one, NODES[0], &trusted).is_some());
     wait_for_value("the floating address's certificate", || chain_at(&one, FLOATING[0], &trusted));

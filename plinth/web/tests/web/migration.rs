@@ -125,9 +125,11 @@ fn restored_user_file_does_not_bring_back_a_removed_user() {
 fn actions_in_an_old_timeline_reach_the_audit_log() {
     let mut host = TestHost::new();
     let action = json!({ "at_ms": 5000, "machine": "a", "kind": "action", "level": "ok", "user": "bob", "text": "Drain a" });
-    host.directory.write_file("/var/lib/plinth/web/timeline", json!({ "version": 1, "events": [action] }).to_string());
+    host.directory
+        .write_file("/var/lib/plinth/web/timeline", json!({ "version": 1, "events": [action] }).to_string());
 
-    let log = host.serve().login("ann").until("audit?search=drain", |log| log["items"][0]["source"] == "cluster");
+    let log =
+        host.serve().login("ann").until("audit?search=drain", |log| log["items"][0]["source"] == "cluster");
     let record = find(&log["items"], "action", "Drain a");
     assert_eq!([&log["total"], &record["time"], &record["caller"]], [&json!(1), &json!(5), &json!("bob")]);
 }

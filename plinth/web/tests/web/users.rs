@@ -66,7 +66,8 @@ fn audit_log_has_changes_from_a_shell_on_another_node_and_all_their_pages() {
     let root = superuser(&mut host);
     let peer = host.peer();
 
-    let record = |number| AuditRecord { time: 1, action: format!("set option {number}"), ..AuditRecord::default() };
+    let record =
+        |number| AuditRecord { time: 1, action: format!("set option {number}"), ..AuditRecord::default() };
     let settings = Transaction { audit: (0..1500).map(record).collect(), ..Transaction::default() };
     ha_api::state::commit(peer.directory.root(), &settings).unwrap();
     assert_eq!(peer.web("remove ann", "").0, 0);
@@ -78,7 +79,8 @@ fn audit_log_has_changes_from_a_shell_on_another_node_and_all_their_pages() {
     }
 
     let first = root.get("audit?search=option&limit=1000").json();
-    let after = String::from_iter(form_urlencoded::byte_serialize(first["next"].as_str().unwrap().as_bytes()));
+    let after =
+        String::from_iter(form_urlencoded::byte_serialize(first["next"].as_str().unwrap().as_bytes()));
     let last = root.get(&format!("audit?search=option&limit=1000&after={after}")).json();
     assert_eq!((&last["items"][499]["action"], &last["next"]), (&json!("set option 0"), &Value::Null));
 }
