@@ -84,9 +84,13 @@ impl State {
     /// Whether the entry exists or was deleted. A migration must not add such an entry, because that could undo a revocation.
     /// Each section remembers its last 10,000 deletions.
     pub fn has_or_had(&self, section: &str, name: &str) -> bool {
-        let section = self.sections.get(section);
-        section
-            .is_some_and(|section| section.entries.contains_key(name) || section.deleted.contains_key(name))
+        self.last_change(section, name).is_some()
+    }
+
+    /// The version at which the entry was last written or deleted.
+    pub fn last_change(&self, section: &str, name: &str) -> Option<Version> {
+        let section = self.sections.get(section)?;
+        section.entries.get(name).map(|entry| entry.version).or_else(|| section.deleted.get(name).copied())
     }
 
     /// Returns the audit log, oldest first.
@@ -114,6 +118,23 @@ impl State {
         let mut next = self.clone();
         next.apply(transaction)?;
         Ok(next)
+    }
+
+    /// Starts a later era. The entries keep their versions.
+    pub(crate) fn enter_era(&mut self, era: u64) {
+        self.version.era = self.version.era.max(era);
+    }
+
+    /// Returns the transaction that adds those entries of `other` that this state neither has nor had.
+    pub(crate) fn merge(&self, other: &State) -> Transaction {
+        let mut transaction = Transaction::default();
+        for section in other.sections.keys() {
+            transaction = transaction.require_section(section, self.section_version(section));
+            for (name, entry) in other.section(section).filter(|(name, _)| !self.has_or_had(section, name)) {
+                transaction = transaction.put(Key::new(section, name), entry.value.clone());
+            }
+        }
+        transaction
     }
 
     /// Applies `transaction` in place. After an error, the state must be discarded.
