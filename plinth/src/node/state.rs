@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use ha_api::state::{
     AcceptLoss, AcceptState, ApplyConfig, ApplyRequest, AuditQuery, CommitState, ConfigChange, ConfigFile,
-    ExportConfig, ReadAudit, ReadState, StateView, SynchronizeFiles,
+    ExportConfig, PeekState, ReadAudit, ReadState, StateView, SynchronizeFiles,
 };
 use ha_engine::state::{AuditEntry, AuditRecord, CommitError, Consent, NotCurrent, StateHandle, export};
 use runtime::control::{ControlRequest, Done, Failure, Operation};
@@ -27,8 +27,8 @@ const AUDIT_REPLY_MAX: usize = 1000;
 /// The subsystem of the replicated state.
 pub struct ReplicatedState;
 
-fn read(state: &StateHandle, sections: &[String]) -> StateView {
-    let not_current = state.wait_for_admission(READ_TIMEOUT).err();
+fn read(state: &StateHandle, sections: &[String], timeout: Duration) -> StateView {
+    let not_current = state.wait_for_admission(timeout).err();
     StateView { state: state.read().only(sections), is_active: state.is_active(), not_current }
 }
 
@@ -144,7 +144,12 @@ impl Subsystem for ReplicatedState {
     ) -> Result<Value, Failure> {
         let state = handle(context);
         match request.op {
-            ReadState::NAME => request.serve::<ReadState>(|sections, _| Ok(read(&state, &sections))),
+            ReadState::NAME => {
+                request.serve::<ReadState>(|sections, _| Ok(read(&state, &sections, READ_TIMEOUT)))
+            }
+            PeekState::NAME => {
+                request.serve::<PeekState>(|sections, _| Ok(read(&state, &sections, Duration::ZERO)))
+            }
             ReadAudit::NAME => request.serve::<ReadAudit>(|query, _| Ok(audit(&state, query))),
             CommitState::NAME => request.serve::<CommitState>(|transaction, _| Ok(state.commit(transaction))),
             AcceptState::NAME => request.serve::<AcceptState>(|(), _| accept(&state)),

@@ -9,7 +9,7 @@ use runtime::control::{CallError, Failure};
 use serde_json::json;
 use tool::{ExitError, Table, Terminal, arguments};
 
-use crate::shared_state::Standing;
+use crate::shared_state::{self, Standing};
 use crate::users::{self, Directory, PASSWORD_BYTES_MAX, Role, User, UserEdit};
 use crate::{GetAuthority, GetEndpoint, ReplaceAuthority, WebEndpoint};
 
@@ -160,6 +160,7 @@ fn authority(replace: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), E
 }
 
 fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    shared_state::wait_until_settled(&t.root)?;
     let directory = Directory::read(&t.root)?;
     let users = directory.users();
     if let Standing::Stale(reason) = directory.standing() {

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Error, Result};
+use anyhow::{Context as _, Error, Result, anyhow};
 use base::Root;
 use base::stored::{self, Stored};
 use ha_api::state::{
-    self, AuditEntry, AuditQuery, AuditRecord, CommitError, Condition, Key, NotCurrent, ReadAudit, ReadState,
-    State, StateRequestError, Transaction, Version,
+    self, AuditEntry, AuditQuery, AuditRecord, CommitError, Condition, Key, NotCurrent, PeekState, ReadAudit,
+    ReadState, State, StateRequestError, Transaction, Version,
 };
 use runtime::control::{CallError, Failure};
 use serde_json::Value;
@@ -35,7 +35,7 @@ pub enum Standing {
 fn read(root: &Root, sections: &[&str]) -> Result<(State, Standing)> {
     let names = sections.iter().map(|&section| section.to_owned()).collect();
 
-    match tool::request::<ReadState>(root, &names, tool::SHORT_REQUEST_TIMEOUT) {
+    match tool::request::<PeekState>(root, &names, tool::SHORT_REQUEST_TIMEOUT) {
         Ok(view) => {
             let standing = if view.is_active { Standing::Current } else { Standing::Inactive };
             Ok((view.state, view.not_current.map_or(standing, Standing::Stale)))
@@ -49,6 +49,14 @@ fn read(root: &Root, sections: &[&str]) -> Result<(State, Standing)> {
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Gives a node that has just started, or whose cluster is changing, a few seconds to become current.
+pub fn wait_until_settled(root: &Root) -> Result<()> {
+    if matches!(status(root)?.1, Standing::Stale(_)) {
+        tool::request::<ReadState>(root, &Vec::new(), state::REQUEST_TIMEOUT)?;
+    }
+    Ok(())
 }
 
 /// The state's version, and this node's standing.
@@ -113,15 +121,16 @@ impl<T: Stored> Section<T> {
 pub struct Update {
     transaction: Transaction,
     /// Why the commit cannot succeed. The daemon would wait for quorum before it said so.
-    obstacle: Option<CommitError>,
+    obstacle: Option<Error>,
 }
 
 impl Update {
     fn require_unchanged<T>(&mut self, section: &Section<T>, name: &str) -> Key {
         match &section.standing {
-            Standing::Stale(cause) => self.obstacle = Some(CommitError::NotCurrent(cause.clone())),
-            Standing::Inactive => self.obstacle = Some(CommitError::NodesTooOld),
-            Standing::Current | Standing::Stopped => {}
+            Standing::Current => {}
+            Standing::Inactive => self.obstacle = Some(CommitError::NodesTooOld.into()),
+            Standing::Stale(cause) => self.obstacle = Some(cause.clone().into()),
+            Standing::Stopped => self.obstacle = Some(anyhow!("plinthd is not running")),
         }
 
         let key = Key::new(section.name, name);
@@ -155,7 +164,7 @@ impl Update {
     /// Returns once the change is in effect on every node that admits anyone.
     pub fn commit(self, root: &Root) -> Result<()> {
         match self.obstacle {
-            Some(obstacle) => Err(obstacle.into()),
+            Some(obstacle) => Err(obstacle),
             None if self.transaction.is_empty() => Ok(()),
             None => Ok(state::commit(root, &self.transaction).map(drop)?),
         }

@@ -21,6 +21,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 control::operations! {
     /// Returns the named sections.
     ReadState = "state.read": Vec<String> => StateView;
+    /// Like [`ReadState`], but does not wait for the node to become current.
+    PeekState = "state.peek": Vec<String> => StateView;
     /// Returns records of the audit log, newest first.
     ReadAudit = "state.audit": AuditQuery => Vec<AuditEntry>;
     /// Commits a transaction.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use base::lock;
 use runtime::state;
 use serde::{Deserialize, Serialize};
@@ -132,19 +132,13 @@ impl Certificates {
     pub fn replace_authority(&self, cache: &StatusCache, caller: &str) -> Result<()> {
         shared_state::retry_conflicts(|| {
             let (section, mut next) = self.adopt(cache)?;
-            match &section.standing {
-                Standing::Stale(reason) => bail!("cannot replace the CA on this node: {reason}"),
-                Standing::Inactive => bail!("cannot replace the CA until all nodes run this release"),
-                Standing::Current | Standing::Stopped => {}
-            }
-
             next.authority.retire_roots();
             self.renew(cache, &mut next.authority)?;
 
             let mut update = Update::default();
             update.put(&section, KEY, &next)?;
             update.audit(caller, "replace the certificate authority".into());
-            update.commit(&self.root)
+            update.commit(&self.root).context("cannot replace the CA")
         })?;
 
         self.adopt_shared(cache)

@@ -171,6 +171,7 @@ impl<'a> UserEdit<'a> {
             Ok(Applied { old: old.cloned(), new, description, standing: directory.standing().clone() })
         };
 
+        shared_state::wait_until_settled(self.root)?;
         file::with_lock(self.root, || shared_state::retry_conflicts(attempt))
     }
 

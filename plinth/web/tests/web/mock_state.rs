@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use ha_api::state::{
-    AuditQuery, CommitError, CommitState, NotCurrent, ReadAudit, ReadState, State, StateView, Transaction,
-    Version,
+    AuditQuery, CommitError, CommitState, NotCurrent, PeekState, ReadAudit, ReadState, State, StateView,
+    Transaction, Version,
 };
 use runtime::control::Operation;
 use serde_json::{Value, from_value, json};
@@ -74,7 +74,7 @@ impl MockState {
         let replica = self.0.lock().unwrap();
 
         Some(match op {
-            ReadState::NAME => json!(StateView {
+            ReadState::NAME | PeekState::NAME => json!(StateView {
                 state: replica.read().only(&from_value::<Vec<String>>(arguments).unwrap()),
                 is_active: replica.mode != Mode::Inactive,
                 not_current: (replica.mode == Mode::Isolated).then_some(NotCurrent::NoQuorum),
