@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
+use ha_engine::state::SectionRules;
 use runtime::control::{ControlRequest, Failure, Operation};
 use serde_json::Value;
 use target_config::backend::SessionView;
@@ -13,12 +14,12 @@ use target_config::summary::{TargetView, UnitView};
 use target_engine::TargetActivity;
 use web::api::{Target, TargetSession, Unit};
 use web::{
-    GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, Synchronize, WebHandle,
-    WebOptions, WebServer,
+    GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, WebHandle, WebOptions, WebServer,
 };
 
 use super::context::NodeContext;
 use super::running::settings::Setting;
+use super::running::state;
 use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
@@ -103,6 +104,19 @@ impl Subsystem for Web {
         "web UI"
     }
 
+    fn prepare(&self, context: &Arc<NodeContext>) {
+        let state = state::handle(context);
+
+        state.register_section(SectionRules {
+            section: web::users::SECTION,
+            validate: |name, value, _| Ok(web::users::check_entry(name, value)?),
+        });
+        state.register_section(SectionRules {
+            section: web::AUTHORITY_SECTION,
+            validate: |name, value, _| Ok(web::check_authority_entry(name, value)?),
+        });
+    }
+
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         if self.is_running(context) {
             return Ok(());
@@ -129,7 +143,7 @@ impl Subsystem for Web {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[GetEndpoint::NAME, ListTargets::NAME, GetAuthority::NAME, ReplaceAuthority::NAME, Synchronize::NAME]
+        &[GetEndpoint::NAME, ListTargets::NAME, GetAuthority::NAME, ReplaceAuthority::NAME]
     }
 
     fn views(&self) -> &'static [&'static str] {
@@ -148,14 +162,12 @@ impl Subsystem for Web {
             GetEndpoint::NAME => {
                 request.serve::<GetEndpoint>(|(), _| Ok(server().as_ref().map(WebHandle::endpoint)))
             }
-            GetAuthority::NAME => {
-                request.serve::<GetAuthority>(|(), _| Ok(server().as_ref().map(WebHandle::authority)))
-            }
-            ReplaceAuthority::NAME => request.serve::<ReplaceAuthority>(|(), _| {
-                server().as_ref().map(WebHandle::replace_authority).transpose().map_err(failure)
+            GetAuthority::NAME => request.serve::<GetAuthority>(|(), _| {
+                server().as_ref().map(WebHandle::authority).transpose().map_err(failure)
             }),
-            Synchronize::NAME => request.serve::<Synchronize>(|(), _| {
-                server().as_ref().map(WebHandle::synchronize).transpose().map_err(failure)
+            ReplaceAuthority::NAME => request.serve::<ReplaceAuthority>(|caller, _| {
+                let caller = caller.as_deref().unwrap_or("root in a shell");
+                server().map(|server| server.replace_authority(caller)).transpose().map_err(failure)
             }),
             ListTargets::NAME => {
                 request.serve::<ListTargets>(|(), _| Ok(targets(&context.state::<RunningTarget>())))

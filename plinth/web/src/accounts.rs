@@ -1,8 +1,9 @@
 //! Authenticates requests, and serves the routes for logins and users.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use axum::body::Body;
@@ -15,21 +16,26 @@ use axum::{Extension, Router};
 use base::text::escape_unprintable;
 use base::{Root, lock};
 use subtle::ConstantTimeEq;
+use tokio::sync::Semaphore;
 
 use crate::api::{self, CSRF_HEADER, HealthLevel, LoginCredentials, NewUser, PasswordChange, UserUpdate};
 use crate::app_state::AppState;
-use crate::cluster_sync::Freshness;
 use crate::guard::{self, ApiError, SessionCookie, body, json};
 use crate::sessions::AuthenticatedUser;
+use crate::shared_state::Standing;
 use crate::timeline::ActionSource;
-use crate::users::{self, User, UserError};
+use crate::users::{self, Applied, Directory, User, UserEdit, UserError};
 use crate::{is_encrypted, now_ms, run_blocking};
 
 type RouteResult = Result<Response, ApiError>;
 type AppStateExtractor = State<Arc<AppState>>;
 
-/// The routes that an isolated node serves with any method, because they give no access and change no storage.
+/// The routes that a stale node serves with any method, because they give no access and change no storage.
 const HARMLESS_PATHS: [&str; 2] = ["/session", "/explain"];
+/// For this long after a node has stopped admitting users, requests wait for it, because a failover looks the same.
+/// It is shorter than the page's timeout.
+const CATCH_UP_PERIOD: Duration = Duration::from_secs(5);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn router() -> Router<Arc<AppState>> {
     Router::new()
@@ -37,6 +43,7 @@ pub fn router() -> Router<Arc<AppState>> {
         .route("/session/password", post(change_password))
         .route("/users", get(list_users).post(create_user))
         .route("/users/{name}", patch(update_user).delete(delete_user))
+        .route("/users/id/{id}", patch(update_user).delete(delete_user))
 }
 
 pub fn require_superuser(caller: &AuthenticatedUser) -> Result<(), ApiError> {
@@ -50,21 +57,46 @@ fn cookie(app: &AppState, headers: &HeaderMap) -> SessionCookie {
 
 /// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
 pub(crate) fn user_store_error(error: impl std::fmt::Display) -> ApiError {
-    tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's user file; all logins fail");
-    ApiError::Unavailable("cannot read the user file; see the daemon's log for the reason".into())
+    tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's users; all logins fail");
+    ApiError::Unavailable("cannot read the users; see the daemon's log for the reason".into())
 }
 
-/// Fails if the node may have missed a change to `user`. The error is the same for an unknown user and a wrong password.
-fn check_confirmed(app: &AppState, freshness: &Freshness, user: Option<&User>) -> Result<(), ApiError> {
-    match freshness {
-        Freshness::Unconfirmed(nodes) if !user.is_some_and(|user| app.sync.is_recent(user)) => {
-            Err(ApiError::Unavailable(format!(
-                "this node's users may be out of date, because it has not received them from {nodes}; wait for that, or \
-                 create a user on this node with `plinth web passwd`"
-            )))
+async fn read_state<T: Send + 'static>(
+    app: &AppState,
+    read: impl FnOnce(&Root) -> Result<T> + Send + 'static,
+) -> Result<T, ApiError> {
+    with_permit(app, &app.user_read_permits, read).await.map_err(user_store_error)
+}
+
+pub(crate) async fn read_users(app: &AppState) -> Result<Directory, ApiError> {
+    loop {
+        let directory = read_state(app, Directory::read).await?;
+        let may_end_soon = match directory.standing() {
+            Standing::Current | Standing::Inactive => false,
+            Standing::Stale(cause) => cause.is_transient(),
+            Standing::Stopped => true,
+        };
+
+        if !may_end_soon || lock(&app.admitting_at).elapsed() > CATCH_UP_PERIOD {
+            return Ok(directory);
         }
-        _ => Ok(()),
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
     }
+}
+
+/// Fails if the node may have missed a change to the user `name`.
+pub(crate) fn check_current(directory: &Directory, name: Option<&str>) -> Result<(), ApiError> {
+    let reason = match directory.standing() {
+        Standing::Current | Standing::Inactive => return Ok(()),
+        _ if name.is_some_and(|name| directory.is_provisional(name)) => return Ok(()),
+        Standing::Stale(reason) => reason.to_string(),
+        Standing::Stopped => "its daemon is starting or stopping".to_owned(),
+    };
+
+    Err(ApiError::Unavailable(format!(
+        "this node admits nobody, because its users may be out of date: {reason}. Use another node. To look at this \
+         one, run `plinth status` there as root, or create a new user there with `plinth web passwd`"
+    )))
 }
 
 impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
@@ -74,24 +106,23 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
         parts: &mut Parts,
         app: &Arc<AppState>,
     ) -> Result<AuthenticatedUser, ApiError> {
-        let token =
-            cookie(app, &parts.headers).read(&parts.headers).ok_or(ApiError::Login("login required"))?;
-        let find = || lock(&app.sync.sessions.table).find(token, now_ms());
+        let Some(token) = cookie(app, &parts.headers).read(&parts.headers) else {
+            // The login page asks for the session, and shows why a login would fail.
+            if parts.uri.path() == "/session" {
+                check_current(&read_users(app).await?, None)?;
+            }
+            return Err(ApiError::Login("login required"));
+        };
 
-        app.sync.wait_for_first_round().await;
-        if app.sync.should_catch_up() && find().is_some() {
-            synchronize_for_login(app).await;
-        }
+        // The standing comes first, so that the session is at least as recent.
+        let directory = read_users(app).await?;
+        let (sessions, wanted) = (Arc::clone(&app.sessions), token.to_owned());
+        let session = read_state(app, move |_| sessions.find(&wanted, now_ms())).await?;
+        check_current(&directory, session.as_ref().map(|session| session.user.as_str()))?;
 
-        let freshness = app.sync.freshness();
-        let session = find().ok_or(ApiError::Login("login required"))?;
-
-        let root = app.cache.options.root.clone();
-        let user =
-            run_blocking(move || users::read(&root)).await.map_err(user_store_error)?.remove(&session.user);
-        let user = user.filter(|user| session.belongs_to(user));
+        let session = session.ok_or(ApiError::Login("login required"))?;
+        let user = directory.get(&session.user).filter(|user| session.belongs_to(user)).cloned();
         let user = user.ok_or(ApiError::Login("the user was changed or removed; log in again"))?;
-        check_confirmed(app, &freshness, Some(&user))?;
 
         let caller = AuthenticatedUser::new(token.to_owned(), session.user, user);
         if parts.method == Method::GET {
@@ -105,38 +136,22 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
             ));
         }
 
-        match freshness {
-            Freshness::Isolated(nodes) if !HARMLESS_PATHS.contains(&parts.uri.path()) => {
-                Err(ApiError::Refused(format!(
-                    "this node has no quorum and cannot reach {nodes}, so it accepts no changes"
-                )))
+        match directory.standing() {
+            Standing::Stale(reason) if !HARMLESS_PATHS.contains(&parts.uri.path()) => {
+                Err(ApiError::Refused(format!("this node accepts no changes: {reason}")))
             }
             _ => Ok(caller),
         }
     }
 }
 
-/// Distributes a change, and returns the nodes that do not have it yet.
-async fn distribute(app: &AppState) -> Result<api::Distribution, ApiError> {
-    let pending_nodes = app.sync.synchronize().await.map_err(|error| {
-        ApiError::Unavailable(format!("the change may be in effect only on this node: {error:#}"))
-    })?;
-    Ok(api::Distribution { pending_nodes })
-}
-
-/// Exchanges the state for a login, which must work even if the cluster's files are broken.
-async fn synchronize_for_login(app: &AppState) {
-    if let Err(error) = app.sync.synchronize().await {
-        tracing::warn!(error = %format_args!("{error:#}"), "cannot share a web UI login with the other nodes");
-    }
-}
-
-/// Runs work that may hash a password.
-async fn with_hashing<T: Send + 'static>(
+/// Runs blocking work, which keeps its permit even if the request is canceled.
+async fn with_permit<T: Send + 'static>(
     app: &AppState,
+    permits: &Arc<Semaphore>,
     work: impl FnOnce(&Root) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let permit = Arc::clone(&app.hashing).acquire_owned().await;
+    let permit = Arc::clone(permits).acquire_owned().await;
     let root = app.cache.options.root.clone();
 
     run_blocking(move || {
@@ -153,14 +168,14 @@ async fn check_password(
     name: &str,
     password: String,
 ) -> Result<Option<User>, ApiError> {
+    // Such an attempt tests no password, so it must not delay the login after a failover.
+    let directory = read_users(app).await?;
+    check_current(&directory, Some(name))?;
     lock(&app.logins).begin_attempt(from, Instant::now()).map_err(ApiError::Throttled)?;
-    synchronize_for_login(app).await;
 
-    let name = name.to_owned();
-    let user = with_hashing(app, move |root| users::admit(root, &name, &password))
-        .await
-        .map_err(user_store_error)?;
-    check_confirmed(app, &app.sync.freshness(), user.as_ref())?;
+    let user = directory.get(name).cloned();
+    let verify = move |_: &Root| users::verify(user, &password);
+    let user = with_permit(app, &app.hashing, verify).await.map_err(user_store_error)?;
 
     match user {
         Some(_) => lock(&app.logins).record_login_success(from),
@@ -182,8 +197,10 @@ fn describe_session(app: &AppState, caller: AuthenticatedUser) -> Response {
 }
 
 async fn start_session(app: &AppState, headers: &HeaderMap, name: &str, user: User) -> RouteResult {
-    let caller = lock(&app.sync.sessions.table).create(name, user, now_ms())?;
-    synchronize_for_login(app).await;
+    let (sessions, name) = (Arc::clone(&app.sessions), name.to_owned());
+    let caller =
+        run_blocking(move || sessions.create(&name, user, now_ms())).await.map_err(user_store_error)?;
+
     Ok((cookie(app, headers).set(Some(&caller.token)), describe_session(app, caller)).into_response())
 }
 
@@ -205,20 +222,32 @@ async fn session(State(app): AppStateExtractor, caller: AuthenticatedUser) -> Re
     describe_session(&app, caller)
 }
 
-async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, headers: HeaderMap) -> Response {
-    lock(&app.sync.sessions.table).log_out(&caller.token, now_ms());
-    (cookie(&app, &headers).set(None), distribute(&app).await.map(|reply| json(&reply))).into_response()
+async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, headers: HeaderMap) -> RouteResult {
+    let sessions = Arc::clone(&app.sessions);
+    run_blocking(move || sessions.log_out(&caller.token))
+        .await
+        .map_err(|error| ApiError::Unavailable(format!("cannot end the session: {error:#}")))?;
+
+    Ok((cookie(&app, &headers).set(None), done()).into_response())
 }
 
-/// Changes the user `name`, ends the user's sessions, and records that in the log and the timeline.
+fn done() -> Response {
+    json(&api::Distribution::default())
+}
+
+/// Changes a user, which ends the user's sessions. Returns the changed user.
 async fn change_user(
     app: &AppState,
-    caller: &AuthenticatedUser,
-    name: &str,
-    description: String,
-    change: impl FnOnce(&Root) -> Result<()> + Send + 'static,
-) -> Result<api::Distribution, ApiError> {
-    with_hashing(app, change).await.map_err(|error| {
+    from: IpAddr,
+    TargetUser { name, version, caller }: TargetUser,
+    change: impl FnOnce(&UserEdit<'_>) -> Result<Applied> + Send + 'static,
+) -> Result<Option<User>, ApiError> {
+    let author = format!("user {} from {}", caller.name, from.to_canonical());
+    let change = move |root: &Root| {
+        change(&UserEdit { version: version.as_deref(), ..UserEdit::new(root, &author, &name) })
+    };
+
+    let applied = with_permit(app, &app.hashing, change).await.map_err(|error| {
         let message = format!("{error:#}");
         match error.downcast_ref() {
             Some(UserError::InvalidName | UserError::InvalidPassword) => ApiError::Invalid(message),
@@ -226,15 +255,17 @@ async fn change_user(
             Some(UserError::Exists(_) | UserError::Changed(_) | UserError::Limit) => {
                 ApiError::Refused(message)
             }
-            None => ApiError::Unavailable(message),
+            Some(UserError::Stale { .. } | UserError::Stopped(_)) | None => ApiError::Unavailable(message),
         }
     })?;
 
-    lock(&app.sync.sessions.table).log_out_user(name, now_ms());
-
-    app.cache.timeline.audit(ActionSource::WebUi, &caller.name, HealthLevel::Ok, description);
-
-    distribute(app).await
+    // A commit has its own audit record. The timeline passes the others on to the audit log.
+    if applied.standing == Standing::Current {
+        tracing::info!(user = %caller.name, action = %applied.description, "web UI action");
+    } else {
+        app.cache.timeline.audit(ActionSource::WebUi, &caller.name, HealthLevel::Ok, &applied.description);
+    }
+    Ok(applied.new)
 }
 
 async fn change_password(
@@ -248,86 +279,115 @@ async fn change_password(
     let user = check_password(&app, from, &caller.name, current_password).await?;
     let verified = user.ok_or(ApiError::Forbidden("the current password is incorrect"))?;
 
+    // The version keeps this from overwriting a reset that a superuser has made in the meantime.
     let name = caller.name.clone();
-    let new_password = password.clone();
-    let change = move |root: &Root| users::change_own_password(root, &name, &verified, &new_password);
-    change_user(&app, &caller, &caller.name, format!("Change the password of {}", caller.name), change)
-        .await?;
+    let target = TargetUser { name: name.clone(), version: Some(verified.version()), caller };
+    let user = change_user(&app, from, target, move |edit| edit.update(Some(&password), None)).await?;
 
-    // Check the new password, because a superuser may have reset it in the meantime.
-    let name = caller.name.clone();
-    let user = with_hashing(&app, move |root| users::admit(root, &name, &password))
-        .await
-        .map_err(user_store_error)?;
     let user = user.ok_or(ApiError::Login("the user was changed or removed; log in again"))?;
-    start_session(&app, &headers, &caller.name, user).await
+    start_session(&app, &headers, &name, user).await
 }
 
 async fn list_users(State(app): AppStateExtractor, caller: AuthenticatedUser) -> RouteResult {
     require_superuser(&caller)?;
-    let all = run_blocking(move || users::read(&app.cache.options.root)).await.map_err(user_store_error)?;
-    let users = all.into_iter().map(|(name, user)| api::UserView { name, role: user.role() }).collect();
-    Ok(json(&api::Users { users }))
+    let view = |(name, user): (&String, &User)| api::UserView {
+        id: user.account_id(name),
+        version: user.version(),
+        name: name.clone(),
+        role: user.role(),
+    };
+
+    Ok(json(&api::Users { users: read_users(&app).await?.users().into_iter().map(view).collect() }))
 }
 
 async fn create_user(
     State(app): AppStateExtractor,
     caller: AuthenticatedUser,
+    Extension(from): Extension<IpAddr>,
     request_body: Body,
 ) -> RouteResult {
     require_superuser(&caller)?;
     let NewUser { name, password, role } = body(request_body).await?;
 
-    let description = format!("Create user {name} with the role {}", role.name());
-    let user = name.clone();
-    let change = move |root: &Root| users::create(root, &user, &password, role);
-    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
+    let target = TargetUser { name, version: None, caller };
+    change_user(&app, from, target, move |edit| edit.create(&password, role)).await.map(|_| done())
 }
 
-/// Superusers cannot change themselves, so at least one remains, and a stolen session cannot change its own password.
-fn require_other_user(caller: &AuthenticatedUser, name: &str) -> Result<(), ApiError> {
-    require_superuser(caller)?;
-    if caller.name == name {
-        return Err(ApiError::Refused(
-            "you cannot change or delete your own user here; ask another superuser".into(),
-        ));
+/// The user that a request changes. As an extractor, it needs a superuser.
+struct TargetUser {
+    name: String,
+    /// The version that the user must still have.
+    version: Option<String>,
+    caller: AuthenticatedUser,
+}
+
+impl FromRequestParts<Arc<AppState>> for TargetUser {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<AppState>) -> Result<TargetUser, ApiError> {
+        let caller = AuthenticatedUser::from_request_parts(parts, app).await?;
+        require_superuser(&caller)?;
+
+        let mut version = None;
+        for (key, value) in form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()) {
+            if key != "version" || version.replace(value.into_owned()).is_some() {
+                return Err(ApiError::Invalid(format!("unknown or repeated query parameter {key:?}")));
+            }
+        }
+
+        let Path(mut path) = Path::<BTreeMap<String, String>>::from_request_parts(parts, app)
+            .await
+            .map_err(|error| ApiError::Invalid(error.body_text()))?;
+        let name = match path.remove("name") {
+            Some(name) => name,
+            None => {
+                let directory = read_users(app).await?;
+                let found = directory.by_account(&path["id"]);
+                let (name, user) =
+                    found.ok_or_else(|| ApiError::NotFound("this user no longer exists".into()))?;
+
+                // The name must not pass to another user before the change.
+                version.get_or_insert_with(|| user.version());
+                name.clone()
+            }
+        };
+
+        // Superusers cannot change themselves, so at least one remains, and a stolen session cannot change its own password.
+        if caller.name == name {
+            return Err(ApiError::Refused(
+                "you cannot change or delete your own user here; ask another superuser".into(),
+            ));
+        }
+        Ok(TargetUser { name, version, caller })
     }
-    Ok(())
 }
 
 async fn update_user(
     State(app): AppStateExtractor,
-    caller: AuthenticatedUser,
-    Path(name): Path<String>,
+    target: TargetUser,
+    Extension(from): Extension<IpAddr>,
     request_body: Body,
 ) -> RouteResult {
-    require_other_user(&caller, &name)?;
     let UserUpdate { password, role } = body(request_body).await?;
-    let description = match (&password, role) {
-        (None, None) => return Err(ApiError::Invalid("expected a password, a role or both".into())),
-        (Some(_), None) => format!("Change the password of {name}"),
-        (None, Some(role)) => format!("Give {name} the role {}", role.name()),
-        (Some(_), Some(role)) => format!("Give {name} a new password and the role {}", role.name()),
-    };
+    if password.is_none() && role.is_none() {
+        return Err(ApiError::Invalid("expected a password, a role or both".into()));
+    }
 
-    let user = name.clone();
-    let change = move |root: &Root| users::update(root, &user, password.as_deref(), role);
-    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
+    change_user(&app, from, target, move |edit| edit.update(password.as_deref(), role)).await.map(|_| done())
 }
 
 async fn delete_user(
     State(app): AppStateExtractor,
-    caller: AuthenticatedUser,
-    Path(name): Path<String>,
+    target: TargetUser,
+    Extension(from): Extension<IpAddr>,
 ) -> RouteResult {
-    require_other_user(&caller, &name)?;
-    let description = format!("Delete user {name}");
-    let user = name.clone();
-    let change = move |root: &Root| {
-        if let Some(warning) = crate::user_tokens::remove_user(root, &user)? {
+    let remove = |edit: &UserEdit<'_>| {
+        let (applied, warning) = crate::user_tokens::remove_user(edit)?;
+        if let Some(warning) = warning {
             tracing::warn!("{warning}");
         }
-        Ok(())
+        Ok(applied)
     };
-    Ok(json(&change_user(&app, &caller, &name, description, change).await?))
+
+    change_user(&app, from, target, remove).await.map(|_| done())
 }

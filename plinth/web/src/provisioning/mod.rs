@@ -3,6 +3,7 @@
 
 mod access;
 mod administration;
+mod audit;
 mod endpoint;
 mod health;
 mod helper;
@@ -38,10 +39,11 @@ use crate::app_state::AppState;
 use crate::guard::{self, ApiError, json};
 use crate::sessions::AuthenticatedUser;
 use crate::timeline::ActionSource;
-use crate::{accounts, run_blocking, user_tokens, users};
+use crate::{accounts, users};
 
-static ENDPOINTS: LazyLock<Vec<Endpoint>> =
-    LazyLock::new(|| table::endpoints().into_iter().chain(administration::endpoints()).collect());
+static ENDPOINTS: LazyLock<Vec<Endpoint>> = LazyLock::new(|| {
+    table::endpoints().into_iter().chain(administration::endpoints()).chain([audit::endpoint()]).collect()
+});
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| openapi::document(&ENDPOINTS));
 /// Leaves most of the control socket's connections to commands. The limit on HTTP requests bounds the queue.
 static CONCURRENT_CALLS: Semaphore = Semaphore::const_new(16);
@@ -74,11 +76,10 @@ fn error_response(error: &Failure) -> Response {
 /// Fails if a token belongs to a user who no longer has the right to create one.
 async fn owner_of_token(token: &str, app: &AppState) -> Result<Option<Owner>, ApiError> {
     let Some(account) = token_owner(token).map(str::to_owned) else { return Ok(None) };
-    let root = app.cache.options.root.clone();
-    let wanted = account.clone();
-    let role = run_blocking(move || user_tokens::owner_role(&root, &wanted)).await;
+    let directory = accounts::read_users(app).await?;
+    accounts::check_current(&directory, None)?;
 
-    let access = match role.map_err(accounts::user_store_error)? {
+    let access = match directory.by_account(&account).map(|(_, user)| user.role()) {
         Some(users::Role::Superuser) => Access::Superuser,
         Some(users::Role::Admin) => Access::Admin,
         Some(users::Role::ViewOnly) | None => {
@@ -105,7 +106,7 @@ async fn requester(parts: &mut Parts, app: &Arc<AppState>) -> Result<Requester, 
     };
 
     let caller = Caller { name: format!("user {name} from {from}"), credential: Credential::Role(role) };
-    let account = user.account_id(&name).ok_or(ApiError::Login("login required"))?;
+    let account = user.account_id(&name);
     Ok(Requester { caller, session: Some(access), owner: Some(Owner { account, access }) })
 }
 
@@ -150,6 +151,7 @@ impl PendingCall {
         let client = self.client(caller.clone());
         let PendingCall { endpoint, app, requester, parts, path, body } = self;
 
+        let objects = Vec::from_iter(path.iter().map(|(kind, name)| format!("{kind} {name}")));
         let mut call =
             Call::new(app, client, caller.name, endpoint, path, parts.uri.query().unwrap_or_default())?;
         call.owner = requester.owner.map(|owner| owner.account);
@@ -162,8 +164,10 @@ impl PendingCall {
                 Err(CallError::Failed(failure)) => (HealthLevel::Warn, format!("failed: {failure}")),
                 Err(CallError::Overloaded) => (HealthLevel::Warn, "throttled".to_owned()),
             };
-            let text = format!("{} {}: {outcome}", parts.method, parts.uri);
-            call.app.cache.timeline.audit(ActionSource::Api, &call.caller, level, text);
+            let objects =
+                if objects.is_empty() { String::new() } else { format!(" ({})", objects.join("; ")) };
+            let text = format!("{}{objects}: {outcome}", endpoint.id.replace('_', " "));
+            call.app.cache.timeline.audit(ActionSource::Api, &call.caller, level, &text);
         }
         result
     }
