@@ -318,7 +318,7 @@ impl PoolSetup {
     fn warn_of_failover(&mut self, old: &ReplicaNode, other: &ReplicaNode) -> Result<()> {
         if self.client.pool(&self.name)?.node.is_some_and(|serving| old.is_called(&serving)) {
             self.warn(format!(
-                "replacing a disk of the serving node {} moves the pool to {}, so I/O pauses until the hosts have reconnected",
+                "replacing a disk of the serving node {} can move the pool to {}, which pauses I/O until the hosts have reconnected",
                 old.host.name, other.host.name
             ));
         }

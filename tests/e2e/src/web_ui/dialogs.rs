@@ -148,7 +148,7 @@ pub fn disk_of_the_serving_node_is_replaced(fixture: &WebUiFixture) -> Result<()
     fixture.submit(&[])?;
 
     // The cluster prefers the first node, so that one serves the pool.
-    browser.wait_for_text("dialog", &["serving node web1 moves the pool to web2"])?;
+    browser.wait_for_text("dialog", &["serving node web1 can move the pool to web2"])?;
     fixture.submit(&[])?;
     browser.wait_for_text("dialog .outcome", &["done"])?;
     fixture.expect_dialog("replace-serving-disk", &[])?;
