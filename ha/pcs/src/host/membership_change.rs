@@ -81,6 +81,20 @@ fn add_fence_method(node: &mut Element, device: &str) {
     node.section("fence").push(Element::new("method").with("name", "1").with_child(device));
 }
 
+/// Keeps the replicas that setup commands have created off a further node, where they would fail for want of a disk.
+fn ban_replicas(conf: &mut Draft, node: &str) {
+    let is_replica = |primitive: &Element| {
+        primitive.text("agent") == "ocf:plinth:drbd"
+            && primitive.children_named("params").any(|params| params.text("attach_devices") == "false")
+    };
+    let clones = conf.rm().children_named("clone").filter(|clone| clone.children().any(is_replica));
+
+    for id in Vec::from_iter(clones.map(|clone| clone.id().to_owned())) {
+        conf.rm_mut()
+            .push(Element::new("location").with("rsc", &id).with("node", node).with("score", "-INFINITY"));
+    }
+}
+
 fn is_witness(element: &Element) -> bool {
     element.tag() == "quorumd" && element.get("witness").is_some()
 }
@@ -121,6 +135,10 @@ impl MembershipChange {
                 let ceph = conf.devices().find(|device| device.text("agent") == ha_conf::CEPH_AGENT);
                 let device = ceph.map(|device| device.text("name").to_owned());
                 let device = device.or_else(|| fencing_witness(conf).map(|_| TIEBREAKER_DEVICE.to_owned()));
+
+                if !is_second {
+                    ban_replicas(conf, name);
+                }
 
                 let node = push_node(conf, name, alternatives);
                 node.assign("votes", if is_second { "0" } else { "" });

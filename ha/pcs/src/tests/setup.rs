@@ -150,6 +150,16 @@ fn witness_joins_in_either_order_and_never_overlaps_with_its_successor() {
 }
 
 #[test]
+fn further_node_gets_no_replica_of_a_pool() {
+    let replica = r#"<rm><clone id="tank-disk-clone" promotable="1" clone-max="2"><primitive id="tank-disk" agent="ocf:plinth:drbd">
+        <params drbd_resource="tank" attach_devices="false"/></primitive></clone></rm></cluster>"#;
+    let add = MembershipChange::AddNode { name: "n3".into(), alternatives: Vec::new(), skip_offline: false };
+
+    let text = change(&EMPTY.replace("</cluster>", replica), "", &add).unwrap();
+    assert!(text.contains(r#"<location rsc="tank-disk-clone" node="n3" score="-INFINITY"/>"#), "{text}");
+}
+
+#[test]
 fn installation_replaces_leftovers_but_never_another_clusters_files() {
     let dir = world::TestDir::new();
     let state = dir.write_file("var/lib/plinth/cluster/state", "leftover");
