@@ -83,10 +83,10 @@ fn run_invite(request: &InviteRequest, as_json: bool, t: &mut Terminal<'_>) -> R
 
     // Standard output has only the command, so that it can be piped into a shell.
     t.print_stderr(&format!(
-        "To join {0} to cluster {1} as its {2}, run this command as root on {0} within {3}. It works once; keep it secret.\n",
+        "To join {0} to cluster {1} as {2}, run this command as root on {0} within {3}. It works once; keep it secret.\n",
         invited.host,
         invited.cluster,
-        invited.role.name(),
+        invited.role.phrase(),
         time::interval_text(request.lifetime_seconds)
     ));
     t.print(&format!("{}\n", invited.command));
@@ -111,12 +111,7 @@ fn run_join(address: &str, mut token: String, as_json: bool, t: &mut Terminal<'_
         return print_json(t, &joined);
     }
 
-    t.print(&format!(
-        "{} has joined cluster {} as its {}.\n",
-        joined.host,
-        joined.cluster,
-        joined.role.name()
-    ));
+    t.print(&format!("{} has joined cluster {} as {}.\n", joined.host, joined.cluster, joined.role.phrase()));
     for warning in &joined.warnings {
         t.print_stderr(&format!("Warning: {warning}\n"));
     }

@@ -79,6 +79,14 @@ impl Role {
             Role::Witness => "witness",
         }
     }
+
+    /// Its name with an article.
+    pub fn phrase(self) -> &'static str {
+        match self {
+            Role::Node => "a node",
+            Role::Witness => "the witness",
+        }
+    }
 }
 
 /// How far a join has come.
