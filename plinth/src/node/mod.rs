@@ -54,6 +54,7 @@ mod supervisor;
 mod target;
 mod volumes;
 mod web;
+mod web_settings;
 mod witness;
 
 use std::ffi::OsString;

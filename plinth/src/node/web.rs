@@ -14,7 +14,8 @@ use target_config::summary::{TargetView, UnitView};
 use target_engine::TargetActivity;
 use web::api::{Target, TargetSession, Unit};
 use web::{
-    GetAuthority, GetEndpoint, ListTargets, ReplaceAuthority, ServedTarget, WebHandle, WebOptions, WebServer,
+    ChangeSetting, GetAuthority, GetEndpoint, ListSettings, ListTargets, ReplaceAuthority, ServedTarget,
+    WebHandle, WebOptions, WebServer,
 };
 
 use super::context::NodeContext;
@@ -23,6 +24,7 @@ use super::running::state;
 use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
+use super::web_settings;
 
 /// The running program, even if an upgrade has replaced its file.
 const PROGRAM: &str = "/proc/self/exe";
@@ -143,7 +145,14 @@ impl Subsystem for Web {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[GetEndpoint::NAME, ListTargets::NAME, GetAuthority::NAME, ReplaceAuthority::NAME]
+        &[
+            GetEndpoint::NAME,
+            ListTargets::NAME,
+            GetAuthority::NAME,
+            ReplaceAuthority::NAME,
+            ListSettings::NAME,
+            ChangeSetting::NAME,
+        ]
     }
 
     fn views(&self) -> &'static [&'static str] {
@@ -171,6 +180,10 @@ impl Subsystem for Web {
             }),
             ListTargets::NAME => {
                 request.serve::<ListTargets>(|(), _| Ok(targets(&context.state::<RunningTarget>())))
+            }
+            ListSettings::NAME => request.serve::<ListSettings>(|(), _| Ok(web_settings::list(context))),
+            ChangeSetting::NAME => {
+                request.serve::<ChangeSetting>(|change, _| web_settings::change(context, &change))
             }
             _ => Err(request.unknown()),
         }

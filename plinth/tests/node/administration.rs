@@ -395,6 +395,51 @@ fn webhook_is_added_tested_and_removed_without_revealing_its_url() {
 }
 
 #[test]
+fn settings_are_changed_by_version_and_an_export_restores_them_with_the_users() {
+    let Site { rig, api } = Site::new();
+    let setting = || find(&api.get("settings").json(), "name", "web-peers").clone();
+    let set = |shown: &Value, address: &str| {
+        let request =
+            format!("PUT /api/v1/settings/web-peers?version={}", shown["version"].as_str().unwrap());
+        api.send(&request, &json!({ "address": address }).to_string()).status
+    };
+
+    let admin = login(&rig, "ann", "--admin");
+    assert_eq!([admin.get("settings").status, admin.post("config/export", &json!({})).status], [403, 403]);
+
+    let unset = setting();
+    assert_eq!([set(&unset, "none"), set(&unset, "192.0.2.1:5407")], [400, 400]);
+    assert_eq!(set(&json!({ "version": "9.9" }), "5407"), 409);
+    assert_eq!(api.send("DELETE /api/v1/settings/color", "").status, 404);
+    assert_eq!(setting(), unset);
+
+    let export = api.post("config/export", &json!({})).json();
+    let metrics = format!("127.0.0.1:{}", reserve_port());
+    api.send("PUT /api/v1/settings/metrics", &json!({ "address": metrics }).to_string()).json();
+    assert_eq!(rig.json(&["config", "show"])["settings"]["metrics"], metrics);
+    rig.run(&["web", "remove", "ann"]);
+
+    let mut invalid = export.clone();
+    invalid["sections"]["web-users"]["ann"]["user"]["hash"] = "plain text".into();
+    assert_eq!(api.post("config/apply", &invalid).status, 400);
+
+    // An export can exceed the limit of other requests.
+    let apply = |query| {
+        api.send(&format!("POST /api/v1/config/apply{query}"), &format!("{export}{:20000}", "")).json()
+    };
+    let planned = apply("?dry_run=true");
+    let kinds = ["metrics", "ann"].map(|name| &find(&planned, "name", name)["kind"]);
+    assert_eq!(kinds, ["delete", "change"]);
+
+    assert_eq!(apply(""), planned);
+    assert!(rig.json(&["config", "show"])["settings"]["metrics"].is_null());
+    assert_eq!(api.login("ann").get("session").status, 200);
+
+    let log = api.get("audit?search=metrics").json();
+    assert!(find(&log["items"], "action", &metrics)["caller"].as_str().unwrap().starts_with("user root"));
+}
+
+#[test]
 fn every_operation_is_described_and_may_be_throttled() {
     let document = Site::new().api.get("openapi.json").json();
     let paths = document["paths"].as_object().unwrap();

@@ -13,6 +13,7 @@ import { mirrorsPage } from './pages/mirrors.js';
 import { poolPage, poolsPage } from './pages/pools.js';
 import { schedulesPage } from './pages/schedules.js';
 import { scrubsPage } from './pages/scrubs.js';
+import { settingsPage } from './pages/settings.js';
 import { snapshotsPage } from './pages/snapshots.js';
 import { tokensPage } from './pages/tokens.js';
 import { usersPage } from './pages/users.js';
@@ -73,6 +74,7 @@ const GROUPS = [
         page: configurationPage,
         isAllowed: () => isSuperuser() && Boolean(store.overview?.cluster),
       },
+      { name: 'settings', title: 'Settings', page: settingsPage, isAllowed: isSuperuser },
       { name: 'users', title: 'Users', page: usersPage, isAllowed: isSuperuser },
       { name: 'tokens', title: 'API tokens', page: tokensPage, isAllowed: isAdmin, needsPool: true },
     ],

@@ -17,6 +17,9 @@ use crate::api;
 /// The timeout for a client's TLS handshake, for a request's head, and for its body.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 pub const BODY_BYTES_MAX: usize = 8 << 10;
+/// The only route that accepts a larger body: an exported configuration.
+pub const APPLY_PATH: &str = "/config/apply";
+pub const EXPORT_BYTES_MAX: usize = 512 << 10;
 
 const HEADERS: [(&str, &str); 6] = [
     (
@@ -39,7 +42,8 @@ pub enum ApiError {
     Forbidden(&'static str),
     NotFound(String),
     Refused(String),
-    TooLarge,
+    /// The body exceeds this number of bytes.
+    TooLarge(usize),
     /// The client must wait after failed logins.
     Throttled(Duration),
     /// The request was not executed, and can be repeated.
@@ -61,7 +65,7 @@ impl ApiError {
             | ApiError::Refused(reason)
             | ApiError::Unavailable(reason) => reason,
             ApiError::Login(reason) | ApiError::Forbidden(reason) => reason.into(),
-            ApiError::TooLarge => format!("the request body exceeds {BODY_BYTES_MAX} bytes"),
+            ApiError::TooLarge(limit) => format!("the request body exceeds {limit} bytes"),
             ApiError::Throttled(wait) => {
                 format!("too many failed logins from this address; try again in {} s", wait.as_secs() + 1)
             }
@@ -81,7 +85,7 @@ impl IntoResponse for ApiError {
             ApiError::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
             ApiError::NotFound(_) => (StatusCode::NOT_FOUND, "not_found"),
             ApiError::Refused(_) => (StatusCode::CONFLICT, "refused"),
-            ApiError::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
+            ApiError::TooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
             ApiError::Throttled(wait) => {
                 headers.insert(header::RETRY_AFTER, (wait.as_secs() + 1).into());
                 (StatusCode::TOO_MANY_REQUESTS, "throttled")
@@ -105,9 +109,18 @@ pub fn json(content: &impl Serialize) -> Response {
     }
 }
 
+/// The maximum size of the body of a request for `path`.
+pub fn body_limit(path: &str) -> usize {
+    if path.ends_with(APPLY_PATH) { EXPORT_BYTES_MAX } else { BODY_BYTES_MAX }
+}
+
 pub async fn body<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
-    let bytes = to_bytes(body, BODY_BYTES_MAX).await;
-    serde_json::from_slice(&bytes.map_err(|_| ApiError::TooLarge)?)
+    body_within(body, BODY_BYTES_MAX).await
+}
+
+pub async fn body_within<T: DeserializeOwned>(body: Body, limit: usize) -> Result<T, ApiError> {
+    let bytes = to_bytes(body, limit).await;
+    serde_json::from_slice(&bytes.map_err(|_| ApiError::TooLarge(limit))?)
         .map_err(|e| ApiError::Invalid(format!("invalid request body: {}", json_error(&e))))
 }
 

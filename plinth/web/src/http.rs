@@ -22,10 +22,10 @@ use hyper_util::service::TowerToHyperService;
 use runtime::service::sandbox::Sandboxed;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::guard::{ApiError, BODY_BYTES_MAX, CLIENT_TIMEOUT};
+use crate::guard::{ApiError, BODY_BYTES_MAX, CLIENT_TIMEOUT, body_limit};
 use crate::relay_protocol::{self, DaemonMessage, RelayedRequest, RelayedResponse};
 use crate::throttle::ConnectionLimiter;
 use crate::tls::TlsAcceptors;
@@ -42,6 +42,9 @@ const HEAD_BYTES_MAX: usize = 32 << 10;
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(120);
 /// The delay after accept(2) fails, for example for lack of file descriptors.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Bounds the memory for large bodies, which are read before their sender is authenticated.
+static LARGE_BODIES: Semaphore = Semaphore::const_new(4);
 
 /// The HTTP process of the web UI.
 pub const SERVER: Sandboxed = Sandboxed { command: "web-server", serve };
@@ -84,12 +87,16 @@ async fn forward(
     Extension(from): Extension<IpAddr>,
     request: Request,
 ) -> Result<Response, StatusCode> {
+    let limit = body_limit(request.uri().path());
+    let Ok(_permit) = (limit > BODY_BYTES_MAX).then(|| LARGE_BODIES.try_acquire()).transpose() else {
+        return Ok(reject(request).await);
+    };
     let (head, body) = request.into_parts();
 
     // The daemon rejects an oversized or missing body in its own order of checks.
-    let body = match timeout(CLIENT_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await {
+    let body = match timeout(CLIENT_TIMEOUT, to_bytes(body, limit)).await {
         Ok(Ok(bytes)) => bytes.into(),
-        Ok(Err(_)) => vec![0; BODY_BYTES_MAX + 1],
+        Ok(Err(_)) => vec![0; limit + 1],
         Err(_) => Vec::new(),
     };
 

@@ -53,6 +53,7 @@ mod relay_protocol;
 mod report;
 mod routes;
 mod sessions;
+mod settings;
 mod shared_state;
 mod status_cache;
 mod storage_view;
@@ -83,6 +84,7 @@ pub use http::SERVER;
 pub use overview::fuzz as fuzz_report;
 use peers::Peers;
 use runtime::{control, service, task};
+pub use settings::{SettingChange, SettingView};
 use status_cache::StatusCache;
 
 control::operations! {
@@ -94,6 +96,10 @@ control::operations! {
     GetAuthority = "web.authority": () => Option<api::CertificateAuthority>;
     /// Replaces the CA on all nodes, on behalf of the named caller. Returns `None` if the web UI is not running.
     ReplaceAuthority = "web.replace_authority": Option<String> => Option<api::Distribution>;
+    /// Returns the daemon settings that all nodes share.
+    ListSettings = "web.settings": () => Vec<SettingView>;
+    /// Changes a shared setting, and returns all of them.
+    ChangeSetting = "web.change_setting": SettingChange => Vec<SettingView>;
 }
 
 /// The TCP port on which hosts exchange their status, next to the witness's 5406.

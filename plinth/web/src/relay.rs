@@ -12,12 +12,13 @@ use hyper_util::service::TowerToHyperService;
 use runtime::service::sandbox::RESTART_DELAY;
 use tokio::sync::{Semaphore, watch};
 
+use crate::guard::EXPORT_BYTES_MAX;
 use crate::http::SERVER;
 use crate::relay_protocol::{DaemonMessage, RelayedRequest, RelayedResponse, flatten, receive, split};
 use crate::status_cache::StatusCache;
 use crate::tls::TlsIdentity;
 
-const REQUEST_BYTES_MAX: u32 = 128 << 10;
+const REQUEST_BYTES_MAX: u32 = EXPORT_BYTES_MAX as u32 + (128 << 10);
 /// A request keeps running after its client has left, so this exceeds the limit on connections.
 const REQUESTS_MAX: usize = 1024;
 

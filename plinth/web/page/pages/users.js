@@ -42,8 +42,7 @@ const newUser = () =>
     title: 'New user',
     action: 'Create',
     fields: () => [{ name: 'name', label: 'Name', required: true }, ...passwordFields('Password', true), roleField('admin')],
-    submit: (values) =>
-      request('POST', 'users', { name: values.text('name'), password: newPassword(values), role: values.text('role') }),
+    submit: (values) => request('POST', 'users', { name: values.text('name'), password: newPassword(values), role: values.text('role') }),
   });
 
 /** Names the user as the dialog has shown it, so that a request fails if that user has changed since. @param {Api.User} user */

@@ -117,6 +117,20 @@ declare namespace Api {
     role: string;
   }
 
+  interface Setting {
+    name: string;
+    description: string;
+    address: string | null;
+    local_option: string | null;
+    version: string;
+  }
+
+  interface EntryChange {
+    kind: 'add' | 'change' | 'delete';
+    section: string;
+    name: string;
+  }
+
   interface AuditLog {
     items: Change[];
     total: number;

@@ -19,6 +19,8 @@ const PATHS = {
   audit: 'M4.5 2.5h7.5L15.5 6v11.5h-11zM7.5 9.5h5M7.5 13h5',
   cluster: 'M7.5 2.5h5V7h-5zM2 13h5v4.5H2zM13 13h5v4.5h-5zM10 7v3M4.5 13v-3h11v3',
   configuration: 'M3 6h7M14 6h3M3 14h3M10 14h7M12 4v4M8 12v4',
+  settings:
+    'M10 5a5 5 0 1 0 0 10 5 5 0 0 0 0-10M10 2.5V5M10 15v2.5M3.5 6.3l2.2 1.2M14.3 12.5l2.2 1.2M3.5 13.7l2.2-1.2M14.3 7.5l2.2-1.2M10 10h.1',
   menu: 'M3 5h14M3 10h14M3 15h14',
   dark: 'M16.5 12A7 7 0 0 1 8 3.5a7 7 0 1 0 8.5 8.5',
   light:

@@ -18,7 +18,7 @@ use crate::jobs::{CREATE_POOL, SCRUB_POOL};
 /// The body of a POST request without fields. A misplaced option is rejected instead of ignored.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct EmptyBody {}
+pub struct EmptyBody {}
 
 impl Endpoint {
     fn confirmed(self) -> Endpoint {

@@ -10,6 +10,7 @@ mod helper;
 mod integers;
 mod jobs;
 mod openapi;
+mod settings;
 mod table;
 
 use std::net::IpAddr;
@@ -39,7 +40,12 @@ use crate::timeline::ActionSource;
 use crate::{accounts, users};
 
 static ENDPOINTS: LazyLock<Vec<Endpoint>> = LazyLock::new(|| {
-    table::endpoints().into_iter().chain(administration::endpoints()).chain([audit::endpoint()]).collect()
+    table::endpoints()
+        .into_iter()
+        .chain(administration::endpoints())
+        .chain([audit::endpoint()])
+        .chain(settings::endpoints())
+        .collect()
 });
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| openapi::document(&ENDPOINTS));
 /// Leaves most of the control socket's connections to commands. The limit on HTTP requests bounds the queue.
@@ -181,8 +187,11 @@ async fn serve(
         .await
         .map_err(|e| ApiError::Invalid(e.body_text()))?;
     let path = path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    let body =
-        if endpoint.body_schema.is_some() { Value::Object(guard::body(body).await?) } else { Value::Null };
+    let body = if endpoint.body_schema.is_some() {
+        Value::Object(guard::body_within(body, guard::body_limit(endpoint.path)).await?)
+    } else {
+        Value::Null
+    };
 
     let permit = tokio::time::timeout(QUEUE_TIMEOUT, CONCURRENT_CALLS.acquire())
         .await

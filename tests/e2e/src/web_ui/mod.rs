@@ -46,6 +46,7 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("tables", storage::tables_sort_and_select),
     ("concurrent changes", storage::forms_keep_concurrent_changes),
     ("tokens and users", storage::tokens_and_users),
+    ("settings", storage::export_undoes_a_setting),
     ("all pages", storage::all_pages_fit_a_phone),
 ];
 

@@ -271,6 +271,28 @@ pub fn tokens_and_users(fixture: &WebUiFixture) -> Result<()> {
     browser.wait_for_text("#audit-list tr", &["Create user ann with the role admin"]).map(drop)
 }
 
+pub fn export_undoes_a_setting(fixture: &WebUiFixture) -> Result<()> {
+    let browser = &fixture.browser;
+    let export = fixture.run_on_host(PEER, "plinth config export -")?;
+
+    fixture.go_to("settings")?;
+    fixture.select_row("metrics")?;
+    fixture.press_button("#setting-list", "Edit")?;
+    fixture.submit(&[("address", "9260")])?;
+    browser.wait_for_text("#setting-list tr", &["metrics 127.0.0.1:9260"])?;
+
+    fixture.press_button("#main", "Apply a file")?;
+    browser.wait_for_count("dialog [name=file]", 1)?;
+    let choose = "const chosen = new DataTransfer(); chosen.items.add(new File([arguments[0]], 'export'));
+        document.querySelector('dialog [name=file]').files = chosen.files";
+    browser.script(choose, &[&export])?;
+    browser.press("#submit")?;
+
+    browser.wait_for_text("dialog pre", &["delete settings/metrics"])?;
+    browser.press("#submit")?;
+    browser.wait_for_text("#setting-list tr", &["metrics not set"]).map(drop)
+}
+
 pub fn all_pages_fit_a_phone(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     let links =
