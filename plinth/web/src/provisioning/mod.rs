@@ -4,13 +4,13 @@
 mod access;
 mod administration;
 mod audit;
+mod config;
 mod endpoint;
 mod health;
 mod helper;
 mod integers;
 mod jobs;
 mod openapi;
-mod settings;
 mod table;
 
 use std::net::IpAddr;
@@ -44,7 +44,7 @@ static ENDPOINTS: LazyLock<Vec<Endpoint>> = LazyLock::new(|| {
         .into_iter()
         .chain(administration::endpoints())
         .chain([audit::endpoint()])
-        .chain(settings::endpoints())
+        .chain(config::endpoints())
         .collect()
 });
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| openapi::document(&ENDPOINTS));
