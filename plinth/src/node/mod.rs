@@ -58,6 +58,7 @@ mod target;
 mod upgrade;
 mod volumes;
 mod web;
+mod web_settings;
 mod witness;
 
 use std::ffi::OsString;

@@ -55,6 +55,7 @@ const STORAGE_STEPS: &[UiStep] = &[
     ("scrub schedule", dialogs::scrub_schedule_is_kept),
     ("hosts", hosts::dialogs_give_a_secret_and_can_undo_it),
     ("tokens and users", storage::tokens_and_users),
+    ("settings", storage::export_undoes_a_setting),
     ("all pages", storage::all_pages_fit_a_phone),
     ("disk of the serving node", dialogs::disk_of_the_serving_node_is_replaced),
 ];
