@@ -156,8 +156,11 @@ impl PoolClient {
         let may_be_cluster_wide =
             pool.is_none() && (secret.is_some() || all.iter().any(|(_, records)| was_cluster_wide(records)));
 
+        let cluster_wide = may_be_cluster_wide
+            && (superuser || all.iter().any(|(_, records)| records.accepts_cluster_tokens));
+
         let scope = TokenScope {
-            is_cluster_wide: may_be_cluster_wide,
+            is_cluster_wide: cluster_wide,
             is_superuser: superuser,
             prefix: prefix.clone(),
             expires,
@@ -165,8 +168,6 @@ impl PoolClient {
         let edit = AccessEdit::create_token(&name, Token { digest, role }, scope, terms);
         let AccessOutcome { unreached, .. } = self.change_access(pool, edit)?;
 
-        let cluster_wide =
-            may_be_cluster_wide && all.iter().any(|(_, records)| records.accepts_cluster_tokens);
         let pools = all.into_iter().map(|(pool, _)| pool).filter(|pool| !pool.is_empty()).collect();
         let revision = Token { digest, role }.revision();
         Ok(TokenView {

@@ -359,6 +359,7 @@ fn import_deletes_tokens_and_reports_secrets_that_differ() {
         (format!("pool import other --disk {second} --yes"), conflict),
         ("host list".to_owned(), conflict),
         (format!("pool create new --disk {third}"), "the other pools differ: a;"),
+        ("volume create new/db --size 8M".to_owned(), "db"),
         (format!("pool create new --disk {third} --overwrite"), "its data was kept"),
     ] {
         let output = pool.rig.try_run(&words(&line));
