@@ -107,9 +107,14 @@ impl AccessSet {
         self.hosts.extend(free);
     }
 
-    /// Adds the hosts and tokens that conflict with nothing in this set.
+    /// Adds the hosts and tokens that conflict with nothing in this set. No added host gets a volume.
     pub(crate) fn add_free(&mut self, other: &AccessSet, has_format_2: bool) {
-        self.add_free_hosts(&other.hosts);
+        // The two sets may mean different machines by a group's name, and its mappings would pass to them.
+        let names = self.names();
+        let mut hosts = other.hosts.clone();
+        hosts.retain(|_, host| !host.groups.iter().any(|group| names.contains(group)));
+
+        self.add_free_hosts(&hosts);
 
         for (name, token) in &other.tokens {
             if let Some(token) = token.for_format(has_format_2) {

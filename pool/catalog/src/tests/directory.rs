@@ -272,6 +272,19 @@ fn imported_pool_shares_its_free_hosts_and_no_tokens() {
 }
 
 #[test]
+fn import_gives_no_volume_to_a_group_that_only_has_the_same_name() {
+    let mut cluster = Cluster::default();
+    let mut tank = Fixture::legacy(&[host("a", "esx"), volume("v", "esx")]);
+    let mut imported = Fixture::legacy(&[host("b", "esx"), volume("w", "esx")]);
+    imported.run(&Edit::Access(AccessEdit::Adopt)).unwrap();
+
+    cluster.sync("tank", &mut tank);
+    cluster.sync("imported", &mut imported);
+    cluster.sync("tank", &mut tank);
+    assert_eq!([tank.names(), imported.names()], [["a"], ["b"]]);
+}
+
+#[test]
 fn exported_pool_returns_with_the_latest_secret() {
     let (mut cluster, mut tank) = cluster();
     cluster.directory.retain_pools(|_| false);
