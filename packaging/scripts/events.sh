@@ -113,7 +113,7 @@ removed() {
 # Removes, by name, the state that the daemons and commands wrote. Keeps data, and any files that others put there.
 purged() {
     state=/var/lib/plinth
-    rm -rf $state/cluster $state/csync2 $state/initiator $state/services $state/web /run/plinth /etc/plinth/disks*
+    rm -rf $state/cluster $state/csync2 $state/initiator $state/services $state/state $state/web /run/plinth /etc/plinth/disks*
     rm -f $state/tgtd.* $state/gate.*.lock $state/lvs.json* $state/remotes.json* /etc/plinth/names /etc/plinth/web-users /etc/plinth/web-users.spare*
     [ ! -d /etc/plinth/lvs ] || find /etc/plinth/lvs -maxdepth 1 -type l -delete
     # Disks outlive the package, and so do the reservations and fencing records for them. LUN serial numbers derive from instance-id.

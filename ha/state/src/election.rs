@@ -52,8 +52,17 @@ pub(crate) enum Outcome {
     MayBeStale(BTreeSet<NodeId>),
 }
 
-/// Whether `inherited` shows that node `me` once promised more than its disk remembers.
-pub(crate) fn is_restored(me: (NodeId, Incarnation), history: &ViewHistory, inherited: &[PastView]) -> bool {
+/// Whether `inherited` shows that node `me` once promised more than its disk remembers, and it has not been a holder since.
+pub(crate) fn is_restored(
+    me: (NodeId, Incarnation),
+    header: &Header,
+    history: &ViewHistory,
+    inherited: &[PastView],
+) -> bool {
+    if header.claim.as_ref().is_some_and(|claim| claim.epoch > history.promised_at_start) {
+        return false;
+    }
+
     inherited.iter().filter(|view| view.epoch > history.promised_at_start).any(|view| {
         // A restored node may use an incarnation number again.
         let is_before_start = history.first_accepted.is_none_or(|first| view.epoch < first);
@@ -110,7 +119,10 @@ impl Election<'_> {
         self.offers.get(&node).is_some_and(|offer| {
             let me = (node, offer.incarnation);
             offer.header.is_restored
-                || self.offers.values().any(|other| is_restored(me, &offer.history, &other.history.inherited))
+                || self
+                    .offers
+                    .values()
+                    .any(|other| is_restored(me, &offer.header, &offer.history, &other.history.inherited))
         })
     }
 

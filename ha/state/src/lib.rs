@@ -18,6 +18,8 @@
 mod audit;
 mod election;
 mod errors;
+#[cfg(feature = "fuzzing")]
+mod fuzz;
 mod machine;
 mod state;
 mod stored;
@@ -28,6 +30,8 @@ mod wire;
 pub use audit::{AUDIT_RECORD_BYTES_MAX, AUDIT_RECORDS_MAX, AuditEntry, AuditRecord};
 pub use election::Consent;
 pub use errors::{CommitError, NotCurrent};
+#[cfg(feature = "fuzzing")]
+pub use fuzz::fuzz;
 pub use machine::{ClusterInfo, CommitId, GROUP, Standing, StateMachine, Write};
 pub use state::{ENTRIES_MAX, Entry, STATE_BYTES_MAX, State, StateImage};
 pub use stored::{Change, Header, Journal, StoredState};

@@ -162,3 +162,45 @@ fn decode_record(bytes: &[u8]) -> Result<(Record, usize), DecodeError> {
     }
     Ok((stored::from_bytes(&bytes[..length])?, length))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::audit::{AUDIT_RECORDS_MAX, AuditRecord};
+    use crate::transaction::Key;
+
+    #[test]
+    fn interrupted_append_is_dropped_but_earlier_damage_is_an_error() {
+        let mut state = State::default();
+        let mut bytes = Journal::encode(&state).unwrap();
+        let mut ends = Vec::new();
+
+        for name in ["first", "second"] {
+            let transaction = Transaction::default().put(Key::new("s", name), json!("line\nbreak"));
+            state = state.with(&transaction).unwrap();
+            bytes.extend(Journal::encode_change(&Change::new(state.version(), transaction)).unwrap());
+            ends.push(bytes.len());
+        }
+        assert_eq!(Journal::decode(&bytes).unwrap().state, state);
+
+        for length in ends[0]..ends[1] {
+            let journal = Journal::decode(&bytes[..length]).unwrap();
+            assert_eq!((journal.valid_bytes, journal.state.version().serial), (ends[0], 1));
+        }
+
+        bytes[ends[0] - 30] ^= 1;
+        assert_eq!(Journal::decode(&bytes).unwrap_err(), DecodeError::Checksum);
+    }
+
+    #[test]
+    fn audit_log_keeps_its_latest_records_and_their_numbers() {
+        let audit = vec![AuditRecord::default(); 2 * AUDIT_RECORDS_MAX + 1];
+        let state = State::default().with(&Transaction { audit, ..Transaction::default() }).unwrap();
+        let numbers = state.audit().map(|entry| entry.number as usize);
+
+        assert!(numbers.eq(AUDIT_RECORDS_MAX + 1..=2 * AUDIT_RECORDS_MAX + 1));
+        assert_eq!(Journal::decode(&Journal::encode(&state).unwrap()).unwrap().state, state);
+    }
+}

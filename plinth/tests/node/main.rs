@@ -9,6 +9,7 @@ mod administration;
 mod browser;
 mod callers;
 mod cluster;
+mod config;
 mod csi;
 mod csync2;
 mod devices;

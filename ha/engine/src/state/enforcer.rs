@@ -66,3 +66,42 @@ impl Drop for Enforcer {
         self.shared.remove_copy(self.id);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use ha_state::{Key, Transaction};
+    use serde_json::json;
+
+    use super::*;
+    use crate::state::StateHandle;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn hung_copy_stops_admitting_and_blocks_neither_commits_nor_other_copies() {
+        let dir = world::TestDir::new();
+        let handle = StateHandle::standalone(dir.root());
+        let (resume, resumed) = mpsc::channel();
+        let (report, applied) = mpsc::channel();
+        let hung = handle.enforce("hung", &["s"], move |_| Ok(resumed.recv()?)).unwrap();
+        let healthy =
+            handle.enforce("healthy", &["s"], move |state| Ok(report.send(state.version())?)).unwrap();
+
+        resume.send(()).unwrap();
+        hung.wait_for_admission(TIMEOUT).unwrap();
+        handle.commit(Transaction::default().put(Key::new("other", "a"), json!(1))).unwrap();
+        assert_eq!(hung.admission(), Ok(()));
+
+        let version = handle.commit(Transaction::default().put(Key::new("s", "a"), json!(1))).unwrap();
+        assert!(matches!(hung.admission(), Err(NotCurrent::NotEnforced { .. })));
+        healthy.wait_for_admission(TIMEOUT).unwrap();
+        assert_eq!((handle.admission(), applied.try_iter().last()), (Ok(()), Some(version)));
+
+        resume.send(()).unwrap();
+        hung.wait_for_admission(TIMEOUT).unwrap();
+        drop(handle);
+        assert_eq!(StateHandle::standalone(dir.root()).read().version(), version);
+    }
+}

@@ -405,9 +405,8 @@ impl StateMachine {
             }
         }
 
-        let has_run_since_start = self.header.claim.is_some() && since > history.promised_at_start;
         self.header.is_restored |=
-            !has_run_since_start && election::is_restored((*me, *incarnation), history, &history.inherited);
+            election::is_restored((*me, *incarnation), &self.header, history, &history.inherited);
         self.header.is_upgraded &=
             !self.info.nodes.keys().all(|node| self.round.iter().any(|round| round.members.contains(node)));
     }

@@ -38,6 +38,9 @@ pub const LOCKS: FuzzTarget = target("locks", "lock manager messages between mem
 /// Messages about clustered LUNs, and the files that store their state.
 pub const CLUSTERED_LUNS: FuzzTarget =
     target("clustered-luns", "messages and state files of clustered LUNs", target_config::cluster::fuzz);
+/// Messages about the replicated state, and its files.
+pub const REPLICATED_STATE: FuzzTarget =
+    target("replicated-state", "messages and files of the replicated state", ha_state::fuzz);
 /// Control requests about the cluster.
 pub const CONTROL_REQUESTS: FuzzTarget = target(
     "cluster-requests",

@@ -81,6 +81,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     cluster_messages::CONTROL_REQUESTS,
     cluster_messages::LOCKS,
     cluster_messages::CLUSTERED_LUNS,
+    cluster_messages::REPLICATED_STATE,
     lvm::TARGET,
     lvm::SNAPSHOT,
     lvm::THIN,
