@@ -175,7 +175,7 @@ fn revoke(name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result {
 
         if progress == Progress::Joining {
             let removal = if role == Role::Node {
-                format!("`pcs cluster node remove {host}` and ")
+                format!("`{}` and ", base::shell_command!("pcs cluster node remove {}", host))
             } else {
                 String::new()
             };

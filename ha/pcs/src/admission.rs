@@ -163,8 +163,9 @@ impl Admission<'_> {
             }
             Role::Node if is_listed => Ok(()),
             Role::Node if cluster.nodes.len() == 2 && cluster.nodes[1].votes == 0 => refuse(format!(
-                "{0} has not finished joining; repeat its join, or run `pcs cluster node remove {0}`",
-                cluster.nodes[1].name
+                "{} has not finished joining; repeat its join, or run `{}`",
+                cluster.nodes[1].name,
+                base::shell_command!("pcs cluster node remove {}", cluster.nodes[1].name)
             )),
             Role::Witness if self.has_key && witness_host(&self.conf()?) == Some(host) => Ok(()),
             _ => require_all_members(&cluster),

@@ -144,8 +144,8 @@ impl Invitation {
     pub fn check_claimant(&self, claimant: &[u8; 32]) -> Result {
         if self.claimant.is_some_and(|first| derive(&first, "claim") != derive(claimant, "claim")) {
             return refuse(format!(
-                "this invitation has already been used; run `plinth cluster invite {}` again",
-                self.host
+                "this invitation has already been used; run `{}` again",
+                base::shell_command!("plinth cluster invite {}", self.host)
             ));
         }
         Ok(())

@@ -53,11 +53,12 @@ pub enum SshError {
     Io(String, io::Error),
     /// ssh could not connect or log in, and this host has no other credential.
     #[error(
-        "cannot log in to {host} as root: {reason}\n  To join it without ssh, run `plinth cluster invite {host}`. To set up ssh \
+        "cannot log in to {host} as root: {reason}\n  To join it without ssh, run `{invite}`. To set up ssh \
          instead, run these commands as root on this host:\n    \
          [ -e ~/.ssh/id_ed25519 ] || ssh-keygen -t ed25519 -N '' -f ~/.ssh/id_ed25519\n    \
          ssh-copy-id -i ~/.ssh/id_ed25519 root@{host}\n  Before you accept the host key, compare it with the output of \
-         `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on {host}."
+         `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on {host}.",
+        invite = base::shell_command!("plinth cluster invite {}", .host)
     )]
     Unreachable {
         /// The remote host.
@@ -68,7 +69,8 @@ pub enum SshError {
     /// The administration channel has failed, and so has ssh if it was worth trying.
     #[error(
         "{host} is unreachable: {reason}\n  Check that it is up and runs plinthd, and that its firewall is open. If it is new or was \
-         reinstalled, run `plinth cluster invite {host}`."
+         reinstalled, run `{invite}`.",
+        invite = base::shell_command!("plinth cluster invite {}", .host)
     )]
     ChannelFailed {
         /// The remote host.

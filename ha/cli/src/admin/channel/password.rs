@@ -65,9 +65,9 @@ impl PasswordChecker {
 
         if !is_valid(&login)? {
             throttle.record_failure(Instant::now());
-            return refuse(format!(
-                "Username and/or password is incorrect; only {USER} can log in, so set its password with `passwd {USER}`"
-            ));
+            return refuse(
+                "Username and/or password is incorrect; only hacluster can log in, so set its password with `passwd hacluster`",
+            );
         }
 
         *throttle = Throttle::default();

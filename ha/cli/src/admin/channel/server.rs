@@ -237,8 +237,7 @@ impl Shared {
         options: &[&str],
         request: &[u8],
     ) -> Result<String, ServerMessage> {
-        let failed =
-            |error: io::Error| ServerMessage::Failed(format!("cannot run `plinth {COMMAND}`: {error}"));
+        let failed = |error: io::Error| ServerMessage::Failed(format!("the helper process failed: {error}"));
         let input = scratch(&String::from_utf8_lossy(request)).map_err(failed)?;
         let output = scratch("").map_err(failed)?;
 
