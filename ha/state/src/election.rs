@@ -101,14 +101,15 @@ impl Election<'_> {
     fn decide_first(&self, winner: NodeId, consent: Consent) -> Outcome {
         let is_upgraded =
             self.offers.iter().any(|(&id, offer)| offer.header.is_upgraded && !self.is_restored(id));
-        let is_complete = self.nodes.iter().all(|node| self.offers.contains_key(node));
         let is_new_cluster = self.later_views(Epoch(0)).next().is_none();
+
+        // The members may have lost their disks, so a node counts even if no known view lists it.
         let absent: BTreeSet<NodeId> =
-            self.seen_since(Epoch(0)).filter(|node| !self.offers.contains_key(node)).collect();
+            self.nodes.iter().copied().filter(|node| !self.offers.contains_key(node)).collect();
 
         if self.has_old_member || (is_upgraded && consent < Consent::Activate) {
             Outcome::Inactive
-        } else if is_complete || is_new_cluster || absent.is_empty() || consent > Consent::None {
+        } else if is_new_cluster || absent.is_empty() || consent > Consent::None {
             Outcome::Elected(winner, 1)
         } else {
             Outcome::MayBeStale(absent)

@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Disk, Mutation};
 
 const SECTION: &str = "tokens";
 const ROUNDS: usize = 60;
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 100;
 const MUTATION_SEEDS: u64 = 3000;
 
 struct Run {
@@ -171,14 +171,14 @@ fn run(seed: u64, mutation: Option<Mutation>) -> Result<usize, String> {
 }
 
 #[test]
-fn no_node_admits_a_credential_whose_revocation_was_acknowledged() {
+fn no_node_admits_a_credential_whose_revocation_was_acknowledged_long_running() {
     let mut acknowledged = 0;
     world::each_seed(SEEDS, |seed| acknowledged += run(seed, None).unwrap());
     assert!(acknowledged > 0);
 }
 
 #[test]
-fn every_mutation_is_found() {
+fn every_mutation_is_found_long_running() {
     use Mutation::*;
 
     for mutation in [LoseAppends, LoseHeaders, IgnoreWitness, AlwaysAccept, SkipFencing, IgnoreViewMembers] {

@@ -109,6 +109,13 @@ fn restored_or_reinstalled_node_waits_although_its_files_name_no_other_node() {
         }
 
         cluster.run_only(&[N1, N2]);
+
+        // Nothing shows that the views of a node without a state were all on its new disk.
+        if is_reinstalled {
+            assert_eq!(cluster.standing(N1), waiting_for("n2"));
+            cluster.process(N2).unwrap().machine.accept(Consent::Stale);
+            cluster.settle();
+        }
         assert!(cluster.serves(N2, "a"), "{is_reinstalled}: {:?}", cluster.standing(N2));
     }
 }
