@@ -47,7 +47,8 @@ fn fence_gap(cluster: &str, own: SocketAddr, node: &str, standby: Option<&FenceS
         Some(FenceService { address, .. })
             if address.port() != own.port() || !address.ip().is_unspecified() && address.ip() != own.ip() =>
         {
-            format!("its fence service listens at {address}; start it with `plinthd --witness {own}`")
+            let command = base::shell_command!("plinthd --witness {}", own);
+            format!("its fence service listens at {address}; start it with `{command}`")
         }
         Some(_) => return None,
     };
