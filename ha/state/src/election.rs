@@ -42,6 +42,13 @@ pub(crate) struct Offer {
     pub consent: Consent,
 }
 
+impl Offer {
+    /// The views that this incarnation has inherited, and those that earlier ones have stored.
+    pub fn inherited_views(&self) -> [&Vec<PastView>; 2] {
+        [&self.history.inherited, &self.header.inherited]
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// This member's state becomes the current one, in at least this era.
@@ -119,11 +126,10 @@ impl Election<'_> {
     fn is_restored(&self, node: NodeId) -> bool {
         self.offers.get(&node).is_some_and(|offer| {
             let me = (node, offer.incarnation);
+            let mut known = self.offers.values().flat_map(|other| other.inherited_views());
+
             offer.header.is_restored
-                || self
-                    .offers
-                    .values()
-                    .any(|other| is_restored(me, &offer.header, &offer.history, &other.history.inherited))
+                || known.any(|views| is_restored(me, &offer.header, &offer.history, views))
         })
     }
 

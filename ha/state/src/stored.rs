@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use base::stored::{self, DecodeError, Stored};
 use base::{Epoch, Incarnation, NodeId};
+use ha_cluster::membership::PastView;
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
@@ -30,6 +31,9 @@ pub struct Header {
     pub(crate) claim: Option<Claim>,
     /// The last known quorate view of each node.
     pub(crate) seen: BTreeMap<NodeId, Epoch>,
+    /// The views after the claim's that this node has read from its disk or the quorum device. Those forget them,
+    /// but they can reveal another node's restored disk.
+    pub(crate) inherited: Vec<PastView>,
     /// Whether this node was upgraded from release 0.4, and has not agreed to activate the state. No node has activated it then.
     pub(crate) is_upgraded: bool,
     /// Whether this node's disk was restored from a backup after the node was last a holder.

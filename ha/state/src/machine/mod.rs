@@ -26,6 +26,8 @@ use crate::wire::{self, HolderReport, Message, Reassembly, Report, Round};
 
 /// The name of the cluster group that carries the state.
 pub const GROUP: &str = "state";
+/// The header keeps only the earliest views, because those are from before a restoration.
+const INHERITED_VIEWS_MAX: usize = 16;
 
 /// What the cluster node knows. It must be at least as recent as the last event that is not a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -392,7 +394,7 @@ impl StateMachine {
         {
             let claim = Claim { cluster: cluster.clone(), origin, era, epoch: *epoch, left_in: None };
             let seen = members.into_iter().map(|node| (node, *epoch)).collect();
-            self.header = Header { claim: Some(claim), seen, is_upgraded: false, is_restored: false };
+            self.header = Header { claim: Some(claim), seen, ..Header::default() };
             return;
         }
 
@@ -405,8 +407,21 @@ impl StateMachine {
             }
         }
 
+        for view in history.inherited.iter().filter(|view| view.epoch > since) {
+            if !self.header.inherited.contains(view) && self.header.inherited.len() < INHERITED_VIEWS_MAX {
+                self.header.inherited.push(view.clone());
+            }
+        }
+
+        // After a restart, this node's promises would cover the evidence, so it stores what the others' views show too.
+        let offered = self.reports.values().filter_map(|report| match report {
+            Report::Candidate(offer) => Some(offer.inherited_views()),
+            Report::Holder(_) => None,
+        });
+        let mut known = offered.flatten().chain([&history.inherited]);
         self.header.is_restored |=
-            election::is_restored((*me, *incarnation), &self.header, history, &history.inherited);
+            known.any(|views| election::is_restored((*me, *incarnation), &self.header, history, views));
+
         self.header.is_upgraded &=
             !self.info.nodes.keys().all(|node| self.round.iter().any(|round| round.members.contains(node)));
     }

@@ -11,6 +11,8 @@ use crate::cluster::{Cluster, Disk, Mutation};
 const SECTION: &str = "tokens";
 const ROUNDS: usize = 60;
 const SEEDS: u64 = 100;
+/// A restored node that only its peer can detect, and that restarts.
+const REGRESSION_SEEDS: [u64; 3] = [832, 1472, 2668];
 const MUTATION_SEEDS: u64 = 3000;
 
 struct Run {
@@ -173,7 +175,7 @@ fn run(seed: u64, mutation: Option<Mutation>) -> Result<usize, String> {
 #[test]
 fn no_node_admits_a_credential_whose_revocation_was_acknowledged_long_running() {
     let mut acknowledged = 0;
-    world::each_seed(SEEDS, |seed| acknowledged += run(seed, None).unwrap());
+    world::each_seed_and(SEEDS, &REGRESSION_SEEDS, |seed| acknowledged += run(seed, None).unwrap());
     assert!(acknowledged > 0);
 }
 
