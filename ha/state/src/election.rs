@@ -70,6 +70,11 @@ pub(crate) fn is_restored(
         return false;
     }
 
+    let is_skipped = |view: &&PastView| header.skipped.iter().any(|epochs| epochs.contains(&view.epoch));
+    if inherited.iter().filter(is_skipped).flat_map(|view| &view.members).any(|member| member.0 == me.0) {
+        return true;
+    }
+
     inherited.iter().filter(|view| view.epoch > history.promised_at_start).any(|view| {
         // A restored node may use an incarnation number again.
         let is_before_start = history.first_accepted.is_none_or(|first| view.epoch < first);

@@ -1,6 +1,7 @@
 //! What a node stores: a small header, and a journal that consists of a whole state followed by the changes since.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use base::stored::{self, DecodeError, Stored};
 use base::{Epoch, Incarnation, NodeId};
@@ -34,6 +35,9 @@ pub struct Header {
     /// The views after the claim's that this node has read from its disk or the quorum device. Those forget them,
     /// but they can reveal another node's restored disk.
     pub(crate) inherited: Vec<PastView>,
+    /// For each start since the claim, the epochs that this node skipped before its first view. If a view among them
+    /// lists the node, its disk was restored.
+    pub(crate) skipped: Vec<Range<Epoch>>,
     /// Whether this node was upgraded from release 0.4, and has not agreed to activate the state. No node has activated it then.
     pub(crate) is_upgraded: bool,
     /// Whether this node's disk was restored from a backup after the node was last a holder.

@@ -26,8 +26,8 @@ use crate::wire::{self, HolderReport, Message, Reassembly, Report, Round};
 
 /// The name of the cluster group that carries the state.
 pub const GROUP: &str = "state";
-/// The header keeps only the earliest views, because those are from before a restoration.
-const INHERITED_VIEWS_MAX: usize = 16;
+/// The maximum length of the header's lists of evidence for a restored disk.
+const EVIDENCE_MAX: usize = 16;
 
 /// What the cluster node knows. It must be at least as recent as the last event that is not a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,6 +99,13 @@ pub struct StateMachine {
     merge: Option<CommitId>,
     last_number: u64,
     results: Vec<(CommitId, Result<Version, CommitError>)>,
+}
+
+/// Adds to a list of evidence. It keeps the earliest items, because those are closest to a restoration.
+fn remember<T: Clone + PartialEq>(evidence: &mut Vec<T>, item: &T) {
+    if evidence.len() < EVIDENCE_MAX && !evidence.contains(item) {
+        evidence.push(item.clone());
+    }
 }
 
 impl StateMachine {
@@ -408,9 +415,12 @@ impl StateMachine {
         }
 
         for view in history.inherited.iter().filter(|view| view.epoch > since) {
-            if !self.header.inherited.contains(view) && self.header.inherited.len() < INHERITED_VIEWS_MAX {
-                self.header.inherited.push(view.clone());
-            }
+            remember(&mut self.header.inherited, view);
+        }
+
+        let skipped = history.first_accepted.map(|first| Epoch(history.promised_at_start.0 + 1)..first);
+        if let Some(skipped) = skipped.filter(|skipped| !skipped.is_empty() && skipped.start > since) {
+            remember(&mut self.header.skipped, &skipped);
         }
 
         // After a restart, this node's promises would cover the evidence, so it stores what the others' views show too.

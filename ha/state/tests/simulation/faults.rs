@@ -12,7 +12,7 @@ const SECTION: &str = "tokens";
 const ROUNDS: usize = 60;
 const SEEDS: u64 = 100;
 /// A restored node that only its peer can detect, and that restarts.
-const REGRESSION_SEEDS: [u64; 3] = [832, 1472, 2668];
+const REGRESSION_SEEDS: [u64; 5] = [832, 1472, 2668, 4949, 5917];
 const MUTATION_SEEDS: u64 = 3000;
 
 struct Run {
