@@ -137,7 +137,7 @@ impl SessionStore {
             match state::write(&self.path, &*local, 0o600) {
                 Ok(()) => return Ok(()),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot store the web UI's sessions; a restart will end them")
+                    tracing::warn!(%error, "cannot store the web UI's sessions; a restart will end them");
                 }
             }
         }

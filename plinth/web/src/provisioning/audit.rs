@@ -78,7 +78,7 @@ impl Sources {
                 return Ok(());
             }
             Standing::Stale(cause) => {
-                self.unreachable.push(format!("the cluster's latest records ({cause})"))
+                self.unreachable.push(format!("the cluster's latest records ({cause})"));
             }
             Standing::Current | Standing::Stopped => {}
         }
