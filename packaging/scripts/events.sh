@@ -114,6 +114,7 @@ removed() {
 purged() {
     state=/var/lib/plinth
     rm -rf $state/cluster $state/csync2 $state/initiator $state/services $state/state $state/web /run/plinth /etc/plinth/disks*
+    rm -rf $state/admin $state/pcsd $state/upgrade $state/usage
     rm -f $state/tgtd.* $state/gate.*.lock $state/lvs.json* $state/remotes.json* /etc/plinth/names /etc/plinth/web-users /etc/plinth/web-users.spare*
     [ ! -d /etc/plinth/lvs ] || find /etc/plinth/lvs -maxdepth 1 -type l -delete
     # Disks outlive the package, and so do the reservations and fencing records for them. LUN serial numbers derive from instance-id.

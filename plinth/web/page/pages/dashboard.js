@@ -13,6 +13,7 @@ import { button, card, empty, link, quiet, select, status, whenLoaded } from '..
 import { alertTask, task } from './alerts.js';
 import { newHost } from './hosts.js';
 import { jobDialog, progressView } from './jobs.js';
+import { freeBytes } from './pickers.js';
 import { capacityMeter, protectionState } from './pools.js';
 import { editSchedule } from './schedules.js';
 import { scrubState } from './scrubs.js';
@@ -137,12 +138,7 @@ function poolCapacity({ name, usage }) {
     'div',
     { class: 'pool', key: name },
     h('h3', {}, link(name, 'pools', name), quiet(`${percent(used_bytes / size_bytes)} used`)),
-    h(
-      'p',
-      {},
-      h('b', { class: 'figure' }, `${bytes(Math.max(0, size_bytes - used_bytes - reserved_bytes))} free`),
-      quiet(` of ${bytes(size_bytes)}`),
-    ),
+    h('p', {}, h('b', { class: 'figure' }, `${bytes(freeBytes(usage))} free`), quiet(` of ${bytes(size_bytes)}`)),
     capacityMeter(name, usage),
     h(
       'p',

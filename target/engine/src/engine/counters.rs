@@ -154,16 +154,16 @@ mod tests {
     #[test]
     fn counters_of_ended_sessions_are_accumulated() {
         let totals = EndedSessionTotals::default();
-        assert!(totals.view().is_none());
+        assert!(totals.view().is_empty());
 
         for bytes in [512, 1024] {
             let mut counters = IoCounters { errors: 1, ..IoCounters::default() };
             counters.began(IoDirection::Read, 4096);
             counters.ended(Mono::from_nanos(5), IoDirection::Read, bytes, Duration::from_micros(7));
-            totals.add(&counters);
+            totals.add(EndedSessionTotals::NAME, &counters);
         }
 
-        let all = totals.view().unwrap();
+        let [all] = &totals.view()[..] else { panic!("one name must have one entry") };
         assert_eq!((all.read.submitted, all.read.submitted_bytes, all.errors), (2, 8192, 2));
         assert_eq!((all.read.done, all.read.done_bytes, all.read.latency.count()), (2, 1536, 2));
         assert_eq!((all.read.per_second, all.write.done), (0, 0));
