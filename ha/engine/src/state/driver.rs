@@ -16,6 +16,8 @@ use crate::cluster::{Engine, is_configured};
 
 /// How often the thread looks for cluster.conf and the cluster engine, and for expired commits.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The same on a host without a cluster, where an idle daemon must not use the CPU.
+const STANDALONE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of requests that share one round of writes and reports.
 const BATCH_MAX: usize = 32;
 
@@ -82,7 +84,10 @@ fn open(root: &Root) -> Result<StateFiles, String> {
 impl Driver {
     fn run(mut self, receiver: &Receiver<Request>) {
         loop {
-            let first = receiver.recv_timeout(POLL_INTERVAL).ok();
+            let is_standalone = self.session.is_none() && !is_configured(&self.root);
+            let interval = if is_standalone { STANDALONE_POLL_INTERVAL } else { POLL_INTERVAL };
+
+            let first = receiver.recv_timeout(interval).ok();
             for request in first.into_iter().chain(receiver.try_iter().take(BATCH_MAX)) {
                 match request {
                     Request::Commit { transaction, deadline, reply } => {

@@ -23,7 +23,7 @@ use super::enforcer::Enforcer;
 use super::handle::StateHandle;
 
 const DIR: &str = "/var/lib/plinth/state";
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The files' entries by name. `None` stands for an unreadable or invalid entry, which is neither committed nor deleted.
 pub type FileEntries = BTreeMap<String, Option<Value>>;
