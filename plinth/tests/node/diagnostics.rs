@@ -137,8 +137,9 @@ fn http_process_has_no_privileges_and_is_replaced_needs_root() {
     );
 }
 
+/// This is one test, because two demos that start together choose the same port for the web UI.
 #[test]
-fn demo_serves_its_volume_and_the_plain_disk_again_after_a_restart() {
+fn demo_serves_its_disks_again_after_a_restart_and_scans_no_device_of_the_host() {
     let mut rig = Rig::new();
     for _ in 0..2 {
         let log = fs::File::create(rig.path("log")).unwrap();
@@ -164,23 +165,13 @@ fn demo_serves_its_volume_and_the_plain_disk_again_after_a_restart() {
             );
         }
 
+        assert_eq!(text(&rig.try_run(&["lvmconfig", "devices/scan"])).trim(), "scan=[]");
+        for command in [&["disk", "list", "--json"][..], &["pvs", "--all"]] {
+            let output = rig.try_run(command);
+            assert!(output.status.success() && !text(&output).contains("/dev/"), "{}", text(&output));
+        }
+
         assert_eq!(rig.stop_with_signal("TERM"), Some(0));
-    }
-}
-
-#[test]
-fn demo_does_not_scan_the_block_devices_of_the_host() {
-    let mut rig = Rig::new();
-    let log = fs::File::create(rig.path("log")).unwrap();
-    let port = rig.port.to_string();
-    let mut demo = rig.command(&["demo", "--port", &port, "--dir", rig.root.dir().to_str().unwrap()]);
-    rig.adopt(demo.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
-    wait_for_value("the welcome message", || rig.log().contains("user admin, password").then_some(()));
-
-    assert_eq!(text(&rig.try_run(&["lvmconfig", "devices/scan"])).trim(), "scan=[]");
-    for command in [&["disk", "list", "--json"][..], &["pvs", "--all"]] {
-        let output = rig.try_run(command);
-        assert!(output.status.success() && !text(&output).contains("/dev/"), "{}", text(&output));
     }
 }
 
