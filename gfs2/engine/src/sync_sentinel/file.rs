@@ -27,6 +27,9 @@ pub struct SentinelFile {
     state: FileState,
     write: Option<(Reply, u32)>,
     read: Option<(Reply, u32)>,
+    lower_read: Option<(Reply, u32)>,
+    /// Whether the next READ is for the lower page.
+    expects_lower_read: bool,
     /// The SETATTR for which a sync waits. The kernel writes an inode back only once at a time.
     sync: Option<Reply>,
 }
@@ -63,6 +66,14 @@ impl SentinelFile {
         self.read.is_some()
     }
 
+    pub fn has_lower_read(&self) -> bool {
+        self.lower_read.is_some()
+    }
+
+    pub fn expect_lower_read(&mut self) {
+        self.expects_lower_read = true;
+    }
+
     pub fn has_sync(&self) -> bool {
         self.sync.is_some()
     }
@@ -83,6 +94,13 @@ impl SentinelFile {
         }
     }
 
+    pub fn finish_lower_read(&mut self) {
+        self.expects_lower_read = false;
+        if let Some((reply, len)) = self.lower_read.take() {
+            reply_zeroes(reply, len);
+        }
+    }
+
     pub fn finish_sync(&mut self) {
         if let Some(reply) = self.sync.take() {
             reply.attributes(&Attributes::default(), Duration::ZERO);
@@ -92,6 +110,7 @@ impl SentinelFile {
     pub fn cancel_arming(&mut self) {
         self.finish_write();
         self.finish_read();
+        self.finish_lower_read();
     }
 
     /// Answers all requests, now and from now on.
@@ -104,8 +123,13 @@ impl SentinelFile {
     pub fn handle_request(&mut self, request: &Request<'_>, reply: Reply) {
         let node = request.node;
         let state = if node == self.node() { self.state } else { FileState::Retired };
-        let attributes =
-            Attributes { ino: node, size: 1, mode: libc::S_IFREG | 0o600, nlink: 1, ..Attributes::default() };
+        let attributes = Attributes {
+            ino: node,
+            size: super::helper::INITIAL_SIZE,
+            mode: libc::S_IFREG | 0o600,
+            nlink: 1,
+            ..Attributes::default()
+        };
 
         // No reply may be ENOSYS, because the kernel would then stop sending that request for all files.
         match (request.operation, state) {
@@ -122,10 +146,14 @@ impl SentinelFile {
                 reply.error(libc::EIO);
             }
             (Operation::Write(range), FileState::Open) => self.write = Some((reply, range.len)),
+            (Operation::Read(range), FileState::Open) if self.expects_lower_read => {
+                self.expects_lower_read = false;
+                self.lower_read = Some((reply, range.len));
+            }
             (Operation::Read(range), FileState::Open) if self.has_write() => {
                 self.read = Some((reply, range.len));
             }
-            (Operation::Read(_), FileState::Open) if self.has_read() => reply.done(),
+            (Operation::Read(_), FileState::Open) if self.has_read() || self.has_lower_read() => reply.done(),
             (Operation::Read(range), _) => reply_zeroes(reply, range.len),
             (Operation::Setattr(_), FileState::Open) => self.sync = Some(reply),
             (Operation::Setattr(_), _) => reply.attributes(&attributes, Duration::ZERO),

@@ -9,6 +9,10 @@
 //! 3. The writer raises `i_size`, and waits for the page. Readahead of the last page gets an empty reply, which lowers `i_size`.
 //! 4. The daemon answers the READ. The writer raises `i_size` again, and marks the inode dirty.
 //!
+//! Linux 7.3 also invalidates the pages *before* it raises `i_size`, so the writer waits too early. From Linux 7 on, the write therefore
+//! also covers the *lower page*, which precedes the first one and is cached in step 2. Once the writer has dropped it, readahead locks
+//! it again, behind the writer. If `i_size` is still unchanged then, the daemon releases the first page, and step 3 uses the lower one.
+//!
 //! The helper checks `i_size` after each of these changes, so it notices a kernel that behaves differently.
 
 use std::fs::File;
@@ -33,6 +37,8 @@ use crate::{directory_guards, sys};
 
 /// How much each arming extends the sentinel. This is a multiple of every page size.
 const STRIDE: u64 = 64 << 10;
+/// The size of a new sentinel. It includes a lower page.
+pub const INITIAL_SIZE: u64 = STRIDE + 1;
 const SIZE_POLL_INTERVAL: Duration = Duration::from_micros(50);
 const SIZE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The number of low bits of a reply that hold an errno. The low 32 bits of the sentinel's node ID follow.
@@ -43,7 +49,12 @@ const ERRNO_BITS: u32 = 16;
 pub enum Step {
     Open,
     StartWrite,
+    /// The same, including the lower page.
+    StartLowerWrite,
     LockPage,
+    LockLowerPage,
+    /// Fails unless the writer has raised `i_size`.
+    CheckExtended,
     Shrink,
     FinishWrite,
     /// Calls fsync(2) on the file with this node ID and generation.
@@ -64,6 +75,9 @@ impl Step {
             Step::Sync(node, generation) => vec![5, node, generation.into()],
             Step::Fail => vec![6],
             Step::Close => vec![7],
+            Step::StartLowerWrite => vec![8],
+            Step::LockLowerPage => vec![9],
+            Step::CheckExtended => vec![10],
         }
     }
 
@@ -77,6 +91,9 @@ impl Step {
             [5, node, generation] => Step::Sync(node, generation as u32),
             [6] => Step::Fail,
             [7] => Step::Close,
+            [8] => Step::StartLowerWrite,
+            [9] => Step::LockLowerPage,
+            [10] => Step::CheckExtended,
             _ => return None,
         })
     }
@@ -155,7 +172,10 @@ fn serve(socket: OwnedFd, (node, labels): (u64, &'static [String])) {
                 Ok(())
             }
             (_, None) => Err(Errno::BADF.into()),
-            (Step::StartWrite, Some(sentinel)) => sentinel.start_write(),
+            (Step::StartWrite, Some(sentinel)) => sentinel.start_write(sentinel.offset + 1),
+            (Step::StartLowerWrite, Some(sentinel)) => sentinel.start_write(sentinel.offset - 1),
+            (Step::LockLowerPage, Some(sentinel)) => sentinel.read_ahead(sentinel.offset - 1),
+            (Step::CheckExtended, Some(sentinel)) => sentinel.check_extended(),
             (Step::LockPage, Some(sentinel)) => sentinel.read_ahead(sentinel.offset),
             (Step::Shrink, Some(sentinel)) => sentinel.shrink(),
             (Step::FinishWrite, Some(sentinel)) => sentinel.finish_write(),
@@ -189,7 +209,12 @@ impl OpenSentinel {
         let root = directory_guards::open_root(&mount)?;
         let file = sys::open_by_handle(root.as_fd(), node, 0, libc::O_RDWR | libc::O_DIRECT)?;
 
-        Ok(OpenSentinel { file: Arc::new(file.into()), offset: 0, writer: None, _mount: mount })
+        Ok(OpenSentinel {
+            file: Arc::new(file.into()),
+            offset: INITIAL_SIZE - 1,
+            writer: None,
+            _mount: mount,
+        })
     }
 
     fn sync_file(&self, node: u64, generation: u32) -> io::Result<()> {
@@ -199,9 +224,9 @@ impl OpenSentinel {
         File::from(file).sync_all()
     }
 
-    fn start_write(&mut self) -> io::Result<()> {
-        let (file, offset) = (Arc::clone(&self.file), self.offset + 1);
-        let write = move || file.write_all_at(&vec![0; STRIDE as usize], offset);
+    fn start_write(&mut self, start: u64) -> io::Result<()> {
+        let (file, end) = (Arc::clone(&self.file), self.offset + 1 + STRIDE);
+        let write = move || file.write_all_at(&vec![0; (end - start) as usize], start);
 
         self.writer = Some(std::thread::Builder::new().spawn(write)?);
         Ok(())
@@ -227,11 +252,19 @@ impl OpenSentinel {
         self.await_size(self.offset + 1)
     }
 
+    fn check_extended(&self) -> io::Result<()> {
+        if self.size()? > self.offset + 1 { Ok(()) } else { Err(Errno::AGAIN.into()) }
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        Ok(statx(&*self.file, "", flags, StatxFlags::SIZE)?.stx_size)
+    }
+
     fn await_size(&self, size: u64) -> io::Result<()> {
         let deadline = Instant::now() + SIZE_TIMEOUT;
-        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
 
-        while statx(&*self.file, "", flags, StatxFlags::SIZE)?.stx_size != size {
+        while self.size()? != size {
             if Instant::now() >= deadline {
                 return Err(Errno::TIMEDOUT.into());
             }

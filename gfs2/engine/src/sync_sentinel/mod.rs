@@ -17,6 +17,7 @@ pub mod helper;
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use base::Mono;
@@ -37,6 +38,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after a failure before the sentinel is armed again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The delay between two attempts to lock the lower page.
+const LOCK_RETRY_DELAY: Duration = Duration::from_micros(200);
 /// What a mount does while it cannot detect sync calls.
 pub const UNDETECTED_SYNC_EFFECTS: &str = "each change is committed before its call returns, and files that are opened with O_RDWR cannot be mapped";
 
@@ -60,6 +63,12 @@ enum Phase {
     Armed,
     Closing,
 }
+
+/// Whether this is Linux 7 or newer. See [`helper`].
+static MAY_INVALIDATE_BEFORE_EXTENDING: LazyLock<bool> = LazyLock::new(|| {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    release.split('.').next().and_then(|major| major.parse::<u32>().ok()).is_some_and(|major| major >= 7)
+});
 
 /// The daemon's side of the sentinel.
 pub struct SyncSentinel {
@@ -325,17 +334,48 @@ impl SyncSentinel {
 
     /// Makes the sentinel's inode dirty. See [`helper`].
     async fn arm(&self, socket: &StepSocket) -> Result<(), SentinelError> {
-        self.step(socket, Step::StartWrite).await?;
+        let uses_lower_page = *MAY_INVALIDATE_BEFORE_EXTENDING;
+        self.step(socket, if uses_lower_page { Step::StartLowerWrite } else { Step::StartWrite }).await?;
         self.await_request(SentinelFile::has_write).await?;
+
+        if uses_lower_page {
+            self.lock_lower_page(socket).await?;
+            self.file.borrow_mut().finish_lower_read();
+        }
 
         self.step(socket, Step::LockPage).await?;
         self.await_request(SentinelFile::has_read).await?;
-
         self.file.borrow_mut().finish_write();
-        self.step(socket, Step::Shrink).await?;
 
-        self.file.borrow_mut().finish_read();
+        if uses_lower_page {
+            self.lock_lower_page(socket).await?;
+            match self.step(socket, Step::CheckExtended).await {
+                Err(SentinelError::Io(e)) if e.kind() == io::ErrorKind::WouldBlock => {
+                    self.file.borrow_mut().finish_read()
+                }
+                checked => checked?,
+            }
+        }
+
+        self.step(socket, Step::Shrink).await?;
+        self.file.borrow_mut().cancel_arming();
         self.step(socket, Step::FinishWrite).await
+    }
+
+    /// Readahead does nothing while the page is cached, so this also waits until the writer has dropped it.
+    async fn lock_lower_page(&self, socket: &StepSocket) -> Result<(), SentinelError> {
+        let deadline = clock::now() + STEP_TIMEOUT;
+        let is_locked = || self.file.borrow().has_lower_read();
+        self.file.borrow_mut().expect_lower_read();
+
+        while clock::now() < deadline {
+            self.step(socket, Step::LockLowerPage).await?;
+            if self.wait(clock::now() + LOCK_RETRY_DELAY, is_locked).await? {
+                return Ok(());
+            }
+        }
+
+        Err(SentinelError::Timeout)
     }
 
     /// Closes the sentinel. Unless all changes are durable, first records an error that syncfs(2) returns.
