@@ -351,7 +351,7 @@ impl SyncSentinel {
             self.lock_lower_page(socket).await?;
             match self.step(socket, Step::CheckExtended).await {
                 Err(SentinelError::Io(e)) if e.kind() == io::ErrorKind::WouldBlock => {
-                    self.file.borrow_mut().finish_read()
+                    self.file.borrow_mut().finish_read();
                 }
                 checked => checked?,
             }
