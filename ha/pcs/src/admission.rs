@@ -258,7 +258,7 @@ impl Admission<'_> {
         }
         self.wait_for_witness()?;
 
-        // No node asks the former witness any more, so a failure here is harmless.
+        // No node uses the former witness any more, so a failure here is only a warning.
         let remaining = servers(&self.conf()?);
         let is_former = |old: &String| {
             !remaining.contains(old) && resolve(old).iter().all(|ip| !resolve(host).contains(ip))

@@ -2,7 +2,7 @@
 //!
 //! The latest stored state is current if either of two proofs holds:
 //!
-//! * *Nobody is missing.* Every node that was in its last view, or in any later view that is known, is present with an intact disk.
+//! * *No node is missing.* Every node that was in its last view, or in any later view that is known, is present with an intact disk.
 //!   A node with a newer state would be one of them, or would have received the state from one of them, whose state would then be
 //!   the later one.
 //! * *No view is missing.* The intact members are a majority or have read the quorum device, so they know the last quorate view. If

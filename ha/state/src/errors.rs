@@ -1,8 +1,8 @@
-//! Why a node admits nobody, and why a commit failed.
+//! Why a node refuses logins, and why a commit failed.
 
 use serde::{Deserialize, Serialize};
 
-/// Why this node may have missed a change, and therefore admits nobody new.
+/// Why this node may have missed a change, and therefore refuses new logins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum NotCurrent {

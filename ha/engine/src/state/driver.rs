@@ -171,7 +171,7 @@ impl Driver {
         }
     }
 
-    /// Admits nobody, and fails the commits that cannot wait for a session any longer.
+    /// Refuses logins, and fails the commits that cannot wait for a session any longer.
     fn refuse(&mut self, cause: &NotCurrent) {
         self.shared.set_verdict(Verdict::Refuse(cause.clone()));
         for commit in

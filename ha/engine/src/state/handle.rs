@@ -84,7 +84,7 @@ impl StateHandle {
         let _ = self.requests.sender.send(Request::Accept(consent));
     }
 
-    /// Describes what needs an operator: why this node admits nobody, or cannot store changes.
+    /// Describes what needs an operator: why this node refuses logins, or cannot store changes.
     pub fn problems(&self) -> Vec<String> {
         self.shared.problems()
     }

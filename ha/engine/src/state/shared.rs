@@ -154,7 +154,7 @@ impl Shared {
 
     /// Waits up to `timeout` for the enforcers to apply the published state. Those that have not done so stop admitting.
     pub fn enforce(&self, timeout: Duration) {
-        // A copy that is already behind admits nobody, so a hung pool delays only one commit.
+        // A copy that is already behind refuses logins, so a hung pool delays only one commit.
         let is_busy =
             |copy: &DerivedCopy| (copy.required..copy.wanted).contains(&copy.applied) && copy.error.is_none();
         let waited = self.changed.wait_timeout_while(lock(&self.published), timeout, |published| {

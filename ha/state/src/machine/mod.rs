@@ -59,7 +59,7 @@ pub enum Standing {
     Holder,
     /// No node has activated the state, so consumers use their old data.
     Inactive,
-    /// It must admit nobody.
+    /// It must refuse logins.
     Waiting(NotCurrent),
 }
 

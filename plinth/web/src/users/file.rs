@@ -60,7 +60,7 @@ impl UserFile {
     }
 }
 
-/// Runs `work` while nobody else on this host changes users.
+/// Runs `work` while no other process on this host changes users.
 pub(super) fn with_lock<T>(root: &Root, work: impl FnOnce() -> Result<T>) -> Result<T> {
     let started_at = Instant::now();
     let _lock = loop {
