@@ -57,7 +57,9 @@ pub static GROUPS: &[Group] = &[
                 commands::attach,
             ),
             subcommand_only("detach", "remove an attached block device", commands::detach),
-            subcommand_only("cluster", "create, explain, upgrade or shut down a cluster", pool_cli::cluster),
+            subcommand_only("cluster", "create, explain, upgrade or shut down a cluster", |args| {
+                pool_cli::cluster(args, ha_cli::cluster)
+            }),
             subcommand_only("node", "take a cluster node out of service, and back", pool_cli::node),
             subcommand_only(
                 "replica",
@@ -431,8 +433,8 @@ pub static GROUPS: &[Group] = &[
 static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
     subcommand_only(initiator_engine::kernel::RECOVERY_COMMAND, "", initiator_engine::kernel::recovery_main),
-    subcommand_only(ha_cli::admin::protocol::COMMAND, "", crate::host_request::main),
-    subcommand_only(ha_cli::admin::pcsd::COMMAND, "", ha_cli::admin::pcsd::main),
+    subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
+    subcommand_only(ha_admin::pcsd::COMMAND, "", ha_admin::pcsd::main),
     subcommand_only(pool_setup::cluster::LISTENER_COMMAND, "", pool_setup::cluster::listener_main),
     subcommand_only(ha_cli::LOCK_GUARD_COMMAND, "", ha_cli::lock_guard),
     subcommand_only(ha_engine::services::guard::process::COMMAND, "", |args| {

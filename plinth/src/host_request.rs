@@ -2,8 +2,8 @@
 use std::ffi::OsString;
 
 use base::Root;
-use ha_cli::admin::node::NodeRequest;
-use ha_cli::admin::protocol::{self, HostRequest};
+use ha_admin::node::NodeRequest;
+use ha_admin::protocol::{self, HostRequest};
 use ha_pcs::ToolRequest;
 use pool_cli::AlertRequest;
 use pool_setup::cluster::hosts::SetupRequest;
@@ -21,7 +21,7 @@ enum AnyRequest {
 }
 
 impl HostRequest for AnyRequest {
-    fn perform(self, root: &Root) -> ha_cli::admin::error::Result<serde_json::Value> {
+    fn perform(self, root: &Root) -> ha_admin::error::Result<serde_json::Value> {
         match self {
             AnyRequest::Node(request) => request.perform(root),
             AnyRequest::Tool(request) => request.perform(root),
@@ -35,7 +35,7 @@ impl HostRequest for AnyRequest {
         self,
         root: &Root,
         cluster: &str,
-    ) -> Option<ha_cli::admin::error::Result<serde_json::Value>> {
+    ) -> Option<ha_admin::error::Result<serde_json::Value>> {
         match self {
             AnyRequest::Node(request) => request.perform_for_served(root, cluster),
             AnyRequest::Setup(request) => request.perform_for_served(root, cluster),

@@ -9,11 +9,11 @@ use ha_engine::cluster::operations::ExplainCluster;
 use runtime::control::CallError;
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments, time};
 
-use crate::admin::new_cluster::{ClusterSpec, INITIAL_TOKEN_MS, NodeSpec, Tiebreaker};
 use crate::cluster_join::JoinCommand;
 use crate::conf_file::{self, CONFIG_PATH};
 use crate::daemon_client::{cluster, fencing, is_not_in_cluster};
 use crate::{config_validate, keygen};
+use ha_admin::new_cluster::{ClusterSpec, INITIAL_TOKEN_MS, NodeSpec, Tiebreaker};
 
 /// The exit code if the cluster responds but has a problem.
 pub const EXIT_DEGRADED: i32 = 3;

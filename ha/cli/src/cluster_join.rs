@@ -5,13 +5,13 @@ use std::io::{BufRead, Read};
 use clap::Subcommand;
 use tool::{ExitError, Table, Terminal, time};
 
-use crate::admin::error::{Error, Result, refuse};
-use crate::admin::invitations::{InvitationView, Progress, Role, Token};
-use crate::admin::invite::{self, DEFAULT_LIFETIME_SECONDS, InviteRequest, NewClusterOptions};
-use crate::admin::join;
-use crate::admin::new_cluster::NodeSpec;
-use crate::admin::node::NodeRequest;
-use crate::admin::protocol::Hosts;
+use ha_admin::error::{Error, Result, refuse};
+use ha_admin::invitations::{InvitationView, Progress, Role, Token};
+use ha_admin::invite::{self, DEFAULT_LIFETIME_SECONDS, InviteRequest, NewClusterOptions};
+use ha_admin::join;
+use ha_admin::new_cluster::NodeSpec;
+use ha_admin::node::NodeRequest;
+use ha_admin::protocol::Hosts;
 
 const TOKEN_LINE_BYTES_MAX: u64 = 256;
 
@@ -151,7 +151,7 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result {
         t.print(&table.to_string());
     }
 
-    crate::admin::error::refuse_all(problems)
+    ha_admin::error::refuse_all(problems)
 }
 
 fn revoke(name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result {

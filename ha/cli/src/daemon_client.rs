@@ -6,8 +6,8 @@ use ha_engine::cluster::operations::{GetClusterStatus, GetFenceStatus};
 use runtime::control::{CallError, Done, Operation};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
-pub use crate::admin::error::is_not_in_cluster;
-use crate::admin::error::is_not_joined;
+pub use ha_admin::error::is_not_in_cluster;
+use ha_admin::error::is_not_joined;
 
 /// Sends a request for an operation that has no result.
 pub fn perform<O: Operation<Reply = Done>>(root: &Root, request: &O::Request) -> Result<(), CallError> {

@@ -11,7 +11,6 @@
 //! returns the exit code.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-pub mod admin;
 mod agent_commands;
 mod ccs_tool;
 mod clustat;
@@ -45,7 +44,7 @@ use std::ffi::OsString;
 pub use lock::lease::{GUARD_COMMAND as LOCK_GUARD_COMMAND, guard_main as lock_guard};
 use tool::Terminal;
 
-use crate::admin::conf_file;
+use ha_admin::conf_file;
 
 /// Runs `ccs_tool`, which edits and distributes cluster.conf.
 pub fn ccs_tool(args: &[OsString]) -> i32 {

@@ -13,7 +13,7 @@ use serde::Serialize;
 use tool::getopt::{JSON, OptionSpec};
 use tool::{ParsedArgs, Terminal, time};
 
-use crate::admin::quorum_disk::OpenQuorumDisk;
+use ha_admin::quorum_disk::OpenQuorumDisk;
 
 /// The exit code if no matching disk exists, or the disk cannot be created.
 const EXIT_FAILED: i32 = 255;

@@ -1,4 +1,4 @@
-//! Serves the steps of `plinth cluster join` (`ha_cli::admin::join`) on the node that has issued the invitation.
+//! Serves the steps of `plinth cluster join` (`ha_admin::join`) on the node that has issued the invitation.
 //!
 //! Every change of the voters is one [`MembershipChange`], which the members adopt atomically.
 
@@ -6,15 +6,15 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 use base::Root;
-use ha_cli::admin::channel::client::connect;
-use ha_cli::admin::channel::credentials::{servers, witness_host};
-use ha_cli::admin::channel::stream::DAEMON_PORT;
-use ha_cli::admin::conf_file;
-use ha_cli::admin::invitations::{self, Invitation, Progress, Role};
-use ha_cli::admin::invite::{check_role, is_member};
-use ha_cli::admin::join::{Grant, JoinRequest, JoinStep, Offer, key_proof};
-use ha_cli::admin::new_cluster::NodeSpec;
-use ha_cli::admin::protocol::parse_request;
+use ha_admin::channel::client::connect;
+use ha_admin::channel::credentials::{servers, witness_host};
+use ha_admin::channel::stream::DAEMON_PORT;
+use ha_admin::conf_file;
+use ha_admin::invitations::{self, Invitation, Progress, Role};
+use ha_admin::invite::{check_role, is_member};
+use ha_admin::join::{Grant, JoinRequest, JoinStep, Offer, key_proof};
+use ha_admin::new_cluster::NodeSpec;
+use ha_admin::protocol::parse_request;
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::ClusterConf;
 use ha_conf::draft::Draft;

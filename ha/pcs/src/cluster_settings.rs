@@ -1,6 +1,6 @@
 //! Cluster-wide settings: properties, defaults and node modes.
 
-use ha_cli::admin::new_cluster::{has_cman_option, update_two_node};
+use ha_admin::new_cluster::{has_cman_option, update_two_node};
 use ha_conf::rm::{is_default, is_property, properties};
 
 use crate::arguments::{NameValuePairs, assign, attributes};

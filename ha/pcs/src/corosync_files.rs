@@ -36,7 +36,7 @@ pub fn adopt(root: &Root, warnings: &mut Vec<String>, join: impl FnOnce() -> Res
     // A rename counts as a change too.
     let changed = |path: &Path| path.metadata().ok().map(|file| (file.ctime(), file.ctime_nsec()));
 
-    if !ha_cli::admin::conf_file::has_settings(&source) {
+    if !ha_admin::conf_file::has_settings(&source) {
         return join();
     }
     if conf.exists() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use base::Root;
-use ha_cli::admin::error::is_not_in_cluster;
+use ha_admin::error::is_not_in_cluster;
 use ha_cluster::node::api::ClusterStatus;
 use ha_conf::AgentProbe;
 use ha_engine::agents::OcfMetadata;
@@ -120,7 +120,7 @@ impl HostInfo for LocalHost {
         cache
             .entry(path.into())
             .or_insert_with(|| {
-                ha_cli::admin::conf_file::read(Path::new(file)).map_err(|error| format!("{error:#}").into())
+                ha_admin::conf_file::read(Path::new(file)).map_err(|error| format!("{error:#}").into())
             })
             .clone()
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base::Root;
 use clap::Parser;
-use ha_cli::admin::channel::credentials::servers;
+use ha_admin::channel::credentials::servers;
 use ha_conf::ClusterConf;
 use ha_engine::cluster::key_file::{KeyFile, KeyRequest, KeyRotation, RotationStage};
 use ha_engine::cluster::operations::{GetClusterStatus, RotateKey};

@@ -33,8 +33,8 @@ mod tests;
 
 use std::ffi::OsString;
 
-pub use ha_cli::admin::error::Error as CommandError;
-use ha_cli::admin::{error, ssh};
+pub use ha_admin::error::Error as CommandError;
+use ha_admin::{error, ssh};
 use tool::Terminal;
 
 pub use crate::admission::admit;
@@ -122,8 +122,8 @@ pub fn start_with_stock_files(
 /// result of applying the `ccs` command to the cluster.conf `text`.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_setup(line: &str, text: &str) -> Option<String> {
-    drop(ha_cli::admin::protocol::parse_request::<host::NodeRequest>(line.as_bytes()));
-    drop(ha_cli::admin::protocol::parse_request::<ToolRequest>(line.as_bytes()));
+    drop(ha_admin::protocol::parse_request::<host::NodeRequest>(line.as_bytes()));
+    drop(ha_admin::protocol::parse_request::<ToolRequest>(line.as_bytes()));
 
     let words = arguments::script(line).ok()?.into_iter().next()?.1;
     drop(pcs::cluster_setup::offline_conf(&words));

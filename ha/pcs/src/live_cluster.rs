@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-pub use ha_cli::admin::daemon::DEFAULT_WAIT_TIMEOUT;
-use ha_cli::admin::error::diagnostics_to_error;
+pub use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
+use ha_admin::error::diagnostics_to_error;
 use ha_cli::mon::ServiceSnapshot;
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_engine::services::operations::{Administer, Explain, WaitUntilSettled, failure_kind};

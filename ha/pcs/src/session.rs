@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use base::shell_command;
-use ha_cli::admin::conf_file::{CONFIG_PATH, lock, read, replace_with_backup};
+use ha_admin::conf_file::{CONFIG_PATH, lock, read, replace_with_backup};
 use ha_cluster::node::api::{ClusterStatus, ConfigureRequest};
 use ha_engine::cluster::operations::{ConfigureCluster, GetClusterStatus, NOT_JOINED, NOT_NEWER};
 use ha_engine::services::operations::{GetConfiguration, Preview};

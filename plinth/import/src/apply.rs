@@ -22,10 +22,8 @@ pub fn apply(files: &mut [PlannedFile]) -> Result<()> {
         let directory = file.path.parent().unwrap_or(Path::new("/"));
         if locks.iter().all(|(locked, _)| locked != directory) {
             state::make_dir(directory).with_context(|| directory.display().to_string())?;
-            locks.push((
-                directory.to_owned(),
-                ha_cli::admin::conf_file::lock(&file.path).map_err(|e| anyhow!(e))?,
-            ));
+            locks
+                .push((directory.to_owned(), ha_admin::conf_file::lock(&file.path).map_err(|e| anyhow!(e))?));
         }
 
         if input::bytes(&file.path).ok() != file.before {

@@ -73,7 +73,7 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
 
     found.extend(replicator_engine::local::main_file(root).map(|path| (path, InputKind::Drbd)));
     let mut legacy_cluster_files: Vec<(PathBuf, InputKind)> = Vec::new();
-    let corosync = first(&COROSYNC).filter(|path| ha_cli::admin::conf_file::has_settings(path));
+    let corosync = first(&COROSYNC).filter(|path| ha_admin::conf_file::has_settings(path));
     legacy_cluster_files.extend(corosync.map(|path| (path, InputKind::Corosync)));
 
     if let Some(path) = first(&HEARTBEAT) {
@@ -88,7 +88,7 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     }
 
     legacy_cluster_files.extend(first(&CIB).map(|path| (path, InputKind::Cib)));
-    if let Some(path) = first(&[ha_cli::admin::conf_file::CONFIG_PATH]) {
+    if let Some(path) = first(&[ha_admin::conf_file::CONFIG_PATH]) {
         let heading = format!("{} exists, so these files are read only if you specify them", path.display());
         plan.note_no_effect(
             &heading,
@@ -138,7 +138,7 @@ fn running_tgtd(host_info: &HostInfo) -> Option<InputFile> {
 pub fn nothing_found_message(root: &Root) -> String {
     let locations = [
         &LIO[..],
-        &[TARGETS_CONF, "/etc/drbd.conf", ha_cli::admin::conf_file::CONFIG_PATH],
+        &[TARGETS_CONF, "/etc/drbd.conf", ha_admin::conf_file::CONFIG_PATH],
         &HEARTBEAT[..1],
         &COROSYNC,
         &CIB[..1],

@@ -1,14 +1,14 @@
-//! Listens on the cluster's administration channel (ha_cli::admin::channel).
+//! Listens on the cluster's administration channel (ha_admin::channel).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use base::lock;
-use ha_cli::admin::channel::credentials::accepted_by_daemon;
-use ha_cli::admin::channel::server::{OWN_PROGRAM, Server, Service};
-use ha_cli::admin::channel::stream::DAEMON_PORT;
-use ha_cli::admin::files::is_channel_enabled;
+use ha_admin::channel::credentials::accepted_by_daemon;
+use ha_admin::channel::server::{OWN_PROGRAM, Server, Service};
+use ha_admin::channel::stream::DAEMON_PORT;
+use ha_admin::files::is_channel_enabled;
 
 use super::context::NodeContext;
 use super::subsystem::{EnablingConfig, Subsystem};

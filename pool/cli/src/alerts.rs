@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use base::Root;
-use ha_cli::admin::protocol::{HostRequest, Hosts};
-use ha_cli::admin::ssh::{Prompts, Ssh};
+use ha_admin::protocol::{HostRequest, Hosts};
+use ha_admin::ssh::{Prompts, Ssh};
 use pool_api::procedures::{AlertDestination, AlertDestinationKind, AlertDestinations, AlertTest};
 use pool_catalog::{ErrorKind, Secret};
 use pool_setup::cluster::hosts::SetupHosts;
@@ -44,7 +44,7 @@ fn local_destinations(root: &Root) -> AlertDestinations {
 }
 
 impl HostRequest for AlertRequest {
-    fn perform(self, root: &Root) -> ha_cli::admin::error::Result<Value> {
+    fn perform(self, root: &Root) -> ha_admin::error::Result<Value> {
         let AlertRequest::SendTestAlert = self;
         let (sent, failures) = diagnostics::alerts::test(root);
         Ok(json!(AlertTest { sent, failures }))

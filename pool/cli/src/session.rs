@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use clap::{Parser, Subcommand};
-use ha_cli::admin::ssh::Prompts;
+use ha_admin::ssh::Prompts;
 use pool_api::PoolClient;
 use pool_api::procedures::Failure;
 use pool_catalog::api::{AccessOutcome, Edit, Outcome, Page, PageRequest, typed};

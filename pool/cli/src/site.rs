@@ -88,12 +88,12 @@ pub fn node(args: &[OsString]) -> i32 {
     })
 }
 
-/// Runs `plinth cluster`. ha/ has its other subcommands, because they know nothing about pools.
-pub fn cluster(args: &[OsString]) -> i32 {
+/// Runs the subcommands of `plinth cluster` that concern pools, and passes the rest to `other_subcommands`.
+pub fn cluster(args: &[OsString], other_subcommands: fn(&[OsString]) -> i32) -> i32 {
     let subcommand =
         args.iter().skip(1).find(|word| !word.as_encoded_bytes().starts_with(b"-") && *word != "help");
     if !subcommand.is_some_and(|word| word.to_str().is_some_and(ClusterCommand::has_subcommand)) {
-        return ha_cli::cluster(args);
+        return other_subcommands(args);
     }
 
     Terminal::run("plinth cluster", args, |args, t| {

@@ -229,7 +229,7 @@ impl PoolSetup {
     /// A cluster that hosts have joined has only one network. Like one that is created with its pool, it also gets those of the
     /// pool's addresses.
     fn use_storage_networks(&mut self, spec: &ReplicatedSpec) -> Result<()> {
-        if self.is_dry_run() || ha_cli::admin::files::read_admin_key(&self.root())?.is_none() {
+        if self.is_dry_run() || ha_admin::files::read_admin_key(&self.root())?.is_none() {
             return Ok(());
         }
 

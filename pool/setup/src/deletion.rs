@@ -73,7 +73,7 @@ impl PoolSetup {
         // Change nothing if the peer is unreachable.
         self.facts(&peer, 0, None)?;
 
-        let mut draft = open_draft(&ha_cli::admin::files::read_conf(&self.root())?.unwrap_or_default())?;
+        let mut draft = open_draft(&ha_admin::files::read_conf(&self.root())?.unwrap_or_default())?;
         if draft.resource(&name).is_some() {
             draft.delete(&name)?;
             draft.delete(&replica_clone(&name))?;

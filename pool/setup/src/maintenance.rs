@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base::shell_command;
-use ha_cli::admin::daemon::DEFAULT_WAIT_TIMEOUT;
+use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
 use ha_engine::services::operations::{Administer, GetStatus};
 use ha_services::manager::api::AdminRequest;
 use pool_api::operations::{PoolDefinition, PoolKind};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use base::shell_command;
-use ha_cli::admin::names::resolve;
+use ha_admin::names::resolve;
 use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
 use ha_engine::agents::AddressLocality;
@@ -140,7 +140,7 @@ impl PoolSetup {
             format!("run this command on a node that has one of the pool's disks: cannot read {path}")
         })?;
         let file = ResourceFile::parse(&self.name, &text)?;
-        let cluster = ha_conf::parse(&ha_cli::admin::files::read_conf(&self.root())?.unwrap_or_default())
+        let cluster = ha_conf::parse(&ha_admin::files::read_conf(&self.root())?.unwrap_or_default())
             .map_err(crate::cluster::service::first_diagnostic)?;
 
         let is_first_local = AddressLocality::of(file.sides[0].address.ip())? == AddressLocality::Local;

@@ -58,7 +58,7 @@ impl RetiredList {
 
     fn store(&self, disks: Vec<RetiredDisk>) -> Result<()> {
         if disks.is_empty() {
-            return Ok(ha_cli::admin::files::remove(&self.0)?);
+            return Ok(ha_admin::files::remove(&self.0)?);
         }
 
         Ok(state::write(&self.0, &RetiredDisks { disks }, 0o644)?)

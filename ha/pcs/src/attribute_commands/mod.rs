@@ -8,7 +8,7 @@ pub mod crm_attribute;
 use std::collections::BTreeMap;
 
 use base::Root;
-use ha_cli::admin::error::is_not_in_cluster;
+use ha_admin::error::is_not_in_cluster;
 use ha_engine::services::operations::Attribute;
 use ha_services::manager::api::AttributeRequest;
 use runtime::control::CallError;

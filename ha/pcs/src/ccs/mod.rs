@@ -10,7 +10,7 @@ mod table;
 
 use std::path::{Path, PathBuf};
 
-use ha_cli::admin::conf_file;
+use ha_admin::conf_file;
 use ha_conf::NewClusterSpec;
 use ha_conf::draft::{Draft, Element};
 use tool::Terminal;

@@ -3,7 +3,7 @@
 pub mod document;
 mod xpath;
 
-use ha_cli::admin::error::is_not_in_cluster;
+use ha_admin::error::is_not_in_cluster;
 use ha_cli::mon::EXIT_NOT_CONNECTED;
 use ha_conf::draft::{Draft, Element};
 use ha_engine::services::operations::{GetConfiguration, GetOutline, GetStatus};

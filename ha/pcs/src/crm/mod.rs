@@ -189,7 +189,7 @@ impl CrmShell<'_, '_> {
 
         match file.filter(|file| *file != "-") {
             Some(file) => {
-                self.lines(&ha_cli::admin::conf_file::read(file.as_ref())?, 0, false)?;
+                self.lines(&ha_admin::conf_file::read(file.as_ref())?, 0, false)?;
             }
             None if reads_stdin => self.read_input()?,
             None => {}

@@ -5,7 +5,7 @@
 
 use base::Root;
 use base::text::same_name;
-use ha_cli::admin::new_cluster::{TIEBREAKER_DEVICE, has_cman_option, push_node, update_two_node};
+use ha_admin::new_cluster::{TIEBREAKER_DEVICE, has_cman_option, push_node, update_two_node};
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::draft::{Draft, Element};
 use serde::{Deserialize, Serialize};

@@ -5,11 +5,11 @@ pub mod sync_config;
 pub mod sync_store;
 
 use base::Root;
-pub use ha_cli::admin::names::{cluster_name, host_name, resolve};
-pub use ha_cli::admin::node::{NodeFacts, NodeRequest};
-use ha_cli::admin::protocol::HostRequest;
-pub use ha_cli::admin::protocol::Hosts;
-pub use ha_cli::admin::{daemon, files, units};
+pub use ha_admin::names::{cluster_name, host_name, resolve};
+pub use ha_admin::node::{NodeFacts, NodeRequest};
+use ha_admin::protocol::HostRequest;
+pub use ha_admin::protocol::Hosts;
+pub use ha_admin::{daemon, files, units};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -203,7 +203,7 @@ fn with_table<T: Serialize>(root: &Root, work: impl FnOnce(&mut VersionTable) ->
     let path = directory.join("versions");
     state::make_dir(&directory).map_err(io_error(&directory))?;
 
-    let _lock = ha_cli::admin::conf_file::lock(&path)?;
+    let _lock = ha_admin::conf_file::lock(&path)?;
     let mut table = match state::read(&path).map_err(|error| error.to_string())? {
         Some(table) => table,
         None => VersionTable {

@@ -3,8 +3,8 @@
 use std::io::IsTerminal;
 use std::process::{Command, Stdio};
 
-use ha_cli::admin::channel::client::{ExchangeError, log_in};
-use ha_cli::admin::known_hosts;
+use ha_admin::channel::client::{ExchangeError, log_in};
+use ha_admin::known_hosts;
 use serde_json::{Map, json};
 use tool::Terminal;
 

@@ -162,7 +162,7 @@ pub fn remove_nodes(session: &mut Session, line: &PcsCommandLine, args: &[String
 
 pub fn sync(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
     super::require_no_args(args)?;
-    let text = ha_cli::admin::conf_file::read(&session.t.root.join(ha_engine::cluster::CONF_PATH))?;
+    let text = ha_admin::conf_file::read(&session.t.root.join(ha_engine::cluster::CONF_PATH))?;
     for warning in sync::distribute(&session.hosts(), &text, true)? {
         session.report.warn(warning);
     }

@@ -10,7 +10,7 @@ mod witness;
 
 use std::time::Duration;
 
-pub use ha_cli::admin::new_cluster::{ClusterSpec, NodeSpec};
+pub use ha_admin::new_cluster::{ClusterSpec, NodeSpec};
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::draft::Draft;
 
@@ -59,7 +59,7 @@ pub fn stop_hosts(hosts: &Hosts, names: &[String], facts: &[NodeFacts]) -> Resul
 
 /// Gives each of `names` the keys that `pcs host auth` has obtained for them, so that any node can command the others.
 fn share_known_hosts(hosts: &Hosts, names: &[String]) -> Result {
-    let mut known = ha_cli::admin::known_hosts::read(&hosts.root)?;
+    let mut known = ha_admin::known_hosts::read(&hosts.root)?;
     known.retain(|name, _| names.contains(name));
     if known.is_empty() {
         return Ok(());

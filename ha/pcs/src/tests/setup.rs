@@ -209,7 +209,7 @@ fn password_is_never_printed() {
 #[test]
 fn request_of_another_version_is_refused() {
     let error = |text: &str| {
-        ha_cli::admin::protocol::parse_request::<ha_cli::admin::node::NodeRequest>(text.as_bytes())
+        ha_admin::protocol::parse_request::<ha_admin::node::NodeRequest>(text.as_bytes())
             .err()
             .map(|error| error.to_string())
     };

@@ -14,7 +14,7 @@ mod rules;
 mod stonith;
 
 use anyhow::{Error, Result, anyhow, bail};
-use ha_cli::admin::conf_file::CONFIG_PATH;
+use ha_admin::conf_file::CONFIG_PATH;
 use ha_conf::Diagnostic;
 use ha_conf::draft::{Draft, nested_resources};
 

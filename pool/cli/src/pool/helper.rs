@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
-use ha_cli::admin::ssh::check_host;
+use ha_admin::ssh::check_host;
 use pool_api::PoolClient;
 use pool_api::operations::FoundPool;
 use pool_api::procedures::{
@@ -178,10 +178,10 @@ impl PoolCommands<'_, '_, '_> {
     fn list_nodes(&self) -> Result<NodeList> {
         let hosts = self.hosts();
         let nodes = hosts.cluster_nodes()?;
-        let member = ha_cli::admin::files::read_conf(hosts.root())?.is_some();
+        let member = ha_admin::files::read_conf(hosts.root())?.is_some();
         let items = hosts.inspect(&nodes).into_iter().map(|node| Node { member, ..node }).collect();
 
-        let file = ha_cli::admin::files::read(&hosts.root().join("/etc/hosts"))?.unwrap_or_default();
+        let file = ha_admin::files::read(&hosts.root().join("/etc/hosts"))?.unwrap_or_default();
         let file = String::from_utf8_lossy(&file);
         let is_new = |name: &&str| nodes.iter().all(|node| !ha_conf::is_same_host(&node.name, name));
         let suggestions = host_names(&file).into_iter().filter(is_new).take(SUGGESTIONS_MAX);
@@ -193,8 +193,8 @@ impl PoolCommands<'_, '_, '_> {
         let hosts = self.hosts();
         let host = self.named_host(name)?;
         let is_same = |node: &Host| node.is_local && host.is_local || ha_conf::is_same_host(&node.name, name);
-        let member = ha_cli::admin::files::read_conf(hosts.root())?.is_some()
-            && hosts.cluster_nodes()?.iter().any(is_same);
+        let member =
+            ha_admin::files::read_conf(hosts.root())?.is_some() && hosts.cluster_nodes()?.iter().any(is_same);
 
         Ok(Node { member, ..hosts.inspect(std::slice::from_ref(&host)).remove(0) })
     }

@@ -1,9 +1,9 @@
 //! Invites a host for the REST API.
 
 use base::Root;
-use ha_cli::admin::invitations::Role;
-use ha_cli::admin::invite::{self, DEFAULT_LIFETIME_SECONDS, InviteRequest, Invited, NewClusterOptions};
-use ha_cli::admin::new_cluster::NodeSpec;
+use ha_admin::invitations::Role;
+use ha_admin::invite::{self, DEFAULT_LIFETIME_SECONDS, InviteRequest, Invited, NewClusterOptions};
+use ha_admin::new_cluster::NodeSpec;
 use pool_api::procedures::{Invitation, NewInvitation};
 use pool_catalog::{ErrorKind, PoolResult};
 

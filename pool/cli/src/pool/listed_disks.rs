@@ -42,7 +42,7 @@ impl PoolCommands<'_, '_, '_> {
         self.check_listed(pool, &peer, &failover.peer_disks)?;
 
         // An existing cluster uses its quorum disk, and the procedure does not format it again.
-        let has_cluster = ha_cli::admin::files::read_conf(&self.session.t.root)?.is_some();
+        let has_cluster = ha_admin::files::read_conf(&self.session.t.root)?.is_some();
         for host in [Host::local(), peer] {
             match has_cluster {
                 true => drop(self.find_listed(&host, failover.quorum_disk.as_slice())?),

@@ -5,8 +5,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 use anyhow::{Context as _, Result, bail};
 use base::Root;
-use ha_cli::admin::quorum_disk::OpenQuorumDisk;
-use ha_cli::admin::{daemon, files, units};
+use ha_admin::quorum_disk::OpenQuorumDisk;
+use ha_admin::{daemon, files, units};
 use ha_engine::services::operations::Administer;
 use ha_services::manager::api::AdminRequest;
 use linux::disks::DiskIdentity;

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use anyhow::Result;
 use base::text::escape_unprintable;
 use clap::{Parser, Subcommand};
-use ha_cli::admin::ssh::Prompts;
+use ha_admin::ssh::Prompts;
 use tool::{Table, Terminal};
 
 use crate::cluster::disk_list::{self, DiskView};

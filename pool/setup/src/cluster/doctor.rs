@@ -3,7 +3,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
 use base::shell_command;
-use ha_cli::admin::ssh::SshError;
+use ha_admin::ssh::SshError;
 use ha_conf::ClusterConf;
 
 use crate::cluster::hosts::{SetupHosts, SetupRequest};
@@ -179,7 +179,7 @@ impl Surveyed<'_> {
         }
 
         if let Some(&ip) = ips.first().filter(|_| self.has_channel() && target.has_channel()) {
-            let address = SocketAddr::new(ip, ha_cli::admin::channel::stream::DAEMON_PORT);
+            let address = SocketAddr::new(ip, ha_admin::channel::stream::DAEMON_PORT);
             endpoints.push(Endpoint { address, purpose: PortUse::Administration, is_alternative: false });
         }
 

@@ -5,7 +5,7 @@ use anyhow::Result;
 use base::SharedSort;
 use base::text::escape_unprintable;
 use clap::Parser;
-use ha_cli::admin::ssh::Prompts;
+use ha_admin::ssh::Prompts;
 use ha_cluster::node::api::NodeStanding;
 use tool::Terminal;
 
@@ -43,11 +43,11 @@ pub fn main(args: &[OsString]) -> i32 {
 
 /// The membership paths that this node's daemon reports as down.
 fn failed_paths(root: &base::Root) -> Vec<Finding> {
-    let nodes = match ha_cli::admin::daemon::cluster(root) {
+    let nodes = match ha_admin::daemon::cluster(root) {
         Ok(cluster) => cluster.map(|cluster| cluster.nodes).unwrap_or_default(),
         Err(error) => {
             return vec![Finding {
-                host: ha_cli::admin::names::host_name(),
+                host: ha_admin::names::host_name(),
                 ..Severity::Error.finding("host", error, "see `plinth status`")
             }];
         }
@@ -84,7 +84,7 @@ fn pool_images(cluster_conf: &str) -> Vec<String> {
 /// Checks this host or its cluster. Returns the names of the hosts, and the findings with the worst first.
 pub fn examine(t: &Terminal<'_>, is_local: bool) -> Result<(Vec<String>, Vec<Finding>)> {
     let hosts = SetupHosts::new(t, None, Prompts::Forbidden);
-    let mut topology = match ha_cli::admin::files::read_conf(&t.root)? {
+    let mut topology = match ha_admin::files::read_conf(&t.root)? {
         None => Topology::local(Role::Standalone),
         Some(text) => {
             let conf = ha_conf::parse(&text).map_err(first_diagnostic)?;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use base::{Root, shell_command};
-pub(crate) use ha_cli::admin::files::{EMPTY_TARGETS_CONF, TARGETS_CONF};
-use ha_cli::admin::{daemon, units};
+pub(crate) use ha_admin::files::{EMPTY_TARGETS_CONF, TARGETS_CONF};
+use ha_admin::{daemon, units};
 use ha_engine::agents::AddressLocality;
 use ha_engine::cluster::witness::KEYS_DIR;
 use linux::disks::{self, Bindings, DataSearch, Disk, DiskIdentity, RawDisk, SEARCH_TIMEOUT};
@@ -234,7 +234,7 @@ impl DiskFacts {
 /// Gathers the facts about this host.
 pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostFacts> {
     let mut facts = HostFacts {
-        host: ha_cli::admin::names::host_name(),
+        host: ha_admin::names::host_name(),
         pool_format: Some(pool_api::operations::LATEST_FORMAT),
         earlier_targets: pool_engine::claims::target_names::recorded(root)?,
         ..HostFacts::default()

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use anyhow::{Result, bail, ensure};
 use base::shell_command;
 use clap::{Parser, Subcommand};
-use ha_cli::admin::ssh::Prompts;
+use ha_admin::ssh::Prompts;
 use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
 use tool::{ExitError, Terminal, arguments};

@@ -1,8 +1,8 @@
 //! The requests of setup procedures, and their typed replies.
 use anyhow::{Context as _, Result};
 use base::Root;
-use ha_cli::admin::protocol::{HostRequest, Hosts, Reply};
-use ha_cli::admin::ssh::{Prompts, RemoteCommand, Ssh, SshError};
+use ha_admin::protocol::{HostRequest, Hosts, Reply};
+use ha_admin::ssh::{Prompts, RemoteCommand, Ssh, SshError};
 use pool_api::operations::{FindPools, FoundPool};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -65,11 +65,11 @@ fn encode_reply(reply: Result<Value>) -> Value {
 }
 
 impl HostRequest for SetupRequest {
-    fn perform(self, root: &Root) -> ha_cli::admin::error::Result<Value> {
+    fn perform(self, root: &Root) -> ha_admin::error::Result<Value> {
         Ok(encode_reply(self.run(root)))
     }
 
-    fn perform_for_served(self, root: &Root, cluster: &str) -> Option<ha_cli::admin::error::Result<Value>> {
+    fn perform_for_served(self, root: &Root, cluster: &str) -> Option<ha_admin::error::Result<Value>> {
         let reply = match self {
             SetupRequest::GatherFacts(request) if request.disk.is_none() => {
                 served::facts(root, cluster, request).map(|facts| json!(facts))

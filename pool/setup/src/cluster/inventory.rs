@@ -154,7 +154,7 @@ fn extra_disks(root: &Root, configured: &ConfiguredDisks) -> Result<Vec<NodeDisk
 }
 
 fn networks(root: &Root) -> Result<Vec<NodeNetwork>> {
-    let floating = floating_addresses(&ha_cli::admin::files::read_conf(root)?.unwrap_or_default());
+    let floating = floating_addresses(&ha_admin::files::read_conf(root)?.unwrap_or_default());
     let is_offered = |own: &InterfaceAddress| {
         let is_link_local = matches!(own.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         !own.ip.is_loopback() && !is_link_local && !floating.contains(&own.ip)

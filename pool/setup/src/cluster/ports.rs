@@ -146,7 +146,7 @@ fn run_listener(t: &mut Terminal<'_>) -> Result<()> {
     let endpoints: Vec<Endpoint> = serde_json::from_reader(&mut *t.input)?;
     let path = t.root.join(STOP_SOCKET);
     path.parent().map_or(Ok(()), state::make_dir)?;
-    ha_cli::admin::files::remove(&path)?;
+    ha_admin::files::remove(&path)?;
     let stop = UnixListener::bind(&path)?;
     stop.set_nonblocking(true)?;
 

@@ -1,5 +1,5 @@
 //! The changes that a procedure can make on a host.
-use ha_cli::admin::files::Installation;
+use ha_admin::files::Installation;
 use linux::disks::DiskIdentity;
 use pool_api::operations::{DiskAction, DiskRequest};
 use replicator_cli::admin::ReplicaChange;
@@ -148,7 +148,7 @@ pub struct Host {
 impl Host {
     /// This host.
     pub fn local() -> Host {
-        Host { name: ha_cli::admin::names::host_name(), is_local: true }
+        Host { name: ha_admin::names::host_name(), is_local: true }
     }
 
     /// Another host.

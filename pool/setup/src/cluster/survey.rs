@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use base::{Root, shell_command};
-use ha_cli::admin::{daemon, names, units};
+use ha_admin::{daemon, names, units};
 use linux::disks::{self, Bindings, DiskUser};
 use linux::interfaces::RtnetlinkSocket;
 use serde::{Deserialize, Serialize};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use base::Root;
-use ha_cli::admin::protocol::{HostRequest, Hosts};
-use ha_cli::admin::{daemon, files, units};
+use ha_admin::protocol::{HostRequest, Hosts};
+use ha_admin::{daemon, files, units};
 use ha_conf::draft::Draft;
 use ha_engine::services::operations::GetConfiguration;
 use serde::de::DeserializeOwned;
@@ -62,7 +62,7 @@ impl SiteRequest {
 }
 
 impl HostRequest for SiteRequest {
-    fn perform(self, root: &Root) -> ha_cli::admin::error::Result<Value> {
+    fn perform(self, root: &Root) -> ha_admin::error::Result<Value> {
         self.run(root).map_err(|error| format!("{error:#}").into())
     }
 }
@@ -105,7 +105,7 @@ impl<'a> Site<'a> {
 
     /// The cluster.conf that the cluster uses.
     pub(super) fn configuration(&self) -> Result<Draft> {
-        let text = tool::query::<GetConfiguration>(self.root()).map_err(ha_cli::admin::error::Error::from)?;
+        let text = tool::query::<GetConfiguration>(self.root()).map_err(ha_admin::error::Error::from)?;
         open_draft(&text)
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::shell_command;
-use ha_cli::admin::daemon;
+use ha_admin::daemon;
 use ha_cluster::node::api::NodeStanding;
 use ha_conf::draft::Draft;
 use ha_engine::services::operations::{Explain, GetStatus};

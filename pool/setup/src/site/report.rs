@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use base::Root;
-use ha_cli::admin::daemon;
+use ha_admin::daemon;
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_engine::services::operations::GetStatus;
 use ha_services::manager::api::{ManagerStatus, ServiceState};

@@ -2,8 +2,8 @@
 //! Each node then announces that it leaves, so that none is fenced, now or at the next start.
 
 use anyhow::{Context as _, Result, ensure};
-use ha_cli::admin::daemon;
-use ha_cli::admin::node::NodeRequest;
+use ha_admin::daemon;
+use ha_admin::node::NodeRequest;
 use ha_engine::services::operations::GetStatus;
 use pool_api::operations::PoolKind;
 use pool_api::procedures::UpgradeState;

@@ -1,7 +1,7 @@
 //! Plans the cluster below a replicated service.
 use anyhow::{Result, bail, ensure};
-use ha_cli::admin::files::Installation;
-use ha_cli::admin::new_cluster::{ClusterSpec, NodeSpec, Tiebreaker};
+use ha_admin::files::Installation;
+use ha_admin::new_cluster::{ClusterSpec, NodeSpec, Tiebreaker};
 use ha_conf::ClusterConf;
 use ha_engine::cluster::KEY_PATH;
 use ha_engine::cluster::witness::{KEYS_DIR, STATE_DIR};

@@ -105,7 +105,7 @@ fn gather_facts(runner: &Runner, spec: &ReplicatedSpec) -> Result<AllFacts> {
 pub fn prepare(runner: &mut Runner, spec: &ReplicatedSpec, workload: &dyn Workload) -> Result<ServicePlan> {
     spec.check()?;
     let facts = gather_facts(runner, spec)?;
-    let key = ha_cli::admin::files::new_key()?;
+    let key = ha_admin::files::new_key()?;
 
     let planned = plan(spec, workload, &facts, &key, true)?;
     if planned.plan.steps.iter().all(|(_, step)| matches!(step, Step::WaitForService(_))) {

@@ -13,11 +13,11 @@ use runtime::service::{self, StartOptions, StartingDaemon};
 use runtime::state;
 use tool::Terminal;
 
-use crate::admin::channel::credentials::accepted_by_pcsd;
-use crate::admin::channel::server::{OWN_PROGRAM, Server, Service};
-use crate::admin::channel::stream::PCSD_PORT;
-use crate::admin::error::Result;
-use crate::admin::{files, program};
+use crate::channel::credentials::accepted_by_pcsd;
+use crate::channel::server::{OWN_PROGRAM, Server, Service};
+use crate::channel::stream::PCSD_PORT;
+use crate::error::Result;
+use crate::{files, program};
 
 /// The internal command that starts the process.
 pub const COMMAND: &str = "pcsd-listener";

@@ -19,10 +19,10 @@ use ha_conf::ClusterConf;
 use ha_engine::cluster::witness::read_keys;
 
 use super::stream::{DAEMON_PORT, PCSD_PORT};
-use crate::admin::error::Result;
-use crate::admin::known_hosts::{self, AccessKey};
-use crate::admin::secrets::derive;
-use crate::admin::{files, invitations};
+use crate::error::Result;
+use crate::known_hosts::{self, AccessKey};
+use crate::secrets::derive;
+use crate::{files, invitations};
 
 // A served cluster's credential has that cluster's name, which is a file name and so has no slash.
 const NODE_NAME: &str = "/node";

@@ -11,10 +11,10 @@ use ha_engine::cluster::key_file::KeyRequest;
 use super::client::{ExchangeError, exchange};
 use super::credentials::{self, Accepted, Credential, accepted_by_daemon, accepted_by_pcsd};
 use super::server::{HANDSHAKES_MAX, RESTRICTED_BYTES_MAX, Server, Service};
-use crate::admin::invitations::{self, Role};
-use crate::admin::node::NodeRequest;
-use crate::admin::protocol::HostRequest;
-use crate::admin::{files, known_hosts};
+use crate::invitations::{self, Role};
+use crate::node::NodeRequest;
+use crate::protocol::HostRequest;
+use crate::{files, known_hosts};
 
 const KEY: [u8; 32] = [1; 32];
 const ADMIN_KEY: [u8; 32] = [2; 32];

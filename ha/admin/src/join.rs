@@ -13,16 +13,16 @@ use base::Root;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::channel::client::{ExchangeError, exchange};
-use crate::admin::channel::credentials::Credential;
-use crate::admin::error::{Error, Result, quoted, refuse};
-use crate::admin::files::{self, Installation};
-use crate::admin::invitations::{Progress, Role, Token};
-use crate::admin::invite::is_own_address;
-use crate::admin::names::{cluster_name, host_name, resolve};
-use crate::admin::protocol::{self, Reply};
-use crate::admin::ssh::check_host;
-use crate::admin::{daemon, secrets, units};
+use crate::channel::client::{ExchangeError, exchange};
+use crate::channel::credentials::Credential;
+use crate::error::{Error, Result, quoted, refuse};
+use crate::files::{self, Installation};
+use crate::invitations::{Progress, Role, Token};
+use crate::invite::is_own_address;
+use crate::names::{cluster_name, host_name, resolve};
+use crate::protocol::{self, Reply};
+use crate::ssh::check_host;
+use crate::{daemon, secrets, units};
 
 /// A random secret, with which a repeated join proves that it comes from the same host.
 const CLAIM_SECRET_PATH: &str = "/var/lib/plinth/admin/claim-secret";

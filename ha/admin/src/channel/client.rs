@@ -10,8 +10,8 @@ use serde_json::json;
 use super::credentials::Credential;
 use super::password::Login;
 use super::stream::{BYTES_MAX, SecureStream, ServerMessage, StreamError};
-use crate::admin::known_hosts::AccessKey;
-use crate::admin::names::resolve;
+use crate::known_hosts::AccessKey;
+use crate::names::resolve;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

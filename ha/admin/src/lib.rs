@@ -1,4 +1,5 @@
 //! Typed administration of cluster nodes, on this host or on others. Every command that sets up a cluster builds on it.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod channel;
 pub mod conf_file;

@@ -5,8 +5,8 @@ use std::path::Path;
 use base::Root;
 use runtime::service;
 
-use crate::admin::error::{Result, refuse};
-use crate::admin::program;
+use crate::error::{Result, refuse};
+use crate::program;
 
 /// The units with stock names that are active while the node is in its cluster.
 const CLUSTER_UNITS: [&str; 4] = ["cman", "corosync", "rgmanager", "pacemaker"];

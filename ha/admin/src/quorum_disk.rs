@@ -101,7 +101,7 @@ impl OpenQuorumDisk {
     /// Writes the slots, and then the header.
     pub fn format(&self, label: &str, on_slot: &mut dyn FnMut(NodeId)) -> Result<()> {
         let created_s = time::now();
-        let host = crate::admin::names::host_name();
+        let host = crate::names::host_name();
 
         self.0.write(self.0.layout.header(), &vec![0; self.0.layout.sector()])?;
         for node in nodes() {

@@ -14,7 +14,7 @@ use runtime::service::program::{scratch, wait_while};
 use serde::de::DeserializeOwned;
 use tool::Terminal;
 
-use crate::admin::program::last_line;
+use crate::program::last_line;
 
 /// The environment variable that names a program, with options, to use instead of ssh. The host and the command are appended to its
 /// arguments.
@@ -179,7 +179,7 @@ enum CommandState {
 
 impl RemoteCommand {
     /// Runs `exchange`, which returns the output of a command on `host`, on its own thread.
-    pub(super) fn on_thread(
+    pub(crate) fn on_thread(
         host: &str,
         exchange: impl FnOnce() -> Result<String, SshError> + Send + 'static,
     ) -> Result<RemoteCommand, SshError> {
@@ -209,7 +209,7 @@ impl RemoteCommand {
     }
 
     /// Waits for the command, and returns the last line of its output.
-    pub(super) fn output(self) -> Result<String, SshError> {
+    pub(crate) fn output(self) -> Result<String, SshError> {
         match self.state {
             CommandState::Ssh(process) => process.output(),
             CommandState::Thread(receiver) => {

@@ -10,7 +10,7 @@ use base::Root;
 use base::root::ROOT_VARIABLE;
 use runtime::service::program::{Program, ProgramOutput};
 
-use crate::admin::error::{Result, refuse};
+use crate::error::{Result, refuse};
 
 const TIMEOUT: Duration = Duration::from_secs(3600);
 const OUTPUT_BYTES_MAX: usize = 1 << 20;

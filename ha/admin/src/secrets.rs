@@ -7,9 +7,9 @@ use hmac::{Hmac, KeyInit, Mac};
 use runtime::state::{self, Stored};
 use sha2::Sha256;
 
-use crate::admin::conf_file;
-use crate::admin::error::Result;
-use crate::admin::files::io_error;
+use crate::conf_file;
+use crate::error::Result;
+use crate::files::io_error;
 
 /// Returns random bytes.
 pub fn random<const N: usize>() -> Result<[u8; N]> {
@@ -28,12 +28,12 @@ pub fn derive(secret: &[u8], purpose: &str) -> [u8; 32] {
 }
 
 /// Reads a file, or returns the default if there is none.
-pub(super) fn read<T: Stored + Default>(root: &Root, path: &str) -> Result<T> {
+pub(crate) fn read<T: Stored + Default>(root: &Root, path: &str) -> Result<T> {
     Ok(state::read(&root.join(path)).map_err(|error| error.to_string())?.unwrap_or_default())
 }
 
 /// Changes a file under a lock. If `change` fails, nothing is written.
-pub(super) fn update<T: Stored + Default, R>(
+pub(crate) fn update<T: Stored + Default, R>(
     root: &Root,
     path: &str,
     change: impl FnOnce(&mut T) -> Result<R>,

@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tool::Terminal;
 
-use crate::admin::channel::client::{ExchangeError, exchange};
-use crate::admin::channel::credentials::{self, Credential};
-pub use crate::admin::channel::server::COMMAND;
-use crate::admin::channel::server::{EXIT_NOT_PERMITTED, INVITATION_OPTION, SERVED_CLUSTER_OPTION};
-use crate::admin::error::{Error, Result, refuse, refuse_all};
-use crate::admin::files;
-use crate::admin::names::{host_name, resolve};
-use crate::admin::ssh::{Prompts, RemoteCommand, Ssh, SshError, check_host};
+use crate::channel::client::{ExchangeError, exchange};
+use crate::channel::credentials::{self, Credential};
+pub use crate::channel::server::COMMAND;
+use crate::channel::server::{EXIT_NOT_PERMITTED, INVITATION_OPTION, SERVED_CLUSTER_OPTION};
+use crate::error::{Error, Result, refuse, refuse_all};
+use crate::files;
+use crate::names::{host_name, resolve};
+use crate::ssh::{Prompts, RemoteCommand, Ssh, SshError, check_host};
 
 /// The version of [`VersionedRequest`] and its replies.
 const VERSION: u32 = 1;
@@ -50,7 +50,7 @@ pub type Reply = Result<Value, Vec<String>>;
 pub type Admission = fn(&Terminal<'_>, &str, &[u8]) -> Result<Value>;
 
 /// Encodes a request.
-pub(super) fn encode(request: &impl Serialize) -> String {
+pub(crate) fn encode(request: &impl Serialize) -> String {
     json!(VersionedRequest { version: VERSION, request }).to_string()
 }
 
@@ -123,7 +123,7 @@ fn remote_reply(command: Result<RemoteCommand, SshError>) -> Reply {
     command.and_then(RemoteCommand::reply).unwrap_or_else(|error| Err(vec![error.to_string()]))
 }
 
-pub(super) fn parse_reply<R: DeserializeOwned>(host: &str, reply: Reply) -> Result<R> {
+pub(crate) fn parse_reply<R: DeserializeOwned>(host: &str, reply: Reply) -> Result<R> {
     let parse = |value| {
         serde_json::from_value(value).map_err(|_| vec![SshError::InvalidReply(host.into()).to_string()])
     };

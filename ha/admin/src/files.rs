@@ -13,10 +13,10 @@ use ha_engine::cluster::{KEY_PATH, NODE_NAME_PATH};
 use runtime::state;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::conf_file::{self, CONFIG_PATH};
-use crate::admin::error::{Error, Result, refuse};
-use crate::admin::names::{cluster_name, host_name};
-use crate::admin::{daemon, units};
+use crate::conf_file::{self, CONFIG_PATH};
+use crate::error::{Error, Result, refuse};
+use crate::names::{cluster_name, host_name};
+use crate::{daemon, units};
 
 /// The secret with which the nodes command each other. Unlike the cluster key, witnesses do not have it.
 pub const ADMIN_KEY_PATH: &str = "/etc/cluster/admin-key";

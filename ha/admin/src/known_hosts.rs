@@ -6,8 +6,8 @@ use base::{Root, hex};
 use runtime::state::Stored;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::error::Result;
-use crate::admin::secrets;
+use crate::error::Result;
+use crate::secrets;
 
 /// The keys with which this host commands others.
 const KNOWN_HOSTS_PATH: &str = "/var/lib/plinth/pcsd/known-hosts";

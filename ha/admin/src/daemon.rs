@@ -11,9 +11,9 @@ use runtime::control::{self, CallError};
 use serde::{Deserialize, Serialize};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
-use super::units;
-use crate::admin::error::{Error, Result, is_not_in_cluster, refuse};
-pub use crate::admin::program::{output_of, run};
+use crate::error::{Error, Result, is_not_in_cluster, refuse};
+pub use crate::program::{output_of, run};
+use crate::units;
 
 /// The timeout of `--wait` without a value.
 pub const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(3600);

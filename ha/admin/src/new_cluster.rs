@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use ha_conf::NewClusterSpec;
 use ha_conf::draft::{Draft, Element};
 
-use crate::admin::error::diagnostics_to_error;
-use crate::admin::error::{Result, refuse};
-use crate::admin::ssh::check_host;
+use crate::error::diagnostics_to_error;
+use crate::error::{Result, refuse};
+use crate::ssh::check_host;
 
 /// The default token timeout of Corosync 3.
 const DEFAULT_TOKEN_MS: &str = "3000";

@@ -7,14 +7,14 @@ use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_engine::agents::AddressLocality;
 use serde::Serialize;
 
-use crate::admin::channel::credentials::{servers, witness_host};
-use crate::admin::channel::stream::DAEMON_PORT;
-use crate::admin::error::{NOT_RUNNING, Result, refuse};
-use crate::admin::files::{self, Installation};
-use crate::admin::invitations::{self, Invitation, Progress, Role, Token};
-use crate::admin::names::{host_name, resolve};
-use crate::admin::new_cluster::{ClusterSpec, INITIAL_TOKEN_MS, NodeSpec};
-use crate::admin::{daemon, secrets, units};
+use crate::channel::credentials::{servers, witness_host};
+use crate::channel::stream::DAEMON_PORT;
+use crate::error::{NOT_RUNNING, Result, refuse};
+use crate::files::{self, Installation};
+use crate::invitations::{self, Invitation, Progress, Role, Token};
+use crate::names::{host_name, resolve};
+use crate::new_cluster::{ClusterSpec, INITIAL_TOKEN_MS, NodeSpec};
+use crate::{daemon, secrets, units};
 
 /// How long an invitation is valid by default.
 pub const DEFAULT_LIFETIME_SECONDS: u64 = 30 * 60;

@@ -8,8 +8,8 @@ use base::{Root, lock};
 use runtime::service::program::Program;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::error::{Result, refuse};
-use crate::admin::known_hosts::{self, AccessKey};
+use crate::error::{Result, refuse};
+use crate::known_hosts::{self, AccessKey};
 
 /// The only account that may log in.
 const USER: &str = "hacluster";

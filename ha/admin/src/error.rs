@@ -86,8 +86,8 @@ impl From<ha_conf::draft::DraftError> for Error {
     }
 }
 
-impl From<crate::admin::conf_file::ConfFileError> for Error {
-    fn from(e: crate::admin::conf_file::ConfFileError) -> Error {
+impl From<crate::conf_file::ConfFileError> for Error {
+    fn from(e: crate::conf_file::ConfFileError) -> Error {
         e.to_string().into()
     }
 }

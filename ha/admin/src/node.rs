@@ -7,13 +7,13 @@ use ha_engine::services::operations::GetStatus;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::admin::error::Result;
-use crate::admin::files::{self, Installation};
-use crate::admin::invitations::{self, Invitation};
-use crate::admin::known_hosts::{self, KnownHosts};
-use crate::admin::names::{cluster_name, host_name, resolve};
-use crate::admin::protocol::{HostRequest, Hosts};
-use crate::admin::{daemon, units};
+use crate::error::Result;
+use crate::files::{self, Installation};
+use crate::invitations::{self, Invitation};
+use crate::known_hosts::{self, KnownHosts};
+use crate::names::{cluster_name, host_name, resolve};
+use crate::protocol::{HostRequest, Hosts};
+use crate::{daemon, units};
 
 /// A request to a host. Types that contain a key do not implement `Debug`.
 #[derive(Clone, Serialize, Deserialize)]

@@ -13,9 +13,9 @@ use base::{Root, hex};
 use runtime::state::Stored;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::error::{Error, Result, refuse};
-use crate::admin::files::INVITATIONS_PATH;
-use crate::admin::secrets::{self, derive};
+use crate::error::{Error, Result, refuse};
+use crate::files::INVITATIONS_PATH;
+use crate::secrets::{self, derive};
 
 const TOKEN_BYTES: usize = 20;
 const ID_BYTES: usize = 4;
@@ -234,7 +234,7 @@ pub fn revoke(root: &Root, id_or_host: &str) -> Result<Vec<InvitationView>> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// Stores an invitation that expires in `seconds`.

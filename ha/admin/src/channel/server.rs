@@ -20,7 +20,7 @@ use serde_json::json;
 use super::credentials::{Accepted, Caller};
 use super::password::PasswordChecker;
 use super::stream::{BYTES_MAX, SecureStream, ServerMessage, StreamError};
-use crate::admin::program::last_line;
+use crate::program::last_line;
 
 /// The internal command that serves a request from another host.
 pub const COMMAND: &str = "host-request";
