@@ -1,14 +1,19 @@
 //! The keys that `pcs host auth` obtains from pcsd's stand-in, on both ends.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 
 use base::{Root, hex};
 use runtime::state::Stored;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
+use crate::files::io_error;
 use crate::secrets;
 
+/// The only account that may log in.
+pub(crate) const USER: &str = "hacluster";
+const SHADOW_PATH: &str = "/etc/shadow";
 /// The keys with which this host commands others.
 const KNOWN_HOSTS_PATH: &str = "/var/lib/plinth/pcsd/known-hosts";
 /// The keys with which others command this host.
@@ -39,6 +44,8 @@ impl Stored for KnownHostsFile {
 
 #[derive(Default, Serialize, Deserialize)]
 struct IssuedFile {
+    /// The [`password_digest`] with which the keys were obtained.
+    password: [u8; 32],
     keys: Vec<AccessKey>,
 }
 
@@ -59,16 +66,35 @@ pub fn add(root: &Root, hosts: KnownHosts) -> Result {
     })
 }
 
-/// The keys that this host has issued.
+/// Changes when the password of [`USER`] is changed or locked, or the account is removed.
+fn password_digest(root: &Root) -> Result<[u8; 32]> {
+    let path = root.join(SHADOW_PATH);
+    let shadow = match std::fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        result => result.map_err(io_error(&path))?,
+    };
+
+    let shadow = String::from_utf8_lossy(&shadow);
+    let hash = shadow.lines().find_map(|line| line.strip_prefix(USER)?.strip_prefix(':')?.split(':').next());
+    Ok(secrets::derive(hash.unwrap_or_default().as_bytes(), "password"))
+}
+
+/// The keys that this host has issued since the password was last changed.
 pub fn issued(root: &Root) -> Result<Vec<AccessKey>> {
-    secrets::read(root, ISSUED_PATH).map(|file: IssuedFile| file.keys)
+    let file: IssuedFile = secrets::read(root, ISSUED_PATH)?;
+    Ok(if file.password == password_digest(root)? { file.keys } else { Vec::new() })
 }
 
 /// Issues a key.
 pub fn issue(root: &Root) -> Result<AccessKey> {
     let key = AccessKey { id: hex::encode(&secrets::random::<6>()?), key: secrets::random()? };
+    let password = password_digest(root)?;
 
     secrets::update(root, ISSUED_PATH, |file: &mut IssuedFile| {
+        if file.password != password {
+            *file = IssuedFile { password, keys: Vec::new() };
+        }
+
         file.keys.push(key.clone());
         file.keys.drain(..file.keys.len().saturating_sub(ISSUED_MAX));
         Ok(key)

@@ -9,10 +9,8 @@ use runtime::service::program::Program;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, refuse};
-use crate::known_hosts::{self, AccessKey};
+use crate::known_hosts::{self, AccessKey, USER};
 
-/// The only account that may log in.
-const USER: &str = "hacluster";
 /// PAM's helper, which knows every hash of the system's shadow file. It reads the password from its input.
 const CHECK_PROGRAMS: [&str; 2] = ["/usr/sbin/unix_chkpwd", "/sbin/unix_chkpwd"];
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);

@@ -153,5 +153,13 @@ fn pcsd_runs_requests_only_for_issued_keys() {
 
     known_hosts::add(root, [("san2".to_owned(), known_hosts::issue(root).unwrap())].into()).unwrap();
     let issued = credentials::for_host(root, "san2").unwrap().pop().unwrap();
-    assert_eq!(node.send(issued, "x").unwrap(), ":1");
+    assert_eq!(node.send(issued.clone(), "x").unwrap(), ":1");
+
+    node.dir.write_file("/etc/shadow", "root:$y$other:1::::::\n");
+    assert!(node.send(issued.clone(), "x").is_ok());
+    node.dir.write_file("/etc/shadow", "hacluster:$y$new:1::::::\n");
+    assert!(node.refuses(issued.clone()));
+
+    known_hosts::issue(root).unwrap();
+    assert!(node.refuses(issued), "a login with the new password must not restore the old keys");
 }
