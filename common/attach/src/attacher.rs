@@ -15,7 +15,7 @@ use block::BlockDevice;
 use reactor::ReactorThread;
 use runtime::{own_devices, state};
 
-use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, kernel_version};
+use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT};
 use crate::device_names::is_volume_or_replica;
 use crate::helper::holder_client::HolderClient;
 use crate::record::{AttachmentRecord, DIR, Origin};
@@ -383,7 +383,7 @@ fn view(attached: &dyn AttachedDevice) -> Attachment {
 /// delay after a daemon restart, and FUSE passes every error code through. On older kernels, it is NBD if available: after a restart,
 /// NBD resumes I/O, although slowly, whereas FUSE fails requests.
 fn best_backend() -> Backend {
-    if kernel_version() >= (6, 9) || !nbd::is_available() { Backend::Fuse } else { Backend::Nbd }
+    if linux::kernel_version() >= (6, 9) || !nbd::is_available() { Backend::Fuse } else { Backend::Nbd }
 }
 
 /// Returns why this process cannot attach any device, if it cannot.

@@ -57,13 +57,6 @@ pub trait AttachedDevice: fmt::Debug + Send {
     fn hand_over(&mut self, deadline: Instant);
 }
 
-/// The major and minor version of the running kernel.
-pub fn kernel_version() -> (u32, u32) {
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
-}
-
 /// Returns a function that turns the error of `operation` into an attachment error.
 pub fn failed(operation: &str) -> impl Fn(io::Error) -> AttachError {
     move |e| AttachError::system(operation, e)

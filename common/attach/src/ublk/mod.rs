@@ -27,9 +27,7 @@ pub use server::UblkServer;
 use sys::{CONTROL_PATH, UblkControl};
 
 use crate::AttachError;
-use crate::backend::{
-    AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, failed, kernel_version, reactor_unreachable,
-};
+use crate::backend::{AttachedDevice, BackendResources, REACTOR_JOB_TIMEOUT, failed, reactor_unreachable};
 use crate::helper::job_runner::{self, HelperJob};
 use crate::nbd::NbdResources;
 use crate::record::AttachmentRecord;
@@ -56,7 +54,7 @@ pub fn start(reactor: &ReactorThread) -> io::Result<HandlerRef<UblkServer>> {
 
 /// Fails unless this kernel can present ublk devices. Loads the driver's module if necessary.
 fn require_driver() -> Result<(), AttachError> {
-    check_driver(kernel_version(), || {
+    check_driver(linux::kernel_version(), || {
         let exists = || Path::new(CONTROL_PATH).exists();
         let load = || std::process::Command::new("modprobe").args(["-q", "ublk_drv"]).status();
         exists() || (load().is_ok() && exists())

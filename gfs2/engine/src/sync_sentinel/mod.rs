@@ -65,10 +65,7 @@ enum Phase {
 }
 
 /// Whether this is Linux 7 or newer. See [`helper`].
-static MAY_INVALIDATE_BEFORE_EXTENDING: LazyLock<bool> = LazyLock::new(|| {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    release.split('.').next().and_then(|major| major.parse::<u32>().ok()).is_some_and(|major| major >= 7)
-});
+static MAY_INVALIDATE_BEFORE_EXTENDING: LazyLock<bool> = LazyLock::new(|| linux::kernel_version().0 >= 7);
 
 /// The daemon's side of the sentinel.
 pub struct SyncSentinel {
