@@ -154,7 +154,7 @@ impl HostInitiator {
 
         // iscsid keeps a session's secret until the logout, even across its own restart.
         if let Some(outdated) = session.take_if(|session| account(&session.connect) != account(connect)) {
-            self.check_logout_is_harmless(outdated.sid)?;
+            self.check_logout_interrupts_nothing(outdated.sid)?;
             programs::run(iscsiadm, &["-m", "session", "-r", &outdated.sid.to_string(), "--logout"])?;
         }
 
@@ -183,7 +183,7 @@ impl HostInitiator {
     }
 
     /// A logout removes the session's disks. A multipath device outlives that, and queues its I/O.
-    fn check_logout_is_harmless(&self, sid: Sid) -> Result<()> {
+    fn check_logout_interrupts_nothing(&self, sid: Sid) -> Result<()> {
         for device in self.kernel_devices(sid).iter().filter(|device| device.multipath_name().is_none()) {
             let Some(disk) = device.disk() else { continue };
             let flags = rustix::fs::OFlags::EXCL | rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::CLOEXEC;
