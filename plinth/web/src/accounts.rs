@@ -25,13 +25,13 @@ use crate::sessions::AuthenticatedUser;
 use crate::shared_state::Standing;
 use crate::timeline::ActionSource;
 use crate::users::{self, Applied, Directory, User, UserEdit, UserError};
-use crate::{is_encrypted, now_ms, run_blocking};
+use crate::{is_encrypted, now_ms, previous_release, run_blocking};
 
 type RouteResult = Result<Response, ApiError>;
 type AppStateExtractor = State<Arc<AppState>>;
 
 /// The routes that a stale node serves with any method, because they give no access and change no storage.
-const HARMLESS_PATHS: [&str; 2] = ["/session", "/explain"];
+const STALE_NODE_PATHS: [&str; 2] = ["/session", "/explain"];
 /// For this long after a node has stopped admitting users, requests wait for it, because a failover looks the same.
 /// It is shorter than the page's timeout.
 const CATCH_UP_PERIOD: Duration = Duration::from_secs(5);
@@ -68,10 +68,14 @@ async fn read_state<T: Send + 'static>(
     with_permit(app, &app.user_read_permits, read).await.map_err(user_store_error)
 }
 
-pub(crate) async fn read_users(app: &AppState) -> Result<Directory, ApiError> {
+pub(crate) async fn read_users(app: &Arc<AppState>) -> Result<Directory, ApiError> {
     loop {
         let directory = read_state(app, Directory::read).await?;
         let may_end_soon = match directory.standing() {
+            Standing::Inactive if previous_release::is_exchange_due(app) => {
+                previous_release::exchange(app).await;
+                continue;
+            }
             Standing::Current | Standing::Inactive => false,
             Standing::Stale(cause) => cause.is_transient(),
             Standing::Stopped => true,
@@ -94,7 +98,7 @@ pub(crate) fn check_current(directory: &Directory, name: Option<&str>) -> Result
     };
 
     Err(ApiError::Unavailable(format!(
-        "this node admits nobody, because its users may be out of date: {reason}. Use another node. To look at this \
+        "this node refuses all logins, because its users may be out of date: {reason}. Use another node. To look at this \
          one, run `plinth status` there as root, or create a new user there with `plinth web passwd`"
     )))
 }
@@ -137,7 +141,7 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
         }
 
         match directory.standing() {
-            Standing::Stale(reason) if !HARMLESS_PATHS.contains(&parts.uri.path()) => {
+            Standing::Stale(reason) if !STALE_NODE_PATHS.contains(&parts.uri.path()) => {
                 Err(ApiError::Refused(format!("this node accepts no changes: {reason}")))
             }
             _ => Ok(caller),
@@ -163,7 +167,7 @@ async fn with_permit<T: Send + 'static>(
 
 /// Returns the user if the password is correct.
 async fn check_password(
-    app: &AppState,
+    app: &Arc<AppState>,
     from: IpAddr,
     name: &str,
     password: String,
@@ -228,6 +232,9 @@ async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, header
         .await
         .map_err(|error| ApiError::Unavailable(format!("cannot end the session: {error:#}")))?;
 
+    if *read_users(&app).await?.standing() == Standing::Inactive {
+        previous_release::exchange(&app).await;
+    }
     Ok((cookie(&app, &headers).set(None), done()).into_response())
 }
 

@@ -48,6 +48,7 @@ mod peer_server;
 mod peers;
 mod plans;
 mod pollers;
+mod previous_release;
 mod provisioning;
 mod relay;
 mod relay_protocol;
@@ -173,7 +174,7 @@ impl WebServer {
                 Arc::clone(&cache),
             ));
 
-            runtime.spawn(peer_server::serve(Arc::clone(&cache)));
+            runtime.spawn(peer_server::serve(Arc::clone(&app)));
             runtime.spawn(history_sync::replicate(Arc::clone(&cache), peers));
         }
 

@@ -13,11 +13,12 @@ use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
+use crate::app_state::AppState;
 use crate::host_requests::{Requester, handle_request};
 use crate::peer_channel::{PeerChannel, PeerRefusal, PeerRequest, SyncRequest};
 use crate::status_cache::StatusCache;
 use crate::throttle::ConnectionLimiter;
-use crate::{PEERS_PORT, http, run_blocking};
+use crate::{PEERS_PORT, http, previous_release, run_blocking};
 
 const CONNECTIONS_MAX: usize = 128;
 const CONNECTIONS_PER_CLIENT_MAX: usize = 16;
@@ -67,7 +68,8 @@ async fn listen(address: Option<SocketAddr>) -> std::io::Result<TcpListener> {
 }
 
 /// Listens for other hosts as soon as this host has a key.
-pub async fn serve(cache: Arc<StatusCache>) {
+pub async fn serve(app: Arc<AppState>) {
+    let cache = &app.cache;
     let listener = loop {
         let root = cache.options.root.clone();
         let address = cache.options.peers;
@@ -99,11 +101,11 @@ pub async fn serve(cache: Arc<StatusCache>) {
         };
 
         let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
-        let cache = Arc::clone(&cache);
+        let app = Arc::clone(&app);
         let keyring_cache = Arc::clone(&keyring_cache);
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = serve_connection(&cache, stream, &keyring_cache).await {
+            if let Err(error) = serve_connection(&app, stream, &keyring_cache).await {
                 tracing::debug!(peer = %from, error = %format_args!("{error:#}"), "web UI peer connection ended");
             }
         });
@@ -111,10 +113,11 @@ pub async fn serve(cache: Arc<StatusCache>) {
 }
 
 async fn serve_connection(
-    cache: &Arc<StatusCache>,
+    app: &Arc<AppState>,
     stream: TcpStream,
     keyring_cache: &KeyringCache,
 ) -> Result<()> {
+    let cache = &app.cache;
     let timed_out = |_| anyhow!("timed out waiting for the peer");
     let initial_keyring = keyring_cache.current(cache).await;
     let (mut channel, cluster) =
@@ -137,6 +140,13 @@ async fn serve_connection(
             (Ok(SyncRequest::Frames(request)), _) if requester == Requester::Member => {
                 let cache = Arc::clone(cache);
                 run_blocking(move || Ok(serde_json::to_value(cache.history.export(request)?)?)).await
+            }
+            (Ok(SyncRequest::Exchange(state)), _) if requester == Requester::Member => {
+                let app = Arc::clone(app);
+
+                // After a refusal, release 0.4 does not wait for this node's state, which it could not use.
+                let merged = run_blocking(move || previous_release::merge(&app, *state)).await;
+                merged.and_then(|()| Err(anyhow!("this node runs a later release")))
             }
             (_, Ok(request)) => handle_request(cache, requester, request).await,
             (_, Err(e)) => Err(anyhow!(

@@ -222,6 +222,29 @@ impl SessionStore {
         })
     }
 
+    /// The logouts that are not in the replicated state yet.
+    pub fn local_logouts(&self) -> BTreeMap<String, SessionRecord> {
+        let mut sessions = lock(&self.local).sessions.clone();
+        sessions.retain(|_, record| record.is_logged_out);
+        sessions
+    }
+
+    /// Ends the local sessions that have ended on a node of release 0.4.
+    pub fn merge_logouts(
+        &self,
+        others: &BTreeMap<String, SessionRecord>,
+        ended_until_ms: &BTreeMap<String, u64>,
+    ) -> Result<()> {
+        self.edit_local(|sessions| {
+            for (id, record) in sessions {
+                record.is_logged_out |= others.get(id).is_some_and(|other| other.is_logged_out)
+                    || ended_until_ms
+                        .get(&record.user)
+                        .is_some_and(|until_ms| record.created_ms <= *until_ms);
+            }
+        })
+    }
+
     /// The record with its latest use, if it is time to store that.
     fn renewed(&self, id: &str, record: &SessionRecord, now_ms: u64) -> Option<SessionRecord> {
         let is_due = now_ms.saturating_sub(record.last_used_ms) >= USE_INTERVAL_MS;

@@ -46,6 +46,8 @@ impl Upkeep {
         let is_current = matches!(situation.0, Some((_, Standing::Current)));
         if matches!(situation.0, Some((_, Standing::Current | Standing::Inactive))) {
             *lock(&self.app.admitting_at) = Instant::now();
+        } else {
+            *lock(&self.app.exchanged_at) = None;
         }
 
         let is_unchanged =

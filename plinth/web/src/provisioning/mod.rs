@@ -7,7 +7,7 @@ mod audit;
 mod config;
 mod endpoint;
 mod health;
-mod helper;
+pub(crate) mod helper;
 mod integers;
 mod jobs;
 mod openapi;
@@ -80,7 +80,7 @@ fn error_response(error: &Failure) -> Response {
 }
 
 /// Fails if a token belongs to a user who no longer has the right to create one.
-async fn owner_of_token(token: &str, app: &AppState) -> Result<Option<Owner>, ApiError> {
+async fn owner_of_token(token: &str, app: &Arc<AppState>) -> Result<Option<Owner>, ApiError> {
     let Some(account) = token_owner(token).map(str::to_owned) else { return Ok(None) };
     let directory = accounts::read_users(app).await?;
     accounts::check_current(&directory, None)?;

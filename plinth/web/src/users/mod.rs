@@ -20,6 +20,7 @@ use base::text::escape_unprintable;
 pub use directory::SECTION;
 pub(crate) use directory::{Directory, migrate_users};
 pub use file::FILE;
+pub(crate) use file::{UserFile, merge};
 use record::UserRecord;
 pub(crate) use record::{User, verify};
 
