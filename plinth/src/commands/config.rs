@@ -10,9 +10,12 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use base::text::escape_unprintable;
 use clap::{Parser, Subcommand, ValueEnum};
 use ha_api::state::{
-    self, AcceptState, ApplyConfig, ApplyRequest, AuditRecord, ChangeKind, ConfigFile, ExportConfig,
-    NotCurrent, REQUEST_TIMEOUT, Transaction,
+    self, AcceptState, ApplyConfig, ApplyRequest, AuditRecord, ChangeKind, ConfigChange, ConfigFile,
+    ExportConfig, NotCurrent, REQUEST_TIMEOUT, Transaction,
 };
+use pool_api::PoolClient;
+use pool_catalog::Role;
+use pool_catalog::api::{Caller, Credential};
 use serde_json::json;
 use tool::output::{print, print_stderr};
 
@@ -67,6 +70,9 @@ enum Action {
         /// Only show what would change
         #[arg(long)]
         dry_run: bool,
+        /// Continue even if that deletes a host that has volumes, or changes one that is logged in
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         common: CommonArgs,
     },
@@ -85,7 +91,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         Action::Set { setting, address, common } => set(&common, setting, Some(address)),
         Action::Unset { setting, common } => set(&common, setting, None),
         Action::Export { file, common } => export(&common, &file),
-        Action::Apply { file, dry_run, common } => apply(&common, &file, dry_run),
+        Action::Apply { file, dry_run, force, common } => apply(&common, &file, dry_run, force),
         Action::Accept { common } => accept(&common),
     })
 }
@@ -180,9 +186,20 @@ fn read_export(path: &Path) -> Result<ConfigFile> {
     Ok(file)
 }
 
-fn apply(common: &CommonArgs, path: &Path, is_dry_run: bool) -> Result<()> {
-    let changes = common
-        .request::<ApplyConfig>(&ApplyRequest { file: read_export(path)?, is_dry_run }, REQUEST_TIMEOUT)?;
+fn apply(common: &CommonArgs, path: &Path, is_dry_run: bool, force: bool) -> Result<()> {
+    let mut request = ApplyRequest { file: read_export(path)?, is_dry_run: true };
+    let mut changes = common.request::<ApplyConfig>(&request, REQUEST_TIMEOUT)?;
+
+    if !force {
+        let caller = Caller { name: "root".into(), credential: Credential::Role(Role::Admin) };
+        PoolClient::new(&common.root(), caller)
+            .check_hosts_unused(changes.iter().map(ConfigChange::summary))?;
+    }
+    if !is_dry_run {
+        request.is_dry_run = false;
+        changes = common.request::<ApplyConfig>(&request, REQUEST_TIMEOUT)?;
+    }
+
     if common.json {
         return print_json(&json!({ "changes": changes, "applied": !is_dry_run }));
     }

@@ -11,6 +11,7 @@ use ha_api::services::{Administer, GetConfiguration, GetOutline, Preview, WaitUn
 use ha_cluster::node::api::DrillCheck;
 use ha_conf::draft::Draft;
 use ha_services::manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest};
+use pool_api::procedures::{self, MaintenanceOptions, SiteTask, Task, TaskAction, TaskFlags};
 use replicator_formats::wire::ConnectionState;
 use runtime::control::Operation;
 
@@ -18,8 +19,10 @@ use crate::api::{Action, Job, Overview, Plan};
 use crate::app_state::AppState;
 use crate::facts::HostRole;
 use crate::guard::ApiError;
+use crate::history::pool_client;
 use crate::jobs::{RUNNING_MAX, StartError};
 use crate::peer_channel::PeerRequest;
+use crate::provisioning::helper::run_helper;
 use crate::status_cache::StatusCache;
 use crate::{configuration, overview, pollers, run_blocking};
 
@@ -101,6 +104,25 @@ fn plan_move(cache: &StatusCache, overview: &Overview, service: &str, to: &str) 
     Ok(Plan { title: format!("Move {service} to {to}"), steps, warnings, ..Plan::default() })
 }
 
+/// Fails if `plinth node maintenance` would refuse the node. Without pools, the nodes may have no way to ask each other.
+fn check_maintenance(cache: &StatusCache, node: &str) -> Result<()> {
+    if pool_client(&cache.options.root).scope(None)?.is_empty() {
+        return Ok(());
+    }
+
+    let task = Task {
+        action: TaskAction::Site(SiteTask::BeginMaintenance(
+            Some(node.to_owned()),
+            MaintenanceOptions { force: false },
+        )),
+        flags: TaskFlags { confirm: false, dry_run: true, ignore_checks: false },
+        preconditions: Vec::new(),
+        job: procedures::Job::default(),
+        job_file: None,
+    };
+    run_helper(cache, task)?.error.map_or(Ok(()), |failure| Err(failure.into()))
+}
+
 fn plan_drain(cache: &StatusCache, overview: &Overview, node: &str, should_drain: bool) -> Result<Plan> {
     check_node(overview, node)?;
     if !overview.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
@@ -111,6 +133,10 @@ fn plan_drain(cache: &StatusCache, overview: &Overview, node: &str, should_drain
     let mut draft = Draft::open(&text).map_err(Error::msg)?;
     if draft.is_node_in_mode(node, "standby") == should_drain {
         bail!("{node} is {}", if should_drain { "already drained" } else { "not drained" });
+    }
+
+    if should_drain {
+        check_maintenance(cache, node)?;
     }
 
     draft.set_node_mode(node, "standby", should_drain);

@@ -48,10 +48,7 @@ impl HistoryQuery {
     fn run(self, cache: &StatusCache) -> Result<History, ApiError> {
         let HistoryQuery { pool, volume, seconds } = self;
         let client = pool_client(&cache.options.root);
-        client
-            .definition(&pool)
-            .and_then(|found| found.ok_or_else(|| pool_api::unknown_pool(&pool)))
-            .map_err(api_error)?;
+        client.own_definition(&pool).map_err(api_error)?;
 
         let view =
             volume.map(|name| client.send(&pool, typed::Volume(name))).transpose().map_err(api_error)?;

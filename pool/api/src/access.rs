@@ -45,7 +45,7 @@ fn unknown_host(name: &str) -> PoolError {
 impl PoolClient {
     /// Checks that `pool` accepts the caller or, if there is no such pool, that any pool does. The error reveals nothing about them.
     pub fn authenticate(&self, pool: Option<&str>) -> PoolResult {
-        let mut pools = self.scope(None)?;
+        let mut pools = self.token_scope()?;
         let mut failure = ErrorKind::Login
             .error("the token is invalid, was revoked, or does not cover every pool of this request");
 
@@ -103,6 +103,35 @@ impl PoolClient {
         }
 
         Ok(all.into_values().collect())
+    }
+
+    /// Fails if applying a configuration would cut off a host. `changes` has the section and name of each entry that changes, and
+    /// whether it is deleted.
+    pub fn check_hosts_unused<'a>(
+        &self,
+        changes: impl Iterator<Item = (&'a str, &'a str, bool)>,
+    ) -> PoolResult {
+        let changes =
+            Vec::from_iter(changes.filter(|(section, ..)| *section == pool_catalog::directory::HOSTS));
+        if changes.is_empty() {
+            return Ok(());
+        }
+
+        let effect = |host: &HostView| match changes.iter().find(|(_, name, _)| *name == host.name)? {
+            (.., true) if !host.volumes.is_empty() => {
+                Some(format!("delete host {} and its mappings to {}", host.name, host.volumes.join(", ")))
+            }
+            _ => host.connected.then(|| format!("change host {}, which is logged in", host.name)),
+        };
+        let effects = Vec::from_iter(self.hosts(None)?.iter().filter_map(effect));
+
+        match effects.is_empty() {
+            true => Ok(()),
+            false => Err(ErrorKind::Refused.error(format!(
+                "the file would {}; remove its section \"hosts\" to leave the hosts alone, or force the change",
+                effects.join(", and ")
+            ))),
+        }
     }
 
     /// Describes each host whose initiators, groups or secret differ between pools.

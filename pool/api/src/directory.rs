@@ -7,9 +7,7 @@ use pool_catalog::api::{AccessEdit, AccessOutcome, Edit, ObjectName, Outcome, ty
 use pool_catalog::directory::AccessChange;
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
-use crate::operations::{
-    ChangeAccess, HasDirectory, ListRemotePools, PoolRequest, QueryDirectory, RemotePools, split_remote,
-};
+use crate::operations::{ChangeAccess, HasDirectory, PoolRequest, QueryDirectory, RemotePools, split_remote};
 use crate::{PoolClient, Transport, decode, requires_storage_node};
 
 /// The replies to one request.
@@ -29,7 +27,7 @@ fn describe(pool: &str, error: &PoolError) -> String {
 }
 
 /// Turns the error of a daemon that does not have an operation into `None`.
-fn if_supported<T>(reply: PoolResult<PoolResult<T>>) -> PoolResult<Option<T>> {
+pub(crate) fn if_supported<T>(reply: PoolResult<PoolResult<T>>) -> PoolResult<Option<T>> {
     match reply {
         Err(error) if error.kind == ErrorKind::Refused => Ok(None),
         reply => reply?.map(Some),
@@ -43,17 +41,22 @@ impl PoolClient {
     }
 
     /// The name `pool`, or else the pools of all nodes.
-    fn all_pools(&self, pool: Option<&str>) -> PoolResult<RemotePools> {
-        let mut all =
-            if pool.is_some() { RemotePools::default() } else { self.call::<ListRemotePools>(&())?? };
+    fn selected_pools(&self, pool: Option<&str>) -> PoolResult<RemotePools> {
+        match pool {
+            Some(pool) => Ok(RemotePools { pools: vec![pool.to_owned()], unreached: Vec::new() }),
+            None => self.all_pools(),
+        }
+    }
 
-        all.pools.splice(..0, self.scope(pool)?);
-        Ok(all)
+    /// Whether a pool is another node's, and so has no failover to wait for.
+    fn is_on_other_node(&self, pool: &str) -> bool {
+        split_remote(pool).is_some()
+            || self.refuse_foreign(pool).is_err_and(|error| error.kind == ErrorKind::Refused)
     }
 
     /// Sends a request, and waits for a failover unless the pool cannot have one.
     fn send_patiently<Q: typed::Request>(&self, pool: &str, request: Q) -> PoolResult<Q::Reply> {
-        if split_remote(pool).is_some() {
+        if self.is_on_other_node(pool) {
             self.without_retries().send(pool, request)
         } else {
             self.send(pool, request)
@@ -73,7 +76,7 @@ impl PoolClient {
         only: Option<&str>,
         query: &Q,
     ) -> PoolResult<Replies<Q::Reply>> {
-        let RemotePools { pools: names, mut unreached } = self.all_pools(only)?;
+        let RemotePools { pools: names, mut unreached } = self.selected_pools(only)?;
         let mut pools = Vec::new();
         if names.is_empty() {
             pools.extend(self.query_directory("", query.clone())?.map(|reply| (String::new(), reply)));
@@ -95,7 +98,9 @@ impl PoolClient {
 
             match reply {
                 Ok(reply) => pools.push((pool, reply)),
-                Err(error) if split_remote(&pool).is_some() => unreached.push(describe(&pool, &error)),
+                Err(error) if only.is_none() && self.is_on_other_node(&pool) => {
+                    unreached.push(describe(&pool, &error))
+                }
                 Err(error) if only.is_some() || error.kind == ErrorKind::Forbidden => return Err(error),
                 Err(error) => {
                     return Err(error
@@ -114,7 +119,7 @@ impl PoolClient {
         only: Option<&str>,
         request: &(impl typed::Request<Reply = Outcome> + Clone),
     ) -> PoolResult<AccessOutcome> {
-        let RemotePools { pools, unreached } = self.all_pools(only)?;
+        let RemotePools { pools, unreached } = self.selected_pools(only)?;
         let attempts =
             Vec::from_iter(pools.iter().map(|pool| self.without_retries().send(pool, request.clone())));
         let mut changed = false;
@@ -142,7 +147,7 @@ impl PoolClient {
             return self.change_catalogs(only, &edit);
         }
 
-        let RemotePools { pools, mut unreached } = self.all_pools(only)?;
+        let RemotePools { pools, mut unreached } = self.selected_pools(only)?;
         let is_checked = self.check_in_pools(&pools, &edit, only.is_some())? && unreached.is_empty();
 
         let request = AccessChange {
@@ -213,7 +218,7 @@ impl PoolClient {
         }
 
         let Replies { pools, unreached } = self.query_access(only, &typed::Access)?;
-        if pools.len() < self.all_pools(only)?.pools.len() {
+        if pools.len() < self.selected_pools(only)?.pools.len() {
             return Err(ErrorKind::Unavailable.error(format!(
                 "cannot reach {}; until all nodes are upgraded, a change needs every pool, or --pool",
                 unreached.join(", ")

@@ -5,6 +5,7 @@
 mod access;
 mod connection_steps;
 mod directory;
+mod foreign_pools;
 pub mod mirror;
 pub mod mirror_socket;
 pub mod operations;
@@ -20,7 +21,7 @@ pub use access::{random_text, token_digest};
 use base::{Root, shell_command};
 pub use connection_steps::connection_steps;
 use operations::{
-    COMMAND_TIMEOUT, ListPools, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
+    COMMAND_TIMEOUT, ForeignPool, ListPools, ManageDisk, PoolDefinition, PoolKind, PoolRequest, SendCommand,
 };
 use pool_catalog::api::{
     Caller, Command, Edit, MapOptions, Outcome, Page, PageRequest, PoolDetails, PoolState, PoolView,
@@ -277,7 +278,17 @@ impl PoolClient {
         pool: Option<&str>,
         mut read: impl FnMut(&str) -> PoolResult<T>,
     ) -> PoolResult<Vec<T>> {
-        let pools = self.scope(pool)?;
+        let mut pools = self.scope(pool)?;
+
+        // A failed node takes its unreplicated pools with it. That must not break the lists of the pools that have survived.
+        if pool.is_none() && !self.is_remote() {
+            for ForeignPool { definition, .. } in self.foreign_pools()? {
+                if self.without_retries().send(&definition.name, typed::Identity).is_err() {
+                    pools.retain(|name| *name != definition.name);
+                }
+            }
+        }
+
         let advise = |error: PoolError| match error.kind {
             _ if pools.len() == 1 => error,
             ErrorKind::Forbidden => error,
@@ -292,7 +303,7 @@ impl PoolClient {
         Ok(match pool {
             Some(pool) => vec![pool.to_owned()],
             None if self.is_remote() => self.pools()?.into_iter().map(|pool| pool.name).collect(),
-            None => self.definitions()?.into_iter().map(|pool| pool.name).collect(),
+            None => self.named_pools()?.into_iter().map(|pool| pool.name).collect(),
         })
     }
 
@@ -301,7 +312,9 @@ impl PoolClient {
         if let Transport::Rest(api) = &self.transport {
             return api.get(&object_path("pool", name)?);
         }
-        self.view(self.definition(name)?.ok_or_else(|| unknown_pool(name))?)
+
+        let definition = self.named_pools()?.into_iter().find(|pool| pool.name == name);
+        self.view(definition.ok_or_else(|| unknown_pool(name))?)
     }
 
     /// The current state of the pools that do not reject the caller. Pools that are offline cannot check credentials.
@@ -310,22 +323,7 @@ impl PoolClient {
             return api.list("pools", "");
         }
 
-        self.views(self.definitions()?)
-    }
-
-    /// The same for the unreplicated pools of the other nodes, as `POOL@NODE`. They lack their device and target.
-    pub fn pools_of_other_nodes(&self) -> PoolResult<Vec<PoolView>> {
-        let definition = |name| PoolDefinition {
-            name,
-            device: String::new(),
-            more_devices: Vec::new(),
-            target: String::new(),
-            kind: PoolKind::Local,
-        };
-
-        self.views(
-            self.call::<operations::ListRemotePools>(&())??.pools.into_iter().map(definition).collect(),
-        )
+        self.views(self.named_pools()?)
     }
 
     fn views(&self, definitions: Vec<PoolDefinition>) -> PoolResult<Vec<PoolView>> {

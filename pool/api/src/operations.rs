@@ -18,6 +18,8 @@ control::operations! {
     ListPools = "pool.list": () => PoolResult<Vec<PoolDefinition>>;
     /// Asks the other nodes of the cluster for their unreplicated pools.
     ListRemotePools = "pool.list_remote": () => PoolResult<RemotePools>;
+    /// Lists the unreplicated pools that other nodes have announced, if no other pool has their name. A [`PoolRequest`] can use it.
+    ListForeignPools = "pool.list_foreign": () => PoolResult<Vec<ForeignPool>>;
     /// Sends a command to the node that serves a pool.
     SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
     /// Returns whether the replicated state is the authority for hosts and tokens.
@@ -67,6 +69,22 @@ pub struct RemotePools {
     pub pools: Vec<String>,
     /// Describes each node that has not replied, and is not known to have such a pool.
     pub unreached: Vec<String>,
+}
+
+/// Another node's unreplicated pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignPool {
+    /// The node that has its disks.
+    pub node: String,
+    /// What that node's configuration says.
+    pub definition: PoolDefinition,
+}
+
+impl ForeignPool {
+    /// `POOL@NODE`.
+    pub fn address(&self) -> String {
+        format!("{}@{}", self.definition.name, self.node)
+    }
 }
 
 /// Splits `POOL@NODE`.

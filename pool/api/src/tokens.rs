@@ -44,7 +44,7 @@ impl PoolClient {
 
         let mut restricted = None;
         let mut unavailable = None;
-        for pool in self.scope(None)? {
+        for pool in self.token_scope()? {
             match self.without_retries().send(&pool, typed::Identity) {
                 Ok(identity) if identity.is_unrestricted => return Ok(identity),
                 Ok(identity) => restricted = Some(identity),

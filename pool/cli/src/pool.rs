@@ -104,7 +104,7 @@ impl PoolCommands<'_, '_, '_> {
     }
 
     fn definition(&self, name: &str) -> Result<PoolDefinition> {
-        Ok(self.session.client.definition(name)?.ok_or_else(|| pool_api::unknown_pool(name))?)
+        Ok(self.session.client.own_definition(name)?)
     }
 
     fn execute(&mut self, command: Command) -> Result<()> {

@@ -23,8 +23,10 @@ impl PoolManager {
             return Ok(name.to_owned());
         }
 
-        let pool = self.definitions()?.into_iter().find(|pool| pool.name == name);
-        Ok(Nodes::of(&*self.host()?)?.address(&pool.ok_or_else(|| pool_api::unknown_pool(name))?))
+        match self.definitions()?.iter().find(|pool| pool.name == name) {
+            Some(pool) => Ok(Nodes::of(&*self.host()?)?.address(pool)),
+            None => self.foreign_address(name),
+        }
     }
 
     /// Returns a test of whether an address may belong to a pool. Each node knows that for its own unreplicated pools.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use base::invariant::require;
 use base::{SharedSort, lock};
 use pool_api::operations::{
-    ChangeAccess, CheckShared, ContinueErasure, FindPools, FormatShared, HasDirectory, ListPools,
-    ListRemotePools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest, QueryDirectory,
+    ChangeAccess, CheckShared, ContinueErasure, FindPools, FormatShared, HasDirectory, ListForeignPools,
+    ListPools, ListRemotePools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest, QueryDirectory,
     SendCommand, StoredTarget, Transfer, split_remote,
 };
 use pool_catalog::api::typed::{Reply, Request};
@@ -206,7 +206,7 @@ impl PoolManager {
             Some(_) => {
                 Err(ErrorKind::Unavailable.error(format!("pool {name} is not running; see `plinth status`")))
             }
-            None => Err(pool_api::unknown_pool(&name)),
+            None => self.forward(&self.foreign_address(&name)?, &request),
         }
     }
 
@@ -215,6 +215,7 @@ impl PoolManager {
         match request.op {
             ListPools::NAME => request.serve::<ListPools>(|(), _| Ok(self.definitions())),
             ListRemotePools::NAME => request.serve::<ListRemotePools>(|(), _| Ok(self.remote_pools())),
+            ListForeignPools::NAME => request.serve::<ListForeignPools>(|(), _| Ok(self.foreign_pools())),
             SendCommand::NAME => {
                 request.serve::<SendCommand>(|body, _| Ok(self.route(body).and_then(RoutedReply::into_json)))
             }

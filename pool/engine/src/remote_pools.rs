@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use pool_api::operations::{RemotePools, split_remote};
+use base::SharedSort;
+use pool_api::operations::{ForeignPool, PoolDefinition, RemotePools, split_remote};
 use pool_catalog::{ErrorKind, PoolResult};
 use runtime::state;
 use serde::{Deserialize, Serialize};
@@ -23,16 +24,25 @@ const NOT_A_MEMBER: &str = "this node is not a cluster member";
 struct Announcement {
     node: String,
     pools: Vec<String>,
+    /// Release 0.4 sends none.
+    #[serde(default)]
+    definitions: Vec<PoolDefinition>,
 }
 
 /// The unreplicated pools that the other nodes last announced. Nodes without any are omitted.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct AnnouncedPools {
     nodes: BTreeMap<String, Vec<String>>,
+    #[serde(default)]
+    described: Vec<ForeignPool>,
 }
 
 impl state::Stored for AnnouncedPools {
     const VERSION: u32 = 1;
+}
+
+fn names(pools: &[PoolDefinition]) -> Vec<String> {
+    pools.iter().map(|pool| pool.name.clone()).collect()
 }
 
 impl PoolManager {
@@ -45,14 +55,14 @@ impl PoolManager {
         Nodes::of(&*self.host()?)
     }
 
-    fn own_pools(&self) -> PoolResult<Vec<String>> {
-        let unreplicated = self.definitions()?.into_iter().filter(|pool| !pool.kind.is_clustered());
-        Ok(unreplicated.map(|pool| pool.name).collect())
+    fn own_pools(&self) -> PoolResult<Vec<PoolDefinition>> {
+        Ok(self.definitions()?.into_iter().filter(|pool| !pool.kind.is_clustered()).collect())
     }
 
     pub(crate) fn describe_own_pools(&self) -> PoolResult<Value> {
         let node = self.nodes()?.own.ok_or_else(|| ErrorKind::Unavailable.error(NOT_A_MEMBER))?;
-        let announcement = Announcement { node, pools: self.own_pools()? };
+        let definitions = self.own_pools()?;
+        let announcement = Announcement { node, pools: names(&definitions), definitions };
 
         serde_json::to_value(announcement).map_err(|e| ErrorKind::Storage.error(e))
     }
@@ -64,12 +74,18 @@ impl PoolManager {
 
     /// Stores an announcement. Only the router's thread calls this.
     pub(crate) fn record_pools(&self, announcement: Value) -> PoolResult {
-        let Announcement { node, pools } =
+        let Announcement { node, pools, definitions } =
             serde_json::from_value(announcement).map_err(|e| ErrorKind::Invalid.error(e))?;
         let others = self.nodes()?.others;
         let old = self.announced_pools()?;
 
         let mut new = old.clone();
+        new.described.retain(|pool| pool.node != node);
+        new.described
+            .extend(definitions.into_iter().map(|definition| ForeignPool { node: node.clone(), definition }));
+        new.described.retain(|pool| others.contains(&pool.node));
+        new.described.shared_sort_by_key(ForeignPool::address);
+
         new.nodes.insert(node, pools);
         new.nodes.retain(|node, pools| others.contains(node) && !pools.is_empty());
         if new == old {
@@ -78,6 +94,29 @@ impl PoolManager {
 
         state::write(&self.host()?.root().join(ANNOUNCED_FILE), &new, 0o644)
             .map_err(|e| ErrorKind::Storage.error(e))
+    }
+
+    /// See [`pool_api::operations::ListForeignPools`].
+    pub(crate) fn foreign_pools(&self) -> PoolResult<Vec<ForeignPool>> {
+        let AnnouncedPools { mut nodes, mut described } = self.announced_pools()?;
+        if described.is_empty() {
+            return Ok(described);
+        }
+
+        let others = self.nodes()?.others;
+        nodes.retain(|node, _| others.contains(node));
+        let own = names(&self.definitions()?);
+        let is_unique =
+            |name| nodes.values().flatten().chain(&own).filter(|other| **other == name).count() == 1;
+
+        described.retain(|pool| nodes.contains_key(&pool.node) && is_unique(pool.definition.name.clone()));
+        Ok(described)
+    }
+
+    /// The address of the other node's pool that is called `name`.
+    pub(crate) fn foreign_address(&self, name: &str) -> PoolResult<String> {
+        let pool = self.foreign_pools()?.into_iter().find(|pool| pool.definition.name == name);
+        Ok(pool.ok_or_else(|| pool_api::unknown_pool(name))?.address())
     }
 
     /// The other nodes' unreplicated pools. For a node that does not reply, these are the ones that it last announced.
@@ -128,7 +167,7 @@ impl PoolManager {
         }
 
         if pool.is_empty() {
-            return Some(Destination::Reply(self.own_pools().map(Value::from)));
+            return Some(Destination::Reply(self.own_pools().map(|pools| Value::from(names(&pools)))));
         }
 
         let stopped = || Destination::Reply(Err(ErrorKind::Unavailable.error("it is not running")));

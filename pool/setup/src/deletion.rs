@@ -35,7 +35,10 @@ impl PoolSetup {
                 );
                 return match pool {
                     Some(pool) => self.delete_local(&pool),
-                    None => Ok(Outcome { changed: self.finish_erasure()? }),
+                    None if self.finish_erasure()? => Ok(Outcome { changed: true }),
+                    None => {
+                        Ok(self.client.refuse_foreign(&self.name).map(|()| Outcome { changed: false })?)
+                    }
                 };
             }
         }

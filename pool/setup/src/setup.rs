@@ -58,7 +58,7 @@ impl PoolSetup {
     }
 
     pub(crate) fn definition(&self) -> Result<PoolDefinition> {
-        Ok(self.client.definition(&self.name)?.ok_or_else(|| pool_api::unknown_pool(&self.name))?)
+        Ok(self.client.own_definition(&self.name)?)
     }
 
     /// The pool's definition, if a daemon is running and knows the pool.

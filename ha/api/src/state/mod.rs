@@ -97,6 +97,13 @@ pub struct ConfigChange {
     pub key: Key,
 }
 
+impl ConfigChange {
+    /// The entry's section and name, and whether it is deleted.
+    pub fn summary(&self) -> (&str, &str, bool) {
+        (&self.key.section, &self.key.name, self.kind == ChangeKind::Delete)
+    }
+}
+
 /// Selects records of the audit log.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct AuditQuery {

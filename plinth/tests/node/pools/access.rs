@@ -110,3 +110,18 @@ fn hosts_outlast_the_last_pool() {
     let hosts = pool.run("host list --pool tank");
     assert_eq!(Vec::from_iter(hosts.as_array().unwrap().iter().map(|host| &host["name"])), ["a", "c"]);
 }
+
+#[test]
+fn old_export_deletes_a_host_with_volumes_only_by_force() {
+    let pool = Pool::new(&[]);
+    let export = pool.rig.path("/export.json").display().to_string();
+    pool.run(&format!("config export {export}"));
+    pool.run("host create c --no-chap --initiator iqn.2001-04.com.example:c");
+    pool.run("volume create tank/db --size 1G --host c");
+
+    pool.refuses(&format!("config apply {export}"), "delete host c and its mappings to tank/db");
+    assert!(pool.write("c", 1, 1));
+
+    pool.run(&format!("config apply {export} --force"));
+    assert!(!pool.write("c", 1, 2));
+}

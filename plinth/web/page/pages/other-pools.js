@@ -1,4 +1,4 @@
-// Names the pools that this node's pages cannot show, because they are on one other node.
+// Names the pools that this node's pages cannot show, because they are on one other node and share their name with another pool.
 
 import { loadHealth } from '../data.js';
 import { store } from '../store.js';
@@ -11,7 +11,7 @@ export function otherPoolsNotes() {
   return pools.map(({ name, protection }) => {
     const [pool, node] = name.split('@');
     const page = store.overview?.machines.find((machine) => machine.name === node)?.page;
-    const text = `Pool ${pool} is only on ${node}, so the lists here omit it and its volumes. `;
+    const text = `${node} has its own pool named ${pool}. The lists here omit it and its volumes. `;
 
     if (protection === 'offline') return note('bad', `${text}It is offline.`);
     return note('info', [text, page ? h('a', { href: page }, `Open ${node}`) : `Manage it on ${node}.`]);

@@ -63,8 +63,8 @@ async function readExport(file) {
   }
 }
 
-/** @type {(file: object, changes: Api.EntryChange[]) => void} */
-const confirmApply = (file, changes) =>
+/** @type {(file: object, changes: Api.EntryChange[], force: boolean) => void} */
+const confirmApply = (file, changes, force) =>
   openForm({
     title: `Apply ${plural(changes.length, 'change')}`,
     action: 'Apply',
@@ -72,10 +72,10 @@ const confirmApply = (file, changes) =>
     intro: printed(changes.map(({ kind, section, name }) => `${kind} ${section}/${name}`).join('\n')),
     warning: 'Secrets, tokens and users return to their state in the file, including those that were revoked since.',
     submit: async () => {
-      const current = await request('POST', 'config/apply?dry_run=true', file);
+      const current = await request('POST', `config/apply?force=${force}&dry_run=true`, file);
       if (JSON.stringify(current) !== JSON.stringify(changes)) throw new Error('the configuration was changed meanwhile; start again');
 
-      await request('POST', 'config/apply', file);
+      await request('POST', `config/apply?force=${force}`, file);
     },
   });
 
@@ -83,11 +83,12 @@ const applyConfig = () =>
   openForm({
     title: 'Apply a configuration',
     action: 'Show changes',
-    fields: () => [{ name: 'file', label: 'Exported file', type: 'file', required: true }],
+    fields: () => [{ name: 'file', label: 'Exported file', type: 'file', required: true }, { name: 'force', label: 'Also delete hosts that have volumes, and change those that are logged in', type: 'checkbox' }],
     submit: async (values) => {
       const file = await readExport(values.entries.get('file'));
-      const changes = await request('POST', 'config/apply?dry_run=true', file);
-      if (changes.length > 0) return confirmApply(file, changes);
+      const force = values.flag('force');
+      const changes = await request('POST', `config/apply?force=${force}&dry_run=true`, file);
+      if (changes.length > 0) return confirmApply(file, changes, force);
 
       return () => ({ title: 'Nothing to apply', body: note('ok', 'The configuration already matches the file.') });
     },

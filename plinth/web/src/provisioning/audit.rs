@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use pool_api::PoolClient;
-use pool_api::operations::{ListRemotePools, RemotePools};
+use pool_api::operations::RemotePools;
 use pool_catalog::PoolResult;
 use pool_catalog::api::{Page, PageRequest, typed};
 use schemars::JsonSchema;
@@ -114,17 +114,13 @@ impl Sources {
     }
 
     fn add_pools(&mut self, client: &PoolClient) {
-        let own = client.scope(None).unwrap_or_else(|error| {
-            self.unreachable.push(format!("the pools ({error})"));
-            Vec::new()
-        });
-        let remote = client.call::<ListRemotePools>(&()).flatten().unwrap_or_else(|error| RemotePools {
+        let RemotePools { pools, unreached } = client.all_pools().unwrap_or_else(|error| RemotePools {
             pools: Vec::new(),
-            unreached: vec![format!("the other nodes' pools ({error})")],
+            unreached: vec![format!("the pools ({error})")],
         });
-        self.unreachable.extend(remote.unreached);
+        self.unreachable.extend(unreached);
 
-        for pool in own.iter().chain(&remote.pools) {
+        for pool in &pools {
             match client.list(Some(pool), typed::Audit) {
                 Ok(entries) => self.changes.extend(entries.into_iter().map(|entry| Change {
                     time: entry.time,

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use ha_api::state::{ApplyConfig, ApplyRequest, ChangeKind, ConfigFile, ExportConfig, REQUEST_TIMEOUT};
+use ha_api::state::{
+    ApplyConfig, ApplyRequest, ChangeKind, ConfigChange, ConfigFile, ExportConfig, REQUEST_TIMEOUT,
+};
 use pool_catalog::{ErrorKind, PoolResult};
 use runtime::control::{CallError, Failure, Operation};
 use schemars::JsonSchema;
@@ -71,7 +73,13 @@ fn export(call: &Call, EmptyBody {}: EmptyBody) -> CallResult<ExportedConfig> {
 }
 
 fn apply(call: &Call, ExportedConfig { version, sections }: ExportedConfig) -> CallResult<Vec<EntryChange>> {
-    let arguments = ApplyRequest { file: ConfigFile { version, sections }, is_dry_run: call.flag("dry_run") };
+    let mut arguments = ApplyRequest { file: ConfigFile { version, sections }, is_dry_run: true };
+    if !call.flag("force") {
+        let changes = request::<ApplyConfig>(call, &arguments)?;
+        call.client.check_hosts_unused(changes.iter().map(ConfigChange::summary))?;
+    }
+
+    arguments.is_dry_run = call.flag("dry_run");
     let changes = request::<ApplyConfig>(call, &arguments)?.into_iter().map(|change| {
         let kind = match change.kind {
             ChangeKind::Add => "add",
@@ -105,6 +113,7 @@ pub fn endpoints() -> Vec<Endpoint> {
             .describe("Returns the configuration that all nodes share, with its secrets."),
         Endpoint::privileged(Superuser, Post, APPLY_PATH, "apply_config", apply)
             .describe("Makes each section of an export the cluster's, in one change. Entries that such a section lacks are deleted.")
-            .with("dry_run", ParameterKind::Flag, "Change nothing, and return what would change"),
+            .with("dry_run", ParameterKind::Flag, "Change nothing, and return what would change")
+            .with("force", ParameterKind::Flag, "Also delete hosts that have volumes, and change those that are logged in"),
     ]
 }

@@ -92,7 +92,7 @@ enum Protection {
 /// A pool's redundancy.
 #[derive(Serialize, JsonSchema)]
 struct PoolHealth {
-    /// The pool. Another node's unreplicated pool is named `POOL@NODE`.
+    /// The pool. If another node's unreplicated pool shares its name with a second pool, it is `POOL@NODE`.
     name: String,
     /// What it survives.
     protection: Protection,
@@ -217,7 +217,7 @@ fn add_pool_alerts<'a>(client: &PoolClient, pool: &'a PoolView, alerts: &mut Vec
 pub fn get(call: &Call) -> PoolResult<Health> {
     tokio::runtime::Handle::current().block_on(call.app.peers.register_viewer());
     let overview = overview::of(&call.app.peers.snapshots());
-    let pools = [call.client.pools()?, call.client.pools_of_other_nodes()?].concat();
+    let pools = [call.client.pools()?, call.client.ambiguous_pools()?].concat();
 
     let mut alerts = Vec::new();
     let reported = Vec::from_iter(pools.iter().map(|pool| add_pool_alerts(&call.client, pool, &mut alerts)));

@@ -8,13 +8,14 @@ use pool_api::procedures::{
     TaskFlags,
 };
 use pool_catalog::api::ObjectName;
-use pool_catalog::{ErrorKind, names};
+use pool_catalog::{ErrorKind, PoolResult, names};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
 use super::endpoint::{Call, CallError, CallResult};
 use crate::jobs::{CREATE_POOL, StartError, conflict};
 use crate::lock;
+use crate::status_cache::StatusCache;
 
 /// Shorter than the timeout of the commands' HTTP client.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(80);
@@ -22,6 +23,22 @@ const HELPER_TIMEOUT: Duration = Duration::from_secs(80);
 static AWAITED_HELPERS: Semaphore = Semaphore::const_new(8);
 /// Checks of the network listen on the cluster's ports, so they disturb each other and the creation of a cluster.
 static PORT_CHECK: Mutex<()> = Mutex::new(());
+
+/// Runs a task, and waits for its end.
+pub(crate) fn run_helper(cache: &StatusCache, task: Task) -> PoolResult<Job> {
+    let unavailable =
+        |reason: String| ErrorKind::Unavailable.error(format!("the helper process has failed: {reason}"));
+    let input =
+        serde_json::to_string(&HelperRequest::V2(Box::new(task))).map_err(|e| unavailable(e.to_string()))?;
+    let (_, output) = cache
+        .run_with_input(&HELPER_ARGUMENTS, &input, HELPER_TIMEOUT)
+        .map_err(|error| unavailable(format!("{error:#}")))?;
+
+    // A damaged record may contain a key, so only other output is quoted.
+    let last_line = output.lines().next_back().unwrap_or_default();
+    let quoted = if last_line.starts_with('{') { "invalid reply" } else { last_line };
+    serde_json::from_str(last_line).map_err(|_| unavailable(quoted.to_owned()))
+}
 
 impl Call {
     fn task(&self, title: String, action: TaskAction) -> CallResult<Task> {
@@ -66,20 +83,7 @@ impl Call {
             return Err(conflict(job).into());
         }
 
-        let unavailable =
-            |reason: String| ErrorKind::Unavailable.error(format!("the helper process has failed: {reason}"));
-        let input = serde_json::to_string(&HelperRequest::V2(Box::new(task)))
-            .map_err(|e| unavailable(e.to_string()))?;
-        let (_, output) = self
-            .app
-            .cache
-            .run_with_input(&HELPER_ARGUMENTS, &input, HELPER_TIMEOUT)
-            .map_err(|error| unavailable(format!("{error:#}")))?;
-
-        // A damaged record may contain a key, so only other output is quoted.
-        let last_line = output.lines().next_back().unwrap_or_default();
-        let quoted = if last_line.starts_with('{') { "invalid reply" } else { last_line };
-        Ok(serde_json::from_str(last_line).map_err(|_| unavailable(quoted.to_owned()))?)
+        Ok(run_helper(&self.app.cache, task)?)
     }
 
     /// Runs a short task, and returns its result.
@@ -97,10 +101,7 @@ impl Call {
 
     /// The name in the path, if that pool exists.
     pub fn existing_pool(&self) -> CallResult<String> {
-        let pool = self.get("pool");
-        self.client.definition(&pool)?.ok_or_else(|| pool_api::unknown_pool(&pool))?;
-
-        Ok(pool)
+        Ok(self.client.own_definition(&self.get("pool"))?.name)
     }
 
     /// Runs a short task on the pool in the path.

@@ -19,7 +19,8 @@ impl Reported<'_> {
     fn covers(&self, overview: &Overview, node: &str, line: &str) -> bool {
         let pool = self.pool;
         let is_clustered = pool.replicated || pool.shared;
-        let (name, owner) = split_remote(&pool.name).unwrap_or((&pool.name, &overview.machine));
+        let (name, owner) =
+            split_remote(&pool.name).unwrap_or((&pool.name, pool.node.as_ref().unwrap_or(&overview.machine)));
 
         // Two nodes can each have an unreplicated pool of one name.
         if pool.problems.is_empty() || !is_clustered && node != owner {

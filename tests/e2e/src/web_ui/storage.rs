@@ -184,9 +184,16 @@ pub fn other_pools_and_failing_schedules_are_shown(fixture: &WebUiFixture) -> Re
     let browser = &fixture.browser;
     let create = format!("truncate -s 64M {DISKS}/side; plinth pool create side --disk {DISKS}/side");
     fixture.run_on_host(PEER, &create)?;
-    browser.wait_for_text("#health", &["only one copy of side@web2"])?;
+    browser.wait_for_text("#health", &["only one copy of side"])?;
+    fixture
+        .run_on_host(NODE, "plinth volume create side/far --size 8M && ! plinth pool delete side --yes")?;
     fixture.go_to("volumes")?;
-    browser.wait_for_text("#main", &["Pool side is only on web2", "Open web2"])?;
+    browser.wait_for_text("#main tr", &["far", "side"])?;
+
+    fixture.run_on_host(NODE, &create)?;
+    browser.wait_for_text("#main", &["web2 has its own pool named side", "Open web2"])?;
+    fixture.run_on_host(NODE, &format!("plinth pool delete side --yes; rm {DISKS}/side"))?;
+    fixture.run_on_host(PEER, "plinth volume delete side/far --yes")?;
     fixture.run_on_host(PEER, &format!("plinth pool delete side --yes; rm {DISKS}/side"))?;
 
     // A snapshot of a reserving volume needs as much free space as the volume has written.
