@@ -42,6 +42,8 @@ pub struct InviteRequest {
     pub host: NodeSpec,
     /// What it becomes.
     pub role: Role,
+    /// Whether the printed command lets the nodes upgrade a witness, and power it off.
+    pub is_dedicated: bool,
     /// How long the invitation is valid.
     pub lifetime_seconds: u64,
     /// Used if this host has no cluster.
@@ -188,6 +190,9 @@ pub fn is_member(cluster: &ClusterStatus, name: &str) -> bool {
 pub fn invite(root: &Root, request: &InviteRequest) -> Result<Invited> {
     let InviteRequest { host, role, lifetime_seconds, .. } = request;
     host.check()?;
+    if request.is_dedicated && *role != Role::Witness {
+        return refuse("only a witness can be dedicated");
+    }
     if !(1..=LIFETIME_SECONDS_MAX).contains(lifetime_seconds) {
         return refuse("an invitation must be valid for between one second and one day");
     }
@@ -228,7 +233,8 @@ pub fn invite(root: &Root, request: &InviteRequest) -> Result<Invited> {
     invitations::add(root, invitation)?;
 
     let command =
-        ShellCommand::from_words(["plinth", "cluster", "join", &address.to_string(), &token.reveal()]);
+        ShellCommand::from_words(["plinth", "cluster", "join", &address.to_string(), &token.reveal()])
+            .args(request.is_dedicated.then_some("--dedicated"));
     Ok(Invited {
         id: token.id(),
         cluster: cluster.name,

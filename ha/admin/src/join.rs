@@ -22,7 +22,7 @@ use crate::invite::is_own_address;
 use crate::names::{cluster_name, host_name, resolve};
 use crate::protocol::{self, Reply};
 use crate::ssh::check_host;
-use crate::{daemon, secrets, units};
+use crate::{daemon, dedication, secrets, units};
 
 /// A random secret, with which a repeated join proves that it comes from the same host.
 const CLAIM_SECRET_PATH: &str = "/var/lib/plinth/admin/claim-secret";
@@ -189,8 +189,15 @@ fn install(root: &Root, offer: &Offer, grant: Grant) -> Result {
     }
 }
 
-/// Joins the cluster of the node at `address`. `announce` gets a description of each long step.
-pub fn join(root: &Root, address: &str, token: &Token, announce: &mut dyn FnMut(&str)) -> Result<Joined> {
+/// Joins the cluster of the node at `address`. A witness that `is_dedicated` lets the nodes run commands as root. `announce` gets a
+/// description of each long step.
+pub fn join(
+    root: &Root,
+    address: &str,
+    token: &Token,
+    is_dedicated: bool,
+    announce: &mut dyn FnMut(&str),
+) -> Result<Joined> {
     check_host(address).map_err(|error| error.to_string())?;
     let secret_path = root.join(CLAIM_SECRET_PATH);
     let claim_secret = files::read(&secret_path)?.map_or_else(files::new_key, Ok)?;
@@ -198,6 +205,11 @@ pub fn join(root: &Root, address: &str, token: &Token, announce: &mut dyn FnMut(
 
     let offer: Offer = inviter.call(JoinStep::Describe)?;
     check_this_host(root, &offer)?;
+    match offer.role {
+        Role::Node if is_dedicated => return refuse("this invitation is for a node; omit --dedicated"),
+        Role::Witness if is_dedicated => dedication::check(root, &offer.cluster)?,
+        _ => {}
+    }
 
     let mut run = || {
         announce("Starting plinthd...");
@@ -219,5 +231,8 @@ pub fn join(root: &Root, address: &str, token: &Token, announce: &mut dyn FnMut(
         }
     };
 
+    if offer.role == Role::Witness {
+        dedication::set(root, &offer.cluster, is_dedicated)?;
+    }
     Ok(Joined { cluster: offer.cluster, host: offer.host, role: offer.role, warnings })
 }

@@ -24,6 +24,9 @@ pub enum JoinCommand {
         /// Make it the witness, which breaks ties and fences nodes. It replaces the current witness
         #[arg(long)]
         witness: bool,
+        /// The witness does nothing else. The nodes get root on it, so that `upgrade` and `shutdown --power-off` include it
+        #[arg(long, requires = "witness")]
+        dedicated: bool,
         /// A new node's address on a further network of the cluster; can be repeated
         #[arg(long, value_name = "ADDRESS", conflicts_with = "witness")]
         altname: Vec<String>,
@@ -39,6 +42,9 @@ pub enum JoinCommand {
         address: String,
         /// The invitation's token, or - to read it from standard input
         token: String,
+        /// As the witness, let the cluster's nodes run commands as root on this host, and power it off
+        #[arg(long)]
+        dedicated: bool,
     },
     /// List the invitations of all nodes. Exit code 1: a node is unreachable
     Invitations,
@@ -53,16 +59,19 @@ impl JoinCommand {
     /// Runs the command and returns its exit code.
     pub fn run(self, as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         let result = match self {
-            JoinCommand::Invite { host, witness, altname, valid_for, new_cluster } => {
+            JoinCommand::Invite { host, witness, dedicated, altname, valid_for, new_cluster } => {
                 let request = InviteRequest {
                     host: NodeSpec { name: host, addresses: altname },
                     role: if witness { Role::Witness } else { Role::Node },
+                    is_dedicated: dedicated,
                     lifetime_seconds: valid_for.unwrap_or(DEFAULT_LIFETIME_SECONDS),
                     new_cluster,
                 };
                 run_invite(&request, as_json, t)
             }
-            JoinCommand::Join { address, token } => run_join(&address, token, as_json, t),
+            JoinCommand::Join { address, token, dedicated } => {
+                run_join(&address, token, dedicated, as_json, t)
+            }
             JoinCommand::Invitations => list(as_json, t),
             JoinCommand::Revoke { invitation } => revoke(&invitation, as_json, t),
         };
@@ -93,7 +102,13 @@ fn run_invite(request: &InviteRequest, as_json: bool, t: &mut Terminal<'_>) -> R
     Ok(())
 }
 
-fn run_join(address: &str, mut token: String, as_json: bool, t: &mut Terminal<'_>) -> Result {
+fn run_join(
+    address: &str,
+    mut token: String,
+    is_dedicated: bool,
+    as_json: bool,
+    t: &mut Terminal<'_>,
+) -> Result {
     if token == "-" {
         token.clear();
         let read = Read::take(&mut *t.input, TOKEN_LINE_BYTES_MAX).read_line(&mut token);
@@ -102,7 +117,7 @@ fn run_join(address: &str, mut token: String, as_json: bool, t: &mut Terminal<'_
     let token: Token = token.parse()?;
 
     let root = t.root.clone();
-    let joined = join::join(&root, address, &token, &mut |step| {
+    let joined = join::join(&root, address, &token, is_dedicated, &mut |step| {
         if !as_json {
             t.print_stderr(&format!("{step}\n"));
         }

@@ -25,7 +25,9 @@ pub enum ExchangeError {
     #[error("it does not accept this host's key")]
     Unauthorized,
     /// The credential does not allow the request.
-    #[error("it serves this cluster, but is not one of its nodes, so it refuses this request")]
+    #[error(
+        "it refuses this request, because it is neither a node of this cluster nor a witness that was invited with --dedicated"
+    )]
     NotPermitted,
     /// The request may or may not have been performed.
     #[error("the connection was lost during the request: {0}")]

@@ -3,7 +3,7 @@
 //! | caller | key | may request |
 //! |---|---|---|
 //! | a node of this host's cluster | derived from the cluster key and the administration key | everything |
-//! | a cluster that this host serves | derived from that cluster's key | what concerns that key and its vote |
+//! | a cluster that this host serves | derived from that cluster's key | what concerns that key and its vote; everything, of a dedicated witness |
 //! | an invited host | derived from the token | the steps of its own join |
 //! | a host that has logged in to pcsd's stand-in | issued at that login | everything |
 //! | anyone, at pcsd's stand-in | public | a login |
@@ -22,7 +22,7 @@ use super::stream::{DAEMON_PORT, PCSD_PORT};
 use crate::error::Result;
 use crate::known_hosts::{self, AccessKey};
 use crate::secrets::derive;
-use crate::{files, invitations};
+use crate::{dedication, files, invitations};
 
 // A served cluster's credential has that cluster's name, which is a file name and so has no slash.
 const NODE_NAME: &str = "/node";
@@ -163,9 +163,22 @@ pub fn accepted_by_daemon(root: &Root) -> Accepted {
     if let Ok(conf) = ha_engine::cluster::configured(root) {
         served.remove(&conf.name);
     }
-    let served = served.into_iter();
-    let served =
-        served.map(|(name, key)| (Credential::served_cluster(&name, &key), Caller::ServedCluster(name)));
+
+    let dedicated = dedication::cluster(root).unwrap_or_else(|error| {
+        tracing::error!(%error, "cannot read which cluster this witness is dedicated to");
+        None
+    });
+    let served = served.into_iter().map(|(name, key)| {
+        let credential = Credential::served_cluster(&name, &key);
+        (
+            credential,
+            if dedicated.as_ref() == Some(&name) {
+                Caller::Administrator
+            } else {
+                Caller::ServedCluster(name)
+            },
+        )
+    });
 
     let nodes = membership(root).map(|membership| {
         let credential = membership.map(|(_, key, admin_key)| Credential::node(&key, &admin_key));

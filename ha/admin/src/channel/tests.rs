@@ -163,3 +163,24 @@ fn pcsd_runs_requests_only_for_issued_keys() {
     known_hosts::issue(root).unwrap();
     assert!(node.refuses(issued), "a login with the new password must not restore the old keys");
 }
+
+#[test]
+fn dedicated_witness_obeys_its_cluster_only_while_it_has_no_other() {
+    let node = Node::start(accepted_by_daemon);
+    let root = node.dir.root();
+    let is_obeyed = || node.send(client_credential(), "x").unwrap() == ":1";
+
+    crate::dedication::set(root, "client", true).unwrap();
+    assert!(!is_obeyed(), "the host is a node of another cluster");
+
+    std::fs::remove_file(node.dir.path("/etc/cluster/cluster.conf")).unwrap();
+    let other = node.dir.write_file("/etc/cluster/keys/other", [7; 32]);
+    assert!(!is_obeyed(), "the host serves a second cluster");
+
+    std::fs::remove_file(other).unwrap();
+    std::fs::remove_file(node.dir.path("/etc/cluster/key")).unwrap();
+    assert!(is_obeyed());
+
+    crate::dedication::set(root, "client", false).unwrap();
+    assert!(!is_obeyed());
+}

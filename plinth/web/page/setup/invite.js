@@ -21,6 +21,7 @@ export const TOKEN_FIELD = {
 const ROLES = [
   { value: 'node', label: 'Node', detail: 'It can hold a copy of a pool. A reinstalled node keeps its name.' },
   { value: 'witness', label: 'Witness', detail: 'It breaks ties and stores no data. It replaces the current witness.' },
+  { value: 'dedicated', label: 'Dedicated witness', detail: 'The nodes also get root on it, so that upgrades and shutdowns include it.' },
 ];
 
 /** @param {boolean} startsCluster Whether this node has no cluster yet. */
@@ -35,7 +36,8 @@ export const inviteHost = (startsCluster) =>
     ],
     async submit(values) {
       const host = values.text('host');
-      const body = { host, witness: values.text('role') === 'witness', token_ms: values.number('token') || undefined };
+      const role = values.text('role');
+      const body = { host, witness: role !== 'node', dedicated: role === 'dedicated', token_ms: values.number('token') || undefined };
 
       /** @type {{command: string, expires: number}} */
       const { command, expires } = await request('POST', 'invitations', body);

@@ -13,6 +13,9 @@ pub struct NewInvitation {
     /// Make it the witness instead of a node. It replaces the current witness.
     #[serde(default)]
     pub witness: bool,
+    /// The witness does nothing else. The nodes get root on it, so that upgrades and shutdowns include it.
+    #[serde(default)]
+    pub dedicated: bool,
     /// A new node's addresses on the cluster's further networks.
     #[serde(default)]
     #[schemars(length(max = 8), inner(pattern(r"^[A-Za-z0-9:][A-Za-z0-9._:%-]*$"), length(max = 255)))]

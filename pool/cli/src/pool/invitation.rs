@@ -11,6 +11,7 @@ pub fn create(root: &Root, new: NewInvitation) -> PoolResult<Invitation> {
     let request = InviteRequest {
         host: NodeSpec { name: new.host, addresses: new.altnames },
         role: if new.witness { Role::Witness } else { Role::Node },
+        is_dedicated: new.dedicated,
         lifetime_seconds: DEFAULT_LIFETIME_SECONDS,
         new_cluster: NewClusterOptions { token_timeout: new.token_ms, ..NewClusterOptions::default() },
     };

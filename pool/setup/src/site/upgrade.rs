@@ -76,7 +76,21 @@ impl Site<'_> {
 
     /// Checks that every host can take its turn, and returns their order.
     pub fn plan_upgrade(&mut self, new: &NewUpgrade) -> Result<Vec<String>> {
-        Ok(self.new_record(new)?.remaining)
+        let mut hosts = self.new_record(new)?.remaining;
+
+        if let Some(witness) = &self.witness
+            && let Some(reason) = self.reason_to_skip(witness)
+        {
+            (self.announce)(witness, &reason);
+            hosts.retain(|host| host != witness);
+        }
+        Ok(hosts)
+    }
+
+    /// The nodes reach a healthy cluster's witness, so it is up, but it may accept nothing else from them.
+    fn reason_to_skip(&self, witness: &str) -> Option<String> {
+        let error = self.report(witness).and_then(|report| require_none(&witness_blockers(&report))).err()?;
+        Some(format!("skip the witness, so run the command there yourself ({error:#})"))
     }
 
     fn new_record(&mut self, new: &NewUpgrade) -> Result<UpgradeRecord> {
@@ -209,13 +223,9 @@ impl Site<'_> {
             Stage::BeginMaintenance if is_witness => {
                 self.await_health(host, record)?;
 
-                // The nodes reach the witness, so it is up, but it may accept nothing else from them.
-                if let Err(error) =
-                    self.report(host).and_then(|report| require_none(&witness_blockers(&report)))
-                {
-                    self.warnings.push(format!(
-                        "the witness {host} was skipped, so run the command there yourself ({error:#})"
-                    ));
+                // A warning would be lost if this node reboots at the end.
+                if let Some(reason) = self.reason_to_skip(host) {
+                    (self.announce)(host, &reason);
                     record.skipped.push(record.remaining.remove(0));
                     return Ok(());
                 }
