@@ -21,6 +21,8 @@ use runtime::control::{CallError, ControlClient};
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
+use crate::read_cache::ReadCache;
+
 /// The timeout for one read or write request to the daemon.
 const DAEMON_IO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The alignment of buffers for direct I/O.
@@ -118,6 +120,7 @@ enum DeviceBackend {
 /// An open device, with the locks and the cluster claim that its access mode requires.
 pub struct ToolDevice {
     backend: DeviceBackend,
+    cache: Option<ReadCache>,
     size_bytes: u64,
     sector_bytes: u32,
     /// The daemon's error message for the last failed request.
@@ -209,6 +212,7 @@ impl ToolDevice {
             size_bytes: registered.size_bytes,
             sector_bytes: registered.block_bytes,
             last_daemon_error: None,
+            cache: None,
             claim: None,
         })
     }
@@ -265,6 +269,7 @@ impl ToolDevice {
                 size_bytes,
                 sector_bytes: 1,
                 last_daemon_error: None,
+                cache: None,
                 claim: None,
             });
         }
@@ -280,8 +285,17 @@ impl ToolDevice {
             size_bytes,
             sector_bytes,
             last_daemon_error: None,
+            cache: None,
             claim: None,
         })
+    }
+
+    /// Caches the reads of a block device from now on. Files are always cached.
+    pub fn cache_reads(&mut self) -> io::Result<()> {
+        if let DeviceBackend::Direct(file, _) = &self.backend {
+            self.cache = Some(ReadCache::open(file)?);
+        }
+        Ok(())
     }
 
     /// Extends a regular file to at least `bytes`. Other devices keep their size.
@@ -441,6 +455,12 @@ impl Disk for ToolDevice {
 
     fn read(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
         self.check_bounds(at, bytes.len())?;
+
+        // The cache reads more than was requested, so only a direct read shows whether these sectors are bad.
+        if self.cache.as_mut().is_some_and(|cache| cache.read(at, bytes).is_ok()) {
+            return Ok(());
+        }
+
         let daemon_error = match &mut self.backend {
             DeviceBackend::File(file) => return file.read_exact_at(bytes, at).map_err(io_error_at(at)),
             DeviceBackend::Direct(file, _) => {

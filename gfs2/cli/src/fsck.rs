@@ -287,6 +287,7 @@ fn check(command: &str, parsed: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32
         name,
         if repair_mode == RepairMode::No { DeviceAccess::Check } else { DeviceAccess::Change },
     )?;
+    device.cache_reads().map_err(|error| ExitError::new(ERROR, format!("{name}: {error}")))?;
 
     let mut options = RepairOptions {
         is_dry_run: repair_mode == RepairMode::No,

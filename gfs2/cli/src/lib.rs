@@ -14,6 +14,7 @@ mod fsck;
 mod mkfs;
 mod mounts;
 pub mod online;
+mod read_cache;
 pub mod superblock;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,49 @@
+//! Reads a block device through the page cache, for a command that reads the same metadata in several passes.
+//!
+//! The cache starts empty, because another node may have written to the device. This node's direct writes invalidate it.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::num::NonZeroU64;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{Advice, fadvise};
+
+/// The unit of read-ahead.
+const WINDOW_BYTES: NonZeroU64 = NonZeroU64::new(1 << 20).unwrap();
+/// A window is read ahead once it has had this many reads. Large files have fewer metadata blocks in one, so their data is not read.
+const READS_BEFORE_PREFETCH: u8 = 3;
+/// The maximum number of windows whose reads are counted.
+const WINDOWS_MAX: usize = 1 << 12;
+
+pub struct ReadCache {
+    file: File,
+    reads: HashMap<u64, u8>,
+}
+
+impl ReadCache {
+    /// Opens the device of `direct` again. Nothing else may write to it from now on.
+    pub fn open(direct: &File) -> io::Result<ReadCache> {
+        let file = File::open(format!("/proc/self/fd/{}", direct.as_raw_fd()))?;
+        fadvise(&file, 0, None, Advice::DontNeed)?;
+
+        Ok(ReadCache { file, reads: HashMap::new() })
+    }
+
+    pub fn read(&mut self, at: u64, bytes: &mut [u8]) -> io::Result<()> {
+        if self.reads.len() >= WINDOWS_MAX {
+            self.reads.clear();
+        }
+
+        let start = at - at % WINDOW_BYTES;
+        let reads = self.reads.entry(start).or_default();
+        *reads = reads.saturating_add(1);
+        if *reads == READS_BEFORE_PREFETCH {
+            fadvise(&self.file, start, Some(WINDOW_BYTES), Advice::WillNeed)?;
+        }
+
+        self.file.read_exact_at(bytes, at)
+    }
+}
