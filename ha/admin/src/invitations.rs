@@ -21,6 +21,8 @@ const TOKEN_BYTES: usize = 20;
 const ID_BYTES: usize = 4;
 const INVITATIONS_MAX: usize = 64;
 
+/// A random secret on an invited host, with which a repeated join proves that it comes from the same host.
+pub(crate) const CLAIM_SECRET_PATH: &str = "/var/lib/plinth/admin/claim-secret";
 /// The secret in a join command. It is never stored.
 #[derive(Clone)]
 pub struct Token([u8; TOKEN_BYTES]);

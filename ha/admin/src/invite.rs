@@ -106,6 +106,16 @@ fn first_node(request: &InviteRequest, address: IpAddr) -> Result<NodeSpec> {
 
 fn create_cluster(root: &Root, request: &InviteRequest, address: IpAddr) -> Result {
     let options = &request.new_cluster;
+    let served = ha_engine::cluster::witness::read_keys(root).0;
+    if let Some(cluster) = served.keys().next()
+        && options.cluster.is_none()
+        && root.join(invitations::CLAIM_SECRET_PATH).exists()
+    {
+        return refuse(format!(
+            "this host is the witness of cluster {cluster}; run the command on a node, or add --cluster NAME to start another cluster here"
+        ));
+    }
+
     let node = first_node(request, address)?;
     let random_name = format!("plinth-{}", hex::encode(&secrets::random::<3>()?));
     let spec = ClusterSpec {

@@ -17,15 +17,12 @@ use crate::channel::client::{ExchangeError, exchange};
 use crate::channel::credentials::Credential;
 use crate::error::{Error, Result, quoted, refuse};
 use crate::files::{self, Installation};
-use crate::invitations::{Progress, Role, Token};
+use crate::invitations::{CLAIM_SECRET_PATH, Progress, Role, Token};
 use crate::invite::is_own_address;
 use crate::names::{cluster_name, host_name, resolve};
 use crate::protocol::{self, Reply};
 use crate::ssh::check_host;
 use crate::{daemon, dedication, secrets, units};
-
-/// A random secret, with which a repeated join proves that it comes from the same host.
-const CLAIM_SECRET_PATH: &str = "/var/lib/plinth/admin/claim-secret";
 
 /// A step of a join.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -151,7 +148,8 @@ fn check_this_host(root: &Root, offer: &Offer) -> Result {
     let own_cluster = files::read_conf(root)?.as_deref().map(cluster_name);
     if let Some(own) = own_cluster.filter(|own| own != cluster || !offer.has_key) {
         return refuse(format!(
-            "this host belongs to another cluster, named {own}; run `pcs cluster destroy` here first"
+            "this host belongs to another cluster, named {own}; to add a host to that cluster, run `plinth cluster invite` \
+             here instead, or to leave it for good, run `pcs cluster destroy` first"
         ));
     }
 

@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use base::text::escape_unprintable;
 use clap::{Parser, Subcommand, ValueEnum};
 use ha_api::state::{
-    self, AcceptState, ApplyConfig, ApplyRequest, AuditRecord, ChangeKind, ConfigChange, ConfigFile,
-    ExportConfig, NotCurrent, REQUEST_TIMEOUT, Transaction,
+    self, AcceptState, ApplyConfig, ApplyRequest, AuditRecord, ConfigChange, ConfigFile, ExportConfig,
+    NotCurrent, REQUEST_TIMEOUT, Transaction,
 };
 use pool_api::PoolClient;
 use pool_catalog::Role;
@@ -20,6 +20,7 @@ use serde_json::json;
 use tool::output::{print, print_stderr};
 
 use super::common::{CommonArgs, command, print_json};
+use super::unique_keys::UniqueKeys;
 use crate::node::{SETTINGS_SECTION, Setting};
 
 /// Exceeds the largest state, even with indentation.
@@ -173,10 +174,12 @@ fn read_export(path: &Path) -> Result<ConfigFile> {
     };
     read.with_context(|| format!("cannot read {shown}"))?;
 
-    // The parser's message may quote a secret.
-    let file = serde_json::from_slice(&bytes).map_err(|error| {
-        anyhow!("{shown}:{}:{}: expected JSON with \"version\" and \"sections\", as `plinth config export` writes it", error.line(), error.column())
-    })?;
+    let text = base::text::decode(&bytes);
+    ensure!(!text.is_lossy, "{shown} is not valid UTF-8");
+
+    let parsed = serde_json::from_str::<UniqueKeys>(&text.text)
+        .and_then(|UniqueKeys| serde_json::from_str(&text.text));
+    let file = parsed.map_err(|error| anyhow!("{shown}: {}", base::json_error(&error)))?;
 
     let limit = runtime::control::LINE_BYTES_MAX - 1024;
     ensure!(
@@ -205,11 +208,7 @@ fn apply(common: &CommonArgs, path: &Path, is_dry_run: bool, force: bool) -> Res
     }
 
     for change in &changes {
-        let verb = match change.kind {
-            ChangeKind::Add => "add",
-            ChangeKind::Change => "change",
-            ChangeKind::Delete => "delete",
-        };
+        let verb = change.kind.verb();
         print(format_args!("{verb:<8}{}\n", escape_unprintable(&change.key.to_string())));
     }
 

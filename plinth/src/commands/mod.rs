@@ -14,6 +14,7 @@ mod reload;
 mod remotes;
 mod restart;
 mod status;
+mod unique_keys;
 
 pub use attach::{attach, detach};
 pub use backup::{backup, restore};

@@ -7,7 +7,9 @@ use ha_api::state::{
     AcceptLoss, AcceptState, ApplyConfig, ApplyRequest, AuditQuery, CommitState, ConfigChange, ConfigFile,
     ExportConfig, PeekState, ReadAudit, ReadState, StateView, SynchronizeFiles,
 };
-use ha_engine::state::{AuditEntry, AuditRecord, CommitError, Consent, NotCurrent, StateHandle, export};
+use ha_engine::state::{
+    AuditEntry, AuditRecord, CommitError, Consent, NotCurrent, StateHandle, Transaction, export,
+};
 use runtime::control::{ControlRequest, Done, Failure, Operation};
 use serde_json::Value;
 
@@ -23,6 +25,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const AUDIT_REPLY_MAX: usize = 1000;
+const AUDITED_CHANGES_MAX: usize = 200;
 
 /// The subsystem of the replicated state.
 pub struct ReplicatedState;
@@ -81,6 +84,20 @@ fn export_config(context: &NodeContext) -> Result<(ConfigFile, Option<NotCurrent
     Ok((export::export(&state.read(), &state.sections()), not_current))
 }
 
+/// Names the changed entries, but not so many that they displace the rest of the log.
+fn audit_records(changes: &[ConfigChange]) -> impl Iterator<Item = AuditRecord> {
+    let (listed, omitted) = changes.split_at(changes.len().min(AUDITED_CHANGES_MAX));
+    let listed = listed.iter().map(|change| format!("{} {}", change.kind.verb(), change.key));
+    let rest = (!omitted.is_empty()).then(|| format!("and {} more", omitted.len()));
+
+    listed.chain(rest).map(|text| AuditRecord {
+        time: tool::time::now(),
+        actor: "root".into(),
+        action: format!("plinth config apply: {text}"),
+        ..AuditRecord::default()
+    })
+}
+
 fn apply_config(context: &NodeContext, request: &ApplyRequest) -> Result<Vec<ConfigChange>, Failure> {
     mirrored_files::synchronize(context)?;
     let state = handle(context);
@@ -88,17 +105,11 @@ fn apply_config(context: &NodeContext, request: &ApplyRequest) -> Result<Vec<Con
 
     let result = state.update::<CommitError>(|current| {
         let (transaction, changes) = export::plan_apply(current, &state.sections(), &request.file)?;
-        let action = format!("plinth config apply: {} changes", changes.len());
         planned = changes;
 
         Ok(match request.is_dry_run || planned.is_empty() {
-            true => Default::default(),
-            false => transaction.audit(AuditRecord {
-                time: tool::time::now(),
-                actor: "root".into(),
-                action,
-                ..AuditRecord::default()
-            }),
+            true => Transaction::default(),
+            false => audit_records(&planned).fold(transaction, Transaction::audit),
         })
     });
 

@@ -44,6 +44,11 @@ fn export_is_applied_whole_or_not_at_all_and_without_printing_secrets() {
     );
     assert_eq!(rig.json(&["config", "show"])["settings"]["web"], Value::Null);
 
+    let exported = fs::read_to_string(&path).unwrap();
+    rig.write("/export.json", &exported.replace("\"settings\": {", "\"settings\": {}, \"settings\": {"));
+    assert!(text(&rig.try_run(&["config", "apply", file])).contains("\"settings\" appears twice at line"));
+
+    rig.write("/export.json", &format!("\u{feff}{}", exported.replace('\n', "\r\n")));
     let applied = rig.run(&["config", "apply", file]);
     assert!(applied.contains("add     alerts/") && ![refused, planned, applied].concat().contains("hunter2"));
     wait_for_value("the web UI", || TcpStream::connect(("127.0.0.1", port)).ok());

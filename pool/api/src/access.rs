@@ -59,7 +59,8 @@ impl PoolClient {
                 Ok(_) => return Ok(()),
                 Err(error) if error.kind == ErrorKind::Login => {}
                 Err(_) => {
-                    failure = ErrorKind::Unavailable.error("cannot check the token while a pool is offline");
+                    failure = ErrorKind::Unavailable
+                        .error("cannot check the token while a pool is offline or this node has no quorum");
                 }
             }
         }

@@ -24,7 +24,7 @@ struct Arguments<C: Subcommand> {
     /// Print JSON
     #[arg(long, global = true)]
     json: bool,
-    /// Do not ask before destroying data
+    /// Do not ask for confirmation
     #[arg(long, short, global = true)]
     yes: bool,
     #[command(flatten)]

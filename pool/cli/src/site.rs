@@ -40,6 +40,9 @@ enum NodeCommand {
 enum ClusterCommand {
     /// Run a command, such as a package upgrade or a reboot, on each host in turn, while the others serve the pools
     #[command(group(clap::ArgGroup::new("action").required(true).args(["command", "resume", "cancel", "status"])))]
+    #[command(
+        override_usage = "plinth cluster upgrade [OPTIONS] -- <COMMAND>...\n       plinth cluster upgrade <--resume|--cancel|--status>"
+    )]
     Upgrade {
         /// The command. It runs as root, without a terminal
         #[arg(last = true)]
@@ -53,7 +56,7 @@ enum ClusterCommand {
         /// Continue the unfinished upgrade. A command that has failed runs again
         #[arg(long)]
         resume: bool,
-        /// Forget the unfinished upgrade
+        /// End the unfinished upgrade
         #[arg(long)]
         cancel: bool,
         /// Show the latest upgrade. Exit code 3: it is unfinished
@@ -177,7 +180,9 @@ impl TaskRun<'_, '_, '_> {
             }
             SiteTask::ShowUpgrade => {
                 let upgrade = self.site.upgrade_status()?;
-                if upgrade.as_ref().is_some_and(|upgrade| upgrade.state != UpgradeState::Done) {
+                if upgrade.as_ref().is_some_and(|upgrade| {
+                    matches!(upgrade.state, UpgradeState::Running | UpgradeState::Stopped)
+                }) {
                     self.session.exit_code = PROBLEM_EXIT_CODE;
                 }
 
@@ -244,7 +249,10 @@ impl TaskRun<'_, '_, '_> {
                     .session
                     .warn(&format!("these hosts are logged in: {}", joined(&plan.connected_hosts))),
             }
-            return self.end_dry_run(&plan.nodes, "stop its pools and services, and leave the cluster");
+
+            let step =
+                if options.power_off { "leave the cluster, and power off" } else { "and leave the cluster" };
+            return self.end_dry_run(&plan.nodes, &format!("stop its pools and services, {step}"));
         }
 
         self.session.confirm(&question)?;
@@ -266,6 +274,7 @@ fn describe(upgrade: &UpgradeStatus) -> String {
         UpgradeState::Running => format!("running on {}", upgrade.node),
         UpgradeState::Stopped => "stopped; run `plinth cluster upgrade` with --resume or --cancel".to_owned(),
         UpgradeState::Done => "done".to_owned(),
+        UpgradeState::Canceled => "canceled".to_owned(),
     };
 
     let summary = fields([

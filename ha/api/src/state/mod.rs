@@ -87,6 +87,17 @@ pub enum ChangeKind {
     Delete,
 }
 
+impl ChangeKind {
+    /// `add`, `change` or `delete`.
+    pub fn verb(self) -> &'static str {
+        match self {
+            ChangeKind::Add => "add",
+            ChangeKind::Change => "change",
+            ChangeKind::Delete => "delete",
+        }
+    }
+}
+
 /// A change that an export causes. It has no values, because they may be secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigChange {

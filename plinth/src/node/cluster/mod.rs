@@ -141,6 +141,11 @@ impl Subsystem for Cluster {
         problems.failures.extend(path_monitor::problems(context));
         problems.missing.extend(cluster_key::problem(context));
 
+        if context.state::<ClusterMember>().has_left() {
+            let line = "this node has left its cluster, and serves none of its pools until you run `pcs cluster start`";
+            status.sections.entry("Maintenance".into()).or_default().push(line.into());
+        }
+
         for (device, problem) in context.state::<ClusterMember>().outages() {
             problems.subjects.add_all(device, &problem);
             problems.missing.push(problem);

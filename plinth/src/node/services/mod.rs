@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attach::api::{Attach, AttachRequest};
+use ha_conf::draft::Draft;
 use ha_engine::agents::{Agents, BuiltInAgent};
 use ha_engine::cluster::operations::NOT_JOINED;
 use ha_engine::locks::ClusterError;
@@ -131,8 +132,15 @@ impl Subsystem for Services {
             .failures
             .extend(runner.problem().map(|reason| format!("the service manager is not running: {reason}")));
 
-        let Some(api::ManagerStatus { services, notices, problems: failed, problem_devices, .. }) =
-            runner.quick_status()
+        let Some(api::ManagerStatus {
+            services,
+            notices,
+            problems: failed,
+            problem_devices,
+            nodes,
+            settled,
+            ..
+        }) = runner.quick_status()
         else {
             return;
         };
@@ -146,6 +154,20 @@ impl Subsystem for Services {
 
         problems.failures.extend(failed);
         problems.missing.extend(notices);
+
+        if !settled && !services.is_empty() {
+            status.pending.push("services are starting or stopping".into());
+        }
+
+        let conf = runner.configuration().ok().and_then(|text| Draft::open(&text).ok());
+        for node in nodes
+            .iter()
+            .filter(|node| conf.as_ref().is_some_and(|conf| conf.is_node_in_mode(&node.name, "standby")))
+        {
+            let end = base::shell_command!("plinth node maintenance {} --end", node.name);
+            let line = format!("{} runs no pools or services until you run `{end}`", node.name);
+            status.sections.entry("Maintenance".into()).or_default().push(line);
+        }
 
         for service in services {
             let owners = if service.owners.is_empty() {

@@ -102,7 +102,7 @@ function upgradeDialog() {
     title: 'Upgrade',
     body: whenLoaded(latest, ({ upgrade }) => (upgrade ? upgradeView(upgrade) : h('p', {}, 'There has been no upgrade yet.'))),
     buttons: [
-      state === 'done' && button('New upgrade…', upgradeForm, 'primary'),
+      (state === 'done' || state === 'canceled') && button('New upgrade…', upgradeForm, 'primary'),
       state === 'stopped' && [button('Cancel the upgrade…', cancelForm), button('Resume…', resumeForm, 'primary')],
     ],
   };

@@ -78,7 +78,7 @@ fn token_access(client: &PoolClient, required: Access, pool: Option<&str>) -> Po
     // The caller is not authenticated yet, so the error must not name a pool.
     let anonymize = |error: PoolError| match error.kind {
         ErrorKind::Login => error,
-        kind => kind.error("cannot check the token while a pool is offline"),
+        kind => kind.error("cannot check the token while a pool is offline or this node has no quorum"),
     };
 
     let Identity { name, role, is_unrestricted, is_superuser } = client.identify().map_err(anonymize)?;

@@ -3,9 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use ha_api::state::{
-    ApplyConfig, ApplyRequest, ChangeKind, ConfigChange, ConfigFile, ExportConfig, REQUEST_TIMEOUT,
-};
+use ha_api::state::{ApplyConfig, ApplyRequest, ConfigChange, ConfigFile, ExportConfig, REQUEST_TIMEOUT};
 use pool_catalog::{ErrorKind, PoolResult};
 use runtime::control::{CallError, Failure, Operation};
 use schemars::JsonSchema;
@@ -80,13 +78,10 @@ fn apply(call: &Call, ExportedConfig { version, sections }: ExportedConfig) -> C
     }
 
     arguments.is_dry_run = call.flag("dry_run");
-    let changes = request::<ApplyConfig>(call, &arguments)?.into_iter().map(|change| {
-        let kind = match change.kind {
-            ChangeKind::Add => "add",
-            ChangeKind::Change => "change",
-            ChangeKind::Delete => "delete",
-        };
-        EntryChange { kind: kind.into(), section: change.key.section, name: change.key.name }
+    let changes = request::<ApplyConfig>(call, &arguments)?.into_iter().map(|change| EntryChange {
+        kind: change.kind.verb().into(),
+        section: change.key.section,
+        name: change.key.name,
     });
 
     Ok(changes.collect())

@@ -55,14 +55,24 @@ pub fn endpoints() -> Vec<Endpoint> {
             call.run::<LatestUpgrade>(TaskAction::Site(SiteTask::ShowUpgrade))
         })
         .describe("Returns the unfinished upgrade, or else the latest one."),
-        Endpoint::privileged(Superuser, Post, "/cluster/upgrade/resume", "resume_upgrade", |call, Resumption {}| {
-            call.start_job("Resume the upgrade".to_owned(), TaskAction::Site(SiteTask::ResumeUpgrade))
-        })
-        .describe("Starts a job that continues the unfinished upgrade. A command that has failed runs again."),
+        Endpoint::privileged(
+            Superuser,
+            Post,
+            "/cluster/upgrade/resume",
+            "resume_upgrade",
+            |call, Resumption {}| {
+                call.start_job("Resume the upgrade".to_owned(), TaskAction::Site(SiteTask::ResumeUpgrade))
+            },
+        )
+        .describe(
+            "Starts a job that continues the unfinished upgrade. A command that has failed runs again.",
+        ),
         Endpoint::privileged(Superuser, Delete, UPGRADE, "cancel_upgrade", |call, ()| {
             call.run::<Outcome>(TaskAction::Site(SiteTask::CancelUpgrade))
         })
-        .describe("Forgets the unfinished upgrade, unless it is running. A node that is in maintenance stays there."),
+        .describe(
+            "Ends the unfinished upgrade, unless it is running. A node that is in maintenance stays there.",
+        ),
     ];
 
     previewed.into_iter().map(with_dry_run).chain(others).collect()

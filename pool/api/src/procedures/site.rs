@@ -91,6 +91,8 @@ pub enum UpgradeState {
     Stopped,
     /// Every host has had its turn.
     Done,
+    /// An administrator has ended it early.
+    Canceled,
 }
 
 /// An upgrade.

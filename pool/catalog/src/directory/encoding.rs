@@ -48,8 +48,11 @@ impl<T: DeserializeOwned + Clone> Entry<T> {
 
     fn decode(name: &str, value: &Value) -> PoolResult<Entry<T>> {
         if value["format"] != FORMAT {
-            return Err(ErrorKind::Storage
-                .error(format!("{name} is not stored in format {FORMAT}; upgrade this node")));
+            let advice =
+                if value["format"].is_u64() { "upgrade this node" } else { "add the field \"format\"" };
+            return Err(
+                ErrorKind::Storage.error(format!("{name} is not stored in format {FORMAT}; {advice}"))
+            );
         }
 
         decode(name, value)
@@ -64,11 +67,9 @@ impl<T: DeserializeOwned + Clone> Entry<T> {
     }
 }
 
-/// The parser's message could quote a secret.
 fn decode<T: DeserializeOwned>(name: &str, value: &Value) -> PoolResult<T> {
-    T::deserialize(value).map_err(|_| {
-        ErrorKind::Storage
-            .error(format!("the configuration of {name} has a missing, unknown or malformed field"))
+    T::deserialize(value).map_err(|error| {
+        ErrorKind::Storage.error(format!("invalid configuration of {name}: {}", base::json_error(&error)))
     })
 }
 
@@ -167,8 +168,11 @@ impl Directory {
         others: impl Iterator<Item = (&'a str, &'a Value)>,
     ) -> PoolResult {
         let entry: Entry<HostRecord> = Entry::decode(name, value)?;
-        let others = others.map(|(other, value)| Ok((other, Entry::<HostRecord>::decode(other, value)?)));
-        let others: Vec<_> = others.collect::<PoolResult<_>>()?;
+
+        // An invalid entry is reported under its own name.
+        let others = others
+            .filter_map(|(other, value)| Some((other, Entry::<HostRecord>::decode(other, value).ok()?)));
+        let others = Vec::from_iter(others);
 
         // No pool has the empty address, so it stands for a new one.
         let addresses = others.iter().flat_map(|(_, other)| other.pools.keys().map(String::as_str));

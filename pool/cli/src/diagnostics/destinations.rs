@@ -67,6 +67,9 @@ pub fn read(root: &Root) -> Vec<Result<Destination>> {
         _ if line.contains(char::REPLACEMENT_CHARACTER) => {
             bail!("{FILE}:{number}: {}", base::text::INVALID_LINE)
         }
+        Some(_) if line.contains(char::is_whitespace) && !line.starts_with('/') => {
+            bail!("{FILE}:{number}: a URL must not contain spaces; remove them, or write them as %20")
+        }
         _ if line.contains(char::is_whitespace) => {
             bail!("{FILE}:{number}: expected one word; to pass arguments to a program, use a script")
         }

@@ -143,10 +143,17 @@ impl Mailing {
         let envelope = Envelope::new(Some(self.sender.clone()), self.recipients.clone())?;
         let message = self.message(alert, SystemTime::now());
 
-        match transport.send_raw(&envelope, message.as_bytes()) {
-            Ok(_) => Ok(()),
-            Err(error) => bail!("{}", self.without_password(error.to_string())),
-        }
+        let Err(error) = transport.send_raw(&envelope, message.as_bytes()) else { return Ok(()) };
+        let advice = match self.encryption {
+            Encryption::StartTls if error.is_client() => {
+                "; for a relay without TLS and without a login, add tls=none"
+            }
+            Encryption::Implicit if error.status().is_none() => {
+                "; if this port expects STARTTLS, use smtp://"
+            }
+            _ => "",
+        };
+        bail!("{}{advice}", self.without_password(error.to_string()))
     }
 
     /// A server's error can quote the login, also as AUTH PLAIN and AUTH LOGIN encode it.

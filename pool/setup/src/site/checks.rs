@@ -81,7 +81,7 @@ impl SiteState {
                 if pool.replica.is_some_and(|copy| copy.is_in_use && !copy.is_peer_up_to_date) =>
             {
                 Some(format!(
-                    "the other copy of pool {name} is not up to date; bring its node back, and wait for the resync"
+                    "the other copy of pool {name} is not up to date; start its node or end its maintenance, and wait for the resync"
                 ))
             }
             PoolKind::Shared | PoolKind::Replicated

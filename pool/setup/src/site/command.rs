@@ -21,7 +21,7 @@ pub const LOG_PATH: &str = "/var/lib/plinth/upgrade/output";
 const BOOT_MARKER_PATH: &str = "/run/plinth/upgrade-run";
 const OUTPUT_TAIL_BYTES: u64 = 2000;
 /// Records the exit code in the file `$0`, also if a shutdown terminates the command.
-const WRAPPER: &str = r#"trap : TERM HUP; "$@"; echo $? > "$0"; sync "$0""#;
+const WRAPPER: &str = r#"trap : TERM HUP; file=$1; shift; "$@"; echo $? > "$file"; sync "$file""#;
 /// A shell's exit code for a command that SIGTERM has ended.
 const EXIT_TERMINATED: i32 = 128 + 15;
 
@@ -127,7 +127,7 @@ pub fn start(root: &Root, id: &str, command: &[String]) -> Result<()> {
     state::write(&path(root, "run"), &LatestRun { id: id.to_owned() }, 0o600)?;
 
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", WRAPPER]).arg(path(root, "exit-code")).args(command);
+    shell.args(["-c", WRAPPER, "sh"]).arg(path(root, "exit-code")).args(command);
     shell
         .env("DEBIAN_FRONTEND", "noninteractive")
         .env_remove("NOTIFY_SOCKET")

@@ -36,6 +36,8 @@ pub enum SiteRequest {
     ReadUpgrade,
     /// Forgets that upgrade. Fails while it is running.
     DiscardUpgrade,
+    /// Marks that upgrade as canceled. Fails while it is running.
+    CancelUpgrade,
     /// Starts `command`, unless the run `id` has been started before.
     StartUpgradeCommand { id: String, command: Vec<String> },
     /// Replies with what has become of this run.
@@ -50,6 +52,7 @@ impl SiteRequest {
             SiteRequest::ReportSiteHost => json!(report::gather(root)?),
             SiteRequest::ReadUpgrade => json!(StoredUpgrade::read(root)?),
             SiteRequest::DiscardUpgrade => json!(RecordLock::acquire(root)?.discard()?),
+            SiteRequest::CancelUpgrade => json!(RecordLock::acquire(root)?.cancel()?),
             SiteRequest::StartUpgradeCommand { id, command } => json!(command::start(root, &id, &command)?),
             SiteRequest::ReadUpgradeCommand(id) => json!(command::status(root, &id)?),
             SiteRequest::PowerOff => {

@@ -18,6 +18,8 @@ use crate::cluster::steps::Step;
 
 /// How long services may take to move.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(1800);
+/// A copy that has just become up to date can take over only after its next monitor operation.
+const PROMOTION_SCORE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Site<'_> {
     /// The node with this name in cluster.conf. The default is this one.
@@ -60,9 +62,12 @@ impl Site<'_> {
                 .filter(|(at, pool)| *at == node && pool.is_served_here && pool.kind.is_clustered())
             {
                 let request = ExplainRequest { service: pool.name.clone(), without: vec![node.to_owned()] };
-                let reply = tool::request::<Explain>(self.root(), &request, tool::SHORT_REQUEST_TIMEOUT)?;
+                let has_successor = || {
+                    let reply = tool::request::<Explain>(self.root(), &request, tool::SHORT_REQUEST_TIMEOUT)?;
+                    anyhow::Ok(!reply.explanation.planned.is_empty())
+                };
 
-                if reply.explanation.planned.is_empty() {
+                if !tool::wait_until(Some(PROMOTION_SCORE_TIMEOUT), has_successor)? {
                     let explain = shell_command!("plinth service explain {} --without {}", pool.name, node);
                     blockers.push(format!("no other node may serve pool {}; see `{explain}`", pool.name));
                 }

@@ -45,6 +45,7 @@ pub struct UpgradeRecord {
     pub(super) accepted_problems: Vec<String>,
     /// Why it has stopped.
     pub(super) error: Option<String>,
+    pub(super) is_canceled: bool,
 }
 
 impl state::Stored for UpgradeRecord {
@@ -69,6 +70,14 @@ impl RecordLock {
 
     pub fn write(&self, record: &UpgradeRecord) -> Result<()> {
         Ok(state::write(&self.root.join(RECORD_PATH), record, 0o600)?)
+    }
+
+    /// Keeps the record, so that the status does not show an earlier upgrade instead.
+    pub fn cancel(&self) -> Result<()> {
+        match UpgradeRecord::read(&self.root)?.filter(|record| !record.is_finished()) {
+            Some(record) => self.write(&UpgradeRecord { is_canceled: true, ..record }),
+            None => Ok(()),
+        }
     }
 
     pub fn discard(&self) -> Result<()> {
@@ -97,6 +106,7 @@ impl StoredUpgrade {
     pub fn status(&self, node: &str) -> UpgradeStatus {
         let record = self.record.clone();
         let state = match self.is_running {
+            _ if record.is_canceled => UpgradeState::Canceled,
             _ if record.is_finished() => UpgradeState::Done,
             true => UpgradeState::Running,
             false => UpgradeState::Stopped,
@@ -121,7 +131,7 @@ impl UpgradeRecord {
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        self.remaining.is_empty()
+        self.remaining.is_empty() || self.is_canceled
     }
 
     /// Whether it has neither finished nor met a problem.
@@ -131,7 +141,7 @@ impl UpgradeRecord {
 
     /// What the node's status says about an upgrade that a problem has stopped.
     pub fn problem(&self) -> Option<String> {
-        let host = self.remaining.first().filter(|_| self.error.is_some())?;
+        let host = self.remaining.first().filter(|_| self.error.is_some() && !self.is_canceled)?;
         Some(format!("the upgrade has stopped at {host}; see `plinth cluster upgrade --status`"))
     }
 

@@ -90,10 +90,9 @@ impl Site<'_> {
         }
 
         if !power_off {
-            let still_served = plan
-                .local_pools
-                .iter()
-                .map(|pool| format!("pool {pool} is served until that node powers off"));
+            let still_served = plan.local_pools.iter().map(|pool| {
+                format!("pool {pool} keeps its sessions until that node powers off, but refuses new logins")
+            });
             self.warnings.extend(still_served);
             return Ok(());
         }

@@ -182,13 +182,13 @@ impl Site<'_> {
         lock.write(&record)
     }
 
-    /// Forgets the unfinished upgrade. A node that is in maintenance stays there.
+    /// Ends the unfinished upgrade. A node that is in maintenance stays there.
     pub fn cancel_upgrade(&mut self) -> Result<()> {
         let all = self.unfinished_upgrades(false)?;
         ensure!(!all.is_empty(), ErrorKind::NotFound.error(NO_UPGRADE));
 
         for (node, StoredUpgrade { record, .. }) in all {
-            self.call::<()>(&node, &SiteRequest::DiscardUpgrade)?;
+            self.call::<()>(&node, &SiteRequest::CancelUpgrade)?;
 
             let host = &record.remaining[0];
             if self.is_in_maintenance(host).unwrap_or(false) {
