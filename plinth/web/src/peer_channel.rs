@@ -81,7 +81,9 @@ pub enum PeerError {
     NoLocalKey { cluster: String },
     #[error("the peer has no key for cluster {cluster}")]
     NoRemoteKey { cluster: String },
-    #[error("connection refused; the peer must run plinthd with --web and have the cluster key")]
+    #[error(
+        "connection refused; start plinthd there, and turn its web UI on with `plinth config set web 8443`"
+    )]
     NotListening,
     #[error("the peer closed the connection")]
     Closed,

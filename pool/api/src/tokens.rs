@@ -156,6 +156,15 @@ impl PoolClient {
         let may_be_cluster_wide =
             pool.is_none() && (secret.is_some() || all.iter().any(|(_, records)| was_cluster_wide(records)));
 
+        if secret.is_none()
+            && !may_be_cluster_wide
+            && all.iter().any(|(_, records)| !records.tokens.contains_key(&name))
+        {
+            return Err(ErrorKind::Exists.error(format!(
+                "token {name} already exists for fewer pools; delete it first, or choose another name"
+            )));
+        }
+
         let cluster_wide = may_be_cluster_wide
             && (superuser || all.iter().any(|(_, records)| records.accepts_cluster_tokens));
 

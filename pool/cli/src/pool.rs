@@ -139,6 +139,7 @@ impl PoolCommands<'_, '_, '_> {
     }
 
     fn export(&mut self, name: &str) -> Result<()> {
+        self.session.client.refuse_foreign(name)?;
         let definition = self.session.client.definition(name)?;
         if let Some(pool) = &definition {
             ensure!(

@@ -149,6 +149,14 @@ impl TaskRun<'_, '_, '_> {
         }
     }
 
+    /// Every user can read a job, so its error omits the output of root's command. The upgrade's status has that.
+    fn for_job(&self, error: anyhow::Error) -> anyhow::Error {
+        match format!("{error:#}").split_once('\n').filter(|_| self.session.recorder.is_some()) {
+            Some((summary, _)) => anyhow::anyhow!("{summary}; fix that, and resume the upgrade"),
+            None => error,
+        }
+    }
+
     fn end_dry_run(&mut self, hosts: &[String], step: &str) -> Result<()> {
         for host in hosts {
             (self.announce)(host, step);
@@ -167,11 +175,11 @@ impl TaskRun<'_, '_, '_> {
                 self.end_dry_run(&hosts, "run the command, and wait until the cluster is healthy")
             }
             SiteTask::Upgrade(new) => {
-                let status = self.site.upgrade(&new)?;
+                let status = self.site.upgrade(&new).map_err(|error| self.for_job(error))?;
                 self.session.show(&status, describe)
             }
             SiteTask::ResumeUpgrade => {
-                let status = self.site.resume_upgrade()?;
+                let status = self.site.resume_upgrade().map_err(|error| self.for_job(error))?;
                 self.session.show(&status, describe)
             }
             SiteTask::CancelUpgrade => {

@@ -74,7 +74,10 @@ impl PoolSetup {
         path: &str,
     ) -> Result<()> {
         if self.is_dry_run() {
-            return self.runner.perform(&format!("erase {path} after the resync"), || Ok(())).map(drop);
+            return self
+                .runner
+                .perform(&format!("erase {path} on {} after the resync", node.host.name), || Ok(()))
+                .map(drop);
         }
 
         let list = RetiredList::of(&self.root(), &self.name);

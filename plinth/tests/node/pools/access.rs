@@ -14,8 +14,11 @@ fn tokens_with_one_name_stay_apart() {
     let admin = pool.api("admin --role admin");
     let first = pool.api("ci --role viewer --pool tank");
 
-    let refused = admin.post("tokens", &json!({ "name": "ci", "role": "viewer", "fail_if_exists": true }));
-    assert_eq!([refused.status, first.get("pools/other/volumes").status], [409, 401]);
+    for fail_if_exists in [true, false] {
+        let refused = admin
+            .post("tokens", &json!({ "name": "ci", "role": "viewer", "fail_if_exists": fail_if_exists }));
+        assert_eq!([refused.status, first.get("pools/other/volumes").status], [409, 401]);
+    }
 
     let second = pool.api("ci --role viewer --pool other");
     let page = admin.get("tokens?search=ci&limit=1").json();

@@ -112,7 +112,8 @@ const shutdownForm = () =>
   openForm({
     title: 'Shut the site down',
     action: 'Check',
-    intro: 'Stops all pools and services. They start again when the hosts boot, in any order.',
+    intro: 'Stops all services, and the pools that can fail over. Unreplicated pools keep their sessions until their node is off.',
+    warning: 'This page then stops working. To start the site, boot its hosts in any order, or run `pcs cluster start --all` on a node.',
     fields: () => [
       { name: 'power_off', label: 'Power the nodes and the witness off', type: 'checkbox' },
       { name: 'force', label: 'Continue even if a pool has a copy that is not up to date', type: 'checkbox' },

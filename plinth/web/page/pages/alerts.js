@@ -38,6 +38,10 @@ export const task = (level, text, action, key) => h('li', { key }, mark(level), 
 
 /** What to do, as one step for each problem. @param {Api.Alert} alert */
 function stepsOf({ kind, pool, advice }) {
+  const drained = store.overview?.machines.find((node) => node.drained);
+  if (kind === 'peer_disconnected' && drained)
+    return [`${drained.name} is in maintenance. End that on the Cluster page when you have finished`];
+
   const replacePeer = `start the other node, and check its network. If it is lost, reinstall it, and run \`plinth pool replace-node ${pool}\``;
   return present([kind === 'peer_disconnected' && replacePeer, ...new Set(advice?.split('\n'))]);
 }

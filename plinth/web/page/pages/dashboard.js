@@ -13,6 +13,7 @@ import { button, card, empty, link, quiet, select, status, whenLoaded } from '..
 import { alertTask, task } from './alerts.js';
 import { newHost } from './hosts.js';
 import { jobDialog, progressView } from './jobs.js';
+import { otherOwner } from './other-pools.js';
 import { freeBytes } from './pickers.js';
 import { capacityMeter, protectionState } from './pools.js';
 import { editSchedule } from './schedules.js';
@@ -228,12 +229,14 @@ function tasksCard(pools) {
 
 /** @param {Api.Pool[]} pools */
 function poolCards(pools) {
-  const { name } = pools.find((pool) => pool.name === chosen('history pool', '')) ?? pools[0];
+  const own = pools.filter((pool) => !otherOwner(pool));
+  const name = (own.find((pool) => pool.name === chosen('history pool', '')) ?? own.at(0))?.name;
   const picker =
-    pools.length > 1 &&
+    name &&
+    own.length > 1 &&
     select(
       'Pool',
-      pools.map((pool) => [pool.name, pool.name]),
+      own.map((pool) => [pool.name, pool.name]),
       name,
       (pool) => choose('history pool', pool),
     );
@@ -246,7 +249,7 @@ function poolCards(pools) {
       card({ id: 'capacity', title: 'Capacity' }, pools.map(poolCapacity)),
       performanceCard(pools),
     ),
-    historyCard('pool', name, picker),
+    name && historyCard('pool', name, picker),
   ];
 }
 

@@ -5,6 +5,7 @@ import { acrossPools, loadHosts } from '../data.js';
 import { names } from '../format.js';
 import { loadList } from '../poll.js';
 import { isAdmin } from '../store.js';
+import { openDialog } from '../ui/dialog.js';
 import { nameField } from '../ui/fields.js';
 import { confirmDeletion, forEachRow, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
@@ -18,6 +19,12 @@ const RELEASE_LUNS_MAX = 1000;
 /** @param {Api.AccessChange} reply */
 export const unreachedNote = ({ unreached = [] }) =>
   unreached.length > 0 && note('warn', `These get the change when they are back: ${unreached.join('; ')}`);
+
+/** Names the pools whose mappings and sessions the list lacks. */
+function unreachedText() {
+  const unreached = loadHosts().data?.[0]?.unreached ?? [];
+  return unreached.length > 0 ? `The volumes and sessions in ${unreached.join('; ')} are unknown.` : '';
+}
 
 /** @param {Api.Host} host */
 const hostPath = (host) => ifUnchanged(path`hosts/${host.name}`, host);
@@ -187,12 +194,22 @@ const remove = (rows) =>
     nameOf: ({ name }) => name,
     warning: 'Deleting a host ends its sessions.',
     consequences: () =>
-      rows
-        .map((host) => endingSessions(host))
+      [...rows.map((host) => endingSessions(host)), unreachedText() && `${unreachedText()} Mappings there are deleted too.`]
         .join(' ')
         .trim(),
     remove: (host) => request('DELETE', hostPath(host)),
   });
+
+/** @param {Api.Host} host */
+const howToConnect = ({ name, chap }) =>
+  openDialog(() => ({
+    title: `Connect ${name}`,
+    body: [
+      unreachedText() && note('warn', `${unreachedText()} The command omits those pools.`),
+      chap && note('info', "Replace SECRET with the host's CHAP secret."),
+      connectCommand(name, 'SECRET'),
+    ],
+  }));
 
 /** @param {Api.Host[]} rows */
 const hostTable = (rows) =>
@@ -224,6 +241,7 @@ const hostTable = (rows) =>
     actions: isAdmin()
       ? [
           { label: 'Edit', one: edit },
+          { label: 'How to connect', one: howToConnect },
           { label: 'New secret', one: (host) => newSecret(host) },
           { label: 'Drop old secret', one: dropOldSecret, applies: (host) => Boolean(host.has_old_secret) },
           { label: 'Disconnect', one: disconnect, applies: ({ connected }) => connected },
@@ -291,5 +309,9 @@ export const hostsPage = () => ({
   title: 'Hosts',
   description: 'A host is a client of the pools. It sees only the volumes that are mapped to it.',
   tools: isAdmin() && button('New host', newHost, 'primary'),
-  body: [card({ id: 'host-list' }, whenLoaded(loadHosts(), hostTable)), hostTrafficCard(), staleLunsCard()],
+  body: [
+    card({ id: 'host-list' }, unreachedText() && note('warn', unreachedText()), whenLoaded(loadHosts(), hostTable)),
+    hostTrafficCard(),
+    staleLunsCard(),
+  ],
 });

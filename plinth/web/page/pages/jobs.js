@@ -83,6 +83,8 @@ const jobPoll = (job) => async () => {
 
 /** A job may remove the floating address that the browser uses. @param {Api.Job} job */
 function lostContactNote(job) {
+  if (job.operation === 'shut_down_cluster') return note('info', 'This node no longer admits users, as expected after a shutdown.');
+
   const node = store.overview?.machines.find(({ name }) => name === job.node);
   const url = node && webUiUrl(node);
   const hint = url && [' If the job has removed this address, continue at ', h('a', { href: url + href('jobs') }, job.node), '.'];

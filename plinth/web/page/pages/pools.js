@@ -12,6 +12,7 @@ import { dataTable } from '../ui/table.js';
 import { button, card, code, link, meter, properties, quiet, status, tile, whenLoaded } from '../ui/widgets.js';
 import { alertTask } from './alerts.js';
 import { poolDiskTable } from './disks.js';
+import { otherOwner, ownerNote } from './other-pools.js';
 import { freeBytes } from './pickers.js';
 import * as forms from './pool-forms.js';
 import { scrubState } from './scrubs.js';
@@ -140,12 +141,19 @@ function maintenanceCard(pool) {
 function poolBody(pool) {
   const { name, usage } = pool;
   const alerts = loadHealth().data?.alerts.filter((alert) => alert.pool === name) ?? [];
+  const head = [
+    alerts.length > 0 && card({ id: 'alert-list', title: 'Alerts' }, h('ul', { class: 'tasks' }, alerts.map(alertTask))),
+    usage && summary(name, usage),
+  ];
+
+  const owner = otherOwner(pool);
+  if (owner) return [...head, ownerNote(owner), detailsCard(pool)];
+
   const tools = isSuperuser() && [button('Grow', () => forms.grow(pool)), !pool.shared && button('Add disks', () => forms.addDisks(pool))];
   const disks = card({ id: 'pool-disks', title: 'Disks', tools }, whenLoaded(loadDisks(name), poolDiskTable));
 
   return [
-    alerts.length > 0 && card({ id: 'alert-list', title: 'Alerts' }, h('ul', { class: 'tasks' }, alerts.map(alertTask))),
-    usage && summary(name, usage),
+    ...head,
     historyCard('pool', name),
     h('div', { class: 'with-side' }, h('div', { class: 'stack' }, disks, isSuperuser() && maintenanceCard(pool)), detailsCard(pool)),
   ];

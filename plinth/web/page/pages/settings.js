@@ -83,7 +83,10 @@ const applyConfig = () =>
   openForm({
     title: 'Apply a configuration',
     action: 'Show changes',
-    fields: () => [{ name: 'file', label: 'Exported file', type: 'file', required: true }, { name: 'force', label: 'Also delete hosts that have volumes, and change those that are logged in', type: 'checkbox' }],
+    fields: () => [
+      { name: 'file', label: 'Exported file', type: 'file', required: true },
+      { name: 'force', label: 'Also delete hosts that have volumes, and change those that are logged in', type: 'checkbox' },
+    ],
     submit: async (values) => {
       const file = await readExport(values.entries.get('file'));
       const force = values.flag('force');

@@ -92,6 +92,7 @@ declare namespace Api {
     volumes: string[];
     connected: boolean;
     sessions: { pool: string; initiator: string }[];
+    unreached?: string[];
   }
 
   /** The reply to a change of a host or token. */
@@ -265,6 +266,7 @@ declare namespace Api {
   interface Job {
     id: string;
     node: string;
+    operation: string;
     title: string;
     caller: string;
     state: string;

@@ -126,6 +126,10 @@ struct PendingCall {
     body: Value,
 }
 
+/// The fields of a request that the audit log shows. Others, such as a command or a URL, may contain secrets.
+const AUDITED_FIELDS: [&str; 9] =
+    ["host", "witness", "dedicated", "node", "disk", "enabled", "scrub_every_seconds", "force", "power_off"];
+
 impl PendingCall {
     fn client(&self, caller: Caller) -> PoolClient {
         let client = PoolClient::new(&self.app.cache.options.root, caller);
@@ -157,7 +161,12 @@ impl PendingCall {
         let client = self.client(caller.clone());
         let PendingCall { endpoint, app, requester, parts, path, body } = self;
 
-        let objects = Vec::from_iter(path.iter().map(|(kind, name)| format!("{kind} {name}")));
+        let mut objects = Vec::from_iter(path.iter().map(|(kind, name)| format!("{kind} {name}")));
+        objects.extend(AUDITED_FIELDS.iter().filter_map(|name| {
+            let value = body.get(name).filter(|value| !value.is_null())?.to_string();
+            Some(format!("{name} {value:.100}"))
+        }));
+
         let mut call =
             Call::new(app, client, caller.name, endpoint, path, parts.uri.query().unwrap_or_default())?;
         call.owner = requester.owner.map(|owner| owner.account);

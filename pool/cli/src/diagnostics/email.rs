@@ -151,6 +151,7 @@ impl Mailing {
             Encryption::Implicit if error.status().is_none() => {
                 "; if this port expects STARTTLS, use smtp://"
             }
+            _ if error.is_timeout() => "; the server has not replied in time",
             _ => "",
         };
         bail!("{}{advice}", self.without_password(error.to_string()))

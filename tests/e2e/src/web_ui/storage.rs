@@ -186,7 +186,7 @@ pub fn other_pools_and_failing_schedules_are_shown(fixture: &WebUiFixture) -> Re
     fixture.run_on_host(PEER, &create)?;
     browser.wait_for_text("#health", &["only one copy of side"])?;
     fixture
-        .run_on_host(NODE, "plinth volume create side/far --size 8M && ! plinth pool delete side --yes")?;
+        .run_on_host(NODE, "plinth volume create side/far --size 8M && ! plinth pool delete side --yes && ! plinth pool export side --yes")?;
     fixture.go_to("volumes")?;
     browser.wait_for_text("#main tr", &["far", "side"])?;
 
