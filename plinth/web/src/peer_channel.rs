@@ -16,7 +16,6 @@ use tokio::net::TcpStream;
 
 use crate::api::{Event, ExplainTopic};
 use crate::history::{FrameRequest, TimeSeries};
-use crate::previous_release::NodeState;
 use crate::report::HostReport;
 
 /// The prefix of every message. It carries the version, and distinguishes the message from the witness protocol.
@@ -47,9 +46,9 @@ pub enum PeerRequest {
 /// A request that nodes send each other in the background. Unlike a [`PeerRequest`], it does not count as a viewer.
 #[derive(Serialize, Deserialize)]
 pub enum SyncRequest {
-    /// See [`crate::previous_release`].
+    /// Carries a node's users and sessions. See [`crate::previous_release`].
     #[serde(rename = "exchange")]
-    Exchange(Box<NodeState>),
+    Exchange(serde_json::Value),
     /// Returns a [`crate::history::FrameBatch`].
     #[serde(rename = "frames_v1")]
     Frames(FrameRequest),

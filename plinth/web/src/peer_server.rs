@@ -145,7 +145,7 @@ async fn serve_connection(
                 let app = Arc::clone(app);
 
                 // After a refusal, release 0.4 does not wait for this node's state, which it could not use.
-                let merged = run_blocking(move || previous_release::merge(&app, *state)).await;
+                let merged = run_blocking(move || previous_release::merge(&app, state)).await;
                 merged.and_then(|()| Err(anyhow!("this node runs a later release")))
             }
             (_, Ok(request)) => handle_request(cache, requester, request).await,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Error, Result, bail};
 use base::lock;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -35,13 +35,13 @@ struct SessionTable {
 
 /// Both the request and the reply of an exchange.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct NodeState {
+struct NodeState {
     version: u32,
     users: UserFile,
     sessions: SessionTable,
     /// What release 0.4 requires, and this release does not read.
     #[serde(flatten)]
-    rest: serde_json::Value,
+    rest: Value,
 }
 
 impl NodeState {
@@ -61,7 +61,8 @@ impl NodeState {
 }
 
 /// Stores another node's users and logouts. This blocks.
-pub fn merge(app: &AppState, other: NodeState) -> Result<()> {
+pub fn merge(app: &AppState, other: Value) -> Result<()> {
+    let other = NodeState::deserialize(other).map_err(|error| Error::msg(base::json_error(&error)))?;
     if other.version != VERSION {
         bail!("unsupported version {} of the users and sessions", other.version);
     }
@@ -72,8 +73,8 @@ pub fn merge(app: &AppState, other: NodeState) -> Result<()> {
 }
 
 async fn exchange_with(app: Arc<AppState>, node: &str) -> Result<()> {
-    let request = SyncRequest::Exchange(Box::new(NodeState::of(&app)));
-    let reply: Result<NodeState, String> =
+    let request = SyncRequest::Exchange(serde_json::to_value(NodeState::of(&app))?);
+    let reply: Result<Value, String> =
         timeout(EXCHANGE_TIMEOUT, app.peers.request_node(node, &request)).await??;
 
     run_blocking(move || merge(&app, reply.map_err(Error::msg)?)).await
