@@ -12,7 +12,8 @@ pub mod unit;
 
 use std::ffi::OsString;
 
-pub use tgt_admin::{run as run_tgt_admin, update as update_target};
+pub use tgt_admin::devices::is_used_by_system;
+pub use tgt_admin::{owned, run as run_tgt_admin, update as update_target};
 pub use tgtadm::run as run_tgtadm;
 pub use tgtimg::run as run_tgtimg;
 pub use tool::Terminal;

@@ -44,7 +44,7 @@ pub(super) fn create(path: &str, bytes: u64) -> anyhow::Result<bool> {
 }
 
 /// Whether the system uses the device: it is mounted, used as swap, or part of another device.
-pub(super) fn is_used_by_system(path: &str) -> bool {
+pub fn is_used_by_system(path: &str) -> bool {
     let is_device = fs::metadata(path).is_ok_and(|meta| meta.file_type().is_block_device());
     let exclusive = OFlags::EXCL.bits().cast_signed();
     let open = || fs::OpenOptions::new().read(true).custom_flags(exclusive).open(path);

@@ -10,11 +10,12 @@ pub(crate) mod config_files;
 mod connection;
 mod create_target;
 pub(crate) mod daemon_state;
-mod devices;
+pub(crate) mod devices;
 mod diff;
 pub(crate) mod dump;
 mod execute;
 mod options;
+pub mod owned;
 mod plan;
 mod service_start;
 mod step;
@@ -477,7 +478,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
 
         let scope = self.scope(selector, &current)?;
         let only = match &scope {
-            UpdateScope::All => None,
+            UpdateScope::All | UpdateScope::Names(_) => None,
             UpdateScope::Name(name) => Some(name.as_str()),
         };
 

@@ -40,6 +40,7 @@ pub(super) struct Plan {
 pub(super) enum UpdateScope {
     All,
     Name(String),
+    Names(BTreeSet<String>),
 }
 
 impl UpdateScope {
@@ -47,6 +48,7 @@ impl UpdateScope {
         match self {
             UpdateScope::All => true,
             UpdateScope::Name(one) => one == name,
+            UpdateScope::Names(names) => names.contains(name),
         }
     }
 }
