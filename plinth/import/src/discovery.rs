@@ -1,6 +1,6 @@
 //! Collects the inputs: the files that the user names, or those at their usual paths, and the state of a running tgtd.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use base::{Root, shell_command};
 use tool::Terminal;
@@ -8,9 +8,9 @@ use tool::Terminal;
 use crate::HostInfo;
 use crate::input::{InputFile, InputKind, bytes, decoded};
 use crate::plan::ImportPlan;
+use crate::saveconfig::{DEFAULT_PATHS as LIO, SaveConfig, VERSION_FIELD};
 
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
-const LIO: [&str; 2] = ["/etc/rtslib-fb-target/saveconfig.json", "/etc/target/saveconfig.json"];
 const COROSYNC: [&str; 1] = ["/etc/corosync/corosync.conf"];
 const CIB: [&str; 2] = ["/var/lib/pacemaker/cib/cib.xml", "/var/lib/heartbeat/crm/cib.xml"];
 const HEARTBEAT: [&str; 2] = ["/etc/ha.d/ha.cf", "/etc/heartbeat/ha.cf"];
@@ -61,7 +61,16 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     };
     let mut found: Vec<(PathBuf, InputKind)> = Vec::new();
 
-    found.extend(first(&LIO).map(|path| (path, InputKind::Lio)));
+    match first(&LIO) {
+        Some(path) if is_from_own_targetcli(&path) => {
+            plan.note_changed(format!(
+                "{} is skipped because Plinth's targetcli has written it",
+                path.display()
+            ));
+        }
+        path => found.extend(path.map(|path| (path, InputKind::Lio))),
+    }
+
     let running = running_tgtd(host_info);
 
     match first(&[TARGETS_CONF]) {
@@ -113,6 +122,13 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
 
     inputs.extend(running);
     inputs
+}
+
+/// An import would move the file's targets to targets.conf, where `targetcli` can no longer change them.
+fn is_from_own_targetcli(path: &Path) -> bool {
+    let saved = bytes(path).ok().and_then(|bytes| serde_json::from_slice::<SaveConfig>(&bytes).ok());
+
+    saved.is_some_and(|saved| saved.other_fields.contains_key(VERSION_FIELD))
 }
 
 /// The state of a running stock tgtd, if one responds.

@@ -16,6 +16,7 @@ mod drbd;
 mod input;
 mod plan;
 mod report;
+pub mod saveconfig;
 mod targets;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ use tool::{ExitError, Terminal};
 
 use crate::input::InputFile;
 use crate::plan::{ImportPlan, NoteLevel};
+pub use crate::targets::convert_lio;
+pub use crate::targets::lio::KEYS as LIO_KEYS;
 
 /// The exit code if something could not be carried over.
 const EXIT_INCOMPLETE: i32 = 3;

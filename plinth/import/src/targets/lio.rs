@@ -8,16 +8,16 @@ use target_config::config::ALLOW_IN_USE;
 use target_config::{check_target_name, check_target_parameter};
 
 use super::conf::{LunSection, TargetSection, TargetsConfModel, set};
-use super::saveconfig::{FabricTarget, Lun, Map, SaveConfig, StorageObject, flag, text};
 use super::{ceph, lio_access, report_problems};
 use crate::HostInfo;
 use crate::input::InputFile;
 use crate::plan::ImportPlan;
+use crate::saveconfig::{FabricTarget, Lun, Map, SaveConfig, StorageObject, flag, text};
 
 /// The product ID of all tcmu-runner LUNs.
 const TCMU: &str = "TCMU device";
 /// The iSCSI keys and LIO's default for each. A key that still has its default is not imported, so Plinth's target chooses the value.
-const KEYS: [(&str, &str); 12] = [
+pub const KEYS: [(&str, &str); 12] = [
     ("HeaderDigest", ""),
     ("DataDigest", ""),
     ("MaxConnections", "1"),
@@ -46,6 +46,15 @@ const HANDLED_ATTRIBUTES: [&str; 11] = [
     "AuthMethod",
 ];
 
+/// How LIO's LUNs are numbered in the target, whose LUN 0 is the controller. Initiators always see LIO's numbers.
+#[derive(Clone, Copy)]
+pub(super) enum LunNumbering {
+    /// Only LUN 0 gets another number: the first free one.
+    Preserved,
+    /// Each number is raised by one, so that it does not depend on the other LUNs.
+    Shifted,
+}
+
 pub(super) fn convert(
     input: &InputFile,
     host_info: &HostInfo,
@@ -54,6 +63,17 @@ pub(super) fn convert(
     let saved: SaveConfig =
         serde_json::from_str(&input.text).map_err(|e| anyhow!("{}: {}", input.name, base::json_error(&e)))?;
 
+    convert_config(&saved, &input.name, LunNumbering::Preserved, host_info, plan)
+}
+
+/// `source` names the configuration in errors.
+pub(super) fn convert_config(
+    saved: &SaveConfig,
+    source: &str,
+    numbering: LunNumbering,
+    host_info: &HostInfo,
+    plan: &mut ImportPlan,
+) -> Result<TargetsConfModel> {
     let mut conf = TargetsConfModel::default();
     saved.fabric_modules.iter().try_for_each(|module| lio_access::convert_discovery(module, &mut conf))?;
 
@@ -68,10 +88,10 @@ pub(super) fn convert(
             }
             Err(refusal) => plan.note_not_imported(format!("target {name}: {}", refusal.detail)),
             Ok(()) if conf.targets.contains_key(name) => {
-                bail!("{}: {name} is defined twice", input.name);
+                bail!("{source}: {name} is defined twice");
             }
             Ok(()) => {
-                let target = convert_target(fabric, &saved, &mut conf, host_info, plan);
+                let target = convert_target(fabric, saved, numbering, &mut conf, host_info, plan);
                 plan.note_imported(format!("target {name}: {}", target.summary()));
                 conf.targets.insert(name.clone(), target);
             }
@@ -90,7 +110,7 @@ pub(super) fn convert(
     let unused =
         saved.storage_objects.iter().map(StorageObject::path).filter(|path| !used.contains(path.as_str()));
     plan.note_no_effect("omitted storage objects that no target uses", unused);
-    plan.note_no_effect("ignored LIO tuning settings", ignored_settings(&saved));
+    plan.note_no_effect("ignored LIO tuning settings", ignored_settings(saved));
 
     if !conf.targets.is_empty() {
         plan.add_todo("stop LIO and keep it from restarting: run `targetctl clear`, and `systemctl disable` its unit (target, \
@@ -134,6 +154,7 @@ fn share_devices(conf: &mut TargetsConfModel) {
 fn convert_target(
     fabric: &FabricTarget,
     saved: &SaveConfig,
+    numbering: LunNumbering,
     conf: &mut TargetsConfModel,
     host_info: &HostInfo,
     plan: &mut ImportPlan,
@@ -182,7 +203,11 @@ fn convert_target(
         let is_free = |number: &u64| {
             !target.luns.contains_key(number) && group.luns.iter().all(|lun| lun.index != *number)
         };
-        let number = if lun.index == 0 { (1..).find(is_free).unwrap_or_default() } else { lun.index };
+        let number = match numbering {
+            LunNumbering::Shifted => lun.index.saturating_add(1),
+            LunNumbering::Preserved if lun.index == 0 => (1..).find(is_free).unwrap_or_default(),
+            LunNumbering::Preserved => lun.index,
+        };
 
         match unit {
             Ok(_) if target.luns.contains_key(&number) => {
@@ -207,10 +232,6 @@ fn convert_target(
 }
 
 impl StorageObject {
-    fn path(&self) -> String {
-        format!("/backstores/{}/{}", self.plugin, self.name)
-    }
-
     fn is_set(&self, attribute: &str) -> bool {
         flag(self.attributes.get(attribute)) == Some(true)
     }

@@ -9,8 +9,8 @@ use target_config::initiator_access::{self, NO_INITIATORS, OTHER_INITIATORS};
 use target_config::{check_target_parameter, service_targets::covers};
 
 use super::conf::{ChapUsers, TargetSection, TargetsConfModel, set};
-use super::saveconfig::{Acl, PortalGroup, flag, text};
 use crate::plan::ImportPlan;
+use crate::saveconfig::{Acl, PortalGroup, flag, text};
 
 type Map = BTreeMap<String, Value>;
 /// A user name and password.
@@ -82,14 +82,6 @@ pub(super) fn add_listeners(conf: &mut TargetsConfModel, portals: &[String]) {
 }
 
 impl PortalGroup {
-    fn is_enabled(&self) -> bool {
-        flag(Some(&self.enable)) != Some(false)
-    }
-
-    fn is_set(&self, attribute: &str, default: bool) -> bool {
-        flag(self.attributes.get(attribute)).unwrap_or(default)
-    }
-
     /// All settings that decide which initiator sees which LUN, for comparing portal groups.
     fn access_settings(&self) -> impl PartialEq + '_ {
         let object =

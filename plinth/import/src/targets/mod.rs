@@ -3,9 +3,8 @@
 
 mod ceph;
 mod conf;
-mod lio;
+pub mod lio;
 mod lio_access;
-mod saveconfig;
 mod tgt;
 
 use std::collections::BTreeMap;
@@ -13,15 +12,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Error, Result, bail};
-use base::shell_command;
+use base::{Root, shell_command};
 use target_cli::texts::SystemFiles;
-use target_config::config::{ConfigFileSource, LoadedConfig, load};
+use target_config::config::{ConfigFileSource, LoadedConfig, TargetsConf, load};
 
 use self::conf::TargetsConfModel;
+use self::lio::LunNumbering;
 use crate::HostInfo;
 use crate::discovery::{TARGETS_CONF, single_of_kind};
 use crate::input::{self, InputFile, InputKind};
-use crate::plan::ImportPlan;
+use crate::plan::{ImportPlan, NoteLevel};
+use crate::saveconfig::SaveConfig;
 
 /// The file for LIO's targets, in the same directory as targets.conf.
 const LIO_FILE: &str = "imported-lio.conf";
@@ -113,6 +114,29 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
         "start plinthd; initiators that are waiting for the target resume, and others log in again",
     );
     Ok(())
+}
+
+/// Converts a LIO configuration that is served while it changes, so a LUN's number depends on no other LUN. Unlike an import, this fails
+/// if anything cannot be carried over. It reads no files, and `source` names the configuration in errors.
+pub fn convert_lio(saved: &SaveConfig, source: &str) -> Result<TargetsConf> {
+    let root = Root::default();
+    let host_info =
+        HostInfo { root: root.clone(), variables: BTreeMap::new(), may_probe: false, trusts_dump: false };
+    let mut plan = ImportPlan::default();
+    let model = lio::convert_config(saved, source, LunNumbering::Shifted, &host_info, &mut plan)?;
+
+    if let Some((_, note)) = plan.notes.iter().find(|(level, _)| *level == NoteLevel::NotImported) {
+        bail!("{note}");
+    }
+
+    let files = Overlay { system: SystemFiles(root), files: [(PathBuf::from(source), model.text())].into() };
+    let loaded = files.load(Path::new(source))?;
+    if let Some((name, error)) = loaded.conf.refused.first_key_value() {
+        bail!("{name}: {}", error.message);
+    }
+
+    check(&loaded, [&model].into_iter())?;
+    Ok(loaded.conf)
 }
 
 /// Verifies that the daemon parses the new files as intended.
