@@ -17,7 +17,12 @@ const IMPLEMENTATIONS: [(&str, &str); 4] =
 type Parameters = [(String, String)];
 
 pub fn has_program(name: &str) -> bool {
-    find_program(name) != HostProgram::Missing
+    match find_program(name) {
+        HostProgram::Missing => false,
+        // The scripts for LIO also need its configfs, which Plinth's targetcli does not provide.
+        HostProgram::Plinth => name != "targetcli",
+        HostProgram::Other => true,
+    }
 }
 
 /// The implementation that a script would use, or `None` if its tool is missing.
