@@ -189,6 +189,13 @@ pub static GROUPS: &[Group] = &[
         ],
     },
     Group {
+        heading: "Commands that replace targetcli",
+        commands: &[
+            tool("targetcli", "export files and block devices with LIO's commands", commands::targetcli),
+            tool("targetctl", "save, restore or clear the configuration of targetcli", commands::targetctl),
+        ],
+    },
+    Group {
         heading: "Commands that replace open-iscsi",
         commands: &[
             tool(

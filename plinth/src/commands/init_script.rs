@@ -26,6 +26,7 @@ Start or stop the part of plinthd that replaces a stock service. `service` and `
 units. The exit code of status is 3 if the service is stopped. Only tgtd and drbd can be reloaded.
 
 Services: cman, corosync, rgmanager, pacemaker, pcsd, qdiskd, dlm, clvmd, gfs2, iscsi, open-iscsi, iscsid, tgtd, tgt, drbd
+Services for the targets of targetcli: target, rtslib-fb-targetctl
 ";
 /// The exit code of `status` for a stopped service (LSB).
 const EXIT_STOPPED: i32 = 3;
@@ -49,6 +50,7 @@ enum Part {
     Initiator,
     Sessions,
     Target,
+    LioTargets,
     Replicas,
     Pcsd,
 }
@@ -65,6 +67,7 @@ impl Part {
             "iscsid" => Part::Initiator,
             "iscsi" | "open-iscsi" => Part::Sessions,
             "tgtd" | "tgt" => Part::Target,
+            "target" | "rtslib-fb-targetctl" => Part::LioTargets,
             "drbd" => Part::Replicas,
             "pcsd" => Part::Pcsd,
             _ => return None,
@@ -107,6 +110,10 @@ impl Part {
                 sessions::log_in_automatic(root).map_err(refusal)
             }
             Part::Target => start_target(root),
+            Part::LioTargets => {
+                warnings.extend(targetcli::service::start(root, TARGET_DAEMON).map_err(refusal)?);
+                Ok(())
+            }
             Part::Pcsd => pcsd::start(root),
             Part::Replicas => {
                 daemon::start(root)?;
@@ -136,6 +143,7 @@ impl Part {
             Part::FileSystems => run_for_gfs2(root, "umount"),
             Part::Sessions => sessions::log_out_all(root).map_err(refusal),
             Part::Target => stop_target(root),
+            Part::LioTargets => targetcli::service::stop(root).map_err(refusal),
             Part::Pcsd => pcsd::stop(root),
             Part::Replicas => replicas::stop_all(root).map_err(refusal),
         }
@@ -155,6 +163,7 @@ impl Part {
             Part::Pcsd => Ok(pcsd::is_running(root)),
             Part::Initiator | Part::Sessions => runs("initiator"),
             Part::Target => Ok(units::is_active(root, STANDALONE_TARGET_UNIT) || runs("target")?),
+            Part::LioTargets => targetcli::service::is_running(root).map_err(refusal),
             Part::Replicas => Ok(daemon::status(root)?.is_some() && replicas::is_any_up(root)?),
         }
     }
@@ -191,17 +200,27 @@ fn has_standalone_target(root: &Root) -> bool {
     units::is_active(root, STANDALONE_TARGET_UNIT) || units::is_enabled(root, STANDALONE_TARGET_UNIT)
 }
 
-fn start_target(root: &Root) -> Result {
+/// How `targetcli` starts the target.
+pub(super) const TARGET_DAEMON: targetcli::DaemonControl = targetcli::DaemonControl {
+    start: start_target_daemon,
+    enable: |root| if has_standalone_target(root) { Ok(()) } else { units::enable_at_boot(root) },
+};
+
+fn start_target_daemon(root: &Root) -> Result {
     let path = root.join(TARGETS_CONF_PATH);
     if has_standalone_target(root) {
-        units::systemctl(root, &["start", STANDALONE_TARGET_UNIT])?;
+        units::systemctl(root, &["start", STANDALONE_TARGET_UNIT])
     } else {
         // This file makes plinthd run its target.
         if !path.exists() {
             files::write(&path, b"include /etc/tgt/conf.d/*.conf\n", 0o600)?;
         }
-        daemon::start_engine(root, "target")?;
+        daemon::start_engine(root, "target")
     }
+}
+
+fn start_target(root: &Root) -> Result {
+    start_target_daemon(root)?;
 
     // The target may have kept running with older access rules, because systemd continues a restart after a refused stop.
     // The daemon may also still be applying targets.conf, in which case an attempt conflicts with its change.

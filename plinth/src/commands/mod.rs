@@ -14,8 +14,10 @@ mod reload;
 mod remotes;
 mod restart;
 mod status;
+mod targetcli;
 mod unique_keys;
 
+pub use self::targetcli::{targetcli, targetctl};
 pub use attach::{attach, detach};
 pub use backup::{backup, restore};
 pub use config::main as config;

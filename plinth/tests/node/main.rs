@@ -29,6 +29,7 @@ mod rig;
 mod split_brain;
 mod stale_users;
 mod stock_services;
+mod targetcli;
 mod volumes;
 mod waiting;
 mod web;
