@@ -23,6 +23,7 @@ set_up() {
     getent group haclient >/dev/null || groupadd --system haclient
     getent passwd hacluster >/dev/null || useradd --system --gid haclient --home-dir /var/lib/pacemaker --shell /usr/sbin/nologin hacluster
     mkdir -p /etc/corosync
+    mkdir -p /etc/rtslib-fb-target
     /usr/sbin/plinth-names update
     ! with_systemd || systemctl daemon-reload
 }
@@ -116,6 +117,8 @@ purged() {
     rm -rf $state/cluster $state/csync2 $state/initiator $state/services $state/state $state/web /run/plinth /etc/plinth/disks*
     rm -rf $state/admin $state/pcsd $state/upgrade $state/usage
     rm -f $state/tgtd.* $state/gate.*.lock $state/lvs.json* $state/remotes.json* /etc/plinth/names /etc/plinth/web-users /etc/plinth/web-users.spare*
+    rm -f $state/targetcli.json*
+    rmdir /etc/rtslib-fb-target 2>/dev/null || true
     [ ! -d /etc/plinth/lvs ] || find /etc/plinth/lvs -maxdepth 1 -type l -delete
     # Disks outlive the package, and so do the reservations and fencing records for them. LUN serial numbers derive from instance-id.
     rmdir $state/witness $state/reservations $state/kept 2>/dev/null || true
