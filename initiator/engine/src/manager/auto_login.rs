@@ -87,11 +87,20 @@ impl AutoLogin {
 
     /// Replaces the pending logins with `desired`, and tries them immediately.
     pub fn set_desired(&self, desired: Vec<DesiredSession>) {
-        let next_attempt_at = Instant::now();
         let mut queue = self.queue();
 
         // An attempt that is in progress runs to completion, but is not retried.
         queue.waiting.clear();
+        self.enqueue(&mut queue, desired);
+    }
+
+    /// Adds `desired` to the pending logins, and tries them immediately.
+    pub fn add_desired(&self, desired: Vec<DesiredSession>) {
+        self.enqueue(&mut self.queue(), desired);
+    }
+
+    fn enqueue(&self, queue: &mut LoginQueue, desired: Vec<DesiredSession>) {
+        let next_attempt_at = Instant::now();
         for desired in desired {
             let id = queue.next_id;
             queue.next_id += 1;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use base::{NodeIncarnation, Root, lock, shell_command};
@@ -23,6 +23,10 @@ use crate::manager::sessions::{EndIncarnationError, SessionManager};
 
 /// The file with the initiator name. The initiator needs it in order to run.
 pub const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
+
+/// How long a join waits for renewed sessions. Their logins continue afterwards.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How to enable the initiator.
 pub fn configuration_advice() -> String {
@@ -160,6 +164,36 @@ impl RunningInitiator {
         {
             tracing::error!(%error, "cannot move the existing iSCSI sessions into the cluster, so the storage cannot fence them");
         }
+    }
+
+    /// Runs `join`, which starts the node's next incarnation. The idle sessions of earlier incarnations log out before it, and log in
+    /// again after it. `has_user` tells whether another subsystem uses a disk. The status reports the sessions that remain.
+    pub fn with_renewed_sessions<T>(
+        &self,
+        has_user: &dyn Fn(&DiskView) -> bool,
+        join: impl FnOnce() -> T,
+    ) -> T {
+        let Some((sessions, auto_login)) = self.components.get() else { return join() };
+        let ended = sessions.end_idle_cluster_sessions(has_user).unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot end the iSCSI sessions of this node's previous incarnation");
+            Vec::new()
+        });
+
+        let result = join();
+        if ended.is_empty() {
+            return result;
+        }
+
+        auto_login
+            .add_desired(ended.into_iter().map(|login| DesiredSession { login, leading: false }).collect());
+
+        // The caller's next command may use the disks.
+        let deadline = Instant::now() + RENEWAL_TIMEOUT;
+        while auto_login.is_first_attempt_pending() && Instant::now() < deadline {
+            std::thread::sleep(RENEWAL_POLL_INTERVAL);
+        }
+
+        result
     }
 
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.

@@ -5,6 +5,8 @@
 //!   logout ─▶ disks that lose their last path must be unused, unless forced ─▶ detached ─▶ engine
 //! ```
 
+mod renewal;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};

@@ -4,6 +4,7 @@ mod eviction;
 mod fence_agents;
 mod host;
 mod path_monitor;
+mod rejoin;
 
 use std::fmt;
 use std::sync::Arc;
@@ -107,6 +108,13 @@ impl Subsystem for Cluster {
             eviction::start(context)
                 .and_then(|()| path_monitor::start(context))
                 .map_err(|e| Failure::new(Failure::SYSTEM, e))?;
+
+            let member = context.state::<ClusterMember>();
+            if !member.is_running() {
+                return rejoin::with_renewed_sessions(context, || {
+                    member.serve(&DaemonHost(context), request)
+                });
+            }
         }
 
         let reply = context.state::<ClusterMember>().serve(&DaemonHost(context), request)?;
