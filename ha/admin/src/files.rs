@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use base::Root;
 use ha_engine::cluster::witness::{KEYS_DIR, STATE_DIR};
-use ha_engine::cluster::{KEY_PATH, NODE_NAME_PATH};
+use ha_engine::cluster::{KEY_PATH, NODE_NAME_PATH, corosync_conf};
 use runtime::state;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +29,9 @@ pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
 /// A targets.conf without targets.
 pub const EMPTY_TARGETS_CONF: &str =
     "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
+
+/// The program of a real Corosync.
+const COROSYNC_PROGRAM: &str = "/usr/sbin/corosync";
 
 const KEY_BYTES: usize = 32;
 /// The state that is valid only for one cluster. Reservations and fencing records are kept, because the disks outlive the cluster.
@@ -212,7 +215,23 @@ pub fn install(root: &Root, new: &Installation) -> Result {
     if current.as_ref() != Some(&new.conf) {
         conf_file::replace_with_backup(&path, &new.conf)?;
     }
-    Ok(())
+
+    describe_in_corosync_conf(root, &new.conf)
+}
+
+/// Generates corosync.conf, unless it has someone else's settings. A real Corosync would start from a new file, so it gets none.
+fn describe_in_corosync_conf(root: &Root, conf: &str) -> Result {
+    let path = root.join(corosync_conf::PATH);
+    let is_free = !conf_file::has_settings(&path) && !root.join(COROSYNC_PROGRAM).exists();
+    if !is_free && !corosync_conf::is_generated(&path) {
+        return Ok(());
+    }
+
+    match corosync_conf::write(root, conf) {
+        // In a container, only the directories that the cluster needs may be writable.
+        Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(()),
+        result => result.map_err(io_error(&path)),
+    }
 }
 
 /// Leaves the cluster and removes its files. With `cluster`, fails for any other one.
@@ -243,6 +262,11 @@ pub fn destroy(root: &Root, cluster: Option<&str>) -> Result {
 
     remove(&root.join(KEY_PATH))?;
     remove_state(root)?;
+
+    let description = root.join(corosync_conf::PATH);
+    if corosync_conf::is_generated(&description) {
+        remove(&description)?;
+    }
 
     // A node's daemon also accepts fence requests with the cluster's key, until it rereads its keys.
     daemon::reload(root)

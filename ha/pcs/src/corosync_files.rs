@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use base::{Root, shell_command};
+use ha_engine::cluster::corosync_conf::{self, PATH as CONF_PATH};
 use sha2::{Digest, Sha256};
 use tool::getopt::OptionSpec;
 use tool::{ParsedArgs, Terminal};
@@ -11,7 +12,6 @@ use tool::{ParsedArgs, Terminal};
 use crate::error::{Result, refuse};
 use crate::host::{daemon, files};
 
-const CONF_PATH: &str = "/etc/corosync/corosync.conf";
 const AUTHKEY_PATH: &str = "/etc/corosync/authkey";
 const CIB_PATH: &str = "/var/lib/pacemaker/cib/cib.xml";
 /// The sizes that Corosync accepts.
@@ -39,6 +39,18 @@ pub fn adopt(root: &Root, warnings: &mut Vec<String>, join: impl FnOnce() -> Res
     if !ha_admin::conf_file::has_settings(&source) {
         return join();
     }
+
+    // A generated file lacks the fence devices and the services, so a cluster must never be created from it.
+    if corosync_conf::is_generated(&source) {
+        if changed(&conf) < changed(&source) && is_edited(root, &source)? {
+            warnings.push(format!(
+                "the changes to {CONF_PATH} have no effect and will be overwritten; change the cluster with pcs, or edit {}",
+                ha_engine::cluster::CONF_PATH
+            ));
+        }
+        return join();
+    }
+
     if conf.exists() {
         if changed(&conf) < changed(&source) {
             warnings.push(format!(
@@ -60,6 +72,13 @@ pub fn adopt(root: &Root, warnings: &mut Vec<String>, join: impl FnOnce() -> Res
         std::fs::remove_file(&conf).map_err(|error| format!("cannot remove {}: {error}", conf.display()))?;
     }
     result
+}
+
+/// Whether the generated file at `path` differs from what this node's cluster.conf yields.
+fn is_edited(root: &Root, path: &Path) -> Result<bool> {
+    let Some(Ok(conf)) = files::read_conf(root)?.map(|text| ha_conf::parse(&text)) else { return Ok(false) };
+
+    Ok(files::read(path)? != Some(corosync_conf::text(&conf).into_bytes()))
 }
 
 /// A key without a cluster.conf is only a leftover, so this replaces it.

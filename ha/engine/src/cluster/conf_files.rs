@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use base::NodeId;
+use base::{NodeId, Root};
 use ha_api::local::node_addresses::{AddressProblem, NodeAddresses};
 use ha_cluster::node::{Addresses, ConfJobKind, ConfigurationJob, ConfigurationRecord};
 use runtime::state::{self, write_durably};
@@ -38,6 +38,7 @@ pub(super) enum ConfJobError {
 /// The paths of cluster.conf and its record.
 #[derive(Clone, Debug)]
 pub(super) struct ConfFiles {
+    pub root: Root,
     pub conf: PathBuf,
     pub record: PathBuf,
     pub me: NodeId,
@@ -96,6 +97,8 @@ impl ConfFiles {
             ConfJobKind::Install { text, record } => {
                 self.install(&text)
                     .map_err(|error| ConfJobError::Install { path: self.conf.clone(), error })?;
+
+                super::corosync_conf::refresh(&self.root, &text);
                 self.persist(&record).map(|()| Addresses::new())
             }
             ConfJobKind::PersistRecord(record) => self.persist(&record).map(|()| Addresses::new()),
@@ -133,7 +136,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let conf = dir.path().join("cluster.conf");
         let record = dir.path().join("record");
-        let files = ConfFiles { conf, record, me: NodeId(1) };
+        let files = ConfFiles { root: Root::new(dir.path()), conf, record, me: NodeId(1) };
         let record = || ConfFiles::read_record(&files.record);
 
         assert_eq!(record().unwrap(), ConfigurationRecord::default());

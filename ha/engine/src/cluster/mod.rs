@@ -13,6 +13,7 @@
 
 mod agent_program;
 mod conf_files;
+pub mod corosync_conf;
 mod debug_log;
 mod driver;
 mod fence_agents;

@@ -108,8 +108,14 @@ impl NodeSettings {
 
         let Some(store) = self.store.take() else { return Err(SetupError::UnknownLocalNode) };
         super::fence_agents::log_unusable_devices(&self.file.text);
+        super::corosync_conf::refresh(&self.root, &self.file.text);
 
-        let files = ConfFiles { conf: self.root.join(CONF_PATH), record: self.root.join(RECORD_PATH), me };
+        let files = ConfFiles {
+            root: self.root.clone(),
+            conf: self.root.join(CONF_PATH),
+            record: self.root.join(RECORD_PATH),
+            me,
+        };
         let config = NodeConfig {
             me,
             incarnation: store.incarnation(),
