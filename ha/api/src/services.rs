@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use ha_services::manager::agent::{AgentCall, AgentOutcome};
 use ha_services::manager::api::{
-    AdminRefusal, AdminRequest, AttributeRequest, DetachRequest, ExplainReply, ExplainRequest, LeaseStatus,
-    ManagerStatus, PreviewRequest, PromotionScore, WaitRequest,
+    AdminRefusal, AdminRequest, AttributeRequest, DebugReply, DebugRequest, DetachRequest, ExplainReply,
+    ExplainRequest, LeaseStatus, ManagerStatus, PreviewRequest, PromotionScore, WaitRequest,
 };
 use runtime::control::{self, Done, FailureKind, Operation};
 
@@ -24,6 +24,8 @@ control::operations! {
     Explain = "services.explain": ExplainRequest => ExplainReply;
     /// Returns the steps that a new configuration or a request would cause. The steps in one inner list run concurrently.
     Preview = "services.preview": PreviewRequest => Vec<Vec<String>>;
+    /// Runs a resource's agent on this node. After a start or a stop, replies once the cluster has acted on the new state.
+    DebugRun = "services.debug": DebugRequest => DebugReply;
     /// Reads or sets a promotion score. Returns the current value.
     Score = "services.score": PromotionScore => PromotionScore;
     /// Reads or changes a transient node attribute. A query returns the values by node name.

@@ -14,6 +14,7 @@
 
 mod alerts;
 mod cluster_snapshot;
+mod debug_runs;
 mod device_health;
 mod fence_log;
 pub mod guard;
@@ -84,6 +85,8 @@ pub struct Runner {
     disk_reach: DiskReachCheck,
     started_at: Mono,
     fence_log: Mutex<FenceLog>,
+    /// Locked while an administrator starts or stops a resource by hand.
+    debug_run: Mutex<()>,
     state: Mutex<RunnerState>,
     changed: Condvar,
 }
@@ -124,6 +127,7 @@ impl Runner {
             disk_reach,
             started_at: reactor::clock::now(),
             fence_log: Mutex::default(),
+            debug_run: Mutex::default(),
             state,
             changed,
         });

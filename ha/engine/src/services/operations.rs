@@ -36,6 +36,7 @@ impl Runner {
             }),
             Explain::NAME => request.serve::<Explain>(|query, _| self.explain(&query).map_err(refused)),
             Preview::NAME => request.serve::<Preview>(|preview, _| self.preview(&preview).map_err(refused)),
+            DebugRun::NAME => request.serve::<DebugRun>(|debug, _| self.debug_run(&debug).map_err(refused)),
             Score::NAME => request.serve::<Score>(|score, _| self.score(score).map_err(refused)),
             Attribute::NAME => {
                 request.serve::<Attribute>(|attribute, _| self.attribute(&attribute).map_err(refused))

@@ -87,7 +87,7 @@ impl Runner {
 
     /// Waits for the members to report. When a script adds the first service, its next command can arrive before the nodes have
     /// exchanged their state.
-    fn wait_for_member_reports(&self) -> Result<(), RefusedRequest> {
+    pub(super) fn wait_for_member_reports(&self) -> Result<(), RefusedRequest> {
         if let (Some(shared), ClusterSnapshot { is_quorate: true, .. }) = self.current_session()? {
             drop(shared.wait(shared.inner(), NEW_NODE_TIMEOUT, |inner| {
                 !inner.is_finished && inner.manager.has_joining_member()
@@ -97,7 +97,10 @@ impl Runner {
     }
 
     /// Queries the manager or, if none is running, a temporary one.
-    fn query_manager<T>(&self, query: impl FnOnce(&Manager, TimeAndLease) -> T) -> Result<T, RefusedRequest> {
+    pub(super) fn query_manager<T>(
+        &self,
+        query: impl FnOnce(&Manager, TimeAndLease) -> T,
+    ) -> Result<T, RefusedRequest> {
         let (shared, snapshot) = self.current_session()?;
         if let Some(shared) = shared {
             return Ok(query(&shared.inner().manager, shared.now()));

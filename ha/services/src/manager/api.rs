@@ -9,7 +9,7 @@ use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role, Score};
 use serde::{Deserialize, Serialize};
 
-use crate::manager::agent::OcfCode;
+use crate::manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
 /// An administrative request that does not change the configuration. Services and resources can be given by any name that
 /// [`ha_conf::rm::Rm::resources_by_name`] accepts.
@@ -176,6 +176,24 @@ pub struct PreviewRequest {
     /// An administrative request to preview.
     #[serde(rename = "wish")]
     pub request: Option<AdminRequest>,
+}
+
+/// The request for `services.debug`, which runs a resource's agent on this node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DebugRequest {
+    /// [`ha_conf::rm::Resource::name`].
+    pub resource: String,
+    /// A start, a stop or a monitor.
+    pub operation: Operation,
+}
+
+/// The reply to `services.debug`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DebugReply {
+    /// How the agent was called.
+    pub call: AgentCall,
+    /// The agent's result.
+    pub outcome: AgentOutcome,
 }
 
 /// The request and reply for `services.score`: the promotion score that an agent sets for this node's instance of a promotable

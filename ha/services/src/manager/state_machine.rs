@@ -1,6 +1,7 @@
 //! One node's service manager. Its inputs are group events, agent results and time, and its outputs are [`ManagerAction`]s.
 
 mod auto_repair;
+mod debug_runs;
 mod extensions;
 mod requests;
 mod self_fencing;
@@ -112,6 +113,8 @@ pub struct Manager {
     /// request.
     pending_requests: BTreeMap<Ticket, (Option<String>, bool)>,
     last_request_ticket: u64,
+    /// The services that a request of this node has frozen, and that were not frozen before it.
+    own_freezes: BTreeSet<String>,
     service_log: service_log::ServiceLog,
     auto_repair: auto_repair::AutoRepair,
     attribute_work: extensions::AttributeWork,
@@ -147,6 +150,7 @@ impl Manager {
             pending_requests: BTreeMap::new(),
             // An earlier daemon's requests may still be in flight, so do not reuse their tickets.
             last_request_ticket: now.unix_ms << 16,
+            own_freezes: BTreeSet::new(),
             service_log: service_log::ServiceLog::default(),
             auto_repair: auto_repair::AutoRepair::default(),
             attribute_work: extensions::AttributeWork::default(),
@@ -344,6 +348,8 @@ impl Manager {
             }
             JoinState::NotJoined | JoinState::Evicted => return,
         };
+
+        debug_runs::track_freeze(&mut self.own_freezes, replicated, from == self.me, &message);
 
         let is_applied = replicated.apply_message(from, at_ms, &message);
         if matches!(message, ManagerMessage::StateChunk { sequence, is_last: true, .. } if sequence == replicated.sequence)
