@@ -1,6 +1,7 @@
 //! Formats the service status like `crm_mon`, for all commands that show it.
 
 mod entries;
+pub mod fencing_warning;
 mod side_effects;
 mod snapshot;
 mod text;
@@ -37,5 +38,10 @@ pub struct MonitorLayout {
 pub fn json(snapshot: &ServiceSnapshot) -> serde_json::Value {
     let mut all = serde_json::json!(snapshot.status);
     all["notices"] = snapshot.notices().into();
+
+    if let Some(warning) = &snapshot.fencing_warning {
+        all["fencing_warning"] = warning.as_str().into();
+    }
+
     all
 }

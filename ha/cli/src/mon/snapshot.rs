@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::text::escape_unprintable;
 use base::{Root, shell_command};
 use ha_conf::rm::{Location, Rm, Role, Score};
+use ha_engine::cluster::operations::GetClusterStatus;
 use ha_engine::services::operations::{GetConfiguration, GetOutline, GetStatus};
 use ha_services::manager::api::{ManagerStatus, NodeStatus, ServiceState, ServiceStatus};
 use runtime::control::CallError;
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, time};
 
+use super::fencing_warning;
 use crate::daemon_client;
 
 /// Pacemaker's exit code if no cluster can be reached.
@@ -32,6 +34,8 @@ pub struct ServiceSnapshot {
     pub stopped_ids: BTreeSet<String>,
     /// Whether `stop-all-resources` is set. [`Rm`] also records this setting only on the primitives.
     pub stops_all: bool,
+    /// Why nothing would fail over from some nodes. [`ServiceSnapshot::of`] does not set it.
+    pub fencing_warning: Option<String>,
 }
 
 impl ServiceSnapshot {
@@ -50,15 +54,11 @@ impl ServiceSnapshot {
         let mut attempts = 1;
         loop {
             let status: ManagerStatus = tool::query::<GetStatus>(root)?;
-            let text: String = match tool::request::<GetConfiguration>(root, &(), SHORT_REQUEST_TIMEOUT) {
-                // Read-only users get an outline of the configuration, without its passwords.
-                Err(CallError::NoDaemon { .. }) => tool::query::<GetOutline>(root)?,
-                text => text?,
-            };
+            let (text, fencing_warning) = fetch_configuration(root)?;
 
             let differs = ha_conf::parse(&text).is_ok_and(|conf| conf.version != status.config_version);
             if !differs || attempts == FETCH_ATTEMPTS_MAX {
-                return Ok(ServiceSnapshot::of(&text, status));
+                return Ok(ServiceSnapshot { fencing_warning, ..ServiceSnapshot::of(&text, status) });
             }
 
             attempts += 1;
@@ -72,7 +72,15 @@ impl ServiceSnapshot {
         match ha_conf::rm::read(text) {
             Ok(parsed) => {
                 let (location_ids, stopped_ids, stops_all) = read_xml_details(text).unwrap_or_default();
-                ServiceSnapshot { rm: parsed.rm, status, now_unix, location_ids, stopped_ids, stops_all }
+                ServiceSnapshot {
+                    rm: parsed.rm,
+                    status,
+                    now_unix,
+                    location_ids,
+                    stopped_ids,
+                    stops_all,
+                    fencing_warning: None,
+                }
             }
             Err(problems) => {
                 let first = problems.first().map(ToString::to_string).unwrap_or_default();
@@ -164,6 +172,22 @@ impl ServiceSnapshot {
         let all = self.rm.resources_by_name(&service.name).map_or(&[][..], |range| &self.rm.resources[range]);
         let mut enabled = all.iter().take_while(|resource| !resource.meta.stopped);
         service.state == ServiceState::Started && enabled.any(|resource| !is_running(&resource.name))
+    }
+}
+
+/// Returns the text of cluster.conf, and the snapshot's `fencing_warning`.
+fn fetch_configuration(root: &Root) -> Result<(String, Option<String>), CallError> {
+    match tool::request::<GetConfiguration>(root, &(), SHORT_REQUEST_TIMEOUT) {
+        Ok(text) => {
+            let warning = fencing_warning::of_configuration(&text);
+            Ok((text, warning))
+        }
+        // Read-only users get an outline of the configuration, without its passwords and fence devices.
+        Err(CallError::NoDaemon { .. }) => {
+            let cluster = tool::query::<GetClusterStatus>(root)?;
+            Ok((tool::query::<GetOutline>(root)?, fencing_warning::of_cluster(&cluster)))
+        }
+        Err(error) => Err(error),
     }
 }
 

@@ -52,7 +52,7 @@ pub fn text(snapshot: &ServiceSnapshot, layout: MonitorLayout) -> String {
     let all = entries(snapshot);
     let mut notices = BulletList::default();
 
-    for notice in snapshot.notices().iter() {
+    for notice in snapshot.notices().iter().chain(&snapshot.fencing_warning) {
         notices.item(1, notice);
     }
 

@@ -16,9 +16,13 @@ pub const TREES: &str = r#"<service name="web"><ip address="10.9.0.5"/><script n
     <vm name="guest" autostart="0"/>"#;
 
 pub fn configuration(rm: &str) -> String {
-    let nodes: String = (1..=4).map(|n| format!("<clusternode name=\"web{n}\" nodeid=\"{n}\"/>")).collect();
+    let fence = r#"<fence><method name="1"><device name="apc"/></method></fence>"#;
+    let devices = r#"<fencedevices><fencedevice name="apc" agent="fence_apc" ipaddr="x"/></fencedevices>"#;
+    let nodes: String = (1..=4)
+        .map(|n| format!("<clusternode name=\"web{n}\" nodeid=\"{n}\">{fence}</clusternode>"))
+        .collect();
     format!(
-        "<cluster name=\"mycluster\" config_version=\"36\"><clusternodes>{nodes}</clusternodes>\n<rm>{rm}</rm></cluster>"
+        "<cluster name=\"mycluster\" config_version=\"36\"><clusternodes>{nodes}</clusternodes>{devices}\n<rm>{rm}</rm></cluster>"
     )
 }
 
