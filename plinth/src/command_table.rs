@@ -375,6 +375,11 @@ pub static GROUPS: &[Group] = &[
                 "get or set a promotion score (older form of crm_attribute)",
                 ha_pcs::crm_master,
             ),
+            tool(
+                "stonith_admin",
+                "fence nodes, and show fence devices and their history",
+                ha_pcs::stonith_admin,
+            ),
             tool("crm_verify", "check the cluster configuration for errors", ha_pcs::crm_verify),
             tool("corosync-quorumtool", "show the cluster's votes and members", ha_pcs::quorumtool),
             tool("corosync-cfgtool", "show the links between cluster nodes", ha_pcs::cfgtool),

@@ -27,6 +27,7 @@ const PACEMAKER_TOOLS: &[&str] = &[
     "crm_resource",
     "cibadmin",
     "crm_verify",
+    "stonith_admin",
     "corosync-quorumtool",
     "corosync-cfgtool",
     "corosync-cmapctl",

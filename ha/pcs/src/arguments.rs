@@ -3,7 +3,7 @@
 use ha_conf::draft::Element;
 use ha_conf::rm::Score;
 
-use crate::error::{Result, refuse};
+use crate::error::{Error, Result, refuse};
 
 pub type NameValuePairs = Vec<(String, String)>;
 
@@ -123,6 +123,29 @@ pub fn sections<'a>(words: &'a [String], keywords: &[&str]) -> (&'a [String], Ve
 
 pub fn strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
+}
+
+/// Strips an agent's name from the front of `words`. Guides repeat it in an update, which cannot change the agent.
+pub fn without_agent<'a>(words: &'a [String], agent: &str) -> Result<&'a [String]> {
+    let Some((first, rest)) = words.split_first().filter(|(first, _)| !first.contains('=')) else {
+        return Ok(words);
+    };
+
+    let name = first.strip_prefix("stonith:").unwrap_or(first);
+    if name == agent || agent.rsplit(':').next().is_some_and(|short| short.eq_ignore_ascii_case(name)) {
+        Ok(rest)
+    } else if first.contains(':') {
+        refuse(format!(
+            "cannot change the agent from '{agent}' to '{first}'; delete the resource and create it again"
+        ))
+    } else {
+        Ok(words)
+    }
+}
+
+/// Returns the only argument, if there is one.
+pub fn optional_arg(words: &[String]) -> Result<Option<&str>> {
+    if words.len() > 1 { Err(Error::Usage) } else { Ok(words.first().map(String::as_str)) }
 }
 
 /// Checks that `id` is a valid identifier. `label` names the kind of identifier in error messages.

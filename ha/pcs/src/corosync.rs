@@ -3,7 +3,9 @@
 
 use std::fmt::Write;
 
+use ha_admin::error::diagnostics_to_error;
 use ha_cluster::node::api::{ClusterStatus, NodeStanding, NodeStatus};
+use ha_engine::cluster::corosync_conf;
 use tool::Terminal;
 
 use crate::arguments::strs;
@@ -106,7 +108,8 @@ pub fn quorum_text(cluster: &ClusterStatus) -> String {
     )
 }
 
-fn links_text(cluster: &ClusterStatus) -> String {
+/// The output of `corosync-cfgtool -s`.
+pub fn links_text(cluster: &ClusterStatus) -> String {
     let mut text = format!("Local node ID {}, transport knet\n", cluster.me);
     let local = cluster.nodes.iter().filter(|node| node.id == cluster.me).flat_map(|node| &node.paths);
     for (link, path) in local.enumerate() {
@@ -151,6 +154,23 @@ fn keys(cluster: &ClusterStatus) -> Vec<(String, String)> {
 
     add("totem.cluster_name".into(), "str", &cluster.name);
     all
+}
+
+impl Session<'_, '_> {
+    /// Prints the corosync.conf that describes the cluster, according to `node` or to this node.
+    pub fn show_corosync_conf(&mut self, node: Option<&str>) -> Result {
+        let conf = match node {
+            None => self.text()?,
+            Some(node) => {
+                self.hosts().inspect(node)?.conf.ok_or_else(|| format!("{node} has no cluster.conf"))?
+            }
+        };
+        let text = corosync_conf::text(&ha_conf::parse(&conf).map_err(diagnostics_to_error)?);
+
+        self.report.out += &text;
+        self.report.add_result("text", text.into());
+        Ok(())
+    }
 }
 
 /// Prints `usage`, either on request or because the arguments are not supported.

@@ -1,15 +1,19 @@
 //! Maps Pacemaker's fence devices, which list the nodes that they fence, to the fence devices of cluster.conf.
 
+use std::time::Duration;
+
+use base::Root;
 use ha_cluster::node::api::{FenceDomain, NodeRequest};
-use ha_conf::AgentProbe;
 use ha_conf::draft::{Draft, Element};
-use ha_conf::fence_agent::FenceAgentMetadata;
-use ha_engine::cluster::operations::{AcknowledgeFence, FenceNode, GetFenceStatus};
+use ha_conf::fence_agent::{FenceAction, FenceAgentMetadata};
+use ha_conf::{AgentProbe, ClusterConf, ClusterNode, FenceDeviceRequest};
+use ha_engine::cluster::operations::{AcknowledgeFence, FenceNode, GetClusterStatus, GetFenceStatus};
+use runtime::control::CallError;
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
 use crate::arguments::{NameValuePairs, assign, attributes, take_pair, value_of};
 use crate::attempt::CommandAttempt;
-use crate::error::{NOT_RUNNING, Result, plural, quoted, refuse, refuse_all};
+use crate::error::{Result, plural, quoted, refuse, refuse_all};
 use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
 use crate::session::Session;
 
@@ -362,39 +366,68 @@ impl CommandAttempt<'_> {
     }
 }
 
-impl Session<'_, '_> {
-    /// Requests that a node be fenced, and waits for the first result.
-    pub fn fence(&mut self, name: &str) -> Result {
-        let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
-        let node = cluster.nodes.iter().find(|node| base::text::same_name(&node.name, name));
-        let node = node.ok_or_else(|| format!("node '{name}' does not exist"))?;
-        if node.methods.is_empty() {
-            return refuse(format!("unable to fence '{name}': no device is configured to fence it"));
-        }
-        let last = |session: &Self| -> Result<_> {
-            let domain: FenceDomain =
-                tool::request::<GetFenceStatus>(&session.t.root, &(), SHORT_REQUEST_TIMEOUT)?;
-            Ok(domain.history.into_iter().rfind(|record| record.node == node.id))
-        };
-        let before = last(self)?;
-        tool::request::<FenceNode>(
-            &self.t.root,
-            &NodeRequest { node: node.name.clone() },
-            LONG_REQUEST_TIMEOUT,
-        )?;
+/// Why a node was not fenced.
+#[derive(Debug, thiserror::Error)]
+pub enum FenceError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("node '{0}' does not exist")]
+    UnknownNode(String),
+    #[error("unable to fence '{0}': no device is configured to fence it")]
+    NoDevice(String),
+    #[error("unable to fence '{0}': {1}")]
+    Failed(String, String),
+    #[error(
+        "unable to fence '{0}': timed out waiting for a result; run `fence_tool ls` to see what fencing is waiting for"
+    )]
+    TimedOut(String),
+}
 
-        let new_record = || last(self).map(|last| last.filter(|record| Some(record) != before.as_ref()));
-        match tool::wait_for(Some(DEFAULT_WAIT_TIMEOUT), new_record)? {
-            Some(record) if record.success => {
+/// Requests that a node be fenced, and waits for the first result. The cluster keeps trying after a failure or a timeout.
+pub fn fence_node(root: &Root, name: &str, timeout: Duration) -> Result<(), FenceError> {
+    let cluster = tool::query::<GetClusterStatus>(root)?;
+    let node = cluster.nodes.iter().find(|node| base::text::same_name(&node.name, name));
+    let node = node.ok_or_else(|| FenceError::UnknownNode(name.into()))?;
+    if node.methods.is_empty() {
+        return Err(FenceError::NoDevice(name.into()));
+    }
+
+    let last = || -> Result<_, CallError> {
+        let domain: FenceDomain = tool::request::<GetFenceStatus>(root, &(), SHORT_REQUEST_TIMEOUT)?;
+        Ok(domain.history.into_iter().rfind(|record| record.node == node.id))
+    };
+    let before = last()?;
+    tool::request::<FenceNode>(root, &NodeRequest { node: node.name.clone() }, LONG_REQUEST_TIMEOUT)?;
+
+    let new_record = || last().map(|last| last.filter(|record| Some(record) != before.as_ref()));
+    match tool::wait_for(Some(timeout), new_record)? {
+        Some(record) if record.success => Ok(()),
+        Some(record) => Err(FenceError::Failed(name.into(), record.error.unwrap_or(record.by))),
+        None => Err(FenceError::TimedOut(name.into())),
+    }
+}
+
+/// Whether a fence leaves `node` off, or cut off from its storage, whichever method succeeds.
+pub fn stays_off(conf: &ClusterConf, node: &ClusterNode) -> bool {
+    let is_off = |request: FenceDeviceRequest| match request.action {
+        None => ha_conf::is_storage_fence_agent(ha_conf::agent_name(&request.parameters)),
+        Some(action) => action == FenceAction::Off,
+    };
+
+    let methods = node.methods.iter().filter(|method| conf.is_automatic(method));
+    methods.flat_map(|method| &method.devices).all(|device| conf.request(device).is_ok_and(is_off))
+}
+
+impl Session<'_, '_> {
+    /// Fences a node, and reports the result.
+    pub fn fence(&mut self, name: &str) -> Result {
+        match fence_node(&self.t.root, name, DEFAULT_WAIT_TIMEOUT) {
+            Ok(()) => {
                 self.report.add_message(format!("Node: {name} fenced"));
                 Ok(())
             }
-            Some(record) => {
-                refuse(format!("unable to fence '{name}': {}", record.error.unwrap_or(record.by)))
-            }
-            None => refuse(format!(
-                "unable to fence '{name}': timed out waiting for a result; run `fence_tool ls` to see what fencing is waiting for"
-            )),
+            Err(FenceError::Call(error)) => Err(error.into()),
+            Err(error) => refuse(error.to_string()),
         }
     }
 

@@ -18,6 +18,8 @@ mod corosync_files;
 mod crm;
 mod crm_resource;
 mod csync2;
+mod debug_runs;
+mod fence_history;
 mod fencing;
 mod host;
 mod host_info;
@@ -28,6 +30,7 @@ mod moves;
 mod pcs;
 mod session;
 mod setup;
+mod stonith_admin;
 #[cfg(test)]
 mod tests;
 
@@ -55,6 +58,11 @@ pub fn crm(args: &[OsString]) -> i32 {
 /// The entry point of `crm_resource`.
 pub fn crm_resource(args: &[OsString]) -> i32 {
     Terminal::run("crm_resource", args, crm_resource::run)
+}
+
+/// The entry point of `stonith_admin`.
+pub fn stonith_admin(args: &[OsString]) -> i32 {
+    Terminal::run("stonith_admin", args, stonith_admin::run)
 }
 
 /// The entry point of `csync2`.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 pub use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
 use ha_admin::error::diagnostics_to_error;
 use ha_cli::mon::ServiceSnapshot;
+use ha_conf::draft::Draft;
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_engine::services::operations::{Administer, Explain, WaitUntilSettled, failure_kind};
 use ha_services::manager::api::{
@@ -123,7 +124,8 @@ impl Session<'_, '_> {
             ..ManagerStatus::default()
         };
 
-        Ok((conf.name, ServiceSnapshot::of(&text, status)))
+        let fencing_warning = ha_cli::mon::fencing_warning::of_configuration(&text);
+        Ok((conf.name, ServiceSnapshot { fencing_warning, ..ServiceSnapshot::of(&text, status) }))
     }
 
     /// Prints the resource lines as `crm_mon` does: all of them, or those of the service that contains `id`.
@@ -368,8 +370,25 @@ impl Session<'_, '_> {
         Ok(())
     }
 
+    fn is_fence_device(&self, id: &str) -> Result<bool> {
+        let Some(text) = self.live_text()? else { return Ok(false) };
+        let conf = Draft::open(&text).map_err(|problem| problem.to_string())?;
+
+        Ok(conf.device(id).is_some() && conf.resource(id).is_none() && !conf.has_rgmanager_service(id))
+    }
+
     /// Clears failures, and reports the outcome.
     pub fn cleanup(&mut self, id: Option<&str>, node: Option<&str>) -> Result {
+        if let Some(id) = id
+            && self.is_fence_device(id)?
+        {
+            self.snapshot_for_resource(None, node)?;
+            self.report.add_line(format!(
+                "Nothing to clean up: a failure never disables the fence device {id}. `plinth fence --drill` tests it."
+            ));
+            return Ok(());
+        }
+
         let (ServiceSnapshot { rm, status: before, .. }, node) = self.snapshot_for_resource(id, node)?;
         let request = AdminRequest::Cleanup { resource: id.map(Into::into), node: node.clone() };
         let Some(status) = self.send_admin_request(request)? else { return Ok(()) };

@@ -51,6 +51,8 @@ pub struct Session<'a, 't> {
     pub t: &'a mut Terminal<'t>,
     pub options: CommonOptions,
     pub report: CommandReport,
+    /// The exit code if the command does not fail.
+    pub exit_code: i32,
     message_prefixes: MessagePrefixes,
     /// Number of messages that have already been printed.
     printed_messages: usize,
@@ -58,7 +60,14 @@ pub struct Session<'a, 't> {
 
 impl<'a, 't> Session<'a, 't> {
     pub fn new(t: &'a mut Terminal<'t>, options: CommonOptions, message_prefixes: MessagePrefixes) -> Self {
-        Session { t, options, report: CommandReport::default(), message_prefixes, printed_messages: 0 }
+        Session {
+            t,
+            options,
+            report: CommandReport::default(),
+            exit_code: 0,
+            message_prefixes,
+            printed_messages: 0,
+        }
     }
 
     /// Prints the output so far, unless the output format is JSON.
@@ -119,7 +128,7 @@ impl<'a, 't> Session<'a, 't> {
             self.t.print(&format!("{:#}\n", Value::Object(json)));
         }
 
-        i32::from(result.is_err())
+        if result.is_ok() { self.exit_code } else { 1 }
     }
 
     /// Rejects a file or a dry run, for commands that can only act on the live cluster.

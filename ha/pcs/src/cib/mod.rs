@@ -62,12 +62,17 @@ const OPTIONS: OptionSpec = OptionSpec {
     exact_only: &[],
 };
 
+/// The output of `--version` for Pacemaker's tools.
+pub fn version_line() -> String {
+    format!("Pacemaker 2.1.5 (plinth {})\n", env!("CARGO_PKG_VERSION"))
+}
+
 /// Prints the help or the version if the command line asks for it, and returns whether it did.
 pub fn print_help_or_version(args: &ParsedArgs, usage: &str, t: &mut Terminal<'_>) -> bool {
     if args.has('h') {
         t.print(usage);
     } else if args.has('$') {
-        t.print(&format!("Pacemaker 2.1.5 (plinth {})\n", env!("CARGO_PKG_VERSION")));
+        t.print(&version_line());
     }
     args.has('h') || args.has('$')
 }

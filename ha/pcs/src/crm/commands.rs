@@ -1,6 +1,6 @@
 //! The commands of `crm`.
 
-use super::{cluster, configure, define, operate, show};
+use super::{cluster, configure, constraint_listing, corosync, define, operate, show};
 use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result};
 use crate::session::Session;
@@ -11,6 +11,8 @@ pub enum CrmHandler {
     Change(fn(&mut CommandAttempt, &[String]) -> Result),
     /// Reads the configuration.
     Show(fn(&mut CommandAttempt, &[String]) -> Result),
+    /// Like `Show`, but the output goes to the file that the first argument names.
+    Save(fn(&mut CommandAttempt, &[String]) -> Result),
     /// Sends requests to the cluster or the host.
     Request(fn(&mut Session, &[String]) -> Result),
 }
@@ -55,12 +57,41 @@ pub static COMMANDS: &[CrmCommand] = &[
         "Show the status of nodes and resources",
         CrmHandler::Request(operate::status),
     ),
+    command("", "verify", "", "Check the configuration for errors", CrmHandler::Show(configure::verify)),
     command(
-        "",
         "maintenance",
-        "on|off [ID]",
-        "Switch maintenance mode for the cluster or for one resource",
-        CrmHandler::Change(operate::cluster_maintenance),
+        "on",
+        "[ID]",
+        "Put the cluster or one resource in maintenance mode",
+        CrmHandler::Change(|attempt, args| operate::cluster_maintenance(attempt, args, true)),
+    ),
+    command(
+        "maintenance",
+        "off",
+        "[ID]",
+        "Take the cluster or one resource out of maintenance mode",
+        CrmHandler::Change(|attempt, args| operate::cluster_maintenance(attempt, args, false)),
+    ),
+    command(
+        "maintenance",
+        "action",
+        "ID start|stop|monitor",
+        "Run a primitive's agent on this node; a start is refused if it may be active on another",
+        CrmHandler::Request(operate::action),
+    ),
+    command(
+        "corosync",
+        "show",
+        "",
+        "Describe the cluster in the format of corosync.conf",
+        CrmHandler::Request(corosync::show),
+    ),
+    command(
+        "corosync",
+        "status",
+        "[ring|quorum]",
+        "Show the links to the other nodes, or the votes",
+        CrmHandler::Request(corosync::status),
     ),
     command(
         "configure",
@@ -68,6 +99,13 @@ pub static COMMANDS: &[CrmCommand] = &[
         "[ID | type:KIND]...",
         "Show the configuration as crm statements",
         CrmHandler::Show(show::show),
+    ),
+    command(
+        "configure",
+        "save",
+        "FILE [ID | type:KIND]...",
+        "Write what show prints to a file, for load",
+        CrmHandler::Save(|attempt, args| show::show(attempt, args.get(1..).ok_or(Error::Usage)?)),
     ),
     command(
         "configure",
@@ -304,6 +342,13 @@ pub static COMMANDS: &[CrmCommand] = &[
         "[ID] [NODE]",
         "Clear resource failures, and report the result",
         CrmHandler::Request(operate::cleanup),
+    ),
+    command(
+        "resource",
+        "constraints",
+        "ID",
+        "Show a resource's location and colocation constraints",
+        CrmHandler::Show(constraint_listing::show),
     ),
     command(
         "resource",

@@ -3,6 +3,8 @@
 mod cluster;
 mod commands;
 mod configure;
+mod constraint_listing;
+mod corosync;
 mod define;
 mod operate;
 mod show;
@@ -21,7 +23,7 @@ use crate::session::{CommonOptions, MessagePrefixes, Session};
 
 const MESSAGE_PREFIXES: MessagePrefixes =
     MessagePrefixes { error: "ERROR: ", warning: "WARNING: ", plain: "INFO: " };
-const LEVELS: [&str; 5] = ["configure", "resource", "node", "ra", "cluster"];
+const LEVELS: [&str; 7] = ["configure", "resource", "node", "ra", "cluster", "corosync", "maintenance"];
 /// Maximum number of commands that have been read but not yet committed.
 const PENDING_MAX: usize = 32_768;
 
@@ -48,12 +50,15 @@ command, crm reads commands from standard input, and applies configure commands 
 Set CIB_file=FILE in the environment to work on a copy of cluster.conf.
 
 Commands:
-  status     Show the status of nodes and resources
-  configure  Configure primitives, groups, clones, constraints and properties
-  resource   Start, stop and move resources
-  node       Manage standby, maintenance mode and fencing
-  ra         List and describe the agents on this host
-  cluster    Create, start or stop the cluster; add or remove nodes
+  status       Show the status of nodes and resources
+  verify       Check the configuration for errors
+  configure    Configure primitives, groups, clones, constraints and properties
+  resource     Start, stop and move resources
+  node         Manage standby, maintenance mode and fencing
+  ra           List and describe the agents on this host
+  cluster      Create, start or stop the cluster; add or remove nodes
+  corosync     Show the nodes, their links and the quorum
+  maintenance  Switch maintenance mode, or run an agent by hand
 
 Options:
   -f, --file FILE  Read commands from FILE
@@ -166,7 +171,8 @@ type PendingCommand = (&'static CrmCommand, Vec<String>, usize);
 
 fn apply(attempt: &mut CommandAttempt, steps: &[PendingCommand]) -> Result {
     for (command, words, line) in steps {
-        if let CrmHandler::Change(change) | CrmHandler::Show(change) = command.run {
+        if let CrmHandler::Change(change) | CrmHandler::Show(change) | CrmHandler::Save(change) = command.run
+        {
             command.with_usage_message(change(attempt, words)).map_err(|error| error.at(*line))?;
         }
     }
@@ -319,6 +325,15 @@ impl CrmShell<'_, '_> {
             }
             CrmHandler::Show(_) => {
                 let report = self.session.run_without_commit(&apply_all)?;
+                self.session.report.append(report);
+            }
+            CrmHandler::Save(_) => {
+                let mut report = self.session.run_without_commit(&apply_all)?;
+                if let Some(path) = words.first().filter(|path| *path != "-" && !self.session.options.dry_run)
+                {
+                    crate::session::write(path.as_ref(), &std::mem::take(&mut report.out))?;
+                }
+
                 self.session.report.append(report);
             }
             CrmHandler::Change(_) if command.level != "configure" => {

@@ -2,6 +2,8 @@
 
 use base::{SharedSort, shell_command};
 use ha_cli::mon::{self, MonitorLayout};
+use ha_conf::rm::Operation;
+use ha_services::manager::agent::OcfCode;
 use ha_services::manager::api::{AttributeChange, AttributeRequest};
 
 use super::define::{agent_name, check};
@@ -250,13 +252,26 @@ pub fn transient_attribute(session: &mut Session, args: &[String]) -> Result {
 }
 
 /// Switches maintenance mode for the whole cluster, or for one resource.
-pub fn cluster_maintenance(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+pub fn cluster_maintenance(attempt: &mut CommandAttempt, args: &[String], is_on: bool) -> Result {
     match args {
-        [mode] if mode == "on" || mode == "off" => {
-            attempt.set_properties(&vec![("maintenance-mode".into(), (mode == "on").to_string())])
-        }
-        [mode, id] => maintenance(attempt, &[id.clone(), mode.clone()]),
+        [] => attempt.set_properties(&vec![("maintenance-mode".into(), is_on.to_string())]),
+        [_] => set_meta_recursively(attempt, args, "maintenance", &is_on.to_string()),
         _ => Err(Error::Usage),
+    }
+}
+
+/// `crm maintenance action`.
+pub fn action(session: &mut Session, args: &[String]) -> Result {
+    let (id, operation) = match strs(args)[..] {
+        [id, "start"] => (id, Operation::Start),
+        [id, "stop"] => (id, Operation::Stop),
+        [id, "monitor"] => (id, Operation::Monitor),
+        _ => return Err(Error::Usage),
+    };
+
+    match session.debug_run(id, operation, false)? {
+        OcfCode::Ok | OcfCode::Promoted => Ok(()),
+        code => refuse(format!("{} of {id} returned '{}'", operation.as_str(), code.description())),
     }
 }
 

@@ -6,7 +6,7 @@ use ha_conf::draft::{Draft, nested_resources};
 use serde_json::json;
 
 use super::command_line::PcsCommandLine;
-use crate::arguments::strs;
+use crate::arguments::{optional_arg, strs};
 use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, quoted, refuse};
 use crate::session::{Session, write};
@@ -141,6 +141,10 @@ pub fn config(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     attempt.report.add_result("cluster_name", name.into());
     attempt.report.add_result("nodes", nodes.into());
     Ok(())
+}
+
+pub fn corosync(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    session.show_corosync_conf(optional_arg(args)?)
 }
 
 pub fn verify(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {

@@ -1,9 +1,11 @@
 //! The commands of `pcs`.
 
+use ha_conf::rm::Operation;
+
 use super::command_line::{ConfigHandlerFn, PcsCommandLine};
 use super::{
-    agent_catalog, auth, cluster, cluster_setup, constraint_listing, constraints, create, groups, ops,
-    quorum, resource_config, resources, settings, status, stonith,
+    agent_catalog, auth, backup, cluster, cluster_setup, constraint_listing, constraints, create, groups,
+    ops, quorum, relations, resource_config, resources, settings, status, stonith,
 };
 use crate::error::Result;
 use crate::session::Session;
@@ -70,6 +72,18 @@ pub static COMMANDS: &[PcsCommand] = &[
     command("status cluster", "[-f FILE]", "", PcsHandler::Request(status::cluster)),
     command("config", "", "Show the entire configuration", PcsHandler::Show(resource_config::all)),
     command("config show", "", "", PcsHandler::Show(resource_config::all)),
+    command(
+        "config backup",
+        "[FILE] [--force]",
+        "Save cluster.conf and the cluster key in FILE.tar.bz2, or print that archive",
+        PcsHandler::Request(backup::backup),
+    ),
+    command(
+        "config restore",
+        "[FILE] [--local]",
+        "Restore a backup on all nodes, or only on this one; the cluster must be stopped",
+        PcsHandler::Request(backup::restore),
+    ),
     command(
         "cluster status",
         "[-f FILE]",
@@ -149,6 +163,20 @@ pub static COMMANDS: &[PcsCommand] = &[
     ),
     command("status nodes both", "", "", PcsHandler::Request(quorum::all_nodes)),
     command("status quorum", "", "", PcsHandler::Request(quorum::status)),
+    command("quorum", "", "", PcsHandler::Show(quorum::config)),
+    command("quorum config", "", "Show the quorum options and the witness", PcsHandler::Show(quorum::config)),
+    command(
+        "quorum update",
+        "NAME=VALUE...",
+        "Set auto_tie_breaker, last_man_standing, last_man_standing_window or wait_for_all",
+        PcsHandler::Change(quorum::update),
+    ),
+    command(
+        "quorum expected-votes",
+        "VOTES",
+        "Set the running cluster's expected votes; only do so if the missing nodes are powered off",
+        PcsHandler::Request(quorum::set_expected_votes),
+    ),
     command("quorum status", "", "Show the votes and the members", PcsHandler::Request(quorum::status)),
     command(
         "quorum device add",
@@ -222,6 +250,12 @@ pub static COMMANDS: &[PcsCommand] = &[
         "Check the configuration for errors",
         PcsHandler::Show(cluster::verify),
     ),
+    command(
+        "cluster corosync",
+        "[NODE]",
+        "Describe the cluster in the format of corosync.conf",
+        PcsHandler::Request(cluster::corosync),
+    ),
     command("cluster config", "", "Show the cluster's name and nodes", PcsHandler::Show(cluster::config)),
     command("cluster config show", "", "", PcsHandler::Show(cluster::config)),
     command("cluster standby", "[NODE... | --all]", "", PcsHandler::Change(settings::standby)),
@@ -262,6 +296,12 @@ pub static COMMANDS: &[PcsCommand] = &[
         "[NAME... | --all | --defaults]",
         "Show cluster properties",
         PcsHandler::Show(settings::properties),
+    ),
+    command(
+        "property defaults",
+        "[NAME...]",
+        "Show the defaults of cluster properties",
+        PcsHandler::Show(settings::property_defaults),
     ),
     command("property set", "NAME=VALUE...", "Set cluster properties", PcsHandler::Change(settings::set)),
     command(
@@ -346,6 +386,36 @@ pub static COMMANDS: &[PcsCommand] = &[
         "ID... [--safe [--no-strict]]",
         "Stop resources; --safe refuses if other resources would stop or, unless --no-strict, move",
         PcsHandler::Prepared(resources::check_safe_disable, resources::disable),
+    ),
+    command(
+        "resource safe-disable",
+        "ID... [--no-strict]",
+        "Same as resource disable --safe; --force skips the check",
+        PcsHandler::Prepared(resources::check_unless_forced, resources::disable),
+    ),
+    command(
+        "resource debug-start",
+        "ID [--full]",
+        "Start a primitive on this node, unless it may be active on another; --full shows the agent's input",
+        PcsHandler::Request(|session, line, args| resources::debug(session, line, args, Operation::Start)),
+    ),
+    command(
+        "resource debug-stop",
+        "ID [--full]",
+        "Stop a primitive on this node",
+        PcsHandler::Request(|session, line, args| resources::debug(session, line, args, Operation::Stop)),
+    ),
+    command(
+        "resource debug-monitor",
+        "ID [--full]",
+        "Check a primitive on this node, and exit with the agent's code",
+        PcsHandler::Request(|session, line, args| resources::debug(session, line, args, Operation::Monitor)),
+    ),
+    command(
+        "resource relations",
+        "ID [--full]",
+        "Show the groups, clones and ordering constraints that lead to other resources",
+        PcsHandler::Show(relations::show),
     ),
     command(
         "resource manage",
@@ -624,6 +694,37 @@ pub static COMMANDS: &[PcsCommand] = &[
         "[[target] NODE]",
         "Remove all fencing levels",
         PcsHandler::Change(stonith::clear_levels),
+    ),
+    command(
+        "stonith level verify",
+        "",
+        "Check that the devices of all fencing levels exist",
+        PcsHandler::Show(stonith::verify_levels),
+    ),
+    command("stonith history", "", "", PcsHandler::Request(stonith::all_history)),
+    command(
+        "stonith history show",
+        "[NODE]",
+        "List the finished and pending fences",
+        PcsHandler::Request(stonith::history),
+    ),
+    command(
+        "stonith history cleanup",
+        "[NODE]",
+        "Clear the finished fences from the history",
+        PcsHandler::Request(stonith::clear_history),
+    ),
+    command(
+        "stonith history update",
+        "",
+        "Same as stonith history show, because all members have the same history",
+        PcsHandler::Request(stonith::all_history),
+    ),
+    command(
+        "stonith cleanup|refresh",
+        "[NAME] [node=NODE] [--node NODE]",
+        "Same as resource cleanup",
+        PcsHandler::Request(resources::cleanup),
     ),
     command("stonith fence", "NODE", "Fence a node immediately", PcsHandler::Request(stonith::fence)),
     command(

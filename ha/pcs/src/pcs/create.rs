@@ -9,7 +9,9 @@ use ha_engine::agents::OcfMetadata;
 use super::command_line::PcsCommandLine;
 use super::{groups, ops};
 use crate::agents::{name_rank, parameter_errors, recommended_ops};
-use crate::arguments::{NameValuePairs, assign_meta, assign_parameters, check_id, pairs, sections, value_of};
+use crate::arguments::{
+    NameValuePairs, assign_meta, assign_parameters, check_id, pairs, sections, value_of, without_agent,
+};
 use crate::attempt::{CommandAttempt, CommandReport, ExpectedState};
 use crate::error::{Error, Result, plural, quoted, refuse, refuse_all};
 use crate::host_info::HostInfo;
@@ -229,6 +231,11 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
 
 pub fn update(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let [id, rest @ ..] = args else { return Err(Error::Usage) };
+    let rest = match attempt.conf.resource(id).and_then(|resource| resource.get("agent")) {
+        Some(agent) => without_agent(rest, agent)?,
+        None => rest,
+    };
+
     let ResourceArgs { parameters, meta, ops, clone: None, .. } =
         parse_resource_args(super::require_args(rest)?, false)?
     else {

@@ -2,6 +2,7 @@
 
 pub(crate) mod agent_catalog;
 mod auth;
+mod backup;
 mod cluster;
 pub(crate) mod cluster_setup;
 pub(crate) mod command_line;
@@ -13,6 +14,7 @@ mod groups;
 mod nvsets;
 mod ops;
 mod quorum;
+mod relations;
 mod resource_config;
 mod resources;
 mod settings;
@@ -39,14 +41,14 @@ Commands:
   status      Show the status of nodes and resources
   host        Log in to other hosts
   cluster     Create, start, stop or change the cluster; save or apply copies of the configuration
-  quorum      Show the votes; add or remove a quorum device
+  quorum      Show the votes and options; add or remove a quorum device
   qdevice     Make this host a quorum device for other clusters
   node        Manage standby and maintenance mode
   property    Manage cluster properties
   resource    Manage primitives, groups and clones, and list their agents
   constraint  Manage location, colocation and ordering constraints
   stonith     Manage fence devices
-  config      Show the entire configuration
+  config      Show, back up or restore the entire configuration
 
 Options:
   -f FILE      Work on this copy of cluster.conf instead of the cluster

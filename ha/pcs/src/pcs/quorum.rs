@@ -1,19 +1,81 @@
 //! The commands for quorum, Corosync's membership and the quorum device, which is Plinth's witness.
 
-use ha_cluster::node::api::NodeStanding;
+use ha_admin::error::diagnostics_to_error;
+use ha_cluster::node::api::{ExpectedVotesRequest, NodeStanding};
+use ha_engine::cluster::corosync_conf::{QuorumDevice, quorum_device, quorum_options};
+use ha_engine::cluster::operations::SetExpectedVotes;
 use runtime::state;
 use serde_json::json;
 
 use super::command_line::PcsCommandLine;
 use crate::arguments::{pairs, sections, strs, take_pair};
+use crate::attempt::CommandAttempt;
 use crate::corosync;
-use crate::error::{Error, Result, refuse};
+use crate::error::{Error, Result, quoted, refuse};
 use crate::host::{daemon, units};
 use crate::session::Session;
 
 /// The options of corosync-qdevice that have no equivalent.
 const IGNORED_OPTIONS: [&str; 5] =
     ["timeout", "sync_timeout", "connect_timeout", "force_ip_version", "tie_breaker"];
+
+/// The options that `pcs quorum update` accepts. They have the same names in the `cman` element.
+const OPTIONS: [&str; 4] =
+    ["auto_tie_breaker", "last_man_standing", "last_man_standing_window", "wait_for_all"];
+
+pub fn config(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::require_no_args(args)?;
+    let conf = ha_conf::parse(&attempt.conf.text()?).map_err(diagnostics_to_error)?;
+    let options = quorum_options(&conf);
+
+    attempt.report.add_line("Options:");
+    for (name, value) in &options {
+        attempt.report.add_line(format!("  {name}: {value}"));
+    }
+    attempt.report.add_result("options", options.into_iter().collect());
+
+    if let Some(QuorumDevice { host, algorithm, votes }) = quorum_device(&conf) {
+        attempt.report.add_line(format!(
+            "Device:\n  votes: {votes}\n  Model: net\n    algorithm: {algorithm}\n    host: {host}"
+        ));
+        attempt.report.add_result("device", json!({ "votes": votes, "algorithm": algorithm, "host": host }));
+    } else if conf.quorumd.is_some() {
+        attempt
+            .report
+            .add_message("The cluster also has a quorum disk; `pcs quorum device status` shows it.");
+    }
+
+    Ok(())
+}
+
+pub fn update(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    for (name, value) in pairs(super::require_args(args)?)? {
+        if !OPTIONS.contains(&name.as_str()) {
+            return refuse(format!(
+                "invalid quorum option '{name}', allowed options are: {}",
+                quoted(OPTIONS)
+            ));
+        }
+
+        attempt.conf.cluster_mut().section("cman").assign(&name, &value);
+    }
+
+    Ok(())
+}
+
+pub fn set_expected_votes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    let [word] = args else { return Err(Error::Usage) };
+    let Ok(votes @ 1..) = word.parse::<u32>() else {
+        return refuse(format!("'{word}' is not a valid expected votes value, use positive integer"));
+    };
+
+    tool::request::<SetExpectedVotes>(
+        &session.t.root,
+        &ExpectedVotesRequest { votes },
+        tool::LONG_REQUEST_TIMEOUT,
+    )?;
+    Ok(())
+}
 
 pub fn status(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
     super::require_no_args(args)?;

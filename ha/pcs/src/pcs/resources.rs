@@ -2,6 +2,7 @@
 
 use base::{SharedSort, shell_command};
 use ha_conf::draft::nested_resources;
+use ha_conf::rm::Operation;
 
 use super::command_line::PcsCommandLine;
 use crate::arguments::{assign_meta, lifetime, pairs, strs, take_pair};
@@ -58,8 +59,29 @@ pub fn check_safe_disable(session: &mut Session, line: &PcsCommandLine, args: &[
     if !is_safe {
         return if is_strict { Ok(()) } else { refuse("--no-strict requires --safe") };
     }
+
+    check_others_unaffected(session, args, is_strict)
+}
+
+/// The check of `safe-disable`, which `--force` skips.
+pub fn check_unless_forced(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    let is_strict = !line.has("--no-strict");
+    if !session.options.force {
+        return check_others_unaffected(session, args, is_strict);
+    }
+    if !is_strict {
+        return refuse("'--force' cannot be used with '--no-strict'");
+    }
+
+    session
+        .report
+        .warn("option '--force' is specified therefore checks for disabling resource safely will be skipped");
+    Ok(())
+}
+
+fn check_others_unaffected(session: &Session, args: &[String], is_strict: bool) -> Result {
     if session.options.file.is_some() {
-        return refuse("--safe cannot be used with -f, because a file does not show what is running");
+        return refuse("a safe disable cannot be used with -f, because a file does not show what is running");
     }
 
     let affected =
@@ -313,4 +335,13 @@ pub fn resource_and_node<'a>(
 pub fn cleanup(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     let (id, node) = resource_and_node(line, args)?;
     session.cleanup(id, node.as_deref())
+}
+
+/// `debug-start`, `debug-stop` and `debug-monitor`, which exit with the agent's code.
+pub fn debug(session: &mut Session, line: &PcsCommandLine, args: &[String], operation: Operation) -> Result {
+    let is_verbose = line.has("--full");
+    let [id] = args else { return Err(Error::Usage) };
+
+    session.exit_code = session.debug_run(id, operation, is_verbose)?.number();
+    Ok(())
 }

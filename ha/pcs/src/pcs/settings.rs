@@ -43,6 +43,23 @@ pub fn properties(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[S
     Ok(())
 }
 
+pub fn property_defaults(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    let mut all = attempt.default_properties();
+    if let Some(name) = args.iter().find(|name| value_of(&all, property_name(name)).is_none()) {
+        return refuse(format!("No default value for property: '{name}'"));
+    }
+
+    all.retain(|(name, _)| args.is_empty() || args.iter().any(|wanted| property_name(wanted) == name));
+    all.shared_sort();
+
+    for (name, value) in &all {
+        attempt.report.add_line(format!("{name}={value}"));
+    }
+
+    attempt.report.add_result("properties", object(&all));
+    Ok(())
+}
+
 pub fn set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     attempt.set_properties(&pairs(super::require_args(args)?)?)
 }

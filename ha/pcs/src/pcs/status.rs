@@ -19,15 +19,22 @@ pub fn all(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Res
         ..MonitorLayout::default()
     };
 
-    let (name, snapshot) = session.snapshot_or_idle()?;
-    session.report.add_line(format!("Cluster name: {name}\n{}", mon::text(&snapshot, layout).trim_end()));
+    let (name, mut snapshot) = session.snapshot_or_idle()?;
+    session.report.add_result("status", mon::json(&snapshot));
+    session.report.add_line(format!("Cluster name: {name}"));
+
+    // Unlike crm_mon, pcs has a section for this warning.
+    if let Some(warning) = snapshot.fencing_warning.take() {
+        session.report.add_line(format!("\nWARNINGS:\n{warning}\n"));
+    }
+
+    session.report.add_line(mon::text(&snapshot, layout).trim_end());
 
     if session.options.file.is_none() {
         session.report.add_line("\nDaemon Status:\n  plinthd: active");
     }
 
     session.report.add_result("cluster", name.into());
-    session.report.add_result("status", mon::json(&snapshot));
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use base::SharedSort;
 use serde_json::json;
 
 use super::command_line::PcsCommandLine;
-use crate::arguments::{NameValuePairs, check_id, pairs, sections, strs};
+use crate::arguments::{NameValuePairs, check_id, optional_arg, pairs, sections, strs, without_agent};
 use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, quoted, refuse};
 use crate::session::Session;
@@ -70,7 +70,9 @@ fn agent(attempt: &CommandAttempt, name: &str) -> Result<String> {
 
 pub fn update(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let [name, rest @ ..] = args else { return Err(Error::Usage) };
-    set(attempt, name, &agent(attempt, name)?, super::require_args(rest)?)
+    let agent = agent(attempt, name)?;
+
+    set(attempt, name, &agent, super::require_args(without_agent(rest, &agent)?)?)
 }
 
 pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -158,6 +160,33 @@ pub fn remove_level(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[St
 
 pub fn clear_levels(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     remove(attempt, None, args).map(drop)
+}
+
+pub fn verify_levels(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
+    super::require_no_args(args)?;
+    let devices = attempt.conf.levels().into_iter().flat_map(|(.., devices)| devices);
+    let missing: Vec<&str> = devices.filter(|name| attempt.conf.device(name).is_none()).collect();
+
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        refuse(format!("Stonith resource(s) {} do not exist", quoted(missing)))
+    }
+}
+
+pub fn all_history(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
+    super::require_no_args(args).and_then(|()| history(session, line, args))
+}
+
+pub fn history(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    session.show_fence_history(optional_arg(args)?, true)
+}
+
+pub fn clear_history(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
+    let node = optional_arg(args)?;
+
+    session.clear_fence_history(node)?;
+    session.show_fence_history(node, true)
 }
 
 pub fn fence(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {

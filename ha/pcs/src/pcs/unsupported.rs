@@ -3,30 +3,33 @@
 /// Each command's words and advice. `|` separates words that share the same advice.
 const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
     (
-        "cluster reload|corosync",
-        "there is no corosync.conf; edit cluster.conf, and apply it with `pcs cluster sync`",
+        "cluster reload",
+        "corosync.conf only describes the cluster; edit cluster.conf, and apply it with `pcs cluster sync`",
     ),
     ("host deauth", NO_PCSD_HINT),
     ("pcsd|client", NO_PCSD_HINT),
     (
-        "quorum config|update|expected-votes|unblock",
-        "use `ccs --setcman` for quorum options, and `cman_tool expected` for votes",
+        "quorum unblock",
+        "if the missing nodes are powered off, use `pcs quorum expected-votes` and `pcs stonith confirm`",
     ),
     (
         "qdevice stop|kill|disable|destroy",
         "the witness is part of plinthd; use `pcs quorum device remove` on the cluster",
     ),
     (
-        "stonith enable|disable|cleanup|refresh",
+        "stonith enable|disable",
         "a fence device does not run as a resource, and is used until you delete it; use `plinth fence --drill` to test it",
     ),
-    ("stonith history", "`fence_tool ls` and the log show which nodes were fenced"),
     (
-        "resource debug-start|debug-stop|debug-monitor",
+        "config checkpoint",
+        "use `pcs config backup`; the previous version is in /etc/cluster/cluster.conf.old",
+    ),
+    (
+        "resource debug-promote|debug-demote",
         "`pcs resource cleanup ID` retries the resource and prints the agent's reason for a failure",
     ),
     (
-        "resource utilization|bundle|relations|relocate",
+        "resource utilization|bundle|relocate",
         "`plinth service explain ID` shows where a resource runs and why; use location constraints to change that",
     ),
     ("alert", "put alert programs in /etc/plinth/alerts.d"),

@@ -3,6 +3,7 @@
 //! Each operation first inspects every host that it involves, and changes nothing if a check fails. Its steps are ordered so that
 //! running the same command again completes an interrupted run.
 
+mod backup;
 mod create;
 mod nodes;
 pub mod sync;

@@ -11,7 +11,7 @@ use crate::host::files::{self, Installation, new_key};
 use crate::host::{Hosts, NodeFacts, NodeRequest, cluster_name};
 
 /// Returns the key of the hosts that belong to the cluster already, if they have one.
-fn existing_key<'a>(hosts: impl Iterator<Item = &'a NodeFacts>) -> Result<Option<Vec<u8>>> {
+pub(super) fn existing_key<'a>(hosts: impl Iterator<Item = &'a NodeFacts>) -> Result<Option<Vec<u8>>> {
     let keys: Vec<&Vec<u8>> =
         hosts.filter(|host| host.conf.is_some()).filter_map(|host| host.key.as_ref()).collect();
     if keys.windows(2).any(|pair| pair[0] != pair[1]) {

@@ -5,6 +5,7 @@ mod constraints;
 mod files;
 mod live;
 pub mod options;
+mod routine;
 mod samples;
 mod setup;
 
@@ -41,6 +42,7 @@ impl TestNode {
         let command = match args[0].as_str() {
             "pcs" => crate::pcs::run,
             "crm_resource" => crate::crm_resource::run,
+            "stonith_admin" => crate::stonith_admin::run,
             "cibadmin" => crate::cib::run,
             _ => crate::crm::run,
         };

@@ -24,6 +24,7 @@ const OPERANDS: &[(&str, &str)] = &[
     ("resource move-with-constraint", "a n1"),
     ("resource ban", "a n1"),
     ("resource clear", "a"),
+    ("resource relations", "a"),
     ("resource group add", "g a"),
     ("resource list", "x"),
     ("stonith list", "absent"),
@@ -34,6 +35,7 @@ const OPERANDS: &[(&str, &str)] = &[
 /// `APPLIED` with the options that it applies.
 const SESSION_OPTIONS: [&str; 3] = ["--wait", "--dry-run", "--force"];
 const APPLIED: &[(&str, &str)] = &[
+    ("config backup", "--force"),
     ("cluster start", "--wait"),
     ("cluster stop", "--wait --force"),
     ("cluster setup", "--wait --force"),
