@@ -43,6 +43,9 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::replica_service::fenced_replica_gets_no_block_device", 2, |env| {
         runner::run(env, "fenced_replica.txt", 2)
     }),
+    ("e2e::routine::rejoining_node_renews_idle_sessions", 1, |env| {
+        runner::run(env, "corosync_restart.txt", 1)
+    }),
     ("e2e::checksums::replica_repairs_both_disks_under_load", 2, |env| {
         runner::run(env, "self_healing.txt", 2)
     }),

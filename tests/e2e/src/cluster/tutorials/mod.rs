@@ -7,6 +7,7 @@ mod gfs2_load;
 pub mod hosts;
 mod http_client;
 mod parser;
+mod routine;
 mod runner;
 mod setup;
 
@@ -25,6 +26,7 @@ pub const CASES: &[Case] = &[
     ("e2e::setup::crm_grows_and_shrinks_a_cluster", 3, setup::crm_grows_and_shrinks_a_cluster),
     ("e2e::setup::ccs_and_service_run_an_rhcs_cluster", 2, setup::ccs_and_service_run_an_rhcs_cluster),
     ("e2e::setup::storage_services_stop_only_their_part", 1, setup::storage_services_stop_only_their_part),
+    ("e2e::routine::pcs_debugs_restores_and_fences", 2, routine::pcs_debugs_restores_and_fences),
 ];
 
 fn two_node_tutorial(env: &ClusterEnv) -> Result<()> {

@@ -14,12 +14,12 @@ const WEB3: Host = Host(3);
 const SETUP: &str = "pcs cluster setup shop web1 web2 totem token=5000";
 
 /// Runs each line on `host`. Every line must succeed.
-fn run(hosts: &SimulatedHosts<'_>, host: Host, lines: &str) -> Result<()> {
+pub(super) fn run(hosts: &SimulatedHosts<'_>, host: Host, lines: &str) -> Result<()> {
     lines.lines().try_for_each(|line| hosts.ok(host, line.trim()).map(drop))
 }
 
 /// Requires that `line` fails with a message that contains `expected`.
-fn refuses(hosts: &SimulatedHosts<'_>, host: Host, line: &str, expected: &str) -> Result<()> {
+pub(super) fn refuses(hosts: &SimulatedHosts<'_>, host: Host, line: &str, expected: &str) -> Result<()> {
     let output = hosts.shell(host, line)?.output()?;
     ensure!(!output.ok() && output.text().contains(expected), "{}# {line}\n{}", name(host), output.text());
     Ok(())
@@ -114,6 +114,9 @@ fn add_and_remove_node(hosts: &SimulatedHosts<'_>) -> Result<()> {
     )?;
 
     shows(hosts, WEB3, "pcs quorum status", "Total votes:      3")?;
+    [WEB2, WEB3]
+        .into_iter()
+        .try_for_each(|host| shows(hosts, host, "cat /etc/corosync/corosync.conf", "name: web3"))?;
     run(
         hosts,
         WEB1,
@@ -122,7 +125,12 @@ fn add_and_remove_node(hosts: &SimulatedHosts<'_>) -> Result<()> {
 
     run(hosts, WEB1, "pcs constraint location site avoids web2 --wait\npcs cluster node remove web3")?;
     shows(hosts, WEB2, "pcs status", "Started web1")?;
-    run(hosts, WEB3, "[ ! -e /etc/cluster/key -a ! -e /run/httpd.pid ]")?;
+    run(hosts, WEB3, "[ ! -e /etc/cluster/key -a ! -e /run/httpd.pid -a ! -e /etc/corosync/corosync.conf ]")?;
+    run(
+        hosts,
+        WEB1,
+        "grep -q 'two_node: 1' /etc/corosync/corosync.conf && ! grep web3 /etc/corosync/corosync.conf",
+    )?;
     refuses(hosts, WEB3, "pcs cluster start", "cluster.conf does not exist")?;
 
     shows(hosts, WEB2, "pcs quorum status", "2Node Quorate")
