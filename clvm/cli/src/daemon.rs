@@ -22,16 +22,19 @@ const DEVICE_IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a change, which is written to all devices.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// If an operand is a /dev/disk alias of an imported disk, replaces the alias with the disk's primary name. The disk's PV is known
-/// only by its primary name. Extent ranges are preserved.
+/// If an operand is a /dev/disk or multipath alias of an imported disk, replaces the alias with the disk's primary name. The disk's PV is
+/// known only by its primary name. Extent ranges are preserved.
 pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
-    let mut disks = operands.iter_mut().filter(|operand| operand.starts_with("/dev/disk/")).peekable();
+    let may_be_alias = |name: &str| name.starts_with("/dev/disk/") || name.starts_with("/dev/mapper/");
+    let mut disks = operands.iter_mut().filter(|operand| may_be_alias(operand)).peekable();
     if disks.peek().is_none() {
         return;
     }
 
     // An unresponsive daemon is reported later, by the device scan.
-    let devices = tool::query::<ListDevices>(root).unwrap_or_default();
+    let mut devices = tool::query::<ListDevices>(root).unwrap_or_default();
+    devices.retain(|device| device.name.starts_with("/dev/disk/"));
+
     for operand in disks {
         let primary_name = |device: &DeviceView| {
             let links = device.links.iter().filter_map(|link| link.to_str());

@@ -15,15 +15,17 @@ pub fn names_of(registry: &Registry, name: &str) -> Vec<String> {
     let address = |device: &Arc<dyn BlockDevice>| Arc::as_ptr(device).cast::<()>();
     let Some(wanted) = registry.get(name).map(|d| address(&d)) else { return Vec::new() };
 
+    let is_wanted = |name: &str| registry.get(name).is_some_and(|d| address(&d) == wanted);
+
     // A volume's names follow from each other. That matters on a node with thousands of volumes.
     let mut names = match (mapper_name(name), volume_name(name)) {
         (Some(mapper), _) => vec![name.to_owned(), mapper],
-        (_, Some(volume)) => vec![volume, name.to_owned()],
-        // The registry lists by-id names before by-path names.
+        (_, Some(volume)) if is_wanted(&volume) => vec![volume, name.to_owned()],
+        // The registry lists by-id names before by-path names and multipath names.
         _ => registry.names(),
     };
 
-    names.retain(|n| registry.get(n).is_some_and(|d| address(&d) == wanted));
+    names.retain(|n| is_wanted(n));
     names.shared_sort_by_key(|name| is_replica_alias(name));
     names
 }
@@ -43,7 +45,21 @@ pub fn registered_name(registry: &Registry, name: String) -> String {
         return names_of(registry, &name).into_iter().next().unwrap_or(name);
     }
 
+    if name.starts_with("/dev/mapper/")
+        && let Some(canonical) = names_of(registry, &name).into_iter().next()
+    {
+        return canonical;
+    }
+
     volume_name(&name).filter(|volume| registry.get(volume).is_some()).unwrap_or(name)
+}
+
+/// Whether `name` is in /dev/mapper, and belongs to an imported disk.
+fn is_multipath_name(registry: &Registry, name: &str) -> bool {
+    let Some(device) = registry.get(name).filter(|_| name.starts_with("/dev/mapper/")) else { return false };
+    let mut disks = registry.names().into_iter().filter(|name| name.starts_with("/dev/disk/by-id/"));
+
+    disks.any(|disk| registry.get(&disk).is_some_and(|disk| Arc::ptr_eq(&disk, &device)))
 }
 
 /// Makes `alias` another name of the device `name`, or removes the alias if there is no such device.
@@ -53,7 +69,11 @@ pub fn update_alias(registry: &Registry, name: &str, alias: &str) {
         return;
     }
 
-    registry.remove(alias);
+    // The volume data/disk must not take the name of a disk whose alias is data-disk.
+    if !is_multipath_name(registry, alias) {
+        registry.remove(alias);
+    }
+
     if device.is_some_and(|device| registry.insert(alias, device).is_err()) {
         tracing::warn!(device = %name, %alias, "cannot register the alias: another device has the same name");
     }
@@ -211,6 +231,20 @@ mod tests {
             update_alias(&registry, name, alias);
             assert!(registry.names().is_empty());
         }
+    }
+
+    #[test]
+    fn multipath_name_stays_with_its_disk_although_it_looks_like_a_volume() {
+        let registry = Registry::default();
+        let names = ["/dev/disk/by-id/i", "/dev/mapper/data-disk"];
+        registry.insert(names[0], Arc::new(NullDevice::new(4096, 512))).unwrap();
+        update_alias(&registry, names[0], names[1]);
+
+        registry.insert("/dev/data/disk", Arc::new(NullDevice::new(4096, 512))).unwrap();
+        update_alias(&registry, "/dev/data/disk", names[1]);
+
+        assert_eq!(names_of(&registry, names[1]), names);
+        assert_eq!(registered_name(&registry, names[1].to_owned()), names[0]);
     }
 
     #[test]

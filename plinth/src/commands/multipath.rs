@@ -24,7 +24,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     command("multipath", arguments, |a: Arguments| {
         let mut disks = tool::query::<ListDisks>(&a.common.root())?;
         if let Some(name) = &a.disk {
-            disks.retain(|d| d.matches_name(name));
+            disks.retain(|d| d.matches_name(name) || d.matches_name(&format!("/dev/mapper/{name}")));
             anyhow::ensure!(!disks.is_empty(), "unknown disk {name}; omit the name to list all disks");
         }
 
@@ -41,8 +41,11 @@ pub fn main(arguments: &[OsString]) -> i32 {
 
 fn format_disk(disk: &DiskView) -> String {
     let usable = disk.paths.iter().filter(|p| p.is_usable()).count();
+    let names = disk.aliases.iter().filter(|alias| alias.starts_with("/dev/mapper/"));
+    let names: String = names.map(|name| format!(" {name}")).collect();
+
     let mut text = format!(
-        "{} {} {},{}\nsize={} paths={usable}/{}\n",
+        "{} {} {},{}{names}\nsize={} paths={usable}/{}\n",
         disk.wwid,
         disk.device,
         disk.vendor,

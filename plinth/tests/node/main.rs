@@ -22,6 +22,7 @@ mod health;
 mod imported_disks;
 mod lifecycle;
 mod multicall;
+mod multipath_names;
 mod pools;
 mod replica_resize;
 mod restart;

@@ -4,14 +4,15 @@ use std::path::{Path, PathBuf};
 
 use crate::device_names::{is_replica_name, mapper_name};
 
-/// Returns the links for the device name `name`. Only names under /dev/disk, and names of logical volumes and replicated devices, have
-/// links. `name` can contain text that a target supplied.
+/// Returns the links for the device name `name`. Only names under /dev/disk and /dev/mapper, and names of logical volumes and
+/// replicated devices, have links. `name` can contain text that a target supplied.
 pub fn links_for(name: &str) -> Vec<PathBuf> {
     let Some((kind, link_name)) = name.strip_prefix("/dev/disk/").and_then(|rest| rest.split_once('/'))
     else {
         let names = match mapper_name(name) {
             Some(mapper) => vec![name.to_owned(), mapper],
-            None => Vec::from_iter(is_replica_name(name).then(|| name.to_owned())),
+            None if is_replica_name(name) || is_in_mapper_dir(name) => vec![name.to_owned()],
+            None => Vec::new(),
         };
         return names.iter().map(|name| name.replacen("/dev", "..", 1).into()).collect();
     };
@@ -28,6 +29,11 @@ pub fn links_for(name: &str) -> Vec<PathBuf> {
     let wwn = naa.filter(|id| id.bytes().all(|b| b.is_ascii_hexdigit())).map(|id| format!("wwn-0x{id}"));
     let wwn = wwn.filter(|_| kind == "by-id");
     std::iter::once(link_name).chain(wwn).map(|link_name| Path::new(kind).join(link_name)).collect()
+}
+
+fn is_in_mapper_dir(name: &str) -> bool {
+    name.strip_prefix("/dev/mapper/")
+        .is_some_and(|name| !matches!(name, "" | "." | "..") && !name.contains('/'))
 }
 
 /// Returns the links for a partition of the device with the link `link`: udev's `-partN` name, and the name that kpartx would create.
@@ -59,9 +65,14 @@ mod tests {
 
     #[test]
     fn names_cannot_leave_dev() {
-        for name in
-            ["/dev/drbd/by-disk/../../../etc/x", "/dev/drbd/by-res/", "/dev/../etc", "/dev/drbd/by-res/."]
-        {
+        for name in [
+            "/dev/drbd/by-disk/../../../etc/x",
+            "/dev/drbd/by-res/",
+            "/dev/../etc",
+            "/dev/drbd/by-res/.",
+            "/dev/mapper/../x",
+            "/dev/mapper/..",
+        ] {
             assert!(links_for(name).is_empty(), "{name}");
         }
     }

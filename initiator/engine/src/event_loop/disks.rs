@@ -558,6 +558,11 @@ impl InitiatorEngine {
         let target = entry.target.clone();
         self.unregister_name(disk, &name);
 
+        // The session manager adds the multipath names.
+        for name in self.registry.names().iter().filter(|name| name.starts_with("/dev/mapper/")) {
+            self.unregister_name(disk, name);
+        }
+
         let paths: Vec<u32> =
             self.paths.iter().filter(|(_, p)| p.disk == disk).map(|(path, _)| path as u32).collect();
         for path in paths {

@@ -100,7 +100,7 @@ impl RunningInitiator {
             ListSessions::NAME => {
                 request.serve::<ListSessions>(|(), _| sessions.sessions().map_err(failure_of))
             }
-            ListDisks::NAME => request.serve::<ListDisks>(|(), _| engine.disks().map_err(failure_of)),
+            ListDisks::NAME => request.serve::<ListDisks>(|(), _| sessions.disks().map_err(failure_of)),
             _ => Err(request.unknown()),
         }
     }
@@ -111,6 +111,7 @@ impl RunningInitiator {
         let mut problems = lock(&self.problems).clone();
         problems.extend(self.auto_login().into_iter().flat_map(AutoLogin::missing));
         problems.extend(self.sessions().and_then(SessionManager::persist_error));
+        problems.extend(self.sessions().into_iter().flat_map(SessionManager::multipath_problems));
 
         if self.has_query_failed.load(Ordering::Relaxed) {
             problems.push(
@@ -311,9 +312,8 @@ impl RunningInitiator {
     /// The sessions and the disks. A list is empty if the engine does not reply.
     pub fn views(&self) -> (Vec<SessionView>, Vec<DiskView>) {
         let Some(sessions) = self.sessions() else { return Default::default() };
-        let engine = sessions.engine();
         let session_views = sessions.sessions();
-        let disk_views = engine.disks();
+        let disk_views = sessions.disks();
         let error = session_views.as_ref().err().or(disk_views.as_ref().err());
         let had_failed = self.has_query_failed.swap(error.is_some(), Ordering::Relaxed);
 

@@ -5,6 +5,7 @@
 mod auto_login;
 mod kernel_path;
 mod lifecycle;
+mod multipath;
 mod node;
 mod open_iscsi;
 mod scanner;

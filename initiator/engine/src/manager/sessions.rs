@@ -23,6 +23,7 @@ use crate::api::{ConnectParams, DiskView, InitiatorError, InitiatorErrorKind, Se
 use crate::local::operations::LoginReply;
 use crate::local::startup::{LoginParams, RecordSessionKey};
 use crate::manager::kernel_path::{KernelPath, kernel_disk};
+use crate::manager::multipath::MultipathNames;
 use crate::manager::node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
 use crate::manager::open_iscsi::KernelSessions;
 use crate::manager::write_protection::WriteProtection;
@@ -32,6 +33,8 @@ use crate::{DiskChange, Initiator};
 const DISK_EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The capacity of the disk event queue. If an event is dropped, the next login or rescan finds the disk.
 const DISK_EVENTS_MAX: usize = 4096;
+/// How often multipath.conf is read. Guides write it after the login, and then restart only multipathd.
+const MULTIPATH_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The timeout for the final flush before a logout. `iscsiadm`'s timeout for the whole logout is only slightly longer.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,6 +44,7 @@ pub struct SessionManager {
     initiator: Initiator,
     kernel: KernelPath,
     store: SessionStore,
+    multipath_names: MultipathNames,
     root: Root,
     registry: Arc<block::Registry>,
     attachments: Box<dyn DiskAttachments>,
@@ -119,6 +123,7 @@ impl SessionManager {
             kernel: KernelPath::new(root.clone(), initiator.clone(), Arc::clone(&services)),
             initiator,
             store: SessionStore::open(&root),
+            multipath_names: MultipathNames::new(root.clone(), Arc::clone(&registry)),
             root,
             registry,
             attachments,
@@ -167,6 +172,31 @@ impl SessionManager {
         Ok([self.initiator.sessions()?, self.kernel.sessions.sessions()].concat())
     }
 
+    /// The disks of the sessions in user space, with their multipath names.
+    pub fn disks(&self) -> Result<Vec<DiskView>, InitiatorError> {
+        let mut disks = self.initiator.disks()?;
+        self.multipath_names.add_to_views(&mut disks);
+
+        Ok(disks)
+    }
+
+    /// Describes why disks lack their multipath names.
+    pub fn multipath_problems(&self) -> Vec<String> {
+        self.multipath_names.problems()
+    }
+
+    /// Gives disks their missing multipath names, and offers them to the LUNs that are waiting for those names.
+    fn assign_multipath_names(&self) {
+        let named = self.multipath_names.assign(&|| Ok((self.initiator.disks()?, self.attachments.list())));
+        if !named.is_empty() {
+            self.attachments.update_links();
+        }
+
+        for device in &named {
+            self.services.disk_added(device);
+        }
+    }
+
     /// Logs in. If the record requests it, the session's disks are attached before this returns.
     pub fn login(&self, login: &LoginParams) -> Result<LoginReply, InitiatorError> {
         let LoginParams { connect, attach, scan, uses_kernel } = login;
@@ -194,6 +224,8 @@ impl SessionManager {
         }
 
         self.store.add(connect);
+        self.assign_multipath_names();
+
         let mut reply = LoginReply { sid, attached: Vec::new(), problems: Vec::new() };
         for disk in self.disks_of(sid)? {
             match self.offer(&disk.device, sid) {
@@ -312,6 +344,8 @@ impl SessionManager {
         if handled.recv_timeout(DISK_EVENTS_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!(session = sid, "the block devices are still being updated after a rescan");
         }
+        self.assign_multipath_names();
+
         let policy = self.policy_of(sid);
         let disks = self.disks_of(sid)?;
         lock(&policy.write_protection).follow(
@@ -494,6 +528,7 @@ impl SessionManager {
     fn handle_disk_change(&self, change: DiskChange) {
         match change {
             DiskChange::Added { device, sid } => {
+                self.assign_multipath_names();
                 if let Some(Err(e)) = self.offer(&device, sid) {
                     tracing::error!(%device, error = %e, "cannot attach the disk");
                 }
@@ -570,12 +605,16 @@ fn enqueue(sender: &SyncSender<DiskEvent>, change: DiskEvent) {
 }
 
 fn handle_disk_changes(sessions: &Weak<SessionManager>, changes: &Receiver<DiskEvent>) {
-    while let Ok(change) = changes.recv() {
+    loop {
+        let event = changes.recv_timeout(MULTIPATH_POLL_INTERVAL);
         let Some(sessions) = sessions.upgrade() else { return };
-        match change {
-            DiskEvent::Change(_) if sessions.is_stopping() => {}
-            DiskEvent::Change(change) => sessions.handle_disk_change(change),
-            DiskEvent::Barrier(waiter) => drop(waiter),
+
+        match event {
+            Err(RecvTimeoutError::Disconnected) => return,
+            Ok(DiskEvent::Barrier(waiter)) => drop(waiter),
+            _ if sessions.is_stopping() => {}
+            Ok(DiskEvent::Change(change)) => sessions.handle_disk_change(change),
+            Err(RecvTimeoutError::Timeout) => sessions.assign_multipath_names(),
         }
     }
 }
