@@ -11,17 +11,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base::lock;
+use base::{lock, shell_command};
 use clvm_api::store::ScanResult;
 use clvm_formats::metadata::transfer::Transfer;
 use clvm_formats::metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_formats::volume::{component, external_origin, mapping, snapshot};
+use ha_engine::lock_service::ExclusiveLockError;
 use runtime::{state, task};
 
 use crate::active_groups::ActiveGroups;
 use crate::change_effects::{alters_locks_or_export, remapped_lvs};
+use crate::clustered::can_be_shared;
 use crate::devices::PvDevices;
-use crate::error::VolumeError;
+use crate::error::{HostError, VolumeError};
 use crate::group::ActiveGroup;
 use crate::host::VolumeHost;
 use crate::table_swap::DesiredGroup;
@@ -48,6 +50,29 @@ fn exclusive_unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g Logical
 
     let origin = || snapshot::snapshot_of_cow_store(vg, &lv.name).map(|snapshot| snapshot.origin.as_str());
     pool.or_else(origin).and_then(|name| vg.lv(name)).unwrap_or(lv)
+}
+
+fn refusal(volume: &str, error: &HostError) -> VolumeError {
+    VolumeError::busy(format!("Logical volume {volume} is {error}"))
+}
+
+/// Like [`refusal`], but also says how to share the VG. lvm2 would activate the volume on both nodes, and guides for GFS2 rely on that.
+fn activation_refusal(vg: &VolumeGroup, volume: &str, error: &HostError) -> VolumeError {
+    let is_held = matches!(
+        error.downcast_ref::<ExclusiveLockError>(),
+        Some(ExclusiveLockError::Held { .. } | ExclusiveLockError::HeldByUnknown)
+    );
+    let is_shareable = volume.split_once('/').is_some_and(|(_, lv)| can_be_shared(vg, lv));
+    if !is_held || !is_shareable {
+        return refusal(volume, error);
+    }
+
+    VolumeError::busy(format!(
+        "Logical volume {volume} is {error}. To use it on several nodes, as GFS2 does, make its group clustered: run `{}` on every \
+         node, and then `{}` on one.",
+        shell_command!("vgchange -an {}", vg.name),
+        shell_command!("vgchange -cy {} && vgchange -ay {}", vg.name, vg.name)
+    ))
 }
 
 /// Takes and releases the reservations of this node.
@@ -120,7 +145,9 @@ impl Reservations {
             self.reservations_for(&desired.vg, &lvs, &|pv| Some(desired.pvs.get(&pv)?.name.clone()));
 
         new.retain(|name, _| !old.contains_key(name));
-        Ok([self.reserve(new)?, ReservationGuard(self, old)])
+        let new = self.reserve_with(new, &|volume, error| activation_refusal(&desired.vg, volume, error))?;
+
+        Ok([new, ReservationGuard(self, old)])
     }
 
     /// Takes the reservations of all volumes that a VG change affects.
@@ -203,10 +230,18 @@ impl Reservations {
     /// # Errors
     /// Another node holds one of the reservations. The reservations that this call has already acquired are released.
     fn reserve(&self, reservations: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
+        self.reserve_with(reservations, &refusal)
+    }
+
+    /// Like [`Self::reserve`]. `refuse` builds the error for a volume.
+    fn reserve_with(
+        &self,
+        reservations: ReservationMap,
+        refuse: &dyn Fn(&str, &HostError) -> VolumeError,
+    ) -> Result<ReservationGuard<'_>, VolumeError> {
         let reserved = ReservationGuard(self, reservations);
         for (name, volume) in &reserved.1 {
-            let result = self.host.reserve(name, Duration::ZERO);
-            result.map_err(|error| VolumeError::busy(format!("Logical volume {volume} is {error}")))?;
+            self.host.reserve(name, Duration::ZERO).map_err(|error| refuse(volume, &error))?;
         }
         Ok(reserved)
     }

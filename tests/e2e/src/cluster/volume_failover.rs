@@ -68,7 +68,28 @@ fn group_without_locks(cluster: &TestCluster<'_>, lun: &str) -> Result<()> {
     assert_refused(one, "vgchange -ay ha", "ha/data is in use on node 2")?;
 
     two.ok("vgchange -an ha")?;
-    one.ok("lvremove -f ha/pool").map(drop)
+    one.ok("lvremove -f ha/pool")?;
+
+    refusal_names_commands_that_share_the_group(cluster)
+}
+
+fn refusal_names_commands_that_share_the_group(cluster: &TestCluster<'_>) -> Result<()> {
+    let one = cluster.member(1);
+    let two = cluster.member(2);
+    one.ok("vgchange -ay ha")?;
+
+    for advice in ["`vgchange -an ha` on every node", "`vgchange -cy ha && vgchange -ay ha` on one"] {
+        assert_refused(two, "vgchange -ay ha", advice)?;
+    }
+
+    one.ok("vgchange -an ha")?;
+    two.ok("vgchange -cy ha")?;
+    two.ok("vgchange -ay ha")?;
+    assert_active_on(cluster, "ha/data", &[1, 2])?;
+
+    one.ok("vgchange -an ha")?;
+    one.ok("vgchange -cn --yes ha")?;
+    one.ok("vgchange --systemid= --yes ha").map(drop)
 }
 
 /// Both nodes change the volume group `ha` concurrently. The loser of a race gets an error, and the winner's change is preserved.
