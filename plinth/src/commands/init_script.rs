@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::Root;
-use clvm_api::helper::SetClusteredActive;
+use clvm_api::helper::{Activate, ActivationMode, SetClusteredActive, Volumes};
 use clvm_cli::admin as volumes;
 use ha_admin::daemon::DEFAULT_WAIT_TIMEOUT;
 use ha_admin::error::{Error, NOT_RUNNING, Result, refuse};
@@ -19,6 +19,8 @@ use replicator_cli::admin as replicas;
 use runtime::service;
 use target_cli::admin as target;
 use tool::Terminal;
+
+use crate::node::status::GetStatus;
 
 const USAGE: &str = "Usage: plinth init-script SERVICE start|stop|restart|reload|status
 
@@ -109,10 +111,10 @@ impl Part {
                 Part::Initiator.start(root, hosts, warnings)?;
                 sessions::log_in_automatic(root).map_err(refusal)
             }
-            Part::Target => start_target(root),
+            Part::Target => start_target(root, warnings),
             Part::LioTargets => {
                 warnings.extend(targetcli::service::start(root, TARGET_DAEMON).map_err(refusal)?);
-                Ok(())
+                activate_lun_volumes(root, warnings)
             }
             Part::Pcsd => pcsd::start(root),
             Part::Replicas => {
@@ -219,8 +221,31 @@ fn start_target_daemon(root: &Root) -> Result {
     }
 }
 
-fn start_target(root: &Root) -> Result {
+/// Autoactivates the logical volumes that LUNs are waiting for. With lvm2, udev has done that before the target starts.
+fn activate_lun_volumes(root: &Root, warnings: &mut Vec<String>) -> Result {
+    // On a cluster node, a volume may belong to a service that runs elsewhere. The standalone daemon has no volumes.
+    if crate::node::cluster::is_configured(root) || daemon::status(root)?.is_none() {
+        return Ok(());
+    }
+
+    let status = tool::query::<GetStatus>(root).map_err(refusal)?;
+    let units = status.target.iter().flat_map(|target| &target.targets).flat_map(|target| &target.units);
+
+    for volume in units.filter(|unit| unit.missing).filter_map(|unit| Volumes::at(unit.path.as_deref()?)) {
+        let request =
+            Activate { volumes: volume.clone(), mode: ActivationMode::Automatic, allows_partial: false };
+        match volumes::perform(root, request) {
+            Ok(notices) if notices.is_empty() => {}
+            Ok(notices) => warnings.push(notices),
+            Err(error) => warnings.push(format!("cannot activate {volume} for its LUN: {error}")),
+        }
+    }
+    Ok(())
+}
+
+fn start_target(root: &Root, warnings: &mut Vec<String>) -> Result {
     start_target_daemon(root)?;
+    activate_lun_volumes(root, warnings)?;
 
     // The target may have kept running with older access rules, because systemd continues a restart after a refused stop.
     // The daemon may also still be applying targets.conf, in which case an attempt conflicts with its change.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use base::{Root, lock, shell_command};
+use clvm_api::helper::Volumes;
 use linux::disks;
 use prometheus_client::encoding::DescriptorEncoder;
 use runtime::service::ShutdownReceiver;
@@ -92,11 +93,7 @@ impl Subsystem for Target {
         let units = targets.flat_map(|t| t.units.iter().map(move |u| (t, u)));
         for (target, unit) in units.filter(|(_, unit)| unit.missing) {
             let store = unit.path.as_deref().unwrap_or("the backing store");
-            let hint = if disks::is_kernel_name(store) {
-                "; see `plinth disk list` and `plinth doctor`"
-            } else {
-                ""
-            };
+            let hint = missing_store_hint(store);
 
             let problem = format!("{} LUN {}: {store} is missing{hint}", target.name, unit.lun);
             if let Some(path) = &unit.path {
@@ -161,6 +158,18 @@ impl Target {
 
         task::detach("target-stop", body)?;
         Ok(daemon)
+    }
+}
+
+/// The end of the message about a missing backing store.
+fn missing_store_hint(store: &str) -> String {
+    match Volumes::at(store) {
+        Some(volume) => format!(
+            "; if it is a logical volume, run `{}`, and enable the unit plinth-volumes to activate local volumes at boot",
+            shell_command!("lvchange -ay {}", volume.to_string())
+        ),
+        None if disks::is_kernel_name(store) => "; see `plinth disk list` and `plinth doctor`".to_owned(),
+        None => String::new(),
     }
 }
 

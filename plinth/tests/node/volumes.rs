@@ -253,3 +253,31 @@ fn inactive_pool_creates_a_snapshot_immediately_and_stays_inactive() {
 
     rig.run(&["lvchange", "-K", "-ay", "vgx/snap"]);
 }
+
+#[test]
+fn tgt_service_autoactivates_only_the_volumes_of_its_luns_needs_root() {
+    let (mut rig, _) = start();
+    for name in ["lun", "manual", "other"] {
+        rig.run(&["lvcreate", "-n", name, "-L", "4M", "vgx"]);
+    }
+    rig.run(&["lvchange", "--setautoactivation", "n", "vgx/manual"]);
+
+    let stores = "backing-store /dev/vgx/lun\nbacking-store /dev/mapper/vgx-manual\n";
+    rig.write("/etc/tgt/targets.conf", &format!("<target {IQN}>\n{stores}</target>\n"));
+    rig.run(&["reload"]);
+
+    // A reboot empties /run.
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
+    std::fs::remove_dir_all(rig.path("run")).unwrap();
+    rig.start(&[]);
+
+    let status = || text(&rig.try_run(&["status"]));
+    wait_for_value("the advice", || status().contains("`lvchange -ay vgx/lun`").then_some(()));
+
+    rig.run(&["init-script", "tgt", "start"]);
+    wait_for_value("the LUN", || (!status().contains("/dev/vgx/lun is missing")).then_some(()));
+    assert!(status().contains("`lvchange -ay vgx/manual`"), "{}", status());
+
+    let active = rig.run(&["lvs", "--noheadings", "-o", "lv_name", "-S", "lv_active=active"]);
+    assert_eq!(active.trim(), "lun");
+}

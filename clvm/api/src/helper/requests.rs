@@ -161,6 +161,8 @@ impl fmt::Display for Volumes {
 pub enum ActivationMode {
     /// As the group's kind implies.
     Default,
+    /// Like `Default`, but only if the volumes may be activated at boot.
+    Automatic,
     /// Any, but only this node activates it now.
     Local,
     /// Any. With clvmd's locking, all nodes activate it.

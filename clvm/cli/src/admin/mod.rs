@@ -97,6 +97,7 @@ fn activation(request: &Activate) -> CommandResult<Rules> {
 
     Ok(match &request.mode {
         ActivationMode::Default => rules.with("activate", "y"),
+        ActivationMode::Automatic => rules.with("activate", "ay"),
         ActivationMode::Local => rules.with("activate", "ly"),
         ActivationMode::Shared => rules.with("activate", "sy"),
         ActivationMode::Exclusive => rules.with("activate", "ey"),
