@@ -226,8 +226,10 @@ pub struct TrapView {
     /// The administrator's input chains that can drop, but that the packets of services bypass, such as `inet filter input`.
     #[serde(rename = "passed_chains")]
     pub bypassed_chains: Vec<String>,
-    /// The administrator's source NAT chains, such as `ip nat POSTROUTING`. They do not apply to packets for real servers.
+    /// The administrator's source NAT chains, such as `ip nat POSTROUTING`.
     pub source_nat_chains: Vec<String>,
+    /// Number of NAT servers that get full NAT, because those chains would masquerade their packets.
+    pub masqueraded_servers: usize,
     /// Current problems.
     pub problems: Vec<String>,
 }

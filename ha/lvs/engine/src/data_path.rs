@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use base::Root;
 use linux::interfaces;
 use lvs_core::model::{
     Connection, ForwardMethod, PlaneError, Scheduling, Server, Service, ServiceKey, SharedPlane,
@@ -13,20 +14,23 @@ use lvs_core::model::{
 use lvs_core::table::Table;
 use lvs_paths::bpf::{Accelerator, Hook};
 use lvs_paths::kernel::Ipvs;
-use lvs_paths::trap::{BlockedService, PacketTrap};
+use lvs_paths::trap::{BlockedService, PacketTrap, TrapView};
 
 use crate::api::{DataPathKind, PathSettings, PathStatus};
 use crate::error::DataPathError;
 use crate::lock;
+use crate::masquerade::{self, MasqueradingPlane};
 
 /// Number of connections loaded into a plane per lock acquisition. It is limited because packets wait while the lock is held.
 const CONNECTIONS_PER_BATCH: usize = 2048;
 
 pub struct DataPath {
     pub plane: SharedPlane,
-    /// The same plane, if it is the daemon's own table.
+    /// The same plane. It passes everything on to the one that stores the connections.
+    masquerading: Arc<Mutex<MasqueradingPlane>>,
+    /// The inner plane, if it is the daemon's own table.
     pub table: Option<Arc<Mutex<Table>>>,
-    /// The same plane, if it is ip_vs.
+    /// The inner plane, if it is ip_vs.
     pub kernel: Option<Arc<Mutex<Ipvs>>>,
     kind: DataPathKind,
     scheduling: Scheduling,
@@ -53,14 +57,18 @@ impl DataPath {
     /// kernel.
     pub fn open(settings: &PathSettings) -> Result<DataPath, DataPathError> {
         let scheduling = settings.scheduling;
-        let with_plane = |plane: SharedPlane, kind| DataPath {
-            plane,
-            table: None,
-            kernel: None,
-            kind,
-            scheduling,
-            fallback_reason: None,
-            trap: None,
+        let with_plane = |inner: SharedPlane, kind| {
+            let masquerading = Arc::new(Mutex::new(MasqueradingPlane::new(inner)));
+            DataPath {
+                plane: Arc::clone(&masquerading) as SharedPlane,
+                masquerading,
+                table: None,
+                kernel: None,
+                kind,
+                scheduling,
+                fallback_reason: None,
+                trap: None,
+            }
         };
 
         let in_daemon = |fallback_reason| {
@@ -107,6 +115,15 @@ impl DataPath {
         }
     }
 
+    /// See [`masquerade::refresh`]. With ip_vs, the firewall masquerades packets itself.
+    pub fn refresh_masquerading(
+        &self,
+        root: &Root,
+        services: &[(Service, Vec<Server>)],
+    ) -> std::io::Result<()> {
+        if self.kernel.is_some() { Ok(()) } else { masquerade::refresh(&self.masquerading, root, services) }
+    }
+
     /// Diverts packets for these services to the daemon when they reach the kernel's stack.
     pub fn capture_services(
         &mut self,
@@ -118,13 +135,16 @@ impl DataPath {
         }
 
         if let Some(table) = &self.table {
-            let sources = source_addresses(services)?;
+            let sources = source_addresses(services, &lock(&self.masquerading))?;
             lock(table).set_sources(sources);
         }
 
         let trap = match &mut self.trap {
             Some(trap) => trap,
-            none => none.insert(PacketTrap::start(Arc::clone(&self.plane), self.scheduling)?),
+            none => {
+                let inner = lock(&self.masquerading).inner();
+                none.insert(PacketTrap::start(inner, self.scheduling)?)
+            }
         };
 
         trap.set_closing_services(closed);
@@ -134,7 +154,7 @@ impl DataPath {
     /// Adds these services to the set whose packets are captured. Returns false if [`Self::capture_services`] must be called first.
     pub fn extend_capture(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, DataPathError> {
         if let Some(table) = &self.table {
-            let sources = source_addresses(services)?;
+            let sources = source_addresses(services, &lock(&self.masquerading))?;
             lock(table).add_sources(sources);
         }
         self.trap.as_mut().map_or(Ok(false), |trap| trap.add(services)).map_err(DataPathError::Io)
@@ -187,11 +207,13 @@ impl DataPath {
 
     pub fn status(&self) -> PathStatus {
         let view = lock(&self.plane).path();
+        let masqueraded_servers = lock(&self.masquerading).masqueraded_servers();
+
         PathStatus {
             kind: self.kind,
             fallback_reason: self.fallback_reason.clone(),
             view,
-            daemon: self.trap.as_ref().map(PacketTrap::view),
+            daemon: self.trap.as_ref().map(|trap| TrapView { masqueraded_servers, ..trap.view() }),
         }
     }
 
@@ -222,10 +244,8 @@ impl DataPath {
         let mut trap_result = Ok(());
         if !keep_trap {
             // This also removes an earlier daemon's trap.
-            let trap = self
-                .trap
-                .take()
-                .map_or_else(|| PacketTrap::start(Arc::clone(&self.plane), self.scheduling), Ok);
+            let inner = lock(&self.masquerading).inner();
+            let trap = self.trap.take().map_or_else(|| PacketTrap::start(inner, self.scheduling), Ok);
             trap_result = trap.and_then(|trap| trap.close()).map_err(DataPathError::Io);
         }
 
@@ -245,10 +265,16 @@ pub fn connections(plane: &SharedPlane) -> Result<Vec<Connection>, DataPathError
     Ok(all)
 }
 
-/// Returns this host's source address for each full NAT server that it has a route to.
-fn source_addresses(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAddr>, DataPathError> {
-    let servers =
-        services.iter().flat_map(|(_, servers)| servers).filter(|s| s.forward == ForwardMethod::FullNat);
+/// Returns this host's source address for each full NAT or masqueraded server that it has a route to.
+fn source_addresses(
+    services: &[(Service, Vec<Server>)],
+    plane: &MasqueradingPlane,
+) -> Result<BTreeMap<IpAddr, IpAddr>, DataPathError> {
+    let servers = services.iter().flat_map(|(service, servers)| {
+        servers
+            .iter()
+            .filter(|s| s.forward == ForwardMethod::FullNat || plane.is_masqueraded(&service.key, s.address))
+    });
     let servers: BTreeSet<IpAddr> = servers.map(|server| server.address.ip()).collect();
     if servers.is_empty() {
         return Ok(BTreeMap::new());

@@ -13,6 +13,7 @@ mod iscsi_drain;
 mod keepalived_command;
 mod ldirectord;
 mod load;
+mod masquerade;
 mod net;
 mod packets;
 mod persistence;
@@ -66,6 +67,7 @@ const CASES: &[(&str, CaseBody)] = &[
     ("restarts_keep_flows", restarts::all),
     ("host_changes_keep_flows", host_network::host_changes_keep_flows),
     ("clients_on_director", host_network::clients_on_director),
+    ("masquerade_follows_the_firewall", masquerade::follows_the_firewall),
     ("full_table_keeps_flows", host_network::full_table_keeps_flows),
     ("ldirectord_drives_ipvsadm", ldirectord::drives_ipvsadm),
     ("health_checks_and_drain", health_checks::health_checks_and_drain),

@@ -155,10 +155,16 @@ pub fn path(status: &DirectorStatus) -> String {
         status.blocked.iter().map(|message| format!("  {}\n", base::text::escape_unprintable(message))),
     );
 
-    for chain in path.daemon.iter().flat_map(|daemon| &daemon.source_nat_chains) {
-        text += &format!(
-            "  SNAT and MASQUERADE in `{chain}` do not apply to services: if a real server has another gateway, use full NAT\n"
-        );
+    if let Some(daemon) = path.daemon.as_ref().filter(|daemon| !daemon.source_nat_chains.is_empty()) {
+        let chains = daemon.source_nat_chains.join("`, `");
+        text += &match daemon.masqueraded_servers {
+            0 => format!(
+                "  no real server is masqueraded by `{chains}`: if one has another gateway, use full NAT, or set \
+                 net.ipv4.vs.conntrack = 1 in /etc/sysctl.conf and masquerade by interface or destination\n"
+            ),
+            1 => format!("  1 real server is masqueraded by `{chains}`\n"),
+            count => format!("  {count} real servers are masqueraded by `{chains}`\n"),
+        };
     }
 
     for chain in path.daemon.iter().flat_map(|daemon| &daemon.bypassed_chains) {

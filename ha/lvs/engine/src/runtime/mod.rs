@@ -409,6 +409,16 @@ impl DirectorRuntime {
 
     fn reconcile_plane(&mut self) -> Result<(), DataPathError> {
         self.refresh_stats()?;
+
+        let refreshed = self
+            .path
+            .as_ref()
+            .map_or(Ok(()), |path| path.refresh_masquerading(&self.root, &self.director.services()));
+        self.set_error(
+            "masquerade",
+            refreshed.err().map(|error| format!("cannot follow the firewall's MASQUERADE rules: {error}")),
+        );
+
         self.director.set_health(self.checker.as_ref().map(Checker::health).unwrap_or_default());
 
         if let Some(path) = &self.path {

@@ -11,16 +11,16 @@ use crate::trap::ruleset_names::TABLE_NAME;
 use crate::trap::sys;
 
 const NFT_MSG_GETCHAIN: u16 = 10 << 8 | 4;
-const NFT_MSG_GETRULE: u16 = 10 << 8 | 7;
+pub const NFT_MSG_GETRULE: u16 = 10 << 8 | 7;
 /// The size of `struct nfgenmsg`.
-const HEADER_BYTES: usize = 4;
+pub const HEADER_BYTES: usize = 4;
 /// The table attribute of both chains and rules.
 const NFTA_TABLE: u16 = 1;
 const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_CHAIN_HOOK: u16 = 4;
 const NFTA_CHAIN_POLICY: u16 = 5;
-const NFTA_RULE_CHAIN: u16 = 2;
-const NFTA_RULE_EXPRESSIONS: u16 = 4;
+pub const NFTA_RULE_CHAIN: u16 = 2;
+pub const NFTA_RULE_EXPRESSIONS: u16 = 4;
 const NFTA_LOOKUP_DREG: u16 = 3;
 const DROP: u32 = 0;
 const VERDICT_REGISTER: u32 = 0;
@@ -31,7 +31,7 @@ const IPT_SO_GET_ENTRIES: i32 = 65;
 const LEGACY_BYTES_MAX: usize = 512 << 20;
 
 /// Returns the names of a message's family, table and chain.
-fn chain_of(message: &Message, name: u16) -> Option<[&str; 3]> {
+pub fn chain_of(message: &Message, name: u16) -> Option<[&str; 3]> {
     let family = match i32::from(*message.body.first()?) {
         libc::NFPROTO_INET => "inet",
         libc::NFPROTO_IPV4 => "ip",

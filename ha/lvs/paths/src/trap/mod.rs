@@ -31,6 +31,7 @@ mod raw_output;
 mod reinject;
 mod rules;
 mod ruleset_names;
+mod source_nat;
 mod stamp;
 mod sys;
 mod tap_device;
@@ -53,6 +54,7 @@ use crate::trap::capture::{CaptureSet, CaptureTracker};
 pub use crate::trap::flush_watcher::FlushWatcher;
 use crate::trap::nft::Nft;
 use crate::trap::packet_thread::{ClosedServices, PacketThread};
+pub use crate::trap::source_nat::{OutgoingFlow, SourceNatRules};
 pub use crate::trap::tap_device::NAME as DEVICE;
 use crate::trap::tap_device::TapDevice;
 
@@ -342,6 +344,7 @@ impl PacketTrap {
             bypassed_chains: self.bypassed_chains.clone(),
             source_nat_chains: self.source_nat_chains.clone(),
             problems,
+            ..TrapView::default()
         }
     }
 

@@ -28,6 +28,15 @@ const NFTA_GEN_ID: u16 = 1;
 /// The size of `struct nfgenmsg`.
 const HEADER_BYTES: usize = 4;
 
+/// The ruleset generation, which increases by one with each change by any program.
+pub fn generation(socket: &Socket) -> io::Result<u32> {
+    let replies = socket.request(NFT_MSG_GETGEN, 0, &[0; HEADER_BYTES])?;
+    let generation = replies.iter().find_map(|reply| reply.attributes(HEADER_BYTES).u32(NFTA_GEN_ID));
+    generation
+        .map(u32::from_be)
+        .ok_or_else(|| io::Error::other("nftables did not report the ruleset generation"))
+}
+
 pub struct Nft {
     program: PathBuf,
     socket: Socket,
@@ -79,13 +88,9 @@ impl Nft {
         )))
     }
 
-    /// The ruleset generation, which increases by one with each change by any program.
+    /// See [`generation`].
     pub fn generation(&self) -> io::Result<u32> {
-        let replies = self.socket.request(NFT_MSG_GETGEN, 0, &[0; HEADER_BYTES])?;
-        let generation = replies.iter().find_map(|reply| reply.attributes(HEADER_BYTES).u32(NFTA_GEN_ID));
-        generation
-            .map(u32::from_be)
-            .ok_or_else(|| io::Error::other("nftables did not report the ruleset generation"))
+        generation(&self.socket)
     }
 
     /// Returns the handles of our tables and rules. They change whenever the rules are rewritten.
