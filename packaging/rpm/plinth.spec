@@ -20,10 +20,12 @@ Suggests: ansible-core, bash-completion, librbd1
 
 %install
 cp -al "%{tree}/." "%{buildroot}"
+# This is RHEL's default. sed breaks the hard link, so the Debian package keeps its own.
+sed -i 's/^node.startup = manual$/node.startup = automatic/' "%{buildroot}/usr/share/plinth/etc/iscsi/iscsid.conf"
 
 %post
 @EVENTS@
-if [ "$1" = 1 ]; then installed; else upgraded; fi
+if [ "$1" = 1 ]; then installed; install_rpm_defaults; else upgraded; fi
 
 %preun
 @EVENTS@

@@ -2,6 +2,8 @@
 set -e
 
 units="plinthd.socket plinthd.service plinth-tgtd.service plinth-volumes.service plinth-drbd.service"
+# Guides put files into these directories of the replaced packages.
+directories="/etc/corosync /etc/drbd.d /etc/iscsi /etc/keepalived /etc/lvm/profile /etc/pacemaker /etc/rtslib-fb-target/backup /etc/tgt/conf.d"
 
 with_systemd() {
     [ -d /run/systemd/system ]
@@ -19,11 +21,11 @@ is_starting() {
 set_up() {
     # Members of this group may view the node's status.
     getent group plinth >/dev/null || groupadd --system plinth
-    # Guides for pcs set this user's password, and guides for Corosync copy files here. Plinth gives the user no rights.
+    # Guides for pcs set this user's password. Plinth gives the user no rights.
     getent group haclient >/dev/null || groupadd --system haclient
     getent passwd hacluster >/dev/null || useradd --system --gid haclient --home-dir /var/lib/pacemaker --shell /usr/sbin/nologin hacluster
-    mkdir -p /etc/corosync
-    mkdir -p /etc/rtslib-fb-target
+    # shellcheck disable=SC2086 # a list
+    mkdir -p $directories
     /usr/sbin/plinth-names update
     ! with_systemd || systemctl daemon-reload
 }
@@ -41,6 +43,14 @@ plinth is installed, but nothing is running yet. Start one of its daemons:
   systemctl enable --now plinth-tgtd               only the iSCSI target, replacing tgt
 See /usr/share/doc/plinth/start/install.md.
 END
+}
+
+# Guides for RHEL and Fedora rely on their iscsid.conf, which makes sessions return after a reboot. SUSE's does not. Unlike dpkg, rpm
+# does not ask about this file if the stock package is installed later.
+install_rpm_defaults() {
+    if [ ! -e /etc/iscsi/iscsid.conf ] && ! grep -Eqs '^ID(_LIKE)?=.*suse' /etc/os-release; then
+        install -m 600 /usr/share/plinth/etc/iscsi/iscsid.conf /etc/iscsi/iscsid.conf
+    fi
 }
 
 upgraded() {
@@ -116,9 +126,10 @@ purged() {
     state=/var/lib/plinth
     rm -rf $state/cluster $state/csync2 $state/initiator $state/services $state/state $state/web /run/plinth /etc/plinth/disks*
     rm -rf $state/admin $state/pcsd $state/upgrade $state/usage
-    rm -f $state/tgtd.* $state/gate.*.lock $state/lvs.json* $state/remotes.json* /etc/plinth/names /etc/plinth/web-users /etc/plinth/web-users.spare*
+    rm -f $state/tgtd.* $state/gate.*.lock $state/lvs.json* $state/remotes.json* /etc/plinth/web-users /etc/plinth/web-users.spare*
+    rm -f /etc/plinth/names /etc/plinth/full-paths
     rm -f $state/targetcli.json*
-    rmdir /etc/rtslib-fb-target 2>/dev/null || true
+    rmdir /etc/rtslib-fb-target/backup /etc/rtslib-fb-target 2>/dev/null || true
     [ ! -d /etc/plinth/lvs ] || find /etc/plinth/lvs -maxdepth 1 -type l -delete
     # Disks outlive the package, and so do the reservations and fencing records for them. LUN serial numbers derive from instance-id.
     rmdir $state/witness $state/reservations $state/kept 2>/dev/null || true

@@ -3,3 +3,4 @@
 
 mod manuals;
 mod proxmox;
+mod replaced_packages;

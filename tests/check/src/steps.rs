@@ -241,6 +241,7 @@ pub fn one_suite(suite: &str, options: &[&str]) -> Result<()> {
 fn shellcheck() -> Result<String> {
     requirements::install(&[("shellcheck", "shellcheck")])?;
     run(&mut command("shellcheck --external-sources --check-sourced tests/hosts/run"))?;
+    run(&mut command("shellcheck packaging/tests/record-replaced-packages"))?;
     run(&mut command(
         "shellcheck --shell=sh packaging/scripts/events.sh packaging/scripts/init-script packaging/scripts/plinth-names",
     ))?;

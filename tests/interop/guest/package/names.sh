@@ -54,7 +54,9 @@ expect_output 0 "--web" plinthd --help
 for file in doc/plinth/{start/install.md,concepts/node-daemon.md,examples/{targets.conf,Containerfile,plinth.json}} man/man8/plinth{,d,-names,-restart,-web}.8.gz; do
   [ -s "/usr/share/$file" ] || fail "no /usr/share/$file"
 done
-for name in cman corosync pcsd drbd iscsid; do cmp {/usr/share/plinth/units,/usr/lib/systemd/system}/$name.service; done
+[ -d /etc/pacemaker ] || fail "no /etc/pacemaker"
+grep -qx 'node.startup = manual' /usr/share/plinth/etc/iscsi/iscsid.conf || fail "iscsid.conf lacks Debian's default"
+for name in cman corosync pcsd pcsd-ruby lvmlocks drbd iscsid; do cmp {/usr/share/plinth/units,/usr/lib/systemd/system}/$name.service; done
 mark "installed"
 
 for name in $others; do add "$name"; judge $(present); done
@@ -74,7 +76,7 @@ ours crm_mon cibadmin attrd_updater
 [ ! -e /usr/local/sbin/csync2 ] || fail "an installed csync2 would be hidden"
 plinth-names yield pacemaker
 echo mine >/usr/local/sbin/pvck
-expect_output 0 "/usr/local/sbin/pvck does not belong to Plinth" plinth-names prefer lvm2 gfs2-utils
+expect_output 0 "/usr/local/sbin/pvck does not belong to Plinth" plinth-names prefer --keep-paths lvm2 gfs2-utils
 ours lvs vgcreate mkfs.gfs2 mount.gfs2
 theirs /usr/sbin/lvs /sbin/lvm tgtadm
 expect_output 0 '{"name": "lvs", "group": "lvm2", "whose": "plinth", "file": "/usr/local/sbin/lvs"}' plinth-names list --json
@@ -97,6 +99,35 @@ plinth-names yield lvm2
 theirs lvs
 judge $others
 mark "after the others"
+
+stock_files() { find /usr/sbin /usr/bin -name '*.plinth-*' -o \( -type f ! -name 'plinth*' \) -o \( -type l ! -lname '*plinth' ! -lname '/etc/*' \) | sort | xargs stat -c '%N %a %s'; }
+before=$(stock_files)
+groups="ipvsadm lvm2 gfs2-utils open-iscsi"
+paths=(/sbin/{ipvsadm,vgs,fsck.gfs2,gfs2_fsck,iscsiadm} /usr/bin/iscsiadm)
+plinth-names prefer $groups
+ours "${paths[@]}"
+theirs /sbin/lvm /usr/sbin/tgtadm
+grep -q plinth-names /etc/init.d/iscsi || fail "no init script for iscsi"
+! grep -qs plinth-names /etc/init.d/open-iscsi || fail "the init script of open-iscsi was replaced"
+for name in $groups; do add "$name"; done
+dpkg -i second.deb
+ours "${paths[@]}"
+plinth-names yield $groups
+theirs "${paths[@]}"
+[ ! -e /etc/init.d/iscsi ] || fail "the init script for iscsi remains"
+none "$(diff <(echo "$before") <(stock_files) || true)"
+plinth-names prefer $groups
+dpkg -r plinth
+none "$(diff <(echo "$before") <(stock_files) || true)"
+dpkg -i second.deb
+ours "${paths[@]}"
+drop ipvsadm
+plinth-names yield $groups
+ours /sbin/ipvsadm
+none "$(find /usr/sbin /usr/bin -name '*.plinth-*')"
+add ipvsadm
+judge $others
+mark "full paths"
 
 for name in $others; do drop "$name"; judge $(present); done
 judge

@@ -12,6 +12,8 @@ expect_output 0 "nothing is running yet" rpm -i --nodeps first.rpm
 ours plinthd tgtadm lvs mount.gfs2
 grep -q ^plinth: /etc/group || fail "no group"
 none "$(rpm -V --nodeps plinth)"
+grep -qx 'node.startup = automatic' /etc/iscsi/iscsid.conf || fail "sessions would not return after a reboot"
+expect_output 0 600 stat -c %a /etc/iscsi/iscsid.conf
 mark installed
 
 # This package simulates scsi-target-utils and lvm2, with a program and a link.
@@ -48,6 +50,10 @@ ours tgtadm lvs
 mark "upgraded alongside another package"
 
 rpm -i $other
+plinth-names prefer tgt lvm2
+ours /usr/sbin/{tgtadm,lvs}
+rpm -U --force $other
+ours /usr/sbin/{tgtadm,lvs}
 mkdir -p /var/lib/plinth/kept/1
 rpm -e plinth
 none "$(rpm -V other)"
