@@ -47,3 +47,24 @@ impl ReadCache {
         self.file.read_exact_at(bytes, at)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use testkit::loop_device::LoopDevice;
+
+    use super::*;
+
+    #[test]
+    fn pages_from_before_another_nodes_write_are_not_read_needs_root() {
+        let directory = world::TestDir::new();
+        let image = directory.write_file("/image", vec![1; 1 << 20]);
+        let disk = LoopDevice::attach(&image, &[]).unwrap();
+        let other_reader = File::open(disk.path()).unwrap();
+        let mut bytes = [0; 512];
+        other_reader.read_exact_at(&mut bytes, 0).unwrap();
+
+        File::options().write(true).open(&image).unwrap().write_all_at(&[2; 512], 0).unwrap();
+        ReadCache::open(&other_reader).unwrap().read(0, &mut bytes).unwrap();
+        assert_eq!(bytes, [2; 512]);
+    }
+}

@@ -247,10 +247,10 @@ fn token_that_a_pool_has_revoked_cannot_administer_it() {
     site.rig.run(&["token", "delete", "revoked", "--pool", "tank"]);
     assert_eq!(statuses(&revoked), [401, 200]);
 
-    // Repeating the command extends a token to the other pool, but gives it no further rights.
+    // Repeating the command without a pool gives a token no further rights.
     let planted = token("planted", &["--pool", "tank"]);
-    site.rig.run(&["token", "create", "planted", "--role", "admin"]);
-    assert_eq!(statuses(&planted), [403, 403]);
+    assert!(!site.rig.try_run(&["token", "create", "planted", "--role", "admin"]).status.success());
+    assert_eq!(statuses(&planted), [403, 401]);
 }
 
 #[test]

@@ -311,7 +311,7 @@ fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
     // Without quorum, the node admits only a user that root creates there.
     let ann = san.login(0, "rescue");
     let refused = ann.post("session", &json!({ "user": "ann", "password": PASSWORD }));
-    assert!(refused.status == 503 && refused.body.contains("admits nobody"), "{refused:?}");
+    assert!(refused.status == 503 && refused.body.contains("refuses all logins"), "{refused:?}");
 
     let overview = ann.until("overview", |overview| overview["cluster"]["quorate"] == false);
     assert!(

@@ -85,7 +85,7 @@ function adoptSession(session) {
   }
 }
 
-/** A node that admits nobody may catch up at any time. The form then drops its notice, or the session continues. */
+/** A node that refuses all logins may catch up at any time. The form then drops its notice, or the session continues. */
 function waitForNode() {
   clearTimeout(retryTimer);
   retryTimer = setTimeout(async () => {

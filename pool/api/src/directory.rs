@@ -99,7 +99,7 @@ impl PoolClient {
             match reply {
                 Ok(reply) => pools.push((pool, reply)),
                 Err(error) if only.is_none() && self.is_on_other_node(&pool) => {
-                    unreached.push(describe(&pool, &error))
+                    unreached.push(describe(&pool, &error));
                 }
                 Err(error) if only.is_some() || error.kind == ErrorKind::Forbidden => return Err(error),
                 Err(error) => {

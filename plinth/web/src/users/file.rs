@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    fn file(users: &[(&str, u64)], removed_ms: serde_json::Value) -> UserFile {
+    fn file(users: &[(&str, u64)], removed_ms: &serde_json::Value) -> UserFile {
         let user = |changed_ms| json!({ "changed_ms": changed_ms, "hash": "", "view_only": false, "is_shared": true });
         let users = BTreeMap::from_iter(users.iter().map(|(name, changed_ms)| (*name, user(changed_ms))));
 
@@ -119,12 +119,12 @@ mod tests {
 
     #[test]
     fn latest_change_to_each_name_wins_a_merge_in_either_order() {
-        let one = file(&[("ann", 10), ("bob", 10), ("eve", 30)], json!({ "joe": 20 }));
-        let two = file(&[("ann", 20), ("joe", 10)], json!({ "bob": 20, "eve": 20 }));
+        let one = file(&[("ann", 10), ("bob", 10), ("eve", 30)], &json!({ "joe": 20 }));
+        let two = file(&[("ann", 20), ("joe", 10)], &json!({ "bob": 20, "eve": 20 }));
 
         for (mut own, other) in [(one.clone(), two.clone()), (two, one)] {
             own.merge(other);
-            assert_eq!(own, file(&[("ann", 20), ("eve", 30)], json!({ "bob": 20, "joe": 20 })));
+            assert_eq!(own, file(&[("ann", 20), ("eve", 30)], &json!({ "bob": 20, "joe": 20 })));
         }
     }
 }

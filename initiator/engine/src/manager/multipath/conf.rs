@@ -285,13 +285,13 @@ impl MultipathConf {
             (["multipaths", "multipath"], "wwid") => value.clone_into(&mut self.disks.last_mut()?.wwid),
             (["multipaths", "multipath"], "alias") => self.disks.last_mut()?.alias = Some(value.to_owned()),
             (_, "vendor") if has_selector => {
-                self.selector_of(sections)?.vendor = Some(Pattern::parse(value)?)
+                self.selector_of(sections)?.vendor = Some(Pattern::parse(value)?);
             }
             (_, "product") if has_selector => {
-                self.selector_of(sections)?.product = Some(Pattern::parse(value)?)
+                self.selector_of(sections)?.product = Some(Pattern::parse(value)?);
             }
             (_, "user_friendly_names") if has_naming => {
-                self.naming_of(sections)?.is_friendly = Some(boolean(value)?)
+                self.naming_of(sections)?.is_friendly = Some(boolean(value)?);
             }
             (_, "alias_prefix") if has_naming => self.naming_of(sections)?.prefix = Some(value.to_owned()),
             _ => _ = self.unused_keywords.insert(keyword.to_owned()),

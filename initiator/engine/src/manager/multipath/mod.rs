@@ -75,7 +75,7 @@ impl MultipathNames {
                     match round.name(&disk) {
                         Ok(is_new) => named.extend(is_new.then_some(disk.device)),
                         Err(error) => {
-                            problems.push(format!("{} lacks its multipath name: {error}", disk.device))
+                            problems.push(format!("{} lacks its multipath name: {error}", disk.device));
                         }
                     }
                 }
