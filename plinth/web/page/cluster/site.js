@@ -4,7 +4,7 @@ import { path, request } from '../api.js';
 import { dateTime, names, sentence } from '../format.js';
 import { jobDialog, previewAndRun } from '../pages/jobs.js';
 import { load } from '../poll.js';
-import { isSuperuser } from '../store.js';
+import { isStale, isSuperuser } from '../store.js';
 import { openDialog } from '../ui/dialog.js';
 import { h } from '../ui/dom.js';
 import { openForm } from '../ui/form.js';
@@ -16,7 +16,17 @@ const UPGRADE_PATH = 'cluster/upgrade';
 
 /** @type {(text: string, label: string, onclick: () => unknown) => HTMLElement} */
 const dialogButton = (text, label, onclick) =>
-  h('button', { class: 'action', 'aria-label': label, 'aria-haspopup': 'dialog', onclick }, `${text}…`);
+  h(
+    'button',
+    {
+      class: 'action',
+      'aria-label': label,
+      'aria-haspopup': 'dialog',
+      'aria-disabled': isStale() && 'true',
+      onclick: () => isStale() || onclick(),
+    },
+    `${text}…`,
+  );
 
 /** @param {Api.Machine} node */
 function maintenanceForm({ name, drained }) {
