@@ -71,8 +71,8 @@ pub struct Offer {
 pub enum Grant {
     /// For a node.
     Node { conf: String, key: Vec<u8>, admin_key: Vec<u8> },
-    /// The witness gets no key with which it could command a node.
-    Witness { key: Vec<u8> },
+    /// The witness gets no key with which it could command a node. `secret` authenticates the nodes to a dedicated witness.
+    Witness { key: Vec<u8>, secret: [u8; 32] },
 }
 
 /// A finished join.
@@ -161,7 +161,7 @@ fn check_this_host(root: &Root, offer: &Offer) -> Result {
     }
 }
 
-fn install(root: &Root, offer: &Offer, grant: Grant) -> Result {
+fn install(root: &Root, offer: &Offer, grant: Grant, is_dedicated: bool) -> Result {
     match grant {
         Grant::Node { conf, key, admin_key } => {
             // A node that has the files already gets a newer cluster.conf from the other members.
@@ -174,8 +174,9 @@ fn install(root: &Root, offer: &Offer, grant: Grant) -> Result {
             daemon::join(root)?;
             units::start_cluster_units(root)
         }
-        Grant::Witness { key } => {
+        Grant::Witness { key, secret } => {
             files::add_witness_key(root, &offer.cluster, &key)?;
+            dedication::set(root, &offer.cluster, is_dedicated.then_some(secret))?;
 
             // The target records which nodes were fenced.
             let path = root.join(files::TARGETS_CONF);
@@ -216,11 +217,14 @@ pub fn join(
         units::enable_at_boot(root)?;
 
         announce(&format!("Joining cluster {}...", offer.cluster));
-        install(root, &offer, inviter.call(JoinStep::Claim)?)?;
+        install(root, &offer, inviter.call(JoinStep::Claim)?, is_dedicated)?;
         inviter.call(JoinStep::Complete)
     };
+
+    // Repeating a finished join changes nothing, so a change of `--dedicated` needs a new invitation.
+    let is_dedicated_now = dedication::read(root)?.is_some_and(|own| own.cluster == offer.cluster);
     let warnings = match offer.progress {
-        Progress::Used if offer.has_key => Vec::new(),
+        Progress::Used if offer.has_key && is_dedicated == is_dedicated_now => Vec::new(),
         Progress::Used => {
             return refuse("this invitation has already been used; run `plinth cluster invite` again");
         }
@@ -229,8 +233,5 @@ pub fn join(
         }
     };
 
-    if offer.role == Role::Witness {
-        dedication::set(root, &offer.cluster, is_dedicated)?;
-    }
     Ok(Joined { cluster: offer.cluster, host: offer.host, role: offer.role, warnings })
 }

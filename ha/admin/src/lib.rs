@@ -4,7 +4,7 @@
 pub mod channel;
 pub mod conf_file;
 pub mod daemon;
-mod dedication;
+pub mod dedication;
 pub mod error;
 pub mod files;
 pub mod invitations;

@@ -117,7 +117,7 @@ impl HostRequest for NodeRequest {
             NodeRequest::Activate(text) => daemon::activate(root, text).map(|warnings| json!(warnings)),
             NodeRequest::AddWitnessKey { cluster, key } => done(files::add_witness_key(root, &cluster, &key)),
             NodeRequest::RemoveWitnessKey { cluster, key } => {
-                crate::dedication::set(root, &cluster, false)?;
+                crate::dedication::set(root, &cluster, None)?;
                 done(files::remove_witness_key(root, &cluster, &key))
             }
             NodeRequest::RotateKey(request) => {

@@ -65,7 +65,13 @@ pub fn main(args: &[OsString]) -> i32 {
 }
 
 fn serve(root: &Root, daemon: &StartingDaemon) -> anyhow::Result<()> {
-    let service = Service { root: root.clone(), accepted: accepted_by_pcsd, program: OWN_PROGRAM.into() };
+    let service = Service {
+        root: root.clone(),
+        accepted: accepted_by_pcsd,
+        // No cluster's key is accepted here.
+        check_client_keys: Box::new(|| Ok(())),
+        program: OWN_PROGRAM.into(),
+    };
     let server = Server::start(None, PCSD_PORT, service)
         .with_context(|| format!("cannot listen on TCP port {PCSD_PORT}"))?;
 

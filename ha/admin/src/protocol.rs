@@ -1,6 +1,7 @@
 //! The protocol to other hosts. The local host handles a request in this process. Any other host handles it in
 //! `plinth host-request`, which exchanges JSON on its standard streams. The administration channel starts that command, or
 //! else ssh does.
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -98,16 +99,23 @@ fn deliver(
 ) -> Result<String, SshError> {
     let failed = |reason| SshError::ChannelFailed { host: host.to_owned(), reason };
 
-    let mut errors = Vec::new();
+    // Only the last refusal on each port matters, because the credentials for it are ordered from the strongest to the weakest.
+    let mut errors = BTreeMap::new();
     for credential in credentials {
+        if matches!(errors.get(&credential.port), Some(ExchangeError::Unreachable(..))) {
+            continue;
+        }
+
         match exchange(host, credential, request) {
             Ok(reply) => return Ok(reply),
             Err(ExchangeError::Failed(reason)) => return Err(SshError::Failed(reason)),
-            Err(error) if error.had_no_effect() => errors.push(error),
+            Err(error) if error.had_no_effect() => drop(errors.insert(credential.port, error)),
             Err(error) => return Err(failed(error.to_string())),
         }
     }
 
+    // The daemon's port is the higher one, and its refusal says more than pcsd's.
+    let errors = Vec::from_iter(errors.into_values().rev());
     through_ssh().map_err(|error| match (error, errors.first()) {
         (SshError::Unreachable { .. }, Some(refusal @ ExchangeError::NotPermitted)) => {
             SshError::Failed(format!("{refusal}; run the command on {host} itself"))

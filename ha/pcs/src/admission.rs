@@ -184,8 +184,13 @@ impl Admission<'_> {
     fn grant(&self) -> Result<Grant> {
         let Invitation { host, role, altnames, .. } = &self.invitation;
         let key = self.key.clone();
+        let missing = |path| format!("{path} does not exist");
+        let admin_key = files::read_admin_key(self.root)?.ok_or_else(|| missing(files::ADMIN_KEY_PATH))?;
         if *role == Role::Witness {
-            return Ok(Grant::Witness { key });
+            return Ok(Grant::Witness {
+                key,
+                secret: ha_admin::dedication::witness_secret(&admin_key, host),
+            });
         }
 
         // A reinstalled node changes nothing in cluster.conf, so it can return to a cluster without quorum.
@@ -198,9 +203,7 @@ impl Admission<'_> {
             .commit(self.root)?;
         }
 
-        let missing = |path| format!("{path} does not exist");
         let conf = files::read_conf(self.root)?.ok_or_else(|| missing(ha_engine::cluster::CONF_PATH))?;
-        let admin_key = files::read_admin_key(self.root)?.ok_or_else(|| missing(files::ADMIN_KEY_PATH))?;
         Ok(Grant::Node { conf, key, admin_key })
     }
 

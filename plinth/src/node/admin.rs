@@ -11,6 +11,7 @@ use ha_admin::channel::stream::DAEMON_PORT;
 use ha_admin::files::is_channel_enabled;
 
 use super::context::NodeContext;
+use super::running::client_keys::ClientKeys;
 use super::subsystem::{EnablingConfig, Subsystem};
 
 /// The subsystem that serves the requests of other hosts.
@@ -38,8 +39,15 @@ impl Subsystem for Admin {
             return Ok(());
         }
 
-        let service =
-            Service { root: context.root.clone(), accepted: accepted_by_daemon, program: OWN_PROGRAM.into() };
+        let client_keys = context.state::<ClientKeys>();
+        client_keys.read_own_cluster(&context.root);
+
+        let service = Service {
+            root: context.root.clone(),
+            accepted: accepted_by_daemon,
+            check_client_keys: Box::new(move || client_keys.admission()),
+            program: OWN_PROGRAM.into(),
+        };
         let started = Server::start(context.settings.admin, DAEMON_PORT, service)
             .with_context(|| format!("cannot listen on TCP port {DAEMON_PORT}"))?;
 

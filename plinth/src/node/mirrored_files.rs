@@ -1,7 +1,7 @@
 //! The files that are the same on all nodes because they mirror the replicated state: client clusters' keys and alert destinations.
 //!
-//! Their readers use the files even if this node is not current. A node must send alerts without quorum, and two clusters that are
-//! each other's witness could otherwise never start.
+//! Alerts use their file even if this node is not current, because a node must report that it has no quorum. The keys are checked
+//! with [`ClientKeys::admission`].
 
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::context::NodeContext;
+use super::running::client_keys::ClientKeys;
 use super::running::state::handle;
 use super::subsystem::Subsystem;
 use super::witness::Witness;
@@ -106,11 +107,15 @@ impl MirroredFiles for KeyFiles {
             }
         }
 
-        // Another cluster's invalid key is not this write's failure. The status reports it.
+        self.reload();
+        Ok(())
+    }
+
+    fn reload(&self) {
+        // Another cluster's invalid key is not this change's failure. The status reports it.
         if let Some(Err(error)) = self.1.upgrade().map(|context| Witness.read_files(&context)) {
             tracing::warn!(%error, "the witness cannot serve every cluster");
         }
-        Ok(())
     }
 
     fn content(&self, value: &Value) -> Result<Vec<u8>, ConsumerError> {
@@ -137,21 +142,31 @@ impl MirroredFiles for AlertsFile {
     }
 }
 
-/// The keys' mirror, and the alerts'.
-type Mirrors = OnceLock<[Mirror; 2]>;
+#[derive(Default)]
+struct AlertsMirror(OnceLock<Mirror>);
 
 /// Starts to synchronize the files, unless that has started.
 pub fn start(context: &Arc<NodeContext>) -> io::Result<()> {
-    let mirrors = context.state::<Mirrors>();
-    if mirrors.get().is_none() {
-        let (state, root) = (handle(context), &context.root);
-        let keys = Box::new(KeyFiles(root.clone(), Arc::downgrade(context)));
-        let keys = Mirror::start(&state, root, (KEYS_SECTION, KEYS_DIR), keys)?;
-        let alerts = (shared_destinations::SECTION, "/etc/plinth/alerts");
-        let alerts = Mirror::start(&state, root, alerts, Box::new(AlertsFile(root.clone())))?;
-        mirrors.get_or_init(|| [keys, alerts]);
+    let (keys, alerts) = (context.state::<ClientKeys>(), context.state::<AlertsMirror>());
+    let (state, root) = (handle(context), &context.root);
+
+    if keys.mirror.get().is_none() {
+        let files = Box::new(KeyFiles(root.clone(), Arc::downgrade(context)));
+        let mirror = Mirror::start(&state, root, (KEYS_SECTION, KEYS_DIR), files)?;
+        keys.mirror.get_or_init(|| mirror);
+    }
+
+    if alerts.0.get().is_none() {
+        let names = (shared_destinations::SECTION, "/etc/plinth/alerts");
+        let mirror = Mirror::start(&state, root, names, Box::new(AlertsFile(root.clone())))?;
+        alerts.0.get_or_init(|| mirror);
     }
     Ok(())
+}
+
+fn with_mirrors<T>(context: &NodeContext, work: impl FnOnce(Vec<&Mirror>) -> T) -> T {
+    let (keys, alerts) = (context.state::<ClientKeys>(), context.state::<AlertsMirror>());
+    work(keys.mirror.get().into_iter().chain(alerts.0.get()).collect())
 }
 
 fn failure(error: impl std::fmt::Display) -> Failure {
@@ -160,18 +175,18 @@ fn failure(error: impl std::fmt::Display) -> Failure {
 
 /// Commits the files' edits. Fails if this node is not current.
 pub fn synchronize(context: &NodeContext) -> Result<(), Failure> {
-    context.state::<Mirrors>().get().into_iter().flatten().try_for_each(Mirror::synchronize).map_err(failure)
+    with_mirrors(context, |all| all.into_iter().try_for_each(Mirror::synchronize)).map_err(failure)
 }
 
 /// Commits the files' edits if this node is current.
 pub fn share_edits(context: &NodeContext) -> Result<(), Failure> {
-    context.state::<Mirrors>().get().into_iter().flatten().try_for_each(Mirror::share_edits).map_err(failure)
+    with_mirrors(context, |all| all.into_iter().try_for_each(Mirror::share_edits)).map_err(failure)
 }
 
 /// Runs `edit` on the current key files, and returns once all members have the result.
 pub fn edit_keys<T>(context: &NodeContext, edit: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
-    let mirrors = context.state::<Mirrors>();
-    let Some([keys, _]) = mirrors.get() else { return Err(failure("the node daemon is still starting")) };
+    let client_keys = context.state::<ClientKeys>();
+    let keys = client_keys.mirror.get().ok_or_else(|| failure("the node daemon is still starting"))?;
 
     keys.synchronize().map_err(failure)?;
     let result = keys.edit(edit)?;
@@ -180,5 +195,5 @@ pub fn edit_keys<T>(context: &NodeContext, edit: impl FnOnce() -> Result<T, Fail
 
 /// Describes what keeps the files from being the same on all nodes.
 pub fn problems(context: &NodeContext) -> Vec<String> {
-    context.state::<Mirrors>().get().into_iter().flatten().flat_map(Mirror::problems).collect()
+    with_mirrors(context, |all| all.into_iter().flat_map(Mirror::problems).collect())
 }

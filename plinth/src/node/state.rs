@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ha_api::state::{
-    AcceptLoss, AcceptState, ApplyConfig, ApplyRequest, AuditQuery, CommitState, ConfigChange, ConfigFile,
-    ExportConfig, PeekState, ReadAudit, ReadState, StateView, SynchronizeFiles,
+    AcceptLoss, AcceptState, ApplyConfig, ApplyRequest, AuditQuery, CheckClientKeys, CommitState,
+    ConfigChange, ConfigFile, ExportConfig, PeekState, ReadAudit, ReadState, StateView, SynchronizeFiles,
 };
 use ha_engine::state::{
     AuditEntry, AuditRecord, CommitError, Consent, NotCurrent, StateHandle, Transaction, export,
@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::context::NodeContext;
 use super::mirrored_files;
+use super::running::client_keys::ClientKeys;
 use super::running::settings;
 use super::running::state::handle;
 use super::status::{DaemonStatus, Problems};
@@ -170,6 +171,11 @@ impl Subsystem for ReplicatedState {
             }),
             SynchronizeFiles::NAME => request
                 .serve::<SynchronizeFiles>(|(), _| mirrored_files::synchronize(context).map(|()| Done {})),
+            CheckClientKeys::NAME => request.serve::<CheckClientKeys>(|(), _| {
+                let client_keys = context.state::<ClientKeys>();
+                client_keys.read_own_cluster(&context.root);
+                Ok(client_keys.admission())
+            }),
             ExportConfig::NAME => request.serve::<ExportConfig>(|(), _| export_config(context)),
             ApplyConfig::NAME => request.serve::<ApplyConfig>(|body, _| apply_config(context, &body)),
             _ => Err(request.unknown()),

@@ -17,6 +17,7 @@ use target_config::service_targets::covers;
 
 use super::context::NodeContext;
 use super::metrics::gauge;
+use super::running::client_keys::ClientKeys;
 use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems, ServedCluster, WitnessView};
 use super::subsystem::{EnablingConfig, Subsystem};
@@ -34,7 +35,7 @@ type WitnessState = Mutex<WitnessService>;
 struct NoTarget;
 
 /// The node's target, as storage that can fence nodes.
-struct FenceableTarget(Arc<RunningTarget>);
+struct FenceableTarget(Arc<RunningTarget>, Arc<ClientKeys>);
 
 impl FenceableTarget {
     fn admission(&self) -> Result<target_engine::Admission, NoTarget> {
@@ -43,6 +44,10 @@ impl FenceableTarget {
 }
 
 impl Admission for FenceableTarget {
+    fn check_key(&self, cluster: &str) -> Result<(), AdmissionError> {
+        Ok(self.1.admission_of(cluster)?)
+    }
+
     fn close(
         &self,
         last: &NodeIncarnation,
@@ -120,7 +125,9 @@ impl Subsystem for Witness {
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
-        let admission: Arc<dyn Admission> = Arc::new(FenceableTarget(context.state()));
+        context.state::<ClientKeys>().read_own_cluster(&context.root);
+
+        let admission: Arc<dyn Admission> = Arc::new(FenceableTarget(context.state(), context.state()));
         lock(&context.state::<WitnessState>()).start(&context.root, context.settings.witness, &admission)?;
         Ok(())
     }
@@ -132,6 +139,7 @@ impl Subsystem for Witness {
     fn read_files(&self, context: &NodeContext) -> anyhow::Result<()> {
         let state = context.state::<WitnessState>();
         let mut service = lock(&state);
+        context.state::<ClientKeys>().read_own_cluster(&context.root);
         service.reload(&context.root);
 
         anyhow::ensure!(service.problems().is_empty(), "{}", service.problems().join("\n"));

@@ -3,7 +3,12 @@
 use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
+use ha_cluster::link::ClusterKey;
+use ha_cluster::witness::{VoteRequest, WitnessReply, WitnessRequest};
+use ha_engine::cluster::witness::WitnessClient;
 use serde_json::{Value, json};
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;
@@ -12,7 +17,7 @@ use crate::rig::{Rig, node_address, text};
 
 const KEY_FILE: &str = "/etc/cluster/keys/web";
 const KEY: &str = "a key of thirty-two bytes for it";
-const WITNESS: [&str; 2] = ["--witness", "127.0.0.1:0"];
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn export_is_applied_whole_or_not_at_all_and_without_printing_secrets() {
@@ -69,12 +74,30 @@ fn client_key_reaches_a_node_that_was_down_and_its_deletion_is_not_undone() {
         [1, 2, 3].map(node).concat()
     );
 
+    let witness = |id| format!("{}:{port}", node_address(port, id));
+    let start = |rig: &mut Rig, id| rig.start(&["--witness", &witness(id)]);
+    let is_served = |id| {
+        let key = ClusterKey::new(KEY.as_bytes().try_into().unwrap());
+        let by = NodeIncarnation {
+            cluster: "web".into(),
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            epoch: Epoch(1),
+        };
+        let vote =
+            VoteRequest { by: (&by).into(), number: 1, lease_ms: 1000, handover_ms: 0, holds_vote: false };
+
+        let reply = WitnessClient::open(&witness(id), "web", &key, TIMEOUT)
+            .and_then(|mut client| client.request(&WitnessRequest::Vote(vote), TIMEOUT));
+        reply.is_ok_and(|reply| !matches!(reply, WitnessReply::Failed(_)))
+    };
+
     let mut rigs = [1, 2, 3].map(|id| {
         let mut rig = Rig::new();
         rig.write("/etc/cluster/cluster.conf", &conf);
         rig.write("/etc/cluster/nodename", &node_address(port, id).to_string());
         rig.write("/etc/cluster/key", &KEY.to_uppercase());
-        rig.start(&WITNESS);
+        start(&mut rig, id);
         rig
     });
     let wait_for_key = |rig: &Rig, key: Option<&str>| {
@@ -85,14 +108,26 @@ fn client_key_reaches_a_node_that_was_down_and_its_deletion_is_not_undone() {
 
     rigs[0].write(KEY_FILE, KEY);
     rigs.iter().for_each(|rig| wait_for_key(rig, Some(KEY)));
+    for id in [1, 2, 3] {
+        wait_for_value("the witness", || is_served(id).then_some(()));
+    }
 
     rigs[2].stop_with_signal("TERM");
     fs::remove_file(rigs[1].path(KEY_FILE)).unwrap();
     wait_for_key(&rigs[0], None);
+    wait_for_value("the revocation, without a reload", || (!is_served(1) && !is_served(2)).then_some(()));
     rigs[1].stop_with_signal("TERM");
+    rigs[0].stop_with_signal("TERM");
 
-    rigs[2].start(&WITNESS);
-    rigs[1].start(&WITNESS);
+    start(&mut rigs[2], 3);
+    assert!(
+        rigs[2].path(KEY_FILE).exists() && !is_served(3),
+        "a node without quorum must not trust its files"
+    );
+
+    start(&mut rigs[0], 1);
+    start(&mut rigs[1], 2);
     wait_for_key(&rigs[2], None);
+    assert!(!is_served(3));
     assert_eq!(rigs[2].json(&["config", "export", "-"])["sections"]["client-keys"], json!({}));
 }

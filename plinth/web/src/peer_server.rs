@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, bail};
 use base::Root;
 use ha_api::local::served_keys::{is_configured, read as read_keys};
+use ha_api::state::{CheckClientKeys, NotCurrent};
 use ha_cluster::witness::channel::ClusterKeys;
 use serde::Deserialize;
 use serde_json::Value;
@@ -38,6 +39,12 @@ impl Keyring {
             ha_api::local::is_configured(root).then(|| ha_api::local::configured(root).map(|conf| conf.name));
         Keyring(read_keys(root).0, own_cluster.map(Result::unwrap_or_default))
     }
+}
+
+/// Returns whether this node may use its client clusters' keys, and then the keys, which are at least as recent. This blocks.
+fn read_for_client(root: &Root) -> Result<(Result<(), NotCurrent>, Arc<Keyring>)> {
+    let admission = tool::request::<CheckClientKeys>(root, &(), tool::SHORT_REQUEST_TIMEOUT)?;
+    Ok((admission, Arc::new(Keyring::read(root))))
 }
 
 /// A briefly cached copy of the keys.
@@ -128,9 +135,21 @@ async fn serve_connection(
 
         // Recheck on each request, because connections are long-lived: the key may have been removed, or this host may have
         // joined a cluster.
-        let keyring = keyring_cache.current(cache).await;
+        let (mut admission, mut keyring) = (Ok(()), keyring_cache.current(cache).await);
+        if keyring.1.as_ref() != Some(&cluster) {
+            let root = cache.options.root.clone();
+            (admission, keyring) = run_blocking(move || read_for_client(&root)).await?;
+        }
+
         if !keyring.0.get(&cluster).is_some_and(|key| channel.cipher.is_accepted_by(key)) {
             bail!("the peer's key for cluster {cluster} is no longer valid");
+        }
+
+        if let Err(cause) = admission {
+            let refusal =
+                PeerRefusal::from(anyhow!("it may have missed a change of keys, and reports: {cause}"));
+            timeout(PEER_TIMEOUT, channel.send(&Err::<(), _>(refusal))).await.map_err(timed_out)??;
+            continue;
         }
 
         let is_member = keyring.1.as_ref() == Some(&cluster);

@@ -3,7 +3,8 @@
 //! | caller | key | may request |
 //! |---|---|---|
 //! | a node of this host's cluster | derived from the cluster key and the administration key | everything |
-//! | a cluster that this host serves | derived from that cluster's key | what concerns that key and its vote; everything, of a dedicated witness |
+//! | a cluster that this host serves | derived from that cluster's key | what concerns that key and its vote |
+//! | a node whose dedicated witness this host is | derived from the cluster key and a secret of this witness | everything |
 //! | an invited host | derived from the token | the steps of its own join |
 //! | a host that has logged in to pcsd's stand-in | issued at that login | everything |
 //! | anyone, at pcsd's stand-in | public | a login |
@@ -26,6 +27,7 @@ use crate::{dedication, files, invitations};
 
 // A served cluster's credential has that cluster's name, which is a file name and so has no slash.
 const NODE_NAME: &str = "/node";
+const DEDICATED_NAME: &str = "/dedicated";
 const ANONYMOUS_NAME: &str = "/login";
 const INVITATION_PREFIX: &str = "/i/";
 const ACCESS_KEY_PREFIX: &str = "/p/";
@@ -35,7 +37,7 @@ const ACCESS_KEY_PREFIX: &str = "/p/";
 pub struct Credential {
     pub(super) name: String,
     pub(super) key: ClusterKey,
-    pub(super) port: u16,
+    pub(crate) port: u16,
 }
 
 /// Whom a credential identifies.
@@ -67,6 +69,12 @@ impl Credential {
     pub fn served_cluster(cluster: &str, cluster_key: &ClusterKey) -> Credential {
         let key = derive_both(cluster_key, |key| derive(key, "served cluster"));
         Credential { name: cluster.to_owned(), key, port: DAEMON_PORT }
+    }
+
+    /// A node's credential for a dedicated witness, which has a [`dedication::witness_secret`].
+    pub fn dedicated_witness(cluster_key: &ClusterKey, secret: &[u8; 32]) -> Credential {
+        let key = derive_both(cluster_key, |key| derive(&[*key, *secret].concat(), "dedicated witness"));
+        Credential { name: DEDICATED_NAME.to_owned(), key, port: DAEMON_PORT }
     }
 
     /// An invited host's credential.
@@ -129,14 +137,19 @@ fn membership(root: &Root) -> Result<Option<(ClusterConf, ClusterKey, Vec<u8>)>>
 pub fn for_host(root: &Root, host: &str) -> Result<Vec<Credential>> {
     // A server's credential is never a fallback, because a witness could then pose as a node.
     let of_cluster = membership(root)?.map(|(conf, key, admin_key)| {
-        match servers(&conf).iter().any(|server| base::text::same_name(server, host)) {
-            true => Credential::served_cluster(&conf.name, &key),
-            false => Credential::node(&key, &admin_key),
+        if !servers(&conf).iter().any(|server| base::text::same_name(server, host)) {
+            return vec![Credential::node(&key, &admin_key)];
         }
+
+        // Only the witness knows whether it is dedicated.
+        let witness = witness_host(&conf).filter(|witness| base::text::same_name(witness, host));
+        let secret = witness.map(|witness| dedication::witness_secret(&admin_key, witness));
+        let dedicated = secret.map(|secret| Credential::dedicated_witness(&key, &secret));
+        dedicated.into_iter().chain([Credential::served_cluster(&conf.name, &key)]).collect()
     });
     let of_login = known_hosts::read(root)?.get(host).map(Credential::access_key);
 
-    Ok(of_cluster.into_iter().chain(of_login).collect())
+    Ok(of_cluster.into_iter().flatten().chain(of_login).collect())
 }
 
 /// The credentials that a listener accepts, by name.
@@ -164,21 +177,16 @@ pub fn accepted_by_daemon(root: &Root) -> Accepted {
         served.remove(&conf.name);
     }
 
-    let dedicated = dedication::cluster(root).unwrap_or_else(|error| {
-        tracing::error!(%error, "cannot read which cluster this witness is dedicated to");
-        None
+    let dedicated = dedication::read(root).map(|dedication| {
+        let credential = dedication.and_then(|dedication| {
+            Some(Credential::dedicated_witness(served.get(&dedication.cluster)?, &dedication.secret))
+        });
+        Vec::from_iter(credential.map(|credential| (credential, Caller::Administrator)))
     });
-    let served = served.into_iter().map(|(name, key)| {
-        let credential = Credential::served_cluster(&name, &key);
-        (
-            credential,
-            if dedicated.as_ref() == Some(&name) {
-                Caller::Administrator
-            } else {
-                Caller::ServedCluster(name)
-            },
-        )
-    });
+
+    let served = served
+        .into_iter()
+        .map(|(name, key)| (Credential::served_cluster(&name, &key), Caller::ServedCluster(name)));
 
     let nodes = membership(root).map(|membership| {
         let credential = membership.map(|(_, key, admin_key)| Credential::node(&key, &admin_key));
@@ -192,7 +200,7 @@ pub fn accepted_by_daemon(root: &Root) -> Accepted {
         all.into_iter().map(entry).collect()
     });
 
-    collect([Ok(served.collect()), nodes, invited])
+    collect([Ok(served.collect()), dedicated, nodes, invited])
 }
 
 /// The credentials that pcsd's stand-in accepts now.

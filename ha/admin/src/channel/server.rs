@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use base::root::ROOT_VARIABLE;
 use base::{Root, lock};
+use ha_engine::state::NotCurrent;
 use runtime::service::program::{run_while, scratch};
 use runtime::task;
 use serde_json::json;
@@ -52,6 +53,8 @@ pub struct Service {
     pub root: Root,
     /// Reads the credentials. It runs for each connection, so a revocation takes effect immediately.
     pub accepted: fn(&Root) -> Accepted,
+    /// Fails if this host may have missed the revocation of a served cluster's key. It must not block.
+    pub check_client_keys: Box<dyn Fn() -> Result<(), NotCurrent> + Send + Sync>,
     /// The program that has [`COMMAND`].
     pub program: PathBuf,
 }
@@ -185,12 +188,21 @@ impl Shared {
 
     fn authenticate(&self, stream: TcpStream) -> Result<(SecureStream, Caller), StreamError> {
         let mut accepted = Accepted::new();
-        let (stream, name) = SecureStream::accept(stream, || {
+        let mut client_keys = Ok(());
+        let (mut stream, name) = SecureStream::accept(stream, || {
+            client_keys = (self.service.check_client_keys)();
             accepted = (self.service.accepted)(&self.service.root);
             accepted.iter().map(|(name, (key, _))| (name.clone(), key.clone())).collect()
         })?;
 
         let (_, caller) = accepted.remove(&name).ok_or_else(|| io::Error::other("unknown credential"))?;
+        if let (Caller::ServedCluster(_), Err(cause)) = (&caller, client_keys) {
+            let reason = format!("it may have missed a change of keys, and reports: {cause}");
+            stream.receive(RESTRICTED_BYTES_MAX)?;
+            send(&mut stream, &ServerMessage::Failed(reason.clone()))?;
+            return Err(io::Error::other(reason).into());
+        }
+
         Ok((stream, caller))
     }
 

@@ -7,10 +7,12 @@ use std::os::unix::fs::PermissionsExt;
 use base::Root;
 use ha_cluster::link::ClusterKey;
 use ha_engine::cluster::key_file::KeyRequest;
+use ha_engine::state::NotCurrent;
 
 use super::client::{ExchangeError, exchange};
 use super::credentials::{self, Accepted, Credential, accepted_by_daemon, accepted_by_pcsd};
 use super::server::{HANDSHAKES_MAX, RESTRICTED_BYTES_MAX, Server, Service};
+use crate::dedication::witness_secret;
 use crate::invitations::{self, Role};
 use crate::node::NodeRequest;
 use crate::protocol::HostRequest;
@@ -41,7 +43,10 @@ impl Node {
         let program = dir.write_file("/helper", HELPER);
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
 
-        let service = Service { root: dir.root().clone(), accepted, program };
+        let marker = dir.path("/isolated");
+        let check_client_keys =
+            Box::new(move || if marker.exists() { Err(NotCurrent::NoQuorum) } else { Ok(()) });
+        let service = Service { root: dir.root().clone(), accepted, check_client_keys, program };
         Node { server: Server::start(Some(Ipv4Addr::LOCALHOST.into()), 0, service).unwrap(), dir }
     }
 
@@ -111,7 +116,7 @@ fn node_never_presents_the_credential_that_its_witness_could_answer_to_a_peer() 
     };
 
     assert_eq!(names("san2"), ["/node"]);
-    assert_eq!(names("san3"), ["san"]);
+    assert_eq!(names("san3"), ["/dedicated", "san"]);
 }
 
 #[test]
@@ -168,9 +173,11 @@ fn pcsd_runs_requests_only_for_issued_keys() {
 fn dedicated_witness_obeys_its_cluster_only_while_it_has_no_other() {
     let node = Node::start(accepted_by_daemon);
     let root = node.dir.root();
-    let is_obeyed = || node.send(client_credential(), "x").unwrap() == ":1";
+    let secret = witness_secret(&ADMIN_KEY, "san3");
+    let credential = |secret| Credential::dedicated_witness(&ClusterKey::new(CLIENT_KEY), secret);
+    let is_obeyed = || node.send(credential(&secret), "x").is_ok_and(|reply| reply == ":1");
 
-    crate::dedication::set(root, "client", true).unwrap();
+    crate::dedication::set(root, "client", Some(secret)).unwrap();
     assert!(!is_obeyed(), "the host is a node of another cluster");
 
     std::fs::remove_file(node.dir.path("/etc/cluster/cluster.conf")).unwrap();
@@ -181,6 +188,20 @@ fn dedicated_witness_obeys_its_cluster_only_while_it_has_no_other() {
     std::fs::remove_file(node.dir.path("/etc/cluster/key")).unwrap();
     assert!(is_obeyed());
 
-    crate::dedication::set(root, "client", false).unwrap();
+    let of_former_witness = witness_secret(&ADMIN_KEY, "san4");
+    assert!(node.refuses(credential(&of_former_witness)));
+    assert!(node.send(client_credential(), "x").unwrap().contains("client"), "a storage server has this key");
+
+    crate::dedication::set(root, "client", None).unwrap();
     assert!(!is_obeyed());
+}
+
+#[test]
+fn node_that_may_have_missed_a_revocation_refuses_only_served_clusters() {
+    let node = Node::start(accepted_by_daemon);
+    node.dir.write_file("/isolated", "");
+
+    let refusal = node.send(client_credential(), "x").unwrap_err().to_string();
+    assert!(refusal.contains("may have missed a change of keys"), "{refusal}");
+    assert_eq!(node.send(node_credential(), "x").unwrap(), ":1");
 }

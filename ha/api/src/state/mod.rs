@@ -34,6 +34,8 @@ control::operations! {
     AcceptLoss = "state.accept-loss": () => Done;
     /// Commits pending edits of the files that mirror a section.
     SynchronizeFiles = "state.synchronize": () => Done;
+    /// Checks that this node has not missed the revocation of a client cluster's key.
+    CheckClientKeys = "state.check-client-keys": () => Result<(), NotCurrent>;
     /// Returns all sections that belong in an export, and why they may be outdated.
     ExportConfig = "state.export": () => (ConfigFile, Option<NotCurrent>);
     /// Applies an export in one transaction.

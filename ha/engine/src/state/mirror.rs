@@ -12,7 +12,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use base::{Root, lock};
-use ha_state::{CommitError, Key, State, Transaction, Version};
+use ha_state::{CommitError, Key, NotCurrent, State, Transaction, Version};
 use runtime::state::{self, Stored};
 use runtime::task::Worker;
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,8 @@ pub trait MirroredFiles: Send + 'static {
     fn write(&self, name: &str, value: Option<&Value>) -> Result<(), ConsumerError>;
     /// Returns what the files would contain for `value`.
     fn content(&self, value: &Value) -> Result<Vec<u8>, ConsumerError>;
+    /// Makes the files' users read them again. It runs before a change is acknowledged, also on the node where it was made.
+    fn reload(&self) {}
 }
 
 /// What the files and the state had in common at the last synchronization.
@@ -108,6 +110,8 @@ impl Synchronizer {
 struct Inner {
     handle: StateHandle,
     synchronizer: Mutex<Synchronizer>,
+    /// Why the last synchronization has failed, in which case the files may lack a change.
+    pull_error: Mutex<Option<String>>,
 }
 
 impl Inner {
@@ -115,7 +119,10 @@ impl Inner {
     /// commit, which waits for the enforcer.
     fn pull(&self) -> Result<Transaction, ConsumerError> {
         let synchronizer = lock(&self.synchronizer);
-        synchronizer.pull(&self.handle.read())
+        let edits = synchronizer.pull(&self.handle.read());
+
+        *lock(&self.pull_error) = edits.as_ref().err().map(ToString::to_string);
+        edits
     }
 
     /// Returns the edits that can be committed now.
@@ -145,7 +152,7 @@ pub struct Mirror {
     description: &'static str,
     displaced_dir: PathBuf,
     error: Arc<Mutex<Option<String>>>,
-    _enforcer: Enforcer,
+    enforcer: Enforcer,
     _poller: Worker,
 }
 
@@ -161,12 +168,13 @@ impl Mirror {
         let record_path = root.join(DIR).join(format!("{section}.synchronized"));
         let synchronizer =
             Mutex::new(Synchronizer { section, files, record_path, displaced_dir: displaced_dir.clone() });
-        let inner = Arc::new(Inner { handle: handle.clone(), synchronizer });
+        let inner = Arc::new(Inner { handle: handle.clone(), synchronizer, pull_error: Mutex::default() });
 
         // The poller reports any error, and tries again.
         let enforced = Arc::clone(&inner);
         let enforcer = handle.enforce(description, &[section], move |_| {
             drop(enforced.pull());
+            lock(&enforced.synchronizer).files.reload();
             Ok(())
         })?;
 
@@ -179,7 +187,15 @@ impl Mirror {
             ControlFlow::Continue(())
         })?;
 
-        Ok(Mirror { inner, description, displaced_dir, error, _enforcer: enforcer, _poller: poller })
+        Ok(Mirror { inner, description, displaced_dir, error, enforcer, _poller: poller })
+    }
+
+    /// Whether this node is current, and the files have every acknowledged change. It never blocks.
+    pub fn admission(&self) -> Result<(), NotCurrent> {
+        self.enforcer.admission()?;
+
+        let not_enforced = |reason| NotCurrent::NotEnforced { enforcer: self.description.to_owned(), reason };
+        lock(&self.inner.pull_error).clone().map(not_enforced).map_or(Ok(()), Err)
     }
 
     /// Commits the files' edits, and returns once all members have them. Does nothing if the state is not active.

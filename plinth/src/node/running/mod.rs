@@ -1,5 +1,6 @@
 //! Access to the engines that other subsystems use. These modules know only the context, so that subsystems need not import each other.
 pub mod attachments;
+pub mod client_keys;
 pub mod cluster;
 pub mod settings;
 pub mod state;

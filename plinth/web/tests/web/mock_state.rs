@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use ha_api::state::{
-    AuditQuery, CommitError, CommitState, NotCurrent, PeekState, ReadAudit, ReadState, State, StateView,
-    Transaction, Version,
+    AuditQuery, CheckClientKeys, CommitError, CommitState, NotCurrent, PeekState, ReadAudit, ReadState,
+    State, StateView, Transaction, Version,
 };
 use runtime::control::Operation;
 use serde_json::{Value, from_value, json};
@@ -79,6 +79,10 @@ impl MockState {
                 is_active: replica.mode != Mode::Inactive,
                 not_current: (replica.mode == Mode::Isolated).then_some(NotCurrent::NoQuorum),
             }),
+            CheckClientKeys::NAME if replica.mode == Mode::Isolated => {
+                json!(Err::<(), _>(NotCurrent::NoQuorum))
+            }
+            CheckClientKeys::NAME => json!(Ok::<(), NotCurrent>(())),
             ReadAudit::NAME => {
                 let AuditQuery { before, limit } = from_value(arguments).unwrap();
                 let state = replica.read();

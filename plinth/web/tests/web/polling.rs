@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use testkit::wait::wait_for;
 
 use crate::browser::find;
+use crate::mock_state::Mode;
 use crate::rig::TestHost;
 
 #[test]
@@ -125,6 +126,12 @@ fn status_exchange_requires_the_key_and_tolerates_silent_hosts() {
     assert!(explain("127.0.18.2").body.contains("not a node of your cluster"));
     assert_eq!(explain("127.0.18.3").status, 503);
     assert!(explain("127.0.18.4").body.contains("not a node of your cluster"));
+
+    neighbour.node.state.set_mode(Mode::Isolated);
+    ann.until("overview", |all| is_unreachable(all, "127.0.18.4", "may have missed a change of keys"));
+    neighbour.node.state.set_mode(Mode::Current);
+    ann.until("overview", |all| !is_unreachable(all, "127.0.18.4", ""));
+
     // After the key is removed, even a peer that is already connected receives no more status.
     std::fs::remove_file(neighbour.directory.path("/etc/cluster/keys/own")).unwrap();
     ann.until("overview", |all| {

@@ -26,6 +26,8 @@ pub(super) struct ClientConnection {
     pub busy: bool,
     /// Whether the client has authenticated by sending a request encrypted with this connection's keys.
     pub is_authenticated: bool,
+    /// Whether the client's key has been accepted by a host that could not have missed its revocation.
+    pub is_admitted: bool,
     frames: FrameBuffer,
     session: Option<(String, ChannelCipher)>,
     output: Vec<u8>,
@@ -57,10 +59,17 @@ impl ClientConnection {
             deadline,
             busy: false,
             is_authenticated: false,
+            is_admitted: false,
             frames,
             session,
             output,
         })
+    }
+
+    /// Whether the client has connected with a key that `keys` has for `cluster`.
+    pub fn has_key(&self, cluster: &str, keys: &ClusterKeys) -> bool {
+        let session = self.session.as_ref().filter(|(name, _)| name == cluster);
+        session.zip(keys.get(cluster)).is_some_and(|((_, cipher), key)| cipher.is_accepted_by(key))
     }
 
     pub fn wants_to_read(&self) -> bool {

@@ -27,6 +27,8 @@ pub type AdmissionError = Box<dyn std::error::Error + Send + Sync>;
 /// The interface through which this host's storage refuses nodes. All methods may block, because they are called on worker
 /// threads.
 pub trait Admission: Send + Sync {
+    /// Fails if this host may have missed the revocation of `cluster`'s key. It must not block.
+    fn check_key(&self, cluster: &str) -> Result<(), AdmissionError>;
     /// Permanently refuses `last` and all earlier incarnations. Also refuses any session of `initiators` that does not identify its
     /// node. Returns `Ok` only once no I/O from these incarnations and sessions is in flight.
     fn close(

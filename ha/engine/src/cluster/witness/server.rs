@@ -9,6 +9,9 @@
 //! A client without a key can keep a connection for only a few seconds, and gets no further than the handshake. The number of
 //! unauthenticated connections is limited. At the limit, the server finds the address with the most such connections and closes the
 //! oldest of them, so that one host cannot lock out others. Authenticated connections have a separate limit.
+//!
+//! A server that may have missed a revocation admits no new host. A host that is connected keeps its vote, and can open further
+//! connections to fence, so that one failure does not stop two clusters that are each other's witness.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +30,7 @@ use runtime::{health, task};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::connection::{ClientConnection, PollOutcome};
-use super::handler::{Admission, HandlerResult, RequestHandler};
+use super::handler::{Admission, AdmissionError, HandlerResult, RequestHandler};
 use crate::cluster::enable_realtime;
 use crate::cluster::liveness::thread_probe;
 
@@ -63,7 +66,19 @@ pub struct WitnessServerStatus {
     pub refused: u64,
 }
 
+/// Why a client with a key gets no reply from the handler.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("cluster {0} is no longer served by this host: its key was removed")]
+    KeyRemoved(String),
+    #[error(
+        "the server is a node of another cluster, and admits no new client because it may have missed a change of keys. It reports: {0}"
+    )]
+    NotCurrent(AdmissionError),
+}
+
 struct ServerShared {
+    admission: Arc<dyn Admission>,
     handler: RequestHandler,
     keys: Mutex<Arc<ClusterKeys>>,
     key_source: OnceLock<KeySource>,
@@ -112,10 +127,11 @@ impl Server {
         listener.set_nonblocking(true)?;
 
         let address = listener.local_addr()?;
-        let handler = RequestHandler::new(admission, state_dir);
+        let handler = RequestHandler::new(Arc::clone(&admission), state_dir);
         handler.load_clusters(clock::now(), keys.keys());
 
         let shared = Arc::new(ServerShared {
+            admission,
             handler,
             keys: Mutex::new(Arc::new(keys)),
             key_source: OnceLock::new(),
@@ -307,13 +323,32 @@ impl ServerLoop {
         }
     }
 
-    fn serve(&mut self, now: Mono, number: u64, cluster: &str, request: WitnessRequest) {
-        if !lock(&self.shared.keys).contains_key(cluster) {
-            let reply = WitnessReply::Failed(format!(
-                "cluster {cluster} is no longer served by this host: its key was removed"
-            ));
-            return self.send_reply(now, number, &reply);
+    fn admit(&mut self, number: u64, cluster: &str) -> Result<(), Refusal> {
+        let verdict = self.shared.admission.check_key(cluster);
+
+        // The keys are read after the verdict, so they have every revocation that it covers.
+        let keys = Arc::clone(&lock(&self.shared.keys));
+        let client = self.connections.get(&number).filter(|client| client.has_key(cluster, &keys));
+        let from = client.ok_or_else(|| Refusal::KeyRemoved(cluster.to_owned()))?.from;
+
+        let is_same_host = |other: &ClientConnection| {
+            other.is_admitted && other.from == from && other.has_key(cluster, &keys)
+        };
+        if let Err(cause) = verdict
+            && !self.connections.values().any(is_same_host)
+        {
+            return Err(Refusal::NotCurrent(cause));
         }
+
+        self.connections.entry(number).and_modify(|client| client.is_admitted = true);
+        Ok(())
+    }
+
+    fn serve(&mut self, now: Mono, number: u64, cluster: &str, request: WitnessRequest) {
+        if let Err(refusal) = self.admit(number, cluster) {
+            return self.send_reply(now, number, &WitnessReply::Failed(refusal.to_string()));
+        }
+
         match self.shared.handler.handle(now, cluster, request) {
             HandlerResult::Immediate(reply) => self.send_reply(now, number, &reply),
             HandlerResult::Deferred(_) if self.jobs_in_flight >= JOBS_MAX => {

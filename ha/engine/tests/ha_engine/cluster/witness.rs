@@ -28,9 +28,13 @@ struct MockStorage {
     /// `close` blocks while this is true.
     is_draining: Mutex<bool>,
     drained: Condvar,
+    is_isolated: Mutex<bool>,
 }
 
 impl Admission for MockStorage {
+    fn check_key(&self, _: &str) -> Result<(), AdmissionError> {
+        if *self.is_isolated.lock().unwrap() { Err("no quorum".into()) } else { Ok(()) }
+    }
     fn portal_owner(
         &self,
         _: &str,
@@ -190,6 +194,27 @@ fn fenced_node_is_locked_out_and_cannot_fence_others() {
     .unwrap_err();
 
     assert!(matches!(drill, FenceAgentError::Failed(_)), "a drill must not evict the node: {drill}");
+}
+
+#[test]
+fn server_that_may_have_missed_a_revocation_serves_only_connected_hosts() {
+    let world = world();
+    let mut connected = world.open();
+    connected.request(&claim(1, false), TEST_TIMEOUT).unwrap();
+    *world.storage.is_isolated.lock().unwrap() = true;
+
+    let is_refused = |reply| matches!(reply, WitnessReply::Failed(reason) if reason.contains("no quorum"));
+    assert!(!is_refused(connected.request(&claim(1, false), TEST_TIMEOUT).unwrap()));
+    assert_eq!(world.fence(1, 2), Ok(()));
+
+    let mut other =
+        WitnessClient::open(&world.name(), "other", &ClusterKey::new([8; 32]), TEST_TIMEOUT).unwrap();
+    for _ in 0..2 {
+        assert!(is_refused(other.request(&claim(1, false), TEST_TIMEOUT).unwrap()));
+    }
+
+    *world.storage.is_isolated.lock().unwrap() = false;
+    assert!(!is_refused(other.request(&claim(1, false), TEST_TIMEOUT).unwrap()));
 }
 
 #[test]
