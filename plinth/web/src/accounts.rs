@@ -69,19 +69,25 @@ async fn read_state<T: Send + 'static>(
 }
 
 pub(crate) async fn read_users(app: &Arc<AppState>) -> Result<Directory, ApiError> {
+    let started_at = Instant::now();
     loop {
-        let directory = read_state(app, Directory::read).await?;
-        let may_end_soon = match directory.standing() {
-            Standing::Inactive if previous_release::is_exchange_due(app) => {
-                previous_release::exchange(app).await;
-                continue;
+        let mut directory = read_state(app, Directory::read).await?;
+        if *directory.standing() == Standing::Inactive {
+            // The exchange may store users, so they are read again.
+            let admission = previous_release::admission(app).await;
+            directory = read_state(app, Directory::read).await?;
+            if let Err(cause) = admission {
+                directory.mark_stale(cause);
             }
+        }
+
+        let may_end_soon = match directory.standing() {
             Standing::Current | Standing::Inactive => false,
             Standing::Stale(cause) => cause.is_transient(),
             Standing::Stopped => true,
         };
 
-        if !may_end_soon || lock(&app.admitting_at).elapsed() > CATCH_UP_PERIOD {
+        if !may_end_soon || started_at.min(*lock(&app.admitting_at)).elapsed() > CATCH_UP_PERIOD {
             return Ok(directory);
         }
         tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
@@ -233,7 +239,8 @@ async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, header
         .map_err(|error| ApiError::Unavailable(format!("cannot end the session: {error:#}")))?;
 
     if *read_users(&app).await?.standing() == Standing::Inactive {
-        previous_release::exchange(&app).await;
+        // A node that misses this exchange gets the logout with the next one.
+        drop(previous_release::exchange(&app).await);
     }
     Ok((cookie(&app, &headers).set(None), done()).into_response())
 }

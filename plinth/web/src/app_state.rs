@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 use crate::certificates::Certificates;
 use crate::peers::Peers;
 use crate::plans::PendingPlans;
+use crate::previous_release::Contacts;
 use crate::sessions::SessionStore;
 use crate::status_cache::StatusCache;
 use crate::throttle::LoginThrottle;
@@ -25,8 +26,8 @@ pub struct AppState {
     pub user_read_permits: Arc<Semaphore>,
     /// When this node last admitted users, or when the server started.
     pub admitting_at: Mutex<Instant>,
-    /// When this node last asked the nodes of release 0.4 for their changes, unless it has been without quorum since.
-    pub exchanged_at: Mutex<Option<Instant>>,
+    /// Whether this node has the changes that were made on nodes of release 0.4.
+    pub contacts: Mutex<Contacts>,
     pub plans: Mutex<PendingPlans>,
     pub history_permits: Arc<Semaphore>,
     pub logins: Mutex<LoginThrottle>,
@@ -43,7 +44,7 @@ impl AppState {
             certificates,
             user_read_permits: Arc::new(Semaphore::new(USER_READS_MAX)),
             admitting_at: Mutex::new(Instant::now()),
-            exchanged_at: Mutex::default(),
+            contacts: Mutex::default(),
             plans: Mutex::default(),
             history_permits: Arc::new(Semaphore::new(HISTORY_REQUESTS_MAX)),
             logins: Mutex::default(),

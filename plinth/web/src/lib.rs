@@ -175,6 +175,7 @@ impl WebServer {
             ));
 
             runtime.spawn(peer_server::serve(Arc::clone(&app)));
+            runtime.spawn(previous_release::follow(Arc::clone(&app)));
             runtime.spawn(history_sync::replicate(Arc::clone(&cache), peers));
         }
 

@@ -47,7 +47,8 @@ impl Upkeep {
         if matches!(situation.0, Some((_, Standing::Current | Standing::Inactive))) {
             *lock(&self.app.admitting_at) = Instant::now();
         } else {
-            *lock(&self.app.exchanged_at) = None;
+            let interruption = lock(&self.app.admitting_at).elapsed();
+            lock(&self.app.contacts).invalidate(interruption);
         }
 
         let is_unchanged =

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use base::Root;
+use ha_api::state::NotCurrent;
 
 use super::cluster_wide;
 use super::file::{self, FILE, LocalUser, UserFile};
@@ -65,6 +66,11 @@ impl Directory {
 
     pub fn standing(&self) -> &Standing {
         &self.stored.standing
+    }
+
+    /// Records that a node of release 0.4 may have changed a user.
+    pub fn mark_stale(&mut self, cause: NotCurrent) {
+        self.stored.standing = Standing::Stale(cause);
     }
 
     pub fn is_in_cluster(&self) -> bool {

@@ -92,6 +92,15 @@ fn users_and_logins_work_before_and_after_the_last_node_is_upgraded() {
     host.directory.write_file(SESSIONS, file.to_string());
 
     let node = cluster.start(0, "0");
+    assert_eq!(login_status(&node, "ann"), 503, "the other node may have removed her");
+
+    // One reply is enough, so logins work while that node is being upgraded.
+    cluster.configure(1, &[], 1);
+    cluster.set_mode(1, Mode::Inactive);
+    cluster.start(1, "0");
+    wait_for("the exchange", || login_status(&node, "ann") == 200);
+    cluster.hosts[1].server = None;
+
     let browsers = [with_session(&node, "open"), with_session(&node, "ended"), node.login("bob")];
     let check = || {
         assert_eq!(["ann", "bob", "gone"].map(|user| login_status(&node, user)), [200, 200, 401]);
