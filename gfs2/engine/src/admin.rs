@@ -78,7 +78,7 @@ async fn resolve_path(
     names: Vec<String>,
     position: Arc<Mutex<(usize, FileId)>>,
 ) -> Result<(), NodeError> {
-    let mut file = node.root();
+    let mut file = node.cache.root();
     for (index, name) in names.iter().enumerate() {
         let entries = node.list(file, u64::from(dirents::hash(name.as_bytes())) << 16, 1, false).await?;
         let (entry, _) =
@@ -91,7 +91,7 @@ async fn resolve_path(
 }
 
 fn path_lock_info(mount: &MountHandle, names: &[String]) -> Result<gfs2_api::PathLockInfo, AdminError> {
-    let position = Arc::new(Mutex::new((0, mount.with_node(Node::root)?)));
+    let position = Arc::new(Mutex::new((0, mount.with_node(|node| node.cache.root())?)));
     let shared = Arc::clone(&position);
     let components = names.to_vec();
     if let Ok(Err(e)) = mount
@@ -102,8 +102,9 @@ fn path_lock_info(mount: &MountHandle, names: &[String]) -> Result<gfs2_api::Pat
     }
 
     let (count, file) = *base::lock(&position);
-    let (local_glocks, blocked_by) =
-        mount.with_node(move |node| (node.glocks(|view| view.glock == file.glock()), node.blocked_by()))?;
+    let (local_glocks, blocked_by) = mount.with_node(move |node| {
+        (node.glocks.views(|view| view.glock == file.glock()), node.glocks.blocked_by())
+    })?;
     let unknown = || gfs2_api::GlockInfo {
         name: file.glock().to_string(),
         state: "UN".into(),
@@ -132,7 +133,7 @@ fn grow(mount: &MountHandle, report: &mut dyn FnMut(u64)) -> Result<(u64, u64), 
     let mut report_progress = || report(end_block.load(Ordering::Relaxed) * bytes);
 
     Ok(mount.run(&mut report_progress, async move |node| {
-        node.grow(size / bytes, |end| shared.store(end, Ordering::Relaxed)).await
+        node.admin.grow(size / bytes, |end| shared.store(end, Ordering::Relaxed)).await
     })?)
 }
 
@@ -145,7 +146,9 @@ fn wait_until_closed(mount: &MountHandle, report_progress: &mut dyn FnMut()) -> 
     loop {
         match mount.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
             Some(result) => return result,
-            None if mount.with_node(Node::has_leftover_guard) == Ok(true) => report_progress(),
+            None if mount.with_node(|node| node.directory_locks.has_leftover_guard()) == Ok(true) => {
+                report_progress()
+            }
             // The file system is also mounted at another path or in another namespace.
             None if mount.state().phase == MountPhase::Mounted => {
                 return mount.run(report_progress, async |node| node.commit().await);
@@ -156,13 +159,13 @@ fn wait_until_closed(mount: &MountHandle, report_progress: &mut dyn FnMut()) -> 
 }
 
 async fn write_back_unless_frozen(node: &Node) -> Result<(), NodeError> {
-    if node.is_frozen() { Ok(()) } else { node.write_back_mappings().await }
+    if node.is_frozen() { Ok(()) } else { node.cache.write_back_mappings().await }
 }
 
 fn freeze(mount: &Arc<MountHandle>, report_progress: &mut dyn FnMut()) -> Result<(), AdminError> {
     mount.run(report_progress, async |node| {
         write_back_unless_frozen(node).await?;
-        node.freeze().await
+        node.admin.freeze().await
     })?;
 
     mount.state().freezes += 1;
@@ -170,7 +173,7 @@ fn freeze(mount: &Arc<MountHandle>, report_progress: &mut dyn FnMut()) -> Result
     let body = move || {
         std::thread::sleep(FREEZE_CONFIRM_TIMEOUT);
         let is_unconfirmed = mount.state().freezes == count;
-        if is_unconfirmed && mount.with_node(Node::thaw) == Ok(true) {
+        if is_unconfirmed && mount.with_node(|node| node.admin.thaw()) == Ok(true) {
             tracing::warn!(path = %mount.options.path, "GFS2: thawed the file system because its freeze was not confirmed in time");
         }
     };
@@ -214,7 +217,7 @@ pub fn run(
 
 async fn run_on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError> {
     match command {
-        AdminCommand::Thaw => return Ok(json!(node.thaw())),
+        AdminCommand::Thaw => return Ok(json!(node.admin.thaw())),
         AdminCommand::Withdraw => {
             // If the commit fails, the changes are lost either way.
             if let Err(e) = node.commit().await {
@@ -229,22 +232,26 @@ async fn run_on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeEr
             node.commit().await?;
 
             if !node.status().is_frozen {
-                node.merge_quota_and_statfs().await?;
+                node.accounting.merge_quota_and_statfs().await?;
                 node.commit().await?;
             }
         }
         AdminCommand::Totals => {
             return node.statfs().await.map(|all| json!([all.total, all.free, all.dinodes]));
         }
-        AdminCommand::AddJournal(mib) => return node.add_journal(mib << 20).await.map(|jid| json!(jid)),
-        AdminCommand::Journals => return node.journals().await.map(|bytes| json!(bytes)),
+        AdminCommand::AddJournal(mib) => {
+            return node.admin.add_journal(mib << 20).await.map(|jid| json!(jid));
+        }
+        AdminCommand::Journals => return node.admin.journals().await.map(|bytes| json!(bytes)),
         AdminCommand::Quotas => {
-            return Ok(json!(node.quotas().await?.into_iter().map(quota).collect::<Vec<_>>()));
+            return Ok(json!(node.admin.quotas().await?.into_iter().map(quota).collect::<Vec<_>>()));
         }
         AdminCommand::Quota(quota_owner) => {
-            return Ok(json!(quota((owner(quota_owner), node.quota(owner(quota_owner)).await?))));
+            return Ok(json!(quota((owner(quota_owner), node.admin.quota(owner(quota_owner)).await?))));
         }
-        AdminCommand::SetQuota(quota_owner, values) => node.set_quota(owner(quota_owner), values).await?,
+        AdminCommand::SetQuota(quota_owner, values) => {
+            node.admin.set_quota(owner(quota_owner), values).await?
+        }
         AdminCommand::Usage => {
             return Ok(json!(
                 node.usage()
@@ -255,9 +262,9 @@ async fn run_on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeEr
             ));
         }
         AdminCommand::MakeWritable => node.make_writable()?,
-        AdminCommand::SetQuotas(mode) => node.set_quotas(quotas(mode)),
+        AdminCommand::SetQuotas(mode) => node.admin.set_quotas(quotas(mode)),
         AdminCommand::Glocks => {
-            let mut all = node.glocks(|view| view.held.is_some() || view.requested.is_some());
+            let mut all = node.glocks.views(|view| view.held.is_some() || view.requested.is_some());
             all.sort_by_key(|view| view.requested.is_none() && view.demote_request.is_none());
             return Ok(json!(all.iter().take(GLOCKS_MAX).map(glock).collect::<Vec<_>>()));
         }

@@ -140,7 +140,7 @@ impl Dispatcher {
 
     /// Handles FITRIM. Replies with the start offset, the number of bytes discarded and the minimum length.
     async fn trim(&self, [start, len, min_len]: [u64; 3], reply: Reply) {
-        let trimmed = self.node.trim(start..start.saturating_add(len), min_len).await;
+        let trimmed = self.node.admin.trim(start..start.saturating_add(len), min_len).await;
         send_result(reply, trimmed, |reply, len| {
             reply.ioctl([start, len, min_len].map(u64::to_ne_bytes).as_flattened());
         });
@@ -179,7 +179,7 @@ impl Dispatcher {
                 _ => reply.error(libc::EINVAL),
             },
             (get @ (GET_FLAGS | GET_XFLAGS), _) if size >= 4 => {
-                send_result(reply, self.node.stat(file).await, |reply, inode| {
+                send_result(reply, self.node.cache.stat(file).await, |reply, inode| {
                     let flags = convert::flags(&inode);
                     let mut output = vec![0; size.min(64) as usize];
                     output[..4]

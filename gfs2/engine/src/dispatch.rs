@@ -181,7 +181,7 @@ impl Dispatcher {
 
     fn forget(&self, file: FileId, lookups: u64) {
         self.node.forget(file, lookups);
-        if self.is_shared() && !self.node.is_referenced(file) {
+        if self.is_shared() && !self.node.cache.is_referenced(file) {
             self.host.dentries.borrow_mut().remove(file);
         }
     }
@@ -202,7 +202,7 @@ impl Dispatcher {
         if self.host.dentries.borrow().is_invalidating_dentry(file) {
             self.wait_while(OLD_PARENT_TIMEOUT, |dentries| dentries.is_invalidating_dentry(file)).await?;
         }
-        self.node.getattr(file, thread).await
+        self.node.cache.getattr(file, thread).await
     }
 
     async fn find(&self, directory: FileId, name: &[u8]) -> Result<Option<LookupResult>, NodeError> {
@@ -268,7 +268,7 @@ impl Dispatcher {
                 }
 
                 if self.has_directory_locks && attributes.mode == libc::S_IFDIR && dirent.name != b".." {
-                    self.node.prefetch_directory_glock(FileId::of(dirent.inum));
+                    self.node.directory_locks.prefetch_directory_glock(FileId::of(dirent.inum));
                 }
             }
 
@@ -301,7 +301,11 @@ impl Dispatcher {
         const EXECUTES: u32 = 0x20;
 
         let check = |node, wanted| {
-            self.node.recheck_access(self.attr_converter.file(node), &CallingProcess::of(request), wanted)
+            self.node.cache.recheck_access(
+                self.attr_converter.file(node),
+                &CallingProcess::of(request),
+                wanted,
+            )
         };
 
         let wanted = match request.operation {
@@ -411,7 +415,7 @@ impl Dispatcher {
                 });
             }
             Operation::Readdir { range, plus } => {
-                self.node.note_directory_read(file, range.handle);
+                self.node.directory_locks.note_directory_read(file, range.handle);
                 self.spawn(async move |this| this.list(file, range, plus, reply).await);
             }
             _ => self.dispatch_attribute_op(request, reply),
@@ -491,7 +495,7 @@ impl fuse::FileSystem for FuseAdapter {
 
     fn interrupt(&self, unique: u64) {
         let dispatcher = Rc::clone(&self.0);
-        dispatcher.node.interrupt(unique);
+        dispatcher.node.file_locks.interrupt(unique);
         self.0.node.spawn(async move { dispatcher.cancel_if_killed(unique).await });
     }
 }

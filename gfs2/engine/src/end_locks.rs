@@ -50,14 +50,14 @@ impl RangeFromEnd {
 
 /// The lock that `thread` means, given the file's current size.
 pub async fn correct(node: &Node, file: FileId, lock: Lock, thread: u32) -> Result<Lock, NodeError> {
-    if lock.whole_file || !node.may_have_used_stale_size(file).await? {
+    if lock.whole_file || !node.cache.may_have_used_stale_size(file).await? {
         return Ok(lock);
     }
 
     let range = syscall_inspect::in_background(node, move || RangeFromEnd::of(thread)).await;
     let Some(range) = range.flatten() else { return Ok(lock) };
 
-    let size = node.stat(file).await?.size;
+    let size = node.cache.stat(file).await?.size;
     let (start, end) = range.resolve(size).ok_or(UserError::Invalid)?;
     Ok(Lock { start, end, ..lock })
 }

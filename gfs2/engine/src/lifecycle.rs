@@ -316,8 +316,9 @@ impl MountHandle {
             return probes.glocks.set_oldest(None);
         }
 
-        let check =
-            async move |node: &Node| (node.withdrawn(), scans_glocks.then(|| node.longest_glock_wait()));
+        let check = async move |node: &Node| {
+            (node.withdrawn(), scans_glocks.then(|| node.glocks.longest_glock_wait()))
+        };
         let pending_request = probes.mount.track_request();
 
         let Ok((withdrawn, longest_wait)) = self.spawn(check).recv() else {
@@ -341,8 +342,8 @@ impl MountHandle {
     /// Makes the kernel write back the dirty pages of shared mappings. Returns false if that does not finish within `limit`.
     pub fn write_back_mappings(&self, limit: Duration) -> bool {
         let write_back = async |node: &Node| {
-            node.thaw();
-            node.write_back_mappings().await
+            node.admin.thaw();
+            node.cache.write_back_mappings().await
         };
         self.state().phase != MountPhase::Mounted || self.spawn(write_back).recv_timeout(limit).is_ok()
     }

@@ -66,7 +66,7 @@ impl Handler for NodeRunner {
         }
 
         if self.host.has_lease_expired(now) {
-            self.node.lease_expired();
+            self.node.cache.lease_expired();
         }
 
         self.host.writeback.borrow_mut().expire(now);

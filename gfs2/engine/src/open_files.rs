@@ -111,10 +111,10 @@ impl Dispatcher {
         }
 
         if !self.sentinel.is_syncing(file) {
-            self.node.record_opener_thread(file, thread);
+            self.node.cache.record_opener_thread(file, thread);
         }
 
-        self.node.catch_up_size(file).await.inspect_err(|_| self.node.release(file, is_mappable))?;
+        self.node.cache.catch_up_size(file).await.inspect_err(|_| self.node.release(file, is_mappable))?;
         Ok(opened)
     }
 
@@ -137,8 +137,8 @@ impl Dispatcher {
             e => e,
         });
         send_result(reply, created, |reply, found| {
-            self.node.opened(FileId::of(found.inode.inum), is_mappable);
-            self.node.record_opener_thread(FileId::of(found.inode.inum), thread);
+            self.node.cache.opened(FileId::of(found.inode.inum), is_mappable);
+            self.node.cache.record_opener_thread(FileId::of(found.inode.inum), thread);
             reply.created(&self.plain_entry(&found), &opened);
         });
     }
@@ -165,7 +165,7 @@ impl Dispatcher {
 
     /// Clears a file's set-ID bits for fallocate(2). Unlike a write request, that request has no flag that says whether to clear them.
     async fn clear_set_id(&self, file: FileId, caller: CallingProcess) -> Result<(), NodeError> {
-        let inode = self.node.stat(file).await?;
+        let inode = self.node.cache.stat(file).await?;
         if inode.mode & (libc::S_ISUID | libc::S_ISGID) == 0 || caller.may_keep_set_id() {
             return Ok(());
         }
@@ -185,14 +185,14 @@ impl Dispatcher {
     ) -> Result<(), NodeError> {
         let lock = end_locks::correct(&self.node, file, lock, thread).await?;
         if lock.kind as i32 == libc::F_UNLCK {
-            return self.node.unlock(file, &range(&lock)).await;
+            return self.node.file_locks.unlock(file, &range(&lock)).await;
         }
 
-        self.node.lock(file, &range(&lock), wait_id).await?;
+        self.node.file_locks.lock(file, &range(&lock), wait_id).await?;
 
         // Update the kernel's file size. The new lock holder must see the size that the previous holder left, even in system calls
         // that do not request the size.
-        self.node.sync_size(file, thread).await
+        self.node.cache.sync_size(file, thread).await
     }
 
     async fn test_lock(
@@ -203,7 +203,7 @@ impl Dispatcher {
     ) -> Result<Option<gfs2_core::node::RangeLock>, NodeError> {
         let lock = end_locks::correct(&self.node, file, lock, thread).await?;
 
-        self.node.test_lock(file, &range(&lock)).await
+        self.node.file_locks.test_lock(file, &range(&lock)).await
     }
 
     pub fn dispatch_file_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
@@ -232,11 +232,11 @@ impl Dispatcher {
                     end: u64::MAX,
                     is_exclusive: false,
                 };
-                send_status(reply, this.node.unlock(file, &all).await);
+                send_status(reply, this.node.file_locks.unlock(file, &all).await);
             }),
             Operation::Release { handle, .. } => self.spawn(async move |this| {
                 this.node.release(file, handle & HANDLE_MAPPABLE != 0);
-                send_status(reply, this.node.unlock_handle(file, handle).await);
+                send_status(reply, this.node.file_locks.unlock_handle(file, handle).await);
             }),
             Operation::Fsync { data, .. } => {
                 self.spawn(async move |this| send_status(reply, this.node.sync(file, data).await));
@@ -286,8 +286,11 @@ impl Dispatcher {
             Operation::Setlk { lock, wait } => {
                 self.spawn(async move |this| {
                     let wait_id = wait.then_some(unique);
-                    let locked =
-                        this.node.with_interrupts(file, wait_id, this.lock(file, lock, wait_id, pid));
+                    let locked = this.node.file_locks.with_interrupts(
+                        file,
+                        wait_id,
+                        this.lock(file, lock, wait_id, pid),
+                    );
                     send_status(reply, locked.await);
                 });
             }
@@ -306,16 +309,20 @@ impl Dispatcher {
                     && !self.sentinel.is_opened_by(pid) =>
             {
                 self.spawn(async move |this| {
-                    send_result(reply, this.node.open_directory(file).await, |reply, handle| {
-                        reply.opened(&OpenOut { handle, ..OpenOut::default() });
-                    });
+                    send_result(
+                        reply,
+                        this.node.directory_locks.open_directory(file).await,
+                        |reply, handle| {
+                            reply.opened(&OpenOut { handle, ..OpenOut::default() });
+                        },
+                    );
                 });
             }
             // A single-node mount replies to OPENDIR with ENOSYS. The kernel then opens directories without a request, and caches
             // their listings.
             Operation::Opendir { .. } if self.is_shared() => reply.opened(&OpenOut::default()),
             Operation::Releasedir { handle } => {
-                self.node.close_directory(file, handle);
+                self.node.directory_locks.close_directory(file, handle);
                 reply.done();
             }
             _ => reply.error(libc::ENOSYS),

@@ -54,7 +54,7 @@ impl Dispatcher {
             // Only page faults read pages of an uncached file.
             let is_armed = self.sentinel.await_armed_with_retry();
             if range.handle & HANDLE_UNCACHED != 0
-                && !self.node.with_locked_pages(file, offset..offset + len, is_armed).await
+                && !self.node.cache.with_locked_pages(file, offset..offset + len, is_armed).await
             {
                 return Err(NodeError::Other(
                     "a file cannot be mapped while sync calls are not detected".into(),
@@ -67,10 +67,10 @@ impl Dispatcher {
             };
 
             let fault = PageFault { offset, len, is_privileged: range.handle & HANDLE_PRIVILEGED != 0 };
-            self.node.admit_fault(file, fault, is_read_call).await?;
+            self.node.cache.admit_fault(file, fault, is_read_call).await?;
         }
 
-        self.node.read(file, offset, len, true).await
+        self.node.io.read(file, offset, len, true).await
     }
 
     async fn read_direct(
@@ -81,8 +81,8 @@ impl Dispatcher {
     ) -> Result<Vec<ReadChunk>, NodeError> {
         let arrival = clock::now();
         let queued = self.host.writeback.borrow().queued_since(arrival);
-        let chunks = self.node.read(file, range.offset, range.len.into(), false).await?;
-        self.node.catch_up_size(file).await?;
+        let chunks = self.node.io.read(file, range.offset, range.len.into(), false).await?;
+        self.node.cache.catch_up_size(file).await?;
 
         if chunks.is_empty() {
             return Ok(chunks);
@@ -171,15 +171,15 @@ impl Dispatcher {
 
         if is_mapped {
             writeback::record_writeback(file, clock::now());
-            if self.node.is_evicting_pages(file) {
+            if self.node.cache.is_evicting_pages(file) {
                 writeback::record_eviction(file);
             }
         } else {
-            self.node.record_opener_thread(file, thread);
+            self.node.cache.record_opener_thread(file, thread);
         }
 
         let may_be_asynchronous = options.is_direct && !options.is_cached;
-        if self.node.needs_write_call(file, (range.offset, range.len.into()), &options) {
+        if self.node.cache.needs_write_call(file, (range.offset, range.len.into()), &options) {
             options.call = self.write_call(thread, may_be_asynchronous).await;
         }
 
@@ -191,8 +191,11 @@ impl Dispatcher {
         };
 
         let written = async {
-            let written =
-                self.node.write_with_placement(file, range.offset, data, options, &caller, placement).await?;
+            let written = self
+                .node
+                .io
+                .write_with_placement(file, range.offset, data, options, &caller, placement)
+                .await?;
 
             // The kernel sends FSYNC itself only after a write through the page cache.
             if !options.is_cached && has_flag(range.flags, libc::O_DSYNC) {

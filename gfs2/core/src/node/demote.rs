@@ -4,14 +4,23 @@
 //!   wanted ─▶ minimum hold time ─▶ drain operations ─▶ block further use ─▶ kernel caches ─▶ journal ─▶ lock manager
 //! ```
 
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use crate::fs::{Glock, GlockMode};
+use crate::node::accounting::Accounting;
+use crate::node::cache::KernelCache;
+use crate::node::cache::invalidate::DENTRY_EXPIRY;
+use crate::node::context::MountContext;
+use crate::node::disk::DiskIo;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
-use crate::node::invalidate::DENTRY_EXPIRY;
-use crate::node::mounted_node::glocks::{GlockEntry, is_cached};
-use crate::node::mounted_node::{Node, NodeError};
+use crate::node::file_locks::FileLocks;
+use crate::node::glocks::{GlockEntry, Glocks};
+use crate::node::growth::Growth;
+use crate::node::journal::Journal;
+use crate::node::orphans::Orphans;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// A glock that is unused for this long counts as idle.
@@ -26,66 +35,98 @@ const PIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of glocks that are dropped concurrently when there are too many.
 const CONCURRENT_DROPS_MAX: usize = 1024;
 
-impl Node {
+/// Releases glocks that other nodes want, or that exceed the limit.
+pub(crate) struct Demotion {
+    me: Weak<Demotion>,
+    mount: Rc<MountContext>,
+    disk: Rc<DiskIo>,
+    journal: Rc<Journal>,
+    glocks: Rc<Glocks>,
+    cache: Rc<KernelCache>,
+    growth: Rc<Growth>,
+    orphans: Rc<Orphans>,
+    file_locks: Rc<FileLocks>,
+    accounting: Rc<Accounting>,
+}
+
+impl Demotion {
+    pub(crate) fn new(
+        (mount, disk, journal, glocks, cache, growth): (
+            &Rc<MountContext>,
+            &Rc<DiskIo>,
+            &Rc<Journal>,
+            &Rc<Glocks>,
+            &Rc<KernelCache>,
+            &Rc<Growth>,
+        ),
+        orphans: &Rc<Orphans>,
+        file_locks: &Rc<FileLocks>,
+        accounting: &Rc<Accounting>,
+    ) -> Rc<Self> {
+        Rc::new_cyclic(|me| Demotion {
+            me: me.clone(),
+            mount: Rc::clone(mount),
+            disk: Rc::clone(disk),
+            journal: Rc::clone(journal),
+            glocks: Rc::clone(glocks),
+            cache: Rc::clone(cache),
+            growth: Rc::clone(growth),
+            orphans: Rc::clone(orphans),
+            file_locks: Rc::clone(file_locks),
+            accounting: Rc::clone(accounting),
+        })
+    }
+
     /// Starts a demotion, because another node is waiting for the glock.
     pub(crate) fn handle_demote_request(&self, glock: Glock, mode: GlockMode) {
-        if !self.peek(glock, |entry| entry.held.is_some_and(|held| held.max(mode) == GlockMode::Exclusive)) {
+        if !self.glocks.record_demote_request(glock, mode) {
             return;
         }
 
-        let has_task = self.entry(glock, |entry| {
-            // The kernel caches no further directory entries under this glock.
-            entry.dentry_lease_until = entry.dentry_lease_until.min(self.host.now() + DENTRY_EXPIRY);
-            entry.demote_request = entry.demote_request.max(Some(mode));
+        // The kernel caches no further directory entries under this glock.
+        let expiry = self.mount.host.now() + DENTRY_EXPIRY;
+        self.glocks.entry(glock, |entry| entry.dentry_lease_until = entry.dentry_lease_until.min(expiry));
 
-            let needs_task = is_cached(glock) || glock == Glock::Live;
-            std::mem::replace(&mut entry.has_task, needs_task) || !needs_task
-        });
-        if has_task {
-            return self.tasks.wake(WaitTopic::Glock(glock));
-        }
-
-        self.start(async move |node| {
+        self.mount.start(&self.me, async move |this| {
             // This fails only if the mount has ended, which releases all glocks.
-            let _ = if glock == Glock::Live {
-                node.ack_recovery_barrier().await
-            } else {
-                node.run_demotion(glock).await
-            };
-
-            node.entry(glock, |entry| entry.has_task = false);
-            node.tasks.wake(WaitTopic::Glock(glock));
+            let _ = this.run_demotion(glock).await;
+            this.glocks.end_demotion_task(glock);
         });
     }
 
     /// Releases a glock as if another node wanted it.
     pub(crate) async fn force_demote(&self, glock: Glock) -> Result<(), NodeError> {
         self.handle_demote_request(glock, GlockMode::Exclusive);
-        self.until(WaitTopic::Glock(glock), || !self.peek(glock, |entry| entry.has_task)).await
+        self.mount.until(WaitTopic::Glock(glock), || !self.glocks.peek(glock, |entry| entry.has_task)).await
     }
 
     /// Lets operations keep using a glock that another node wants, until the glock is idle or its hold time expires. If the other node
     /// wants it exclusively, first waits for the glock's cached directory entries to expire.
     async fn await_idle_or_hold_expiry(&self, glock: Glock) -> Result<(), NodeError> {
         let topic = WaitTopic::Glock(glock);
-        let is_hold_expired = || self.peek(glock, |entry| entry.is_hold_expired);
+        let is_hold_expired = || self.glocks.peek(glock, |entry| entry.is_hold_expired);
         let GlockEntry { since, min_hold_time, last_wait, demote_request, dentry_lease_until, .. } =
-            self.peek(glock, GlockEntry::clone);
+            self.glocks.peek(glock, GlockEntry::clone);
         if demote_request == Some(GlockMode::Exclusive) {
-            self.until_or_deadline(topic, dentry_lease_until, is_hold_expired).await?;
+            self.mount.until_or_deadline(topic, dentry_lease_until, is_hold_expired).await?;
         }
 
         let end = since + min_hold_time.max(last_wait.min(WAIT_CREDIT_MAX)).max(GLOCK_IDLE_TIME);
         let mut last_uses = None;
 
         loop {
-            let uses = Some(self.fs.borrow().uses(glock));
-            let is_idle =
-                std::mem::replace(&mut last_uses, uses) == uses && self.peek(glock, |entry| entry.pins == 0);
+            let uses = Some(self.mount.fs.borrow().uses(glock));
+            let is_idle = std::mem::replace(&mut last_uses, uses) == uses
+                && self.glocks.peek(glock, |entry| entry.pins == 0);
             if is_idle
-                || self.host.now() >= end
+                || self.mount.host.now() >= end
                 || self
-                    .until_or_deadline(topic, end.min(self.host.now() + GLOCK_IDLE_TIME), is_hold_expired)
+                    .mount
+                    .until_or_deadline(
+                        topic,
+                        end.min(self.mount.host.now() + GLOCK_IDLE_TIME),
+                        is_hold_expired,
+                    )
                     .await?
             {
                 return Ok(());
@@ -95,43 +136,44 @@ impl Node {
 
     async fn run_demotion(&self, glock: Glock) -> Result<(), NodeError> {
         let topic = WaitTopic::Glock(glock);
-        while self.peek(glock, |entry| entry.demote_request.is_some()) {
-            self.until(topic, || !self.peek(glock, |entry| entry.is_sticky)).await?;
+        while self.glocks.peek(glock, |entry| entry.demote_request.is_some()) {
+            self.mount.until(topic, || !self.glocks.peek(glock, |entry| entry.is_sticky)).await?;
 
             // If the glock is still waiting for a journal replay, give operations a chance to use it first.
-            let is_usable = || self.peek(glock, |entry| entry.is_usable);
-            self.until_or_deadline(topic, self.host.now() + HOLD_TIME_MAX, is_usable).await?;
+            let is_usable = || self.glocks.peek(glock, |entry| entry.is_usable);
+            self.mount.until_or_deadline(topic, self.mount.host.now() + HOLD_TIME_MAX, is_usable).await?;
             self.await_idle_or_hold_expiry(glock).await?;
-            self.entry(glock, |entry| entry.is_hold_expired = true);
+            self.glocks.entry(glock, |entry| entry.is_hold_expired = true);
 
-            self.until_or_deadline(topic, self.host.now() + PIN_TIMEOUT, || {
-                self.peek(glock, |e| e.pins == 0)
-            })
-            .await?;
+            self.mount
+                .until_or_deadline(topic, self.mount.host.now() + PIN_TIMEOUT, || {
+                    self.glocks.peek(glock, |e| e.pins == 0)
+                })
+                .await?;
 
             self.await_release(glock).await?;
-            let started_at = self.host.now();
-            let to = self.peek(glock, |entry| {
+            let started_at = self.mount.host.now();
+            let to = self.glocks.peek(glock, |entry| {
                 entry.demote_request.filter(|mode| *mode == GlockMode::Shared && entry.is_usable)
             });
 
-            self.fs.borrow_mut().restrict(glock, to);
-            if self.entry(glock, |entry| std::mem::replace(&mut entry.is_usable, to.is_some())) {
+            self.mount.fs.borrow_mut().restrict(glock, to);
+            if self.glocks.entry(glock, |entry| std::mem::replace(&mut entry.is_usable, to.is_some())) {
                 self.flush_for_demote(glock, to).await?;
             }
 
-            let now = self.host.now();
-            let dentry_lease_until = self.peek(glock, |entry| entry.dentry_lease_until);
+            let now = self.mount.host.now();
+            let dentry_lease_until = self.glocks.peek(glock, |entry| entry.dentry_lease_until);
 
             if to.is_none() {
-                self.until_or_deadline(WaitTopic::Time, dentry_lease_until, || false).await?;
+                self.mount.until_or_deadline(WaitTopic::Time, dentry_lease_until, || false).await?;
                 if is_enforced(SafetyRule::DropBlocks) {
-                    self.fs.borrow_mut().release_glock(glock);
+                    self.mount.fs.borrow_mut().release_glock(glock);
                 }
             }
 
-            let value = self.unique_glock_value();
-            self.entry(glock, |entry| {
+            let value = self.glocks.unique_glock_value();
+            self.glocks.entry(glock, |entry| {
                 if entry.held == Some(GlockMode::Exclusive) {
                     entry.value.get_or_insert(value);
                 }
@@ -141,13 +183,13 @@ impl Node {
                 entry.min_hold_time = (now.since(started_at) * 2).min(HOLD_TIME_MAX);
             });
 
-            self.demote_glock(glock, to);
+            self.glocks.demote_glock(glock, to);
             if let (Glock::Inode(at), None) = (glock, to) {
-                self.schedule_size_update(at);
+                self.cache.schedule_size_update(at);
             }
 
-            self.counts.borrow_mut().releases += 1;
-            self.tasks.wake(topic);
+            self.mount.counts.borrow_mut().releases += 1;
+            self.mount.tasks.wake(topic);
         }
 
         Ok(())
@@ -155,11 +197,11 @@ impl Node {
 
     /// Waits until nothing prevents the release of a glock. The glock's hold time has already expired.
     async fn await_release(&self, glock: Glock) -> Result<(), NodeError> {
-        let may_release = || self.peek(glock, |entry| entry.requested.is_none() && !entry.is_sticky);
+        let may_release = || self.glocks.peek(glock, |entry| entry.requested.is_none() && !entry.is_sticky);
         loop {
-            self.until(WaitTopic::Glock(glock), may_release).await?;
-            if !self.await_glock_holds(glock).await? {
-                return self.until(WaitTopic::Glock(glock), may_release).await;
+            self.mount.until(WaitTopic::Glock(glock), may_release).await?;
+            if !self.cache.await_glock_holds(glock).await? {
+                return self.mount.until(WaitTopic::Glock(glock), may_release).await;
             }
             if may_release() {
                 return Ok(());
@@ -173,66 +215,61 @@ impl Node {
             // After a thaw, this node continues to make changes.
             Glock::Freeze if to.is_some() => return Ok(()),
             Glock::Freeze if is_enforced(SafetyRule::FreezeAll) => {
-                self.merge_before_freeze().await?;
-                return self.clean_journal().await;
+                self.accounting.merge_before_freeze().await?;
+                return self.journal.clean_journal().await;
             }
-            Glock::Ranges(file) => return self.publish_before_demote(FileId(file)).await,
+            Glock::Ranges(file) => return self.file_locks.publish_before_demote(FileId(file)).await,
             Glock::Inode(at) => {
-                self.await_data_io().await?;
-                self.invalidate_kernel_cache(at, to).await?;
+                self.disk.await_data_io().await?;
+                self.cache.invalidate_kernel_cache(at, to).await?;
 
                 if to.is_none() {
-                    self.watch_sizes(at);
-                    self.watch_growth(at).await?;
-                    self.take_open_glock(at).await?;
-                    self.await_size_watches(at).await?;
+                    self.growth.watch_sizes(at);
+                    self.growth.watch_growth(at).await?;
+                    self.orphans.take_open_glock(at).await?;
+                    self.growth.await_size_watches(at).await?;
                 }
             }
             // A discard of the group's free blocks may be in flight.
-            Glock::Group(_) => self.await_data_io().await?,
+            Glock::Group(_) => self.disk.await_data_io().await?,
             _ => {}
         }
 
-        let dirtied = self.fs.borrow().dirtied(glock);
+        let dirtied = self.mount.fs.borrow().dirtied(glock);
         if is_enforced(SafetyRule::WriteBack) {
-            self.checkpoint_through(dirtied).await
+            self.journal.checkpoint_through(dirtied).await
         } else {
-            self.commit().await
+            self.journal.commit().await
         }
     }
 
-    /// Drops the oldest glocks if there are too many.
+    /// Drops the oldest glocks in the background if there are too many.
     pub(crate) fn shrink_glock_cache(&self) {
-        let glocks = &mut *self.glocks.borrow_mut();
-        if glocks.entries.len() <= self.settings.glocks || std::mem::replace(&mut glocks.is_shrinking, true) {
-            return;
+        if let Some(oldest) = self.glocks.begin_shrinking() {
+            self.mount.start(&self.me, async move |this| {
+                // This fails only if the mount has ended, which releases all glocks.
+                let _ = this.drop_glocks(&oldest).await;
+                this.glocks.end_shrinking();
+            });
         }
+    }
 
-        let droppable =
-            glocks.entries.iter().filter(|(glock, _)| matches!(glock, Glock::Inode(_) | Glock::Ranges(_)));
-        let mut oldest: Vec<_> = droppable.map(|(glock, entry)| (entry.since, *glock)).collect();
-        oldest.sort_unstable();
-        oldest.truncate(glocks.entries.len() - self.settings.glocks / 8 * 7);
+    async fn drop_glocks(&self, glocks: &[Glock]) -> Result<(), NodeError> {
+        for batch in glocks.chunks(CONCURRENT_DROPS_MAX) {
+            for glock in batch {
+                self.handle_demote_request(*glock, GlockMode::Exclusive);
+            }
 
-        self.start(async move |node| {
-            for batch in oldest.chunks(CONCURRENT_DROPS_MAX) {
-                for (_, glock) in batch.iter() {
-                    node.handle_demote_request(*glock, GlockMode::Exclusive);
-                }
-                for (_, glock) in batch {
-                    if node
-                        .until(WaitTopic::Glock(*glock), || !node.peek(*glock, |e| e.has_task))
-                        .await
-                        .is_err()
-                    {
-                        return;
-                    }
-                    if node.peek(*glock, |e: &GlockEntry| e.held.is_none() && e.requested.is_none()) {
-                        node.drop_glock(*glock);
-                    }
+            for glock in batch {
+                self.mount
+                    .until(WaitTopic::Glock(*glock), || !self.glocks.peek(*glock, |entry| entry.has_task))
+                    .await?;
+                if self.glocks.peek(*glock, |entry| entry.held.is_none() && entry.requested.is_none()) {
+                    self.glocks.drop_glock(*glock);
                 }
             }
-            node.glocks.borrow_mut().is_shrinking = false;
-        });
+        }
+
+        Ok(())
     }
 }

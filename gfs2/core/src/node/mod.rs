@@ -10,6 +10,21 @@
 //! An operation of gfs2/core/src/fs runs without interruption once everything that it needs is available. No operation therefore holds a
 //! glock while it waits for another, and nodes cannot deadlock.
 //!
+//! [`Node`] consists of parts with private state. Each part uses only parts from the rows below its own:
+//!
+//! ```text
+//!   mounted_node                                  users' operations on names and attributes; mounting; events
+//!   admin, recovery                               freezing, growing and quotas; the journals of departed nodes
+//!   demote                                        gives a glock to another node
+//!   file_io, orphans, file_locks, directory_locks, accounting
+//!   growth                                        passes the sizes of open files between nodes
+//!   cache                                         what the kernel caches
+//!   operations                                    retries an operation until it has its blocks and glocks
+//!   glocks, journal
+//!   disk
+//!   context                                       the host, the tasks, the file system and the state of the mount
+//! ```
+//!
 //! Each invariant has a [`safety_rules::SafetyRule`] that the simulations break on purpose:
 //! 1. A block is live in at most one journal. A glock is released only when no replay of this node's journal would touch its
 //!    blocks.
@@ -28,7 +43,7 @@
 //!
 //! - **Kernel caches are not trusted.** FUSE discards a GETATTR reply that an invalidation overtakes, and many kernel code paths
 //!   use `i_size` without revalidating it. Cluster mounts therefore bypass the page cache except for mappings. The node pushes file
-//!   sizes to the kernel (`kernel_size.rs`, `growth.rs`), repeats permission and ownership checks (`access_recheck.rs`,
+//!   sizes to the kernel (`kernel_size.rs`, `growth/`), repeats permission and ownership checks (`access_recheck.rs`,
 //!   `permissions.rs`), and holds the glock until an append returns (`append.rs`).
 //! - **No operation holds a glock while waiting for another glock.** There is no lock order and no deadlock, and a node that waits
 //!   for a dead peer still releases glocks.
@@ -56,40 +71,55 @@
 
 mod accounting;
 mod admin;
+mod cache;
 mod caller;
+mod context;
 mod demote;
+mod directory_locks;
+mod disk;
+mod error;
 mod executor;
 mod file_id;
-mod files;
+mod file_io;
+mod file_locks;
+mod glocks;
+mod growth;
 mod host;
-mod invalidate;
-mod mmap;
-mod mount;
+mod journal;
 mod mounted_node;
-mod namespace;
+mod operations;
+mod options;
+mod orphans;
 mod permissions;
+mod recovery;
 mod safety_rules;
+mod statistics;
 #[cfg(test)]
 mod tests;
-mod write;
 mod write_options;
-mod xattr;
 
+pub use accounting::Accounting;
+pub use admin::Admin;
+pub use cache::access_recheck::AccessMask;
+pub use cache::mmap::PageFault;
+pub use cache::{KernelCache, LookupResult};
 pub use caller::{Caller, Capability, Root};
+pub use directory_locks::DirectoryLocks;
+pub use disk::data_io::ReadChunk;
+pub use error::NodeError;
 pub use file_id::FileId;
+pub use file_io::FileIo;
+pub use file_locks::{FileLockHolder, FileLocks, RangeLock};
+pub use glocks::{GlockView, Glocks};
 pub use host::{DiskJob, GlockRequest, GlockValue, GuardEvent, LogLevel, NodeEvent, NodeHost};
-pub use mmap::PageFault;
-pub use mounted_node::access_recheck::AccessMask;
-pub use mounted_node::data_io::ReadChunk;
+pub use mounted_node::Node;
 #[cfg(feature = "fuzzing")]
-pub use mounted_node::file_locks::fuzz;
-pub use mounted_node::file_locks::{FileLockHolder, RangeLock};
-pub use mounted_node::inode_table::LookupResult;
-pub use mounted_node::status::{GlockView, NodeStatistics, NodeStatus};
-pub use mounted_node::{Atime, Node, NodeError, NodeOptions};
-pub use namespace::{CreateRequest, ReaddirEntry};
+pub use mounted_node::fuzz;
+pub use mounted_node::namespace::{CreateRequest, ReaddirEntry};
+pub use mounted_node::status::NodeStatus;
+pub use options::{Atime, NodeOptions};
 pub use permissions::SetattrRequest;
-pub use write_options::WriteOptions;
-pub use write_options::{Placement, WriteCall};
+pub use statistics::NodeStatistics;
+pub use write_options::{Placement, WriteCall, WriteOptions};
 
 pub use crate::fs::{Glock, GlockMode, QuotaMode, Timestamp, UserError};

@@ -4,10 +4,9 @@
 
 use gfs2_formats::ondisk::{Dinode, DinodeFlags};
 
-use crate::fs::file_data::{self, InodeAttributes};
-use crate::fs::{OpResult, UserError};
+use crate::fs::file_data::InodeAttributes;
+use crate::fs::{FsChange, OpError, OpResult, UserError, file_data, xattr};
 use crate::node::caller::{Caller, Capability};
-use crate::node::mounted_node::Node;
 
 /// What `setattr` changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,6 +21,8 @@ pub struct SetattrRequest {
     pub clears_set_id: bool,
 }
 
+/// The attribute that holds the capabilities of an executable.
+const CAPABILITY_XATTR: &[u8] = b"security.capability";
 const SETUID: u32 = 0o4000;
 pub(crate) const SETGID: u32 = 0o2000;
 const GROUP_EXECUTE: u32 = 0o010;
@@ -50,13 +51,47 @@ fn require_permitted(is_permitted: bool) -> OpResult<()> {
     if is_permitted { Ok(()) } else { Err(UserError::NotOwner.into()) }
 }
 
-impl Node {
-    fn skips_permission_check(&self, caller: &dyn Caller) -> bool {
-        caller.uid() == 0 || !self.is_shared()
+/// Removes the capabilities of a modified file and, with `clears_set_id`, its set-ID bits. Returns whether the mode changed.
+pub(crate) fn remove_privileges(
+    change: &mut FsChange<'_>,
+    inode: &Dinode,
+    clears_set_id: bool,
+    caller: &dyn Caller,
+) -> OpResult<bool> {
+    let at = inode.inum.addr;
+    if inode.attributes != 0 && !inode.is_directory() {
+        match xattr::remove(change, at, CAPABILITY_XATTR) {
+            Err(OpError::Refused(_)) => {}
+            removed => removed?,
+        }
+    }
+
+    let bits = if clears_set_id { set_id_bits_to_clear(caller, inode) } else { 0 };
+    if bits != 0 {
+        file_data::set(
+            change,
+            at,
+            &file_data::InodeAttributes { mode: Some(inode.mode & !bits), ..Default::default() },
+        )?;
+    }
+
+    Ok(bits != 0)
+}
+
+/// The checks of one mount.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Permissions {
+    /// Other nodes can change a file's attributes.
+    pub is_shared: bool,
+}
+
+impl Permissions {
+    fn skips_permission_check(self, caller: &dyn Caller) -> bool {
+        caller.uid() == 0 || !self.is_shared
     }
 
     /// Refuses a caller that lacks the owner's rights.
-    pub(crate) fn require_owner(&self, caller: &dyn Caller, inode: &Dinode) -> OpResult<()> {
+    pub(crate) fn require_owner(self, caller: &dyn Caller, inode: &Dinode) -> OpResult<()> {
         require_permitted(
             self.skips_permission_check(caller)
                 || caller.uid() == inode.uid
@@ -67,7 +102,7 @@ impl Node {
     /// Refuses new flags that the caller may not set. As on other file systems, even root needs CAP_LINUX_IMMUTABLE to change the
     /// immutable and append-only flags.
     pub(crate) fn check_flags_permitted(
-        &self,
+        self,
         caller: &dyn Caller,
         inode: &Dinode,
         flags: u32,
@@ -80,7 +115,7 @@ impl Node {
 
     /// Checks `changes` by the rules of chown(2), chmod(2) and utimensat(2), and returns the settings to apply.
     pub(crate) fn check_setattr(
-        &self,
+        self,
         caller: &dyn Caller,
         inode: &Dinode,
         changes: &SetattrRequest,

@@ -35,6 +35,6 @@ pub struct WriteOptions {
     pub clears_set_id: bool,
     /// The caller is exempt from quota limits.
     pub is_privileged: bool,
-    /// The system call that the request belongs to. It is set if [`crate::node::Node::needs_write_call`] returns true.
+    /// The system call that the request belongs to. It is set if `KernelCache::needs_write_call` returns true.
     pub call: Option<WriteCall>,
 }

@@ -357,9 +357,7 @@ impl MountManager {
         report: &mut dyn FnMut(MountProgress),
     ) -> Result<(), MountSetupError> {
         let mut report_progress = || {
-            report(MountProgress::Waiting(
-                handle.with_node(gfs2_core::node::Node::blocked_by).ok().flatten(),
-            ));
+            report(MountProgress::Waiting(handle.with_node(|node| node.glocks.blocked_by()).ok().flatten()));
         };
         handle.run(&mut report_progress, async |node| node.mount().await)?;
 

@@ -171,7 +171,7 @@ impl SyncSentinel {
     }
 
     fn has_mappings(&self) -> bool {
-        self.opens.count() > 0 || self.node.has_mappable_files()
+        self.opens.count() > 0 || self.node.cache.has_mappable_files()
     }
 
     /// Closes the sentinel early, so that it does not keep an unmounted file system open.
@@ -233,8 +233,8 @@ impl SyncSentinel {
         // These steps fail only if the mount has ended. Unless it has withdrawn, it was closed with all of its changes.
         if result.is_err() {
             // The next access to a mapped page is then a page fault, which waits for a new sentinel.
-            for (file, _) in self.node.mapped_files() {
-                let _ = self.node.drop_pages(file).await;
+            for (file, _) in self.node.cache.mapped_files() {
+                let _ = self.node.cache.drop_pages(file).await;
             }
         }
         let _ = self.node.commit().await;
@@ -314,14 +314,14 @@ impl SyncSentinel {
             return Ok(());
         }
 
-        for (file, formal) in self.node.mapped_files() {
+        for (file, formal) in self.node.cache.mapped_files() {
             self.syncing.set(Some(file));
             let synced = self.step_until(socket, Step::Sync(file.0, formal as u32), Mono::NEVER).await;
             self.syncing.set(None);
 
             match synced {
                 // The helper cannot open a file that has a lease. Eviction always works, but it empties the cache.
-                Err(SentinelError::Io(_)) => self.node.drop_pages(file).await?,
+                Err(SentinelError::Io(_)) => self.node.cache.drop_pages(file).await?,
                 synced => synced?,
             }
         }

@@ -1,204 +1,71 @@
-//! The node, its mount options, and the primitives with which its tasks wait.
+//! The node: its parts, the events that it distributes to them, and the operations that users request.
 
-pub(crate) mod access_recheck;
-mod append;
-pub(crate) mod data_io;
-mod directory_locks;
-mod disk;
-pub(crate) mod file_locks;
-pub(crate) mod glocks;
-mod growth;
-pub(crate) mod inode_table;
-mod journal;
-mod kernel_size;
-mod orphans;
-mod recovery;
-pub(crate) mod retry;
-mod size_watch;
+mod files;
+mod mount;
+pub(crate) mod namespace;
 pub(crate) mod status;
-mod write_behind;
+mod xattr;
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use block::{Channel, IoError, Pool};
+use block::{Channel, Pool};
 use gfs2_formats::journal::SystemFiles;
-use gfs2_formats::ondisk::{FieldFault, Owner};
 
-use self::data_io::InFlightRanges;
-use self::directory_locks::DirectoryLockTable;
-use self::disk::DiskCompletions;
-use self::file_locks::FileLockTable;
-use self::glocks::GlockTable;
-use self::growth::GrowthTable;
-use self::inode_table::InodeTable;
-use self::journal::JournalState;
-use self::orphans::Orphans;
-use self::recovery::Recovery;
-use self::status::NodeStatistics;
-use self::write_behind::WriteBehind;
-use crate::fs::{FileSystem, FsOptions, Glock, GlockMode, QuotaMode, UserError};
-use crate::node::executor::{CancelState, Executor, WaitTopic};
+use crate::fs::{Glock, GlockMode};
+use crate::node::accounting::Accounting;
+use crate::node::admin::Admin;
+use crate::node::cache::KernelCache;
+use crate::node::context::MountContext;
+use crate::node::demote::Demotion;
+use crate::node::directory_locks::DirectoryLocks;
+use crate::node::disk::DiskIo;
+use crate::node::error::NodeError;
+use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
-use crate::node::host::{LogLevel, NodeEvent, NodeHost};
-use crate::node::safety_rules::{SafetyRule, is_enforced};
+use crate::node::file_io::FileIo;
+use crate::node::file_locks::FileLocks;
+use crate::node::glocks::Glocks;
+use crate::node::growth::{Growth, GrowthMessage};
+use crate::node::host::{NodeEvent, NodeHost};
+use crate::node::journal::Journal;
+use crate::node::operations::Operations;
+use crate::node::options::{Atime, NodeOptions};
+use crate::node::orphans::Orphans;
+use crate::node::permissions::Permissions;
+use crate::node::recovery::Recovery;
 
-/// How often a suspended node checks whether its lease is valid again.
-pub(crate) const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// When a file's access time is updated.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Atime {
-    /// If it is older than the last change, or more than a day old (`relatime`).
-    #[default]
-    Relative,
-    /// On every access (`strictatime`).
-    Always,
-    /// Never (`noatime`).
-    Never,
-}
-
-/// Mount options.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeOptions {
-    /// This node's ID on a cluster mount, and `None` otherwise.
-    pub node: Option<NodeId>,
-    /// The journal to take, or `None` for any free one.
-    pub jid: Option<usize>,
-    /// Users cannot change anything until [`Node::make_writable`].
-    pub is_read_only: bool,
-    /// The node writes nothing at all, and takes no journal.
-    pub is_spectator: bool,
-    /// POSIX ACLs are enabled.
-    pub has_acls: bool,
-    /// New inodes in a setuid directory belong to the directory's owner.
-    pub is_suiddir: bool,
-    /// Directory changes reach stable storage before the reply.
-    pub is_dirsync: bool,
-    /// Changes to files reach stable storage before the reply, except for the writeback of mapped pages.
-    pub is_sync: bool,
-    /// Freed blocks are discarded.
-    pub discards: bool,
-    /// The quota mode.
-    pub quotas: QuotaMode,
-    /// When access times are updated.
-    pub atime: Atime,
-    /// Listing a directory never updates its access time (`nodiratime`).
-    pub skips_directory_atime: bool,
-    /// On a cluster mount, files that are opened read-only are read through the kernel's page cache (`pagecache`).
-    pub uses_page_cache: bool,
-    /// How long a change may remain uncommitted.
-    pub commit: Duration,
-    /// How long this node's statfs changes may remain invisible to other nodes.
-    pub statfs_quantum: Duration,
-    /// How long this node's quota changes may remain invisible to other nodes, if those quotas are far from their limits.
-    pub quota_quantum: Duration,
-    /// The size of the metadata cache in bytes, excluding blocks that the journal still needs.
-    pub cached_bytes: usize,
-    /// The number of glocks that may stay cached.
-    pub glocks: usize,
-}
-
-impl Default for NodeOptions {
-    fn default() -> Self {
-        NodeOptions {
-            node: None,
-            jid: None,
-            is_read_only: false,
-            is_spectator: false,
-            has_acls: false,
-            is_suiddir: false,
-            is_dirsync: false,
-            is_sync: false,
-            discards: false,
-            quotas: QuotaMode::Off,
-            atime: Atime::Relative,
-            skips_directory_atime: false,
-            uses_page_cache: false,
-            commit: Duration::from_secs(5),
-            statfs_quantum: Duration::from_secs(30),
-            quota_quantum: Duration::from_secs(60),
-            cached_bytes: 256 << 20,
-            glocks: 250_000,
-        }
-    }
-}
-
-/// The reason why an operation failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NodeError {
-    /// The file system refused the operation.
-    #[error("{0}")]
-    Refused(#[from] UserError),
-    /// An I/O error.
-    #[error("{0}")]
-    Io(#[from] IoError),
-    /// The file system is corrupt.
-    #[error("{0}; run fsck.gfs2")]
-    Corrupt(#[from] FieldFault),
-    /// EAGAIN
-    #[error("the lock is held by another owner")]
-    Busy,
-    /// EINTR
-    #[error("the operation was interrupted")]
-    Interrupted,
-    /// ENOLCK
-    #[error("this node has reached its limit of locks on the file")]
-    TooManyLocks,
-    /// ENOLCK
-    #[error("another node has the directory open, and this node cannot block local locks on it")]
-    NoGuard,
-    /// Any other error, as a message.
-    #[error("{0}")]
-    Other(String),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum MountState {
-    Up,
-    Withdrawn(String),
-    Closed,
-}
-
-/// One node's mount of a file system, with its caches, glocks and tasks.
+/// One node's mount of a file system. Each part uses only the parts that are listed before it.
 pub struct Node {
-    pub(crate) me: Weak<Node>,
-    pub(crate) host: Rc<dyn NodeHost>,
-    pub(crate) channel: Rc<dyn Channel>,
-    pub(crate) pool: Pool,
-    /// The disk's sector size in bytes.
-    pub(crate) sector: u64,
-    pub(crate) settings: NodeOptions,
-    pub(crate) tasks: Rc<Executor>,
-    pub(crate) fs: RefCell<FileSystem>,
-    pub(crate) state: RefCell<MountState>,
-    pub(crate) disk_completions: Rc<DiskCompletions>,
-    pub(crate) in_flight_ranges: RefCell<InFlightRanges>,
-    pub(crate) write_behind: RefCell<WriteBehind>,
-    pub(crate) journal: JournalState,
-    pub(crate) glocks: RefCell<GlockTable>,
-    pub(crate) files: RefCell<InodeTable>,
-    pub(crate) orphans: Orphans,
-    pub(crate) ranges: RefCell<FileLockTable>,
-    pub(crate) directory_locks: RefCell<DirectoryLockTable>,
-    pub(crate) growth: RefCell<GrowthTable>,
-    pub(crate) recovery: RefCell<Recovery>,
-    pub(crate) counts: RefCell<NodeStatistics>,
-    pub(crate) is_frozen: Cell<bool>,
-    pub(crate) is_read_only: Cell<bool>,
-    /// See [`Node::set_write_through`].
-    is_write_through: Cell<bool>,
+    me: Weak<Node>,
+    pub(crate) mount: Rc<MountContext>,
+    pub(crate) disk: Rc<DiskIo>,
+    journal: Rc<Journal>,
+    /// The glocks that the node holds or waits for.
+    pub glocks: Rc<Glocks>,
+    pub(crate) operations: Rc<Operations>,
+    /// What the kernel caches.
+    pub cache: Rc<KernelCache>,
+    pub(crate) growth: Rc<Growth>,
+    /// Reads and writes.
+    pub io: Rc<FileIo>,
+    orphans: Rc<Orphans>,
+    /// fcntl(2) and flock(2) locks on files.
+    pub file_locks: Rc<FileLocks>,
+    /// flock(2) locks on directories.
+    pub directory_locks: Rc<DirectoryLocks>,
+    /// This node's statfs and quota changes.
+    pub accounting: Rc<Accounting>,
+    demotion: Rc<Demotion>,
+    recovery: Rc<Recovery>,
+    /// Freezing, growing, trimming and quotas.
+    pub admin: Rc<Admin>,
+    permissions: Permissions,
     /// When access times are updated for files, and for directories. See [`Node::set_atime`].
-    pub(crate) atime: Cell<(Atime, Atime)>,
-    /// The disk refused the last discard, and that has been logged.
-    pub(crate) is_discard_failing: Cell<bool>,
-    pub(crate) removal_streak: Cell<RemovalStreak>,
-    /// When a quota message was last logged, by owner and by whether it concerned the limit or the warning level.
-    pub(crate) warned: RefCell<BTreeMap<(Owner, bool), Mono>>,
-    last_number: Cell<u64>,
+    atime: Cell<(Atime, Atime)>,
+    removal_streak: Cell<RemovalStreak>,
 }
 
 impl Node {
@@ -209,40 +76,65 @@ impl Node {
         system: SystemFiles,
         settings: NodeOptions,
     ) -> Rc<Node> {
-        let tasks = Rc::<Executor>::default();
         let atime = settings.atime;
         let skips_directories = settings.skips_directory_atime;
 
-        let node = Rc::new_cyclic(|me| Node {
-            me: me.clone(),
-            host,
-            channel,
-            pool,
-            sector: sector.into(),
-            fs: RefCell::new(FileSystem::spectator(system, settings.options(0))),
-            is_read_only: Cell::new(settings.is_read_only),
-            settings,
-            disk_completions: Rc::new(DiskCompletions::new(Rc::clone(&tasks))),
-            tasks,
-            state: RefCell::new(MountState::Up),
-            in_flight_ranges: RefCell::default(),
-            write_behind: RefCell::default(),
-            journal: JournalState::default(),
-            glocks: RefCell::default(),
-            files: RefCell::default(),
-            orphans: Orphans::default(),
-            ranges: RefCell::default(),
-            directory_locks: RefCell::default(),
-            growth: RefCell::default(),
-            recovery: RefCell::default(),
-            counts: RefCell::default(),
-            is_frozen: Cell::new(false),
-            is_write_through: Cell::new(false),
-            atime: Cell::default(),
-            is_discard_failing: Cell::new(false),
-            removal_streak: Cell::default(),
-            warned: RefCell::default(),
-            last_number: Cell::new(0),
+        let node = Rc::new_cyclic(|me: &Weak<Node>| {
+            let ending = me.clone();
+            let mount = MountContext::new(host, system, settings, move || {
+                if let Some(ended) = ending.upgrade() {
+                    ended.leave();
+                }
+            });
+
+            let disk = DiskIo::new(&mount, channel, pool, sector.into());
+            let journal = Journal::new(&mount, &disk);
+            let glocks = Glocks::new(&mount);
+            let operations = Operations::new(&mount, &disk, &journal, &glocks);
+            let cache = KernelCache::new(&mount, &disk, &glocks, &operations);
+
+            let growth = Growth::new(&mount, &glocks, &cache);
+            let io = FileIo::new(&mount, &disk, &journal, &glocks, &operations, &cache, &growth);
+            let orphans = Orphans::new(&mount, &disk, &glocks, &operations, &cache);
+            let file_locks = FileLocks::new(&mount, &glocks, &operations);
+            let directory_locks = DirectoryLocks::new(&mount, &glocks, &cache);
+
+            let accounting = Accounting::new(&mount, &journal, &glocks, &operations);
+            let demotion = Demotion::new(
+                (&mount, &disk, &journal, &glocks, &cache, &growth),
+                &orphans,
+                &file_locks,
+                &accounting,
+            );
+            let recovery = Recovery::new(
+                (&mount, &disk, &journal, &glocks, &operations, &growth),
+                &orphans,
+                &file_locks,
+                &demotion,
+            );
+            let admin = Admin::new(&mount, &disk, &journal, &glocks, &operations, &accounting, &recovery);
+
+            Node {
+                me: me.clone(),
+                permissions: Permissions { is_shared: mount.is_shared() },
+                mount,
+                disk,
+                journal,
+                glocks,
+                operations,
+                cache,
+                growth,
+                io,
+                orphans,
+                file_locks,
+                directory_locks,
+                accounting,
+                demotion,
+                recovery,
+                admin,
+                atime: Cell::default(),
+                removal_streak: Cell::default(),
+            }
         });
 
         node.set_atime(atime, skips_directories);
@@ -251,7 +143,7 @@ impl Node {
 
     /// Whether every read must update the access time.
     pub fn has_strict_atime(&self) -> bool {
-        self.atime.get().0 == Atime::Always && !self.is_read_only.get()
+        self.atime.get().0 == Atime::Always && !self.mount.is_read_only.get()
     }
 
     /// Changes when access times are updated. A remount to read-only passes [`Atime::Never`].
@@ -261,69 +153,50 @@ impl Node {
 
     /// Makes the node commit each change before it replies, as with `sync`. The host sets this while it would not notice syncfs(2).
     pub fn set_write_through(&self, is_write_through: bool) {
-        self.is_write_through.set(is_write_through);
-    }
-
-    /// Whether a change to a file must be committed before the reply.
-    pub(crate) fn is_sync(&self) -> bool {
-        self.settings.is_sync || self.is_write_through.get()
-    }
-
-    /// Whether a change to a directory must be committed before the reply.
-    pub(crate) fn is_dirsync(&self) -> bool {
-        self.settings.is_dirsync || self.is_write_through.get()
+        self.mount.is_write_through.set(is_write_through);
     }
 
     /// Whether changes wait for a thaw.
     pub fn is_frozen(&self) -> bool {
-        self.is_frozen.get()
+        self.mount.is_frozen.get()
     }
 
     /// Adds a task, which starts at the next [`Node::run`], and returns its number. Operations must be awaited only in such
     /// tasks, and always to completion.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> u64 {
-        self.tasks.spawn(task)
+        self.mount.tasks.spawn(task)
     }
 
     /// Whether a task is still running.
     pub fn has_task(&self, task: u64) -> bool {
-        self.tasks.has_task(task)
+        self.mount.tasks.has_task(task)
     }
 
     /// Stops a task from waiting for a glock, a thaw or quorum, unless it has already changed something. Its operation fails with
     /// [`NodeError::Interrupted`].
     pub fn kill(&self, task: u64) {
-        self.tasks.kill(task);
-    }
-
-    pub(crate) fn is_killed(&self) -> bool {
-        self.tasks.cancel_state.get() == CancelState::Killed
-    }
-
-    pub(crate) fn start(&self, task: impl AsyncFnOnce(&Node) + 'static) {
-        if let Some(node) = self.me.upgrade() {
-            self.tasks.spawn(async move { task(&node).await });
-        }
+        self.mount.tasks.kill(task);
     }
 
     /// Runs all tasks that are ready. Returns whether there were any.
     pub fn run(&self) -> bool {
-        self.tasks.run(self.host.now())
+        self.demotion.shrink_glock_cache();
+        self.mount.tasks.run(self.mount.host.now())
     }
 
     /// The latest time at which [`Node::run`] must be called again.
     pub fn deadline(&self) -> Mono {
-        self.tasks.deadline()
+        self.mount.tasks.deadline()
     }
 
     /// Drops all tasks, because the node will not run again.
     pub fn abandon(&self) {
-        self.tasks.clear();
+        self.mount.tasks.clear();
     }
 
     /// The mount options.
     pub fn settings(&self) -> &NodeOptions {
-        &self.settings
+        &self.mount.settings
     }
 
     /// Handles an event from the host.
@@ -336,122 +209,98 @@ impl Node {
         };
 
         match event {
-            NodeEvent::Granted(glock, mode, value) => self.handle_glock_granted(glock, mode, value),
-            NodeEvent::Busy(glock) => self.handle_glock_refused(glock),
-            NodeEvent::Dropped(glock) => self.handle_glock_dropped(glock),
-            NodeEvent::DemoteRequested(glock, mode) => self.handle_demote_request(glock, mode),
+            NodeEvent::Granted(glock, mode, value) => self.glocks.handle_glock_granted(glock, mode, value),
+            NodeEvent::Busy(glock) => {
+                if self.glocks.handle_glock_refused(glock) {
+                    self.demotion.handle_demote_request(glock, GlockMode::Exclusive);
+                }
+            }
+            NodeEvent::Dropped(glock) => self.glocks.handle_glock_dropped(glock),
+            NodeEvent::DemoteRequested(Glock::Live, mode) => self.recovery.handle_barrier_request(mode),
+            NodeEvent::DemoteRequested(glock, mode) => self.demotion.handle_demote_request(glock, mode),
             NodeEvent::AwaitingFence(nodes) => {
-                self.handle_awaiting_fence(nodes);
-                self.tasks.wake(WaitTopic::Growth);
+                self.recovery.handle_awaiting_fence(nodes);
+                self.mount.tasks.wake(WaitTopic::Growth);
             }
             NodeEvent::Fenced(node) => {
-                self.drop_node_range_locks(node);
-                self.drop_node_watches(node);
-                self.schedule_recovery();
+                self.file_locks.drop_node_range_locks(node);
+                self.growth.drop_node_watches(node);
+                self.recovery.schedule_recovery();
             }
             NodeEvent::Broadcast(node, bytes) => self.handle_broadcast(node, &bytes),
             NodeEvent::GlocksLost => self.handle_glocks_lost(),
-            NodeEvent::Done(number) => self.disk_completions.record_completion(number, None),
-            NodeEvent::PagesInvalidated(number) => self.handle_pages_invalidated(number),
-            NodeEvent::Resized(number, is_done) => self.handle_resized(number, is_done),
-            NodeEvent::Guard(file, event) => self.handle_guard_event(file, event),
+            NodeEvent::Done(number) => self.disk.handle_job_done(number),
+            NodeEvent::PagesInvalidated(number) => self.cache.handle_pages_invalidated(number),
+            NodeEvent::Resized(number, is_done) => self.cache.handle_resized(number, is_done),
+            NodeEvent::Guard(file, event) => self.directory_locks.handle_guard_event(file, event),
         }
 
         if let Some(file) = directory {
-            self.advance_directory(file);
+            self.directory_locks.advance_directory(file);
         }
-    }
-
-    pub(crate) fn next_number(&self) -> u64 {
-        self.last_number.set(self.last_number.get() + 1);
-        self.last_number.get()
-    }
-
-    pub(crate) fn is_shared(&self) -> bool {
-        self.settings.node.is_some()
-    }
-
-    pub(crate) fn log(&self, level: LogLevel, line: impl AsRef<str>) {
-        self.host.log(level, line.as_ref());
-    }
-
-    /// Fails if the mount has withdrawn or was closed.
-    pub fn check_mounted(&self) -> Result<(), NodeError> {
-        if *self.state.borrow() == MountState::Up { Ok(()) } else { Err(UserError::Withdrawn.into()) }
-    }
-
-    /// Waits for a condition, even after the mount has ended.
-    pub(crate) async fn wait(&self, topic: WaitTopic, holds: impl FnMut() -> bool) {
-        self.tasks.until(topic, (Mono::NEVER, || Mono::ZERO), holds).await;
     }
 
     /// Waits until `deadline` for a condition on the host's own state, and returns whether it holds. The condition is checked after
     /// each [`Node::wake_host_tasks`], and when the mount ends. A killed task stops waiting.
     pub async fn wait_for_host(&self, deadline: Mono, mut holds: impl FnMut() -> bool) -> bool {
-        self.tasks
-            .until(WaitTopic::Host, (deadline, || self.host.now()), || self.is_killed() || holds())
+        self.mount
+            .tasks
+            .until(WaitTopic::Host, (deadline, || self.mount.host.now()), || {
+                self.mount.is_killed() || holds()
+            })
             .await;
         holds()
     }
 
     /// Wakes the tasks in [`Node::wait_for_host`].
     pub fn wake_host_tasks(&self) {
-        self.tasks.wake(WaitTopic::Host);
+        self.mount.tasks.wake(WaitTopic::Host);
     }
 
-    /// Waits for a condition until `deadline`, and returns whether it holds. Fails if the mount ends.
-    pub(crate) async fn until_or_deadline(
-        &self,
-        topic: WaitTopic,
-        deadline: Mono,
-        mut holds: impl FnMut() -> bool,
-    ) -> Result<bool, NodeError> {
-        let should_stop = || self.check_mounted().is_err() || holds();
-        let holds = self.tasks.until(topic, (deadline, || self.host.now()), should_stop).await;
-        self.check_mounted().map(|()| holds)
+    fn handle_broadcast(&self, from: NodeId, bytes: &[u8]) {
+        if let Some(notices) = crate::node::directory_locks::message::decode(bytes) {
+            self.directory_locks.handle_directory_notices(from, notices);
+        } else if let Some(message) = GrowthMessage::decode(bytes) {
+            self.growth.handle_growth_message(from, message);
+        } else if self.file_locks.handle_lock_message(from, bytes) {
+            self.recovery.schedule_node_cleanup();
+        }
     }
 
-    pub(crate) async fn until(&self, topic: WaitTopic, holds: impl FnMut() -> bool) -> Result<(), NodeError> {
-        self.until_or_deadline(topic, Mono::NEVER, holds).await.map(drop)
+    /// Fails if the mount has withdrawn or was closed.
+    pub fn check_mounted(&self) -> Result<(), NodeError> {
+        self.mount.check_mounted()
+    }
+
+    /// Withdraws the mount, so that all user requests fail. Other nodes replay its journal.
+    pub fn withdraw(&self, reason: &str) {
+        self.mount.withdraw(reason);
+    }
+
+    /// Why the mount was withdrawn, if it was.
+    pub fn withdrawn(&self) -> Option<String> {
+        self.mount.withdrawn()
+    }
+
+    /// Calls `read` with the superblock, geometry, resource groups and system files.
+    pub fn system<T>(&self, read: impl FnOnce(&SystemFiles) -> T) -> T {
+        self.mount.system(read)
     }
 
     /// Sleeps for `time`. Fails if the mount ends.
     pub async fn sleep(&self, time: Duration) -> Result<(), NodeError> {
-        self.until_or_deadline(WaitTopic::Time, self.host.now() + time, || false).await.map(drop)
-    }
-
-    /// Returns at a moment when the node's lease is valid, so that no other node can have its glocks.
-    pub(crate) async fn await_lease(&self) -> Result<(), NodeError> {
-        while self.is_suspended() {
-            self.sleep(LEASE_POLL_INTERVAL).await?;
-        }
-        self.check_mounted()
-    }
-
-    pub(crate) fn is_suspended(&self) -> bool {
-        self.is_shared() && !self.host.has_lease() && is_enforced(SafetyRule::Lease)
-    }
-
-    /// Whether operations currently have the glock in exclusive mode.
-    pub(crate) fn holds_glock_exclusively(&self, glock: Glock) -> bool {
-        self.fs.borrow().granted_mode(glock) == Some(GlockMode::Exclusive)
-    }
-}
-
-impl NodeOptions {
-    pub(crate) fn options(&self, jid: usize) -> FsOptions {
-        let NodeOptions { quotas, cached_bytes, .. } = *self;
-        FsOptions {
-            jid,
-            is_first: false,
-            is_shared: self.node.is_some(),
-            is_read_only: false,
-            quotas,
-            cached_bytes,
-        }
+        self.mount.sleep(time).await
     }
 }
 
 /// The number of consecutive removals, and the time of the last one.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RemovalStreak(pub usize, pub Mono);
+struct RemovalStreak(usize, Mono);
+
+/// A fuzz target that decodes another node's message.
+#[cfg(feature = "fuzzing")]
+pub fn fuzz(bytes: &[u8]) {
+    crate::node::directory_locks::message::fuzz(bytes);
+    crate::node::growth::fuzz(bytes);
+    crate::node::file_locks::fuzz(bytes);
+}

@@ -1,51 +1,17 @@
 //! The status and statistics of a node.
 
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
-use base::Histogram;
-use gfs2_formats::journal::SystemFiles;
+use gfs2_formats::ondisk::{InodeType, Owner};
 
-use super::glocks::GlockEntry;
-use super::{MountState, Node};
-use crate::fs::{Glock, GlockMode, QuotaMode};
+use crate::fs::{BlockView, QuotaMode, UserError, directory};
+use crate::node::error::NodeError;
+use crate::node::file_id::FileId;
+use crate::node::mounted_node::Node;
+use crate::node::statistics::NodeStatistics;
 
-/// Statistics since the file system was mounted.
-#[derive(Clone, Debug, Default)]
-pub struct NodeStatistics {
-    /// The number of metadata blocks read because of cache misses.
-    pub blocks_read: u64,
-    /// The number of committed transactions.
-    pub commits: u64,
-    /// The number of checkpoints.
-    pub checkpoints: u64,
-    /// The number of requests to the lock manager.
-    pub requests: u64,
-    /// How often a glock was released.
-    pub releases: u64,
-    /// The number of journals replayed.
-    pub replays: u64,
-    /// How long operations waited for glocks.
-    pub wait_times: Histogram,
-    /// The first corruption that did not withdraw the mount.
-    pub corruption: Option<String>,
-}
-
-/// The status of a glock on this node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GlockView {
-    /// The glock.
-    pub glock: Glock,
-    /// The mode that the node holds, and for how long it has held it.
-    pub held: Option<(GlockMode, Duration)>,
-    /// The mode that the node is waiting for, and for how long it has waited.
-    pub requested: Option<(GlockMode, Duration)>,
-    /// The mode that another node is waiting for.
-    pub demote_request: Option<GlockMode>,
-    /// The number of operations that are waiting for the glock.
-    pub waiters: u32,
-    /// How often the node has released the glock.
-    pub releases: u32,
-}
+/// The number of directory entries read at a time while counting usage.
+const USAGE_SCAN_BATCH: usize = 256;
 
 /// The status of a mount.
 #[derive(Clone, Debug)]
@@ -73,93 +39,61 @@ pub struct NodeStatus {
 }
 
 impl Node {
-    /// Calls `read` with the superblock, geometry, resource groups and system files.
-    pub fn system<T>(&self, read: impl FnOnce(&SystemFiles) -> T) -> T {
-        read(self.fs.borrow().system())
-    }
-
-    /// Describes what prevents requested glocks from being granted, other than their current holders.
-    pub fn blocked_by(&self) -> Option<String> {
-        let recovery = self.recovery.borrow();
-        let now = self.host.now();
-        let describe = |(node, since): &(_, _)| {
-            format!("node {node}, which failed {} s ago", now.since(*since).as_secs())
-        };
-        let unfenced: Vec<String> = recovery.awaiting_fence.iter().map(describe).collect();
-
-        Some(match recovery.recovering_journal {
-            _ if self.is_shared() && self.check_mounted().is_ok() && !self.host.has_lease() => {
-                "quorum: this node has no valid lease (`cman_tool status`)".into()
-            }
-            _ if !unfenced.is_empty() => {
-                format!("the fencing of {} (`fence_tool ls`)", unfenced.join(", and of "))
-            }
-            Some(jid) => format!("the replay of journal {jid}"),
-            None if recovery.blocks_grants() => {
-                let seconds = now.since(recovery.since).as_secs();
-                format!(
-                    "another node that has been checking journals or adding resource groups for {seconds} s"
-                )
-            }
-            None if self.peek(Glock::Freeze, |entry| entry.waiters > 0) => {
-                "a thaw (`gfs2_tool unfreeze`)".into()
-            }
-            None => return None,
-        })
-    }
-
-    /// Why the mount was withdrawn, if it was.
-    pub fn withdrawn(&self) -> Option<String> {
-        match &*self.state.borrow() {
-            MountState::Withdrawn(reason) => Some(reason.clone()),
-            _ => None,
-        }
-    }
-
-    /// The age of the oldest glock request that an operation waits for. Waiting for a thaw does not count.
-    pub fn longest_glock_wait(&self) -> Option<Duration> {
-        let glocks = self.glocks.borrow();
-        let awaited =
-            glocks.entries.iter().filter(|(glock, entry)| entry.waiters > 0 && **glock != Glock::Freeze);
-        awaited.filter_map(|(_, entry)| entry.requested).map(|(_, since)| self.host.now().since(since)).max()
-    }
-
     /// The mount's current status.
     pub fn status(&self) -> NodeStatus {
-        let fs = self.fs.borrow();
-        let files = self.files.borrow();
+        let fs = self.mount.fs.borrow();
         NodeStatus {
-            jid: self.recovery.borrow().jid,
+            jid: self.mount.recovery.borrow().jid,
             journal: fs.journal_usage(),
-            withdrawn: self.withdrawn(),
-            is_frozen: self.is_frozen.get(),
-            blocked_by: self.blocked_by(),
+            withdrawn: self.mount.withdrawn(),
+            is_frozen: self.mount.is_frozen.get(),
+            blocked_by: self.glocks.blocked_by(),
             quotas: fs.options().quotas,
-            glocks: self.glocks.borrow().entries.len(),
+            glocks: self.glocks.count(),
             cached: fs.cached(),
-            files: (
-                files.referenced.len(),
-                files.referenced.values().map(|state| u64::from(state.opens)).sum(),
-            ),
-            counts: self.counts.borrow().clone(),
+            files: self.cache.reference_counts(),
+            counts: self.mount.counts.borrow().clone(),
         }
     }
 
-    /// The glocks that `predicate` accepts, sorted.
-    pub fn glocks(&self, predicate: impl Fn(&GlockView) -> bool) -> Vec<GlockView> {
-        let now = self.host.now();
-        let view = |(glock, entry): (&Glock, &GlockEntry)| GlockView {
-            glock: *glock,
-            held: entry.held.map(|mode| (mode, now.since(entry.since))),
-            requested: entry.requested.map(|(mode, since)| (mode, now.since(since))),
-            demote_request: entry.demote_request,
-            waiters: entry.waiters,
-            releases: entry.migrations.0,
+    /// Counts the blocks of all linked files by owner. The result is exact only if nothing changes in the meantime.
+    pub async fn usage(&self) -> Result<BTreeMap<Owner, u64>, NodeError> {
+        let mut usage = BTreeMap::new();
+        let mut seen = BTreeSet::new();
+        let mut count = |inode: &gfs2_formats::ondisk::Dinode| {
+            let is_new = inode.links < 2 || seen.insert(inode.inum.addr);
+            for owner in [Owner::User(inode.uid), Owner::Group(inode.gid)].into_iter().filter(|_| is_new) {
+                *usage.entry(owner).or_default() += inode.blocks;
+            }
+            is_new
         };
 
-        let mut all: Vec<GlockView> =
-            self.glocks.borrow().entries.iter().map(view).filter(predicate).collect();
-        all.sort_by_key(|view| view.glock);
-        all
+        count(&self.cache.stat(self.cache.root()).await?);
+        let mut directories = vec![(self.cache.root(), 0)];
+        while let Some((parent, cookie)) = directories.pop() {
+            let entries = match self.list(parent, cookie, USAGE_SCAN_BATCH, true).await {
+                Err(NodeError::Refused(UserError::Stale)) => continue,
+                entries => entries?,
+            };
+
+            directories.extend(entries.last().map(|(last, _)| (parent, last.cookie)));
+            for (entry, inode) in
+                entries.iter().filter(|(entry, _)| entry.name != b"." && entry.name != b"..")
+            {
+                let find = |view: &dyn BlockView| {
+                    self.cache.inode(view, parent)?;
+                    directory::lookup(view, parent.block(), &entry.name)?
+                        .map(|(inum, _)| view.inode(inum.addr))
+                        .transpose()
+                };
+
+                let inode = if inode.is_some() { *inode } else { self.operations.with_view(find).await? };
+                if inode.as_ref().is_some_and(&mut count) && entry.kind == InodeType::Directory {
+                    directories.push((FileId::of(entry.inum), 0));
+                }
+            }
+        }
+
+        Ok(usage)
     }
 }

@@ -20,7 +20,6 @@ use super::lock_manager::{ModelLockManager, MountIndex, glock_of};
 use super::oracle::Oracle;
 use super::sim_mount::SimMount;
 use crate::fs::FileSystem;
-use crate::node::mounted_node::MountState;
 use crate::node::{DiskJob, FileId, Glock, GlockRequest, Node, NodeError, NodeEvent, NodeOptions};
 
 /// The time, in microseconds, within which the disk completes all requests that a node has submitted.
@@ -188,7 +187,9 @@ impl SimCluster {
     }
 
     fn announce(&self, event: &NodeEvent) {
-        for mount in self.running().iter().filter(|mount| self.is_member(mount) && mount.node().is_shared()) {
+        for mount in
+            self.running().iter().filter(|mount| self.is_member(mount) && mount.node().mount.is_shared())
+        {
             mount.events_delivered_at.set(self.schedule_delivery(
                 mount.events_delivered_at.get(),
                 SimEvent::Notify(mount.index, event.clone()),
@@ -281,13 +282,13 @@ impl SimCluster {
                 while (mount.context.completions.run() > 0) | node.run() | mount.advance_invalidations() {}
 
                 if node.check_mounted().is_err() {
-                    if *node.state.borrow() == MountState::Closed && !mount.has_ended.get() {
+                    if node.mount.is_closed() && !mount.has_ended.get() {
                         self.oracle.borrow_mut().synced(mount.index, u64::MAX, None);
                     }
                     self.mark_ended(&mount);
                 }
 
-                if node.recovery.borrow().has_left && mount.users.get() == 0 {
+                if node.mount.recovery.borrow().has_left && mount.users.get() == 0 {
                     self.stop(&mount);
                 } else {
                     deadline = deadline.min(node.deadline());
@@ -318,14 +319,14 @@ impl SimCluster {
     pub fn wait_until(&self, condition: &str, is_done: impl FnMut() -> bool) {
         if !self.run_until(self.now() + WAIT_TIMEOUT, is_done) {
             let state = |mount: &Rc<SimMount>| {
-                let glocks = mount.node().glocks(|view| {
+                let glocks = mount.node().glocks.views(|view| {
                     view.waiters > 0 || view.requested.is_some() || view.demote_request.is_some()
                 });
                 format!(
                     "{}: {} users, {:?}, {glocks:?}\n",
                     mount.index,
                     mount.users.get(),
-                    mount.node().blocked_by()
+                    mount.node().glocks.blocked_by()
                 )
             };
 
@@ -384,7 +385,7 @@ impl SimCluster {
         let settings = NodeOptions { node: settings.node.map(|_| mount.id), ..settings.clone() };
         let node = Node::new(Rc::clone(&mount) as _, disk, system, settings);
         node.handle_event(self.awaiting_fence_event());
-        mount.inode(node.root(), |root| root.users = 1);
+        mount.inode(node.cache.root(), |root| root.users = 1);
         mount.node.replace(Some(node));
         self.mounts.borrow_mut().push(Rc::clone(&mount));
         self.log(index, format_args!("is node {id}"));

@@ -31,7 +31,7 @@ fn shared_file(seed: u64) -> (Rc<SimCluster>, [Rc<SimMount>; 2], FileId) {
         as_user(mount, async |user| {
             let file = user.lookup_or_create(&key(user, "f"), FILE).await?;
             user.mount.inode(file, |inode| inode.users += 1);
-            user.node.opened(file, true);
+            user.node.cache.opened(file, true);
             Ok(file)
         })
     });
@@ -44,7 +44,10 @@ async fn pause(mount: &SimMount, micros: u64) {
 }
 
 async fn pwrite(mount: &SimMount, file: FileId, offset: u64, bytes: &[u8]) {
-    assert_eq!(mount.node().write(file, offset, bufs(bytes), WriteOptions::default()).await, Ok(bytes.len()));
+    assert_eq!(
+        mount.node().io.write(file, offset, bufs(bytes), WriteOptions::default()).await,
+        Ok(bytes.len())
+    );
     mount.inode(file, |inode| inode.extend(offset + bytes.len() as u64));
 }
 
@@ -57,11 +60,11 @@ async fn truncate(mount: &SimMount, file: FileId, size: u64) {
 /// Takes the glock, and then sends no size notices to `other`, like a node of release 0.4.0.
 async fn forget_watcher(mount: &SimMount, file: FileId, other: NodeId) {
     mount.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
-    mount.node().drop_node_watches(other);
+    mount.node().growth.drop_node_watches(other);
 }
 
 async fn read(mount: &SimMount, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
-    let chunks = mount.node().read(file, 0, len as u64, is_cached).await.unwrap();
+    let chunks = mount.node().io.read(file, 0, len as u64, is_cached).await.unwrap();
     chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect()
 }
 
@@ -215,12 +218,12 @@ fn write_does_not_wait_for_a_node_that_has_closed_the_file_or_withdrawn() {
     for stop in stops {
         let (world, [a, b], file) = shared_file(1);
         world.on(&a, async move |mount| pwrite(mount, file, 0, &[1]).await);
-        assert!(a.node().is_watched(file));
+        assert!(a.node().growth.is_watched(file));
 
         b.has_injected_fault.set(true);
         world.on(&b, async move |mount| stop(mount, file));
         world.on(&a, async move |mount| pwrite(mount, file, 1, &[1]).await);
-        assert!(!a.node().is_watched(file));
+        assert!(!a.node().growth.is_watched(file));
     }
 }
 
@@ -230,7 +233,7 @@ async fn append_piece(mount: &SimMount, file: FileId, serial: u64, (offset, len)
     mount.kernel.borrow_mut().write_calls = vec![call];
 
     let options = WriteOptions { appends: true, call: Some(call), ..WriteOptions::default() };
-    mount.node().write(file, offset as u64, bufs(&vec![serial as u8; len]), options).await.unwrap()
+    mount.node().io.write(file, offset as u64, bufs(&vec![serial as u8; len]), options).await.unwrap()
 }
 
 #[test]
@@ -240,13 +243,13 @@ fn append_of_many_requests_stays_in_one_piece_while_another_node_waits() {
 
     let (world, [a, b], file) = shared_file(1);
     assert_eq!(world.on(&a, async move |mount| append_piece(mount, file, 1, (0, LEN)).await), LEN);
-    let waiting = world.spawn(&b, async move |mount| mount.node().stat(file).await.unwrap().size);
+    let waiting = world.spawn(&b, async move |mount| mount.node().cache.stat(file).await.unwrap().size);
     world.advance(SECOND);
 
     world.on(&a, async move |mount| {
         for _ in 0..REQUESTS {
             // The simulated disk is small, so each request replaces the blocks of the previous one.
-            let size = mount.node().stat(file).await.unwrap().size;
+            let size = mount.node().cache.stat(file).await.unwrap().size;
             mount.node().punch(file, 0, size).await.unwrap();
             assert_eq!(append_piece(mount, file, 1, (size as usize, LEN)).await, LEN);
         }
@@ -287,10 +290,10 @@ async fn append_in_pieces(mount: &SimMount, file: FileId, tag: u8, has_flag: boo
     for len in [300, 300, RECORD] {
         pause(mount, DELAY).await;
         let mut options = WriteOptions { appends: has_flag, ..WriteOptions::default() };
-        options.call = node.needs_write_call(file, (offset, len as u64), &options).then_some(call);
+        options.call = node.cache.needs_write_call(file, (offset, len as u64), &options).then_some(call);
 
         let written =
-            node.write_with_placement(file, offset, bufs(&vec![tag; len]), options, &Root, async || {
+            node.io.write_with_placement(file, offset, bufs(&vec![tag; len]), options, &Root, async || {
                 Placement::Append
             });
 
@@ -337,6 +340,7 @@ fn write_of_unknown_placement_does_not_overwrite_at_stale_eof() {
         world.on(&b, async move |mount| {
             mount
                 .node()
+                .io
                 .write_with_placement(file, 0, bufs(&[2]), WriteOptions::default(), &Root, async || {
                     Placement::Unknown
                 })
@@ -359,6 +363,7 @@ fn size_update_overtaking_write_does_not_hide_stale_offset() {
             let placement = async || Placement::Unknown;
             mount
                 .node()
+                .io
                 .write_with_placement(file, offset, bufs(&[2]), WriteOptions::default(), &Root, placement)
                 .await
         })
@@ -366,7 +371,7 @@ fn size_update_overtaking_write_does_not_hide_stale_offset() {
 
     for offset in [0, RECORD as u64] {
         world.on(&a, async move |mount| pwrite(mount, file, offset, &[1; RECORD]).await);
-        world.on(&b, async move |mount| mount.node().sync_size(file, USER).await).unwrap();
+        world.on(&b, async move |mount| mount.node().cache.sync_size(file, USER).await).unwrap();
     }
 
     assert_eq!(write(0), Err(UserError::Stale.into()));
@@ -386,7 +391,8 @@ pub fn a_file_is_made_private(seed: u64) {
 
     let may_open = async move |mount: &SimMount| {
         let (_, mode) = mount.update_attributes(file, 10 * DELAY).await.unwrap();
-        mode & 0o004 != 0 && mount.node().recheck_access(file, &TestCaller(None), AccessMask::READ).is_ok()
+        mode & 0o004 != 0
+            && mount.node().cache.recheck_access(file, &TestCaller(None), AccessMask::READ).is_ok()
     };
 
     set(&a, 0o644).unwrap();
@@ -415,7 +421,7 @@ fn exec_is_denied_while_kernel_may_cache_stale_set_id_bit() {
         world.on(&a, async move |mount| mount.node().set(file, &changes, &Root).await).unwrap();
     };
 
-    let execute = || b.node().recheck_access(file, &TestCaller(None), AccessMask::EXECUTE);
+    let execute = || b.node().cache.recheck_access(file, &TestCaller(None), AccessMask::EXECUTE);
     for mode in [0o4755, 0o755] {
         chmod(mode);
         world.on(&b, async move |mount| mount.update_attributes(file, 0).await).unwrap();
@@ -460,7 +466,7 @@ fn pages_are_dropped_when_the_lease_expires() {
     });
 
     a.has_lease.set(false);
-    a.node().lease_expired();
+    a.node().cache.lease_expired();
     world.advance(SECOND);
     assert!(a.inode(file, |inode| inode.pages.is_empty()));
 }
@@ -471,16 +477,16 @@ fn faults_and_writeback_stop_at_the_quota() {
     world.on(&a, async |mount| {
         let node = mount.node();
         let len = BLOCK as u64;
-        node.set_quota(Owner::User(1), [Some(20), None, None]).await.unwrap();
+        node.admin.set_quota(Owner::User(1), [Some(20), None, None]).await.unwrap();
         fill(mount, "f", 0).await;
 
-        let file = FileId::of(node.lookup(node.root(), b"f").await.unwrap().unwrap().inode.inum);
-        node.opened(file, true);
+        let file = FileId::of(node.lookup(node.cache.root(), b"f").await.unwrap().unwrap().inode.inum);
+        node.cache.opened(file, true);
         truncate(mount, file, 100 * len).await;
 
         let fault = |page: u64| PageFault { offset: page * len, len, is_privileged: false };
         let mut pages = 0;
-        while node.admit_fault(file, fault(pages), async || false).await.is_ok() {
+        while node.cache.admit_fault(file, fault(pages), async || false).await.is_ok() {
             mount.inode(file, |inode| {
                 (inode.pages.insert(pages as usize, vec![1; PAGE]), inode.dirty.insert(pages as usize))
             });
@@ -488,10 +494,10 @@ fn faults_and_writeback_stop_at_the_quota() {
         }
 
         assert_eq!((pages, mount.inode(file, |inode| inode.has_failed)), (19, false));
-        assert_eq!(node.admit_fault(file, fault(pages), async || true).await, Ok(()));
+        assert_eq!(node.cache.admit_fault(file, fault(pages), async || true).await, Ok(()));
 
         let options = WriteOptions { is_mapped: true, is_cached: true, ..WriteOptions::default() };
-        let partly_backed = node.write(file, (pages - 1) * len, bufs(&[1; 2 * BLOCK]), options).await;
+        let partly_backed = node.io.write(file, (pages - 1) * len, bufs(&[1; 2 * BLOCK]), options).await;
         assert_eq!(partly_backed, Err(NodeError::Refused(UserError::Quota)));
     });
 }
@@ -522,16 +528,16 @@ fn interrupt_before_the_wait_for_a_lock_counts() {
         end: 9,
         is_exclusive: true,
     };
-    world.on(&a, async move |mount| mount.node().lock(file, &lock, None).await.unwrap());
+    world.on(&a, async move |mount| mount.node().file_locks.lock(file, &lock, None).await.unwrap());
 
     let result = world.on(&b, async move |mount| {
         let node = mount.node();
         let work = async {
-            node.interrupt(7);
-            node.lock(file, &lock, Some(7)).await
+            node.file_locks.interrupt(7);
+            node.file_locks.lock(file, &lock, Some(7)).await
         };
 
-        node.with_interrupts(file, Some(7), work).await
+        node.file_locks.with_interrupts(file, Some(7), work).await
     });
     assert_eq!(result, Err(NodeError::Interrupted));
 }

@@ -22,7 +22,8 @@ pub fn bufs(bytes: &[u8]) -> Bufs {
 
 impl SimUser<'_> {
     async fn fetch(&self, file: FileId, (at, len): (usize, usize), is_cached: bool) -> UserResult<Vec<u8>> {
-        let chunks = self.check_result(self.node.read(file, at as u64, len as u64, is_cached).await, &[])?;
+        let chunks =
+            self.check_result(self.node.io.read(file, at as u64, len as u64, is_cached).await, &[])?;
         self.node.touch_atime(file);
         Ok(chunks.iter().map(|chunk| &chunk[..]).collect::<Vec<_>>().concat())
     }
@@ -187,7 +188,7 @@ impl SimUser<'_> {
     }
 
     pub async fn chown(&self, file: FileId, uid: u32) -> UserResult {
-        let old = self.check_result(self.node.stat(file).await, &[])?.uid;
+        let old = self.check_result(self.node.cache.stat(file).await, &[])?.uid;
         let settings = InodeAttributes { uid: Some(uid), mode: Some(0o640), ..InodeAttributes::default() };
         self.check_result(
             self.node.set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await,
@@ -242,7 +243,7 @@ impl SimUser<'_> {
         let len = bytes.len();
         let last = (at + bytes.len() - 1) / PAGE;
         let work =
-            async { self.node.write(file, at as u64, data, options).await.map(|written| written == len) };
+            async { self.node.io.write(file, at as u64, data, options).await.map(|written| written == len) };
 
         if !options.is_cached {
             return self.edit(file, Edit::Write(at, bytes), work).await;
@@ -289,14 +290,14 @@ impl SimUser<'_> {
 
     /// Appends to or reads the log file, which all users share concurrently.
     pub async fn log_operation(&mut self) -> UserResult {
-        let file = self.lookup_or_create(&(self.node.root(), b"log".to_vec()), FILE).await?;
+        let file = self.lookup_or_create(&(self.node.cache.root(), b"log".to_vec()), FILE).await?;
         if self.world.one_in(5) { self.read_log(file).await.map(drop) } else { self.append(file).await }
     }
 
     pub async fn append(&self, file: FileId) -> UserResult {
         let tag = self.oracle()?.next_sequence();
         let options = WriteOptions { appends: true, ..WriteOptions::default() };
-        let written = self.node.write(file, 0, bufs(&tag.to_be_bytes().repeat(RECORD / 8)), options).await;
+        let written = self.node.io.write(file, 0, bufs(&tag.to_be_bytes().repeat(RECORD / 8)), options).await;
         assert_eq!(self.check_result(written, &[])?, RECORD);
 
         let mut oracle = self.oracle()?;
@@ -327,7 +328,7 @@ impl SimUser<'_> {
 
     /// Reads and verifies the whole file system. No changes may run concurrently.
     pub async fn verify_all(&mut self) -> UserResult {
-        let mut directories = vec![self.node.root()];
+        let mut directories = vec![self.node.cache.root()];
         while let Some(at) = directories.pop() {
             for name in self.list(at).await? {
                 let file = self.lookup(&(at, name.clone())).await?.unwrap();

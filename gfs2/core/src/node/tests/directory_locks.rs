@@ -89,7 +89,7 @@ impl SimMount {
 
     fn close(&self, file: FileId, handle: u64) {
         self.unlock(file, handle);
-        self.node().close_directory(file, handle);
+        self.node().directory_locks.close_directory(file, handle);
     }
 
     async fn pause(&self, micros_max: u64) -> Result<(), NodeError> {
@@ -117,11 +117,11 @@ impl SimMount {
 
         for _ in 0..6 {
             let file = FileId(DIRECTORY.0 + world.pick(&[0, 0, 0, 1, 2]));
-            node.prefetch_directory_glock(FileId(DIRECTORY.0 + world.below(4)));
+            node.directory_locks.prefetch_directory_glock(FileId(DIRECTORY.0 + world.below(4)));
 
-            let Ok(handle) = node.open_directory(file).await else { continue };
+            let Ok(handle) = node.directory_locks.open_directory(file).await else { continue };
             if world.one_in(2) {
-                node.note_directory_read(file, handle);
+                node.directory_locks.note_directory_read(file, handle);
             }
 
             let result = self.lock_repeatedly(file, handle).await;
@@ -144,7 +144,7 @@ fn cluster(seed: u64, glocks: usize) -> (Rc<SimCluster>, [Rc<SimMount>; 3]) {
 }
 
 fn open(mount: &Rc<SimMount>, file: FileId) -> Result<u64, NodeError> {
-    mount.world().on(mount, async move |mount| mount.node().open_directory(file).await)
+    mount.world().on(mount, async move |mount| mount.node().directory_locks.open_directory(file).await)
 }
 
 /// Processes on three nodes lock, list and close directories while one node has a fault. Every process must finish.
@@ -255,7 +255,7 @@ fn uncontended_opens_need_one_request_each_and_bounded_memory() {
     assert_eq!((a.node().status().counts.requests - before, a.flocks.borrow().placements), (500, 0));
     world.advance(SECOND);
 
-    let cached = || a.node().glocks(|view| matches!(view.glock, Glock::Directory(_))).len();
+    let cached = || a.node().glocks.views(|view| matches!(view.glock, Glock::Directory(_))).len();
     assert!((1..=100).contains(&cached()));
 
     world.advance(21 * SECOND);

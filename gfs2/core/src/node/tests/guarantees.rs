@@ -37,7 +37,7 @@ fn create_filled_file(mount: &Rc<SimMount>, name: &'static str, blocks: usize) -
 fn lookup(mount: &Rc<SimMount>, name: &'static str) -> Option<crate::node::LookupResult> {
     mount
         .world()
-        .on(mount, async |mount| mount.node().lookup(mount.node().root(), name.as_bytes()).await)
+        .on(mount, async |mount| mount.node().lookup(mount.node().cache.root(), name.as_bytes()).await)
         .unwrap()
 }
 
@@ -115,8 +115,8 @@ fn freeze_folds_statfs_changes_of_all_nodes() {
 
         world.spawn(&a, async |mount| fill(mount, "c", 2).await);
         world.spawn(&b, async |mount| fill(mount, "d", 2).await);
-        world.on(&a, async |mount| mount.node().freeze().await).unwrap();
-        assert_eq!([&a, &b].map(|mount| mount.node().fs.borrow().has_unmerged_changes().0), [false; 2]);
+        world.on(&a, async |mount| mount.node().admin.freeze().await).unwrap();
+        assert_eq!([&a, &b].map(|mount| mount.node().mount.fs.borrow().has_unmerged_changes().0), [false; 2]);
 
         super::image::assert_consistent(&world.device, false);
     });
@@ -127,9 +127,9 @@ fn commit_right_after_thaw_survives_power_cut() {
     world::each_seed(20, |seed| {
         let (world, a, b) = two_nodes(seed);
         let file = as_user(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
-        world.on(&a, async |mount| mount.node().freeze().await).unwrap();
+        world.on(&a, async |mount| mount.node().admin.freeze().await).unwrap();
         world.spawn(&b, async |mount| fill(mount, "waits", 0).await);
-        a.node().thaw();
+        a.node().admin.thaw();
 
         for _ in 0..3 {
             world.spawn(&a, async move |mount| {
@@ -138,7 +138,9 @@ fn commit_right_after_thaw_survives_power_cut() {
             });
         }
 
-        world.wait_until("the glock transfer", || b.node().fs.borrow().granted_mode(Glock::Freeze).is_some());
+        world.wait_until("the glock transfer", || {
+            b.node().mount.fs.borrow().granted_mode(Glock::Freeze).is_some()
+        });
         world.cut_power();
         as_user(&world.mount(1), async move |user| user.read_log(file).await);
     });
@@ -160,18 +162,19 @@ fn mount_succeeds_after_power_cut_in_grow_or_jadd_checkpoint() {
 
         if adds_journal {
             assert!(world.on(&mount, grow));
-            world.spawn(&mount, async |mount| mount.node().add_journal(8 << 20).await);
+            world.spawn(&mount, async |mount| mount.node().admin.add_journal(8 << 20).await);
         } else {
             world.spawn(&mount, grow);
         }
 
         let node = mount.node();
-        let is_committed = || node.fs.borrow().newest() == node.fs.borrow().done();
-        let is_written = || node.fs.borrow().last_checkpointed() < node.fs.borrow().done();
-        world
-            .wait_until("the start of the grow or journal add", || node.recovery.borrow().is_changing_layout);
+        let is_committed = || node.mount.fs.borrow().newest() == node.mount.fs.borrow().done();
+        let is_written = || node.mount.fs.borrow().last_checkpointed() < node.mount.fs.borrow().done();
+        world.wait_until("the start of the grow or journal add", || {
+            node.mount.recovery.borrow().is_changing_layout
+        });
         world.wait_until("the last commit of the grow or journal add", || {
-            !node.recovery.borrow().is_changing_layout || is_committed() && is_written()
+            !node.mount.recovery.borrow().is_changing_layout || is_committed() && is_written()
         });
         world.advance(world.below(200));
         world.cut_power();
@@ -252,7 +255,7 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
         let result = Rc::new(RefCell::new(None));
         let result_cell = Rc::clone(&result);
         let write = async move {
-            _ = result_cell.replace(Some(node.write(file, 0, bufs(&[9]), WriteOptions::default()).await));
+            _ = result_cell.replace(Some(node.io.write(file, 0, bufs(&[9]), WriteOptions::default()).await));
         };
         let task = b.node().spawn(write);
 
@@ -263,10 +266,10 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
         assert_eq!(world.finish(&result), Err(NodeError::Interrupted));
     };
 
-    world.on(&b, async |mount| mount.node().freeze().await).unwrap();
+    world.on(&b, async |mount| mount.node().admin.freeze().await).unwrap();
     assert_write_is_interruptible(local);
 
-    b.node().thaw();
+    b.node().admin.thaw();
     b.has_lease.set(false);
     assert_write_is_interruptible(local);
 
@@ -280,7 +283,7 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
     world.after(0, SimEvent::Fence(a.index));
     for file in [remote, local] {
         assert_eq!(
-            world.on(&b, async move |mount| mount.node().read(file, 0, 1, false).await).unwrap()[0][..],
+            world.on(&b, async move |mount| mount.node().io.read(file, 0, 1, false).await).unwrap()[0][..],
             [7]
         );
     }
@@ -304,6 +307,7 @@ fn write_lost_in_crash_is_not_exposed_in_file_gap() {
         for piece in 1..=PIECES {
             mount
                 .node()
+                .io
                 .write(file, 2 * piece * block, bufs(&[9; BLOCK]), WriteOptions::default())
                 .await
                 .unwrap();
@@ -312,14 +316,15 @@ fn write_lost_in_crash_is_not_exposed_in_file_gap() {
 
     world.kill(&a, Some(0));
     let read = world.on(&b, async move |mount| {
-        assert_eq!(mount.node().stat(file).await.unwrap().size, block);
+        assert_eq!(mount.node().cache.stat(file).await.unwrap().size, block);
         mount
             .node()
+            .io
             .write(file, 2 * PIECES * block + 100, bufs(&[0]), WriteOptions::default())
             .await
             .unwrap();
 
-        mount.node().read(file, block, 2 * PIECES * block, false).await.unwrap()
+        mount.node().io.read(file, block, 2 * PIECES * block, false).await.unwrap()
     });
 
     assert!(read.len() > PIECES as usize && read.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)));
@@ -350,8 +355,9 @@ fn free_blocks_are_discarded_online_or_by_trim() {
         world.advance(20 * SECOND);
         assert_eq!(count_filled_blocks(&mount), if discards { 30 } else { 330 });
 
-        let trim =
-            |min_bytes| world.on(&mount, async move |mount| mount.node().trim(0..u64::MAX, min_bytes).await);
+        let trim = |min_bytes| {
+            world.on(&mount, async move |mount| mount.node().admin.trim(0..u64::MAX, min_bytes).await)
+        };
         assert_eq!(trim(u64::MAX), Ok(0));
         assert_eq!(trim(0), Ok(free_blocks(&mount) as u64 * BLOCK as u64));
         assert_eq!(count_filled_blocks(&mount), 30);
@@ -399,7 +405,7 @@ fn sync_makes_inode_changes_survive_power_cut() {
                 4 => node.remove_attribute(file, b"user.a", &Root).await,
                 5 => {
                     node.sleep(Duration::from_secs(1)).await?;
-                    node.write(file, 0, bufs(b"new"), WriteOptions::default()).await.map(drop)
+                    node.io.write(file, 0, bufs(b"new"), WriteOptions::default()).await.map(drop)
                 }
                 _ => node.set_flags(file, DinodeFlags::NO_ATIME, &Root).await,
             }
@@ -419,7 +425,7 @@ fn sync_makes_inode_changes_survive_power_cut() {
 fn quota_warning_is_logged_once() {
     let (world, a, _b) = two_nodes(1);
     world
-        .on(&a, async |mount| mount.node().set_quota(Owner::Group(1), [None, Some(20), None]).await)
+        .on(&a, async |mount| mount.node().admin.set_quota(Owner::Group(1), [None, Some(20), None]).await)
         .unwrap();
 
     let warnings = || a.log_lines.borrow().iter().filter(|line| *line == "quota warning for group 1").count();
@@ -438,7 +444,7 @@ fn file_system_with_different_uuid_cannot_join_lockspace() {
         let mut system = mount.node().system(Clone::clone);
         let options = mount.node().settings().options(0);
         system.superblock.uuid[3] ^= 2;
-        mount.node().fs.replace(FileSystem::spectator(system, options));
+        mount.node().mount.fs.replace(FileSystem::spectator(system, options));
 
         world.on(&mount, async |mount| mount.mount().await)
     };

@@ -108,7 +108,7 @@ impl SimMount {
     pub async fn getattr(&self, file: FileId, thread: u32, delay: u64) -> Result<(Dinode, bool), NodeError> {
         let node = self.node();
         let version = self.inode(file, |inode| inode.version);
-        let (attributes, may_cache) = node.getattr(file, thread).await?;
+        let (attributes, may_cache) = node.cache.getattr(file, thread).await?;
         node.sleep(Duration::from_micros(self.world().below(delay + 1))).await?;
 
         let mut kernel = self.kernel.borrow_mut();
@@ -152,12 +152,12 @@ impl SimMount {
     }
 
     pub async fn lock_page(&self, file: FileId, page: usize) {
-        self.node().wait(PAGE_UNLOCKED, || self.inode(file, |inode| inode.locked.insert(page))).await;
+        self.node().mount.wait(PAGE_UNLOCKED, || self.inode(file, |inode| inode.locked.insert(page))).await;
     }
 
     pub fn unlock_page(&self, file: FileId, page: usize) {
         self.inode(file, |inode| inode.locked.remove(&page));
-        self.node().tasks.wake(PAGE_UNLOCKED);
+        self.node().mount.tasks.wake(PAGE_UNLOCKED);
     }
 
     /// Writes back a locked page if it is dirty, and unlocks it.
@@ -167,8 +167,11 @@ impl SimMount {
         if let Some(buf) = dirty {
             let len = buf.len();
             let options = WriteOptions { is_mapped: true, is_cached: true, ..WriteOptions::default() };
-            let written =
-                self.node().write(file, (page * PAGE) as u64, std::iter::once(buf).collect(), options).await;
+            let written = self
+                .node()
+                .io
+                .write(file, (page * PAGE) as u64, std::iter::once(buf).collect(), options)
+                .await;
 
             self.inode(file, |inode| {
                 inode.dirty.remove(&page);

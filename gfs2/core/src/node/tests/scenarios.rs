@@ -56,7 +56,7 @@ pub fn as_user<T: 'static>(
 }
 
 pub fn key(user: &SimUser<'_>, name: &str) -> (FileId, Vec<u8>) {
-    (user.node.root(), name.into())
+    (user.node.cache.root(), name.into())
 }
 
 /// Creates a file owned by user 1, bypassing the oracle, and writes up to `blocks` blocks to it. Returns the file and the error,
@@ -64,15 +64,18 @@ pub fn key(user: &SimUser<'_>, name: &str) -> (FileId, Vec<u8>) {
 pub async fn fill(mount: &SimMount, name: &str, blocks: usize) -> (Option<FileId>, Option<NodeError>) {
     let node = mount.node();
     let new = NewInode { mode: FILE, uid: 1, gid: 1, ..NewInode::default() };
-    let file = match node.create(node.root(), name.as_bytes(), &CreateRequest { new, umask: 0 }).await {
+    let file = match node.create(node.cache.root(), name.as_bytes(), &CreateRequest { new, umask: 0 }).await {
         Ok(found) => FileId::of(found.inode.inum),
         Err(e) => return (None, Some(e)),
     };
 
     let mut refusal = None;
     for index in 0..blocks {
-        refusal =
-            node.write(file, (index * BLOCK) as u64, bufs(&[7; BLOCK]), WriteOptions::default()).await.err();
+        refusal = node
+            .io
+            .write(file, (index * BLOCK) as u64, bufs(&[7; BLOCK]), WriteOptions::default())
+            .await
+            .err();
         if refusal.is_some() {
             break;
         }
@@ -83,12 +86,13 @@ pub async fn fill(mount: &SimMount, name: &str, blocks: usize) -> (Option<FileId
 }
 
 pub async fn remove(mount: &SimMount, name: &str) -> Result<(), NodeError> {
-    mount.node().remove(mount.node().root(), name.as_bytes(), false).await
+    mount.node().remove(mount.node().cache.root(), name.as_bytes(), false).await
 }
 
 pub fn free_blocks(mount: &Rc<SimMount>) -> i64 {
-    let totals =
-        async |mount: &SimMount| mount.node().merge_quota_and_statfs().await.and(mount.node().statfs().await);
+    let totals = async |mount: &SimMount| {
+        mount.node().accounting.merge_quota_and_statfs().await.and(mount.node().statfs().await)
+    };
     mount.world().on(mount, totals).unwrap().free
 }
 
@@ -111,7 +115,7 @@ fn reader_is_not_starved_by_busy_writer() {
     for _ in 0..20 {
         world.advance(5000);
         let began = world.now();
-        world.on(&b, async |mount| mount.node().list(mount.node().root(), 0, 100, true).await).unwrap();
+        world.on(&b, async |mount| mount.node().list(mount.node().cache.root(), 0, 100, true).await).unwrap();
         assert!(world.now() - began < Duration::from_secs(1));
     }
 
@@ -131,7 +135,7 @@ fn first_mount_after_power_cut_replays_all_journals() {
     let is_live = |mount: &Rc<SimMount>| {
         let node = mount.node();
         let status = mount.node().status();
-        let fs = node.fs.borrow();
+        let fs = node.mount.fs.borrow();
         fs.done() > fs.last_checkpointed() && !status.is_frozen
     };
 
@@ -156,7 +160,8 @@ fn failed_read_withdraws_the_mount_only_if_the_device_is_fenced() {
         a.error_kind.set(kind);
         a.errors_to_inject.set(1);
 
-        let lookup = async |mount: &SimMount| mount.node().lookup(mount.node().root(), b"file").await.is_ok();
+        let lookup =
+            async |mount: &SimMount| mount.node().lookup(mount.node().cache.root(), b"file").await.is_ok();
         assert!(!world.on(&a, lookup));
         assert_eq!(a.node().withdrawn().is_some(), withdraws, "{kind:?}");
     }
@@ -177,7 +182,11 @@ fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
     a.has_injected_fault.set(true);
     assert!(
         world
-            .on(&a, async move |mount| mount.node().with_view(|view| view.inode(file.block())).await)
+            .on(&a, async move |mount| mount
+                .node()
+                .operations
+                .with_view(|view| view.inode(file.block()))
+                .await)
             .is_err()
     );
 
@@ -241,7 +250,7 @@ fn failed_fencing_blocks_only_locks_of_failed_node() {
     world.kill(&a, None);
     world.advance(SECOND);
 
-    let blocked_stat = world.spawn(&b, async move |mount| mount.node().stat(remote.1).await);
+    let blocked_stat = world.spawn(&b, async move |mount| mount.node().cache.stat(remote.1).await);
     as_user(&b, async move |user| {
         let file = user.lookup_or_create(&(local.0, b"f2".into()), FILE).await?;
         user.write(file, 0, vec![2; 9000], false).await?;
@@ -250,7 +259,7 @@ fn failed_fencing_blocks_only_locks_of_failed_node() {
 
     world.advance(11 * SECOND);
     assert!(blocked_stat.borrow().is_none());
-    assert!(b.node().blocked_by().unwrap().starts_with("the fencing of node 1, which failed 1"));
+    assert!(b.node().glocks.blocked_by().unwrap().starts_with("the fencing of node 1, which failed 1"));
     assert!(b.log_lines.borrow().iter().any(|line| line.contains("after 10 s: the fencing of node 1")));
 
     world.after(0, SimEvent::Fence(a.index));
@@ -346,7 +355,8 @@ fn nodes_keep_separate_resource_groups_as_disk_fills() {
     let moves = |mount: &Rc<SimMount>| {
         mount
             .node()
-            .glocks(|view| matches!(view.glock, Glock::Group(_)))
+            .glocks
+            .views(|view| matches!(view.glock, Glock::Group(_)))
             .iter()
             .map(|view| view.releases)
             .sum::<u32>()
@@ -401,14 +411,14 @@ fn unlinked_file_open_on_dead_node_is_freed_once() {
     world.on(&a, async |mount| fill(mount, "f", 300).await);
 
     let file = world.on(&a, async |mount| {
-        let found = mount.node().lookup(mount.node().root(), b"f").await.unwrap().unwrap();
+        let found = mount.node().lookup(mount.node().cache.root(), b"f").await.unwrap().unwrap();
         FileId::of(mount.node().open(FileId::of(found.inode.inum), false).await.unwrap().inum)
     });
 
     world.on(&b, async |mount| remove(mount, "f").await).unwrap();
     world.advance(2 * SECOND);
     assert_eq!(
-        world.on(&a, async move |mount| mount.node().read(file, 0, 1, false).await).unwrap()[0][..],
+        world.on(&a, async move |mount| mount.node().io.read(file, 0, 1, false).await).unwrap()[0][..],
         [7]
     );
 
@@ -423,7 +433,7 @@ fn unlinked_file_open_on_dead_node_is_freed_once() {
 fn two_nodes_exceed_quota_by_at_most_a_quarter() {
     let (world, a, b) = two_nodes(18);
     world
-        .on(&a, async |mount| mount.node().set_quota(Owner::User(1), [Some(400), None, None]).await)
+        .on(&a, async |mount| mount.node().admin.set_quota(Owner::User(1), [Some(400), None, None]).await)
         .unwrap();
 
     let fills = [(&a, "a"), (&b, "b")]
@@ -441,7 +451,7 @@ fn two_nodes_exceed_quota_by_at_most_a_quarter() {
     }
 
     world.unmount(&b);
-    let counted = world.on(&a, async |mount| mount.node().quota(Owner::User(1)).await).unwrap().value;
+    let counted = world.on(&a, async |mount| mount.node().admin.quota(Owner::User(1)).await).unwrap().value;
     world.unmount(&a);
     assert_eq!(assert_consistent(&world.device, false).usage[&Owner::User(1)], counted as u64);
     assert!((399..=500).contains(&counted), "{counted}");
@@ -451,15 +461,15 @@ fn two_nodes_exceed_quota_by_at_most_a_quarter() {
 fn unlimited_owner_does_not_wait_for_unfenced_nodes_quota_lock() {
     let (world, a, b) = two_nodes(18);
     let file = world.on(&a, async |mount| fill(mount, "a", 4).await).0.unwrap();
-    world.on(&a, async |mount| mount.node().lookup(mount.node().root(), b"a").await).unwrap();
+    world.on(&a, async |mount| mount.node().lookup(mount.node().cache.root(), b"a").await).unwrap();
     world.advance(3 * SECOND);
     world
-        .on(&b, async |mount| mount.node().set_quota(Owner::User(2), [Some(400), None, None]).await)
+        .on(&b, async |mount| mount.node().admin.set_quota(Owner::User(2), [Some(400), None, None]).await)
         .unwrap();
     world.kill(&b, None);
 
     let append = async move |mount: &SimMount| {
-        mount.node().write(file, 4 * BLOCK as u64, bufs(&[7; BLOCK]), WriteOptions::default()).await
+        mount.node().io.write(file, 4 * BLOCK as u64, bufs(&[7; BLOCK]), WriteOptions::default()).await
     };
     world.on(&a, append).unwrap();
 }
@@ -479,14 +489,14 @@ fn lookup_finishes_an_interrupted_truncate() {
     let first_step =
         move |change: &mut crate::fs::FsChange<'_>| crate::fs::file_data::truncate(change, file.block(), 0);
     let is_done = world.on(&mount, async move |mount| {
-        mount.node().change(crate::node::mounted_node::retry::OpContext::INTERNAL, first_step).await
+        mount.node().operations.change(crate::node::operations::OpContext::INTERNAL, first_step).await
     });
 
     assert_eq!(is_done, Ok(false));
-    world.on(&mount, async |mount| mount.node().lookup(mount.node().root(), b"f").await).unwrap();
+    world.on(&mount, async |mount| mount.node().lookup(mount.node().cache.root(), b"f").await).unwrap();
     world.advance(SECOND);
 
-    let inode = world.on(&mount, async move |mount| mount.node().stat(file).await).unwrap();
+    let inode = world.on(&mount, async move |mount| mount.node().cache.stat(file).await).unwrap();
     assert_eq!((inode.blocks, inode.has(DinodeFlags::TRUNCATING)), (1, false));
 }
 
@@ -495,7 +505,7 @@ fn node_can_mount_after_grow_and_journal_add() {
     let (world, a, b) = two_nodes(19);
     assert!(world.try_mount(3).err().unwrap().to_string().contains("gfs2_jadd"));
 
-    let add = || world.on(&a, async |mount| mount.node().add_journal(8 << 20).await);
+    let add = || world.on(&a, async |mount| mount.node().admin.add_journal(8 << 20).await);
     assert_eq!(add(), Err(UserError::NoSpace.into()));
 
     as_user(&b, async |user| user.grow(2048).await);
@@ -518,7 +528,7 @@ fn failed_journal_add_frees_all_its_blocks() {
 
     let before = free_blocks(&mount);
     assert_eq!(
-        world.on(&mount, async |mount| mount.node().add_journal(8 << 20).await),
+        world.on(&mount, async |mount| mount.node().admin.add_journal(8 << 20).await),
         Err(UserError::NoSpace.into())
     );
     assert_eq!(free_blocks(&mount), before);
@@ -687,7 +697,7 @@ fn read_only_mount_made_writable_frees_orphans_and_its_journal_is_replayed() {
     let before = free_blocks(&a);
     world.on(&a, async |mount| {
         fill(mount, "orphan", 300).await;
-        let found = mount.node().lookup(mount.node().root(), b"orphan").await.unwrap().unwrap();
+        let found = mount.node().lookup(mount.node().cache.root(), b"orphan").await.unwrap().unwrap();
         mount.node().open(FileId::of(found.inode.inum), false).await.unwrap();
         remove(mount, "orphan").await.unwrap();
         mount.node().commit().await.unwrap();
@@ -717,7 +727,7 @@ fn read_only_mount_made_writable_frees_orphans_and_its_journal_is_replayed() {
 async fn committed_file(mount: &SimMount) -> FileId {
     fill(mount, "f", 1).await;
     mount.node().commit().await.unwrap();
-    FileId::of(mount.node().lookup(mount.node().root(), b"f").await.unwrap().unwrap().inode.inum)
+    FileId::of(mount.node().lookup(mount.node().cache.root(), b"f").await.unwrap().unwrap().inode.inum)
 }
 
 #[test]
@@ -730,7 +740,7 @@ fn small_appends_share_disk_writes_and_are_visible_on_all_nodes() {
 
     world.on(&a, async move |mount| {
         for (offset, chunk) in (BLOCK as u64..).step_by(9).zip(data.chunks(9)) {
-            mount.node().write(file, offset, bufs(chunk), WriteOptions::default()).await.unwrap();
+            mount.node().io.write(file, offset, bufs(chunk), WriteOptions::default()).await.unwrap();
         }
     });
     assert!(
@@ -742,18 +752,24 @@ fn small_appends_share_disk_writes_and_are_visible_on_all_nodes() {
     world.on(&a, async move |mount| {
         mount
             .node()
+            .io
             .write(file, BLOCK as u64 + 8000, bufs(&[0xff; 3]), WriteOptions::default())
             .await
             .unwrap();
-        mount.node().write(file, BLOCK as u64 + 9000, bufs(&[0xfe]), WriteOptions::default()).await.unwrap();
+        mount
+            .node()
+            .io
+            .write(file, BLOCK as u64 + 9000, bufs(&[0xfe]), WriteOptions::default())
+            .await
+            .unwrap();
     });
 
     expected[8000..8003].fill(0xff);
     expected.push(0xfe);
 
     let read = world.on(&b, async move |mount| {
-        mount.node().lookup(mount.node().root(), b"f").await.unwrap();
-        let chunks = mount.node().read(file, BLOCK as u64, 10_000, false).await.unwrap();
+        mount.node().lookup(mount.node().cache.root(), b"f").await.unwrap();
+        let chunks = mount.node().io.read(file, BLOCK as u64, 10_000, false).await.unwrap();
         chunks.iter().flat_map(|chunk| chunk.to_vec()).collect::<Vec<u8>>()
     });
 
@@ -771,17 +787,17 @@ fn failed_append_is_reported_by_fsync_or_with_o_direct_by_the_write() {
 
         let results = world.on(&a, async move |mount| {
             let options = WriteOptions { is_direct, ..WriteOptions::default() };
-            let written = mount.node().write(file, BLOCK as u64, bufs(&[1; 100]), options).await;
+            let written = mount.node().io.write(file, BLOCK as u64, bufs(&[1; 100]), options).await;
 
             // Make sure that the data, and not the journal, gets the error.
-            mount.node().await_data_io().await.unwrap_err();
+            mount.node().disk.await_data_io().await.unwrap_err();
             (written.is_ok(), mount.node().sync(file, true).await.is_ok())
         });
 
         assert_eq!(results, (!is_direct, false));
         world.advance(SECOND);
 
-        let found = world.on(&b, async |mount| mount.node().lookup(mount.node().root(), b"f").await);
+        let found = world.on(&b, async |mount| mount.node().lookup(mount.node().cache.root(), b"f").await);
         assert_eq!(found.unwrap().unwrap().inode.size, BLOCK as u64);
     }
 }

@@ -123,7 +123,7 @@ impl SimMount {
     }
 
     pub fn step_job(self: &Rc<Self>, number: u64) {
-        let is_lost = self.node().recovery.borrow().has_lost_glocks;
+        let is_lost = self.node().mount.recovery.borrow().has_lost_glocks;
         if !self.has_lease.get() && !is_lost {
             return self.world().after(20_000, SimEvent::Step(self.index, number));
         }
@@ -203,7 +203,7 @@ impl NodeHost for SimMount {
     }
 
     fn request_glock(&self, request: GlockRequest) {
-        assert!(self.node().is_shared(), "{request:?} without a lock manager");
+        assert!(self.node().mount.is_shared(), "{request:?} without a lock manager");
         match request {
             _ if self.has_ended.get() || self.is_closing.get() => {}
             GlockRequest::Lower(Glock::Inode(at), to, _) => {

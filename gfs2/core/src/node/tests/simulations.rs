@@ -170,7 +170,7 @@ pub fn finish_and_verify(world: &Rc<SimCluster>) {
     }
 
     world.advance(1_000_000);
-    let quotas = world.on(&mounts[0], async |mount| mount.node().quotas().await);
+    let quotas = world.on(&mounts[0], async |mount| mount.node().admin.quotas().await);
     let totals = world.on(&mounts[0], async |mount| mount.node().statfs().await).unwrap();
     world.unmount(&mounts[0]);
 

@@ -74,7 +74,8 @@ impl<'a> SimUser<'a> {
     /// `files` may have been deleted.
     pub fn check_result<T>(&self, result: Result<T, NodeError>, files: &[FileId]) -> UserResult<T> {
         let oracle = self.oracle()?;
-        let may_be_gone = || files.iter().any(|file| *file != self.node.root() && !oracle.has_name(*file));
+        let may_be_gone =
+            || files.iter().any(|file| *file != self.node.cache.root() && !oracle.has_name(*file));
 
         match result {
             Ok(value) => return Ok(value),
@@ -199,7 +200,7 @@ impl<'a> SimUser<'a> {
     }
 
     async fn directory(&mut self) -> UserResult<FileId> {
-        let mut at = self.node.root();
+        let mut at = self.node.cache.root();
         for _ in 0..self.world.pick(&[0, 0, 0, 1, 1, 2]) {
             at = self.lookup_or_create(&(at, self.name(true)), DIRECTORY).await?;
         }
@@ -238,7 +239,7 @@ impl<'a> SimUser<'a> {
         self.mount.inode(file, |inode| inode.users += 1);
         self.held.push(file);
 
-        let inode = self.check_result(self.node.stat(file).await, &[file])?;
+        let inode = self.check_result(self.node.cache.stat(file).await, &[file])?;
         assert_eq!(FileId::of(inode.inum), file, "{} got a different inode", self.mount_index);
 
         let name = (file, b"user.0".to_vec());
@@ -412,14 +413,14 @@ impl<'a> SimUser<'a> {
         let waits = self.world.one_in(2).then_some(owner);
         if self.world.one_in(3) {
             let time = Duration::from_micros(self.world.below(5000));
-            self.node.start(async move |node| {
+            self.node.mount.start(&Rc::downgrade(&self.node), async move |node| {
                 if node.sleep(time).await.is_ok() {
-                    node.interrupt(owner);
+                    node.file_locks.interrupt(owner);
                 }
             });
         }
 
-        match self.node.lock(file, &range, waits).await {
+        match self.node.file_locks.lock(file, &range, waits).await {
             Err(NodeError::Busy) if waits.is_none() => return Ok(()),
             Err(NodeError::Interrupted) => return Ok(()),
             locked => self.check_result(locked, &[])?,
@@ -442,8 +443,8 @@ impl<'a> SimUser<'a> {
         self.oracle()?.locks.retain(|(.., other)| *other != range);
 
         match self.world.one_in(2) {
-            true => self.check_result(self.node.unlock(file, &range).await, &[]),
-            false => self.check_result(self.node.unlock_handle(file, owner).await, &[]),
+            true => self.check_result(self.node.file_locks.unlock(file, &range).await, &[]),
+            false => self.check_result(self.node.file_locks.unlock_handle(file, owner).await, &[]),
         }
     }
 
@@ -460,19 +461,22 @@ impl<'a> SimUser<'a> {
 
         match world.below(200) {
             0..70 => self.commit().await,
-            70..80 => {
-                self.check_result(node.trim(0..u64::MAX, world.pick(&[0, 1 << 16])).await, &[]).map(drop)
-            }
+            70..80 => self
+                .check_result(node.admin.trim(0..u64::MAX, world.pick(&[0, 1 << 16])).await, &[])
+                .map(drop),
             80..110 => self.check_result(node.statfs().await, &[]).map(drop),
             110..140 => {
                 let limits = [Some(world.pick(&[0, 20, 100])), None, None];
-                self.check_result(node.set_quota(Owner::User(1 + world.below(2) as u32), limits).await, &[])
+                self.check_result(
+                    node.admin.set_quota(Owner::User(1 + world.below(2) as u32), limits).await,
+                    &[],
+                )
             }
             140..150 => self.check_result(node.usage().await, &[]).map(drop),
             150..180 => self.freeze().await,
             199 if world.one_in(4) => {
                 self.grow((10 << 20) / world.block()).await?;
-                self.check_result(node.add_journal(8 << 20).await, &[]).map(drop)
+                self.check_result(node.admin.add_journal(8 << 20).await, &[]).map(drop)
             }
             _ => self.grow(GROUP + 8).await,
         }
@@ -481,11 +485,11 @@ impl<'a> SimUser<'a> {
     pub async fn grow(&self, blocks: u64) -> UserResult {
         let size = self.world.device.geometry().size_bytes + blocks * self.world.block();
         self.world.device.resize(size);
-        self.check_result(self.node.grow(size / self.world.block(), |_| ()).await, &[]).map(drop)
+        self.check_result(self.node.admin.grow(size / self.world.block(), |_| ()).await, &[]).map(drop)
     }
 
     async fn freeze(&self) -> UserResult {
-        match self.node.freeze().await {
+        match self.node.admin.freeze().await {
             Err(NodeError::Other(_)) => return Ok(()),
             frozen => self.check_result(frozen, &[])?,
         }
@@ -504,7 +508,7 @@ impl<'a> SimUser<'a> {
         self.sleep_up_to(self.world.pick(&[1000, 200_000])).await?;
         drop(self.oracle()?);
         self.world.frozen.set(None);
-        assert!(self.node.thaw());
+        assert!(self.node.admin.thaw());
 
         Ok(())
     }

@@ -6,7 +6,7 @@
 //! - Page faults, writeback, splice, `copy_file_range`, AIO, append offsets and `SEEK_END` locks use `i_size` without asking.
 //!
 //! The node therefore tracks a lower and an upper bound of `i_size`, and pushes the size to the kernel itself. It does so before it
-//! replies to a request for an open file, when another node resizes an open file ([`super::growth`]), and shortly after another node
+//! replies to a request for an open file, when another node resizes an open file (`growth/`), and shortly after another node
 //! has taken the glock of an open file.
 
 use std::collections::VecDeque;
@@ -15,8 +15,9 @@ use std::time::Duration;
 use base::Mono;
 use gfs2_formats::ondisk::{Dinode, InodeType};
 
-use super::{Node, NodeError};
 use crate::fs::{BlockView, OpResult};
+use crate::node::cache::KernelCache;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
@@ -129,7 +130,7 @@ impl KernelSize {
     }
 }
 
-impl Node {
+impl KernelCache {
     pub(crate) fn kernel_size<T>(
         &self,
         file: FileId,
@@ -159,7 +160,7 @@ impl Node {
     /// Updates the kernel's size of the file. On return, that size is one that the file really had at some point during this call.
     /// `thread` must have a descriptor of the file.
     pub async fn sync_size(&self, file: FileId, thread: u32) -> Result<(), NodeError> {
-        if self.is_shared() {
+        if self.mount.is_shared() {
             self.push_size(&self.stat(file).await?, thread).await?;
         }
         Ok(())
@@ -168,15 +169,15 @@ impl Node {
     /// Whether the kernel may have computed an offset in a request that arrives now from an outdated size. Takes no glock from another
     /// node.
     pub async fn may_have_used_stale_size(&self, file: FileId) -> Result<bool, NodeError> {
-        if !self.is_shared() {
+        if !self.mount.is_shared() {
             return Ok(false);
         }
-        if self.fs.borrow().granted_mode(file.glock()).is_none() {
+        if self.mount.fs.borrow().granted_mode(file.glock()).is_none() {
             return Ok(true);
         }
 
         let actual = self.stat(file).await?.size;
-        let now = self.host.now();
+        let now = self.mount.host.now();
         let is_current =
             |size: &mut KernelSize| size.low == actual && size.high == actual && now >= size.unsettled_until;
         Ok(self.kernel_size(file, is_current) != Some(true))
@@ -184,7 +185,7 @@ impl Node {
 
     /// Raises the kernel's size if a request has found the file to be larger. A program that has read new data can then map it.
     pub async fn catch_up_size(&self, file: FileId) -> Result<(), NodeError> {
-        if self.is_shared() && self.kernel_size(file, |size| size.low < size.actual) == Some(true) {
+        if self.mount.is_shared() && self.kernel_size(file, |size| size.low < size.actual) == Some(true) {
             self.grow_kernel_size(&self.stat(file).await?).await?;
         }
         Ok(())
@@ -194,14 +195,14 @@ impl Node {
     async fn push_size(&self, inode: &Dinode, thread: u32) -> Result<bool, NodeError> {
         let file = FileId::of(inode.inum);
         let has_grown = self.grow_kernel_size(inode).await?;
-        let is_file = self.is_shared() && inode.kind() == Some(InodeType::File);
+        let is_file = self.mount.is_shared() && inode.kind() == Some(InodeType::File);
         let too_large = self
             .kernel_size(file, |size| (size.high > size.actual).then_some((size.shrink_count, size.high)));
         let Some(before) = too_large.flatten().filter(|_| is_file) else { return Ok(has_grown) };
 
-        if self.notify_kernel(file, |number| self.host.reload_size(number, file, thread)).await? {
+        if self.notify_kernel(file, |number| self.mount.host.reload_size(number, file, thread)).await? {
             self.kernel_size(file, |size| {
-                size.unsettled_until = self.host.now() + REQUEST_DELAY_MAX;
+                size.unsettled_until = self.mount.host.now() + REQUEST_DELAY_MAX;
 
                 // A write or a truncate in the meantime makes the result inconclusive.
                 if (size.shrink_count, size.high) == before {
@@ -216,14 +217,14 @@ impl Node {
     /// Raises the kernel's size to that of `inode`, which the caller has just read. The glock stays on this node meanwhile.
     /// Returns whether it had to wait.
     pub(crate) async fn grow_kernel_size(&self, inode: &Dinode) -> Result<bool, NodeError> {
-        if !self.is_shared() || inode.kind() != Some(InodeType::File) {
+        if !self.mount.is_shared() || inode.kind() != Some(InodeType::File) {
             return Ok(false);
         }
 
         self.raise_kernel_size(FileId::of(inode.inum), inode.size).await
     }
 
-    /// Like [`Node::grow_kernel_size`], for a size that this node or the glock's holder has just seen.
+    /// Like [`KernelCache::grow_kernel_size`], for a size that this node or the glock's holder has just seen.
     pub(crate) async fn raise_kernel_size(&self, file: FileId, new_size: u64) -> Result<bool, NodeError> {
         let check_lag = |size: &mut KernelSize| {
             size.observe(new_size);
@@ -234,21 +235,21 @@ impl Node {
         let Some(shrink_count) = self.kernel_size(file, check_lag).flatten() else { return Ok(false) };
 
         // The invalidation keeps a reply that is still in flight from restoring an older size.
-        if !self.host.invalidate_attributes(file) {
+        if !self.mount.host.invalidate_attributes(file) {
             return Ok(false);
         }
 
         let _hold = self.hold_glock(file);
         let raise = |number| {
             self.files.borrow_mut().raises.insert(number, file);
-            self.host.grow_size(number, file, new_size);
+            self.mount.host.grow_size(number, file, new_size);
         };
 
         let is_applied = self.notify_kernel(file, raise).await?;
         self.kernel_size(file, |size| {
             size.high = size.high.max(new_size);
             if is_applied && size.shrink_count == shrink_count {
-                size.confirm(new_size, self.host.now());
+                size.confirm(new_size, self.mount.host.now());
             }
         });
 
@@ -257,7 +258,8 @@ impl Node {
 
     /// Waits for the raises in flight. One that reached the kernel after a truncate's reply would restore the old size.
     pub(crate) async fn await_raises(&self, file: FileId) -> Result<(), NodeError> {
-        self.until(WaitTopic::Growth, || self.files.borrow().raises.values().all(|other| *other != file))
+        self.mount
+            .until(WaitTopic::Growth, || self.files.borrow().raises.values().all(|other| *other != file))
             .await
     }
 
@@ -268,7 +270,7 @@ impl Node {
         operation: impl Fn(&dyn BlockView) -> OpResult<(Dinode, T)>,
     ) -> Result<(Dinode, T), NodeError> {
         loop {
-            let (inode, value) = self.with_view(&operation).await?;
+            let (inode, value) = self.operations.with_view(&operation).await?;
             if !is_enforced(SafetyRule::SizeBeforePages) || !self.grow_kernel_size(&inode).await? {
                 return Ok((inode, value));
             }
@@ -277,43 +279,43 @@ impl Node {
 
     /// Sends a notification and waits for it; returns whether it took effect.
     async fn notify_kernel(&self, file: FileId, send: impl FnOnce(u64)) -> Result<bool, NodeError> {
-        let number = self.next_number();
+        let number = self.mount.next_number();
         self.files.borrow_mut().resizes.insert(number, None);
         send(number);
 
         let outcome = || self.files.borrow().resizes.get(&number).copied().flatten();
-        let waited = self.until(WaitTopic::Number(number), || outcome().is_some()).await;
+        let waited = self.mount.until(WaitTopic::Number(number), || outcome().is_some()).await;
         let outcome = self.files.borrow_mut().resizes.remove(&number).flatten();
         waited.map(|()| outcome == Some(true) && self.is_referenced(file))
     }
 
     pub(crate) fn handle_resized(&self, number: u64, is_applied: bool) {
         if self.files.borrow_mut().raises.remove(&number).is_some() {
-            self.tasks.wake(WaitTopic::Growth);
+            self.mount.tasks.wake(WaitTopic::Growth);
         }
 
         if let Some(outcome) = self.files.borrow_mut().resizes.get_mut(&number) {
             *outcome = Some(is_applied);
-            self.tasks.wake(WaitTopic::Number(number));
+            self.mount.tasks.wake(WaitTopic::Number(number));
         }
     }
 
     /// Schedules a size update for the open files in block `at`, whose glock has just gone to another node.
     pub(crate) fn schedule_size_update(&self, at: u64) {
-        let files = self.files.borrow().at(at);
+        let files = self.files_at(at);
         for file in files.into_iter().filter(|_| is_enforced(SafetyRule::TrackSize)) {
             let is_needed = self.update_referenced(file, |state| {
                 state.opens > 0 && !std::mem::replace(&mut state.size.is_refresh_scheduled, true)
             });
             if is_needed == Some(true) {
                 // No request waits for the result. The next request for this file gets the same error and reports it.
-                self.start(async move |node| _ = node.refresh_size(file).await);
+                self.mount.start(&self.me, async move |this| _ = this.refresh_size(file).await);
             }
         }
     }
 
     async fn refresh_size(&self, file: FileId) -> Result<(), NodeError> {
-        self.sleep(REFRESH_DELAY).await?;
+        self.mount.sleep(REFRESH_DELAY).await?;
         self.kernel_size(file, |size| size.is_refresh_scheduled = false);
         self.reload_open_size(file).await
     }

@@ -1,6 +1,6 @@
 //! Lets a truncate or an allocation that extends a file wait until the kernels of the other nodes have the new size.
 //!
-//! Nodes of release 0.4.0 know only this protocol. Among newer nodes, [`super::growth`] has delivered the size already.
+//! Nodes of release 0.4.0 know only this protocol. Among newer nodes, [`super`] has delivered the size already.
 //!
 //! ```text
 //!   a node that has the file open:   loses the inode's glock ─▶ shares `Size` ─▶ demote request ─▶ raises its kernel's size ─▶ drops `Size`
@@ -11,10 +11,11 @@
 
 use std::time::Duration;
 
-use super::{Node, NodeError};
 use crate::fs::{Glock, GlockMode};
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
+use crate::node::growth::Growth;
 use crate::node::host::GlockRequest;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
@@ -32,27 +33,27 @@ pub(crate) struct SizeWatch {
     announced: u64,
 }
 
-impl Node {
+impl Growth {
     /// Starts to watch the open files in block `at`, whose glock is about to go to another node.
     pub(crate) fn watch_sizes(&self, at: u64) {
-        let files = self.files.borrow().at(at);
+        let files = self.cache.files_at(at);
 
         for file in files {
             if self.must_watch_size(file) && self.start_size_watch(file) {
-                self.request_uncached(Glock::Size(file.0), GlockMode::Shared);
+                self.glocks.request_uncached(Glock::Size(file.0), GlockMode::Shared);
             }
         }
     }
 
-    /// Returns when the requests of [`Node::watch_sizes`] have reached the lock manager, so that the next extension waits for them.
+    /// Returns when the requests of [`Growth::watch_sizes`] have reached the lock manager, so that the next extension waits for them.
     pub(crate) async fn await_size_watches(&self, at: u64) -> Result<(), NodeError> {
-        let files = self.files.borrow().at(at);
-        let deadline = self.host.now() + GRANT_TIMEOUT;
+        let files = self.cache.files_at(at);
+        let deadline = self.mount.host.now() + GRANT_TIMEOUT;
 
         for file in files {
             let glock = Glock::Size(file.0);
-            let is_granted = || self.peek(glock, |entry| entry.requested.is_none());
-            self.until_or_deadline(WaitTopic::Glock(glock), deadline, is_granted).await?;
+            let is_granted = || self.glocks.peek(glock, |entry| entry.requested.is_none());
+            self.mount.until_or_deadline(WaitTopic::Glock(glock), deadline, is_granted).await?;
         }
 
         Ok(())
@@ -60,29 +61,33 @@ impl Node {
 
     /// Returns when the other nodes that have the file open can map the part that this node has just added.
     pub(crate) async fn announce_size(&self, file: FileId) -> Result<(), NodeError> {
-        let is_private = self.update_referenced(file, |state| state.is_private) == Some(true);
-        if !self.is_shared() || is_private || !is_enforced(SafetyRule::AnnounceSize) {
+        let is_private = self.cache.update_referenced(file, |state| state.is_private) == Some(true);
+        if !self.mount.is_shared() || is_private || !is_enforced(SafetyRule::AnnounceSize) {
             return Ok(());
         }
 
-        let number = self.next_number();
+        let number = self.mount.next_number();
         let topic = WaitTopic::Glock(Glock::Size(file.0));
         self.start_size_watch(file);
         self.update_size_watch(file, |watch| watch.extended = number);
-        self.tasks.wake(topic);
+        self.mount.tasks.wake(topic);
 
         let is_announced = || self.update_size_watch(file, |watch| watch.announced < number) != Some(true);
-        self.until_or_deadline(topic, self.host.now() + ANNOUNCE_TIMEOUT, is_announced).await.map(drop)
+        self.mount
+            .until_or_deadline(topic, self.mount.host.now() + ANNOUNCE_TIMEOUT, is_announced)
+            .await
+            .map(drop)
     }
 
     fn must_watch_size(&self, file: FileId) -> bool {
-        let is_open = self.update_referenced(file, |state| state.opens > 0 && !state.is_freed) == Some(true);
+        let is_open =
+            self.cache.update_referenced(file, |state| state.opens > 0 && !state.is_freed) == Some(true);
 
-        is_open && self.fs.borrow().granted_mode(file.glock()).is_none()
+        is_open && self.mount.fs.borrow().granted_mode(file.glock()).is_none()
     }
 
     fn update_size_watch<T>(&self, file: FileId, change: impl FnOnce(&mut SizeWatch) -> T) -> Option<T> {
-        self.files.borrow_mut().size_watches.get_mut(&file).map(change)
+        self.size_watches.borrow_mut().get_mut(&file).map(change)
     }
 
     fn unannounced_extension(&self, file: FileId) -> Option<u64> {
@@ -91,15 +96,15 @@ impl Node {
 
     /// Returns false if the file has its task already.
     fn start_size_watch(&self, file: FileId) -> bool {
-        if self.files.borrow().size_watches.contains_key(&file) {
+        if self.size_watches.borrow().contains_key(&file) {
             return false;
         }
 
-        self.files.borrow_mut().size_watches.insert(file, SizeWatch::default());
-        self.start(async move |node| {
+        self.size_watches.borrow_mut().insert(file, SizeWatch::default());
+        self.mount.start(&self.me, async move |this| {
             // This fails only if the mount has ended, which releases all glocks.
-            let _ = node.run_size_watch(file).await;
-            node.files.borrow_mut().size_watches.remove(&file);
+            let _ = this.run_size_watch(file).await;
+            this.size_watches.borrow_mut().remove(&file);
         });
         true
     }
@@ -108,38 +113,39 @@ impl Node {
         let glock = Glock::Size(file.0);
 
         loop {
-            let is_requested = self.peek(glock, |entry| entry.requested.is_some() || entry.held.is_some());
+            let is_requested =
+                self.glocks.peek(glock, |entry| entry.requested.is_some() || entry.held.is_some());
 
             match self.unannounced_extension(file) {
                 Some(number) if !is_requested => {
-                    self.acquire_glock(glock, GlockMode::Exclusive, GlockRequest::Acquire).await?;
+                    self.glocks.acquire_glock(glock, GlockMode::Exclusive, GlockRequest::Acquire).await?;
                     self.update_size_watch(file, |watch| watch.announced = number);
-                    self.tasks.wake(WaitTopic::Glock(glock));
+                    self.mount.tasks.wake(WaitTopic::Glock(glock));
                 }
                 None if !is_requested && !self.must_watch_size(file) => return Ok(()),
                 _ => self.share_size_glock(file).await?,
             }
 
-            self.drop_glock(glock);
+            self.glocks.drop_glock(glock);
         }
     }
 
     /// Holds `Size` until a node extends the file, or this node closes it.
     async fn share_size_glock(&self, file: FileId) -> Result<(), NodeError> {
         let glock = Glock::Size(file.0);
-        let is_wanted = || self.peek(glock, |entry| entry.demote_request.is_some());
-        let is_open = || self.update_referenced(file, |state| state.opens > 0) == Some(true);
+        let is_wanted = || self.glocks.peek(glock, |entry| entry.demote_request.is_some());
+        let is_open = || self.cache.update_referenced(file, |state| state.opens > 0) == Some(true);
 
-        self.acquire_glock(glock, GlockMode::Shared, GlockRequest::Acquire).await?;
+        self.glocks.acquire_glock(glock, GlockMode::Shared, GlockRequest::Acquire).await?;
         let is_over = || is_wanted() || !is_open() || self.unannounced_extension(file).is_some();
-        self.until(WaitTopic::Glock(glock), is_over).await?;
+        self.mount.until(WaitTopic::Glock(glock), is_over).await?;
 
         // If the inode cannot be read, the file's next request reports that.
         if is_wanted()
             && is_open()
-            && let Ok(inode) = self.stat(file).await
+            && let Ok(inode) = self.cache.stat(file).await
         {
-            self.grow_kernel_size(&inode).await?;
+            self.cache.grow_kernel_size(&inode).await?;
         }
 
         Ok(())

@@ -9,9 +9,9 @@ use std::ops::Range;
 
 use block::Bufs;
 
-use super::Node;
-use super::data_io::{fill, write_len};
 use crate::fs::{DataWrite, WriteSource};
+use crate::node::disk::DiskIo;
+use crate::node::disk::data_io::{fill, write_len};
 
 /// The largest append that is delayed. For a larger one, the copy costs more than the request.
 const APPEND_BYTES_MAX: u64 = 64 << 10;
@@ -56,7 +56,7 @@ fn contiguous_span(writes: &[DataWrite]) -> Option<Range<u64>> {
     })
 }
 
-impl Node {
+impl DiskIo {
     /// Takes over the writes of a change that lies entirely past the old end of its file. Returns false if the caller must perform
     /// them itself.
     pub(crate) fn delay_append(&self, writes: &[DataWrite], data: &Bufs) -> bool {
@@ -119,11 +119,12 @@ impl Node {
             self.in_flight_ranges.borrow_mut().push(vec![self.sectors(at, bytes.len() as u64)], true);
         self.write_behind.borrow_mut().writing += 1;
 
-        self.start(async move |node| {
-            let runs = node.coalesce_writes(vec![DataWrite { at, source: WriteSource::Bytes(bytes) }]);
-            let work = async { node.withdraw_on_error(node.write_runs(runs, &mut Bufs::new(), true).await) };
-            node.in_turn(sequence, work).await;
-            node.write_behind.borrow_mut().writing -= 1;
+        self.mount.start(&self.me, async move |this| {
+            let runs = this.coalesce_writes(vec![DataWrite { at, source: WriteSource::Bytes(bytes) }]);
+            let work =
+                async { this.mount.withdraw_on_error(this.write_runs(runs, &mut Bufs::new(), true).await) };
+            this.in_turn(sequence, work).await;
+            this.write_behind.borrow_mut().writing -= 1;
         });
     }
 }

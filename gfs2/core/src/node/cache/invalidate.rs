@@ -13,9 +13,10 @@ use std::time::Duration;
 use gfs2_formats::ondisk::Dinode;
 
 use crate::fs::{Glock, GlockMode};
+use crate::node::cache::KernelCache;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
-use crate::node::mounted_node::{Node, NodeError};
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// How long the kernel may cache a directory entry.
@@ -29,6 +30,8 @@ const DENTRY_START_DELAY_MAX: Duration = Duration::from_secs(1);
 const INVALIDATE_RETRY_DELAY: Duration = Duration::from_millis(2);
 /// How many times to retry if the kernel does not yet know a file that was reported to it.
 const UNKNOWN_FILE_RETRIES_MAX: u32 = 500;
+/// The maximum number of files whose pages are written back concurrently.
+const WRITE_BACKS_MAX: usize = 32;
 const PAGE: u64 = 4096;
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 
@@ -53,25 +56,25 @@ fn pages_of(bytes: Range<u64>) -> Range<u64> {
     bytes.start / PAGE * PAGE..bytes.end.checked_next_multiple_of(PAGE).unwrap_or(u64::MAX)
 }
 
-impl Node {
+impl KernelCache {
     /// How long the kernel may cache an entry that was just found in `directory`.
     ///
     /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without sending a
     /// request. A directory's own glock protects its cached owner. A file's cached owner is protected by [`Glock::Owners`]. If the
     /// file's own glock were used instead, every writer would have to wait after another node's lookup. See
-    /// [`Node::await_owner_cache_expiry`].
+    /// [`KernelCache::await_owner_cache_expiry`].
     pub(crate) fn grant_dentry_lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
-        let now = self.is_shared().then(|| self.host.now())?;
+        let now = self.mount.is_shared().then(|| self.mount.host.now())?;
         let owner_glock = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
         let glocks = [directory.glock(), owner_glock];
-        if glocks.into_iter().any(|glock| self.is_contended(glock, now))
-            || !self.request(owner_glock, GlockMode::Shared)
+        if glocks.into_iter().any(|glock| self.glocks.is_contended(glock, now))
+            || !self.glocks.request(owner_glock, GlockMode::Shared)
         {
             return Some(Duration::ZERO);
         }
 
         for glock in glocks {
-            self.entry(glock, |entry| entry.dentry_lease_until = now + DENTRY_START_DELAY_MAX);
+            self.glocks.entry(glock, |entry| entry.dentry_lease_until = now + DENTRY_START_DELAY_MAX);
         }
 
         Some(DENTRY_LEASE)
@@ -80,10 +83,10 @@ impl Node {
     /// Carries the expiry time of cached entries over to the target directory of a rename, because the kernel moves the entry
     /// with its timeout.
     pub(crate) fn transfer_dentry_leases(&self, from: FileId, to: FileId) {
-        if self.is_shared() {
-            let dentry_lease_until = self.peek(from.glock(), |entry| entry.dentry_lease_until);
-            let soon = self.host.now() + DENTRY_EXPIRY;
-            self.entry(to.glock(), |entry| {
+        if self.mount.is_shared() {
+            let dentry_lease_until = self.glocks.peek(from.glock(), |entry| entry.dentry_lease_until);
+            let soon = self.mount.host.now() + DENTRY_EXPIRY;
+            self.glocks.entry(to.glock(), |entry| {
                 entry.dentry_lease_until = entry.dentry_lease_until.max(if entry.demote_request.is_some() {
                     dentry_lease_until.min(soon)
                 } else {
@@ -101,8 +104,9 @@ impl Node {
             return false;
         };
 
-        let has_moved = self.peek(directory, |entry| entry.migrations.0 > 0 && entry.migrations.1 >= since);
-        let may_be_stale = has_moved && self.host.now() < since + DENTRY_START_DELAY_MAX;
+        let has_moved =
+            self.glocks.peek(directory, |entry| entry.migrations.0 > 0 && entry.migrations.1 >= since);
+        let may_be_stale = has_moved && self.mount.host.now() < since + DENTRY_START_DELAY_MAX;
         self.update_referenced(file, |state| state.dentry_lease.take_if(|_| may_be_stale));
         may_be_stale
     }
@@ -112,16 +116,17 @@ impl Node {
     /// one waits, and only briefly. No change waits for a failed node.
     pub(crate) async fn await_owner_cache_expiry(&self, file: FileId) -> Result<(), NodeError> {
         let is_private = self.update_referenced(file, |state| state.is_private) == Some(true);
-        let expires_at = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
-        if self.is_shared()
+        let expires_at = self.glocks.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
+        if self.mount.is_shared()
             && !is_private
-            && self.host.now() < expires_at
+            && self.mount.host.now() < expires_at
             && is_enforced(SafetyRule::AwaitOwner)
         {
-            self.until_or_deadline(WaitTopic::Glock(Glock::Owners), expires_at, || {
-                self.request(Glock::Owners, GlockMode::Exclusive)
-            })
-            .await?;
+            self.mount
+                .until_or_deadline(WaitTopic::Glock(Glock::Owners), expires_at, || {
+                    self.glocks.request(Glock::Owners, GlockMode::Exclusive)
+                })
+                .await?;
         }
 
         Ok(())
@@ -134,7 +139,7 @@ impl Node {
         bytes: Range<u64>,
         work: impl Future<Output = T>,
     ) -> T {
-        let number = self.next_number();
+        let number = self.mount.next_number();
         let pages = pages_of(bytes);
         self.update_referenced(file, |state| state.locked_pages.push((number, pages)));
 
@@ -148,9 +153,9 @@ impl Node {
 
     /// Starts a page invalidation, and returns the number with which its completion is reported.
     pub(crate) fn start_invalidation(&self, file: FileId, ranges: Vec<Range<u64>>) -> u64 {
-        let number = self.next_number();
+        let number = self.mount.next_number();
         self.files.borrow_mut().invalidations.insert(number, file);
-        self.host.invalidate_pages(number, file, ranges);
+        self.mount.host.invalidate_pages(number, file, ranges);
         number
     }
 
@@ -161,7 +166,7 @@ impl Node {
 
     pub(crate) fn handle_pages_invalidated(&self, number: u64) {
         if let Some(file) = self.files.borrow_mut().invalidations.remove(&number) {
-            self.tasks.wake(WaitTopic::Glock(file.glock()));
+            self.mount.tasks.wake(WaitTopic::Glock(file.glock()));
         }
     }
 
@@ -172,7 +177,7 @@ impl Node {
         to: Option<GlockMode>,
     ) -> Result<(), NodeError> {
         let glock = Glock::Inode(at);
-        let files = self.files.borrow().at(at);
+        let files = self.files_at(at);
         for file in files.into_iter().filter(|_| is_enforced(SafetyRule::InvalidatePages)) {
             self.update_referenced(file, |state| state.is_private = false);
 
@@ -180,21 +185,24 @@ impl Node {
             let may_be_dirty =
                 self.update_referenced(file, |state| state.writable_map_opens > 0) == Some(true);
             if to.is_none() || may_be_dirty {
-                self.entry(glock, |entry| entry.is_writing_back = entry.held == Some(GlockMode::Exclusive));
-                self.tasks.wake(WaitTopic::Glock(glock));
+                self.glocks
+                    .entry(glock, |entry| entry.is_writing_back = entry.held == Some(GlockMode::Exclusive));
+                self.mount.tasks.wake(WaitTopic::Glock(glock));
 
                 let invalidated = self.invalidate_cached_pages(file).await;
-                self.entry(glock, |entry| entry.is_writing_back = false);
+                self.glocks.entry(glock, |entry| entry.is_writing_back = false);
                 invalidated?;
-                self.await_data_io().await?;
+                self.disk.await_data_io().await?;
             }
 
             // The reply that introduces the file to the kernel may not have reached the calling process yet.
             for _ in (0..UNKNOWN_FILE_RETRIES_MAX).filter(|_| to.is_none()) {
-                if self.update_referenced(file, |_| ()).is_none() || self.host.invalidate_attributes(file) {
+                if self.update_referenced(file, |_| ()).is_none()
+                    || self.mount.host.invalidate_attributes(file)
+                {
                     break;
                 }
-                self.sleep(INVALIDATE_RETRY_DELAY).await?;
+                self.mount.sleep(INVALIDATE_RETRY_DELAY).await?;
             }
         }
 
@@ -216,7 +224,7 @@ impl Node {
     pub fn lease_expired(&self) {
         for file in self.files_where(|state| state.has_pages) {
             // This fails only if the mount ends, which drops the pages too.
-            self.start(async move |node| _ = node.drop_pages(file).await);
+            self.mount.start(&self.me, async move |this| _ = this.drop_pages(file).await);
         }
     }
 
@@ -235,9 +243,10 @@ impl Node {
             let is_finished =
                 || invalidations.iter().any(|number| !self.files.borrow().invalidations.contains_key(number));
             if self
+                .mount
                 .until_or_deadline(
                     WaitTopic::Glock(file.glock()),
-                    self.host.now() + INVALIDATE_RETRY_DELAY,
+                    self.mount.host.now() + INVALIDATE_RETRY_DELAY,
                     is_finished,
                 )
                 .await?
@@ -254,6 +263,44 @@ impl Node {
                     subtract_ranges(&bytes, locked.iter().map(|(_, pages)| pages.clone()).collect()),
                 ));
                 skipped = locked;
+            }
+        }
+    }
+
+    /// Makes the kernel write back the dirty pages of all open files. `sync` does not write these pages, and `Node::close` would
+    /// lose them.
+    pub async fn write_back_mappings(&self) -> Result<(), NodeError> {
+        let open: Vec<_> = self
+            .files
+            .borrow()
+            .referenced
+            .iter()
+            .filter(|(_, inode)| inode.opens > 0)
+            .map(|(file, _)| *file)
+            .collect();
+
+        for files in open.chunks(WRITE_BACKS_MAX) {
+            let invalidations: Vec<_> =
+                files.iter().map(|file| (*file, self.start_page_invalidation(*file))).collect();
+            for (file, invalidation) in invalidations {
+                self.mount
+                    .until(WaitTopic::Glock(file.glock()), || {
+                        !self.files.borrow().invalidations.contains_key(&invalidation)
+                    })
+                    .await?;
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Invalidates everything, because the mount has withdrawn.
+    pub(crate) fn invalidate_all(&self) {
+        let files: Vec<_> =
+            self.files.borrow().referenced.iter().map(|(file, inode)| (*file, inode.has_pages)).collect();
+        for (file, has_pages) in files {
+            if self.mount.host.invalidate_attributes(file) && has_pages {
+                self.start_page_invalidation(file);
             }
         }
     }

@@ -17,17 +17,22 @@
 pub(crate) mod message;
 mod state;
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
 
 use self::message::{NOTICES_MAX, Notice};
 use self::state::{Conditions, Directory, GlockState, Guard, Step};
-use super::{MountState, Node, NodeError};
 use crate::fs::{Glock, GlockMode, IntMap};
+use crate::node::cache::KernelCache;
+use crate::node::context::MountContext;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
+use crate::node::glocks::Glocks;
 use crate::node::host::{GlockRequest, GuardEvent, LogLevel};
 
 /// The pause before a guarded node requests the glock again.
@@ -53,7 +58,7 @@ struct TrackedDirectory {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct DirectoryLockTable {
+struct DirectoryLockTable {
     directories: IntMap<FileId, TrackedDirectory>,
     /// The number of guards, including those that are being placed or removed.
     guards: u32,
@@ -71,35 +76,54 @@ impl DirectoryLockTable {
     }
 }
 
-impl Node {
+/// The open directories of a node, and their glocks and guards.
+pub struct DirectoryLocks {
+    me: Weak<DirectoryLocks>,
+    mount: Rc<MountContext>,
+    glocks: Rc<Glocks>,
+    cache: Rc<KernelCache>,
+    table: RefCell<DirectoryLockTable>,
+}
+
+impl DirectoryLocks {
+    pub(crate) fn new(mount: &Rc<MountContext>, glocks: &Rc<Glocks>, cache: &Rc<KernelCache>) -> Rc<Self> {
+        Rc::new_cyclic(|me| DirectoryLocks {
+            me: me.clone(),
+            mount: Rc::clone(mount),
+            glocks: Rc::clone(glocks),
+            cache: Rc::clone(cache),
+            table: RefCell::default(),
+        })
+    }
+
     fn with_directory<T>(&self, file: FileId, change: impl FnOnce(&mut TrackedDirectory) -> T) -> Option<T> {
-        self.directory_locks.borrow_mut().directories.get_mut(&file).map(change)
+        self.table.borrow_mut().directories.get_mut(&file).map(change)
     }
 
     /// Opens a directory, and returns its handle once no lock on that handle can conflict with a lock on another node.
     pub async fn open_directory(&self, file: FileId) -> Result<u64, NodeError> {
-        let handle = self.next_number();
+        let handle = self.mount.next_number();
         let topic = WaitTopic::Glock(Glock::Directory(file.0));
-        self.check_mounted()?;
+        self.mount.check_mounted()?;
         self.track_directory(file);
-        self.with_directory(file, |d| d.state.waiting.insert(handle, self.host.now()));
+        self.with_directory(file, |d| d.state.waiting.insert(handle, self.mount.host.now()));
         self.advance_directory(file);
 
         let is_waiting =
             || self.with_directory(file, |d| d.state.waiting.contains_key(&handle)) == Some(true);
-        let waited = self.until(topic, || !is_waiting() || self.is_killed()).await;
+        let waited = self.mount.until(topic, || !is_waiting() || self.mount.is_killed()).await;
         if waited.is_ok() && self.with_directory(file, |d| d.state.open.contains(&handle)) == Some(true) {
             return Ok(handle);
         }
 
         self.close_directory(file, handle);
         waited?;
-        Err(if self.is_killed() { NodeError::Interrupted } else { NodeError::NoGuard })
+        Err(if self.mount.is_killed() { NodeError::Interrupted } else { NodeError::NoGuard })
     }
 
     /// Records that a handle is being used to list the directory, so its process is probably not about to lock it.
     pub fn note_directory_read(&self, file: FileId, handle: u64) {
-        if self.with_directory(file, |d| d.state.note_read(handle, self.host.now())) == Some(true) {
+        if self.with_directory(file, |d| d.state.note_read(handle, self.mount.host.now())) == Some(true) {
             self.advance_directory(file);
         }
     }
@@ -116,25 +140,25 @@ impl Node {
 
     /// Takes the glock of a directory that may be opened soon, unless another node has the glock or had it recently.
     pub fn prefetch_directory_glock(&self, file: FileId) {
-        if self.check_mounted().is_ok() && self.track_directory(file) {
-            self.request_glock(Glock::Directory(file.0), GlockMode::Exclusive, GlockRequest::Try);
+        if self.mount.check_mounted().is_ok() && self.track_directory(file) {
+            self.glocks.request_glock(Glock::Directory(file.0), GlockMode::Exclusive, GlockRequest::Try);
         }
     }
 
     fn directory_conditions(&self, file: FileId) -> Conditions {
-        let glock = self.peek(Glock::Directory(file.0), |entry| match (entry.held, entry.requested) {
-            _ if self.check_mounted().is_err() => GlockState::Lost,
-            _ if self.is_suspended() => GlockState::Suspended,
+        let glock = self.glocks.peek(Glock::Directory(file.0), |entry| match (entry.held, entry.requested) {
+            _ if self.mount.check_mounted().is_err() => GlockState::Lost,
+            _ if self.mount.is_suspended() => GlockState::Suspended,
             (Some(_), _) if entry.demote_request.is_some() => GlockState::Contended,
             (Some(_), _) => GlockState::Held,
             (None, Some((_, since))) => GlockState::Requested(since),
             (None, None) => GlockState::Released,
         });
         Conditions {
-            now: self.host.now(),
+            now: self.mount.host.now(),
             glock,
-            is_fence_pending: !self.recovery.borrow().awaiting_fence.is_empty(),
-            rotation_interval: self.directory_locks.borrow().rotation_interval(),
+            is_fence_pending: !self.mount.recovery.borrow().awaiting_fence.is_empty(),
+            rotation_interval: self.table.borrow().rotation_interval(),
         }
     }
 
@@ -142,21 +166,21 @@ impl Node {
     pub(crate) fn advance_directory(&self, file: FileId) {
         let glock = Glock::Directory(file.0);
         // After an unmount, the requests that a new guard would send are not served.
-        while *self.state.borrow() != MountState::Closed {
+        while !self.mount.is_closed() {
             let conditions = self.directory_conditions(file);
             let Some(step) = self.with_directory(file, |d| d.state.next_step(&conditions)) else { return };
             match step {
-                Step::RequestGlock => self.request_uncached(glock, GlockMode::Exclusive),
+                Step::RequestGlock => self.glocks.request_uncached(glock, GlockMode::Exclusive),
                 Step::ReleaseGlock => {
-                    self.counts.borrow_mut().releases += 1;
-                    self.drop_glock(glock);
+                    self.mount.counts.borrow_mut().releases += 1;
+                    self.glocks.drop_glock(glock);
                 }
                 Step::PlaceGuard => {
-                    self.directory_locks.borrow_mut().guards += 1;
-                    let formal = self.update_referenced(file, |inode| inode.formal).unwrap_or_default();
-                    self.host.place_guard(file, formal);
+                    self.table.borrow_mut().guards += 1;
+                    let formal = self.cache.update_referenced(file, |inode| inode.formal).unwrap_or_default();
+                    self.mount.host.place_guard(file, formal);
                 }
-                Step::RemoveGuard => self.host.remove_guard(file),
+                Step::RemoveGuard => self.mount.host.remove_guard(file),
                 Step::Query => self.send_notices([Notice::Query(file.0)]),
                 Step::Wait(due) => return self.schedule_directory(file, conditions.now, due),
             }
@@ -165,7 +189,7 @@ impl Node {
 
     fn schedule_directory(&self, file: FileId, now: Mono, due: Mono) {
         let topic = WaitTopic::Glock(Glock::Directory(file.0));
-        self.tasks.wake(topic);
+        self.mount.tasks.wake(topic);
 
         let needs_task = self.with_directory(file, |d| {
             d.last_used = now;
@@ -176,30 +200,35 @@ impl Node {
             return;
         }
 
-        self.start(async move |node| {
-            let current = || node.with_directory(file, |d| d.due).flatten();
+        self.mount.start(&self.me, async move |this| {
+            let current = || this.with_directory(file, |d| d.due).flatten();
             while let Some(due) = current() {
-                if !node.tasks.until(topic, (due, || node.host.now()), || current() != Some(due)).await {
-                    node.with_directory(file, |d| d.due = None);
-                    node.advance_directory(file);
+                if !this
+                    .mount
+                    .tasks
+                    .until(topic, (due, || this.mount.host.now()), || current() != Some(due))
+                    .await
+                {
+                    this.with_directory(file, |d| d.due = None);
+                    this.advance_directory(file);
                 }
             }
 
-            node.with_directory(file, |d| d.has_timer_task = false);
+            this.with_directory(file, |d| d.has_timer_task = false);
         });
     }
 
     /// Guards all open directories, because the mount has withdrawn and is about to lose its glocks.
     pub(crate) fn guard_open_directories(&self) {
-        let files: Vec<FileId> = self.directory_locks.borrow().directories.keys().copied().collect();
+        let files: Vec<FileId> = self.table.borrow().directories.keys().copied().collect();
         for file in files {
             self.advance_directory(file);
         }
     }
 
     pub(crate) fn handle_guard_event(&self, file: FileId, event: GuardEvent) {
-        let now = self.host.now();
-        let interval = self.directory_locks.borrow().rotation_interval();
+        let now = self.mount.host.now();
+        let interval = self.table.borrow().rotation_interval();
         let is_gone = self.with_directory(file, |TrackedDirectory { state, .. }| {
             match event {
                 GuardEvent::Blocked => (state.guard, state.guard_retry_at) = (Guard::Blocked, None),
@@ -213,7 +242,7 @@ impl Node {
                              opening the directory may fail while another node has it open"
                         );
 
-                        self.log(LogLevel::Warning, line);
+                        self.mount.log(LogLevel::Warning, line);
                     }
                     state.guard_failed(now);
                 }
@@ -221,25 +250,25 @@ impl Node {
             state.guard == Guard::Absent
         });
 
-        self.directory_locks.borrow_mut().guards -= u32::from(is_gone == Some(true));
+        self.table.borrow_mut().guards -= u32::from(is_gone == Some(true));
         self.advance_directory(file);
     }
 
     /// Broadcasts notices, one message at a time. Drops those that do not fit, because a waiting node repeats its query.
     fn send_notices(&self, notices: impl IntoIterator<Item = Notice>) {
-        let table = &mut *self.directory_locks.borrow_mut();
+        let table = &mut *self.table.borrow_mut();
         let free = NOTICES_MAX - table.unsent.len();
         table.unsent.extend(notices.into_iter().take(free));
 
-        if !table.unsent.is_empty() && !table.is_sending && self.check_mounted().is_ok() {
+        if !table.unsent.is_empty() && !table.is_sending && self.mount.check_mounted().is_ok() {
             table.is_sending = true;
-            self.host.broadcast(message::encode(&Vec::from_iter(std::mem::take(&mut table.unsent))));
+            self.mount.host.broadcast(message::encode(&Vec::from_iter(std::mem::take(&mut table.unsent))));
         }
     }
 
     pub(crate) fn handle_directory_notices(&self, from: NodeId, notices: Vec<Notice>) {
-        if Some(from) == self.settings.node {
-            self.directory_locks.borrow_mut().is_sending = false;
+        if Some(from) == self.mount.settings.node {
+            self.table.borrow_mut().is_sending = false;
             return self.send_notices([]);
         }
 
@@ -247,7 +276,7 @@ impl Node {
         for notice in notices {
             match notice {
                 Notice::Query(file) => {
-                    let is_held = self.peek(Glock::Directory(file), |entry| entry.held.is_some());
+                    let is_held = self.glocks.peek(Glock::Directory(file), |entry| entry.held.is_some());
                     if is_held && self.with_directory(FileId(file), |d| d.state.is_pinned()) == Some(true) {
                         replies.push(Notice::Pinned(file));
                     }
@@ -265,9 +294,10 @@ impl Node {
     /// Drops up to `count` idle directories and their glocks, least recently used first. Keeps those that were used after `used_by`.
     /// Returns how many it dropped.
     fn drop_idle_directories(&self, count: usize, used_by: Mono) -> usize {
-        let directories = &mut self.directory_locks.borrow_mut().directories;
+        let directories = &mut self.table.borrow_mut().directories;
         let is_droppable = |(file, d): &(&FileId, &TrackedDirectory)| {
-            let is_requested = || self.peek(Glock::Directory(file.0), |entry| entry.requested.is_some());
+            let is_requested =
+                || self.glocks.peek(Glock::Directory(file.0), |entry| entry.requested.is_some());
             d.last_used <= used_by && d.state.is_idle() && !d.has_timer_task && !is_requested()
         };
 
@@ -278,7 +308,7 @@ impl Node {
 
         for (_, file) in &oldest {
             directories.remove(file);
-            self.drop_glock(Glock::Directory(file.0));
+            self.glocks.drop_glock(Glock::Directory(file.0));
         }
         oldest.len()
     }
@@ -289,42 +319,43 @@ impl Node {
             return false;
         }
 
-        let limit = self.settings.glocks / CACHE_SHARE;
+        let limit = self.mount.settings.glocks / CACHE_SHARE;
         let (len, shrink_at) = {
-            let table = self.directory_locks.borrow();
+            let table = self.table.borrow();
             (table.directories.len(), table.shrink_at)
         };
 
         if len >= limit.max(shrink_at) {
             let batch = (limit / 8).clamp(1, DROPS_MAX);
             let dropped = self.drop_idle_directories(len - limit + batch, Mono::NEVER);
-            self.directory_locks.borrow_mut().shrink_at = len - dropped + batch;
+            self.table.borrow_mut().shrink_at = len - dropped + batch;
         }
 
-        let table = &mut *self.directory_locks.borrow_mut();
-        table
-            .directories
-            .insert(file, TrackedDirectory { last_used: self.host.now(), ..TrackedDirectory::default() });
+        let table = &mut *self.table.borrow_mut();
+        table.directories.insert(
+            file,
+            TrackedDirectory { last_used: self.mount.host.now(), ..TrackedDirectory::default() },
+        );
 
         if !std::mem::replace(&mut table.has_expiry_task, true) {
             // This fails only if the mount has ended, which releases all glocks.
-            self.start(async |node| _ = node.expire_directories().await);
+            self.mount.start(&self.me, async |this| _ = this.expire_directories().await);
         }
         true
     }
 
     /// Drops unused glocks until no directory is tracked. Another node can prefetch a free glock, but must wait for a cached one.
     async fn expire_directories(&self) -> Result<(), NodeError> {
-        while !self.directory_locks.borrow().directories.is_empty() {
-            let started_at = self.host.now();
-            self.sleep(IDLE_EXPIRY).await?;
+        while !self.table.borrow().directories.is_empty() {
+            let started_at = self.mount.host.now();
+            self.mount.sleep(IDLE_EXPIRY).await?;
 
             while self.drop_idle_directories(DROPS_MAX, started_at) == DROPS_MAX {
-                self.sleep(DROP_PAUSE).await?;
+                self.mount.sleep(DROP_PAUSE).await?;
             }
         }
 
-        self.directory_locks.borrow_mut().has_expiry_task = false;
+        self.table.borrow_mut().has_expiry_task = false;
         Ok(())
     }
 
@@ -333,6 +364,6 @@ impl Node {
         let is_leftover = |d: &TrackedDirectory| {
             d.state.guard != Guard::Absent && d.state.open.is_empty() && d.state.waiting.is_empty()
         };
-        self.check_mounted().is_ok() && self.directory_locks.borrow().directories.values().any(is_leftover)
+        self.mount.check_mounted().is_ok() && self.table.borrow().directories.values().any(is_leftover)
     }
 }

@@ -2,12 +2,13 @@
 
 use gfs2_formats::ondisk::Dinode;
 
-use crate::fs::xattr::{self, XattrPrecondition};
-use crate::fs::{BlockView, FsChange, OpResult, UserError, acl};
+use crate::fs::xattr::XattrPrecondition;
+use crate::fs::{BlockView, FsChange, OpResult, UserError, acl, xattr};
 use crate::node::caller::Caller;
+use crate::node::error::NodeError;
 use crate::node::file_id::FileId;
-use crate::node::mounted_node::retry::OpContext;
-use crate::node::mounted_node::{Node, NodeError};
+use crate::node::mounted_node::Node;
+use crate::node::operations::OpContext;
 use crate::node::permissions::{SETGID, may_keep_setgid};
 
 /// The name prefix of ACLs.
@@ -16,7 +17,7 @@ const ACL_PREFIX: &[u8] = b"system.";
 impl Node {
     fn is_xattr_supported(&self, name: &[u8]) -> bool {
         !name.starts_with(ACL_PREFIX)
-            || self.settings.has_acls && [acl::ACCESS_ACL, acl::DEFAULT_ACL].contains(&name)
+            || self.mount.settings.has_acls && [acl::ACCESS_ACL, acl::DEFAULT_ACL].contains(&name)
     }
 
     fn require_xattr_support(&self, name: &[u8]) -> Result<(), NodeError> {
@@ -26,20 +27,22 @@ impl Node {
     /// The value of an attribute.
     pub async fn attribute(&self, file: FileId, name: &[u8]) -> Result<Vec<u8>, NodeError> {
         self.require_xattr_support(name)?;
-        let get =
-            |view: &dyn BlockView| self.inode(view, file).and_then(|_| xattr::get(view, file.block(), name));
-        let value = self.with_view(get).await;
+        let get = |view: &dyn BlockView| {
+            self.cache.inode(view, file).and_then(|_| xattr::get(view, file.block(), name))
+        };
+        let value = self.operations.with_view(get).await;
 
         if name == acl::ACCESS_ACL {
-            self.update_referenced(file, |state| state.access.has_acl = value.is_ok());
+            self.cache.update_referenced(file, |state| state.access.has_acl = value.is_ok());
         }
         value
     }
 
     /// The names of all attributes of a file.
     pub async fn attributes(&self, file: FileId) -> Result<Vec<Vec<u8>>, NodeError> {
-        let names =
-            self.with_view(|view| self.inode(view, file).and_then(|_| xattr::list(view, file.block())));
+        let names = self
+            .operations
+            .with_view(|view| self.cache.inode(view, file).and_then(|_| xattr::list(view, file.block())));
         Ok(names.await?.into_iter().filter(|name| self.is_xattr_supported(name)).collect())
     }
 
@@ -51,9 +54,9 @@ impl Node {
         name: &[u8],
         caller: &dyn Caller,
     ) -> OpResult<Dinode> {
-        let inode = self.inode(view, file)?;
+        let inode = self.cache.inode(view, file)?;
         if name.starts_with(ACL_PREFIX) {
-            self.require_owner(caller, &inode)?;
+            self.permissions.require_owner(caller, &inode)?;
         }
         Ok(inode)
     }
@@ -79,8 +82,10 @@ impl Node {
             }
         };
 
-        self.change(OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() }, set).await?;
-        self.commit_if_sync().await
+        self.operations
+            .change(OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() }, set)
+            .await?;
+        self.journal.commit_if_sync().await
     }
 
     /// Removes an attribute.
@@ -96,10 +101,10 @@ impl Node {
             xattr::remove(change, file.block(), name)
         };
 
-        match self.change(OpContext::default(), remove).await {
+        match self.operations.change(OpContext::default(), remove).await {
             Err(NodeError::Refused(UserError::NoAttribute)) if name.starts_with(ACL_PREFIX) => Ok(()),
             Err(e) => Err(e),
-            Ok(()) => self.commit_if_sync().await,
+            Ok(()) => self.journal.commit_if_sync().await,
         }
     }
 }

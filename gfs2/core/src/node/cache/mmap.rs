@@ -7,11 +7,12 @@
 
 use gfs2_formats::ondisk::{Dinode, Owner};
 
-use crate::fs::file_data::{self, DataLocation};
-use crate::fs::{BlockView, FsChange, OpResult, QuotaMode, UserError, quota};
+use crate::fs::file_data::DataLocation;
+use crate::fs::{BlockView, FsChange, GlockMode, OpError, OpResult, QuotaMode, UserError, file_data, quota};
+use crate::node::cache::KernelCache;
+use crate::node::error::NodeError;
 use crate::node::file_id::FileId;
-use crate::node::mounted_node::retry::OpContext;
-use crate::node::mounted_node::{Node, NodeError};
+use crate::node::operations::OpContext;
 
 /// Indirect blocks need at most one block for this many data blocks.
 const BLOCKS_PER_INDIRECT: u64 = 32;
@@ -29,7 +30,7 @@ pub struct PageFault {
     pub is_privileged: bool,
 }
 
-impl Node {
+impl KernelCache {
     /// Whether any open file can be mapped for writing.
     pub fn has_mappable_files(&self) -> bool {
         !self.files.borrow().mappable.is_empty()
@@ -70,7 +71,8 @@ impl Node {
         is_read_call: impl AsyncFnOnce() -> bool,
     ) -> Result<(), NodeError> {
         self.with_locked_pages(file, fault.offset..fault.offset.saturating_add(fault.len), async {
-            let (holes, available) = self.with_view(|view| self.holes_and_space(view, file, fault)).await?;
+            let (holes, available) =
+                self.operations.with_view(|view| self.holes_and_space(view, file, fault)).await?;
             if holes == 0 {
                 return Ok(());
             }
@@ -118,11 +120,22 @@ impl Node {
         };
 
         match self
+            .operations
             .change(OpContext { is_privileged: fault.is_privileged, ..OpContext::default() }, try_allocate)
             .await
         {
             Err(NodeError::Refused(UserError::Exists | UserError::Immutable)) => Ok(()),
             result => result,
         }
+    }
+
+    /// Requires an exclusive glock if the file can be mapped for writing, because its cached pages can become dirty at any time.
+    pub(crate) fn require_mapping_glock(&self, view: &dyn BlockView, file: FileId) -> OpResult<()> {
+        let lacks_glock = view.file_system().granted_mode(file.glock()) != Some(GlockMode::Exclusive);
+        if lacks_glock && self.update_referenced(file, |state| state.writable_map_opens > 0) == Some(true) {
+            return Err(OpError::Lock(file.glock(), GlockMode::Exclusive));
+        }
+
+        Ok(())
     }
 }

@@ -10,14 +10,22 @@
 //!
 //! Invariant: a node that has a file open either holds its glock, or is listed as a watcher on all other nodes.
 
+mod size_watch;
+
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::{Rc, Weak};
 
 use base::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{Node, NodeError};
+use crate::node::cache::KernelCache;
+use crate::node::context::MountContext;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
+use crate::node::glocks::Glocks;
+use crate::node::growth::size_watch::SizeWatch;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// Mounts of every release parse the first four bytes as an empty list of byte-range locks. The last byte is the version.
@@ -69,7 +77,7 @@ pub(crate) fn fuzz(bytes: &[u8]) {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct GrowthTable {
+struct GrowthTable {
     /// The files that this node watches.
     watched: BTreeSet<FileId>,
     /// The other nodes that watch each file.
@@ -90,11 +98,32 @@ impl GrowthTable {
     }
 }
 
-impl Node {
+/// Passes the sizes of open files between nodes.
+pub(crate) struct Growth {
+    me: Weak<Growth>,
+    mount: Rc<MountContext>,
+    glocks: Rc<Glocks>,
+    cache: Rc<KernelCache>,
+    table: RefCell<GrowthTable>,
+    size_watches: RefCell<BTreeMap<FileId, SizeWatch>>,
+}
+
+impl Growth {
+    pub(crate) fn new(mount: &Rc<MountContext>, glocks: &Rc<Glocks>, cache: &Rc<KernelCache>) -> Rc<Self> {
+        Rc::new_cyclic(|me| Growth {
+            me: me.clone(),
+            mount: Rc::clone(mount),
+            glocks: Rc::clone(glocks),
+            cache: Rc::clone(cache),
+            table: RefCell::default(),
+            size_watches: RefCell::default(),
+        })
+    }
+
     fn send_growth_notices(&self, notices: impl IntoIterator<Item = Notice>) {
-        let table = &mut *self.growth.borrow_mut();
+        let table = &mut *self.table.borrow_mut();
         table.outbox.extend(notices);
-        if table.outbox.is_empty() || table.delivered < table.sent || self.check_mounted().is_err() {
+        if table.outbox.is_empty() || table.delivered < table.sent || self.mount.check_mounted().is_err() {
             return;
         }
 
@@ -102,23 +131,23 @@ impl Node {
         table.sent += count as u64;
 
         let message = GrowthMessage { sent: table.sent, notices: table.outbox.drain(..count).collect() };
-        self.host.broadcast(message.encode());
+        self.mount.host.broadcast(message.encode());
     }
 
     /// Returns when all nodes are certain to receive this node's notices before any later grant.
     async fn await_growth_notices(&self) -> Result<(), NodeError> {
         let queued = {
-            let table = self.growth.borrow();
+            let table = self.table.borrow();
             table.sent + table.outbox.len() as u64
         };
-        self.until(WaitTopic::Growth, || self.growth.borrow().delivered >= queued).await
+        self.mount.until(WaitTopic::Growth, || self.table.borrow().delivered >= queued).await
     }
 
     /// Watches the open files in block `at`, whose glock is about to go to another node.
     pub(crate) async fn watch_growth(&self, at: u64) -> Result<(), NodeError> {
-        let mut files = self.files.borrow().at(at);
-        files.retain(|file| self.update_referenced(*file, |state| state.opens > 0) == Some(true));
-        files.retain(|file| self.growth.borrow_mut().watched.insert(*file));
+        let mut files = self.cache.files_at(at);
+        files.retain(|file| self.cache.update_referenced(*file, |state| state.opens > 0) == Some(true));
+        files.retain(|file| self.table.borrow_mut().watched.insert(*file));
         if files.is_empty() {
             return Ok(());
         }
@@ -129,36 +158,36 @@ impl Node {
 
     /// Sends all watches again, for a node that has just joined.
     pub(crate) async fn republish_watches(&self) -> Result<(), NodeError> {
-        let watches: Vec<_> = self.growth.borrow().watched.iter().map(|file| Notice::Watch(file.0)).collect();
+        let watches: Vec<_> = self.table.borrow().watched.iter().map(|file| Notice::Watch(file.0)).collect();
         self.send_growth_notices(watches);
         self.await_growth_notices().await
     }
 
     /// Stops watching a file that has been closed.
     pub(crate) fn unwatch_growth(&self, file: FileId) {
-        if self.growth.borrow_mut().watched.remove(&file) {
+        if self.table.borrow_mut().watched.remove(&file) {
             self.send_growth_notices([Notice::Unwatch(file.0)]);
         }
     }
 
     /// Stops watching all files, because the mount has ended.
     pub(crate) fn unwatch_all(&self) {
-        if self.growth.borrow().sent > 0 {
-            self.host.broadcast(GrowthMessage { sent: 0, notices: vec![Notice::UnwatchAll] }.encode());
+        if self.table.borrow().sent > 0 {
+            self.mount.host.broadcast(GrowthMessage { sent: 0, notices: vec![Notice::UnwatchAll] }.encode());
         }
     }
 
     pub(crate) fn drop_node_watches(&self, node: NodeId) {
-        self.growth.borrow_mut().watchers.retain(|_, nodes| {
+        self.table.borrow_mut().watchers.retain(|_, nodes| {
             nodes.remove(&node);
             !nodes.is_empty()
         });
-        self.tasks.wake(WaitTopic::Growth);
+        self.mount.tasks.wake(WaitTopic::Growth);
     }
 
     /// Whether another node has the file open.
     pub(crate) fn is_watched(&self, file: FileId) -> bool {
-        self.growth.borrow().watchers.contains_key(&file)
+        self.table.borrow().watchers.contains_key(&file)
     }
 
     /// Returns when each other node that has the file open has given `size` to its kernel, or has failed.
@@ -176,58 +205,62 @@ impl Node {
         file: FileId,
         notice: impl Fn(u32, u64) -> Notice,
     ) -> Result<(), NodeError> {
-        let watchers = self.growth.borrow().watchers.get(&file).cloned();
+        let watchers = self.table.borrow().watchers.get(&file).cloned();
         let Some(watchers) = watchers.filter(|_| is_enforced(SafetyRule::AnnounceGrowth)) else {
             return Ok(());
         };
 
-        let number = self.next_number();
-        self.growth.borrow_mut().applied.insert(number, BTreeSet::new());
+        let number = self.mount.next_number();
+        self.table.borrow_mut().applied.insert(number, BTreeSet::new());
         self.send_growth_notices(watchers.iter().map(|to| notice(to.0, number)));
 
         let is_settled = |node: &NodeId| {
-            let table = self.growth.borrow();
+            let table = self.table.borrow();
             table.applied.get(&number).is_some_and(|nodes| nodes.contains(node))
                 || table.watchers.get(&file).is_none_or(|nodes| !nodes.contains(node))
-                || self.recovery.borrow().awaiting_fence.iter().any(|(failed, _)| failed == node)
+                || self.mount.recovery.borrow().awaiting_fence.iter().any(|(failed, _)| failed == node)
         };
 
-        let waited = self.until(WaitTopic::Growth, || watchers.iter().all(is_settled)).await;
-        self.growth.borrow_mut().applied.remove(&number);
+        let waited = self.mount.until(WaitTopic::Growth, || watchers.iter().all(is_settled)).await;
+        self.table.borrow_mut().applied.remove(&number);
         waited
     }
 
     pub(crate) fn handle_growth_message(&self, from: NodeId, message: GrowthMessage) {
-        self.tasks.wake(WaitTopic::Growth);
+        self.mount.tasks.wake(WaitTopic::Growth);
 
-        if Some(from) == self.settings.node {
+        if Some(from) == self.mount.settings.node {
             // An earlier mount on this node may have sent the message.
-            if message.sent == self.growth.borrow().sent {
-                self.growth.borrow_mut().delivered = message.sent;
+            if message.sent == self.table.borrow().sent {
+                self.table.borrow_mut().delivered = message.sent;
             }
             return self.send_growth_notices([]);
         }
 
-        let is_me = |to| Some(NodeId(to)) == self.settings.node;
+        let is_me = |to| Some(NodeId(to)) == self.mount.settings.node;
         for notice in message.notices {
             match notice {
                 Notice::Watch(file) => {
-                    self.growth.borrow_mut().watchers.entry(FileId(file)).or_default().insert(from);
+                    self.table.borrow_mut().watchers.entry(FileId(file)).or_default().insert(from);
                 }
-                Notice::Unwatch(file) => self.growth.borrow_mut().remove_watcher(FileId(file), from),
+                Notice::Unwatch(file) => self.table.borrow_mut().remove_watcher(FileId(file), from),
                 Notice::UnwatchAll => self.drop_node_watches(from),
-                Notice::Grown { to, number, file, size } if is_me(to) => self.start(async move |node| {
-                    // If the mount has ended, it has sent `UnwatchAll`. Any other error also fails the file's next request.
-                    let _ = node.apply_growth(FileId(file), size).await;
-                    node.send_growth_notices([Notice::Applied { to: from.0, number }]);
-                }),
-                Notice::Shrunk { to, number, file } if is_me(to) => self.start(async move |node| {
-                    // Errors are reported as for `Grown`.
-                    let _ = node.reload_open_size(FileId(file)).await;
-                    node.send_growth_notices([Notice::Applied { to: from.0, number }]);
-                }),
+                Notice::Grown { to, number, file, size } if is_me(to) => {
+                    self.mount.start(&self.me, async move |this| {
+                        // If the mount has ended, it has sent `UnwatchAll`. Any other error also fails the file's next request.
+                        let _ = this.apply_growth(FileId(file), size).await;
+                        this.send_growth_notices([Notice::Applied { to: from.0, number }]);
+                    })
+                }
+                Notice::Shrunk { to, number, file } if is_me(to) => {
+                    self.mount.start(&self.me, async move |this| {
+                        // Errors are reported as for `Grown`.
+                        let _ = this.cache.reload_open_size(FileId(file)).await;
+                        this.send_growth_notices([Notice::Applied { to: from.0, number }]);
+                    })
+                }
                 Notice::Applied { to, number } if is_me(to) => {
-                    if let Some(nodes) = self.growth.borrow_mut().applied.get_mut(&number) {
+                    if let Some(nodes) = self.table.borrow_mut().applied.get_mut(&number) {
                         nodes.insert(from);
                     }
                 }
@@ -238,9 +271,9 @@ impl Node {
 
     async fn apply_growth(&self, file: FileId, announced: u64) -> Result<bool, NodeError> {
         // If the glock has overtaken the notice, the file may have been truncated since.
-        let has_glock = self.fs.borrow().granted_mode(file.glock()).is_some();
-        let size = if has_glock { self.stat(file).await?.size } else { announced };
+        let has_glock = self.mount.fs.borrow().granted_mode(file.glock()).is_some();
+        let size = if has_glock { self.cache.stat(file).await?.size } else { announced };
 
-        self.raise_kernel_size(file, size).await
+        self.cache.raise_kernel_size(file, size).await
     }
 }

@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use base::Mono;
 
-use super::{Node, NodeError};
-use crate::fs::{Glock, UserError};
+use crate::fs::Glock;
+use crate::node::cache::KernelCache;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
@@ -46,12 +47,12 @@ pub(crate) struct OpenCall {
 }
 
 /// Keeps a file's glock on this node until the guard is dropped. Another node waits for at most [`HOLD_TIMEOUT`].
-pub(crate) struct GlockHold<'a>(&'a Node, FileId);
+pub(crate) struct GlockHold<'a>(&'a KernelCache, FileId);
 
 impl Drop for GlockHold<'_> {
     fn drop(&mut self) {
         self.0.update_referenced(self.1, |state| state.glock_holds = state.glock_holds.saturating_sub(1));
-        self.0.tasks.wake(WaitTopic::Glock(self.1.glock()));
+        self.0.mount.tasks.wake(WaitTopic::Glock(self.1.glock()));
     }
 }
 
@@ -59,7 +60,7 @@ fn may_continue(len: u64, options: &WriteOptions) -> bool {
     len >= FULL_REQUEST_MIN || options.is_cached
 }
 
-impl Node {
+impl KernelCache {
     pub(crate) fn hold_glock(&self, file: FileId) -> GlockHold<'_> {
         self.update_referenced(file, |state| state.glock_holds += 1);
         GlockHold(self, file)
@@ -73,7 +74,7 @@ impl Node {
                 || state.cut_call.is_some()
                 || may_continue(len, options) && (extends || state.size.may_be_stale_end(offset))
         });
-        self.is_shared() && !options.is_mapped && is_needed == Some(true)
+        self.mount.is_shared() && !options.is_mapped && is_needed == Some(true)
     }
 
     /// Admits the next request of an open call immediately. A new call waits if the glock is about to go to another node.
@@ -86,7 +87,7 @@ impl Node {
         call: Option<WriteCall>,
     ) -> Result<Option<u64>, NodeError> {
         let topic = WaitTopic::Glock(file.glock());
-        let is_hold_expired = || self.peek(file.glock(), |entry| entry.is_hold_expired);
+        let is_hold_expired = || self.glocks.peek(file.glock(), |entry| entry.is_hold_expired);
         let is_late = is_hold_expired();
 
         let admitted = self.update_referenced(file, |state| {
@@ -108,8 +109,8 @@ impl Node {
 
         let (continues, end) = admitted.unwrap_or_default();
         if is_late && !continues {
-            self.tasks.wake(topic);
-            self.until(topic, || !is_hold_expired() || self.is_killed()).await?;
+            self.mount.tasks.wake(topic);
+            self.mount.until(topic, || !is_hold_expired() || self.mount.is_killed()).await?;
         }
         Ok(end)
     }
@@ -136,14 +137,14 @@ impl Node {
 
     /// Whether the kernel is writing back and dropping pages of the file, for example because its glock goes to another node.
     pub fn is_evicting_pages(&self, file: FileId) -> bool {
-        self.peek(file.glock(), |entry| entry.is_writing_back)
+        self.glocks.peek(file.glock(), |entry| entry.is_writing_back)
             || self.files.borrow().invalidations.values().any(|other_file| *other_file == file)
     }
 
     /// Whether a request or an open call still needs the glock.
     pub(crate) fn is_glock_held(&self, glock: Glock) -> bool {
         let Glock::Inode(at) = glock else { return false };
-        let files = self.files.borrow().at(at);
+        let files = self.files_at(at);
         files.into_iter().any(|file| {
             self.update_referenced(file, |state| state.glock_holds > 0 || state.open_call.is_some())
                 == Some(true)
@@ -157,7 +158,7 @@ impl Node {
         let mut progress = None;
 
         while self.is_glock_held(glock) {
-            let files = self.files.borrow().at(at);
+            let files = self.files_at(at);
             let mut requests = 0;
 
             for file in &files {
@@ -168,12 +169,12 @@ impl Node {
                 };
 
                 requests += open.late_requests;
-                if holds == 0 && self.host.has_returned(open.call) {
+                if holds == 0 && self.mount.host.has_returned(open.call) {
                     self.update_referenced(*file, |state| state.open_call = None);
                 }
             }
 
-            let now = self.host.now();
+            let now = self.mount.host.now();
             if progress < Some(requests) {
                 deadline = now + HOLD_TIMEOUT;
                 progress = Some(requests);
@@ -186,29 +187,13 @@ impl Node {
                 return Ok(false);
             }
 
-            self.until_or_deadline(WaitTopic::Glock(glock), now + POLL_INTERVAL, || {
-                !self.is_glock_held(glock)
-            })
-            .await?;
+            self.mount
+                .until_or_deadline(WaitTopic::Glock(glock), now + POLL_INTERVAL, || {
+                    !self.is_glock_held(glock)
+                })
+                .await?;
         }
 
         Ok(true)
-    }
-
-    /// Refuses a write of unknown placement if it would overwrite data at the offset where the kernel believed the file to end.
-    /// Updates the kernel's size before refusing, so that the caller can repeat the write.
-    pub(crate) async fn refuse_blind_overwrite(
-        &self,
-        file: FileId,
-        offset: u64,
-        len: u64,
-    ) -> Result<(), NodeError> {
-        let chunks = self.read(file, offset, len, false).await?;
-        if chunks.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)) {
-            return Ok(());
-        }
-
-        self.catch_up_size(file).await?;
-        Err(UserError::Stale.into())
     }
 }

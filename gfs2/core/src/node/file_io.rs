@@ -1,17 +1,24 @@
-//! Handles the kernel's write requests, splitting each into as many transactions as it needs.
+//! Handles the kernel's read and write requests, splitting each write into as many transactions as it needs.
 
 use std::ops::Range;
+use std::rc::Rc;
 
 use block::Bufs;
 use gfs2_formats::ondisk::{Dinode, DinodeFlags};
 
 use crate::fs::{BlockView, FsChange, GlockMode, OpResult, UserError, file_data};
+use crate::node::cache::KernelCache;
 use crate::node::caller::{Caller, Root};
+use crate::node::context::MountContext;
+use crate::node::disk::DiskIo;
+use crate::node::disk::data_io::{ReadChunk, copy_out};
+use crate::node::error::NodeError;
 use crate::node::file_id::FileId;
-use crate::node::files::remove_privileges;
-use crate::node::mounted_node::data_io::copy_out;
-use crate::node::mounted_node::retry::OpContext;
-use crate::node::mounted_node::{Node, NodeError};
+use crate::node::glocks::Glocks;
+use crate::node::growth::Growth;
+use crate::node::journal::Journal;
+use crate::node::operations::{OpContext, Operations};
+use crate::node::permissions::remove_privileges;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 use crate::node::write_options::{Placement, WriteOptions};
 
@@ -77,7 +84,78 @@ impl RemainingWrite {
     }
 }
 
-impl Node {
+/// Reads and writes of files.
+pub struct FileIo {
+    mount: Rc<MountContext>,
+    disk: Rc<DiskIo>,
+    journal: Rc<Journal>,
+    glocks: Rc<Glocks>,
+    operations: Rc<Operations>,
+    cache: Rc<KernelCache>,
+    growth: Rc<Growth>,
+}
+
+impl FileIo {
+    pub(crate) fn new(
+        mount: &Rc<MountContext>,
+        disk: &Rc<DiskIo>,
+        journal: &Rc<Journal>,
+        glocks: &Rc<Glocks>,
+        operations: &Rc<Operations>,
+        cache: &Rc<KernelCache>,
+        growth: &Rc<Growth>,
+    ) -> Rc<Self> {
+        Rc::new(FileIo {
+            mount: Rc::clone(mount),
+            disk: Rc::clone(disk),
+            journal: Rc::clone(journal),
+            glocks: Rc::clone(glocks),
+            operations: Rc::clone(operations),
+            cache: Rc::clone(cache),
+            growth: Rc::clone(growth),
+        })
+    }
+
+    /// Reads up to `len` bytes. `is_cached` means that the data goes into the kernel's page cache. The caller must pass the data on
+    /// before it awaits anything else.
+    pub async fn read(
+        &self,
+        file: FileId,
+        offset: u64,
+        len: u64,
+        is_cached: bool,
+    ) -> Result<Vec<ReadChunk>, NodeError> {
+        let work = async {
+            let find = |view: &dyn BlockView| {
+                if is_cached {
+                    self.cache.require_mapping_glock(view, file)?;
+                }
+
+                let inode = self.cache.inode(view, file)?;
+                self.cache.kernel_size(file, |size| size.observe(inode.size));
+                Ok((inode, file_data::read(view, file.block(), offset, len)?))
+            };
+
+            let (inode, pieces) = if is_cached {
+                self.cache.with_kernel_size(find).await?
+            } else {
+                self.operations.with_view(find).await?
+            };
+
+            if is_cached {
+                // A short read reduces the kernel's size.
+                self.cache.kernel_size(file, |size| size.report(inode.size));
+            }
+
+            self.disk.read_data_ranges(pieces).await
+        };
+        if is_cached {
+            self.cache.with_locked_pages(file, offset..offset.saturating_add(len), work).await
+        } else {
+            work.await
+        }
+    }
+
     /// Writes data, and returns the number of bytes written. The write is short if space runs out, or if an append would not be
     /// contiguous.
     pub async fn write(
@@ -103,8 +181,9 @@ impl Node {
         placement: impl AsyncFn() -> Placement,
     ) -> Result<usize, NodeError> {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
-        let is_placed = options.is_mapped || !self.is_shared() || !is_enforced(SafetyRule::CheckPlacement);
-        let number = self.next_number();
+        let is_placed =
+            options.is_mapped || !self.mount.is_shared() || !is_enforced(SafetyRule::CheckPlacement);
+        let number = self.mount.next_number();
         let remainder = RemainingWrite {
             file,
             number,
@@ -123,22 +202,24 @@ impl Node {
 
             let summary = summary?;
             if summary.has_stale_pages {
-                self.drop_pages(file).await?;
+                self.cache.drop_pages(file).await?;
             }
 
             Ok::<_, NodeError>(summary)
         };
 
         let end = offset.saturating_add(len as u64);
-        let is_exclusive =
-            !self.is_shared() || self.peek(file.glock(), |e| e.held == Some(GlockMode::Exclusive));
+        let is_exclusive = !self.mount.is_shared()
+            || self.glocks.peek(file.glock(), |e| e.held == Some(GlockMode::Exclusive));
 
         let summary = match options {
             // A demotion of the glock waits for the writeback of the file's pages. Any other cached write keeps its last page locked.
             WriteOptions { is_mapped: true, .. } if is_exclusive => work.await,
-            WriteOptions { is_mapped: true, .. } => self.with_locked_pages(file, offset..end, work).await,
+            WriteOptions { is_mapped: true, .. } => {
+                self.cache.with_locked_pages(file, offset..end, work).await
+            }
             WriteOptions { is_cached: true, .. } => {
-                self.with_locked_pages(file, end.saturating_sub(1)..end, work).await
+                self.cache.with_locked_pages(file, end.saturating_sub(1)..end, work).await
             }
             _ => work.await,
         };
@@ -147,14 +228,14 @@ impl Node {
             && matches!(summary, Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)))
         {
             // Reads must not return data that the disk does not have.
-            self.start_invalidation(file, std::iter::once(offset..end).collect());
+            self.cache.start_invalidation(file, std::iter::once(offset..end).collect());
         }
 
         let summary = summary?;
 
         // Commit outside `with_locked_pages`. The page has content by now, so a demotion during the commit must wait for it.
         if summary.needs_commit {
-            self.commit().await?;
+            self.journal.commit().await?;
         }
 
         Ok(summary.len)
@@ -170,12 +251,12 @@ impl Node {
         let options = rest.options;
         let len = rest.len;
         let first_offset = rest.offset;
-        let arrival = self.host.now();
+        let arrival = self.mount.host.now();
         let was_end =
-            self.kernel_size(file, |size| size.size_may_have_been(first_offset, arrival)) == Some(true);
+            self.cache.kernel_size(file, |size| size.size_may_have_been(first_offset, arrival)) == Some(true);
 
         if options.appends || options.call.is_some() {
-            rest.call_end = self.admit_write(file, (first_offset, len as u64), options.call).await?;
+            rest.call_end = self.cache.admit_write(file, (first_offset, len as u64), options.call).await?;
         }
 
         let writeback_glock = options.is_mapped.then(|| file.glock());
@@ -185,67 +266,71 @@ impl Node {
         // If this request continues an unfinished system call, hold the glock from the start, because the request may have to wait for
         // blocks before its first transaction.
         let continues = options.call.is_some()
-            && self.update_referenced(file, |state| state.open_call.is_some()) == Some(true);
+            && self.cache.update_referenced(file, |state| state.open_call.is_some()) == Some(true);
         let mut summary = WriteSummary::default();
-        let mut hold = continues.then(|| self.hold_glock(file));
+        let mut hold = continues.then(|| self.cache.hold_glock(file));
         let mut last_inode = None;
         let mut new_size = None;
 
         while rest.len > 0 {
-            let (written, data_writes, changes_allocation) =
-                match self.start_change(context, |change| self.write_step(change, &rest, caller)).await {
-                    Ok((WriteOutcome::Written(written), data_writes, changes_allocation)) => {
-                        (written, data_writes, changes_allocation)
-                    }
-                    Ok((WriteOutcome::Ambiguous, ..)) => {
-                        let is_at_assumed_end = was_end && rest.offset == first_offset;
-                        self.apply_placement(&mut rest, placement().await, is_at_assumed_end).await?;
-                        continue;
-                    }
-                    Ok((WriteOutcome::Overtaken, ..)) => break,
-                    Ok((WriteOutcome::Skipped(bytes), ..)) => {
-                        rest.advance(bytes);
-                        summary.len += bytes;
-                        continue;
-                    }
-                    Err(NodeError::Refused(UserError::NoSpace | UserError::Quota))
-                        if rest.transaction_size_max > self.sector as usize =>
-                    {
-                        rest.transaction_size_max =
-                            (rest.transaction_size_max / 2).next_multiple_of(self.sector as usize);
-                        continue;
-                    }
-                    // Only a plain write may be short, because the kernel treats a short writeback as complete.
-                    Err(NodeError::Refused(_)) if summary.len > 0 && !options.is_mapped => break,
-                    Err(e) => return Err(e),
-                };
+            let (written, data_writes, changes_allocation) = match self
+                .operations
+                .start_change(context, |change| self.write_step(change, &rest, caller))
+                .await
+            {
+                Ok((WriteOutcome::Written(written), data_writes, changes_allocation)) => {
+                    (written, data_writes, changes_allocation)
+                }
+                Ok((WriteOutcome::Ambiguous, ..)) => {
+                    let is_at_assumed_end = was_end && rest.offset == first_offset;
+                    self.apply_placement(&mut rest, placement().await, is_at_assumed_end).await?;
+                    continue;
+                }
+                Ok((WriteOutcome::Overtaken, ..)) => break,
+                Ok((WriteOutcome::Skipped(bytes), ..)) => {
+                    rest.advance(bytes);
+                    summary.len += bytes;
+                    continue;
+                }
+                Err(NodeError::Refused(UserError::NoSpace | UserError::Quota))
+                    if rest.transaction_size_max > self.disk.sector as usize =>
+                {
+                    rest.transaction_size_max =
+                        (rest.transaction_size_max / 2).next_multiple_of(self.disk.sector as usize);
+                    continue;
+                }
+                // Only a plain write may be short, because the kernel treats a short writeback as complete.
+                Err(NodeError::Refused(_)) if summary.len > 0 && !options.is_mapped => break,
+                Err(e) => return Err(e),
+            };
 
             let end = written.at + written.len as u64;
-            if self.is_shared() && (rest.options.appends || options.call.is_some()) {
-                hold.get_or_insert_with(|| self.hold_glock(file));
-                self.record_write_call(file, (first_offset, len as u64), end, &options);
+            if self.mount.is_shared() && (rest.options.appends || options.call.is_some()) {
+                hold.get_or_insert_with(|| self.cache.hold_glock(file));
+                self.cache.record_write_call(file, (first_offset, len as u64), end, &options);
                 rest.call_end = Some(end);
             }
 
             // Keep the glock, so that no other node can truncate the file before it has applied this size.
-            if written.grows_file && self.is_watched(file) {
-                hold.get_or_insert_with(|| self.hold_glock(file));
+            if written.grows_file && self.growth.is_watched(file) {
+                hold.get_or_insert_with(|| self.cache.hold_glock(file));
                 new_size = Some(end);
             }
 
             self.record_written(&rest, &written, &mut summary);
             if written.grows_file || changes_allocation || data_writes.is_empty() {
-                self.mark_datasync_needed();
+                self.journal.mark_datasync_needed();
             }
 
             let may_delay = written.is_past_end && !options.is_direct && !options.is_mapped;
-            if !(may_delay && self.delay_append(&data_writes, &rest.data)) {
-                self.write_data(data_writes, &mut rest.data, changes_allocation || written.grows_file)
+            if !(may_delay && self.disk.delay_append(&data_writes, &rest.data)) {
+                self.disk
+                    .write_data(data_writes, &mut rest.data, changes_allocation || written.grows_file)
                     .await?;
             }
 
             if written.has_cleared_set_id {
-                self.host.invalidate_attributes(file);
+                self.mount.host.invalidate_attributes(file);
             }
 
             rest.advance(written.len);
@@ -253,12 +338,12 @@ impl Node {
         }
 
         if let Some(inode) =
-            last_inode.filter(|_| hold.is_some() && self.holds_glock_exclusively(file.glock()))
+            last_inode.filter(|_| hold.is_some() && self.mount.holds_glock_exclusively(file.glock()))
         {
-            self.grow_kernel_size(&inode).await?;
+            self.cache.grow_kernel_size(&inode).await?;
         }
         if let Some(size) = new_size {
-            self.announce_growth(file, size).await?;
+            self.growth.announce_growth(file, size).await?;
         }
         Ok(summary)
     }
@@ -288,9 +373,9 @@ impl Node {
         rest: &RemainingWrite,
         caller: &dyn Caller,
     ) -> OpResult<WriteOutcome> {
-        let inode = self.inode(change, rest.file)?;
+        let inode = self.cache.inode(change, rest.file)?;
         let options = &rest.options;
-        let may_be_stale_end = self.kernel_size(rest.file, |size| {
+        let may_be_stale_end = self.cache.kernel_size(rest.file, |size| {
             size.observe(inode.size);
             size.may_be_stale_end(rest.offset)
         });
@@ -311,7 +396,7 @@ impl Node {
         let at = if options.appends { inode.size } else { rest.offset };
         let mut len = rest.transaction_size_max.min(rest.len);
 
-        if options.is_mapped && self.is_shared() {
+        if options.is_mapped && self.mount.is_shared() {
             match self.writable_part(&inode, at..at.saturating_add(len as u64)) {
                 part if part.start > at => return Ok(WriteOutcome::Skipped((part.start - at) as usize)),
                 part => len = (part.end - at) as usize,
@@ -349,7 +434,7 @@ impl Node {
         }
 
         let mut part = bytes.start..bytes.end.min(inode.size);
-        self.update_referenced(FileId::of(inode.inum), |state| {
+        self.cache.update_referenced(FileId::of(inode.inum), |state| {
             for (_, newer) in state.bypassed.iter().filter(|_| is_enforced(SafetyRule::MaskWriteback)) {
                 if newer.contains(&bytes.start) {
                     part.start = newer.end.min(bytes.end);
@@ -363,7 +448,7 @@ impl Node {
 
     /// Drops the pages that an uncached write has outdated. The kernel drops them before the write, but a fault can load them again.
     async fn drop_bypassed_pages(&self, file: FileId, number: u64) -> Result<(), NodeError> {
-        let bypassed = self.update_referenced(file, |state| {
+        let bypassed = self.cache.update_referenced(file, |state| {
             let ranges = state
                 .bypassed
                 .iter()
@@ -376,12 +461,12 @@ impl Node {
 
         let dropped = async {
             let Some(bytes) = bypassed.flatten() else { return Ok(()) };
-            self.await_data_io().await?;
-            self.drop_range(file, bytes).await
+            self.disk.await_data_io().await?;
+            self.cache.drop_range(file, bytes).await
         };
 
         let dropped = dropped.await;
-        self.update_referenced(file, |state| state.bypassed.retain(|(request, _)| *request != number));
+        self.cache.update_referenced(file, |state| state.bypassed.retain(|(request, _)| *request != number));
         dropped
     }
 
@@ -389,7 +474,7 @@ impl Node {
         let options = &rest.options;
         let is_relocated = written.at != rest.offset;
         let end = rest.offset.saturating_add(written.len as u64);
-        self.update_referenced(rest.file, |state| {
+        self.cache.update_referenced(rest.file, |state| {
             if !options.is_mapped {
                 state.size.extend(end, written.inode.size);
             }
@@ -398,16 +483,29 @@ impl Node {
                 state.size.expect_stale_offset(end);
             }
 
-            if !options.is_cached && !options.is_mapped && self.is_shared() {
+            if !options.is_cached && !options.is_mapped && self.mount.is_shared() {
                 state.bypassed.push((rest.number, written.at..written.at + written.len as u64));
             }
         });
 
         // Another node may have overwritten the data that this request wrote in an earlier transaction.
         let may_be_overwritten =
-            options.is_cached && !options.is_mapped && summary.len > 0 && self.is_shared();
+            options.is_cached && !options.is_mapped && summary.len > 0 && self.mount.is_shared();
         summary.has_stale_pages |= options.is_cached && is_relocated || may_be_overwritten;
-        summary.needs_commit |= written.inode.has(DinodeFlags::SYNC) || self.is_sync() && !options.is_mapped;
+        summary.needs_commit |=
+            written.inode.has(DinodeFlags::SYNC) || self.mount.is_sync() && !options.is_mapped;
         summary.len += written.len;
+    }
+
+    /// Refuses a write of unknown placement if it would overwrite data at the offset where the kernel believed the file to end.
+    /// Updates the kernel's size before refusing, so that the caller can repeat the write.
+    async fn refuse_blind_overwrite(&self, file: FileId, offset: u64, len: u64) -> Result<(), NodeError> {
+        let chunks = self.read(file, offset, len, false).await?;
+        if chunks.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)) {
+            return Ok(());
+        }
+
+        self.cache.catch_up_size(file).await?;
+        Err(UserError::Stale.into())
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::Mono;
 
-use crate::node::mounted_node::LEASE_POLL_INTERVAL;
+use crate::node::context::LEASE_POLL_INTERVAL;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// How long a node keeps the glock after an open, so that the process can call flock(2). Closing the directory ends the period.

@@ -9,65 +9,46 @@
 //! withdraws without leaving the cluster. To run the barrier, it takes [`Glock::Live`] exclusively. Every other node releases that
 //! glock only after it has stopped using new grants, as it does after a departure.
 
-use base::{Mono, NodeId};
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+
+use base::NodeId;
 use gfs2_formats::journal::{
     FileReader, FsReadError, JournalLocation, ReplayStats, SystemFiles, replay_without_statfs,
 };
 use gfs2_formats::ondisk::{Dinode, Disk, StatfsChange, log};
 
-use super::retry::OpContext;
-use super::{Node, NodeError};
 use crate::fs::{Glock, GlockMode, quota};
+use crate::node::context::MountContext;
+use crate::node::demote::Demotion;
+use crate::node::disk::DiskIo;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
+use crate::node::file_locks::FileLocks;
+use crate::node::glocks::Glocks;
+use crate::node::growth::Growth;
 use crate::node::host::{GlockRequest, GlockValue, LogLevel};
+use crate::node::journal::Journal;
+use crate::node::operations::{OpContext, Operations};
+use crate::node::orphans::Orphans;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// The first byte of Control's value. The remaining bytes hold one bit per journal, for as many journals as fit.
 const VERSION: u8 = 1;
 
+/// The work that this node does in recovery.
 #[derive(Debug, Default)]
-pub(crate) struct Recovery {
-    /// The number of events that have signaled a node's possible departure.
-    requested_rounds: u64,
-    /// How many of those events a completed round has covered.
-    completed_rounds: u64,
-    /// Since when new grants have been blocked.
-    pub since: Mono,
-    /// The failed nodes that are not fenced yet, each with the time of its failure.
-    pub awaiting_fence: Vec<(NodeId, Mono)>,
+struct RoundState {
     /// The number of events that have reported unfenced nodes.
     unfenced_report_count: u64,
     /// The number of this node's tasks that need Control.
     control_lock_users: u32,
     /// A task is running a round.
     is_round_running: bool,
-    /// A task is adding resource groups or a journal.
-    pub is_changing_layout: bool,
-    /// The journal that is being recovered.
-    pub recovering_journal: Option<usize>,
     /// A journal was examined. Even if it was clean, its node may have had files open.
     has_examined_journal: bool,
     /// The number of tasks that clean up after other nodes.
     cleanup_task_count: u32,
-    /// This node is unmounting, and leaves cleanup work to the others.
-    pub skips_peer_cleanup: bool,
-    /// The ID of this node's journal.
-    pub jid: Option<usize>,
-    /// The node has lost all of its glocks.
-    pub has_lost_glocks: bool,
-    /// The node has released all glocks, and has nothing in flight.
-    pub has_left: bool,
-}
-
-impl Recovery {
-    /// Whether new grants must wait for a round.
-    pub fn blocks_grants(&self) -> bool {
-        self.requested_rounds != self.completed_rounds
-    }
-
-    pub fn has_pending_cleanup(&self) -> bool {
-        self.is_round_running || self.cleanup_task_count > 0
-    }
 }
 
 /// The result of examining a journal: the replay statistics, and whether its node left unmerged statfs or quota changes.
@@ -101,42 +82,79 @@ fn is_clean(disk: &mut dyn Disk, system: &SystemFiles, jid: usize) -> Result<boo
     Ok(journal.head(disk, system.geometry)?.flags & log::CLEAN != 0)
 }
 
-impl From<FsReadError> for NodeError {
-    fn from(error: FsReadError) -> NodeError {
-        match error {
-            FsReadError::Io(e) => e.into(),
-            FsReadError::Corrupt(fault) => fault.into(),
-            missing @ FsReadError::Missing { .. } => NodeError::Other(missing.to_string()),
-        }
-    }
-}
-
 fn journal_bit(jid: usize) -> (usize, u8) {
     (1 + jid / 8, 1 << (jid % 8))
 }
 
-impl Node {
+/// Replays the journals of departed nodes, and cleans up after them.
+pub(crate) struct Recovery {
+    me: Weak<Recovery>,
+    mount: Rc<MountContext>,
+    disk: Rc<DiskIo>,
+    journal: Rc<Journal>,
+    glocks: Rc<Glocks>,
+    operations: Rc<Operations>,
+    growth: Rc<Growth>,
+    orphans: Rc<Orphans>,
+    file_locks: Rc<FileLocks>,
+    demotion: Rc<Demotion>,
+    rounds: RefCell<RoundState>,
+}
+
+impl Recovery {
+    pub(crate) fn new(
+        (mount, disk, journal, glocks, operations, growth): (
+            &Rc<MountContext>,
+            &Rc<DiskIo>,
+            &Rc<Journal>,
+            &Rc<Glocks>,
+            &Rc<Operations>,
+            &Rc<Growth>,
+        ),
+        orphans: &Rc<Orphans>,
+        file_locks: &Rc<FileLocks>,
+        demotion: &Rc<Demotion>,
+    ) -> Rc<Self> {
+        Rc::new_cyclic(|me| Recovery {
+            me: me.clone(),
+            mount: Rc::clone(mount),
+            disk: Rc::clone(disk),
+            journal: Rc::clone(journal),
+            glocks: Rc::clone(glocks),
+            operations: Rc::clone(operations),
+            growth: Rc::clone(growth),
+            orphans: Rc::clone(orphans),
+            file_locks: Rc::clone(file_locks),
+            demotion: Rc::clone(demotion),
+            rounds: RefCell::default(),
+        })
+    }
+
     pub(crate) fn handle_awaiting_fence(&self, nodes: Vec<NodeId>) {
-        let recovery = &mut *self.recovery.borrow_mut();
+        let recovery = &mut *self.mount.recovery.borrow_mut();
         let since = |node| {
-            recovery.awaiting_fence.iter().find(|(old, _)| *old == node).map_or(self.host.now(), |old| old.1)
+            recovery
+                .awaiting_fence
+                .iter()
+                .find(|(old, _)| *old == node)
+                .map_or(self.mount.host.now(), |old| old.1)
         };
 
         recovery.awaiting_fence = nodes.into_iter().map(|node| (node, since(node))).collect();
-        recovery.unfenced_report_count += u64::from(!recovery.awaiting_fence.is_empty());
-        self.tasks.wake(WaitTopic::State);
+        self.rounds.borrow_mut().unfenced_report_count += u64::from(!recovery.awaiting_fence.is_empty());
+        self.mount.tasks.wake(WaitTopic::State);
     }
 
     /// Blocks new grants and schedules a round, because a journal may have lost its node.
     pub(crate) fn schedule_recovery(&self) {
-        let recovery = &mut *self.recovery.borrow_mut();
+        let recovery = &mut *self.mount.recovery.borrow_mut();
         if !recovery.blocks_grants() {
-            recovery.since = self.host.now();
+            recovery.since = self.mount.host.now();
         }
 
         recovery.requested_rounds += 1;
-        self.fs.borrow_mut().forget_zeroed_ranges();
-        self.tasks.wake(WaitTopic::State);
+        self.mount.fs.borrow_mut().forget_zeroed_ranges();
+        self.mount.tasks.wake(WaitTopic::State);
     }
 
     /// Runs `work` while this node holds Control exclusively.
@@ -144,25 +162,25 @@ impl Node {
         &self,
         work: impl Future<Output = Result<T, NodeError>>,
     ) -> Result<T, NodeError> {
-        if !self.is_shared() {
+        if !self.mount.is_shared() {
             return work.await;
         }
 
-        self.recovery.borrow_mut().control_lock_users += 1;
-        self.acquire_glock(Glock::Control, GlockMode::Exclusive, GlockRequest::Acquire).await?;
+        self.rounds.borrow_mut().control_lock_users += 1;
+        self.glocks.acquire_glock(Glock::Control, GlockMode::Exclusive, GlockRequest::Acquire).await?;
 
         let value = work.await;
-        self.recovery.borrow_mut().control_lock_users -= 1;
+        self.rounds.borrow_mut().control_lock_users -= 1;
 
-        if self.recovery.borrow().control_lock_users == 0 && self.check_mounted().is_ok() {
-            self.demote_glock(Glock::Control, None);
+        if self.rounds.borrow().control_lock_users == 0 && self.mount.check_mounted().is_ok() {
+            self.glocks.demote_glock(Glock::Control, None);
         }
         value
     }
 
     fn journal_may_need_check(&self, jid: usize) -> bool {
         let (byte, bit) = journal_bit(jid);
-        let value = self.peek(Glock::Control, |entry| entry.value).filter(|value| value[0] == VERSION);
+        let value = self.glocks.peek(Glock::Control, |entry| entry.value).filter(|value| value[0] == VERSION);
         value.and_then(|value| value.get(byte).copied()).is_none_or(|bits| bits & bit != 0)
     }
 
@@ -172,7 +190,7 @@ impl Node {
         all_marked[0] = VERSION;
 
         let (byte, bit) = journal_bit(jid);
-        self.entry(Glock::Control, |entry| {
+        self.glocks.entry(Glock::Control, |entry| {
             let value =
                 entry.value.insert(entry.value.filter(|value| value[0] == VERSION).unwrap_or(all_marked));
             if let Some(bits) = value.get_mut(byte) {
@@ -183,30 +201,30 @@ impl Node {
 
     pub(crate) async fn try_lock_journal(&self, jid: usize) -> Result<bool, NodeError> {
         let glock = Glock::Journal(jid as u32);
-        let is_held = self.peek(glock, |entry| entry.held.is_some());
-        Ok(!self.is_shared()
-            || !is_held && self.acquire_glock(glock, GlockMode::Exclusive, GlockRequest::Try).await?)
+        let is_held = self.glocks.peek(glock, |entry| entry.held.is_some());
+        Ok(!self.mount.is_shared()
+            || !is_held && self.glocks.acquire_glock(glock, GlockMode::Exclusive, GlockRequest::Try).await?)
     }
 
     /// Picks up groups and journals that other nodes have added.
     async fn reload_system_files(&self) -> Result<(), NodeError> {
-        if !self.recovery.borrow().is_changing_layout {
-            let system = self.run_job(SystemFiles::find).await??;
-            self.fs.borrow_mut().adopt(&system);
+        if !self.mount.recovery.borrow().is_changing_layout {
+            let system = self.disk.run_job(SystemFiles::find).await??;
+            self.mount.fs.borrow_mut().adopt(&system);
         }
         Ok(())
     }
 
     /// Replays a journal whose glock this node holds. Returns whether its node left any cleanup work.
     pub(crate) async fn recover(&self, jid: usize) -> Result<bool, NodeError> {
-        let mut system = self.fs.borrow().system().clone();
-        let now = self.host.time();
-        let started_at = self.host.now();
-        self.log(LogLevel::Info, format!("jid={jid}: Looking at journal..."));
-        self.recovery.borrow_mut().recovering_journal = Some(jid);
+        let mut system = self.mount.fs.borrow().system().clone();
+        let now = self.mount.host.time();
+        let started_at = self.mount.host.now();
+        self.mount.log(LogLevel::Info, format!("jid={jid}: Looking at journal..."));
+        self.mount.recovery.borrow_mut().recovering_journal = Some(jid);
 
-        let is_spectator = self.settings.is_spectator;
-        let outcome = self.run_job(move |disk| {
+        let is_spectator = self.mount.settings.is_spectator;
+        let outcome = self.disk.run_job(move |disk| {
             // The journal's node may have been adding groups.
             system.blocks = system.blocks.max(disk.size_bytes() / system.geometry.bytes());
             match is_spectator {
@@ -216,19 +234,19 @@ impl Node {
         });
 
         let outcome = outcome.await;
-        self.recovery.borrow_mut().recovering_journal = None;
+        self.mount.recovery.borrow_mut().recovering_journal = None;
 
         let (replayed, has_unmerged_changes) =
-            outcome?.inspect_err(|e| self.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
+            outcome?.inspect_err(|e| self.mount.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
         if let Some(ReplayStats { blocks, logged_blocks, revokes }) = replayed {
-            let ms = self.host.now().since(started_at).as_millis();
-            self.log(LogLevel::Info, format!("jid={jid}: Replayed {blocks} of {logged_blocks} blocks"));
-            self.log(LogLevel::Info, format!("jid={jid}: Found {revokes} revoke tags"));
-            self.log(LogLevel::Info, format!("jid={jid}: Journal replayed in {ms}ms"));
-            self.counts.borrow_mut().replays += 1;
+            let ms = self.mount.host.now().since(started_at).as_millis();
+            self.mount.log(LogLevel::Info, format!("jid={jid}: Replayed {blocks} of {logged_blocks} blocks"));
+            self.mount.log(LogLevel::Info, format!("jid={jid}: Found {revokes} revoke tags"));
+            self.mount.log(LogLevel::Info, format!("jid={jid}: Journal replayed in {ms}ms"));
+            self.mount.counts.borrow_mut().replays += 1;
         }
 
-        self.log(LogLevel::Info, format!("jid={jid}: Done"));
+        self.mount.log(LogLevel::Info, format!("jid={jid}: Done"));
         Ok(replayed.is_some() || has_unmerged_changes)
     }
 
@@ -241,15 +259,15 @@ impl Node {
         let reloaded = self.reload_system_files().await;
         let mut locked_journals = Vec::new();
         let mut is_complete = true;
-        let journals = self.fs.borrow().system().journals.len();
-        let own_jid = self.recovery.borrow().jid;
+        let journals = self.mount.fs.borrow().system().journals.len();
+        let own_jid = self.mount.recovery.borrow().jid;
 
         for jid in (0..journals)
             .filter(|jid| Some(*jid) != own_jid && (checks_all || self.journal_may_need_check(*jid)))
         {
-            self.log(LogLevel::Info, format!("jid={jid}: Trying to acquire journal lock..."));
+            self.mount.log(LogLevel::Info, format!("jid={jid}: Trying to acquire journal lock..."));
             if !self.try_lock_journal(jid).await? {
-                self.log(LogLevel::Info, format!("jid={jid}: Busy"));
+                self.mount.log(LogLevel::Info, format!("jid={jid}: Busy"));
                 continue;
             }
 
@@ -257,14 +275,14 @@ impl Node {
 
             // A spectator never marks a journal as clean, because nobody has checked that the spectator uses the same device as the
             // nodes that mounted later.
-            if needs_cleanup || !self.settings.is_spectator {
+            if needs_cleanup || !self.mount.settings.is_spectator {
                 self.set_journal_needs_check(jid, needs_cleanup);
             }
 
-            self.recovery.borrow_mut().has_examined_journal |= !checks_all && !self.settings.is_spectator;
-            is_complete &= !(needs_cleanup && self.settings.is_spectator);
+            self.rounds.borrow_mut().has_examined_journal |= !checks_all && !self.mount.settings.is_spectator;
+            is_complete &= !(needs_cleanup && self.mount.settings.is_spectator);
 
-            if needs_cleanup && !self.settings.is_spectator {
+            if needs_cleanup && !self.mount.settings.is_spectator {
                 locked_journals.push(jid);
             } else {
                 self.release_journal(jid).await?;
@@ -279,28 +297,32 @@ impl Node {
     }
 
     pub(crate) async fn release_journal(&self, jid: usize) -> Result<(), NodeError> {
-        if self.is_shared() {
-            self.release_glock(Glock::Journal(jid as u32)).await
+        if self.mount.is_shared() {
+            self.glocks.release_glock(Glock::Journal(jid as u32)).await
         } else {
-            self.check_mounted()
+            self.mount.check_mounted()
         }
     }
 
     pub(crate) fn start_cleanup(&self, journals: Vec<usize>) {
-        self.recovery.borrow_mut().cleanup_task_count += 1;
-        self.start(async |node| {
-            node.withdraw_on_error(node.clean_up_departed_nodes(journals).await);
-            node.recovery.borrow_mut().cleanup_task_count -= 1;
+        self.rounds.borrow_mut().cleanup_task_count += 1;
+        self.mount.start(&self.me, async |this| {
+            this.mount.withdraw_on_error(this.clean_up_departed_nodes(journals).await);
+            this.rounds.borrow_mut().cleanup_task_count -= 1;
         });
     }
 
     /// Schedules the cleanup work that an unmounted node has left. The cleanup first waits for pending fences, because starting it
     /// earlier would block new grants until those fences complete. It can afford to wait because that node's journal is clean.
     pub(crate) fn schedule_node_cleanup(&self) {
-        self.start(async |node| {
-            if node.until(WaitTopic::State, || node.recovery.borrow().awaiting_fence.is_empty()).await.is_ok()
+        self.mount.start(&self.me, async |this| {
+            if this
+                .mount
+                .until(WaitTopic::State, || this.mount.recovery.borrow().awaiting_fence.is_empty())
+                .await
+                .is_ok()
             {
-                node.schedule_recovery();
+                this.schedule_recovery();
             }
         });
     }
@@ -313,28 +335,29 @@ impl Node {
             self.release_per_node_files(jid).await?;
             if is_enforced(SafetyRule::MergeDepartedChanges) {
                 match self
+                    .operations
                     .until_done(OpContext::INTERNAL, |change| quota::merge_departed_node(change, jid))
                     .await
                 {
                     Err(NodeError::Refused(e)) => {
-                        self.log(LogLevel::Warning, format!("jid={jid}: cannot merge the statfs and quota changes; they remain in the journal's per-node files: {e}"));
+                        self.mount.log(LogLevel::Warning, format!("jid={jid}: cannot merge the statfs and quota changes; they remain in the journal's per-node files: {e}"));
                     }
                     result => result?,
                 }
             }
 
             // Checkpoint and release these files, because the journal's next owner reads them without their glocks.
-            self.checkpoint_all().await?;
+            self.journal.checkpoint_all().await?;
             self.release_per_node_files(jid).await?;
             self.release_journal(jid).await?;
         }
-        self.sweep_unlinked_inodes().await
+        self.orphans.sweep_unlinked_inodes().await
     }
 
     async fn release_per_node_files(&self, jid: usize) -> Result<(), NodeError> {
-        let Some(files) = self.fs.borrow().system().nodes.get(jid).copied() else { return Ok(()) };
-        self.force_demote(Glock::Inode(files.statfs_change.addr)).await?;
-        self.force_demote(Glock::Inode(files.quota_change.addr)).await
+        let Some(files) = self.mount.fs.borrow().system().nodes.get(jid).copied() else { return Ok(()) };
+        self.demotion.force_demote(Glock::Inode(files.statfs_change.addr)).await?;
+        self.demotion.force_demote(Glock::Inode(files.quota_change.addr)).await
     }
 
     /// Runs `work` with Control held, while no other round is running and no node awaits fencing. If `work` is then refused a glock, a
@@ -345,20 +368,22 @@ impl Node {
         mut work: impl AsyncFnMut() -> Result<bool, NodeError>,
     ) -> Result<(), NodeError> {
         loop {
-            let is_steady_state = |r: &Recovery| {
-                !r.is_round_running && (r.awaiting_fence.is_empty() || !is_enforced(SafetyRule::AwaitFence))
+            let is_fenced = || {
+                self.mount.recovery.borrow().awaiting_fence.is_empty() || !is_enforced(SafetyRule::AwaitFence)
             };
-            self.until(WaitTopic::State, || is_steady_state(&self.recovery.borrow())).await?;
-            self.recovery.borrow_mut().is_round_running = true;
+            self.mount
+                .until(WaitTopic::State, || !self.rounds.borrow().is_round_running && is_fenced())
+                .await?;
+            self.rounds.borrow_mut().is_round_running = true;
 
-            let unfenced_report_count = self.recovery.borrow().unfenced_report_count;
+            let unfenced_report_count = self.rounds.borrow().unfenced_report_count;
             let is_done = self.with_control_glock(work()).await;
-            self.recovery.borrow_mut().is_round_running = false;
-            self.tasks.wake(WaitTopic::State);
+            self.rounds.borrow_mut().is_round_running = false;
+            self.mount.tasks.wake(WaitTopic::State);
 
             if !is_done? {
-                self.sleep(std::time::Duration::from_secs(1)).await?;
-            } else if self.recovery.borrow().unfenced_report_count == unfenced_report_count
+                self.mount.sleep(std::time::Duration::from_secs(1)).await?;
+            } else if self.rounds.borrow().unfenced_report_count == unfenced_report_count
                 || !is_enforced(SafetyRule::AwaitFence)
             {
                 return Ok(());
@@ -369,40 +394,32 @@ impl Node {
     /// The background task that runs a round whenever one is due.
     pub(crate) async fn run_recovery_task(&self) -> Result<(), NodeError> {
         loop {
-            self.until(WaitTopic::State, || self.recovery.borrow().blocks_grants()).await?;
-            let requested_rounds = self.recovery.borrow().requested_rounds;
+            self.mount.until(WaitTopic::State, || self.mount.recovery.borrow().blocks_grants()).await?;
+            let requested_rounds = self.mount.recovery.borrow().requested_rounds;
 
             // Wait until Live is shared again. The node that ran the barrier has released its journal by then, and holding Live
             // ensures that this node sees the next barrier.
-            let holds_live = || self.peek(Glock::Live, |entry| entry.held.is_some() && !entry.has_task);
-            self.until(WaitTopic::Glock(Glock::Live), holds_live).await?;
+            let holds_live =
+                || self.glocks.peek(Glock::Live, |entry| entry.held.is_some() && !entry.has_task);
+            self.mount.until(WaitTopic::Glock(Glock::Live), holds_live).await?;
 
             let round = async || {
                 let Some(locked_journals) = self.run_recovery_round(false).await? else { return Ok(false) };
-                if std::mem::take(&mut self.recovery.borrow_mut().has_examined_journal) {
+                if std::mem::take(&mut self.rounds.borrow_mut().has_examined_journal) {
                     self.start_cleanup(locked_journals);
                 }
                 Ok(true)
             };
 
             self.with_recovery_quiesced(round).await?;
-            self.recovery.borrow_mut().completed_rounds = requested_rounds;
+            self.mount.recovery.borrow_mut().completed_rounds = requested_rounds;
 
-            if !self.recovery.borrow().blocks_grants() {
-                let glocks = self
-                    .glocks
-                    .borrow()
-                    .entries
-                    .iter()
-                    .filter(|(_, e)| !e.is_usable && !e.is_hold_expired)
-                    .map(|(g, _)| *g)
-                    .collect::<Vec<_>>();
-
-                for glock in glocks {
-                    self.mark_usable(glock);
+            if !self.mount.recovery.borrow().blocks_grants() {
+                for glock in self.glocks.matching(|_, entry| !entry.is_usable && !entry.is_hold_expired) {
+                    self.glocks.mark_usable(glock);
                 }
 
-                self.tasks.wake(WaitTopic::State);
+                self.mount.tasks.wake(WaitTopic::State);
             }
         }
     }
@@ -410,32 +427,48 @@ impl Node {
     /// Returns when every other node has published its byte-range locks and stopped using new grants. Each node resumes using new
     /// grants after its next round. The caller must hold Control.
     pub(crate) async fn run_recovery_barrier(&self) -> Result<(), NodeError> {
-        if !self.is_shared() {
+        if !self.mount.is_shared() {
             return Ok(());
         }
 
-        let is_idle = || self.peek(Glock::Live, |entry| !entry.has_task && entry.requested.is_none());
-        self.until(WaitTopic::Glock(Glock::Live), is_idle).await?;
+        let is_idle = || self.glocks.peek(Glock::Live, |entry| !entry.has_task && entry.requested.is_none());
+        self.mount.until(WaitTopic::Glock(Glock::Live), is_idle).await?;
 
         // Another node's barrier may be granted before this one.
         self.schedule_recovery();
-        self.drop_glock(Glock::Live);
-        self.acquire_glock(Glock::Live, GlockMode::Exclusive, GlockRequest::Acquire).await?;
+        self.glocks.drop_glock(Glock::Live);
+        self.glocks.acquire_glock(Glock::Live, GlockMode::Exclusive, GlockRequest::Acquire).await?;
 
-        if self.peek(Glock::Live, |entry| entry.held == Some(GlockMode::Exclusive)) {
-            self.demote_glock(Glock::Live, Some(GlockMode::Shared));
+        if self.glocks.peek(Glock::Live, |entry| entry.held == Some(GlockMode::Exclusive)) {
+            self.glocks.demote_glock(Glock::Live, Some(GlockMode::Shared));
         }
         Ok(())
     }
 
-    pub(crate) async fn ack_recovery_barrier(&self) -> Result<(), NodeError> {
-        while self.peek(Glock::Live, |entry| entry.demote_request.is_some()) {
+    /// Acknowledges another node's recovery barrier in the background.
+    pub(crate) fn handle_barrier_request(&self, mode: GlockMode) {
+        if self.glocks.record_demote_request(Glock::Live, mode) {
+            self.mount.start(&self.me, async |this| {
+                // This fails only if the mount has ended, which releases all glocks.
+                let _ = this.ack_recovery_barrier().await;
+                this.glocks.end_demotion_task(Glock::Live);
+            });
+        }
+    }
+
+    async fn ack_recovery_barrier(&self) -> Result<(), NodeError> {
+        while self.glocks.peek(Glock::Live, |entry| entry.demote_request.is_some()) {
             self.schedule_recovery();
-            self.republish_locks().await?;
-            self.republish_watches().await?;
-            self.drop_glock(Glock::Live);
-            self.acquire_glock(Glock::Live, GlockMode::Shared, GlockRequest::Acquire).await?;
+            self.file_locks.republish_locks().await?;
+            self.growth.republish_watches().await?;
+            self.glocks.drop_glock(Glock::Live);
+            self.glocks.acquire_glock(Glock::Live, GlockMode::Shared, GlockRequest::Acquire).await?;
         }
         Ok(())
+    }
+
+    pub(crate) fn has_pending_cleanup(&self) -> bool {
+        let rounds = self.rounds.borrow();
+        rounds.is_round_running || rounds.cleanup_task_count > 0
     }
 }

@@ -4,19 +4,21 @@
 //! locks without sending any message, and publishes its locks before it releases that glock. The release of a published lock is
 //! broadcast immediately, because other nodes may be waiting for it. A node's locks are released when the node leaves or is fenced.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use base::{Mono, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::directory_locks::message as directory_message;
-use super::growth::GrowthMessage;
-use super::retry::OpContext;
-use super::{Node, NodeError};
 use crate::fs::{Glock, GlockMode, OpError};
+use crate::node::context::MountContext;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
+use crate::node::glocks::Glocks;
 use crate::node::host::LogLevel;
+use crate::node::operations::{OpContext, Operations};
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// The first byte of every message.
@@ -97,7 +99,7 @@ fn ranges_from(ranges: &[RangeLock], offset: usize) -> Vec<RangeLock> {
 }
 
 #[derive(Debug, Default)]
-struct FileLocks {
+struct InodeLocks {
     local: Vec<RangeLock>,
     /// This node's locks as last published.
     published: Vec<RangeLock>,
@@ -105,8 +107,8 @@ struct FileLocks {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct FileLockTable {
-    files: BTreeMap<FileId, FileLocks>,
+struct FileLockTable {
+    files: BTreeMap<FileId, InodeLocks>,
     /// Files whose locks have yet to be published.
     unpublished: BTreeSet<FileId>,
     /// The number of the last message that this node sent.
@@ -128,7 +130,7 @@ impl RangeLock {
     }
 }
 
-impl FileLocks {
+impl InodeLocks {
     fn conflict(&self, wanted: &RangeLock) -> Option<RangeLock> {
         let local = self
             .local
@@ -263,12 +265,10 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 
 /// A fuzz target that decodes another node's message.
 #[cfg(feature = "fuzzing")]
-pub fn fuzz(bytes: &[u8]) {
-    directory_message::fuzz(bytes);
-    super::growth::fuzz(bytes);
+pub(crate) fn fuzz(bytes: &[u8]) {
     if let Some((FileLockMessage::Locks(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
         for (_, local) in files {
-            let locks = FileLocks { local, ..FileLocks::default() };
+            let locks = InodeLocks { local, ..InodeLocks::default() };
             for range in locks.local.iter().take(8) {
                 _ = (locks.conflict(range), locks.updated(range, true));
             }
@@ -276,22 +276,44 @@ pub fn fuzz(bytes: &[u8]) {
     }
 }
 
-impl Node {
+/// The fcntl(2) and flock(2) locks on files, of this node and of the others.
+pub struct FileLocks {
+    mount: Rc<MountContext>,
+    glocks: Rc<Glocks>,
+    operations: Rc<Operations>,
+    ranges: RefCell<FileLockTable>,
+}
+
+impl FileLocks {
+    pub(crate) fn new(
+        mount: &Rc<MountContext>,
+        glocks: &Rc<Glocks>,
+        operations: &Rc<Operations>,
+    ) -> Rc<Self> {
+        Rc::new(FileLocks {
+            mount: Rc::clone(mount),
+            glocks: Rc::clone(glocks),
+            operations: Rc::clone(operations),
+            ranges: RefCell::default(),
+        })
+    }
+
     /// Waits until this node holds the file's [`Glock::Ranges`] exclusively, which allows it to grant locks on the file.
     async fn acquire_ranges_glock(&self, file: FileId) -> Result<(), NodeError> {
         let glock = Glock::Ranges(file.0);
         let missing_glock = || OpError::Lock(glock, GlockMode::Exclusive);
-        self.attempt(OpContext::default(), |fs| {
-            fs.granted_mode(glock).filter(|mode| *mode == GlockMode::Exclusive).ok_or_else(missing_glock)
-        })
-        .await
-        .map(drop)
+        self.operations
+            .attempt(OpContext::default(), |fs| {
+                fs.granted_mode(glock).filter(|mode| *mode == GlockMode::Exclusive).ok_or_else(missing_glock)
+            })
+            .await
+            .map(drop)
     }
 
     fn update_local_locks(
         &self,
         file: FileId,
-        change: impl FnOnce(&FileLocks) -> Vec<RangeLock>,
+        change: impl FnOnce(&InodeLocks) -> Vec<RangeLock>,
     ) -> Result<(), NodeError> {
         let ranges = &mut *self.ranges.borrow_mut();
         let locks = ranges.files.entry(file).or_default();
@@ -309,11 +331,11 @@ impl Node {
 
         if has_released {
             ranges.unpublished.insert(file);
-            self.tasks.wake(WaitTopic::LockMessages);
+            self.mount.tasks.wake(WaitTopic::LockMessages);
         }
 
         ranges.remove_if_empty(file);
-        self.tasks.wake(WaitTopic::Ranges(file.0));
+        self.mount.tasks.wake(WaitTopic::Ranges(file.0));
 
         if fits { Ok(()) } else { Err(NodeError::TooManyLocks) }
     }
@@ -324,7 +346,7 @@ impl Node {
         Ok(self.ranges.borrow().conflict(file, wanted))
     }
 
-    /// Takes a lock. If `wait_id` is set, waits until the lock is granted or [`Node::interrupt`] is called with that ID.
+    /// Takes a lock. If `wait_id` is set, waits until the lock is granted or [`FileLocks::interrupt`] is called with that ID.
     pub async fn lock(
         &self,
         file: FileId,
@@ -334,7 +356,7 @@ impl Node {
         self.with_interrupts(file, wait_id, self.acquire_file_lock(file, wanted, wait_id)).await
     }
 
-    /// Runs `work`, which calls [`Node::lock`] with this ID. An interrupt counts even if it arrives before that call.
+    /// Runs `work`, which calls [`FileLocks::lock`] with this ID. An interrupt counts even if it arrives before that call.
     pub async fn with_interrupts<T>(
         &self,
         file: FileId,
@@ -370,12 +392,12 @@ impl Node {
             let number = wait_id.ok_or(NodeError::Busy)?;
 
             // Cancel the hold time, because the conflicting holder needs the glock to release its lock.
-            self.entry(Glock::Ranges(file.0), |entry| entry.since = Mono::ZERO);
+            self.glocks.entry(Glock::Ranges(file.0), |entry| entry.since = Mono::ZERO);
             let is_interrupted = || {
                 self.ranges.borrow().waiting.get(&number).is_none_or(|(_, is_interrupted)| *is_interrupted)
             };
 
-            self.until(WaitTopic::Ranges(file.0), || is_interrupted() || is_free()).await?;
+            self.mount.until(WaitTopic::Ranges(file.0), || is_interrupted() || is_free()).await?;
             if is_interrupted() {
                 return Err(NodeError::Interrupted);
             }
@@ -386,7 +408,7 @@ impl Node {
     pub fn interrupt(&self, number: u64) {
         if let Some((file, is_interrupted)) = self.ranges.borrow_mut().waiting.get_mut(&number) {
             *is_interrupted = true;
-            self.tasks.wake(WaitTopic::Ranges(file.0));
+            self.mount.tasks.wake(WaitTopic::Ranges(file.0));
         }
     }
 
@@ -413,7 +435,7 @@ impl Node {
         &self,
         file: FileId,
         is_affected: impl Fn(&RangeLock) -> bool,
-        change: impl FnOnce(&FileLocks) -> Vec<RangeLock>,
+        change: impl FnOnce(&InodeLocks) -> Vec<RangeLock>,
     ) -> Result<(), NodeError> {
         if !self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.local.iter().any(is_affected)) {
             return Ok(());
@@ -427,14 +449,15 @@ impl Node {
     /// Publishes the locks on these files. Returns when all nodes are certain to receive them before any later grant.
     async fn publish(&self, files: &[FileId]) -> Result<(), NodeError> {
         self.ranges.borrow_mut().unpublished.extend(files);
-        self.tasks.wake(WaitTopic::LockMessages);
-        self.until(WaitTopic::LockMessages, || {
-            !files.iter().any(|file| self.ranges.borrow().unpublished.contains(file))
-        })
-        .await?;
+        self.mount.tasks.wake(WaitTopic::LockMessages);
+        self.mount
+            .until(WaitTopic::LockMessages, || {
+                !files.iter().any(|file| self.ranges.borrow().unpublished.contains(file))
+            })
+            .await?;
 
         let last_sent = self.ranges.borrow().last_sent;
-        self.until(WaitTopic::LockMessages, || self.ranges.borrow().last_delivered >= last_sent).await
+        self.mount.until(WaitTopic::LockMessages, || self.ranges.borrow().last_delivered >= last_sent).await
     }
 
     pub(crate) async fn publish_before_demote(&self, file: FileId) -> Result<(), NodeError> {
@@ -445,7 +468,8 @@ impl Node {
 
     /// Publishes all locks again, for a node that has just joined.
     pub(crate) async fn republish_locks(&self) -> Result<(), NodeError> {
-        let published = |(file, locks): (&FileId, &FileLocks)| (!locks.published.is_empty()).then_some(*file);
+        let published =
+            |(file, locks): (&FileId, &InodeLocks)| (!locks.published.is_empty()).then_some(*file);
         let files: Vec<FileId> = self.ranges.borrow().files.iter().filter_map(published).collect();
         self.publish(&files).await
     }
@@ -453,19 +477,23 @@ impl Node {
     /// The background task that publishes locks, one message at a time.
     pub(crate) async fn run_lock_publisher(&self) -> Result<(), NodeError> {
         loop {
-            self.until(WaitTopic::LockMessages, || !self.ranges.borrow().unpublished.is_empty()).await?;
+            self.mount
+                .until(WaitTopic::LockMessages, || !self.ranges.borrow().unpublished.is_empty())
+                .await?;
             let messages = self.ranges.borrow_mut().next_messages();
-            self.tasks.wake(WaitTopic::LockMessages);
+            self.mount.tasks.wake(WaitTopic::LockMessages);
 
             for (number, bytes) in messages {
-                self.host.broadcast(bytes);
-                self.until(WaitTopic::LockMessages, || self.ranges.borrow().last_delivered >= number).await?;
+                self.mount.host.broadcast(bytes);
+                self.mount
+                    .until(WaitTopic::LockMessages, || self.ranges.borrow().last_delivered >= number)
+                    .await?;
             }
         }
     }
 
     fn broadcast(&self, message: &FileLockMessage) {
-        self.host.broadcast(encode(message));
+        self.mount.host.broadcast(encode(message));
     }
 
     /// Announces that this node has released all of its file locks.
@@ -479,47 +507,44 @@ impl Node {
         self.broadcast(&FileLockMessage::CleanupNeeded);
     }
 
-    pub(crate) fn handle_broadcast(&self, from: NodeId, bytes: &[u8]) {
+    /// Handles a broadcast. Returns whether its sender has unmounted and left cleanup work.
+    pub(crate) fn handle_lock_message(&self, from: NodeId, bytes: &[u8]) -> bool {
         match decode(bytes) {
             // Other kinds of messages, also from sessions that are not mounts, start with a lock list that has message number 0.
-            Some((FileLockMessage::Locks(0, _), _)) => {
-                if let Some(notices) = directory_message::decode(bytes) {
-                    self.handle_directory_notices(from, notices);
-                } else if let Some(message) = GrowthMessage::decode(bytes) {
-                    self.handle_growth_message(from, message);
-                }
-            }
-            Some((FileLockMessage::Locks(number, _), _)) if Some(from) == self.settings.node => {
+            Some((FileLockMessage::Locks(0, _), _)) => {}
+            Some((FileLockMessage::Locks(number, _), _)) if Some(from) == self.mount.settings.node => {
                 self.ranges.borrow_mut().last_delivered = number;
-                self.tasks.wake(WaitTopic::LockMessages);
+                self.mount.tasks.wake(WaitTopic::LockMessages);
             }
             Some((FileLockMessage::Locks(_, files), continuation)) => {
                 let changed =
                     files.iter().map(|(file, _)| *file).chain(continuation.as_ref().map(|more| more.file));
                 for file in changed {
-                    self.tasks.wake(WaitTopic::Ranges(file));
+                    self.mount.tasks.wake(WaitTopic::Ranges(file));
                 }
 
                 self.ranges.borrow_mut().receive(from, files, continuation);
             }
             Some((FileLockMessage::ReleasedAll, _)) => self.drop_node_range_locks(from),
-            Some((FileLockMessage::CleanupNeeded, _)) => self.schedule_node_cleanup(),
+            Some((FileLockMessage::CleanupNeeded, _)) => return true,
             None => {
-                self.log(
+                self.mount.log(
                     LogLevel::Error,
                     format!("cannot decode a file lock message from node {from}: unknown format"),
                 );
             }
         }
+
+        false
     }
 
     pub(crate) fn drop_node_range_locks(&self, node: NodeId) {
         let ranges = &mut *self.ranges.borrow_mut();
         let remove_locks =
-            |(file, locks): (&FileId, &mut FileLocks)| locks.remote.remove(&node).map(|_| *file);
+            |(file, locks): (&FileId, &mut InodeLocks)| locks.remote.remove(&node).map(|_| *file);
         for file in ranges.files.iter_mut().filter_map(remove_locks).collect::<Vec<_>>() {
             ranges.remove_if_empty(file);
-            self.tasks.wake(WaitTopic::Ranges(file.0));
+            self.mount.tasks.wake(WaitTopic::Ranges(file.0));
         }
     }
 }

@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use block::{Buf, Bufs, Op, Request};
 
-use super::{Node, NodeError};
 use crate::fs::file_data::{DataLocation, DataRange};
 use crate::fs::{DataWrite, WriteSource};
+use crate::node::disk::DiskIo;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 
 /// The longest run of zeroes that is merged into one request with adjacent data.
@@ -110,7 +111,7 @@ impl WriteRun {
     }
 }
 
-impl Node {
+impl DiskIo {
     pub(crate) fn sectors(&self, at: u64, len: u64) -> Range<u64> {
         at / self.sector * self.sector..(at + len).next_multiple_of(self.sector)
     }
@@ -129,10 +130,10 @@ impl Node {
 
     /// Runs the I/O with this sequence number, once all earlier conflicting I/O has finished.
     pub(crate) async fn in_turn<T>(&self, sequence: u64, work: impl Future<Output = T>) -> T {
-        self.wait(WaitTopic::DataIo, || self.in_flight_ranges.borrow().may_start(sequence)).await;
+        self.mount.wait(WaitTopic::DataIo, || self.in_flight_ranges.borrow().may_start(sequence)).await;
         let value = work.await;
         self.in_flight_ranges.borrow_mut().by_sequence.remove(&sequence);
-        self.tasks.wake(WaitTopic::DataIo);
+        self.mount.tasks.wake(WaitTopic::DataIo);
         value
     }
 
@@ -140,10 +141,11 @@ impl Node {
     pub(crate) async fn await_data_io(&self) -> Result<(), NodeError> {
         self.start_all_delayed_writes();
         let last = self.in_flight_ranges.borrow().next;
-        self.until(WaitTopic::DataIo, || {
-            self.in_flight_ranges.borrow().by_sequence.range(..=last).next().is_none()
-        })
-        .await
+        self.mount
+            .until(WaitTopic::DataIo, || {
+                self.in_flight_ranges.borrow().by_sequence.range(..=last).next().is_none()
+            })
+            .await
     }
 
     /// Reads the data from the locations in `pieces`.
@@ -164,7 +166,7 @@ impl Node {
             let work = async {
                 let read = self.submit_and_wait(requests).await?;
                 // If the lease expired in the meantime, the blocks may now belong to another file.
-                self.await_lease().await.map(|()| read)
+                self.mount.await_lease().await.map(|()| read)
             };
 
             read = self.in_sequence(ranges, false, work).await?;
@@ -246,7 +248,7 @@ impl Node {
         let written = self.submit_runs(runs, data).await;
         if let (Err(NodeError::Io(e)), true) = (&written, is_new) {
             // Withdraw, because a commit would expose another file's old data.
-            self.withdraw(&format!("cannot write new file data: {e}"));
+            self.mount.withdraw(&format!("cannot write new file data: {e}"));
         }
         written
     }

@@ -1,15 +1,21 @@
 //! Disk requests, and blocking jobs on the disk.
 
+pub(crate) mod data_io;
+mod write_behind;
+
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::{Arc, Mutex};
 
-use block::{Buf, CompletionHandler, IoErrorKind, Op, Request};
+use block::{Buf, Channel, CompletionHandler, IoErrorKind, Op, Pool, Request};
 use gfs2_formats::ondisk::Disk;
 
-use super::{Node, NodeError};
 use crate::fs::{BlockWrite, Glock, IntMap};
+use crate::node::context::MountContext;
+use crate::node::disk::data_io::InFlightRanges;
+use crate::node::disk::write_behind::WriteBehind;
+use crate::node::error::NodeError;
 use crate::node::executor::{Executor, WaitTopic};
 use crate::node::host::LogLevel;
 
@@ -19,11 +25,11 @@ const RUN_BYTES_MAX: usize = 1 << 20;
 const QUEUE_DEPTH: usize = 64;
 
 /// Completed requests and jobs.
-pub(crate) struct DiskCompletions {
+struct DiskCompletions {
     tasks: Rc<Executor>,
     completed: RefCell<IntMap<u64, Option<Request>>>,
     /// The number of requests and jobs in flight.
-    pub in_flight: Cell<usize>,
+    in_flight: Cell<usize>,
 }
 
 impl DiskCompletions {
@@ -48,23 +54,58 @@ impl CompletionHandler for DiskCompletions {
     }
 }
 
-impl Node {
+/// The node's requests to the shared disk.
+pub(crate) struct DiskIo {
+    me: Weak<DiskIo>,
+    mount: Rc<MountContext>,
+    channel: Rc<dyn Channel>,
+    pool: Pool,
+    /// The disk's sector size in bytes.
+    pub sector: u64,
+    disk_completions: Rc<DiskCompletions>,
+    in_flight_ranges: RefCell<InFlightRanges>,
+    write_behind: RefCell<WriteBehind>,
+    /// The disk refused the last discard, and that has been logged.
+    is_discard_failing: Cell<bool>,
+}
+
+impl DiskIo {
+    pub(crate) fn new(
+        mount: &Rc<MountContext>,
+        channel: Rc<dyn Channel>,
+        pool: Pool,
+        sector: u64,
+    ) -> Rc<Self> {
+        Rc::new_cyclic(|me| DiskIo {
+            me: me.clone(),
+            mount: Rc::clone(mount),
+            channel,
+            pool,
+            sector,
+            disk_completions: Rc::new(DiskCompletions::new(Rc::clone(&mount.tasks))),
+            in_flight_ranges: RefCell::default(),
+            write_behind: RefCell::default(),
+            is_discard_failing: Cell::new(false),
+        })
+    }
+
     fn begin_disk_request(&self) -> u64 {
         self.disk_completions.in_flight.set(self.disk_completions.in_flight.get() + 1);
-        self.next_number()
+        self.mount.next_number()
     }
 
     async fn await_completion(&self, number: u64) -> Option<Request> {
-        self.wait(WaitTopic::Number(number), || {
-            self.disk_completions.completed.borrow().contains_key(&number)
-        })
-        .await;
+        self.mount
+            .wait(WaitTopic::Number(number), || {
+                self.disk_completions.completed.borrow().contains_key(&number)
+            })
+            .await;
         self.disk_completions.completed.borrow_mut().remove(&number).flatten()
     }
 
     /// Submits the requests concurrently, and returns when all of them have completed.
     pub(crate) async fn submit_and_wait(&self, requests: Vec<Request>) -> Result<Vec<Request>, NodeError> {
-        self.await_lease().await?;
+        self.mount.await_lease().await?;
         let submit = |mut request: Request| {
             let number = self.begin_disk_request();
             request.push_frame(Rc::clone(&self.disk_completions) as Rc<dyn CompletionHandler>, number);
@@ -81,11 +122,11 @@ impl Node {
 
         // A fenced channel refuses all later requests too, even after the device has become usable again.
         if completed.iter().any(|request| request.result.is_err_and(|e| e.kind == IoErrorKind::Fenced)) {
-            self.withdraw("this node was fenced from the device");
+            self.mount.withdraw("this node was fenced from the device");
         }
 
         completed.iter().try_for_each(|request| request.result)?;
-        self.check_mounted().map(|()| completed)
+        self.mount.check_mounted().map(|()| completed)
     }
 
     pub(crate) async fn flush(&self) -> Result<(), NodeError> {
@@ -102,7 +143,7 @@ impl Node {
             match self.submit_and_wait(batch.iter().map(request).collect()).await {
                 Err(NodeError::Io(e)) => {
                     if !self.is_discard_failing.replace(true) {
-                        self.log(LogLevel::Warning, format!("cannot discard freed blocks: {e}"));
+                        self.mount.log(LogLevel::Warning, format!("cannot discard freed blocks: {e}"));
                     }
                     break;
                 }
@@ -118,16 +159,16 @@ impl Node {
     }
 
     fn block_bytes(&self) -> usize {
-        self.fs.borrow().system().geometry.block_bytes
+        self.mount.fs.borrow().system().geometry.block_bytes
     }
 
     /// Reads blocks into the cache, or waits for the task that is already reading them.
     pub(crate) async fn load(&self, blocks: &[(Glock, u64)]) -> Result<(), NodeError> {
         let bytes = self.block_bytes();
-        let is_new = |(owner, at): &&(Glock, u64)| self.fs.borrow_mut().expect(*owner, *at);
+        let is_new = |(owner, at): &&(Glock, u64)| self.mount.fs.borrow_mut().expect(*owner, *at);
         let mut to_read: Vec<u64> = blocks.iter().filter(is_new).map(|(_, at)| *at).collect();
         to_read.sort_unstable();
-        self.counts.borrow_mut().blocks_read += to_read.len() as u64;
+        self.mount.counts.borrow_mut().blocks_read += to_read.len() as u64;
 
         let runs = to_read.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RUN_BYTES_MAX / bytes));
         let mut result = Ok(());
@@ -142,15 +183,17 @@ impl Node {
             for (number, run) in runs.iter().enumerate() {
                 let buf = read.get(number).and_then(|request| request.bufs.first());
                 for (index, at) in run.iter().enumerate() {
-                    self.fs.borrow_mut().load(*at, buf.map(|buf| buf[index * bytes..][..bytes].into()));
-                    self.tasks.wake(WaitTopic::Block(*at));
+                    self.mount.fs.borrow_mut().load(*at, buf.map(|buf| buf[index * bytes..][..bytes].into()));
+                    self.mount.tasks.wake(WaitTopic::Block(*at));
                 }
             }
         }
 
         result?;
         for (_, at) in blocks {
-            self.until(WaitTopic::Block(*at), || !self.fs.borrow().is_read_in_flight(*at)).await?;
+            self.mount
+                .until(WaitTopic::Block(*at), || !self.mount.fs.borrow().is_read_in_flight(*at))
+                .await?;
         }
         Ok(())
     }
@@ -180,7 +223,7 @@ impl Node {
         &self,
         work: impl FnOnce(&mut dyn Disk) -> T + Send + 'static,
     ) -> Result<T, NodeError> {
-        self.await_lease().await?;
+        self.mount.await_lease().await?;
         let number = self.begin_disk_request();
         let result = Arc::new(Mutex::new(None));
         let job_result = Arc::clone(&result);
@@ -190,11 +233,20 @@ impl Node {
             *base::lock(&job_result) = Some(value);
         };
 
-        self.host.start(number, Box::new(job));
+        self.mount.host.start(number, Box::new(job));
         self.await_completion(number).await;
-        self.check_mounted()?;
+        self.mount.check_mounted()?;
 
         let value = base::lock(&result).take();
         value.ok_or_else(|| NodeError::Other("cannot reopen the device; see the log for the cause".into()))
+    }
+
+    pub(crate) fn handle_job_done(&self, number: u64) {
+        self.disk_completions.record_completion(number, None);
+    }
+
+    /// Returns when no request and no job is in flight, even after the mount has ended.
+    pub(crate) async fn await_idle(&self) {
+        self.mount.wait(WaitTopic::Number(0), || self.disk_completions.in_flight.get() == 0).await;
     }
 }

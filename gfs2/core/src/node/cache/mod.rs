@@ -1,25 +1,36 @@
-//! Tracks the files that the kernel references. A file's ID is derived from its on-disk inode. The kernel keeps using the ID even
+//! What the kernel caches of the file system: inodes, directory entries, attributes, sizes and pages.
+//!
+//! The table lists the files that the kernel references. A file's ID is derived from its on-disk inode. The kernel keeps using the ID even
 //! after another node has freed the file.
 
+pub(crate) mod access_recheck;
+mod append;
+pub(crate) mod invalidate;
+mod kernel_size;
+pub(crate) mod mmap;
+
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use base::Mono;
 use gfs2_formats::ondisk::{Dinode, DinodeFlags};
 
-use super::Node;
-use super::access_recheck::ReportedAccess;
-use super::append::OpenCall;
-use super::kernel_size::KernelSize;
-use super::retry::OpContext;
-use super::size_watch::SizeWatch;
 use crate::fs::{BlockView, Glock, OpError, OpResult, SharedModeView, UserError, orphans};
-use crate::node::executor::WaitTopic;
+use crate::node::cache::access_recheck::ReportedAccess;
+use crate::node::cache::append::OpenCall;
+use crate::node::cache::kernel_size::KernelSize;
+use crate::node::context::MountContext;
+use crate::node::disk::DiskIo;
+use crate::node::error::NodeError;
 use crate::node::file_id::FileId;
+use crate::node::glocks::Glocks;
 use crate::node::host::LogLevel;
+use crate::node::operations::{OpContext, Operations};
 
-/// The result of a lookup. It adds one kernel reference to the file, until [`Node::forget`].
+/// The result of a lookup. It adds one kernel reference to the file, until `Node::forget`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LookupResult {
     /// The inode, which is valid until the kernel's attributes are invalidated.
@@ -64,33 +75,51 @@ pub(crate) struct ReferencedInode {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct InodeTable {
+struct InodeTable {
     /// Boxed, because ascending keys leave the tree's nodes half empty.
-    pub referenced: BTreeMap<FileId, Box<ReferencedInode>>,
+    referenced: BTreeMap<FileId, Box<ReferencedInode>>,
     /// Page invalidations in flight, by number, each with its file.
-    pub invalidations: BTreeMap<u64, FileId>,
+    invalidations: BTreeMap<u64, FileId>,
     /// Size notifications in flight, by number, with their outcome once it is known.
-    pub resizes: BTreeMap<u64, Option<bool>>,
+    resizes: BTreeMap<u64, Option<bool>>,
     /// The files of the notifications in flight that raise a size.
-    pub raises: BTreeMap<u64, FileId>,
+    raises: BTreeMap<u64, FileId>,
     /// For each file, the number of hole blocks that the kernel has cached and that a mapping may have dirtied.
-    pub cached_hole_blocks: BTreeMap<FileId, u64>,
+    cached_hole_blocks: BTreeMap<FileId, u64>,
     /// The files whose opens allow writable mappings.
-    pub mappable: BTreeSet<FileId>,
-    pub size_watches: BTreeMap<FileId, SizeWatch>,
+    mappable: BTreeSet<FileId>,
 }
 
-impl InodeTable {
-    /// All known files whose dinode is, or was, in block `at`.
-    pub fn at(&self, at: u64) -> Vec<FileId> {
-        self.referenced.range(FileId(at << 16)..=FileId(at << 16 | 0xffff)).map(|(file, _)| *file).collect()
+/// What the node knows about the kernel's caches.
+pub struct KernelCache {
+    me: Weak<KernelCache>,
+    mount: Rc<MountContext>,
+    disk: Rc<DiskIo>,
+    glocks: Rc<Glocks>,
+    operations: Rc<Operations>,
+    files: RefCell<InodeTable>,
+}
+
+impl KernelCache {
+    pub(crate) fn new(
+        mount: &Rc<MountContext>,
+        disk: &Rc<DiskIo>,
+        glocks: &Rc<Glocks>,
+        operations: &Rc<Operations>,
+    ) -> Rc<Self> {
+        Rc::new_cyclic(|me| KernelCache {
+            me: me.clone(),
+            mount: Rc::clone(mount),
+            disk: Rc::clone(disk),
+            glocks: Rc::clone(glocks),
+            operations: Rc::clone(operations),
+            files: RefCell::default(),
+        })
     }
-}
 
-impl Node {
     /// The root directory, which is always known.
     pub fn root(&self) -> FileId {
-        FileId::of(self.fs.borrow().system().superblock.root)
+        FileId::of(self.mount.fs.borrow().system().superblock.root)
     }
 
     /// Modifies the state of a file, if the kernel references it.
@@ -142,7 +171,7 @@ impl Node {
     /// Adds a kernel reference to an inode that is about to be sent in a reply. This node must hold its glock.
     pub(crate) fn add_reference(&self, inode: Dinode, lease: Option<Duration>) -> LookupResult {
         let file = FileId::of(inode.inum);
-        let era = self.fs.borrow().era(file.glock());
+        let era = self.mount.fs.borrow().era(file.glock());
         let mut files = self.files.borrow_mut();
         let state = files.referenced.entry(file).or_insert_with(|| {
             let mut state =
@@ -151,7 +180,8 @@ impl Node {
             Box::new(state)
         });
 
-        if inode.has(DinodeFlags::TRUNCATING) && state.checked != Some(era) && !self.is_read_only.get() {
+        if inode.has(DinodeFlags::TRUNCATING) && state.checked != Some(era) && !self.mount.is_read_only.get()
+        {
             self.resume_truncate(file);
         }
 
@@ -167,22 +197,23 @@ impl Node {
 
     /// Finishes a truncate that a crash interrupted, in the background. An unmount waits for it, as for orphans.
     fn resume_truncate(&self, file: FileId) {
-        let freeing = &self.orphans.freeing;
-        freeing.set(freeing.get() + 1);
-        self.start(async move |node| {
-            let step = |change: &mut crate::fs::FsChange<'_>| match node.inode(change, file) {
+        self.operations.adjust_freeing_count(1);
+        self.mount.start(&self.me, async move |this| {
+            let step = |change: &mut crate::fs::FsChange<'_>| match this.inode(change, file) {
                 Err(OpError::Refused(UserError::Stale)) => Ok(true),
                 inode => inode.and_then(|_| crate::fs::file_data::continue_truncate(change, file.block())),
             };
 
-            let finished =
-                node.until_done(OpContext { is_peer_cleanup: true, ..OpContext::INTERNAL }, step).await;
-            if let (Err(e), Ok(())) = (finished, node.check_mounted()) {
-                node.log(LogLevel::Warning, format!("cannot finish truncating inode {}: {e}", file.block()));
+            let finished = this
+                .operations
+                .until_done(OpContext { is_peer_cleanup: true, ..OpContext::INTERNAL }, step)
+                .await;
+            if let (Err(e), Ok(())) = (finished, this.mount.check_mounted()) {
+                this.mount
+                    .log(LogLevel::Warning, format!("cannot finish truncating inode {}: {e}", file.block()));
             }
 
-            node.orphans.freeing.set(node.orphans.freeing.get() - 1);
-            node.tasks.wake(WaitTopic::Orphans);
+            this.operations.adjust_freeing_count(-1);
         });
     }
 
@@ -191,19 +222,72 @@ impl Node {
         self.update_referenced(file, |_| ()).is_some()
     }
 
-    /// Drops `lookups` of the kernel's references to a file.
-    pub fn forget(&self, file: FileId, lookups: u64) {
-        let is_unreferenced = self.update_referenced(file, |state| {
-            state.lookups = state.lookups.saturating_sub(lookups);
-            state.lookups == 0
+    /// Reads a file's inode.
+    pub async fn stat(&self, file: FileId) -> Result<Dinode, NodeError> {
+        self.operations.with_view(|view| self.inode(view, file)).await
+    }
+
+    /// Records that a file is open. Used directly for a file that was just created.
+    pub fn opened(&self, file: FileId, maps: bool) {
+        self.update_referenced(file, |state| {
+            (state.opens, state.writable_map_opens) =
+                (state.opens + 1, state.writable_map_opens + u32::from(maps));
         });
-        if is_unreferenced != Some(true) || file == self.root() {
-            return;
+
+        if maps {
+            self.files.borrow_mut().mappable.insert(file);
+        }
+    }
+
+    /// Records that a file was closed. Returns whether that was its last open.
+    pub(crate) fn closed(&self, file: FileId, maps: bool) -> bool {
+        let remaining = self.update_referenced(file, |state| {
+            state.opens = state.opens.saturating_sub(1);
+            state.writable_map_opens = state.writable_map_opens.saturating_sub(maps.into());
+            (state.opens, state.writable_map_opens)
+        });
+
+        if remaining.is_none_or(|(_, writable_map_opens)| writable_map_opens == 0) {
+            let mut files = self.files.borrow_mut();
+            files.cached_hole_blocks.remove(&file);
+            files.mappable.remove(&file);
         }
 
-        let state = self.files.borrow_mut().referenced.remove(&file);
-        if let Some(state) = state.filter(|state| state.is_orphan && !state.is_freed) {
-            self.queue_orphan(file, state.is_private);
+        remaining.is_some_and(|(opens, _)| opens == 0)
+    }
+
+    /// All known files whose dinode is, or was, in block `at`.
+    pub(crate) fn files_at(&self, at: u64) -> Vec<FileId> {
+        let files = self.files.borrow();
+        files.referenced.range(FileId(at << 16)..=FileId(at << 16 | 0xffff)).map(|(file, _)| *file).collect()
+    }
+
+    /// The number of files that the kernel references, and the number of opens.
+    pub(crate) fn reference_counts(&self) -> (usize, u64) {
+        let referenced = &self.files.borrow().referenced;
+        (referenced.len(), referenced.values().map(|state| u64::from(state.opens)).sum())
+    }
+
+    pub(crate) fn reference_root(&self) {
+        let state = ReferencedInode { lookups: 1, ..ReferencedInode::default() };
+        self.files.borrow_mut().referenced.insert(self.root(), Box::new(state));
+    }
+
+    /// Drops `lookups` of the kernel's references to a file. Returns the file's state if none is left.
+    pub(crate) fn drop_references(&self, file: FileId, lookups: u64) -> Option<Box<ReferencedInode>> {
+        let remaining = self.update_referenced(file, |state| {
+            state.lookups = state.lookups.saturating_sub(lookups);
+            state.lookups
+        })?;
+        if remaining > 0 || file == self.root() {
+            return None;
         }
+
+        self.files.borrow_mut().referenced.remove(&file)
+    }
+
+    /// Drops all references, because the kernel has unmounted the file system.
+    pub(crate) fn take_references(&self) -> BTreeMap<FileId, Box<ReferencedInode>> {
+        std::mem::take(&mut self.files.borrow_mut().referenced)
     }
 }

@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use gfs2_formats::ondisk::{Dinode, FieldFault, InodeType, Inum, dirents};
 
-use crate::fs::directory::{self, DirEntry};
-use crate::fs::namespace::{self, NewInode, RenameMode};
-use crate::fs::{BlockView, FsChange, Glock, GlockMode, OpError, OpResult, UserError, acl};
+use crate::fs::directory::DirEntry;
+use crate::fs::namespace::{NewInode, RenameMode};
+use crate::fs::{
+    BlockView, FsChange, Glock, GlockMode, OpError, OpResult, UserError, acl, directory, namespace,
+};
+use crate::node::cache::LookupResult;
+use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
-use crate::node::mounted_node::inode_table::LookupResult;
-use crate::node::mounted_node::retry::OpContext;
-use crate::node::mounted_node::{Node, NodeError, RemovalStreak};
+use crate::node::mounted_node::Node;
+use crate::node::operations::OpContext;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// How long a listing waits for the glocks of its files. If a file's glock is not granted in time, the kernel needs a separate request
@@ -53,10 +56,10 @@ fn context_for(uid: u32) -> OpContext {
 impl Node {
     /// Looks up a name. `.` finds a file by its ID alone, as NFS file handles require.
     pub async fn lookup(&self, directory: FileId, name: &[u8]) -> Result<Option<LookupResult>, NodeError> {
-        let found = self.with_view(|view| {
-            let parent = self.inode(view, directory)?;
+        let found = self.operations.with_view(|view| {
+            let parent = self.cache.inode(view, directory)?;
             if name == b"." {
-                let is_referenced = self.update_referenced(directory, |_| ()).is_some();
+                let is_referenced = self.cache.update_referenced(directory, |_| ()).is_some();
                 return if parent.links > 0 || is_referenced {
                     Ok(Some(parent))
                 } else {
@@ -77,11 +80,11 @@ impl Node {
         name: &[u8],
         request: &CreateRequest,
     ) -> Result<LookupResult, NodeError> {
-        let created = self.change(context_for(request.new.uid), |change| {
-            let parent = self.inode(change, directory)?;
+        let created = self.operations.change(context_for(request.new.uid), |change| {
+            let parent = self.cache.inode(change, directory)?;
             let mut new = request.new.clone();
 
-            if self.settings.is_suiddir && parent.mode & SETUID != 0 && parent.uid != 0 {
+            if self.mount.settings.is_suiddir && parent.mode & SETUID != 0 && parent.uid != 0 {
                 let is_directory = gfs2_formats::ondisk::InodeType::of(new.mode)
                     == Some(gfs2_formats::ondisk::InodeType::Directory);
                 let cleared_bits = if parent.uid == new.uid { 0 } else { 0o7111 };
@@ -89,7 +92,7 @@ impl Node {
                 new.uid = parent.uid;
             }
 
-            if self.settings.has_acls {
+            if self.mount.settings.has_acls {
                 return acl::create(change, directory.block(), name, &new, request.umask);
             }
 
@@ -102,7 +105,7 @@ impl Node {
         });
 
         let found = self.listed(directory, created.await?);
-        self.update_referenced(FileId::of(found.inode.inum), |state| state.is_private = true);
+        self.cache.update_referenced(FileId::of(found.inode.inum), |state| state.is_private = true);
         self.commit_new_entry(found).await
     }
 
@@ -114,30 +117,30 @@ impl Node {
         file: FileId,
         uid: u32,
     ) -> Result<LookupResult, NodeError> {
-        let linked = self.change(context_for(uid), |change| {
-            self.inode(change, directory)?;
-            self.inode(change, file)?;
+        let linked = self.operations.change(context_for(uid), |change| {
+            self.cache.inode(change, directory)?;
+            self.cache.inode(change, file)?;
             namespace::link(change, directory.block(), name, file.block())
         });
         self.commit_new_entry(self.listed(directory, linked.await?)).await
     }
 
-    /// Commits after a directory change if [`Node::is_dirsync`].
+    /// Commits after a directory change if `MountContext::is_dirsync`.
     async fn commit_if_dirsync(&self) -> Result<(), NodeError> {
-        if self.is_dirsync() { self.commit().await } else { Ok(()) }
+        if self.mount.is_dirsync() { self.journal.commit().await } else { Ok(()) }
     }
 
     /// Like `commit_if_dirsync`, for a new entry. The glocks may move during the commit, so the reply carries fresh attributes and
     /// the entry is not cached.
     async fn commit_new_entry(&self, found: LookupResult) -> Result<LookupResult, NodeError> {
-        if !self.is_dirsync() {
+        if !self.mount.is_dirsync() {
             return Ok(found);
         }
 
         let file = FileId::of(found.inode.inum);
-        let inode = async { self.commit().await.and(self.stat(file).await) };
+        let inode = async { self.journal.commit().await.and(self.cache.stat(file).await) };
         let inode = inode.await.inspect_err(|_| self.forget(file, 1))?;
-        self.report(&inode);
+        self.cache.report(&inode);
 
         Ok(LookupResult { inode, lease: found.lease.map(|_| Duration::ZERO) })
     }
@@ -148,15 +151,17 @@ impl Node {
         uid: u32,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<Option<u64>>,
     ) -> Result<(), NodeError> {
-        self.await_orphan_capacity().await?;
-        let unlinked =
-            self.change(context_for(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
+        self.operations.await_orphan_capacity().await?;
+        let unlinked = self
+            .operations
+            .change(context_for(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
         if let Some(file) = unlinked.await?.map(|inode| FileId::of(inode.inum))
             && self
+                .cache
                 .update_referenced(file, |state| (state.is_orphan, state.may_reopen) = (true, true))
                 .is_none()
         {
-            self.queue_orphan(file, false);
+            self.orphans.queue_orphan(file, false);
         }
 
         self.commit_if_dirsync().await
@@ -165,19 +170,19 @@ impl Node {
     /// Removes a non-directory or, if `is_directory` is set, an empty directory.
     pub async fn remove(&self, directory: FileId, name: &[u8], is_directory: bool) -> Result<(), NodeError> {
         let remove = |change: &mut FsChange<'_>| {
-            self.inode(change, directory)?;
+            self.cache.inode(change, directory)?;
             namespace::remove(change, directory.block(), name, is_directory)
         };
 
-        let RemovalStreak(count, last) = self.removal_streak.get();
-        let started_at = self.host.now();
+        let super::RemovalStreak(count, last) = self.removal_streak.get();
+        let started_at = self.mount.host.now();
         let count = if started_at.since(last) < REMOVAL_STREAK_GAP { count + 1 } else { 1 };
-        let requests = self.counts.borrow().requests;
+        let requests = self.mount.counts.borrow().requests;
 
         self.remove_link(0, remove).await?;
-        self.removal_streak.set(RemovalStreak(count, self.host.now()));
+        self.removal_streak.set(super::RemovalStreak(count, self.mount.host.now()));
 
-        if count >= REMOVAL_STREAK_MIN && self.counts.borrow().requests != requests {
+        if count >= REMOVAL_STREAK_MIN && self.mount.counts.borrow().requests != requests {
             self.prefetch_unlink_glocks(directory, name, count.min(PREFETCH_MAX));
         }
         Ok(())
@@ -187,7 +192,7 @@ impl Node {
     /// before it.
     fn prefetch_unlink_glocks(&self, directory: FileId, name: &[u8], count: usize) {
         let read = |cookie| {
-            self.fs.borrow().with_view(|view| directory::read(view, directory.block(), cookie, count))
+            self.mount.fs.borrow().with_view(|view| directory::read(view, directory.block(), cookie, count))
         };
 
         // Skip directory blocks that are not cached.
@@ -196,15 +201,13 @@ impl Node {
             entries.extend(read(0).unwrap_or_default());
         }
 
-        let now = self.host.now();
+        let now = self.mount.host.now();
         let files = entries.iter().filter(|dirent| dirent.kind != InodeType::Directory);
         for glock in files.take(count).map(|dirent| Glock::Inode(dirent.inum.addr)) {
-            if !self.is_contended(glock, now) {
-                self.request(glock, GlockMode::Exclusive);
+            if !self.glocks.is_contended(glock, now) {
+                self.glocks.request(glock, GlockMode::Exclusive);
             }
         }
-
-        self.shrink_glock_cache();
     }
 
     /// Renames an entry, atomically for all nodes.
@@ -216,16 +219,16 @@ impl Node {
         uid: u32,
     ) -> Result<(), NodeError> {
         let rename = |change: &mut FsChange<'_>| {
-            self.inode(change, from)?;
-            self.inode(change, to)?;
+            self.cache.inode(change, from)?;
+            self.cache.inode(change, to)?;
 
             let unlinked = namespace::rename(change, (from.block(), old), (to.block(), new), mode)?;
             if is_enforced(SafetyRule::MoveLeases) {
-                self.transfer_dentry_leases(from, to);
+                self.cache.transfer_dentry_leases(from, to);
             }
 
             if mode == RenameMode::Exchange {
-                self.transfer_dentry_leases(to, from);
+                self.cache.transfer_dentry_leases(to, from);
             }
             Ok(unlinked)
         };
@@ -243,16 +246,16 @@ impl Node {
         plus: bool,
     ) -> Result<Vec<ReaddirEntry>, NodeError> {
         let read = |view: &dyn BlockView| {
-            self.inode(view, directory)?;
+            self.cache.inode(view, directory)?;
             directory::read(view, directory.block(), cookie, wanted)
         };
 
-        let mut entries = self.with_view(read).await?;
+        let mut entries = self.operations.with_view(read).await?;
         if plus && self.prefetch_inodes(&entries).await? {
-            entries = self.with_view(read).await?;
+            entries = self.operations.with_view(read).await?;
         }
 
-        let fs = self.fs.borrow();
+        let fs = self.mount.fs.borrow();
         let inode = |dirent: &DirEntry| {
             fs.with_view(|view| read_entry_inode(view, directory.block(), dirent.inum)).ok()
         };
@@ -267,38 +270,40 @@ impl Node {
 
     /// Records that the kernel is about to receive an inode through an entry of `directory`.
     pub fn listed(&self, directory: FileId, inode: Dinode) -> LookupResult {
-        let found = self.add_reference(inode, self.grant_dentry_lease(directory, &inode));
-        let dentry_lease = (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.host.now()));
-        self.update_referenced(FileId::of(inode.inum), |state| state.dentry_lease = dentry_lease);
+        let found = self.cache.add_reference(inode, self.cache.grant_dentry_lease(directory, &inode));
+        let dentry_lease =
+            (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.mount.host.now()));
+        self.cache.update_referenced(FileId::of(inode.inum), |state| state.dentry_lease = dentry_lease);
         found
     }
 
     /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
     async fn prefetch_inodes(&self, entries: &[DirEntry]) -> Result<bool, NodeError> {
         let inodes = || entries.iter().filter(|dirent| dirent.name != b"..").map(|dirent| dirent.inum.addr);
-        let lacks_glock = |at: &u64| self.fs.borrow().granted_mode(Glock::Inode(*at)).is_none();
+        let lacks_glock = |at: &u64| self.mount.fs.borrow().granted_mode(Glock::Inode(*at)).is_none();
         let requested: Vec<Glock> = inodes().filter(lacks_glock).map(Glock::Inode).collect();
         for glock in requested.iter() {
-            _ = self.request(*glock, GlockMode::Shared);
+            _ = self.glocks.request(*glock, GlockMode::Shared);
         }
 
-        let deadline = self.host.now() + READDIR_GLOCK_TIMEOUT;
+        let deadline = self.mount.host.now() + READDIR_GLOCK_TIMEOUT;
         for glock in &requested {
-            self.until_or_deadline(WaitTopic::Glock(*glock), deadline, || {
-                self.peek(*glock, |entry| entry.is_usable)
-            })
-            .await?;
+            self.mount
+                .until_or_deadline(WaitTopic::Glock(*glock), deadline, || {
+                    self.glocks.peek(*glock, |entry| entry.is_usable)
+                })
+                .await?;
         }
 
-        self.shrink_glock_cache();
-        let missing =
-            inodes().filter_map(|at| match self.fs.borrow().with_view(|view| view.block(at, at).map(drop)) {
+        let missing = inodes().filter_map(|at| {
+            match self.mount.fs.borrow().with_view(|view| view.block(at, at).map(drop)) {
                 Err(OpError::Missing(blocks)) => Some(blocks),
                 _ => None,
-            });
+            }
+        });
 
         let missing: Vec<_> = missing.flatten().collect();
-        self.load(&missing).await?;
+        self.disk.load(&missing).await?;
         Ok(!(requested.is_empty() && missing.is_empty()))
     }
 }

@@ -9,9 +9,10 @@ use std::time::Duration;
 use base::Mono;
 use gfs2_formats::ondisk::Dinode;
 
-use super::{Node, NodeError};
 use crate::fs::UserError;
+use crate::node::cache::KernelCache;
 use crate::node::caller::{Caller, Capability};
+use crate::node::error::NodeError;
 use crate::node::file_id::FileId;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
@@ -89,13 +90,13 @@ fn is_permitted(inode: &Dinode, has_acl: bool, caller: &dyn Caller, AccessMask(w
         || only_reads && caller.is_capable(Capability::DacReadSearch, inode)
 }
 
-impl Node {
+impl KernelCache {
     /// Records attributes that are about to be sent in a reply which the kernel may discard.
     pub(crate) fn report(&self, inode: &Dinode) {
-        if self.is_shared() {
+        if self.mount.is_shared() {
             self.update_referenced(FileId::of(inode.inum), |state| {
                 state.size.report(inode.size);
-                state.access.report(inode, self.host.now());
+                state.access.report(inode, self.mount.host.now());
             });
         }
     }
@@ -111,7 +112,7 @@ impl Node {
             return Ok(());
         }
 
-        let now = self.host.now();
+        let now = self.mount.host.now();
         let changed = self.update_referenced(file, |state| {
             state.access.changed.take_if(|changed| now.since(changed.reported) > RECHECK_PERIOD);
             state.access.changed.as_deref().map(|changed| (*changed, state.access.has_acl))
@@ -123,8 +124,8 @@ impl Node {
         // invalidations keep overtaking replies.
         let may_run_as_old_owner = changed.was_set_id
             && wanted == AccessMask::EXECUTE
-            && self.is_contended(file.glock(), now)
-            && self.peek(file.glock(), |entry| entry.migrations.1 >= changed.reported);
+            && self.glocks.is_contended(file.glock(), now)
+            && self.glocks.peek(file.glock(), |entry| entry.migrations.1 >= changed.reported);
         if may_run_as_old_owner || !is_permitted(&changed.inode, has_acl, caller, wanted) {
             return Err(UserError::AccessDenied.into());
         }
