@@ -127,6 +127,9 @@ fn run_join(
     }
 
     t.print(&format!("{} has joined cluster {} as {}.\n", joined.host, joined.cluster, joined.role.phrase()));
+    if is_dedicated {
+        t.print("It is dedicated, so the cluster's nodes have root on it.\n");
+    }
     for warning in &joined.warnings {
         t.print_stderr(&format!("Warning: {warning}\n"));
     }

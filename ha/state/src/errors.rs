@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 pub enum NotCurrent {
     /// The node is not a member of a quorate cluster, or its lease has expired.
-    #[error("this node is not in a quorate cluster; run `plinth cluster status` for the cause")]
+    #[error(
+        "this node is not in a quorate cluster, or waits for a fence; run `plinth cluster status` for the cause"
+    )]
     NoQuorum,
     /// The node is comparing its state with the other members', or is receiving theirs.
     #[error("this node is catching up with the cluster's configuration; try again shortly")]

@@ -25,9 +25,10 @@ use crate::shared_state::{self, Standing};
 use crate::users::{self, UserFile};
 
 const VERSION: u32 = 1;
-/// Release 0.4 repeats its exchanges as often.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long requests rely on an exchange. It is shorter than [`PUSH_TIMEOUT`], so they notice a change that did not arrive.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between exchanges while there are no requests.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that is down can delay a request by this much.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long release 0.4 tries to deliver a change before it reports this node as pending.
@@ -149,9 +150,7 @@ impl Contacts {
     /// The last round's result, unless another round is due.
     fn verdict(&self) -> Option<Result<(), NotCurrent>> {
         let (started_at, verdict) = self.last_round.as_ref()?;
-        let interval = if verdict.is_ok() { EXCHANGE_INTERVAL } else { RETRY_INTERVAL };
-
-        (started_at.elapsed() < interval).then(|| verdict.clone())
+        (started_at.elapsed() < EXCHANGE_INTERVAL).then(|| verdict.clone())
     }
 }
 
@@ -180,13 +179,6 @@ pub async fn exchange(app: &Arc<AppState>) -> Result<(), NotCurrent> {
     let started_at = Instant::now();
     let unreadable = || NotCurrent::Storage("cluster.conf is unreadable".into());
 
-    let mut exchanges = JoinSet::new();
-    for node in app.peers.other_nodes().await.ok_or_else(unreadable)? {
-        let app = Arc::clone(app);
-        exchanges.spawn(async move { (contact(app, &node).await, node) });
-    }
-
-    let results = exchanges.join_all().await;
     let is_member = |name: &String| {
         // Until the membership is known, any node may be a member.
         lock(&app.cache.facts).view.as_ref().is_none_or(|view| {
@@ -194,8 +186,18 @@ pub async fn exchange(app: &Arc<AppState>) -> Result<(), NotCurrent> {
         })
     };
 
+    // A node that is being upgraded would delay every request.
+    let mut nodes = app.peers.other_nodes().await.ok_or_else(unreadable)?;
+    nodes.retain(|node| is_member(node) || !lock(&app.contacts).confirmed.contains(node));
+
+    let mut exchanges = JoinSet::new();
+    for node in nodes {
+        let app = Arc::clone(app);
+        exchanges.spawn(async move { (contact(app, &node).await, node) });
+    }
+
     let mut verdict = Ok(());
-    for (contact, node) in results {
+    for (contact, node) in exchanges.join_all().await {
         let is_member = is_member(&node);
         verdict = verdict.and(lock(&app.contacts).record(started_at, &node, contact, is_member));
     }
@@ -215,16 +217,28 @@ pub async fn admission(app: &Arc<AppState>) -> Result<(), NotCurrent> {
 
 /// Exchanges with the other nodes until the replicated state is in use, so that logins work while one of them is being upgraded.
 pub async fn follow(app: Arc<AppState>) {
+    const PROBLEM_KEY: &str = "previous release";
+
+    let mut refusing_since = None;
     loop {
         let root = app.cache.options.root.clone();
-        match run_blocking(move || shared_state::status(&root)).await {
-            Ok((_, Standing::Current)) => return,
-            // Logins report a failure.
-            Ok((_, Standing::Inactive)) => drop(admission(&app).await),
-            _ => {}
-        }
+        let refusal = match run_blocking(move || shared_state::status(&root)).await {
+            Ok((_, Standing::Current)) => return app.cache.set_problem(PROBLEM_KEY, None),
+            Ok((_, Standing::Inactive)) => admission(&app).await.err(),
+            // The state reports its own problems.
+            _ => None,
+        };
 
-        sleep(RETRY_INTERVAL).await;
+        refusing_since = refusal.as_ref().map(|_| refusing_since.unwrap_or_else(Instant::now));
+        let lasting =
+            refusal.filter(|_| refusing_since.is_some_and(|since| since.elapsed() > 2 * STARTUP_PERIOD));
+        app.cache.set_problem(
+            PROBLEM_KEY,
+            lasting.map(|cause| format!("this node refuses all web users: {cause}")),
+        );
+
+        let is_settled = lock(&app.contacts).last_round.as_ref().is_some_and(|(_, verdict)| verdict.is_ok());
+        sleep(if is_settled { IDLE_INTERVAL } else { EXCHANGE_INTERVAL }).await;
     }
 }
 

@@ -129,7 +129,7 @@ impl PoolClient {
         match effects.is_empty() {
             true => Ok(()),
             false => Err(ErrorKind::Refused.error(format!(
-                "the file would {}; remove its section \"hosts\" to leave the hosts alone, or force the change",
+                "the file would {}; remove its section \"hosts\" to leave the hosts alone, or force the change (--force)",
                 effects.join(", and ")
             ))),
         }

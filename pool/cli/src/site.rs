@@ -258,6 +258,11 @@ impl TaskRun<'_, '_, '_> {
                     .warn(&format!("these hosts are logged in: {}", joined(&plan.connected_hosts))),
             }
 
+            if let Some(witness) = options.power_off.then(|| self.site.own_witness()).flatten() {
+                (self.announce)(&witness, "power off, after the nodes have left");
+            }
+            self.show_warnings();
+
             let step =
                 if options.power_off { "leave the cluster, and power off" } else { "and leave the cluster" };
             return self.end_dry_run(&plan.nodes, &format!("stop its pools and services, {step}"));

@@ -26,7 +26,7 @@ pub enum ExchangeError {
     Unauthorized,
     /// The credential does not allow the request.
     #[error(
-        "it refuses this request, because it is neither a node of this cluster nor a witness that was invited with --dedicated"
+        "it refuses this request, because it is neither a node of this cluster nor a witness that was invited with --dedicated and serves no other cluster"
     )]
     NotPermitted,
     /// The request may or may not have been performed.

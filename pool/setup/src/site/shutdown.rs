@@ -109,8 +109,8 @@ impl Site<'_> {
         Ok(())
     }
 
-    /// The witness, if it can be powered off without harm to another cluster.
-    fn own_witness(&mut self) -> Option<String> {
+    /// The witness, if it can be powered off without harm to another cluster. Otherwise, this adds a warning.
+    pub fn own_witness(&mut self) -> Option<String> {
         let witness = self.witness.clone()?;
         let warning = match self.report(&witness) {
             Ok(report)

@@ -72,7 +72,7 @@ enum Refusal {
     #[error("cluster {0} is no longer served by this host: its key was removed")]
     KeyRemoved(String),
     #[error(
-        "the server is a node of another cluster, and admits no new client because it may have missed a change of keys. It reports: {0}"
+        "the server is a node of another cluster, and admits no new client because it may have missed a change of keys. On that server: {0}"
     )]
     NotCurrent(AdmissionError),
 }
