@@ -30,6 +30,13 @@ pub struct AccessKey {
     pub key: [u8; 32],
 }
 
+impl AccessKey {
+    /// Generates a key.
+    pub fn generate() -> Result<AccessKey> {
+        Ok(AccessKey { id: hex::encode(&secrets::random::<6>()?), key: secrets::random()? })
+    }
+}
+
 /// Keys by the name of the host that has issued them.
 pub type KnownHosts = BTreeMap<String, AccessKey>;
 
@@ -87,7 +94,7 @@ pub fn issued(root: &Root) -> Result<Vec<AccessKey>> {
 
 /// Issues a key.
 pub fn issue(root: &Root) -> Result<AccessKey> {
-    let key = AccessKey { id: hex::encode(&secrets::random::<6>()?), key: secrets::random()? };
+    let key = AccessKey::generate()?;
     let password = password_digest(root)?;
 
     secrets::update(root, ISSUED_PATH, |file: &mut IssuedFile| {

@@ -131,7 +131,8 @@ fn remote_reply(command: Result<RemoteCommand, SshError>) -> Reply {
     command.and_then(RemoteCommand::reply).unwrap_or_else(|error| Err(vec![error.to_string()]))
 }
 
-pub(crate) fn parse_reply<R: DeserializeOwned>(host: &str, reply: Reply) -> Result<R> {
+/// Decodes the reply of `host`, and prefixes its problems with that name.
+pub fn parse_reply<R: DeserializeOwned>(host: &str, reply: Reply) -> Result<R> {
     let parse = |value| {
         serde_json::from_value(value).map_err(|_| vec![SshError::InvalidReply(host.into()).to_string()])
     };
@@ -247,6 +248,29 @@ impl Hosts {
         check_host(name)?;
         let credentials =
             credentials::for_host(&self.root, name).map_err(|error| SshError::Failed(error.to_string()))?;
+
+        self.start(name, credentials, request, args, input)
+    }
+
+    /// Like `send`, for a host outside this cluster. It tries only these credentials before ssh.
+    pub fn send_with(
+        &self,
+        name: &str,
+        credentials: Vec<Credential>,
+        request: &impl HostRequest,
+    ) -> Result<RemoteCommand, SshError> {
+        check_host(name)?;
+        self.start(name, credentials, request, &[COMMAND], encode(request))
+    }
+
+    fn start(
+        &self,
+        name: &str,
+        credentials: Vec<Credential>,
+        request: &impl HostRequest,
+        args: &'static [&'static str],
+        input: String,
+    ) -> Result<RemoteCommand, SshError> {
         if credentials.is_empty() {
             return self.ssh.spawn(name, args, &input);
         }

@@ -43,6 +43,7 @@ use tool::Terminal;
 pub use crate::admission::admit;
 use crate::attempt::{CommandAttempt, ReportMessage};
 pub use crate::host::ToolRequest;
+pub use crate::host::membership_change::{ChangeReply, MembershipChange};
 use crate::host_info::FenceAgentsOnly;
 
 /// The entry point of `pcs`.

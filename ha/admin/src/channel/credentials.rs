@@ -6,6 +6,7 @@
 //! | a cluster that this host serves | derived from that cluster's key | what concerns that key and its vote |
 //! | a node whose dedicated witness this host is | derived from the cluster key and a secret of this witness | everything |
 //! | an invited host | derived from the token | the steps of its own join |
+//! | a storage node that manages this host's shares | granted by root on this host | everything |
 //! | a host that has logged in to pcsd's stand-in | issued at that login | everything |
 //! | anyone, at pcsd's stand-in | public | a login |
 //!
@@ -19,6 +20,7 @@ use ha_cluster::link::ClusterKey;
 use ha_conf::ClusterConf;
 use ha_engine::cluster::witness::read_keys;
 
+use super::grants;
 use super::stream::{DAEMON_PORT, PCSD_PORT};
 use crate::error::Result;
 use crate::known_hosts::{self, AccessKey};
@@ -31,6 +33,7 @@ const DEDICATED_NAME: &str = "/dedicated";
 const ANONYMOUS_NAME: &str = "/login";
 const INVITATION_PREFIX: &str = "/i/";
 const ACCESS_KEY_PREFIX: &str = "/p/";
+const GRANT_PREFIX: &str = "/g/";
 
 /// What a client presents.
 #[derive(Clone, Debug)]
@@ -80,6 +83,11 @@ impl Credential {
     /// An invited host's credential.
     pub fn invitation(id: &str, key: [u8; 32]) -> Credential {
         Credential { name: format!("{INVITATION_PREFIX}{id}"), key: ClusterKey::new(key), port: DAEMON_PORT }
+    }
+
+    /// The credential of a host to which root on another one has granted this key.
+    pub fn granted(AccessKey { id, key }: &AccessKey) -> Credential {
+        Credential { name: format!("{GRANT_PREFIX}{id}"), key: ClusterKey::new(*key), port: DAEMON_PORT }
     }
 
     fn access_key(AccessKey { id, key }: &AccessKey) -> Credential {
@@ -200,7 +208,10 @@ pub fn accepted_by_daemon(root: &Root) -> Accepted {
         all.into_iter().map(entry).collect()
     });
 
-    collect([Ok(served.collect()), dedicated, nodes, invited])
+    let granted = grants::read(root)
+        .map(|all| all.iter().map(|key| (Credential::granted(key), Caller::Administrator)).collect());
+
+    collect([Ok(served.collect()), dedicated, nodes, invited, granted])
 }
 
 /// The credentials that pcsd's stand-in accepts now.

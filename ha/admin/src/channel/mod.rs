@@ -14,6 +14,7 @@
 
 pub mod client;
 pub mod credentials;
+pub mod grants;
 mod password;
 pub mod server;
 pub mod stream;

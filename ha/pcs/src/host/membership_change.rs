@@ -17,6 +17,7 @@ use crate::session::{CommonOptions, MessagePrefixes, Session};
 
 /// A change of the voters.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and the variants describe the fields")]
 pub enum MembershipChange {
     /// Adds a node unless it exists. The second node of a cluster gets no vote, because the first would lose quorum until the second
     /// has joined.
@@ -47,10 +48,12 @@ pub enum MembershipChange {
     SuspendWitness,
 }
 
+/// The result of a [`MembershipChange`].
 #[derive(Serialize, Deserialize)]
 pub struct ChangeReply {
     /// The cluster.conf that the cluster uses now.
     pub text: String,
+    /// What has not taken effect yet.
     pub warnings: Vec<String>,
 }
 
@@ -121,7 +124,7 @@ fn set_witness(conf: &mut Draft, host: &str, votes: Option<u32>) {
 
 impl MembershipChange {
     /// Applies the change to the configuration. `cluster` is the state of the cluster that uses it.
-    pub fn apply(&self, attempt: &mut CommandAttempt, cluster: &ClusterStatus) -> Result {
+    pub(crate) fn apply(&self, attempt: &mut CommandAttempt, cluster: &ClusterStatus) -> Result {
         if !cluster.quorum.quorate {
             return refuse(format!("the cluster has no quorum: {}", cluster.quorum.reason));
         }
