@@ -5,6 +5,7 @@
 //! command's name, and returns the exit code. Commands for unmounted file systems access them through [`device`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod admin;
 pub mod agent;
 mod claim;
 mod cli_common;

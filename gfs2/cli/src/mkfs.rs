@@ -129,8 +129,20 @@ fn parse_extended_options(parsed: &ParsedArgs, args: &mut MkfsArgs) -> Result<()
     Ok(())
 }
 
+/// The default options, with the values that differ for each file system.
+pub fn unique_options() -> MkfsOptions {
+    let mut uuid = [0; 16];
+    SystemEntropy.fill(&mut uuid);
+
+    // RFC 9562 5.4
+    (uuid[6], uuid[8]) = (uuid[6] & 0x0f | 0x40, uuid[8] & 0x3f | 0x80);
+
+    let sequence = SystemEntropy.below(1 << 32) + 1;
+    MkfsOptions { uuid, now: tool::time::now() as i64, sequence, ..MkfsOptions::default() }
+}
+
 fn parse_args(parsed: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
-    let mut args = MkfsArgs { options: MkfsOptions::default(), stripe_bytes: None, is_aligned: true };
+    let mut args = MkfsArgs { options: unique_options(), stripe_bytes: None, is_aligned: true };
     parse_extended_options(parsed, &mut args)?;
 
     let options = &mut args.options;
@@ -185,18 +197,10 @@ fn plan(parsed: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<Mkfs
     }
 
     options.block_bytes = block as u32;
-    options.uuid = match parsed.option('U') {
-        Some(text) => cli_common::uuid(text)
-            .or_else(|cause| fail_with(format!("Failed to parse UUID option.\n{cause:#}")))?,
-        None => {
-            let mut uuid = [0; 16];
-            SystemEntropy.fill(&mut uuid);
-
-            // RFC 9562 5.4
-            (uuid[6], uuid[8]) = (uuid[6] & 0x0f | 0x40, uuid[8] & 0x3f | 0x80);
-            uuid
-        }
-    };
+    if let Some(text) = parsed.option('U') {
+        options.uuid = cli_common::uuid(text)
+            .or_else(|cause| fail_with(format!("Failed to parse UUID option.\n{cause:#}")))?;
+    }
 
     let device_blocks = device.size_bytes() / block;
     let blocks = options.blocks.unwrap_or(device_blocks);
@@ -244,8 +248,6 @@ fn plan(parsed: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<Mkfs
         device.stripe().filter(|(unit, width)| unit.is_multiple_of(block) && width.is_multiple_of(*unit));
     let stripe = stripe_bytes.or(reported).filter(|_| is_aligned);
     options.stripe = stripe.map(|(unit, width)| (unit / block, width / block));
-    options.now = tool::time::now() as i64;
-    options.sequence = SystemEntropy.below(1 << 32) + 1;
 
     MkfsPlan::new(device.size_bytes(), options)
         .or_else(|cause| fail_with(format!("gfs2 will not fit on this device.\n{cause}")))

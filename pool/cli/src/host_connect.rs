@@ -79,7 +79,12 @@ impl ConnectArguments {
         }
 
         let chap = self.chap(&mut *session.t.input)?;
-        let request = ConnectRequest { initiator_names: self.initiator, targets: self.target, chap };
+        let request = ConnectRequest {
+            initiator_names: self.initiator,
+            targets: self.target,
+            chap,
+            needs_own_initiator: false,
+        };
 
         let shows_progress = !session.json && std::io::stderr().is_terminal();
         let report = connect(session.t, &request, &|step| {

@@ -115,6 +115,14 @@ requests! {
         /// The change.
         pub change: VolumeChange,
     } => ();
+
+    /// Sets up or grows a clustered group that has one volume. Repeating the request resumes it.
+    ChangeSingleVolume {
+        /// The group.
+        pub layout: SingleVolume,
+        /// The change.
+        pub change: SingleVolumeChange,
+    } => ();
 }
 
 /// One volume, or all volumes of a group.
@@ -241,6 +249,30 @@ pub enum VolumeChange {
     },
     /// Removes a snapshot store.
     RemoveStore,
+}
+
+/// A clustered group on one disk, which one volume fills.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SingleVolume {
+    /// The disk.
+    pub disk: String,
+    /// The group.
+    pub group: String,
+    /// The volume.
+    pub volume: String,
+    /// The tag that tells the group from another one with its name, as `KIND=ID`.
+    pub tag: String,
+}
+
+/// A change to a [`SingleVolume`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum SingleVolumeChange {
+    /// Creates it on an empty disk, and leaves it inactive.
+    Create,
+    /// Gives a copy of another such group its own name and UUIDs.
+    ImportCopy,
+    /// Extends it to the size of its disk.
+    Grow,
 }
 
 #[cfg(test)]

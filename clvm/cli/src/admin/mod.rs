@@ -5,6 +5,7 @@
 mod backup_volumes;
 mod queries;
 mod session;
+mod single_volume;
 
 use std::ffi::OsString;
 
@@ -72,6 +73,9 @@ fn dispatch(t: &mut Terminal<'_>, request: VolumeRequest) -> CommandResult<Value
         VolumeRequest::GetSystemId(_) => return Ok(json!(queries::system_id(t)?)),
         VolumeRequest::ChangeVolume(request) => {
             return backup_volumes::change(t, &request).map(|()| Value::Null);
+        }
+        VolumeRequest::ChangeSingleVolume(request) => {
+            return single_volume::change(t, &request.layout, &request.change).map(|()| Value::Null);
         }
         VolumeRequest::Activate(request) => activation(&request)?,
         VolumeRequest::Deactivate(request) => change_of(&request.volumes).with("activate", "ln"),

@@ -137,6 +137,25 @@ fn add_journals(parsed: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result
     number('c', 1..=1)?;
 
     let (mount_point, _) = Gfs2MountPoint::of(path)?;
+    let (old, new) = extend_journals(&mount_point, count, mib, t)?;
+
+    if !parsed.has('q') {
+        t.print(&format!(
+            "Filesystem: {}\nOld journals: {old}\nNew journals: {new}\n",
+            mount_point.at.display()
+        ));
+    }
+
+    Ok(())
+}
+
+/// Adds `count` journals, by default of the size of the last one. Returns the old and the new number of journals.
+pub fn extend_journals(
+    mount_point: &Gfs2MountPoint,
+    count: u64,
+    mib: Option<u64>,
+    t: &Terminal<'_>,
+) -> Result<(usize, usize), ExitError> {
     let mount = mount_point.status(t)?;
     let old = mount_point.request::<Vec<u64>>(t, AdminCommand::Journals)?;
     let mib = mib.unwrap_or_else(|| old.last().map_or(128, |bytes| bytes / MIB));
@@ -163,13 +182,5 @@ fn add_journals(parsed: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result
         journals = mount_point.request::<usize>(t, AdminCommand::AddJournal(mib))? + 1;
     }
 
-    if !parsed.has('q') {
-        t.print(&format!(
-            "Filesystem: {}\nOld journals: {}\nNew journals: {journals}\n",
-            mount_point.at.display(),
-            old.len()
-        ));
-    }
-
-    Ok(())
+    Ok((old.len(), journals))
 }

@@ -1,7 +1,7 @@
 //! Commands that mount a file system or work on a mounted one. They send requests to the node daemon, which serves the mounts.
 
 mod device_number;
-mod grow;
+pub(crate) mod grow;
 mod mount;
 pub(crate) mod mount_point;
 mod options;

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::Root;
-use initiator_core::records::value::DataPath;
+use initiator_core::records::value::{DataPath, Startup};
 use initiator_core::records::{InitiatorName, NodeRecord};
 use initiator_engine::api::{ConnectParams, InitiatorErrorKind, SessionView, Sid};
 use initiator_engine::kernel::SysfsSession;
+use initiator_engine::local::db::Database;
 use initiator_engine::local::operations::{
     KernelLogin, ListDisks, ListSessions, Login, NO_ENGINE, Rescan, RescanRequest, error_kind_of,
 };
@@ -34,6 +35,25 @@ pub struct HostInitiator {
     iscsiadm: Option<PathBuf>,
 }
 
+/// Fails if open-iscsi has a session, or would log in at boot.
+pub fn check_open_iscsi_is_unused(root: &Root) -> Result<()> {
+    let own = tool::query::<ListSessions>(root).unwrap_or_default();
+    let own_in_kernel = own.iter().filter(|session| session.kernel_host.is_some()).count();
+    let has_sessions = SysfsSession::all(root).len() > own_in_kernel;
+
+    let records = Database::new(root).nodes(None)?.readable;
+    let has_logins = enabled_login_unit(root).is_some()
+        && records
+            .iter()
+            .any(|stored| stored.node.starts(Startup::Automatic) || stored.node.starts(Startup::OnBoot));
+
+    ensure!(
+        !has_sessions && !has_logins,
+        "this host uses open-iscsi; switch it to Plinth's initiator first, as \"Migrate from open-iscsi\" in the manual describes"
+    );
+    Ok(())
+}
+
 impl HostInitiator {
     /// Selects open-iscsi if it is installed, unless Plinth's initiator has a session.
     pub fn detect(root: &Root, programs: &Programs) -> Result<HostInitiator> {
@@ -48,6 +68,16 @@ impl HostInitiator {
         };
 
         Ok(HostInitiator { root: root.clone(), iscsiadm })
+    }
+
+    /// Selects Plinth's initiator. It makes no automatic logins while open-iscsi's login unit is enabled, so that is disabled.
+    pub fn own(root: &Root, programs: &Programs) -> Result<HostInitiator> {
+        check_open_iscsi_is_unused(root)?;
+
+        if let Some((unit, systemctl)) = enabled_login_unit(root).zip(programs.systemctl()) {
+            programs::run(&systemctl, &["disable", unit])?;
+        }
+        Ok(HostInitiator { root: root.clone(), iscsiadm: None })
     }
 
     pub fn name(&self) -> &'static str {

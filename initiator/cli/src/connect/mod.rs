@@ -38,6 +38,8 @@ pub struct ConnectRequest {
     pub targets: Vec<Target>,
     /// How the host authenticates.
     pub chap: Chap,
+    /// Use Plinth's initiator even if open-iscsi is installed. The request fails if open-iscsi is in use.
+    pub needs_own_initiator: bool,
 }
 
 /// The host's disks, and what could not be set up.
@@ -76,7 +78,10 @@ pub fn connect(
 ) -> Result<ConnectReport> {
     let db = Database::new(&t.root);
     let programs = Programs::new(t);
-    let initiator = HostInitiator::detect(&t.root, &programs)?;
+    let initiator = match request.needs_own_initiator {
+        true => HostInitiator::own(&t.root, &programs)?,
+        false => HostInitiator::detect(&t.root, &programs)?,
+    };
     let names = initiator_name(&db, &request.initiator_names)?;
     let plan = records::Plan::read(&db, request, &initiator.sessions()?)?;
 
@@ -117,6 +122,16 @@ pub fn connect(
 
     report.problems.extend(missing_devices(&t.root, &report.disks));
     Ok(report)
+}
+
+/// Checks that Plinth's initiator can be used without taking anything from open-iscsi. Returns the host's initiator name, which it
+/// generates if there is none.
+pub fn check_own_initiator(root: &Root) -> Result<String> {
+    host_initiator::check_open_iscsi_is_unused(root)?;
+
+    let db = Database::new(root);
+    db.initiator_or_generated()?;
+    Ok(initiator_name(&db, &[])?.name.to_string())
 }
 
 fn describe(record: &NodeRecord) -> String {
