@@ -98,6 +98,7 @@ pub static GROUPS: &[Group] = &[
             subcommand_only("host", "manage the hosts that may use volumes", pool_cli::host),
             subcommand_only("volume", "create, map, resize and clone volumes", pool_cli::volume),
             subcommand_only("snapshot", "take, schedule and roll back snapshots", pool_cli::snapshot),
+            subcommand_only("share", "give several hosts one file system", pool_cli::share),
             subcommand_only("mirror", "keep copies of volumes at another site", pool_cli::mirror),
             subcommand_only("token", "manage the tokens of the REST API", pool_cli::token),
             subcommand_only(

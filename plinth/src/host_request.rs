@@ -18,6 +18,7 @@ enum AnyRequest {
     Setup(SetupRequest),
     Alert(AlertRequest),
     Site(pool_setup::site::SiteRequest),
+    Share(pool_share::ClientRequest),
 }
 
 impl HostRequest for AnyRequest {
@@ -28,6 +29,7 @@ impl HostRequest for AnyRequest {
             AnyRequest::Site(request) => request.perform(root),
             AnyRequest::Setup(request) => request.perform(root),
             AnyRequest::Alert(request) => request.perform(root),
+            AnyRequest::Share(request) => request.perform(root),
         }
     }
 

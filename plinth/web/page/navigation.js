@@ -14,6 +14,7 @@ import { poolPage, poolsPage } from './pages/pools.js';
 import { schedulesPage } from './pages/schedules.js';
 import { scrubsPage } from './pages/scrubs.js';
 import { settingsPage } from './pages/settings.js';
+import { sharesPage } from './pages/shares.js';
 import { snapshotsPage } from './pages/snapshots.js';
 import { tokensPage } from './pages/tokens.js';
 import { usersPage } from './pages/users.js';
@@ -43,6 +44,7 @@ const GROUPS = [
     [
       { name: 'pools', title: 'Pools', page: (pool) => (pool ? poolPage(pool) : poolsPage()) },
       { name: 'volumes', title: 'Volumes', page: (pool, volume) => (volume ? volumePage(pool, volume) : volumesPage()), needsPool: true },
+      { name: 'shares', title: 'Shares', page: sharesPage, needsPool: true },
       { name: 'hosts', title: 'Hosts', page: hostsPage, needsPool: true },
       { name: 'disks', title: 'Disks', page: disksPage },
     ],

@@ -7,6 +7,7 @@ mod invitations;
 mod jobs;
 mod remote;
 mod requests;
+mod shares;
 mod site;
 mod views;
 
@@ -17,6 +18,7 @@ pub use jobs::*;
 use pool_catalog::Secret;
 pub use requests::*;
 use serde::{Deserialize, Serialize};
+pub use shares::*;
 pub use site::*;
 pub use views::*;
 
@@ -74,6 +76,8 @@ pub enum TaskAction {
     InspectNode(String),
     /// Returns an [`Invitation`].
     Invite(NewInvitation),
+    /// Returns a [`ShareInvitation`] for each host that cannot be reached.
+    InviteShareHosts(ShareHosts),
     /// Forgets a missing disk of this node.
     ForgetDisk(String, MissingDisk),
     /// Returns a [`DoctorReport`].
@@ -109,6 +113,8 @@ pub enum PoolTask {
     AcceptDamage,
     /// Acts on its mirror with this name.
     Mirror(String, MirrorTask),
+    /// Acts on its share with this name.
+    Share(String, ShareTask),
 }
 
 /// A subcommand of `plinth pool` that runs setup steps.

@@ -1,4 +1,4 @@
-//! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot`, `plinth mirror`, `plinth token` and `plinth top`.
+//! `plinth pool`, `plinth host`, `plinth volume`, `plinth snapshot`, `plinth share`, `plinth mirror`, `plinth token` and `plinth top`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod alerts;
@@ -12,6 +12,7 @@ mod operands;
 mod pool;
 mod recorder;
 mod session;
+mod share;
 mod shut_out;
 mod site;
 mod snapshot;
@@ -23,6 +24,7 @@ pub use alerts::AlertRequest;
 pub use host::main as host;
 pub use mirror::main as mirror;
 pub use pool::main as pool;
+pub use share::main as share;
 pub use site::{cluster, node};
 pub use snapshot::main as snapshot;
 pub use token::main as token;

@@ -121,7 +121,7 @@ fn cells(snapshot: &SnapshotView) -> [String; 6] {
     ]
 }
 
-fn describe(snapshot: &SnapshotView) -> String {
+pub fn describe(snapshot: &SnapshotView) -> String {
     let [name, created, size, used, schedule, exclusive] = cells(snapshot);
     let hosts =
         snapshot.mappings.iter().map(|mapping| format!("{} (LUN {})", mapping.host, joined(mapping.lun)));

@@ -171,5 +171,5 @@ export function jobsPage() {
     }),
   ]);
 
-  return { title: 'Jobs', description: 'Long operations on pools, disks and mirrors.', body: card({ id: 'job-list' }, body) };
+  return { title: 'Jobs', description: 'Long operations on pools, disks, shares and mirrors.', body: card({ id: 'job-list' }, body) };
 }

@@ -22,7 +22,7 @@ const snapshotPath = ({ pool, volume, name }) => path`pools/${pool}/volumes/${vo
 /** @type {(snapshot: Api.Snapshot, host: string) => string} */
 const mappingPath = (snapshot, host) => ifSame(snapshotPath(snapshot) + path`/mappings/${host}`, snapshot);
 
-const timestamp = () => `${day(Date.now())}-${clock(Date.now()).replaceAll(':', '')}`;
+export const timestamp = () => `${day(Date.now())}-${clock(Date.now()).replaceAll(':', '')}`;
 
 /** @type {(pool: string, name: string, volumes: (Api.Revision & {name: string})[]) => Promise<void>} */
 async function create(pool, name, volumes) {

@@ -189,6 +189,16 @@ declare namespace Api {
     problem: string | null;
   }
 
+  interface Share {
+    pool: string;
+    name: string;
+    state: string;
+    size_bytes: number;
+    mount: string;
+    hosts: string[];
+    snapshot: string | null;
+  }
+
   interface PoolDisk {
     pool: string;
     node: string;

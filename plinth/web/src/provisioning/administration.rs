@@ -21,7 +21,7 @@ use crate::jobs::{CREATE_POOL, SCRUB_POOL};
 pub struct EmptyBody {}
 
 impl Endpoint {
-    fn confirmed(self) -> Endpoint {
+    pub(super) fn confirmed(self) -> Endpoint {
         self.with("confirm", ParameterKind::Flag, "Agree to the questions that the command would ask")
     }
 
@@ -58,7 +58,16 @@ pub fn endpoints() -> Vec<Endpoint> {
     let procedures = life_cycle().into_iter().chain(maintenance()).map(Endpoint::procedure);
     procedures
         .chain(
-            [disks(), integrity(), mirrors(), monitoring(), super::site::endpoints()].into_iter().flatten(),
+            [
+                disks(),
+                integrity(),
+                mirrors(),
+                monitoring(),
+                super::site::endpoints(),
+                super::shares::endpoints(),
+            ]
+            .into_iter()
+            .flatten(),
         )
         .collect()
 }

@@ -13,6 +13,7 @@ mod jobs;
 mod openapi;
 mod preconditions;
 mod repetitions;
+mod shares;
 mod site;
 mod table;
 

@@ -392,6 +392,8 @@ impl PoolTask {
                 link.check()
             }
             PoolTask::Mirror(_, MirrorTask::Failback(link)) => link.check(),
+            PoolTask::Share(_, super::ShareTask::Create(new)) => new.check(),
+            PoolTask::Share(_, super::ShareTask::Mount(_, at)) => at.check(),
             PoolTask::Mirror(_, MirrorTask::Test(MirrorTest { suffix: Some(suffix), .. })) => require(
                 !suffix.is_empty() && names::check("volume", &format!("v{suffix}")).is_ok(),
                 &format!("invalid suffix {suffix:?}: expected 1 to 62 letters, digits and ._-"),

@@ -118,6 +118,7 @@ impl PoolCommands<'_, '_, '_> {
             TaskAction::ListNodes => self.reply(&self.list_nodes()?),
             TaskAction::InspectNode(name) => self.reply(&self.inspect_node(&name)?),
             TaskAction::Invite(new) => self.reply(&super::invitation::create(&self.session.t.root, new)?),
+            TaskAction::InviteShareHosts(new) => crate::share::invite(self.session, &new.hosts),
             TaskAction::ForgetDisk(node, missing) => self.reply(&self.forget_disk(&node, &missing.disk)?),
             TaskAction::Doctor => {
                 let (nodes, findings) = pool_setup::cluster::doctor_command::examine(self.session.t, false)?;
@@ -155,6 +156,7 @@ impl PoolCommands<'_, '_, '_> {
                 };
                 self.change_integrity(&pool.name, action)
             }
+            PoolTask::Share(name, task) => crate::share::run_task(self.session, &pool.name, &name, task),
             PoolTask::Mirror(name, task) => crate::mirror::run_task(self.session, pool.name, name, task),
         }
     }

@@ -8,6 +8,7 @@ mod fixture;
 mod hosts;
 mod life_cycle;
 mod node_failures;
+mod shares;
 mod storage;
 mod views;
 mod webdriver;
@@ -69,6 +70,12 @@ const LIFE_CYCLE_STEPS: &[UiStep] = &[
     ("second node", life_cycle::second_node_takes_over),
 ];
 
+/// And so do these.
+const SHARE_STEPS: &[UiStep] = &[
+    ("new share", shares::share_is_created_and_changed),
+    ("snapshot of a share", shares::snapshot_is_mounted_and_share_is_deleted),
+];
+
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry
@@ -90,6 +97,9 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         .add("e2e::web::chromium_recovers_and_replicates_a_local_pool", |scratch| {
             run(scratch, &["2", "--bare"], LIFE_CYCLE_STEPS)
         })
+        .timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::web::chromium_manages_a_share", |scratch| run(scratch, &["2", "--bare"], SHARE_STEPS))
         .timeout(LONG_TIMEOUT);
 }
 

@@ -54,6 +54,10 @@ pub const REGRESSIONS: &[Case] = &[
     }),
     ("e2e::pools::site_is_upgraded_under_load_and_shut_down", 2, |env| runner::run(env, "pool_site.txt", 2)),
     ("e2e::pools::hosts_join_and_run_a_pool_without_ssh", 2, |env| runner::run(env, "pool_join.txt", 2)),
+    ("e2e::shares::share_survives_failures_and_grows_under_load", 5, |env| runner::run(env, "share.txt", 5)),
+    ("e2e::shares::hosts_without_ssh_get_a_share_and_keep_their_data", 3, |env| {
+        runner::run(env, "share_hosts.txt", 3)
+    }),
     ("e2e::pools::pool_leaves_a_node_without_storage_links", 2, |env| runner::run(env, "pool_links.txt", 2)),
     ("e2e::pools::pool_survives_the_loss_of_each_network", 2, |env| runner::run(env, "pool_networks.txt", 2)),
     ("e2e::pools::pool_is_upgraded_rebuilt_and_imported", 2, |env| runner::run(env, "pool_format.txt", 2)),
