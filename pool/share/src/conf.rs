@@ -1,6 +1,7 @@
 //! What a share needs in its hosts' cluster.conf. Each edit changes nothing if it is repeated.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use base::shell_command;
@@ -15,6 +16,10 @@ const QUORUM_POLICY: &str = "no-quorum-policy";
 const METHOD: &str = "pools";
 /// A start that has failed because the pool was down is retried after this time.
 const RETRY_DELAY: &str = "20s";
+/// The first mount reads every journal, and may have to wait for a fence or a failover of the pool.
+pub const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// A stop that times out gets its node fenced.
+const STOP_TIMEOUT: &str = "90s";
 
 /// The fence device for a pool.
 #[derive(Clone, Debug)]
@@ -112,9 +117,15 @@ pub fn check_quorum_policy(draft: &Draft) -> Result<()> {
 fn primitive(id: &str, agent: &str, parameters: &[(&str, &str)]) -> Element {
     let parameters =
         parameters.iter().fold(Element::new("params"), |all, (name, value)| all.with(name, value));
-    let monitor = Element::new("op").with("name", "monitor").with("interval", "5s");
+    let operation = |name| Element::new("op").with("name", name);
 
-    Element::new("primitive").with("id", id).with("agent", agent).with_child(parameters).with_child(monitor)
+    Element::new("primitive")
+        .with("id", id)
+        .with("agent", agent)
+        .with_child(parameters)
+        .with_child(operation("start").with("timeout", &format!("{}s", START_TIMEOUT.as_secs())))
+        .with_child(operation("stop").with("timeout", STOP_TIMEOUT))
+        .with_child(operation("monitor").with("interval", "5s"))
 }
 
 /// Makes the cluster mount a share on `hosts`.

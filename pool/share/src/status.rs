@@ -2,13 +2,12 @@
 
 use anyhow::{Context as _, Result, bail};
 use base::shell_command;
-use base::text::escape_unprintable;
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::draft::Draft;
 use ha_services::manager::api::ManagerStatus;
 use pool_api::procedures::{Share, ShareState, ShareStatus};
 
-use crate::client::{Inspection, is_mounted_on};
+use crate::client::{Inspection, describe_failure, is_mounted_on};
 use crate::cluster::Cluster;
 use crate::conf;
 use crate::hosts::require_all;
@@ -60,9 +59,7 @@ impl Survey {
             _ if !self.is_member(host) => {
                 format!("{host} is not a member of its cluster; start it, or see `plinth status` there")
             }
-            Some(failure) => {
-                format!("{host} cannot mount the share: {}", escape_unprintable(&failure.reason))
-            }
+            Some(failure) => describe_failure(failure),
             None => format!("{host} has not mounted the share; see `pcs status` there"),
         })
     }

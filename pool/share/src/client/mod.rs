@@ -19,7 +19,7 @@ use tool::Terminal;
 
 pub use self::disk::Connection;
 pub use self::facts::{ClientFacts, Inspection, MountCheck};
-pub use self::mounts::{Placement, is_mounted_on};
+pub use self::mounts::{Placement, describe_failure, is_mounted_on};
 use crate::layout::Layout;
 
 /// A request to a share's host. It does not implement `Debug`, because some contain keys.

@@ -9,10 +9,11 @@ use ha_conf::rm::Operation;
 use ha_services::manager::api::{AdminRequest, FailureStatus, ManagerStatus};
 use serde::{Deserialize, Serialize};
 
+use crate::conf::START_TIMEOUT;
 use crate::layout::Resources;
 
-/// Longer than the start or the stop of both resources.
-const TIMEOUT: Duration = Duration::from_secs(240);
+/// Outlasts a start, so that the error has the agent's reason.
+const TIMEOUT: Duration = START_TIMEOUT.saturating_add(Duration::from_secs(60));
 
 /// Where a share is to be, and where not.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -29,6 +30,13 @@ pub fn is_mounted_on(status: &ManagerStatus, resources: &Resources, host: &str) 
         let is_running = instance.role.is_some() && instance.in_flight.is_none() && instance.failed.is_none();
         instance.resource == resources.mount && instance.node == host && is_running
     })
+}
+
+pub fn describe_failure(FailureStatus { node, reason, .. }: &FailureStatus) -> String {
+    match reason.as_str() {
+        "" => format!("{node} cannot mount the share in time; see `pcs status` and the log of plinthd there"),
+        _ => format!("{node} cannot mount the share: {}", base::text::escape_unprintable(reason)),
+    }
 }
 
 impl Placement {
@@ -67,7 +75,7 @@ pub fn await_placement(root: &Root, placement: &Placement) -> Result<()> {
     tool::wait_until(Some(TIMEOUT), || {
         let status = tool::query::<GetStatus>(root)?;
         if let Some(failure) = placement.failed_starts(&status).next() {
-            bail!("{} cannot mount the share: {}", failure.node, failure.reason);
+            bail!(describe_failure(failure));
         }
 
         pending = placement.pending(&status).map(|what| [vec![what], status.notices].concat().join("; "));
