@@ -118,7 +118,7 @@ impl<'a> Shares<'a> {
     /// Opens a share that is complete, and is not a snapshot.
     pub(crate) fn open_for_change(&self, pool: &str, name: &str) -> Result<OpenShare> {
         let open = self.open(pool, name)?;
-        if let Some(problem) = crate::status::unfinished(&open.share) {
+        if let Some(problem) = unfinished(&open.share) {
             bail!(problem);
         }
 
@@ -234,6 +234,20 @@ impl<'a> Shares<'a> {
         for error in replies.into_iter().filter_map(Result::err) {
             self.operator.warn(&format!("the share's disk may still be listed on a host: {error:#}"));
         }
+    }
+}
+
+/// Says how to finish an interrupted creation or deletion.
+pub(crate) fn unfinished(share: &Share) -> Option<String> {
+    let path = share.path();
+    let deletion = shell_command!("plinth share delete {}", path);
+
+    match share.state {
+        ShareState::Ready => None,
+        ShareState::Deleting => Some(format!("the deletion of share {path} is unfinished; run `{deletion}`")),
+        _ => Some(format!(
+            "the creation of share {path} is unfinished; repeat that command, or run `{deletion}`"
+        )),
     }
 }
 

@@ -5,13 +5,13 @@ use base::shell_command;
 use ha_cluster::node::api::{ClusterStatus, NodeStanding};
 use ha_conf::draft::Draft;
 use ha_services::manager::api::ManagerStatus;
-use pool_api::procedures::{Share, ShareState, ShareStatus};
+use pool_api::procedures::{Share, ShareStatus};
 
 use crate::client::{Inspection, describe_failure, is_mounted_on};
 use crate::cluster::Cluster;
 use crate::conf;
 use crate::hosts::require_all;
-use crate::shares::{OpenShare, Shares};
+use crate::shares::{OpenShare, Shares, unfinished};
 
 /// A share's cluster, as one of its members sees it.
 pub(crate) struct Survey {
@@ -62,20 +62,6 @@ impl Survey {
             Some(failure) => describe_failure(failure),
             None => format!("{host} has not mounted the share; see `pcs status` there"),
         })
-    }
-}
-
-/// Says how to finish an interrupted creation or deletion.
-pub(crate) fn unfinished(share: &Share) -> Option<String> {
-    let path = share.path();
-    let deletion = shell_command!("plinth share delete {}", path);
-
-    match share.state {
-        ShareState::Ready => None,
-        ShareState::Deleting => Some(format!("the deletion of share {path} is unfinished; run `{deletion}`")),
-        _ => Some(format!(
-            "the creation of share {path} is unfinished; repeat that command, or run `{deletion}`"
-        )),
     }
 }
 

@@ -6,25 +6,14 @@ use pool_api::procedures::{
 };
 use pool_catalog::ErrorKind;
 use pool_catalog::api::{MirrorView, Outcome, VolumeView, typed};
-use schemars::JsonSchema;
-use serde::Deserialize;
 
 use super::access::Access::{Admin, Superuser, Viewer};
 use super::endpoint::Method::{Delete, Get, Post, Put};
-use super::endpoint::{Call, CallResult, Endpoint, ParameterKind};
+use super::endpoint::{Call, CallResult, EmptyBody, Endpoint, ParameterKind};
 use super::{health, jobs};
 use crate::jobs::{CREATE_POOL, SCRUB_POOL};
 
-/// The body of a POST request without fields. A misplaced option is rejected instead of ignored.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct EmptyBody {}
-
 impl Endpoint {
-    pub(super) fn confirmed(self) -> Endpoint {
-        self.with("confirm", ParameterKind::Flag, "Agree to the questions that the command would ask")
-    }
-
     fn procedure(self) -> Endpoint {
         self.confirmed()
             .with(

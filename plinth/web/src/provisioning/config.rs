@@ -11,9 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::access::Access::Superuser;
-use super::administration::EmptyBody;
 use super::endpoint::Method::{Delete, Get, Post, Put};
-use super::endpoint::{Call, CallResult, Endpoint, ParameterKind};
+use super::endpoint::{Call, CallResult, EmptyBody, Endpoint, ParameterKind};
 use crate::guard::APPLY_PATH;
 use crate::{ChangeSetting, ListSettings, SettingChange, SettingView};
 

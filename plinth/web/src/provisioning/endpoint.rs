@@ -11,8 +11,8 @@ use pool_api::procedures::Failure;
 use pool_catalog::api::{PAGE_ITEMS_MAX, PageRequest};
 use pool_catalog::{ErrorKind, PoolError, PoolResult, names};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::access::Access;
@@ -63,6 +63,11 @@ pub enum ParameterKind {
     Flag,
     PageSize,
 }
+
+/// The body of a POST request without fields. A misplaced option is rejected instead of ignored.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EmptyBody {}
 
 /// A query parameter.
 #[derive(Clone, Copy, Debug)]
@@ -180,6 +185,10 @@ impl Endpoint {
 
     pub fn describe(self, description: &'static str) -> Endpoint {
         Endpoint { description, ..self }
+    }
+
+    pub fn confirmed(self) -> Endpoint {
+        self.with("confirm", ParameterKind::Flag, "Agree to the questions that the command would ask")
     }
 
     pub fn paged(self) -> Endpoint {

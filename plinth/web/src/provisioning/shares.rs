@@ -7,9 +7,8 @@ use pool_api::procedures::{
 use pool_catalog::api::Page;
 
 use super::access::Access::{Admin, Superuser};
-use super::administration::EmptyBody;
 use super::endpoint::Method::{Delete, Get, Post, Put};
-use super::endpoint::{Call, CallResult, Endpoint, ParameterKind};
+use super::endpoint::{Call, CallResult, EmptyBody, Endpoint, ParameterKind};
 
 const SHARES: &str = "/pools/{pool}/shares";
 const SHARE: &str = "/pools/{pool}/shares/{share}";

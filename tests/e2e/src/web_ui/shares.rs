@@ -68,7 +68,7 @@ pub fn snapshot_is_mounted_and_share_is_deleted(fixture: &WebUiFixture) -> Resul
     fixture.run_on_host(NODE, "grep monday /srv/monday/day")?;
 
     fixture.press_button("#share-list", "Remove a host")?;
-    browser.choose("host", PEER)?;
+    browser.toggle(&format!("#form [name=host][value={PEER}]"))?;
     fixture.submit(&[])?;
     expect_done(fixture, "share-host-removed")?;
     fixture.run_on_host(PEER, "test ! -e '/srv/<b>home/day'")?;
