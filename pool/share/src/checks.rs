@@ -65,7 +65,7 @@ pub fn check_hosts(facts: &Facts, storage_cluster: Option<&str>) -> Result<Optio
 
         match draft.node(host) {
             Some(listed) => {
-                ensure!(listed == *host, "cluster {cluster} spells {host} as {listed}; use that name")
+                ensure!(listed == *host, "cluster {cluster} spells {host} as {listed}; use that name");
             }
             None if own.node.conf.is_some() => {
                 bail!(

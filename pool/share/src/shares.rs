@@ -253,6 +253,8 @@ pub(crate) fn unfinished(share: &Share) -> Option<String> {
 
 /// Adds the advice for an error that comes after the first change.
 pub(crate) fn resumable(error: anyhow::Error) -> anyhow::Error {
-    let kind = error.downcast_ref::<pool_catalog::PoolError>().map_or(ErrorKind::Refused, |error| error.kind);
-    kind.error(format!("{error:#}\ncompleted steps are kept; run the same command again to resume")).into()
+    let message = format!("{error:#}\ncompleted steps are kept; run the same command again to resume");
+    let kind = error.downcast::<pool_catalog::PoolError>().map_or(ErrorKind::Refused, |error| error.kind);
+
+    kind.error(message).into()
 }

@@ -89,11 +89,11 @@ impl ClientRequest {
                 file_system::format(t, &layout, &lock_table, journals)?;
             }
             ClientRequest::ImportShare { layout, lock_table } => {
-                file_system::import(t, &layout, &lock_table)?
+                file_system::import(t, &layout, &lock_table)?;
             }
             ClientRequest::GrowShare(layout) => file_system::grow(t, &layout)?,
             ClientRequest::AddJournals(layout, count) => {
-                gfs2_cli::admin::ensure_journals(t, &layout.device(), count)?
+                gfs2_cli::admin::ensure_journals(t, &layout.device(), count)?;
             }
             ClientRequest::SyncShare(layout) => gfs2_cli::admin::sync(t, &layout.device())?,
             ClientRequest::FreezeShare(layout) => gfs2_cli::admin::freeze_briefly(t, &layout.device())?,
