@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -451,6 +452,11 @@ fn with_aligned_sectors(
 impl Disk for ToolDevice {
     fn size_bytes(&self) -> u64 {
         self.size_bytes
+    }
+
+    fn prefetch(&mut self, bytes: Range<u64>) {
+        // After a failure, the bytes are read when they are needed.
+        let _ = self.cache.as_mut().map(|cache| cache.prefetch(bytes));
     }
 
     fn read(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), IoError> {

@@ -2,10 +2,11 @@
 //!
 //! The cache starts empty, because another node may have written to the device. This node's direct writes invalidate it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
@@ -17,10 +18,14 @@ const WINDOW_BYTES: NonZeroU64 = NonZeroU64::new(1 << 20).unwrap();
 const READS_BEFORE_PREFETCH: u8 = 3;
 /// The maximum number of windows whose reads are counted.
 const WINDOWS_MAX: usize = 1 << 12;
+/// The kernel shortens a larger read-ahead request, depending on the device.
+const REQUEST_BYTES_MAX: u64 = 128 << 10;
 
 pub struct ReadCache {
     file: File,
     reads: HashMap<u64, u8>,
+    /// The end of each range that was prefetched on request, by its start.
+    prefetched: BTreeMap<u64, u64>,
 }
 
 impl ReadCache {
@@ -29,10 +34,33 @@ impl ReadCache {
         let file = File::open(format!("/proc/self/fd/{}", direct.as_raw_fd()))?;
         fadvise(&file, 0, None, Advice::DontNeed)?;
 
-        Ok(ReadCache { file, reads: HashMap::new() })
+        Ok(ReadCache { file, reads: HashMap::new(), prefetched: BTreeMap::new() })
+    }
+
+    /// Starts to read `bytes` into the cache. Reads of them do not cause further read-ahead.
+    pub fn prefetch(&mut self, bytes: Range<u64>) -> io::Result<()> {
+        for start in bytes.clone().step_by(REQUEST_BYTES_MAX as usize) {
+            fadvise(
+                &self.file,
+                start,
+                NonZeroU64::new(REQUEST_BYTES_MAX.min(bytes.end - start)),
+                Advice::WillNeed,
+            )?;
+        }
+
+        self.prefetched.insert(bytes.start, bytes.end);
+        Ok(())
     }
 
     pub fn read(&mut self, at: u64, bytes: &mut [u8]) -> io::Result<()> {
+        if self.prefetched.range(..=at).next_back().is_none_or(|(_, end)| *end <= at) {
+            self.count_read(at)?;
+        }
+
+        self.file.read_exact_at(bytes, at)
+    }
+
+    fn count_read(&mut self, at: u64) -> io::Result<()> {
         if self.reads.len() >= WINDOWS_MAX {
             self.reads.clear();
         }
@@ -44,7 +72,7 @@ impl ReadCache {
             fadvise(&self.file, start, Some(WINDOW_BYTES), Advice::WillNeed)?;
         }
 
-        self.file.read_exact_at(bytes, at)
+        Ok(())
     }
 }
 

@@ -1,6 +1,7 @@
 //! The synchronous disk interface of the tools, and an in-memory overlay.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use block::{IoError, IoErrorKind, SparseBytes};
 
@@ -14,6 +15,8 @@ pub trait Disk {
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError>;
     /// Returns when all earlier writes are on stable storage.
     fn flush(&mut self) -> Result<(), IoError>;
+    /// Announces that these bytes will be read soon. A disk without a cache ignores the hint.
+    fn prefetch(&mut self, _bytes: Range<u64>) {}
 }
 
 impl<D: Disk + ?Sized> Disk for &mut D {
@@ -31,6 +34,10 @@ impl<D: Disk + ?Sized> Disk for &mut D {
 
     fn flush(&mut self) -> Result<(), IoError> {
         (**self).flush()
+    }
+
+    fn prefetch(&mut self, bytes: Range<u64>) {
+        (**self).prefetch(bytes);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Directs writes to the disk or to memory, and enforces their order.
 
+use std::ops::Range;
+
 use block::{IoError, IoErrorKind};
 
 use crate::ondisk::{Disk, Geometry, Overlay, SUPERBLOCK_OFFSET};
@@ -47,6 +49,11 @@ impl<'a> RepairDisk<'a> {
         let mut block = self.zeroed_block();
         self.read(at.saturating_mul(self.geometry.bytes()), &mut block)?;
         Ok(block)
+    }
+
+    pub fn prefetch_blocks(&mut self, blocks: Range<u64>) {
+        let bytes = self.geometry.bytes();
+        self.disk.inner_mut().prefetch(blocks.start * bytes..blocks.end * bytes);
     }
 
     /// Writes blocks that nothing on the disk points to yet.

@@ -1,6 +1,7 @@
 //! Finds every inode, every directory entry and every claim on a block. The scan neither writes nor prompts.
 
 use std::collections::HashMap;
+use std::ops::Range;
 
 use crate::ondisk::resource_group::BlockState;
 use crate::ondisk::{Dinode, InodeType, Leaf, MetaType, dirents};
@@ -13,6 +14,10 @@ use crate::repair::{RepairError, RepairPass};
 /// The maximum number of extra links to directories that the scan remembers as candidates for their parents. Any further links are
 /// removed without being considered.
 const DUPLICATE_LINKS_MAX: usize = 1 << 20;
+/// The maximum number of bytes of inodes that are prefetched. More might be evicted from the cache before their use.
+const PREFETCH_BYTES_MAX: u64 = 1 << 30;
+/// Inodes that are at most this many blocks apart are prefetched in one request.
+const PREFETCH_GAP_MAX: u64 = 4;
 
 /// An entry that refers to a directory.
 #[derive(Clone, Copy)]
@@ -41,6 +46,8 @@ impl RepairRun<'_> {
         let inodes = |group: &crate::repair::allocation_map::GroupBitmaps| group.on_disk.count()[3] as usize;
         let mut scan =
             ReferenceScan { expected: self.map.groups.iter().map(inodes).sum(), ..ReferenceScan::default() };
+
+        self.prefetch_inodes();
 
         for top in [self.superblock.master, self.superblock.root] {
             let formal = if self.is_in_data_area(top.addr) {
@@ -88,6 +95,35 @@ impl RepairRun<'_> {
 
         self.resolve_duplicate_inums();
         Ok(())
+    }
+
+    /// Prefetches the inodes in the order of the bitmaps, because the scan visits them in the order of their names' hashes.
+    fn prefetch_inodes(&mut self) {
+        let inodes = self.map.groups.iter().flat_map(|group| {
+            let slots = group.on_disk.find(0, &[BlockState::Dinode]);
+            slots.map(|slot| group.index.data0 + u64::from(slot))
+        });
+
+        let mut runs: Vec<Range<u64>> = Vec::new();
+        let mut blocks = 0;
+        for at in inodes {
+            if runs.last().is_none_or(|run| run.end + PREFETCH_GAP_MAX < at) {
+                runs.push(at..at);
+            }
+
+            if let Some(run) = runs.last_mut() {
+                blocks += at + 1 - run.end;
+                run.end = at + 1;
+            }
+
+            if blocks * self.geometry.bytes() >= PREFETCH_BYTES_MAX {
+                break;
+            }
+        }
+
+        for run in runs {
+            self.disk.prefetch_blocks(run);
+        }
     }
 
     fn visit_unreferenced(&mut self, scan: &mut ReferenceScan, at: u64) -> RepairResult {
