@@ -10,7 +10,6 @@ use std::time::Duration;
 use crate::fs::{Glock, GlockMode};
 use crate::node::accounting::Accounting;
 use crate::node::cache::KernelCache;
-use crate::node::cache::invalidate::DENTRY_EXPIRY;
 use crate::node::context::MountContext;
 use crate::node::disk::DiskIo;
 use crate::node::error::NodeError;
@@ -30,6 +29,9 @@ const GLOCK_IDLE_TIME: Duration = Duration::from_micros(500);
 const WAIT_CREDIT_MAX: Duration = Duration::from_millis(20);
 /// The upper limit of a glock's hold time. The hold time keeps a glock from bouncing between nodes.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(200);
+/// A busy glock is held for twice as long as its demotion takes. That time doubles up to this many times while demotions keep
+/// interrupting this node's work.
+const HOLD_DOUBLINGS_MAX: u8 = 2;
 /// How long a demotion waits for operations that have pinned the glock.
 const PIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of glocks that are dropped concurrently when there are too many.
@@ -83,10 +85,7 @@ impl Demotion {
             return;
         }
 
-        // The kernel caches no further directory entries under this glock.
-        let expiry = self.mount.host.now() + DENTRY_EXPIRY;
-        self.glocks.entry(glock, |entry| entry.dentry_lease_until = entry.dentry_lease_until.min(expiry));
-
+        self.cache.shorten_dentry_leases(glock);
         self.mount.start(&self.me, async move |this| {
             // This fails only if the mount has ended, which releases all glocks.
             let _ = this.run_demotion(glock).await;
@@ -105,29 +104,27 @@ impl Demotion {
     async fn await_idle_or_hold_expiry(&self, glock: Glock) -> Result<(), NodeError> {
         let topic = WaitTopic::Glock(glock);
         let is_hold_expired = || self.glocks.peek(glock, |entry| entry.is_hold_expired);
-        let GlockEntry { since, min_hold_time, last_wait, demote_request, dentry_lease_until, .. } =
+        let GlockEntry { since, demotion_time, interruptions, last_wait, demote_request, .. } =
             self.glocks.peek(glock, GlockEntry::clone);
         if demote_request == Some(GlockMode::Exclusive) {
-            self.mount.until_or_deadline(topic, dentry_lease_until, is_hold_expired).await?;
+            self.mount.until_or_deadline(topic, self.cache.dentry_expiry(glock), is_hold_expired).await?;
         }
 
-        let end = since + min_hold_time.max(last_wait.min(WAIT_CREDIT_MAX)).max(GLOCK_IDLE_TIME);
+        let hold_time = (demotion_time * (2 << interruptions)).min(HOLD_TIME_MAX);
+        let end = since + hold_time.max(last_wait.min(WAIT_CREDIT_MAX)).max(GLOCK_IDLE_TIME);
+
+        // If the last pause was mistaken for the end of the work, wait for as long as that mistake costs.
+        let idle_time = if interruptions > 0 { demotion_time.max(GLOCK_IDLE_TIME) } else { GLOCK_IDLE_TIME };
         let mut last_uses = None;
 
         loop {
             let uses = Some(self.mount.fs.borrow().uses(glock));
             let is_idle = std::mem::replace(&mut last_uses, uses) == uses
                 && self.glocks.peek(glock, |entry| entry.pins == 0);
+            let now = self.mount.host.now();
             if is_idle
-                || self.mount.host.now() >= end
-                || self
-                    .mount
-                    .until_or_deadline(
-                        topic,
-                        end.min(self.mount.host.now() + GLOCK_IDLE_TIME),
-                        is_hold_expired,
-                    )
-                    .await?
+                || now >= end
+                || self.mount.until_or_deadline(topic, end.min(now + idle_time), is_hold_expired).await?
             {
                 return Ok(());
             }
@@ -163,10 +160,11 @@ impl Demotion {
             }
 
             let now = self.mount.host.now();
-            let dentry_lease_until = self.glocks.peek(glock, |entry| entry.dentry_lease_until);
-
             if to.is_none() {
-                self.mount.until_or_deadline(WaitTopic::Time, dentry_lease_until, || false).await?;
+                self.mount
+                    .until_or_deadline(WaitTopic::Time, self.cache.dentry_expiry(glock), || false)
+                    .await?;
+                self.cache.record_release(glock);
                 if is_enforced(SafetyRule::DropBlocks) {
                     self.mount.fs.borrow_mut().release_glock(glock);
                 }
@@ -180,7 +178,9 @@ impl Demotion {
 
                 (entry.is_hold_expired, entry.migrations) =
                     (false, (entry.migrations.0.saturating_add(1), now));
-                entry.min_hold_time = (now.since(started_at) * 2).min(HOLD_TIME_MAX);
+                entry.demotion_time = now.since(started_at);
+                entry.interruptions =
+                    if entry.waiters > 0 { HOLD_DOUBLINGS_MAX.min(entry.interruptions + 1) } else { 0 };
             });
 
             self.glocks.demote_glock(glock, to);

@@ -55,8 +55,6 @@ struct WrittenRange {
     at: u64,
     len: usize,
     grows_file: bool,
-    /// The range starts at or after the old end of the file.
-    is_past_end: bool,
     has_cleared_set_id: bool,
     /// The inode afterwards.
     inode: Dinode,
@@ -322,8 +320,8 @@ impl FileIo {
                 self.journal.mark_datasync_needed();
             }
 
-            let may_delay = written.is_past_end && !options.is_direct && !options.is_mapped;
-            if !(may_delay && self.disk.delay_append(&data_writes, &rest.data)) {
+            let may_delay = !options.is_direct && !options.is_mapped;
+            if !(may_delay && self.disk.delay_writes(&data_writes, &rest.data)) {
                 self.disk
                     .write_data(data_writes, &mut rest.data, changes_allocation || written.grows_file)
                     .await?;
@@ -412,18 +410,10 @@ impl FileIo {
         };
 
         let len = file_data::write_from(change, rest.file.block(), at, len, copy_prefix)?;
-        let is_past_end = at >= inode.size;
         let grows_file = at + len as u64 > inode.size;
         let inode = change.inode(rest.file.block())?;
 
-        Ok(WriteOutcome::Written(WrittenRange {
-            at,
-            len,
-            grows_file,
-            is_past_end,
-            has_cleared_set_id,
-            inode,
-        }))
+        Ok(WriteOutcome::Written(WrittenRange { at, len, grows_file, has_cleared_set_id, inode }))
     }
 
     /// Returns the first part of the writeback range `bytes` that may be written. A part that starts at `bytes.start` is never empty.

@@ -46,14 +46,20 @@ pub(crate) struct GlockEntry {
     pub drops: u32,
     /// When the glock was granted.
     pub since: Mono,
-    /// Twice the duration of the glock's last demotion. While the glock is in use, the node holds it for at least this long.
-    pub min_hold_time: Duration,
+    /// How long the glock's last demotion took.
+    pub demotion_time: Duration,
+    /// How many demotions in a row have made this node's operations wait.
+    pub interruptions: u8,
     /// How long the node waited for the last grant. A longer wait extends the minimum hold time.
     pub last_wait: Duration,
     /// How often the glock has moved to another node, and when it last did.
     pub migrations: (u32, Mono),
     /// The time until which the kernel may use cached entries of this directory.
     pub dentry_lease_until: Mono,
+    /// When the node last gave the glock up completely.
+    pub released_at: Option<Mono>,
+    /// For this long after `released_at`, the kernel caches no entries under the glock.
+    pub dentry_pause: Duration,
     pub value: Option<GlockValue>,
     /// Changes whenever the glock's inode may have been freed.
     pub era: u64,

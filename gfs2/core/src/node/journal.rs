@@ -123,6 +123,10 @@ impl Journal {
             return self.commit().await;
         }
 
+        if is_enforced(SafetyRule::SyncDelayedWrites) {
+            self.disk.await_delayed_writes().await?;
+        }
+
         self.disk.flush().await
     }
 

@@ -18,6 +18,7 @@
 //!   demote                                        gives a glock to another node
 //!   file_io, orphans, file_locks, directory_locks, accounting
 //!   growth                                        passes the sizes of open files between nodes
+//!   read_ahead                                    fetches glocks and inodes in batches
 //!   cache                                         what the kernel caches
 //!   operations                                    retries an operation until it has its blocks and glocks
 //!   glocks, journal
@@ -51,8 +52,8 @@
 //!   holds. Survivors take turns, under one lock, to replay unowned journals.
 //! - **A withdraw acts like a node failure without fencing.** The node stops writing, releases its journal, and makes the other
 //!   nodes enter recovery. Only then does it release its glocks.
-//! - **Glocks are prefetched in batches** for upcoming inodes, listed files, and directories that are being emptied.
-//! - **Small appends are collected in memory** until the commit that makes them reachable, or until other I/O touches their sectors
+//! - **Glocks are prefetched in batches** for upcoming inodes, and for files that are about to be visited or removed (`read_ahead.rs`).
+//! - **Small writes are collected in memory** until the next commit or sync, or until other I/O touches their sectors
 //!   (`write_behind.rs`).
 //! - **An open file needs no lock** until its inode's glock leaves the node.
 //! - **fcntl and flock locks** are decided locally by the holder of a per-file glock, which broadcasts those locks before the glock
@@ -64,7 +65,8 @@
 //!   dinode looks unchanged, so the node that frees it changes the glock's value. The new value makes other nodes check the bitmap.
 //!
 //! The kernel's cached attributes and pages are invalidated before a glock is released (invalidate.rs). Directory entries cannot be
-//! invalidated safely, so they are cached for 25 ms, and only if no other node wants the directory. Page invalidation waits for
+//! invalidated safely, so they are cached for 25 ms, unless other nodes keep changing the directory (dentries.rs).
+//! Page invalidation waits for
 //! FUSE requests and cannot be killed, so it runs in `gfs2-helper`, which closes the FUSE connection if the daemon dies.
 //!
 //! Most kernels do not pass sync(2) and syncfs(2) on to a FUSE mount. gfs2/engine/src/sync_sentinel explains how they reach the node.
@@ -91,6 +93,7 @@ mod operations;
 mod options;
 mod orphans;
 mod permissions;
+mod read_ahead;
 mod recovery;
 mod safety_rules;
 mod statistics;

@@ -20,6 +20,8 @@ pub(crate) enum SafetyRule {
     AwaitFence,
     /// A commit waits for file data.
     DataFirst,
+    /// fdatasync waits for the data that the node has delayed.
+    SyncDelayedWrites,
     /// A commit flushes before it writes its header.
     FlushFirst,
     /// A node without a valid lease writes nothing.
@@ -40,6 +42,10 @@ pub(crate) enum SafetyRule {
     Publish,
     /// A change of a file's owner does not complete while another node's kernel can still use the old owner.
     AwaitOwner,
+    /// A directory's glock is released only after the kernel's cached entries have expired.
+    AwaitDentries,
+    /// The kernel caches no entries while it may be repeating a call after ESTALE, because it repeats a call only once.
+    PauseAfterStale,
     /// When a rename moves a cached directory entry, the entry's expiry time moves with it to the new directory.
     MoveLeases,
     /// GETATTR for an open file also pushes the size into the kernel, because the kernel may discard the reply.
@@ -54,6 +60,8 @@ pub(crate) enum SafetyRule {
     AnnounceGrowth,
     /// The node keeps the glock until the system call of an append has returned.
     HoldAppend,
+    /// Only the last close of a file shows that its write calls have returned.
+    HoldUntilLastClose,
     /// An append ends with a short count if another node has written after its first part.
     ShortenAppend,
     /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.

@@ -1,16 +1,11 @@
-//! Invalidates the kernel's caches of files and directory entries before a glock is released.
+//! Invalidates the kernel's caches of a file before a glock is released.
 //!
 //! Attributes are invalidated immediately. Page invalidation waits for each locked page, and a page stays locked while its request
 //! waits for the glock's next grant. Such a page holds no stale data, so the node starts a second invalidation that skips the locked
 //! pages.
-//!
-//! Invalidating a directory entry needs the kernel's lock on the directory, which a process may hold while it waits for the
-//! directory's glock. Entries are therefore cached only for a short time, and the node waits for them to expire.
 
 use std::ops::Range;
 use std::time::Duration;
-
-use gfs2_formats::ondisk::Dinode;
 
 use crate::fs::{Glock, GlockMode};
 use crate::node::cache::KernelCache;
@@ -19,13 +14,6 @@ use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
-/// How long the kernel may cache a directory entry.
-const DENTRY_LEASE: Duration = Duration::from_millis(25);
-/// The maximum lifetime of a cached entry, counted from the return of the system call. It is longer than `DENTRY_LEASE` because
-/// the kernel counts in ticks.
-pub(crate) const DENTRY_EXPIRY: Duration = Duration::from_millis(50);
-/// The kernel starts an entry's timeout only when the calling process runs again, which may be this much later.
-const DENTRY_START_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The delay before an invalidation is repeated around the locked pages.
 const INVALIDATE_RETRY_DELAY: Duration = Duration::from_millis(2);
 /// How many times to retry if the kernel does not yet know a file that was reported to it.
@@ -57,81 +45,6 @@ fn pages_of(bytes: Range<u64>) -> Range<u64> {
 }
 
 impl KernelCache {
-    /// How long the kernel may cache an entry that was just found in `directory`.
-    ///
-    /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without sending a
-    /// request. A directory's own glock protects its cached owner. A file's cached owner is protected by [`Glock::Owners`]. If the
-    /// file's own glock were used instead, every writer would have to wait after another node's lookup. See
-    /// [`KernelCache::await_owner_cache_expiry`].
-    pub(crate) fn grant_dentry_lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
-        let now = self.mount.is_shared().then(|| self.mount.host.now())?;
-        let owner_glock = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
-        let glocks = [directory.glock(), owner_glock];
-        if glocks.into_iter().any(|glock| self.glocks.is_contended(glock, now))
-            || !self.glocks.request(owner_glock, GlockMode::Shared)
-        {
-            return Some(Duration::ZERO);
-        }
-
-        for glock in glocks {
-            self.glocks.entry(glock, |entry| entry.dentry_lease_until = now + DENTRY_START_DELAY_MAX);
-        }
-
-        Some(DENTRY_LEASE)
-    }
-
-    /// Carries the expiry time of cached entries over to the target directory of a rename, because the kernel moves the entry
-    /// with its timeout.
-    pub(crate) fn transfer_dentry_leases(&self, from: FileId, to: FileId) {
-        if self.mount.is_shared() {
-            let dentry_lease_until = self.glocks.peek(from.glock(), |entry| entry.dentry_lease_until);
-            let soon = self.mount.host.now() + DENTRY_EXPIRY;
-            self.glocks.entry(to.glock(), |entry| {
-                entry.dentry_lease_until = entry.dentry_lease_until.max(if entry.demote_request.is_some() {
-                    dentry_lease_until.min(soon)
-                } else {
-                    dentry_lease_until
-                });
-            });
-        }
-    }
-
-    /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's timeout
-    /// started late because the calling process was not scheduled. Returns true only once per entry. The caller then returns ESTALE,
-    /// and the kernel repeats the lookup. That lookup is not cached, so the retry passes this check.
-    pub(crate) fn may_have_stale_dentry(&self, file: FileId) -> bool {
-        let Some(Some((directory, since))) = self.update_referenced(file, |state| state.dentry_lease) else {
-            return false;
-        };
-
-        let has_moved =
-            self.glocks.peek(directory, |entry| entry.migrations.0 > 0 && entry.migrations.1 >= since);
-        let may_be_stale = has_moved && self.mount.host.now() < since + DENTRY_START_DELAY_MAX;
-        self.update_referenced(file, |state| state.dentry_lease.take_if(|_| may_be_stale));
-        may_be_stale
-    }
-
-    /// Waits until no other node's kernel can still use a file's previous owner. The wait ends when the entries that were cached
-    /// before this node got the glock have expired, or when no other node caches entries. In a series of owner changes, only the first
-    /// one waits, and only briefly. No change waits for a failed node.
-    pub(crate) async fn await_owner_cache_expiry(&self, file: FileId) -> Result<(), NodeError> {
-        let is_private = self.update_referenced(file, |state| state.is_private) == Some(true);
-        let expires_at = self.glocks.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
-        if self.mount.is_shared()
-            && !is_private
-            && self.mount.host.now() < expires_at
-            && is_enforced(SafetyRule::AwaitOwner)
-        {
-            self.mount
-                .until_or_deadline(WaitTopic::Glock(Glock::Owners), expires_at, || {
-                    self.glocks.request(Glock::Owners, GlockMode::Exclusive)
-                })
-                .await?;
-        }
-
-        Ok(())
-    }
-
     /// Runs a request for which the kernel may have locked the pages of `bytes`.
     pub async fn with_locked_pages<T>(
         &self,

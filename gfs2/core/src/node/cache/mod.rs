@@ -5,7 +5,8 @@
 
 pub(crate) mod access_recheck;
 mod append;
-pub(crate) mod invalidate;
+mod dentries;
+mod invalidate;
 mod kernel_size;
 pub(crate) mod mmap;
 
@@ -29,6 +30,7 @@ use crate::node::file_id::FileId;
 use crate::node::glocks::Glocks;
 use crate::node::host::LogLevel;
 use crate::node::operations::{OpContext, Operations};
+use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// The result of a lookup. It adds one kernel reference to the file, until `Node::forget`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +90,8 @@ struct InodeTable {
     cached_hole_blocks: BTreeMap<FileId, u64>,
     /// The files whose opens allow writable mappings.
     mappable: BTreeSet<FileId>,
+    /// Until this time, the kernel may be repeating a call that failed with ESTALE.
+    retries_until: Mono,
 }
 
 /// What the node knows about the kernel's caches.
@@ -146,11 +150,10 @@ impl KernelCache {
     pub(crate) fn inode(&self, view: &dyn BlockView, file: FileId) -> OpResult<Dinode> {
         let fs = view.file_system();
         let at = file.block();
-        let stale = OpError::Refused(UserError::Stale);
         let (checked, is_freed) =
             self.update_referenced(file, |state| (state.checked, state.is_freed)).unwrap_or_default();
         if is_freed || checked.is_none() && at >= fs.system().blocks {
-            return Err(stale);
+            return Err(self.stale().into());
         }
         if fs.granted_mode(file.glock()).is_none() {
             return Err(OpError::Lock(file.glock(), view.requested_mode()));
@@ -165,7 +168,7 @@ impl KernelCache {
         let inode = inode.filter(|inode| FileId::of(inode.inum) == file && !inode.has(DinodeFlags::SYSTEM));
         self.update_referenced(file, |state| (state.checked, state.is_freed) = (Some(era), inode.is_none()));
 
-        inode.ok_or(stale)
+        inode.ok_or_else(|| self.stale().into())
     }
 
     /// Adds a kernel reference to an inode that is about to be sent in a reply. This node must hold its glock.
@@ -244,6 +247,12 @@ impl KernelCache {
         let remaining = self.update_referenced(file, |state| {
             state.opens = state.opens.saturating_sub(1);
             state.writable_map_opens = state.writable_map_opens.saturating_sub(maps.into());
+
+            // A call keeps its descriptor open, so it has returned. Asking the host would cost a thread for each file.
+            if state.opens == 0 || !is_enforced(SafetyRule::HoldUntilLastClose) {
+                (state.open_call, state.cut_call) = (None, None);
+            }
+
             (state.opens, state.writable_map_opens)
         });
 

@@ -222,13 +222,13 @@ impl DiskIo {
         runs.into_iter().map(run).collect()
     }
 
-    /// Performs the data writes of a change. Moves the buffers out of `data` if they all go into one request. `is_new` means that
-    /// the written bytes were not part of the file before.
+    /// Performs the data writes of a change. Moves the buffers out of `data` if they all go into one request. With `is_fatal`, a
+    /// failure withdraws the mount.
     pub(crate) async fn write_data(
         &self,
         writes: Vec<DataWrite>,
         data: &mut Bufs,
-        is_new: bool,
+        is_fatal: bool,
     ) -> Result<(), NodeError> {
         if writes.is_empty() {
             return Ok(());
@@ -236,19 +236,19 @@ impl DiskIo {
 
         let runs = self.coalesce_writes(writes);
         let ranges = runs.iter().map(|run| run.span.clone()).collect();
-        self.in_sequence(ranges, true, self.write_runs(runs, data, is_new)).await
+        self.in_sequence(ranges, true, self.write_runs(runs, data, is_fatal)).await
     }
 
     pub(crate) async fn write_runs(
         &self,
         runs: Vec<WriteRun>,
         data: &mut Bufs,
-        is_new: bool,
+        is_fatal: bool,
     ) -> Result<(), NodeError> {
         let written = self.submit_runs(runs, data).await;
-        if let (Err(NodeError::Io(e)), true) = (&written, is_new) {
-            // Withdraw, because a commit would expose another file's old data.
-            self.mount.withdraw(&format!("cannot write new file data: {e}"));
+        if let (Err(NodeError::Io(e)), true) = (&written, is_fatal) {
+            // Withdraw, because a commit would expose another file's old data, or a read would miss an acknowledged write.
+            self.mount.withdraw(&format!("cannot write file data: {e}"));
         }
         written
     }

@@ -1,10 +1,12 @@
-//! Collects small appends in memory, so that many of them reach the disk as one request.
+//! Collects small writes in memory, so that their callers do not wait for the disk and adjacent writes become one request.
 //!
-//! Data past the old end of a file is unreachable on the disk until a commit records the new size, and an I/O error on such data
-//! withdraws the mount. Delaying the write until the commit therefore loses nothing that a crash would have preserved.
+//! The kernel's own write-back cache cannot do this, because with it the kernel ignores the sizes and times that other nodes set.
+//! A delayed write that fails withdraws the mount. Otherwise, reads would return older data than an acknowledged write.
 //!
-//! Invariant: a run is queued for writing before any later I/O on its sectors, and before the next commit.
+//! Invariant: a run is written before any later I/O on its sectors, before the next commit or fdatasync completes, and before its
+//! file's glock is demoted.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use block::Bufs;
@@ -12,15 +14,17 @@ use block::Bufs;
 use crate::fs::{DataWrite, WriteSource};
 use crate::node::disk::DiskIo;
 use crate::node::disk::data_io::{fill, write_len};
+use crate::node::error::NodeError;
+use crate::node::executor::WaitTopic;
 
-/// The largest append that is delayed. For a larger one, the copy costs more than the request.
-const APPEND_BYTES_MAX: u64 = 64 << 10;
+/// The largest write that is delayed. For a larger one, the copy costs more than the request.
+const WRITE_BYTES_MAX: u64 = 64 << 10;
 /// The size at which a run is written without waiting for a commit.
 const RUN_BYTES_MAX: usize = 512 << 10;
 /// The maximum number of runs that are being collected. Each file that is being appended to needs one.
 const RUNS_MAX: usize = 16;
-/// While this many runs are being written, appends are not delayed, so that their callers wait for the disk.
-const WRITING_MAX: usize = 16;
+/// While this many runs are being written, writes are not delayed, so that their callers wait for the disk.
+const WRITING_MAX: usize = 64;
 
 /// Contiguous bytes that belong at a byte offset of the disk.
 #[derive(Debug)]
@@ -35,13 +39,13 @@ impl DelayedRun {
     }
 }
 
-/// The appends that have not reached the disk.
+/// The writes that have not reached the disk.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBehind {
     /// The runs that are being collected, least recently used first. No two of them share a sector.
     runs: Vec<DelayedRun>,
-    /// The number of runs that are being written.
-    writing: usize,
+    /// The sequence numbers of the runs that are being written.
+    writing: BTreeSet<u64>,
 }
 
 /// The range that the writes fill, or `None` if they leave a gap.
@@ -57,17 +61,16 @@ fn contiguous_span(writes: &[DataWrite]) -> Option<Range<u64>> {
 }
 
 impl DiskIo {
-    /// Takes over the writes of a change that lies entirely past the old end of its file. Returns false if the caller must perform
-    /// them itself.
-    pub(crate) fn delay_append(&self, writes: &[DataWrite], data: &Bufs) -> bool {
-        let Some(span) = contiguous_span(writes).filter(|span| span.end - span.start <= APPEND_BYTES_MAX)
+    /// Takes over the data writes of a change. Returns false if the caller must perform them itself.
+    pub(crate) fn delay_writes(&self, writes: &[DataWrite], data: &Bufs) -> bool {
+        let Some(span) = contiguous_span(writes).filter(|span| span.end - span.start <= WRITE_BYTES_MAX)
         else {
             return false;
         };
 
         let mut run = {
             let state = &mut *self.write_behind.borrow_mut();
-            if state.writing >= WRITING_MAX {
+            if state.writing.len() >= WRITING_MAX {
                 return false;
             }
 
@@ -114,17 +117,28 @@ impl DiskIo {
         self.start_delayed_writes(std::slice::from_ref(&(0..u64::MAX)));
     }
 
+    /// Returns when the writes that were delayed so far have completed.
+    pub(crate) async fn await_delayed_writes(&self) -> Result<(), NodeError> {
+        self.start_all_delayed_writes();
+        let last = self.write_behind.borrow().writing.last().copied();
+        let is_written =
+            || self.write_behind.borrow().writing.first().is_none_or(|first| Some(*first) > last);
+
+        self.mount.until(WaitTopic::DataIo, is_written).await
+    }
+
     fn start_run(&self, DelayedRun { at, bytes }: DelayedRun) {
         let sequence =
             self.in_flight_ranges.borrow_mut().push(vec![self.sectors(at, bytes.len() as u64)], true);
-        self.write_behind.borrow_mut().writing += 1;
+        self.write_behind.borrow_mut().writing.insert(sequence);
 
         self.mount.start(&self.me, async move |this| {
             let runs = this.coalesce_writes(vec![DataWrite { at, source: WriteSource::Bytes(bytes) }]);
             let work =
                 async { this.mount.withdraw_on_error(this.write_runs(runs, &mut Bufs::new(), true).await) };
             this.in_turn(sequence, work).await;
-            this.write_behind.borrow_mut().writing -= 1;
+            this.write_behind.borrow_mut().writing.remove(&sequence);
+            this.mount.tasks.wake(WaitTopic::DataIo);
         });
     }
 }

@@ -80,12 +80,12 @@ impl Node {
             let is_stale = inode.links == 0
                 && self.cache.update_referenced(file, |state| state.may_reopen || state.opens > 0)
                     != Some(true);
-            if is_stale { Err(UserError::Stale.into()) } else { Ok(inode) }
+            if is_stale { Err(self.cache.stale().into()) } else { Ok(inode) }
         });
 
         let inode = opened.await?;
         if self.cache.may_have_stale_dentry(file) {
-            return Err(UserError::Stale.into());
+            return Err(self.cache.stale().into());
         }
 
         self.cache.opened(file, maps);

@@ -35,6 +35,7 @@ use crate::node::operations::Operations;
 use crate::node::options::{Atime, NodeOptions};
 use crate::node::orphans::Orphans;
 use crate::node::permissions::Permissions;
+use crate::node::read_ahead::ReadAhead;
 use crate::node::recovery::Recovery;
 
 /// One node's mount of a file system. Each part uses only the parts that are listed before it.
@@ -48,6 +49,7 @@ pub struct Node {
     pub(crate) operations: Rc<Operations>,
     /// What the kernel caches.
     pub cache: Rc<KernelCache>,
+    read_ahead: Rc<ReadAhead>,
     pub(crate) growth: Rc<Growth>,
     /// Reads and writes.
     pub io: Rc<FileIo>,
@@ -65,7 +67,6 @@ pub struct Node {
     permissions: Permissions,
     /// When access times are updated for files, and for directories. See [`Node::set_atime`].
     atime: Cell<(Atime, Atime)>,
-    removal_streak: Cell<RemovalStreak>,
 }
 
 impl Node {
@@ -93,6 +94,7 @@ impl Node {
             let operations = Operations::new(&mount, &disk, &journal, &glocks);
             let cache = KernelCache::new(&mount, &disk, &glocks, &operations);
 
+            let read_ahead = ReadAhead::new(&mount, &disk, &glocks, &cache);
             let growth = Growth::new(&mount, &glocks, &cache);
             let io = FileIo::new(&mount, &disk, &journal, &glocks, &operations, &cache, &growth);
             let orphans = Orphans::new(&mount, &disk, &glocks, &operations, &cache);
@@ -123,6 +125,7 @@ impl Node {
                 glocks,
                 operations,
                 cache,
+                read_ahead,
                 growth,
                 io,
                 orphans,
@@ -133,7 +136,6 @@ impl Node {
                 recovery,
                 admin,
                 atime: Cell::default(),
-                removal_streak: Cell::default(),
             }
         });
 
@@ -292,10 +294,6 @@ impl Node {
         self.mount.sleep(time).await
     }
 }
-
-/// The number of consecutive removals, and the time of the last one.
-#[derive(Clone, Copy, Debug, Default)]
-struct RemovalStreak(usize, Mono);
 
 /// A fuzz target that decodes another node's message.
 #[cfg(feature = "fuzzing")]

@@ -2,31 +2,19 @@
 
 use std::time::Duration;
 
-use gfs2_formats::ondisk::{Dinode, FieldFault, InodeType, Inum, dirents};
+use gfs2_formats::ondisk::{Dinode, FieldFault, Inum};
 
 use crate::fs::directory::DirEntry;
 use crate::fs::namespace::{NewInode, RenameMode};
-use crate::fs::{
-    BlockView, FsChange, Glock, GlockMode, OpError, OpResult, UserError, acl, directory, namespace,
-};
+use crate::fs::{BlockView, FsChange, OpResult, UserError, acl, directory, namespace};
 use crate::node::cache::LookupResult;
 use crate::node::error::NodeError;
-use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
 use crate::node::mounted_node::Node;
 use crate::node::operations::OpContext;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
-/// How long a listing waits for the glocks of its files. If a file's glock is not granted in time, the kernel needs a separate request
-/// for that file's attributes.
-const READDIR_GLOCK_TIMEOUT: Duration = Duration::from_millis(20);
 const SETUID: u32 = 0o4000;
-/// The maximum time between two removals of one streak.
-const REMOVAL_STREAK_GAP: Duration = Duration::from_millis(100);
-/// A streak of this many removals suggests that a whole directory is being emptied.
-const REMOVAL_STREAK_MIN: usize = 8;
-/// The maximum number of glocks that are prefetched for upcoming removals.
-const PREFETCH_MAX: usize = 1024;
 
 /// A request to create an inode.
 #[derive(Clone, Debug, Default)]
@@ -70,7 +58,12 @@ impl Node {
             let found = directory::lookup(view, directory.block(), name)?;
             found.map(|(inum, _)| read_entry_inode(view, directory.block(), inum)).transpose()
         });
-        Ok(found.await?.map(|inode| self.listed(directory, inode)))
+
+        let start = self.read_ahead.start();
+        let Some(inode) = found.await? else { return Ok(None) };
+        self.read_ahead.looked_up(start, directory);
+
+        Ok(Some(self.listed(directory, inode)))
     }
 
     /// Creates a file, a directory, a symbolic link or a special file.
@@ -104,7 +97,12 @@ impl Node {
             )
         });
 
-        let found = self.listed(directory, created.await?);
+        let created = created.await;
+        if created == Err(UserError::Exists.into()) {
+            self.cache.expect_retry();
+        }
+
+        let found = self.listed(directory, created?);
         self.cache.update_referenced(FileId::of(found.inode.inum), |state| state.is_private = true);
         self.commit_new_entry(found).await
     }
@@ -174,40 +172,10 @@ impl Node {
             namespace::remove(change, directory.block(), name, is_directory)
         };
 
-        let super::RemovalStreak(count, last) = self.removal_streak.get();
-        let started_at = self.mount.host.now();
-        let count = if started_at.since(last) < REMOVAL_STREAK_GAP { count + 1 } else { 1 };
-        let requests = self.mount.counts.borrow().requests;
-
+        let start = self.read_ahead.start();
         self.remove_link(0, remove).await?;
-        self.removal_streak.set(super::RemovalStreak(count, self.mount.host.now()));
-
-        if count >= REMOVAL_STREAK_MIN && self.mount.counts.borrow().requests != requests {
-            self.prefetch_unlink_glocks(directory, name, count.min(PREFETCH_MAX));
-        }
+        self.read_ahead.removed(start, directory, name, is_directory);
         Ok(())
-    }
-
-    /// Prefetches the glocks of `count` files that are likely to be removed next: those listed after `name`, and then those
-    /// before it.
-    fn prefetch_unlink_glocks(&self, directory: FileId, name: &[u8], count: usize) {
-        let read = |cookie| {
-            self.mount.fs.borrow().with_view(|view| directory::read(view, directory.block(), cookie, count))
-        };
-
-        // Skip directory blocks that are not cached.
-        let mut entries = read(u64::from(dirents::hash(name)) << 16).unwrap_or_default();
-        if entries.len() < count {
-            entries.extend(read(0).unwrap_or_default());
-        }
-
-        let now = self.mount.host.now();
-        let files = entries.iter().filter(|dirent| dirent.kind != InodeType::Directory);
-        for glock in files.take(count).map(|dirent| Glock::Inode(dirent.inum.addr)) {
-            if !self.glocks.is_contended(glock, now) {
-                self.glocks.request(glock, GlockMode::Exclusive);
-            }
-        }
     }
 
     /// Renames an entry, atomically for all nodes.
@@ -250,8 +218,12 @@ impl Node {
             directory::read(view, directory.block(), cookie, wanted)
         };
 
+        if cookie == 0 {
+            self.read_ahead.entering(directory);
+        }
+
         let mut entries = self.operations.with_view(read).await?;
-        if plus && self.prefetch_inodes(&entries).await? {
+        if plus && self.read_ahead.fetch_listed(directory, &entries).await? {
             entries = self.operations.with_view(read).await?;
         }
 
@@ -275,35 +247,5 @@ impl Node {
             (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.mount.host.now()));
         self.cache.update_referenced(FileId::of(inode.inum), |state| state.dentry_lease = dentry_lease);
         found
-    }
-
-    /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
-    async fn prefetch_inodes(&self, entries: &[DirEntry]) -> Result<bool, NodeError> {
-        let inodes = || entries.iter().filter(|dirent| dirent.name != b"..").map(|dirent| dirent.inum.addr);
-        let lacks_glock = |at: &u64| self.mount.fs.borrow().granted_mode(Glock::Inode(*at)).is_none();
-        let requested: Vec<Glock> = inodes().filter(lacks_glock).map(Glock::Inode).collect();
-        for glock in requested.iter() {
-            _ = self.glocks.request(*glock, GlockMode::Shared);
-        }
-
-        let deadline = self.mount.host.now() + READDIR_GLOCK_TIMEOUT;
-        for glock in &requested {
-            self.mount
-                .until_or_deadline(WaitTopic::Glock(*glock), deadline, || {
-                    self.glocks.peek(*glock, |entry| entry.is_usable)
-                })
-                .await?;
-        }
-
-        let missing = inodes().filter_map(|at| {
-            match self.mount.fs.borrow().with_view(|view| view.block(at, at).map(drop)) {
-                Err(OpError::Missing(blocks)) => Some(blocks),
-                _ => None,
-            }
-        });
-
-        let missing: Vec<_> = missing.flatten().collect();
-        self.disk.load(&missing).await?;
-        Ok(!(requested.is_empty() && missing.is_empty()))
     }
 }

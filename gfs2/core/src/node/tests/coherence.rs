@@ -25,7 +25,7 @@ const DELAY: u64 = 20_000;
 const RECORD: usize = 100;
 
 /// Creates two nodes that both have the same empty file open.
-fn shared_file(seed: u64) -> (Rc<SimCluster>, [Rc<SimMount>; 2], FileId) {
+pub fn shared_file(seed: u64) -> (Rc<SimCluster>, [Rc<SimMount>; 2], FileId) {
     let (world, a, b) = two_nodes(seed);
     let [file, _] = [&a, &b].map(|mount| {
         as_user(mount, async |user| {
@@ -63,7 +63,7 @@ async fn forget_watcher(mount: &SimMount, file: FileId, other: NodeId) {
     mount.node().growth.drop_node_watches(other);
 }
 
-async fn read(mount: &SimMount, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
+pub async fn read(mount: &SimMount, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
     let chunks = mount.node().io.read(file, 0, len as u64, is_cached).await.unwrap();
     chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect()
 }
@@ -228,7 +228,12 @@ fn write_does_not_wait_for_a_node_that_has_closed_the_file_or_withdrawn() {
 }
 
 /// Sends one request of the appending system call number `serial`, and returns how many bytes were written.
-async fn append_piece(mount: &SimMount, file: FileId, serial: u64, (offset, len): (usize, usize)) -> usize {
+pub async fn append_piece(
+    mount: &SimMount,
+    file: FileId,
+    serial: u64,
+    (offset, len): (usize, usize),
+) -> usize {
     let call = WriteCall { thread: USER, serial };
     mount.kernel.borrow_mut().write_calls = vec![call];
 

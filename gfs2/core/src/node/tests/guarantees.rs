@@ -34,7 +34,7 @@ fn create_filled_file(mount: &Rc<SimMount>, name: &'static str, blocks: usize) -
     mount.world().on(mount, async move |mount| fill(mount, name, blocks).await).0.unwrap()
 }
 
-fn lookup(mount: &Rc<SimMount>, name: &'static str) -> Option<crate::node::LookupResult> {
+pub fn lookup(mount: &Rc<SimMount>, name: &'static str) -> Option<crate::node::LookupResult> {
     mount
         .world()
         .on(mount, async |mount| mount.node().lookup(mount.node().cache.root(), name.as_bytes()).await)

@@ -3,6 +3,7 @@
 //!
 //! `SEED=7 TRACE=1 cargo test -p plinth-gfs2-core simulated_cluster -- --nocapture` traces one simulation, and `SEEDS=10000` runs many.
 
+mod caching;
 mod cluster;
 mod coherence;
 mod data_workload;
@@ -12,6 +13,7 @@ mod image;
 mod kernel;
 mod lock_manager;
 mod oracle;
+mod read_ahead;
 mod scenarios;
 mod sim_mount;
 mod simulations;
@@ -48,6 +50,10 @@ fn detecting_scenario(rule: SafetyRule) -> (fn(u64), u64) {
         SafetyRule::AnnounceGrowth => (coherence::an_open_file_is_extended, 0),
         SafetyRule::ShortenAppend => (coherence::an_append_stalls, 0),
         SafetyRule::HoldAppend | SafetyRule::CheckPlacement => (coherence::appends_arrive_in_pieces, 0),
+        SafetyRule::HoldUntilLastClose => (caching::a_file_is_closed_during_an_append, 0),
+        SafetyRule::SyncDelayedWrites => (caching::overwrites_are_synced, 0),
+        SafetyRule::AwaitDentries => (caching::a_shared_directory_changes, 0),
+        SafetyRule::PauseAfterStale => (caching::an_open_is_repeated, 0),
         SafetyRule::RecheckAccess => (coherence::a_file_is_made_private, 0),
         SafetyRule::MaskWriteback => (coherence::a_page_is_mapped_and_written, 0),
         SafetyRule::GuardBeforeRelease | SafetyRule::GuardBeforeOpen => {
@@ -106,6 +112,10 @@ fn simulator_detects_every_broken_safety_rule_long_running() {
         MaskWriteback,
         GuardBeforeRelease,
         GuardBeforeOpen,
+        HoldUntilLastClose,
+        SyncDelayedWrites,
+        AwaitDentries,
+        PauseAfterStale,
     ];
 
     for rule in rules {

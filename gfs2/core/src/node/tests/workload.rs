@@ -135,7 +135,7 @@ impl<'a> SimUser<'a> {
         });
     }
 
-    fn add_reference(&mut self, key: &Key, found: &LookupResult) -> UserResult<FileId> {
+    pub fn add_reference(&mut self, key: &Key, found: &LookupResult) -> UserResult<FileId> {
         let file = FileId::of(found.inode.inum);
         self.mount.inode(file, |inode| {
             inode.lookups += 1;
