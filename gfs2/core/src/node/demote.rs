@@ -51,16 +51,18 @@ pub(crate) struct Demotion {
     accounting: Rc<Accounting>,
 }
 
+type LowerParts<'a> = (
+    &'a Rc<MountContext>,
+    &'a Rc<DiskIo>,
+    &'a Rc<Journal>,
+    &'a Rc<Glocks>,
+    &'a Rc<KernelCache>,
+    &'a Rc<Growth>,
+);
+
 impl Demotion {
     pub(crate) fn new(
-        (mount, disk, journal, glocks, cache, growth): (
-            &Rc<MountContext>,
-            &Rc<DiskIo>,
-            &Rc<Journal>,
-            &Rc<Glocks>,
-            &Rc<KernelCache>,
-            &Rc<Growth>,
-        ),
+        (mount, disk, journal, glocks, cache, growth): LowerParts<'_>,
         orphans: &Rc<Orphans>,
         file_locks: &Rc<FileLocks>,
         accounting: &Rc<Accounting>,

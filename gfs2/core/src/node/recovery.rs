@@ -101,16 +101,18 @@ pub(crate) struct Recovery {
     rounds: RefCell<RoundState>,
 }
 
+type LowerParts<'a> = (
+    &'a Rc<MountContext>,
+    &'a Rc<DiskIo>,
+    &'a Rc<Journal>,
+    &'a Rc<Glocks>,
+    &'a Rc<Operations>,
+    &'a Rc<Growth>,
+);
+
 impl Recovery {
     pub(crate) fn new(
-        (mount, disk, journal, glocks, operations, growth): (
-            &Rc<MountContext>,
-            &Rc<DiskIo>,
-            &Rc<Journal>,
-            &Rc<Glocks>,
-            &Rc<Operations>,
-            &Rc<Growth>,
-        ),
+        (mount, disk, journal, glocks, operations, growth): LowerParts<'_>,
         orphans: &Rc<Orphans>,
         file_locks: &Rc<FileLocks>,
         demotion: &Rc<Demotion>,

@@ -250,14 +250,14 @@ impl Growth {
                         // If the mount has ended, it has sent `UnwatchAll`. Any other error also fails the file's next request.
                         let _ = this.apply_growth(FileId(file), size).await;
                         this.send_growth_notices([Notice::Applied { to: from.0, number }]);
-                    })
+                    });
                 }
                 Notice::Shrunk { to, number, file } if is_me(to) => {
                     self.mount.start(&self.me, async move |this| {
                         // Errors are reported as for `Grown`.
                         let _ = this.cache.reload_open_size(FileId(file)).await;
                         this.send_growth_notices([Notice::Applied { to: from.0, number }]);
-                    })
+                    });
                 }
                 Notice::Applied { to, number } if is_me(to) => {
                     if let Some(nodes) = self.table.borrow_mut().applied.get_mut(&number) {

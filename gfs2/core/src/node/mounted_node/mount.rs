@@ -81,20 +81,20 @@ impl Node {
             *self.mount.fs.borrow_mut() = opened.map_err(|e: MountError| NodeError::Other(e.to_string()))?;
             self.mount.log(LogLevel::Info, format!("jid={jid}, already locked for use"));
             self.mount.start(&self.me, async |node| {
-                node.mount.withdraw_on_error(node.journal.run_journal_task().await)
+                node.mount.withdraw_on_error(node.journal.run_journal_task().await);
             });
             self.mount.start(&self.me, async |node| {
-                node.mount.withdraw_on_error(node.accounting.run_accounting_task().await)
+                node.mount.withdraw_on_error(node.accounting.run_accounting_task().await);
             });
         }
 
         if self.mount.is_shared() {
             self.mount.start(&self.me, async |node| {
-                node.mount.withdraw_on_error(node.file_locks.run_lock_publisher().await)
+                node.mount.withdraw_on_error(node.file_locks.run_lock_publisher().await);
             });
             self.recovery.with_control_glock(self.recovery.run_recovery_barrier()).await?;
             self.mount.start(&self.me, async |node| {
-                node.mount.withdraw_on_error(node.recovery.run_recovery_task().await)
+                node.mount.withdraw_on_error(node.recovery.run_recovery_task().await);
             });
             self.mount.until(WaitTopic::State, || !self.mount.recovery.borrow().blocks_grants()).await?;
         }
