@@ -6,6 +6,7 @@ use base::{Epoch, Incarnation, Mono, NodeId};
 use ha_conf::ClusterConf;
 
 use crate::fence::outbox::Outbox;
+use crate::fence::restart::RestartMessage;
 use crate::fence::state::{AgreedFenceState, FenceBroadcast, FenceEffect, Hello, MemberIncarnation};
 use crate::fence::{LoneStartPolicy, MemberStanding, View};
 
@@ -60,6 +61,8 @@ pub(crate) struct Agreement {
     /// For each node that has rejoined without state, the incarnation that this ended. The shared state lists that incarnation until
     /// the node's hello is delivered, which may be several views later.
     ended: BTreeMap<NodeId, MemberIncarnation>,
+    /// The incarnation whose restart this node continues.
+    predecessor: Option<Incarnation>,
 }
 
 impl Agreement {
@@ -77,6 +80,7 @@ impl Agreement {
             shared: None,
             synced_at: Mono::ZERO,
             ended: BTreeMap::new(),
+            predecessor: None,
         }
     }
 
@@ -159,6 +163,11 @@ impl Agreement {
         if let (Some(me), true, false, None) =
             (me, is_group_complete, self.join_progress.is_hello_sent, &self.shared)
         {
+            if let Some(announcer) = self.predecessor {
+                let resume = RestartMessage::Resume { announcer, successor: me.incarnation };
+                out.send_broadcast(FenceBroadcast::Restart(resume));
+            }
+
             let failed = self.join_progress.failed.iter().copied().collect();
             let broadcast =
                 FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, failed };
@@ -186,6 +195,10 @@ impl Agreement {
 
     pub fn set_conf(&mut self, conf: ClusterConf) {
         self.conf = conf;
+    }
+
+    pub fn set_predecessor(&mut self, announcer: Incarnation) {
+        self.predecessor = Some(announcer);
     }
 
     pub fn set_group(&mut self, members: &[NodeId]) {
@@ -236,6 +249,7 @@ impl Agreement {
 
     pub fn discard_state(&mut self) {
         if self.shared.take().is_some() {
+            self.predecessor = None;
             self.join_progress.failed.clear();
         }
 

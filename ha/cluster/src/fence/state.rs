@@ -8,7 +8,8 @@ use ha_conf::fence_agent::sanitize;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::fence::{FenceRecord, MemberStanding, View};
+use crate::fence::restart::RestartMessage;
+use crate::fence::{FenceRecord, MemberStanding, Restart, View};
 
 /// The maximum number of records in the fence history.
 pub(crate) const HISTORY_MAX: usize = 128;
@@ -75,6 +76,9 @@ pub(crate) struct AgreedFenceState {
     /// Whether startup fencing has decided which of the nodes that never joined must be fenced.
     pub is_startup_checked: bool,
     pub history: VecDeque<FenceRecord>,
+    /// Release 0.4 must be able to decode this state, so a restart travels in [`FenceBroadcast::StateDuringRestart`].
+    #[serde(skip)]
+    pub restart: Option<Restart>,
 }
 
 /// A broadcast in the group `fence`. A message that carries an epoch is valid only in that view.
@@ -112,15 +116,33 @@ pub(crate) enum FenceBroadcast {
     Unfenced { member_incarnation: MemberIncarnation, config_version: u64 },
     /// The disks that `node` has logged in to. Like `Unfenced`, this message does not change [`AgreedFenceState`].
     Disks { node: NodeId, disks: BTreeSet<u64> },
+    Restart(RestartMessage),
+    /// The encoding of a `State` that has a restart. A node of release 0.4 cannot decode it, so it is not admitted in that view.
+    StateDuringRestart { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState>, restart: Restart },
 }
 
 impl FenceBroadcast {
     pub fn encode(&self) -> Vec<u8> {
+        if let FenceBroadcast::State { epoch, to, shared } = self
+            && let Some(restart) = shared.restart
+        {
+            let shared = shared.clone();
+            return codec::encode(&FenceBroadcast::StateDuringRestart { epoch: *epoch, to: *to, shared, restart });
+        }
+
         codec::encode(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<FenceBroadcast> {
-        codec::decode(bytes).map(FenceBroadcast::sanitized)
+        let broadcast = match codec::decode(bytes)? {
+            FenceBroadcast::StateDuringRestart { epoch, to, mut shared, restart } => {
+                shared.restart = Some(restart);
+                FenceBroadcast::State { epoch, to, shared }
+            }
+            broadcast => broadcast,
+        };
+
+        Some(broadcast.sanitized())
     }
 
     /// Removes terminal control sequences from the text in a received message. That text is displayed to users, and may contain
@@ -214,7 +236,7 @@ impl AgreedFenceState {
             .is_some_and(|v| v.member_incarnation.is_some() && v.member_incarnation >= member_incarnation)
     }
 
-    fn add_victim(
+    pub(super) fn add_victim(
         &mut self,
         node: NodeId,
         member_incarnation: Option<MemberIncarnation>,
@@ -287,7 +309,9 @@ impl AgreedFenceState {
             }
             FenceBroadcast::NeverJoined(_)
             | FenceBroadcast::Unfenced { .. }
-            | FenceBroadcast::Disks { .. } => Vec::new(),
+            | FenceBroadcast::Disks { .. }
+            | FenceBroadcast::StateDuringRestart { .. } => Vec::new(),
+            FenceBroadcast::Restart(message) => self.apply_restart(view, from, message),
             FenceBroadcast::Claim { node, member_incarnation } => {
                 self.apply_claim(view, from, node, member_incarnation)
             }
@@ -373,12 +397,13 @@ impl AgreedFenceState {
         self.clear_executor(from);
 
         let previous = member.filter(|entry| entry.usable);
-        let effects = previous
+        let mut effects = previous
             .map(|entry| {
                 self.add_victim(from, Some(entry.member_incarnation), FenceCause::Lost(view.id.epoch))
             })
             .unwrap_or_default();
 
+        effects.extend(self.check_successor(view, from, member_incarnation.incarnation));
         if let Some(victim) = self.victims.get_mut(&from) {
             victim.has_rejoined = true;
         }
@@ -480,6 +505,7 @@ impl AgreedFenceState {
         }
 
         self.victims.remove(&node);
+        self.restart.take_if(|restart| restart.node == node);
         if self.members.get(&node).is_some_and(|member| Some(member.member_incarnation) <= member_incarnation)
         {
             self.members.remove(&node);

@@ -2,6 +2,7 @@
 
 mod explain;
 mod race;
+mod restarts;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use crate::fence::leader::Leader;
 use crate::fence::offline::OfflineFencing;
 use crate::fence::outbox::Outbox;
 use crate::fence::predecessors::Admission;
+use crate::fence::restart::RestartTracker;
 use crate::fence::state::{AgreedFenceState, FenceBroadcast, FenceEffect, MemberIncarnation};
 use crate::fence::unfence::has_reservation_methods;
 use crate::fence::{Cx, FenceOutput, FenceProof, FenceRefusal, SlowStartReason, View};
@@ -31,6 +33,7 @@ pub struct Fence {
     admission: Admission,
     disks: DiskReports,
     offline: OfflineFencing,
+    restarts: RestartTracker,
     drill: Option<Drill>,
     out: Outbox,
 }
@@ -46,6 +49,7 @@ impl Fence {
             admission: Admission::default(),
             disks: DiskReports::default(),
             offline: OfflineFencing::default(),
+            restarts: RestartTracker::default(),
             drill: None,
             out: Outbox::default(),
         }
@@ -321,8 +325,13 @@ impl Fence {
             return Ok(());
         }
 
-        let member =
-            shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.agreement.name(node)))?;
+        // Between its two daemons, a restarting node is not a member, but its host still has state.
+        if let Some(restart) = shared.restart.filter(|restart| restart.node == node && !shared.members.contains_key(&node)) {
+            self.out.send_broadcast(restart.fail_message());
+            return Ok(());
+        }
+
+        let member = shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.agreement.name(node)))?;
         if !shared.eligible_executors(view).iter().any(|&id| id != node) {
             return Err(FenceRefusal::NoExecutor(self.agreement.name(node)));
         }
@@ -437,6 +446,7 @@ impl Fence {
         jobs.min(self.leader.next_deadline(&self.agreement, &self.out))
             .min(drill)
             .min(self.offline.next_deadline())
+            .min(self.restarts.next_deadline(&self.agreement, &self.out))
     }
 
     /// Handles expired timers.
@@ -458,7 +468,9 @@ impl Fence {
         self.agreement.send_hello(&mut self.out);
 
         let context = &mut Context::new(cx, &self.agreement, &mut self.out);
+        self.restarts.observe(context);
         if self.agreement.is_operational() {
+            self.restarts.send_broadcasts(context);
             self.disks.report(context);
             self.leader.send_broadcasts(context);
             self.executor.reconcile(context);

@@ -5,6 +5,7 @@ mod dispatch;
 mod groups;
 mod queries;
 mod quorum_device;
+mod restarts;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;

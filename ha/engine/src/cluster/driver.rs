@@ -33,7 +33,7 @@ use super::sockets::{SocketInput, Sockets};
 use super::store::StoreWriter;
 use super::witness::vote::WitnessThread;
 use super::{
-    BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, SetupError, fence_agents, rejoin,
+    BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, PeerRestarts, SetupError, fence_agents, rejoin,
 };
 
 /// The retry interval for host names that do not resolve, and for starting the thread that looks them up.
@@ -126,6 +126,7 @@ pub(super) struct Driver {
     claimed_disks: Arc<ClaimedDisks>,
     uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
     disk_ids: DiskIds,
+    peer_restarts: PeerRestarts,
     /// The epoch of the incarnation that is being announced to the storage servers.
     announced_epoch: rejoin::AnnouncedEpoch,
     pub device_context: QuorumDeviceContext,
@@ -178,6 +179,8 @@ impl Driver {
             uses_iscsi,
             disk_ids,
             check_proposal,
+            peer_restarts,
+            predecessor,
         } = services;
         let conf_jobs = files.start(check_proposal, on_configured).map_err(SetupError::Thread)?;
         let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
@@ -199,7 +202,11 @@ impl Driver {
         };
 
         tracing::info!(cluster = %config.conf.name, node = %me, incarnation = incarnation.0, "starting the cluster node");
-        let node = with_cx(|cx| Node::new(cx, config));
+        let mut node = with_cx(|cx| Node::new(cx, config));
+        if let Some(announcer) = predecessor {
+            node.succeed(announcer);
+        }
+
         let drills = Vec::new();
         let pending_leaves = Vec::new();
         let conf_waiters = BTreeMap::new();
@@ -223,6 +230,7 @@ impl Driver {
             agent,
             uses_iscsi,
             disk_ids,
+            peer_restarts,
             announced_epoch: rejoin::AnnouncedEpoch::default(),
             device_context,
             device: None,
@@ -317,6 +325,8 @@ impl Driver {
 
     /// Executes the state machine's pending outputs.
     fn execute_output(&mut self, cx: &mut Cx<'_>) {
+        self.peer_restarts.update(&self.node);
+
         while let Some(output) = self.node.poll_output() {
             self.report.record_output(self.node.me(), cx.unix, &output);
             debug_log::log_output(&output);
@@ -347,6 +357,8 @@ impl Driver {
             }
         }
 
+        // Handling an output may have given the node more input.
+        self.peer_restarts.update(&self.node);
         while let Some(datagram) = self.node.poll_datagram(cx) {
             self.sockets.send(datagram.path, datagram.to, &datagram.bytes);
         }

@@ -25,6 +25,7 @@ mod group_queues;
 mod heuristics;
 mod liveness;
 pub mod operations;
+mod peer_restarts;
 mod qdisk;
 mod qdisk_device;
 mod qdisk_io;
@@ -63,6 +64,7 @@ use ha_cluster::node::{
     ConfChange, ConfRejection, Cx, DrillCheck, FenceRun, Node, NodeEvent, StatusReporter,
 };
 pub use liveness::NodeProblem;
+pub use peer_restarts::PeerRestarts;
 pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, QuorumDeviceError, block_devices};
 use runtime::task;
 pub use scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};
@@ -132,6 +134,10 @@ pub struct DaemonServices {
     pub disk_ids: DiskIds,
     /// Runs before this node votes for a new cluster.conf, and gets this node's ID.
     pub check_proposal: ProposalCheck,
+    /// Receives the restarts of other nodes.
+    pub peer_restarts: PeerRestarts,
+    /// The incarnation that announced a restart, if the daemon has the state that it left.
+    pub predecessor: Option<base::Incarnation>,
 }
 
 impl Default for DaemonServices {
@@ -146,6 +152,8 @@ impl Default for DaemonServices {
             uses_iscsi: Arc::new(|| true),
             disk_ids: Box::new(|| None),
             check_proposal: Box::new(|_, _| Ok(())),
+            peer_restarts: PeerRestarts::default(),
+            predecessor: None,
         }
     }
 }

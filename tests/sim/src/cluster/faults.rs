@@ -79,6 +79,7 @@ impl ClusterSim {
             }
             FaultKind::Medium => self.inject_replica_disk_fault(node, parameter, Duration::from_nanos(time)),
             FaultKind::Leave => self.leave(node, time),
+            FaultKind::Restart => self.announce_restart(node, time, parameter != 0),
             FaultKind::Configure => self.propose_configs(node, parameter, ms),
             FaultKind::ClearAll => self.clear_faults(),
             _ => self.partition(kind, node, parameter, time),

@@ -21,6 +21,7 @@
 //! | | all nodes together start without the quorum device, and a returning node does not evict a forced one | `site_shutdown` | |
 //! | I15 | one faulty node does not separate the others | `check_view` | `WaitForSlow` |
 //! | | a paused node is not mistaken for one that has exited | `scripted_faults` | `RefuseForPaused` |
+//! | | a node resumes after a restart only if no other node has acted as if it had gone | `restarts` | `ResumeUnchecked` |
 //! | I16 | a stale or torn slot of the quorum disk never counts as alive | `quorum_disk` | `StaleSlotsLookFresh` |
 
 mod configuration;
@@ -32,6 +33,7 @@ mod invariants;
 mod mutation;
 mod quorum_disk;
 mod replica;
+mod restarts;
 mod scenario;
 mod schedule;
 mod scripted_faults;
@@ -122,6 +124,11 @@ enum ClusterEvent {
         node: NodeId,
         incarnation: u64,
     },
+    /// The node's successor has restored what its predecessor left.
+    Resumed {
+        node: NodeId,
+        incarnation: u64,
+    },
     /// The client of the node's group has stopped.
     LeaveGroup {
         node: NodeId,
@@ -145,6 +152,7 @@ impl ClusterEvent {
             | ClusterEvent::FenceReply { node, .. }
             | ClusterEvent::StateReleased { node, .. }
             | ClusterEvent::Leave { node, .. }
+            | ClusterEvent::Resumed { node, .. }
             | ClusterEvent::LeaveGroup { node, .. }
             | ClusterEvent::Configured { node, .. }
             | ClusterEvent::Refused { node, .. } => Some(*node),
@@ -180,6 +188,7 @@ pub struct ClusterSim {
     volumes: Option<Box<volumes::VolumeSim>>,
     checks: InvariantChecker,
     texts: configuration::ConfigHistory,
+    restarts: restarts::Restarts,
     /// The faulty node, in scenarios where faults affect only one node.
     faulty_node: Option<NodeId>,
     /// The cluster has converged at least once.
@@ -270,6 +279,7 @@ impl ClusterSim {
             volumes: scenario.volumes.then(|| Box::new(volumes::VolumeSim::new(seed))),
             checks: InvariantChecker::default(),
             texts: configuration::ConfigHistory::default(),
+            restarts: restarts::Restarts::default(),
             faulty_node: bad,
             formed: false,
             messages: 0,
@@ -401,7 +411,8 @@ impl ClusterSim {
         }
 
         let ids = self.ids();
-        ids.iter().all(|&id| self.with(id, |node, cx| node.victims(cx).is_empty()).unwrap_or(false))
+        let is_settled = |node: &mut Node, cx: &mut Cx<'_>| node.victims(cx).is_empty() && node.fencing().restart().is_none();
+        ids.iter().all(|&id| self.with(id, is_settled).unwrap_or(false))
     }
 
     /// Sends one message from every node, and checks that every node receives all of them.
@@ -581,6 +592,9 @@ impl ClusterSim {
                 self.host_mut(node).uses = None;
                 self.with(node, |n, cx| n.leave(cx));
             }
+            ClusterEvent::Resumed { node, incarnation } if is_current(&node, incarnation) => {
+                self.finish_restart(node);
+            }
             ClusterEvent::LeaveGroup { node, incarnation } if is_current(&node, incarnation) => {
                 self.leave_group(node);
             }
@@ -589,6 +603,7 @@ impl ClusterSim {
             | ClusterEvent::FenceReply { .. }
             | ClusterEvent::StateReleased { .. }
             | ClusterEvent::Leave { .. }
+            | ClusterEvent::Resumed { .. }
             | ClusterEvent::LeaveGroup { .. }
             | ClusterEvent::Configured { .. }
             | ClusterEvent::Refused { .. } => {}
@@ -629,6 +644,7 @@ impl ClusterSim {
         host.start(now, paths);
         let incarnation = host.incarnation;
         self.trace_event("boot", &[u64::from(id.0), incarnation]);
+        self.start_successor(id);
         self.with(id, |node, cx| node.join(cx, GROUP));
         self.open_disk(id);
         self.start_replica(id);
@@ -685,6 +701,7 @@ impl ClusterSim {
         }
 
         self.check_active_config(id);
+        self.advance_restart(id);
         Some(result)
     }
 

@@ -37,6 +37,8 @@ pub enum Mutation {
     RefuseForPaused,
     /// A group's client acts until it is told to stop, even if its node's lease has long expired.
     ActWithoutLease,
+    /// A node resumes after a restart without asking whether the other nodes have waited for it.
+    ResumeUnchecked,
     /// The replicator completes requests while its node holds no valid lease.
     CompleteWithoutLease,
     /// A node that should be demoted keeps using the replicated device.
@@ -71,7 +73,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Mutation; 32] = [
+    pub const ALL: [Mutation; 33] = [
         Mutation::ForceQuorum,
         Mutation::ForgetStored,
         Mutation::TimeoutIsSuccess,
@@ -89,6 +91,7 @@ impl Mutation {
         Mutation::FalsePowerOff,
         Mutation::RefuseForPaused,
         Mutation::ActWithoutLease,
+        Mutation::ResumeUnchecked,
         Mutation::CompleteWithoutLease,
         Mutation::KeepPrimary,
         Mutation::LoseCopy,

@@ -27,6 +27,8 @@ pub struct Scenario {
     pub devices: bool,
     /// Nodes leave and rejoin.
     pub leaves: bool,
+    /// Nodes restart their daemon, and keep their state meanwhile.
+    pub restarts: bool,
     /// cluster.conf changes.
     pub configures: bool,
     /// All faults affect one node, and the other nodes must stay together.
@@ -70,6 +72,7 @@ const BASELINE: Scenario = Scenario {
     noise: false,
     devices: false,
     leaves: true,
+    restarts: false,
     configures: true,
     single_faulty_node: false,
     budget: false,
@@ -208,6 +211,17 @@ pub const ALL: &[Scenario] = &[
         noise: true,
         devices: true,
         disk: QuorumDiskUse::Sometimes,
+        ..BASELINE
+    },
+    Scenario {
+        name: "cluster-restarts",
+        description: "nodes keep their state across a restart, or return late or without it, with all kinds of faults",
+        fault_count: 14,
+        restarts: true,
+        crashes: true,
+        pauses: true,
+        partitions: true,
+        noise: true,
         ..BASELINE
     },
     Scenario {

@@ -57,6 +57,8 @@ pub enum FaultKind {
     DiskErrors,
     /// A node leaves, and rejoins after `ms`.
     Leave,
+    /// A node announces a restart, leaves, and rejoins after `ms`. It then has its state, unless `parameter` is 0.
+    Restart,
     /// A node proposes a new cluster.conf, and node `parameter` (0: none) concurrently proposes another. `ms` is a random number that
     /// selects the changes.
     Configure,
@@ -70,7 +72,7 @@ pub enum FaultKind {
 }
 
 /// All kinds, with the names used in the text form of a schedule.
-const FAULT_NAMES: [(FaultKind, &str); 25] = [
+const FAULT_NAMES: [(FaultKind, &str); 26] = [
     (FaultKind::Crash, "crash"),
     (FaultKind::ProcessExit, "end"),
     (FaultKind::Blackout, "blackout"),
@@ -92,6 +94,7 @@ const FAULT_NAMES: [(FaultKind, &str); 25] = [
     (FaultKind::DiskCut, "diskcut"),
     (FaultKind::DiskErrors, "disktrouble"),
     (FaultKind::Leave, "leave"),
+    (FaultKind::Restart, "restart"),
     (FaultKind::Configure, "configure"),
     (FaultKind::ConnectionCut, "line"),
     (FaultKind::Medium, "medium"),
@@ -204,7 +207,7 @@ impl FaultGenerator<'_> {
 
         // If a single pair is cut, it is impossible to tell which of the two nodes is faulty.
         let one = self.faulty_node.is_some();
-        let groups: [(bool, &[FaultKind]); 12] = [
+        let groups: [(bool, &[FaultKind]); 15] = [
             (s.crashes, &[Crash, Crash, ProcessExit]),
             // A node whose clock was stopped would answer requests without knowing that its lease has expired.
             (s.pauses, if s.replica || s.volumes { &[Pause] } else { &[Pause, Freeze] }),
@@ -221,6 +224,10 @@ impl FaultGenerator<'_> {
             (s.devices, &[Storage, Power, SlowStore, Calendar]),
             (s.disk != QuorumDiskUse::No, &[DiskCut, DiskErrors]),
             (s.leaves, &[Leave]),
+            // Three times as likely as the others, so that faults often hit a restart.
+            (s.restarts, &[FaultKind::Restart]),
+            (s.restarts, &[FaultKind::Restart]),
+            (s.restarts, &[FaultKind::Restart]),
             (s.configures, &[Configure]),
             (s.replica, &[ConnectionCut, ConnectionCut, Medium]),
             (s.volumes, &[ConnectionCut]),
@@ -241,6 +248,7 @@ impl FaultGenerator<'_> {
             Pause if s.replica || s.volumes => (0, self.below(6000)),
             Pause | Freeze | Leave => (0, self.below(2000)),
             ConnectionCut => (0, self.below(1500)),
+            FaultKind::Restart => (self.below(6), self.below(6000) >> self.below(4)),
             Medium => (1 + self.below(3), self.below(50)),
             Halves if one => (1 << (node.0 - 1), 0),
             Halves => (self.below(1 << self.nodes), 0),
@@ -305,6 +313,8 @@ impl ScheduledFault {
             FaultKind::DiskCut => format!("node {node} cannot reach the quorum disk"),
             FaultKind::DiskErrors => format!("{parameter} in 1000 reads and writes fail on the quorum disk"),
             FaultKind::Leave => format!("node {node} leaves and rejoins after {ms} ms"),
+            FaultKind::Restart if parameter == 0 => format!("node {node} restarts for {ms} ms, and loses its state"),
+            FaultKind::Restart => format!("node {node} restarts for {ms} ms"),
             FaultKind::Configure if parameter == 0 => format!("node {node} changes cluster.conf"),
             FaultKind::Configure => format!("nodes {node} and {parameter} change cluster.conf concurrently"),
             FaultKind::ConnectionCut => {
