@@ -445,6 +445,7 @@ pub static GROUPS: &[Group] = &[
 /// Internal helpers of the node daemon and the demo. They are never listed or suggested.
 static INTERNAL: &[Command] = &[
     subcommand_only(attach::helper::COMMAND, "", attach::run_helper),
+    subcommand_only(crate::node::restart::guard::COMMAND, "", crate::node::restart::guard::main),
     subcommand_only(initiator_engine::kernel::RECOVERY_COMMAND, "", initiator_engine::kernel::recovery_main),
     subcommand_only(ha_admin::protocol::COMMAND, "", crate::host_request::main),
     subcommand_only(ha_admin::pcsd::COMMAND, "", ha_admin::pcsd::main),

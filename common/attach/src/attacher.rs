@@ -48,6 +48,8 @@ pub struct AttacherShared {
 struct AttachmentTable {
     entries: BTreeMap<String, AttachmentEntry>,
     stopping: bool,
+    /// While no waiting attachment may resume: the devices that they have been offered.
+    held: Option<BTreeMap<String, Arc<dyn BlockDevice>>>,
 }
 
 impl AttachmentTable {
@@ -218,7 +220,7 @@ impl AttacherShared {
         }
 
         if let Some(attached) = &mut claim.attached {
-            if attached.is_waiting() {
+            if attached.is_waiting() && !self.offer_if_held(name, device) {
                 let old_block = attached.record().block;
                 if old_block != block {
                     let text = format!(
@@ -252,6 +254,20 @@ impl AttacherShared {
         let view = view(&*attached);
         claim.attached = Some(attached);
         Ok(view)
+    }
+
+    /// Keeps the waiting attachments from resuming, until [`AttacherShared::end_hold`].
+    pub fn hold_waiting(&self) {
+        self.lock().held.get_or_insert_default();
+    }
+
+    /// Lets attachments resume again. Returns the devices that they were offered in the meantime.
+    pub fn end_hold(&self) -> BTreeMap<String, Arc<dyn BlockDevice>> {
+        self.lock().held.take().unwrap_or_default()
+    }
+
+    fn offer_if_held(&self, name: &str, device: &Arc<dyn BlockDevice>) -> bool {
+        self.lock().held.as_mut().map(|held| held.insert(name.to_owned(), Arc::clone(device))).is_some()
     }
 
     pub fn detach(&self, name: &str, force: bool) -> Result<(), AttachError> {

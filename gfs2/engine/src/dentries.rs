@@ -38,6 +38,17 @@ impl DentryTracker {
         self.locations.remove(&file).inspect(|location| _ = self.directories.remove(location))
     }
 
+    /// Returns each directory with its parent and name, for the next daemon.
+    pub fn save(&self) -> Vec<(u64, u64, Vec<u8>)> {
+        self.locations.iter().map(|(file, (parent, name))| (file.0, parent.0, name.clone())).collect()
+    }
+
+    pub fn restore(&mut self, saved: &[(u64, u64, Vec<u8>)]) {
+        for (file, parent, name) in saved {
+            self.record_location(FileId(*file), (FileId(*parent), name.clone()));
+        }
+    }
+
     /// Records a rename that this node's kernel performed.
     pub fn renamed(&mut self, from: DentryLocation, to: DentryLocation, is_exchange: bool) {
         let [moved, other] = [&from, &to].map(|location| self.directories.get(location).copied());

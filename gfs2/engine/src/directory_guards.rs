@@ -34,6 +34,8 @@ const PLACE: u64 = GUARD_BIT;
 const REMOVE: u64 = GUARD_BIT | 1;
 /// Drops the socket of a guard that has failed. There is no reply.
 const DISCARD: u64 = GUARD_BIT | 2;
+/// Carries the socket of a guard that an earlier helper has placed. There is no reply.
+const ADOPT: u64 = GUARD_BIT | 3;
 
 /// The first word of a reply, which the file ID follows. `FAILED` also carries an errno.
 const BLOCKED: u64 = GUARD_BIT;
@@ -90,6 +92,13 @@ impl GuardClient {
 
         self.sockets.insert(file, socket);
         Ok(())
+    }
+
+    /// Takes over a guard that is parked in `socket`.
+    pub fn adopt(&mut self, file: FileId, socket: OwnedFd) {
+        // If the helper has died, its reader thread reports that.
+        let _ = send_with_descriptors(&self.helper, &[ADOPT, file.0], &[socket.as_fd()]);
+        self.sockets.insert(file, socket);
     }
 
     pub fn remove(&mut self, file: FileId) {
@@ -208,6 +217,12 @@ impl GuardServer {
         !self.sockets.is_empty()
     }
 
+    /// Drops all guards but those of `files`, and returns the sockets of the remaining ones.
+    pub fn retain(&mut self, files: &[u64]) -> Vec<(u64, Arc<OwnedFd>)> {
+        self.sockets.retain(|file, _| files.contains(file));
+        self.sockets.iter().map(|(file, socket)| (*file, Arc::clone(socket))).collect()
+    }
+
     /// Handles a request of the daemon without blocking. Returns false if the request is not about a guard.
     pub fn handle(&mut self, words: &[u64], descriptors: Vec<OwnedFd>) -> bool {
         match *words {
@@ -225,6 +240,7 @@ impl GuardServer {
                 }
             }
             [DISCARD, file] => _ = self.sockets.remove(&file),
+            [ADOPT, file] => self.sockets.extend(descriptors.into_iter().map(|socket| (file, Arc::new(socket)))),
             _ => return false,
         }
         true

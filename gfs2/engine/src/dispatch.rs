@@ -20,6 +20,7 @@ use crate::caller::CallingProcess;
 use crate::convert::{self, AttrConverter, LONG_CACHE_TIMEOUT, errno};
 use crate::dentries::DentryTracker;
 use crate::host::ReactorHost;
+use crate::restart::parking::Parking;
 use crate::sync_sentinel::SyncSentinel;
 
 /// The maximum number of requests in flight. The limit is high because each request is a blocked process, and some requests cannot
@@ -54,6 +55,9 @@ pub struct Dispatcher {
     /// A counter for file handles.
     pub handles: Cell<u64>,
     pub latencies: RefCell<Histogram>,
+    /// What the kernel has offered, once it has.
+    pub offer: Cell<Option<KernelOffer>>,
+    pub parking: Parking,
 }
 
 /// The file system as the FUSE server sees it, with a callback that runs when the server drops it.
@@ -102,6 +106,24 @@ fn is_change(operation: &Operation<'_>) -> bool {
 impl Dispatcher {
     pub fn is_shared(&self) -> bool {
         self.node.settings().node.is_some()
+    }
+
+    /// Adapts the mount to the kernel's FUSE_INIT. A restarted daemon repeats this.
+    pub fn apply_offer(&self, offer: &KernelOffer) {
+        self.offer.set(Some(*offer));
+
+        let can_map = offer.has(feature::DIRECT_IO_ALLOW_MMAP);
+        self.host.can_map_uncached.set(can_map && self.sentinel.receives_sync.get());
+
+        if !offer.has(feature::SYNCFS) {
+            self.sentinel.enable();
+        }
+
+        if self.is_shared() && !can_map && !self.node.settings().uses_page_cache {
+            let line = "shared memory mappings fail with ENODEV, because this kernel cannot map uncached files; \
+                        use Linux 6.6 or newer";
+            self.host.log(gfs2_core::node::LogLevel::Warning, line);
+        }
     }
 
     /// Spawns a task for a request, and runs it until it blocks.
@@ -441,18 +463,15 @@ impl fuse::FileSystem for FuseAdapter {
     }
 
     fn on_init(&self, offer: &KernelOffer) {
-        let can_map = offer.has(feature::DIRECT_IO_ALLOW_MMAP);
-        self.0.host.can_map_uncached.set(can_map && self.0.sentinel.receives_sync.get());
+        self.0.apply_offer(offer);
+    }
 
-        if !offer.has(feature::SYNCFS) {
-            self.0.sentinel.enable();
-        }
+    fn park(&self, request: &Request<'_>, encode: &dyn Fn() -> Vec<u8>) -> bool {
+        self.0.park(request, encode)
+    }
 
-        if self.0.is_shared() && !can_map && !self.0.node.settings().uses_page_cache {
-            let line = "shared memory mappings fail with ENODEV, because this kernel cannot map uncached files; \
-                        use Linux 6.6 or newer";
-            self.0.host.log(gfs2_core::node::LogLevel::Warning, line);
-        }
+    fn unpark(&self) -> Vec<Vec<u8>> {
+        self.0.unpark()
     }
 
     fn in_flight_max(&self) -> u32 {

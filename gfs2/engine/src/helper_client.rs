@@ -8,14 +8,15 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 
+use base::Mono;
 use gfs2_api::DeviceNumber;
-use gfs2_core::node::NodeEvent;
+use gfs2_core::node::{FileId, NodeEvent};
 use runtime::task;
 use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType, socketpair};
 
 use crate::directory_guards::{self, GuardClient};
 use crate::helper_protocol::{
-    COMMAND, GROW_BIT, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive, send_packet, send_with_descriptors,
+    COMMAND, GROW_BIT, KEEP, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive, send_packet, send_with_descriptors,
 };
 use crate::writeback::Registration;
 
@@ -88,6 +89,12 @@ impl Invalidator {
     /// Starts the thread that serves the steps of a sentinel from `socket`.
     pub fn start_sentinel(&self, node: u64, socket: BorrowedFd<'_>) -> io::Result<()> {
         send_with_descriptors(&self.0, &[SENTINEL_BIT, node], &[socket])
+    }
+
+    /// Makes the helper keep the mount and these guards until `deadline`, and pass them with `state` to whoever connects to `listener`.
+    pub fn keep(&self, listener: BorrowedFd<'_>, state: BorrowedFd<'_>, guarded: &[FileId], deadline: Mono) -> io::Result<()> {
+        let words: Vec<u64> = [KEEP, deadline.as_nanos()].into_iter().chain(guarded.iter().map(|file| file.0)).collect();
+        send_with_descriptors(&self.0, &words, &[listener, state])
     }
 
     pub fn inval_entry(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {

@@ -14,6 +14,7 @@ use block::BlockDevice;
 use gfs2_core::node::{
     DiskJob, FileId, GlockRequest, GuardEvent, LogLevel, NodeError, NodeEvent, Timestamp, WriteCall,
 };
+use ha_engine::cluster::PeerRestarts;
 use ha_engine::locks::session::{LockSessionEvent, Session};
 use linux::fuse;
 use reactor::{ReactorThread, clock};
@@ -96,6 +97,8 @@ pub struct ReactorHost {
     attr_converter: AttrConverter,
     pub inbox: Inbox,
     session: RefCell<Option<Arc<Session>>>,
+    /// `None` unless other nodes share the file system.
+    peer_restarts: Option<PeerRestarts>,
     pub locks: RefCell<DlmGlocks>,
     /// Events for the node that originate on this thread.
     pub local_events: RefCell<VecDeque<NodeEvent>>,
@@ -122,7 +125,9 @@ impl ReactorHost {
         attr_converter: AttrConverter,
         inbox: Inbox,
         session: Option<Session>,
+        peer_restarts: PeerRestarts,
     ) -> ReactorHost {
+        let peer_restarts = session.is_some().then_some(peer_restarts);
         let session = RefCell::new(session.map(Arc::new));
         let locks = RefCell::default();
         let local_events = RefCell::default();
@@ -135,6 +140,7 @@ impl ReactorHost {
             attr_converter,
             inbox,
             session,
+            peer_restarts,
             locks,
             local_events,
             kernel,
@@ -232,6 +238,10 @@ impl gfs2_core::node::NodeHost for ReactorHost {
         let has_lease = |session: &Arc<Session>| clock::now() < session.lease_expiry();
         !self.inbox.has_lost_glocks.load(Ordering::Acquire)
             && self.session.borrow().as_ref().is_some_and(has_lease)
+    }
+
+    fn peer_restarts(&self) -> u64 {
+        self.peer_restarts.as_ref().map_or(0, PeerRestarts::count)
     }
 
     fn request_glock(&self, request: GlockRequest) {

@@ -10,8 +10,11 @@ use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::io::{stdin, stdout};
 use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
+use base::Mono;
 use gfs2_api::DeviceNumber;
 use linux::fuse;
 use runtime::task;
@@ -21,14 +24,18 @@ use rustix::net::Shutdown;
 use crate::directory_guards::GuardServer;
 pub use crate::helper_protocol::COMMAND;
 use crate::helper_protocol::{
-    FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive, send_packet,
+    FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, KEEP, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive, send_packet,
 };
+use crate::restart::keeper;
 use crate::{resize, sync_sentinel};
 
 /// The maximum number of concurrent calls. Further calls are queued.
 const THREADS_MAX: usize = 1024;
 /// How often the helper checks whether the daemon was killed.
 const DAEMON_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
+
+/// Set once the daemon has left the mount to its successor.
+static IS_KEEPING: AtomicBool = AtomicBool::new(false);
 
 #[derive(Default)]
 struct InvalidationQueue {
@@ -111,9 +118,28 @@ fn abort_if_zombie(daemon: u32, number: DeviceNumber) {
 
     // A daemon that exits completely closes its socket, which ends this process first.
     std::thread::sleep(DAEMON_CHECK_INTERVAL);
-    if let Some(Err(e)) = (state() == Some(true)).then(|| fuse::abort(number)) {
+    let is_stuck = state() == Some(true) && !IS_KEEPING.load(Ordering::Acquire);
+    if let Some(Err(e)) = is_stuck.then(|| fuse::abort(number)) {
         eprintln!("{COMMAND}: cannot abort the FUSE connection: {e}");
     }
+}
+
+/// Keeps the mount for the next daemon. Returns whether that daemon has taken it over, and no call of this process needs it any more.
+fn keep_mount(
+    (deadline, guarded): (u64, &[u64]),
+    descriptors: &[OwnedFd],
+    guards: &mut GuardServer,
+    queue: &Mutex<InvalidationQueue>,
+) -> bool {
+    IS_KEEPING.store(true, Ordering::Release);
+    base::lock(queue).waiting.clear();
+
+    let [listener, state] = descriptors else { return false };
+    let daemon = keeper::keep(listener, state, &guards.retain(guarded), Mono::from_nanos(deadline));
+    daemon.is_some_and(|daemon| {
+        guards.retain(&[]);
+        keeper::outlive_calls(&daemon, || base::lock(queue).busy > 0)
+    })
 }
 
 /// The helper's entry point, for the binary's main function. Takes the arguments, starting with the command name, and returns the
@@ -142,6 +168,13 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let mut guards = GuardServer::new(labels);
 
     while let Some((words, descriptors)) = receive(stdin(), &mut bytes) {
+        if let [KEEP, deadline, guarded @ ..] = &words[..] {
+            if keep_mount((*deadline, guarded), &descriptors, &mut guards, &shared.0) {
+                return 0;
+            }
+            break;
+        }
+
         if let [SENTINEL_BIT, node] = words[..] {
             sync_sentinel::helper::start(node, labels, &descriptors);
             continue;
@@ -168,7 +201,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let mut pending = base::lock(&shared.0);
     pending.waiting.clear();
 
-    let is_using_mount = pending.busy > 0 || guards.has_guards();
+    let is_using_mount = pending.busy > 0 || guards.has_guards() || IS_KEEPING.load(Ordering::Acquire);
     drop(pending);
 
     // If the connection has ended, another file system may have the device number by now.

@@ -12,6 +12,7 @@ use gfs2_api::{DeviceNumber, MountRequest};
 use gfs2_core::fs::FileSystem;
 use gfs2_core::node::{Atime, FileId, Node, NodeError, NodeEvent, NodeOptions};
 use gfs2_formats::ondisk::text;
+use ha_engine::cluster::PeerRestarts;
 use linux::fuse;
 use reactor::{HandlerRef, ReactorThread};
 use runtime::{health, task};
@@ -28,6 +29,7 @@ use crate::lockspace::{Lockspace, LockspaceUser};
 use crate::mount_error::{MountSetupError, NodeCallError};
 use crate::node_runner::NodeRunner;
 use crate::probes::{self, DeviceCheck, MountProbes};
+use crate::restart::keeper::Keeper;
 use crate::sync_sentinel::{SyncSentinel, UNDETECTED_SYNC_EFFECTS};
 
 /// The timeout for work on the mount's thread that needs no disk I/O.
@@ -57,6 +59,10 @@ pub struct LifecycleState {
     pub freezes: u64,
     /// Set by a remount.
     pub access_times: Option<gfs2_api::AccessTimes>,
+    /// Whether a restart has paused the mount.
+    pub is_paused: bool,
+    /// The previous daemon's helper, which must notice if this daemon exits.
+    pub keeper: Option<Arc<Keeper>>,
     fuse: Option<(Arc<OwnedFd>, HandlerRef<fuse::FuseServer>)>,
     /// The device, and what keeps other programs from using it.
     device: Option<(Arc<dyn BlockDevice>, Box<dyn Send>)>,
@@ -181,6 +187,7 @@ impl MountHandle {
         (device, lock): (Arc<dyn BlockDevice>, Box<dyn Send>),
         (lockspace, lockspace_user): (Option<Lockspace>, Option<LockspaceUser>),
         (claim, is_same_device): (Claim, DeviceCheck),
+        peer_restarts: PeerRestarts,
     ) -> Result<Arc<MountHandle>, MountSetupError> {
         let mut disk = BlockingDisk::open(Arc::clone(&device), || None)?;
         let system = FileSystem::find(&mut disk)?;
@@ -223,11 +230,11 @@ impl MountHandle {
             let channel = channel_device.open(&context.ring().channel_context()).map_err(io::Error::other)?;
             let channel: Rc<dyn block::Channel> = Rc::new(health::ProbedChannel(channel, disk_probe));
             let host =
-                Rc::new(ReactorHost::new(name, device_name, channel_device, attr_converter, inbox, session));
+                Rc::new(ReactorHost::new(name, device_name, channel_device, attr_converter, inbox, session, peer_restarts));
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
 
-            let (handles, latencies, current_request, waiting) = Default::default();
+            let (handles, latencies, current_request, waiting, offer, parking) = Default::default();
             let dispatcher = Rc::new(Dispatcher {
                 node: Rc::clone(&node),
                 host: Rc::clone(&host),
@@ -240,6 +247,8 @@ impl MountHandle {
                 latencies,
                 current_request,
                 waiting,
+                offer,
+                parking,
             });
 
             Ok(NodeRunner { node, host, dispatcher })
@@ -405,16 +414,17 @@ impl MountHandle {
         receiver
     }
 
-    /// Like `spawn_unbounded`, for work on the mount's sentinel.
-    pub fn spawn_on_sentinel<T: Send + 'static>(
+    /// Like `spawn_unbounded`, for work on the mount's requests or its sentinel.
+    pub fn spawn_on_dispatcher<T: Send + 'static>(
         &self,
-        work: impl AsyncFnOnce(&SyncSentinel) -> T + Send + 'static,
+        work: impl AsyncFnOnce(&Dispatcher) -> T + Send + 'static,
     ) -> Receiver<T> {
         let (sender, receiver) = sync_channel(1);
         self.runner.post_unbounded(move |runner| {
-            let sentinel = Rc::clone(&runner.dispatcher.sentinel);
+            let dispatcher = Rc::clone(&runner.dispatcher);
+
             // The caller may have stopped waiting.
-            runner.node.spawn(async move { _ = sender.try_send(work(&sentinel).await) });
+            runner.node.spawn(async move { _ = sender.try_send(work(&dispatcher).await) });
         });
         receiver
     }
@@ -422,7 +432,7 @@ impl MountHandle {
     /// Closes the sentinel, which may be all that keeps an unmounted file system open. Calls `report_progress` periodically while it
     /// waits, and stops waiting if that returns false.
     pub fn release_sentinel(&self, mut report_progress: impl FnMut() -> bool) {
-        let released = self.spawn_on_sentinel(async |sentinel| sentinel.release().await);
+        let released = self.spawn_on_dispatcher(async |dispatcher| dispatcher.sentinel.release().await);
         while released.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) && report_progress()
         {
         }
@@ -449,13 +459,25 @@ impl MountHandle {
         &self,
         inspect: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, NodeCallError> {
-        self.runner
-            .call(REACTOR_CALL_TIMEOUT, move |runner| inspect(&runner.node))
-            .map_err(NodeCallError::Reactor)
+        self.with_dispatcher(move |dispatcher| inspect(&dispatcher.node))
     }
 
-    /// Serves FUSE requests until the kernel ends the connection.
-    pub fn serve(self: &Arc<Self>, fuse: OwnedFd, number: DeviceNumber) -> io::Result<()> {
+    /// Like `with_node`, for the state of the mount's requests.
+    pub fn with_dispatcher<T: Send + 'static>(
+        &self,
+        inspect: impl FnOnce(&Rc<Dispatcher>) -> T + Send + 'static,
+    ) -> Result<T, NodeCallError> {
+        self.runner.call(REACTOR_CALL_TIMEOUT, move |runner| inspect(&runner.dispatcher)).map_err(NodeCallError::Reactor)
+    }
+
+    /// The mount options after all remounts, except for those about access times.
+    pub fn current_options(&self) -> Result<MountRequest, NodeCallError> {
+        let current = self.with_dispatcher(|dispatcher| node_status(&dispatcher.node, dispatcher).options)?;
+        Ok(MountRequest { quota: current.quota, ro: self.options.ro && current.ro, ..self.options.clone() })
+    }
+
+    /// Serves FUSE requests until the kernel ends the connection. `prepare` runs on the mount's thread before the first request.
+    pub fn serve(self: &Arc<Self>, fuse: OwnedFd, number: DeviceNumber, prepare: impl FnOnce(&Dispatcher) + Send + 'static) -> io::Result<()> {
         let fuse = Arc::new(fuse);
         let this = Arc::clone(self);
         let inbox = self
@@ -491,19 +513,39 @@ impl MountHandle {
         let add = move |runner: &mut NodeRunner| {
             runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), invalidator, guards }));
             runner.dispatcher.sentinel.receives_sync.set(receives_sync);
+            prepare(&runner.dispatcher);
             PENDING_ADAPTER
                 .set(Some(FuseAdapter(Rc::clone(&runner.dispatcher), Some(Box::new(move || this.close())))));
 
             server.post(move |server| {
                 if let Some(adapter) = PENDING_ADAPTER.take() {
                     let Ok(()) =
-                        server.add::<std::convert::Infallible>(fuse, false, |_, _| Ok(Rc::new(adapter)));
+                        server.add::<std::convert::Infallible>(Arc::clone(&fuse), false, |_, _| Ok(Rc::new(adapter)));
+                    server.unpark(&fuse);
                 }
             })
         };
 
         let is_added = self.runner.call(REACTOR_CALL_TIMEOUT, add).map_err(io::Error::other)?;
         if is_added { Ok(()) } else { Err(io::Error::other("the mount's thread is not responding")) }
+    }
+
+    /// Ends a pause, and serves the requests that have been parked.
+    pub fn unpause(&self) {
+        let mut state = self.state();
+        if let (true, Some((fuse, server))) = (std::mem::take(&mut state.is_paused), state.fuse.clone()) {
+            server.post_unbounded(move |server| server.unpark(&fuse));
+        }
+    }
+
+    /// Stops reading requests without closing the file system. [`MountHandle::release`] must follow.
+    pub fn stop_serving(&self) -> Result<(), NodeCallError> {
+        let mut state = self.state();
+        let (fuse, server) = state.fuse.take().ok_or(NodeCallError::Unmounted)?;
+        state.phase = MountPhase::Unmounting;
+        drop(state);
+
+        server.call(REACTOR_CALL_TIMEOUT, move |server| server.retire(&fuse)).map_err(NodeCallError::Reactor)
     }
 
     /// Closes the file system on a separate thread. Remaining users of the mount get errors from now on.
@@ -531,6 +573,12 @@ impl MountHandle {
 
         let was_withdrawn = self.with_node(|node| node.status().withdrawn.is_some()).unwrap_or(true);
         let closed = self.run(&mut || (), async |node| node.close().await);
+        tracing::info!(device = %self.options.device, "GFS2: unmounted");
+        self.release(closed.err().filter(|_| !was_withdrawn));
+    }
+
+    /// Ends the thread of a node that has left, and releases the device. `error` is the result of closing the file system.
+    pub fn release(&self, error: Option<NodeCallError>) {
         self.runner.reactor().stop();
         self.runner.reactor().join();
 
@@ -540,10 +588,8 @@ impl MountHandle {
         drop(registrations);
 
         let device = self.state().device.take();
-        let error = closed.err().filter(|_| !was_withdrawn);
         drop(device);
         crate::sys::release_free_memory();
-        tracing::info!(device = %self.options.device, "GFS2: unmounted");
         self.state().phase = MountPhase::Closed(error);
         self.closed.notify_all();
     }
@@ -653,6 +699,6 @@ fn node_status(node: &Node, dispatcher: &Dispatcher) -> gfs2_api::MountStatus {
 
 impl SyncTarget for MountHandle {
     fn start_sync(&self) -> Receiver<Result<(), NodeError>> {
-        self.spawn_on_sentinel(async |sentinel| sentinel.sync().await)
+        self.spawn_on_dispatcher(async |dispatcher| dispatcher.sentinel.sync().await)
     }
 }

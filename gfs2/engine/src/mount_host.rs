@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use block::BlockDevice;
+use ha_engine::cluster::PeerRestarts;
 use ha_engine::locks::LockManager;
 use runtime::control::Failure;
 
@@ -43,6 +44,8 @@ pub trait MountHost {
     fn hold_block_device(&self, name: &str) -> Box<dyn Send>;
     /// Checks that fencing this node stops its writes to the device `name`.
     fn check_fencing(&self, name: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>>;
+    /// The restarts of other nodes.
+    fn peer_restarts(&self) -> PeerRestarts;
     /// A directory for sockets.
     fn socket_directory(&self) -> PathBuf;
 }

@@ -283,17 +283,13 @@ impl Dispatcher {
                     });
                 });
             }),
-            Operation::Setlk { lock, wait } => {
-                self.spawn(async move |this| {
-                    let wait_id = wait.then_some(unique);
-                    let locked = this.node.file_locks.with_interrupts(
-                        file,
-                        wait_id,
-                        this.lock(file, lock, wait_id, pid),
-                    );
-                    send_status(reply, locked.await);
-                });
+            Operation::Setlk { lock, wait: false } => {
+                self.spawn(async move |this| send_status(reply, this.lock(file, lock, None, pid).await));
             }
+            Operation::Setlk { lock, wait: true } => self.spawn(async move |this| {
+                let acquire = async || this.lock(file, lock, Some(unique), pid).await;
+                this.serve_lock_wait((file, unique), acquire, reply).await;
+            }),
             _ => self.dispatch_directory_op(request, reply),
         }
     }

@@ -90,6 +90,21 @@ pub fn evicted_inodes(queued: Mono) -> Vec<u64> {
     lock(&MAPPINGS).pages.evicted_inodes(queued)
 }
 
+/// Returns the recent evictions for the next daemon: each inode, with the time of its writeback in nanoseconds since the boot.
+pub fn save_evictions() -> Vec<(u64, u64)> {
+    lock(&MAPPINGS).pages.evictions.iter().map(|(inode, at)| (*inode, at.as_nanos())).collect()
+}
+
+/// Records the evictions of the previous daemon, which may concern the reads that it has left.
+pub fn restore_evictions(saved: &[(u64, u64)]) {
+    let mut mappings = lock(&MAPPINGS);
+    for (inode, at) in saved {
+        mappings.last_writeback = Some(reactor::clock::now());
+        mappings.pages.record_writeback(*inode, Mono::from_nanos(*at));
+        mappings.pages.record_eviction(*inode);
+    }
+}
+
 /// Recent writebacks and evictions, by inode. Pinning a buffer dirties its pages, so a page is lost only if it is written back and
 /// then evicted.
 struct RecentPages {
@@ -161,8 +176,13 @@ impl WritebackMonitor {
             self.last_full = Some(now);
         }
         if now.since(arrival) >= STALL_MIN && self.last_full >= Some(arrival) {
-            self.stall = Some(self.queued_since(arrival)..now);
+            self.record_stall(arrival..now);
         }
+    }
+
+    /// Records a period in which requests were not served.
+    pub fn record_stall(&mut self, period: Range<Mono>) {
+        self.stall = Some(self.queued_since(period.start)..period.end);
     }
 
     /// The earliest time at which the kernel can have queued a request that arrived at `arrival`.

@@ -201,6 +201,15 @@ impl ClusterMember {
         }
     }
 
+    /// Tells the other nodes that they need no longer wait for this node's restart, if they do.
+    pub fn end_restart(&self) {
+        if self.is_running()
+            && let Err(e) = self.query(|node, _, cx| node.end_restart(cx))
+        {
+            tracing::error!(error = %e, "cannot end the restart; the other nodes may fence this node");
+        }
+    }
+
     /// Returns the engine, or an error if this node is not in a cluster.
     pub fn engine(&self) -> Result<Arc<Engine>, Failure> {
         match &*self.state() {
@@ -305,7 +314,7 @@ impl ClusterMember {
     }
 
     /// Runs `f` on the cluster thread.
-    pub(crate) fn query<T: Send + 'static>(
+    pub fn query<T: Send + 'static>(
         &self,
         f: impl FnOnce(&mut Node, &StatusReporter, &mut Cx<'_>) -> T + Send + 'static,
     ) -> Result<T, Failure> {

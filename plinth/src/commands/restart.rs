@@ -24,12 +24,15 @@ use tool::SHORT_REQUEST_TIMEOUT;
 
 use super::common::{CommonArgs, command, print_json};
 use crate::node::ha_target::TARGET_AGENT;
+use crate::node::restart::{CancelRestart, CheckRestart, Preparation, PrepareRestart, RestartRequest};
 use crate::node::status::{DaemonStatus, GetStatus};
 
 const SYSTEMD_UNIT: &str = "plinthd.service";
 /// The timeout for systemctl. It exceeds the unit's stop and start timeouts.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the daemon may take to prepare a restart, in addition to waiting for that of another node.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The same exit code as in `plinth status`.
 const EXIT_DEGRADED: i32 = 3;
 /// The oldest release whose daemon this command can check for blockers.
@@ -37,7 +40,7 @@ const OLDEST_RELEASE: [u32; 2] = [0, 4];
 const TOO_OLD: &str =
     "the running daemon is older than 0.4: follow the upgrade notes in /usr/share/doc/plinth/CHANGELOG.md";
 
-/// Restart plinthd through systemd, unless that would cause more than a pause. Sessions, mounted disks, replicas and services are
+/// Restart plinthd through systemd, unless that would cause more than a pause. Sessions, mounts, replicas and services are
 /// preserved. Exit code 28: the restart is blocked, and nothing was changed. Exit code 3: the daemon was restarted, but still has
 /// problems.
 #[derive(Debug, Parser)]
@@ -49,8 +52,11 @@ struct Arguments {
     /// With --check: also report what a stop without a restart would take offline
     #[arg(long, requires = "check")]
     stop: bool,
-    /// Maximum time to wait until the new daemon is as healthy as the old one
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    /// Only prepare the restart, for a daemon that you then stop and start without systemd
+    #[arg(long, conflicts_with = "check")]
+    prepare: bool,
+    /// Maximum time until the new daemon is as healthy as the old one. Mounts that it has not resumed by then get errors.
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(6..=3600))]
     timeout: u32,
     #[command(flatten)]
     common: CommonArgs,
@@ -62,6 +68,9 @@ struct RestartReport {
     #[serde(rename = "obstacles")]
     blockers: Vec<String>,
     restarted: bool,
+    /// After `--prepare`: the seconds within which the daemon must be stopped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stop_within_s: Option<u64>,
     /// The problems that remain after the restart.
     degraded: Vec<String>,
 }
@@ -84,6 +93,8 @@ pub fn main(arguments: &[OsString]) -> i32 {
             if !report.degraded.is_empty() {
                 println!("Problems\n  {}", report.degraded.join("\n  "));
             }
+        } else if let Some(seconds) = report.stop_within_s {
+            println!("Mounts are paused. Stop plinthd within {seconds} s, and start it again.");
         } else if report.blockers.is_empty() {
             println!("Nothing blocks a restart.");
         }
@@ -114,14 +125,39 @@ impl DaemonVersion {
 
 fn check_and_restart(a: &Arguments) -> Result<RestartReport> {
     let node = NodeSnapshot::query(&a.common)?;
-    let mut blockers = node.restart_blockers(&a.common)?;
+    let handover_blockers = match a.common.query::<CheckRestart>() {
+        _ if a.stop => None,
+        // Release 0.4 hands nothing over.
+        Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => None,
+        blockers => Some(blockers?),
+    };
+
+    let hands_over = handover_blockers.is_some();
+    let mut blockers = handover_blockers.unwrap_or_default();
+    blockers.extend(node.restart_blockers(&a.common, hands_over)?);
     blockers.extend(node.pool_blockers(a)?);
     if a.check || !blockers.is_empty() {
         return Ok(RestartReport { blockers, ..RestartReport::default() });
     }
 
-    node.restart(&a.common)?;
-    Ok(RestartReport { blockers, restarted: true, degraded: node.wait_for_node_recovery(a)? })
+    let prepare = || {
+        if !hands_over {
+            return Ok(Preparation::default());
+        }
+
+        let timeout = PREPARE_TIMEOUT + Duration::from_secs(a.timeout.into());
+        a.common.request::<PrepareRestart>(&RestartRequest { timeout_s: a.timeout }, timeout)
+    };
+
+    if a.prepare {
+        let Preparation { blockers, stop_within_s } = prepare()?;
+        return Ok(RestartReport { blockers, stop_within_s, ..RestartReport::default() });
+    }
+
+    let blockers = node.restart(&a.common, prepare)?;
+    let restarted = blockers.is_empty();
+    let degraded = if restarted { node.wait_for_node_recovery(a)? } else { Vec::new() };
+    Ok(RestartReport { blockers, restarted, degraded, stop_within_s: None })
 }
 
 /// A snapshot of the node's state.
@@ -136,19 +172,20 @@ impl NodeSnapshot {
         Ok(NodeSnapshot { status: common.query::<GetStatus>()?, cluster: common.cluster()? })
     }
 
-    fn restart_blockers(&self, common: &CommonArgs) -> Result<Vec<String>> {
+    /// `hands_over` means that the daemon keeps its mounts and attached disks, and has reported what prevents that.
+    fn restart_blockers(&self, common: &CommonArgs, hands_over: bool) -> Result<Vec<String>> {
         let mounts: Vec<gfs2_engine::api::MountStatus> = common.query::<ListMounts>()?;
         let mount_blocker = |m: &gfs2_engine::api::MountStatus| {
             format!("the GFS2 file system at {} would stop with the daemon: unmount it first", m.options.path)
         };
-        let mut blockers: Vec<String> = mounts.iter().map(mount_blocker).collect();
+        let mut blockers: Vec<String> = mounts.iter().filter(|_| !hands_over).map(mount_blocker).collect();
 
         // If cluster.conf exists, the next daemon joins the cluster, even if the current daemon has not joined it.
         let is_member = crate::node::cluster::is_configured(&common.root());
         let fragile_devices = attach::fragile_devices(&common.root())?;
         blockers.extend(self.status.attachments.iter().filter_map(|a| {
             let reason = match fragile_devices.contains(&a.path) {
-                _ if is_member => "a node detaches its previous disks when it joins its cluster",
+                _ if is_member && !hands_over => "a node detaches its previous disks when it joins its cluster",
                 true => "this kernel's FUSE returns errors while no daemon is running",
                 false => return None,
             };
@@ -164,10 +201,10 @@ impl NodeSnapshot {
         blockers.extend(quorum_blocker(cluster));
         blockers.extend(services_blocking_restart(common, cluster)?);
 
-        // Skip this check if a GFS2 file system is mounted, because GFS2 holds too many locks to scan.
-        if mounts.is_empty() {
-            blockers.extend(self.lock_holders(common, cluster)?);
-        }
+        // GFS2 holds too many locks to scan.
+        let tables = mounts.iter().filter_map(|mount| mount.options.locktable.as_ref()?.split_once(':'));
+        let skipped: Vec<&str> = tables.map(|(_, lockspace)| lockspace).collect();
+        blockers.extend(self.lock_holders(common, cluster, &skipped)?);
         Ok(blockers)
     }
 
@@ -215,12 +252,12 @@ impl NodeSnapshot {
         Ok(blockers)
     }
 
-    fn lock_holders(&self, common: &CommonArgs, cluster: &ClusterStatus) -> Result<BTreeSet<String>> {
+    fn lock_holders(&self, common: &CommonArgs, cluster: &ClusterStatus, skipped: &[&str]) -> Result<BTreeSet<String>> {
         let lockspaces: Vec<LockspaceStatus> =
             common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
         let mut holders = BTreeSet::new();
 
-        for lockspace in lockspaces.into_iter().filter(|lockspace| lockspace.local_locks > 0) {
+        for lockspace in lockspaces.into_iter().filter(|lockspace| lockspace.local_locks > 0 && !skipped.contains(&lockspace.name.as_str())) {
             let query = LockQuery { lockspace: lockspace.name, name: String::new() };
             let locks: Vec<DumpedLock> = common.request::<DumpLocks>(&query, SHORT_REQUEST_TIMEOUT)?;
             let client_locks = locks.into_iter().filter(|DumpedLock { party, .. }| {
@@ -235,19 +272,19 @@ impl NodeSnapshot {
         Ok(holders)
     }
 
-    fn restart(&self, common: &CommonArgs) -> Result<()> {
+    /// Restarts the daemon, unless `prepare` finds blockers, which are returned.
+    fn restart(&self, common: &CommonArgs, prepare: impl FnOnce() -> Result<Preparation, CallError>) -> Result<Vec<String>> {
         let main_pid = systemctl(&["show", "--value", "--property=MainPID", SYSTEMD_UNIT]);
         ensure!(
             main_pid.is_ok_and(|main_pid| main_pid.trim() == self.status.pid.to_string()),
             "process {} is not managed by systemd as {SYSTEMD_UNIT}. Nothing blocks a restart, so restart it manually: run `plinth \
-             service detach` if it runs services, stop it, and start it again",
+             service detach` if it runs services, then `plinth restart --prepare`, stop it, and start it again",
             self.status.pid
         );
 
         let detach = |should_detach| {
             common.request::<Detach>(&DetachRequest { detach: should_detach }, SHORT_REQUEST_TIMEOUT)
         };
-
         let has_services = match &self.cluster {
             Some(cluster) => !local_service_instances(common, cluster)?.is_empty(),
             None => false,
@@ -256,14 +293,23 @@ impl NodeSnapshot {
             detach(true)?;
         }
 
-        systemctl(&["restart", SYSTEMD_UNIT]).map(drop).map_err(|e| {
-            // Cancel the detach. If the old daemon is still running, it must not leave its services behind when it exits later.
-            if has_services && detach(false).is_err() {
-                return e
-                    .context("this node's services are still running, but are not monitored until plinthd is started again");
+        let result = prepare().map_err(anyhow::Error::from).and_then(|Preparation { blockers, stop_within_s }| {
+            if blockers.is_empty() {
+                // If the cancellation fails too, the preparation expires.
+                let cancel = || stop_within_s.map(|_| common.request::<CancelRestart>(&(), SHORT_REQUEST_TIMEOUT));
+                systemctl(&["restart", SYSTEMD_UNIT]).inspect_err(|_| drop(cancel()))?;
             }
-            e
-        })
+            Ok(blockers)
+        });
+
+        // Cancel the detach. If the old daemon is still running, it must not leave its services behind when it exits later.
+        let is_restarted = result.as_ref().is_ok_and(Vec::is_empty);
+        if has_services && !is_restarted && detach(false).is_err() {
+            let cause = result.map_or_else(|error| error, |blockers| anyhow::anyhow!(blockers.join("; ")));
+            return Err(cause.context("this node's services are still running, but are not monitored until plinthd is started again"));
+        }
+
+        result
     }
 
     /// Waits until the node is as healthy as before the restart, or until the timeout. Returns the remaining problems.
@@ -278,8 +324,9 @@ impl NodeSnapshot {
         loop {
             let current = NodeSnapshot::query(&a.common).context("cannot query the restarted daemon")?;
             let mut problems = current.status.degraded.clone();
+            problems.extend(current.status.resuming.clone());
             let is_recovering =
-                (is_quorate(self) && !is_quorate(&current)) || sessions(&current) < sessions(self);
+                (is_quorate(self) && !is_quorate(&current)) || sessions(&current) < sessions(self) || current.status.resuming.is_some();
             if !is_recovering && problems.len() <= self.status.degraded.len() {
                 return Ok(problems);
             }

@@ -20,6 +20,7 @@ use super::context::NodeContext;
 use super::device_users;
 use super::metrics::gauge;
 use super::running::attachments::{AttachmentsState, automatic, manager, registered_name};
+use super::running::restart;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 
@@ -59,9 +60,14 @@ impl Subsystem for Attachments {
                     .context("cannot take over the existing attachments")?;
             let manager = Arc::new(manager);
 
-            // A cluster node detaches the earlier daemon's block devices, and other nodes may have taken over its disks.
-            let has_surviving_writers =
-                !manager.list().is_empty() && !super::membership::is_configured(&context.root);
+            // Other nodes may have taken over a cluster node's disks, unless they have waited for its restart.
+            let is_member = super::membership::is_configured(&context.root);
+            let is_resuming = restart::resumption(context).is_some();
+            if is_member && is_resuming {
+                manager.hold_waiting();
+            }
+
+            let has_surviving_writers = !manager.list().is_empty() && (!is_member || is_resuming);
             journal_files::enable(&context.root, has_surviving_writers)
                 .context("cannot open the directory of the write journals")?;
 
@@ -188,6 +194,10 @@ impl Subsystem for Attachments {
         match manager(context) {
             Some(manager) if super::membership::is_configured(&context.root) => {
                 manager.sync_and_stop(limit);
+
+                for a in manager.list().iter().filter(|_| restart::successor_deadline(context).is_none()) {
+                    tracing::warn!(path = %a.path.display(), "the block device is still in use; on a cluster node, its requests wait for the next daemon, and then fail");
+                }
             }
             Some(manager) => manager.stop(limit),
             None => {}

@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::Root;
 use block::BlockDevice;
 use gfs2_engine::api::{self, ClusterState, DeviceCheck};
 use gfs2_engine::{MountHost, MountManager};
+use ha_engine::cluster::PeerRestarts;
 use ha_engine::cluster::operations::NOT_JOINED;
 use prometheus_client::encoding::DescriptorEncoder;
 use runtime::control::{ControlRequest, Failure};
@@ -18,7 +20,7 @@ use super::context::{NodeContext, names_of};
 use super::locks;
 use super::membership::Membership;
 use super::metrics::{counter, gauge};
-use super::running::attachments;
+use super::running::{attachments, restart};
 use super::running::cluster::{self, MembershipStatus};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
@@ -26,7 +28,13 @@ use super::subsystem::Subsystem;
 /// The subsystem that serves GFS2 mounts.
 pub struct FileSystems;
 
-struct MountEnvironment<'a>(&'a Arc<NodeContext>);
+/// The mounts' interface to the node.
+pub struct MountEnvironment<'a>(pub &'a Arc<NodeContext>);
+
+/// The directory of the sockets through which mounts are handed over.
+pub fn socket_directory(root: &Root) -> PathBuf {
+    root.join("/run/plinth/gfs2")
+}
 
 impl MountHost for MountEnvironment<'_> {
     /// Resolves an attached device to its registry device, so that I/O bypasses the kernel.
@@ -93,8 +101,12 @@ impl MountHost for MountEnvironment<'_> {
         Ok(super::fence_coverage::check_shared(self.0, name)?)
     }
 
+    fn peer_restarts(&self) -> PeerRestarts {
+        PeerRestarts::clone(&self.0.state())
+    }
+
     fn socket_directory(&self) -> PathBuf {
-        self.0.root.join("/run/plinth/gfs2")
+        socket_directory(&self.0.root)
     }
 }
 
@@ -138,8 +150,9 @@ impl Subsystem for FileSystems {
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let mounts = context.state::<MountManager>();
+        let inherited = restart::resumption(context).unwrap_or_default().mounts;
         let list = mounts.list();
-        for (device, failure) in mounts.failures(&context.root, &list) {
+        for (device, failure) in mounts.failures(&context.root, &list, &inherited) {
             problems.subjects.add_all(device, &failure);
             if !problems.failures.contains(&failure) {
                 problems.failures.push(failure);
@@ -213,7 +226,11 @@ impl Subsystem for FileSystems {
     }
 
     fn stop(&self, context: &NodeContext, limit: Duration) {
-        context.state::<MountManager>().close(limit);
+        let mounts = context.state::<MountManager>();
+        if let Some(deadline) = restart::successor_deadline(context) {
+            mounts.hand_over(&context.registry, &socket_directory(&context.root), deadline, limit);
+        }
+        mounts.close(limit);
         // The LUNs and the mounts have now closed their image files.
         for manager in super::running::attachments::manager(context).iter() {
             manager.stop_remaining(limit);

@@ -46,6 +46,7 @@ mod pools;
 mod read_only;
 pub(crate) mod remotes;
 mod replicas;
+pub(crate) mod restart;
 mod running;
 mod services;
 mod settings;

@@ -48,6 +48,9 @@ pub struct DaemonStatus {
     /// Work in progress that is not a problem, but that `plinth status --wait` waits for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending: Vec<String>,
+    /// Set until the daemon has resumed the mounts that its predecessor left. The text is also in `pending`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resuming: Option<String>,
     /// The devices that the problems in `degraded` concern.
     #[serde(default)]
     pub problem_subjects: ProblemSubjects,

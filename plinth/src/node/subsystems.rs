@@ -30,6 +30,7 @@ use super::metrics::{fn_collector, gauge};
 use super::pools::Pools;
 use super::remotes::Remotes;
 use super::replicas::Replicas;
+use super::restart::Restart;
 use super::running::attachments;
 use super::services::Services;
 use super::state::ReplicatedState;
@@ -61,6 +62,7 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &ReplicatedState,
     &Locks,
     &Cluster,
+    &Restart,
     &Witness,
     &Admin,
     &Upgrade,

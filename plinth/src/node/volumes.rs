@@ -305,6 +305,10 @@ impl ClusterHost for VolumeEnvironment {
         Some((incarnation, cluster::join(&context, name).ok()?))
     }
 
+    fn is_peer_restarting(&self) -> bool {
+        self.0.upgrade().is_none_or(|context| context.state::<ha_engine::cluster::PeerRestarts>().is_in_progress())
+    }
+
     fn lock_manager(&self) -> Result<Arc<ha_engine::locks::LockManager>, VolumeError> {
         let context = self.0.upgrade().ok_or_else(|| VolumeError::new("the node daemon is shutting down"))?;
         locks::manager(&context).map_err(|e| VolumeError::new(e.to_string()))

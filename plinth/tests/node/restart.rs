@@ -53,11 +53,14 @@ fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
 }
 
 #[test]
-fn open_disk_or_held_lock_blocks_restart_needs_root() {
+fn held_lock_blocks_restart_but_open_disk_does_not_needs_root() {
     let [mut rig] = cluster(1, "");
     let device = rig.run(&["attach", &rig.image("disk", 1)]);
     let open = std::fs::File::open(device.trim()).unwrap();
-    assert_output(&rig, &["restart"], 28, "detaches its previous disks");
+    assert_output(&rig, &["restart", "--check", "--stop"], 28, "detaches its previous disks");
+    wait_for_value("the disk not to block a restart", || {
+        rig.try_run(&["restart", "--check"]).status.success().then_some(())
+    });
 
     drop(open);
     rig.run(&["detach", device.trim()]);

@@ -3,11 +3,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use std::sync::Arc;
+
 use base::lock;
+use block::BlockDevice;
 use runtime::own_devices;
 
-use super::AttachmentManager;
-use crate::Attachment;
+use super::{AttachmentManager, ForceDetachError};
+use crate::{AttachOptions, Attachment};
 
 /// Resolves a path, unless that needs a file system on a waiting attachment. /dev is never on one.
 pub(super) fn canonical_path(name: &str) -> io::Result<PathBuf> {
@@ -34,6 +37,49 @@ impl AttachmentManager {
         } else {
             self.resume(name);
         }
+    }
+
+    /// Keeps the waiting attachments from resuming when their devices appear. A cluster node must first learn that no other node can
+    /// have taken those devices over.
+    pub fn hold_waiting(&self) {
+        self.attacher.0.hold_waiting();
+    }
+
+    /// Whether `device` is still the one behind the name `name`.
+    fn is_current(&self, name: &str, device: &Arc<dyn BlockDevice>) -> bool {
+        let mut current = self.substitute(name).into_iter().chain(self.registry.get(name));
+        current.any(|current| Arc::ptr_eq(&current, device))
+    }
+
+    /// Ends [`AttachmentManager::hold_waiting`], and resumes the attachments whose devices have appeared.
+    pub fn resume_held(&self) {
+        for (name, device) in self.attacher.0.end_hold() {
+            let _guard = self.device_locks.acquire(&name);
+            let waiting = self.attacher.0.get(&name).filter(|(a, _)| a.waiting && self.is_current(&name, &device));
+            let Some((_, origin)) = waiting else { continue };
+
+            match self.attacher.0.attach(&name, &device, AttachOptions::default(), origin) {
+                Ok(resumed) => self.create_links(&resumed),
+                Err(e) => tracing::error!(device = %name, error = %e, "cannot resume the attachment"),
+            }
+        }
+    }
+
+    /// Force-detaches the attachments that are waiting for the previous daemon's disks, because other nodes may have taken those
+    /// disks over. A disk that has appeared during [`AttachmentManager::hold_waiting`] gets a new block device.
+    pub fn detach_waiting(&self) -> Result<(), ForceDetachError> {
+        let (waiting, origins): (Vec<_>, Vec<_>) = self.list_with_origins().into_iter().filter(|(a, _)| a.waiting).unzip();
+        self.force_detach_all(&waiting)?;
+
+        let offered = self.attacher.0.end_hold();
+        for (detached, origin) in waiting.iter().zip(origins) {
+            let has_device = offered.get(&detached.name).is_some_and(|device| self.is_current(&detached.name, device));
+            if has_device && !origin.is_automatic() && !self.is_fenced(&detached.name) {
+                self.restore(detached);
+            }
+        }
+
+        Ok(())
     }
 
     /// Resumes the attachments of the files that have become reachable.

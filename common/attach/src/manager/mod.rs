@@ -590,13 +590,7 @@ impl AttachmentManager {
         self.force_detach_all(&self.list().into_iter().filter(is_removed).collect::<Vec<_>>())
     }
 
-    /// Force-detaches the attachments that are waiting for the previous daemon's disks. In a cluster, other nodes may have taken
-    /// those disks over.
-    pub fn detach_waiting(&self) -> Result<(), ForceDetachError> {
-        self.force_detach_all(&self.list().into_iter().filter(|a| a.waiting).collect::<Vec<_>>())
-    }
-
-    /// Like [`AttachmentManager::stop`], but syncs first so that no earlier write is lost. Use it if the next daemon will force-detach
+    /// Like [`AttachmentManager::stop`], but syncs first so that no earlier write is lost. Use it if the next daemon may force-detach
     /// the remaining attachments.
     pub fn sync_and_stop(&self, timeout: Duration) {
         let began = Instant::now();
@@ -609,9 +603,6 @@ impl AttachmentManager {
         }
 
         self.stop(timeout.saturating_sub(began.elapsed()));
-        for a in self.list() {
-            tracing::warn!(path = %a.path.display(), "the block device is still in use; on a cluster node, its requests wait for the next daemon, and then fail");
-        }
     }
 
     fn force_detach_all(&self, all: &[Attachment]) -> Result<(), ForceDetachError> {

@@ -66,7 +66,7 @@ impl Connection {
         Reply { connection: self.clone(), unique: Some(unique) }
     }
 
-    fn send(&self, parts: &[IoSlice<'_>]) {
+    fn end_request(&self) {
         let shared = &*self.0;
         shared.in_flight.set(self.in_flight().saturating_sub(1));
 
@@ -74,7 +74,12 @@ impl Connection {
             shared.ready.borrow_mut().push(shared.key);
         }
 
-        match rustix::io::writev(shared.fuse.as_fd(), parts) {
+    }
+
+    fn send(&self, parts: &[IoSlice<'_>]) {
+        self.end_request();
+
+        match rustix::io::writev(self.0.fuse.as_fd(), parts) {
             // These errors mean that the caller abandoned the request, or that the connection has ended.
             Ok(_) | Err(Errno::NOENT | Errno::NODEV | Errno::PERM) => {}
             Err(e) => tracing::error!(error = %e, "cannot send a FUSE reply to the kernel"),
@@ -94,6 +99,12 @@ impl Reply {
     /// request's completion frame.
     pub fn defer(mut self) -> u64 {
         self.unique.take().unwrap_or_default()
+    }
+
+    /// Sends no reply, because the request will be served again from its beginning.
+    pub fn abandon(mut self) {
+        self.unique = None;
+        self.connection.end_request();
     }
 
     fn send(&mut self, header: impl FnOnce(u64) -> OutHeader, payload: &[u8]) {

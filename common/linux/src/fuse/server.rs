@@ -62,6 +62,17 @@ pub trait FileSystem {
     /// Called after FUSE_INIT, with the capabilities that the kernel offered.
     fn on_init(&self, _: &KernelOffer) {}
 
+    /// Sees each request before it is handled, and returns true to set it aside instead. `encode` returns the request as the kernel
+    /// has sent it.
+    fn park(&self, _request: &Request<'_>, _encode: &dyn Fn() -> Vec<u8>) -> bool {
+        false
+    }
+
+    /// Returns the encoded requests that were set aside, possibly by an earlier daemon; see [`FuseServer::unpark`].
+    fn unpark(&self) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+
     /// Handles a request and replies, now or later. Unimplemented operations must get ENOSYS.
     fn handle_request(&self, request: &Request<'_>, reply: Reply);
 
@@ -157,6 +168,17 @@ impl FuseServer {
         self.file_systems.retain(|_, s| !Arc::ptr_eq(s.connection.fuse(), fuse));
     }
 
+    /// Handles the requests that the file system on `fuse` has set aside, before any that is still unread.
+    pub fn unpark(&mut self, fuse: &Arc<OwnedFd>) {
+        let mut all = self.file_systems.iter().map(|(_, served)| served);
+        let Some(served) = all.find(|served| Arc::ptr_eq(served.connection.fuse(), fuse)).cloned() else { return };
+
+        for request in served.file_system.unpark() {
+            let total = self.receive_buffers.fill(&request);
+            self.handle_received(&served, total);
+        }
+    }
+
     fn serve(&mut self, served: &ServedFileSystem) -> ReadOutcome {
         let connection = &served.connection;
         for _ in 0..REQUEST_BATCH_MAX {
@@ -176,28 +198,37 @@ impl FuseServer {
                 }
             };
 
-            if is_write(&self.receive_buffers.head) {
-                let head = self.receive_buffers.head;
-                match parse(&head, total) {
-                    Ok(request @ Request { operation: Operation::Write(range), .. }) => {
-                        let data =
-                            self.receive_buffers.take_data(range.len as usize, self.context.ring().pool());
-                        served.file_system.write(&request, range, data, connection.new_reply(request.unique));
-                    }
-                    Ok(_) => {}
-                    Err(e) => tracing::error!("{e}"),
-                }
-
-                continue;
-            }
-
-            match parse(&self.receive_buffers.contiguous(total), total) {
-                Ok(request) => dispatch_request(served, &request),
-                Err(e) => tracing::error!("{e}"),
-            }
+            self.handle_received(served, total);
         }
 
         ReadOutcome::More
+    }
+
+    /// Handles the request of `total` bytes that is in the receive buffers.
+    fn handle_received(&mut self, served: &ServedFileSystem, total: usize) {
+        let buffers = &mut self.receive_buffers;
+        let file_system = &served.file_system;
+
+        if !is_write(&buffers.head) {
+            let bytes = buffers.contiguous(total);
+            match parse(&bytes, total) {
+                Ok(request) if file_system.park(&request, &|| bytes.to_vec()) => {}
+                Ok(request) => dispatch_request(served, &request),
+                Err(e) => tracing::error!("{e}"),
+            }
+            return;
+        }
+
+        let head = buffers.head;
+        match parse(&head, total) {
+            Ok(request) if file_system.park(&request, &|| buffers.contiguous(total).into_owned()) => {}
+            Ok(request @ Request { operation: Operation::Write(range), .. }) => {
+                let data = buffers.take_data(range.len as usize, self.context.ring().pool());
+                file_system.write(&request, range, data, served.connection.new_reply(request.unique));
+            }
+            Ok(_) => {}
+            Err(e) => tracing::error!("{e}"),
+        }
     }
 }
 
@@ -285,6 +316,18 @@ impl ReceiveBuffers {
         let [a, b, c, d, e, f, g, h, i] = &mut self.bufs;
         let mut parts = [&mut self.head[..], a, b, c, d, e, f, g, h, i].map(IoSliceMut::new);
         rustix::io::readv(fuse, &mut parts)
+    }
+
+    /// Stores `request` as if it had just been read, and returns its length.
+    fn fill(&mut self, request: &[u8]) -> usize {
+        let mut rest = request;
+        for part in std::iter::once(&mut self.head[..]).chain(self.bufs.iter_mut().map(|buf| &mut buf[..])) {
+            let (now, later) = rest.split_at(rest.len().min(part.len()));
+            part[..now.len()].copy_from_slice(now);
+            rest = later;
+        }
+
+        request.len() - rest.len()
     }
 
     /// Returns the whole request as one contiguous slice.

@@ -123,6 +123,11 @@ impl MountContext {
         self.last_number.get()
     }
 
+    /// Makes [`MountContext::next_number`] continue after `last`.
+    pub(crate) fn skip_numbers(&self, last: u64) {
+        self.last_number.set(self.last_number.get().max(last));
+    }
+
     pub(crate) fn is_shared(&self) -> bool {
         self.settings.node.is_some()
     }

@@ -98,6 +98,10 @@ impl Demotion {
     /// Releases a glock as if another node wanted it.
     pub(crate) async fn force_demote(&self, glock: Glock) -> Result<(), NodeError> {
         self.handle_demote_request(glock, GlockMode::Exclusive);
+        self.await_demotion(glock).await
+    }
+
+    pub(crate) async fn await_demotion(&self, glock: Glock) -> Result<(), NodeError> {
         self.mount.until(WaitTopic::Glock(glock), || !self.glocks.peek(glock, |entry| entry.has_task)).await
     }
 

@@ -19,6 +19,7 @@ use crate::node::file_id::FileId;
 use crate::node::glocks::Glocks;
 use crate::node::host::LogLevel;
 use crate::node::operations::{OpContext, Operations};
+use crate::node::peer_restart::RestartBarrier;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// The first byte of every message.
@@ -282,6 +283,7 @@ pub struct FileLocks {
     glocks: Rc<Glocks>,
     operations: Rc<Operations>,
     ranges: RefCell<FileLockTable>,
+    restarts: RestartBarrier,
 }
 
 impl FileLocks {
@@ -294,7 +296,7 @@ impl FileLocks {
             mount: Rc::clone(mount),
             glocks: Rc::clone(glocks),
             operations: Rc::clone(operations),
-            ranges: RefCell::default(),
+            ranges: RefCell::default(), restarts: RestartBarrier::default(),
         })
     }
 
@@ -308,6 +310,19 @@ impl FileLocks {
             })
             .await
             .map(drop)
+    }
+
+    /// Like `acquire_ranges_glock`, but also waits until this node knows the locks of a node that is restarting.
+    async fn acquire_ranges_glock_to_grant(&self, file: FileId, is_interrupted: impl Fn() -> bool) -> Result<(), NodeError> {
+        loop {
+            let is_cancelled = || is_interrupted() || self.mount.is_killed();
+            self.restarts.wait(&self.mount, is_cancelled, async || self.publish(&[file]).await).await?;
+
+            self.acquire_ranges_glock(file).await?;
+            if !self.restarts.must_wait(&self.mount) {
+                return Ok(());
+            }
+        }
     }
 
     fn update_local_locks(
@@ -342,7 +357,7 @@ impl FileLocks {
 
     /// Returns a lock that conflicts with `wanted`, if any.
     pub async fn test_lock(&self, file: FileId, wanted: &RangeLock) -> Result<Option<RangeLock>, NodeError> {
-        self.acquire_ranges_glock(file).await?;
+        self.acquire_ranges_glock_to_grant(file, || false).await?;
         Ok(self.ranges.borrow().conflict(file, wanted))
     }
 
@@ -378,8 +393,13 @@ impl FileLocks {
         wait_id: Option<u64>,
     ) -> Result<(), NodeError> {
         let is_free = || self.ranges.borrow().conflict(file, wanted).is_none();
+        let is_interrupted = || {
+            let waiting = &self.ranges.borrow().waiting;
+            wait_id.is_some_and(|number| waiting.get(&number).is_none_or(|(_, is_interrupted)| *is_interrupted))
+        };
+
         loop {
-            self.acquire_ranges_glock(file).await?;
+            self.acquire_ranges_glock_to_grant(file, is_interrupted).await?;
             if is_free() {
                 return self.update_local_locks(file, |locks| locks.updated(wanted, true));
             }
@@ -389,13 +409,11 @@ impl FileLocks {
                 self.update_local_locks(file, |locks| locks.updated(wanted, false))?;
             }
 
-            let number = wait_id.ok_or(NodeError::Busy)?;
+            wait_id.ok_or(NodeError::Busy)?;
 
             // Cancel the hold time, because the conflicting holder needs the glock to release its lock.
             self.glocks.entry(Glock::Ranges(file.0), |entry| entry.since = Mono::ZERO);
-            let is_interrupted = || {
-                self.ranges.borrow().waiting.get(&number).is_none_or(|(_, is_interrupted)| *is_interrupted)
-            };
+            
 
             self.mount.until(WaitTopic::Ranges(file.0), || is_interrupted() || is_free()).await?;
             if is_interrupted() {
@@ -458,6 +476,21 @@ impl FileLocks {
 
         let last_sent = self.ranges.borrow().last_sent;
         self.mount.until(WaitTopic::LockMessages, || self.ranges.borrow().last_delivered >= last_sent).await
+    }
+
+    pub(crate) fn local_file_locks(&self) -> Vec<(u64, Vec<RangeLock>)> {
+        let table = self.ranges.borrow();
+        let locked = table.files.iter().filter(|(_, locks)| !locks.local.is_empty());
+        locked.map(|(file, locks)| (file.0, locks.local.clone())).collect()
+    }
+
+    /// Takes over the locks of the node before a restart, and publishes them. No other node may be granting locks.
+    pub(crate) async fn restore_file_locks(&self, saved: &[(u64, Vec<RangeLock>)]) -> Result<(), NodeError> {
+        for (file, locks) in saved {
+            self.ranges.borrow_mut().files.entry(FileId(*file)).or_default().local.clone_from(locks);
+        }
+
+        self.publish(&Vec::from_iter(saved.iter().map(|(file, _)| FileId(*file)))).await
     }
 
     pub(crate) async fn publish_before_demote(&self, file: FileId) -> Result<(), NodeError> {

@@ -90,6 +90,9 @@ pub trait NodeHost {
     fn time(&self) -> Timestamp;
     /// Whether this node holds a valid lease, so that no other node can have its glocks.
     fn has_lease(&self) -> bool;
+    /// Counts the beginnings and the ends of other nodes' restarts, so it is odd during one. It is odd before the restarting node
+    /// leaves, and until that node has resumed or is fenced.
+    fn peer_restarts(&self) -> u64;
     /// Sends a request to the lock manager.
     fn request_glock(&self, request: GlockRequest);
     /// Broadcasts a message to all nodes, including this one.

@@ -39,6 +39,7 @@
 //! 9. No other node writes between two requests of one append.
 //! 10. A node that has a directory open either holds its flock glock, or keeps local processes from locking it.
 //! 11. A call that extends a file returns only when each kernel that has the file open has the new size.
+//! 12. While a node restarts, no other node takes a lock, frees a file or resizes one without it (`mounted_node/restart.rs`).
 //!
 //! # Differences from the kernel's GFS2
 //!
@@ -92,6 +93,7 @@ mod mounted_node;
 mod operations;
 mod options;
 mod orphans;
+mod peer_restart;
 mod permissions;
 mod read_ahead;
 mod recovery;
@@ -119,6 +121,7 @@ pub use mounted_node::Node;
 #[cfg(feature = "fuzzing")]
 pub use mounted_node::fuzz;
 pub use mounted_node::namespace::{CreateRequest, ReaddirEntry};
+pub use mounted_node::restart::SavedNode;
 pub use mounted_node::status::NodeStatus;
 pub use options::{Atime, NodeOptions};
 pub use permissions::SetattrRequest;

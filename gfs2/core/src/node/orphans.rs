@@ -21,6 +21,7 @@ use crate::node::file_id::FileId;
 use crate::node::glocks::Glocks;
 use crate::node::host::{GlockRequest, LogLevel};
 use crate::node::operations::{OpContext, Operations};
+use crate::node::peer_restart::{RESTART_POLL_INTERVAL, is_peer_restarting};
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// The lock requests for all files that are unlinked within this interval are sent as one batch.
@@ -118,10 +119,10 @@ impl Orphans {
                 return Ok(());
             }
 
-            if !self.glocks.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Try).await? {
+            let is_held = self.glocks.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Try).await?;
+            if !is_held || is_peer_restarting(&self.mount) {
                 self.operations.adjust_freeing_count(-1);
-                let acquired =
-                    self.glocks.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Acquire).await;
+                let acquired = self.await_last_close(open).await;
                 self.operations.adjust_freeing_count(1);
                 acquired?;
             }
@@ -144,6 +145,21 @@ impl Orphans {
         }
 
         Ok(())
+    }
+
+    /// Takes `open` exclusively. A grant proves nothing while another node is restarting, because that node holds no glocks.
+    async fn await_last_close(&self, open: Glock) -> Result<(), NodeError> {
+        loop {
+            self.glocks.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Acquire).await?;
+            if !is_peer_restarting(&self.mount) {
+                return Ok(());
+            }
+
+            self.glocks.drop_glock(open);
+            while is_peer_restarting(&self.mount) {
+                self.mount.sleep(RESTART_POLL_INTERVAL).await?;
+            }
+        }
     }
 
     /// Takes `Open` for the open files at block `at`, before the inode's glock is released.

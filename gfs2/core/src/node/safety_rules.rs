@@ -74,6 +74,8 @@ pub(crate) enum SafetyRule {
     GuardBeforeRelease,
     /// A node that lacks a directory's flock glock places its guard before an open completes.
     GuardBeforeOpen,
+    /// A node holds back whatever could conflict with the programs on a node that is restarting.
+    AwaitRestart,
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use base::Entropy;
 use gfs2_formats::ondisk::{Superblock, text};
+use ha_engine::cluster::PeerRestarts;
 use ha_engine::locks::api::LockParty;
 use ha_locks::Mode;
 use reactor::SystemEntropy;
@@ -139,7 +140,7 @@ impl Claim {
             let device = Arc::new(open()?);
             let is_abandoned = Arc::default();
             let admission =
-                Admission { lockspace, uuid: superblock.uuid, usage: usage.clone(), device, is_abandoned };
+                Admission { lockspace, uuid: superblock.uuid, usage: usage.clone(), device, is_abandoned, peer_restarts: host.peer_restarts() };
 
             claim.sessions.extend(admission.wait(progress)?);
         }
@@ -167,6 +168,7 @@ struct Admission {
     usage: ClaimUsage,
     device: Arc<StampDevice>,
     is_abandoned: Arc<AtomicBool>,
+    peer_restarts: PeerRestarts,
 }
 
 struct ChallengeResult {
@@ -180,6 +182,7 @@ impl Admission {
     fn wait(self, progress: &mut dyn FnMut(String)) -> Result<Option<ClaimSession>, ClaimError> {
         let lockspace = self.lockspace.clone();
         let is_abandoned = Arc::clone(&self.is_abandoned);
+        let peer_restarts = self.peer_restarts.clone();
         let deadline =
             matches!(self.usage, ClaimUsage::Exclusive).then(|| Instant::now() + ADMISSION_TIMEOUT);
         let (sender, result) = sync_channel(1);
@@ -190,7 +193,7 @@ impl Admission {
             match result.recv_timeout(PROGRESS_INTERVAL) {
                 Ok(result) => return result,
                 Err(RecvTimeoutError::Timeout) if deadline.is_none_or(|end| Instant::now() < end) => {
-                    progress(admission_blocker(&lockspace));
+                    progress(admission_blocker(&lockspace, &peer_restarts));
                 }
                 Err(_) => {
                     is_abandoned.store(true, Ordering::Release);
@@ -208,7 +211,23 @@ impl Admission {
         format!("gfs2 {kind} {:032x}", u128::from_be_bytes(self.uuid))
     }
 
+    /// Runs the check until no restart has overlapped it, because a restarting node uses its device without a claim.
     fn run(&self) -> Result<Option<ClaimSession>, ClaimError> {
+        loop {
+            let restarts = self.peer_restarts.count();
+            if restarts.is_multiple_of(2) {
+                let session = self.check()?;
+                if self.peer_restarts.count() == restarts {
+                    return Ok(session);
+                }
+            }
+
+            self.check_not_abandoned()?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn check(&self) -> Result<Option<ClaimSession>, ClaimError> {
         let session = ClaimSession::open(&self.lockspace)?;
         let check_abandoned = &|| self.check_not_abandoned();
         let gate = session.lock(&self.lock_name("gate"), Mode::Ex, check_abandoned)?;
@@ -321,7 +340,11 @@ impl Admission {
 }
 
 /// Describes what an admission check is waiting for.
-fn admission_blocker(lockspace: &Lockspace) -> String {
+fn admission_blocker(lockspace: &Lockspace, peer_restarts: &PeerRestarts) -> String {
+    if peer_restarts.is_in_progress() {
+        return "another node to finish its restart".into();
+    }
+
     let all = lockspace.locks.lockspaces().unwrap_or_default();
     match all.iter().find(|space| space.name == lockspace.name) {
         Some(space) if !space.fencing.is_empty() => {

@@ -25,7 +25,7 @@ use crate::mount_host::{ClusterState, MountHost};
 /// How long mount.gfs2 may take to create the kernel mount.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new mount waits for the previous mount of its device to close.
-const UNMOUNT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const UNMOUNT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The table of this node's mounts, which serves the daemon's GFS2 requests.
 #[derive(Default)]
@@ -112,12 +112,12 @@ fn open_and_start(
     let claim = usage.map(|usage| Claim::acquire(host, superblock, &usage, &open, progress));
     let claim = claim.transpose()?.unwrap_or_default();
 
-    MountHandle::start(options, device, (lockspace, user), (claim, is_same_device))
+    MountHandle::start(options, device, (lockspace, user), (claim, is_same_device), host.peer_restarts())
 }
 
 impl MountManager {
     /// All mounts that have not finished closing.
-    fn all(&self) -> Vec<Arc<MountHandle>> {
+    pub(crate) fn all(&self) -> Vec<Arc<MountHandle>> {
         lock(&self.all)
             .iter()
             .filter(|mount| !matches!(mount.state().phase, MountPhase::Closed(_)))
@@ -184,7 +184,7 @@ impl MountManager {
         served
     }
 
-    fn start(
+    pub(crate) fn start(
         &self,
         host: &dyn MountHost,
         mut options: MountRequest,
@@ -289,7 +289,9 @@ impl MountManager {
 
     /// Describes the dead and withdrawn mounts, as pairs of a device and a message. For a withdrawn mount, the message is the same as
     /// its health probe's, but the probe may lag by up to a second.
-    pub fn failures(&self, root: &Root, mounts: &[gfs2_api::MountStatus]) -> Vec<(Option<String>, String)> {
+    ///
+    /// `inherited` are the mounts that wait to be resumed.
+    pub fn failures(&self, root: &Root, mounts: &[gfs2_api::MountStatus], inherited: &[gfs2_api::DeviceNumber]) -> Vec<(Option<String>, String)> {
         let withdrawn = mounts.iter().filter_map(|mount| {
             let failure = crate::probes::withdrawn(&mount.options, mount.withdraw_reason.as_ref()?);
             let problem = format!("{}: {failure}", crate::probes::subject(&mount.options));
@@ -300,7 +302,7 @@ impl MountManager {
             Some(handle.state()).filter(|state| state.phase == MountPhase::Mounted)?.number
         };
         withdrawn
-            .chain(crate::probes::dead_mounts(root, &|| self.all().iter().filter_map(number).collect()))
+            .chain(crate::probes::dead_mounts(root, &|| self.all().iter().filter_map(number).chain(inherited.iter().copied()).collect()))
             .collect()
     }
 
@@ -372,7 +374,7 @@ impl MountManager {
             });
 
             let (fuse, number) = receiver.receive(HANDOVER_TIMEOUT)?;
-            handle.serve(fuse, number)
+            handle.serve(fuse, number, |_| ())
         });
 
         handover.map_err(MountSetupError::FuseHandover)?;

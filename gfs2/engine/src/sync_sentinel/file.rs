@@ -47,6 +47,14 @@ impl SentinelFile {
         NODE_BIT | u64::from(self.serial)
     }
 
+    pub fn serial(&self) -> u32 {
+        self.serial
+    }
+
+    pub fn set_serial(&mut self, serial: u32) {
+        self.serial = serial;
+    }
+
     /// Starts a new sentinel, and returns its node ID.
     pub fn renew(&mut self) -> u64 {
         self.serial = self.serial.wrapping_add(1);

@@ -88,6 +88,8 @@ pub struct SyncSentinel {
     /// sync(2) waits for this mount, either through the sentinel or through [`crate::host_sync`].
     pub receives_sync: Cell<bool>,
     is_failure_logged: Cell<bool>,
+    /// The mount is paused, and the kernel has no page that could become dirty.
+    is_paused: Cell<bool>,
 }
 
 impl SyncSentinel {
@@ -105,6 +107,7 @@ impl SyncSentinel {
             syncing: Cell::default(),
             receives_sync: Cell::default(),
             is_failure_logged: Cell::default(),
+            is_paused: Cell::default(),
         }
     }
 
@@ -125,6 +128,10 @@ impl SyncSentinel {
 
     /// Starts to arm the sentinel, or keeps it armed, because a request is about to change something.
     pub fn note_change(self: &Rc<Self>) {
+        if self.is_paused.get() {
+            return;
+        }
+
         let now = clock::now();
         self.idle_at.set(now + IDLE_TIMEOUT);
 
@@ -171,7 +178,29 @@ impl SyncSentinel {
     }
 
     fn has_mappings(&self) -> bool {
-        self.opens.count() > 0 || self.node.cache.has_mappable_files()
+        !self.is_paused.get() && (self.opens.count() > 0 || self.node.cache.has_mappable_files())
+    }
+
+    /// Closes the sentinel of a paused mount, because it cannot be passed to the next daemon.
+    pub async fn pause(&self) {
+        self.is_paused.set(true);
+        self.idle_at.set(clock::now());
+        self.node.wake_host_tasks();
+        self.node.wait_for_host(Mono::NEVER, || !self.exists() || !self.is_paused.get()).await;
+    }
+
+    /// Lets the next change or page fault arm the sentinel again.
+    pub fn unpause(&self) {
+        self.is_paused.set(false);
+    }
+
+    /// The number of the last sentinel. The kernel may still know it, so the next daemon must not use it again.
+    pub fn last_serial(&self) -> u32 {
+        self.file.borrow().serial()
+    }
+
+    pub fn set_last_serial(&self, serial: u32) {
+        self.file.borrow_mut().set_serial(serial);
     }
 
     /// Closes the sentinel early, so that it does not keep an unmounted file system open.

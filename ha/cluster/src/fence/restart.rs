@@ -82,10 +82,6 @@ pub(crate) enum RestartMessage {
 }
 
 impl Restart {
-    pub(crate) fn end_message(&self) -> FenceBroadcast {
-        FenceBroadcast::Restart(RestartMessage::End(self.announcer.incarnation))
-    }
-
     pub(crate) fn fail_message(&self) -> FenceBroadcast {
         FenceBroadcast::Restart(RestartMessage::Fail(self.node, self.announcer.incarnation))
     }

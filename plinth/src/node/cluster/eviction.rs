@@ -9,6 +9,7 @@ use runtime::task;
 
 use crate::node::context::NodeContext;
 use crate::node::initiator::RunningInitiator;
+use crate::node::running::attachments;
 
 #[derive(Default)]
 struct EvictionThread(Mutex<Option<task::Task>>);
@@ -33,7 +34,12 @@ fn run_eviction_loop(membership: &Membership, context: &Weak<NodeContext>) {
         match action {
             EvictionAction::ReportRefusal => context.state::<ClusterMember>().report_refusal(),
             EvictionAction::Release(incarnation, delay) => {
-                let release = || context.state::<RunningInitiator>().end_incarnations(&incarnation);
+                let release = || -> anyhow::Result<()> {
+                    context.state::<RunningInitiator>().end_incarnations(&incarnation)?;
+
+                    // What a restart has kept would otherwise resume in the next incarnation.
+                    Ok(attachments::manager(&context).map_or(Ok(()), |manager| manager.detach_waiting())?)
+                };
                 release_evicted(membership, &context.state::<ClusterMember>(), delay, release);
             }
             EvictionAction::Declare(incarnation) => {

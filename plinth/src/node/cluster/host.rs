@@ -5,14 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use base::Root;
-use ha_engine::cluster::{AttachedAs, DaemonServices, DiskIds, EventWatcher, ProposalCheck};
+use ha_engine::cluster::{AttachedAs, DaemonServices, DiskIds, EventWatcher, PeerRestarts, ProposalCheck};
 use member::{MemberHost, Membership};
 use runtime::control::Failure;
 use runtime::health;
 
 use super::fence_agents;
 use crate::node::context::NodeContext;
-use crate::node::running::attachments;
+use crate::node::running::{attachments, restart};
 use crate::node::{fence_coverage, initiator};
 
 /// The daemon, as the cluster member sees it.
@@ -38,6 +38,8 @@ impl MemberHost for DaemonHost<'_> {
             uses_iscsi: uses_iscsi(context),
             disk_ids: disk_ids(context),
             check_proposal: check_proposal(context),
+            peer_restarts: PeerRestarts::clone(&context.state()),
+            predecessor: restart::resumption(context).and_then(|resumption| resumption.predecessor),
         }
     }
 

@@ -25,7 +25,7 @@ use super::cluster_key;
 use super::context::NodeContext;
 use super::membership::Membership;
 pub use super::membership::is_configured;
-use super::running::{attachments, state};
+use super::running::{attachments, restart, state};
 use super::status::{DaemonStatus, EvictionRecord, Problems};
 use super::subsystem::{EnablingConfig, Subsystem};
 
@@ -71,6 +71,7 @@ impl Subsystem for Cluster {
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         let member = context.state::<ClusterMember>();
         if !member.is_running()
+            && restart::resumption(context).is_none()
             && let Some(manager) = attachments::manager(context)
         {
             manager.detach_waiting().map_err(Error::msg)?;

@@ -2,6 +2,7 @@
 pub mod attachments;
 pub mod client_keys;
 pub mod cluster;
+pub mod restart;
 pub mod settings;
 pub mod state;
 pub mod target;

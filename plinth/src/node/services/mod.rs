@@ -68,7 +68,12 @@ impl Subsystem for Services {
         let state = context.state::<RunnerCell>();
         if state.get().is_none() && super::running::cluster::is_configured(&context.root) {
             let weak = Arc::downgrade(context);
-            let cluster = Box::new(move || super::running::cluster::engine(&*weak.upgrade()?).ok());
+
+            // A probe would find a mount that has not been resumed yet to be failed.
+            let cluster = Box::new(move || {
+                let context = weak.upgrade().filter(|context| super::running::restart::resumption(context).is_none())?;
+                super::running::cluster::engine(&context).ok()
+            });
             let root = context.root.clone();
 
             let agents = Agents::new(&context.root, clvm_engine::daemon::VOLUME_AGENT, built_in(context))

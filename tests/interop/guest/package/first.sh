@@ -91,20 +91,22 @@ systemctl enable plinth-volumes plinth-drbd plinth-drbd-disk@dev-own-r0
 systemctl start srv-{home,db,mirror}.mount
 load /srv/home /srv/db /srv/mirror
 before=$(pid plinthd)
-expect_output 0 "the GFS2 file system at /srv/home would stop with the daemon" dpkg -i second.deb
-[[ $output == *"is mounted at /srv/db"*"the old one is still running"* ]] || fail "$output"
+expect_output 0 "Restarted plinthd" dpkg -i second.deb
+[ "$(pid plinthd)" != "$before" ] || fail "the old daemon is still running"
+# A lock command blocks the restart.
+before=$(pid plinthd)
+expect_output 0 "the old one is still running" plinth lock job -- dpkg -i second.deb
 expect_output 1 "unmount it first" dpkg -r plinth
 unload
 systemctl stop srv-home.mount
 expect_output 1 "is mounted at /srv/db" dpkg -r plinth
 # The old daemon still works, although its executable was deleted.
 systemctl start srv-home.mount
-[ "$(pid plinthd)" = "$before" ] || fail "the daemon was restarted while its file systems were mounted"
+[ "$(pid plinthd)" = "$before" ] || fail "the daemon was restarted while a command held a lock"
 [[ $(plinth status || true) == *"The executable was replaced"* ]] || fail "the status does not report the replaced executable"
 intact /srv/home /srv/db /srv/mirror
-systemctl stop srv-{home,db,mirror}.mount
 plinth restart
-systemctl start srv-{home,db,mirror}.mount
+intact /srv/home /srv/db /srv/mirror
 [[ $(plinth status || true) != *"The executable was replaced"* ]] || fail "the old executable is still running"
 mark "mounts preserved"
 

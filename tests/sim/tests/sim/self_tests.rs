@@ -220,6 +220,7 @@ mutations! {
     detects_false_power_off: cluster FalsePowerOff in "cluster-alone" says "still writes";
     detects_paused_node_reported_as_exited: cluster RefuseForPaused in "cluster-ended" says "was taken over from";
     detects_action_without_lease: cluster ActWithoutLease in "cluster-everything" says "was taken over from";
+    detects_resume_that_nobody_waited_for: cluster ResumeUnchecked in "cluster-restarts" says "has not waited for it";
     detects_expired_quorum_device_lease: cluster LongLease in "cluster-disk" says "hold the quorum device";
     detects_stale_quorum_disk_slots: cluster StaleSlotsLookFresh in "cluster-last" says "as alive on the quorum disk";
     detects_slow_stable_storage: cluster SlowStorage in "cluster-budget" says "other nodes have not resumed";

@@ -26,6 +26,9 @@ pub trait ClusterHost: BlockDeviceHost {
     fn membership(&self) -> ClusterMembership;
     /// Joins the process group `name`, and returns it with this node's incarnation. Returns `None` if that is not possible now.
     fn join_group(&self, name: &str) -> Option<(NodeIncarnation, Group)>;
+    /// Whether another node is restarting. Its volumes stay in use meanwhile, although it holds no locks.
+    fn is_peer_restarting(&self) -> bool;
+
     /// Returns the lock manager.
     ///
     /// # Errors

@@ -52,6 +52,19 @@ fn lock_error(object: &str, mut error: VolumeError) -> VolumeError {
 /// The `PeerNodes` implementation that the volume engine receives.
 pub struct ClusterPeers(pub Arc<VolumeClusterLink>);
 
+impl ClusterPeers {
+    fn refuse_during_restart(&self, group: &VolumeGroup, volume: &LogicalVolume) -> Result<(), VolumeError> {
+        if !self.0.host.is_peer_restarting() {
+            return Ok(());
+        }
+
+        Err(VolumeError::new(format!(
+            "Logical volume {}/{} cannot be locked: another node is restarting and may be using it; try again in a moment",
+            group.name, volume.name
+        )))
+    }
+}
+
 impl PeerNodes for ClusterPeers {
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError> {
         // If the volumes do not fit in one message, send an empty list, which suspends all volumes.
@@ -108,6 +121,10 @@ impl PeerNodes for ClusterPeers {
             return Ok(was_exclusive);
         }
 
+        if was_exclusive != Some(true) {
+            self.refuse_during_restart(group, volume)?;
+        }
+
         let converted = existing.map_or(Ok(None), |existing| {
             let modes = (mode(existing.is_exclusive), mode(is_exclusive));
             let is_held = self.0.convert(&name, existing.lock.1, modes)?;
@@ -125,6 +142,23 @@ impl PeerNodes for ClusterPeers {
 
         let acquired =
             acquired.map_err(|e| lock_error(&format!("Logical volume {}/{}", group.name, volume.name), e))?;
+
+        // The restart may have begun meanwhile, and have freed the lock. Giving up exclusive access conflicts with nobody.
+        if let Err(error) = self.refuse_during_restart(group, volume) {
+            match was_exclusive {
+                Some(true) => {}
+                Some(false) => {
+                    self.0.convert(&name, acquired.1, (Mode::Ex, Mode::Cr))?;
+                    lock(&self.0.activation_locks).insert(key, VolumeLock { lock: acquired, is_exclusive: false });
+                    return Err(error);
+                }
+                None => {
+                    self.0.unlock(acquired);
+                    return Err(error);
+                }
+            }
+        }
+
         lock(&self.0.activation_locks).insert(key, VolumeLock { lock: acquired, is_exclusive });
 
         Ok(was_exclusive)

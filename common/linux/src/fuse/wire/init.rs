@@ -107,6 +107,16 @@ impl KernelOffer {
         Some(KernelOffer { major: init.major, minor: init.minor, readahead: init.max_readahead, flags })
     }
 
+    /// Encodes the offer for the next daemon, because the kernel sends it only once.
+    pub fn to_words(&self) -> [u64; 4] {
+        [self.major.into(), self.minor.into(), self.readahead.into(), self.flags]
+    }
+
+    /// The reverse of [`KernelOffer::to_words`].
+    pub fn from_words([major, minor, readahead, flags]: [u64; 4]) -> KernelOffer {
+        KernelOffer { major: major as u32, minor: minor as u32, readahead: readahead as u32, flags }
+    }
+
     /// Whether the kernel can resend requests on demand (Linux 6.9).
     pub fn resends(&self) -> bool {
         self.flags & HAS_RESEND != 0

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base::Mono;
 use gfs2_formats::ondisk::Dinode;
+use serde::{Deserialize, Serialize};
 
 use crate::fs::UserError;
 use crate::node::cache::KernelCache;
@@ -54,7 +55,26 @@ struct AccessChange {
     was_set_id: bool,
 }
 
+/// A [`ReportedAccess`] as the next daemon receives it.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedAccess {
+    mode_and_owner: (u32, u32, u32),
+    has_acl: bool,
+}
+
+impl SavedAccess {
+    pub fn restore(self) -> ReportedAccess {
+        ReportedAccess { mode_and_owner: self.mode_and_owner, changed: None, has_acl: self.has_acl }
+    }
+}
+
 impl ReportedAccess {
+    /// A change that the kernel may have missed is saved as a mode without a file type, so that the next report counts as that change.
+    pub fn save(&self) -> SavedAccess {
+        let missed = |changed: &AccessChange| (if changed.was_set_id { SET_ID } else { 0 }, 0, 0);
+        SavedAccess { mode_and_owner: self.changed.as_deref().map_or(self.mode_and_owner, missed), has_acl: self.has_acl }
+    }
+
     /// Records attributes that the kernel is certain to apply.
     pub fn set(&mut self, inode: &Dinode) {
         self.mode_and_owner = (inode.mode, inode.uid, inode.gid);

@@ -135,6 +135,11 @@ impl KernelCache {
         });
     }
 
+    /// The write call that may send more requests for the file.
+    pub fn open_write_call(&self, file: FileId) -> Option<WriteCall> {
+        self.update_referenced(file, |state| state.open_call.map(|open| open.call))?
+    }
+
     /// Whether the kernel is writing back and dropping pages of the file, for example because its glock goes to another node.
     pub fn is_evicting_pages(&self, file: FileId) -> bool {
         self.glocks.peek(file.glock(), |entry| entry.is_writing_back)

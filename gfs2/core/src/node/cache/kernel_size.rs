@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use base::Mono;
 use gfs2_formats::ondisk::{Dinode, InodeType};
+use serde::{Deserialize, Serialize};
 
 use crate::fs::{BlockView, OpResult};
 use crate::node::cache::KernelCache;
@@ -52,7 +53,32 @@ pub(crate) struct KernelSize {
     recent_thread: u32,
 }
 
+/// A [`KernelSize`] as the next daemon receives it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedSize {
+    low: u64,
+    high: u64,
+    actual: u64,
+    stale_floor: Option<u64>,
+    former_sizes: Vec<u64>,
+    recent_thread: u32,
+}
+
 impl KernelSize {
+    pub fn save(&self) -> SavedSize {
+        let KernelSize { low, high, actual, stale_floor, recent_thread, .. } = *self;
+        let former_sizes = self.former_sizes.iter().map(|(size, _)| *size).collect();
+        SavedSize { low, high, actual, stale_floor, former_sizes, recent_thread }
+    }
+
+    /// The requests that have waited for the restart may carry any of the former sizes.
+    pub fn restore(saved: &SavedSize, now: Mono) -> KernelSize {
+        let SavedSize { low, high, actual, stale_floor, recent_thread, .. } = *saved;
+        let former_sizes = saved.former_sizes.iter().map(|size| (*size, Mono::NEVER)).collect();
+        let unsettled_until = now + REQUEST_DELAY_MAX;
+        KernelSize { low, high, actual, stale_floor, former_sizes, unsettled_until, recent_thread, ..KernelSize::default() }
+    }
+
     pub fn new(size: u64) -> KernelSize {
         KernelSize { low: size, high: size, actual: size, ..KernelSize::default() }
     }

@@ -9,6 +9,7 @@ mod dentries;
 mod invalidate;
 mod kernel_size;
 pub(crate) mod mmap;
+pub(crate) mod saved;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

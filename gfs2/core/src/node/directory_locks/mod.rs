@@ -15,6 +15,7 @@
 //! that guard could never become exclusive again: a failed flock conversion drops the old lock, which would leave the node unguarded.
 
 pub(crate) mod message;
+mod restart;
 mod state;
 
 use std::cell::RefCell;
@@ -26,6 +27,7 @@ use base::{Mono, NodeId};
 
 use self::message::{NOTICES_MAX, Notice};
 use self::state::{Conditions, Directory, GlockState, Guard, Step};
+pub(crate) use self::restart::SavedDirectory;
 use crate::fs::{Glock, GlockMode, IntMap};
 use crate::node::cache::KernelCache;
 use crate::node::context::MountContext;
@@ -33,6 +35,7 @@ use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
 use crate::node::glocks::Glocks;
+use crate::node::peer_restart::is_peer_restarting;
 use crate::node::host::{GlockRequest, GuardEvent, LogLevel};
 
 /// The pause before a guarded node requests the glock again.
@@ -158,6 +161,7 @@ impl DirectoryLocks {
             now: self.mount.host.now(),
             glock,
             is_fence_pending: !self.mount.recovery.borrow().awaiting_fence.is_empty(),
+            is_peer_restarting: is_peer_restarting(&self.mount),
             rotation_interval: self.table.borrow().rotation_interval(),
         }
     }

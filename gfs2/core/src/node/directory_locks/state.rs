@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::Mono;
 
 use crate::node::context::LEASE_POLL_INTERVAL;
+use crate::node::peer_restart::RESTART_POLL_INTERVAL;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// How long a node keeps the glock after an open, so that the process can call flock(2). Closing the directory ends the period.
@@ -44,6 +45,8 @@ pub(super) struct Conditions {
     pub now: Mono,
     pub glock: GlockState,
     pub is_fence_pending: bool,
+    /// A process on a restarting node may hold a lock, although that node has released the glock.
+    pub is_peer_restarting: bool,
     /// How long the node waits before it requests a glock back that it has just released.
     pub rotation_interval: Duration,
 }
@@ -99,6 +102,12 @@ pub(super) struct Directory {
 }
 
 impl Directory {
+    /// The state after a restart. Without a guard, the node must hold the glock.
+    pub fn restored(open: BTreeSet<u64>, is_guarded: bool) -> Directory {
+        let guard = if is_guarded { Guard::Placed } else { Guard::Absent };
+        Directory { open, guard, has_used_grant: !is_guarded, ..Directory::default() }
+    }
+
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.open.is_empty() && self.guard == Guard::Absent
     }
@@ -135,6 +144,10 @@ impl Directory {
             self.guard_retry_at = None;
         }
 
+        // The grant may be one that the restarting node needs back, so no local process may use it.
+        let is_locked_out = self.guard == Guard::Placed || self.open.is_empty();
+        let is_provisional = conditions.is_peer_restarting && !self.has_used_grant && is_locked_out;
+
         match (self.guard, conditions.glock) {
             (Guard::Blocked, GlockState::Contended) if !self.open.is_empty() => {
                 self.admit(None);
@@ -146,6 +159,9 @@ impl Directory {
             (_, GlockState::Lost) => IDLE,
             (_, GlockState::Suspended) if self.is_idle() && !self.has_used_grant => IDLE,
             (_, GlockState::Suspended) => Step::Wait(conditions.now + LEASE_POLL_INTERVAL),
+            (_, GlockState::Contended) if is_provisional => self.release_glock(conditions),
+            (_, GlockState::Held) if is_provisional && self.is_idle() => IDLE,
+            (_, GlockState::Held) if is_provisional => Step::Wait(conditions.now + RESTART_POLL_INTERVAL),
             (Guard::Placed, GlockState::Contended) if self.has_used_grant => self.release_glock(conditions),
             (Guard::Placed, GlockState::Held | GlockState::Contended) => self.remove_guard(),
             (Guard::Absent, GlockState::Held | GlockState::Contended) => self.use_glock(conditions),

@@ -26,6 +26,7 @@ use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
 use crate::node::glocks::Glocks;
 use crate::node::growth::size_watch::SizeWatch;
+use crate::node::peer_restart::RestartBarrier;
 use crate::node::safety_rules::{SafetyRule, is_enforced};
 
 /// Mounts of every release parse the first four bytes as an empty list of byte-range locks. The last byte is the version.
@@ -105,6 +106,7 @@ pub(crate) struct Growth {
     glocks: Rc<Glocks>,
     cache: Rc<KernelCache>,
     table: RefCell<GrowthTable>,
+    restarts: RestartBarrier,
     size_watches: RefCell<BTreeMap<FileId, SizeWatch>>,
 }
 
@@ -115,7 +117,7 @@ impl Growth {
             mount: Rc::clone(mount),
             glocks: Rc::clone(glocks),
             cache: Rc::clone(cache),
-            table: RefCell::default(),
+            table: RefCell::default(), restarts: RestartBarrier::default(),
             size_watches: RefCell::default(),
         })
     }
@@ -145,7 +147,11 @@ impl Growth {
 
     /// Watches the open files in block `at`, whose glock is about to go to another node.
     pub(crate) async fn watch_growth(&self, at: u64) -> Result<(), NodeError> {
-        let mut files = self.cache.files_at(at);
+        self.watch_files(self.cache.files_at(at)).await
+    }
+
+    /// Watches those of `files` that are open.
+    pub(crate) async fn watch_files(&self, mut files: Vec<FileId>) -> Result<(), NodeError> {
         files.retain(|file| self.cache.update_referenced(*file, |state| state.opens > 0) == Some(true));
         files.retain(|file| self.table.borrow_mut().watched.insert(*file));
         if files.is_empty() {
@@ -185,9 +191,13 @@ impl Growth {
         self.mount.tasks.wake(WaitTopic::Growth);
     }
 
-    /// Whether another node has the file open.
+    /// Whether another node may have the file open.
     pub(crate) fn is_watched(&self, file: FileId) -> bool {
-        self.table.borrow().watchers.contains_key(&file)
+        self.table.borrow().watchers.contains_key(&file) || self.may_be_open_on_restarting_node(file)
+    }
+
+    fn may_be_open_on_restarting_node(&self, file: FileId) -> bool {
+        self.restarts.must_wait(&self.mount) && self.cache.update_referenced(file, |state| state.is_private) != Some(true)
     }
 
     /// Returns when each other node that has the file open has given `size` to its kernel, or has failed.
@@ -205,6 +215,27 @@ impl Growth {
         file: FileId,
         notice: impl Fn(u32, u64) -> Notice,
     ) -> Result<(), NodeError> {
+        let round_trip = async || {
+            // No file has the ID 0.
+            self.send_growth_notices([Notice::Unwatch(0)]);
+            self.await_growth_notices().await
+        };
+
+        // A restarting node stops watching, and misses the notices, until it has resumed.
+        loop {
+            if self.may_be_open_on_restarting_node(file) {
+                self.restarts.wait(&self.mount, || false, &round_trip).await?;
+            }
+
+            let restarts = self.mount.host.peer_restarts();
+            self.notify_current_watchers(file, &notice).await?;
+            if self.mount.host.peer_restarts() == restarts {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn notify_current_watchers(&self, file: FileId, notice: impl Fn(u32, u64) -> Notice) -> Result<(), NodeError> {
         let watchers = self.table.borrow().watchers.get(&file).cloned();
         let Some(watchers) = watchers.filter(|_| is_enforced(SafetyRule::AnnounceGrowth)) else {
             return Ok(());

@@ -3,6 +3,7 @@
 mod files;
 mod mount;
 pub(crate) mod namespace;
+pub(crate) mod restart;
 pub(crate) mod status;
 mod xattr;
 
@@ -146,6 +147,11 @@ impl Node {
     /// Whether every read must update the access time.
     pub fn has_strict_atime(&self) -> bool {
         self.atime.get().0 == Atime::Always && !self.mount.is_read_only.get()
+    }
+
+    /// Whether no read updates an access time.
+    pub fn never_updates_atime(&self) -> bool {
+        self.atime.get().0 == Atime::Never
     }
 
     /// Changes when access times are updated. A remount to read-only passes [`Atime::Never`].

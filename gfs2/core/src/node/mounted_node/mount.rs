@@ -298,6 +298,11 @@ impl Node {
             }
         }
 
+        self.flush_for_leaving().await
+    }
+
+    /// Leaves the journal clean, and decides whether other nodes must clean up after this one.
+    pub(super) async fn flush_for_leaving(&self) -> Result<(), NodeError> {
         let Some(jid) = self.mount.recovery.borrow().jid else { return self.mount.check_mounted() };
         self.journal.commit().await?;
 
@@ -327,7 +332,7 @@ impl Node {
             && self.glocks.peek(Glock::Control, |entry| entry.held.is_none() && entry.requested.is_none());
         let is_done = || {
             let has_unmerged_changes = self.mount.fs.borrow().has_unmerged_changes() != (false, false);
-            !has_unmerged_changes && self.orphans.are_all_freed() && !self.recovery.has_pending_cleanup()
+            !has_unmerged_changes && self.orphans.are_all_freed() && self.cache.files_where(|state| state.is_orphan && !state.is_freed).is_empty() && !self.recovery.has_pending_cleanup()
         };
 
         if is_control_idle

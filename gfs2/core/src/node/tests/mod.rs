@@ -14,6 +14,7 @@ mod kernel;
 mod lock_manager;
 mod oracle;
 mod read_ahead;
+mod restarts;
 mod scenarios;
 mod sim_mount;
 mod simulations;
@@ -59,6 +60,7 @@ fn detecting_scenario(rule: SafetyRule) -> (fn(u64), u64) {
         SafetyRule::GuardBeforeRelease | SafetyRule::GuardBeforeOpen => {
             (directory_locks::processes_compete, 0)
         }
+        SafetyRule::AwaitRestart => (restarts::a_lock_holder_restarts, 0),
         SafetyRule::SkipLockedPages => (simulation, 40),
         SafetyRule::Barrier => (simulation, 33),
         SafetyRule::DataFirst => (scenarios::data_write_stalls, 0),
@@ -116,6 +118,7 @@ fn simulator_detects_every_broken_safety_rule_long_running() {
         SyncDelayedWrites,
         AwaitDentries,
         PauseAfterStale,
+        AwaitRestart,
     ];
 
     for rule in rules {

@@ -39,6 +39,7 @@ pub struct SimMount {
     /// A fault was injected, so this mount is allowed to withdraw.
     pub has_injected_fault: Cell<bool>,
     pub has_lease: Cell<bool>,
+    pub peer_restarts: Cell<u64>,
     /// The number of upcoming disk requests that will fail.
     pub errors_to_inject: Cell<u32>,
     /// How those requests fail.
@@ -72,6 +73,7 @@ impl SimMount {
             has_left_lockspace: Cell::default(),
             is_closing: Cell::default(),
             has_injected_fault: Cell::default(),
+            peer_restarts: Cell::default(),
             errors_to_inject: Cell::default(),
             error_kind: Cell::new(IoErrorKind::Medium),
             users: Cell::default(),
@@ -200,6 +202,10 @@ impl NodeHost for SimMount {
 
     fn has_lease(&self) -> bool {
         self.has_lease.get()
+    }
+
+    fn peer_restarts(&self) -> u64 {
+        self.peer_restarts.get()
     }
 
     fn request_glock(&self, request: GlockRequest) {

@@ -72,8 +72,17 @@ impl Fence {
 
     /// Ends this node's restart, because it was cancelled, or everything has been restored or discarded.
     pub fn end_restart(&mut self) {
-        if let Some(restart) = self.restart().filter(|restart| restart.node == self.agreement.me()) {
-            self.out.send_broadcast(restart.end_message());
+        let me = self.agreement.me();
+        let recorded = self.restart().filter(|restart| restart.node == me).map(|restart| restart.announcer.incarnation);
+
+        // An announcement that is still in flight is delivered first.
+        let is_announcing = self.out.is_in_flight(|pending| matches!(pending, FenceBroadcast::Restart(RestartMessage::Announce { .. })));
+        let announcing = self.live_incarnation(me).filter(|_| is_announcing).map(|own| own.incarnation);
+
+        if let Some(announcer) = recorded.or(announcing) {
+            let end = FenceBroadcast::Restart(RestartMessage::End(announcer));
+            self.out.retain_in_flight(|pending| *pending != end);
+            self.out.send_broadcast(end);
         }
     }
 }

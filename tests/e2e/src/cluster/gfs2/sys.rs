@@ -30,6 +30,12 @@ pub fn unshare_working_directory() -> io::Result<()> {
     checked(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
 }
 
+/// Gives the calling thread, and the threads that it starts, their own table of descriptors.
+pub fn unshare_descriptors() -> io::Result<()> {
+    // SAFETY: the new table is a copy, so the descriptors that are open stay valid. The caller passes no later one to another thread.
+    checked(unsafe { libc::unshare(libc::CLONE_FILES) }).map(drop)
+}
+
 /// Moves the calling thread into a private mount namespace. Mounts made by the thread and its children are invisible outside the
 /// namespace, and disappear once the thread and its children have exited.
 pub fn unshare_mounts() -> io::Result<()> {

@@ -3,6 +3,7 @@
 mod cluster;
 mod operator;
 mod power_switches;
+mod restarts;
 mod two_node;
 
 use std::time::Duration;
