@@ -92,8 +92,15 @@ impl Invalidator {
     }
 
     /// Makes the helper keep the mount and these guards until `deadline`, and pass them with `state` to whoever connects to `listener`.
-    pub fn keep(&self, listener: BorrowedFd<'_>, state: BorrowedFd<'_>, guarded: &[FileId], deadline: Mono) -> io::Result<()> {
-        let words: Vec<u64> = [KEEP, deadline.as_nanos()].into_iter().chain(guarded.iter().map(|file| file.0)).collect();
+    pub fn keep(
+        &self,
+        listener: BorrowedFd<'_>,
+        state: BorrowedFd<'_>,
+        guarded: &[FileId],
+        deadline: Mono,
+    ) -> io::Result<()> {
+        let words: Vec<u64> =
+            [KEEP, deadline.as_nanos()].into_iter().chain(guarded.iter().map(|file| file.0)).collect();
         send_with_descriptors(&self.0, &words, &[listener, state])
     }
 

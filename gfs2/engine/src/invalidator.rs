@@ -24,7 +24,8 @@ use rustix::net::Shutdown;
 use crate::directory_guards::GuardServer;
 pub use crate::helper_protocol::COMMAND;
 use crate::helper_protocol::{
-    FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, KEEP, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive, send_packet,
+    FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, KEEP, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive,
+    send_packet,
 };
 use crate::restart::keeper;
 use crate::{resize, sync_sentinel};

@@ -229,8 +229,15 @@ impl MountHandle {
             let attr_converter = AttrConverter { root: FileId::of(system.superblock.root), block_bytes };
             let channel = channel_device.open(&context.ring().channel_context()).map_err(io::Error::other)?;
             let channel: Rc<dyn block::Channel> = Rc::new(health::ProbedChannel(channel, disk_probe));
-            let host =
-                Rc::new(ReactorHost::new(name, device_name, channel_device, attr_converter, inbox, session, peer_restarts));
+            let host = Rc::new(ReactorHost::new(
+                name,
+                device_name,
+                channel_device,
+                attr_converter,
+                inbox,
+                session,
+                peer_restarts,
+            ));
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
 
@@ -467,7 +474,9 @@ impl MountHandle {
         &self,
         inspect: impl FnOnce(&Rc<Dispatcher>) -> T + Send + 'static,
     ) -> Result<T, NodeCallError> {
-        self.runner.call(REACTOR_CALL_TIMEOUT, move |runner| inspect(&runner.dispatcher)).map_err(NodeCallError::Reactor)
+        self.runner
+            .call(REACTOR_CALL_TIMEOUT, move |runner| inspect(&runner.dispatcher))
+            .map_err(NodeCallError::Reactor)
     }
 
     /// The mount options after all remounts, except for those about access times.
@@ -477,7 +486,12 @@ impl MountHandle {
     }
 
     /// Serves FUSE requests until the kernel ends the connection. `prepare` runs on the mount's thread before the first request.
-    pub fn serve(self: &Arc<Self>, fuse: OwnedFd, number: DeviceNumber, prepare: impl FnOnce(&Dispatcher) + Send + 'static) -> io::Result<()> {
+    pub fn serve(
+        self: &Arc<Self>,
+        fuse: OwnedFd,
+        number: DeviceNumber,
+        prepare: impl FnOnce(&Dispatcher) + Send + 'static,
+    ) -> io::Result<()> {
         let fuse = Arc::new(fuse);
         let this = Arc::clone(self);
         let inbox = self
@@ -519,8 +533,9 @@ impl MountHandle {
 
             server.post(move |server| {
                 if let Some(adapter) = PENDING_ADAPTER.take() {
-                    let Ok(()) =
-                        server.add::<std::convert::Infallible>(Arc::clone(&fuse), false, |_, _| Ok(Rc::new(adapter)));
+                    let Ok(()) = server.add::<std::convert::Infallible>(Arc::clone(&fuse), false, |_, _| {
+                        Ok(Rc::new(adapter))
+                    });
                     server.unpark(&fuse);
                 }
             })

@@ -185,7 +185,9 @@ impl NodeSnapshot {
         let fragile_devices = attach::fragile_devices(&common.root())?;
         blockers.extend(self.status.attachments.iter().filter_map(|a| {
             let reason = match fragile_devices.contains(&a.path) {
-                _ if is_member && !hands_over => "a node detaches its previous disks when it joins its cluster",
+                _ if is_member && !hands_over => {
+                    "a node detaches its previous disks when it joins its cluster"
+                }
                 true => "this kernel's FUSE returns errors while no daemon is running",
                 false => return None,
             };
@@ -252,12 +254,20 @@ impl NodeSnapshot {
         Ok(blockers)
     }
 
-    fn lock_holders(&self, common: &CommonArgs, cluster: &ClusterStatus, skipped: &[&str]) -> Result<BTreeSet<String>> {
+    fn lock_holders(
+        &self,
+        common: &CommonArgs,
+        cluster: &ClusterStatus,
+        skipped: &[&str],
+    ) -> Result<BTreeSet<String>> {
         let lockspaces: Vec<LockspaceStatus> =
             common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
         let mut holders = BTreeSet::new();
 
-        for lockspace in lockspaces.into_iter().filter(|lockspace| lockspace.local_locks > 0 && !skipped.contains(&lockspace.name.as_str())) {
+        for lockspace in lockspaces
+            .into_iter()
+            .filter(|lockspace| lockspace.local_locks > 0 && !skipped.contains(&lockspace.name.as_str()))
+        {
             let query = LockQuery { lockspace: lockspace.name, name: String::new() };
             let locks: Vec<DumpedLock> = common.request::<DumpLocks>(&query, SHORT_REQUEST_TIMEOUT)?;
             let client_locks = locks.into_iter().filter(|DumpedLock { party, .. }| {
@@ -273,7 +283,11 @@ impl NodeSnapshot {
     }
 
     /// Restarts the daemon, unless `prepare` finds blockers, which are returned.
-    fn restart(&self, common: &CommonArgs, prepare: impl FnOnce() -> Result<Preparation, CallError>) -> Result<Vec<String>> {
+    fn restart(
+        &self,
+        common: &CommonArgs,
+        prepare: impl FnOnce() -> Result<Preparation, CallError>,
+    ) -> Result<Vec<String>> {
         let main_pid = systemctl(&["show", "--value", "--property=MainPID", SYSTEMD_UNIT]);
         ensure!(
             main_pid.is_ok_and(|main_pid| main_pid.trim() == self.status.pid.to_string()),
@@ -293,14 +307,16 @@ impl NodeSnapshot {
             detach(true)?;
         }
 
-        let result = prepare().map_err(anyhow::Error::from).and_then(|Preparation { blockers, stop_within_s }| {
-            if blockers.is_empty() {
-                // If the cancellation fails too, the preparation expires.
-                let cancel = || stop_within_s.map(|_| common.request::<CancelRestart>(&(), SHORT_REQUEST_TIMEOUT));
-                systemctl(&["restart", SYSTEMD_UNIT]).inspect_err(|_| drop(cancel()))?;
-            }
-            Ok(blockers)
-        });
+        let result =
+            prepare().map_err(anyhow::Error::from).and_then(|Preparation { blockers, stop_within_s }| {
+                if blockers.is_empty() {
+                    // If the cancellation fails too, the preparation expires.
+                    let cancel =
+                        || stop_within_s.map(|_| common.request::<CancelRestart>(&(), SHORT_REQUEST_TIMEOUT));
+                    systemctl(&["restart", SYSTEMD_UNIT]).inspect_err(|_| drop(cancel()))?;
+                }
+                Ok(blockers)
+            });
 
         // Cancel the detach. If the old daemon is still running, it must not leave its services behind when it exits later.
         let is_restarted = result.as_ref().is_ok_and(Vec::is_empty);
@@ -325,8 +341,9 @@ impl NodeSnapshot {
             let current = NodeSnapshot::query(&a.common).context("cannot query the restarted daemon")?;
             let mut problems = current.status.degraded.clone();
             problems.extend(current.status.resuming.clone());
-            let is_recovering =
-                (is_quorate(self) && !is_quorate(&current)) || sessions(&current) < sessions(self) || current.status.resuming.is_some();
+            let is_recovering = (is_quorate(self) && !is_quorate(&current))
+                || sessions(&current) < sessions(self)
+                || current.status.resuming.is_some();
             if !is_recovering && problems.len() <= self.status.degraded.len() {
                 return Ok(problems);
             }

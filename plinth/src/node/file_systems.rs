@@ -20,8 +20,8 @@ use super::context::{NodeContext, names_of};
 use super::locks;
 use super::membership::Membership;
 use super::metrics::{counter, gauge};
-use super::running::{attachments, restart};
 use super::running::cluster::{self, MembershipStatus};
+use super::running::{attachments, restart};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 

@@ -306,7 +306,9 @@ impl ClusterHost for VolumeEnvironment {
     }
 
     fn is_peer_restarting(&self) -> bool {
-        self.0.upgrade().is_none_or(|context| context.state::<ha_engine::cluster::PeerRestarts>().is_in_progress())
+        self.0
+            .upgrade()
+            .is_none_or(|context| context.state::<ha_engine::cluster::PeerRestarts>().is_in_progress())
     }
 
     fn lock_manager(&self) -> Result<Arc<ha_engine::locks::LockManager>, VolumeError> {

@@ -55,7 +55,8 @@ impl AttachmentManager {
     pub fn resume_held(&self) {
         for (name, device) in self.attacher.0.end_hold() {
             let _guard = self.device_locks.acquire(&name);
-            let waiting = self.attacher.0.get(&name).filter(|(a, _)| a.waiting && self.is_current(&name, &device));
+            let waiting =
+                self.attacher.0.get(&name).filter(|(a, _)| a.waiting && self.is_current(&name, &device));
             let Some((_, origin)) = waiting else { continue };
 
             match self.attacher.0.attach(&name, &device, AttachOptions::default(), origin) {
@@ -68,12 +69,14 @@ impl AttachmentManager {
     /// Force-detaches the attachments that are waiting for the previous daemon's disks, because other nodes may have taken those
     /// disks over. A disk that has appeared during [`AttachmentManager::hold_waiting`] gets a new block device.
     pub fn detach_waiting(&self) -> Result<(), ForceDetachError> {
-        let (waiting, origins): (Vec<_>, Vec<_>) = self.list_with_origins().into_iter().filter(|(a, _)| a.waiting).unzip();
+        let (waiting, origins): (Vec<_>, Vec<_>) =
+            self.list_with_origins().into_iter().filter(|(a, _)| a.waiting).unzip();
         self.force_detach_all(&waiting)?;
 
         let offered = self.attacher.0.end_hold();
         for (detached, origin) in waiting.iter().zip(origins) {
-            let has_device = offered.get(&detached.name).is_some_and(|device| self.is_current(&detached.name, device));
+            let has_device =
+                offered.get(&detached.name).is_some_and(|device| self.is_current(&detached.name, device));
             if has_device && !origin.is_automatic() && !self.is_fenced(&detached.name) {
                 self.restore(detached);
             }

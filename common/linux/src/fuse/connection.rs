@@ -73,7 +73,6 @@ impl Connection {
         if shared.is_paused.replace(false) {
             shared.ready.borrow_mut().push(shared.key);
         }
-
     }
 
     fn send(&self, parts: &[IoSlice<'_>]) {

@@ -171,7 +171,9 @@ impl FuseServer {
     /// Handles the requests that the file system on `fuse` has set aside, before any that is still unread.
     pub fn unpark(&mut self, fuse: &Arc<OwnedFd>) {
         let mut all = self.file_systems.iter().map(|(_, served)| served);
-        let Some(served) = all.find(|served| Arc::ptr_eq(served.connection.fuse(), fuse)).cloned() else { return };
+        let Some(served) = all.find(|served| Arc::ptr_eq(served.connection.fuse(), fuse)).cloned() else {
+            return;
+        };
 
         for request in served.file_system.unpark() {
             let total = self.receive_buffers.fill(&request);

@@ -296,7 +296,8 @@ impl FileLocks {
             mount: Rc::clone(mount),
             glocks: Rc::clone(glocks),
             operations: Rc::clone(operations),
-            ranges: RefCell::default(), restarts: RestartBarrier::default(),
+            ranges: RefCell::default(),
+            restarts: RestartBarrier::default(),
         })
     }
 
@@ -313,7 +314,11 @@ impl FileLocks {
     }
 
     /// Like `acquire_ranges_glock`, but also waits until this node knows the locks of a node that is restarting.
-    async fn acquire_ranges_glock_to_grant(&self, file: FileId, is_interrupted: impl Fn() -> bool) -> Result<(), NodeError> {
+    async fn acquire_ranges_glock_to_grant(
+        &self,
+        file: FileId,
+        is_interrupted: impl Fn() -> bool,
+    ) -> Result<(), NodeError> {
         loop {
             let is_cancelled = || is_interrupted() || self.mount.is_killed();
             self.restarts.wait(&self.mount, is_cancelled, async || self.publish(&[file]).await).await?;
@@ -395,7 +400,8 @@ impl FileLocks {
         let is_free = || self.ranges.borrow().conflict(file, wanted).is_none();
         let is_interrupted = || {
             let waiting = &self.ranges.borrow().waiting;
-            wait_id.is_some_and(|number| waiting.get(&number).is_none_or(|(_, is_interrupted)| *is_interrupted))
+            wait_id
+                .is_some_and(|number| waiting.get(&number).is_none_or(|(_, is_interrupted)| *is_interrupted))
         };
 
         loop {
@@ -413,7 +419,6 @@ impl FileLocks {
 
             // Cancel the hold time, because the conflicting holder needs the glock to release its lock.
             self.glocks.entry(Glock::Ranges(file.0), |entry| entry.since = Mono::ZERO);
-            
 
             self.mount.until(WaitTopic::Ranges(file.0), || is_interrupted() || is_free()).await?;
             if is_interrupted() {

@@ -139,8 +139,14 @@ impl Claim {
         for lockspace in lockspaces {
             let device = Arc::new(open()?);
             let is_abandoned = Arc::default();
-            let admission =
-                Admission { lockspace, uuid: superblock.uuid, usage: usage.clone(), device, is_abandoned, peer_restarts: host.peer_restarts() };
+            let admission = Admission {
+                lockspace,
+                uuid: superblock.uuid,
+                usage: usage.clone(),
+                device,
+                is_abandoned,
+                peer_restarts: host.peer_restarts(),
+            };
 
             claim.sessions.extend(admission.wait(progress)?);
         }

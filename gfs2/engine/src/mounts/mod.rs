@@ -291,7 +291,12 @@ impl MountManager {
     /// its health probe's, but the probe may lag by up to a second.
     ///
     /// `inherited` are the mounts that wait to be resumed.
-    pub fn failures(&self, root: &Root, mounts: &[gfs2_api::MountStatus], inherited: &[gfs2_api::DeviceNumber]) -> Vec<(Option<String>, String)> {
+    pub fn failures(
+        &self,
+        root: &Root,
+        mounts: &[gfs2_api::MountStatus],
+        inherited: &[gfs2_api::DeviceNumber],
+    ) -> Vec<(Option<String>, String)> {
         let withdrawn = mounts.iter().filter_map(|mount| {
             let failure = crate::probes::withdrawn(&mount.options, mount.withdraw_reason.as_ref()?);
             let problem = format!("{}: {failure}", crate::probes::subject(&mount.options));
@@ -302,7 +307,9 @@ impl MountManager {
             Some(handle.state()).filter(|state| state.phase == MountPhase::Mounted)?.number
         };
         withdrawn
-            .chain(crate::probes::dead_mounts(root, &|| self.all().iter().filter_map(number).chain(inherited.iter().copied()).collect()))
+            .chain(crate::probes::dead_mounts(root, &|| {
+                self.all().iter().filter_map(number).chain(inherited.iter().copied()).collect()
+            }))
             .collect()
     }
 

@@ -31,7 +31,8 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
 /// The file systems on which this process has files open. Does not wait for any of them.
 fn used_file_systems() -> Vec<DeviceNumber> {
     let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-    let found = entries.filter_map(|entry| statx(CWD, entry.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok());
+    let found = entries
+        .filter_map(|entry| statx(CWD, entry.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok());
 
     found.map(|file| (file.stx_dev_major, file.stx_dev_minor)).collect()
 }
@@ -53,7 +54,9 @@ impl MountManager {
     pub fn restart_blockers(&self) -> Vec<MountRestartError> {
         let used = used_file_systems();
         let blocker = |mount: &Arc<MountHandle>| {
-            let number = Some(mount.state()).filter(|state| state.phase == MountPhase::Mounted).and_then(|state| state.number);
+            let number = Some(mount.state())
+                .filter(|state| state.phase == MountPhase::Mounted)
+                .and_then(|state| state.number);
             let cause = match number {
                 None => RestartFailure::Changing,
                 Some(number) if used.contains(&number) => RestartFailure::UsedByDaemon,
@@ -109,12 +112,15 @@ impl MountManager {
             let is_registered = registry.get(&lock(&mount.device_name).clone()).is_some();
             let timeout = end.saturating_duration_since(Instant::now());
             match mount.hand_over(socket_directory, is_registered, deadline, timeout) {
-                Ok(()) => tracing::info!(path = %mount.options.path, "GFS2: left the mount to the next daemon"),
+                Ok(()) => {
+                    tracing::info!(path = %mount.options.path, "GFS2: left the mount to the next daemon")
+                }
                 Err(cause) => {
                     tracing::error!("GFS2: {}; its users get errors", cause.at(&mount.options.path));
 
                     // This fails only if the mount has ended.
-                    let _ = mount.with_node(|node| node.withdraw("the mount cannot be left to the next daemon"));
+                    let _ =
+                        mount.with_node(|node| node.withdraw("the mount cannot be left to the next daemon"));
                     mount.unpause();
                 }
             }
@@ -168,11 +174,13 @@ impl MountHandle {
     ) -> Result<(), RestartFailure> {
         let number = self.state().number.ok_or(RestartFailure::Changing)?;
         let listener = keeper::listen(directory, number)?;
-        let mut file = File::from(rustix::fs::memfd_create("gfs2-state", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
+        let mut file =
+            File::from(rustix::fs::memfd_create("gfs2-state", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
 
         let options = MountRequest { device: lock(&self.device_name).clone(), ..self.current_options()? };
         let access_times = self.state().access_times;
-        let node = await_result(&self.spawn_on_dispatcher(async |dispatcher| leave(dispatcher).await), timeout)?;
+        let node =
+            await_result(&self.spawn_on_dispatcher(async |dispatcher| leave(dispatcher).await), timeout)?;
 
         // From here on, the kernel keeps the requests that have not been read.
         self.stop_serving()?;

@@ -58,7 +58,8 @@ pub fn sockets(directory: &Path) -> io::Result<Vec<PathBuf>> {
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
 
-    let is_keeper = |entry: &&std::fs::DirEntry| entry.file_name().to_string_lossy().starts_with(SOCKET_PREFIX);
+    let is_keeper =
+        |entry: &&std::fs::DirEntry| entry.file_name().to_string_lossy().starts_with(SOCKET_PREFIX);
     Ok(entries.iter().filter(is_keeper).map(std::fs::DirEntry::path).collect())
 }
 
@@ -75,7 +76,12 @@ fn await_input(socket: &OwnedFd, deadline: Mono) -> bool {
 }
 
 /// In the helper: passes the mount on. Returns the connection to the next daemon, if that has resumed the mount by `deadline`.
-pub fn keep(listener: &OwnedFd, state: &OwnedFd, guards: &[(u64, impl AsFd)], deadline: Mono) -> Option<OwnedFd> {
+pub fn keep(
+    listener: &OwnedFd,
+    state: &OwnedFd,
+    guards: &[(u64, impl AsFd)],
+    deadline: Mono,
+) -> Option<OwnedFd> {
     await_input(listener, deadline).then_some(())?;
     let daemon = rustix::net::accept_with(listener, SocketFlags::CLOEXEC).ok()?;
     set_socket_timeout(&daemon, Timeout::Send, Some(PACKET_TIMEOUT)).ok()?;
@@ -143,7 +149,10 @@ impl Keeper {
 
 fn receive_word<const N: usize>(socket: &OwnedFd) -> io::Result<(u64, [OwnedFd; N])> {
     let packet = receive(socket, &mut [0; 8]);
-    let packet = packet.and_then(|(words, descriptors)| Some((*words.first()?, descriptors.try_into().ok()?)));
+    let packet =
+        packet.and_then(|(words, descriptors)| Some((*words.first()?, descriptors.try_into().ok()?)));
 
-    packet.ok_or_else(|| io::Error::other("the helper process of the previous daemon has not sent all descriptors"))
+    packet.ok_or_else(|| {
+        io::Error::other("the helper process of the previous daemon has not sent all descriptors")
+    })
 }

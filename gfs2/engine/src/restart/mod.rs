@@ -39,7 +39,9 @@ pub(crate) enum RestartFailure {
     Frozen,
     #[error("is being mounted or unmounted: wait for that to finish")]
     Changing,
-    #[error("holds a file that plinthd itself has open, such as a LUN or an attached image: remove that first")]
+    #[error(
+        "holds a file that plinthd itself has open, such as a LUN or an attached image: remove that first"
+    )]
     UsedByDaemon,
     #[error("has requests that do not finish: see `plinth status`")]
     Busy,

@@ -111,7 +111,9 @@ impl Dispatcher {
     /// Whether a write belongs to a system call that has already appended a part of its data.
     fn continues_append(&self, request: &Request<'_>) -> bool {
         let open_call = self.node.cache.open_write_call(self.attr_converter.file(request.node));
-        open_call.is_some_and(|call| call.thread == request.pid && syscall_inspect::write_call(call.thread) == Some(call))
+        open_call.is_some_and(|call| {
+            call.thread == request.pid && syscall_inspect::write_call(call.thread) == Some(call)
+        })
     }
 
     /// Lets page invalidations skip the pages that the kernel has locked for a parked request.
@@ -160,7 +162,8 @@ impl Dispatcher {
     /// ends first.
     pub async fn pause(&self) -> Result<(), NodeError> {
         let round = self.parking.round.get();
-        let check_current = || if self.parking.round.get() == round { Ok(()) } else { Err(NodeError::Interrupted) };
+        let check_current =
+            || if self.parking.round.get() == round { Ok(()) } else { Err(NodeError::Interrupted) };
 
         self.parking.set_stage(Stage::Data);
         self.node.cache.drop_mapped_pages().await?;
@@ -185,7 +188,9 @@ impl Dispatcher {
 
     /// Waits until no request is in flight and no guard is changing, or until `is_cancelled`.
     pub async fn drain(&self, is_cancelled: impl Fn() -> bool) -> Result<(), NodeError> {
-        while (self.host.requests.count() > 0 || self.node.directory_locks.has_changing_guard()) && !is_cancelled() {
+        while (self.host.requests.count() > 0 || self.node.directory_locks.has_changing_guard())
+            && !is_cancelled()
+        {
             self.node.sleep(POLL_INTERVAL).await?;
         }
 

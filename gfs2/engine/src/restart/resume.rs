@@ -87,7 +87,13 @@ impl InheritedMount {
         writeback::restore_evictions(&saved.body.evictions);
 
         let registration = Registration::new(saved.header.number);
-        Ok(Some(InheritedMount { keeper: Arc::new(keeper), fuse, guards, saved, _registration: registration }))
+        Ok(Some(InheritedMount {
+            keeper: Arc::new(keeper),
+            fuse,
+            guards,
+            saved,
+            _registration: registration,
+        }))
     }
 
     fn resume(
@@ -133,7 +139,9 @@ impl InheritedMount {
         let guards = self.guards.iter().map(copy).collect::<io::Result<Vec<_>>>()?;
         let saved = Arc::clone(&self.saved);
         handle.state().access_times = header.access_times;
-        handle.serve(self.fuse.try_clone()?, header.number, move |dispatcher| restore(dispatcher, &saved, guards))?;
+        handle.serve(self.fuse.try_clone()?, header.number, move |dispatcher| {
+            restore(dispatcher, &saved, guards)
+        })?;
 
         // The parked requests have been served, so no second attempt may follow. A keeper that has gone has ended the mount.
         if let Err(error) = self.keeper.confirm() {
@@ -156,7 +164,8 @@ fn restore(dispatcher: &Dispatcher, saved: &SavedMount, guards: Vec<(FileId, Own
     }
 
     if let Some(times) = header.access_times {
-        let atime = if header.never_updates_atime { Atime::Never } else { atime(times.noatime, times.strictatime) };
+        let atime =
+            if header.never_updates_atime { Atime::Never } else { atime(times.noatime, times.strictatime) };
         node.set_atime(atime, times.nodiratime);
     }
 

@@ -61,7 +61,9 @@ pub enum RestartRefusal {
     #[error("{0} is restarting: wait until it has finished")]
     Busy(String),
     /// The record of the restart would end with this node's daemon.
-    #[error("no other node is a member, so the next daemon could not prove that none has run meanwhile: start another node")]
+    #[error(
+        "no other node is a member, so the next daemon could not prove that none has run meanwhile: start another node"
+    )]
     Alone,
     /// A member would ignore the restart.
     #[error("another member runs release 0.4: upgrade it first")]
@@ -71,10 +73,16 @@ pub enum RestartRefusal {
 /// A broadcast about a restart. Each names the incarnation that announced it. Only releases from 0.5 on can decode these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RestartMessage {
-    Announce { announcer: MemberIncarnation, timeout_ms: u32 },
+    Announce {
+        announcer: MemberIncarnation,
+        timeout_ms: u32,
+    },
     Confirm(Incarnation),
     /// Sent by the successor before each of its hellos.
-    Resume { announcer: Incarnation, successor: Incarnation },
+    Resume {
+        announcer: Incarnation,
+        successor: Incarnation,
+    },
     /// The sender has restored or discarded everything that its host had kept.
     End(Incarnation),
     /// Sent by another member.
@@ -96,13 +104,24 @@ impl AgreedFenceState {
         })
     }
 
-    fn advance_restart(&mut self, node: NodeId, announcer: Incarnation, from: RestartStage, to: RestartStage) {
+    fn advance_restart(
+        &mut self,
+        node: NodeId,
+        announcer: Incarnation,
+        from: RestartStage,
+        to: RestartStage,
+    ) {
         if let Some(restart) = self.pending_restart(node, announcer).filter(|restart| restart.stage == from) {
             restart.stage = to;
         }
     }
 
-    pub(super) fn apply_restart(&mut self, view: &View, from: NodeId, message: RestartMessage) -> Vec<FenceEffect> {
+    pub(super) fn apply_restart(
+        &mut self,
+        view: &View,
+        from: NodeId,
+        message: RestartMessage,
+    ) -> Vec<FenceEffect> {
         match message {
             RestartMessage::Announce { announcer, timeout_ms } => {
                 let is_usable = self
@@ -118,7 +137,12 @@ impl AgreedFenceState {
                 self.advance_restart(from, announcer, RestartStage::Announced, RestartStage::Confirmed);
             }
             RestartMessage::Resume { announcer, successor } => {
-                self.advance_restart(from, announcer, RestartStage::Confirmed, RestartStage::Resuming(successor));
+                self.advance_restart(
+                    from,
+                    announcer,
+                    RestartStage::Confirmed,
+                    RestartStage::Resuming(successor),
+                );
             }
             RestartMessage::End(announcer) => {
                 // The record of a node that is being fenced ends with the fence.
@@ -138,9 +162,15 @@ impl AgreedFenceState {
     }
 
     /// Fails the restart of a node that has joined without the state that its daemon left.
-    pub(super) fn check_successor(&mut self, view: &View, node: NodeId, joined: Incarnation) -> Vec<FenceEffect> {
+    pub(super) fn check_successor(
+        &mut self,
+        view: &View,
+        node: NodeId,
+        joined: Incarnation,
+    ) -> Vec<FenceEffect> {
         let is_abandoned = self.restart.is_some_and(|restart| {
-            restart.node == node && ![RestartStage::Resuming(joined), RestartStage::Failed].contains(&restart.stage)
+            restart.node == node
+                && ![RestartStage::Resuming(joined), RestartStage::Failed].contains(&restart.stage)
         });
 
         if is_abandoned { self.fail_restart(view, None) } else { Vec::new() }
@@ -177,7 +207,8 @@ impl RestartTracker {
         };
 
         let timeout = Duration::from_millis(restart.timeout_ms.into());
-        let previous = previous.filter(|(known, _)| (known.node, known.announcer) == (restart.node, restart.announcer));
+        let previous =
+            previous.filter(|(known, _)| (known.node, known.announcer) == (restart.node, restart.announcer));
         let name = cx.name(restart.node);
         match previous {
             None => cx.out.log(format!("{name:?} is restarting, and has {} s to resume", timeout.as_secs())),
@@ -194,7 +225,9 @@ impl RestartTracker {
     pub fn send_broadcasts(&self, cx: &mut Context<'_>) {
         let Some((restart, _)) = self.known else { return };
         if restart.node == cx.me && restart.stage == RestartStage::Announced {
-            cx.out.send_broadcast(FenceBroadcast::Restart(RestartMessage::Confirm(restart.announcer.incarnation)));
+            cx.out.send_broadcast(FenceBroadcast::Restart(RestartMessage::Confirm(
+                restart.announcer.incarnation,
+            )));
         }
 
         if self.next_deadline(cx.agreement, cx.out) <= cx.now {

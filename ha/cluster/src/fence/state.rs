@@ -85,40 +85,79 @@ pub(crate) struct AgreedFenceState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FenceBroadcast {
     /// The sender has joined without state. `failed` lists the nodes that it has seen leave uncleanly since it joined.
-    Hello { epoch: Epoch, incarnation: Incarnation, failed: Vec<(NodeId, Incarnation)> },
+    Hello {
+        epoch: Epoch,
+        incarnation: Incarnation,
+        failed: Vec<(NodeId, Incarnation)>,
+    },
     /// A snapshot of the shared state, taken when the hello from `to` was delivered.
-    State { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState> },
+    State {
+        epoch: Epoch,
+        to: NodeId,
+        shared: Box<AgreedFenceState>,
+    },
     /// These incarnations have left the view. The flag in each entry is true if the node announced a clean leave. `race` is set in a
     /// fence race. A lost node then becomes a victim even if it was never unfenced, because it too could fence its peer and continue.
-    Lost { epoch: Epoch, incarnations: Vec<(NodeId, MemberIncarnation, bool)>, race: bool },
+    Lost {
+        epoch: Epoch,
+        incarnations: Vec<(NodeId, MemberIncarnation, bool)>,
+        race: bool,
+    },
     /// These nodes have not joined since the cluster started.
     NeverJoined(Vec<NodeId>),
     /// The sender volunteers to fence this victim.
-    Claim { node: NodeId, member_incarnation: Option<MemberIncarnation> },
+    Claim {
+        node: NodeId,
+        member_incarnation: Option<MemberIncarnation>,
+    },
     /// A method failed.
-    Failed { member_incarnation: Option<MemberIncarnation>, record: FenceRecord },
+    Failed {
+        member_incarnation: Option<MemberIncarnation>,
+        record: FenceRecord,
+    },
     /// The node is proven fenced. If the method that fenced the node also powers it on again, `power_on` names that method.
-    Done { member_incarnation: Option<MemberIncarnation>, record: FenceRecord, power_on: Option<String> },
+    Done {
+        member_incarnation: Option<MemberIncarnation>,
+        record: FenceRecord,
+        power_on: Option<String>,
+    },
     /// The sender takes over the task of powering the node on, which belonged to another member.
     PowerOn(NodeId),
     /// The node has been powered on, or cannot be.
     PoweredOn(NodeId),
     /// A request to fence the node, whatever its state.
-    Request { node: NodeId, member_incarnation: MemberIncarnation },
+    Request {
+        node: NodeId,
+        member_incarnation: MemberIncarnation,
+    },
     /// The sender has been unfenced.
     Usable(MemberIncarnation),
     /// The sender has released everything and is leaving.
     Leave(MemberIncarnation),
     /// A power switch turned the node off at the sender's request, and no member is powering it on again with `method`. The sender
     /// will do so.
-    PoweredOff { node: NodeId, method: String },
+    PoweredOff {
+        node: NodeId,
+        method: String,
+    },
     /// The sender has run the `unfence` devices of `config_version`. This message does not change [`AgreedFenceState`].
-    Unfenced { member_incarnation: MemberIncarnation, config_version: u64 },
+    Unfenced {
+        member_incarnation: MemberIncarnation,
+        config_version: u64,
+    },
     /// The disks that `node` has logged in to. Like `Unfenced`, this message does not change [`AgreedFenceState`].
-    Disks { node: NodeId, disks: BTreeSet<u64> },
+    Disks {
+        node: NodeId,
+        disks: BTreeSet<u64>,
+    },
     Restart(RestartMessage),
     /// The encoding of a `State` that has a restart. A node of release 0.4 cannot decode it, so it is not admitted in that view.
-    StateDuringRestart { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState>, restart: Restart },
+    StateDuringRestart {
+        epoch: Epoch,
+        to: NodeId,
+        shared: Box<AgreedFenceState>,
+        restart: Restart,
+    },
 }
 
 impl FenceBroadcast {
@@ -127,7 +166,12 @@ impl FenceBroadcast {
             && let Some(restart) = shared.restart
         {
             let shared = shared.clone();
-            return codec::encode(&FenceBroadcast::StateDuringRestart { epoch: *epoch, to: *to, shared, restart });
+            return codec::encode(&FenceBroadcast::StateDuringRestart {
+                epoch: *epoch,
+                to: *to,
+                shared,
+                restart,
+            });
         }
 
         codec::encode(self)

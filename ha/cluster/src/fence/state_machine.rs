@@ -326,12 +326,15 @@ impl Fence {
         }
 
         // Between its two daemons, a restarting node is not a member, but its host still has state.
-        if let Some(restart) = shared.restart.filter(|restart| restart.node == node && !shared.members.contains_key(&node)) {
+        if let Some(restart) =
+            shared.restart.filter(|restart| restart.node == node && !shared.members.contains_key(&node))
+        {
             self.out.send_broadcast(restart.fail_message());
             return Ok(());
         }
 
-        let member = shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.agreement.name(node)))?;
+        let member =
+            shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.agreement.name(node)))?;
         if !shared.eligible_executors(view).iter().any(|&id| id != node) {
             return Err(FenceRefusal::NoExecutor(self.agreement.name(node)));
         }

@@ -33,7 +33,8 @@ use super::sockets::{SocketInput, Sockets};
 use super::store::StoreWriter;
 use super::witness::vote::WitnessThread;
 use super::{
-    BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, PeerRestarts, SetupError, fence_agents, rejoin,
+    BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, PeerRestarts, SetupError,
+    fence_agents, rejoin,
 };
 
 /// The retry interval for host names that do not resolve, and for starting the thread that looks them up.

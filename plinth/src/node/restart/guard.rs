@@ -42,7 +42,9 @@ fn run(root: &Root) -> anyhow::Result<()> {
     for attachment in attacher.list() {
         let path = attachment.path.display();
         match attacher.detach(&attachment.name, true) {
-            Ok(()) => eprintln!("{COMMAND}: plinthd has not started in time, so {path} was detached by force"),
+            Ok(()) => {
+                eprintln!("{COMMAND}: plinthd has not started in time, so {path} was detached by force")
+            }
             Err(error) => eprintln!("{COMMAND}: cannot detach {path}: {error}"),
         }
     }
@@ -53,7 +55,9 @@ fn run(root: &Root) -> anyhow::Result<()> {
 /// The guard's entry point. Takes the arguments, starting with the command name, and returns the exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let [_, root] = arguments else {
-        eprintln!("{COMMAND}: internal command that the node daemon runs for a restart; do not run it manually");
+        eprintln!(
+            "{COMMAND}: internal command that the node daemon runs for a restart; do not run it manually"
+        );
         return 2;
     };
 

@@ -77,7 +77,11 @@ impl Subsystem for Restart {
         &[CheckRestart::NAME]
     }
 
-    fn serve_request(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    fn serve_request(
+        &self,
+        context: &Arc<NodeContext>,
+        request: &mut ControlRequest<'_>,
+    ) -> Result<Value, Failure> {
         match request.op {
             CheckRestart::NAME => request.serve::<CheckRestart>(|(), _| Ok(prepare::blockers(context))),
             PrepareRestart::NAME => request.serve::<PrepareRestart>(|RestartRequest { timeout_s }, _| {
@@ -99,7 +103,9 @@ impl Subsystem for Restart {
         }
 
         if context.state::<PeerRestarts>().is_in_progress() {
-            status.pending.push("another node is restarting, so new GFS2 locks and volume activations must wait".into());
+            status.pending.push(
+                "another node is restarting, so new GFS2 locks and volume activations must wait".into(),
+            );
         }
     }
 

@@ -13,9 +13,9 @@ use runtime::task;
 use super::handover::{Handover, HandoverError, Protection};
 use super::{Preparation, guard};
 use crate::node::context::NodeContext;
+use crate::node::running::attachments;
 use crate::node::running::cluster::{self, ClusterMember};
 use crate::node::running::restart::{RestartState, resumption};
-use crate::node::running::attachments;
 
 /// How long the mounts may take to pause.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -126,7 +126,8 @@ pub fn prepare(context: &Arc<NodeContext>, timeout: Duration) -> Preparation {
             }
             result => {
                 blockers.extend(result.as_ref().err().map(ToString::to_string));
-                let stop_within_s = result.is_ok_and(|is_prepared| is_prepared).then_some(stop_within.as_secs());
+                let stop_within_s =
+                    result.is_ok_and(|is_prepared| is_prepared).then_some(stop_within.as_secs());
                 return Preparation { blockers, stop_within_s };
             }
         }
@@ -134,7 +135,11 @@ pub fn prepare(context: &Arc<NodeContext>, timeout: Duration) -> Preparation {
 }
 
 /// Returns whether there was anything to prepare.
-fn try_prepare(context: &Arc<NodeContext>, timeout: Duration, stop_within: Duration) -> Result<bool, PrepareError> {
+fn try_prepare(
+    context: &Arc<NodeContext>,
+    timeout: Duration,
+    stop_within: Duration,
+) -> Result<bool, PrepareError> {
     let current = context.state::<CurrentPhase>();
     let mut phase = lock(&current.0);
     if matches!(*phase, Phase::Prepared(_) | Phase::Stopping) {
@@ -191,7 +196,9 @@ fn announce(context: &NodeContext, timeout: Duration) -> Result<(), PrepareError
     let deadline = Instant::now() + CONFIRM_TIMEOUT;
     while Instant::now() < deadline {
         let progress = member.query(|node, _, _| match node.fencing().restart() {
-            Some(restart) if restart.node != node.me() => Err(RestartRefusal::Busy(node.conf().node_name(restart.node))),
+            Some(restart) if restart.node != node.me() => {
+                Err(RestartRefusal::Busy(node.conf().node_name(restart.node)))
+            }
             restart => Ok(restart.map(|restart| restart.stage)),
         });
 

@@ -49,12 +49,16 @@ pub fn take_handover(context: &NodeContext) {
         (Err(error), _) => return report(&error),
         (_, Err(error)) => return report(&error),
         (Ok(None), _) => return,
-        (Ok(Some(handover)), _) if clock::now() >= handover.deadline() => return report(&ResumeFailure::TimedOut),
+        (Ok(Some(handover)), _) if clock::now() >= handover.deadline() => {
+            return report(&ResumeFailure::TimedOut);
+        }
         (Ok(Some(handover)), Ok(mounts)) => (handover, mounts),
     };
 
     let predecessor = match handover.protection {
-        Protection::NoCluster if cluster::is_configured(&context.root) => return report(&ResumeFailure::NotAwaited),
+        Protection::NoCluster if cluster::is_configured(&context.root) => {
+            return report(&ResumeFailure::NotAwaited);
+        }
         Protection::NoCluster | Protection::SoleNode => None,
         Protection::Announced(incarnation) => Some(Incarnation(incarnation)),
     };
@@ -112,7 +116,8 @@ fn resume(
             Some(false) => return Err(ResumeFailure::NotAwaited),
             Some(true) => {
                 let mut obstacles = resume_attachments(context);
-                let errors = mounts.resume(&context.state::<MountManager>(), &MountEnvironment(context), &is_awaited);
+                let errors =
+                    mounts.resume(&context.state::<MountManager>(), &MountEnvironment(context), &is_awaited);
                 obstacles.extend(errors.iter().map(ToString::to_string));
                 (obstacles, RETRY_DELAY)
             }
@@ -137,7 +142,8 @@ fn resume(
 
 /// Describes the attachments that the other nodes must still wait for. Outside a cluster, an attachment may wait indefinitely.
 fn resume_attachments(context: &NodeContext) -> Vec<String> {
-    let Some(manager) = attachments::manager(context).filter(|_| cluster::is_configured(&context.root)) else {
+    let Some(manager) = attachments::manager(context).filter(|_| cluster::is_configured(&context.root))
+    else {
         return Vec::new();
     };
 
@@ -152,10 +158,12 @@ fn finish(context: &NodeContext, resumed: Result<(), ResumeFailure>) {
     let mut discarded = Ok(());
 
     if let Err(error) = resumed {
-        let obstacles = lock(&state.resumption).iter().flat_map(|r| r.obstacles.clone()).collect::<Vec<_>>().join("; ");
+        let obstacles =
+            lock(&state.resumption).iter().flat_map(|r| r.obstacles.clone()).collect::<Vec<_>>().join("; ");
         tracing::error!(%error, %obstacles, "cannot resume after the restart; users of the remaining mounts get errors");
 
-        if let Some(manager) = attachments::manager(context).filter(|_| cluster::is_configured(&context.root)) {
+        if let Some(manager) = attachments::manager(context).filter(|_| cluster::is_configured(&context.root))
+        {
             discarded = manager.detach_waiting();
         }
     } else {

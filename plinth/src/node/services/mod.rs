@@ -71,7 +71,9 @@ impl Subsystem for Services {
 
             // A probe would find a mount that has not been resumed yet to be failed.
             let cluster = Box::new(move || {
-                let context = weak.upgrade().filter(|context| super::running::restart::resumption(context).is_none())?;
+                let context = weak
+                    .upgrade()
+                    .filter(|context| super::running::restart::resumption(context).is_none())?;
                 super::running::cluster::engine(&context).ok()
             });
             let root = context.root.clone();

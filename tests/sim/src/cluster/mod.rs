@@ -411,7 +411,9 @@ impl ClusterSim {
         }
 
         let ids = self.ids();
-        let is_settled = |node: &mut Node, cx: &mut Cx<'_>| node.victims(cx).is_empty() && node.fencing().restart().is_none();
+        let is_settled = |node: &mut Node, cx: &mut Cx<'_>| {
+            node.victims(cx).is_empty() && node.fencing().restart().is_none()
+        };
         ids.iter().all(|&id| self.with(id, is_settled).unwrap_or(false))
     }
 

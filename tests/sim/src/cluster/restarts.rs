@@ -45,7 +45,8 @@ impl ClusterSim {
 
         let announcer = host.incarnation;
         if self.with(id, |node, cx| node.announce_restart(cx, TIMEOUT)) == Some(Ok(())) {
-            let kept = KeptState { announcer, phase: Phase::Announcing, downtime, is_readable, overtaken_by: None };
+            let kept =
+                KeptState { announcer, phase: Phase::Announcing, downtime, is_readable, overtaken_by: None };
             self.restarts.0.insert(id, kept);
         }
     }
@@ -79,7 +80,9 @@ impl ClusterSim {
                 let downtime = kept.downtime;
                 self.leave(id, downtime);
             }
-            (Phase::Away, Some(may_resume)) if incarnation > kept.announcer && (may_resume || is_unchecked) => {
+            (Phase::Away, Some(may_resume))
+                if incarnation > kept.announcer && (may_resume || is_unchecked) =>
+            {
                 kept.phase = Phase::Resuming(incarnation);
                 let after = self.random.below(500 * MS);
                 self.push(after, ClusterEvent::Resumed { node: id, incarnation });
@@ -92,7 +95,9 @@ impl ClusterSim {
     /// Records the restarts that node `id` does not wait for, although it may act.
     fn record_overtakers(&mut self, id: NodeId) {
         let host = &self.hosts[&id];
-        let Some(node) = host.node.as_ref().filter(|_| host.active_as.is_some() && !host.froze) else { return };
+        let Some(node) = host.node.as_ref().filter(|_| host.active_as.is_some() && !host.froze) else {
+            return;
+        };
         let has_lease = node.lease_expiry().is_some_and(|until| host.when(until) > self.now());
         let awaited = node.fencing().restart().map(|restart| restart.node);
 
@@ -116,7 +121,9 @@ impl ClusterSim {
         let may_resume = host.node.as_ref().and_then(|node| node.fencing().may_resume()) == Some(true);
         let continues = may_act && (may_resume || self.mutation == Some(Mutation::ResumeUnchecked));
         if let Some(other) = kept.overtaken_by.filter(|_| continues) {
-            self.check(Err(Failure(format!("node {id} resumes after its restart, but node {other} has not waited for it"))));
+            self.check(Err(Failure(format!(
+                "node {id} resumes after its restart, but node {other} has not waited for it"
+            ))));
         }
 
         self.with(id, |node, cx| node.end_restart(cx));

@@ -313,7 +313,9 @@ impl ScheduledFault {
             FaultKind::DiskCut => format!("node {node} cannot reach the quorum disk"),
             FaultKind::DiskErrors => format!("{parameter} in 1000 reads and writes fail on the quorum disk"),
             FaultKind::Leave => format!("node {node} leaves and rejoins after {ms} ms"),
-            FaultKind::Restart if parameter == 0 => format!("node {node} restarts for {ms} ms, and loses its state"),
+            FaultKind::Restart if parameter == 0 => {
+                format!("node {node} restarts for {ms} ms, and loses its state")
+            }
             FaultKind::Restart => format!("node {node} restarts for {ms} ms"),
             FaultKind::Configure if parameter == 0 => format!("node {node} changes cluster.conf"),
             FaultKind::Configure => format!("nodes {node} and {parameter} change cluster.conf concurrently"),

@@ -149,7 +149,8 @@ impl PeerNodes for ClusterPeers {
                 Some(true) => {}
                 Some(false) => {
                     self.0.convert(&name, acquired.1, (Mode::Ex, Mode::Cr))?;
-                    lock(&self.0.activation_locks).insert(key, VolumeLock { lock: acquired, is_exclusive: false });
+                    lock(&self.0.activation_locks)
+                        .insert(key, VolumeLock { lock: acquired, is_exclusive: false });
                     return Err(error);
                 }
                 None => {

@@ -72,7 +72,10 @@ impl ReportedAccess {
     /// A change that the kernel may have missed is saved as a mode without a file type, so that the next report counts as that change.
     pub fn save(&self) -> SavedAccess {
         let missed = |changed: &AccessChange| (if changed.was_set_id { SET_ID } else { 0 }, 0, 0);
-        SavedAccess { mode_and_owner: self.changed.as_deref().map_or(self.mode_and_owner, missed), has_acl: self.has_acl }
+        SavedAccess {
+            mode_and_owner: self.changed.as_deref().map_or(self.mode_and_owner, missed),
+            has_acl: self.has_acl,
+        }
     }
 
     /// Records attributes that the kernel is certain to apply.

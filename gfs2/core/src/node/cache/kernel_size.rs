@@ -76,7 +76,16 @@ impl KernelSize {
         let SavedSize { low, high, actual, stale_floor, recent_thread, .. } = *saved;
         let former_sizes = saved.former_sizes.iter().map(|size| (*size, Mono::NEVER)).collect();
         let unsettled_until = now + REQUEST_DELAY_MAX;
-        KernelSize { low, high, actual, stale_floor, former_sizes, unsettled_until, recent_thread, ..KernelSize::default() }
+        KernelSize {
+            low,
+            high,
+            actual,
+            stale_floor,
+            former_sizes,
+            unsettled_until,
+            recent_thread,
+            ..KernelSize::default()
+        }
     }
 
     pub fn new(size: u64) -> KernelSize {

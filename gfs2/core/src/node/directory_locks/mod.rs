@@ -26,8 +26,8 @@ use std::time::Duration;
 use base::{Mono, NodeId};
 
 use self::message::{NOTICES_MAX, Notice};
-use self::state::{Conditions, Directory, GlockState, Guard, Step};
 pub(crate) use self::restart::SavedDirectory;
+use self::state::{Conditions, Directory, GlockState, Guard, Step};
 use crate::fs::{Glock, GlockMode, IntMap};
 use crate::node::cache::KernelCache;
 use crate::node::context::MountContext;
@@ -35,8 +35,8 @@ use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
 use crate::node::glocks::Glocks;
-use crate::node::peer_restart::is_peer_restarting;
 use crate::node::host::{GlockRequest, GuardEvent, LogLevel};
+use crate::node::peer_restart::is_peer_restarting;
 
 /// The pause before a guarded node requests the glock again.
 const ROTATION_INTERVAL: Duration = Duration::from_millis(200);

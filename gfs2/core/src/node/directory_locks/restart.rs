@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DirectoryLocks, TrackedDirectory};
 use super::state::{Directory, Guard};
+use super::{DirectoryLocks, TrackedDirectory};
 use crate::node::file_id::FileId;
 
 /// A directory that is open or guarded.

@@ -117,7 +117,8 @@ impl Growth {
             mount: Rc::clone(mount),
             glocks: Rc::clone(glocks),
             cache: Rc::clone(cache),
-            table: RefCell::default(), restarts: RestartBarrier::default(),
+            table: RefCell::default(),
+            restarts: RestartBarrier::default(),
             size_watches: RefCell::default(),
         })
     }
@@ -197,7 +198,8 @@ impl Growth {
     }
 
     fn may_be_open_on_restarting_node(&self, file: FileId) -> bool {
-        self.restarts.must_wait(&self.mount) && self.cache.update_referenced(file, |state| state.is_private) != Some(true)
+        self.restarts.must_wait(&self.mount)
+            && self.cache.update_referenced(file, |state| state.is_private) != Some(true)
     }
 
     /// Returns when each other node that has the file open has given `size` to its kernel, or has failed.
@@ -235,7 +237,11 @@ impl Growth {
         }
     }
 
-    async fn notify_current_watchers(&self, file: FileId, notice: impl Fn(u32, u64) -> Notice) -> Result<(), NodeError> {
+    async fn notify_current_watchers(
+        &self,
+        file: FileId,
+        notice: impl Fn(u32, u64) -> Notice,
+    ) -> Result<(), NodeError> {
         let watchers = self.table.borrow().watchers.get(&file).cloned();
         let Some(watchers) = watchers.filter(|_| is_enforced(SafetyRule::AnnounceGrowth)) else {
             return Ok(());

@@ -332,7 +332,10 @@ impl Node {
             && self.glocks.peek(Glock::Control, |entry| entry.held.is_none() && entry.requested.is_none());
         let is_done = || {
             let has_unmerged_changes = self.mount.fs.borrow().has_unmerged_changes() != (false, false);
-            !has_unmerged_changes && self.orphans.are_all_freed() && self.cache.files_where(|state| state.is_orphan && !state.is_freed).is_empty() && !self.recovery.has_pending_cleanup()
+            !has_unmerged_changes
+                && self.orphans.are_all_freed()
+                && self.cache.files_where(|state| state.is_orphan && !state.is_freed).is_empty()
+                && !self.recovery.has_pending_cleanup()
         };
 
         if is_control_idle

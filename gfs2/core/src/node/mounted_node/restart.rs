@@ -53,7 +53,8 @@ impl Node {
             return self.cache.drop_mapped_pages().await;
         }
 
-        let mut glocks: Vec<Glock> = self.cache.files_where(|_| true).iter().map(|file| file.glock()).collect();
+        let mut glocks: Vec<Glock> =
+            self.cache.files_where(|_| true).iter().map(|file| file.glock()).collect();
         glocks.push(Glock::Owners);
         glocks.retain(|glock| self.glocks.peek(*glock, |entry| entry.held.is_some()));
 

@@ -31,7 +31,10 @@ pub fn a_lock_holder_restarts(seed: u64) {
     assert_eq!(world.finish(&attempt), Err(NodeError::Busy));
 
     world.on(&successor, async move |mount| mount.node().file_locks.unlock(file, &lock).await).unwrap();
-    assert_eq!(world.on(&b, async move |mount| mount.node().file_locks.lock(file, &lock, None).await), Ok(()));
+    assert_eq!(
+        world.on(&b, async move |mount| mount.node().file_locks.lock(file, &lock, None).await),
+        Ok(())
+    );
 }
 
 #[test]

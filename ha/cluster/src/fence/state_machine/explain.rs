@@ -263,7 +263,9 @@ impl Fence {
                 lines.push(format!("It is not fenced yet: {}.", self.describe_victim(cx, node, victim)));
             }
             None if shared.restart.is_some_and(|restart| restart.node == node) => {
-                lines.push(format!("{name} is restarting its daemon, and is fenced if it does not resume in time."));
+                lines.push(format!(
+                    "{name} is restarting its daemon, and is fenced if it does not resume in time."
+                ));
             }
             None if member.is_some_and(|entry| entry.usable) => {
                 lines.push(format!("{name} is an active member and does not need to be fenced."));

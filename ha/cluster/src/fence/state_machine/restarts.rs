@@ -65,7 +65,8 @@ impl Fence {
     pub fn may_resume(&self) -> Option<bool> {
         let me = self.agreement.me();
         let incarnation = self.live_incarnation(me).filter(|_| self.is_usable(me))?.incarnation;
-        let is_resuming = |restart: Restart| (restart.node, restart.stage) == (me, RestartStage::Resuming(incarnation));
+        let is_resuming =
+            |restart: Restart| (restart.node, restart.stage) == (me, RestartStage::Resuming(incarnation));
 
         Some(self.restart().is_some_and(is_resuming))
     }
@@ -73,10 +74,13 @@ impl Fence {
     /// Ends this node's restart, because it was cancelled, or everything has been restored or discarded.
     pub fn end_restart(&mut self) {
         let me = self.agreement.me();
-        let recorded = self.restart().filter(|restart| restart.node == me).map(|restart| restart.announcer.incarnation);
+        let recorded =
+            self.restart().filter(|restart| restart.node == me).map(|restart| restart.announcer.incarnation);
 
         // An announcement that is still in flight is delivered first.
-        let is_announcing = self.out.is_in_flight(|pending| matches!(pending, FenceBroadcast::Restart(RestartMessage::Announce { .. })));
+        let is_announcing = self.out.is_in_flight(|pending| {
+            matches!(pending, FenceBroadcast::Restart(RestartMessage::Announce { .. }))
+        });
         let announcing = self.live_incarnation(me).filter(|_| is_announcing).map(|own| own.incarnation);
 
         if let Some(announcer) = recorded.or(announcing) {

@@ -64,11 +64,21 @@ pub const CASES: &[Case] = &[
     ("e2e::gfs2::last_of_four_nodes_writes", 4, |w| {
         in_private_mount_namespace(w, operations::last_node_writes)
     }),
-    ("e2e::gfs2::restart_keeps_files_and_locks", 3, |w| in_private_mount_namespace(w, restarts::files_and_locks_stay)),
-    ("e2e::gfs2::restart_of_both_nodes_under_load", 3, |w| in_private_mount_namespace(w, restarts::load_survives_restarts_of_both_nodes)),
-    ("e2e::gfs2::restart_keeps_attached_disk", 3, |w| in_private_mount_namespace(w, restarts::attached_disk_stays)),
-    ("e2e::gfs2::restart_that_fails_ends_like_a_crash", 3, |w| in_private_mount_namespace(w, restarts::failed_restart_ends_like_a_crash)),
-    ("e2e::gfs2::restart_keeps_single_node_mount", 1, |w| in_private_mount_namespace(w, restarts::single_node_mount_stays)),
+    ("e2e::gfs2::restart_keeps_files_and_locks", 3, |w| {
+        in_private_mount_namespace(w, restarts::files_and_locks_stay)
+    }),
+    ("e2e::gfs2::restart_of_both_nodes_under_load", 3, |w| {
+        in_private_mount_namespace(w, restarts::load_survives_restarts_of_both_nodes)
+    }),
+    ("e2e::gfs2::restart_keeps_attached_disk", 3, |w| {
+        in_private_mount_namespace(w, restarts::attached_disk_stays)
+    }),
+    ("e2e::gfs2::restart_that_fails_ends_like_a_crash", 3, |w| {
+        in_private_mount_namespace(w, restarts::failed_restart_ends_like_a_crash)
+    }),
+    ("e2e::gfs2::restart_keeps_single_node_mount", 1, |w| {
+        in_private_mount_namespace(w, restarts::single_node_mount_stays)
+    }),
     ("e2e::backup::gfs2_image_is_consistent", 3, |w| {
         in_private_mount_namespace(w, backup::image_is_consistent)
     }),

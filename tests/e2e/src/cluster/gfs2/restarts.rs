@@ -57,7 +57,8 @@ impl<'a> Operator<'_, 'a> {
         self.run(move |gfs2| {
             gfs2.cluster.launch(id)?;
             wait_until("the restart has ended", || {
-                let statuses = gfs2.cluster.members.iter().map(|member| Ok(member.run("plinth status --json")?.text()));
+                let statuses =
+                    gfs2.cluster.members.iter().map(|member| Ok(member.run("plinth status --json")?.text()));
                 let text = statuses.collect::<Result<String>>()?;
                 Ok(!text.contains("\"resuming\"") && !text.contains("is restarting"))
             })?;
@@ -72,7 +73,8 @@ impl<'a> Operator<'_, 'a> {
     /// Waits until node 2 has seen node 1 fenced `count` times.
     fn expect_fences(&self, count: usize) -> Result<()> {
         self.run(move |gfs2| {
-            let is_fence = |text: &str| text.contains(" fence \"web1\" success") || text.contains("averting fence");
+            let is_fence =
+                |text: &str| text.contains(" fence \"web1\" success") || text.contains("averting fence");
             wait_until(&format!("node 1 has been fenced {count} times"), || {
                 Ok(gfs2.on(2).log()?.iter().filter(|line| is_fence(&line.text)).count() == count)
             })
@@ -128,7 +130,9 @@ fn start_range_lock(file: &File, command: i32, start: i64) -> Result<BlockingCal
 
 /// Node 1 holds locks and waits for others. Node 2 tries to take them while node 1 has no daemon.
 fn locks_stay(operator: &Operator<'_, '_>) -> Result<()> {
-    let both = |name: &str| -> Result<[File; 2]> { Ok([open(&operator.path(1, name))?, open(&operator.path(2, name))?]) };
+    let both = |name: &str| -> Result<[File; 2]> {
+        Ok([open(&operator.path(1, name))?, open(&operator.path(2, name))?])
+    };
     let directories = |name: &str| -> Result<[File; 2]> {
         fs::create_dir(operator.path(1, name))?;
         Ok([File::open(operator.path(1, name))?, File::open(operator.path(2, name))?])
@@ -216,13 +220,19 @@ fn files_stay(operator: &Operator<'_, '_>) -> Result<()> {
     append.join()??;
     ensure!(beyond_end.read(3 * PAGE, PAGE)? == pattern(6, PAGE), "the appended page cannot be mapped");
     ensure!(read.join()?? == pattern(1, 3 * PAGE), "the file that this node unlinked has changed");
-    ensure!(read_all(&unlinked_there)? == pattern(2, 3 * PAGE), "the file that the other node unlinked has changed");
+    ensure!(
+        read_all(&unlinked_there)? == pattern(2, 3 * PAGE),
+        "the file that the other node unlinked has changed"
+    );
     ensure!(mapping.read(PAGE, 11)? == b"from node 2", "a mapped page is stale");
     ensure!(mapped.metadata()?.mode() & 0o777 == 0o600, "the attributes are stale");
 
     mapping.write(2 * PAGE, b"after the restart")?;
     unlinked_there.write_all_at(b"still writable", 0)?;
-    ensure!(read_all(&remote)?[2 * PAGE..].starts_with(b"after the restart"), "the mapping no longer reaches the file");
+    ensure!(
+        read_all(&remote)?[2 * PAGE..].starts_with(b"after the restart"),
+        "the mapping no longer reaches the file"
+    );
     Ok(())
 }
 
@@ -279,7 +289,9 @@ pub fn load_survives_restarts_of_both_nodes(env: &ClusterEnv) -> Result<()> {
         let counts = std::thread::scope(|scope| {
             let counters = [1, 2].map(|id| {
                 let (counter, log, stop) = (operator.path(id, "counter"), operator.path(id, "log"), &stop);
-                scope.spawn(move || count(&open(&counter)?, &File::options().append(true).create(true).open(log)?, id, stop))
+                scope.spawn(move || {
+                    count(&open(&counter)?, &File::options().append(true).create(true).open(log)?, id, stop)
+                })
             });
 
             let restarted = [1, 2, 1].into_iter().try_for_each(|id| {
@@ -299,7 +311,11 @@ pub fn load_survives_restarts_of_both_nodes(env: &ClusterEnv) -> Result<()> {
         let total: u64 = counts.iter().map(|(increments, _)| increments).sum();
         let counter = fs::read(operator.path(2, "counter"))?;
         let log = fs::read(operator.path(1, "log"))?;
-        ensure!(counter.starts_with(&total.to_le_bytes()), "the counter is {:?} after {total} increments", &counter[..8]);
+        ensure!(
+            counter.starts_with(&total.to_le_bytes()),
+            "the counter is {:?} after {total} increments",
+            &counter[..8]
+        );
         ensure!(log.len() as u64 == total * 100, "the log has {} bytes after {total} appends", log.len());
         ensure!(log.chunks(100).all(|record| record == [record[0]; 100]), "two appends overlap");
 
@@ -405,7 +421,10 @@ fn expect_failure(
         })?;
 
         let disk = File::open(attach(gfs2)?)?;
-        ensure!(read_disk(&disk)? != pattern(9, PAGE), "a write of the fenced incarnation has reached the disk");
+        ensure!(
+            read_disk(&disk)? != pattern(9, PAGE),
+            "a write of the fenced incarnation has reached the disk"
+        );
         gfs2.mount(&[1], "rw")
     })
 }
@@ -430,7 +449,8 @@ pub fn failed_restart_ends_like_a_crash(env: &ClusterEnv) -> Result<()> {
                 let text = fs::read_to_string(&path)?;
 
                 // This drops the optional checksum in the second line.
-                let mut record: serde_json::Value = serde_json::from_str(text.lines().next().context("empty record")?)?;
+                let mut record: serde_json::Value =
+                    serde_json::from_str(text.lines().next().context("empty record")?)?;
                 *record.get_mut("version").context("the record has no version")? = 99.into();
                 Ok(fs::write(path, record.to_string())?)
             })
