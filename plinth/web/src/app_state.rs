@@ -6,9 +6,9 @@ use std::time::Instant;
 use tokio::sync::Semaphore;
 
 use crate::certificates::Certificates;
+use crate::contacts::Contacts;
 use crate::peers::Peers;
 use crate::plans::PendingPlans;
-use crate::previous_release::Contacts;
 use crate::sessions::SessionStore;
 use crate::status_cache::StatusCache;
 use crate::throttle::LoginThrottle;

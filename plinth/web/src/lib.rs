@@ -31,6 +31,7 @@ mod cluster_view;
 mod command;
 mod configuration;
 mod configuration_checks;
+mod contacts;
 mod events;
 mod explain;
 mod facts;

@@ -4,7 +4,7 @@
 //! node accepts that exchange, and starts one itself if it may have missed some. Until that has succeeded, it admits no user. The
 //! files move into the replicated state later.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::app_state::AppState;
+use crate::contacts::{Contact, EXCHANGE_INTERVAL, STARTUP_PERIOD};
 use crate::peer_channel::{PeerError, PeerRefusal, SyncRequest};
 use crate::run_blocking;
 use crate::sessions::SessionRecord;
@@ -25,16 +26,10 @@ use crate::shared_state::{self, Standing};
 use crate::users::{self, UserFile};
 
 const VERSION: u32 = 1;
-/// How long requests rely on an exchange. It is shorter than [`PUSH_TIMEOUT`], so they notice a change that did not arrive.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between exchanges while there are no requests.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that is down can delay a request by this much.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long release 0.4 tries to deliver a change before it reports this node as pending.
-const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member may take to start its web UI.
-const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct SessionTable {
@@ -82,78 +77,6 @@ pub fn merge(app: &AppState, other: Value) -> Result<()> {
     app.sessions.merge_logouts(&sessions, &ended_until_ms)
 }
 
-/// The result of one exchange.
-#[derive(Clone, Copy, Debug)]
-enum Contact {
-    /// This node has all of the other's changes.
-    Complete,
-    NotListening,
-    Failed,
-}
-
-fn not_replying(member: &str) -> NotCurrent {
-    let reason = format!("{member} may have changed a user, and does not reply on the port of `web-peers`");
-    NotCurrent::NotEnforced { enforcer: "the web UI".into(), reason }
-}
-
-/// What this node knows about the changes of the others.
-#[derive(Default)]
-pub struct Contacts {
-    /// The nodes that have no change that this one lacks. A node stays here while it is out of the cluster.
-    confirmed: BTreeSet<String>,
-    /// Since when each member has been refusing connections.
-    not_listening_since: BTreeMap<String, Instant>,
-    /// When the last exchange started, and why it did not suffice.
-    last_round: Option<(Instant, Result<(), NotCurrent>)>,
-}
-
-impl Contacts {
-    /// Makes the next login exchange first. After a long interruption, also the nodes that have left must reply again.
-    pub fn invalidate(&mut self, interruption: Duration) {
-        self.last_round = None;
-        if interruption > PUSH_TIMEOUT {
-            self.confirmed.clear();
-        }
-    }
-
-    fn record(
-        &mut self,
-        now: Instant,
-        node: &str,
-        contact: Contact,
-        is_member: bool,
-    ) -> Result<(), NotCurrent> {
-        let is_confirmed = match contact {
-            Contact::Complete => true,
-            _ if !is_member => self.confirmed.contains(node),
-            // A member that keeps refusing connections has no web UI, and so no users of its own.
-            Contact::NotListening => {
-                let since = *self.not_listening_since.entry(node.to_owned()).or_insert(now);
-                self.confirmed.contains(node) || now.duration_since(since) > STARTUP_PERIOD
-            }
-            Contact::Failed => false,
-        };
-
-        if !(is_member && matches!(contact, Contact::NotListening)) {
-            self.not_listening_since.remove(node);
-        }
-
-        if is_confirmed {
-            self.confirmed.insert(node.to_owned());
-            return Ok(());
-        }
-
-        // A member that is briefly unreachable stays confirmed, because it may be about to leave for its upgrade.
-        Err(if is_member { not_replying(node) } else { NotCurrent::MayBeStale(node.to_owned()) })
-    }
-
-    /// The last round's result, unless another round is due.
-    fn verdict(&self) -> Option<Result<(), NotCurrent>> {
-        let (started_at, verdict) = self.last_round.as_ref()?;
-        (started_at.elapsed() < EXCHANGE_INTERVAL).then(|| verdict.clone())
-    }
-}
-
 async fn exchange_with(app: Arc<AppState>, node: &str) -> Result<()> {
     let request = SyncRequest::Exchange(serde_json::to_value(NodeState::of(&app))?);
     let reply: Result<Value, String> =
@@ -188,7 +111,7 @@ pub async fn exchange(app: &Arc<AppState>) -> Result<(), NotCurrent> {
 
     // A node that is being upgraded would delay every request.
     let mut nodes = app.peers.other_nodes().await.ok_or_else(unreadable)?;
-    nodes.retain(|node| is_member(node) || !lock(&app.contacts).confirmed.contains(node));
+    nodes.retain(|node| is_member(node) || !lock(&app.contacts).is_confirmed(node));
 
     let mut exchanges = JoinSet::new();
     for node in nodes {
@@ -202,7 +125,7 @@ pub async fn exchange(app: &Arc<AppState>) -> Result<(), NotCurrent> {
         verdict = verdict.and(lock(&app.contacts).record(started_at, &node, contact, is_member));
     }
 
-    lock(&app.contacts).last_round = Some((started_at, verdict.clone()));
+    lock(&app.contacts).end_round(started_at, verdict.clone());
     verdict
 }
 
@@ -237,38 +160,7 @@ pub async fn follow(app: Arc<AppState>) {
             lasting.map(|cause| format!("this node refuses all web users: {cause}")),
         );
 
-        let is_settled = lock(&app.contacts).last_round.as_ref().is_some_and(|(_, verdict)| verdict.is_ok());
+        let is_settled = lock(&app.contacts).is_settled();
         sleep(if is_settled { IDLE_INTERVAL } else { EXCHANGE_INTERVAL }).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn users_are_admitted_only_if_no_node_can_have_an_unknown_change() {
-        let (mut contacts, now) = (Contacts::default(), Instant::now());
-        let stale = Err(NotCurrent::MayBeStale("san2".into()));
-
-        assert_eq!(contacts.record(now, "san2", Contact::Failed, true), Err(not_replying("san2")));
-        assert_eq!(contacts.record(now, "san2", Contact::NotListening, false), stale);
-        assert_eq!(contacts.record(now, "san2", Contact::Complete, true), Ok(()));
-        assert_eq!(contacts.record(now, "san2", Contact::Failed, true), Err(not_replying("san2")));
-
-        // It leaves for its upgrade.
-        contacts.invalidate(Duration::from_secs(1));
-        assert_eq!(contacts.record(now, "san2", Contact::Failed, false), Ok(()));
-
-        contacts.invalidate(2 * PUSH_TIMEOUT);
-        assert_eq!(contacts.record(now, "san2", Contact::Failed, false), stale);
-    }
-
-    #[test]
-    fn member_without_a_web_ui_is_not_awaited_for_long() {
-        let (mut contacts, now) = (Contacts::default(), Instant::now());
-
-        assert_eq!(contacts.record(now, "san2", Contact::NotListening, true), Err(not_replying("san2")));
-        assert_eq!(contacts.record(now + 2 * STARTUP_PERIOD, "san2", Contact::NotListening, true), Ok(()));
     }
 }
