@@ -42,14 +42,14 @@ impl Served {
             let group = tree::group(config, at);
             let addresses: Vec<SocketAddr> =
                 group.portals.iter().map(portals::address).collect::<Result<_>>()?;
-            let (defaults, others): (Vec<SocketAddr>, Vec<SocketAddr>) =
-                addresses.into_iter().partition(|address| portals::is_default(*address));
 
-            // The daemon may have been told to listen elsewhere, and opening another address would expose its other targets there.
-            if let Some(converted) = conf.targets.get_mut(&target.wwn).filter(|_| !defaults.is_empty()) {
+            // With only the default portal, the target follows the daemon, which may have been told to listen elsewhere.
+            let is_default = !addresses.is_empty() && addresses.iter().copied().all(portals::is_default);
+            if let Some(converted) = conf.targets.get_mut(&target.wwn).filter(|_| is_default) {
                 converted.keys.remove(PORTALS_PARAMETER);
+            } else if group.is_enabled() {
+                listeners.extend(addresses);
             }
-            listeners.extend(others.into_iter().filter(|_| group.is_enabled()));
         }
 
         conf.portals.clear();

@@ -140,6 +140,51 @@ fn other_targets_accounts_and_disks_are_not_touched() {
 }
 
 #[test]
+fn portal_serves_only_its_own_target() {
+    let mut rig = server();
+    let port = reserve_port();
+    let discover = |rig: &Rig, port: u16| {
+        rig.run(&[
+            "iscsiadm",
+            "-m",
+            "discovery",
+            "-t",
+            "st",
+            "-p",
+            &format!("127.0.0.1:{port}"),
+            "-o",
+            "nonpersistent",
+        ])
+    };
+    let can_read_other = |rig: &Rig, port: u16| {
+        let url = format!("iscsi://bob%bobs-secret@127.0.0.1:{port}/{OTHER_TARGET}/1");
+
+        rig.try_run(&["iscsi", "read", "--initiator", NODE1, &url, "--length", "512"]).status.success()
+    };
+
+    rig.write("/etc/iscsi/initiatorname.iscsi", &format!("InitiatorName={NODE1}\n"));
+    targetcli(&rig, &format!("{GROUP}/portals delete 0.0.0.0 3260"));
+    targetcli(&rig, &format!("{GROUP}/portals create 127.0.0.1 {port}"));
+
+    rig.stop_with_signal("KILL");
+    rig.start(&[]);
+    rig.run(&["reload"]);
+
+    assert!(can_read(&rig, port, NODE1, "") && can_read_other(&rig, rig.port));
+    assert!(!can_read_other(&rig, port));
+    assert_eq!(discover(&rig, port), format!("127.0.0.1:{port},1 {TARGET}\n"));
+    assert_eq!(discover(&rig, rig.port), format!("127.0.0.1:{},1 {OTHER_TARGET}\n", rig.port));
+    assert!(rig.run(&["tgt-admin", "--dump"]).contains(&format!("portal 127.0.0.1:{port},dedicated\n")));
+
+    // targets.conf opens the same address for all targets, and then keeps it open.
+    let conf = fs::read_to_string(rig.path("/etc/tgt/targets.conf")).unwrap();
+    rig.write("/etc/tgt/targets.conf", &format!("portal 127.0.0.1:{port}\n{conf}"));
+    rig.run(&["reload"]);
+    targetcli(&rig, &format!("/iscsi delete {TARGET}"));
+    assert!(can_read_other(&rig, port));
+}
+
+#[test]
 fn portal_restricts_the_target_and_deleting_an_acl_ends_its_session() {
     let rig = server();
     let port = reserve_port();

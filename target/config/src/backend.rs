@@ -19,7 +19,8 @@ use super::error::MgmtError;
 use super::initiator_access::{LunMapping, MappedLun, portal_group_tag_for};
 pub use super::lun_params::LunChange;
 pub use super::lun_spec::{DeviceType, LunLimits, LunSpec, ModePage, OpenFlags, StoreType, ZERO_COPY};
-pub use super::portal_address::Portal;
+use super::portal_address::covers;
+pub use super::portal_address::{DEDICATED_SUFFIX, Portal};
 use super::target_params::TargetParams;
 
 /// A target ID, chosen by the administrator. It is greater than 0.
@@ -353,6 +354,17 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// The portals of the targets that have none of their own.
+    pub fn common_portals(&self) -> impl Iterator<Item = &Portal> {
+        self.portals.iter().filter(|portal| !portal.is_dedicated)
+    }
+
+    /// Whether a connection to `local` has arrived at a portal that is dedicated to targets other than `target`.
+    pub fn is_dedicated_to_others(&self, target: &TargetSnapshot, local: SocketAddr) -> bool {
+        self.portals.iter().any(|portal| portal.is_dedicated && covers(portal.address, local))
+            && portal_group_tag_for(target.portals(), local).is_none()
+    }
+
     /// Finds the target called `name`, ignoring case. tgt allows names that differ only in case, so an exact match takes
     /// precedence.
     pub fn target_by_name(&self, name: &str) -> Option<&Arc<TargetSnapshot>> {

@@ -28,7 +28,7 @@ pub(super) fn portals(text: &str) -> Option<Vec<Portal>> {
     let portal = |word: &str| {
         let (address, tag) = word.split_once('/').unwrap_or((word, "1"));
         let tag = tag.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag))?;
-        Some(Portal { address: address.parse().ok()?, tag })
+        Some(Portal::new(address.parse().ok()?, tag))
     };
     list(text, portal)
 }

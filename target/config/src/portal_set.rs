@@ -54,7 +54,7 @@ impl PortalSet {
         &mut self,
         host: Option<&str>,
         port: u16,
-        tag: u16,
+        (tag, is_dedicated): (u16, bool),
         transaction: &mut ConfigTransaction,
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
@@ -68,12 +68,12 @@ impl PortalSet {
         }
 
         for address in opened {
-            self.open.insert(0, Portal { address, tag });
+            self.open.insert(0, Portal { address, tag, is_dedicated });
         }
 
         for &address in backend.busy_portals() {
             if self.open.iter().chain(&self.absent).all(|portal| portal.address != address) {
-                self.absent.push(Portal { address, tag });
+                self.absent.push(Portal { address, tag, is_dedicated });
             }
         }
 
@@ -113,10 +113,9 @@ impl PortalSet {
             let host = portal.address.ip().to_string();
             let opened = transaction.listen(Some(&host), portal.address.port(), portal.tag, backend);
             let opened = opened.map_err(|refusal| MgmtError::new(TgtError::Unknown, refusal.detail))?;
-            let tag = portal.tag;
 
             for address in opened {
-                self.open.insert(0, Portal { address, tag });
+                self.open.insert(0, Portal { address, ..portal });
             }
         }
 

@@ -3,7 +3,7 @@
 use super::ControlState;
 use super::backend::Backend;
 use super::error::{MgmtError, TgtError};
-use super::portal_address::TAG_MAX;
+use super::portal_address::{DEDICATED_SUFFIX, TAG_MAX};
 use crate::mgmt::{MgmtRequest, MgmtResponse, Op};
 
 /// The default iSCSI port.
@@ -12,10 +12,10 @@ pub const PORT_DEFAULT: u16 = 3260;
 /// The default portal group tag.
 const TAG_DEFAULT: u16 = 1;
 
-/// One item of `portal=host:port[,tag],nop_interval=5,...`.
+/// One item of `portal=host:port[,tag][,dedicated],nop_interval=5,...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PortalOption {
-    Portal { host: String, port: u16, tag: u16 },
+    Portal { host: String, port: u16, tag: u16, is_dedicated: bool },
     NopInterval(i32),
     NopCount(i32),
 }
@@ -41,14 +41,14 @@ impl ControlState {
         self.change(backend, &mut |_| Ok(()), |control, backend| control.apply_portal_text(text, backend))
     }
 
-    /// Opens the iSCSI port on all addresses if there is no portal yet, and publishes the state.
+    /// Opens the iSCSI port on all addresses if no portal serves all targets yet, and publishes the state.
     pub fn start_default_portal(&mut self, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         self.change(backend, &mut |_| Ok(()), |control, backend| {
-            match control.conf.portals.open().is_empty() {
+            match control.conf.portals.open().iter().all(|portal| portal.is_dedicated) {
                 true => control.conf.portals.add(
                     None,
                     PORT_DEFAULT,
-                    TAG_DEFAULT,
+                    (TAG_DEFAULT, false),
                     &mut control.transaction,
                     backend,
                 ),
@@ -66,8 +66,14 @@ impl ControlState {
             match word {
                 PortalOption::NopInterval(n) => self.conf.system.nop_interval = n,
                 PortalOption::NopCount(n) => self.conf.system.nop_count = n,
-                PortalOption::Portal { host, port, tag } => {
-                    self.conf.portals.add(Some(&host), port, tag, &mut self.transaction, backend)?;
+                PortalOption::Portal { host, port, tag, is_dedicated } => {
+                    self.conf.portals.add(
+                        Some(&host),
+                        port,
+                        (tag, is_dedicated),
+                        &mut self.transaction,
+                        backend,
+                    )?;
                 }
             }
         }
@@ -102,6 +108,13 @@ fn parse(text: &str) -> Result<Vec<PortalOption>, MgmtError> {
             let invalid =
                 || MgmtError::invalid(format!("invalid portal group tag {word}: expected 1 to {TAG_MAX}"));
             *tag = word.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag)).ok_or_else(invalid)?;
+            continue;
+        }
+
+        if let Some(PortalOption::Portal { is_dedicated, .. }) = options.last_mut()
+            && DEDICATED_SUFFIX.strip_prefix(',') == Some(word)
+        {
+            *is_dedicated = true;
             continue;
         }
 
@@ -148,7 +161,7 @@ fn portal(text: &str) -> Result<PortalOption, MgmtError> {
         return Err(invalid("missing address"));
     }
 
-    Ok(PortalOption::Portal { host: host.to_owned(), port, tag: TAG_DEFAULT })
+    Ok(PortalOption::Portal { host: host.to_owned(), port, tag: TAG_DEFAULT, is_dedicated: false })
 }
 
 #[cfg(test)]

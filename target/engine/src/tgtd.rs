@@ -397,9 +397,11 @@ impl TargetHandle {
         &self.admission
     }
 
-    /// The daemon's own portals.
+    /// The daemon's portals that serve every target.
     pub fn portals(&self) -> Vec<target_config::backend::Portal> {
-        self.plane.upgrade().map(|plane| lock(&plane).backend.snapshot().portals.clone()).unwrap_or_default()
+        let snapshot = self.plane.upgrade().map(|plane| lock(&plane).backend.snapshot());
+
+        snapshot.iter().flat_map(|snapshot| snapshot.common_portals()).copied().collect()
     }
 
     /// The configuration and its current state. `None` if the daemon has stopped.
@@ -490,7 +492,7 @@ impl TargetHandle {
         let Some(plane) = self.plane.upgrade() else { return };
         let plane = &mut *lock(&plane);
 
-        for Portal { address, tag } in plane.manager.control().absent_portals() {
+        for Portal { address, tag, .. } in plane.manager.control().absent_portals() {
             let request = MgmtRequest {
                 payload: format!("portal={address},{tag}"),
                 ..MgmtRequest::new(Mode::Portal, Op::New)

@@ -164,7 +164,7 @@ fn sessions(shown: &str) -> BTreeMap<i32, usize> {
 
 fn portal(line: &str) -> Option<Portal> {
     let (address, tag) = line.strip_prefix("Portal: ")?.rsplit_once(',')?;
-    Some(Portal { address: address.parse().ok()?, tag: tag.parse().ok()? })
+    Some(Portal::new(address.parse().ok()?, tag.parse().ok()?))
 }
 
 fn bindings<'a>(lines: impl Iterator<Item = &'a str>) -> AccountBindings {

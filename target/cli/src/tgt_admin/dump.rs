@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use base::SharedSort;
-use target_config::backend::{LunSpec, OpenFlags, StoreType};
+use target_config::backend::{DEDICATED_SUFFIX, LunSpec, OpenFlags, StoreType};
 use target_config::config::ALLOW_IN_USE;
 use target_config::lun_params::{LUN_PARAMETERS, LunParameter, ParameterKind};
 use target_config::{SavedLun, SavedState, SavedTarget};
@@ -67,7 +67,8 @@ fn globals(out: &mut String, saved: &SavedState) {
 
     for p in saved.portals.iter().rev() {
         let tag = if p.tag == 1 { String::new() } else { format!(",{}", p.tag) };
-        let _ = writeln!(out, "portal {}{tag}", p.address);
+        let suffix = if p.is_dedicated { DEDICATED_SUFFIX } else { "" };
+        let _ = writeln!(out, "portal {}{tag}{suffix}", p.address);
     }
 
     // List every account, so that the dump preserves their order and includes unbound accounts.

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use base::Root;
 use base::text::same_name;
 use serde::{Deserialize, Serialize};
-use target_config::backend::Portal;
+use target_config::backend::{DEDICATED_SUFFIX, Portal};
 use target_config::batch::{Batch, BatchResult};
 use target_config::config::{AccountConf, TargetsConf};
 use target_config::error::TgtError;
@@ -304,10 +304,11 @@ impl<'a> OwnedTargets<'a> {
         portals: &[Portal],
         steps: &mut Vec<PlanStep>,
     ) -> BTreeSet<SocketAddr> {
-        let (old, others): (BTreeSet<SocketAddr>, BTreeSet<SocketAddr>) = portals
-            .iter()
-            .map(|portal| portal.address)
-            .partition(|address| self.owned.listeners.contains(address));
+        // A listener that targets.conf has since opened for all targets belongs to that file.
+        let is_owned =
+            |portal: &&Portal| portal.is_dedicated && self.owned.listeners.contains(&portal.address);
+        let old = BTreeSet::from_iter(portals.iter().filter(is_owned).map(|portal| portal.address));
+        let others = &BTreeSet::from_iter(portals.iter().map(|portal| portal.address)) - &old;
 
         let is_covered = |address: SocketAddr| {
             let wider = wanted.iter().filter(|other| **other != address);
@@ -317,7 +318,10 @@ impl<'a> OwnedTargets<'a> {
             wanted.iter().copied().filter(|address| !is_covered(*address)).collect();
 
         steps.extend(old.difference(&new).map(|address| self.builder.portal(false, &address.to_string())));
-        steps.extend(new.difference(&old).map(|address| self.builder.portal(true, &address.to_string())));
+        steps.extend(
+            new.difference(&old)
+                .map(|address| self.builder.portal(true, &format!("{address}{DEDICATED_SUFFIX}"))),
+        );
         new
     }
 

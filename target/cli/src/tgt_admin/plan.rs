@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{anyhow, bail};
 use base::shell_command;
-use target_config::backend::{Portal, Secret};
+use target_config::backend::{DEDICATED_SUFFIX, Portal, Secret};
 use target_config::config::{AccountConf, LocatedValue, TargetConf, TargetsConf};
 use target_config::dry_run::DryRunBackend;
 use target_config::{AccountBindings, ControlState, SavedTarget};
@@ -387,11 +387,13 @@ impl Planner<'_> {
                 plan.problems.push(text);
                 continue;
             };
-            if !saved.portals.iter().any(|o| o.address == wanted.address) {
-                plan.add(
-                    format!("portal {}", v.text),
-                    vec![self.step_builder.portal(true, &v.text).at(&v.at)],
-                );
+
+            let old = saved.portals.iter().find(|old| old.address == wanted.address);
+            if old.is_none_or(|old| old.is_dedicated != wanted.is_dedicated) {
+                let close = old.map(|old| self.step_builder.portal(false, &old.address.to_string()));
+                let steps = close.into_iter().chain([self.step_builder.portal(true, &v.text)]);
+
+                plan.add(format!("portal {}", v.text), steps.map(|step| step.at(&v.at)).collect());
             }
         }
 
@@ -536,13 +538,15 @@ impl Planner<'_> {
 }
 
 fn portal(v: &LocatedValue) -> Option<Portal> {
-    let (text, tag) = v.text.split_once(',').unwrap_or((&v.text, "1"));
+    let is_dedicated = v.text.ends_with(DEDICATED_SUFFIX);
+    let text = v.text.strip_suffix(DEDICATED_SUFFIX).unwrap_or(&v.text);
+    let (text, tag) = text.split_once(',').unwrap_or((text, "1"));
     let address = text.parse::<SocketAddr>().ok().or_else(|| {
         let ip: IpAddr = text.trim_start_matches('[').trim_end_matches(']').parse().ok()?;
         Some(SocketAddr::new(ip, 3260))
     })?;
 
-    Some(Portal { address, tag: tag.parse().ok()? })
+    Some(Portal { address, tag: tag.parse().ok()?, is_dedicated })
 }
 
 /// Allocates target IDs.

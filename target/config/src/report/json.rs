@@ -32,7 +32,7 @@ impl Report<'_> {
                 stat_target(requested_target()?, self.backend).filter(|s| s["lun"] == request.lun).collect()
             }
             "portal show" => {
-                let portal = |p: &Portal| json!({ "address": p.address.to_string(), "tag": p.tag });
+                let portal = |p: &Portal| json!({ "address": p.address.to_string(), "tag": p.tag, "dedicated": p.is_dedicated });
                 self.conf.portals.open().iter().map(portal).collect()
             }
             "account show" => self.conf.accounts.iter().map(|a| Value::from(a.user.as_str())).collect(),

@@ -33,6 +33,7 @@ impl LoginDirectory for SharedDirectory {
         let is_served_here =
             snapshot.targets.iter().any(|t| portal_group_tag_for(t.params.portals(), client.local).is_some());
         let visible = snapshot.targets.iter().filter(|t| is_served_here || t.params.portals().is_empty());
+        let visible = visible.filter(|t| !snapshot.is_dedicated_to_others(t, client.local));
         let visible = visible.filter(|t| t.acl.admits(client.initiator.as_str(), client.peer.ip()));
 
         visible
@@ -81,7 +82,9 @@ impl LoginDirectory for SharedDirectory {
         }
 
         let portal_group = portal_group_tag_for(found.portals(), client.local);
-        if portal_group.is_none() && !found.params.portals().is_empty() {
+        if portal_group.is_none() && !found.params.portals().is_empty()
+            || snapshot.is_dedicated_to_others(found, client.local)
+        {
             tracing::warn!(
                 target = %found.name,
                 initiator = %client.initiator,
@@ -169,8 +172,12 @@ fn portals(
 ) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
     let remote_portals = target.service.iter().flat_map(|served| &served.remote_portals);
-    let target_portals: Vec<Portal> = target.portals().iter().chain(remote_portals).copied().collect();
-    for portal in if target_portals.is_empty() { &snapshot.portals } else { &target_portals } {
+    let mut portals: Vec<&Portal> = target.portals().iter().chain(remote_portals).collect();
+    if portals.is_empty() {
+        portals.extend(snapshot.common_portals());
+    }
+
+    for portal in portals {
         let at = portal.address;
         let address = if at.ip().is_unspecified() {
             if at.is_ipv4() != client.local.ip().to_canonical().is_ipv4() {

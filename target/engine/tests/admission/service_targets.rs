@@ -25,7 +25,7 @@ fn service_unavailable() -> Option<LoginRejected> {
 }
 
 pub fn target(portals: Vec<SocketAddr>) -> ServiceTargetOp {
-    let portals = portals.into_iter().map(|address| Portal { address, tag: 2 }).collect();
+    let portals = portals.into_iter().map(|address| Portal::new(address, 2)).collect();
     let target = ServiceTarget { name: TARGET.into(), portals, ..ServiceTarget::default() };
     ServiceTargetOp::Target(Box::new(ServiceTarget { addresses: vec!["ALL".into()], ..target }))
 }

@@ -43,7 +43,7 @@ fn portal(text: &str, default_tag: u16) -> Option<Portal> {
     let address = at.parse().or_else(|_| bare.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT))).ok()?;
 
     // The tag is limited to 255, because the upper bits of a target port's number distinguish the nodes that serve a LUN.
-    (address.port() != 0 && (1..=255).contains(&tag)).then_some(Portal { address, tag })
+    (address.port() != 0 && (1..=255).contains(&tag)).then_some(Portal::new(address, tag))
 }
 
 /// Parses the words of the `portals` parameter.
