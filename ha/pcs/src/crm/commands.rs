@@ -1,6 +1,6 @@
 //! The commands of `crm`.
 
-use super::{cluster, configure, constraint_listing, corosync, define, operate, show};
+use super::{cluster, configure, constraint_listing, corosync, define, operate, shadow, show};
 use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result};
 use crate::session::Session;
@@ -79,6 +79,30 @@ pub static COMMANDS: &[CrmCommand] = &[
         "Run a primitive's agent on this node; a start is refused if it may be active on another",
         CrmHandler::Request(operate::action),
     ),
+    command(
+        "cib",
+        "new",
+        "NAME",
+        "Copy the configuration to a shadow, and work on that",
+        CrmHandler::Request(shadow::new),
+    ),
+    command(
+        "cib",
+        "use",
+        "[NAME|live]",
+        "Work on a shadow, or on the cluster's configuration",
+        CrmHandler::Request(shadow::select),
+    ),
+    command(
+        "cib",
+        "commit",
+        "[NAME]",
+        "Apply a shadow's changes to the cluster",
+        CrmHandler::Request(shadow::commit),
+    ),
+    command("cib", "reset", "NAME", "Discard a shadow's changes", CrmHandler::Request(shadow::reset)),
+    command("cib", "delete", "NAME", "Delete a shadow", CrmHandler::Request(shadow::delete)),
+    command("cib", "list", "", "List this node's shadows", CrmHandler::Request(shadow::list)),
     command(
         "corosync",
         "show",

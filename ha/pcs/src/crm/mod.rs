@@ -7,6 +7,7 @@ mod constraint_listing;
 mod corosync;
 mod define;
 mod operate;
+mod shadow;
 mod show;
 
 use std::io::{BufRead, IsTerminal, Read};
@@ -23,7 +24,8 @@ use crate::session::{CommonOptions, MessagePrefixes, Session};
 
 const MESSAGE_PREFIXES: MessagePrefixes =
     MessagePrefixes { error: "ERROR: ", warning: "WARNING: ", plain: "INFO: " };
-const LEVELS: [&str; 7] = ["configure", "resource", "node", "ra", "cluster", "corosync", "maintenance"];
+const LEVELS: [&str; 8] =
+    ["configure", "resource", "node", "ra", "cluster", "corosync", "maintenance", "cib"];
 /// Maximum number of commands that have been read but not yet committed.
 const PENDING_MAX: usize = 32_768;
 
@@ -59,9 +61,11 @@ Commands:
   cluster      Create, start or stop the cluster; add or remove nodes
   corosync     Show the nodes, their links and the quorum
   maintenance  Switch maintenance mode, or run an agent by hand
+  cib          Prepare changes in a named copy of the configuration, and apply them together
 
 Options:
   -f, --file FILE  Read commands from FILE
+  -c, --cib NAME   Work on this shadow
   -F, --force      Override the agent's parameter checks, and allow changes to running resources
   -w, --wait       Wait until the cluster has finished applying a change
   --dry-run        Show the change and the resulting steps without applying them
@@ -96,6 +100,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
 
     let mut file = None;
+    let mut shadow = t.variable("CIB_shadow").filter(|name| !name.is_empty()).map(String::from);
     let mut read = Ok(());
 
     for item in parsed.items {
@@ -107,11 +112,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             ParsedOption::Option(JSON, _) => options.json = true,
             ParsedOption::Option('h', _) => words.push("help".into()),
             ParsedOption::Option('V', _) => words = vec!["version".into()],
-            ParsedOption::Option('c', _) => {
-                read = refuse(
-                    "shadow CIBs are not supported; make a copy with `pcs cluster cib FILE`, and set CIB_file=FILE to work on it",
-                );
-            }
+            ParsedOption::Option('c', name) => shadow = name.map(unmarked),
             // There are no colours to switch off.
             ParsedOption::Option('D', _) => {}
             ParsedOption::Option(other, _) => read = refuse(format!("option -{other} is not supported")),
@@ -126,7 +127,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         pending: Vec::new(),
     };
 
-    let result = read.and_then(|()| shell.run(&words, file.as_deref()));
+    let selected =
+        read.and_then(|()| shadow.map_or(Ok(()), |name| shadow::select(&mut shell.session, &[name])));
+    let result = selected.and_then(|()| shell.run(&words, file.as_deref()));
     shell.session.finish(&result, USAGE)
 }
 
@@ -226,7 +229,8 @@ impl CrmShell<'_, '_> {
         loop {
             if is_interactive {
                 self.session.flush();
-                self.session.t.print_stderr(&format!("crm(live){}# ", self.level));
+                let name = shadow::current(&self.session).unwrap_or_else(|| "live".into());
+                self.session.t.print_stderr(&format!("crm({name}){}# ", self.level));
             }
 
             let remaining_bytes = ha_conf::BYTES_MAX.saturating_sub(text.len()) as u64;
@@ -280,15 +284,10 @@ impl CrmShell<'_, '_> {
         match first.as_str() {
             "quit" | "exit" | "bye" => return Ok(false),
             "end" | "up" | "cd" | "back" => {
-                if is_interactive && !self.pending.is_empty() {
-                    return refuse(
-                        "there are pending changes: use commit to apply them, or refresh to discard them",
-                    );
-                }
-
-                self.commit()?;
+                self.leave_level(is_interactive)?;
                 self.level = "";
             }
+            "commit" if level == "cib" => self.command(find(level, words)?, is_interactive)?,
             "commit" if words[1..].iter().any(|word| word != "force" && word != "replace") => {
                 return refuse("syntax: commit [force] [replace]");
             }
@@ -312,6 +311,11 @@ impl CrmShell<'_, '_> {
         (command, words): (&'static CrmCommand, &[String]),
         is_interactive: bool,
     ) -> Result {
+        // Pending changes belong to the configuration that was in use when they were entered.
+        if command.level == "cib" {
+            self.leave_level(is_interactive && self.level == "configure")?;
+        }
+
         let step = [(command, words.to_vec(), self.number)];
         let apply_all = |attempt: &mut CommandAttempt| {
             apply(attempt, &self.pending)?;
@@ -352,6 +356,15 @@ impl CrmShell<'_, '_> {
         }
 
         Ok(())
+    }
+
+    /// Commits the pending changes, unless the user must do that explicitly.
+    fn leave_level(&mut self, needs_explicit_commit: bool) -> Result {
+        if needs_explicit_commit && !self.pending.is_empty() {
+            return refuse("there are pending changes: use commit to apply them, or refresh to discard them");
+        }
+
+        self.commit()
     }
 
     fn commit(&mut self) -> Result {

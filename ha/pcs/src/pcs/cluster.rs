@@ -61,6 +61,15 @@ fn open(attempt: &CommandAttempt, path: &str) -> Result<Draft> {
     }
 }
 
+/// Applies what differs between the files `original` and `copy`.
+pub fn merge_copy(attempt: &mut CommandAttempt, original: &str, copy: &str) -> Result {
+    let original = open(attempt, original)?;
+    let copy = open(attempt, copy)?;
+
+    attempt.conf.merge(&original, &copy).map_err(|error| format!("unable to push cib: {error}"))?;
+    Ok(())
+}
+
 pub fn push(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
     let (path, original) = match without_scope(args)?[..] {
         [path] => (path, None),
@@ -72,10 +81,7 @@ pub fn push(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]
     let before = attempt.conf.text()?;
 
     match original {
-        Some(original) => {
-            let original = open(attempt, original)?;
-            attempt.conf.merge(&original, &new).map_err(|error| format!("unable to push cib: {error}"))?;
-        }
+        Some(original) => merge_copy(attempt, original, path)?,
         None => {
             let resources =
                 nested_resources(attempt.conf.rm()).into_iter().map(|element| element.id().to_owned());

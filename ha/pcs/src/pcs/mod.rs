@@ -3,7 +3,7 @@
 pub(crate) mod agent_catalog;
 mod auth;
 mod backup;
-mod cluster;
+pub(crate) mod cluster;
 pub(crate) mod cluster_setup;
 pub(crate) mod command_line;
 pub(crate) mod commands;

@@ -116,3 +116,30 @@ fn stonith_admin_has_the_exit_codes_of_pacemaker() {
         assert!(actual == code && err.contains(expected), "{arguments}: {actual} {err}");
     }
 }
+
+#[test]
+fn shadow_changes_nothing_until_it_is_committed_and_keeps_other_changes() {
+    let node = TestNode::with(EMPTY);
+    let (code, _, err) =
+        node.run_with("crm", "cib new draft\nconfigure primitive a lsb:x\ncib use live\nquit\n");
+    assert_eq!((code, node.text().as_str()), (0, EMPTY), "{err}");
+
+    node.ok("crm -c draft configure primitive b lsb:x
+        crm configure primitive c lsb:x");
+    node.refuses("crm cib new draft", "already exists");
+    node.refuses("crm cib new ../other", "invalid shadow CIB name");
+    node.refuses("crm -c other configure primitive d lsb:x", "no such shadow CIB");
+    node.refuses("crm --dry-run cib commit draft", "dry run");
+
+    node.ok("crm cib commit draft");
+    assert_eq!(node.rm().resources.len(), 3);
+
+    // A second commit must not repeat the first.
+    node.ok("crm configure delete a
+        crm cib commit draft");
+    assert_eq!(node.rm().resources.len(), 2);
+
+    assert_eq!(node.ok("crm cib list"), "draft\n");
+    node.ok("crm cib delete draft");
+    assert_eq!(node.ok("crm cib list"), "");
+}
