@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use base::Root;
 use runtime::state;
 use rustix::fs::{FlockOperation, flock};
 use tool::ExitError;
@@ -13,6 +14,8 @@ use tool::ExitError;
 pub const CONFIG_PATH: &str = "/etc/cluster/cluster.conf";
 /// Not world-readable, because the file contains fence device passwords.
 pub const CONFIG_FILE_MODE: u32 = 0o640;
+/// The package's corosync.conf, which users copy to /etc as a template.
+const DEFAULT_COROSYNC_CONF: &str = "/usr/share/plinth/etc/corosync/corosync.conf";
 
 /// Why a configuration file cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -91,12 +94,16 @@ pub fn install(path: &Path, text: &str) -> Result<(), ConfFileError> {
         .map_err(|error| ConfFileError::Io(path.into(), error))
 }
 
-/// Whether another cluster manager's file exists, and has more than comments. An unreadable file counts, so that its error is reported.
-pub fn has_settings(path: &Path) -> bool {
-    match read(path) {
-        Ok(text) => {
-            text.split(['\r', '\n']).map(str::trim).any(|line| !line.is_empty() && !line.starts_with('#'))
-        }
+/// Whether a corosync.conf has settings other than the package's defaults. An unreadable file counts, so that its error is reported.
+pub fn has_settings(root: &Root, path: &Path) -> bool {
+    let settings = |text: String| -> Vec<String> {
+        let lines = text.split(['\r', '\n']).map(str::trim);
+
+        lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Into::into).collect()
+    };
+
+    match read(path).map(settings) {
+        Ok(own) => !own.is_empty() && read(&root.join(DEFAULT_COROSYNC_CONF)).map(settings).ok() != Some(own),
         Err(_) => path.exists(),
     }
 }

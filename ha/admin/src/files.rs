@@ -222,7 +222,7 @@ pub fn install(root: &Root, new: &Installation) -> Result {
 /// Generates corosync.conf, unless it has someone else's settings. A real Corosync would start from a new file, so it gets none.
 fn describe_in_corosync_conf(root: &Root, conf: &str) -> Result {
     let path = root.join(corosync_conf::PATH);
-    let is_free = !conf_file::has_settings(&path) && !root.join(COROSYNC_PROGRAM).exists();
+    let is_free = !conf_file::has_settings(root, &path) && !root.join(COROSYNC_PROGRAM).exists();
     if !is_free && !corosync_conf::is_generated(&path) {
         return Ok(());
     }

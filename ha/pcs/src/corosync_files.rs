@@ -36,7 +36,7 @@ pub fn adopt(root: &Root, warnings: &mut Vec<String>, join: impl FnOnce() -> Res
     // A rename counts as a change too.
     let changed = |path: &Path| path.metadata().ok().map(|file| (file.ctime(), file.ctime_nsec()));
 
-    if !ha_admin::conf_file::has_settings(&source) {
+    if !ha_admin::conf_file::has_settings(root, &source) {
         return join();
     }
 
@@ -177,10 +177,10 @@ mod tests {
     #[test]
     fn corosync_files_affect_neither_an_existing_cluster_nor_a_destroyed_one() {
         let dir = world::TestDir::new();
-        dir.write_file(
-            "etc/corosync/corosync.conf",
-            include_str!("../../../packaging/etc/corosync/corosync.conf"),
-        );
+        for path in ["etc/corosync/corosync.conf", "usr/share/plinth/etc/corosync/corosync.conf"] {
+            dir.write_file(path, include_str!("../../../packaging/etc/corosync/corosync.conf"));
+        }
+
         adopt(dir.root(), &mut Vec::new(), || Ok(())).unwrap();
         assert!(!dir.path("etc/cluster/cluster.conf").exists());
 

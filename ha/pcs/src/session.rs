@@ -214,6 +214,11 @@ impl<'a, 't> Session<'a, 't> {
             return refuse(NOT_RUNNING);
         }
 
+        // Debian starts Corosync at its installation, so guides configure resources before they start it themselves.
+        if !self.options.dry_run && !self.t.root.join(CONFIG_PATH).exists() {
+            crate::corosync_files::adopt(&self.t.root, &mut Vec::new(), || Ok(()))?;
+        }
+
         self.apply_to_file(&self.local_conf_path()?, command)
     }
 

@@ -83,7 +83,8 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     found.extend(replicator_engine::local::main_file(root).map(|path| (path, InputKind::Drbd)));
     let mut legacy_cluster_files: Vec<(PathBuf, InputKind)> = Vec::new();
     let corosync = first(&COROSYNC).filter(|path| {
-        ha_admin::conf_file::has_settings(path) && !ha_engine::cluster::corosync_conf::is_generated(path)
+        ha_admin::conf_file::has_settings(root, path)
+            && !ha_engine::cluster::corosync_conf::is_generated(path)
     });
     legacy_cluster_files.extend(corosync.map(|path| (path, InputKind::Corosync)));
 
