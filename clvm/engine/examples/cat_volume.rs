@@ -32,7 +32,13 @@ impl VolumeHost for NoDaemon {
         Ok(())
     }
 
-    fn reserve(&self, _: &str, _: std::time::Duration) -> Result<(), HostError> {
+    fn holds_reservation(&self, _: &str) -> bool {
+        false
+    }
+
+    fn share_reservation(&self, _: &str) {}
+
+    fn reserve(&self, _: &str, _: ha_locks::Mode, _: std::time::Duration) -> Result<(), HostError> {
         Ok(())
     }
     fn release_reservation(&self, _: &str) {}

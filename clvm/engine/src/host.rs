@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ha_locks::Mode;
+
 use crate::error::{HostError, JoinError, VolumeError};
 
 /// The engine's interface to the rest of the node daemon: queries and notifications.
@@ -34,11 +36,15 @@ pub trait VolumeHost: Send + Sync {
     /// # Errors
     /// A fence method would not stop them.
     fn check_fencing(&self, name: &str) -> Result<(), HostError>;
-    /// Takes an exclusive cluster-wide reservation, waiting up to `timeout`. Does nothing if this node already holds it.
+    /// Takes a cluster-wide reservation, waiting up to `timeout`. Does nothing if this node already holds it in `mode` or exclusively.
     ///
     /// # Errors
     /// Another node holds it. The message names the holder, for example `in use on node 2`.
-    fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError>;
+    fn reserve(&self, name: &str, mode: Mode, timeout: Duration) -> Result<(), HostError>;
+    /// Whether this node holds a reservation in any mode.
+    fn holds_reservation(&self, name: &str) -> bool;
+    /// Weakens a reservation that this node holds to a shared one.
+    fn share_reservation(&self, name: &str);
     /// Releases a reservation.
     fn release_reservation(&self, name: &str);
     /// Describes the users of the device called `name`.

@@ -53,6 +53,7 @@ pub mod backup_restore;
 mod backup_snapshots;
 mod boot_activation;
 mod change_effects;
+mod cluster_file_system;
 mod cluster_locks;
 mod clustered;
 mod components;

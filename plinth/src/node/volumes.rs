@@ -72,8 +72,20 @@ impl VolumeHost for VolumeEnvironment {
         Ok(super::fence_coverage::check_shared(&context, name)?)
     }
 
-    fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {
-        self.0.upgrade().map_or(Ok(()), |context| Ok(exclusive_locks::acquire(&context, name, timeout)?))
+    fn reserve(&self, name: &str, mode: exclusive_locks::Mode, timeout: Duration) -> Result<(), HostError> {
+        self.0
+            .upgrade()
+            .map_or(Ok(()), |context| Ok(exclusive_locks::acquire(&context, name, mode, timeout)?))
+    }
+
+    fn holds_reservation(&self, name: &str) -> bool {
+        self.0.upgrade().is_some_and(|context| exclusive_locks::is_held(&context, name))
+    }
+
+    fn share_reservation(&self, name: &str) {
+        if let Some(context) = self.0.upgrade() {
+            exclusive_locks::share(&context, name);
+        }
     }
 
     fn release_reservation(&self, name: &str) {

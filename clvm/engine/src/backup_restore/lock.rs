@@ -14,6 +14,7 @@ use crate::cluster_locks::PeerNodes;
 use crate::clustered::{is_clustered, local_activation_request};
 use crate::engine::VolumeEngine;
 use crate::error::VolumeError;
+use crate::reservations::ReservationGuard;
 
 /// How long to wait for the cleanup after a killed backup or restore command.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,6 +25,8 @@ pub(super) struct CopyLock<'a> {
     pub volumes: &'a VolumeEngine,
     pub lv: Uuid,
     pub peers: Option<Arc<dyn PeerNodes>>,
+    /// In a VG that is not clustered, other nodes take no part in the copy, so they must not have the volume active.
+    sole_use: Option<ReservationGuard<'a>>,
 }
 
 fn reservation_name(lv: Uuid) -> String {
@@ -38,8 +41,15 @@ impl<'a> CopyLock<'a> {
             return Err(VolumeError::new(format!("{}/{name} is the snapshot store of a backup", vg.name)));
         }
 
-        CopyLock::acquire(volumes, vg, lv.uuid, CLEANUP_TIMEOUT)
-            .map_err(|e| VolumeError { message: format!("{}/{name}: {e}", vg.name), ..e })
+        let mut copy_lock = CopyLock::acquire(volumes, vg, lv.uuid, CLEANUP_TIMEOUT)
+            .map_err(|e| VolumeError { message: format!("{}/{name}: {e}", vg.name), ..e })?;
+
+        if !is_clustered(vg) {
+            let scan = volumes.scanner.scan_all_devices()?;
+            copy_lock.sole_use = Some(volumes.reservations.reserve_lvs(&scan, vg, &[lv.uuid])?);
+        }
+
+        Ok(copy_lock)
     }
 
     pub fn acquire(
@@ -60,9 +70,9 @@ impl<'a> CopyLock<'a> {
             std::thread::sleep(LOCK_POLL_INTERVAL);
         }
 
-        let copy_lock = CopyLock { volumes, lv, peers };
+        let copy_lock = CopyLock { volumes, lv, peers, sole_use: None };
         if copy_lock.peers.is_some() {
-            let result = volumes.host.reserve(&reservation_name(lv), timeout);
+            let result = volumes.host.reserve(&reservation_name(lv), ha_locks::Mode::Ex, timeout);
             result.map_err(|error| VolumeError::busy(format!("its backup and restore lock is {error}")))?;
         }
 

@@ -77,7 +77,7 @@ impl VolumeHost for MockVolumeHost {
         self.fence_gap.lock().unwrap().clone().map_or(Ok(()), |gap| Err(gap.into()))
     }
 
-    fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {
+    fn reserve(&self, name: &str, _: ha_locks::Mode, timeout: Duration) -> Result<(), HostError> {
         self.wait(timeout);
         let held_by_peer = self.held_by_peer.lock().unwrap().clone();
         if held_by_peer.as_ref().is_some_and(|part| name.contains(part)) {
@@ -87,6 +87,12 @@ impl VolumeHost for MockVolumeHost {
         self.locks.lock().unwrap().insert(name.to_owned());
         Ok(())
     }
+
+    fn holds_reservation(&self, name: &str) -> bool {
+        self.locks.lock().unwrap().contains(name)
+    }
+
+    fn share_reservation(&self, _: &str) {}
 
     fn release_reservation(&self, name: &str) {
         self.locks.lock().unwrap().remove(name);

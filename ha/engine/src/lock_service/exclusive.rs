@@ -1,5 +1,5 @@
 //! Exclusive locks on volumes whose volume groups have no locking of their own. They are cluster locks, so they are taken only
-//! while the node is in a cluster.
+//! while the node is in a cluster. A holder can weaken its lock to a shared one, if other nodes may use the volume too.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -63,8 +63,8 @@ pub enum ExclusiveLockError {
 
 #[derive(Default)]
 pub(crate) struct ExclusiveLocks {
-    /// The ID of each held lock, by name.
-    locks: Mutex<BTreeMap<String, u64>>,
+    /// The ID and the mode of each held lock, by name.
+    locks: Mutex<BTreeMap<String, (u64, Mode)>>,
     /// The start time of the background join, if one is in flight. A join blocks for as long as the cluster lacks quorum.
     joining: Mutex<Option<Instant>>,
 }
@@ -131,34 +131,35 @@ fn join(
 }
 
 impl ExclusiveLocks {
-    /// Acquires the exclusive lock `name` unless this node already holds it, waiting up to `timeout` for the current holder.
+    /// Acquires the lock `name` unless this node already holds it in `mode` or exclusively, waiting up to `timeout` for other holders.
     pub fn acquire(
         self: &Arc<Self>,
         host: &dyn LockHost,
         manager: &Arc<LockManager>,
         name: &str,
+        mode: Mode,
         timeout: Duration,
     ) -> Result<(), ExclusiveLockError> {
         join(host, manager, self)?;
 
-        let lock_id = lock(&self.locks).get(name).copied();
-        if let Some(lock_id) = lock_id {
-            // Keep the lock unless it is certainly gone, because its volume may be active.
-            if manager.has(&lock_ref(lock_id)).map_err(ExclusiveLockError::Request)? {
-                return Ok(());
-            }
-            lock(&self.locks).remove(name);
+        let held = self.held(manager, name).map_err(ExclusiveLockError::Request)?;
+        if held.is_some_and(|(_, held_mode)| held_mode == mode || held_mode == Mode::Ex) {
+            return Ok(());
         }
 
         let lockspace = LOCKSPACE.to_owned();
         let name = name.to_owned();
         let pid = std::process::id();
-        let request =
-            TakeLockRequest { lockspace, name, mode: Mode::Ex, timeout_ms: timeout.as_millis() as u64, pid };
+        let request = TakeLockRequest { lockspace, name, mode, timeout_ms: timeout.as_millis() as u64, pid };
         let started_at = Instant::now();
 
-        let held = loop {
-            match manager.lock(&request) {
+        let granted = loop {
+            let result = match held {
+                Some((id, _)) => manager.convert((LOCKSPACE, id), &request.name, mode, timeout).map(|()| id),
+                None => manager.lock(&request).map(|granted| granted.lock),
+            };
+
+            match result {
                 Err(LockManagerError::Refused(LockRefusal::NoQuorum))
                     if started_at.elapsed() < SUSPENSION_TIMEOUT =>
                 {
@@ -168,13 +169,15 @@ impl ExclusiveLocks {
             }
         };
 
-        let held = held.map_err(|error| match error {
+        let id = granted.map_err(|error| match error {
             LockManagerError::Busy(_) => {
                 let holders = manager
                     .explain_contention(LOCKSPACE, &request.name)
                     .map(|contention| contention.holders)
                     .unwrap_or_default();
-                holders.first().map_or(ExclusiveLockError::HeldByUnknown, |party| ExclusiveLockError::Held {
+                let other = holders.iter().find(|party| party.node != manager.me().0);
+
+                other.map_or(ExclusiveLockError::HeldByUnknown, |party| ExclusiveLockError::Held {
                     node: party.node,
                     seconds: party.seconds,
                 })
@@ -182,12 +185,34 @@ impl ExclusiveLocks {
             error => ExclusiveLockError::Request(error),
         })?;
 
-        lock(&self.locks).insert(request.name, held.lock);
+        lock(&self.locks).insert(request.name, (id, mode));
         Ok(())
+    }
+
+    /// The ID and the mode of the lock `name`, if this node still holds it.
+    pub fn held(&self, manager: &LockManager, name: &str) -> Result<Option<(u64, Mode)>, LockManagerError> {
+        let Some((id, mode)) = lock(&self.locks).get(name).copied() else { return Ok(None) };
+
+        // Keep the lock unless it is certainly gone, because its volume may be active.
+        if manager.has(&lock_ref(id))? {
+            return Ok(Some((id, mode)));
+        }
+
+        lock(&self.locks).remove(name);
+        Ok(None)
+    }
+
+    /// Makes the lock `name` shared, if this node holds it exclusively.
+    pub fn weaken(&self, manager: &LockManager, name: &str) -> Result<(), LockManagerError> {
+        let Some((id, Mode::Ex)) = lock(&self.locks).get(name).copied() else { return Ok(()) };
+
+        // The record comes first, because a conversion that has failed may still take effect.
+        lock(&self.locks).insert(name.to_owned(), (id, Mode::Pr));
+        manager.convert((LOCKSPACE, id), name, Mode::Pr, Duration::ZERO)
     }
 
     /// Forgets the exclusive lock `name`, and returns it for the caller to release.
     pub fn take(&self, name: &str) -> Option<HeldLockRef> {
-        lock(&self.locks).remove(name).map(lock_ref)
+        lock(&self.locks).remove(name).map(|(id, _)| lock_ref(id))
     }
 }

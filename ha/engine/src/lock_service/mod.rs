@@ -10,5 +10,6 @@ mod requests;
 mod service;
 
 pub use exclusive::ExclusiveLockError;
+pub use ha_locks::Mode;
 pub use host::{LockHost, QuorumState};
 pub use service::LockService;

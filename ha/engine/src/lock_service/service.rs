@@ -34,12 +34,13 @@ impl LockService {
         if let ManagerState::Running(locks) = &*lock(&self.state) { Some(Arc::clone(locks)) } else { None }
     }
 
-    /// Acquires the exclusive lock `name` unless this node already holds it, waiting up to `timeout` for the current holder.
+    /// Acquires the volume lock `name` unless this node already holds it in `mode` or exclusively, waiting up to `timeout`.
     /// Outside a cluster, it always succeeds.
     pub fn acquire_exclusive(
         &self,
         host: &Arc<dyn LockHost>,
         name: &str,
+        mode: ha_locks::Mode,
         timeout: Duration,
     ) -> Result<(), ExclusiveLockError> {
         if matches!(host.incarnation(), Err(ClusterError::NotJoined)) {
@@ -47,7 +48,19 @@ impl LockService {
         }
 
         let manager = self.manager(host).map_err(ExclusiveLockError::NoLockManager)?;
-        self.exclusive.acquire(&**host, &manager, name, timeout)
+        self.exclusive.acquire(&**host, &manager, name, mode, timeout)
+    }
+
+    /// Whether this node holds the volume lock `name` in any mode.
+    pub fn holds_volume_lock(&self, name: &str) -> bool {
+        self.running().is_some_and(|manager| matches!(self.exclusive.held(&manager, name), Ok(Some(_))))
+    }
+
+    /// Lets other nodes share the volume lock `name`. After a failure, they are refused until this node releases it.
+    pub fn share_volume_lock(&self, name: &str) {
+        if let Some(Err(error)) = self.running().map(|manager| self.exclusive.weaken(&manager, name)) {
+            tracing::warn!(lock = name, %error, "cannot make the volume's lock shared");
+        }
     }
 
     /// Releases the exclusive lock `name`.

@@ -46,6 +46,12 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::routine::rejoining_node_renews_idle_sessions", 1, |env| {
         runner::run(env, "corosync_restart.txt", 1)
     }),
+    ("e2e::routine::resources_are_configured_before_corosync_first_starts", 1, |env| {
+        runner::run(env, "corosync_first_start.txt", 1)
+    }),
+    ("e2e::volumes::ordinary_group_with_gfs2_is_active_on_two_nodes", 2, |env| {
+        runner::run(env, "ordinary_group.txt", 2)
+    }),
     ("e2e::checksums::replica_repairs_both_disks_under_load", 2, |env| {
         runner::run(env, "self_healing.txt", 2)
     }),
