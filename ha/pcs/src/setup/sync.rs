@@ -83,6 +83,11 @@ pub fn obtain_key(hosts: &Hosts, root: &Root) -> Result {
         return Ok(());
     }
 
+    // No other node can have the key. The only node's name need not resolve, as in Debian's default corosync.conf.
+    if node_names(&text)?.len() == 1 {
+        return files::write(&root.join(ha_engine::cluster::KEY_PATH), &new_key()?, 0o600);
+    }
+
     // If two nodes generate a key concurrently, the first node in the file accepts only one. The other node then copies that key.
     share_key(hosts, &text).or_else(|_| share_key(hosts, &text)).map_err(|error| {
         error.and(&format!(
