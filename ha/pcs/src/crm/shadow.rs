@@ -131,7 +131,7 @@ pub fn delete(session: &mut Session, args: &[String]) -> Result {
     }
 
     let directory = existing(session, name)?;
-    Ok(std::fs::remove_dir_all(&directory).map_err(io_error(&directory))?)
+    std::fs::remove_dir_all(&directory).map_err(io_error(&directory))
 }
 
 pub fn list(session: &mut Session, args: &[String]) -> Result {
