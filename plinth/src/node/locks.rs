@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base::{NodeId, NodeIncarnation, Root};
 use ha_engine::cluster::Group;
+use ha_engine::cluster::PeerRestarts;
 use ha_engine::lock_service::{LockHost, LockService, QuorumState};
 use ha_engine::locks::{ClusterError, LockManager};
 use runtime::control::{ControlRequest, Failure};
@@ -23,6 +24,7 @@ struct NodeLockHost {
     context: Weak<NodeContext>,
     root: Root,
     membership: Arc<Membership>,
+    peer_restarts: Arc<PeerRestarts>,
 }
 
 impl LockHost for NodeLockHost {
@@ -48,6 +50,10 @@ impl LockHost for NodeLockHost {
         }
     }
 
+    fn is_peer_restarting(&self) -> bool {
+        self.peer_restarts.is_in_progress()
+    }
+
     fn members(&self) -> Vec<NodeId> {
         self.context.upgrade().map(|context| cluster::members(&context)).unwrap_or_default()
     }
@@ -56,7 +62,12 @@ impl LockHost for NodeLockHost {
 /// Returns the [`LockHost`] through which [`LockService`] reaches this node.
 pub fn host(context: &Arc<NodeContext>) -> Arc<dyn LockHost> {
     let membership = context.state::<Membership>();
-    Arc::new(NodeLockHost { context: Arc::downgrade(context), root: context.root.clone(), membership })
+    Arc::new(NodeLockHost {
+        context: Arc::downgrade(context),
+        root: context.root.clone(),
+        membership,
+        peer_restarts: context.state(),
+    })
 }
 
 /// Returns the lock manager, starting it if necessary.

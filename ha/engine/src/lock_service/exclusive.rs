@@ -36,6 +36,9 @@ pub enum ExclusiveLockError {
     /// Another node holds the lock, but its ID is unknown.
     #[error("in use on another node")]
     HeldByUnknown,
+    /// A restarting node has released its locks, but may still use the volume.
+    #[error("unavailable: another node is restarting and may be using it; try again in a moment")]
+    PeerRestarting,
     /// The node left its cluster while it was joining the lockspace.
     #[error("unavailable: this node has left its cluster")]
     LeftCluster,
@@ -185,8 +188,17 @@ impl ExclusiveLocks {
             error => ExclusiveLockError::Request(error),
         })?;
 
-        lock(&self.locks).insert(request.name, (id, mode));
-        Ok(())
+        lock(&self.locks).insert(request.name.clone(), (id, mode));
+        if !host.is_peer_restarting() {
+            return Ok(());
+        }
+
+        // The restarting node must find the lock as it has left it.
+        let undone = match held {
+            Some(_) => self.weaken(manager, &request.name),
+            None => self.take(&request.name).map_or(Ok(()), |held| manager.unlock(&held).map(drop)),
+        };
+        Err(undone.map_or_else(ExclusiveLockError::Request, |()| ExclusiveLockError::PeerRestarting))
     }
 
     /// The ID and the mode of the lock `name`, if this node still holds it.

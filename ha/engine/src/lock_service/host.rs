@@ -28,6 +28,8 @@ pub trait LockHost: Send + Sync + 'static {
     fn join_group(&self, name: &str) -> Result<Group, ClusterError>;
     /// This node's state in its cluster.
     fn quorum(&self) -> QuorumState;
+    /// See [`crate::cluster::PeerRestarts`].
+    fn is_peer_restarting(&self) -> bool;
     /// The current members of the cluster.
     fn members(&self) -> Vec<NodeId>;
 }

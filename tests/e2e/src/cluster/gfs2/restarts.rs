@@ -352,6 +352,18 @@ fn open_direct(path: &Path) -> io::Result<File> {
 pub fn attached_disk_stays(env: &ClusterEnv) -> Result<()> {
     let gfs2 = Gfs2Cluster::on_volume(env, ClusterSpec::nodes(3), 2)?;
     gfs2.on(1).ok(CREATE_VOLUME)?;
+    let gfs2 = disk_stays_exclusive(gfs2).context("a clustered group")?;
+
+    // An ordinary group has other locks.
+    for command in
+        ["plinth detach /dev/vg/disk", "vgchange -an vg", "vgchange -y -cn vg", "lvchange -ay vg/disk"]
+    {
+        gfs2.on(1).ok(command)?;
+    }
+    disk_stays_exclusive(gfs2).map(drop).context("an ordinary group")
+}
+
+fn disk_stays_exclusive(gfs2: Gfs2Cluster<'_>) -> Result<Gfs2Cluster<'_>> {
     let path = attach(&gfs2)?;
 
     // The daemon finds a disk's users in /proc/PID/fd, which does not list the descriptors of the thread below.
@@ -373,7 +385,6 @@ pub fn attached_disk_stays(env: &ClusterEnv) -> Result<()> {
         operator.refused(2, "lvchange -aey vg/disk", "in use")?;
         operator.expect_fences(0)
     })
-    .map(drop)
 }
 
 /// Makes a restart of node 1 fail. Its programs must get errors, it must be fenced, and node 2 must get its lock.
