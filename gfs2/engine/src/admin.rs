@@ -147,7 +147,7 @@ fn wait_until_closed(mount: &MountHandle, report_progress: &mut dyn FnMut()) -> 
         match mount.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
             Some(result) => return result,
             None if mount.with_node(|node| node.directory_locks.has_leftover_guard()) == Ok(true) => {
-                report_progress()
+                report_progress();
             }
             // The file system is also mounted at another path or in another namespace.
             None if mount.state().phase == MountPhase::Mounted => {
@@ -250,7 +250,7 @@ async fn run_on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeEr
             return Ok(json!(quota((owner(quota_owner), node.admin.quota(owner(quota_owner)).await?))));
         }
         AdminCommand::SetQuota(quota_owner, values) => {
-            node.admin.set_quota(owner(quota_owner), values).await?
+            node.admin.set_quota(owner(quota_owner), values).await?;
         }
         AdminCommand::Usage => {
             return Ok(json!(

@@ -241,7 +241,7 @@ impl GuardServer {
             }
             [DISCARD, file] => _ = self.sockets.remove(&file),
             [ADOPT, file] => {
-                self.sockets.extend(descriptors.into_iter().map(|socket| (file, Arc::new(socket))))
+                self.sockets.extend(descriptors.into_iter().map(|socket| (file, Arc::new(socket))));
             }
             _ => return false,
         }

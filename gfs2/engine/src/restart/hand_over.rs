@@ -113,7 +113,7 @@ impl MountManager {
             let timeout = end.saturating_duration_since(Instant::now());
             match mount.hand_over(socket_directory, is_registered, deadline, timeout) {
                 Ok(()) => {
-                    tracing::info!(path = %mount.options.path, "GFS2: left the mount to the next daemon")
+                    tracing::info!(path = %mount.options.path, "GFS2: left the mount to the next daemon");
                 }
                 Err(cause) => {
                     tracing::error!("GFS2: {}; its users get errors", cause.at(&mount.options.path));

@@ -140,7 +140,7 @@ impl InheritedMount {
         let saved = Arc::clone(&self.saved);
         handle.state().access_times = header.access_times;
         handle.serve(self.fuse.try_clone()?, header.number, move |dispatcher| {
-            restore(dispatcher, &saved, guards)
+            restore(dispatcher, &saved, guards);
         })?;
 
         // The parked requests have been served, so no second attempt may follow. A keeper that has gone has ended the mount.

@@ -43,7 +43,7 @@ fn run(root: &Root) -> anyhow::Result<()> {
         let path = attachment.path.display();
         match attacher.detach(&attachment.name, true) {
             Ok(()) => {
-                eprintln!("{COMMAND}: plinthd has not started in time, so {path} was detached by force")
+                eprintln!("{COMMAND}: plinthd has not started in time, so {path} was detached by force");
             }
             Err(error) => eprintln!("{COMMAND}: cannot detach {path}: {error}"),
         }
