@@ -13,6 +13,7 @@ use runtime::task;
 use super::handover::{Handover, HandoverError, Protection};
 use super::{Preparation, guard};
 use crate::node::context::NodeContext;
+use crate::node::replicas;
 use crate::node::running::attachments;
 use crate::node::running::cluster::{self, ClusterMember};
 use crate::node::running::restart::{RestartState, resumption};
@@ -46,6 +47,11 @@ struct CurrentPhase(Mutex<Phase>);
 enum PrepareError {
     #[error("{user} cannot be kept across a restart, because {refusal}")]
     Refused { user: String, refusal: RestartRefusal },
+    #[error(
+        "{user} cannot be kept across a restart while replica {resource} is primary here, because the cluster may continue on its \
+         other node: unmount it or move its service first"
+    )]
+    GuardedReplica { user: String, resource: String },
     #[error("the other nodes have not confirmed the restart: see `plinth cluster status`")]
     Unconfirmed,
     #[error("plinthd is already restarting: wait until `plinth status` shows that it has finished")]
@@ -88,6 +94,11 @@ fn protection(context: &NodeContext) -> Result<Option<Protection>, PrepareError>
     let Some(user) = first_user(context) else { return Ok(None) };
     if !cluster::is_configured(&context.root) {
         return Ok(Some(Protection::NoCluster));
+    }
+
+    if let Some(resource) = replicas::replicator(context).and_then(|replicator| replicator.guarded_primary())
+    {
+        return Err(PrepareError::GuardedReplica { user, resource });
     }
 
     // If cluster.conf exists, the next daemon joins the cluster, even if this one has not.

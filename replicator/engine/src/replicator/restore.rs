@@ -177,6 +177,17 @@ impl Replicator {
         }
     }
 
+    /// Names a resource that is primary here, and that the next daemon would not promote again for its present users.
+    pub fn guarded_primary(&self) -> Option<String> {
+        let config = self.persisted_config();
+        let primaries = config.minors().filter(|minor| config.is_primary(*minor));
+        let mut resources = primaries.filter_map(|minor| config.resource_of(minor));
+
+        resources
+            .find(|name| self.cluster.is_service(name) || self.will_be_guarded(&config, name))
+            .map(str::to_owned)
+    }
+
     /// Whether the cluster decides which node continues. In that case, neither becomes primary before both have the same data.
     fn will_be_guarded(&self, config: &PersistedConfig, resource: &str) -> bool {
         let fences = |volume: &PersistedVolume<'_>| {
