@@ -150,7 +150,8 @@ fn check_and_restart(a: &Arguments) -> Result<RestartReport> {
     };
 
     if a.prepare {
-        let Preparation { blockers, stop_within_s } = prepare()?;
+        let Preparation { blockers, stop_within_s } =
+            node.with_services_detached(&a.common, || Ok(prepare()?))?;
         return Ok(RestartReport { blockers, stop_within_s, ..RestartReport::default() });
     }
 
@@ -292,10 +293,33 @@ impl NodeSnapshot {
         ensure!(
             main_pid.is_ok_and(|main_pid| main_pid.trim() == self.status.pid.to_string()),
             "process {} is not managed by systemd as {SYSTEMD_UNIT}. Nothing blocks a restart, so restart it manually: run `plinth \
-             service detach` if it runs services, then `plinth restart --prepare`, stop it, and start it again",
+             restart --prepare`, stop it, and start it again",
             self.status.pid
         );
 
+        let preparation = self.with_services_detached(common, || {
+            let preparation = prepare()?;
+            if preparation.blockers.is_empty() {
+                // If the cancellation fails too, the preparation expires.
+                let cancel = || {
+                    preparation
+                        .stop_within_s
+                        .map(|_| common.request::<CancelRestart>(&(), SHORT_REQUEST_TIMEOUT))
+                };
+                systemctl(&["restart", SYSTEMD_UNIT]).inspect_err(|_| drop(cancel()))?;
+            }
+            Ok(preparation)
+        });
+
+        Ok(preparation?.blockers)
+    }
+
+    /// Makes the daemon's next stop leave this node's services running, unless `proceed` fails or finds blockers.
+    fn with_services_detached(
+        &self,
+        common: &CommonArgs,
+        proceed: impl FnOnce() -> Result<Preparation>,
+    ) -> Result<Preparation> {
         let detach = |should_detach| {
             common.request::<Detach>(&DetachRequest { detach: should_detach }, SHORT_REQUEST_TIMEOUT)
         };
@@ -307,21 +331,13 @@ impl NodeSnapshot {
             detach(true)?;
         }
 
-        let result =
-            prepare().map_err(anyhow::Error::from).and_then(|Preparation { blockers, stop_within_s }| {
-                if blockers.is_empty() {
-                    // If the cancellation fails too, the preparation expires.
-                    let cancel =
-                        || stop_within_s.map(|_| common.request::<CancelRestart>(&(), SHORT_REQUEST_TIMEOUT));
-                    systemctl(&["restart", SYSTEMD_UNIT]).inspect_err(|_| drop(cancel()))?;
-                }
-                Ok(blockers)
-            });
+        let result = proceed();
 
         // Cancel the detach. If the old daemon is still running, it must not leave its services behind when it exits later.
-        let is_restarted = result.as_ref().is_ok_and(Vec::is_empty);
-        if has_services && !is_restarted && detach(false).is_err() {
-            let cause = result.map_or_else(|error| error, |blockers| anyhow::anyhow!(blockers.join("; ")));
+        let has_proceeded = result.as_ref().is_ok_and(|preparation| preparation.blockers.is_empty());
+        if has_services && !has_proceeded && detach(false).is_err() {
+            let cause = result
+                .map_or_else(|error| error, |preparation| anyhow::anyhow!(preparation.blockers.join("; ")));
             return Err(cause.context("this node's services are still running, but are not monitored until plinthd is started again"));
         }
 

@@ -105,7 +105,11 @@ fn protection(context: &NodeContext) -> Result<Option<Protection>, PrepareError>
     let checked = context.state::<ClusterMember>().query(|node, _, _| match node.check_restart() {
         Ok(()) => Ok(Protection::Announced(node.incarnation().incarnation.0)),
         Err(RestartRefusal::Alone) if node.conf().nodes.len() == 1 => Ok(Protection::SoleNode),
-        Err(refusal) => Err(refusal),
+        // Another node's restart changes the membership twice, and this node is briefly inactive each time.
+        Err(refusal) => match node.fencing().restart().filter(|restart| restart.node != node.me()) {
+            Some(restart) => Err(RestartRefusal::Busy(node.conf().node_name(restart.node))),
+            None => Err(refusal),
+        },
     });
 
     let protection = checked.unwrap_or(Err(RestartRefusal::NotActive));
