@@ -1,5 +1,7 @@
 //! Runs each FUSE request as a task of the node, and handles the namespace requests.
 
+pub(crate) mod parking;
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,8 +21,8 @@ use reactor::clock;
 use crate::caller::CallingProcess;
 use crate::convert::{self, AttrConverter, LONG_CACHE_TIMEOUT, errno};
 use crate::dentries::DentryTracker;
+use crate::dispatch::parking::Parking;
 use crate::host::ReactorHost;
-use crate::restart::parking::Parking;
 use crate::sync_sentinel::SyncSentinel;
 
 /// The maximum number of requests in flight. The limit is high because each request is a blocked process, and some requests cannot

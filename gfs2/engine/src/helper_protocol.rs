@@ -32,7 +32,7 @@ pub(crate) const FAILED_BIT: u64 = 1 << 60;
 /// Set in the first word of the requests and replies of [`crate::directory_guards`].
 pub(crate) const GUARD_BIT: u64 = 1 << 59;
 
-/// The first word of the last request, which makes the helper [keep](crate::restart::keeper) the mount. The deadline and the guarded
+/// The first word of the last request, which makes the helper [keep](crate::keeper) the mount. The deadline and the guarded
 /// directories follow.
 pub(crate) const KEEP: u64 = 1 << 57;
 /// The first word of the request that starts a sentinel, which its node ID follows. Also set in the replies about a sentinel.

@@ -27,7 +27,7 @@ use crate::helper_protocol::{
     FAILED_BIT, GROW_BIT, INVALIDATE_ENTRY_BIT, KEEP, RELOAD_BIT, SENTINEL_BIT, WORDS_MAX, receive,
     send_packet,
 };
-use crate::restart::keeper;
+use crate::keeper;
 use crate::{resize, sync_sentinel};
 
 /// The maximum number of concurrent calls. Further calls are queued.

@@ -29,6 +29,7 @@ mod host;
 mod host_sync;
 mod in_flight;
 pub mod invalidator;
+mod keeper;
 mod killed_helpers;
 mod lifecycle;
 mod lockspace;

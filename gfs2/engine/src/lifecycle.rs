@@ -25,11 +25,11 @@ use crate::dlm_locks::MASTER_IGNORED_DIGITS;
 use crate::helper_client::Invalidator;
 use crate::host::{Inbox, KernelHandles, NodeMessage, ReactorHost};
 use crate::host_sync::{HostSync, SyncTarget};
+use crate::keeper::Keeper;
 use crate::lockspace::{Lockspace, LockspaceUser};
 use crate::mount_error::{MountSetupError, NodeCallError};
 use crate::node_runner::NodeRunner;
 use crate::probes::{self, DeviceCheck, MountProbes};
-use crate::restart::keeper::Keeper;
 use crate::sync_sentinel::{SyncSentinel, UNDETECTED_SYNC_EFFECTS};
 
 /// The timeout for work on the mount's thread that needs no disk I/O.

@@ -4,13 +4,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use base::{Root, shell_command};
+use ha_admin::{daemon, files};
 use ha_engine::cluster::corosync_conf::{self, PATH as CONF_PATH};
 use sha2::{Digest, Sha256};
 use tool::getopt::OptionSpec;
 use tool::{ParsedArgs, Terminal};
 
 use crate::error::{Result, refuse};
-use crate::host::{daemon, files};
 
 const AUTHKEY_PATH: &str = "/etc/corosync/authkey";
 const CIB_PATH: &str = "/var/lib/pacemaker/cib/cib.xml";

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use base::Mono;
 use gfs2_core::node::{FileId, NodeError};
@@ -10,10 +11,11 @@ use linux::fuse::Reply;
 use linux::fuse::wire::{Operation, Range, Request};
 use reactor::clock;
 
-use super::POLL_INTERVAL;
 use crate::dispatch::{Dispatcher, send_status};
 use crate::sync_sentinel::SyncSentinel;
 use crate::syscall_inspect;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Which requests are parked. Each stage includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -15,13 +15,13 @@ use gfs2_api::{DeviceNumber, MountRequest};
 use gfs2_core::node::{Node, NodeError, SavedNode};
 use rustix::fs::{AtFlags, CWD, MemfdFlags, StatxFlags, statx};
 
-use super::parking::Stage;
 use super::saved_mount::{Body, Header, SavedMount};
-use super::{MountRestartError, RestartFailure, keeper};
+use super::{MountRestartError, RestartFailure};
 use crate::dispatch::Dispatcher;
+use crate::dispatch::parking::Stage;
 use crate::lifecycle::{MountHandle, MountPhase};
 use crate::mount_error::NodeCallError;
-use crate::{MountManager, writeback};
+use crate::{MountManager, keeper, writeback};
 
 /// How long the first attempt to pause a mount may take. Each further attempt gets twice as long.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -5,25 +5,20 @@
 //!                  └─▶ unpause                 └─▶ nobody resumes in time: aborts the connection
 //! ```
 //!
-//! A paused mount keeps reading requests, because emptying the kernel's caches needs some of them. It [parks](parking) the others,
+//! A paused mount keeps reading requests, because emptying the kernel's caches needs some of them. It [parks](crate::dispatch::parking) the others,
 //! and the next daemon answers those. No request is therefore lost, and the kernel need not be able to resend any.
 
 mod hand_over;
-pub(crate) mod keeper;
-pub(crate) mod parking;
 mod resume;
 mod saved_mount;
 
 use std::io;
-use std::time::Duration;
 
 use base::text::escape_unprintable;
 use gfs2_core::node::NodeError;
 pub use resume::InheritedMounts;
 
 use crate::mount_error::{MountSetupError, NodeCallError};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Why a mount cannot be kept across a restart.
 #[derive(Debug, thiserror::Error)]

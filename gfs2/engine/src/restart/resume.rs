@@ -9,11 +9,11 @@ use base::{Mono, lock};
 use gfs2_core::node::{Atime, FileId, Node};
 use linux::fuse::wire::KernelOffer;
 
-use super::keeper::{self, Keeper, KeptMount};
 use super::saved_mount::SavedMount;
 use super::{MountRestartError, RestartFailure};
 use crate::MountManager;
 use crate::dispatch::Dispatcher;
+use crate::keeper::{self, Keeper, KeptMount};
 use crate::lifecycle::{MountHandle, atime};
 use crate::mount_host::MountHost;
 use crate::mounts::UNMOUNT_WAIT_TIMEOUT;

@@ -6,7 +6,7 @@ use base::{Epoch, Incarnation, Mono, NodeId};
 use ha_conf::ClusterConf;
 
 use crate::fence::outbox::Outbox;
-use crate::fence::restart::RestartMessage;
+use crate::fence::state::restart::RestartMessage;
 use crate::fence::state::{AgreedFenceState, FenceBroadcast, FenceEffect, Hello, MemberIncarnation};
 use crate::fence::{LoneStartPolicy, MemberStanding, View};
 

@@ -41,7 +41,7 @@ mod outbox;
 mod plan;
 mod power;
 mod predecessors;
-mod restart;
+mod restart_tracker;
 mod state;
 mod state_machine;
 mod unfence;
@@ -50,6 +50,6 @@ pub use api::*;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use plan::STALL_THRESHOLD;
-pub use restart::{Restart, RestartRefusal, RestartStage};
+pub use state::restart::{Restart, RestartRefusal, RestartStage};
 pub use state_machine::Fence;
 pub use unfence::Registrations;

@@ -1,6 +1,8 @@
 //! The fencing state that all members share. It changes only through messages delivered in total order, never through one node's
 //! observations.
 
+pub(crate) mod restart;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base::{Epoch, Incarnation, NODES_MAX, NodeId};
@@ -8,8 +10,8 @@ use ha_conf::fence_agent::sanitize;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::fence::restart::RestartMessage;
-use crate::fence::{FenceRecord, MemberStanding, Restart, View};
+use crate::fence::state::restart::{Restart, RestartMessage};
+use crate::fence::{FenceRecord, MemberStanding, View};
 
 /// The maximum number of records in the fence history.
 pub(crate) const HISTORY_MAX: usize = 128;
@@ -280,7 +282,7 @@ impl AgreedFenceState {
             .is_some_and(|v| v.member_incarnation.is_some() && v.member_incarnation >= member_incarnation)
     }
 
-    pub(super) fn add_victim(
+    fn add_victim(
         &mut self,
         node: NodeId,
         member_incarnation: Option<MemberIncarnation>,

@@ -19,7 +19,7 @@ use crate::fence::leader::Leader;
 use crate::fence::offline::OfflineFencing;
 use crate::fence::outbox::Outbox;
 use crate::fence::predecessors::Admission;
-use crate::fence::restart::RestartTracker;
+use crate::fence::restart_tracker::RestartTracker;
 use crate::fence::state::{AgreedFenceState, FenceBroadcast, FenceEffect, MemberIncarnation};
 use crate::fence::unfence::has_reservation_methods;
 use crate::fence::{Cx, FenceOutput, FenceProof, FenceRefusal, SlowStartReason, View};

@@ -76,7 +76,8 @@ pub fn new(session: &mut Session, args: &[String]) -> Result {
     let directory = directory(session, name)?;
     if directory.join(COPY).exists() && !session.options.force {
         return refuse(format!(
-            "shadow CIB {name} already exists; use `cib reset {name}` to discard its changes"
+            "shadow CIB {name} already exists; use `{}` to discard its changes",
+            base::shell_command!("cib reset {}", name)
         ));
     }
 

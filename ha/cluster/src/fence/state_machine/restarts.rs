@@ -1,12 +1,12 @@
-//! The inputs and queries for planned restarts. See `crate::fence::restart` for the protocol.
+//! The inputs and queries for planned restarts. See `crate::fence::state::restart` for the protocol.
 
 use std::time::Duration;
 
 use base::Incarnation;
 
 use super::Fence;
-use crate::fence::restart::RestartMessage;
 use crate::fence::state::FenceBroadcast;
+use crate::fence::state::restart::RestartMessage;
 use crate::fence::{Restart, RestartRefusal, RestartStage};
 
 impl Fence {
