@@ -14,8 +14,8 @@ use rustix::fs::{Advice, fadvise};
 
 /// The unit of read-ahead.
 const WINDOW_BYTES: NonZeroU64 = NonZeroU64::new(1 << 20).unwrap();
-/// A window is read ahead once it has had this many reads. Large files have fewer metadata blocks in one, so their data is not read.
-const READS_BEFORE_PREFETCH: u8 = 3;
+/// A window is read ahead once this many different blocks in it have been read. Large files have fewer metadata blocks in one, so their data is not read.
+const READS_BEFORE_PREFETCH: usize = 3;
 /// The maximum number of windows whose reads are counted.
 const WINDOWS_MAX: usize = 1 << 12;
 /// The kernel shortens a larger read-ahead request, depending on the device.
@@ -23,7 +23,8 @@ const REQUEST_BYTES_MAX: u64 = 128 << 10;
 
 pub struct ReadCache {
     file: File,
-    reads: HashMap<u64, u8>,
+    /// The offsets of the first reads in each window.
+    reads: HashMap<u64, Vec<u64>>,
     /// The end of each range that was prefetched on request, by its start.
     prefetched: BTreeMap<u64, u64>,
 }
@@ -53,26 +54,29 @@ impl ReadCache {
     }
 
     pub fn read(&mut self, at: u64, bytes: &mut [u8]) -> io::Result<()> {
-        if self.prefetched.range(..=at).next_back().is_none_or(|(_, end)| *end <= at) {
-            self.count_read(at)?;
+        if self.prefetched.range(..=at).next_back().is_none_or(|(_, end)| *end <= at)
+            && let Some(window) = self.count_read(at)
+        {
+            fadvise(&self.file, window, Some(WINDOW_BYTES), Advice::WillNeed)?;
         }
 
         self.file.read_exact_at(bytes, at)
     }
 
-    fn count_read(&mut self, at: u64) -> io::Result<()> {
+    /// Returns the start of the window if this read makes it worth reading ahead.
+    fn count_read(&mut self, at: u64) -> Option<u64> {
         if self.reads.len() >= WINDOWS_MAX {
             self.reads.clear();
         }
 
         let start = at - at % WINDOW_BYTES;
         let reads = self.reads.entry(start).or_default();
-        *reads = reads.saturating_add(1);
-        if *reads == READS_BEFORE_PREFETCH {
-            fadvise(&self.file, start, Some(WINDOW_BYTES), Advice::WillNeed)?;
+        if reads.len() == READS_BEFORE_PREFETCH || reads.contains(&at) {
+            return None;
         }
 
-        Ok(())
+        reads.push(at);
+        (reads.len() == READS_BEFORE_PREFETCH).then_some(start)
     }
 }
 
@@ -81,6 +85,16 @@ mod tests {
     use testkit::loop_device::LoopDevice;
 
     use super::*;
+
+    #[test]
+    fn only_reads_of_different_blocks_lead_to_a_prefetch() {
+        let directory = world::TestDir::new();
+        let image = File::open(directory.write_file("/image", vec![1; 1 << 20])).unwrap();
+        let mut cache = ReadCache::open(&image).unwrap();
+
+        let prefetches = [0, 0, 0, 4096, 0, 8192, 12288].map(|at| cache.count_read(at));
+        assert_eq!(prefetches, [None, None, None, None, None, Some(0), None]);
+    }
 
     #[test]
     fn pages_from_before_another_nodes_write_are_not_read_needs_root() {

@@ -8,14 +8,12 @@ use crate::ondisk::{Dinode, InodeType, Leaf, MetaType, dirents};
 use crate::repair::inode::LoadedInode;
 use crate::repair::pointer_tree::{TreeWalk, WalkMode};
 use crate::repair::read_directory::RecoveredEntry;
-use crate::repair::run::{RepairResult, RepairRun, fault};
+use crate::repair::run::{PREFETCH_BYTES_MAX, RepairResult, RepairRun, fault};
 use crate::repair::{RepairError, RepairPass};
 
 /// The maximum number of extra links to directories that the scan remembers as candidates for their parents. Any further links are
 /// removed without being considered.
 const DUPLICATE_LINKS_MAX: usize = 1 << 20;
-/// The maximum number of bytes of inodes that are prefetched. More might be evicted from the cache before their use.
-const PREFETCH_BYTES_MAX: u64 = 1 << 30;
 /// Inodes that are at most this many blocks apart are prefetched in one request.
 const PREFETCH_GAP_MAX: u64 = 4;
 

@@ -8,7 +8,7 @@ use crate::ondisk::resource_group::{self, Group, Index, NO_ALLOCATION};
 use crate::ondisk::state_map::StateMap;
 use crate::ondisk::{Dinode, Geometry, MetaType, StatfsChange};
 use crate::repair::allocation_map::GroupBitmaps;
-use crate::repair::run::{RepairResult, RepairRun, fault, resembles};
+use crate::repair::run::{PREFETCH_BYTES_MAX, RepairResult, RepairRun, fault, resembles};
 use crate::repair::{RepairError, RepairPass};
 
 /// A gap of fewer blocks between two groups may be just padding.
@@ -318,8 +318,22 @@ impl RepairRun<'_> {
         Ok(())
     }
 
+    /// Requests the headers and bitmaps of all groups together, because they lie far apart.
+    fn prefetch_bitmaps(&mut self, entries: &[Index]) {
+        let mut blocks_left = PREFETCH_BYTES_MAX / self.geometry.bytes();
+
+        for index in entries.iter().filter(|index| index.check(0, self.geometry, self.blocks).first().is_ok())
+        {
+            let Some(left) = blocks_left.checked_sub(index.length.into()) else { return };
+            blocks_left = left;
+            self.disk.prefetch_blocks(index.addr..index.addr + u64::from(index.length));
+        }
+    }
+
     /// Finds the groups, and reads their bitmaps.
     pub fn read_groups(&mut self, entries: &[Index], total: Option<u64>) -> RepairResult {
+        self.prefetch_bitmaps(entries);
+
         let mut layout = GroupLayout::default();
         let is_complete = self.add_listed_groups(entries, &mut layout)?;
         let may_continue = layout

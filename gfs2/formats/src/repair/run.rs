@@ -15,6 +15,8 @@ pub type RepairResult<T = ()> = Result<T, RepairError>;
 
 /// The maximum number of contiguous bytes per disk request.
 pub const IO_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of bytes that one pass prefetches. More might be evicted from the cache before their use.
+pub const PREFETCH_BYTES_MAX: u64 = 1 << 30;
 
 /// Memory for buffers and small tables.
 const OVERHEAD_BYTES: u64 = 8 << 20;
