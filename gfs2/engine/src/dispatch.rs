@@ -105,6 +105,15 @@ fn is_change(operation: &Operation<'_>) -> bool {
     )
 }
 
+/// Whether a thread sends this request only after it has applied the directory entries of its previous reply. That is not true of
+/// background requests, or of the GETXATTR with which a security module labels a new inode.
+fn confirms_entries(operation: &Operation<'_>) -> bool {
+    use Operation::*;
+
+    is_change(operation)
+        || matches!(operation, Lookup { .. } | Open { .. } | Opendir { .. } | Readdir { .. } | Flush { .. })
+}
+
 impl Dispatcher {
     pub fn is_shared(&self) -> bool {
         self.node.settings().node.is_some()
@@ -170,10 +179,11 @@ impl Dispatcher {
         let name = name.to_vec();
         let create_request =
             CreateRequest { new: NewInode { uid: request.uid, gid: request.gid, ..new }, umask };
+        let thread = request.pid;
 
         self.spawn(async move |this| {
             send_result(reply, this.node.create(directory, &name, &create_request).await, |r, found| {
-                r.entry(&this.entry(directory, &name, &found));
+                r.entry(&this.entry(thread, directory, &name, &found));
             });
         });
     }
@@ -188,8 +198,10 @@ impl Dispatcher {
             && self.host.dentries.borrow().has_other_parent(FileId::of(found.inode.inum), directory)
     }
 
-    /// Builds the entry for a reply, and records the location of a directory.
-    fn entry(&self, directory: FileId, name: &[u8], found: &LookupResult) -> Entry {
+    /// Builds the entry for a reply to `thread`, and records that the kernel has it.
+    pub fn entry(&self, thread: u32, directory: FileId, name: &[u8], found: &LookupResult) -> Entry {
+        self.node.cache.record_entry_recipient(thread, directory, found);
+
         if self.is_movable_directory(name, found) {
             self.host
                 .dentries
@@ -199,7 +211,7 @@ impl Dispatcher {
         self.plain_entry(found)
     }
 
-    pub fn plain_entry(&self, found: &LookupResult) -> Entry {
+    fn plain_entry(&self, found: &LookupResult) -> Entry {
         self.attr_converter.entry(found, self.host.attribute_timeout())
     }
 
@@ -252,15 +264,15 @@ impl Dispatcher {
         self.node.lookup(directory, name).await
     }
 
-    async fn lookup(&self, directory: FileId, name: &[u8], reply: Reply) {
+    async fn lookup(&self, thread: u32, directory: FileId, name: &[u8], reply: Reply) {
         send_result(reply, self.find(directory, name).await, |reply, found| match found {
-            Some(found) => reply.entry(&self.entry(directory, name, &found)),
+            Some(found) => reply.entry(&self.entry(thread, directory, name, &found)),
             None if self.is_shared() => reply.error(libc::ENOENT),
             None => reply.entry(&Entry { valid: LONG_CACHE_TIMEOUT, ..Entry::default() }),
         });
     }
 
-    async fn list(&self, directory: FileId, range: Range, plus: bool, reply: Reply) {
+    async fn list(&self, thread: u32, directory: FileId, range: Range, plus: bool, reply: Reply) {
         let wanted = (range.len / ENTRY_BYTES[usize::from(plus)]).max(1) as usize;
         send_result(reply, self.node.list(directory, range.offset, wanted, plus).await, |reply, names| {
             if range.flags & libc::O_NOATIME as u32 == 0 {
@@ -282,7 +294,7 @@ impl Dispatcher {
                 let fits = buffer.push(&dirent.name, dirent.cookie, &entry);
 
                 match (found, reported) {
-                    (_, Some(reported)) if fits => _ = self.entry(directory, &dirent.name, &reported),
+                    (_, Some(reported)) if fits => _ = self.entry(thread, directory, &dirent.name, &reported),
                     (Some(found), _) => self.forget(FileId::of(found.inode.inum), 1),
                     _ => {}
                 }
@@ -370,12 +382,12 @@ impl Dispatcher {
 
     fn dispatch_namespace_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let file = self.attr_converter.file(request.node);
-        let uid = request.uid;
+        let Request { uid, pid, .. } = *request;
 
         match request.operation {
             Operation::Lookup { name } => {
                 let name = name.to_vec();
-                self.spawn(async move |this| this.lookup(file, &name, reply).await);
+                self.spawn(async move |this| this.lookup(pid, file, &name, reply).await);
             }
             Operation::Symlink { name, target } => {
                 let new =
@@ -434,13 +446,13 @@ impl Dispatcher {
                 let name = name.to_vec();
                 self.spawn(async move |this| {
                     send_result(reply, this.node.link(file, &name, of, uid).await, |r, found| {
-                        r.entry(&this.plain_entry(&found));
+                        r.entry(&this.entry(pid, file, &name, &found));
                     });
                 });
             }
             Operation::Readdir { range, plus } => {
                 self.node.directory_locks.note_directory_read(file, range.handle);
-                self.spawn(async move |this| this.list(file, range, plus, reply).await);
+                self.spawn(async move |this| this.list(pid, file, range, plus, reply).await);
             }
             _ => self.dispatch_attribute_op(request, reply),
         }
@@ -489,6 +501,9 @@ impl fuse::FileSystem for FuseAdapter {
         }
         if is_change(&request.operation) {
             self.0.sentinel.note_change();
+        }
+        if confirms_entries(&request.operation) {
+            self.0.node.cache.confirm_entries(request.pid);
         }
 
         let is_closing = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });

@@ -139,7 +139,7 @@ impl Dispatcher {
         send_result(reply, created, |reply, found| {
             self.node.cache.opened(FileId::of(found.inode.inum), is_mappable);
             self.node.cache.record_opener_thread(FileId::of(found.inode.inum), thread);
-            reply.created(&self.plain_entry(&found), &opened);
+            reply.created(&self.entry(thread, directory, name, &found), &opened);
         });
     }
 

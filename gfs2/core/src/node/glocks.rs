@@ -10,6 +10,7 @@ use base::Mono;
 
 use crate::fs::{FileSystem, Glock, GlockMode, IntMap, OpResult};
 use crate::node::context::MountContext;
+use crate::node::dentry_leases::DentryLeases;
 use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::host::{GlockRequest, GlockValue, LogLevel};
@@ -54,9 +55,9 @@ pub(crate) struct GlockEntry {
     pub last_wait: Duration,
     /// How often the glock has moved to another node, and when it last did.
     pub migrations: (u32, Mono),
-    /// The time until which the kernel may use cached entries of this directory.
-    pub dentry_lease_until: Mono,
-    /// When the node last gave the glock up completely.
+    /// The kernel's cached directory entries that depend on this glock.
+    pub dentry_leases: DentryLeases,
+    /// When the node last released the glock completely.
     pub released_at: Option<Mono>,
     /// For this long after `released_at`, the kernel caches no entries under the glock.
     pub dentry_pause: Duration,

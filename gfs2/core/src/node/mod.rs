@@ -78,6 +78,7 @@ mod cache;
 mod caller;
 mod context;
 mod demote;
+mod dentry_leases;
 mod directory_locks;
 mod disk;
 mod error;

@@ -275,7 +275,7 @@ impl Recovery {
 
             let needs_cleanup = self.recover(jid).await?;
 
-            // A spectator never marks a journal as clean, because nobody has checked that the spectator uses the same device as the
+            // A spectator never marks a journal as clean, because nothing proves that the spectator uses the same device as the
             // nodes that mounted later.
             if needs_cleanup || !self.mount.settings.is_spectator {
                 self.set_journal_needs_check(jid, needs_cleanup);

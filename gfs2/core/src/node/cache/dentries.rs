@@ -4,7 +4,10 @@
 //! Entries are therefore cached only for a short time, and the node waits for them to expire before it releases the glock. It need not
 //! wait before it shares the glock.
 //!
-//! That wait delays the node that wants to change the directory. If other nodes do so repeatedly, caching pauses for longer and longer.
+//! The kernel starts an entry's timeout only when the calling thread runs again. The node allows for that delay until the thread sends
+//! its next request.
+//!
+//! The wait delays the node that wants to change the directory. If other nodes do so repeatedly, caching pauses for longer and longer.
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use base::Mono;
 use gfs2_formats::ondisk::Dinode;
 
 use crate::fs::{Glock, GlockMode, UserError};
-use crate::node::cache::KernelCache;
+use crate::node::cache::{KernelCache, LookupResult};
 use crate::node::error::NodeError;
 use crate::node::executor::WaitTopic;
 use crate::node::file_id::FileId;
@@ -30,6 +33,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// A release is the first of a new row if entries could be cached for this long before it.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
+/// The maximum number of threads whose last entries are tracked. The timeouts of other threads count as not started.
+const THREADS_MAX: usize = 1024;
 
 impl KernelCache {
     /// How long the kernel may cache an entry that was just found in `directory`.
@@ -50,24 +55,55 @@ impl KernelCache {
         }
 
         for glock in glocks {
-            self.glocks.entry(glock, |entry| entry.dentry_lease_until = now + DENTRY_START_DELAY_MAX);
+            self.glocks.entry(glock, |entry| entry.dentry_leases.grant(now, now + DENTRY_START_DELAY_MAX));
         }
 
         Some(DENTRY_LEASE)
     }
 
+    /// Records that `thread` receives an entry of `directory`. No other task may have run since the entry was found.
+    pub fn record_entry_recipient(&self, thread: u32, directory: FileId, found: &LookupResult) {
+        // Threads outside the daemon's PID namespace all have the ID 0.
+        if thread == 0 || found.lease.is_none_or(|lease| lease.is_zero()) {
+            return;
+        }
+
+        let sent_entries = &mut self.files.borrow_mut().sent_entries;
+        if sent_entries.len() >= THREADS_MAX {
+            sent_entries.clear();
+        }
+
+        let now = self.mount.host.now();
+        let own_glock = found.inode.is_directory().then_some(Glock::Inode(found.inode.inum.addr));
+        let glocks = std::iter::once(directory.glock()).chain(own_glock);
+        sent_entries.entry(thread).or_default().extend(glocks.map(|glock| (glock, now)));
+    }
+
+    /// Records that `thread` has processed its last reply, and has thus started the timeouts of its entries.
+    pub fn confirm_entries(&self, thread: u32) {
+        let Some(entries) = self.files.borrow_mut().sent_entries.remove(&thread) else { return };
+        let expiry = self.mount.host.now() + DENTRY_EXPIRY;
+
+        for (glock, granted_at) in entries {
+            // The glock may have been dropped since, and must not get a new table entry.
+            if self.glocks.peek(glock, |entry| entry.dentry_leases.expiry() > granted_at) {
+                self.glocks.entry(glock, |entry| entry.dentry_leases.mark_started(granted_at, expiry));
+            }
+        }
+    }
+
     /// Carries the expiry time of cached entries over to the target directory of a rename, because the kernel moves the entry
     /// with its timeout.
     pub(crate) fn transfer_dentry_leases(&self, from: FileId, to: FileId) {
-        if self.mount.is_shared() {
-            let dentry_lease_until = self.glocks.peek(from.glock(), |entry| entry.dentry_lease_until);
-            let soon = self.mount.host.now() + DENTRY_EXPIRY;
+        if self.mount.is_shared() && from != to {
+            let mut moved = self.glocks.peek(from.glock(), |entry| entry.dentry_leases);
+            let now = self.mount.host.now();
+
             self.glocks.entry(to.glock(), |entry| {
-                entry.dentry_lease_until = entry.dentry_lease_until.max(if entry.demote_request.is_some() {
-                    dentry_lease_until.min(soon)
-                } else {
-                    dentry_lease_until
-                });
+                if entry.demote_request.is_some() {
+                    moved.shorten(now + DENTRY_EXPIRY);
+                }
+                entry.dentry_leases.merge(moved, now);
             });
         }
     }
@@ -136,12 +172,12 @@ impl KernelCache {
     /// Starts the expiry of the entries under a glock that another node wants. No further entries are cached.
     pub(crate) fn shorten_dentry_leases(&self, glock: Glock) {
         let expiry = self.mount.host.now() + DENTRY_EXPIRY;
-        self.glocks.entry(glock, |entry| entry.dentry_lease_until = entry.dentry_lease_until.min(expiry));
+        self.glocks.entry(glock, |entry| entry.dentry_leases.shorten(expiry));
     }
 
     /// The time after which no cached entry depends on a glock.
     pub(crate) fn dentry_expiry(&self, glock: Glock) -> Mono {
-        let expiry = self.glocks.peek(glock, |entry| entry.dentry_lease_until);
+        let expiry = self.glocks.peek(glock, |entry| entry.dentry_leases.expiry());
         if is_enforced(SafetyRule::AwaitDentries) { expiry } else { Mono::ZERO }
     }
 

@@ -93,6 +93,8 @@ struct InodeTable {
     mappable: BTreeSet<FileId>,
     /// Until this time, the kernel may be repeating a call that failed with ESTALE.
     retries_until: Mono,
+    /// For each thread, the glocks and times of the directory entries in its last reply.
+    sent_entries: BTreeMap<u32, Vec<(Glock, Mono)>>,
 }
 
 /// What the node knows about the kernel's caches.

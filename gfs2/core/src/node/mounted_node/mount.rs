@@ -205,7 +205,7 @@ impl Node {
         self.mount.tasks.wake_all();
     }
 
-    /// Gives up the disk and the glocks, because the mount has ended.
+    /// Releases the disk and the glocks, because the mount has ended.
     pub(super) fn leave(&self) {
         let is_clean = self.mount.is_closed();
         self.directory_locks.guard_open_directories();

@@ -157,6 +157,32 @@ fn entries_of_a_shared_directory_expire_before_it_changes() {
 }
 
 #[test]
+fn release_allows_for_late_timeouts_until_every_thread_has_sent_another_request() {
+    for (confirmed, is_delayed) in [(&[][..], true), (&[7], true), (&[7, 8], false)] {
+        let (world, a, b) = two_nodes(1);
+        create(&a, "f".into());
+        world.advance(100 * SECOND);
+
+        let root = a.node().cache.root();
+        world.on(&a, async move |mount| {
+            for thread in [7, 8] {
+                let found = mount.node().lookup(root, b"f").await.unwrap().unwrap();
+                mount.node().cache.record_entry_recipient(thread, root, &found);
+            }
+        });
+
+        for thread in confirmed {
+            a.node().cache.confirm_entries(*thread);
+        }
+        world.advance(SECOND / 10);
+
+        b.node().glocks.request(root.glock(), GlockMode::Exclusive);
+        world.advance(SECOND / 25);
+        assert_eq!(b.node().mount.holds_glock_exclusively(root.glock()), !is_delayed, "{confirmed:?}");
+    }
+}
+
+#[test]
 fn caching_pauses_only_while_another_node_keeps_changing_the_directory() {
     let (world, a, b) = two_nodes(1);
     create(&b, "f".into());

@@ -9,6 +9,7 @@ use gfs2_formats::ondisk::Owner;
 
 use super::cluster::SimCluster;
 use super::image::{GROUP, assert_consistent};
+use super::kernel::USER;
 use super::lock_manager::MountIndex;
 use super::oracle::{Key, Oracle};
 use super::sim_mount::SimMount;
@@ -145,6 +146,8 @@ impl<'a> SimUser<'a> {
 
         self.held.push(file);
         if let Some(lease) = found.lease {
+            self.node.cache.record_entry_recipient(USER, key.0, found);
+            self.node.cache.confirm_entries(USER);
             self.mount.inode(file, |inode| inode.owner = Some((found.inode.uid, self.world.now() + lease)));
             self.oracle()?.leases.insert((key.clone(), self.mount_index), self.world.now() + lease);
         }
