@@ -253,8 +253,8 @@ impl Recovery {
     }
 
     /// Runs a round over all journals, or over those that Control's value marks. Returns the journals that this node keeps locked
-    /// to clean up after their nodes. Returns `None` if a spectator found a journal that needs replay, which only other nodes can
-    /// do.
+    /// to use them, or to clean up after their nodes. Returns `None` if a spectator found a journal that needs replay, which only other
+    /// nodes can do.
     pub(crate) async fn run_recovery_round(&self, checks_all: bool) -> Result<Option<Vec<usize>>, NodeError> {
         // The reload can fail if a node crashed while adding groups and left the rindex partly written. The round can still replay
         // that node's journal, because the journal is already known.
@@ -284,7 +284,12 @@ impl Recovery {
             self.rounds.borrow_mut().has_examined_journal |= !checks_all && !self.mount.settings.is_spectator;
             is_complete &= !(needs_cleanup && self.mount.settings.is_spectator);
 
-            if needs_cleanup && !self.mount.settings.is_spectator {
+            // A mounting node keeps the journal that it will take, because it would have to read all of it again after a release.
+            let is_candidate = own_jid.is_none()
+                && locked_journals.is_empty()
+                && self.mount.settings.jid.is_none_or(|wanted| wanted == jid);
+
+            if (needs_cleanup || is_candidate) && !self.mount.settings.is_spectator {
                 locked_journals.push(jid);
             } else {
                 self.release_journal(jid).await?;

@@ -250,3 +250,13 @@ fn busy_nodes_create_many_files_for_each_move_of_the_directory() {
     let moves = a.node().glocks.views(|view| view.glock == root)[0].releases;
     assert!(u64::from(moves) < FILES / 20, "the directory moved {moves} times");
 }
+
+#[test]
+fn mount_examines_its_journal_once() {
+    let (_world, a, b) = two_nodes(1);
+
+    for (jid, mount) in [a, b].iter().enumerate() {
+        let examination = format!("jid={jid}: Looking at journal");
+        assert_eq!(mount.log_lines.borrow().iter().filter(|line| line.contains(&examination)).count(), 1);
+    }
+}
