@@ -143,7 +143,7 @@ impl PeerNodes for ClusterPeers {
         let acquired =
             acquired.map_err(|e| lock_error(&format!("Logical volume {}/{}", group.name, volume.name), e))?;
 
-        // The restart may have begun meanwhile, and have freed the lock. Giving up exclusive access conflicts with nobody.
+        // A restart may have begun meanwhile, and released the lock. A conversion from exclusive to shared cannot conflict with it.
         if let Err(error) = self.refuse_during_restart(group, volume) {
             match was_exclusive {
                 Some(true) => {}
