@@ -214,6 +214,7 @@ fn unmanaged_resource_in_shutdown(fixture: &mut ServiceFixture) -> Result<()> {
 
     // The first remedy: restart the node with the resource managed.
     fixture.boot(&[3])?;
+    fixture.wait_until_idle(3)?;
     fixture.stop(3)?;
     fixture.wait_until_running_on("second", &[2])?;
     fixture.expect_actions(1, &["down second 3", "down first 3", "up first 2", "up second 2"])?;
