@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_cluster::fence::{FenceProof, FenceRecord};
+use ha_cluster::fence::{FenceProof, FenceRecord, RestartStage};
 use ha_cluster::node::api::NodeStanding;
 use ha_conf::ClusterConf;
 use ha_services::manager::NodeCondition;
@@ -26,6 +26,8 @@ pub(crate) struct ClusterSnapshot {
     pub node_conditions: BTreeMap<NodeId, NodeCondition>,
     /// The predecessors that [`ha_cluster::node::Node::fencing`] reports.
     pub predecessors: BTreeSet<NodeId>,
+    /// The node in a planned restart, unless that has failed.
+    pub restarting_node: Option<NodeId>,
     /// Nodes that were fenced without having joined, each with its fence agents. A node is powered off if all of those agents are
     /// power switches.
     pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
@@ -66,6 +68,7 @@ impl ClusterSnapshot {
                 .filter_map(|record| Some((record.node, power_fence_agents(node.conf(), &record)?)))
                 .collect();
             let version = node.conf().version;
+            let restart = node.fencing().restart().filter(|restart| restart.stage != RestartStage::Failed);
 
             ClusterSnapshot {
                 me: node.me(),
@@ -74,6 +77,7 @@ impl ClusterSnapshot {
                 is_quorate: cluster.quorum.quorate,
                 node_conditions,
                 predecessors: node.fencing().predecessors(),
+                restarting_node: restart.map(|restart| restart.node),
                 fenced_at_startup,
                 unproven_fences: unproven_fences(node),
                 lease_expiry: node.lease_expiry(),

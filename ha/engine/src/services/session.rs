@@ -435,6 +435,7 @@ impl<'a> Session<'a> {
 
         inner.needs_poll |= inner.manager.set_fence_times(fence_times);
         inner.manager.set_predecessors(snapshot.predecessors);
+        inner.manager.set_restarting_node(snapshot.restarting_node);
         inner.needs_poll |=
             inner.manager.update_node_conditions(self.shared.now(), &snapshot.node_conditions)
                 || catalog.is_some();

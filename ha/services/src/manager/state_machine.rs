@@ -96,6 +96,7 @@ pub struct Manager {
     /// The nodes that failed before this node first received the replicated state. `None` once this node has received it.
     lost_before_join: Option<BTreeSet<NodeId>>,
     predecessors: BTreeSet<NodeId>,
+    restarting_node: Option<NodeId>,
     shutdown_state: ShutdownState,
     /// `None` while the node is active, or else the end of the grace period.
     inactive_grace_end: Option<Mono>,
@@ -137,6 +138,7 @@ impl Manager {
             join_state: JoinState::NotJoined,
             lost_before_join: Some(BTreeSet::new()),
             predecessors: BTreeSet::new(),
+            restarting_node: None,
             shutdown_state: ShutdownState::Serving,
             inactive_grace_end: Some(now.mono + START_GRACE.max(grace)),
             clock: None,
@@ -188,6 +190,11 @@ impl Manager {
     /// Sets the predecessors that [`ha_cluster::node::Node::fencing`] reports. The caller must do this whenever it updates the node conditions.
     pub fn set_predecessors(&mut self, nodes: BTreeSet<NodeId>) {
         self.predecessors = nodes;
+    }
+
+    /// Sets the node that the cluster waits for during a planned restart. This changes only the status.
+    pub fn set_restarting_node(&mut self, node: Option<NodeId>) {
+        self.restarting_node = node;
     }
 
     /// Returns the configuration version if this node has the replicated state, so that its persisted settings list the detached nodes.

@@ -18,6 +18,7 @@ pub(crate) struct StatusBuilder<'a> {
     pub catalog: &'a Catalog,
     pub snapshot: &'a PlanSnapshot,
     pub at: ClockReadings,
+    pub restarting_node: Option<NodeId>,
 }
 
 #[derive(Default)]
@@ -269,6 +270,8 @@ impl StatusBuilder<'_> {
                 NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (see `{}`)", shell_command!("plinth cluster explain {}", name))),
                 _ if is_fenced => Some(format!("a resource has failed on {name}: nothing starts until that node is fenced")),
                 NodeState::Pending => Some(format!("nothing starts or stops until {name} has reported its running resources")),
+                NodeState::Detached if self.restarting_node == Some(*id) => Some(format!(
+                    "{name} is restarting its daemon: its services keep running, and are monitored again when it returns")),
                 NodeState::Detached if replicated.absent.get(id) == Some(&Absence::Detached { are_services_known: false }) => Some(format!(
                     "{name} may have left with services running: nothing starts until it rejoins or you run `{}`", shell_command!("plinth service release {}", name))),
                 NodeState::Detached => Some(format!(

@@ -140,7 +140,9 @@ impl Manager {
             snapshot.plan.steps.clear();
         }
 
-        let mut status = StatusBuilder { replicated, catalog, snapshot: &snapshot, at }.status();
+        let restarting_node = self.restarting_node;
+        let mut status =
+            StatusBuilder { replicated, catalog, snapshot: &snapshot, at, restarting_node }.status();
         status.notices.extend(self.takeover_notices(replicated, &snapshot.plan, now.mono));
         status.quorate = self.inactive_grace_end.is_none();
         status.settled = known.is_ok() && self.is_settled_by(replicated, &snapshot, None);
