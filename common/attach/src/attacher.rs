@@ -48,8 +48,16 @@ pub struct AttacherShared {
 struct AttachmentTable {
     entries: BTreeMap<String, AttachmentEntry>,
     stopping: bool,
-    /// While no waiting attachment may resume: the devices that they have been offered.
-    held: Option<BTreeMap<String, Arc<dyn BlockDevice>>>,
+    hold: Option<Hold>,
+}
+
+/// Keeps waiting attachments from resuming.
+#[derive(Debug, Default)]
+struct Hold {
+    /// The devices that the attachments have been offered.
+    offered: BTreeMap<String, Arc<dyn BlockDevice>>,
+    /// Only the attachments of fenced devices are still held. A channel to such a device would stay invalid after its promotion.
+    is_fenced_only: bool,
 }
 
 impl AttachmentTable {
@@ -258,16 +266,30 @@ impl AttacherShared {
 
     /// Keeps the waiting attachments from resuming, until [`AttacherShared::end_hold`].
     pub fn hold_waiting(&self) {
-        self.lock().held.get_or_insert_default();
+        self.lock().hold.get_or_insert_default();
+    }
+
+    /// Lets the attachments resume whose devices are not fenced. Returns the devices that they were offered in the meantime.
+    pub fn release_unfenced(&self) -> BTreeMap<String, Arc<dyn BlockDevice>> {
+        let mut table = self.lock();
+        let Some(hold) = &mut table.hold else { return BTreeMap::new() };
+
+        let (fenced, usable) =
+            std::mem::take(&mut hold.offered).into_iter().partition(|(_, device)| device.is_fenced());
+        *hold = Hold { offered: fenced, is_fenced_only: true };
+        usable
     }
 
     /// Lets attachments resume again. Returns the devices that they were offered in the meantime.
     pub fn end_hold(&self) -> BTreeMap<String, Arc<dyn BlockDevice>> {
-        self.lock().held.take().unwrap_or_default()
+        self.lock().hold.take().unwrap_or_default().offered
     }
 
     fn offer_if_held(&self, name: &str, device: &Arc<dyn BlockDevice>) -> bool {
-        self.lock().held.as_mut().map(|held| held.insert(name.to_owned(), Arc::clone(device))).is_some()
+        let mut table = self.lock();
+        let hold = table.hold.as_mut().filter(|hold| !hold.is_fenced_only || device.is_fenced());
+
+        hold.map(|hold| hold.offered.insert(name.to_owned(), Arc::clone(device))).is_some()
     }
 
     pub fn detach(&self, name: &str, force: bool) -> Result<(), AttachError> {

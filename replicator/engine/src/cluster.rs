@@ -50,6 +50,14 @@ pub trait ClusterInterface: Send + Sync {
     /// Whether this node holds a valid lease, and so may complete requests for a guarded resource. Called for each request; does
     /// not block.
     fn has_lease(&self) -> bool;
+    /// Whether this daemon is resuming after a planned restart that was announced to the cluster.
+    fn is_resuming(&self) -> bool {
+        false
+    }
+    /// Whether a resource's peer is in a planned restart, during which its host keeps the users of its devices. Does not block.
+    fn is_peer_restarting(&self, _resource: &str) -> bool {
+        false
+    }
     /// Reports an event to the cluster. Does not block.
     fn report_event(&self, event: ReplicaEvent);
 }

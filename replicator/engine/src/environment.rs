@@ -115,6 +115,10 @@ impl Environment {
         self.shared.cluster.has_lease()
     }
 
+    pub fn is_peer_restarting(&self, resource: &str) -> bool {
+        self.shared.cluster.is_peer_restarting(resource)
+    }
+
     pub fn report_event(&self, event: ReplicaEvent) {
         self.shared.cluster.report_event(event);
     }

@@ -84,6 +84,11 @@ impl PeerFencing {
             cx.env.report_event(ReplicaEvent::PeerLost { resource: cx.resource.name.clone() });
         }
 
+        // The handler could power off a peer that has announced its restart. The cluster fences that peer unless it returns.
+        if is_guarded && cx.env.is_peer_restarting(&cx.resource.name) {
+            return None;
+        }
+
         if disk_states(cx.resource).iter().all(|disk| *disk < DiskState::Consistent) {
             // The peer may have the only usable data.
             tracing::warn!("drbd {}: Not fencing peer, I'm not even Consistent myself.", cx.resource.name);

@@ -82,7 +82,7 @@ pub use event_log::EventLog;
 pub use handlers::HandlerFn;
 pub use integrity::{IntegrityError, PoolUser};
 pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
-pub use replicator::{Replicator, RestoreFailure};
+pub use replicator::{Replicator, RestartObstacle, RestoreFailure};
 pub use replicator_core::peer::RoleRecovery;
 pub use revocation::RevocationError;
 pub use rollback_detection::{REVISIONS_DIRECTORY, recorded_revision};

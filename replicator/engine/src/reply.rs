@@ -51,6 +51,13 @@ impl RequestRefusal {
         RequestRefusal::new(error_code::MINOR_OR_VOLUME_EXISTS, message.into()).of(minor)
     }
 
+    pub fn peer_is_restarting(minor: u32) -> RequestRefusal {
+        let message =
+            "The peer's daemon is restarting, and its host may still use the device; try again in a moment";
+
+        RequestRefusal { message: message.into(), ..state_refused(minor, StateChangeReply::TWO_PRIMARIES) }
+    }
+
     pub fn already_attached_error() -> RequestRefusal {
         RequestRefusal::new(
             error_code::DISK_CONFIGURED,

@@ -51,9 +51,10 @@ impl AttachmentManager {
         current.any(|current| Arc::ptr_eq(&current, device))
     }
 
-    /// Ends [`AttachmentManager::hold_waiting`], and resumes the attachments whose devices have appeared.
+    /// Resumes the held attachments whose devices have appeared and are not fenced. [`AttachmentManager::hold_waiting`] then applies only
+    /// to fenced devices, and ends once no attachment is waiting.
     pub fn resume_held(&self) {
-        for (name, device) in self.attacher.0.end_hold() {
+        for (name, device) in self.attacher.0.release_unfenced() {
             let _guard = self.device_locks.acquire(&name);
             let waiting =
                 self.attacher.0.get(&name).filter(|(a, _)| a.waiting && self.is_current(&name, &device));
@@ -63,6 +64,10 @@ impl AttachmentManager {
                 Ok(resumed) => self.create_links(&resumed),
                 Err(e) => tracing::error!(device = %name, error = %e, "cannot resume the attachment"),
             }
+        }
+
+        if self.list().iter().all(|attachment| !attachment.waiting) {
+            self.attacher.0.end_hold();
         }
     }
 

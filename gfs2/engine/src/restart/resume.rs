@@ -104,8 +104,10 @@ impl InheritedMount {
     ) -> Result<(), RestartFailure> {
         let options = &self.saved.header.options;
 
-        // The name of a missing device would lead to its block device, which this daemon serves itself.
-        if self.saved.header.is_registered && host.device(&options.device).is_none() {
+        // The name of a missing device would lead to its block device, which this daemon serves itself. A replica is fenced until it
+        // is primary again.
+        let is_missing = || host.device(&options.device).is_none_or(|(_, device)| device.is_fenced());
+        if self.saved.header.is_registered && is_missing() {
             return Err(RestartFailure::NoDevice(options.device.clone()));
         }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use attach::{Attachment, AutomaticDevices};
 use base::Root;
 use block::Registry;
-use ha_engine::cluster::Group;
+use ha_engine::cluster::{Group, PeerRestarts};
 use reactor::ReactorThread;
 use replicator_engine::daemon::{
     DaemonServices, DeviceUsers, Evicted, HostError, IncarnationSource, ReplicaHost, ReplicaManager,
@@ -15,7 +15,7 @@ use replicator_engine::daemon::{
 use crate::node::context::{NodeContext, names_of};
 use crate::node::membership::Membership;
 use crate::node::running::target::RunningTarget;
-use crate::node::running::{attachments, cluster, volumes};
+use crate::node::running::{attachments, cluster, restart, volumes};
 use crate::node::{device_users, pools};
 
 impl ReplicaHost for NodeContext {
@@ -52,6 +52,18 @@ impl DaemonServices for NodeContext {
 
     fn active_cluster_conf(&self) -> Option<String> {
         self.state::<cluster::ClusterMember>().configuration()
+    }
+
+    fn peer_restarts(&self) -> PeerRestarts {
+        PeerRestarts::clone(&self.state())
+    }
+
+    fn is_handing_over(&self) -> bool {
+        restart::successor_deadline(self).is_some()
+    }
+
+    fn is_resuming(&self) -> bool {
+        restart::resumption(self).is_some_and(|resumption| resumption.predecessor.is_some())
     }
 }
 

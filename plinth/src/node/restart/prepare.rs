@@ -7,6 +7,7 @@ use base::lock;
 use gfs2_engine::{MountManager, MountRestartError};
 use ha_cluster::fence::{RestartRefusal, RestartStage};
 use reactor::clock;
+use replicator_engine::RestartObstacle;
 use runtime::control::Failure;
 use runtime::task;
 
@@ -47,11 +48,8 @@ struct CurrentPhase(Mutex<Phase>);
 enum PrepareError {
     #[error("{user} cannot be kept across a restart, because {refusal}")]
     Refused { user: String, refusal: RestartRefusal },
-    #[error(
-        "{user} cannot be kept across a restart while replica {resource} is primary here, because the cluster may continue on its \
-         other node: unmount it or move its service first"
-    )]
-    GuardedReplica { user: String, resource: String },
+    #[error("{user} cannot be kept across a restart, because {obstacle}")]
+    Replica { user: String, obstacle: RestartObstacle },
     #[error("the other nodes have not confirmed the restart: see `plinth cluster status`")]
     Unconfirmed,
     #[error("plinthd is already restarting: wait until `plinth status` shows that it has finished")]
@@ -96,9 +94,9 @@ fn protection(context: &NodeContext) -> Result<Option<Protection>, PrepareError>
         return Ok(Some(Protection::NoCluster));
     }
 
-    if let Some(resource) = replicas::replicator(context).and_then(|replicator| replicator.guarded_primary())
-    {
-        return Err(PrepareError::GuardedReplica { user, resource });
+    let replicator = replicas::replicator(context);
+    if let Some(Err(obstacle)) = replicator.map(|replicator| replicator.check_return_after_restart()) {
+        return Err(PrepareError::Replica { user, obstacle });
     }
 
     // If cluster.conf exists, the next daemon joins the cluster, even if this one has not.
@@ -120,8 +118,12 @@ fn protection(context: &NodeContext) -> Result<Option<Protection>, PrepareError>
 pub fn blockers(context: &NodeContext) -> Vec<String> {
     let mounts = context.state::<MountManager>().restart_blockers();
     let unprotected = protection(context).err().filter(|error| !error.is_other_restart());
+    let peers = replicas::replicator(context).and_then(|r| r.check_peers_during_restart().err());
 
-    mounts.iter().map(ToString::to_string).chain(unprotected.map(|error| error.to_string())).collect()
+    let mut blockers: Vec<String> = mounts.iter().map(ToString::to_string).collect();
+    blockers.extend(unprotected.map(|error| error.to_string()));
+    blockers.extend(peers.map(|obstacle| obstacle.to_string()));
+    blockers
 }
 
 /// Prepares a restart whose successor has `timeout` to resume. Waits for as long for the restart of another node.

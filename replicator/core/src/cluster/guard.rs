@@ -4,7 +4,8 @@
 //!
 //! - No request completes successfully without a valid lease, because other nodes may have continued without this one.
 //! - No connection is made to a peer that is not a member, because its old requests could reach this node's disk.
-//! - After it has demoted, this node becomes primary again only if it has the peer's data or the peer cannot have newer data.
+//! - After it has demoted, this node becomes primary again only if it has the peer's data or the peer cannot have newer data. After a
+//!   planned restart, it is enough that it can read the peer's data.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -55,6 +56,10 @@ pub struct ResourceGuard {
     withdrawn: Option<bool>,
     /// Volumes to promote again.
     volumes_to_repromote: BTreeSet<u16>,
+    /// Volumes whose users have survived a planned restart, and wait for the promotion.
+    resuming_volumes: BTreeSet<u16>,
+    /// The peer was secondary when it was last connected outside a restart, and has not continued alone since.
+    is_peer_secondary: bool,
     /// Finished requests whose results must not be reported yet.
     held_replies: VecDeque<HeldReply>,
     steps: VecDeque<GuardStep>,
@@ -103,6 +108,7 @@ impl ResourceGuard {
         self.may_connect = verdict == ClusterVerdict::PeerIsMember;
         self.note_late_join();
         self.is_peer_fenced = verdict == ClusterVerdict::Fenced;
+        self.is_peer_secondary &= !matches!(verdict, ClusterVerdict::Demote(_) | ClusterVerdict::Withdraw(_));
         self.withdrawn = match verdict {
             ClusterVerdict::Withdraw(_) => self.withdrawn.or(Some(false)),
             ClusterVerdict::StayDisconnected | ClusterVerdict::Fenced => self.withdrawn,
@@ -176,7 +182,36 @@ impl ResourceGuard {
             self.volumes_to_repromote.insert(volume);
         } else {
             self.volumes_to_repromote.remove(&volume);
+            self.resuming_volumes.remove(&volume);
         }
+    }
+
+    /// Records that a volume's users have survived a planned restart. They have a deadline, so the promotion does not wait for a resync.
+    pub fn begin_resumption(&mut self, volume: u16) {
+        self.resuming_volumes.insert(volume);
+    }
+
+    /// Whether a volume has yet to become primary again after a planned restart.
+    pub fn is_resuming(&self, volume: u16) -> bool {
+        self.resuming_volumes.contains(&volume)
+    }
+
+    /// Follows the roles of both nodes. A restarting peer keeps its users although it is secondary for a while.
+    pub fn track_roles(&mut self, states: &[(u16, ReplicaState)], is_peer_restarting: bool) {
+        for (number, _) in states.iter().filter(|(_, state)| state.role == Role::Primary) {
+            self.resuming_volumes.remove(number);
+        }
+
+        if states.iter().any(|(_, state)| state.peer == Role::Primary) {
+            self.is_peer_secondary = false;
+        } else if !is_peer_restarting && states.iter().all(|(_, state)| state.peer == Role::Secondary) {
+            self.is_peer_secondary = true;
+        }
+    }
+
+    /// Whether the peer may have been primary when its restart began.
+    pub fn may_peer_have_users(&self) -> bool {
+        !self.is_peer_secondary
     }
 
     /// The volumes that may be promoted again, provided that the node holds a valid lease.
@@ -191,7 +226,11 @@ impl ResourceGuard {
             let is_peer_outdated =
                 state.connection < Conn::Connected && disks == (DiskState::UpToDate, DiskState::Outdated);
 
-            self.volumes_to_repromote.contains(number) && (is_in_sync || is_peer_outdated)
+            let reaches_data = state.connection >= Conn::Connected
+                && [state.disk, state.peer_disk].contains(&DiskState::UpToDate);
+            let can_resume = reaches_data && self.resuming_volumes.contains(number);
+
+            self.volumes_to_repromote.contains(number) && (is_in_sync || is_peer_outdated || can_resume)
         });
 
         ready.map(|(number, _)| *number).collect()
@@ -287,6 +326,45 @@ mod tests {
             ),
             (vec![], false)
         );
+    }
+
+    #[test]
+    fn resuming_volume_is_promoted_during_its_resync_but_not_alone() {
+        let mut guard = ResourceGuard::default();
+        let alone = ReplicaState { role: Secondary, disk: DiskState::Consistent, ..AWAITING_VERDICT };
+        let target = ReplicaState {
+            connection: Conn::SyncTarget,
+            disk: DiskState::Inconsistent,
+            peer_disk: DiskState::UpToDate,
+            ..alone
+        };
+
+        guard.set_repromote(0, true);
+        assert!(guard.promotable_volumes(&[(0, target)]).is_empty());
+
+        guard.begin_resumption(0);
+        assert!(guard.promotable_volumes(&[(0, alone)]).is_empty());
+        assert_eq!(guard.promotable_volumes(&[(0, target)]), [0]);
+
+        guard.track_roles(&[(0, ReplicaState { role: Primary, ..target })], false);
+        assert!(!guard.is_resuming(0));
+    }
+
+    #[test]
+    fn restarting_peer_keeps_the_users_of_its_earlier_role() {
+        let peer = |peer| [(0, ReplicaState { role: Secondary, peer, ..AWAITING_VERDICT })];
+        let mut guard = ResourceGuard::default();
+        assert!(guard.may_peer_have_users(), "an unknown peer may be primary");
+
+        for role in [Primary, Secondary] {
+            guard.track_roles(&peer(role), false);
+            guard.track_roles(&peer(Role::Unknown), true);
+            guard.track_roles(&peer(Secondary), true);
+            assert_eq!(guard.may_peer_have_users(), role == Primary);
+        }
+
+        guard.apply_verdict(ClusterVerdict::Demote("the peer continues alone".into()), true);
+        assert!(guard.may_peer_have_users());
     }
 
     #[test]

@@ -300,6 +300,9 @@ impl Administration {
         if state.peer == Role::Primary && grant.is_some_and(|grant| grant.is_in_grace_period()) {
             return Err(state_refused(self.volume(number)?.minor, StateChangeReply::TWO_PRIMARIES));
         }
+        if cx.is_reserved_for_peer() {
+            return Err(RequestRefusal::peer_is_restarting(self.volume(number)?.minor));
+        }
         if !force && must_wait_for_peer(cx, connection, &state) {
             return Ok(RequestOutcome::Retry);
         }

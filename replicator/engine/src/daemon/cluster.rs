@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base::{NodeId, NodeIncarnation, lock};
 use ha_cluster::node::group::GroupEvent;
-use ha_engine::cluster::Group;
+use ha_engine::cluster::{Group, PeerRestarts};
 use reactor::clock;
 use replicator_core::cluster::{ArbiterAction, ReplicaArbiter};
 use replicator_formats::conf::HostAddress;
@@ -48,6 +48,7 @@ enum WorkerInput {
 pub struct ReplicaClusterLink {
     host: Weak<dyn DaemonServices>,
     peers: PeerResolver,
+    peer_restarts: PeerRestarts,
     group: RwLock<Option<Arc<Group>>>,
     inbox: Mutex<Sender<WorkerInput>>,
 }
@@ -140,6 +141,14 @@ impl ClusterInterface for ReplicaClusterLink {
         group.as_ref().is_some_and(|group| group.has_lease())
     }
 
+    fn is_resuming(&self) -> bool {
+        self.host.upgrade().is_some_and(|host| host.is_resuming())
+    }
+
+    fn is_peer_restarting(&self, resource: &str) -> bool {
+        self.peer_restarts.node().is_some_and(|node| self.peers.known_node(resource) == Some(node))
+    }
+
     fn report_event(&self, event: ReplicaEvent) {
         self.send(WorkerInput::Replica(event));
     }
@@ -160,6 +169,7 @@ impl ClusterWorkerHandle {
         let link = ReplicaClusterLink {
             host: Arc::downgrade(host),
             peers,
+            peer_restarts: host.peer_restarts(),
             group: RwLock::default(),
             inbox: Mutex::new(inbox),
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use attach::{Attachment, AutomaticDevices};
 use base::{NodeIncarnation, Root};
 use block::Registry;
-use ha_engine::cluster::Group;
+use ha_engine::cluster::{Group, PeerRestarts};
 use reactor::ReactorThread;
 
 /// Another subsystem's error, which is only reported.
@@ -35,6 +35,12 @@ pub trait DaemonServices: DeviceUsers + Send + Sync {
     fn has_left_cluster(&self) -> bool;
     /// The text of the cluster.conf that the running cluster engine uses.
     fn active_cluster_conf(&self) -> Option<String>;
+    /// The planned restarts of other nodes.
+    fn peer_restarts(&self) -> PeerRestarts;
+    /// Whether this daemon is stopping for a planned restart, and leaves the devices' users to its successor.
+    fn is_handing_over(&self) -> bool;
+    /// Whether this daemon is resuming after a planned restart that was announced to the cluster.
+    fn is_resuming(&self) -> bool;
 }
 
 /// The subsystems that use replicated devices, such as the target and the attachments.

@@ -73,6 +73,7 @@ impl UserNotifier {
                     restore_attachment(&*host, &device, &mut detached);
                     update_offer(&device);
                 }
+                DeviceEvent::Closed(_) if host.is_handing_over() => {}
                 DeviceEvent::Closed(device) => {
                     // If the daemon is stopping, the next one removes the users.
                     if let Err(e) = self.remove_users(&*host, &device, &mut detached)

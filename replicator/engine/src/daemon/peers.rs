@@ -111,10 +111,14 @@ impl PeerResolver {
         lock(&self.last_resolved).get(resource).is_some_and(|(address, _)| address == peer)
     }
 
-    /// Whether the peer that [`PeerResolver::find`] has found for a resource is running in the cluster now.
+    /// The peer that [`PeerResolver::find`] has found for a resource.
+    pub fn known_node(&self, resource: &str) -> Option<NodeId> {
+        lock(&self.last_resolved).get(resource).map(|(_, node)| *node)
+    }
+
+    /// Whether a resource's known peer is running in the cluster now.
     pub fn is_peer_member(&self, resource: &str) -> bool {
-        let node = lock(&self.last_resolved).get(resource).map(|(_, node)| *node);
-        node.is_some_and(|node| lock(&self.members).contains(&node))
+        self.known_node(resource).is_some_and(|node| lock(&self.members).contains(&node))
     }
 
     /// The two nodes' addresses on the cluster's other networks. `None` unless the resource uses one of the cluster's networks, because a

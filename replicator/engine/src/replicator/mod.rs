@@ -5,6 +5,7 @@ mod checksums;
 mod divergence;
 mod reattach;
 mod resize;
+mod restart;
 mod restore;
 mod stale_users;
 
@@ -18,6 +19,7 @@ use block::Registry;
 use reactor::{ReactorCallError, ReactorThread};
 use replicator_formats::conf::request::{DeviceAction, FailureCause, ReplicatorReply, ReplicatorRequest};
 use replicator_formats::wire::DiskState;
+pub use restart::RestartObstacle;
 pub use restore::RestoreFailure;
 
 use self::resize::ResizeRequest;

@@ -98,6 +98,8 @@ impl Replicator {
                     // promotion.
                     self.inherit_promoting_device(config, resource, *minor);
                     repromote(*minor, PeerConsultation::ConnectionNotStarted);
+                } else if config.is_primary(*minor) && self.cluster.is_resuming() {
+                    self.begin_resumption(*minor);
                 }
 
                 reply
@@ -177,29 +179,32 @@ impl Replicator {
         }
     }
 
-    /// Names a resource that is primary here, and that the next daemon would not promote again for its present users.
-    pub fn guarded_primary(&self) -> Option<String> {
-        let config = self.persisted_config();
-        let primaries = config.minors().filter(|minor| config.is_primary(*minor));
-        let mut resources = primaries.filter_map(|minor| config.resource_of(minor));
-
-        resources
-            .find(|name| self.cluster.is_service(name) || self.will_be_guarded(&config, name))
-            .map(str::to_owned)
+    /// Keeps a guarded device closed, and its users from before a planned restart waiting, until it is primary again.
+    fn begin_resumption(&self, minor: u32) {
+        self.engines.of_minor(minor).post_unbounded(move |engine| {
+            if let Ok((mut router, number)) = engine.find_minor(minor) {
+                router.cx.begin_resumption(number);
+            }
+        });
     }
 
-    /// Whether the cluster decides which node continues. In that case, neither becomes primary before both have the same data.
+    /// Whether the cluster decides which node continues. In that case, neither becomes primary before it knows of the other's data.
     fn will_be_guarded(&self, config: &PersistedConfig, resource: &str) -> bool {
+        self.needs_guard(config, resource)
+            && config.connection(resource).is_some_and(|c| self.cluster.has_peer(resource, c.peer))
+    }
+
+    /// Whether the resource is guarded if its peer is a cluster node.
+    pub(super) fn needs_guard(&self, config: &PersistedConfig, resource: &str) -> bool {
         let fences = |volume: &PersistedVolume<'_>| {
             volume.disk.is_some_and(|(.., options)| options.fencing == Fencing::ResourceAndStonith)
         };
+
         config.connection(resource).is_some_and(|connection| {
-            let two_primaries =
-                connection.options.allow_two_primaries || config.dual_primary_grants.contains_key(resource);
-            (two_primaries
+            connection.options.allow_two_primaries
+                || config.dual_primary_grants.contains_key(resource)
                 || config.volumes(resource).iter().any(fences)
-                || self.cluster.is_service(resource))
-                && self.cluster.has_peer(resource, connection.peer)
+                || self.cluster.is_service(resource)
         })
     }
 

@@ -42,7 +42,9 @@ impl Context<'_> {
     /// A guarded device's I/O gate is open only while this node is primary.
     fn may_open_gate(&self, volume: &VolumeState) -> bool {
         let is_primary = || self.resource.state(volume.number).role == Role::Primary;
-        !self.env.revocations.is_pending(volume.minor) && (!self.resource.is_guarded() || is_primary())
+        let needs_primary = self.resource.is_guarded() || self.resource.guard.is_resuming(volume.number);
+
+        !self.env.revocations.is_pending(volume.minor) && (!needs_primary || is_primary())
     }
 
     fn has_gate_to_open(&self) -> bool {
@@ -84,6 +86,8 @@ impl Context<'_> {
             let device = volume.device.name().to_owned();
             match (gate_changed, open) {
                 (true, true) => self.env.report_event(ReplicaEvent::Opened { device }),
+                // The users from before the restart have not opened the device yet, so they have lost nothing.
+                (true, false) if self.resource.guard.is_resuming(volume.number) => {}
                 (true, false) => self.env.report_event(ReplicaEvent::Closed { device }),
                 (false, _) if identity_changed => self.env.report_event(ReplicaEvent::Changed { device }),
                 (false, _) => {}
@@ -136,6 +140,25 @@ impl Context<'_> {
         self.env.wake_now();
     }
 
+    /// See [`ResourceGuard::begin_resumption`].
+    pub fn begin_resumption(&mut self, number: u16) {
+        self.resource.guard.begin_resumption(number);
+        self.update_io_gates();
+    }
+
+    /// Passes the roles to the guard after a state change.
+    pub fn track_roles(&mut self) {
+        let is_peer_restarting = self.env.is_peer_restarting(&self.resource.name);
+        let states = self.resource.states();
+
+        self.resource.guard.track_roles(&states, is_peer_restarting);
+    }
+
+    /// Whether no volume may be promoted, because the restarting peer's users may have cached its data.
+    pub fn is_reserved_for_peer(&self) -> bool {
+        self.resource.guard.may_peer_have_users() && self.env.is_peer_restarting(&self.resource.name)
+    }
+
     /// Changes the guard and applies the result. Returns whether the resource is guarded.
     pub fn update_guard(&mut self, change: impl FnOnce(&mut ResourceGuard)) -> bool {
         let resource = &mut *self.resource;
@@ -181,6 +204,9 @@ impl Context<'_> {
         let is_pending = self.resource.guard.has_pending() || opens;
         if opens {
             self.update_io_gates();
+        }
+        if self.is_reserved_for_peer() {
+            ready.clear();
         }
         for number in ready {
             self.with_state_machine(|m, cx| m.promote(cx, number, false));

@@ -144,6 +144,7 @@ impl Router<'_> {
         if (new.connection, new.peer_disk) != (old.connection, old.peer_disk) {
             self.review_integrity(number);
         }
+        self.cx.track_roles();
         if new.role != old.role {
             self.cx.update_io_gates();
         }

@@ -19,11 +19,22 @@ use crate::cluster::{ClusterEnv, NODES_MAX};
 /// The name of the cluster's directory.
 const NAME: &str = "gfs2";
 pub const MIB: u64 = 1 << 20;
+const VOLUME: &str = "/dev/vg/data";
 /// The offset of the volume group's only volume on its LUN.
 const VOLUME_OFFSET: u64 = MIB;
 
 fn mount_point(dir: &Path, id: u8) -> PathBuf {
     dir.join(format!("{id}/mnt"))
+}
+
+/// Keeps the nodes from scanning the test host's devices.
+fn write_lvm_conf(dir: &Path, nodes: u8) -> Result<()> {
+    for id in 1..=nodes {
+        let etc = dir.join(format!("{id}/root/etc/lvm"));
+        std::fs::create_dir_all(&etc)?;
+        std::fs::write(etc.join("lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", etc.display()))?;
+    }
+    Ok(())
 }
 
 /// Runs a case in a private mount namespace. Its mounts are detached when it finishes or is interrupted.
@@ -139,15 +150,7 @@ impl<'a> Gfs2Cluster<'a> {
     pub fn on_volume(env: &'a ClusterEnv, spec: ClusterSpec, journals: u8) -> Result<Self> {
         let dir = env.scratch.at().join(NAME);
         let storage = env.storage_of("san-gfs2", 97 * MIB)?;
-
-        for id in 1..=spec.nodes {
-            let etc = dir.join(format!("{id}/root/etc/lvm"));
-            std::fs::create_dir_all(&etc)?;
-            std::fs::write(
-                etc.join("lvm.conf"),
-                format!("devices {{ scan = [ \"{}\" ] }}\n", etc.display()),
-            )?;
-        }
+        write_lvm_conf(&dir, spec.nodes)?;
 
         let has_quorum_disk = spec.extra_config.contains("quorumd");
         let cluster =
@@ -166,20 +169,45 @@ impl<'a> Gfs2Cluster<'a> {
             Ok(devices.split_whitespace().find(is_new_lun).context("no LUN")?.to_owned())
         })?;
 
-        let one = cluster.member(1);
-        let lun = &luns[0];
-        one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
+        let image = (storage.data.clone(), VOLUME_OFFSET);
+        Gfs2Cluster { cluster, dir, device: VOLUME.into(), image, _storage: Some(storage) }
+            .format_volume(&luns[0], journals)
+    }
+
+    /// Creates the file system on a clustered volume on /dev/drbd0, which `promote` must provide. `disk` is one of its backing files.
+    pub fn on_replica(
+        env: &'a ClusterEnv,
+        spec: &ClusterSpec,
+        disk: PathBuf,
+        promote: impl FnOnce(&TestCluster<'a>) -> Result<()>,
+    ) -> Result<Self> {
+        let dir = Gfs2Cluster::directory(env);
+        write_lvm_conf(&dir, spec.nodes)?;
+
+        let cluster = env.cluster(NAME, spec)?;
+        cluster.wait_until_settled(&cluster.ids())?;
+        cluster.members.iter().try_for_each(|member| member.ok("lvmconf --enable-cluster").map(drop))?;
+        promote(&cluster)?;
+
+        Gfs2Cluster { cluster, dir, device: VOLUME.into(), image: (disk, VOLUME_OFFSET), _storage: None }
+            .format_volume("/dev/drbd0", 2)
+    }
+
+    /// The directory of the cluster that a case creates.
+    pub fn directory(env: &ClusterEnv) -> PathBuf {
+        env.scratch.at().join(NAME)
+    }
+
+    fn format_volume(self, disk: &str, journals: u8) -> Result<Self> {
+        let one = self.on(1);
+        one.ok(&format!("vgcreate -cy -s 1M vg {disk}"))?;
         one.ok(&format!("lvcreate -y -L {}M -n data vg", 24 * journals))?;
 
-        let image = (storage.data.clone(), VOLUME_OFFSET);
-
         // Attach first, because mkfs.gfs2 is slow through the daemon's control socket.
-        one.ok("plinth attach /dev/vg/data")?;
-        let gfs2 =
-            Gfs2Cluster { cluster, dir, device: "/dev/vg/data".into(), image, _storage: Some(storage) }
-                .format(journals)?;
+        one.ok(&format!("plinth attach {VOLUME}"))?;
+        let gfs2 = self.format(journals)?;
 
-        gfs2.on(1).ok("plinth detach /dev/vg/data")?;
+        gfs2.on(1).ok(&format!("plinth detach {VOLUME}"))?;
         Ok(gfs2)
     }
 

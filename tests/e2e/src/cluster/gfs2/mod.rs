@@ -13,6 +13,7 @@ mod mappings;
 mod operations;
 mod posix;
 mod posix_scripts;
+mod replica_restarts;
 mod restarts;
 mod script_runner;
 mod sys;
@@ -75,6 +76,15 @@ pub const CASES: &[Case] = &[
     }),
     ("e2e::gfs2::restart_that_fails_ends_like_a_crash", 3, |w| {
         in_private_mount_namespace(w, restarts::failed_restart_ends_like_a_crash)
+    }),
+    ("e2e::gfs2::restart_on_replica_keeps_files_locks_and_disks", 2, |w| {
+        in_private_mount_namespace(w, replica_restarts::files_locks_and_disks_stay)
+    }),
+    ("e2e::gfs2::restart_on_replica_of_both_primaries_under_load", 2, |w| {
+        in_private_mount_namespace(w, replica_restarts::load_survives_restarts_of_both_primaries)
+    }),
+    ("e2e::gfs2::restart_on_replica_loses_no_data_in_failures", 3, |w| {
+        in_private_mount_namespace(w, replica_restarts::failures_lose_no_data)
     }),
     ("e2e::gfs2::restart_keeps_single_node_mount", 1, |w| {
         in_private_mount_namespace(w, restarts::single_node_mount_stays)

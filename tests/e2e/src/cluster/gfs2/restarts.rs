@@ -20,40 +20,45 @@ use super::workload::Writer;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::ClusterSpec;
 
-const PAGE: usize = 4096;
+pub const PAGE: usize = 4096;
 /// The shortest timeout that `plinth restart` accepts would leave a loaded machine no time to stop the daemon.
-const SHORT_TIMEOUT: &str = "--timeout 12";
+pub const SHORT_TIMEOUT: &str = "--timeout 12";
 
 type Action<'a> = Box<dyn FnOnce(&mut Gfs2Cluster<'a>) -> Result<()> + Send>;
 
 /// Runs commands for a thread that has files open. That thread cannot start a process itself, because the process would close its
 /// copies of those files, and so wait for a paused mount.
-struct Operator<'m, 'a> {
+pub struct Operator<'m, 'a> {
     gfs2: &'m Mutex<Gfs2Cluster<'a>>,
     actions: Sender<(Action<'a>, Sender<Result<()>>)>,
 }
 
 impl<'a> Operator<'_, 'a> {
-    fn run(&self, action: impl FnOnce(&mut Gfs2Cluster<'a>) -> Result<()> + Send + 'static) -> Result<()> {
+    pub fn run(
+        &self,
+        action: impl FnOnce(&mut Gfs2Cluster<'a>) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
         let (sender, result) = channel();
         self.actions.send((Box::new(action), sender)).map_err(|_| anyhow!("the operator has gone"))?;
         result.recv()?
     }
 
-    fn path(&self, id: u8, name: &str) -> PathBuf {
+    pub fn path(&self, id: u8, name: &str) -> PathBuf {
         base::lock(self.gfs2).at(id).join(name)
     }
 
     /// The first half of a restart.
-    fn stop(&self, id: u8, options: &'static str) -> Result<()> {
+    pub fn stop(&self, id: u8, options: &'static str) -> Result<()> {
         self.run(move |gfs2| {
+            // Another node's restart ends before its replicas are in sync.
+            wait_until("nothing blocks the restart", || Ok(gfs2.on(id).run("plinth restart --check")?.ok()))?;
             gfs2.cluster.show(id, format!("plinth restart --prepare {options}").trim_end())?;
             gfs2.cluster.member_mut(id).node.stop()
         })
     }
 
     /// Starts a daemon, and waits until no node waits for a restart any more.
-    fn start(&self, id: u8) -> Result<()> {
+    pub fn start(&self, id: u8) -> Result<()> {
         self.run(move |gfs2| {
             gfs2.cluster.launch(id)?;
             wait_until("the restart has ended", || {
@@ -66,12 +71,12 @@ impl<'a> Operator<'_, 'a> {
         })
     }
 
-    fn refused(&self, id: u8, command: &'static str, expected: &'static str) -> Result<()> {
+    pub fn refused(&self, id: u8, command: &'static str, expected: &'static str) -> Result<()> {
         self.run(move |gfs2| assert_refused(&gfs2.on(id).run(command)?, expected))
     }
 
     /// Waits until node 2 has seen node 1 fenced `count` times.
-    fn expect_fences(&self, count: usize) -> Result<()> {
+    pub fn expect_fences(&self, count: usize) -> Result<()> {
         self.run(move |gfs2| {
             let is_fence =
                 |text: &str| text.contains(" fence \"web1\" success") || text.contains("averting fence");
@@ -83,7 +88,7 @@ impl<'a> Operator<'_, 'a> {
 }
 
 /// Runs `user` on a thread with its own descriptors, and returns the cluster afterwards.
-fn with_operator<'a>(
+pub fn with_operator<'a>(
     gfs2: Gfs2Cluster<'a>,
     user: impl FnOnce(&Operator<'_, 'a>) -> Result<()> + Send,
 ) -> Result<Gfs2Cluster<'a>> {
@@ -113,7 +118,7 @@ fn mounted(env: &ClusterEnv, journals: u8) -> Result<Gfs2Cluster<'_>> {
     Ok(gfs2)
 }
 
-fn read_all(file: &File) -> io::Result<Vec<u8>> {
+pub fn read_all(file: &File) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; file.metadata()?.len() as usize];
     file.read_exact_at(&mut bytes, 0).map(|()| bytes)
 }
@@ -129,7 +134,7 @@ fn start_range_lock(file: &File, command: i32, start: i64) -> Result<BlockingCal
 }
 
 /// Node 1 holds locks and waits for others. Node 2 tries to take them while node 1 has no daemon.
-fn locks_stay(operator: &Operator<'_, '_>) -> Result<()> {
+pub fn locks_stay(operator: &Operator<'_, '_>) -> Result<()> {
     let both = |name: &str| -> Result<[File; 2]> {
         Ok([open(&operator.path(1, name))?, open(&operator.path(2, name))?])
     };
@@ -182,7 +187,7 @@ fn locks_stay(operator: &Operator<'_, '_>) -> Result<()> {
 }
 
 /// Node 2 changes and removes the files that node 1 has open and mapped, while node 1 has no daemon.
-fn files_stay(operator: &Operator<'_, '_>) -> Result<()> {
+pub fn files_stay(operator: &Operator<'_, '_>) -> Result<()> {
     let create = |name: &str, seed| -> Result<File> {
         let mut file = open(&operator.path(1, name))?;
         file.write_all(&pattern(seed, 3 * PAGE))?;
@@ -280,55 +285,56 @@ fn count(counter: &File, log: &File, id: u8, stop: &AtomicBool) -> Result<(u64, 
     Ok((increments, longest))
 }
 
-pub fn load_survives_restarts_of_both_nodes(env: &ClusterEnv) -> Result<()> {
-    let gfs2 = with_operator(mounted(env, 2)?, |operator| {
-        fs::write(operator.path(1, "counter"), [0; PAGE])?;
-        let mut writers = Writer::start(&base::lock(operator.gfs2), &[1, 2], "writer")?;
-        let stop = AtomicBool::new(false);
+/// Restarts both nodes in turn while they write.
+pub fn load_stays(operator: &Operator<'_, '_>) -> Result<()> {
+    fs::write(operator.path(1, "counter"), [0; PAGE])?;
+    let mut writers = Writer::start(&base::lock(operator.gfs2), &[1, 2], "writer")?;
+    let stop = AtomicBool::new(false);
 
-        let counts = std::thread::scope(|scope| {
-            let counters = [1, 2].map(|id| {
-                let (counter, log, stop) = (operator.path(id, "counter"), operator.path(id, "log"), &stop);
-                scope.spawn(move || {
-                    count(&open(&counter)?, &File::options().append(true).create(true).open(log)?, id, stop)
-                })
-            });
+    let counts = std::thread::scope(|scope| {
+        let counters = [1, 2].map(|id| {
+            let (counter, log, stop) = (operator.path(id, "counter"), operator.path(id, "log"), &stop);
+            scope.spawn(move || {
+                count(&open(&counter)?, &File::options().append(true).create(true).open(log)?, id, stop)
+            })
+        });
 
-            let restarted = [1, 2, 1].into_iter().try_for_each(|id| {
-                operator.stop(id, "")?;
-                operator.start(id)?;
-                writers.iter_mut().try_for_each(|writer| writer.wait_for_rounds(3))
-            });
+        let restarted = [1, 2, 1].into_iter().try_for_each(|id| {
+            operator.stop(id, "")?;
+            operator.start(id)?;
+            writers.iter_mut().try_for_each(|writer| writer.wait_for_rounds(3))
+        });
 
-            stop.store(true, Ordering::Release);
-            let counts = counters.map(|counter| counter.join().map_err(|_| anyhow!("a counter panicked"))?);
-            restarted.and(counts.into_iter().collect::<Result<Vec<_>>>())
-        })?;
-
-        let pauses: Vec<_> = counts.iter().map(|(_, longest)| longest).collect();
-        base::lock(operator.gfs2).cluster.mark(format!("the longest pauses on the two nodes: {pauses:?}"));
-
-        let total: u64 = counts.iter().map(|(increments, _)| increments).sum();
-        let counter = fs::read(operator.path(2, "counter"))?;
-        let log = fs::read(operator.path(1, "log"))?;
-        ensure!(
-            counter.starts_with(&total.to_le_bytes()),
-            "the counter is {:?} after {total} increments",
-            &counter[..8]
-        );
-        ensure!(log.len() as u64 == total * 100, "the log has {} bytes after {total} appends", log.len());
-        ensure!(log.chunks(100).all(|record| record == [record[0]; 100]), "two appends overlap");
-
-        for (writer, reader) in writers.iter_mut().zip([2, 1]) {
-            writer.stop_and_verify(&operator.path(reader, ""), false)?;
-        }
-        operator.expect_fences(0)
+        stop.store(true, Ordering::Release);
+        let counts = counters.map(|counter| counter.join().map_err(|_| anyhow!("a counter panicked"))?);
+        restarted.and(counts.into_iter().collect::<Result<Vec<_>>>())
     })?;
 
-    gfs2.unmount_and_check(&[1, 2])
+    let pauses: Vec<_> = counts.iter().map(|(_, longest)| longest).collect();
+    base::lock(operator.gfs2).cluster.mark(format!("the longest pauses on the two nodes: {pauses:?}"));
+
+    let total: u64 = counts.iter().map(|(increments, _)| increments).sum();
+    let counter = fs::read(operator.path(2, "counter"))?;
+    let log = fs::read(operator.path(1, "log"))?;
+    ensure!(
+        counter.starts_with(&total.to_le_bytes()),
+        "the counter is {:?} after {total} increments",
+        &counter[..8]
+    );
+    ensure!(log.len() as u64 == total * 100, "the log has {} bytes after {total} appends", log.len());
+    ensure!(log.chunks(100).all(|record| record == [record[0]; 100]), "two appends overlap");
+
+    for (writer, reader) in writers.iter_mut().zip([2, 1]) {
+        writer.stop_and_verify(&operator.path(reader, ""), false)?;
+    }
+    operator.expect_fences(0)
 }
 
-const CREATE_VOLUME: &str = "lvcreate -y -aey -L 8M -n disk vg";
+pub fn load_survives_restarts_of_both_nodes(env: &ClusterEnv) -> Result<()> {
+    with_operator(mounted(env, 2)?, load_stays)?.unmount_and_check(&[1, 2])
+}
+
+pub const CREATE_VOLUME: &str = "lvcreate -y -aey -L 8M -n disk vg";
 
 /// Attaches the volume from [`CREATE_VOLUME`] on node 1, and returns its block device.
 fn attach(gfs2: &Gfs2Cluster<'_>) -> Result<PathBuf> {
@@ -336,7 +342,7 @@ fn attach(gfs2: &Gfs2Cluster<'_>) -> Result<PathBuf> {
 }
 
 /// Reads from a block device without the page cache.
-fn read_disk(disk: &File) -> io::Result<Vec<u8>> {
+pub fn read_disk(disk: &File) -> io::Result<Vec<u8>> {
     let buffer = File::from(rustix::fs::memfd_create("buffer", rustix::fs::MemfdFlags::CLOEXEC)?);
     buffer.set_len(PAGE as u64)?;
 
@@ -345,7 +351,7 @@ fn read_disk(disk: &File) -> io::Result<Vec<u8>> {
     Ok(aligned.bytes().to_vec())
 }
 
-fn open_direct(path: &Path) -> io::Result<File> {
+pub fn open_direct(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_DIRECT).open(path)
 }
 
@@ -363,7 +369,7 @@ pub fn attached_disk_stays(env: &ClusterEnv) -> Result<()> {
     disk_stays_exclusive(gfs2).map(drop).context("an ordinary group")
 }
 
-fn disk_stays_exclusive(gfs2: Gfs2Cluster<'_>) -> Result<Gfs2Cluster<'_>> {
+pub fn disk_stays_exclusive(gfs2: Gfs2Cluster<'_>) -> Result<Gfs2Cluster<'_>> {
     let path = attach(&gfs2)?;
 
     // The daemon finds a disk's users in /proc/PID/fd, which does not list the descriptors of the thread below.
