@@ -279,6 +279,11 @@ fn witness_key_path(root: &Root, cluster: &str) -> Result<PathBuf> {
     Ok(root.join(KEYS_DIR).join(cluster))
 }
 
+/// Whether this host is a cluster's witness or fence device.
+pub fn has_witness_key(root: &Root, cluster: &str) -> Result<bool> {
+    Ok(read(&witness_key_path(root, cluster)?)?.is_some())
+}
+
 /// Makes this host the witness of a cluster.
 pub fn add_witness_key(root: &Root, cluster: &str, key: &[u8]) -> Result {
     let path = witness_key_path(root, cluster)?;

@@ -12,12 +12,15 @@ use ha_engine::cluster::KEY_PATH;
 use ha_engine::cluster::witness::{
     Admission, AdmissionError, KEYS_DIR, PortalOwner, WitnessService, is_configured, read_keys,
 };
+use ha_engine::state::{SectionRules, StateHandle};
+use pool_api::share_clusters::{self, ShareCluster};
 use prometheus_client::encoding::DescriptorEncoder;
 use target_config::service_targets::covers;
 
 use super::context::NodeContext;
 use super::metrics::gauge;
 use super::running::client_keys::ClientKeys;
+use super::running::state;
 use super::running::target::RunningTarget;
 use super::status::{DaemonStatus, Problems, ServedCluster, WitnessView};
 use super::subsystem::{EnablingConfig, Subsystem};
@@ -35,17 +38,28 @@ type WitnessState = Mutex<WitnessService>;
 struct NoTarget;
 
 /// The node's target, as storage that can fence nodes.
-struct FenceableTarget(Arc<RunningTarget>, Arc<ClientKeys>);
+struct FenceableTarget {
+    target: Arc<RunningTarget>,
+    keys: Arc<ClientKeys>,
+    state: StateHandle,
+}
 
 impl FenceableTarget {
     fn admission(&self) -> Result<target_engine::Admission, NoTarget> {
-        self.0.admission().ok_or(NoTarget)
+        self.target.admission().ok_or(NoTarget)
     }
 }
 
 impl Admission for FenceableTarget {
     fn check_key(&self, cluster: &str) -> Result<(), AdmissionError> {
-        Ok(self.1.admission_of(cluster)?)
+        Ok(self.keys.admission_of(cluster)?)
+    }
+
+    fn check_initiators(&self, cluster: &str, initiators: &[String]) -> Result<(), AdmissionError> {
+        let state = self.state.read();
+        let Some(entry) = state.get(share_clusters::SECTION, cluster) else { return Ok(()) };
+
+        Ok(ShareCluster::decode(&entry.value)?.check_initiators(initiators)?)
     }
 
     fn close(
@@ -70,7 +84,7 @@ impl Admission for FenceableTarget {
     }
 
     fn portal_owner(&self, target: &str, address: SocketAddr) -> Result<PortalOwner, AdmissionError> {
-        let Some(daemon) = self.0.handle() else { return Ok(PortalOwner::Other) };
+        let Some(daemon) = self.target.handle() else { return Ok(PortalOwner::Other) };
         let summary = daemon.summary().ok_or(NoTarget)?;
         if !summary.targets.iter().any(|served| served.name.eq_ignore_ascii_case(target)) {
             return Ok(PortalOwner::Other);
@@ -124,10 +138,19 @@ impl Subsystem for Witness {
         })
     }
 
+    fn prepare(&self, context: &Arc<NodeContext>) {
+        state::handle(context).register_section(SectionRules {
+            section: share_clusters::SECTION,
+            validate: |_, value, _| Ok(ShareCluster::decode(value).map(drop)?),
+        });
+    }
+
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         context.state::<ClientKeys>().read_own_cluster(&context.root);
 
-        let admission: Arc<dyn Admission> = Arc::new(FenceableTarget(context.state(), context.state()));
+        let target =
+            FenceableTarget { target: context.state(), keys: context.state(), state: state::handle(context) };
+        let admission: Arc<dyn Admission> = Arc::new(target);
         lock(&context.state::<WitnessState>()).start(&context.root, context.settings.witness, &admission)?;
         Ok(())
     }

@@ -12,6 +12,7 @@ pub mod operations;
 pub mod procedures;
 pub mod rest;
 mod routes;
+pub mod share_clusters;
 mod tokens;
 
 use std::sync::Arc;

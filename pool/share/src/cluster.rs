@@ -84,10 +84,11 @@ impl Shares<'_> {
         let (listed, unlisted): (Vec<_>, Vec<_>) =
             hosts.into_iter().partition(|host| draft.node(host).is_some());
 
-        // A host has the key before the storage does, so that an interruption leaves no key that nobody uses.
+        // A host gets the key before the storage does, so that an interruption leaves no unused key on the storage.
         self.operator.step(&listed, &format!("join cluster {}", cluster.name));
         let fresh = Vec::from_iter(listed.iter().filter(|host| facts[*host].node.conf.is_none()).cloned());
         require_all::<()>(self.clients.call_each(&fresh, |host| files.installation(host)))?;
+        self.permit_fences(&cluster.name, &Vec::from_iter(facts.keys().cloned()))?;
         self.serve_fences(&cluster.name, &files.key)?;
         self.start_nodes(&cluster, &listed)?;
         self.edit_conf(&cluster, |draft| fence.add_to(draft))?;

@@ -6,6 +6,7 @@
 //!
 //! Invariants:
 //! 1. Requests go only from the storage to the hosts. A host gets its CHAP secret, and no key with which it could command the storage.
+//!    Its cluster may fence only its own hosts, unless an administrator has installed that cluster's key.
 //! 2. Only a volume that a share's creation has made, and that was still unwritten when its fencing worked, is formatted.
 //! 3. One cluster uses a share's volume. Its name is recorded before the first write.
 //! 4. Each step depends only on what the pool and the hosts report, so repeating a procedure resumes it.
@@ -18,6 +19,7 @@ mod cluster;
 mod conf;
 mod creation;
 mod deletion;
+mod fence_scope;
 mod growth;
 mod host_keys;
 mod hosts;

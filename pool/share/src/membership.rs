@@ -143,6 +143,7 @@ impl Shares<'_> {
         self.change_membership(
             cluster,
             MembershipChange::RemoveNode { name: host.to_owned(), skip_offline: false },
-        )
+        )?;
+        self.forbid_fences(&cluster.name, host)
     }
 }

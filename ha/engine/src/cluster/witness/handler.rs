@@ -29,6 +29,8 @@ pub type AdmissionError = Box<dyn std::error::Error + Send + Sync>;
 pub trait Admission: Send + Sync {
     /// Fails if this host may have missed the revocation of `cluster`'s key. It must not block.
     fn check_key(&self, cluster: &str) -> Result<(), AdmissionError>;
+    /// Fails unless `cluster` may fence these initiators.
+    fn check_initiators(&self, cluster: &str, initiators: &[String]) -> Result<(), AdmissionError>;
     /// Permanently refuses `last` and all earlier incarnations. Also refuses any session of `initiators` that does not identify its
     /// node. Returns `Ok` only once no I/O from these incarnations and sessions is in flight.
     fn close(
@@ -153,6 +155,17 @@ fn fence(
     let refused = |reason: String| WitnessReply::Refused(format!("the storage refuses {by}: {reason}"));
     if let Some(reason) = admission.is_closed(by) {
         return refused(reason);
+    }
+
+    // A status request fails too, so that the nodes report a wrong name before they need the fence.
+    if verb != DeviceAction::On
+        && !initiators.is_empty()
+        && let Err(error) = admission.check_initiators(&by.cluster, initiators)
+    {
+        if is_fencing {
+            tracing::warn!(node = %last, requested_by = %by, %error, "refusing a fence request");
+        }
+        return WitnessReply::Failed(error.to_string());
     }
 
     {

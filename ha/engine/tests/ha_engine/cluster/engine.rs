@@ -166,6 +166,9 @@ fn group_members_receive_same_events_and_one_leaves() {
 struct NoStorage;
 
 impl Admission for NoStorage {
+    fn check_initiators(&self, _: &str, _: &[String]) -> Result<(), AdmissionError> {
+        Ok(())
+    }
     fn check_key(&self, _: &str) -> Result<(), AdmissionError> {
         Ok(())
     }

@@ -32,6 +32,9 @@ struct MockStorage {
 }
 
 impl Admission for MockStorage {
+    fn check_initiators(&self, _: &str, _: &[String]) -> Result<(), AdmissionError> {
+        Ok(())
+    }
     fn check_key(&self, _: &str) -> Result<(), AdmissionError> {
         if *self.is_isolated.lock().unwrap() { Err("no quorum".into()) } else { Ok(()) }
     }
