@@ -174,6 +174,14 @@ impl Subsystem for Pools {
                     let line = format!("{} on {}: {used} of {total} used", pool.name, pool.device);
                     status.sections.entry("Pools".into()).or_default().push(line);
 
+                    for summary in &details.share_summaries {
+                        status
+                            .sections
+                            .entry("Shares".into())
+                            .or_default()
+                            .push(format!("{}/{summary}", pool.name));
+                    }
+
                     for mirror in &details.mirrors {
                         let copy = mirror.last_copy.as_ref().map_or("no copy yet".to_owned(), |_| {
                             format!("the last copy is {} s old", mirror.age_seconds)

@@ -10,7 +10,7 @@ use pool_api::procedures::{
     NewShare, Share, ShareInvitation, ShareSize, ShareStatus, ShareTask, SnapshotMount,
 };
 use pool_catalog::api::{Outcome, SnapshotName};
-use pool_setup::cluster::runner::Observer;
+use pool_setup::cluster::runner::{Observer, ShownStep};
 use pool_share::{Operator, Shares};
 use tool::{Terminal, size};
 
@@ -35,6 +35,9 @@ enum Command {
         /// The mount point, which must be empty or absent
         #[arg(long, value_name = "DIRECTORY")]
         mount: String,
+        /// Run the checks and print the steps without changing anything
+        #[arg(long)]
+        dry_run: bool,
     },
     /// List the shares, without asking their hosts
     List {
@@ -120,6 +123,13 @@ impl Operator for Session<'_, '_> {
         }
     }
 
+    fn progress(&mut self, hosts: &[String], description: &str) {
+        // A job's record lists only the steps.
+        if self.recorder.is_none() {
+            self.step(hosts, description);
+        }
+    }
+
     fn warn(&mut self, warning: &str) {
         Session::warn(self, warning);
     }
@@ -140,12 +150,13 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
 
     let of_snapshot =
         |path: &SnapshotPath| ObjectPath { pool: path.pool.clone(), name: path.snapshot.volume.clone() };
+    let is_dry_run = matches!(command, Command::Create { dry_run: true, .. });
     let (path, task) = match command {
         Command::List { pool } => return list(session, pool.as_deref()),
         Command::Invite { hosts } => return invite(session, &hosts),
         Command::Allow => return allow(session),
         Command::Revoke => return revoke(session),
-        Command::Create { share, size, hosts, mount } => {
+        Command::Create { share, size, hosts, mount, .. } => {
             let new = NewShare { name: share.name.clone(), size_bytes: size, hosts, mount };
             (share, ShareTask::Create(new))
         }
@@ -167,13 +178,24 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         session.client = session.client.clone().across_restarts();
     }
 
-    let Err(error) = run_task(session, &path.pool, &path.name, task) else { return Ok(()) };
+    let Err(error) = run_task(session, &path.pool, &path.name, task, is_dry_run) else { return Ok(()) };
     let invitations = shares(session).invitations(error.downcast()?)?;
     bail!("{}\nThen repeat this command. Nothing was changed.", describe_invitations(&invitations))
 }
 
 /// Performs a task for a command or for the REST API.
-pub fn run_task(session: &mut Session<'_, '_>, pool: &str, name: &str, task: ShareTask) -> Result<()> {
+pub fn run_task(
+    session: &mut Session<'_, '_>,
+    pool: &str,
+    name: &str,
+    task: ShareTask,
+    is_dry_run: bool,
+) -> Result<()> {
+    if is_dry_run {
+        let ShareTask::Create(new) = task else { bail!("only the creation of a share has a dry run") };
+        return show_plan(session, pool, &new);
+    }
+
     let snapshot = |snapshot: String| SnapshotName { volume: name.to_owned(), name: snapshot };
     let mut shares = shares(session);
 
@@ -198,6 +220,21 @@ pub fn run_task(session: &mut Session<'_, '_>, pool: &str, name: &str, task: Sha
     };
 
     session.show(&share, |share| describe(share, &[]))
+}
+
+fn show_plan(session: &mut Session<'_, '_>, pool: &str, new: &NewShare) -> Result<()> {
+    let mut steps = Vec::new();
+    for (hosts, command) in shares(session).plan_creation(pool, new)? {
+        if let Some(recorder) = &session.recorder {
+            recorder.step(&joined(&hosts), &command, None);
+        }
+
+        let host = if hosts.is_empty() { "storage".to_owned() } else { joined(&hosts) };
+        steps.push(ShownStep { host, command });
+    }
+
+    let lines = String::from_iter(steps.iter().map(|step| format!("{}: {}\n", step.host, step.command)));
+    session.show(&serde_json::json!({ "done": false, "steps": steps }), |_| lines + "Nothing was changed.")
 }
 
 fn describe(share: &Share, mounted: &[String]) -> String {

@@ -2,19 +2,37 @@
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use base::shell_command;
 use pool_api::procedures::{NewShare, Share, ShareState};
 use pool_catalog::api::{Edit, NewVolume, typed};
 use pool_catalog::{ErrorKind, SIZE_STEP_BYTES};
 
+use crate::checks::seed;
 use crate::client::{ClientRequest, Inspection, MountCheck};
 use crate::cluster::Cluster;
 use crate::conf::{self, PoolFence};
 use crate::hosts::Facts;
 use crate::layout::Layout;
 use crate::shares::{OpenShare, Shares, resumable};
+
+/// How often the operator learns how far the formatting has come.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const FORMAT_STEP: &str = "create the volume group and GFS2";
+
+/// A creation that has passed all checks.
+struct CheckedCreation {
+    facts: Facts,
+    fence: PoolFence,
+    /// The name of the hosts' cluster, if they have one.
+    cluster: Option<String>,
+    /// How far an earlier attempt has come.
+    state: Option<ShareState>,
+    volume: NewVolume,
+}
 
 /// Fails unless `new` repeats the request that has created `share`.
 fn check_is_repetition(share: &Share, new: &NewShare, snapshot: Option<&str>) -> Result<()> {
@@ -59,6 +77,58 @@ impl Shares<'_> {
         snapshot: Option<&str>,
     ) -> Result<Share> {
         let _lock = self.lock()?;
+        let CheckedCreation { facts, fence, state, volume, .. } = self.check_creation(pool, new, snapshot)?;
+
+        self.register_hosts(&facts)?;
+        if state.is_none() {
+            self.operator.step(&[], &format!("create volume {pool}/{}", new.name));
+            self.pools.edit(pool, Edit::CreateVolume(NewVolume { hosts: new.hosts.clone(), ..volume }))?;
+        }
+
+        self.build(pool, new, &facts, &fence).map_err(resumable)
+    }
+
+    /// Runs the checks of [`Shares::create`], and returns its steps, each with its hosts. Changes nothing.
+    pub fn plan_creation(&mut self, pool: &str, new: &NewShare) -> Result<Vec<(Vec<String>, String)>> {
+        new.check()?;
+        let CheckedCreation { facts, cluster, state, .. } = self.check_creation(pool, new, None)?;
+        let hosts = &new.hosts;
+        let leader = Vec::from_iter(seed(&facts).map(|(host, _)| host).or(facts.keys().next()).cloned());
+
+        let mut steps = Vec::new();
+        for host in self.new_hosts(&facts)? {
+            steps.push((Vec::new(), format!("create host {}", host.name)));
+        }
+        if state.is_none() {
+            steps.push((Vec::new(), format!("create volume {pool}/{}", new.name)));
+        }
+
+        let join = cluster.map_or("form a new cluster".to_owned(), |name| format!("join cluster {name}"));
+        steps.push((hosts.clone(), join));
+        steps.push((hosts.clone(), "connect to the pool".to_owned()));
+        steps.push((hosts.clone(), "check the fence devices".to_owned()));
+
+        let state = state.unwrap_or(ShareState::New);
+        if state == ShareState::New && hosts.len() > 1 {
+            steps.push((
+                leader.clone(),
+                "fence a host as a test, unless that could interrupt something".to_owned(),
+            ));
+        }
+        if state <= ShareState::Formatting {
+            steps.push((leader, FORMAT_STEP.to_owned()));
+        }
+
+        steps.push((hosts.clone(), format!("mount {}, now and at boot", new.mount)));
+        Ok(steps)
+    }
+
+    fn check_creation(
+        &mut self,
+        pool: &str,
+        new: &NewShare,
+        snapshot: Option<&str>,
+    ) -> Result<CheckedCreation> {
         let existing = self.find(pool, &new.name)?.map(|open| open.share);
         if let Some(share) = &existing {
             check_is_repetition(share, new, snapshot)?;
@@ -77,10 +147,10 @@ impl Shares<'_> {
         let facts = self.clients.inspect_all(&new.hosts, &inspection)?;
         let (fence, draft) = self.check(pool, &facts)?;
 
-        let cluster = draft.as_ref().map(|draft| draft.cluster().text("name"));
+        let cluster = draft.as_ref().map(|draft| draft.cluster().text("name").to_owned());
         if let Some(owner) = existing.as_ref().and_then(|share| share.cluster.as_deref()) {
             ensure!(
-                cluster == Some(owner),
+                cluster.as_deref() == Some(owner),
                 "share {pool}/{} belongs to cluster {owner}, and its hosts have left that cluster",
                 new.name
             );
@@ -105,13 +175,7 @@ impl Shares<'_> {
             self.pools.send(pool, typed::Check(Edit::CreateVolume(volume.clone())))?;
         }
 
-        self.register_hosts(&facts)?;
-        if existing.is_none() {
-            self.operator.step(&[], &format!("create volume {pool}/{}", new.name));
-            self.pools.edit(pool, Edit::CreateVolume(NewVolume { hosts: new.hosts.clone(), ..volume }))?;
-        }
-
-        self.build(pool, new, &facts, &fence).map_err(resumable)
+        Ok(CheckedCreation { facts, fence, cluster, state: existing.map(|share| share.state), volume })
     }
 
     fn build(&mut self, pool: &str, new: &NewShare, facts: &Facts, fence: &PoolFence) -> Result<Share> {
@@ -180,14 +244,36 @@ impl Shares<'_> {
             }
             None => {
                 let journals = u32::try_from(share.hosts.len())?;
-                (
-                    "create the volume group and GFS2",
-                    ClientRequest::FormatShare { layout, lock_table, journals },
-                )
+                (FORMAT_STEP, ClientRequest::FormatShare { layout, lock_table, journals })
             }
         };
 
         self.operator.step(from_ref(&cluster.leader), description);
-        self.clients.call(&cluster.leader, &request)
+        self.call_with_progress(&cluster.leader, &request, share)
+    }
+
+    /// Sends a request that writes to a share's volume, and reports how much it has written until it has finished.
+    fn call_with_progress(&mut self, host: &String, request: &ClientRequest, share: &Share) -> Result<()> {
+        let Shares { pools, clients, operator } = self;
+        let started = Instant::now();
+        let (running, finished) = channel::<()>();
+
+        std::thread::scope(|scope| {
+            let call = scope.spawn(|| {
+                let _running = running;
+                clients.call(host, request)
+            });
+
+            while finished.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let progress = match pools.send(&share.pool, typed::Volume(share.name.clone())) {
+                    Ok(volume) => format!("{} written", tool::size::text(volume.used_bytes)),
+                    Err(error) => format!("waiting for the pool ({error})"),
+                };
+                operator
+                    .progress(from_ref(host), &format!("{progress} after {} s", started.elapsed().as_secs()));
+            }
+
+            call.join().map_err(|_| anyhow!("the request to {host} has panicked"))?
+        })
     }
 }

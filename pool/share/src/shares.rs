@@ -25,6 +25,9 @@ pub trait Operator {
     /// A step begins on these hosts, or on the storage if there are none.
     fn step(&mut self, hosts: &[String], description: &str);
 
+    /// The current step is still running on these hosts.
+    fn progress(&mut self, hosts: &[String], description: &str);
+
     /// Something needs attention, but does not stop the procedure.
     fn warn(&mut self, warning: &str);
 
@@ -173,8 +176,8 @@ impl<'a> Shares<'a> {
         Ok((PoolFence::new(pool, &target, addresses, common.ip()), draft))
     }
 
-    /// Creates the hosts that the pool does not have yet. The others keep their secrets.
-    pub(crate) fn register_hosts(&mut self, facts: &Facts) -> Result<()> {
+    /// The hosts that the pool does not have yet.
+    pub(crate) fn new_hosts(&self, facts: &Facts) -> Result<Vec<NewHost>> {
         let known = self.pools.hosts(None)?;
         let mut new = Vec::new();
 
@@ -195,8 +198,12 @@ impl<'a> Shares<'a> {
                 }),
             }
         }
+        Ok(new)
+    }
 
-        for host in new {
+    /// Creates the hosts that the pool does not have yet. The others keep their secrets.
+    pub(crate) fn register_hosts(&mut self, facts: &Facts) -> Result<()> {
+        for host in self.new_hosts(facts)? {
             self.operator.step(&[], &format!("create host {}", host.name));
             self.pools.create_host(None, host)?;
         }

@@ -49,7 +49,8 @@ pub fn endpoints() -> Vec<Endpoint> {
         Endpoint::privileged(Superuser, Post, SHARES, "create_share", |call, new: NewShare| {
             call.start_on_share("Create", new.name.clone(), ShareTask::Create(new))
         })
-        .describe("Starts a job that creates a shared file system, and mounts it on its hosts. Its result is the share."),
+        .describe("Starts a job that creates a shared file system, and mounts it on its hosts. Its result is the share.")
+        .with("dry_run", ParameterKind::Flag, "Change nothing, and return a finished job with the steps"),
         Endpoint::privileged(Superuser, Post, "/pools/{pool}/shares/{share}/grow", "grow_share", |call, size: ShareSize| {
             call.change_share("Grow", ShareTask::Grow(size))
         })

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use base::text::escape_unprintable;
 use pool_catalog::api::{VolumeView, typed};
 use pool_catalog::names::{self, NAME_PATTERN};
-use pool_catalog::{ErrorKind, PoolResult, VOLUME_BYTES_MAX};
+use pool_catalog::{ErrorKind, PoolResult, VOLUME_BYTES_MAX, Volume};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -132,6 +133,19 @@ impl Share {
             group,
             snapshot: volume.source.clone(),
         })
+    }
+
+    /// Describes a share in one line, without the pool's name. Returns `None` for any other volume.
+    pub fn summary(name: &str, volume: &Volume) -> Option<String> {
+        let label = |key: &str| volume.extras.labels.get(key);
+        label(VERSION_LABEL)?;
+
+        let [state, mount] = [STATE_LABEL, MOUNT_LABEL].map(|key| label(key).map_or("?", String::as_str));
+        let writers = volume.mappings.iter().filter(|(_, is_read_only)| !**is_read_only);
+        let hosts = Vec::from_iter(writers.map(|(host, _)| host.as_str())).join(", ");
+        let hosts = if hosts.is_empty() { "no host" } else { &hosts };
+
+        Some(escape_unprintable(&format!("{name}: {state}, at {mount} on {hosts}")).to_string())
     }
 
     /// `POOL/NAME`.

@@ -144,6 +144,9 @@ pub struct PoolDetails {
     /// The mirrors.
     #[serde(skip)]
     pub mirrors: Vec<MirrorView>,
+    /// The shares, each as a line of `plinth status`.
+    #[serde(skip)]
+    pub share_summaries: Vec<String>,
     /// The counters of a few seconds ago.
     #[serde(skip)]
     pub activity: Option<std::sync::Arc<PoolActivity>>,

@@ -156,7 +156,9 @@ impl PoolCommands<'_, '_, '_> {
                 };
                 self.change_integrity(&pool.name, action)
             }
-            PoolTask::Share(name, task) => crate::share::run_task(self.session, &pool.name, &name, task),
+            PoolTask::Share(name, task) => {
+                crate::share::run_task(self.session, &pool.name, &name, task, pool.run.dry_run)
+            }
             PoolTask::Mirror(name, task) => crate::mirror::run_task(self.session, pool.name, name, task),
         }
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use ha_cluster::node::Release;
 use pool_api::operations::{PoolKind, PoolRequest};
+use pool_api::procedures::Share;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{Command, Edit, Outcome, Page, PoolActivity, PoolDetails, Query, Timing};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
@@ -237,6 +238,9 @@ impl ServedPool {
         details.problems.extend(self.members.io_problems());
         details.activity.clone_from(&self.activity);
         self.watch.describe(&mut details);
+
+        let volumes = self.pool.catalog().volumes.iter();
+        details.share_summaries = volumes.filter_map(|(name, volume)| Share::summary(name, volume)).collect();
 
         for (view, member) in details.disks.iter_mut().zip(&self.members.0) {
             view.device.clone_from(&member.path);
