@@ -395,6 +395,11 @@ fn serves_only_copy(common: &CommonArgs, device: &str) -> Result<bool> {
 }
 
 fn quorum_blocker(cluster: &ClusterStatus) -> Option<String> {
+    // The other node stays quorate if this one leaves cleanly.
+    if cluster.two_node {
+        return None;
+    }
+
     let members = || cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
     let own_votes = members().find(|node| node.id == cluster.me)?.votes;
     let remaining = cluster.quorum.total.saturating_sub(own_votes);

@@ -166,8 +166,9 @@ impl MaintenanceState {
     /// Whether new devices have appeared in the registry.
     fn detect_new_devices(&mut self, registry: &Registry) -> bool {
         let now = registry.names().into_iter().filter_map(|name| {
-            let device = Arc::downgrade(&registry.get(&name)?);
-            Some((name, device))
+            // A replica counts as new when it has been promoted.
+            let device = registry.get(&name).filter(|device| !device.is_fenced())?;
+            Some((name, Arc::downgrade(&device)))
         });
 
         let now: BTreeMap<String, Weak<dyn BlockDevice>> = now.collect();

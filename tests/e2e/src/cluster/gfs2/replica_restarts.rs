@@ -105,10 +105,6 @@ fn mounted_on_two_nodes(env: &ClusterEnv) -> Result<Gfs2Cluster<'_>> {
     mounted(env, &ClusterSpec { extra_config: TWO_NODE.into(), ..ClusterSpec::nodes(2) })
 }
 
-fn attach_single_primary(gfs2: &Gfs2Cluster<'_>) -> Result<PathBuf> {
-    Ok(gfs2.on(1).ok("plinth attach /dev/drbd1")?.trim().into())
-}
-
 /// Node 1 has a dirty page for `r1`, so node 2 must not become its primary.
 fn single_primary_stays(operator: &Operator<'_, '_>, path: &Path) -> Result<()> {
     let cached = open(path)?;
@@ -129,14 +125,17 @@ fn single_primary_stays(operator: &Operator<'_, '_>, path: &Path) -> Result<()> 
 }
 
 pub fn files_locks_and_disks_stay(env: &ClusterEnv) -> Result<()> {
-    let gfs2 = mounted_on_two_nodes(env)?;
-    let path = attach_single_primary(&gfs2)?;
-
-    let gfs2 = with_operator(gfs2, |operator| {
+    let gfs2 = with_operator(mounted_on_two_nodes(env)?, |operator| {
         locks_stay(operator).context("locks")?;
-        files_stay(operator).context("files")?;
-        single_primary_stays(operator, &path).context("a replica with one primary")
+        files_stay(operator).context("files")
     })?;
+
+    // A restart detaches an unused disk, and the daemon does not see the descriptors of the operator's user.
+    let path = PathBuf::from(gfs2.on(1).ok("plinth attach /dev/drbd1")?.trim());
+    let user = File::open(&path)?;
+    let gfs2 =
+        with_operator(gfs2, |operator| single_primary_stays(operator, &path)).context("one primary")?;
+    drop(user);
 
     gfs2.on(1).ok(CREATE_VOLUME)?;
     let mut gfs2 = disk_stays_exclusive(gfs2).context("a clustered volume")?;
@@ -230,7 +229,7 @@ fn no_new_daemon(operator: &Operator<'_, '_>) -> Result<()> {
     operator.run(|gfs2| {
         remount(gfs2, 1, &[1])?;
         ensure!(drbdadm(gfs2.on(1), "role r1")?.trim() == "Secondary/Primary", "node 1 has taken r1 back");
-        Ok(())
+        drbdadm(gfs2.on(1), "secondary r1").map(drop)
     })
 }
 

@@ -51,7 +51,10 @@ impl<'a> Operator<'_, 'a> {
     pub fn stop(&self, id: u8, options: &'static str) -> Result<()> {
         self.run(move |gfs2| {
             // Another node's restart ends before its replicas are in sync.
-            wait_until("nothing blocks the restart", || Ok(gfs2.on(id).run("plinth restart --check")?.ok()))?;
+            let check = || gfs2.on(id).ok("plinth restart --check");
+            wait_until("nothing blocks the restart", || Ok(check().is_ok()))
+                .or_else(|_| check().map(drop))?;
+
             gfs2.cluster.show(id, format!("plinth restart --prepare {options}").trim_end())?;
             gfs2.cluster.member_mut(id).node.stop()
         })
