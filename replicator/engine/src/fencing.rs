@@ -84,8 +84,11 @@ impl PeerFencing {
             cx.env.report_event(ReplicaEvent::PeerLost { resource: cx.resource.name.clone() });
         }
 
-        // The handler could power off a peer that has announced its restart. The cluster fences that peer unless it returns.
-        if is_guarded && cx.env.is_peer_restarting(&cx.resource.name) {
+        // The handler could power off a peer that is about to continue alone, or that has announced its restart. The cluster fences the
+        // latter unless it returns.
+        if is_guarded
+            && (cx.resource.guard.is_about_to_demote() || cx.env.is_peer_restarting(&cx.resource.name))
+        {
             return None;
         }
 

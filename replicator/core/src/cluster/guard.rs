@@ -155,6 +155,11 @@ impl ResourceGuard {
         Some(step)
     }
 
+    /// Whether the next step demotes this node, so that the connection has ended only in preparation for that.
+    pub fn is_about_to_demote(&self) -> bool {
+        matches!(self.steps.front(), Some(GuardStep::Demote(_)))
+    }
+
     /// Returns the reply if it may be delivered now, and otherwise holds it. An error is never held, because it guarantees nothing
     /// about the data.
     pub fn deliver_or_hold(
