@@ -253,7 +253,7 @@ impl Shares<'_> {
     }
 
     /// Sends a request that writes to a share's volume, and reports how much it has written until it has finished.
-    fn call_with_progress(&mut self, host: &String, request: &ClientRequest, share: &Share) -> Result<()> {
+    fn call_with_progress(&mut self, host: &str, request: &ClientRequest, share: &Share) -> Result<()> {
         let Shares { pools, clients, operator } = self;
         let started = Instant::now();
         let (running, finished) = channel::<()>();
@@ -269,8 +269,10 @@ impl Shares<'_> {
                     Ok(volume) => format!("{} written", tool::size::text(volume.used_bytes)),
                     Err(error) => format!("waiting for the pool ({error})"),
                 };
-                operator
-                    .progress(from_ref(host), &format!("{progress} after {} s", started.elapsed().as_secs()));
+                operator.progress(
+                    &[host.to_owned()],
+                    &format!("{progress} after {} s", started.elapsed().as_secs()),
+                );
             }
 
             call.join().map_err(|_| anyhow!("the request to {host} has panicked"))?

@@ -145,7 +145,7 @@ impl Share {
         let hosts = Vec::from_iter(writers.map(|(host, _)| host.as_str())).join(", ");
         let hosts = if hosts.is_empty() { "no host" } else { &hosts };
 
-        Some(escape_unprintable(&format!("{name}: {state}, at {mount} on {hosts}")).to_string())
+        Some(escape_unprintable(&format!("{name}: {state}, at {mount} on {hosts}")).into_owned())
     }
 
     /// `POOL/NAME`.
