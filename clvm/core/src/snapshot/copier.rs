@@ -14,11 +14,9 @@ use block::{
     Buf, Bufs, Channel, ChannelNotifier, CompletionHandler, IoError, IoErrorKind, Op, Pool, Request,
 };
 
-use crate::snapshot::exception_table::ExceptionPlan;
+use crate::snapshot::exception_table::{CopyRun, ExceptionPlan};
 use crate::snapshot::store::{CopyAdmission, CowStore};
 
-/// The maximum size of one request.
-const REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// The completion token of requests that do not carry chunk data.
 const NON_DATA_TOKEN: u64 = u64::MAX;
 
@@ -67,13 +65,6 @@ enum CopyStep {
     Flush,
     Commit,
     Invalidate(IoError),
-}
-
-/// A run of chunks that is contiguous both on the origin and in the store.
-struct CopyRun {
-    origin_chunk: u64,
-    store_chunk: u64,
-    chunks: u64,
 }
 
 struct CopyJob {
@@ -162,21 +153,7 @@ impl Copier {
 
     fn create_job(&self, mut plan: ExceptionPlan) -> (CopyJob, Vec<(u64, Request)>) {
         let chunk = self.store.chunk_bytes;
-        let max_run_chunks = (REQUEST_BYTES_MAX / chunk).max(1);
-        let mut runs: Vec<CopyRun> = Vec::new();
-
-        for &(origin_chunk, store_chunk) in &plan.pairs {
-            match runs.last_mut() {
-                Some(last)
-                    if (last.origin_chunk + last.chunks, last.store_chunk + last.chunks)
-                        == (origin_chunk, store_chunk)
-                        && last.chunks < max_run_chunks =>
-                {
-                    last.chunks += 1;
-                }
-                _ => runs.push(CopyRun { origin_chunk, store_chunk, chunks: 1 }),
-            }
-        }
+        let runs = CopyRun::combine(&plan.pairs, chunk);
 
         let unlinked_areas = std::mem::take(&mut plan.unlinked_areas);
         let areas = unlinked_areas

@@ -38,6 +38,30 @@ struct ChunkRun {
     len: u64,
 }
 
+/// The maximum size of one request that copies chunks.
+const REQUEST_BYTES_MAX: u64 = 1 << 20;
+
+/// Chunks that one request can copy, because they are contiguous both on the origin and in the store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CopyRun {
+    pub origin_chunk: u64,
+    pub store_chunk: u64,
+    pub chunks: u64,
+}
+
+impl CopyRun {
+    /// Combines pairs of origin and store chunk numbers.
+    pub fn combine(pairs: &[(u64, u64)], chunk_bytes: u64) -> Vec<CopyRun> {
+        let chunks_max = (REQUEST_BYTES_MAX / chunk_bytes).max(1) as usize;
+        let contiguous = pairs.chunk_by(|before, after| (before.0 + 1, before.1 + 1) == *after);
+
+        contiguous
+            .flat_map(|pairs| pairs.chunks(chunks_max))
+            .map(|run| CopyRun { origin_chunk: run[0].0, store_chunk: run[0].1, chunks: run.len() as u64 })
+            .collect()
+    }
+}
+
 /// Planned exceptions and the writes that they need. None of them has taken effect yet.
 #[derive(Debug)]
 pub(crate) struct ExceptionPlan {
@@ -271,23 +295,11 @@ impl ExceptionTable {
         matches
     }
 
-    /// Returns the last contiguous run of at most `max_len` exceptions: its first origin chunk, first store chunk and length.
-    pub fn last_run(&self, max_len: u64) -> Option<(u64, u64, u64)> {
-        let in_area = (self.count.checked_sub(1)?) % self.exceptions_per_area() + 1;
-        let (mut origin_chunk, mut store_chunk) = read_exception(&self.area, in_area - 1);
-        let mut len = 1;
-        while len < max_len.min(in_area) {
-            let before = read_exception(&self.area, in_area - 1 - len);
-            if (before.0.wrapping_add(1), before.1.wrapping_add(1)) != (origin_chunk, store_chunk) {
-                break;
-            }
+    /// Returns at most `max_len` of the last exceptions, all from one area, as pairs of origin and store chunk numbers.
+    pub fn last_exceptions(&self, max_len: u64) -> Vec<(u64, u64)> {
+        let in_area = self.count.checked_sub(1).map_or(0, |last| last % self.exceptions_per_area() + 1);
 
-            origin_chunk = before.0;
-            store_chunk = before.1;
-            len += 1;
-        }
-
-        Some((origin_chunk, store_chunk, len))
+        (in_area.saturating_sub(max_len)..in_area).map(|at| read_exception(&self.area, at)).collect()
     }
 
     /// Returns the offset and contents of the area without the last `len` exceptions.
@@ -302,10 +314,11 @@ impl ExceptionTable {
 
     /// Removes the last `len` exceptions from memory. Call this once their removal is on stable storage.
     pub fn remove_last(&mut self, len: u64) {
-        let Some((origin_chunk, _, found)) = self.last_run(len) else { return };
+        let exceptions = self.last_exceptions(len);
+        let found = exceptions.len() as u64;
         let area = self.area_without_last(found).1;
 
-        for origin_chunk in origin_chunk..origin_chunk + found {
+        for (origin_chunk, _) in exceptions {
             self.remove(origin_chunk);
         }
 
@@ -356,8 +369,8 @@ mod tests {
         assert_eq!((again.runs.clone(), again.next_free), (table.runs.clone(), table.next_free));
 
         // Remove all exceptions again.
-        while let Some((_, _, len)) = table.last_run(100) {
-            table.remove_last(len);
+        while table.count > 0 {
+            table.remove_last(100);
             if let Some(at) = table.last_area() {
                 assert_eq!(at, 4096);
                 assert!(!table.load_last_area(&next_area_bytes) && table.load_last_area(&commit_area));

@@ -44,10 +44,7 @@ pub fn fuzz(input: &[u8]) {
     }
 
     // Remove all exceptions, as a merge does.
-    while let Some((_, _, len)) = store.with_table(|table| table.last_run(64)) {
-        if store.with_table(|table| table.last_area()).is_some() {
-            break;
-        }
-        store.with_table(|table| table.remove_last(len));
+    while store.with_table(|table| table.last_area().is_none() && !table.last_exceptions(1).is_empty()) {
+        store.with_table(|table| table.remove_last(64));
     }
 }

@@ -1,4 +1,4 @@
-//! Mutual exclusion between a merge and user writes to the range that is being merged.
+//! Mutual exclusion between a merge and user writes to the ranges that are being merged.
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard};
@@ -11,8 +11,8 @@ pub(crate) struct MergeRangeLock(Mutex<RangeLockState>);
 
 #[derive(Debug, Default)]
 struct RangeLockState {
-    /// The range that is being merged.
-    locked: Option<Range<u64>>,
+    /// The ranges that are being merged.
+    locked: Vec<Range<u64>>,
     /// The user writes in flight.
     writes_in_flight: Slab<Range<u64>>,
     waiting: Vec<ChannelNotifier>,
@@ -32,7 +32,7 @@ fn wake_waiters(mut state: MutexGuard<'_, RangeLockState>) {
 
 impl RangeLockState {
     fn is_locked(&self, bytes: &Range<u64>) -> bool {
-        self.locked.as_ref().is_some_and(|locked| ranges_overlap(locked, bytes))
+        self.locked.iter().any(|locked| ranges_overlap(locked, bytes))
     }
 }
 
@@ -41,7 +41,7 @@ impl MergeRangeLock {
         base::lock(&self.0)
     }
 
-    /// Registers a write. If the write overlaps the range being merged, returns `None` and signals `notifier` once that range is
+    /// Registers a write. If the write overlaps a range being merged, returns `None` and signals `notifier` once that range is
     /// released.
     pub fn begin_write(&self, bytes: Range<u64>, notifier: &ChannelNotifier) -> Option<usize> {
         let mut state = self.lock_state();
@@ -63,27 +63,27 @@ impl MergeRangeLock {
         }
     }
 
-    /// Locks this range against new writes. Returns true if no write to it is in flight. Otherwise, `notifier` is signaled when
+    /// Locks these ranges against new writes. Returns true if no write to them is in flight. Otherwise, `notifier` is signaled when
     /// such a write finishes. While the merge is paused, locks nothing and returns false, and `notifier` is signaled on resume.
-    pub fn lock_range(&self, bytes: &Range<u64>, notifier: &ChannelNotifier) -> bool {
+    pub fn lock_ranges(&self, ranges: Vec<Range<u64>>, notifier: &ChannelNotifier) -> bool {
         let mut state = self.lock_state();
-        if state.is_paused && state.locked.is_none() {
+        if state.is_paused && state.locked.is_empty() {
             state.waiting.push(notifier.clone());
             return false;
         }
 
-        state.locked = Some(bytes.clone());
-        let is_free = !state.writes_in_flight.iter().any(|(_, write)| ranges_overlap(write, bytes));
+        state.locked = ranges;
+        let is_free = !state.writes_in_flight.iter().any(|(_, write)| state.is_locked(write));
         if !is_free {
             state.waiting.push(notifier.clone());
         }
         is_free
     }
 
-    /// Releases the locked range, and wakes the waiting writes.
-    pub fn unlock_range(&self) {
+    /// Releases the locked ranges, and wakes the waiting writes.
+    pub fn unlock_ranges(&self) {
         let mut state = self.lock_state();
-        state.locked = None;
+        state.locked.clear();
         wake_waiters(state);
     }
 
@@ -91,7 +91,7 @@ impl MergeRangeLock {
     pub fn pause(&self) -> bool {
         let mut state = self.lock_state();
         state.is_paused = true;
-        state.locked.is_none()
+        state.locked.is_empty()
     }
 
     /// Lets a paused merge continue.

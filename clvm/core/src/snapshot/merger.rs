@@ -5,6 +5,7 @@
 //!   block writes to the chunks ─▶ copy to origin ─▶ flush ─▶ write the area without them (FUA) ─▶ drop them ─▶ resume writes
 //! ```
 //!
+//! One step takes all exceptions of the last area, wherever their chunks are, because its cost is the flush and the FUA write.
 //! After a crash, the remaining exceptions are copied again. That is safe because nothing has written to their chunks on the
 //! origin.
 
@@ -15,15 +16,16 @@ use std::sync::Arc;
 
 use block::{
     Buf, Bufs, Channel, ChannelContext, ChannelNotifier, CompletionHandler, IoError, IoErrorKind, Notifiable,
-    Pool, Request,
+    Op, Pool, Request,
 };
 
+use crate::snapshot::exception_table::CopyRun;
 use crate::snapshot::merge_lock::MergeRangeLock;
 use crate::snapshot::merging_origin::MergingOrigin;
 use crate::snapshot::store::CowStore;
 
 /// The maximum number of bytes merged in one step. A step always merges at least one chunk.
-const STEP_BYTES: u64 = 1 << 20;
+const STEP_BYTES: u64 = 4 << 20;
 
 /// A running merge. Dropping it stops the merge.
 pub struct Merger(Rc<Inner>);
@@ -38,35 +40,30 @@ struct Inner {
     device: Rc<dyn Channel>,
     pool: Pool,
     notifier: ChannelNotifier,
-    run: Cell<Option<ExceptionRun>>,
+    /// The exceptions of the current step.
+    runs: RefCell<Vec<CopyRun>>,
     step: Cell<MergeStep>,
+    in_flight: Cell<usize>,
+    /// The first error, which ends the merge once nothing is in flight.
+    error: Cell<Option<IoError>>,
     is_stopped: Cell<bool>,
     on_done: RefCell<Option<MergeCallback>>,
-}
-
-/// A run of exceptions that is contiguous both on the origin and in the store.
-#[derive(Clone, Copy)]
-struct ExceptionRun {
-    origin_chunk: u64,
-    store_chunk: u64,
-    chunks: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MergeStep {
     /// Reading the area that holds the last exceptions.
     ReadArea,
-    /// Waiting for the in-flight writes that overlap the next run of exceptions, or for a paused merge to be resumed.
+    /// Waiting for the in-flight writes that overlap the next exceptions, or for a paused merge to be resumed.
     DrainWrites,
-    Read,
-    Write,
+    Copy,
     Flush,
     Commit,
 }
 
 impl MergingOrigin {
     /// Runs the merge on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call resumes
-    /// a stopped merge. Until then, writes to the range that was being merged are blocked. Only one thread may merge at a time.
+    /// a stopped merge. Until then, writes to the chunks that were being merged are blocked. Only one thread may merge at a time.
     ///
     /// # Errors
     /// A device cannot be opened.
@@ -85,15 +82,17 @@ impl MergingOrigin {
             device,
             pool: context.pool.clone(),
             notifier: context.notifications.notifier(),
-            run: Cell::default(),
+            runs: RefCell::default(),
             step: Cell::new(MergeStep::ReadArea),
+            in_flight: Cell::new(0),
+            error: Cell::new(None),
             is_stopped: Cell::new(false),
             on_done: RefCell::new(Some(Box::new(callback))),
         });
 
         let notifiable = Rc::downgrade(&inner);
         context.notifications.add(notifiable);
-        inner.start_next_run();
+        inner.select_exceptions();
 
         Ok(Merger(inner))
     }
@@ -107,12 +106,19 @@ impl Drop for Merger {
 }
 
 impl Inner {
-    fn send(&self, step: MergeStep, to: &Rc<dyn Channel>, mut request: Request) {
-        self.step.set(step);
+    /// Submits a request of the current step. `token` is the index of the run that it copies, if any.
+    fn send(&self, to: &Rc<dyn Channel>, token: usize, mut request: Request) {
         if let Some(me) = self.me.upgrade() {
-            request.push_frame(me, 0);
+            self.in_flight.update(|count| count + 1);
+            request.push_frame(me, token as u64);
             to.submit(request);
         }
+    }
+
+    /// Starts a step that consists of one request.
+    fn begin(&self, step: MergeStep, to: &Rc<dyn Channel>, request: Request) {
+        self.step.set(step);
+        self.send(to, 0, request);
     }
 
     fn finish(&self, result: Result<(), IoError>) {
@@ -121,108 +127,120 @@ impl Inner {
         }
     }
 
-    /// Selects the next run of exceptions, and starts merging it.
-    fn start_next_run(&self) {
+    /// Selects the next exceptions, and starts merging them.
+    fn select_exceptions(&self) {
         let chunk_bytes = self.store.chunk_bytes;
         if let Some(at) = self.store.with_table(|table| table.last_area()) {
             let area = Bufs::from_iter([self.pool.get(chunk_bytes as usize)]);
-            return self.send(MergeStep::ReadArea, &self.device, Request::read(at, area));
+            return self.begin(MergeStep::ReadArea, &self.device, Request::read(at, area));
         }
 
         let max_chunks = (STEP_BYTES / chunk_bytes).max(1);
-        let run = self.store.with_table(|table| table.last_run(max_chunks));
-        let run =
-            run.map(|(origin_chunk, store_chunk, chunks)| ExceptionRun { origin_chunk, store_chunk, chunks });
-
-        self.run.set(run);
-        match run {
-            Some(run) => self.lock_and_read(run),
-            None => {
-                self.range_lock.unlock_range();
-                self.finish(Ok(()));
-            }
+        let exceptions = self.store.with_table(|table| table.last_exceptions(max_chunks));
+        if exceptions.is_empty() {
+            self.range_lock.unlock_ranges();
+            return self.finish(Ok(()));
         }
+
+        self.runs.replace(CopyRun::combine(&exceptions, chunk_bytes));
+        self.lock_and_read();
     }
 
-    fn bytes(&self, run: ExceptionRun) -> Range<u64> {
+    fn bytes(&self, run: CopyRun) -> Range<u64> {
         let chunk_bytes = self.store.chunk_bytes;
         let volume_bytes = self.store.size_bytes;
         (run.origin_chunk.saturating_mul(chunk_bytes)).min(volume_bytes)
             ..(run.origin_chunk + run.chunks).saturating_mul(chunk_bytes).min(volume_bytes)
     }
 
-    fn lock_and_read(&self, run: ExceptionRun) {
+    fn exception_count(&self) -> u64 {
+        self.runs.borrow().iter().map(|run| run.chunks).sum()
+    }
+
+    fn lock_and_read(&self) {
         self.step.set(MergeStep::DrainWrites);
-        let bytes = self.bytes(run);
-        if !self.range_lock.lock_range(&bytes, &self.notifier) {
+        let ranges = self.runs.borrow().iter().map(|run| self.bytes(*run)).collect();
+        if !self.range_lock.lock_ranges(ranges, &self.notifier) {
             return;
         }
 
-        let len = bytes.end - bytes.start;
-        if len == 0 {
-            // The exceptions are beyond the end of a volume that has shrunk.
-            return self.commit(run);
+        self.step.set(MergeStep::Copy);
+        for (index, run) in self.runs.borrow().iter().enumerate() {
+            let bytes = self.bytes(*run);
+
+            // Exceptions may be beyond the end of a volume that has shrunk.
+            if !bytes.is_empty() {
+                let content = Bufs::from_iter([self.pool.get((bytes.end - bytes.start) as usize)]);
+                let read = Request::read(run.store_chunk * self.store.chunk_bytes, content);
+                self.send(&self.device, index, read);
+            }
         }
 
-        let content = Bufs::from_iter([self.pool.get(len as usize)]);
-        self.send(
-            MergeStep::Read,
-            &self.device,
-            Request::read(run.store_chunk * self.store.chunk_bytes, content),
-        );
+        if self.in_flight.get() == 0 {
+            self.commit();
+        }
     }
 
-    fn commit(&self, run: ExceptionRun) {
-        let (at, area) = self.store.with_table(|table| table.area_without_last(run.chunks));
+    fn commit(&self) {
+        let (at, area) = self.store.with_table(|table| table.area_without_last(self.exception_count()));
         let area = Bufs::from_iter([Buf::copy_of(&area)]);
-        self.send(MergeStep::Commit, &self.device, Request::write(at, area, true));
+        self.begin(MergeStep::Commit, &self.device, Request::write(at, area, true));
+    }
+
+    /// Continues after `request`, which was the last one of a step that has succeeded.
+    fn end_step(&self, request: &Request) {
+        match self.step.get() {
+            MergeStep::Commit => {
+                self.store.with_table(|table| table.remove_last(self.exception_count()));
+                self.range_lock.unlock_ranges();
+
+                if !self.is_stopped.get() {
+                    self.select_exceptions();
+                }
+            }
+            _ if self.is_stopped.get() => {}
+            MergeStep::ReadArea => {
+                let area = request.bufs.first().map_or(&[][..], |buf| buf);
+                if !self.store.with_table(|table| table.load_last_area(area)) {
+                    return self.finish(Err(IoErrorKind::Medium.into()));
+                }
+
+                self.select_exceptions();
+            }
+            MergeStep::Copy => self.begin(MergeStep::Flush, &self.origin, Request::flush()),
+            MergeStep::Flush => self.commit(),
+            MergeStep::DrainWrites => self.finish(Err(IoErrorKind::Other.into())),
+        }
     }
 }
 
 impl CompletionHandler for Inner {
-    fn complete(&self, _: u64, request: Request) {
-        if let Err(error) = request.result {
-            return self.finish(Err(error));
+    fn complete(&self, token: u64, request: Request) {
+        self.in_flight.update(|count| count - 1);
+        self.error.update(|first| first.or(request.result.err()));
+
+        let may_continue = self.error.get().is_none() && !self.is_stopped.get();
+        if may_continue && self.step.get() == MergeStep::Copy && request.op == Op::Read {
+            let offset = self.bytes(self.runs.borrow()[token as usize]).start;
+            return self.send(&self.origin, token as usize, Request::write(offset, request.bufs, false));
         }
-        if self.is_stopped.get() && self.step.get() != MergeStep::Commit {
+
+        // The flush must follow every write. After an error, a late write could undo what a resumed merge has allowed.
+        if self.in_flight.get() > 0 {
             return;
         }
 
-        let Some(run) = self.run.get().filter(|_| self.step.get() != MergeStep::ReadArea) else {
-            let area = request.bufs.first().map_or(&[][..], |buf| buf);
-            if !self.store.with_table(|table| table.load_last_area(area)) {
-                return self.finish(Err(IoErrorKind::Medium.into()));
-            }
-
-            return self.start_next_run();
-        };
-
-        match self.step.get() {
-            MergeStep::Read => {
-                let write = Request::write(self.bytes(run).start, request.bufs, false);
-                self.send(MergeStep::Write, &self.origin, write);
-            }
-            MergeStep::Write => self.send(MergeStep::Flush, &self.origin, Request::flush()),
-            MergeStep::Flush => self.commit(run),
-            MergeStep::Commit => {
-                self.store.with_table(|table| table.remove_last(run.chunks));
-                self.range_lock.unlock_range();
-
-                if !self.is_stopped.get() {
-                    self.start_next_run();
-                }
-            }
-            MergeStep::ReadArea | MergeStep::DrainWrites => self.finish(Err(IoErrorKind::Other.into())),
+        match self.error.get() {
+            Some(error) => self.finish(Err(error)),
+            None => self.end_step(&request),
         }
     }
 }
 
 impl Notifiable for Inner {
     fn on_notify(self: Rc<Self>) {
-        if let (MergeStep::DrainWrites, Some(run), false) =
-            (self.step.get(), self.run.get(), self.is_stopped.get())
-        {
-            self.lock_and_read(run);
+        if self.step.get() == MergeStep::DrainWrites && !self.is_stopped.get() {
+            self.lock_and_read();
         }
     }
 }

@@ -37,7 +37,7 @@ impl MergingOrigin {
         }
     }
 
-    /// Pauses the merge after the run of exceptions that it is copying. Returns true once that run has been committed. From then on
+    /// Pauses the merge after the exceptions that it is copying. Returns true once their removal has been committed. From then on
     /// the merge writes nothing, so another device may take over the origin and the store.
     pub fn pause(&self) -> bool {
         self.range_lock.pause()

@@ -1,11 +1,14 @@
 //! Tests merging a snapshot into its origin while the origin is in use, with power cuts.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
+use block::IoErrorKind;
+use world::disk::{Fault, FaultEffect, FaultScope};
 use world::each_seed;
 
 use super::*;
-use crate::snapshot::MergingOrigin;
+use crate::snapshot::{Merger, MergingOrigin};
 
 #[test]
 fn merge_resumes_after_crash_and_preserves_other_snapshots() {
@@ -34,7 +37,7 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
         }
 
         drop((origin, snapshot, stores));
-        loop {
+        for attempt in 1.. {
             host.crash();
             let stores = [host.store(1, 8).unwrap(), host.store(2, 16).unwrap()];
             let lower = Arc::new(OriginDevice::new(host.disk(0), vec![Arc::clone(&stores[1])]));
@@ -44,14 +47,14 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
 
             let on_done = Rc::clone(&outcome);
             let merger = merging.start(&host.context, move |result| on_done.set(Some(result))).unwrap();
-            let crash_step = random.next_u64() % 400;
+            let crash_step = random.next_u64() % (4 * attempt);
 
             for step in 0.. {
                 if outcome.get().is_some() || (step > crash_step && !random.next_u64().is_multiple_of(4)) {
                     break;
                 }
 
-                if random.next_u64().is_multiple_of(16) {
+                if random.next_u64().is_multiple_of(8) {
                     let (request, byte) = random_write(&mut random);
                     let range = request.offset as usize..(request.offset + request.len) as usize;
                     host.run_request(&*user, request).result.unwrap();
@@ -138,4 +141,79 @@ fn paused_merge_does_not_overwrite_writes_through_its_replacement() {
         let origin = host.origin(&[]);
         assert!(host.read_all(&*origin).unwrap() == expected, "a write was lost");
     });
+}
+
+/// A merge of 128 exceptions, of which no two are adjacent on the origin.
+struct ScatteredMerge {
+    host: SimHost,
+    expected: Vec<u8>,
+    outcome: Rc<Cell<Option<Result<(), IoError>>>>,
+    _merger: Merger,
+    /// The flushes of the origin and the writes to the store so far.
+    barriers: [BTreeSet<world::disk::OpId>; 2],
+}
+
+impl ScatteredMerge {
+    fn start() -> ScatteredMerge {
+        let mut host = SimHost::new(1, &[2 * SIZE]);
+        let expected = host.fill(&mut SeededRandom::new(1));
+        let store = host.store(1, 8).unwrap();
+        let origin = host.origin(&[Arc::clone(&store)]);
+
+        for offset in (0..SIZE).step_by(8192) {
+            host.write(&*origin, offset, &[0; 4096]).unwrap();
+        }
+
+        let outcome = Rc::new(Cell::new(None));
+        let on_done = Rc::clone(&outcome);
+        let merging = MergingOrigin::new(host.disk(0), store).unwrap();
+        let merger = merging.start(&host.context, move |result| on_done.set(Some(result))).unwrap();
+
+        ScatteredMerge { host, expected, outcome, _merger: merger, barriers: Default::default() }
+    }
+
+    /// Returns the number of each kind of barrier.
+    fn run_for_a_while(&mut self) -> [usize; 2] {
+        for _ in 0..5000 {
+            self.host.step();
+
+            for (disk, op) in [Op::Flush, Op::Write { fua: true }].into_iter().enumerate() {
+                let in_flight = self.host.disks[disk].in_flight();
+                self.barriers[disk].extend(in_flight.iter().filter(|held| held.op == op).map(|held| held.id));
+            }
+        }
+
+        self.barriers.each_ref().map(BTreeSet::len)
+    }
+
+    fn inject(&self, offset: u64, effect: FaultEffect) {
+        self.host.disks[0].inject(Fault::whole_device(FaultScope::Writes, effect).within(offset..offset + 1));
+    }
+}
+
+#[test]
+fn scattered_exceptions_share_one_flush_that_follows_all_their_writes() {
+    let mut merge = ScatteredMerge::start();
+    merge.inject(0, FaultEffect::Stall);
+    assert_eq!(merge.run_for_a_while(), [0, 0]);
+
+    merge.host.disks[0].clear_all();
+    assert_eq!((merge.run_for_a_while(), merge.outcome.get()), ([1, 1], Some(Ok(()))));
+
+    merge.host.crash();
+    let origin = merge.host.origin(&[]);
+    assert!(merge.host.read_all(&*origin).unwrap() == merge.expected);
+}
+
+#[test]
+fn failed_merge_keeps_its_exceptions_and_ends_after_its_last_write() {
+    let mut merge = ScatteredMerge::start();
+    merge.inject(0, FaultEffect::Stall);
+    merge.inject(SIZE - 8192, FaultEffect::Fail(IoErrorKind::Medium));
+    merge.run_for_a_while();
+    assert_eq!(merge.outcome.get(), None);
+
+    merge.host.disks[0].clear_all();
+    assert_eq!(merge.run_for_a_while(), [0, 0]);
+    assert!(merge.outcome.get().unwrap().is_err());
 }
