@@ -257,7 +257,7 @@ impl MetadataUpdate<'_> {
         self.with_root(volume, |update, root| MAPPING_TREE.insert(update, root, block, &mapping))
     }
 
-    /// Removes a batch of mappings in a range. Returns where to continue, or `None` if the range is done.
+    /// Removes a batch of mappings in a range. Returns the block before which it is done, or `None` if it had no mappings.
     pub fn unmap(&mut self, volume: u32, range: Range<u64>) -> MetadataResult<Option<u64>> {
         let Some(mut details) = details(self, self.superblock.details, volume)? else { return Ok(None) };
         let mut next = range.start;
@@ -286,7 +286,7 @@ impl MetadataUpdate<'_> {
 
         details.mapped = details.mapped.saturating_sub(removed as u64);
         self.set_details(volume, &details)?;
-        Ok((next < range.end).then_some(next))
+        Ok(Some(next))
     }
 
     fn check_new_device_id(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {

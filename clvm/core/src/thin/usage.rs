@@ -196,7 +196,7 @@ impl Pool {
         let gap_ends = runs.iter().map(|run| run.start).chain([u64::MAX]);
         for (start, end) in gap_starts.zip(gap_ends) {
             let mut rest = Some(start);
-            while let Some(next) = rest {
+            while let Some(next) = rest.filter(|next| *next < end) {
                 rest = self.until_done(io, |pool| {
                     pool.write().update_metadata(Purpose::Deletion, |update| update.unmap(volume, next..end))
                 })?;

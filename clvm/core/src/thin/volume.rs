@@ -19,12 +19,20 @@ pub struct ThinVolume {
     size_bytes: u64,
     origin: Option<ExternalOrigin>,
     has_durable_mappings: bool,
+    has_zeroing_discards: bool,
 }
 
 impl ThinVolume {
     /// Creates the device of the volume with this ID. The caller supplies the size, because the pool does not record it.
     pub fn new(pool: Arc<Pool>, volume: u32, size_bytes: u64) -> ThinVolume {
-        ThinVolume { pool, volume, size_bytes, origin: None, has_durable_mappings: false }
+        ThinVolume {
+            pool,
+            volume,
+            size_bytes,
+            origin: None,
+            has_durable_mappings: false,
+            has_zeroing_discards: false,
+        }
     }
 
     /// Makes writes complete only once their mappings are committed. Users that outlive this process need that, such as a mounted file
@@ -32,6 +40,15 @@ impl ThinVolume {
     #[must_use]
     pub fn with_durable_mappings(self) -> ThinVolume {
         ThinVolume { has_durable_mappings: true, ..self }
+    }
+
+    /// Makes a discard zero its whole range, as durably as a write. Otherwise, it skips partial blocks, as the kernel's does. The pool
+    /// must zero new blocks, or a write would change the unmapped sectors next to it.
+    #[must_use]
+    pub fn with_zeroing_discards(self) -> ThinVolume {
+        debug_assert!(self.pool.options.zero_new_blocks);
+
+        ThinVolume { has_zeroing_discards: true, ..self }
     }
 
     /// Sets the volume's external origin.
@@ -62,7 +79,7 @@ impl BlockDevice for ThinVolume {
         Features {
             read_only: data_device.read_only,
             discard: self.pool.options.discard,
-            discard_zeroes: false,
+            discard_zeroes: self.has_zeroing_discards,
             volatile_cache: true,
             maps: true,
             rotational: data_device.rotational,
@@ -123,7 +140,10 @@ impl Channel for ThinChannel {
             Op::Discard if !self.features.discard => {
                 self.inner.completions.push(request, Err(IoErrorKind::Unsupported.into()));
             }
-            _ => self.inner.split(request),
+            Op::Discard if self.features.discard_zeroes => {
+                self.inner.split(Op::WriteZeroes { unmap: true }, request);
+            }
+            op => self.inner.split(op, request),
         }
     }
 }

@@ -437,7 +437,9 @@ impl ThinDevices {
     /// Builds a volume's table.
     pub fn table(&self, volume: &Volume) -> PoolResult<MappingTable> {
         let thin = ThinVolume::new(Arc::clone(&self.pool), volume.device, volume.size_bytes);
-        whole_table(Arc::new(FairVolume::new(Arc::new(thin.with_durable_mappings()), &self.scheduler)))
+        let thin = thin.with_durable_mappings().with_zeroing_discards();
+
+        whole_table(Arc::new(FairVolume::new(Arc::new(thin), &self.scheduler)))
     }
 
     /// Makes both copies of these metadata blocks equal. Blocks that are free become zeroes.

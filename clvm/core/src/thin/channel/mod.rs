@@ -30,6 +30,7 @@ use self::committer::Committer;
 use self::log_writer::LogWriter;
 use crate::thin::block_bytes::BLOCK_BYTES;
 use crate::thin::layout::BlockKind;
+use crate::thin::log::Mutation;
 use crate::thin::pool::{InFlightCounts, Pool};
 use crate::thin::state::PendingMapping;
 use crate::thin::step::WaitReason;
@@ -85,6 +86,8 @@ pub(crate) struct ChannelState {
 /// A user's request with parts in flight.
 pub(crate) struct SplitRequest {
     pub request: Request,
+    /// The operation that is performed for it.
+    pub op: Op,
     pending_ops: usize,
     result: Result<(), IoError>,
     /// The request has FUA, so it ends with a commit.
@@ -248,21 +251,24 @@ impl ChannelState {
                 request.offset = at;
                 self.data.submit(request);
             }
-            _ => self.split(request),
+            _ => self.split(request.op, request),
         }
     }
 
-    /// Handles a request on the slow path, in parts.
-    pub fn split(&self, request: Request) {
-        let op = request.op;
+    /// Performs `op` for a request on the slow path, in parts.
+    pub fn split(&self, op: Op, request: Request) {
         let start = request.offset;
         let end = request.offset + request.len;
         let chunk = self.pool.chunk_bytes;
 
         // With a log, each part of a FUA write makes itself durable.
         let is_fua = op == Op::Write { fua: true } && self.log.is_none();
-        let awaits_mappings =
-            self.has_durable_mappings && !is_fua && matches!(op, Op::Write { .. } | Op::WriteZeroes { .. });
+        let changes_data = match op {
+            Op::Write { .. } => true,
+            Op::WriteZeroes { .. } => !Mutation::AcknowledgeVolatileZeroes.is_active(),
+            _ => false,
+        };
+        let awaits_mappings = self.has_durable_mappings && !is_fua && changes_data;
 
         // `part_done` queues the parts of this range, a few at a time. The rest of the request is queued below.
         let zeroing = match op {
@@ -274,6 +280,7 @@ impl ChannelState {
         // Count one extra part, so that the request cannot complete while parts are still being created.
         let split = self.splits.borrow_mut().insert(SplitRequest {
             request,
+            op,
             pending_ops: 1,
             result: Ok(()),
             is_fua,

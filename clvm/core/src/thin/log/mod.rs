@@ -32,6 +32,7 @@
 //! 10. A durable write therefore survives one corrupt block. A batch has two headers, and parity for its patches and for each whole
 //!     block that is written with FUA (parity.rs). A flush commits the other whole blocks. A patch is also in its data block.
 //! 11. A new block is logged only if the metadata has space to replay all records. Otherwise, its write waits for a commit.
+//! 12. Unmapping has no record. A request that promises zeroes therefore waits for the commit, unless it has changed no mapping.
 
 pub(crate) mod format;
 #[cfg(feature = "fuzzing")]
@@ -68,6 +69,7 @@ pub(crate) enum Mutation {
     FlushWholeBlockOnly,
     KeepOlderData,
     LogWithoutSpace,
+    AcknowledgeVolatileZeroes,
 }
 
 #[cfg(test)]

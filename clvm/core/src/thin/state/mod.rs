@@ -537,17 +537,20 @@ impl PoolState {
             return Err(WaitReason::Wakeup);
         }
         let freed_before = self.freed_total;
-        let next = self
+        let unmapped_end = self
             .update_metadata(Purpose::Discard(volume), |update| update.unmap(volume, blocks.clone()))
             .map_err(|reason| self.wait_for_growth(reason))?;
 
         if let LogMode::Open(log) = &mut self.log {
-            log.remove(volume, &(blocks.start..next.unwrap_or(blocks.end)));
+            log.remove(volume, &(blocks.start..unmapped_end.unwrap_or(blocks.end)));
         }
+
+        // A hole needs no commit, and hosts trim the same free space again and again.
+        let Some(next) = unmapped_end else { return Ok(None) };
 
         self.allocator.give_back(volume, self.freed_total - freed_before);
         self.current.changed.insert(volume);
-        Ok(next)
+        Ok((next < blocks.end).then_some(next))
     }
 
     /// Releases the reservation of a block that was not mapped.

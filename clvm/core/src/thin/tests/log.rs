@@ -58,6 +58,16 @@ impl Scenario {
         self.host.run_for_a_while();
     }
 
+    /// Discards as the volumes of a storage pool do.
+    fn discard_to_zeroes(&self, offset: u64, len: u64) {
+        let thin = crate::thin::ThinVolume::new(Arc::clone(&self.pool), 1, SIZE);
+        let thin = thin.with_durable_mappings().with_zeroing_discards();
+        let channel = block::BlockDevice::open(&thin, &self.host.threads[0]).unwrap();
+
+        let done = self.host.run_request(&*channel, Request::new(Op::Discard, offset, len));
+        assert_eq!((done.op, done.result), (Op::Discard, Ok(())));
+    }
+
     fn commit(&self) {
         self.pool.commit(&mut self.host.io()).unwrap();
     }
@@ -311,6 +321,28 @@ fn overwrite_that_races_with_a_discard_is_not_reverted() {
 }
 
 #[test]
+fn zeroing_discard_covers_partial_blocks_and_survives_a_failover() {
+    check_rule(Mutation::AcknowledgeVolatileZeroes, |scenario| {
+        scenario.run(write(0, 1, 3 * CHUNK));
+        scenario.snapshot();
+        scenario.discard_to_zeroes(CHUNK - 512, CHUNK + 1024);
+        scenario.fail_over();
+
+        let offsets = [CHUNK - 1024, CHUNK - 512, CHUNK, 2 * CHUNK, 2 * CHUNK + 512];
+        assert_eq!(offsets.map(|offset| scenario.read(offset)), [1, 0, 0, 0, 1], "wrong data");
+    });
+}
+
+#[test]
+fn zeroing_discard_of_a_hole_needs_no_commit_and_no_space() {
+    let scenario = Scenario::new();
+    let generation = scenario.pool.read().generation;
+
+    scenario.discard_to_zeroes(512, SIZE - 1024);
+    assert_eq!((scenario.pool.read().generation, scenario.pool.status().data.0), (generation, 0));
+}
+
+#[test]
 fn half_is_reused_only_after_its_writes_have_finished() {
     check_rule(Mutation::ReuseBusyHalf, |scenario| {
         let late = scenario.start_with_late_record(1, write(0, 1, 4096));
@@ -332,6 +364,7 @@ fn half_is_reused_only_after_its_writes_have_finished() {
 fn replay_leaves_committed_blocks_alone() {
     check_rule(Mutation::ReplayCommittedBlock, |scenario| {
         scenario.run(write(0, 1, 4096));
+        scenario.run(write(CHUNK, 1, 4096));
 
         // A patch is appended during the commit, so it belongs to the next epoch.
         let stall =
