@@ -164,12 +164,24 @@ const SIZE_CLASS_BYTES_MAX: usize = 8 * 1024 * 1024;
 #[derive(Default)]
 struct FreePages {
     free: RefCell<[Vec<Pages>; SIZE_CLASSES]>,
+    /// How many buffers of each size class have stayed free since [`Pool::release_unused`].
+    unused: [Cell<usize>; SIZE_CLASSES],
     /// The total capacity of the buffers in use.
     used: Cell<usize>,
     reserve: Cell<Option<&'static PageReserve>>,
 }
 
 impl FreePages {
+    #[inline]
+    fn take(&self, size_class: usize) -> Option<Pages> {
+        let mut free = self.free.borrow_mut();
+        let free = free.get_mut(size_class)?;
+        let pages = free.pop();
+
+        self.unused[size_class].update(|unused| unused.min(free.len()));
+        pages
+    }
+
     fn put(&self, pages: Pages) {
         let n = pages.len();
         self.used.set(self.used.get().saturating_sub(n * PAGE_BYTES));
@@ -202,9 +214,7 @@ impl Pool {
         let size_class = pages.trailing_zeros() as usize;
         self.0.used.set(self.0.used.get() + pages * PAGE_BYTES);
 
-        let memory =
-            if size_class < SIZE_CLASSES { self.0.free.borrow_mut()[size_class].pop() } else { None };
-        let pages = memory.unwrap_or_else(|| self.allocate_pages(pages));
+        let pages = self.0.take(size_class).unwrap_or_else(|| self.allocate_pages(pages));
         Buf { pages, start: 0, len, owner: Some(Rc::clone(&self.0)) }
     }
 
@@ -234,6 +244,18 @@ impl Pool {
         for size_class in self.0.free.borrow_mut().iter_mut() {
             *size_class = Vec::new();
         }
+    }
+
+    /// Releases the free buffers that were not needed since the last call, and returns their total size.
+    pub fn release_unused(&self) -> usize {
+        let before = self.free_bytes();
+
+        for (free, unused) in self.0.free.borrow_mut().iter_mut().zip(&self.0.unused) {
+            free.drain(..unused.get().min(free.len()));
+            unused.set(free.len());
+        }
+
+        before - self.free_bytes()
     }
 
     /// Returns the total capacity of the buffers in use. Memory limits are checked against this value.
@@ -277,6 +299,17 @@ mod tests {
         drop(b);
         pool.trim();
         assert_eq!(pool.free_bytes(), 0);
+    }
+
+    #[test]
+    fn only_buffers_that_stayed_free_are_released() {
+        let pool = Pool::default();
+        drop([(); 4].map(|()| pool.get(PAGE_BYTES)));
+        assert_eq!(pool.release_unused(), 0);
+
+        drop(pool.get(PAGE_BYTES));
+        assert_eq!(pool.release_unused(), 3 * PAGE_BYTES);
+        assert_eq!((pool.release_unused(), pool.free_bytes()), (PAGE_BYTES, 0));
     }
 
     #[test]

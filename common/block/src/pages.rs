@@ -1,5 +1,6 @@
 //! The memory behind buffers, which comes from the allocator or from a [`PageReserve`].
 
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard};
 
@@ -61,8 +62,7 @@ impl DerefMut for Pages {
 
 type FreeLists = [Vec<&'static mut [Page]>; SIZE_CLASSES];
 
-/// Special memory, such as huge pages, that the allocator does not provide. The pools of all threads share it. A reserve never
-/// frees its memory.
+/// Special memory, such as huge pages, that the allocator does not provide. The pools of all threads share it.
 pub struct PageReserve {
     grow: fn() -> Option<&'static mut [u8]>,
     free: Mutex<FreeLists>,
@@ -87,6 +87,26 @@ impl PageReserve {
         })?;
 
         Some(Pages::Reserved(ReservedPages { pages, owner: self }))
+    }
+
+    /// Forgets the memory from each call of `grow` that is completely free, and returns its addresses. `grow` must return `unit_bytes`
+    /// at a multiple of that size.
+    pub fn remove_free_units(&self, unit_bytes: usize) -> Vec<usize> {
+        let unit_of = |piece: &[Page]| piece.as_ptr().addr() / unit_bytes * unit_bytes;
+        let mut removed = Vec::new();
+
+        for pieces in self.lock().iter_mut() {
+            let mut free_bytes = BTreeMap::<usize, usize>::new();
+            for piece in pieces.iter() {
+                *free_bytes.entry(unit_of(piece)).or_default() += piece.len() * PAGE_BYTES;
+            }
+
+            free_bytes.retain(|_, bytes| *bytes == unit_bytes);
+            pieces.retain(|piece| !free_bytes.contains_key(&unit_of(piece)));
+            removed.extend(free_bytes.keys());
+        }
+
+        removed
     }
 
     fn lock(&self) -> MutexGuard<'_, FreeLists> {

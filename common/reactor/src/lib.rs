@@ -30,6 +30,7 @@ mod huge_pages;
 mod kernel_support;
 mod liveness;
 mod mailbox;
+pub mod memory;
 mod message;
 pub mod net;
 mod offload;

@@ -208,9 +208,13 @@ fn run(service: &service::StartingDaemon, arguments: Arguments) -> anyhow::Resul
     let _notifiers = supervisor::start(&daemon.subsystems)?;
     let alerts = daemon.subsystems.start_alerts()?;
     let retries = daemon.subsystems.retry_failed_starts()?;
+    let memory = runtime::task::Worker::every("release-memory", reactor::memory::RELEASE_INTERVAL, || {
+        reactor::memory::release_dropped_buffers();
+        std::ops::ControlFlow::Continue(())
+    })?;
     let result = shutdown.wait();
 
-    drop((alerts, retries));
+    drop((alerts, retries, memory));
     notify::stopping();
     daemon.stop(Duration::from_secs(arguments.stop_timeout))?;
     watchdog.into_iter().for_each(WatchdogFeeder::disarm);

@@ -22,6 +22,7 @@ use crate::clock;
 use crate::file_table::FileTable;
 use crate::handle::Handle;
 use crate::mailbox::{Mailbox, WakeFd};
+use crate::memory::BufferSweep;
 use crate::message::{Message, SocketAddress, vector};
 use crate::offload::OffloadResult;
 use crate::open_file::job::FileJob;
@@ -130,6 +131,7 @@ pub struct Ring {
     pub(crate) pipes: Rc<PipePool>,
     /// The total idle time in nanoseconds.
     total_idle_ns: Cell<u64>,
+    buffer_sweep: BufferSweep,
 }
 
 impl Ring {
@@ -172,6 +174,7 @@ impl Ring {
             writer_results: RefCell::default(),
             pipes: Rc::default(),
             total_idle_ns: Cell::default(),
+            buffer_sweep: BufferSweep::new(),
         });
 
         *this.offloaded.borrow_mut() = Some(Mailbox::new(&this, base::limits::MAILBOX_MAX));
@@ -453,6 +456,7 @@ impl Ring {
 
     fn wait(&self, until: Mono) -> io::Result<()> {
         let began = clock::now();
+        self.buffer_sweep.poll(self.pool(), began);
         self.wait_count.set(self.wait_count.get().wrapping_add(1));
 
         let retries_spin = self.average_idle_ns.get() < SPIN_NS_MAX * 3
@@ -466,7 +470,7 @@ impl Ring {
             return Ok(());
         }
 
-        let timeout = until.since(clock::now());
+        let timeout = self.buffer_sweep.limit_sleep(self.pool(), until).since(clock::now());
         if !timeout.is_zero() {
             self.submit(1, Some(timeout))?;
         }
