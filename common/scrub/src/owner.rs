@@ -78,6 +78,9 @@ pub trait Replica {
     /// Whether the peer's data may replace this node's when an administrator accepts their differences.
     fn yields_to_peer(&self) -> bool;
 
+    /// Sends the disk's status to the peer now, instead of with the next periodic report.
+    fn report_status(&self);
+
     /// Writes a new stamp to the replica's metadata.
     fn set_stamp(&self, stamp: u64);
 }

@@ -452,6 +452,11 @@ impl<'a> Thread<'a> {
             tracing::info!(disk = %self.name, bad_blocks, "the scrub has finished");
             self.pass = None;
             self.publish();
+
+            // A command on the other node may be waiting for this.
+            if let Some(replica) = self.owner.replica() {
+                replica.report_status();
+            }
         }
         Ok(true)
     }
@@ -493,5 +498,78 @@ impl<'a> Thread<'a> {
         errors
             .find(|error: &IoError| !is_mismatch(error))
             .map_or(Ok(()), |error| Err(io::Error::other(error)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Sender, channel};
+
+    use block::MemoryDevice;
+    use checksums::WindowSums;
+
+    use super::*;
+    use crate::{CheckedDisk, ChecksumFiles, Replica, Settings};
+
+    /// A replica without a peer, which passes on its reports.
+    struct LoneReplica(Sender<()>);
+
+    impl DiskOwner for LoneReplica {
+        fn allocation(&self, from: u64) -> Option<Allocation> {
+            Some(Allocation::full(from))
+        }
+
+        fn replica(&self) -> Option<&dyn Replica> {
+            Some(self)
+        }
+    }
+
+    impl Replica for LoneReplica {
+        fn repair(&self, _: Vec<Range<u64>>, _: &dyn Fn() -> bool) {}
+
+        fn peer_sums(&self, _: u64) -> Option<WindowSums> {
+            None
+        }
+
+        fn size_bytes(&self) -> u64 {
+            u64::MAX
+        }
+
+        fn has_trusted_peer(&self) -> bool {
+            false
+        }
+
+        fn defers_scrub(&self) -> bool {
+            false
+        }
+
+        fn yields_to_peer(&self) -> bool {
+            false
+        }
+
+        fn report_status(&self) {
+            self.0.send(()).unwrap();
+        }
+
+        fn set_stamp(&self, _: u64) {}
+    }
+
+    #[test]
+    fn finished_scrub_is_reported_to_the_peer() {
+        let directory = tempfile::tempdir().unwrap();
+        let bytes = 8 << 20;
+        let disk = CheckedDisk { device: Arc::new(MemoryDevice::new(bytes, 512)), uncached: None, bytes };
+        let store = ChecksumFiles::of_replica(directory.path(), "r0", 0).open(&disk, 0).unwrap();
+
+        let (sender, reports) = channel();
+        let scrubber = start("r0".into(), store, Box::new(LoneReplica(sender))).unwrap();
+        scrubber.schedule(Settings::default());
+
+        reports.recv_timeout(Duration::from_secs(60)).unwrap();
+        let status = scrubber.status();
+        assert!(status.scrub_remaining_bytes == 0 && status.last_scrub.is_some(), "{status:?}");
+
+        scrubber.stop();
+        assert!(scrubber.wait(Duration::from_secs(60)));
     }
 }

@@ -116,6 +116,13 @@ impl Replica for VolumeHandle {
         self.call(|checksums| checksums.state().role) == Some(Role::Secondary)
     }
 
+    fn report_status(&self) {
+        self.call_resource(|router, number| {
+            router.send_integrity_report(number);
+            Some(())
+        });
+    }
+
     fn set_stamp(&self, stamp: u64) {
         self.call(move |checksums| checksums.advance_stamp(stamp));
     }
