@@ -1,6 +1,7 @@
 //! Synchronous access to a block device, for tools, metadata and tests.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,12 +21,17 @@ pub struct BlockingDevice {
 }
 
 #[derive(Default)]
-struct CompletionSink(RefCell<Vec<Request>>);
+struct CompletionSink(RefCell<BTreeMap<u64, Request>>);
 
 impl CompletionHandler for CompletionSink {
-    fn complete(&self, _: u64, request: Request) {
-        self.0.borrow_mut().push(request);
+    fn complete(&self, index: u64, request: Request) {
+        self.0.borrow_mut().insert(index, request);
     }
+}
+
+fn into_data(mut read: Request) -> Result<Buf, IoError> {
+    read.result?;
+    read.bufs.pop().ok_or(IoErrorKind::Other.into())
 }
 
 impl BlockingDevice {
@@ -46,9 +52,19 @@ impl BlockingDevice {
 
     /// Reads `len` bytes at `offset`.
     pub fn read(&self, offset: u64, len: usize) -> Result<Buf, IoError> {
-        let mut done =
-            self.run(Request::read(offset, std::iter::once(self.ring.pool().get(len)).collect()))?;
-        done.bufs.pop().ok_or(IoErrorKind::Other.into())
+        self.run(self.read_request(offset, len)).and_then(into_data)
+    }
+
+    /// Reads each offset and length, concurrently.
+    pub fn read_all(&self, ranges: &[(u64, usize)]) -> Vec<Result<Buf, IoError>> {
+        match self.wait_for(ranges.iter().map(|&(offset, len)| self.read_request(offset, len))) {
+            Ok(reads) => reads.into_iter().map(into_data).collect(),
+            Err(error) => ranges.iter().map(|_| Err(error)).collect(),
+        }
+    }
+
+    fn read_request(&self, offset: u64, len: usize) -> Request {
+        Request::read(offset, std::iter::once(self.ring.pool().get(len)).collect())
     }
 
     /// Writes `data` at `offset`.
@@ -92,17 +108,18 @@ impl BlockingDevice {
         self.wait_for(requests)?.iter().try_for_each(|done| done.result)
     }
 
+    /// Returns the completed requests in their original order.
     fn wait_for(&self, requests: impl IntoIterator<Item = Request>) -> Result<Vec<Request>, IoError> {
         let mut count = 0;
         for mut request in requests {
-            request.push_frame(Rc::clone(&self.sink) as Rc<dyn CompletionHandler>, 0);
+            request.push_frame(Rc::clone(&self.sink) as Rc<dyn CompletionHandler>, count as u64);
             self.channel.submit(request);
             count += 1;
         }
 
         let waited = self.wait_for_completions(count);
         self.ring.pause_notifications();
-        waited.map(|()| self.sink.0.take())
+        waited.map(|()| self.sink.0.take().into_values().collect())
     }
 
     fn wait_for_completions(&self, count: usize) -> Result<(), IoError> {

@@ -382,6 +382,10 @@ impl DiskIo for PoolDisk {
         self.blocking.read(offset, len)
     }
 
+    fn read_all(&self, ranges: &[(u64, usize)]) -> Vec<Result<Buf, IoError>> {
+        self.blocking.read_all(ranges)
+    }
+
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), IoError> {
         self.blocking.write(offset, bytes, false)
     }

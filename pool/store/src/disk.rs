@@ -19,6 +19,10 @@ pub(crate) const BLOCK_BYTES: u64 = 4096;
 pub trait DiskIo {
     /// Reads whole blocks.
     fn read(&self, offset: u64, len: usize) -> Result<Buf, IoError>;
+    /// Reads whole blocks at several offsets, in any order. Returns one result for each.
+    fn read_all(&self, ranges: &[(u64, usize)]) -> Vec<Result<Buf, IoError>> {
+        ranges.iter().map(|&(offset, len)| self.read(offset, len)).collect()
+    }
     /// Writes whole blocks.
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), IoError>;
     /// Writes whole blocks at several offsets, in any order.

@@ -128,6 +128,19 @@ impl DiskIo for DiskSet {
         self.route(address).and_then(|(io, offset)| io.read(offset, len))
     }
 
+    fn read_all(&self, ranges: &[(u64, usize)]) -> Vec<Result<Buf, IoError>> {
+        let mut groups: BTreeMap<_, _> = by_disk(ranges)
+            .into_iter()
+            .filter_map(|(index, ranges)| Some((index, self.member(index)?.io.read_all(&ranges).into_iter())))
+            .collect();
+
+        let result = |&(address, _): &(u64, usize)| {
+            let next = groups.get_mut(&split(address).0).and_then(Iterator::next);
+            next.unwrap_or(Err(IoErrorKind::OutOfRange.into()))
+        };
+        ranges.iter().map(result).collect()
+    }
+
     fn write(&self, address: u64, bytes: &[u8]) -> Result<(), IoError> {
         self.route(address).and_then(|(io, offset)| io.write(offset, bytes))
     }

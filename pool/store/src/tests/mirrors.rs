@@ -531,3 +531,45 @@ fn transfer_replaces_damaged_parts_of_the_copy() {
         assert_eq!(own.sites[0].contents(), own.sites[1].contents());
     }
 }
+
+#[test]
+fn scattered_changes_are_read_and_written_concurrently() {
+    let mut own = Simulation::new(0, None);
+    let change = |site: &Site, byte| {
+        for chunk in [0, 2, 1] {
+            site.node.volume("db").write(chunk * CHUNK, &[byte; 4096]).unwrap();
+            site.node.volume("db").write(chunk * CHUNK + 8192, &[byte; 4096]).unwrap();
+        }
+    };
+    change(&own.sites[0], 1);
+    own.replicate().unwrap();
+    change(&own.sites[0], 2);
+
+    let [source, destination] = &mut own.sites;
+    let round_trips = std::cell::Cell::new([0; 2]);
+    let counted = |site: &mut Site, session: &mut TransferSession, request: TransferRequest| {
+        let is_write = matches!(&request, TransferRequest::Write(batch) if !batch.extents.is_empty());
+        let before = ROUND_TRIPS.get();
+        let reply = site.transfer(session, request);
+
+        let count = ROUND_TRIPS.get() - before;
+        match &reply {
+            Ok(TransferReply::Batch(batch)) if !batch.extents.is_empty() => {
+                assert_eq!(batch.extents.len(), 6);
+                round_trips.update(|[_, writes]| [count, writes]);
+            }
+            _ if is_write => round_trips.update(|[reads, _]| [reads, count]),
+            _ => {}
+        }
+        reply
+    };
+
+    let [mut sending, mut receiving] = [session(), session()];
+    let mut from = LocalEndpoint::new(|request| counted(source, &mut sending, request));
+    let mut to = LocalEndpoint::new(|request| counted(destination, &mut receiving, request));
+    replicate(&mut from, &mut to, SyncMode::Resume, Verification::None, |_, _| {}).unwrap();
+
+    // The receiver reads back what it has written.
+    assert_eq!(round_trips.get(), [1, 2]);
+    assert_eq!(source.contents(), destination.contents());
+}

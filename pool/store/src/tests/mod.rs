@@ -84,6 +84,11 @@ impl CompletionHandler for Completion {
     }
 }
 
+thread_local! {
+    /// How often any handle has waited for its requests.
+    static ROUND_TRIPS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
+}
+
 /// A handle to the disk or to a volume.
 struct Handle(Rc<dyn Channel>, Rc<ChannelContext>);
 
@@ -106,7 +111,14 @@ impl Handle {
     }
 
     fn run(&self, request: Request) -> Result<Request, IoError> {
-        self.wait(&self.start(request))
+        self.run_all([request]).remove(0)
+    }
+
+    fn run_all(&self, requests: impl IntoIterator<Item = Request>) -> Vec<Result<Request, IoError>> {
+        ROUND_TRIPS.set(ROUND_TRIPS.get() + 1);
+        let started = Vec::from_iter(requests.into_iter().map(|request| self.start(request)));
+
+        started.iter().map(|completion| self.wait(completion)).collect()
     }
 }
 
@@ -120,6 +132,16 @@ impl DiskIo for Handle {
     }
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), IoError> {
         self.run(write_request(offset, bytes)).map(drop)
+    }
+    fn read_all(&self, ranges: &[(u64, usize)]) -> Vec<Result<Buf, IoError>> {
+        let read = |&(offset, len): &(u64, usize)| Request::read(offset, Bufs::from_iter([Buf::zeroed(len)]));
+
+        self.run_all(ranges.iter().map(read)).into_iter().map(|done| Ok(done?.bufs.remove(0))).collect()
+    }
+    fn write_all(&self, writes: &[(u64, &[u8])]) -> Result<(), IoError> {
+        let done = self.run_all(writes.iter().map(|(offset, bytes)| write_request(*offset, bytes)));
+
+        done.into_iter().try_for_each(|done| done.map(drop))
     }
     fn flush(&self) -> Result<(), IoError> {
         self.run(Request::flush()).map(drop)

@@ -419,19 +419,27 @@ impl ThinDevices {
         translate(&self.areas.data, first * self.chunk_bytes, count * self.chunk_bytes)
     }
 
-    /// Reads consecutive chunks of the pool, which must belong to a snapshot.
-    pub fn read_chunks(&self, first: u64, count: u64) -> Result<Vec<u8>, IoError> {
-        if self.pool.is_lost(first..first + count) {
-            return Err(IoErrorKind::Medium.into());
-        }
+    /// Reads runs of the pool's chunks concurrently. They must belong to a snapshot.
+    pub fn read_runs(&self, runs: &[Range<u64>]) -> Vec<Result<Vec<u8>, IoError>> {
+        let parts = |run: &Range<u64>| self.disk_ranges(run.start, run.end - run.start);
+        let ranges = runs.iter().flat_map(parts).map(|part| (part.start, (part.end - part.start) as usize));
+        let mut reads = self.io.read_all(&Vec::from_iter(ranges)).into_iter();
 
-        let mut data = Vec::new();
-        for range in self.disk_ranges(first, count) {
-            data.extend_from_slice(&self.io.read(range.start, (range.end - range.start) as usize)?);
-        }
+        let assemble = |run: &Range<u64>| {
+            let reads = Vec::from_iter(reads.by_ref().take(parts(run).count()));
+            if self.pool.is_lost(run.clone()) {
+                return Err(IoErrorKind::Medium.into());
+            }
 
-        let is_complete = data.len() as u64 == count * self.chunk_bytes;
-        if is_complete { Ok(data) } else { Err(IoErrorKind::OutOfRange.into()) }
+            let mut data = Vec::new();
+            for read in reads {
+                data.extend_from_slice(&read?);
+            }
+
+            let is_complete = data.len() as u64 == (run.end - run.start) * self.chunk_bytes;
+            if is_complete { Ok(data) } else { Err(IoErrorKind::OutOfRange.into()) }
+        };
+        runs.iter().map(assemble).collect()
     }
 
     /// Builds a volume's table.

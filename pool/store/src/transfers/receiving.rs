@@ -22,6 +22,7 @@ pub(super) fn no_space() -> PoolError {
 }
 
 pub(super) fn apply(device: &dyn DiskIo, batch: &Batch, mut data: &[u8]) -> Result<(), IoError> {
+    let mut writes = Vec::new();
     for extent in &batch.extents {
         if extent.is_zero {
             device.zero(extent.offset, extent.len)?;
@@ -30,12 +31,19 @@ pub(super) fn apply(device: &dyn DiskIo, batch: &Batch, mut data: &[u8]) -> Resu
 
         let (part, rest) = data.split_at(extent.len as usize);
         data = rest;
-        device.write(extent.offset, part)?;
+        writes.push((extent.offset, part));
+    }
 
-        if *device.read(extent.offset, part.len())? != *part {
-            return Err(IoError::at(IoErrorKind::Medium, extent.offset));
+    // The extents do not overlap, so their order does not matter.
+    device.write_all(&writes)?;
+
+    let ranges = Vec::from_iter(writes.iter().map(|(offset, part)| (*offset, part.len())));
+    for ((offset, part), read) in writes.into_iter().zip(device.read_all(&ranges)) {
+        if *read? != *part {
+            return Err(IoError::at(IoErrorKind::Medium, offset));
         }
     }
+
     Ok(())
 }
 

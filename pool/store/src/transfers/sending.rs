@@ -18,7 +18,6 @@ const DELTA_STEPS_MAX: usize = 256;
 /// A chunk of a volume, with its chunks of the pool in the snapshot and in the base.
 type ChangedChunk = (u64, [Option<u64>; 2]);
 
-#[derive(Default)]
 struct Changes {
     extents: Vec<Extent>,
     data: Vec<u8>,
@@ -257,22 +256,30 @@ impl TransferStep<'_> {
 
     fn read_chunks(&self, chunks: &[ChangedChunk]) -> Result<Changes, IoError> {
         let chunk_bytes = self.storage.thin().chunk_bytes;
-        let mut changes = Changes::default();
+        let mut changes = Changes { extents: Vec::new(), data: Vec::with_capacity(BATCH_BYTES_MAX) };
 
         // The chunks of a run are consecutive in the pool, or unmapped, in the snapshot and likewise in the base.
-        for run in chunks.chunk_by(|(_, a), (_, b)| a.map(|data| data.map(|data| data + 1)) == *b) {
+        let runs =
+            Vec::from_iter(chunks.chunk_by(|(_, a), (_, b)| a.map(|data| data.map(|data| data + 1)) == *b));
+        let mapped = runs.iter().filter(|run| run[0].1[0].is_some());
+        let wanted = mapped
+            .flat_map(|run| run[0].1.into_iter().flatten().map(|first| first..first + run.len() as u64));
+        let mut reads = self.storage.thin().read_runs(&Vec::from_iter(wanted)).into_iter();
+        let mut next_read = || reads.next().unwrap_or(Err(IoErrorKind::Other.into()));
+
+        for run in runs {
             let [new, old] = run[0].1;
-            let Some(new) = new else {
+            if new.is_none() {
                 for (chunk, _) in run {
                     changes.push(chunk * chunk_bytes, chunk_bytes, None);
                 }
                 continue;
-            };
+            }
 
-            let data = self.storage.thin().read_chunks(new, run.len() as u64)?;
+            let data = next_read()?;
 
             // If the base is unreadable, whole chunks are sent.
-            let previous = old.and_then(|old| self.storage.thin().read_chunks(old, run.len() as u64).ok());
+            let previous = old.and_then(|_| next_read().ok());
             let step = if previous.is_some() { EXTENT_ALIGNMENT } else { chunk_bytes };
             for (at, part) in (0..).step_by(step as usize).zip(data.chunks(step as usize)) {
                 let is_unchanged = match &previous {

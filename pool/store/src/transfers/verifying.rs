@@ -45,9 +45,12 @@ impl TransferStep<'_> {
 
         while next < end {
             let delta = self.storage.thin().delta(device, None, next)?;
-            for (chunk, [data, _]) in delta.blocks.range(..end) {
-                let Some(data) = *data else { continue };
-                match self.storage.thin().read_chunks(data, 1) {
+            let mapped = delta.blocks.range(..end).filter_map(|(chunk, [data, _])| Some((*chunk, (*data)?)));
+            let (chunks, runs): (Vec<_>, Vec<_>) =
+                mapped.map(|(chunk, data)| (chunk, data..data + 1)).unzip();
+
+            for (chunk, read) in chunks.into_iter().zip(self.storage.thin().read_runs(&runs)) {
+                match read {
                     Ok(bytes) => {
                         unit[(chunk * chunk_bytes - offset) as usize..][..bytes.len()]
                             .copy_from_slice(&bytes);
