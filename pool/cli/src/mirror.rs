@@ -24,7 +24,8 @@ use crate::session::{self, PROBLEM_EXIT_CODE, Session, fields, joined};
 
 /// A command stops waiting for a transfer that has failed without progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 const STILL_MAPPED: &str =
     "the changes so far were copied, but the volumes are still mapped at the other site; unmap them there";
 
@@ -267,7 +268,8 @@ impl Site<'_, '_, '_> {
     fn sync(&mut self, mode: SyncMode) -> Result<()> {
         let request = SyncRequest { mirror: self.1.name.clone(), ticket: SystemEntropy.next_u64(), mode };
         let progress = self.0.progress("copy the volumes");
-        let mut last_progress = Instant::now();
+        let started = Instant::now();
+        let mut last_progress = started;
         let mut has_warned = false;
 
         while !self.0.client.send(&self.1.pool, typed::SyncMirror(request.clone()))? {
@@ -288,7 +290,8 @@ impl Site<'_, '_, '_> {
                 None => last_progress = Instant::now(),
             }
 
-            std::thread::sleep(POLL_INTERVAL);
+            // Most incremental transfers are shorter than the longest interval.
+            std::thread::sleep((started.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
         }
 
         progress.done();
