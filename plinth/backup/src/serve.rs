@@ -1,10 +1,9 @@
 //! The node daemon's side of backup and restore. It runs on the thread of the command's connection.
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use base::bytes::is_zero;
@@ -13,14 +12,12 @@ use block::{BlockDevice, IoError, IoErrorKind, Op};
 use clvm_engine::backup_restore::{BackupCoordinator, RestoreCoordinator, VolumeAdmin, VolumeChange};
 use clvm_engine::{VolumeEngine, VolumeError};
 use reactor::BlockingDevice;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use runtime::control::DataSocket;
 use sha2::{Digest, Sha256};
 
 use crate::admin_helper::AdminHelper;
 use crate::api::{BackupPrepared, BackupRequest, IO_CHUNK_BYTES, PROCEED_BYTE, RestoreRequest};
 
-/// How long the daemon waits for the command to connect to its data socket.
-const CONNECT_TIMEOUT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 /// The interval at which all nodes are asked whether the snapshot is still valid.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,34 +30,12 @@ fn accept_data_connection(
     root: &Root,
     report_socket: &mut dyn FnMut(&Path),
 ) -> Result<UnixStream, VolumeError> {
-    static COUNT: AtomicU64 = AtomicU64::new(0);
+    let accepted = DataSocket::bind(root).and_then(|socket| {
+        report_socket(socket.path());
+        socket.accept()
+    });
 
-    let path =
-        std::path::absolute(root.join(format!("/run/plinth/io.{}", COUNT.fetch_add(1, Ordering::Relaxed))));
-    let path = path.map_err(|e| VolumeError::new(e.to_string()))?;
-
-    let mut accept = || -> io::Result<UnixStream> {
-        // Remove a socket left by a daemon that was killed.
-        let _ = std::fs::remove_file(&path);
-        let listener = UnixListener::bind(&path)?;
-        report_socket(&path);
-
-        if rustix::io::retry_on_intr(|| {
-            poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&CONNECT_TIMEOUT))
-        })? == 0
-        {
-            return Err(ErrorKind::TimedOut.into());
-        }
-
-        let (stream, _) = listener.accept()?;
-        let user = rustix::net::sockopt::socket_peercred(&stream)?.uid;
-        let is_allowed = user.is_root() || user == rustix::process::geteuid();
-        if is_allowed { Ok(stream) } else { Err(ErrorKind::PermissionDenied.into()) }
-    };
-
-    let accepted = accept();
-    let _ = std::fs::remove_file(&path);
-    accepted.map_err(|e| VolumeError::new(format!("{}: {e}", path.display())))
+    accepted.map_err(|e| VolumeError::new(e.to_string()))
 }
 
 /// Logs the outcome and builds the reply to the command.

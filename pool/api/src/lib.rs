@@ -13,6 +13,7 @@ pub mod procedures;
 pub mod rest;
 mod routes;
 mod tokens;
+pub mod transfer_socket;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -147,6 +148,11 @@ impl PoolClient {
 
     /// Sends an operation to the local daemon. This checks no credentials.
     pub fn call<O: Operation>(&self, request: &O::Request) -> PoolResult<O::Reply> {
+        self.try_call::<O>(request)?.map_err(call_error)
+    }
+
+    /// The inner error is the daemon's, or that of the connection to it.
+    fn try_call<O: Operation>(&self, request: &O::Request) -> PoolResult<Result<O::Reply, CallError>> {
         let Transport::Daemon(root, _) = &self.transport else { return Err(requires_storage_node()) };
         let deadline = Instant::now() + self.retry_timeout;
 
@@ -159,7 +165,7 @@ impl PoolClient {
                 {
                     std::thread::sleep(RETRY_DELAY);
                 }
-                reply => return reply.map_err(call_error),
+                reply => return Ok(reply),
             }
         }
     }

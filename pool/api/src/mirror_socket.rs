@@ -5,11 +5,13 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use pool_catalog::mirrors::OutgoingSettings;
+use pool_catalog::stream::{TransferReply, TransferRequest};
 use pool_catalog::{ErrorKind, PoolResult, Secret};
 use reactor::SystemEntropy;
 use rustix::net::sockopt;
 
-use crate::mirror::Link;
+use crate::mirror::{Link, Requester};
+use crate::transfer_socket::is_readable;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,6 +90,24 @@ impl Write for MirrorSocket {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+impl Requester for Link<MirrorSocket> {
+    fn has_request(&self) -> bool {
+        is_readable(&self.stream.socket)
+    }
+
+    fn read_request(&mut self) -> PoolResult<TransferRequest> {
+        self.read_message()
+    }
+
+    /// An error ends the connection.
+    fn write_reply(&mut self, reply: PoolResult<TransferReply>) -> PoolResult {
+        self.write_message(&reply)?;
+
+        // Closing with unread requests would reset the connection, and could discard the reply.
+        reply.map(drop).inspect_err(|_| drop(io::copy(&mut self.stream, &mut io::sink())))
     }
 }
 

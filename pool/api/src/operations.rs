@@ -1,11 +1,12 @@
 //! The pools' operations on the control socket.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pool_catalog::PoolResult;
 use pool_catalog::api::{Caller, Command, Outcome, PoolUsage};
 use pool_catalog::directory::AccessChange;
-use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
+use pool_catalog::stream::{TransferReply, TransferRequest, TransferScope, TransferSession};
 use runtime::control;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -32,7 +33,9 @@ control::operations! {
     ManageDisk = "pool.disk": DiskRequest => PoolResult<Outcome>;
     /// Erases a further part of a disk that a pool has given up. Any other disk counts as completely erased, and is not changed.
     ContinueErasure = "pool.continue_erasure": String => PoolResult<EraseProgress>;
-    /// Performs a step of a backup or restore in a pool that this node serves. The caller keeps the session.
+    /// Starts a backup or restore in a pool that this node serves, and returns the path of its [data socket](crate::transfer_socket).
+    OpenTransfer = "pool.open_transfer": NewTransfer => PoolResult<PathBuf>;
+    /// Performs one step of it instead, if the command or the daemon is of release 0.4. The caller keeps the session.
     Transfer = "pool.transfer": (String, TransferSession, TransferRequest) => PoolResult<(TransferSession, TransferReply)>;
     /// Formats a shared disk, and returns the UUID of the new pool.
     FormatShared = "pool.format_shared": SharedDisk => PoolResult<String>;
@@ -44,6 +47,17 @@ control::operations! {
     FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
     ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
+}
+
+/// A backup or restore.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NewTransfer {
+    /// The version of the messages on the data socket.
+    pub version: u32,
+    /// The pool.
+    pub pool: String,
+    /// What it may access.
+    pub scope: TransferScope,
 }
 
 /// How much of a disk has been erased.

@@ -10,11 +10,10 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use base::Root;
 use pool_api::PoolClient;
-use pool_api::mirror::{StreamReader, StreamWriter, unexpected_reply};
-use pool_api::operations::Transfer;
+use pool_api::mirror::{Endpoint, Pipeline, StreamReader, StreamWriter, unexpected_reply};
+use pool_catalog::BACKUP_SNAPSHOT_PREFIX;
 use pool_catalog::api::{Edit, NewSnapshot, SnapshotName, typed};
-use pool_catalog::stream::{StreamHeader, TransferReply, TransferRequest, TransferScope, TransferSession};
-use pool_catalog::{BACKUP_SNAPSHOT_PREFIX, PoolResult};
+use pool_catalog::stream::{StreamHeader, TransferReply, TransferRequest, TransferScope};
 use serde::Serialize;
 use tool::Progress;
 
@@ -87,13 +86,6 @@ impl PoolVolume {
         Some(PoolVolume { client, caller: caller.name, path, snapshot, is_quiet, started: Instant::now() })
     }
 
-    fn call(&self, session: &mut TransferSession, request: TransferRequest) -> PoolResult<TransferReply> {
-        let reply;
-        (*session, reply) =
-            self.client.call::<Transfer>(&(self.path.pool.clone(), session.clone(), request))??;
-        Ok(reply)
-    }
-
     fn summary(&self, header: StreamHeader, data_bytes: u64) -> StreamSummary {
         let bytes = header.end();
         let since = header.volumes.into_iter().find_map(|volume| Some(volume.base?.0));
@@ -154,10 +146,10 @@ impl PoolVolume {
             snapshot: snapshot.to_owned(),
             since: options.since.map(str::to_owned),
         };
-        let session = &mut scope.into();
+        let session = &mut *self.client.open_transfer(&self.path.pool, scope)?;
 
         let summary = self.write_output(session, options)?;
-        self.call(session, TransferRequest::Confirm).context(
+        session.call(TransferRequest::Confirm).context(
             "the backup was written, but the pool could not record that; repeat it before you build on it",
         )?;
 
@@ -166,7 +158,7 @@ impl PoolVolume {
 
     fn write_output(
         &self,
-        session: &mut TransferSession,
+        session: &mut dyn Endpoint,
         BackupOptions { file, since, verify, force }: BackupOptions<'_>,
     ) -> Result<StreamSummary> {
         let Some(path) = file else {
@@ -219,9 +211,9 @@ impl PoolVolume {
         File::open(directory)?.sync_all().with_context(failed).map(|()| summary)
     }
 
-    fn write_stream(&self, session: &mut TransferSession, output: impl Write) -> Result<StreamSummary> {
+    fn write_stream(&self, session: &mut dyn Endpoint, output: impl Write) -> Result<StreamSummary> {
         let TransferReply::Offer { header, .. } =
-            self.call(session, TransferRequest::Offer { copies: Vec::new(), hands_over: false })?
+            session.call(TransferRequest::Offer { copies: Vec::new(), hands_over: false })?
         else {
             bail!(unexpected_reply());
         };
@@ -229,12 +221,18 @@ impl PoolVolume {
         let progress = Progress::bytes(Some(header.end()), self.is_quiet);
         let mut total = 0;
         let mut writer = StreamWriter::new(output, &header).context("cannot write the backup")?;
+        let mut batches = Pipeline::new(session);
+        let mut position = 0;
 
-        while let TransferReply::Batch(batch) = self.call(session, TransferRequest::Read)? {
+        while position < header.end() {
+            let batch = batches.read()?;
             writer.write(&batch).context("cannot write the backup")?;
-            progress.at(batch.end);
+
+            position = batch.end;
+            progress.at(position);
             total += data_bytes(&batch);
         }
+        batches.finish()?;
 
         progress.done();
         Ok(self.summary(header, total))

@@ -41,6 +41,7 @@ mod served_pool;
 mod shared_pools;
 mod stalls;
 mod timed_disk;
+mod transfers;
 mod watch;
 mod worker;
 

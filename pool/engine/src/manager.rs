@@ -1,19 +1,22 @@
 //! The pools of a node.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use base::invariant::require;
 use base::{SharedSort, lock};
+use pool_api::mirror::Endpoint;
 use pool_api::operations::{
     ChangeAccess, CheckShared, ContinueErasure, FindPools, FormatShared, HasDirectory, ListForeignPools,
-    ListPools, ListRemotePools, ListUsage, ManageDisk, PoolDefinition, PoolKind, PoolRequest, QueryDirectory,
-    SendCommand, StoredTarget, Transfer, split_remote,
+    ListPools, ListRemotePools, ListUsage, ManageDisk, NewTransfer, OpenTransfer, PoolDefinition, PoolKind,
+    PoolRequest, QueryDirectory, SendCommand, StoredTarget, Transfer, split_remote,
 };
 use pool_catalog::api::typed::{Reply, Request};
 use pool_catalog::api::{Caller, Credential, Outcome, PoolDetails};
+use pool_catalog::stream::TransferSession;
 use pool_catalog::{ErrorKind, PoolResult, Role};
 use runtime::control::{ControlRequest, Failure, Operation};
 use runtime::health;
@@ -24,6 +27,7 @@ use crate::host::PoolHost;
 use crate::mirrors::Listeners;
 use crate::pool_thread;
 use crate::router::{Destination, Router, RouterHost};
+use crate::transfers::{PoolEndpoint, TransferCommands};
 use crate::worker::{PoolWorker, released, wait_for_reply};
 
 /// A pool's reply, by where it comes from.
@@ -50,6 +54,7 @@ pub struct PoolManager {
     workers: Mutex<BTreeMap<String, Arc<PoolWorker>>>,
     pub(crate) router: Arc<Router>,
     listeners: Arc<Listeners>,
+    transfer_commands: TransferCommands,
     /// Held while local pools are added or removed.
     pub(crate) local_changes: Mutex<()>,
     /// The last valid cluster.conf, and its pools.
@@ -65,6 +70,7 @@ impl PoolManager {
             workers: Mutex::default(),
             router: Arc::default(),
             listeners: Arc::default(),
+            transfer_commands: TransferCommands::default(),
             local_changes: Mutex::default(),
             clustered: Mutex::default(),
         })
@@ -210,6 +216,22 @@ impl PoolManager {
         }
     }
 
+    fn transfer_endpoint(&self, pool: &str, session: TransferSession) -> PoolResult<PoolEndpoint> {
+        let worker = self.worker(pool).ok_or_else(|| {
+            ErrorKind::Refused.error(format!(
+                "this node does not serve pool {pool}; use the node that `plinth pool list` shows"
+            ))
+        })?;
+
+        Ok(PoolEndpoint::new(worker, session))
+    }
+
+    fn open_transfer(&self, NewTransfer { version, pool, scope }: NewTransfer) -> PoolResult<PathBuf> {
+        let endpoint = self.transfer_endpoint(&pool, scope.into())?;
+
+        self.transfer_commands.start(self.host()?.root(), version, endpoint)
+    }
+
     /// Handles the operations that start with `pool.`.
     pub fn serve(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
         match request.op {
@@ -224,15 +246,11 @@ impl PoolManager {
             QueryDirectory::NAME => {
                 request.serve::<QueryDirectory>(|body, _| Ok(self.query_directory(&body)))
             }
-            Transfer::NAME => request.serve::<Transfer>(|(pool, mut session, step), _| {
-                let reply = match self.worker(&pool) {
-                    Some(worker) => worker.transfer(&mut session, step),
-                    None => Err(ErrorKind::Refused.error(format!(
-                        "this node does not serve pool {pool}; use the node that `plinth pool list` shows"
-                    ))),
-                };
+            OpenTransfer::NAME => request.serve::<OpenTransfer>(|body, _| Ok(self.open_transfer(body))),
+            Transfer::NAME => request.serve::<Transfer>(|(pool, session, step), _| {
+                let endpoint = self.transfer_endpoint(&pool, session);
 
-                Ok(reply.map(|reply| (session, reply)))
+                Ok(endpoint.and_then(|mut pool| pool.call(step).map(|reply| (pool.session(), reply))))
             }),
             ManageDisk::NAME => request.serve::<ManageDisk>(|body, _| {
                 // A new pool gets what all others agree on, so a removed one must not count.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
+use base::lock;
 use pool_api::operations::PoolKind;
 use pool_catalog::api::{Command, PoolDetails};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
@@ -245,14 +246,19 @@ impl PoolThread {
                     drop(reply.send(allocation));
                 }
             }
-            Work::Transfer(mut session, request, reply) => {
+            Work::Transfer(shared, request, reply) => {
+                // A step that fails leaves the session unchanged.
+                let mut session = lock(&shared).clone();
                 let result = served
                     .target
                     .check_lease()
                     .and_then(|()| served.pool.transfer(&mut session, request, &mut served.target));
+                if result.is_ok() {
+                    *lock(&shared) = session;
+                }
 
                 // The caller may have timed out.
-                drop(reply.send(result.map(|result| (session, result))));
+                drop(reply.send(result));
             }
         }
     }

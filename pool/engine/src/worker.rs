@@ -31,7 +31,7 @@ pub(crate) enum Work {
     Command(PoolRequest, ReplyFn),
     /// Asks which space of a disk is in use from this offset on.
     Allocation(usize, u64, SyncSender<scrub::Allocation>),
-    Transfer(TransferSession, TransferRequest, SyncSender<PoolResult<(TransferSession, TransferReply)>>),
+    Transfer(Arc<Mutex<TransferSession>>, TransferRequest, SyncSender<PoolResult<TransferReply>>),
     /// Stores the pool's reservations and fences on its disk, and stops the pool.
     HandOver(SyncSender<PoolResult>),
     /// Stores a change of them.
@@ -248,23 +248,20 @@ impl PoolWorker {
         self.has_clients.store(has_clients, Ordering::Relaxed);
     }
 
-    /// Performs a step of a transfer, and waits for it. While volumes have I/O, transfers use the disks at most half of the time.
-    pub fn transfer(
+    pub fn has_clients(&self) -> bool {
+        self.has_clients.load(Ordering::Relaxed)
+    }
+
+    /// Queues a step of a transfer, and returns where its reply arrives.
+    pub fn start_transfer_step(
         &self,
-        session: &mut TransferSession,
+        session: &Arc<Mutex<TransferSession>>,
         request: TransferRequest,
-    ) -> PoolResult<TransferReply> {
-        let started = Instant::now();
+    ) -> Receiver<PoolResult<TransferReply>> {
         let (reply, replies) = sync_channel(1);
-        self.enqueue(Work::Transfer(session.clone(), request, reply));
+        self.enqueue(Work::Transfer(Arc::clone(session), request, reply));
 
-        let (updated, reply) = wait_for_reply(self.name(), &replies)?;
-        *session = updated;
-
-        if self.has_clients.load(Ordering::Relaxed) {
-            std::thread::sleep(started.elapsed().min(TICK_INTERVAL));
-        }
-        Ok(reply)
+        replies
     }
 
     /// Asks which space is in use. Gives up once `is_open` is false, because a closing pool waits for its scrubber.

@@ -15,6 +15,7 @@
 
 mod client;
 mod daemon;
+mod data_socket;
 mod failure;
 mod operation;
 mod request;
@@ -25,6 +26,7 @@ pub mod wire;
 
 pub use client::{CallError, ControlClient};
 pub use daemon::{GetStatus, LogLevel, Reload, ReloadReport, SetLogLevel};
+pub use data_socket::DataSocket;
 pub use failure::{Failure, FailureKind};
 pub use operation::{Done, Operation};
 pub use request::ControlRequest;

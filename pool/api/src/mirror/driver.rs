@@ -6,6 +6,7 @@ use pool_catalog::stream::{TransferReply, TransferRequest};
 use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::mirror::endpoint::{Endpoint, unexpected_reply};
+use crate::mirror::pipeline::Pipeline;
 use crate::mirror::verification::{Verification, repair_known_damage, verify};
 
 /// Asks for a mirror's role and the names of its copies, oldest first.
@@ -60,33 +61,17 @@ pub fn replicate(
     repair_known_damage(from, to, end)?;
 
     from.call(TransferRequest::Seek(position))?;
-    let mut reads = 0;
-    let mut writes = 0;
+    let mut reads = Pipeline::new(from);
+    let mut writes = Pipeline::new(to);
+
     while position < end {
         progress(position, end);
-        for _ in reads..from.window() {
-            from.send(TransferRequest::Read)?;
-        }
-        reads = from.window() - 1;
-
-        let TransferReply::Batch(batch) = from.receive()? else { return Err(unexpected_reply()) };
+        let batch = reads.read()?;
         position = batch.end;
-        to.send(TransferRequest::Write(batch))?;
-
-        if writes + 1 == to.window() {
-            to.receive()?;
-        } else {
-            writes += 1;
-        }
+        writes.write(batch)?;
     }
-
-    // Replies arrive in order, so the outstanding ones must be received before the next call.
-    for _ in 0..reads {
-        from.receive()?;
-    }
-    for _ in 0..writes {
-        to.receive()?;
-    }
+    reads.finish()?;
+    writes.finish()?;
 
     if verification != Verification::None {
         verify(from, to, end, &mut progress)?;

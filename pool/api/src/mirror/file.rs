@@ -15,6 +15,30 @@ use crate::mirror::MESSAGE_BYTES_MAX;
 
 const MAGIC: [u8; 8] = *b"PLINTHST";
 const VERSION: u32 = 1;
+const LENGTH_BYTES: usize = size_of::<u32>();
+
+/// Encodes a message in postcard, after its length.
+pub(crate) fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut frame = postcard::to_stdvec(&([0_u8; LENGTH_BYTES], message)).map_err(io::Error::other)?;
+    let len = (frame.len() - LENGTH_BYTES) as u32;
+
+    frame[..LENGTH_BYTES].copy_from_slice(&len.to_le_bytes());
+    Ok(frame)
+}
+
+/// Reads the bytes of a message that [`frame`] has encoded.
+pub(crate) fn read_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut len = [0; LENGTH_BYTES];
+    input.read_exact(&mut len)?;
+
+    let len = u32::from_le_bytes(len) as usize;
+    if len > MESSAGE_BYTES_MAX {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a record is too large"));
+    }
+
+    let mut bytes = vec![0; len];
+    input.read_exact(&mut bytes).map(|()| bytes)
+}
 
 /// Writes a stream.
 pub struct StreamWriter<W> {
@@ -37,10 +61,11 @@ impl<W: Write> StreamWriter<W> {
     }
 
     fn write_record(&mut self, record: &impl Serialize) -> io::Result<()> {
-        let bytes = postcard::to_stdvec(record).map_err(io::Error::other)?;
-        self.checksum = crc32c::crc32c_append(self.checksum, &bytes);
-        let record = [&(bytes.len() as u32).to_le_bytes()[..], &bytes, &self.checksum.to_le_bytes()].concat();
-        self.output.write_all(&record)
+        let mut frame = frame(record)?;
+        self.checksum = crc32c::crc32c_append(self.checksum, &frame[LENGTH_BYTES..]);
+
+        frame.extend(self.checksum.to_le_bytes());
+        self.output.write_all(&frame)
     }
 }
 
@@ -53,10 +78,10 @@ pub struct StreamReader<R> {
 }
 
 fn read_error(error: &io::Error) -> PoolError {
-    if error.kind() == io::ErrorKind::UnexpectedEof {
-        invalid("it ends early")
-    } else {
-        ErrorKind::Storage.error(error)
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => invalid("it ends early"),
+        io::ErrorKind::InvalidData => invalid(error),
+        _ => ErrorKind::Storage.error(error),
     }
 }
 
@@ -108,13 +133,7 @@ impl<R: Read> StreamReader<R> {
     }
 
     fn read_record<T: DeserializeOwned>(&mut self) -> PoolResult<T> {
-        let len = u32::from_le_bytes(self.read_array()?) as usize;
-        if len > MESSAGE_BYTES_MAX {
-            return Err(invalid("a record is too large"));
-        }
-
-        let mut bytes = vec![0; len];
-        self.input.read_exact(&mut bytes).map_err(|e| read_error(&e))?;
+        let bytes = read_frame(&mut self.input).map_err(|e| read_error(&e))?;
         self.checksum = crc32c::crc32c_append(self.checksum, &bytes);
 
         if u32::from_le_bytes(self.read_array()?) != self.checksum {

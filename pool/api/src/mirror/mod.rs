@@ -13,6 +13,7 @@ mod file;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod link;
+mod pipeline;
 mod salvage;
 #[cfg(test)]
 mod tests;
@@ -21,9 +22,11 @@ mod verification;
 pub use driver::{check_new_volumes, replicate, status};
 pub use endpoint::{Endpoint, LocalEndpoint, unexpected_reply};
 pub use file::{StreamReader, StreamWriter};
+pub(crate) use file::{frame, read_frame};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use link::{KeyId, Link, key_id};
+pub use pipeline::{Pipeline, Requester, serve};
 pub use salvage::SalvageReader;
 pub use verification::Verification;
 

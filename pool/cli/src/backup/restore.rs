@@ -5,11 +5,9 @@ use std::io::{BufReader, IsTerminal, Read};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use pool_api::mirror::{SalvageReader, StreamReader, unexpected_reply};
+use pool_api::mirror::{Endpoint, Pipeline, SalvageReader, StreamReader, unexpected_reply};
 use pool_catalog::api::typed;
-use pool_catalog::stream::{
-    Batch, Completion, StreamHeader, TransferReply, TransferRequest, TransferScope, TransferSession,
-};
+use pool_catalog::stream::{Batch, Completion, StreamHeader, TransferReply, TransferRequest, TransferScope};
 use pool_catalog::{ErrorKind, PoolResult};
 use tool::Progress;
 
@@ -76,7 +74,7 @@ impl PoolVolume {
     }
 
     /// The changes of a salvage apply to the intact base snapshot, or else to a salvaged one.
-    fn begin_salvage(&self, session: &mut TransferSession, header: &mut StreamHeader) -> PoolResult {
+    fn begin_salvage(&self, session: &mut dyn Endpoint, header: &mut StreamHeader) -> PoolResult {
         for volume in header.volumes.iter_mut().take(1) {
             mark_salvaged(&mut header.snapshot, &mut volume.id);
 
@@ -90,15 +88,14 @@ impl PoolVolume {
             }
         }
 
-        self.call(session, TransferRequest::Begin(header.clone())).map(drop)
+        session.call(TransferRequest::Begin(header.clone())).map(drop)
     }
 
-    fn read_back(&self, session: &mut TransferSession, end: u64, progress: &Progress) -> Result<()> {
+    fn read_back(session: &mut dyn Endpoint, end: u64, progress: &Progress) -> Result<()> {
         let mut position = 0;
 
         while position < end {
-            let TransferReply::Digests(digests) = self.call(session, TransferRequest::Digests(position))?
-            else {
+            let TransferReply::Digests(digests) = session.call(TransferRequest::Digests(position))? else {
                 bail!(unexpected_reply());
             };
             if let Some((offset, _)) = digests.units.iter().find(|(_, digest)| digest.is_none()) {
@@ -117,7 +114,7 @@ impl PoolVolume {
     /// Returns the amount of data.
     fn receive(
         &self,
-        session: &mut TransferSession,
+        session: &mut dyn Endpoint,
         end: u64,
         verify: bool,
         mut read: impl FnMut() -> Result<Option<Batch>>,
@@ -125,21 +122,26 @@ impl PoolVolume {
         let progress = Progress::bytes(Some(end), self.is_quiet);
         let mut total = 0_u64;
         let mut copy = || {
-            while let Some(batch) = read()? {
-                progress.at(batch.end);
-                total = total.saturating_add(data_bytes(&batch));
-                self.call(session, TransferRequest::Write(batch))?;
-            }
+            let mut batches = Pipeline::new(session);
+            let mut write_all = || {
+                while let Some(batch) = read()? {
+                    progress.at(batch.end);
+                    total = total.saturating_add(data_bytes(&batch));
+                    batches.write(batch)?;
+                }
+                anyhow::Ok(batches.finish()?)
+            };
+            write_all().inspect_err(|_| batches.abandon())?;
 
             if verify {
-                self.read_back(session, end, &progress)?;
+                Self::read_back(session, end, &progress)?;
             }
 
-            anyhow::Ok(self.call(session, TransferRequest::Commit(Completion::default()))?)
+            anyhow::Ok(session.call(TransferRequest::Commit(Completion::default()))?)
         };
 
         // If the abort fails too, the pool frees the space later.
-        copy().inspect_err(|_| drop(self.call(session, TransferRequest::Abort)))?;
+        copy().inspect_err(|_| drop(session.call(TransferRequest::Abort)))?;
         progress.done();
         Ok(total)
     }
@@ -167,12 +169,12 @@ impl PoolVolume {
             Some(path) => Box::new(BufReader::new(File::open(path).context(name.clone())?)),
             None => Box::new(std::io::stdin().lock()),
         };
-        let session = &mut TransferScope::Restore {
+        let scope = TransferScope::Restore {
             volume: self.path.name.clone(),
             is_new: options.is_new,
             caller: self.caller.clone(),
-        }
-        .into();
+        };
+        let session = &mut *self.client.open_transfer(&self.path.pool, scope)?;
 
         if options.salvage {
             let (mut reader, mut header) = SalvageReader::new(input).context(name.clone())?;
@@ -185,7 +187,7 @@ impl PoolVolume {
         }
 
         let (mut reader, header) = StreamReader::new(input).context(name.clone())?;
-        self.call(session, TransferRequest::Begin(header.clone()))?;
+        session.call(TransferRequest::Begin(header.clone()))?;
 
         let read = || {
             reader.read().map_err(|error| {

@@ -15,6 +15,7 @@ use pool_catalog::{ErrorKind, PoolResult, Secret};
 use reactor::SystemEntropy;
 use runtime::task;
 
+use crate::transfers::PoolEndpoint;
 use crate::worker::PoolWorker;
 
 /// The number of unauthenticated connections to one port.
@@ -142,10 +143,10 @@ fn serve(socket: TcpStream, handshake: Arc<TcpStream>, routes: &Mutex<Routes>) -
     let find = |id: &KeyId| Some((*id, lock(routes).by_key.get(id)?.key.clone()));
     let (mut link, id) =
         Link::accept(MirrorSocket::new(socket, 0).map_err(failed)?, &mut SystemEntropy, find)?;
-    let mut request = link.read_message()?;
+    let first = link.read_message()?;
 
     link.stream.set_authenticated().map_err(failed)?;
-    let (worker, mut session, _handle) = match lock(routes).by_key.get_mut(&id) {
+    let (worker, session, _handle) = match lock(routes).by_key.get_mut(&id) {
         Some(Route { worker, name, key, sessions }) => (
             Arc::clone(worker),
             TransferScope::Mirror(name.clone(), key.clone()).into(),
@@ -155,14 +156,7 @@ fn serve(socket: TcpStream, handshake: Arc<TcpStream>, routes: &Mutex<Routes>) -
     };
 
     drop(handshake);
-    loop {
-        let reply = worker.transfer(&mut session, request);
-        link.write_message(&reply)?;
-
-        // Closing with unread requests would reset the connection, and could discard the reply.
-        reply.inspect_err(|_| drop(io::copy(&mut link.stream, &mut io::sink())))?;
-        request = link.read_message()?;
-    }
+    pool_api::mirror::serve(&mut link, &mut PoolEndpoint::new(worker, session), first)
 }
 
 /// Makes one mirror reachable until it is dropped.

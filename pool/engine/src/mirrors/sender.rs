@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::lock;
-use pool_api::mirror::{LocalEndpoint, Verification, replicate};
+use pool_api::mirror::{Verification, replicate};
 use pool_catalog::api::{MirrorView, SyncMode, SyncRequest, TransferView};
 use pool_catalog::mirrors::{Mirror, MirrorRole, OutgoingSettings};
 use pool_catalog::stream::TransferScope;
 use pool_catalog::{ErrorKind, PoolError, PoolResult, Secret};
 use runtime::task;
 
+use crate::transfers::PoolEndpoint;
 use crate::worker::PoolWorker;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -81,7 +82,7 @@ pub(super) struct Sender {
 }
 
 fn transfer(
-    worker: &PoolWorker,
+    worker: Arc<PoolWorker>,
     name: String,
     config: RunConfig,
     (mode, verification): (SyncMode, Verification),
@@ -96,9 +97,8 @@ fn transfer(
         return Ok(false);
     }
 
-    let mut session = TransferScope::Mirror(name, config.key).into();
     let bytes = Rc::clone(&link.stream.bytes);
-    let mut local = LocalEndpoint::new(|request| worker.transfer(&mut session, request));
+    let mut local = PoolEndpoint::new(worker, TransferScope::Mirror(name, config.key).into());
 
     let progress = |position, size_bytes| {
         let network_bytes = before.network_bytes + bytes.get();
@@ -201,7 +201,7 @@ impl Sender {
         };
 
         let body = move || {
-            let result = transfer(&worker, name, config, (mode, verification), &own);
+            let result = transfer(worker, name, config, (mode, verification), &own);
             lock(&own).result = Some(result);
         };
         if let Err(error) = task::detach("mirror-send", body) {
