@@ -16,6 +16,7 @@ mod lvs;
 mod monitoring;
 mod net;
 mod node_records;
+mod pool_contents;
 mod pool_sessions;
 mod raw_initiator;
 mod replica;
@@ -66,6 +67,7 @@ pub fn register<'a>(options: &'a E2eOptions, suite: &mut Suite<'a>) {
         backing_store::register(registry);
         tgt_admin::register(registry);
         access_control::register(registry);
+        pool_contents::register(registry);
         pool_sessions::register(registry);
         block_devices::register(registry);
         node_records::register(registry);

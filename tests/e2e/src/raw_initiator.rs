@@ -410,3 +410,13 @@ pub fn rw(opcode: u8, lba: u32, blocks: u16, flags: u8) -> [u8; 10] {
     let n = blocks.to_be_bytes();
     [opcode, flags, a[0], a[1], a[2], a[3], 0, n[0], n[1], 0]
 }
+
+/// UNMAP of one range.
+pub fn unmap(lba: u32, blocks: u32) -> ScsiCommand {
+    let mut list = vec![0, 22, 0, 16, 0, 0, 0, 0];
+    list.extend(u64::from(lba).to_be_bytes());
+    list.extend(blocks.to_be_bytes());
+    list.extend([0; 4]);
+
+    ScsiCommand { cdb: rw(0x42, 0, 24, 0).into(), data_out: list, read_bytes: 0 }
+}

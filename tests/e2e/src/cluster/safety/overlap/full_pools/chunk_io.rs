@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use anyhow::Result;
 
 use super::pools::{PoolSpec, initiator};
-use crate::raw_initiator::{CommandResult, RawInitiator, ScsiCommand, rw};
+use crate::raw_initiator::{CommandResult, RawInitiator, ScsiCommand, rw, unmap};
 
 pub const CHUNK_BYTES: u64 = 64 << 10;
 const CHUNK_SECTORS: u32 = 128;
@@ -43,12 +43,7 @@ pub fn flush() -> ScsiCommand {
 }
 
 pub fn discard(first_chunk: u32, chunks: u32) -> ScsiCommand {
-    let mut list = vec![0, 22, 0, 16, 0, 0, 0, 0];
-    list.extend(u64::from(first_chunk * CHUNK_SECTORS).to_be_bytes());
-    list.extend((chunks * CHUNK_SECTORS).to_be_bytes());
-    list.extend([0; 4]);
-
-    ScsiCommand { cdb: rw(0x42, 0, 24, 0).into(), data_out: list, read_bytes: 0 }
+    unmap(first_chunk * CHUNK_SECTORS, chunks * CHUNK_SECTORS)
 }
 
 /// Runs commands concurrently. Returns for each one whether it has succeeded, or was refused because the pool is full.
