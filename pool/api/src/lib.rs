@@ -14,6 +14,7 @@ pub mod rest;
 mod routes;
 pub mod share_clusters;
 mod tokens;
+pub mod transfer_socket;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -148,6 +149,11 @@ impl PoolClient {
 
     /// Sends an operation to the local daemon. This checks no credentials.
     pub fn call<O: Operation>(&self, request: &O::Request) -> PoolResult<O::Reply> {
+        self.try_call::<O>(request)?.map_err(call_error)
+    }
+
+    /// The inner error is the daemon's, or that of the connection to it.
+    fn try_call<O: Operation>(&self, request: &O::Request) -> PoolResult<Result<O::Reply, CallError>> {
         let Transport::Daemon(root, _) = &self.transport else { return Err(requires_storage_node()) };
         let deadline = Instant::now() + self.retry_timeout;
 
@@ -160,7 +166,7 @@ impl PoolClient {
                 {
                     std::thread::sleep(RETRY_DELAY);
                 }
-                reply => return reply.map_err(call_error),
+                reply => return Ok(reply),
             }
         }
     }
