@@ -43,12 +43,21 @@ pub struct Features {
     pub discard: bool,
     /// Discarded ranges read as zeroes.
     pub discard_zeroes: bool,
+    /// Holes read as zeroes, although a discard may leave parts of its range unchanged.
+    pub zero_holes: bool,
     /// Until it is flushed, a completed write may be lost in a power failure.
     pub volatile_cache: bool,
     /// [`crate::Op::Map`] distinguishes holes from data.
     pub maps: bool,
     /// Seeks are expensive.
     pub rotational: bool,
+}
+
+impl Features {
+    /// Whether all unmapped ranges read as zeroes.
+    pub fn unmapped_reads_zeroes(&self) -> bool {
+        self.discard_zeroes || self.zero_holes
+    }
 }
 
 /// Describes a replicated disk: several nodes each have a copy, and present the copies as one disk.

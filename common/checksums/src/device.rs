@@ -208,7 +208,7 @@ impl BlockDevice for ChecksumDevice {
     }
 
     fn features(&self) -> Features {
-        Features { discard_zeroes: false, ..self.devices.disk.features() }
+        Features { discard_zeroes: false, zero_holes: false, ..self.devices.disk.features() }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {

@@ -71,8 +71,10 @@ fn discard(plinth: Plinth<'_>) -> Result<()> {
         write_chunk(&mut session, LUN, chunk, 1)?;
     }
     plinth("snapshot create tank/db@old")?;
+
+    // Parts of shared chunks stay mapped, because zeroing them would take space.
     unmap_sectors(&mut session, 127, 130)?;
-    expect_sectors(&mut session, LUN, &[(126, 1), (127, 0), (128, 0), (256, 0), (257, 1)])?;
+    expect_sectors(&mut session, LUN, &[(127, 1), (128, 0), (255, 0), (256, 1)])?;
 
     // The range starts in the last shared chunk, for whose copy the full pool has no space.
     let mut chunk = 4;

@@ -236,6 +236,7 @@ impl MappingTable {
             read_only: self.read_only || any(|f| f.read_only),
             discard: any(|f| f.discard),
             discard_zeroes: !any(|f| !f.discard_zeroes),
+            zero_holes: !any(|f| !f.unmapped_reads_zeroes()),
             volatile_cache: any(|f| f.volatile_cache),
             maps: any(|f| f.maps),
             rotational: any(|f| f.rotational),

@@ -36,7 +36,7 @@ impl BlockDevice for OriginDevice {
     /// As in device-mapper, an origin does not support discards: one `fstrim` would copy all free space to the stores and
     /// invalidate them.
     fn features(&self) -> Features {
-        Features { discard: false, discard_zeroes: false, ..self.lower.features() }
+        Features { discard: false, discard_zeroes: false, zero_holes: false, ..self.lower.features() }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
@@ -117,6 +117,7 @@ impl BlockDevice for SnapshotDevice {
             read_only: store.read_only,
             discard: false,
             discard_zeroes: false,
+            zero_holes: false,
             volatile_cache: store.volatile_cache,
             maps: false,
             rotational: origin.rotational || store.rotational,

@@ -58,7 +58,14 @@ impl BlockDevice for MergingOrigin {
         let origin = self.origin.features();
         let store = self.store.device.features();
         let volatile_cache = origin.volatile_cache || store.volatile_cache;
-        Features { discard: false, discard_zeroes: false, maps: false, volatile_cache, ..origin }
+        Features {
+            discard: false,
+            discard_zeroes: false,
+            zero_holes: false,
+            maps: false,
+            volatile_cache,
+            ..origin
+        }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {

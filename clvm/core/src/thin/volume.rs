@@ -19,7 +19,7 @@ pub struct ThinVolume {
     size_bytes: u64,
     origin: Option<ExternalOrigin>,
     has_durable_mappings: bool,
-    has_zeroing_discards: bool,
+    has_zero_holes: bool,
 }
 
 impl ThinVolume {
@@ -31,7 +31,7 @@ impl ThinVolume {
             size_bytes,
             origin: None,
             has_durable_mappings: false,
-            has_zeroing_discards: false,
+            has_zero_holes: false,
         }
     }
 
@@ -42,13 +42,13 @@ impl ThinVolume {
         ThinVolume { has_durable_mappings: true, ..self }
     }
 
-    /// Makes a discard zero its whole range, as durably as a write. Otherwise, it skips partial blocks, as the kernel's does. The pool
-    /// must zero new blocks, or a write would change the unmapped sectors next to it.
+    /// Makes the volume report that its holes read as zeroes, which the kernel's volumes do not. The pool must zero new blocks, or a write
+    /// would change the unmapped sectors next to it.
     #[must_use]
-    pub fn with_zeroing_discards(self) -> ThinVolume {
-        debug_assert!(self.pool.options.zero_new_blocks);
+    pub fn with_zero_holes(self) -> ThinVolume {
+        debug_assert!(self.pool.options.zero_new_blocks && self.origin.is_none());
 
-        ThinVolume { has_zeroing_discards: true, ..self }
+        ThinVolume { has_zero_holes: true, ..self }
     }
 
     /// Sets the volume's external origin.
@@ -79,7 +79,8 @@ impl BlockDevice for ThinVolume {
         Features {
             read_only: data_device.read_only,
             discard: self.pool.options.discard,
-            discard_zeroes: self.has_zeroing_discards,
+            discard_zeroes: false,
+            zero_holes: self.has_zero_holes,
             volatile_cache: true,
             maps: true,
             rotational: data_device.rotational,
@@ -140,10 +141,7 @@ impl Channel for ThinChannel {
             Op::Discard if !self.features.discard => {
                 self.inner.completions.push(request, Err(IoErrorKind::Unsupported.into()));
             }
-            Op::Discard if self.features.discard_zeroes => {
-                self.inner.split(Op::WriteZeroes { unmap: true }, request);
-            }
-            op => self.inner.split(op, request),
+            _ => self.inner.split(request),
         }
     }
 }

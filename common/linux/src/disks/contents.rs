@@ -123,7 +123,7 @@ impl RawDisk {
 
     /// The ranges that may hold data, if the disk knows its holes and they leave little to read.
     fn small_allocation(&self) -> Result<Option<Vec<Range<u64>>>, IoError> {
-        if !(self.features.maps && self.features.discard_zeroes) {
+        if !(self.features.maps && self.features.unmapped_reads_zeroes()) {
             return Ok(None);
         }
 
@@ -146,7 +146,7 @@ impl RawDisk {
 
     /// The length of the hole that `range` starts with, in whole blocks, if the disk reports its holes.
     fn leading_hole(&self, range: &Range<u64>) -> Result<u64, IoError> {
-        if !(self.features.maps && self.features.discard_zeroes) {
+        if !(self.features.maps && self.features.unmapped_reads_zeroes()) {
             return Ok(0);
         }
 

@@ -274,6 +274,7 @@ impl FileShared {
             read_only: options.read_only,
             discard: limits.discard_granularity > 0 && !options.read_only,
             discard_zeroes: !is_block_device,
+            zero_holes: false,
             volatile_cache: !options.sync,
             maps: !is_block_device,
             rotational: limits.rotational,

@@ -420,6 +420,7 @@ impl LunProbe {
                 read_only: self.modes.write_protected,
                 discard: unmaps || write_same_unmaps,
                 discard_zeroes: zeroes,
+                zero_holes: zeroes,
                 volatile_cache: self.modes.write_cache.unwrap_or(true),
                 // An unmapped block counts as a hole only if it reads as zeroes.
                 maps: self.maps && zeroes,

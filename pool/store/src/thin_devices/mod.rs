@@ -445,7 +445,7 @@ impl ThinDevices {
     /// Builds a volume's table.
     pub fn table(&self, volume: &Volume) -> PoolResult<MappingTable> {
         let thin = ThinVolume::new(Arc::clone(&self.pool), volume.device, volume.size_bytes);
-        let thin = thin.with_durable_mappings().with_zeroing_discards();
+        let thin = thin.with_durable_mappings().with_zero_holes();
 
         whole_table(Arc::new(FairVolume::new(Arc::new(thin), &self.scheduler)))
     }

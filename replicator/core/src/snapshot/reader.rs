@@ -22,6 +22,7 @@ const FEATURES: Features = Features {
     read_only: true,
     discard: false,
     discard_zeroes: false,
+    zero_holes: false,
     volatile_cache: false,
     maps: false,
     rotational: false,

@@ -415,6 +415,7 @@ impl BlockDevice for MirrorDevice {
             read_only: any(|f| f.read_only),
             discard: !any(|f| !f.discard_zeroes),
             discard_zeroes: !any(|f| !f.discard_zeroes),
+            zero_holes: false,
             volatile_cache: any(|f| f.volatile_cache),
             maps: any(|f| f.maps),
             rotational: any(|f| f.rotational),

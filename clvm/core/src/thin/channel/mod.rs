@@ -86,8 +86,6 @@ pub(crate) struct ChannelState {
 /// A user's request with parts in flight.
 pub(crate) struct SplitRequest {
     pub request: Request,
-    /// The operation that is performed for it.
-    pub op: Op,
     pending_ops: usize,
     result: Result<(), IoError>,
     /// The request has FUA, so it ends with a commit.
@@ -251,12 +249,13 @@ impl ChannelState {
                 request.offset = at;
                 self.data.submit(request);
             }
-            _ => self.split(request.op, request),
+            _ => self.split(request),
         }
     }
 
-    /// Performs `op` for a request on the slow path, in parts.
-    pub fn split(&self, op: Op, request: Request) {
+    /// Handles a request on the slow path, in parts.
+    pub fn split(&self, request: Request) {
+        let op = request.op;
         let start = request.offset;
         let end = request.offset + request.len;
         let chunk = self.pool.chunk_bytes;
@@ -280,7 +279,6 @@ impl ChannelState {
         // Count one extra part, so that the request cannot complete while parts are still being created.
         let split = self.splits.borrow_mut().insert(SplitRequest {
             request,
-            op,
             pending_ops: 1,
             result: Ok(()),
             is_fua,

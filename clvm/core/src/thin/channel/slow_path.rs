@@ -25,7 +25,7 @@ const LOOKUPS_MAX: usize = 1024;
 
 impl ChannelState {
     pub fn op(&self, split: usize) -> Op {
-        self.splits.borrow().get(split).map_or(Op::Flush, |split| split.op)
+        self.splits.borrow().get(split).map_or(Op::Flush, |split| split.request.op)
     }
 
     /// Calls `each` once per user buffer, with two slices: the part of the buffer that overlaps `other`, and the matching part of

@@ -58,14 +58,15 @@ impl Scenario {
         self.host.run_for_a_while();
     }
 
-    /// Discards as the volumes of a storage pool do.
-    fn discard_to_zeroes(&self, offset: u64, len: u64) {
+    /// Zeroes a range as WRITE SAME does on a volume of a storage pool.
+    fn unmap_to_zeroes(&self, offset: u64, len: u64) {
         let thin = crate::thin::ThinVolume::new(Arc::clone(&self.pool), 1, SIZE);
-        let thin = thin.with_durable_mappings().with_zeroing_discards();
+        let thin = thin.with_durable_mappings();
         let channel = block::BlockDevice::open(&thin, &self.host.threads[0]).unwrap();
 
-        let done = self.host.run_request(&*channel, Request::new(Op::Discard, offset, len));
-        assert_eq!((done.op, done.result), (Op::Discard, Ok(())));
+        let done =
+            self.host.run_request(&*channel, Request::new(Op::WriteZeroes { unmap: true }, offset, len));
+        assert_eq!(done.result, Ok(()));
     }
 
     fn commit(&self) {
@@ -321,11 +322,11 @@ fn overwrite_that_races_with_a_discard_is_not_reverted() {
 }
 
 #[test]
-fn zeroing_discard_covers_partial_blocks_and_survives_a_failover() {
+fn zeroing_covers_partial_blocks_and_survives_a_failover() {
     check_rule(Mutation::AcknowledgeVolatileZeroes, |scenario| {
         scenario.run(write(0, 1, 3 * CHUNK));
         scenario.snapshot();
-        scenario.discard_to_zeroes(CHUNK - 512, CHUNK + 1024);
+        scenario.unmap_to_zeroes(CHUNK - 512, CHUNK + 1024);
         scenario.fail_over();
 
         let offsets = [CHUNK - 1024, CHUNK - 512, CHUNK, 2 * CHUNK, 2 * CHUNK + 512];
@@ -334,11 +335,11 @@ fn zeroing_discard_covers_partial_blocks_and_survives_a_failover() {
 }
 
 #[test]
-fn zeroing_discard_of_a_hole_needs_no_commit_and_no_space() {
+fn zeroing_of_a_hole_needs_no_commit_and_no_space() {
     let scenario = Scenario::new();
     let generation = scenario.pool.read().generation;
 
-    scenario.discard_to_zeroes(512, SIZE - 1024);
+    scenario.unmap_to_zeroes(512, SIZE - 1024);
     assert_eq!((scenario.pool.read().generation, scenario.pool.status().data.0), (generation, 0));
 }
 

@@ -59,7 +59,7 @@ fn read_capacity_16(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Com
     b.u8(0); // no protection
     b.u8(physical_exponent(unit, &state));
 
-    let provisioned = match (state.config.thin, unit.features.discard_zeroes) {
+    let provisioned = match (state.config.thin, unit.features.unmapped_reads_zeroes()) {
         (false, _) => 0,
         (true, zeroes) => 0x8000 | u16::from(zeroes) << 14, // LBPME, LBPRZ
     };

@@ -300,7 +300,7 @@ fn provisioning(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut ParameterD
     b.u8(0); // THRESHOLD EXPONENT
     if state.config.thin {
         // LBPU, LBPWS and LBPWS10, plus LBPRZ if unmapped blocks read as zeroes.
-        b.u8(if unit.features.discard_zeroes { 0xe4 } else { 0xe0 });
+        b.u8(if unit.features.unmapped_reads_zeroes() { 0xe4 } else { 0xe0 });
         b.u8(0x02); // PROVISIONING TYPE: thin
     } else {
         b.u8(0);

@@ -106,8 +106,7 @@ fn unmap(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
         FillContent::Discard
     };
 
-    let job = FillJob { ranges, is_locked: false, may_skip_edges: true, fill, stage: FillStage::Fill };
-    Ok(HandlerOutcome::Job(Box::new(job)))
+    Ok(HandlerOutcome::Job(Box::new(FillJob { ranges, is_locked: false, fill, stage: FillStage::Fill })))
 }
 
 /// SBC-3 5.44, 5.45.
@@ -160,7 +159,6 @@ fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
     Ok(HandlerOutcome::Job(Box::new(FillJob {
         ranges: vec![range],
         is_locked: false,
-        may_skip_edges: false,
         fill,
         stage: FillStage::Fill,
     })))
@@ -191,8 +189,6 @@ struct FillJob {
     /// Whether a lock on the last range has been requested. Ranges are locked one at a time, because a single lock that spans all of
     /// them would also delay other nexuses' I/O to the blocks between them.
     is_locked: bool,
-    /// Whether blocks outside whole units of the unmap granularity may stay mapped, which only UNMAP allows (SBC-3 6.6.3).
-    may_skip_edges: bool,
     fill: FillContent,
     stage: FillStage,
 }
@@ -210,12 +206,7 @@ impl CommandJob for FillJob {
                     }
                     // A device without discard may leave everything unchanged (SBC-3 4.7.3.4).
                     FillContent::Discard if e.kind == IoErrorKind::Unsupported => self.advance(),
-                    // Zeroing a part of a shared chunk takes space, but UNMAP is how hosts free space in a full pool.
-                    _ => {
-                        if e.kind != IoErrorKind::NoSpace || !self.skip_edges(call) {
-                            return Err(Sense::from_io(&e, true, shift).into());
-                        }
-                    }
+                    _ => return Err(Sense::from_io(&e, true, shift).into()),
                 }
                 Ok(self.next(call, Bufs::new()))
             }
@@ -238,24 +229,6 @@ impl FillJob {
         let r = *self.ranges.last()?;
         let len = if matches!(self.fill, FillContent::Pattern(_)) { CHUNK_BYTES } else { u64::MAX };
         Some(ByteRange { start: r.start, end: r.end.min(r.start.saturating_add(len)) })
-    }
-
-    /// Narrows the current range to whole units of the unmap granularity. Returns false if that is not allowed, or changes nothing.
-    fn skip_edges(&mut self, call: &CommandContext<'_>) -> bool {
-        let Some(range) = self.ranges.last_mut().filter(|_| self.may_skip_edges) else { return false };
-        let granularity = u64::from(call.unit().lock().geometry.discard_granularity_bytes).max(1);
-        let start = range.start.next_multiple_of(granularity);
-        let end = range.end / granularity * granularity;
-
-        if start >= end {
-            self.ranges.pop();
-            self.is_locked = false;
-            return true;
-        }
-
-        let has_edges = (start, end) != (range.start, range.end);
-        *range = ByteRange { start, end };
-        has_edges
     }
 
     fn advance(&mut self) {

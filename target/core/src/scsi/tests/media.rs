@@ -229,26 +229,6 @@ fn unmap_zeroes_ranges_of_different_lengths_if_the_device_cannot() {
 }
 
 #[test]
-fn unmap_on_a_full_device_frees_whole_chunks_but_write_same_fails() {
-    let rig = thin();
-    rig.unit.lock().geometry.discard_granularity_bytes = 4096;
-    let mut at = rig.attach(1);
-    let fail_next = || *rig.fail.borrow_mut() = Some(IoErrorKind::NoSpace.into());
-    fill(&rig, &mut at, 0, 32, 1);
-
-    for range in [(5, 14), (25, 2)] {
-        fail_next();
-        run_unmap(&rig, &mut at, &unmap_list(&[range])).expect_good();
-    }
-    assert_eq!(rig.peek(0, 32 * 512), [[1; 4096], [0; 4096], [1; 4096], [1; 4096]].concat());
-
-    fail_next();
-    run_unmap(&rig, &mut at, &unmap_list(&[(16, 8)])).expect_sense(7, 0x2707);
-    fail_next();
-    rig.run(&mut at, &cdb16(0x93, 0x09, 5, 14), b"", 0).expect_sense(7, 0x2707);
-}
-
-#[test]
 fn unmap_rejects_invalid_requests() {
     let rig = thin();
     let mut at = rig.attach(1);
