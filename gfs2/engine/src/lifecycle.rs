@@ -604,7 +604,7 @@ impl MountHandle {
 
         let device = self.state().device.take();
         drop(device);
-        crate::sys::release_free_memory();
+        reactor::memory::trim_heap();
         self.state().phase = MountPhase::Closed(error);
         self.closed.notify_all();
     }

@@ -87,12 +87,3 @@ pub fn dirty_and_write_first_page(file: BorrowedFd<'_>) -> io::Result<()> {
         checked(libc::waitpid(child, std::ptr::null_mut(), 0).into()).map(drop)
     }
 }
-
-/// Returns the allocator's free pages to the kernel. glibc otherwise keeps all that lie below a live allocation.
-pub fn release_free_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: the call is thread-safe, and touches only free memory.
-    unsafe {
-        libc::malloc_trim(0);
-    }
-}
