@@ -16,7 +16,10 @@ use runtime::state::StateError;
 use crate::error::{CommandError, CommandResult};
 
 /// The timeout for status queries, so that reports do not wait for a hung daemon.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for resource agents, whose failure would stop a service. The daemon searches all processes for the volumes' users, which takes
+/// long on a busy host.
+pub const AGENT_STATUS_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for reading or writing one piece of a device through the daemon.
 const DEVICE_IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a change, which is written to all devices.
@@ -73,11 +76,12 @@ impl DaemonState {
     /// This user is not allowed to query the daemon.
     pub fn find(
         root: &Root,
+        timeout: Duration,
     ) -> Result<(DaemonState, Vec<ActiveVolume>, Vec<api::CandidateDevice>), CallError> {
         let query = || -> Result<_, CallError> {
             let mut client = ControlClient::connect_read_only(root)?;
-            let active = client.request::<api::ListVolumes>(&(), STATUS_TIMEOUT)?;
-            Ok((active, client.request::<api::ListDevices>(&(), STATUS_TIMEOUT)?))
+            let active = client.request::<api::ListVolumes>(&(), timeout)?;
+            Ok((active, client.request::<api::ListDevices>(&(), timeout)?))
         };
         match query() {
             Ok((active, devices)) => Ok((DaemonState::Running(root.clone()), active, devices)),
@@ -120,8 +124,8 @@ impl DaemonState {
 ///
 /// # Errors
 /// The state is unknown.
-pub fn active_volumes(root: &Root) -> CommandResult<Vec<ActiveVolume>> {
-    match DaemonState::find(root).map_err(|error| unknown_state(&error))? {
+pub fn active_volumes(root: &Root, timeout: Duration) -> CommandResult<Vec<ActiveVolume>> {
+    match DaemonState::find(root, timeout).map_err(|error| unknown_state(&error))? {
         (DaemonState::Unresponsive(reason), ..) => Err(unknown_state(&reason)),
         (DaemonState::Running(_), active, _) => Ok(active),
         _ => {

@@ -171,7 +171,7 @@ impl CommandSession<'_, '_> {
         }
 
         let (daemon, active, registered) = if queries_daemon {
-            DaemonState::find(&self.t.root)?
+            DaemonState::find(&self.t.root, self.status_timeout)?
         } else {
             (DaemonState::NotQueried, Vec::new(), Vec::new())
         };

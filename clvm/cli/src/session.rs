@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::io::{self, BufRead, Read};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clvm_api::store::conf::ProfileKind;
 use clvm_api::store::identity::AttachedDevices;
@@ -18,6 +19,7 @@ use clvm_formats::volume::pv_selection::PvSelection;
 use clvm_formats::volume::{ChangeContext, VgChangeError};
 use tool::Terminal;
 
+use crate::daemon::STATUS_TIMEOUT;
 use crate::error::{CommandError, CommandResult};
 use crate::escaping;
 use crate::options::{LvmCommand, ParsedArgs};
@@ -84,6 +86,8 @@ pub struct CommandSession<'s, 't> {
     pub stale_lockspaces: Vec<String>,
     /// The command is moving PVs between VGs, so its commits may involve a transfer marker.
     pub is_transferring: bool,
+    /// How long the daemon may take to report the active volumes.
+    pub status_timeout: Duration,
 }
 
 impl<'s, 't> CommandSession<'s, 't> {
@@ -158,6 +162,7 @@ impl<'s, 't> CommandSession<'s, 't> {
             attached: AttachedDevices::default(),
             stale_lockspaces: Vec::new(),
             is_transferring: false,
+            status_timeout: STATUS_TIMEOUT,
         })
     }
 

@@ -7,6 +7,7 @@ mod options;
 mod profiles;
 mod pvmove;
 mod refusals;
+mod slow_daemon;
 mod surviving_images;
 mod transfers;
 mod untrusted_disks;

@@ -236,7 +236,7 @@ impl CommandSession<'_, '_> {
 
         // A running daemon must be notified of the change, even if the command did not query the activation state.
         let daemon = match &inventory.states.daemon {
-            DaemonState::NotQueried => DaemonState::find(&self.t.root)?.0,
+            DaemonState::NotQueried => DaemonState::find(&self.t.root, self.status_timeout)?.0,
             known => known.clone(),
         };
 

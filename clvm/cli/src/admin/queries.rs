@@ -10,7 +10,7 @@ use clvm_formats::metadata::vg::Flags;
 use tool::Terminal;
 
 use super::session::{Rules, with_session};
-use crate::daemon;
+use crate::daemon::{self, AGENT_STATUS_TIMEOUT};
 use crate::error::{CommandError, CommandResult};
 use crate::inventory::{VgView, type_name};
 use crate::operands::vg_not_found;
@@ -40,7 +40,7 @@ pub fn system_id(t: &mut Terminal<'_>) -> CommandResult<Option<String>> {
 }
 
 pub fn is_active(root: &Root, volumes: &Volumes) -> CommandResult<bool> {
-    let active = daemon::active_volumes(root)?;
+    let active = daemon::active_volumes(root, AGENT_STATUS_TIMEOUT)?;
     let mapped = if root.is_system() { DeviceMapperLvs::names() } else { Vec::new() };
 
     Ok(active.iter().any(|found| volumes.contains(&found.group, &found.name))
@@ -49,7 +49,7 @@ pub fn is_active(root: &Root, volumes: &Volumes) -> CommandResult<bool> {
 
 pub fn is_idle_exclusive(root: &Root, volumes: &Volumes) -> CommandResult<bool> {
     let check = || -> CommandResult<Option<bool>> {
-        let mut exclusive = daemon::active_volumes(root)?;
+        let mut exclusive = daemon::active_volumes(root, AGENT_STATUS_TIMEOUT)?;
         exclusive.retain(|found| volumes.contains(&found.group, &found.name) && !found.is_shared);
 
         let is_open = exclusive.iter().any(|found| !found.users.is_empty());

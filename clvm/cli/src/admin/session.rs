@@ -3,6 +3,7 @@
 use tool::Terminal;
 
 use crate::commands;
+use crate::daemon::AGENT_STATUS_TIMEOUT;
 use crate::error::{CommandError, CommandResult};
 use crate::options::ParsedArgs;
 use crate::session::CommandSession;
@@ -47,6 +48,7 @@ pub fn with_session<T>(
         commands::find(name).ok_or_else(|| CommandError::failed(format!("No such command: {name}.")))?;
     let description = [&[name.to_owned()], &args.operands[..]].concat();
     let mut session = CommandSession::new(command, args, &description, t, &clvm_api::store::open)?;
+    session.status_timeout = AGENT_STATUS_TIMEOUT;
 
     let result = action(&mut session);
     session.leave_stale_lockspaces();

@@ -146,7 +146,9 @@ fn check_not_awaiting_daemon(
     [origin, snapshot]: [&str; 2],
 ) -> CommandResult {
     let is_absent = match &inventory.states.daemon {
-        DaemonState::NotQueried => matches!(DaemonState::find(&session.t.root)?.0, DaemonState::Absent),
+        DaemonState::NotQueried => {
+            matches!(DaemonState::find(&session.t.root, session.status_timeout)?.0, DaemonState::Absent)
+        }
         known => matches!(known, DaemonState::Absent),
     };
     if !is_absent {

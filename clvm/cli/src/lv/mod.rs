@@ -157,7 +157,7 @@ pub fn make_nodes(session: &mut CommandSession<'_, '_>) -> CommandResult {
         crate::activate::refresh(session, &inventory, group, lvs)
     });
 
-    let (daemon, active, _) = DaemonState::find(&session.t.root)?;
+    let (daemon, active, _) = DaemonState::find(&session.t.root, session.status_timeout)?;
     if let DaemonState::Unresponsive(reason) = &daemon {
         return Err(CommandError::failed(format!("Cannot recreate device nodes: {reason}.")));
     }
