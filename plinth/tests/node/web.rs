@@ -367,27 +367,30 @@ fn graphs_of_a_pool_and_its_volume_and_the_login_survive_a_crash_long_running() 
 
     web::users::set(&base::Root::new(rig.root.dir()), "ann", PASSWORD, None).unwrap();
     let ann = Browser::new(rig.json(&["web"])["url"].as_str().unwrap()).login("ann");
-    let point_with_reads = |query: &str| {
+    let point_with_writes = |query: &str| {
         let history = ann.get(&format!("history?{query}")).json();
         history["series"][0]["points"]
             .as_array()
             .unwrap()
             .iter()
-            .find(|point| point[1].as_f64() > Some(0.0))
+            .find(|point| point[2].as_f64() > Some(0.0))
             .cloned()
     };
 
-    // The first sample has no rates, so reads before it are not counted.
+    // The first sample has no rates, so writes before it are not counted.
     ann.until("history?kind=pool&name=tank", |history| {
         history["series"][0]["points"][0][8].as_f64() > Some(0.0)
     });
-    rig.run(&["iscsi", "read", "--initiator", INITIATOR, &url, "--length", "65536"]);
-    let point = wait_for_value("a sample with reads", || point_with_reads("kind=volume&name=tank/db"));
-    assert!(point[2] == 0.0 && point[5].is_number() && point[6].is_null(), "{point}");
+    let data = rig.path("data");
+    std::fs::write(&data, vec![1; 65536]).unwrap();
+    rig.run(&["iscsi", "write", "--initiator", INITIATOR, &url, data.to_str().unwrap()]);
+
+    let point = wait_for_value("a sample with writes", || point_with_writes("kind=volume&name=tank/db"));
+    assert!(point[1] == 0.0 && point[5].is_null() && point[6].is_number(), "{point}");
 
     rig.stop_with_signal("KILL");
     rig.start(&options);
-    assert_eq!(point_with_reads("kind=pool&name=tank&seconds=604800").unwrap()[1], point[1]);
+    assert_eq!(point_with_writes("kind=pool&name=tank&seconds=604800").unwrap()[2], point[2]);
 
     for (query, status) in [
         ("kind=pool&name=other", 404),
