@@ -419,7 +419,8 @@ impl LunProbe {
             features: Features {
                 read_only: self.modes.write_protected,
                 discard: unmaps || write_same_unmaps,
-                discard_zeroes: zeroes,
+                // A discard uses UNMAP if it can, and the LUN may ignore any part of that (SBC-3 4.7.3.4).
+                discard_zeroes: zeroes && write_same_unmaps && !unmaps,
                 zero_holes: zeroes,
                 volatile_cache: self.modes.write_cache.unwrap_or(true),
                 // An unmapped block counts as a hole only if it reads as zeroes.

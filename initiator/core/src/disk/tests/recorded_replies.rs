@@ -74,6 +74,7 @@ fn recorded_tgt_replies_are_parsed() {
 
     let thin = scan_recorded(include_str!("recorded/tgt-thin.txt"), 2);
     assert!(thin.features.discard && thin.write_same_unmaps && thin.features.maps);
+    assert!(thin.features.zero_holes && !thin.features.discard_zeroes, "UNMAP promises no zeroes");
     assert_eq!(thin.unmap_bytes_max, u64::from(u32::MAX) * 512);
 }
 

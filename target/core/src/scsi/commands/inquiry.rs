@@ -291,7 +291,7 @@ fn characteristics(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut Paramet
 
     // WABEREQ and WACEREQ: thin LUNs support SANITIZE BLOCK ERASE and CRYPTOGRAPHIC ERASE. If unmapped blocks read as zeroes, erased
     // blocks also read as zeroes until they are written.
-    b.u8(if state.config.thin && unit.features.discard_zeroes { 0x50 } else { 0 });
+    b.u8(if state.config.thin && unit.features.unmapped_reads_zeroes() { 0x50 } else { 0 });
     b.zeroes(64 - 8);
 }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
-use block::{Bufs, ExtentState, Features};
+use block::{Bufs, ExtentState};
 
 use crate::scsi::cdb::{be16, be32, flag, u8_at};
 use crate::scsi::context::CommandContext;
@@ -204,8 +204,9 @@ fn format(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
 
 /// The pass that frees all of a thin LUN's space.
 fn unmap_all(unit: &LogicalUnit) -> SanitizePass {
-    let Features { discard, discard_zeroes, .. } = unit.features;
-    if discard && !discard_zeroes { SanitizePass::Discard } else { SanitizePass::Zero { unmap: true } }
+    let needs_discard = unit.features.discard && !unit.features.unmapped_reads_zeroes();
+
+    if needs_discard { SanitizePass::Discard } else { SanitizePass::Zero { unmap: true } }
 }
 
 fn start_sanitize(
