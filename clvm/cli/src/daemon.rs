@@ -12,18 +12,24 @@ use clvm_engine::hex_encoding;
 use replicator_engine::PersistedConfig;
 use runtime::control::{CallError, ControlClient, Operation};
 use runtime::state::StateError;
+use tool::Terminal;
 
 use crate::error::{CommandError, CommandResult};
 
 /// The timeout for status queries, so that reports do not wait for a hung daemon.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for resource agents, whose failure would stop a service. The daemon searches all processes for the volumes' users, which takes
-/// long on a busy host.
+/// The timeout for a resource agent's status queries. The daemon searches all processes for the volumes' users, which is slow on a busy
+/// host, and a failed query would stop the agent's service.
 pub const AGENT_STATUS_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for reading or writing one piece of a device through the daemon.
 const DEVICE_IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a change, which is written to all devices.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The timeout for a command's status queries. OCF scripts get the agents' timeout too.
+pub fn status_timeout(t: &Terminal<'_>) -> Duration {
+    if t.variable("OCF_RESOURCE_INSTANCE").is_some() { AGENT_STATUS_TIMEOUT } else { STATUS_TIMEOUT }
+}
 
 /// If an operand is a /dev/disk or multipath alias of an imported disk, replaces the alias with the disk's primary name. The disk's PV is
 /// known only by its primary name. Extent ranges are preserved.

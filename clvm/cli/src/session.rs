@@ -19,7 +19,7 @@ use clvm_formats::volume::pv_selection::PvSelection;
 use clvm_formats::volume::{ChangeContext, VgChangeError};
 use tool::Terminal;
 
-use crate::daemon::STATUS_TIMEOUT;
+use crate::daemon;
 use crate::error::{CommandError, CommandResult};
 use crate::escaping;
 use crate::options::{LvmCommand, ParsedArgs};
@@ -141,6 +141,7 @@ impl<'s, 't> CommandSession<'s, 't> {
                 .push("WARNING: Activation disabled. No device-mapper interaction will be attempted.");
         }
 
+        let status_timeout = daemon::status_timeout(t);
         Ok(CommandSession {
             t,
             command,
@@ -162,7 +163,7 @@ impl<'s, 't> CommandSession<'s, 't> {
             attached: AttachedDevices::default(),
             stale_lockspaces: Vec::new(),
             is_transferring: false,
-            status_timeout: STATUS_TIMEOUT,
+            status_timeout,
         })
     }
 

@@ -10,7 +10,7 @@ use clvm_engine::api::{self, ActiveVolume};
 use runtime::control;
 use tool::Terminal;
 
-use crate::daemon::{self, DaemonState, STATUS_TIMEOUT};
+use crate::daemon::{self, DaemonState};
 use crate::error::CommandError;
 
 const DMSETUP_PATHS: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
@@ -82,7 +82,7 @@ fn parse_deps_query(args: &[String]) -> Option<(String, String)> {
 
 /// Formats the devices that underlie a volume. Returns `None` if the daemon has no such volume.
 fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<String>, control::CallError> {
-    if matches!(DaemonState::find(&t.root, STATUS_TIMEOUT)?.0, DaemonState::Absent) {
+    if matches!(DaemonState::find(&t.root, daemon::status_timeout(t))?.0, DaemonState::Absent) {
         return Ok(None);
     }
 
@@ -120,7 +120,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
     let query = parse_info_query(&args[1..]);
     if let Some(InfoQuery { group, volume }) = query {
-        let active = match daemon::active_volumes(&t.root, STATUS_TIMEOUT) {
+        let active = match daemon::active_volumes(&t.root, daemon::status_timeout(t)) {
             Ok(active) => active,
             Err(error) => return report_unknown_state(&error, t),
         };

@@ -6,10 +6,11 @@ use std::time::Duration;
 use clvm_api::helper::{IsActive, Volumes};
 use clvm_engine::api::ActiveVolume;
 use runtime::control::{self, ControlServer};
+use tool::Terminal;
 
 use super::MockDaemon;
 use crate::admin::perform;
-use crate::daemon::STATUS_TIMEOUT;
+use crate::daemon::{STATUS_TIMEOUT, active_volumes, status_timeout};
 
 #[test]
 fn resource_agent_waits_for_a_slow_daemon() {
@@ -23,10 +24,18 @@ fn resource_agent_waits_for_a_slow_daemon() {
     std::thread::scope(|scope| {
         let stall = daemon.active.lock().unwrap();
         let volumes = Volumes { group: "vg".into(), volume: None };
-        let monitor = scope.spawn(|| perform(root, IsActive { volumes }));
+        let built_in = scope.spawn(|| perform(root, IsActive { volumes }));
+        let script = scope.spawn(|| {
+            Terminal::capture(root, "", |t| {
+                t.variables.insert("OCF_RESOURCE_INSTANCE".into(), "data".into());
+                i32::from(active_volumes(root, status_timeout(t)).is_err())
+            })
+        });
 
         std::thread::sleep(STATUS_TIMEOUT + Duration::from_secs(1));
         drop(stall);
-        assert!(monitor.join().unwrap().unwrap());
+
+        assert!(built_in.join().unwrap().unwrap());
+        assert_eq!(script.join().unwrap().0, 0);
     });
 }
