@@ -264,7 +264,9 @@ pub enum DiskAction {
 }
 
 /// The format of new pools.
-pub const LATEST_FORMAT: u32 = 2;
+pub const LATEST_FORMAT: u32 = 3;
+/// The format in which setup creates the disks, because release 0.4 knows no later one. The pool upgrades itself when it first opens.
+pub const INITIAL_FORMAT: u32 = 2;
 /// The maximum number of disks that a pool has on each node.
 pub const DISKS_MAX: usize = 32;
 

@@ -13,7 +13,7 @@ use anyhow::{Result, ensure};
 use base::shell_command;
 use clap::{Args, Subcommand};
 use pool_api::PoolClient;
-use pool_api::operations::{DiskAction, DiskRequest, LATEST_FORMAT, PoolDefinition};
+use pool_api::operations::{DiskAction, DiskRequest, INITIAL_FORMAT, PoolDefinition};
 use pool_catalog::api::{DiskView, Outcome, PoolState, PoolView, typed};
 use pool_catalog::{AuditEntry, ErrorKind, PoolResult};
 use replicator_cli::integrity::{IntegrityCommand, ScrubArguments};
@@ -129,7 +129,7 @@ impl PoolCommands<'_, '_, '_> {
                 .session
                 .client
                 .manage_disk(&DiskRequest {
-                    format: Some(LATEST_FORMAT),
+                    format: Some(INITIAL_FORMAT),
                     ..DiskRequest::new(&name, DiskAction::FormatReplica(device))
                 })
                 .map(drop)?),

@@ -337,8 +337,8 @@ impl Frontend for TargetFrontend {
         !self.replica_lacks_caches()
     }
 
-    fn all_nodes_know_sector_sizes(&self) -> bool {
-        // A node that is down may have been downgraded since, and would then serve the volume with the wrong sectors.
+    fn all_nodes_are_upgraded(&self) -> bool {
+        // A node that is down may have been downgraded since, and could then not serve the pool correctly.
         !self.pool.kind.is_clustered()
             || self.router.wait_for_members(&crate::members::cluster_nodes(&*self.host))
                 && self.router.all_nodes_run(ha_cluster::node::Release::V0_5)

@@ -68,7 +68,7 @@ fn examine(host: &dyn PoolHost, path: &str) -> PoolResult<Option<FoundPool>> {
         name,
         uuid,
         disk: path.to_owned(),
-        format: 1 + u32::from(label.is_some()),
+        format: label.as_ref().map_or(1, |label| label.format()),
         index: label.as_ref().map_or(0, |label| label.index),
         disk_count: label.as_ref().map_or(1, |label| label.members.len()),
         copy: copy_state(&disk, is_clustered),

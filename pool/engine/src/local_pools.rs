@@ -10,7 +10,7 @@ use std::time::Duration;
 use base::lock;
 use linux::disks::{self, DiskUser};
 use pool_api::operations::{
-    COMMAND_TIMEOUT, DiskAction, DiskRequest, LATEST_FORMAT, LocalDisk, PoolDefinition, PoolKind,
+    COMMAND_TIMEOUT, DiskAction, DiskRequest, INITIAL_FORMAT, LocalDisk, PoolDefinition, PoolKind,
 };
 use pool_catalog::api::{Edit, typed};
 use pool_catalog::{ErrorKind, PoolResult, names};
@@ -189,9 +189,9 @@ impl PoolManager {
 
     pub(crate) fn manage_disk(&self, request: &DiskRequest) -> PoolResult<bool> {
         let DiskRequest { pool, action, format, further_disks, index } = request;
-        if let Some(format) = format.filter(|format| !(1..=LATEST_FORMAT).contains(format)) {
+        if let Some(format) = format.filter(|format| !(1..=INITIAL_FORMAT).contains(format)) {
             return Err(
-                ErrorKind::Invalid.error(format!("invalid format {format}: expected 1 to {LATEST_FORMAT}"))
+                ErrorKind::Invalid.error(format!("invalid format {format}: expected 1 to {INITIAL_FORMAT}"))
             );
         }
 
@@ -237,7 +237,7 @@ impl PoolManager {
                 PoolDisk::open_former_replica(&*self.host()?, disk)?.erase(pool)
             }
             DiskAction::FormatReplica(device) => PoolDisk::open_replica(&*self.host()?, device)?
-                .format_replica(pool, format.unwrap_or(LATEST_FORMAT), *further_disks),
+                .format_replica(pool, format.unwrap_or(INITIAL_FORMAT), *further_disks),
         }
     }
 

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::shell_command;
-use pool_api::operations::{LATEST_FORMAT, PoolKind};
+use pool_api::operations::{INITIAL_FORMAT, PoolKind};
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_store::layout::{self, DiskContents};
 use pool_store::{DiskSet, Label};
@@ -115,7 +115,7 @@ fn prepare_first(host: &dyn PoolHost, config: &PoolConfig, path: &str, disk: &Po
             if config.uuid.as_ref() == Some(&uuid) && disk_names::is_member(disk, &uuid, 0) =>
         {
             config.check_lease(host)?;
-            disk.format(name, &uuid, config.format.unwrap_or(LATEST_FORMAT), config.further_disks)
+            disk.format(name, &uuid, config.format.unwrap_or(INITIAL_FORMAT), config.further_disks)
                 .map(|()| false)
         }
         DiskContents::Pool { is_clustered: true, .. } if !kind.is_clustered() => {

@@ -12,7 +12,7 @@ use base::{Entropy, NodeId, lock, shell_command};
 use ha_cluster::node::Release;
 use ha_cluster::node::group::{GroupEvent, GroupSendError, MESSAGE_BYTES_MAX};
 use ha_engine::cluster::Group;
-use pool_api::operations::{LATEST_FORMAT, split_remote};
+use pool_api::operations::{INITIAL_FORMAT, split_remote};
 use pool_catalog::api::typed::Reply;
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use reactor::SystemEntropy;
@@ -107,7 +107,7 @@ pub(crate) struct Router {
 }
 
 fn send(group: &Group, id: u64, body: Body) -> PoolResult {
-    let message = Message { version: VERSION, id, body, format: Some(LATEST_FORMAT) };
+    let message = Message { version: VERSION, id, body, format: Some(INITIAL_FORMAT) };
     let bytes = serde_json::to_vec(&message).map_err(|e| ErrorKind::Invalid.error(e))?;
     group.send(&bytes, SEND_TIMEOUT).map_err(|error| match error {
         GroupSendError::TooLong(_) => ErrorKind::TooLarge.error(error),

@@ -83,10 +83,9 @@ impl PoolSetup {
     /// Converts the pool to the latest format. Its nodes then move their checksums in the background.
     pub fn upgrade(&mut self) -> Result<()> {
         if self.client.send(&self.name, typed::Upgrade(true))?.changed {
-            self.runner
-                .perform("copy the metadata, label the disks, and move the checksums to them", || {
-                    Ok(self.client.send(&self.name, typed::Upgrade(false))?)
-                })?;
+            self.runner.perform("convert the disks to the latest format", || {
+                Ok(self.client.send(&self.name, typed::Upgrade(false))?)
+            })?;
         }
         Ok(())
     }

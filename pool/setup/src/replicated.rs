@@ -8,7 +8,7 @@ use ha_admin::names::resolve;
 use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
 use ha_engine::agents::AddressLocality;
-use pool_api::operations::{DiskAction, DiskRequest, LATEST_FORMAT};
+use pool_api::operations::{DiskAction, DiskRequest, INITIAL_FORMAT};
 
 use crate::cluster::facts::{FactsRequest, HostFacts};
 use crate::cluster::inventory::POOL_DISK_BYTES_MIN;
@@ -104,7 +104,7 @@ impl PoolSetup {
         Ok(PoolWorkload {
             target: crate::target_name::for_new_pool(&spec.service)?,
             accepts_node_addresses: spec.data.is_kept(),
-            format: self.format.unwrap_or(LATEST_FORMAT),
+            format: self.format.unwrap_or(INITIAL_FORMAT),
             further_disks: self.further_disks,
         })
     }

@@ -8,7 +8,7 @@ use pool_catalog::api::{Damage, DamagePage, DamageSearch};
 use crate::disk_set::disk_base;
 use crate::journal::JOURNAL_BYTES;
 use crate::storage::Storage;
-use crate::thin_devices::ThinDevices;
+use crate::thin_devices::{Chunk, ThinDevices};
 
 /// The number of metadata leaves that one request reads.
 const STEPS_MAX: usize = 2000;
@@ -32,17 +32,18 @@ impl KnownDamage {
 
     /// The first chunk of a device, from `next` on, that has known damage.
     pub fn first_chunk(&self, thin: &ThinDevices, device: u32, mut next: u64) -> PoolResult<Option<u64>> {
-        let is_damaged = |data: u64| {
-            thin.pool.is_lost(data..data + 1)
-                || thin.disk_ranges(data, 1).any(|area| within(&self.0, &area).next().is_some())
+        let is_damaged = |chunk: &Chunk| {
+            thin.is_lost(chunk)
+                || thin.disk_places(chunk).any(|(_, area)| within(&self.0, &area).next().is_some())
         };
         let has_damage = !self.0.is_empty() || thin.pool.is_lost(0..u64::MAX);
 
         while next != u64::MAX && has_damage {
             let delta = thin.delta(device, None, next)?;
-            if let Some((chunk, _)) = delta.blocks.iter().find(|(_, [data, _])| data.is_some_and(is_damaged))
-            {
-                return Ok(Some(*chunk));
+            for (chunk, [data, _]) in delta.blocks {
+                if is_damaged(&thin.chunk(data)?) {
+                    return Ok(Some(chunk));
+                }
             }
 
             next = delta.end;
@@ -94,16 +95,14 @@ pub(crate) fn locate(
             }
 
             let delta = thin.delta(*device, None, next)?;
-            for (chunk, area) in delta
-                .blocks
-                .iter()
-                .filter_map(|(chunk, [data, _])| Some((chunk, thin.disk_ranges((*data)?, 1).next()?)))
-            {
-                items.extend(within(ranges, &area).map(|part| Damage {
-                    volume: Some(name.clone()),
-                    offset: chunk * thin.chunk_bytes + part.start - area.start,
-                    bytes: part.end - part.start,
-                }));
+            for (chunk, [data, _]) in delta.blocks {
+                for (offset, area) in thin.disk_places(&thin.chunk(data)?) {
+                    items.extend(within(ranges, &area).map(|part| Damage {
+                        volume: Some(name.clone()),
+                        offset: chunk * thin.chunk_bytes + offset + part.start - area.start,
+                        bytes: part.end - part.start,
+                    }));
+                }
             }
 
             next = delta.end;

@@ -58,8 +58,8 @@ pub trait Frontend {
     fn disks_have_cache(&self) -> bool {
         true
     }
-    /// Whether each node that can take the pool over is known to read a volume's own sector sizes. This may wait for their replies.
-    fn all_nodes_know_sector_sizes(&self) -> bool {
+    /// Whether each node that can take the pool over is known to read format 3, and a volume's own sector sizes. This may wait for their replies.
+    fn all_nodes_are_upgraded(&self) -> bool {
         true
     }
     /// The target's name and portals.

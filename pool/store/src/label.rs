@@ -1,4 +1,4 @@
-//! The label of one disk of format 2. It decides the disk's layout, and the LVM metadata only follows it.
+//! The label of one disk of format 2 or 3. It decides the disk's layout, and the LVM metadata only follows it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,6 +17,8 @@ pub(crate) const JOURNAL: Range<u64> = 4 << 20..20 << 20;
 const FEATURES: [&str; 4] = ["checksums", "metadata_copy", "multiple_disks", "write_log"];
 /// The feature of a pool whose metadata is partly within its data area.
 pub(crate) const BORROWED_METADATA: &str = "borrowed_metadata";
+/// The feature that makes format 3: chunks may hold only the blocks that were written.
+pub(crate) const PARTIAL_CHUNKS: &str = "partial_chunks";
 /// Opening a pool reads its whole write log.
 pub(crate) const LOG_BYTES_MAX: u64 = 16 << 20;
 /// The unit of the stored segments.
@@ -118,6 +120,11 @@ pub struct Label {
 }
 
 impl Label {
+    /// The pool's format.
+    pub fn format(&self) -> u32 {
+        2 + u32::from(self.features.contains(PARTIAL_CHUNKS))
+    }
+
     pub(crate) fn all_features() -> BTreeSet<String> {
         FEATURES.map(str::to_owned).into()
     }
@@ -143,7 +150,9 @@ impl Label {
     }
 
     pub(crate) fn check(&self) -> PoolResult {
-        let is_known = |feature: &str| FEATURES.contains(&feature) || feature == BORROWED_METADATA;
+        let is_known = |feature: &str| {
+            FEATURES.contains(&feature) || [BORROWED_METADATA, PARTIAL_CHUNKS].contains(&feature)
+        };
         if let Some(feature) = self.features.iter().find(|feature| !is_known(feature)) {
             return Err(ErrorKind::Storage.error(format!(
                 "the pool uses the feature {feature:?}, which this release lacks; upgrade Plinth"

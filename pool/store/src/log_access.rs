@@ -1,9 +1,9 @@
-//! Blocking access to the write log and the data chunks, for replay.
+//! Blocking access to the write log and the data chunks, for replay, merges and transfers.
 
 use std::ops::Range;
 
 use block::{Buf, IoError, IoErrorKind};
-use clvm_core::thin::ReplayIo;
+use clvm_core::thin::{DataIo, ReplayIo};
 
 use crate::disk::DiskIo;
 use crate::disk_set::DiskSet;
@@ -18,8 +18,11 @@ pub(crate) fn read_area(
     read: impl Fn(u64, usize) -> Result<Buf, IoError>,
 ) -> Result<Buf, IoError> {
     let read_range = |range: Range<u64>| read(range.start, (range.end - range.start) as usize);
-    let mut parts = translate(area, position, len).map(read_range).collect::<Result<Vec<_>, _>>()?;
 
+    join(translate(area, position, len).map(read_range).collect::<Result<_, _>>()?)
+}
+
+fn join(mut parts: Vec<Buf>) -> Result<Buf, IoError> {
     match parts.len() {
         0 => Err(IoErrorKind::Medium.into()),
         1 => Ok(parts.remove(0)),
@@ -30,31 +33,44 @@ pub(crate) fn read_area(
 pub(crate) struct LogAccess<'a> {
     pub disks: &'a DiskSet,
     pub areas: &'a AreaRanges,
-    pub chunk_bytes: u64,
 }
 
 impl ReplayIo for LogAccess<'_> {
     fn read_log(&self, offset: u64, len: usize) -> Result<Buf, IoError> {
         read_area(&self.areas.log, offset, len as u64, |address, len| self.disks.read(address, len))
     }
+}
 
-    fn read_block(&self, data: u64) -> Result<Buf, IoError> {
-        let position = data * self.chunk_bytes;
+impl DataIo for LogAccess<'_> {
+    fn read_data(&self, ranges: &[Range<u64>]) -> Vec<Result<Buf, IoError>> {
+        let parts = |range: &Range<u64>| translate(&self.areas.data, range.start, range.end - range.start);
+        let all = ranges.iter().flat_map(parts).map(|part| (part.start, (part.end - part.start) as usize));
+        let mut reads = self.disks.read_all(&Vec::from_iter(all)).into_iter();
 
-        read_area(&self.areas.data, position, self.chunk_bytes, |address, len| self.disks.read(address, len))
+        let assemble = |range: &Range<u64>| {
+            let own = Vec::from_iter(reads.by_ref().take(parts(range).count()));
+            let data = join(own.into_iter().collect::<Result<_, _>>()?)?;
+
+            if data.len() as u64 == range.end - range.start {
+                Ok(data)
+            } else {
+                Err(IoErrorKind::OutOfRange.into())
+            }
+        };
+        ranges.iter().map(assemble).collect()
     }
 
-    fn write_blocks(&self, blocks: &[(u64, &[u8])]) -> Result<(), IoError> {
-        let mut writes = Vec::new();
+    fn write_data(&self, writes: &[(u64, &[u8])]) -> Result<(), IoError> {
+        let mut parts = Vec::new();
 
-        for &(data, mut contents) in blocks {
-            for range in translate(&self.areas.data, data * self.chunk_bytes, self.chunk_bytes) {
+        for &(position, mut contents) in writes {
+            for range in translate(&self.areas.data, position, contents.len() as u64) {
                 let part;
                 (part, contents) = contents.split_at((range.end - range.start) as usize);
-                writes.push((range.start, part));
+                parts.push((range.start, part));
             }
         }
 
-        self.disks.write_all(&writes)
+        self.disks.write_all(&parts)
     }
 }

@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use block::{Buf, IoError, IoErrorKind};
 use clvm_core::thin::{
-    Inspection, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, MappingItem, RecoveredBlock, Recovery, ReplayIo,
-    UsedBlocks,
+    DataIo, Inspection, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, MappingItem, Piece, RecoveredBlock, Recovery,
+    ReplayIo, Subblocks, UsedBlocks,
 };
 use clvm_formats::metadata::SECTOR_BYTES;
 use pool_catalog::api::Damage;
@@ -24,6 +24,7 @@ use crate::labels::{find_stale, join_areas};
 use crate::layout::{self, Layout};
 use crate::log_access::read_area;
 use crate::ranges::total_bytes;
+use crate::storage::partial_chunks::PARTIAL_CHUNKS_LOST;
 
 const LISTED_DAMAGE_MAX: usize = 100_000;
 
@@ -90,6 +91,7 @@ pub struct OfflinePool {
     areas: AreaRanges,
     journal_offset: u64,
     chunk_bytes: u64,
+    format: u32,
     /// What is wrong with the labels.
     report: CheckReport,
 }
@@ -120,6 +122,7 @@ impl OfflinePool {
                 areas: layout.areas()?,
                 journal_offset: layout.journal_offset()?,
                 chunk_bytes: u64::from(layout.chunk_sectors()?) * SECTOR_BYTES,
+                format: 1,
                 disks,
                 report: CheckReport::default(),
             });
@@ -148,6 +151,7 @@ impl OfflinePool {
             areas: join_areas(&labels),
             journal_offset: JOURNAL.start,
             chunk_bytes: u64::from(first.chunk_sectors) * SECTOR_BYTES,
+            format: first.format(),
             disks,
             report,
         })
@@ -200,17 +204,25 @@ impl OfflinePool {
         Some(volumes.chain(snapshots).collect())
     }
 
-    /// Reads a data chunk. Each part is an offset in the chunk, with its data unless that is lost.
-    fn read_chunk(&self, data: u64) -> Vec<(Range<u64>, Option<Buf>)> {
+    /// Reads bytes of a data chunk. Each part is an offset in the chunk, with its data unless that is lost.
+    fn read_piece(&self, data: u64, bytes: Range<u64>) -> Vec<(Range<u64>, Option<Buf>)> {
         let position = data.saturating_mul(self.chunk_bytes).min(1 << 60);
-        if let Ok(whole) = self.read(&self.areas.data, position, self.chunk_bytes) {
-            return vec![(0..self.chunk_bytes, Some(whole))];
+        let read =
+            |bytes: &Range<u64>| self.read(&self.areas.data, position + bytes.start, bytes.end - bytes.start);
+        if let Ok(whole) = read(&bytes) {
+            return vec![(bytes, Some(whole))];
         }
 
-        let block = |offset| {
-            (offset..offset + BLOCK_BYTES, self.read(&self.areas.data, position + offset, BLOCK_BYTES).ok())
-        };
-        (0..self.chunk_bytes).step_by(BLOCK_BYTES as usize).map(block).collect()
+        let blocks = bytes.step_by(BLOCK_BYTES as usize).map(|offset| offset..offset + BLOCK_BYTES);
+        blocks.map(|block| (block.clone(), read(&block).ok())).collect()
+    }
+
+    fn repair_hint(&self) -> &'static str {
+        if self.format > 2 {
+            "; save the volumes with --salvage, and restore what it lacks from a backup"
+        } else {
+            "; see thin_repair"
+        }
     }
 
     /// Reads all metadata and all data that a volume or snapshot uses.
@@ -221,14 +233,17 @@ impl OfflinePool {
         let read = |block| self.read_metadata(block, &degraded);
 
         match Inspection::open(&read) {
+            Ok(Some(inspection)) if self.format > 2 && !inspection.has_partial_blocks() => {
+                report.problems.push(PARTIAL_CHUNKS_LOST.to_owned());
+            }
             Ok(Some(inspection)) => Walk::new(self, &inspection, &mut report, salvage).run(objects)?,
             Ok(None) if objects.is_some_and(|objects| objects.is_empty()) => {}
             Ok(None) => {
-                report.problems.push("the thin pool's superblock was erased; see thin_repair".to_owned());
+                report.problems.push(format!("the thin pool's superblock was erased{}", self.repair_hint()));
             }
             Err(error) => report
                 .problems
-                .push(format!("the thin pool's superblock is unusable: {error}; see thin_repair")),
+                .push(format!("the thin pool's superblock is unusable: {error}{}", self.repair_hint())),
         }
 
         let degraded = degraded.into_inner().into_iter();
@@ -243,12 +258,14 @@ impl ReplayIo for OfflinePool {
     fn read_log(&self, offset: u64, len: usize) -> Result<Buf, IoError> {
         self.read(&self.areas.log, offset, len as u64)
     }
+}
 
-    fn read_block(&self, data: u64) -> Result<Buf, IoError> {
-        self.read(&self.areas.data, data.saturating_mul(self.chunk_bytes).min(1 << 60), self.chunk_bytes)
+impl DataIo for OfflinePool {
+    fn read_data(&self, ranges: &[Range<u64>]) -> Vec<Result<Buf, IoError>> {
+        ranges.iter().map(|range| self.read(&self.areas.data, range.start, range.end - range.start)).collect()
     }
 
-    fn write_blocks(&self, _: &[(u64, &[u8])]) -> Result<(), IoError> {
+    fn write_data(&self, _: &[(u64, &[u8])]) -> Result<(), IoError> {
         Err(IoErrorKind::ReadOnly.into())
     }
 }
@@ -311,7 +328,7 @@ impl<'a> Walk<'a> {
                 continue;
             };
 
-            let logged = self.recover_logged(&recovery, &used, (*device, name), is_wanted)?;
+            let logged = self.recover_logged(&recovery, &used, (*device, *root, name), is_wanted)?;
             let bytes =
                 |chunk: u64| chunk.saturating_mul(self.pool.chunk_bytes).min(size_bytes.unwrap_or(1 << 60));
             let mut result = Ok(true);
@@ -325,12 +342,8 @@ impl<'a> Walk<'a> {
                         MappingItem::Mapped(chunk, _) if logged.contains(&chunk) => Ok(false),
                         MappingItem::Mapped(chunk, data) => {
                             unaccounted += u64::from(used.is_free(data));
-                            self.check_chunk(
-                                name,
-                                chunk.saturating_mul(self.pool.chunk_bytes).min(1 << 60),
-                                data,
-                                is_wanted,
-                            )
+                            let offset = chunk.saturating_mul(self.pool.chunk_bytes).min(1 << 60);
+                            self.check_chunk((name, offset), data, Subblocks::default(), is_wanted)
                         }
                         MappingItem::Lost(chunks, corruption) => {
                             self.report.add_lost(name, bytes(chunks.start)..bytes(chunks.end));
@@ -347,9 +360,10 @@ impl<'a> Walk<'a> {
         self.report.objects = objects.len() as u64;
         self.report.problems.extend(BTreeSet::from_iter(corruptions.iter().map(ToString::to_string)));
         if unaccounted > 0 {
-            self.report
-                .problems
-                .push(format!("{unaccounted} chunks that hold data are marked as free; see thin_repair"));
+            self.report.problems.push(format!(
+                "{unaccounted} chunks that hold data are marked as free{}",
+                self.pool.repair_hint()
+            ));
         }
         Ok(())
     }
@@ -359,7 +373,7 @@ impl<'a> Walk<'a> {
         &mut self,
         recovery: &Recovery,
         used: &UsedBlocks,
-        (device, name): (u32, &str),
+        (device, root, name): (u32, u64, &str),
         is_wanted: bool,
     ) -> PoolResult<BTreeSet<u64>> {
         let chunk_bytes = self.pool.chunk_bytes;
@@ -367,7 +381,16 @@ impl<'a> Walk<'a> {
 
         for (_, chunk) in recovery.volume_blocks().into_iter().filter(|(owner, _)| *owner == device) {
             let offset = chunk.saturating_mul(chunk_bytes).min(1 << 60);
-            let block = recovery.recover((device, chunk), chunk_bytes, |data| used.is_free(data), self.pool);
+
+            // The walk over the mappings reports corrupt metadata.
+            let Ok(committed) = self.inspection.partial_block(root, chunk) else { continue };
+            let block = recovery.recover(
+                (device, chunk),
+                chunk_bytes,
+                |data| used.is_free(data),
+                committed,
+                self.pool,
+            );
 
             match block.map_err(io_error)? {
                 RecoveredBlock::Unchanged => {}
@@ -383,26 +406,73 @@ impl<'a> Walk<'a> {
                     self.report.checked_bytes += chunk_bytes;
                     recovered.insert(chunk);
                 }
+                RecoveredBlock::Partial { data, added, patches } => {
+                    if let Some(rest) = if used.is_free(data) { added.base } else { Some(data) } {
+                        self.check_chunk((name, offset), rest, added.valid, is_wanted)?;
+                    }
+
+                    let mut in_place = added.valid;
+                    for (at, patch) in patches {
+                        in_place = in_place - Subblocks::touching(at..at + BLOCK_BYTES);
+                        if is_wanted {
+                            self.salvage.write(offset + at, &patch)?;
+                        }
+                    }
+
+                    self.check_blocks((name, offset), data, in_place, is_wanted)?;
+                    recovered.insert(chunk);
+                }
             }
         }
 
         Ok(recovered)
     }
 
-    /// Returns whether the chunk is intact.
-    fn check_chunk(&mut self, name: &str, offset: u64, data: u64, is_wanted: bool) -> PoolResult<bool> {
-        if self.lost.contains(&data) {
-            self.report.add_lost(name, offset..offset + self.pool.chunk_bytes);
-            return Ok(false);
-        }
-
+    /// Reads the chunk at an offset of a volume, except for some blocks. Returns whether it has read all of it without an error.
+    fn check_chunk(
+        &mut self,
+        place: (&str, u64),
+        data: u64,
+        except: Subblocks,
+        is_wanted: bool,
+    ) -> PoolResult<bool> {
+        let (name, offset) = place;
         let bit = 1 << (data % 64);
         if !is_wanted && self.verified.get(&(data / 64)).is_some_and(|bits| bits & bit != 0) {
             return Ok(true);
         }
 
+        // The check of the space maps reports a corrupt tree of partial chunks.
+        let pieces = self.inspection.pieces(data).ok().filter(|_| !self.lost.contains(&data));
+        let Some(pieces) = pieces else {
+            self.report.add_lost(name, offset..offset + self.pool.chunk_bytes);
+            return Ok(false);
+        };
+
+        let mut is_intact = except.is_empty();
+        for Piece { bytes, data } in pieces {
+            if let Some(data) = data {
+                is_intact &=
+                    self.check_blocks(place, data, Subblocks::touching(bytes) - except, is_wanted)?;
+            }
+        }
+
+        *self.verified.entry(data / 64).or_default() |= if is_intact { bit } else { 0 };
+        self.salvage.progress(self.report.checked_bytes);
+        Ok(is_intact)
+    }
+
+    /// Returns whether these blocks of a data chunk are intact.
+    fn check_blocks(
+        &mut self,
+        (name, offset): (&str, u64),
+        data: u64,
+        blocks: Subblocks,
+        is_wanted: bool,
+    ) -> PoolResult<bool> {
         let mut is_intact = true;
-        for (part, contents) in self.pool.read_chunk(data) {
+
+        for (part, contents) in blocks.runs().flat_map(|run| self.pool.read_piece(data, run)) {
             match contents {
                 Some(contents) if is_wanted => self.salvage.write(offset + part.start, &contents)?,
                 Some(_) => {}
@@ -413,9 +483,7 @@ impl<'a> Walk<'a> {
             }
         }
 
-        *self.verified.entry(data / 64).or_default() |= if is_intact { bit } else { 0 };
-        self.report.checked_bytes += self.pool.chunk_bytes;
-        self.salvage.progress(self.report.checked_bytes);
+        self.report.checked_bytes += blocks.bytes();
         Ok(is_intact)
     }
 }

@@ -16,6 +16,7 @@ use pool_catalog::{AuditEntry, Grant, PoolError, PoolResult, Snapshot, Volume};
 use crate::disk::BLOCK_BYTES;
 use crate::fill_level::FillLevel;
 use crate::frontend::Frontend;
+use crate::label::Label;
 use crate::replacement::DiskReplacer;
 use crate::space::CountBudget;
 use crate::storage::Storage;
@@ -96,12 +97,13 @@ impl Views<'_> {
             snapshots: catalog.snapshots.len() as u64,
             hosts: catalog.hosts.len() as u64,
             reclaiming: !self.storage.thin().garbage().is_empty()
-                || self.storage.thin().pool.pending_discards() > 0,
+                || self.storage.thin().pool.pending_discards() > 0
+                || self.storage.thin().pool.has_pending_merges(),
             ..PoolUsage::default()
         };
 
         PoolDetails {
-            format: Some(1 + u32::from(self.storage.layout().labels.is_some())),
+            format: Some(self.storage.labels().first().map_or(1, Label::format)),
             uuid: self.storage.layout().uuid(),
             sector_bytes: self.storage.layout().block_bytes().unwrap_or_default(),
             disks: self

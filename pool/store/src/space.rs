@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::invariant::require;
 use base::shell_command;
-use clvm_core::thin::Reservation;
+use clvm_core::thin::{ExclusiveBlocks, Reservation};
 use pool_catalog::{Catalog, Change, ErrorKind, PoolResult, Transaction, Volume};
 
 use crate::layout::Layout;
@@ -23,7 +23,7 @@ const RECOUNT_SECONDS: u64 = 60;
 
 #[derive(Clone, Copy)]
 struct Count {
-    chunks: u64,
+    chunks: ExclusiveBlocks,
     steps: u64,
     /// The thin pool's generation and the time when it began.
     generation: u64,
@@ -41,7 +41,12 @@ struct Counting {
 
 impl Counting {
     fn begin(thin: &ThinDevices, device: u32, now: u64) -> Counting {
-        let count = Count { chunks: 0, steps: 0, generation: thin.pool.generation(), time: now };
+        let count = Count {
+            chunks: ExclusiveBlocks::default(),
+            steps: 0,
+            generation: thin.pool.generation(),
+            time: now,
+        };
         let returned = thin.pool.reservations().get(&device).map_or(0, |reservation| reservation.returned);
 
         Counting { device, count, next: 0, returned }
@@ -103,7 +108,8 @@ impl SpaceCounts {
         for _ in 0..steps {
             let (chunks, next) =
                 thin.run(|pool, io| pool.exclusive_blocks(counting.device, counting.next, io))?;
-            counting.count.chunks += chunks;
+            counting.count.chunks.owned += chunks.owned;
+            counting.count.chunks.freeable += chunks.freeable;
             counting.count.steps += 1;
             counting.next = next;
 
@@ -141,7 +147,7 @@ impl SpaceCounts {
             budget.steps -= counting.count.steps;
         }
 
-        Ok(known().map(|count| count.chunks * thin.chunk_bytes))
+        Ok(known().map(|count| count.chunks.freeable * thin.chunk_bytes))
     }
 
     /// Counts the reserving volumes again, because they may share less than before.
@@ -176,7 +182,7 @@ impl SpaceCounts {
             // A discard may have freed chunks that were already counted.
             let update = |old: Reservation| {
                 let freed = old.returned.saturating_sub(counting.returned);
-                let owned = counting.count.chunks.saturating_sub(freed);
+                let owned = counting.count.chunks.owned.saturating_sub(freed);
                 Reservation { blocks: chunks(thin, volume).saturating_sub(owned), ..old }
             };
             thin.pool.update_reservation(volume.device, |old| old.map(update));
@@ -252,7 +258,7 @@ impl SpaceCounts {
                 (Some(_), None) => {
                     let mut counting = Counting::begin(thin, volume.device, 0);
                     self.continue_count(thin, &mut counting, u64::MAX)?;
-                    chunks(thin, volume).saturating_sub(counting.count.chunks)
+                    chunks(thin, volume).saturating_sub(counting.count.chunks.owned)
                 }
             };
 

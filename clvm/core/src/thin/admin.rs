@@ -342,7 +342,7 @@ impl Pool {
         let result = self.until_done(io, |pool| {
             let mut state = pool.write();
             if let PoolMessage::CreateSnap { origin, .. } = message
-                && pool.is_busy(origin)
+                && (pool.is_busy(origin) || state.claims.has_writes(origin, &(0..u64::MAX)))
             {
                 return Ok(Err(PoolMessageError::Busy(origin)));
             }

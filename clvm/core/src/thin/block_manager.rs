@@ -45,6 +45,24 @@ struct MetadataBlock {
     bytes: Arc<BlockBytes>,
 }
 
+/// A partial data block whose base has changed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BaseChange {
+    pub data: u64,
+    pub old: Option<u64>,
+    pub new: Option<u64>,
+}
+
+/// What a step has done to data blocks.
+#[derive(Debug, Default)]
+pub(crate) struct DataChanges {
+    /// Those that are no longer referenced.
+    pub freed: Vec<u64>,
+    /// Those that have lost a reference, but not their last one.
+    pub unshared: Vec<u64>,
+    pub bases: Vec<BaseChange>,
+}
+
 /// A transaction whose commit has started, but is not on stable storage.
 #[derive(Debug)]
 struct PendingCommit {
@@ -151,6 +169,11 @@ impl BlockManager {
         self.pending.as_ref().is_some_and(|commit| commit.released.contains(&at))
     }
 
+    /// Whether writes may create partial data blocks. Replay needs their tree, so that must be on stable storage.
+    pub fn has_partial_blocks(&self) -> bool {
+        self.committed_superblock.partial_blocks.is_some()
+    }
+
     pub fn has_one_reference(&self, at: u64) -> bool {
         self.counts.get(at as usize) == Some(&1)
     }
@@ -213,7 +236,7 @@ impl BlockManager {
             bitmaps: None,
             new_blocks_by_number: HashMap::new(),
             counts: BTreeMap::new(),
-            freed: Vec::new(),
+            data_changes: DataChanges::default(),
             free: self.free,
             cursor: self.cursor,
             reserved: self.commit_blocks(),
@@ -294,8 +317,7 @@ pub(crate) struct MetadataUpdate<'a> {
     pub bitmaps: Option<Vec<IndexEntry>>,
     new_blocks_by_number: HashMap<u64, MetadataBlock>,
     counts: BTreeMap<u64, u32>,
-    /// The data blocks that are no longer referenced.
-    pub freed: Vec<u64>,
+    pub data_changes: DataChanges,
     free: u64,
     cursor: u64,
     /// The number of free blocks that this step must leave for commits.
@@ -313,15 +335,15 @@ impl BlockSource for MetadataUpdate<'_> {
 }
 
 impl MetadataUpdate<'_> {
-    /// Applies the step. Returns the data blocks that are no longer referenced.
-    pub fn finish(self) -> Vec<u64> {
+    /// Applies the step.
+    pub fn finish(self) -> DataChanges {
         let MetadataUpdate {
             base,
             superblock,
             bitmaps,
             new_blocks_by_number,
             counts,
-            freed,
+            data_changes,
             free,
             cursor,
             ..
@@ -345,7 +367,7 @@ impl MetadataUpdate<'_> {
         if let Some(bitmaps) = bitmaps {
             base.bitmaps = bitmaps;
         }
-        freed
+        data_changes
     }
 
     /// Whether this step increases the number of blocks in use, and leaves fewer than `floor` once commits have freed theirs.

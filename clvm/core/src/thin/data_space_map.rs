@@ -117,18 +117,18 @@ pub(crate) fn add_reference(update: &mut MetadataUpdate<'_>, at: u64) -> Metadat
     }
 }
 
-/// Decrements a data block's reference count.
-pub(crate) fn release(update: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
+/// Decrements a data block's reference count, and returns the new count.
+pub(crate) fn release(update: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u32> {
     match count(update, &update.superblock.data, at)? {
         0 => corruption_error(
             update.superblock.data.bitmaps,
             "a data block is in use, but its reference count is zero",
         ),
         old => {
-            if old == 1 {
-                update.freed.push(at);
-            }
-            set(update, at, old, old - 1)
+            let changes = &mut update.data_changes;
+            if old == 1 { &mut changes.freed } else { &mut changes.unshared }.push(at);
+
+            set(update, at, old, old - 1).map(|()| old - 1)
         }
     }
 }

@@ -1,18 +1,22 @@
 //! Reads the metadata of a pool that is not open, and continues past corrupt blocks.
 
-use std::collections::{BTreeMap, HashSet};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 
 use block::{Buf, IoError, IoErrorKind};
 
 use crate::thin::block_bytes::{BlockBytes, u64_at};
+use crate::thin::block_manager::{BlockSource, MetadataError, MetadataResult};
 use crate::thin::btree_node::BtreeNode;
 use crate::thin::data_space_map::bits;
 use crate::thin::layout::{BITMAP_ENTRIES, BlockKind, IndexEntry, PoolCorruption, PoolOpenError, Superblock};
-use crate::thin::log::{Recovery, ReplayIo};
-use crate::thin::mapping::unpack;
+use crate::thin::log::{CommittedBlock, Recovery, ReplayIo};
+use crate::thin::mapping::{MAPPING_TREE, unpack};
+use crate::thin::partial::{self, Pieces};
 
 const DEPTH_MAX: usize = 16;
+const CACHED_MAX: usize = 16 << 10;
 
 /// A part of a volume's mapping tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +43,17 @@ struct Walk<'a> {
 pub struct Inspection<'a> {
     read: &'a dyn Fn(u64) -> Result<Buf, IoError>,
     superblock: Superblock,
+    cache: RefCell<BlockCache>,
+}
+
+/// The blocks that lookups have read.
+#[derive(Default)]
+struct BlockCache(HashMap<(u64, BlockKind), Box<BlockBytes>>);
+
+impl BlockSource for BlockCache {
+    fn block(&self, at: u64, kind: BlockKind) -> MetadataResult<&BlockBytes> {
+        self.0.get(&(at, kind)).map(|bytes| &**bytes).ok_or_else(|| MetadataError::Missing(vec![(at, kind)]))
+    }
 }
 
 /// The data space map.
@@ -71,7 +86,7 @@ impl<'a> Inspection<'a> {
         let superblock =
             Superblock::decode(block.first_chunk().ok_or(IoError::new(IoErrorKind::Misaligned))?)?;
 
-        Ok(superblock.map(|superblock| Inspection { read, superblock }))
+        Ok(superblock.map(|superblock| Inspection { read, superblock, cache: RefCell::default() }))
     }
 
     /// Reads the records that a write log of this size has beyond the last commit.
@@ -82,7 +97,65 @@ impl<'a> Inspection<'a> {
         let Some(epoch) = self.superblock.log_epoch else { return Ok(Recovery::default()) };
 
         // The pool may have grown since the commit.
-        Recovery::scan(io, log_bytes, epoch, (u64::from(self.superblock.chunk_sectors) * 512, u64::MAX))
+        Recovery::scan(
+            io,
+            log_bytes,
+            epoch,
+            (self.superblock.chunk_bytes(), u64::MAX),
+            self.has_partial_blocks(),
+        )
+    }
+
+    /// Whether the pool may have partial data blocks.
+    pub fn has_partial_blocks(&self) -> bool {
+        self.superblock.partial_blocks.is_some()
+    }
+
+    /// Repeats a lookup until it has all the blocks that it needs.
+    fn look_up<T>(&self, lookup: impl Fn(&BlockCache) -> MetadataResult<T>) -> Result<T, PoolCorruption> {
+        let mut cache = self.cache.borrow_mut();
+        if cache.0.len() > CACHED_MAX {
+            cache.0.clear();
+        }
+
+        loop {
+            match lookup(&cache) {
+                Ok(found) => return Ok(found),
+                Err(MetadataError::Missing(blocks)) => {
+                    for (at, kind) in blocks {
+                        cache.0.insert((at, kind), self.block(at, kind)?);
+                    }
+                }
+                Err(MetadataError::Corrupt(corruption)) => return Err(corruption),
+                Err(MetadataError::Full) => unreachable!("a lookup allocates nothing"),
+            }
+        }
+    }
+
+    /// Where the contents of a data block are.
+    ///
+    /// # Errors
+    /// The tree of partial blocks is corrupt.
+    pub fn pieces(&self, data: u64) -> Result<Pieces, PoolCorruption> {
+        let bytes = 0..self.superblock.chunk_bytes();
+
+        self.look_up(|cache| {
+            partial::resolve(data, &bytes, |data| partial::find(cache, &self.superblock, data))
+        })
+    }
+
+    /// The data block of a volume's block, if that is partial. `root` is that of the volume's tree.
+    ///
+    /// # Errors
+    /// One of the trees is corrupt.
+    pub fn partial_block(&self, root: u64, block: u64) -> Result<Option<CommittedBlock>, PoolCorruption> {
+        self.look_up(|cache| {
+            let Some(value) = MAPPING_TREE.find(cache, root, block)? else { return Ok(None) };
+            let (data, _) = unpack(u64_at(value, 0));
+
+            Ok(partial::find(cache, &self.superblock, data)?
+                .map(|partial| CommittedBlock { data, valid: partial.valid }))
+        })
     }
 
     fn block(&self, at: u64, kind: BlockKind) -> Result<Box<BlockBytes>, PoolCorruption> {
@@ -160,7 +233,7 @@ impl<'a> Inspection<'a> {
         roots
     }
 
-    /// Checks both space maps, and returns that of the data.
+    /// Checks both space maps and the tree of partial blocks. Returns the space map of the data.
     pub fn space_maps(&self, problems: &mut Vec<PoolCorruption>) -> UsedBlocks {
         let Superblock { data, metadata, .. } = &self.superblock;
         let mut entries = Vec::new();
@@ -181,6 +254,10 @@ impl<'a> Inspection<'a> {
 
         for counts in [data.counts, metadata.counts] {
             self.walk_entries(counts, 4, problems, |_, _| {});
+        }
+
+        if let Some(root) = self.superblock.partial_blocks {
+            self.walk_entries(root, partial::tree(&self.superblock).value_bytes.into(), problems, |_, _| {});
         }
 
         match self.block(metadata.bitmaps, BlockKind::Index) {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::thin::block_bytes::{BLOCK_BYTES, BlockBytes, u32_at, u64_at};
 use crate::thin::btree_node;
+use crate::thin::subblocks::PARTIAL_BLOCK_BYTES_MAX;
 
 /// The largest device ID and timestamp. Both have 24 bits.
 pub(crate) const TIME_MAX: u32 = (1 << 24) - 1;
@@ -104,8 +105,9 @@ impl SpaceMap {
 const MAGIC: u64 = 27_022_010;
 const VERSION: u32 = 2;
 const NEEDS_CHECK: u32 = 1;
-/// Plinth's flag among the incompatible features.
+/// Plinth's flags among the incompatible features.
 const LOST_WRITES: u32 = 1 << 31;
+const PARTIAL_BLOCKS: u32 = 1 << 30;
 /// The valid data block sizes, in sectors.
 const CHUNK_SECTORS_RANGE: std::ops::RangeInclusive<u32> = 128..=2 << 20;
 
@@ -134,6 +136,8 @@ pub(crate) struct Superblock {
     pub ro_compat_flags: u32,
     /// Hidden devices mark lost writes. A program that ignores them would return zeroes, so this is stored as an incompatible feature.
     pub has_lost_writes: bool,
+    /// The root of the tree of partial data blocks, which is an incompatible feature too.
+    pub partial_blocks: Option<u64>,
 }
 
 /// Why a pool's metadata cannot be used.
@@ -174,6 +178,10 @@ pub enum PoolOpenError {
 }
 
 impl Superblock {
+    pub fn chunk_bytes(&self) -> u64 {
+        u64::from(self.chunk_sectors) * 512
+    }
+
     /// Decodes the superblock. Returns `None` if the metadata is new.
     pub fn decode(bytes: &BlockBytes) -> Result<Option<Superblock>, PoolOpenError> {
         if bytes.iter().all(|byte| *byte == 0) {
@@ -194,7 +202,7 @@ impl Superblock {
         if u32_at(bytes, 40) != VERSION {
             return unsupported("the version", u32_at(bytes, 40).into(), "2");
         }
-        if u32_at(bytes, 360) & !LOST_WRITES != 0 {
+        if u32_at(bytes, 360) & !(LOST_WRITES | PARTIAL_BLOCKS) != 0 {
             return unsupported("the set of incompatible features", u32_at(bytes, 360).into(), "0");
         }
 
@@ -204,6 +212,15 @@ impl Superblock {
                 "the data block size in sectors",
                 chunk.into(),
                 "a multiple of 128 up to 2097152",
+            );
+        }
+
+        let partial_blocks = (u32_at(bytes, 360) & PARTIAL_BLOCKS != 0).then(|| u64_at(bytes, 368));
+        if partial_blocks.is_some() && u64::from(chunk) * 512 > PARTIAL_BLOCK_BYTES_MAX {
+            return unsupported(
+                "the data block size in sectors",
+                chunk.into(),
+                "at most 2048 with partial blocks",
             );
         }
 
@@ -231,7 +248,14 @@ impl Superblock {
             compat_flags: u32_at(bytes, 352),
             ro_compat_flags: u32_at(bytes, 356),
             has_lost_writes: u32_at(bytes, 360) & LOST_WRITES != 0,
+            partial_blocks,
         }))
+    }
+
+    fn incompatible_features(&self) -> u32 {
+        let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
+
+        flag(self.has_lost_writes, LOST_WRITES) | flag(self.partial_blocks.is_some(), PARTIAL_BLOCKS)
     }
 
     pub fn encode(&self) -> Box<BlockBytes> {
@@ -251,7 +275,8 @@ impl Superblock {
         put(344, &self.metadata_blocks.to_le_bytes());
         put(352, &self.compat_flags.to_le_bytes());
         put(356, &self.ro_compat_flags.to_le_bytes());
-        put(360, &if self.has_lost_writes { LOST_WRITES } else { 0 }.to_le_bytes());
+        put(360, &self.incompatible_features().to_le_bytes());
+        put(368, &self.partial_blocks.unwrap_or(0).to_le_bytes());
         self.data.encode(&mut bytes[64..96]);
         self.metadata.encode(&mut bytes[192..224]);
 

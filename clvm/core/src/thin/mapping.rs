@@ -13,16 +13,15 @@ use crate::thin::block_manager::{
 use crate::thin::btree::{BtreeKind, DETAILS_TREE, DataReferences, ValueReferences};
 use crate::thin::data_space_map;
 use crate::thin::layout::TIME_MAX;
+use crate::thin::partial::{self, PartialBlock};
 
 /// One volume's mappings, from a volume block to its data block and timestamp.
 pub(crate) const MAPPING_TREE: BtreeKind = BtreeKind {
     value_bytes: 8,
     references: ValueReferences::Data(&DataReferences {
         add: |update, value| data_space_map::add_reference(update, unpack(value).0),
-        release: |update, value| data_space_map::release(update, unpack(value).0),
-        check_loaded: |update, value| {
-            data_space_map::count(update, &update.superblock.data, unpack(value).0).map(drop)
-        },
+        release: |update, value| update.release_data(unpack(value).0),
+        check_loaded: |update, value| partial::check_loaded(update, unpack(value).0),
     }),
 };
 
@@ -209,12 +208,16 @@ impl MetadataUpdate<'_> {
         // A held metadata snapshot may share the nodes that lead to the volume's root. Copy those nodes first, so that the root's
         // reference count includes the metadata snapshot before any mapping changes.
         let old = root(self, self.superblock.mappings, volume)?;
-        self.superblock.mappings =
-            VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &old.to_le_bytes())?;
+        if self.superblock.held_root != 0 {
+            self.superblock.mappings =
+                VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &old.to_le_bytes())?;
+        }
 
         let new = edit_tree(self, old)?;
-        self.superblock.mappings =
-            VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &new.to_le_bytes())?;
+        if new != old {
+            self.superblock.mappings =
+                VOLUMES_TREE.insert(self, self.superblock.mappings, volume.into(), &new.to_le_bytes())?;
+        }
         Ok(())
     }
 
@@ -228,8 +231,38 @@ impl MetadataUpdate<'_> {
         Ok(volume_exists)
     }
 
+    /// Like [`Self::map`], for a data block of which only a part has been written.
+    pub fn map_partial(
+        &mut self,
+        volume: u32,
+        block: u64,
+        data: u64,
+        partial: PartialBlock,
+    ) -> MetadataResult<bool> {
+        let partial = self.unless_complete(partial);
+        let volume_exists =
+            self.replace_mapping(volume, block, data, partial.and_then(|partial| partial.base))?;
+        if volume_exists {
+            data_space_map::allocate_block(self, data)?;
+            self.store_partial(data, None, partial)?;
+        }
+
+        Ok(volume_exists)
+    }
+
     /// Like [`Self::map`], but the caller counts the new reference.
     pub fn insert_mapping(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<bool> {
+        self.replace_mapping(volume, block, data, None)
+    }
+
+    /// Also adds a reference to `base`. That is usually the old data block, whose count then stays as it is.
+    fn replace_mapping(
+        &mut self,
+        volume: u32,
+        block: u64,
+        data: u64,
+        base: Option<u64>,
+    ) -> MetadataResult<bool> {
         let Some(mut details) = details(self, self.superblock.details, volume)? else { return Ok(false) };
         let time = self.superblock.time;
 
@@ -239,12 +272,10 @@ impl MetadataUpdate<'_> {
             MAPPING_TREE.insert(update, root, block, &pack(data, time))
         })?;
 
-        match old {
-            Some(old) => data_space_map::release(self, old)?,
-            None => {
-                details.mapped = details.mapped.saturating_add(1);
-                self.set_details(volume, &details)?;
-            }
+        self.move_reference(old, base)?;
+        if old.is_none() {
+            details.mapped = details.mapped.saturating_add(1);
+            self.set_details(volume, &details)?;
         }
 
         Ok(true)
@@ -277,7 +308,7 @@ impl MetadataUpdate<'_> {
                 };
 
                 root = MAPPING_TREE.remove(update, root, block)?;
-                data_space_map::release(update, data)?;
+                update.release_data(data)?;
                 next = block + 1;
                 removed += 1;
             }

@@ -12,7 +12,8 @@ use block::{BlockDevice, ChannelNotifier, Geometry, IoError, IoErrorKind, Resize
 use crate::thin::block_bytes::{BLOCK_BYTES, BlockBytes};
 use crate::thin::layout::{BLOCKS_MAX, BlockKind};
 use crate::thin::mapping::MappingView;
-use crate::thin::state::{PendingMapping, PoolState, PoolStatus, ReadOnlyCause};
+use crate::thin::partial::{Piece, Pieces};
+use crate::thin::state::{PoolState, PoolStatus, ReadOnlyCause};
 use crate::thin::step::{StepResult, WaitReason};
 
 /// The options of a pool.
@@ -52,9 +53,10 @@ impl Default for PoolOptions {
 pub(crate) struct InFlightCounts([AtomicUsize; 2]);
 
 impl InFlightCounts {
-    /// Counts a new request. The pool's state must be locked.
-    pub fn begin(&self, phase: usize) {
+    /// Counts a new request, and returns its phase. The pool's state must be locked.
+    pub fn begin(&self, phase: usize) -> usize {
         self.0[phase & 1].fetch_add(1, Ordering::Relaxed);
+        phase
     }
 
     /// Counts a finished request. Returns whether it was the last of its phase.
@@ -68,10 +70,14 @@ impl InFlightCounts {
 }
 
 /// The result of looking up a block for a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum BlockLookup {
     /// The block is at this offset on the data device, and the request is counted in this phase.
     At(u64, usize),
+    /// A read has these pieces, and each that has data is counted in this phase.
+    Pieces(Pieces, usize),
+    /// A write changes subblocks that are invalid, or valid only through the log.
+    Partial,
     /// The block is unmapped, and reads as zeroes.
     Unmapped,
     /// The block is shared, so a write needs a new data block first.
@@ -240,10 +246,20 @@ impl Pool {
         let mut target = None;
         for block in first..bytes.end.div_ceil(self.chunk_bytes) {
             let mapped = view.find(block).ok()??;
-            let start = *target.get_or_insert(mapped.data);
-            let needs_copy = is_write && mapped.is_shared;
-            let is_contiguous = mapped.data.saturating_sub(start) == block - first;
-            if needs_copy || !is_contiguous || state.lost.blocks.contains(&mapped.data) {
+            let block_start = block * self.chunk_bytes;
+            let part = bytes.start.saturating_sub(block_start)..self.chunk_bytes.min(bytes.end - block_start);
+
+            let data = if is_write {
+                let is_in_place =
+                    !mapped.is_shared && !state.needs_plan(volume, block, mapped.data, part).ok()?;
+                is_in_place.then_some(mapped.data)?
+            } else {
+                let [Piece { data, .. }] = state.pieces(mapped.data, &part).ok()?[..] else { return None };
+                data?
+            };
+
+            let is_contiguous = data.checked_sub(*target.get_or_insert(data)) == Some(block - first);
+            if !is_contiguous || state.lost.blocks.contains(&mapped.data) {
                 return None;
             }
         }
@@ -261,11 +277,12 @@ impl Pool {
         Some((target * self.chunk_bytes + bytes.start % self.chunk_bytes, state.phase))
     }
 
-    /// Looks up one block. If the block can be read or written in place, also counts a request as in flight and returns its phase.
+    /// Looks up these bytes of one block. If they can be read or written in place, also counts a request as in flight and returns its phase.
     pub(crate) fn locate(
         &self,
         volume: u32,
         block: u64,
+        bytes: Range<u64>,
         is_write: bool,
         in_flight_counts: &InFlightCounts,
     ) -> StepResult<BlockLookup> {
@@ -276,42 +293,34 @@ impl Pool {
 
         Ok(match state.find(volume, block)? {
             Some(mapped) if state.lost.blocks.contains(&mapped.data) => BlockLookup::Lost,
-            Some(_) if is_write && state.has_logged(volume, block..block + 1) => BlockLookup::Logged,
-            Some(mapped) if !(is_write && mapped.is_shared) => {
-                in_flight_counts.begin(state.phase);
-                BlockLookup::At(mapped.data * self.chunk_bytes, state.phase)
+            Some(mapped) if !is_write => {
+                let pieces = state.pieces(mapped.data, &bytes)?;
+                for _ in pieces.iter().filter(|piece| piece.data.is_some()) {
+                    in_flight_counts.begin(state.phase);
+                }
+                BlockLookup::Pieces(pieces, state.phase)
             }
-            Some(_) => BlockLookup::Shared,
+            Some(_) if state.has_logged(volume, block..block + 1) => BlockLookup::Logged,
+            Some(mapped) if mapped.is_shared => BlockLookup::Shared,
+            Some(mapped) if state.needs_plan(volume, block, mapped.data, bytes)? => BlockLookup::Partial,
+            Some(mapped) => {
+                BlockLookup::At(mapped.data * self.chunk_bytes, in_flight_counts.begin(state.phase))
+            }
             None => BlockLookup::Unmapped,
         })
     }
 
-    /// Reserves a new data block for a volume block. Copying the old contents counts as a request in flight, and the result includes
-    /// that request's phase. Returns `None` if the volume block already has an unshared data block.
-    pub(crate) fn reserve(
-        &self,
-        volume: u32,
-        block: u64,
-        prefers_zeroed: bool,
-        in_flight_counts: &InFlightCounts,
-    ) -> StepResult<Option<(PendingMapping, usize)>> {
+    /// Runs a step that may take a free data block. If there is none, checks whether the devices have grown, and tries once more.
+    pub(crate) fn allocate<T>(&self, step: impl Fn(&mut PoolState) -> StepResult<T>) -> StepResult<T> {
         let mut is_retry = false;
         loop {
             let mut state = self.write();
 
             // Full metadata would refuse only the mapping, which cannot look for new space.
-            let reservation = if state.read_only == Some(ReadOnlyCause::Full) && !is_retry {
-                Err(WaitReason::Wakeup)
-            } else {
-                state.reserve(volume, block, prefers_zeroed)
-            };
-            match reservation {
+            let is_full = state.read_only == Some(ReadOnlyCause::Full);
+            match if is_full && !is_retry { Err(WaitReason::Wakeup) } else { step(&mut state) } {
                 Err(WaitReason::Wakeup | WaitReason::Failed(IoErrorKind::NoSpace)) if !is_retry => {}
-                reservation => {
-                    let Some(mapping) = reservation? else { return Ok(None) };
-                    in_flight_counts.begin(state.phase);
-                    return Ok(Some((mapping, state.phase)));
-                }
+                result => return result,
             }
 
             // The devices may have grown. Release the lock first, because the size update takes it again.

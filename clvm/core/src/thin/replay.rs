@@ -11,8 +11,10 @@ use crate::thin::block_manager::{MetadataResult, MetadataUpdate};
 use crate::thin::data_space_map;
 use crate::thin::layout::PoolOpenError;
 use crate::thin::log::format::{PATCH_BYTES_MAX, batch_bytes};
-use crate::thin::log::recovery::{RecoveredBlock, Recovery, ReplayIo, half_bytes};
+use crate::thin::log::recovery::{CommittedBlock, RecoveredBlock, Recovery, ReplayIo, half_bytes};
 use crate::thin::log::{LOST_BATCH_DEVICE, LogState, Mutation};
+use crate::thin::mapping::{BlockMapping, MappingView};
+use crate::thin::partial::PartialBlock;
 use crate::thin::pool::{Pool, PoolOptions};
 use crate::thin::state::metadata_reserve::Purpose;
 use crate::thin::state::{LogMode, ReadOnlyCause};
@@ -82,9 +84,11 @@ impl Pool {
 
             // They may hold another volume's old data. Until the commit, their damage was the evidence of the loss.
             let zeroes = Buf::zeroed(pool.chunk_bytes as usize);
-            let lost = Vec::from_iter(pool.read().lost.blocks.iter().map(|data| (*data, &zeroes[..])));
+            let lost = Vec::from_iter(
+                pool.read().lost.blocks.iter().map(|data| (data * pool.chunk_bytes, &zeroes[..])),
+            );
             for step in lost.chunks(WRITE_STEP_BYTES.div_ceil(pool.chunk_bytes) as usize) {
-                log.io.write_blocks(step)?;
+                log.io.write_data(step)?;
             }
         }
 
@@ -129,6 +133,7 @@ impl Pool {
             log.device.geometry().size_bytes,
             epoch,
             (self.chunk_bytes, superblock.data.blocks),
+            superblock.partial_blocks.is_some(),
         )
     }
 
@@ -163,7 +168,9 @@ impl Pool {
             let mut mappings = Vec::new();
 
             for &volume_block in step {
-                match recovery.recover(volume_block, self.chunk_bytes, is_free, log_io)? {
+                let committed = self.committed_partial_block(volume_block, io)?;
+
+                match recovery.recover(volume_block, self.chunk_bytes, is_free, committed, log_io)? {
                     RecoveredBlock::Unchanged => {}
                     RecoveredBlock::Lost(_) if Mutation::KeepOlderData.is_active() => {}
                     RecoveredBlock::Lost(data) => {
@@ -172,22 +179,54 @@ impl Pool {
                             replay.lost.push(volume_block);
                         }
                     }
-                    RecoveredBlock::Intact(data, _) => mappings.push((volume_block, data)),
+                    RecoveredBlock::Intact(data, _) => mappings.push((volume_block, data, None)),
                     RecoveredBlock::Rebuilt(data, contents) => {
-                        mappings.push((volume_block, data));
-                        rebuilt.push((data, contents));
+                        mappings.push((volume_block, data, None));
+                        rebuilt.push((data * self.chunk_bytes, contents));
+                    }
+                    RecoveredBlock::Partial { data, added, patches } => {
+                        mappings.push((volume_block, data, Some(added)));
+                        rebuilt.extend(
+                            patches
+                                .into_iter()
+                                .map(|(offset, patch)| (data * self.chunk_bytes + offset, patch)),
+                        );
                     }
                 }
             }
 
-            write_blocks(log_io, &rebuilt)?;
-            for ((volume, block), data) in mappings.into_iter().filter(|(_, data)| free.contains(data)) {
-                let is_mapped = self.update_recovered(io, |update| update.map(volume, block, data))?;
+            log_io.write_data(&Vec::from_iter(
+                rebuilt.iter().map(|(offset, contents)| (*offset, &contents[..])),
+            ))?;
+            for ((volume, block), data, added) in mappings {
+                let is_mapped = self.update_recovered(io, |update| match (free.contains(&data), added) {
+                    (true, None) => update.map(volume, block, data),
+                    (true, Some(added)) => update.map_partial(volume, block, data, added),
+                    (false, Some(PartialBlock { valid, .. })) => {
+                        update.add_subblocks(data, valid).map(|()| true)
+                    }
+                    (false, None) => Ok(false),
+                })?;
                 replay.mapped_blocks += u64::from(is_mapped);
             }
         }
 
         Ok(replay)
+    }
+
+    fn committed_partial_block(
+        &self,
+        (volume, block): (u32, u64),
+        io: &mut PoolIoFn<'_>,
+    ) -> Result<Option<CommittedBlock>, PoolMessageError> {
+        self.until_done(io, |pool| {
+            let state = pool.read();
+            let mapping = MappingView::new(&state.blocks, volume)
+                .and_then(|view| view.map_or(Ok(None), |view| view.find(block)));
+            let Some(BlockMapping { data, .. }) = state.read_step_result(mapping)? else { return Ok(None) };
+
+            Ok(state.partial(data)?.map(|partial| CommittedBlock { data, valid: partial.valid }))
+        })
     }
 
     pub(crate) fn reference_count(&self, data: u64, io: &mut PoolIoFn<'_>) -> Result<u32, PoolMessageError> {
@@ -207,8 +246,4 @@ impl Pool {
         // If even the reserve is too small, the pool stays closed. Opening it would retire the records.
         self.until_done(io, |pool| pool.write().update_metadata(Purpose::Recovery, &change))
     }
-}
-
-fn write_blocks(io: &dyn ReplayIo, blocks: &[(u64, Buf)]) -> Result<(), IoError> {
-    io.write_blocks(&Vec::from_iter(blocks.iter().map(|(data, contents)| (*data, &contents[..]))))
 }

@@ -2,18 +2,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use block::IoErrorKind;
+use block::{IoErrorKind, RangeSet};
 
 use crate::thin::admin::{PoolDevice, PoolIoFn, PoolMessageError};
 use crate::thin::allocator::Reservation;
-use crate::thin::block_manager::{BlockManager, BlockSource, MetadataResult};
+use crate::thin::block_manager::{BlockSource, MetadataResult};
 use crate::thin::data_space_map::{self, bits};
 use crate::thin::layout::{BITMAP_ENTRIES, BlockKind, Superblock};
 use crate::thin::mapping::{MAPPING_TREE, MappingView, unpack};
+use crate::thin::partial;
 use crate::thin::pool::Pool;
 use crate::thin::state::PoolState;
 use crate::thin::state::metadata_reserve::Purpose;
 use crate::thin::step::WaitReason;
+use crate::thin::subblocks::Subblocks;
 
 /// The number of blocks that one step maps.
 const CLAIM_STEP_BLOCKS: u64 = 256;
@@ -59,18 +61,54 @@ fn used_data(state: &PoolState, blocks: &Range<u64>) -> MetadataResult<Vec<Range
     Ok(used)
 }
 
-/// Counts the blocks that only `volume` maps, in one leaf or shared subtree. Returns where that ends, or `None` if the volume does not exist.
-fn exclusive(metadata: &BlockManager, volume: u32, from: u64) -> MetadataResult<Option<(u64, u64)>> {
+/// The bytes of the data device that are in use, within a first part of `blocks`. Also returns the block at which that part ends.
+fn used_bytes(state: &PoolState, blocks: &Range<u64>) -> MetadataResult<(Vec<Range<u64>>, u64)> {
+    let chunk = state.blocks.superblock.chunk_bytes();
+    let (partial_blocks, leaf_end) = partial::list(&state.blocks, &state.blocks.superblock, blocks.start)?;
+    let blocks = blocks.start..blocks.end.min(leaf_end);
+    let bytes = |run: Range<u64>| run.start * chunk..run.end * chunk;
+
+    let mut used = RangeSet::default();
+    for run in used_data(state, &blocks)? {
+        used.insert_range(bytes(run));
+    }
+
+    for (data, partial) in partial_blocks.into_iter().filter(|(data, _)| *data < blocks.end) {
+        if !state.claims.has_write(data) && !state.claims.merges.contains(&data) {
+            for run in (Subblocks::touching(0..chunk) - partial.valid).runs() {
+                used.remove_range(data * chunk + run.start..data * chunk + run.end);
+            }
+        }
+    }
+
+    Ok((used.iter().collect(), blocks.end))
+}
+
+/// The data blocks that only one volume maps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ExclusiveBlocks {
+    /// Those that it can write without a new block.
+    pub owned: u64,
+    /// Those that its deletion would free, which includes the bases of other volumes' partial blocks.
+    pub freeable: u64,
+}
+
+/// Counts them in one leaf or shared subtree. Returns where that ends, or `None` if the volume does not exist.
+fn exclusive(state: &PoolState, volume: u32, from: u64) -> MetadataResult<Option<(ExclusiveBlocks, u64)>> {
+    let metadata = &state.blocks;
+    let mut count = ExclusiveBlocks::default();
     let Some(view) = MappingView::new(metadata, volume)? else { return Ok(None) };
     let path = MAPPING_TREE.path(metadata, view.root(), from)?;
     if let Some((_, end)) = path.nodes.iter().find(|(node, _)| !metadata.has_one_reference(*node)) {
-        return Ok(Some((0, *end)));
+        return Ok(Some((count, *end)));
     }
 
-    let mut count = 0;
     for entry in (0..path.leaf.len()).filter(|entry| path.leaf.key(*entry) >= from) {
         let (data, _) = unpack(path.leaf.value_u64(entry));
-        count += u64::from(data_space_map::count(metadata, &metadata.superblock.data, data)? == 1);
+        let references = data_space_map::count(metadata, &metadata.superblock.data, data)?;
+
+        count.owned += u64::from(references == 1);
+        count.freeable += u64::from(references == 1 + state.bases.count(data));
     }
 
     Ok(Some((count, path.nodes.last().map_or(u64::MAX, |(_, end)| *end))))
@@ -105,7 +143,7 @@ impl Pool {
         self.read().generation
     }
 
-    /// Counts the blocks that deleting a volume would free, in a range that starts at `from` and takes bounded work. Also returns the
+    /// Counts the blocks that only this volume maps, in a range that starts at `from` and takes bounded work. Also returns the
     /// end of that range, which is `u64::MAX` for the last one.
     ///
     /// # Errors
@@ -115,10 +153,10 @@ impl Pool {
         volume: u32,
         from: u64,
         io: &mut PoolIoFn<'_>,
-    ) -> Result<(u64, u64), PoolMessageError> {
+    ) -> Result<(ExclusiveBlocks, u64), PoolMessageError> {
         let found = self.until_done(io, |pool| {
             let state = pool.read();
-            state.read_step_result(exclusive(&state.blocks, volume, from))
+            state.read_step_result(exclusive(&state, volume, from))
         })?;
 
         found.ok_or(PoolMessageError::Io(IoErrorKind::Gone.into()))
@@ -145,6 +183,23 @@ impl Pool {
         })?;
 
         Ok((used, part.end))
+    }
+
+    /// Like [`Pool::used_blocks`] for the data device, but lists bytes, and leaves out invalid subblocks.
+    ///
+    /// # Errors
+    /// The metadata cannot be read.
+    pub fn used_data_bytes(
+        &self,
+        blocks: Range<u64>,
+        io: &mut PoolIoFn<'_>,
+    ) -> Result<(Vec<Range<u64>>, u64), PoolMessageError> {
+        let part = blocks.start..blocks.end.min((blocks.start + 1).next_multiple_of(BITMAP_ENTRIES));
+
+        self.until_done(io, |pool| {
+            let state = pool.read();
+            state.read_step_result(used_bytes(&state, &part))
+        })
     }
 
     /// The longest run of data blocks that are free, and not in `except`.

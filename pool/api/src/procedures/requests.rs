@@ -10,7 +10,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use super::{MirrorTask, PoolProcedure, PoolTask};
-use crate::operations::{DISKS_MAX, LATEST_FORMAT};
+use crate::operations::{DISKS_MAX, INITIAL_FORMAT, LATEST_FORMAT};
 
 /// What cluster.conf accepts.
 const TOKEN_MS_MAX: u32 = i32::MAX as u32;
@@ -31,8 +31,8 @@ pub struct NewPool {
     /// The name of its iSCSI target, instead of a generated one.
     #[schemars(pattern(patterns::ISCSI_NAME))]
     pub iqn: Option<String>,
-    /// The format of its disks. New pools always have the latest one.
-    #[schemars(range(min = LATEST_FORMAT, max = LATEST_FORMAT))]
+    /// The format of its disks. New pools always have the latest one that all nodes read.
+    #[schemars(range(min = INITIAL_FORMAT, max = LATEST_FORMAT))]
     pub format: Option<u32>,
     /// Makes it highly available.
     pub failover: Option<Failover>,
@@ -410,7 +410,7 @@ impl PoolProcedure {
                 check_disk_count(disks)?;
                 iqn.as_deref().map_or(Ok(()), names::check_target)?;
                 require(
-                    format.is_none_or(|format| format == LATEST_FORMAT),
+                    format.is_none_or(|format| (INITIAL_FORMAT..=LATEST_FORMAT).contains(&format)),
                     &format!("invalid format: expected {LATEST_FORMAT}"),
                 )?;
                 failover.as_ref().map_or(Ok(()), Failover::check)

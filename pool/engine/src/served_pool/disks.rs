@@ -165,7 +165,7 @@ impl ServedPool {
 
     pub(super) fn upgrade(&mut self, is_dry_run: bool) -> PoolResult<bool> {
         if !self.pool.labels().is_empty() {
-            return Ok(false);
+            return self.pool.upgrade(is_dry_run, &mut self.target);
         }
 
         // The client repeats the request, so it waits for a short resync.

@@ -235,7 +235,7 @@ impl DiskFacts {
 pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostFacts> {
     let mut facts = HostFacts {
         host: ha_admin::names::host_name(),
-        pool_format: Some(pool_api::operations::LATEST_FORMAT),
+        pool_format: Some(pool_api::operations::INITIAL_FORMAT),
         earlier_targets: pool_engine::claims::target_names::recorded(root)?,
         ..HostFacts::default()
     };

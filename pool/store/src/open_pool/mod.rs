@@ -60,6 +60,10 @@ impl OpenPool {
             fill_levels: Default::default(),
         };
 
+        if pool.storage.thin().is_new {
+            pool.storage.upgrade_if_empty(frontend)?;
+        }
+
         // The target needs the reservations and fences before it serves any volume.
         pool.offer_handover(frontend)?;
         pool.storage.migrate_sector_sizes()?;
@@ -115,6 +119,11 @@ impl OpenPool {
         frontend: &mut dyn Frontend,
     ) -> PoolResult<bool> {
         self.growth.pause_during(&mut self.storage, frontend.now(), |storage| {
+            // A node may have been down when the pool was created.
+            if matches!(edit, Edit::CreateVolume(_)) {
+                storage.upgrade_if_empty(frontend)?;
+            }
+
             Editor::new(storage, frontend).perform(edit, caller)
         })
     }
@@ -193,7 +202,7 @@ impl OpenPool {
         self.storage.update_lvm_metadata(frontend)
     }
 
-    /// Converts the pool to format 2, and returns whether it had format 1.
+    /// Converts the pool to the latest format, and returns whether it had an older one.
     pub fn upgrade(&mut self, is_dry_run: bool, frontend: &mut dyn Frontend) -> PoolResult<bool> {
         self.storage.upgrade(is_dry_run, frontend)
     }

@@ -56,20 +56,33 @@ impl Storage {
         // After an upgrade, the checksums and the copy are within the data area.
         let metadata = locate(&areas.metadata, from).or_else(|| locate(&areas.metadata_copy, from));
         let data = locate(&areas.data, from).filter(|_| locate(&checksums, from).is_none());
-        let (device, unit, start) = match (metadata, data) {
-            (Some(part), _) => (PoolDevice::Metadata, BLOCK_BYTES, part.start),
-            (None, Some(part)) => (PoolDevice::Data, self.thin.chunk_bytes, part.start),
-            _ if bounds.iter().all(|bound| *bound > from) => {
-                return Ok((self.used_before_areas(index, end), end));
+
+        match (metadata, data) {
+            (Some(part), _) => {
+                let blocks = part.start / BLOCK_BYTES..(part.start + end - from).div_ceil(BLOCK_BYTES);
+                let (used, last) =
+                    self.thin.run(|pool, io| pool.used_blocks(PoolDevice::Metadata, blocks, io))?;
+                let address = |block: u64| block * BLOCK_BYTES + from - part.start;
+
+                Ok((
+                    used.iter().map(|run| address(run.start)..address(run.end)).collect(),
+                    address(last).min(end),
+                ))
             }
-            _ => return Ok((Vec::new(), end)),
-        };
+            (None, Some(part)) => {
+                let chunk_bytes = self.thin.chunk_bytes;
+                let chunks = part.start / chunk_bytes..(part.start + end - from).div_ceil(chunk_bytes);
+                let (used, last) = self.thin.run(|pool, io| pool.used_data_bytes(chunks, io))?;
+                let address = |position: u64| position + from - part.start;
 
-        let blocks = start / unit..(start + end - from).div_ceil(unit);
-        let (used, last) = self.thin.run(|pool, io| pool.used_blocks(device, blocks, io))?;
-        let address = |block: u64| block * unit + from - start;
-
-        Ok((used.iter().map(|run| address(run.start)..address(run.end)).collect(), address(last).min(end)))
+                Ok((
+                    used.iter().map(|run| address(run.start)..address(run.end)).collect(),
+                    address(last * chunk_bytes).min(end),
+                ))
+            }
+            _ if bounds.iter().all(|bound| *bound > from) => Ok((self.used_before_areas(index, end), end)),
+            _ => Ok((Vec::new(), end)),
+        }
     }
 
     /// Lists at most `ranges_max` ranges of a disk that are in use from an offset on, and where that description ends. The pool writes any

@@ -4,6 +4,7 @@
 //! stops the pool.
 
 mod allocation;
+pub(crate) mod partial_chunks;
 mod redundancy;
 mod sectors;
 
@@ -73,7 +74,7 @@ impl Storage {
         let mut space = SpaceCounts::default();
         space.restore_reservations(&thin, &catalog)?;
 
-        Ok(Storage {
+        let mut storage = Storage {
             exports: Exports::new(&layout.uuid()),
             io,
             service,
@@ -84,7 +85,10 @@ impl Storage {
             space,
             is_lvm_list_stale: true,
             failure: None,
-        })
+        };
+
+        storage.check_partial_chunks()?;
+        Ok(storage)
     }
 
     pub fn disks(&self) -> &DiskSet {
@@ -129,6 +133,7 @@ impl Storage {
         self.layout.labels.as_ref().map_or(&[], Labels::all)
     }
 
+    /// Whether it has that format or a later one.
     pub fn has_format_2(&self) -> bool {
         self.layout.labels.is_some()
     }
@@ -243,7 +248,10 @@ impl Storage {
             }
         }
 
-        Ok(self.thin.discard_freed() || !self.thin.garbage().is_empty())
+        // A deletion frees many bases, so merging waits for all of it.
+        let is_merging = self.thin.garbage().is_empty() && self.thin.merge_step()?;
+
+        Ok(self.thin.discard_freed() || is_merging || !self.thin.garbage().is_empty())
     }
 
     /// Frees or counts some space. Returns whether more work remains.

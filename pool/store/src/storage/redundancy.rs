@@ -73,12 +73,11 @@ impl Storage {
         self.io.flush().map_err(io_error)
     }
 
-    /// Converts the pool to format 2, and returns whether it had format 1. The label commits the upgrade. Before that, it has only taken
+    /// Converts a pool of format 1 to format 2. The label commits the upgrade. Before that, it has only taken
     /// space, which the next attempt frees.
-    pub fn upgrade(&mut self, is_dry_run: bool, frontend: &mut dyn Frontend) -> PoolResult<bool> {
-        self.check()?;
+    pub(super) fn add_redundancy(&mut self, is_dry_run: bool, frontend: &mut dyn Frontend) -> PoolResult {
         if self.layout.labels.is_some() {
-            return Ok(false);
+            return Ok(());
         }
         if self.layout.journal_offset()? != JOURNAL.start {
             return Err(
@@ -96,7 +95,7 @@ impl Storage {
         // Free the space that an interrupted upgrade has taken.
         if self.catalog.reserved_devices.is_some() {
             if is_dry_run {
-                return Ok(true);
+                return Ok(());
             }
 
             self.commit(&[Change::ReservedDevices(None)])?;
@@ -123,7 +122,7 @@ impl Storage {
         let mut labels = Labels::assemble(vec![label])?;
         labels.check_size()?;
         if is_dry_run {
-            return Ok(true);
+            return Ok(());
         }
 
         // A hidden device owns the chunks before they are written, so that no volume can allocate them.
@@ -143,8 +142,7 @@ impl Storage {
         labels.write(&*self.io).map_err(|error| self.fail(error))?;
         self.layout.labels = Some(labels);
 
-        self.start_log(frontend.entropy().next_u64()).map_err(|error| self.fail(error))?;
-        Ok(true)
+        self.start_log(frontend.entropy().next_u64()).map_err(|error| self.fail(error))
     }
 
     /// Makes the exported volumes use the write log that an upgrade has added.

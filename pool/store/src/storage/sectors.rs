@@ -42,7 +42,7 @@ impl Storage {
 
         Ok(bytes == pool_bytes
             || self.catalog.has_other_sectors_than(pool_bytes)
-            || frontend.all_nodes_know_sector_sizes())
+            || frontend.all_nodes_are_upgraded())
     }
 
     /// The sector sizes that `edit` gives a volume without a source.

@@ -1,5 +1,6 @@
 //! The thin pool's devices: their creation, and the deletion of those that the catalog no longer refers to.
 
+mod chunks;
 mod lost_writes;
 
 use std::collections::BTreeSet;
@@ -12,12 +13,13 @@ use base::invariant::ensure;
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
 use clvm_core::map::{MappedVolume, MappingTable};
 use clvm_core::thin::{
-    Delta, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, Pool, PoolIoFn, PoolIoRequest, PoolMessage,
+    LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, Pool, PoolIoFn, PoolIoRequest, PoolMessage,
     PoolMessageError, PoolOpenError, PoolOptions, PoolStatus, ReadOnlyCause, Replay, ThinVolume, WriteLog,
 };
 use clvm_formats::metadata::SECTOR_BYTES;
 use pool_catalog::{Catalog, Change, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
 
+pub(crate) use self::chunks::Chunk;
 use crate::copies::{Copies, is_bad};
 use crate::disk::{BLOCK_BYTES, DiskIo, drain, io_error, whole_table};
 use crate::disk_set::{DiskSet, split};
@@ -55,6 +57,8 @@ pub(crate) struct ThinDevices {
     replay: Replay,
     /// The losses that affected a volume at the last tick.
     lost: LostWrites,
+    /// The pool had never been opened.
+    pub is_new: bool,
     pub areas: AreaRanges,
     pub chunk_bytes: u64,
     existing: BTreeSet<u32>,
@@ -162,7 +166,7 @@ fn open_thin_pool(
         return Pool::open(metadata, data, options, pool_io).map(|pool| (pool, Replay::default()));
     };
 
-    let log_io = LogAccess { disks: io, areas, chunk_bytes: u64::from(chunk_sectors) * SECTOR_BYTES };
+    let log_io = LogAccess { disks: io, areas };
     let first_epoch = frontend.entropy().next_u64();
     let log = WriteLog { device: Arc::clone(device) as _, io: &log_io, first_epoch };
 
@@ -170,15 +174,19 @@ fn open_thin_pool(
 }
 
 /// The last owner may have failed before its superblock was durable. The next commit reuses the blocks of the one before it.
-fn settle_superblock(io: &DiskSet, areas: &AreaRanges, must_exist: bool) -> PoolResult {
+/// Returns whether there is none yet.
+fn settle_superblock(io: &DiskSet, areas: &AreaRanges, must_exist: bool) -> PoolResult<bool> {
     let superblock = perform(io, areas, PoolIoRequest::Read(0, BLOCK_BYTES as usize)).map_err(io_error)?;
-    if must_exist && base::bytes::is_zero(&superblock) {
-        return Err(ErrorKind::Storage
-            .error("the thin pool's superblock was erased; see `plinth pool check`, or repair the metadata with thin_repair"));
+    let is_new = base::bytes::is_zero(&superblock);
+    if must_exist && is_new {
+        return Err(
+            ErrorKind::Storage.error("the thin pool's superblock was erased; see `plinth pool check`")
+        );
     }
 
     perform(io, areas, PoolIoRequest::Write(&[(0, &superblock)])).map_err(io_error)?;
-    io.flush().map_err(io_error)
+    io.flush().map_err(io_error)?;
+    Ok(is_new)
 }
 
 /// The sorted runs of chunks that hold borrowed metadata or its copy.
@@ -210,7 +218,7 @@ impl ThinDevices {
     ) -> PoolResult<ThinDevices> {
         let referenced: BTreeSet<u32> = catalog.devices().collect();
         let chunk_sectors = layout.chunk_sectors()?;
-        settle_superblock(&io, &layout.areas()?, !referenced.is_empty())?;
+        let is_new = settle_superblock(&io, &layout.areas()?, !referenced.is_empty())?;
 
         let (areas, volumes, (pool, replay)) = loop {
             let areas = layout.areas()?;
@@ -247,6 +255,7 @@ impl ThinDevices {
             scheduler: Scheduler::new(frontend.clock()),
             volumes,
             replay,
+            is_new,
             areas,
             chunk_bytes: u64::from(chunk_sectors) * SECTOR_BYTES,
             existing,
@@ -395,6 +404,15 @@ impl ThinDevices {
         Ok(())
     }
 
+    /// Frees a bounded number of the chunks that only partial chunks still use. Returns whether more may remain.
+    pub fn merge_step(&self) -> PoolResult<bool> {
+        self.run(|pool, io| pool.merge_step(&self.data_io(), io))
+    }
+
+    fn data_io(&self) -> LogAccess<'_> {
+        LogAccess { disks: &self.io, areas: &self.areas }
+    }
+
     /// Discards a bounded amount of freed space. Returns whether more remains.
     pub fn discard_freed(&self) -> bool {
         let ranges_max =
@@ -410,36 +428,9 @@ impl ThinDevices {
         Arc::new(ThinVolume::new(Arc::clone(&self.pool), id, size_bytes))
     }
 
-    pub fn delta(&self, device: u32, base: Option<u32>, from: u64) -> PoolResult<Delta> {
-        self.run(|pool, io| pool.delta(device, base, from, io))
-    }
-
     /// Where consecutive chunks of the pool are on the disk.
     pub fn disk_ranges(&self, first: u64, count: u64) -> impl Iterator<Item = Range<u64>> {
         translate(&self.areas.data, first * self.chunk_bytes, count * self.chunk_bytes)
-    }
-
-    /// Reads runs of the pool's chunks concurrently. They must belong to a snapshot.
-    pub fn read_runs(&self, runs: &[Range<u64>]) -> Vec<Result<Vec<u8>, IoError>> {
-        let parts = |run: &Range<u64>| self.disk_ranges(run.start, run.end - run.start);
-        let ranges = runs.iter().flat_map(parts).map(|part| (part.start, (part.end - part.start) as usize));
-        let mut reads = self.io.read_all(&Vec::from_iter(ranges)).into_iter();
-
-        let assemble = |run: &Range<u64>| {
-            let reads = Vec::from_iter(reads.by_ref().take(parts(run).count()));
-            if self.pool.is_lost(run.clone()) {
-                return Err(IoErrorKind::Medium.into());
-            }
-
-            let mut data = Vec::new();
-            for read in reads {
-                data.extend_from_slice(&read?);
-            }
-
-            let is_complete = data.len() as u64 == (run.end - run.start) * self.chunk_bytes;
-            if is_complete { Ok(data) } else { Err(IoErrorKind::OutOfRange.into()) }
-        };
-        runs.iter().map(assemble).collect()
     }
 
     /// Builds a volume's table.

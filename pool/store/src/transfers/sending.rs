@@ -1,6 +1,7 @@
-//! Produces a stream. The metadata names the changed chunks, and comparing only those with the base finds the changed blocks.
+//! Produces a stream. The metadata names the blocks that were written, and only those are read and compared with the base.
 
 use block::{IoError, IoErrorKind};
+use clvm_core::thin::Subblocks;
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{MirrorRole, TransferEdit};
 use pool_catalog::stream::{
@@ -11,12 +12,20 @@ use pool_catalog::{ErrorKind, PoolResult};
 
 use super::{TransferStep, out_of_order};
 use crate::disk::io_error;
+use crate::thin_devices::Chunk;
 
 /// The number of metadata comparisons for one batch.
 const DELTA_STEPS_MAX: usize = 256;
 
-/// A chunk of a volume, with its chunks of the pool in the snapshot and in the base.
-type ChangedChunk = (u64, [Option<u64>; 2]);
+/// A chunk of a volume that the snapshot and the base map differently.
+struct ChangedChunk {
+    offset: u64,
+    /// Its contents in the snapshot and in the base, unless it is a hole there.
+    new: Option<Chunk>,
+    old: Option<Chunk>,
+    /// The blocks that may differ.
+    blocks: Subblocks,
+}
 
 struct Changes {
     extents: Vec<Extent>,
@@ -224,25 +233,30 @@ impl TransferStep<'_> {
         offset: u64,
         size_bytes: u64,
     ) -> PoolResult<(Vec<ChangedChunk>, u64)> {
-        let chunk_bytes = self.storage.thin().chunk_bytes;
+        let thin = self.storage.thin();
+        let chunk_bytes = thin.chunk_bytes;
         let mut chunks = Vec::new();
         let mut data_bytes = 0;
         let mut next = offset / chunk_bytes;
         let end = size_bytes / chunk_bytes;
 
         for _ in 0..DELTA_STEPS_MAX {
-            let delta = self.storage.thin().delta(device, base, next)?;
+            let delta = thin.delta(device, base, next)?;
             for (chunk, mappings) in delta.blocks.into_iter().take_while(|(chunk, _)| *chunk < end) {
-                let is_batch_full =
-                    data_bytes >= BATCH_BYTES_MAX as u64 || chunks.len() >= BATCH_EXTENTS_MAX / 2;
+                let is_batch_full = data_bytes + chunk_bytes > BATCH_BYTES_MAX as u64
+                    || chunks.len() >= BATCH_EXTENTS_MAX / 2;
                 if is_batch_full {
                     return Ok((chunks, chunk * chunk_bytes));
                 }
 
+                let [new, old] = [thin.chunk(mappings[0])?, thin.chunk(mappings[1])?];
+                let blocks = new.differences(&old);
                 if mappings[0].is_some() {
-                    data_bytes += chunk_bytes;
+                    data_bytes += blocks.bytes();
                 }
-                chunks.push((chunk, mappings));
+
+                let [new, old] = [mappings[0].map(|_| new), mappings[1].map(|_| old)];
+                chunks.push(ChangedChunk { offset: chunk * chunk_bytes, new, old, blocks });
             }
 
             next = delta.end.min(end);
@@ -255,40 +269,37 @@ impl TransferStep<'_> {
     }
 
     fn read_chunks(&self, chunks: &[ChangedChunk]) -> Result<Changes, IoError> {
-        let chunk_bytes = self.storage.thin().chunk_bytes;
-        let mut changes = Changes { extents: Vec::new(), data: Vec::with_capacity(BATCH_BYTES_MAX) };
+        let thin = self.storage.thin();
+        let mapped = || chunks.iter().filter(|chunk| chunk.new.is_some());
+        let new = thin.read_blocks(mapped().filter_map(|chunk| Some((chunk.new.as_ref()?, chunk.blocks))))?;
 
-        // The chunks of a run are consecutive in the pool, or unmapped, in the snapshot and likewise in the base.
-        let runs =
-            Vec::from_iter(chunks.chunk_by(|(_, a), (_, b)| a.map(|data| data.map(|data| data + 1)) == *b));
-        let mapped = runs.iter().filter(|run| run[0].1[0].is_some());
-        let wanted = mapped
-            .flat_map(|run| run[0].1.into_iter().flatten().map(|first| first..first + run.len() as u64));
-        let mut reads = self.storage.thin().read_runs(&Vec::from_iter(wanted)).into_iter();
-        let mut next_read = || reads.next().unwrap_or(Err(IoErrorKind::Other.into()));
+        // If the base is unreadable, all blocks that may differ are sent.
+        let old =
+            thin.read_blocks(mapped().filter_map(|chunk| Some((chunk.old.as_ref()?, chunk.blocks)))).ok();
+        let mut old = old.iter().flat_map(|old| old.chunks(EXTENT_ALIGNMENT as usize));
+        let mut new = &new[..];
+        let mut changes = Changes { extents: Vec::new(), data: Vec::with_capacity(new.len()) };
 
-        for run in runs {
-            let [new, old] = run[0].1;
-            if new.is_none() {
-                for (chunk, _) in run {
-                    changes.push(chunk * chunk_bytes, chunk_bytes, None);
-                }
+        for chunk in chunks {
+            if chunk.new.is_none() {
+                changes.push(chunk.offset, thin.chunk_bytes, None);
                 continue;
             }
 
-            let data = next_read()?;
+            for run in chunk.blocks.runs() {
+                let data;
+                (data, new) = new.split_at((run.end - run.start) as usize);
+                let step = if chunk.old.is_some() { EXTENT_ALIGNMENT as usize } else { data.len() };
 
-            // If the base is unreadable, whole chunks are sent.
-            let previous = old.and_then(|_| next_read().ok());
-            let step = if previous.is_some() { EXTENT_ALIGNMENT } else { chunk_bytes };
-            for (at, part) in (0..).step_by(step as usize).zip(data.chunks(step as usize)) {
-                let is_unchanged = match &previous {
-                    Some(previous) => previous[at as usize..].starts_with(part),
-                    None => old.is_none() && base::bytes::is_zero(part),
-                };
-                if !is_unchanged {
-                    let (chunk, _) = run[(at / chunk_bytes) as usize];
-                    changes.push(chunk * chunk_bytes + at % chunk_bytes, step, Some(part));
+                for (at, part) in run.step_by(step).zip(data.chunks(step)) {
+                    let is_unchanged = if chunk.old.is_some() {
+                        old.next() == Some(part)
+                    } else {
+                        base::bytes::is_zero(part)
+                    };
+                    if !is_unchanged {
+                        changes.push(chunk.offset + at, step as u64, Some(part));
+                    }
                 }
             }
         }

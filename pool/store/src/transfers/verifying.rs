@@ -40,30 +40,23 @@ impl TransferStep<'_> {
     fn read_unit(&self, device: u32, offset: u64) -> PoolResult<Result<Vec<u8>, IoError>> {
         let chunk_bytes = self.storage.thin().chunk_bytes;
         let end = (offset + UNIT_BYTES) / chunk_bytes;
-        let mut unit = vec![0; UNIT_BYTES as usize];
         let mut next = offset / chunk_bytes;
+        let thin = self.storage.thin();
+        let mut chunks = Vec::new();
 
         while next < end {
-            let delta = self.storage.thin().delta(device, None, next)?;
-            let mapped = delta.blocks.range(..end).filter_map(|(chunk, [data, _])| Some((*chunk, (*data)?)));
-            let (chunks, runs): (Vec<_>, Vec<_>) =
-                mapped.map(|(chunk, data)| (chunk, data..data + 1)).unzip();
-
-            for (chunk, read) in chunks.into_iter().zip(self.storage.thin().read_runs(&runs)) {
-                match read {
-                    Ok(bytes) => {
-                        unit[(chunk * chunk_bytes - offset) as usize..][..bytes.len()]
-                            .copy_from_slice(&bytes);
-                    }
-                    Err(error) if error.kind == IoErrorKind::Medium => return Ok(Err(error)),
-                    Err(error) => return Err(io_error(error)),
-                }
+            let delta = thin.delta(device, None, next)?;
+            for chunk in next..delta.end.min(end) {
+                chunks.push(thin.chunk(delta.blocks.get(&chunk).and_then(|[data, _]| *data))?);
             }
 
             next = delta.end;
         }
 
-        Ok(Ok(unit))
+        match thin.read_blocks(chunks.iter().map(|chunk| (chunk, thin.all_blocks()))) {
+            Err(error) if error.kind != IoErrorKind::Medium => Err(io_error(error)),
+            unit => Ok(unit),
+        }
     }
 
     pub(super) fn digests(&self, session: &TransferSession, position: u64) -> PoolResult<UnitDigests> {

@@ -1,30 +1,23 @@
-//! One channel's logged writes. Each waits for its data and for its record, which are in flight concurrently.
+//! Logged writes of whole blocks, and of patches to blocks that are copied. Each waits for its data and for its record, which are in flight
+//! concurrently.
 
-use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
-use block::{Bufs, Channel, IoError, Op, Request};
+use block::{Bufs, IoError, Op, Request};
 use slab::Slab;
 use smallvec::SmallVec;
 
+use super::appender::{Entry, Owner, Payload};
 use super::{BlockFill, ChannelState, IoPurpose, MetadataJob, RequestPart};
-use crate::thin::block_bytes::BLOCK_BYTES;
-use crate::thin::log::Mutation;
-use crate::thin::log::format::{
-    BATCH_PATCH_BYTES_MAX, Contents, DataChecksum, PATCH_BYTES_MAX, RECORDS_MAX, Record, Slot, batch_bytes,
-    encode_copy, encode_header,
-};
-use crate::thin::log::parity::{PATCHES, Parity};
-use crate::thin::pool::Pool;
-use crate::thin::state::PendingMapping;
+use crate::thin::log::format::{Contents, DataChecksum, PATCH_BYTES_MAX, Record, Slot};
+use crate::thin::log::parity::Parity;
+use crate::thin::log::{Mutation, ReplayCost};
+use crate::thin::state::{PendingMapping, PoolState};
 use crate::thin::step::{StepResult, WaitReason};
 
-const BATCH_MAPPED_BYTES_MAX: u64 = 8 << 20;
-
 type WriteKeys = SmallVec<[usize; 16]>;
-type Records = SmallVec<[Record; 16]>;
 
 /// Where a logged write's data goes.
 #[derive(Clone, Debug)]
@@ -40,7 +33,7 @@ struct LoggedWrite {
     destination: Destination,
     record: Record,
     /// The parity of a whole block with FUA, which no commit follows.
-    parity: Option<Box<Parity>>,
+    parity: Option<Rc<Parity>>,
     is_fua: bool,
     /// The phase in which its data is counted as in flight.
     phase: usize,
@@ -50,79 +43,34 @@ struct LoggedWrite {
     result: Result<(), IoError>,
 }
 
-impl LoggedWrite {
-    /// The bytes that it takes in a batch, apart from the header.
-    fn log_bytes(&self) -> usize {
-        if self.parity.is_some() { BLOCK_BYTES } else { self.record.len as usize }
-    }
+/// A request with the data of several logged writes to adjacent blocks.
+struct Transfer {
+    writes: WriteKeys,
+    /// It has all of the user's request, and its buffers.
+    has_user_buffers: bool,
 }
 
-/// A request that serves several logged writes.
-enum Transfer {
-    Batch {
-        writes: WriteKeys,
-        epoch: u64,
-    },
-    /// Data in adjacent blocks. With `has_user_buffers`, it is all of the user's request.
-    Data {
-        writes: WriteKeys,
-        has_user_buffers: bool,
-    },
-}
-
+#[derive(Default)]
 pub(crate) struct LogWriter {
-    channel: Rc<dyn Channel>,
     writes: RefCell<Slab<LoggedWrite>>,
     transfers: RefCell<Slab<Transfer>>,
-    /// The writes whose records have not been submitted, oldest first.
-    unappended: RefCell<VecDeque<usize>>,
-    /// A [`MetadataJob::Append`] is queued, or about to be.
-    is_append_due: Cell<bool>,
     /// The whole blocks whose data has not been submitted.
     unsent_blocks: RefCell<Vec<usize>>,
 }
 
 impl LogWriter {
-    pub fn new(channel: Rc<dyn Channel>) -> LogWriter {
-        LogWriter {
-            channel,
-            writes: RefCell::default(),
-            transfers: RefCell::default(),
-            unappended: RefCell::default(),
-            is_append_due: Cell::new(false),
-            unsent_blocks: RefCell::default(),
-        }
-    }
-
-    /// The request that the next batch keeps waiting.
-    pub fn oldest_split(&self) -> Option<usize> {
-        self.unappended.borrow().front().map(|key| self.writes.borrow()[*key].part.split)
-    }
-
     /// Abandons the writes of a thread that is exiting.
-    pub fn abandon(&self, pool: &Pool) {
-        let mut state = pool.write();
-
+    pub fn abandon(&self, state: &mut PoolState) {
         for write in self.writes.take().drain() {
             match write.destination {
                 Destination::NewBlock(mapping) => state.abandon_reserved(&mapping),
                 Destination::InPlace(bytes) => state.log_mut().end_overwrite(&bytes),
             }
         }
-
-        for transfer in self.transfers.take().drain() {
-            if let Transfer::Batch { epoch, .. } = transfer {
-                state.log_mut().end_batch(epoch);
-            }
-        }
     }
 }
 
 impl ChannelState {
-    fn writer(&self) -> &LogWriter {
-        self.log.as_ref().unwrap_or_else(|| unreachable!("only a channel with a log has logged writes"))
-    }
-
     fn is_loggable_patch(&self, part: RequestPart) -> bool {
         self.log.is_some() && matches!(self.op(part.split), Op::Write { .. }) && part.len <= PATCH_BYTES_MAX
     }
@@ -141,11 +89,9 @@ impl ChannelState {
         contiguous.unwrap_or_else(|| scattered.unwrap_or_default().finish())
     }
 
-    fn parity_of(&self, parts: impl IntoIterator<Item = RequestPart>) -> Parity {
+    fn parity_of(&self, part: RequestPart) -> Parity {
         let mut parity = Parity::of(&[]);
-        for part in parts {
-            self.read_part(part, |bytes| parity.append(bytes));
-        }
+        self.read_part(part, |bytes| parity.append(bytes));
 
         parity
     }
@@ -168,13 +114,14 @@ impl ChannelState {
             offset: (part.at % chunk) as u32,
             len: if contents == Contents::Whole { 0 } else { part.len as u32 },
             checksum: self.checksum_of(part),
+            is_in_group: false,
         };
         let is_fua = self.op(part.split) == Op::Write { fua: true };
         let write = LoggedWrite {
             part,
             destination,
             record,
-            parity: (is_fua && contents == Contents::Whole).then(|| Box::new(self.parity_of([part]))),
+            parity: (is_fua && contents == Contents::Whole).then(|| Rc::new(self.parity_of(part))),
             is_fua,
             phase,
             slot: None,
@@ -182,7 +129,7 @@ impl ChannelState {
             result: Ok(()),
         };
 
-        let key = self.writer().writes.borrow_mut().insert(write);
+        let key = self.writer.writes.borrow_mut().insert(write);
         self.queue_record(key);
         key
     }
@@ -199,7 +146,7 @@ impl ChannelState {
             self.fill(fill);
         } else if is_whole_block {
             let key = self.begin_logged_write(part, destination, (mapping.data, Contents::Whole), phase);
-            self.writer().unsent_blocks.borrow_mut().push(key);
+            self.writer.unsent_blocks.borrow_mut().push(key);
         } else if self.is_loggable_patch(part) {
             let contents = Contents::Patched { base: mapping.old_block };
             let key = self.begin_logged_write(part, destination, (mapping.data, contents), phase);
@@ -247,7 +194,7 @@ impl ChannelState {
 
     /// Submits the whole blocks that have been reserved. Adjacent ones share a request.
     pub fn send_whole_blocks(&self) {
-        let Some(writer) = &self.log else { return };
+        let writer = &self.writer;
         let keys = writer.unsent_blocks.take();
         let locate = |key: usize| {
             let write = &writer.writes.borrow()[key];
@@ -266,7 +213,7 @@ impl ChannelState {
 
     /// Writes the data of consecutive parts of one request to `offset` on the data device.
     fn send_data(&self, keys: WriteKeys, offset: u64) {
-        let writer = self.writer();
+        let writer = &self.writer;
         let writes = writer.writes.borrow();
         let first = &writes[keys[0]];
         let run = RequestPart { len: keys.iter().map(|key| writes[*key].part.len).sum(), ..first.part };
@@ -285,192 +232,68 @@ impl ChannelState {
             Bufs::from_iter([buf])
         };
 
-        let transfer =
-            writer.transfers.borrow_mut().insert(Transfer::Data { writes: keys, has_user_buffers });
+        let transfer = writer.transfers.borrow_mut().insert(Transfer { writes: keys, has_user_buffers });
         self.send(&self.data, IoPurpose::LogTransfer(transfer), Request::write(offset, bufs, is_fua));
     }
 
-    /// Queues a write's record. The batch is submitted after the requests that the thread has already received.
     fn queue_record(&self, key: usize) {
-        let writer = self.writer();
-        writer.writes.borrow_mut()[key].pending_ops += 1;
-        writer.unappended.borrow_mut().push_back(key);
+        let mut writes = self.writer.writes.borrow_mut();
+        let write = &mut writes[key];
+        write.pending_ops += 1;
 
-        if !writer.is_append_due.replace(true) {
-            self.complete_later(IoPurpose::AppendDue);
-        }
+        let is_overwrite = matches!(write.destination, Destination::InPlace(_));
+        let mappings = u64::from(!is_overwrite);
+        let entry = Entry {
+            owner: Owner::Logged(key),
+            split: write.part.split,
+            records: SmallVec::from_buf([write.record]),
+            payload: match &write.parity {
+                Some(parity) => Payload::Parity(Rc::clone(parity)),
+                None if write.record.contents == Contents::Whole => Payload::None,
+                None => Payload::UserData(write.part),
+            },
+            is_fua: write.is_fua,
+            cost: ReplayCost { mappings, bytes: mappings * self.pool.chunk_bytes },
+            is_overwrite,
+        };
+        drop(writes);
+
+        self.append(entry);
     }
 
-    /// Submits batches until no record is left.
-    pub fn append_records(&self) -> StepResult<()> {
-        while !self.writer().unappended.borrow().is_empty() {
-            self.append_batch()?;
-        }
-
-        self.writer().is_append_due.set(false);
-        Ok(())
-    }
-
-    fn append_batch(&self) -> StepResult<()> {
-        let writer = self.writer();
-        let mut state = self.pool.write();
-        let log = state.log_mut();
-        let writes = writer.writes.borrow();
-        let patch_bytes_max = BATCH_PATCH_BYTES_MAX.min(log.half_bytes() as usize - batch_bytes(0));
-
-        let mut batch = WriteKeys::new();
-        let mut unneeded = WriteKeys::new();
-        let mut mapped_bytes = 0;
-
-        // These start with the parity of the patches.
-        let mut records = 1;
-        let mut patch_bytes = BLOCK_BYTES;
-
-        for &key in writer.unappended.borrow().iter() {
-            let write = &writes[key];
-            let is_overwrite = matches!(write.destination, Destination::InPlace(_));
-            let own_records = 1 + usize::from(write.parity.is_some());
-            let is_full = records + own_records > RECORDS_MAX
-                || mapped_bytes >= BATCH_MAPPED_BYTES_MAX
-                || patch_bytes + write.log_bytes() > patch_bytes_max;
-
-            if is_full {
-                break;
-            } else if is_overwrite && !log.needs_patch(&write.record) {
-                unneeded.push(key);
-            } else {
-                batch.push(key);
-                records += own_records;
-                patch_bytes += write.log_bytes();
-                mapped_bytes += if is_overwrite { 0 } else { self.pool.chunk_bytes };
-            }
-        }
-
-        if batch.iter().all(|key| writes[*key].record.len == 0) {
-            patch_bytes -= BLOCK_BYTES;
-        }
-
-        let slot = (!batch.is_empty())
-            .then(|| log.begin_batch(batch.len(), batch_bytes(patch_bytes) as u64, mapped_bytes))
-            .transpose()?;
-        let durable_bytes = log.durable_bytes();
-        drop((state, writes));
-        writer.unappended.borrow_mut().drain(..batch.len() + unneeded.len());
-
-        if let Some(slot) = slot {
-            self.send_batch(batch, slot, durable_bytes, patch_bytes);
-        }
-        for key in unneeded {
-            self.skip_record(key);
-        }
-
-        Ok(())
-    }
-
-    /// Does without the patch of an overwrite whose block has been committed or discarded meanwhile.
-    fn skip_record(&self, key: usize) {
-        let LoggedWrite { part, record, .. } = self.writer().writes.borrow()[key];
+    /// An overwrite has no batch if its block has been committed or discarded meanwhile.
+    pub(super) fn on_record_appended(&self, key: usize, result: Result<Option<Slot>, IoError>) {
+        let mut writes = self.writer.writes.borrow_mut();
+        writes[key].slot = result.ok().flatten();
+        let LoggedWrite { part, record, .. } = writes[key];
+        drop(writes);
 
         // Until the discard is committed, replay would rebuild the block from its earlier patches alone.
-        let is_discard_volatile = self.pool.read().is_freed(record.data);
+        let is_discard_volatile = result == Ok(None) && self.pool.read().is_freed(record.data);
         if is_discard_volatile && !Mutation::TrustVolatileDiscard.is_active() {
             self.await_commit(part.split);
         }
 
-        self.end_logged_op(key, Ok(()));
-    }
-
-    /// Writes a batch's parity blocks to the start of `out`, and returns their records.
-    fn encode_parity(&self, keys: &[usize], out: &mut [u8]) -> Records {
-        let writes = self.writer().writes.borrow();
-        let writes = || keys.iter().map(|key| &writes[*key]);
-        let patches = || writes().filter(|write| write.record.len > 0).map(|write| write.part);
-
-        let of_patches = patches().next().map(|_| self.parity_of(patches()));
-        let of_blocks = writes().filter_map(|write| Some((write.record.data, write.parity.as_deref()?)));
-        let mut records = Records::new();
-
-        let all = of_patches.iter().map(|parity| (PATCHES, parity)).chain(of_blocks);
-        for ((protected, parity), block) in all.zip(out.chunks_exact_mut(BLOCK_BYTES)) {
-            block.copy_from_slice(parity.bytes());
-            records.push(parity.record(protected));
-        }
-
-        records
-    }
-
-    fn send_batch(&self, keys: WriteKeys, slot: Slot, durable_bytes: u32, patch_bytes: usize) {
-        let writer = self.writer();
-        let mut buf = self.buffers.get(batch_bytes(patch_bytes));
-        let copy_offset = buf.len() - BLOCK_BYTES;
-        let (before_copy, copy) = buf.split_at_mut(copy_offset);
-        let (header, payload) = before_copy.split_at_mut(BLOCK_BYTES);
-        let mut records = self.encode_parity(&keys, payload);
-        let mut rest = &mut payload[records.len() * BLOCK_BYTES..];
-        let mut is_fua = false;
-
-        for &key in &keys {
-            let write = &mut writer.writes.borrow_mut()[key];
-            let patch;
-            (patch, rest) = rest.split_at_mut(write.record.len as usize);
-            self.copy_part(RequestPart { len: patch.len() as u64, ..write.part }, patch);
-
-            write.slot = Some(slot);
-            records.push(write.record);
-            is_fua |= write.is_fua && !Mutation::SkipRecordFua.is_active();
-        }
-
-        rest.fill(0);
-        encode_header(header, slot, durable_bytes, &records);
-        encode_copy(copy, header, copy_offset as u32);
-
-        let transfer =
-            writer.transfers.borrow_mut().insert(Transfer::Batch { writes: keys, epoch: slot.epoch });
-        let request = Request::write(slot.offset, Bufs::from_iter([buf]), is_fua);
-        self.send(&writer.channel, IoPurpose::LogTransfer(transfer), request);
-    }
-
-    /// Fails the writes whose records have not been submitted.
-    pub fn fail_records(&self, error: IoError) {
-        self.writer().is_append_due.set(false);
-
-        for key in self.writer().unappended.take() {
-            self.end_logged_op(key, Err(error));
-        }
+        self.end_logged_op(key, result.map(drop));
     }
 
     pub fn on_transfer_completion(&self, key: usize, request: Request) {
-        let writer = self.writer();
-        let transfer = writer.transfers.borrow_mut().remove(key);
+        let Transfer { writes, has_user_buffers } = self.writer.transfers.borrow_mut().remove(key);
 
-        match transfer {
-            Transfer::Batch { writes, epoch } => {
-                let was_retired = self.pool.write().log_mut().end_batch(epoch);
-                if was_retired {
-                    self.pool.notify_all_waiters();
-                }
+        if has_user_buffers {
+            let split = self.writer.writes.borrow()[writes[0]].part.split;
+            self.splits.borrow_mut()[split].request.bufs = request.bufs;
+        }
 
-                for key in writes {
-                    self.end_logged_op(key, request.result);
-                }
-            }
-            Transfer::Data { writes, has_user_buffers } => {
-                if has_user_buffers {
-                    let split = writer.writes.borrow()[writes[0]].part.split;
-                    self.splits.borrow_mut()[split].request.bufs = request.bufs;
-                }
-
-                for key in writes {
-                    self.pool.complete_in_flight(&self.in_flight_counts, writer.writes.borrow()[key].phase);
-                    self.end_logged_op(key, request.result);
-                }
-            }
+        for key in writes {
+            self.pool.complete_in_flight(&self.in_flight_counts, self.writer.writes.borrow()[key].phase);
+            self.end_logged_op(key, request.result);
         }
     }
 
     /// Records that a logged write's data or record has completed.
     pub fn end_logged_op(&self, key: usize, result: Result<(), IoError>) {
-        let mut writes = self.writer().writes.borrow_mut();
+        let mut writes = self.writer.writes.borrow_mut();
         let write = &mut writes[key];
         write.pending_ops -= 1;
         write.result = write.result.and(result);
@@ -489,7 +312,7 @@ impl ChannelState {
 
     /// Maps a new block whose data and record have been written.
     pub fn map_logged_block(&self, key: usize) -> StepResult<()> {
-        let writes = self.writer().writes.borrow();
+        let writes = self.writer.writes.borrow();
         let LoggedWrite {
             destination: Destination::NewBlock(mapping), record, slot: Some(slot), is_fua, ..
         } = &writes[key]
@@ -515,8 +338,7 @@ impl ChannelState {
     }
 
     pub fn finish_logged_write(&self, key: usize, result: Result<(), IoError>) {
-        let LoggedWrite { part, destination, slot, is_fua, .. } =
-            self.writer().writes.borrow_mut().remove(key);
+        let LoggedWrite { part, destination, slot, is_fua, .. } = self.writer.writes.borrow_mut().remove(key);
 
         match destination {
             Destination::InPlace(bytes) => {

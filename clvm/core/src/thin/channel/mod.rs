@@ -9,8 +9,10 @@
 //! The metadata is accessed in steps that never block. A step that cannot run yet is queued as a [`MetadataJob`]. It is retried once
 //! metadata blocks have been read, another thread has finished, or space is available.
 
+mod appender;
 mod committer;
 mod log_writer;
+mod partial_write;
 mod slow_path;
 mod zeroing;
 
@@ -26,8 +28,10 @@ use block::{
 };
 use slab::Slab;
 
+use self::appender::Appender;
 use self::committer::Committer;
 use self::log_writer::LogWriter;
+use self::partial_write::PartialWrite;
 use crate::thin::block_bytes::BLOCK_BYTES;
 use crate::thin::layout::BlockKind;
 use crate::thin::log::Mutation;
@@ -64,7 +68,9 @@ pub(crate) struct ChannelState {
     pub data: Rc<dyn Channel>,
     pub metadata: Rc<dyn Channel>,
     /// The write log, if the pool has one and this volume needs durable mappings.
-    pub log: Option<LogWriter>,
+    pub log: Option<Appender>,
+    pub writer: LogWriter,
+    pub partial_writes: RefCell<Slab<PartialWrite>>,
     /// The external origin, and its size in bytes.
     pub origin: Option<(Rc<dyn Channel>, u64)>,
     pub buffers: Buffers,
@@ -132,6 +138,10 @@ pub(crate) enum MetadataJob {
         split: usize,
         key: usize,
     },
+    MapPartial {
+        split: usize,
+        key: usize,
+    },
     /// Submits the queued records to the log.
     Append,
     Unmap {
@@ -174,6 +184,17 @@ pub(crate) enum IoPurpose {
     },
     Commit,
     LogTransfer(usize),
+    Batch(usize),
+    /// A partial write reads the previous contents at this offset in its block.
+    PartialRead {
+        key: usize,
+        offset: u64,
+    },
+    /// The data of a partial write, and the batch whose parity group it is in.
+    PartialData {
+        key: usize,
+        batch: Option<usize>,
+    },
     /// The thread has submitted the requests that it has received, so their records can form a batch.
     AppendDue,
     Refill {
@@ -200,7 +221,7 @@ impl ChannelState {
 
         // Replay could not read the external origin.
         let log = pool.log.get().filter(|_| has_durable_mappings && origin.is_none());
-        let log = log.map(|device| device.open(context)).transpose()?.map(LogWriter::new);
+        let log = log.map(|device| device.open(context)).transpose()?.map(Appender::new);
 
         let inner = Rc::new_cyclic(|me| ChannelState {
             me: Weak::clone(me),
@@ -211,6 +232,8 @@ impl ChannelState {
             data,
             metadata,
             log,
+            writer: LogWriter::default(),
+            partial_writes: RefCell::default(),
             origin,
             buffers: context.pool.clone(),
             notifier: context.notifications.notifier(),
@@ -450,10 +473,11 @@ impl ChannelState {
             MetadataJob::Part(part) => part.split,
             MetadataJob::Map(fill) => fill.part.split,
             MetadataJob::Append => {
-                let oldest = self.log.as_ref().and_then(LogWriter::oldest_split);
+                let oldest = self.log.as_ref().and_then(Appender::oldest_split);
                 oldest.unwrap_or_else(|| unreachable!("an append waits only if it has records"))
             }
             MetadataJob::MapLogged { split, .. }
+            | MetadataJob::MapPartial { split, .. }
             | MetadataJob::Unmap { split, .. }
             | MetadataJob::Extents { split, .. }
             | MetadataJob::AwaitCommit { split, .. }
@@ -489,6 +513,7 @@ impl ChannelState {
         match job {
             MetadataJob::Append => return self.fail_records(error),
             MetadataJob::MapLogged { key, .. } => return self.finish_logged_write(key, Err(error)),
+            MetadataJob::MapPartial { key, .. } => return self.fail_partial_write(key, error),
             MetadataJob::Map(fill) => {
                 self.pool.write().release_reserved(&fill.mapping);
                 self.pool.notify_all_waiters();
@@ -550,6 +575,7 @@ impl ChannelState {
                 Ok(())
             }
             MetadataJob::MapLogged { key, .. } => self.map_logged_block(key),
+            MetadataJob::MapPartial { key, .. } => self.finish_partial_write(key),
             MetadataJob::Append => self.append_records(),
             MetadataJob::Unmap { split, next, end } => {
                 let rest = self.pool.write().unmap(self.volume, next..end)?;
@@ -578,11 +604,19 @@ impl ChannelState {
                 Ok(())
             }
             MetadataJob::Commit { split, .. } => {
-                let needs_commit = !self.pool.read().can_flush_without_commit(self.volume);
+                let state = self.pool.read();
+                let needs_commit = !state.can_flush_without_commit(self.volume)
+                    || (self.log.is_none() && state.needs_patches(self.volume));
+                drop(state);
+
                 let has_started_commit = needs_commit && self.committer.start(self, split)?;
 
                 // A commit flushes the data device too.
                 if !has_started_commit {
+                    if self.log.is_some() {
+                        self.log_retained_patches(split)?;
+                    }
+
                     let log_end = self.pool.read().log_flush_end();
                     self.send(&self.data, IoPurpose::Flush { split, log_end }, Request::flush());
                 }

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::thin::block_bytes::{BLOCK_BYTES, BlockBytes};
 use crate::thin::mapping::MappingView;
+use crate::thin::partial::Piece;
 use crate::thin::pool::BlockLookup;
 use crate::thin::step::WaitReason;
 
@@ -77,14 +78,16 @@ impl ChannelState {
         let block = part.at / chunk;
         let offset_in_block = part.at % chunk;
 
-        match self.pool.locate(self.volume, block, op != Op::Read, &self.in_flight_counts)? {
+        let bytes = offset_in_block..offset_in_block + part.len;
+        let is_whole_write = matches!(op, Op::Write { .. }) && part.len == chunk;
+
+        match self.pool.locate(self.volume, block, bytes, op != Op::Read, &self.in_flight_counts)? {
+            BlockLookup::Pieces(pieces, phase) => self.read_pieces(part, &pieces, phase),
+            BlockLookup::Partial => self.begin_partial_write(part)?,
             BlockLookup::At(data, phase) => self.submit_part(part, phase, op, data + offset_in_block),
             BlockLookup::Logged => self.overwrite_logged_block(part)?,
             BlockLookup::Unmapped if op == Op::Read => {
-                let mut zeroes = vec![0; part.len as usize];
-                self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| {
-                    user_buf.copy_from_slice(part_buf);
-                });
+                self.zero_part(part);
 
                 if !self.read_origin(IoPurpose::OriginRead(part), part.at, part.len) {
                     self.part_done(part.split, Ok(()));
@@ -99,18 +102,65 @@ impl ChannelState {
             BlockLookup::Lost if op == Op::Read || part.len < chunk => {
                 self.part_done(part.split, Err(IoError::at(IoErrorKind::Medium, part.at)));
             }
+            BlockLookup::Unmapped | BlockLookup::Shared
+                if !is_whole_write && self.pool.has_partial_blocks() =>
+            {
+                self.begin_partial_write(part)?;
+            }
             BlockLookup::Unmapped | BlockLookup::Shared | BlockLookup::Lost => self.allocate(part)?,
         }
 
         Ok(())
     }
 
+    /// Fills the user's buffers for a part with zeroes.
+    fn zero_part(&self, part: RequestPart) {
+        let request = &mut self.splits.borrow_mut()[part.split].request;
+        let mut skip = (part.at - request.offset) as usize;
+        let mut rest = part.len as usize;
+
+        for buf in &mut request.bufs {
+            let from = skip.min(buf.len());
+            let len = rest.min(buf.len() - from);
+            buf[from..from + len].fill(0);
+            skip -= from;
+            rest -= len;
+        }
+    }
+
+    /// Each piece with data is counted in `phase` already.
+    fn read_pieces(&self, part: RequestPart, pieces: &[Piece], phase: usize) {
+        let chunk = self.pool.chunk_bytes;
+
+        for Piece { bytes, data } in pieces {
+            let piece = RequestPart {
+                at: part.at / chunk * chunk + bytes.start,
+                len: bytes.end - bytes.start,
+                ..part
+            };
+
+            match data {
+                Some(data) => {
+                    self.add_pending_op(part.split);
+                    self.submit_part(piece, phase, Op::Read, data * chunk + bytes.start);
+                }
+                None => self.zero_part(piece),
+            }
+        }
+
+        self.part_done(part.split, Ok(()));
+    }
+
     /// Gives a part's block a new data block, and starts to fill that.
     fn allocate(&self, part: RequestPart) -> Result<(), WaitReason> {
         let chunk = self.pool.chunk_bytes;
         let prefers_zeroed = self.log.is_some() && part.len < chunk;
-        let reserved =
-            self.pool.reserve(self.volume, part.at / chunk, prefers_zeroed, &self.in_flight_counts)?;
+        let reserved = self.pool.allocate(|state| {
+            let mapping = state.reserve(self.volume, part.at / chunk, prefers_zeroed)?;
+
+            // Copying the old contents counts as a request in flight.
+            Ok(mapping.map(|mapping| (mapping, self.in_flight_counts.begin(state.phase))))
+        })?;
 
         let Some((mapping, phase)) = reserved else {
             // The block has become writable in place since the lookup.
@@ -419,6 +469,14 @@ impl CompletionHandler for ChannelState {
                 self.part_done(split, request.result);
             }
             IoPurpose::LogTransfer(key) => self.on_transfer_completion(key, request),
+            IoPurpose::Batch(key) => self.on_batch_completion(key, request.result),
+            IoPurpose::PartialRead { key, offset } => self.on_partial_read_completion(key, offset, &request),
+            IoPurpose::PartialData { key, batch } => {
+                self.end_partial_op(key, request.result);
+                if let Some(batch) = batch {
+                    self.on_group_data_completion(batch, request.result);
+                }
+            }
             IoPurpose::AppendDue => self.jobs.borrow_mut().push_back(MetadataJob::Append),
             IoPurpose::Refill { split, start, end } => {
                 self.on_refill_completion(split, start..end, request.result);
@@ -452,8 +510,17 @@ impl Drop for ChannelState {
             }
         }
 
+        let mut state = self.pool.write();
+        self.writer.abandon(&mut state);
         if let Some(log) = &self.log {
-            log.abandon(&self.pool);
+            log.abandon(state.log_mut());
+        }
+
+        let phases =
+            Vec::from_iter(self.partial_writes.take().drain().filter_map(|write| write.abandon(&mut state)));
+        drop(state);
+        for phase in phases {
+            self.pool.complete_in_flight(&self.in_flight_counts, phase);
         }
 
         for fill in fills {

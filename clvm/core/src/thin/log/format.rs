@@ -1,10 +1,14 @@
 //! The log's format. A batch is a header block with the records, its parity blocks, the data of its patches with zeroes up to a whole
 //! block, and a copy of the header. Release 0.4 writes neither parity nor a copy. It skips the former, and takes the latter for an empty batch.
 //!
+//! The subblocks of a batch that are written in place may form a *parity group*. The header and its copy each hold half of that parity, so
+//! it takes no block of its own. A batch with only in-place subblocks outside a group is a single header.
+//!
 //! Each batch and each patch verifies itself, so batches may complete in any order. The epoch is random and never shown to a host, so
 //! neither old batches nor a patch's data can pass for a current header.
 
 use std::hash::Hasher;
+use std::ops::Range;
 
 use twox_hash::XxHash3_64;
 
@@ -24,15 +28,22 @@ const COUNT_OFFSET: usize = 40;
 const DURABLE_OFFSET: usize = 44;
 const RECORDS_OFFSET: usize = 48;
 const RECORD_BYTES: usize = 40;
-/// The last bytes of a header: a version that is 0 in release 0.4, and in a copy, the number of records and the distance to the header.
+/// The last bytes of a header: a version that is 0 if the batch has no copy, and in a copy, the number of records and the distance to the header.
 const VERSION_OFFSET: usize = BLOCK_BYTES - 8;
 const COPY_COUNT_OFFSET: usize = BLOCK_BYTES - 7;
 const COPY_DISTANCE_OFFSET: usize = BLOCK_BYTES - 4;
 const VERSION_WITH_COPY: u8 = 1;
 const NO_BASE: u64 = u64::MAX;
+/// Flags in the offset of a subblock's record.
+const SUBBLOCK_FLAG: u32 = 1 << 31;
+const GROUP_FLAG: u32 = 1 << 30;
+/// Where a header has its half of the group's parity.
+pub(crate) const GROUP_PARITY: Range<usize> = VERSION_OFFSET - BLOCK_BYTES / 2..VERSION_OFFSET;
 
 /// The number of records that fit in a header.
-pub(crate) const RECORDS_MAX: usize = (VERSION_OFFSET - RECORDS_OFFSET) / RECORD_BYTES;
+pub(crate) fn records_max(has_group: bool) -> usize {
+    (if has_group { GROUP_PARITY.start } else { VERSION_OFFSET } - RECORDS_OFFSET) / RECORD_BYTES
+}
 
 /// The checksum of a record's data. A CRC would not do: all data whose blocks end with their own CRC has the same one, so the old
 /// contents of a data block could pass for the new ones.
@@ -60,6 +71,17 @@ pub(crate) enum Contents {
     Whole,
     /// They are those of the data block `base`, or zeroes, with the patches applied.
     Patched { base: Option<u64> },
+    /// The data block is partial. One subblock has the patch, or without one, is valid if it matches the checksum.
+    Subblock { base: Option<u64> },
+}
+
+impl Contents {
+    pub fn base(self) -> Option<u64> {
+        match self {
+            Contents::Whole => None,
+            Contents::Patched { base } | Contents::Subblock { base } => base,
+        }
+    }
 }
 
 /// One write to a volume block whose mapping is not committed.
@@ -70,18 +92,27 @@ pub(crate) struct Record {
     /// The new data block.
     pub data: u64,
     pub contents: Contents,
-    /// Where the patch is in the block. Both are 0 for a whole block.
+    /// Where the patch is in the block. Both are 0 for a whole block, and `len` is 0 for a subblock without a patch.
     pub offset: u32,
     pub len: u32,
-    /// The [`DataChecksum`] of the patch, or of the whole block.
+    /// The [`DataChecksum`] of the patch, the subblock or the whole block.
     pub checksum: u32,
+    /// The subblock is in its batch's parity group.
+    pub is_in_group: bool,
 }
 
 impl Record {
+    /// Whether it is a subblock's record with neither a patch nor parity. No durable write depends on such a record.
+    pub fn is_unprotected(&self) -> bool {
+        matches!(self.contents, Contents::Subblock { .. }) && self.len == 0 && !self.is_in_group
+    }
+
     fn encode(&self, bytes: &mut [u8]) {
-        let base = match self.contents {
-            Contents::Patched { base: Some(base) } => base,
-            _ => NO_BASE,
+        let base = self.contents.base().unwrap_or(NO_BASE);
+        let flags = match self.contents {
+            Contents::Subblock { .. } if self.is_in_group => SUBBLOCK_FLAG | GROUP_FLAG,
+            Contents::Subblock { .. } => SUBBLOCK_FLAG,
+            _ => 0,
         };
 
         bytes[..4].copy_from_slice(&self.volume.to_le_bytes());
@@ -89,21 +120,28 @@ impl Record {
         bytes[8..16].copy_from_slice(&self.block.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.data.to_le_bytes());
         bytes[24..32].copy_from_slice(&base.to_le_bytes());
-        bytes[32..36].copy_from_slice(&self.offset.to_le_bytes());
+        bytes[32..36].copy_from_slice(&(self.offset | flags).to_le_bytes());
         bytes[36..40].copy_from_slice(&self.len.to_le_bytes());
     }
 
     fn decode(bytes: &[u8]) -> Record {
         let base = Some(u64_at(bytes, 24)).filter(|base| *base != NO_BASE);
+        let offset = u32_at(bytes, 32);
         let len = u32_at(bytes, 36);
+        let contents = match len {
+            _ if offset & SUBBLOCK_FLAG != 0 => Contents::Subblock { base },
+            0 => Contents::Whole,
+            _ => Contents::Patched { base },
+        };
 
         Record {
             volume: u32_at(bytes, 0),
             checksum: u32_at(bytes, 4),
             block: u64_at(bytes, 8),
             data: u64_at(bytes, 16),
-            contents: if len == 0 { Contents::Whole } else { Contents::Patched { base } },
-            offset: u32_at(bytes, 32),
+            contents,
+            offset: offset & !(SUBBLOCK_FLAG | GROUP_FLAG),
+            is_in_group: offset & GROUP_FLAG != 0,
             len,
         }
     }
@@ -116,14 +154,28 @@ pub(crate) struct Slot {
     pub offset: u64,
 }
 
-/// The size of a batch whose patches and parity blocks have `patch_bytes` in total.
+/// Whether a batch with these records ends with a copy of its header.
+pub(crate) fn needs_copy<'a>(records: impl IntoIterator<Item = &'a Record>) -> bool {
+    !records.into_iter().all(Record::is_unprotected)
+}
+
+/// The size of a batch with a copy of its header, whose patches and parity blocks have `patch_bytes` in total.
 pub(crate) fn batch_bytes(patch_bytes: usize) -> usize {
     2 * BLOCK_BYTES + patch_bytes.next_multiple_of(BLOCK_BYTES)
 }
 
 /// `durable_bytes` is how much of the epoch's half is known to be on stable storage, together with its whole blocks.
-pub(crate) fn encode_header(header: &mut [u8], slot: Slot, durable_bytes: u32, records: &[Record]) {
-    assert!(header.len() == BLOCK_BYTES && records.len() <= RECORDS_MAX, "the records fit in one block");
+pub(crate) fn encode_header(
+    header: &mut [u8],
+    slot: Slot,
+    durable_bytes: u32,
+    records: &[Record],
+    group_parity: Option<&[u8]>,
+) {
+    assert!(
+        header.len() == BLOCK_BYTES && records.len() <= records_max(group_parity.is_some()),
+        "the records fit in one block"
+    );
 
     header.fill(0);
     header[MAGIC_OFFSET..EPOCH_OFFSET].copy_from_slice(MAGIC);
@@ -136,17 +188,24 @@ pub(crate) fn encode_header(header: &mut [u8], slot: Slot, durable_bytes: u32, r
         record.encode(bytes);
     }
 
-    header[VERSION_OFFSET] = VERSION_WITH_COPY;
+    if let Some(parity) = group_parity {
+        header[GROUP_PARITY].copy_from_slice(&parity[..GROUP_PARITY.len()]);
+    }
+
+    header[VERSION_OFFSET] = if needs_copy(records) { VERSION_WITH_COPY } else { 0 };
     seal(header);
 }
 
 /// Encodes the copy that follows `header` at a distance of `distance` bytes.
-pub(crate) fn encode_copy(copy: &mut [u8], header: &[u8], distance: u32) {
+pub(crate) fn encode_copy(copy: &mut [u8], header: &[u8], distance: u32, group_parity: Option<&[u8]>) {
     let position = u64_at(header, POSITION_OFFSET) + u64::from(distance);
 
     copy.copy_from_slice(header);
     copy[POSITION_OFFSET..COUNT_OFFSET].copy_from_slice(&position.to_le_bytes());
     copy[COUNT_OFFSET..DURABLE_OFFSET].fill(0);
+    if let Some(parity) = group_parity {
+        copy[GROUP_PARITY].copy_from_slice(&parity[GROUP_PARITY.len()..]);
+    }
 
     // The cast is safe, because the records fit in one block.
     copy[COPY_COUNT_OFFSET] = u32_at(header, COUNT_OFFSET) as u8;

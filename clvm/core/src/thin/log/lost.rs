@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use crate::thin::block_manager::{MetadataResult, MetadataUpdate};
 use crate::thin::data_space_map;
 use crate::thin::layout::TIME_MAX;
+use crate::thin::partial;
 
 /// The device that maps, under their own numbers, the data blocks that stand for lost ones.
 pub const LOST_BLOCKS_DEVICE: u32 = TIME_MAX;
@@ -24,9 +25,12 @@ pub struct LostWrites {
 }
 
 impl MetadataUpdate<'_> {
-    /// Maps a free data block that stands for a lost one. Returns false if the volume no longer exists.
+    /// Makes a data block stand for a lost one. It is free, or the volume's partial block. Returns false if the volume no longer exists.
     pub fn map_lost(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<bool> {
-        if !self.map(volume, block, data)? {
+        if let Some(partial) = partial::find(self, &self.superblock, data)? {
+            self.store_partial(data, Some(partial), None)?;
+            self.move_reference(partial.base, None)?;
+        } else if !self.map(volume, block, data)? {
             return Ok(false);
         }
 

@@ -6,11 +6,13 @@
 //! ```
 //!
 //! Reads never use the log, because every write also goes to its data block. Overwrites of committed blocks do not use it either. After a
-//! crash, the records rebuild the blocks whose mappings the last commit lacks. There are two kinds of record:
+//! crash, the records rebuild the blocks whose mappings the last commit lacks. There are three kinds of record:
 //!
 //! - A *patch* holds the data of a write to a part of a block. Replay copies the block's base, which is the shared block or zeroes, and
 //!   applies its patches in order. What had reached the new data block does not matter.
 //! - A *whole block* is written only once. Its record holds a checksum, and replay maps the block only if that matches.
+//! - A *subblock* makes 4 KiB of a partial block valid. The record of its first write is *in place*: it holds only a checksum. An
+//!   overwrite has a patch. Pools with partial blocks use these records instead of the first kind.
 //!
 //! Logging every write instead would make each one durable, but it writes and sends overwrites twice. With a full log, that more than halves
 //! their rate at depth 1, and gains little except for a write that is flushed.
@@ -33,6 +35,15 @@
 //!     block that is written with FUA (parity.rs). A flush commits the other whole blocks. A patch is also in its data block.
 //! 11. A new block is logged only if the metadata has space to replay all records. Otherwise, its write waits for a commit.
 //! 12. Unmapping has no record. A request that promises zeroes therefore waits for the commit, unless it has changed no mapping.
+//!
+//! Rules 1, 2 and 6 to 8 apply to each subblock. tests/partial.rs breaks these too:
+//! 13. A write has its subblocks to itself from reading the rest of them until they are valid. Their block is not unmapped in that time.
+//! 14. An overwrite would invalidate an in-place record, so its patch is on stable storage before its data is written.
+//! 15. For rule 10, in-place subblocks with FUA are in their batch's parity group. A flush logs the patches of the others, which were
+//!     retained in memory, or else commits.
+//! 16. The writes of a group complete together, and an overwrite logs a patch of the previous contents too. Parity needs all members.
+//! 17. A merge has no record, so writes to its block wait for its commit.
+//! 18. A block that was shared is written in place only after the commit that has dropped its other references.
 
 pub(crate) mod format;
 #[cfg(feature = "fuzzing")]
@@ -41,11 +52,13 @@ pub(crate) mod lost;
 pub(crate) mod parity;
 pub(crate) mod recovery;
 mod state;
+mod subblocks;
 
 pub(crate) use format::Slot;
 pub use lost::{LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites};
-pub use recovery::{RecoveredBlock, Recovery, ReplayIo};
-pub(crate) use state::LogState;
+pub use recovery::{CommittedBlock, DataIo, RecoveredBlock, Recovery, ReplayIo};
+pub(crate) use state::{LogState, ReplayCost};
+pub(crate) use subblocks::LoggedSubblocks;
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +83,15 @@ pub(crate) enum Mutation {
     KeepOlderData,
     LogWithoutSpace,
     AcknowledgeVolatileZeroes,
+    SkipSubblockOverwriteRecord,
+    ShareSubblocks,
+    UnmapClaimedBlock,
+    OverwriteBeforePatch,
+    FlushWithoutPatches,
+    CompleteBeforeGroup,
+    ForgetPreviousContents,
+    WriteDuringMerge,
+    TakeOverBeforeCommit,
 }
 
 #[cfg(test)]

@@ -55,6 +55,7 @@ impl Parity {
             offset: 0,
             len: BLOCK_BYTES as u32,
             checksum: DataChecksum::of(&self.bytes),
+            is_in_group: false,
         }
     }
 

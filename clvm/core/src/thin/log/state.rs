@@ -3,12 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use super::Mutation;
 use super::format::{Contents, Record, Slot};
+use super::subblocks::SubblockLog;
 use crate::thin::step::{StepResult, WaitReason};
 
-/// An epoch ends once it has mapped this much. Replay rebuilds or verifies the blocks of two epochs.
-const EPOCH_MAPPED_BYTES_MAX: u64 = 32 << 20;
+/// An epoch ends once its replay would take as long as copying this much. Replay covers two epochs.
+const EPOCH_REPLAY_BYTES_MAX: u64 = 32 << 20;
+
+/// What replaying some records takes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReplayCost {
+    /// The data blocks that it maps.
+    pub mappings: u64,
+    /// The size of a copy that takes as long.
+    pub bytes: u64,
+}
+
+impl std::ops::AddAssign for ReplayCost {
+    fn add_assign(&mut self, other: ReplayCost) {
+        self.mappings += other.mappings;
+        self.bytes += other.bytes;
+    }
+}
 
 /// A mapping that only the log has made durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,12 +39,12 @@ pub(crate) struct LoggedMapping {
 #[derive(Debug, Default)]
 pub(crate) struct LogState {
     half_bytes: u64,
-    /// The epoch of the open transaction, and what its records take in the log and map.
+    /// The epoch of the open transaction, and what its records take in the log and in a replay.
     epoch: u64,
     used_bytes: u64,
-    mapped_bytes: u64,
+    cost: ReplayCost,
     /// What the records map of the epoch whose commit is in progress.
-    committing_bytes: u64,
+    committing_mappings: u64,
     /// The open epoch's batches with writes that have not succeeded: by offset, the number of those writes.
     unsettled: BTreeMap<u64, usize>,
     /// The offsets of its batches with a write that has succeeded without FUA, and has not been flushed.
@@ -37,8 +56,9 @@ pub(crate) struct LogState {
     /// The logged mappings of the open transaction, and of the one whose commit is in progress or has failed.
     current: HashMap<(u32, u64), LoggedMapping>,
     committing: HashMap<(u32, u64), LoggedMapping>,
-    /// The volumes that have logged a whole block since the last commit, by half.
-    whole_block_volumes: [BTreeSet<u32>; 2],
+    pub subblocks: SubblockLog,
+    /// By half, the volumes with logged data that has no second copy, not even in memory.
+    single_copy_volumes: [BTreeSet<u32>; 2],
     /// The parts of the data device that logged overwrites are changing.
     overwrites: Vec<Range<u64>>,
 }
@@ -63,8 +83,8 @@ impl LogState {
     }
 
     /// What a replay would map at most.
-    pub fn uncommitted_bytes(&self) -> u64 {
-        self.mapped_bytes + self.committing_bytes
+    pub fn uncommitted_mappings(&self) -> u64 {
+        self.cost.mappings + self.committing_mappings
     }
 
     /// Whether a block whose record has this epoch may still be mapped.
@@ -83,8 +103,8 @@ impl LogState {
     }
 
     /// See rule 10.
-    pub fn has_whole_block(&self, volume: u32) -> bool {
-        let has_any = self.whole_block_volumes.iter().any(|volumes| volumes.contains(&volume));
+    pub fn needs_commit_to_flush(&self, volume: u32) -> bool {
+        let has_any = self.single_copy_volumes.iter().any(|volumes| volumes.contains(&volume));
 
         has_any && !Mutation::FlushWholeBlockOnly.is_active()
     }
@@ -100,7 +120,20 @@ impl LogState {
 
         self.current.insert((record.volume, record.block), mapping);
         if record.contents == Contents::Whole {
-            self.whole_block_volumes[half_of(self.epoch)].insert(record.volume);
+            self.single_copy_volumes[half_of(self.epoch)].insert(record.volume);
+        }
+    }
+
+    /// Provides for the flush of a subblock that has neither a patch nor parity.
+    pub fn retain_subblock(
+        &mut self,
+        volume: u32,
+        block: u64,
+        offset: u64,
+        contents: impl FnOnce() -> Bytes,
+    ) {
+        if !self.subblocks.retain(volume, block, offset, contents) {
+            self.single_copy_volumes[half_of(self.epoch)].insert(volume);
         }
     }
 
@@ -109,6 +142,7 @@ impl LogState {
         for mappings in [&mut self.current, &mut self.committing] {
             mappings.retain(|(owner, block), _| *owner != volume || !blocks.contains(block));
         }
+        self.subblocks.remove(volume, blocks);
     }
 
     fn half_start(&self) -> u64 {
@@ -162,13 +196,12 @@ impl LogState {
         }
     }
 
-    /// Takes the space for a batch of `writes` records that maps `mapped_bytes`. [`Self::end_batch`] must follow.
-    pub fn begin_batch(&mut self, writes: usize, bytes: u64, mapped_bytes: u64) -> StepResult<Slot> {
+    /// Takes the space for a batch with the records of `writes` writes. [`Self::end_batch`] must follow.
+    pub fn begin_batch(&mut self, writes: usize, bytes: u64, cost: ReplayCost) -> StepResult<Slot> {
         assert!(bytes <= self.half_bytes, "a batch fits in an empty half");
 
         let half = half_of(self.epoch);
-        let is_full =
-            self.used_bytes + bytes > self.half_bytes || self.mapped_bytes >= EPOCH_MAPPED_BYTES_MAX;
+        let is_full = self.used_bytes + bytes > self.half_bytes || self.cost.bytes >= EPOCH_REPLAY_BYTES_MAX;
         if is_full {
             return Err(WaitReason::Commit);
         }
@@ -181,7 +214,7 @@ impl LogState {
         let slot = Slot { epoch: self.epoch, offset: self.half_start() + self.used_bytes };
         self.unsettled.insert(slot.offset, writes);
         self.used_bytes += bytes;
-        self.mapped_bytes += mapped_bytes;
+        self.cost += cost;
         self.batches_in_flight[half] += 1;
 
         Ok(slot)
@@ -221,7 +254,8 @@ impl LogState {
         std::mem::swap(&mut self.current, &mut self.committing);
         self.epoch = self.epoch.wrapping_add(1);
         self.used_bytes = 0;
-        self.committing_bytes = std::mem::take(&mut self.mapped_bytes);
+        self.committing_mappings = std::mem::take(&mut self.cost).mappings;
+        self.subblocks.begin_commit();
         self.unsettled.clear();
         self.volatile.clear();
         self.durable_end = self.half_start();
@@ -232,7 +266,8 @@ impl LogState {
     /// Records that the commit is on stable storage.
     pub fn committed(&mut self) {
         self.committing.clear();
-        self.committing_bytes = 0;
-        self.whole_block_volumes[1 - half_of(self.epoch)].clear();
+        self.committing_mappings = 0;
+        self.subblocks.committed();
+        self.single_copy_volumes[1 - half_of(self.epoch)].clear();
     }
 }

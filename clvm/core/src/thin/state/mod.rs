@@ -1,6 +1,8 @@
 //! The state of a pool that all threads share, and the single-step operations on its metadata.
 
+mod bases;
 pub(crate) mod metadata_reserve;
+pub(crate) mod partial_writes;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -10,14 +12,16 @@ use base::Mono;
 use base::invariant::{Checked, Violation, ensure};
 use block::{IoError, IoErrorKind, RangeSet};
 
+use self::bases::Bases;
 use self::metadata_reserve::Purpose;
+use self::partial_writes::Claims;
 use crate::thin::allocator::Allocator;
 use crate::thin::block_bytes::BlockBytes;
-use crate::thin::block_manager::{BlockManager, MetadataError, MetadataResult, MetadataUpdate};
+use crate::thin::block_manager::{BlockManager, DataChanges, MetadataError, MetadataResult, MetadataUpdate};
 use crate::thin::data_space_map;
 use crate::thin::discards::DiscardQueue;
 use crate::thin::layout::PoolCorruption;
-use crate::thin::log::{LogState, LostWrites};
+use crate::thin::log::{LogState, LostWrites, Mutation};
 use crate::thin::mapping::{BlockMapping, MappingView};
 use crate::thin::step::{StepResult, WaitReason};
 use crate::thin::zeroed::ZeroedBlocks;
@@ -100,9 +104,29 @@ struct Transaction {
     changed: HashSet<u32>,
     /// The volume blocks that it has mapped without the log.
     mapped: HashSet<(u32, u64)>,
+    /// In a pool with partial blocks, the data blocks that have lost one of several references.
+    unshared: RangeSet,
+    /// In such a pool, it may also have dropped references to whole subtrees.
+    has_deletion: bool,
 }
 
 impl Transaction {
+    fn add_unlogged(&mut self, volume: u32, block: u64) {
+        self.changed.insert(volume);
+        if self.mapped.len() < UNCOMMITTED_MAX {
+            self.mapped.insert((volume, block));
+        }
+    }
+
+    fn may_have_unshared(&self, data: u64) -> bool {
+        self.has_deletion || self.unshared.contains(data)
+    }
+
+    /// Whether requests in flight may use data blocks through references that it has dropped.
+    fn has_dropped_references(&self) -> bool {
+        !self.freed.is_empty() || !self.unshared.is_empty() || self.has_deletion
+    }
+
     fn may_have_mapped(&self, volume: u32, mut blocks: Range<u64>) -> bool {
         self.changed.contains(&volume)
             && (self.mapped.len() >= UNCOMMITTED_MAX
@@ -125,6 +149,8 @@ pub(crate) struct PoolState {
     pub log: LogMode,
     pub lost: LostWrites,
     pub zeroed: ZeroedBlocks,
+    pub claims: Claims,
+    pub bases: Bases,
     /// The data blocks that are being filled and will then be mapped.
     reserved: HashSet<u64>,
     /// The volume blocks that are getting a new data block.
@@ -203,6 +229,8 @@ impl PoolState {
             log: LogMode::Absent,
             lost: LostWrites::default(),
             zeroed: ZeroedBlocks::default(),
+            claims: Claims::default(),
+            bases: Bases::default(),
             reserved: HashSet::new(),
             provisioning: HashSet::new(),
             current: Transaction::default(),
@@ -316,7 +344,7 @@ impl PoolState {
         if self.is_committing && self.sharing == Sharing::SettleAtCommit {
             return Err(WaitReason::Wakeup);
         }
-        if self.current.freed.len() > FREED_MAX {
+        if self.current.freed.len() + self.current.unshared.len() > FREED_MAX {
             return Err(WaitReason::Commit);
         }
 
@@ -326,11 +354,8 @@ impl PoolState {
             Ok(_) if update.grows_beyond(floor) => self.refuse_as_full(),
             Ok(_) if update.should_follow_commit() => Err(WaitReason::Commit),
             Ok(value) => {
-                self.sharing = self.sharing.max(Sharing::Changed);
-                for block in update.finish() {
-                    self.current.freed.insert(block);
-                    self.freed_total += 1;
-                }
+                let changes = update.finish();
+                self.follow_step(purpose, changes);
                 Ok(value)
             }
             Err(MetadataError::Missing(blocks)) => Err(WaitReason::Missing(blocks)),
@@ -341,6 +366,40 @@ impl PoolState {
                 Err(WaitReason::Failed(IoErrorKind::Medium))
             }
         }
+    }
+
+    fn follow_step(&mut self, purpose: Purpose, DataChanges { freed, unshared, bases }: DataChanges) {
+        self.sharing = self.sharing.max(Sharing::Changed);
+        for block in freed {
+            self.current.freed.insert(block);
+            self.freed_total += 1;
+        }
+
+        if !self.blocks.has_partial_blocks() {
+            return;
+        }
+
+        self.current.has_deletion |= purpose == Purpose::Deletion && self.blocks.is_changed();
+        for change in &bases {
+            self.bases.apply(*change);
+        }
+        for block in &unshared {
+            self.current.unshared.insert(*block);
+        }
+
+        // If the count is not in memory, the search reads it.
+        let mut candidates = bases.iter().filter_map(|change| change.new).chain(unshared);
+        if candidates.any(|base| self.is_unused_base(base) != Ok(false)) {
+            self.bases.request_search();
+        }
+    }
+
+    /// Whether a data block is in use, but only as the base of partial blocks.
+    pub fn is_unused_base(&self, data: u64) -> StepResult<bool> {
+        let partial_blocks = self.bases.count(data);
+        let count = || data_space_map::count(&self.blocks, &self.blocks.superblock.data, data);
+
+        Ok(partial_blocks > 0 && self.read_step_result(count())? <= partial_blocks)
     }
 
     /// Reserves a new data block for a volume block. Returns `None` if the volume block already has an unshared data block.
@@ -408,13 +467,12 @@ impl PoolState {
     /// Replay repeats only the logged changes. After any other, such as a discard, the blocks in use no longer show what it needs.
     fn unpaid_records(&self) -> u64 {
         let differs_from_replay = !self.current.changed.is_empty() || !self.committing.changed.is_empty();
-        let logged_bytes = match &self.log {
-            LogMode::Open(log) if differs_from_replay => log.uncommitted_bytes(),
+        let logged = match &self.log {
+            LogMode::Open(log) if differs_from_replay => log.uncommitted_mappings(),
             _ => 0,
         };
-        let chunk_bytes = u64::from(self.blocks.superblock.chunk_sectors) * 512;
 
-        self.provisioning.len() as u64 + logged_bytes / chunk_bytes
+        self.provisioning.len() as u64 + logged
     }
 
     fn free_blocks(&self) -> u64 {
@@ -432,6 +490,7 @@ impl PoolState {
                 || self.committing.freed.contains(at)
                 || self.discards.is_discarding(at)
                 || self.zeroed.holds(at)
+                || self.claims.merges.contains(&at)
                 || except.contains(at)
         };
         let beside = copy_of.map_or(Ok(None), |old| self.allocator.take_beside(old, &self.blocks, is_taken));
@@ -489,33 +548,38 @@ impl PoolState {
         Ok(true)
     }
 
-    /// The data blocks that are in use although the space map has them as free.
+    /// The data blocks that are in use, although the metadata may have them or some of their subblocks as free.
     pub fn unsettled_blocks(&self) -> impl Iterator<Item = Range<u64>> {
         self.current
             .freed
             .iter()
             .chain(self.committing.freed.iter())
             .chain(self.reserved.iter().copied().chain(self.zeroed.blocks()).map(|at| at..at + 1))
+            .chain(self.claims.data_blocks().map(|at| at..at + 1))
     }
 
     /// Maps a filled data block into its volume. Only a commit makes that durable.
     pub fn map(&mut self, pending: &PendingMapping) -> StepResult<()> {
         self.map_logged(pending)?;
+        self.current.add_unlogged(pending.volume, pending.block);
 
-        self.current.changed.insert(pending.volume);
-        if self.current.mapped.len() < UNCOMMITTED_MAX {
-            self.current.mapped.insert((pending.volume, pending.block));
-        }
         Ok(())
     }
 
     /// Maps a filled data block whose record is in the log. After a failure, the caller must release the block.
     pub fn map_logged(&mut self, pending: &PendingMapping) -> StepResult<()> {
+        self.map_with(pending, |update| update.map(pending.volume, pending.block, pending.data))
+    }
+
+    /// `map` returns whether the volume exists.
+    fn map_with(
+        &mut self,
+        pending: &PendingMapping,
+        map: impl FnOnce(&mut MetadataUpdate<'_>) -> MetadataResult<bool>,
+    ) -> StepResult<()> {
         let freed_before = self.freed_total;
         let volume_exists = self
-            .update_metadata(Purpose::Write(pending.volume), |update| {
-                update.map(pending.volume, pending.block, pending.data)
-            })
+            .update_metadata(Purpose::Write(pending.volume), map)
             .map_err(|reason| self.wait_for_growth(reason))?;
         if !volume_exists {
             return Err(WaitReason::Failed(IoErrorKind::Gone));
@@ -536,6 +600,10 @@ impl PoolState {
             // contents.
             return Err(WaitReason::Wakeup);
         }
+        if self.claims.has_writes(volume, &blocks) && !Mutation::UnmapClaimedBlock.is_active() {
+            return Err(WaitReason::Wakeup);
+        }
+
         let freed_before = self.freed_total;
         let unmapped_end = self
             .update_metadata(Purpose::Discard(volume), |update| update.unmap(volume, blocks.clone()))
@@ -575,9 +643,9 @@ impl PoolState {
         !self.current.changed.contains(&volume) && !self.committing.changed.contains(&volume)
     }
 
-    /// Whether a flush of the data device is enough to make a volume's completed writes durable.
+    /// Whether a flush of the data device, with the patches of [`Self::begin_patches`], is enough to make a volume's completed writes durable.
     pub fn can_flush_without_commit(&self, volume: u32) -> bool {
-        self.is_clean(volume) && !matches!(&self.log, LogMode::Open(log) if log.has_whole_block(volume))
+        self.is_clean(volume) && !matches!(&self.log, LogMode::Open(log) if log.needs_commit_to_flush(volume))
     }
 
     /// Whether none of these blocks has a mapping that both the last commit and the log lack.
@@ -634,7 +702,7 @@ impl PoolState {
         self.committing = std::mem::take(&mut self.current);
 
         let old_phase = self.phase;
-        let drains = !self.committing.freed.is_empty() || self.sharing == Sharing::SettleAtCommit;
+        let drains = self.committing.has_dropped_references() || self.sharing == Sharing::SettleAtCommit;
         if drains {
             self.phase ^= 1;
         }

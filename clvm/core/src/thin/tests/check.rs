@@ -9,6 +9,7 @@ use crate::thin::data_space_map;
 use crate::thin::layout::{BlockKind, Superblock};
 use crate::thin::mapping::unpack;
 use crate::thin::metadata_space_map::load_counts;
+use crate::thin::partial::{self, PartialBlock};
 
 struct MetadataImage<'a> {
     bytes: &'a [u8],
@@ -79,6 +80,17 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         });
         image.walk_tree(details, 24, true, &mut |_, _, _| {});
     }
+
+    let mut partial_blocks = Vec::new();
+    if let Some(root) = superblock.partial_blocks {
+        image.walk_tree(root, partial::tree(&superblock).value_bytes, true, &mut |image, data, value| {
+            partial_blocks.push(data);
+            if let Some(base) = PartialBlock::decode(value).base {
+                *image.data.entry(base).or_default() += 1;
+            }
+        });
+    }
+    assert!(partial_blocks.iter().all(|data| image.data.contains_key(data)), "a free block is not partial");
 
     image.walk_tree(superblock.data.counts, 4, true, &mut |_, _, _| {});
     image.walk_tree(superblock.metadata.counts, 4, true, &mut |_, _, _| {});

@@ -17,7 +17,7 @@ use world::disk::{CrashPolicy, FlushToken, InFlightPolicy, Oracle, ReadToken, Wr
 use world::{FaultConfig, FaultDevice};
 
 use super::*;
-use crate::thin::{PoolMessage, Replay, ReplayIo, ThinVolume, WriteLog};
+use crate::thin::{DataIo, PoolMessage, Replay, ReplayIo, ThinVolume, WriteLog};
 
 pub(super) const BLOCK: u64 = 4096;
 /// The size of a volume: 32 pool blocks.
@@ -40,6 +40,10 @@ pub(super) struct SimHost {
     /// The part of `data` that holds the write log, at its end.
     pub log: Range<u64>,
     pub has_durable_mappings: bool,
+    /// The unit of a simulation's requests.
+    pub sector_bytes: u64,
+    /// A simulation enables partial blocks when it opens the pool for this time.
+    pub partial_blocks_from: Option<usize>,
     pub completed: Rc<CompletionSink>,
     pub now: Cell<Mono>,
     pub tokens: Cell<u64>,
@@ -53,6 +57,8 @@ impl SimHost {
             data: FaultDevice::new(FaultConfig::harsh(data_bytes, 512, seed * 2 + 1)).with_fast_reads(),
             log: 0..0,
             has_durable_mappings: false,
+            sector_bytes: BLOCK,
+            partial_blocks_from: None,
             completed: Rc::default(),
             now: Cell::new(Mono::ZERO),
             tokens: Cell::new(0),
@@ -182,6 +188,11 @@ impl SimHost {
 
     /// Makes the completed writes durable, as they are for a node that takes over.
     pub fn fail_over(&mut self) {
+        self.flush_completed_writes();
+        self.crash();
+    }
+
+    pub fn flush_completed_writes(&self) {
         for disk in [&self.metadata, &self.data] {
             let flush = Request::flush();
             let context = ChannelContext::in_memory_only();
@@ -193,8 +204,6 @@ impl SimHost {
                 disk.release(held.id);
             }
         }
-
-        self.crash();
     }
 
     fn restart_threads(&mut self) {
@@ -223,17 +232,22 @@ impl ReplayIo for SimHost {
 
         Ok(self.run_on_data(read)?.bufs.remove(0))
     }
+}
 
-    fn read_block(&self, data: u64) -> Result<Buf, IoError> {
-        Ok(self
-            .run_on_data(Request::read(data << 16, Bufs::from_iter([Buf::zeroed(1 << 16)])))?
-            .bufs
-            .remove(0))
+impl DataIo for SimHost {
+    fn read_data(&self, ranges: &[Range<u64>]) -> Vec<Result<Buf, IoError>> {
+        let read = |range: &Range<u64>| {
+            let bufs = Bufs::from_iter([Buf::zeroed((range.end - range.start) as usize)]);
+
+            Ok(self.run_on_data(Request::read(range.start, bufs))?.bufs.remove(0))
+        };
+
+        ranges.iter().map(read).collect()
     }
 
-    fn write_blocks(&self, blocks: &[(u64, &[u8])]) -> Result<(), IoError> {
-        for (data, bytes) in blocks {
-            self.run_on_data(Request::write(data << 16, Bufs::from_iter([Buf::copy_of(bytes)]), false))?;
+    fn write_data(&self, writes: &[(u64, &[u8])]) -> Result<(), IoError> {
+        for (offset, bytes) in writes {
+            self.run_on_data(Request::write(*offset, Bufs::from_iter([Buf::copy_of(bytes)]), false))?;
         }
 
         Ok(())
@@ -277,20 +291,22 @@ impl BlockDevice for Window {
     }
 }
 
-/// Stops a replay after its first writes.
+/// Stops a replay or a merge after its first writes.
 struct InterruptedReplay<'a>(&'a SimHost);
 
 impl ReplayIo for InterruptedReplay<'_> {
     fn read_log(&self, offset: u64, len: usize) -> Result<Buf, IoError> {
         self.0.read_log(offset, len)
     }
+}
 
-    fn read_block(&self, data: u64) -> Result<Buf, IoError> {
-        self.0.read_block(data)
+impl DataIo for InterruptedReplay<'_> {
+    fn read_data(&self, ranges: &[Range<u64>]) -> Vec<Result<Buf, IoError>> {
+        self.0.read_data(ranges)
     }
 
-    fn write_blocks(&self, blocks: &[(u64, &[u8])]) -> Result<(), IoError> {
-        self.0.write_blocks(blocks).and(Err(block::IoErrorKind::Fenced.into()))
+    fn write_data(&self, writes: &[(u64, &[u8])]) -> Result<(), IoError> {
+        self.0.write_data(writes).and(Err(block::IoErrorKind::Fenced.into()))
     }
 }
 
@@ -316,13 +332,21 @@ pub(super) fn blocks(random: &mut SeededRandom) -> Range<u64> {
     start..start + len
 }
 
+/// Small sectors make most requests unaligned, and concentrate them, so that they meet in the same subblocks.
+fn sectors(random: &mut SeededRandom, sector_bytes: u64) -> Range<u64> {
+    let Range { start, end } = blocks(random);
+    let scale = if random.below(4) == 0 { BLOCK / sector_bytes } else { 1 };
+
+    start * scale..end * scale
+}
+
 impl Workload {
     fn submit_io(&mut self, host: &SimHost, random: &mut SeededRandom) {
         let Some(at) = (random.next_u64() as usize).checked_rem(self.volumes.len()) else { return };
         let Some((&volume, (oracle, channels))) = self.volumes.iter_mut().nth(at) else { return };
-        let range = blocks(random);
-        let offset = range.start * BLOCK;
-        let len = (range.end - range.start) * BLOCK;
+        let range = sectors(random, host.sector_bytes);
+        let offset = range.start * host.sector_bytes;
+        let len = (range.end - range.start) * host.sector_bytes;
 
         if let Some(block::FastRead::Bytes(data)) = channels[0].read_now(offset, len as u32, true) {
             let token = oracle.read(range.clone());
@@ -393,7 +417,7 @@ impl Workload {
 
     fn read_all(&mut self, host: &SimHost) {
         for (volume, (oracle, channels)) in &mut self.volumes {
-            let token = oracle.read(0..SIZE / BLOCK);
+            let token = oracle.read(0..SIZE / host.sector_bytes);
             let read = host
                 .run_request(&*channels[0], Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)])));
             read.result.unwrap();
@@ -417,7 +441,8 @@ impl Workload {
             }
             (Some(volume), None) => {
                 pool.execute_message(PoolMessage::CreateThin(volume), &mut host.io()).unwrap();
-                self.volumes.insert(volume, (Oracle::new(BLOCK as usize), host.open(pool, volume)));
+                self.volumes
+                    .insert(volume, (Oracle::new(host.sector_bytes as usize), host.open(pool, volume)));
             }
             (None, Some(volume)) => {
                 self.settle(host);
@@ -433,7 +458,7 @@ pub(super) fn simulate(seed: u64, mut host: SimHost) {
     let mut random = SeededRandom::new(seed);
     let mut workload = Workload::default();
 
-    for _ in 0..4 {
+    for round in 0..4 {
         if !host.log.is_empty() && random.below(3) == 0 {
             drop(host.replay(PoolOptions::default(), &InterruptedReplay(&host)));
             host.crash();
@@ -445,11 +470,24 @@ pub(super) fn simulate(seed: u64, mut host: SimHost) {
         }
 
         workload.read_all(&host);
-        for _ in 0..random.below(800) {
+        let steps = random.below(800);
+
+        for step in 0..steps {
+            if host.partial_blocks_from.is_some_and(|first| (round, step) >= (first, steps / 8))
+                && !pool.has_partial_blocks()
+            {
+                pool.enable_partial_blocks(&mut host.io()).unwrap();
+            }
+
             match random.below(60) {
                 0 => workload.change_volumes(&host, &pool, &mut random),
                 1 => pool.discard_freed(16, &mut host.io()),
                 2..20 => workload.submit_io(&host, &mut random),
+                20 if random.below(4) == 0 => {
+                    drop(pool.merge_step(&InterruptedReplay(&host), &mut host.io()))
+                }
+                20 => drop(pool.merge_step(&host, &mut host.io()).unwrap()),
+                21 if random.below(3) == 0 => pool.commit(&mut host.io()).unwrap(),
                 _ => host.step(),
             }
             workload.collect_completions(&host);

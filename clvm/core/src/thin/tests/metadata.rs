@@ -240,12 +240,10 @@ fn pool_with_full_metadata_resumes_after_extension() {
     let pool = Pool::open(devices.0, devices.1, PoolOptions::default(), &mut io(&log)).unwrap();
 
     pool.execute_message(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
-    let in_flight_counts = pool.register_channel(1);
     let map = |block: u64| {
-        let reservation =
-            pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, false, &in_flight_counts))?;
-        let (reservation, phase) = reservation.unwrap();
-        pool.complete_in_flight(&in_flight_counts, phase);
+        let reservation = pool
+            .until_done(&mut io(&log), |pool| pool.allocate(|state| state.reserve(1, block, false)))?
+            .unwrap();
 
         let result = pool.until_done(&mut io(&log), |pool| pool.write().map(&reservation));
         result.inspect_err(|_| pool.write().release_reserved(&reservation))

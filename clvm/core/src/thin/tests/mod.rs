@@ -5,6 +5,8 @@ mod contract;
 mod host;
 mod log;
 mod metadata;
+mod partial;
+mod scenario;
 mod stock_tools;
 mod threads;
 mod volumes;

@@ -1,10 +1,13 @@
 //! Reads the log after a crash, and computes the contents of the blocks that the last commit lacks. Nothing is written.
 
+mod subblocks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use block::{Buf, IoError, IoErrorKind};
 
+use self::subblocks::{InPlace, recover_subblocks, repair_groups, verify_in_place};
 use super::Mutation;
 use super::format::{
     BATCH_PATCH_BYTES_MAX, Contents, DataChecksum, Record, Slot, batch_bytes, decode_header,
@@ -12,18 +15,33 @@ use super::format::{
 use super::parity::{PATCHES, Parity};
 use super::state::half_of;
 use crate::thin::block_bytes::BLOCK_BYTES;
+use crate::thin::partial::PartialBlock;
+use crate::thin::subblocks::{PARTIAL_BLOCK_BYTES_MAX, SUBBLOCK_BYTES, Subblocks};
 
 /// The log is read in pieces of this size.
 const READ_BYTES: usize = 1 << 20;
 
+/// Blocking access to the data device.
+pub trait DataIo {
+    /// Reads these bytes concurrently. Returns one result for each range.
+    fn read_data(&self, ranges: &[Range<u64>]) -> Vec<Result<Buf, IoError>>;
+    /// Writes at these offsets, in any order.
+    fn write_data(&self, writes: &[(u64, &[u8])]) -> Result<(), IoError>;
+}
+
 /// Blocking access to the log and the data device.
-pub trait ReplayIo {
+pub trait ReplayIo: DataIo {
     /// Reads a part of the log.
     fn read_log(&self, offset: u64, len: usize) -> Result<Buf, IoError>;
-    /// Reads the data block with this number.
-    fn read_block(&self, data: u64) -> Result<Buf, IoError>;
-    /// Writes the data blocks with these numbers, in any order.
-    fn write_blocks(&self, blocks: &[(u64, &[u8])]) -> Result<(), IoError>;
+}
+
+/// A partial data block that the last commit maps.
+#[derive(Clone, Copy, Debug)]
+pub struct CommittedBlock {
+    /// Its number.
+    pub data: u64,
+    /// Its valid subblocks.
+    pub valid: Subblocks,
 }
 
 /// The records that describe one new data block.
@@ -45,6 +63,10 @@ struct FoundRecord {
     parity: Option<Range<usize>>,
     /// A crash does not explain a mismatch: a later batch says that it was on stable storage, or its patch is unreadable.
     was_complete: bool,
+    /// What the data block has of a subblock without an intact patch.
+    in_place: InPlace,
+    /// The offsets of its batch's header and of the copy, if it is in that batch's parity group.
+    group: Option<[usize; 2]>,
 }
 
 impl FoundRecord {
@@ -63,6 +85,15 @@ pub enum RecoveredBlock {
     Intact(u64, Buf),
     /// This data block must get these contents.
     Rebuilt(u64, Buf),
+    /// Subblocks of a data block become valid.
+    Partial {
+        /// The data block.
+        data: u64,
+        /// Those subblocks, and the base that the block has if it is new.
+        added: PartialBlock,
+        /// What must be written to some of them, by offset.
+        patches: Vec<(u64, Buf)>,
+    },
     /// What the records depend on is unreadable, or damaged although it was flushed. This data block was meant for their writes.
     Lost(u64),
 }
@@ -77,6 +108,8 @@ pub struct Recovery {
     pub unreadable_blocks: BTreeSet<usize>,
     /// Both headers of a batch are damaged, so it is unknown which writes are lost.
     pub has_lost_batch: bool,
+    /// The log may have batches of a single block, whose loss affects no durable write.
+    has_subblocks: bool,
 }
 
 /// Returns `None` if the data is corrupt or unreadable.
@@ -99,21 +132,35 @@ impl Recovery {
         log_bytes: u64,
         epoch: u64,
         (chunk_bytes, data_blocks): (u64, u64),
+        has_partial_blocks: bool,
     ) -> Result<Recovery, IoError> {
+        debug_assert!(!has_partial_blocks || chunk_bytes <= PARTIAL_BLOCK_BYTES_MAX);
+
         let half = half_bytes(log_bytes) as usize;
-        let mut recovery = Recovery::default();
+        let mut recovery = Recovery { has_subblocks: has_partial_blocks, ..Recovery::default() };
         recovery.read_log(io, 2 * half)?;
 
         let is_possible = |record: &Record| {
-            let base = if let Contents::Patched { base } = record.contents { base } else { None };
+            let (offset, len) = (u64::from(record.offset), u64::from(record.len));
+            let is_within_block = match record.contents {
+                Contents::Subblock { .. } => {
+                    has_partial_blocks
+                        && offset.is_multiple_of(SUBBLOCK_BYTES)
+                        && offset < chunk_bytes
+                        && [0, SUBBLOCK_BYTES].contains(&len)
+                }
+                _ => offset + len <= chunk_bytes && !record.is_in_group,
+            };
 
-            u64::from(record.offset) + u64::from(record.len) <= chunk_bytes
+            is_within_block
                 && record.data < data_blocks
-                && base.is_none_or(|base| base < data_blocks)
+                && record.contents.base().is_none_or(|base| base < data_blocks)
         };
         let mut records = recovery.records(half, epoch);
         records.extend(recovery.records(half, epoch.wrapping_add(1)));
         records.retain(|found| is_possible(&found.record));
+        verify_in_place(&mut records, chunk_bytes, io)?;
+        repair_groups(&mut records, &mut recovery.log, chunk_bytes, io)?;
 
         // A data block belongs to its last records, because the block of a failed write is reused.
         let mut by_data = BTreeMap::<u64, LoggedBlock>::new();
@@ -170,7 +217,8 @@ impl Recovery {
         self.blocks.values().flatten().map(|block| block.first.data)
     }
 
-    /// Computes a volume block's contents. `is_free` tells whether the last commit has a data block as free.
+    /// Computes a volume block's contents. `is_free` tells whether the last commit has a data block as free, and `committed` is
+    /// its mapping of the volume block if that is partial.
     ///
     /// # Errors
     /// A read failed for another reason than damage.
@@ -179,17 +227,35 @@ impl Recovery {
         volume_block: (u32, u64),
         chunk_bytes: u64,
         is_free: impl Fn(u64) -> bool,
-        io: &dyn ReplayIo,
+        committed: Option<CommittedBlock>,
+        io: &dyn DataIo,
     ) -> Result<RecoveredBlock, IoError> {
         for block in self.blocks.get(&volume_block).into_iter().flatten().rev() {
-            if !is_free(block.first.data) {
-                break;
+            let Record { data, contents, .. } = block.first;
+            if !is_free(data) {
+                let committed = committed.filter(|committed| {
+                    committed.data == data && matches!(contents, Contents::Subblock { .. })
+                });
+
+                return Ok(committed.map_or(RecoveredBlock::Unchanged, |committed| {
+                    recover_subblocks(&block.records, committed.valid, &self.log)
+                }));
             }
 
-            let read = |data| {
-                Ok(tolerate_damage(io.read_block(data))?.filter(|block| block.len() as u64 == chunk_bytes))
+            let read = |data: u64| {
+                let start = data.saturating_mul(chunk_bytes).min(1 << 60);
+                let read = io.read_data(std::slice::from_ref(&(start..start + chunk_bytes))).pop();
+
+                Ok(read
+                    .map(tolerate_damage)
+                    .transpose()?
+                    .flatten()
+                    .filter(|block| block.len() as u64 == chunk_bytes))
             };
-            let recovered = match block.first.contents {
+            let recovered = match contents {
+                Contents::Subblock { .. } => {
+                    recover_subblocks(&block.records, Subblocks::default(), &self.log)
+                }
                 Contents::Whole => block.verify_whole(read(block.first.data)?, &self.log),
                 Contents::Patched { base } => {
                     let base = base.map_or_else(|| Ok(Some(Buf::zeroed(chunk_bytes as usize))), read)?;
@@ -278,18 +344,23 @@ impl Recovery {
         let verify = |(record, patch): (Record, Range<usize>)| {
             let blocks = patch.start / BLOCK_BYTES * BLOCK_BYTES..patch.end;
             let is_unreadable = !patch.is_empty() && self.unreadable_blocks.range(blocks).next().is_some();
-            let is_intact = self.log.get_mut(patch.clone()).is_some_and(|data| {
-                let skew = patch.start % BLOCK_BYTES;
+            let is_intact =
+                self.log.get_mut(patch.clone()).filter(|data| !data.is_empty()).is_some_and(|data| {
+                    let skew = patch.start % BLOCK_BYTES;
 
-                DataChecksum::of(data) == record.checksum
-                    || syndrome.as_ref().is_some_and(|syndrome| syndrome.correct(data, skew, record.checksum))
-            });
+                    DataChecksum::of(data) == record.checksum
+                        || syndrome
+                            .as_ref()
+                            .is_some_and(|syndrome| syndrome.correct(data, skew, record.checksum))
+                });
 
             FoundRecord {
                 record,
                 patch: is_intact.then_some(patch),
                 parity: parities.get(&record.data).cloned(),
                 was_complete: is_durable || is_unreadable,
+                in_place: InPlace::Differs,
+                group: record.is_in_group.then_some([offset, end.next_multiple_of(BLOCK_BYTES)]),
             }
         };
         found.into_iter().map(verify).collect()
@@ -312,7 +383,8 @@ impl Recovery {
         let mut expected_offset = half.start;
 
         for (offset, header) in batches {
-            self.has_lost_batch |= expected_offset < offset
+            let tolerated_gap = if self.has_subblocks { BLOCK_BYTES } else { 0 };
+            self.has_lost_batch |= expected_offset + tolerated_gap < offset
                 && (expected_offset < durable_end || self.hides_batch(expected_offset));
             let patch_bytes = header.records.iter().map(|record| record.len as usize).sum();
             all.extend(self.verify_batch(offset, &header.records, offset < durable_end));
