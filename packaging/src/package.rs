@@ -39,6 +39,7 @@ const FILES: &[(&str, &str)] = &[
     ("packaging/scripts/needrestart.conf", "etc/needrestart/conf.d/plinth.conf"),
     ("packaging/scripts/dpkg.cfg", "etc/dpkg/dpkg.cfg.d/plinth"),
     ("packaging/scripts/init-script", "usr/share/plinth/"),
+    ("packaging/rescue/read-pool", "usr/share/plinth/"),
     ("packaging/scripts/plinth-names", "usr/sbin/"),
     ("packaging/debian/copyright", "usr/share/doc/plinth/"),
     ("packaging/grafana", "usr/share/doc/plinth/examples"),

@@ -55,7 +55,7 @@ impl Drop for Driver {
 
 impl Driver {
     fn start() -> Driver {
-        Driver::with_format(2)
+        Driver::with_format(3)
     }
 
     fn with_format(format: u32) -> Driver {

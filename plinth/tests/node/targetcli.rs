@@ -114,7 +114,7 @@ fn other_targets_accounts_and_disks_are_not_touched() {
     let rig = server();
     let other = shown(&rig, OTHER_TARGET);
     let pool_disk = rig.image("pool.img", 256);
-    rig.create_pool(&pool_disk, 2);
+    rig.create_pool(&pool_disk, 3);
 
     assert_refused(&rig, &format!("/iscsi create {OTHER_TARGET}"), "belongs to targets.conf");
     assert_refused(

@@ -22,6 +22,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("mkfs.ext4", "e2fsprogs"),
     ("nft", "nftables"),
     ("openssl", "openssl"),
+    ("python3", "python3"),
     ("thin_check", "thin-provisioning-tools"),
 ];
 

@@ -258,7 +258,9 @@ fn other_lints() -> Result<String> {
         ("shellcheck", "shellcheck"),
     ])?;
 
-    for script in ["plinth/web/lint", "packaging/proxmox/lint", "packaging/kubernetes/lint"] {
+    for script in
+        ["plinth/web/lint", "packaging/proxmox/lint", "packaging/kubernetes/lint", "packaging/rescue/lint"]
+    {
         run(&mut command(script))?;
     }
     Ok(String::new())

@@ -27,33 +27,61 @@ pub(crate) struct ClusterLink {
 /// This node's membership in a group. It records the incarnations that the group reports as ended.
 struct GroupMembership {
     group: Group,
+    departures: Mutex<Departures>,
     ended: Arc<Mutex<BTreeMap<NodeId, NodeIncarnation>>>,
 }
 
-fn record_ended(ended: &Mutex<BTreeMap<NodeId, NodeIncarnation>>, latest: &NodeIncarnation) {
-    let mut ended = lock(ended);
-    let is_later = |old: &NodeIncarnation| (old.incarnation, old.epoch) < (latest.incarnation, latest.epoch);
-    if ended.get(&latest.node).is_none_or(is_later) {
-        ended.insert(latest.node, latest.clone());
+impl GroupMembership {
+    fn record_ended(&self, latest: NodeIncarnation) {
+        let mut ended = lock(&self.ended);
+        let is_later =
+            |old: &NodeIncarnation| (old.incarnation, old.epoch) < (latest.incarnation, latest.epoch);
+
+        if ended.get(&latest.node).is_none_or(is_later) {
+            ended.insert(latest.node, latest);
+        }
+    }
+}
+
+/// Tells the end of an incarnation from its departure from one group. Both are [`GroupEvent::Fenced`].
+#[derive(Default)]
+struct Departures {
+    /// The nodes that have just left without a fence. They may still be in other lockspaces, or join this one again.
+    voluntary: Vec<NodeId>,
+}
+
+impl Departures {
+    /// Returns the latest incarnations that an event shows to have ended.
+    fn ended_by(&mut self, event: &GroupEvent) -> Vec<NodeIncarnation> {
+        match event {
+            GroupEvent::Fenced(incarnation) if self.voluntary.contains(&incarnation.node) => {
+                self.voluntary.retain(|node| *node != incarnation.node);
+                Vec::new()
+            }
+            GroupEvent::Fenced(incarnation) => vec![incarnation.clone()],
+            GroupEvent::Members(members) => {
+                let awaits_fence =
+                    |node: &NodeId| members.awaiting_fence.iter().any(|lost| lost.node == *node);
+                self.voluntary = members.left.iter().copied().filter(|node| !awaits_fence(node)).collect();
+
+                // If a node joins as a new incarnation, all of its earlier ones have ended.
+                let previous = |joined: &NodeIncarnation| NodeIncarnation {
+                    incarnation: Incarnation(joined.incarnation.0.saturating_sub(1)),
+                    epoch: base::Epoch(u64::MAX),
+                    ..joined.clone()
+                };
+                members.joined.iter().map(previous).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 }
 
 impl GroupMember for GroupMembership {
     fn next(&self, timeout: Duration) -> Option<GroupEvent> {
         let event = self.group.next(timeout)?;
-        match &event {
-            GroupEvent::Fenced(node) => record_ended(&self.ended, node),
-            GroupEvent::Members(members) => {
-                for node in members.joined.iter() {
-                    // If a node joins as a new incarnation, all of its earlier ones have ended.
-                    let incarnation = Incarnation(node.incarnation.0.saturating_sub(1));
-                    record_ended(
-                        &self.ended,
-                        &NodeIncarnation { incarnation, epoch: base::Epoch(u64::MAX), ..node.clone() },
-                    );
-                }
-            }
-            _ => {}
+        for incarnation in lock(&self.departures).ended_by(&event) {
+            self.record_ended(incarnation);
         }
 
         Some(event)
@@ -89,7 +117,7 @@ impl Cluster for ClusterLink {
 
     fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, ClusterError> {
         let group = self.host.join_group(group)?;
-        Ok(Arc::new(GroupMembership { group, ended: Arc::clone(&self.ended) }))
+        Ok(Arc::new(GroupMembership { group, departures: Mutex::default(), ended: Arc::clone(&self.ended) }))
     }
 
     fn terms(&self, peer: NodeId) -> Result<HandshakeParams, ClusterError> {
@@ -119,5 +147,36 @@ impl Cluster for ClusterLink {
 
         all.dedup();
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ha_cluster::node::group::GroupMembers;
+
+    use super::*;
+
+    #[test]
+    fn node_that_leaves_a_lockspace_may_connect_again_until_it_is_fenced() {
+        let incarnation: NodeIncarnation = "c/3/7/14".parse().unwrap();
+        let fenced = GroupEvent::Fenced(incarnation.clone());
+        let left = |awaiting_fence| {
+            GroupEvent::Members(GroupMembers {
+                left: vec![NodeId(3)],
+                awaiting_fence,
+                ..GroupMembers::default()
+            })
+        };
+        let ended = |events: &[GroupEvent]| {
+            let mut departures = Departures::default();
+            Vec::from_iter(events.iter().flat_map(|event| departures.ended_by(event)))
+        };
+
+        assert_eq!(ended(&[left(vec![]), fenced.clone()]), []);
+        assert_eq!(
+            ended(&[left(vec![]), fenced.clone(), fenced.clone()]),
+            std::slice::from_ref(&incarnation)
+        );
+        assert_eq!(ended(&[left(vec![incarnation.clone()]), fenced]), [incarnation]);
     }
 }

@@ -109,7 +109,7 @@ fn hosts_outlast_the_last_pool() {
     pool.run("host delete b --yes");
     assert_eq!(pool.run("host create c --initiator iqn.2001-04.com.example:c")["pools"], json!([]));
 
-    pool.rig.create_pool(&pool.disk, 2);
+    pool.rig.create_pool(&pool.disk, 3);
     let hosts = pool.run("host list --pool tank");
     assert_eq!(Vec::from_iter(hosts.as_array().unwrap().iter().map(|host| &host["name"])), ["a", "c"]);
 }

@@ -149,7 +149,7 @@ fn upgraded_pool_carries_its_checksums_and_repairs_its_label() {
     assert!(pool.write("b", 1, 7));
     pool.run("pool scrub tank --wait");
     pool.corrupt(7);
-    assert_eq!(pool.run("pool upgrade tank")["format"], 2);
+    assert_eq!(pool.run("pool upgrade tank")["format"], 3);
     assert!(!pool.rig.path("/var/lib/plinth/checksums/pool-tank.crc").exists());
 
     pool.run("pool export tank --yes");

@@ -5,6 +5,7 @@ mod checksums;
 mod host_connect;
 mod mirrors;
 mod new_disks;
+mod partial_chunks;
 mod platforms;
 mod warnings;
 mod write_cache;
@@ -34,7 +35,7 @@ fn words(line: &str) -> Vec<&str> {
 
 impl Pool {
     fn new(daemon_options: &[&str]) -> Pool {
-        Pool::with_format(daemon_options, 2)
+        Pool::with_format(daemon_options, 3)
     }
 
     fn with_format(daemon_options: &[&str], format: u32) -> Pool {

@@ -105,7 +105,7 @@ fn failing_disk_is_a_problem_and_one_without_smart_is_not_needs_root_needs_loset
     };
 
     start(&mut rig, json!({ "smartctl": { "exit_status": 4 } }));
-    rig.create_pool(disk.path(), 2);
+    rig.create_pool(disk.path(), 3);
     let status =
         wait_for_status(&rig, &format!("{} of pool tank: unknown (it does not support", disk.path()));
     assert!(!status.contains("Problems"), "{status}");

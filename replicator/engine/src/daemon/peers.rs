@@ -260,6 +260,9 @@ impl PeerResolver {
                 *lock(&self.members) = members.all.to_vec();
 
                 for joined in members.joined.iter() {
+                    // It had only left the group.
+                    lock(&self.ended).retain(|_, ended| ended != joined);
+
                     let incarnation = Incarnation(joined.incarnation.0.saturating_sub(1));
                     self.record_ended(NodeIncarnation {
                         incarnation,
@@ -443,5 +446,13 @@ mod tests {
 
         peers.handle_group_event(&GroupEvent::Fenced("c/2/4/11".parse().unwrap()));
         assert!(!has_ended("c/2/4/11"), "an earlier incarnation must be ignored");
+
+        let current: NodeIncarnation = "c/2/5/12".parse().unwrap();
+        peers.handle_group_event(&GroupEvent::Fenced(current.clone()));
+        peers.handle_group_event(&GroupEvent::Members(GroupMembers {
+            joined: vec![current],
+            ..GroupMembers::default()
+        }));
+        assert!(has_ended(&format!("c/2/4/{}", u64::MAX)), "an incarnation that joins again has not ended");
     }
 }

@@ -153,6 +153,8 @@ impl DiskIo for Handle {
 pub(super) struct Target {
     pub random: SeededRandom,
     pub volumes: BTreeMap<String, Arc<ExportedVolume>>,
+    /// Keeps a new pool at format 2.
+    pub has_old_node: bool,
 }
 
 impl Frontend for Target {
@@ -190,6 +192,10 @@ impl Frontend for Target {
         Ok(BTreeSet::new())
     }
 
+    fn all_nodes_are_upgraded(&self) -> bool {
+        !self.has_old_node
+    }
+
     fn expects_reconnects(&self) -> bool {
         false
     }
@@ -214,7 +220,11 @@ impl Machine {
     pub fn new(seed: u64) -> Machine {
         Machine {
             disks: Vec::new(),
-            target: Target { random: SeededRandom::new(!seed), volumes: BTreeMap::new() },
+            target: Target {
+                random: SeededRandom::new(!seed),
+                volumes: BTreeMap::new(),
+                has_old_node: seed.is_multiple_of(3),
+            },
             power: Arc::new(Power { budget: i64::MAX.into(), ..Power::default() }),
             context: Rc::new(ChannelContext::in_memory_only()),
         }

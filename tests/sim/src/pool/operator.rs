@@ -36,7 +36,8 @@ impl PoolSim {
             }
             _ if is_filled => Ok(()),
             4 => return self.rebuild(pool, index),
-            5..8 if !is_labeled => pool.upgrade(false, &mut self.machine.target).map(drop),
+            5..8 if !is_labeled => self.upgrade(pool),
+            12 => self.upgrade(pool),
             5 | 6 if self.record.len() < DISKS_MAX => self.add_disk(pool),
             7 | 8 if is_labeled => return self.replace(pool, index),
             9 | 10 if self.record.len() > 1 => self.clone_disk(pool, index),
@@ -45,6 +46,12 @@ impl PoolSim {
         };
 
         result.or_else(|error| if error.kind == ErrorKind::NoSpace { Ok(()) } else { Err(self.stop(error)) })
+    }
+
+    fn upgrade(&mut self, pool: &mut OpenPool) -> PoolResult {
+        self.machine.target.has_old_node = false;
+
+        pool.upgrade(false, &mut self.machine.target).map(drop)
     }
 
     fn grow(&mut self, pool: &mut OpenPool, index: usize) -> PoolResult {

@@ -1,0 +1,76 @@
+//! Tests that every way to read a pool finds the blocks of its partial chunks.
+
+use std::process::Command;
+
+use super::*;
+
+const CHUNK: usize = 64 << 10;
+
+impl Pool {
+    /// Writes bytes of one value to LUN 1, and to its model.
+    fn write_at(&self, model: &mut [u8], offset: usize, len: usize, value: u8) {
+        model[offset..][..len].fill(value);
+
+        let file = self.rig.root.write_file("/block", &model[offset..][..len]);
+        let output = self.iscsi("b", 1, "write", &format!("--offset {offset} {}", file.display()));
+        assert!(output.status.success(), "{}", text(&output));
+    }
+
+    /// A volume with three generations of small writes, of which snapshots hold the first two.
+    fn with_partial_chunks() -> (Pool, Vec<u8>) {
+        let pool = Pool::new(&[]);
+        let mut model = vec![0; 4 << 20];
+        pool.run("volume create tank/db --size 4M --host b");
+        pool.write_at(&mut model, 0, 2 * CHUNK, 1);
+
+        for (generation, snapshot) in [(2, "first"), (3, "second")] {
+            pool.run(&format!("snapshot create tank/db@{snapshot}"));
+            for chunk in [0, 8] {
+                pool.write_at(&mut model, chunk * CHUNK + generation * 4608, 5120, generation as u8);
+            }
+        }
+
+        (pool, model)
+    }
+
+    fn read_all(&self, lun: u64) -> Vec<u8> {
+        self.iscsi("b", lun, "read", "--length 4194304").stdout
+    }
+
+    fn read_without_plinth(&self, arguments: &[&str]) -> Output {
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/rescue/read-pool");
+
+        Command::new(script).arg(&self.disk).args(arguments).output().unwrap()
+    }
+}
+
+#[test]
+fn deleting_snapshots_frees_the_chunks_that_small_writes_have_left_behind() {
+    let (pool, model) = Pool::with_partial_chunks();
+    let used_chunks = || pool.run("pool show tank")["usage"]["used_bytes"].as_u64().unwrap() / CHUNK as u64;
+    assert_eq!(used_chunks(), 6);
+
+    pool.run("snapshot delete tank/db@first --yes");
+    pool.run("snapshot delete tank/db@second --yes");
+    testkit::wait::wait_for_state("three chunks are used", used_chunks, |chunks| *chunks == 3);
+    assert!(pool.read_all(1) == model);
+}
+
+#[test]
+fn stopped_pool_is_read_with_and_without_plinth_needs_python3() {
+    let (mut pool, model) = Pool::with_partial_chunks();
+    pool.run("pool show tank");
+    pool.rig.stop_with_signal("TERM");
+
+    let [image, salvage] = ["image", "salvage"].map(|name| pool.rig.path(name).display().to_string());
+    let copy = ["--volume", "db", "--output", &image];
+    let output = pool.read_without_plinth(&copy);
+    assert!(output.status.success(), "{}", text(&output));
+    assert!(std::fs::read(&image).unwrap() == model);
+
+    assert_eq!(text(&pool.read_without_plinth(&[])).trim(), "db 4194304");
+    assert!(text(&pool.read_without_plinth(&copy)).contains("File exists"));
+
+    pool.rig.run(&["pool", "check", "tank", "--disk", &pool.disk, "--salvage", &salvage, "--volume", "db"]);
+    assert!(std::fs::read(format!("{salvage}/db.img")).unwrap() == model);
+}
