@@ -56,25 +56,25 @@ impl Comparison {
         Some([read_sums(&self.sums, offset)?, peer])
     }
 
-    /// Compares a range that is in use.
-    pub fn compare(&mut self, replica: &dyn Replica, range: &Range<u64>) {
+    /// Compares sorted ranges that are in use.
+    pub fn compare(&mut self, replica: &dyn Replica, ranges: &[Range<u64>]) {
         // The disks may be larger than the device.
-        let end = range.end.min(replica.size_bytes() / BLOCK_BYTES * BLOCK_BYTES);
-        let mut start = range.start;
+        let end = replica.size_bytes() / BLOCK_BYTES * BLOCK_BYTES;
+        let blocks =
+            ranges.iter().flat_map(|range| (range.start..range.end.min(end)).step_by(BLOCK_BYTES as usize));
+        let offsets = Vec::from_iter(blocks);
 
-        while start < end {
-            let window_end = WindowSums::window(start).end.min(end);
-            let Some(sums) = self.read(replica, start) else {
+        for window in offsets.chunk_by(|one, next| WindowSums::window(*one) == WindowSums::window(*next)) {
+            let Some(sums) = self.read(replica, window[0]) else {
                 self.has_gaps = true;
                 return;
             };
 
-            for offset in (start..window_end).step_by(BLOCK_BYTES as usize) {
+            for &offset in window {
                 if let Some(sums) = differing(&sums, offset) {
                     self.record(offset, sums);
                 }
             }
-            start = window_end;
         }
     }
 

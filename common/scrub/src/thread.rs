@@ -382,7 +382,7 @@ impl<'a> Thread<'a> {
         Ok(true)
     }
 
-    /// Scrubs a range that is in use, or skips one that is free. Returns its end.
+    /// Scrubs the used ranges of one page of checksums, or skips a free range. Returns where that ends.
     fn scrub_from(&mut self, offset: u64, size: u64) -> io::Result<u64> {
         let pass = self.pass.get_or_insert_with(Pass::new);
         if pass.allocation.as_ref().is_none_or(|(from, known)| !(*from..known.end).contains(&offset)) {
@@ -390,21 +390,28 @@ impl<'a> Thread<'a> {
         }
 
         let is_known = pass.allocation.is_some();
-        let used = match &pass.allocation {
+        let whole_disk = offset..size;
+        let (used, known_end) = match &pass.allocation {
             Some((_, known)) => {
-                known.used.iter().find(|used| used.end > offset).cloned().unwrap_or(known.end..known.end)
+                (&known.used[known.used.partition_point(|used| used.end <= offset)..], known.end)
             }
-            None => offset..size,
+            None => (std::slice::from_ref(&whole_disk), size),
         };
-        if used.start > offset {
-            return Ok(used.start.min(size));
+        let first_used = used.first().map_or(known_end, |used| used.start);
+        if first_used > offset {
+            return Ok(first_used.min(size));
         }
 
-        let end = (offset + 1).next_multiple_of(PAGE_DATA_BYTES).min(used.end).min(size);
-        pass.scanned_bytes += end - offset;
-        self.scan(offset, end - offset)?;
+        let end = (offset + 1).next_multiple_of(PAGE_DATA_BYTES).min(known_end).min(size);
+        let ranges = used.iter().map(|used| used.start.max(offset)..used.end.min(end));
+        let ranges = Vec::from_iter(ranges.take_while(|range| !range.is_empty()));
+        pass.scanned_bytes += ranges.iter().map(|range| range.end - range.start).sum::<u64>();
+
+        for range in &ranges {
+            self.scan(range.start, range.end - range.start)?;
+        }
         match self.owner.replica() {
-            Some(replica) if is_known => self.comparison.compare(replica, &(offset..end)),
+            Some(replica) if is_known => self.comparison.compare(replica, &ranges),
             Some(_) => self.comparison.has_gaps = true,
             None => {}
         }

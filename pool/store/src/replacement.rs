@@ -125,14 +125,14 @@ impl Replacement {
     }
 
     fn copy(&self, ranges: &[Range<u64>]) -> PoolResult {
-        for range in ranges {
-            let data = self.old.io.read(range.start, (range.end - range.start) as usize).map_err(|error| {
-                ErrorKind::Storage.error(format!("cannot read the old disk: {error}; see `plinth pool scrub` and `plinth pool integrity accept`"))
-            })?;
-            self.new.io.write(range.start, &data).map_err(new_disk_error)?;
-        }
+        let reads =
+            Vec::from_iter(ranges.iter().map(|range| (range.start, (range.end - range.start) as usize)));
+        let data = self.old.io.read_all(&reads).into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| {
+            ErrorKind::Storage.error(format!("cannot read the old disk: {error}; see `plinth pool scrub` and `plinth pool integrity accept`"))
+        })?;
 
-        Ok(())
+        let writes = Vec::from_iter(ranges.iter().zip(&data).map(|(range, data)| (range.start, &data[..])));
+        self.new.io.write_all(&writes).map_err(new_disk_error)
     }
 
     fn copy_step(&self, storage: &Storage) -> PoolResult<u64> {

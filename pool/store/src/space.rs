@@ -25,8 +25,8 @@ const RECOUNT_SECONDS: u64 = 60;
 struct Count {
     chunks: ExclusiveBlocks,
     steps: u64,
-    /// The thin pool's generation and the time when it began.
-    generation: u64,
+    /// The thin pool's generation and the time when it began. A count without a generation is provisional.
+    generation: Option<u64>,
     time: u64,
 }
 
@@ -44,7 +44,7 @@ impl Counting {
         let count = Count {
             chunks: ExclusiveBlocks::default(),
             steps: 0,
-            generation: thin.pool.generation(),
+            generation: (!thin.pool.is_counting_bases()).then(|| thin.pool.generation()),
             time: now,
         };
         let returned = thin.pool.reservations().get(&device).map_or(0, |reservation| reservation.returned);
@@ -132,7 +132,7 @@ impl SpaceCounts {
         let known = || self.counts.borrow().get(&device).copied();
         let is_small = known().is_none_or(|count| count.steps <= STEPS_MAX);
         let is_due = known().is_none_or(|count| {
-            count.generation != thin.pool.generation()
+            count.generation != Some(thin.pool.generation())
                 && (is_small || count.time.abs_diff(budget.now) >= RECOUNT_SECONDS)
         });
 

@@ -20,6 +20,8 @@ use crate::thin::step::{StepResult, WaitReason};
 const BLOCKS_MIN: u64 = 64;
 /// The maximum number of blocks in one [`PoolIoRequest::Write`].
 const CONCURRENT_WRITES_MAX: usize = 64;
+/// The number of batches that one step of a deletion unmaps if the metadata is full.
+const UNMAP_STEPS_MAX: usize = 64;
 
 /// One of a pool's two devices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -366,7 +368,8 @@ impl Pool {
     }
 
     /// Deletes a volume in a step of bounded length, so that I/O to other volumes does not stall. What remains of a large volume
-    /// becomes new volumes with IDs from `first_spare_id` on, which the caller must delete in the same way. Returns their IDs.
+    /// becomes new volumes with IDs from `first_spare_id` on, which the caller must delete in the same way. Returns their IDs, or
+    /// that of the volume if some of it is left.
     ///
     /// # Errors
     /// A device failed, or the metadata is read-only.
@@ -383,8 +386,34 @@ impl Pool {
         });
 
         self.write().blocks.is_eviction_suspended = false;
-        let parts = parts?;
+        let parts = match parts {
+            Err(PoolMessageError::ReadOnly(ReadOnlyCause::Full))
+                if self.unmap_first_blocks(volume, io)? =>
+            {
+                vec![volume]
+            }
+            parts => parts?,
+        };
+
         self.commit(io).map(|()| parts)
+    }
+
+    /// Shrinks a volume in small steps. Its deletion changes a leaf for each partial block, which can take more than the reserve of full
+    /// metadata. Returns false if the volume is empty.
+    fn unmap_first_blocks(&self, volume: u32, io: &mut PoolIoFn<'_>) -> Result<bool, PoolMessageError> {
+        let mut has_unmapped = false;
+
+        for _ in 0..UNMAP_STEPS_MAX {
+            let unmap = |pool: &Pool| {
+                pool.write().update_metadata(Purpose::Deletion, |update| update.unmap(volume, 0..u64::MAX))
+            };
+            if self.until_done(io, unmap)?.is_none() {
+                break;
+            }
+            has_unmapped = true;
+        }
+
+        Ok(has_unmapped)
     }
 
     /// Returns the number of blocks that a volume maps, or `None` if it does not exist.

@@ -112,8 +112,9 @@ impl Pool {
             return Err(PoolMessageError::Io(IoErrorKind::Unsupported.into()));
         }
 
+        // Earlier transactions have not recorded which references they dropped, so this one waits for all requests like a deletion.
         self.until_done(io, |pool| {
-            pool.write().update_metadata(Purpose::Ordinary, |update| {
+            pool.write().update_metadata(Purpose::Deletion, |update| {
                 if update.superblock.partial_blocks.is_none() {
                     update.superblock.partial_blocks =
                         Some(partial::tree(&update.superblock).create(update)?);
@@ -137,6 +138,11 @@ impl Pool {
         self.until_done(io, |pool| pool.read().pieces(data, &(0..pool.chunk_bytes)))
     }
 
+    /// Whether [`Pool::exclusive_blocks`] may still miss bases, because [`Pool::merge_step`] has not counted them all.
+    pub fn is_counting_bases(&self) -> bool {
+        self.read().bases.next_to_count().is_some()
+    }
+
     /// Whether [`Pool::merge_step`] may free space.
     pub fn has_pending_merges(&self) -> bool {
         self.read().bases.is_searching()
@@ -150,13 +156,18 @@ impl Pool {
         let mut merges = Vec::new();
         let result = self.find_merges(&mut merges, io).and_then(|()| self.merge(&merges, data_io, io));
 
-        let mut state = self.write();
-        state.claims.merges.clear();
-        let has_more = state.bases.is_searching() || state.bases.next_to_count().is_some();
-        drop(state);
+        if result.is_err() {
+            self.write().bases.request_search();
+        }
 
-        self.notify_all_waiters();
-        result.map(|()| has_more)
+        // Some merges may have been applied in spite of an error. If the commit fails, their claims stay.
+        if !self.read().claims.merges.is_empty() {
+            self.commit(io)?;
+            self.write().claims.merges.clear();
+            self.notify_all_waiters();
+        }
+
+        result.map(|()| self.has_pending_merges() || self.is_counting_bases())
     }
 
     fn find_merges(&self, merges: &mut Vec<Merge>, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
@@ -215,6 +226,6 @@ impl Pool {
         for (merge, _) in &readable {
             self.until_done(io, |pool| apply_merge(&mut pool.write(), merge))?;
         }
-        self.commit(io)
+        Ok(())
     }
 }

@@ -176,14 +176,15 @@ impl ServedPool {
 
         self.members.first().integrity.check_upgrade(&*self.target.host)?;
 
-        let changed = self.pool.upgrade(is_dry_run, &mut self.target)?;
-        if !is_dry_run {
+        // An upgrade that fails may still have reached format 2.
+        let changed = self.pool.upgrade(is_dry_run, &mut self.target);
+        if !self.pool.labels().is_empty() {
             self.members.follow(&*self.target.host, self.pool.labels());
             // A shared pool gets its checksums when it is opened.
             self.needs_reopening = self.worker.config().definition.kind == PoolKind::Shared;
         }
 
-        Ok(changed)
+        changed
     }
 
     /// Lets an import, or the peer, recognize a disk that has missed writes.

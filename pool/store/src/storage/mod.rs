@@ -248,10 +248,11 @@ impl Storage {
             }
         }
 
-        // A deletion frees many bases, so merging waits for all of it.
-        let is_merging = self.thin.garbage().is_empty() && self.thin.merge_step()?;
+        // A deletion frees many bases, so merging waits for all of it. A merge that fails must not hold up the discards.
+        let has_more = if self.thin.garbage().is_empty() { self.thin.merge_step() } else { Ok(true) };
+        let is_discarding = self.thin.discard_freed();
 
-        Ok(self.thin.discard_freed() || is_merging || !self.thin.garbage().is_empty())
+        Ok(has_more? || is_discarding)
     }
 
     /// Frees or counts some space. Returns whether more work remains.

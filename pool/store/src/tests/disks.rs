@@ -46,8 +46,8 @@ fn sequential_writes_spread_over_all_disks() {
         let (used, _) = pool.allocation(index, 20 << 20, 100).unwrap();
         let used = crate::ranges::subtract(used, pool.storage.thin().areas.log.clone());
 
-        // Up to 64 further chunks are zeroed in advance, the first of them before the other disks were added.
-        let chunks = crate::ranges::total_bytes(&used) / CHUNK;
+        // Each chunk has one valid block. The first disk also has the metadata.
+        let chunks = crate::ranges::total_bytes(&used) / 4096;
         assert!((25..110).contains(&chunks), "disk {index} has {chunks} chunks");
     }
 
@@ -96,7 +96,7 @@ fn salvage_without_one_disk_returns_the_rest() {
     let (report, salvaged) = check(&node);
     let lost = report.lost.iter().filter(|lost| lost.volume.as_deref() == Some("db"));
     assert_eq!(report.problems[0], "disk 2 is missing");
-    assert_eq!(lost.map(|lost| lost.bytes / CHUNK).sum::<u64>() + salvaged.0.len() as u64, 125);
+    assert_eq!(lost.map(|lost| lost.bytes / 4096).sum::<u64>() + salvaged.0.len() as u64, 125);
     assert!(salvaged.0.len() > 60);
     for (offset, data) in salvaged.0 {
         assert_eq!(data[..4096], [(offset / CHUNK) as u8 + 1; 4096]);

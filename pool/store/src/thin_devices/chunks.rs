@@ -33,6 +33,15 @@ impl Chunk {
     }
 }
 
+/// A read of blocks of several chunks.
+#[derive(Default)]
+pub(crate) struct BlockRead {
+    /// Each offset in the result, with the bytes of the data area that go there. The rest is zeroes.
+    runs: Vec<(usize, Range<u64>)>,
+    len: usize,
+    is_lost: bool,
+}
+
 impl ThinDevices {
     pub fn delta(&self, device: u32, base: Option<u32>, from: u64) -> PoolResult<Delta> {
         self.run(|pool, io| pool.delta(device, base, from, io))
@@ -63,46 +72,49 @@ impl ThinDevices {
         chunk.0.iter().filter_map(|piece| piece.data).any(|data| self.pool.is_lost(data..data + 1))
     }
 
-    /// Reads blocks of chunks concurrently, and returns them without gaps. The chunks must belong to a snapshot.
-    pub fn read_blocks<'a>(
-        &self,
-        wanted: impl Iterator<Item = (&'a Chunk, Subblocks)>,
-    ) -> Result<Vec<u8>, IoError> {
-        // Each run is contiguous both in the pool and in the result.
-        let mut runs: Vec<Range<u64>> = Vec::new();
-        let mut offsets = Vec::new();
-        let mut len = 0;
+    /// Plans the read of blocks of chunks, which must belong to a snapshot.
+    pub fn plan_read<'a>(&self, wanted: impl Iterator<Item = (&'a Chunk, Subblocks)>) -> BlockRead {
+        let mut read = BlockRead::default();
         let mut run_end = None;
 
         for (chunk, blocks) in wanted {
-            if self.is_lost(chunk) {
-                return Err(IoErrorKind::Medium.into());
-            }
+            read.is_lost |= self.is_lost(chunk);
 
             for Piece { bytes, data } in chunk.pieces(blocks) {
                 let place = data
                     .map(|data| data * self.chunk_bytes + bytes.start..data * self.chunk_bytes + bytes.end);
 
-                match (&place, runs.last_mut()) {
-                    (Some(place), Some(run)) if run_end == Some(place.start) => run.end = place.end,
-                    (Some(place), _) => {
-                        runs.push(place.clone());
-                        offsets.push(len);
-                    }
+                match (&place, read.runs.last_mut()) {
+                    (Some(place), Some((_, run))) if run_end == Some(place.start) => run.end = place.end,
+                    (Some(place), _) => read.runs.push((read.len, place.clone())),
                     (None, _) => {}
                 }
 
                 run_end = place.map(|place| place.end);
-                len += (bytes.end - bytes.start) as usize;
+                read.len += (bytes.end - bytes.start) as usize;
             }
         }
 
-        let mut all = vec![0; len];
-        for (offset, read) in offsets.into_iter().zip(self.data_io().read_data(&runs)) {
-            let read = read?;
-            all[offset..][..read.len()].copy_from_slice(&read);
-        }
+        read
+    }
 
-        Ok(all)
+    /// Performs reads concurrently. Each returns its blocks without gaps.
+    pub fn read_blocks<const N: usize>(&self, reads: [BlockRead; N]) -> [Result<Vec<u8>, IoError>; N] {
+        let runs = Vec::from_iter(reads.iter().flat_map(|read| &read.runs).map(|(_, run)| run.clone()));
+        let mut results = self.data_io().read_data(&runs).into_iter();
+
+        reads.map(|BlockRead { runs, len, is_lost }| {
+            let own = Vec::from_iter(results.by_ref().take(runs.len()));
+            if is_lost {
+                return Err(IoErrorKind::Medium.into());
+            }
+
+            let mut all = vec![0; len];
+            for ((offset, _), data) in runs.into_iter().zip(own) {
+                let data = data?;
+                all[offset..][..data.len()].copy_from_slice(&data);
+            }
+            Ok(all)
+        })
     }
 }

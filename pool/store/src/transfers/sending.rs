@@ -271,13 +271,14 @@ impl TransferStep<'_> {
     fn read_chunks(&self, chunks: &[ChangedChunk]) -> Result<Changes, IoError> {
         let thin = self.storage.thin();
         let mapped = || chunks.iter().filter(|chunk| chunk.new.is_some());
-        let new = thin.read_blocks(mapped().filter_map(|chunk| Some((chunk.new.as_ref()?, chunk.blocks))))?;
+        let [new, old] = thin.read_blocks([
+            thin.plan_read(mapped().filter_map(|chunk| Some((chunk.new.as_ref()?, chunk.blocks)))),
+            thin.plan_read(mapped().filter_map(|chunk| Some((chunk.old.as_ref()?, chunk.blocks)))),
+        ]);
 
         // If the base is unreadable, all blocks that may differ are sent.
-        let old =
-            thin.read_blocks(mapped().filter_map(|chunk| Some((chunk.old.as_ref()?, chunk.blocks)))).ok();
         let mut old = old.iter().flat_map(|old| old.chunks(EXTENT_ALIGNMENT as usize));
-        let mut new = &new[..];
+        let mut new = &new?[..];
         let mut changes = Changes { extents: Vec::new(), data: Vec::with_capacity(new.len()) };
 
         for chunk in chunks {

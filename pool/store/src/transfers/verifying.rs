@@ -53,7 +53,9 @@ impl TransferStep<'_> {
             next = delta.end;
         }
 
-        match thin.read_blocks(chunks.iter().map(|chunk| (chunk, thin.all_blocks()))) {
+        let [unit] =
+            thin.read_blocks([thin.plan_read(chunks.iter().map(|chunk| (chunk, thin.all_blocks())))]);
+        match unit {
             Err(error) if error.kind != IoErrorKind::Medium => Err(io_error(error)),
             unit => Ok(unit),
         }

@@ -11,6 +11,7 @@
 
 mod appender;
 mod committer;
+mod gather;
 mod log_writer;
 mod partial_write;
 mod slow_path;
@@ -30,6 +31,7 @@ use slab::Slab;
 
 use self::appender::Appender;
 use self::committer::Committer;
+use self::gather::Gather;
 use self::log_writer::LogWriter;
 use self::partial_write::PartialWrite;
 use crate::thin::block_bytes::BLOCK_BYTES;
@@ -79,6 +81,7 @@ pub(crate) struct ChannelState {
     pub splits: RefCell<Slab<SplitRequest>>,
     pub pending_io: RefCell<Slab<IoPurpose>>,
     pub scattered_fills: RefCell<Slab<ScatteredFill>>,
+    pub gathers: RefCell<Slab<Gather>>,
     pub jobs: RefCell<VecDeque<MetadataJob>>,
     /// Jobs that continue in the thread's next loop iteration.
     pub yielded_jobs: RefCell<Vec<MetadataJob>>,
@@ -133,6 +136,8 @@ pub(crate) struct ScatteredFill {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum MetadataJob {
     Part(RequestPart),
+    /// Reads a whole request, which may cover several blocks.
+    Gather(RequestPart),
     Map(BlockFill),
     MapLogged {
         split: usize,
@@ -170,6 +175,10 @@ pub(crate) enum MetadataJob {
 pub(crate) enum IoPurpose {
     Part(RequestPart, usize),
     OriginRead(RequestPart),
+    Span {
+        key: usize,
+        span: usize,
+    },
     Fill(BlockFill),
     ScatteredFill(usize),
     Block {
@@ -241,6 +250,7 @@ impl ChannelState {
             splits: RefCell::default(),
             pending_io: RefCell::default(),
             scattered_fills: RefCell::default(),
+            gathers: RefCell::default(),
             jobs: RefCell::default(),
             yielded_jobs: RefCell::default(),
             committer: Committer::default(),
@@ -309,14 +319,7 @@ impl ChannelState {
             zeroing,
         });
 
-        let queue_parts = |from: u64, to: u64| {
-            let mut at = from;
-            while at < to {
-                let len = (chunk - at % chunk).min(to - at);
-                self.queue_job(split, MetadataJob::Part(RequestPart { split, at, len }));
-                at += len;
-            }
-        };
+        let queue_parts = |from: u64, to: u64| self.queue_parts(split, from..to);
 
         // The blocks that the request covers completely.
         let first = start.next_multiple_of(chunk);
@@ -325,6 +328,12 @@ impl ChannelState {
         let unmap = MetadataJob::Unmap { split, next: first / chunk, end: last / chunk };
 
         match op {
+            Op::Read if self.origin.is_none() && self.pool.has_partial_blocks() => {
+                self.queue_job(
+                    split,
+                    MetadataJob::Gather(RequestPart { split, at: start, len: end - start }),
+                );
+            }
             Op::Read | Op::Write { .. } => queue_parts(start, end),
             Op::WriteZeroes { .. } if covers_whole_block => {
                 queue_parts(start, first);
@@ -341,6 +350,17 @@ impl ChannelState {
         // Release the extra part.
         self.part_done(split, Ok(()));
         self.advance();
+    }
+
+    /// Queues one job for each block that these bytes touch.
+    fn queue_parts(&self, split: usize, Range { start: mut at, end }: Range<u64>) {
+        let chunk = self.pool.chunk_bytes;
+
+        while at < end {
+            let len = (chunk - at % chunk).min(end - at);
+            self.queue_job(split, MetadataJob::Part(RequestPart { split, at, len }));
+            at += len;
+        }
     }
 
     fn commit_job(&self, split: usize) -> MetadataJob {
@@ -470,7 +490,7 @@ impl ChannelState {
     /// The request that a waiting job keeps from completing.
     fn split_of(&self, job: MetadataJob) -> usize {
         match job {
-            MetadataJob::Part(part) => part.split,
+            MetadataJob::Part(part) | MetadataJob::Gather(part) => part.split,
             MetadataJob::Map(fill) => fill.part.split,
             MetadataJob::Append => {
                 let oldest = self.log.as_ref().and_then(Appender::oldest_split);
@@ -568,6 +588,7 @@ impl ChannelState {
     fn step(&self, job: MetadataJob) -> Result<(), WaitReason> {
         match job {
             MetadataJob::Part(part) => self.step_part(part),
+            MetadataJob::Gather(part) => self.gather(part),
             MetadataJob::Map(fill) => {
                 self.pool.write().map(&fill.mapping)?;
                 self.pool.notify_all_waiters();

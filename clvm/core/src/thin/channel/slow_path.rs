@@ -31,7 +31,7 @@ impl ChannelState {
 
     /// Calls `each` once per user buffer, with two slices: the part of the buffer that overlaps `other`, and the matching part of
     /// `other`. `at` is the volume offset at which `other` starts.
-    fn copy(&self, split: usize, at: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
+    pub fn copy(&self, split: usize, at: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
         let mut splits = self.splits.borrow_mut();
         let Some(split) = splits.get_mut(split) else { return };
         let mut skip = (at - split.request.offset) as usize;
@@ -114,7 +114,7 @@ impl ChannelState {
     }
 
     /// Fills the user's buffers for a part with zeroes.
-    fn zero_part(&self, part: RequestPart) {
+    pub fn zero_part(&self, part: RequestPart) {
         let request = &mut self.splits.borrow_mut()[part.split].request;
         let mut skip = (part.at - request.offset) as usize;
         let mut rest = part.len as usize;
@@ -443,6 +443,7 @@ impl CompletionHandler for ChannelState {
                 self.on_part_completion(part, request);
             }
             IoPurpose::OriginRead(part) => self.on_part_completion(part, request),
+            IoPurpose::Span { key, span } => self.on_span_completion(key, span, request),
             IoPurpose::Fill(fill) => self.on_fill_completion(fill, request),
             IoPurpose::ScatteredFill(key) => self.on_scattered_fill_completion(key, request.result),
             IoPurpose::Block { at, kind, generation } => {
@@ -519,7 +520,7 @@ impl Drop for ChannelState {
         let phases =
             Vec::from_iter(self.partial_writes.take().drain().filter_map(|write| write.abandon(&mut state)));
         drop(state);
-        for phase in phases {
+        for phase in phases.into_iter().chain(self.gathers.take().drain().map(|gather| gather.phase)) {
             self.pool.complete_in_flight(&self.in_flight_counts, phase);
         }
 

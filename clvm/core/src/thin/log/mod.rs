@@ -44,6 +44,7 @@
 //! 16. The writes of a group complete together, and an overwrite logs a patch of the previous contents too. Parity needs all members.
 //! 17. A merge has no record, so writes to its block wait for its commit.
 //! 18. A block that was shared is written in place only after the commit that has dropped its other references.
+//! 19. A write that copies its block because it must not be partial is not logged.
 
 pub(crate) mod format;
 #[cfg(feature = "fuzzing")]
@@ -92,6 +93,7 @@ pub(crate) enum Mutation {
     ForgetPreviousContents,
     WriteDuringMerge,
     TakeOverBeforeCommit,
+    LogCopy,
 }
 
 #[cfg(test)]

@@ -27,6 +27,10 @@ fn word_and_bit(base: u64) -> (u64, u64) {
 }
 
 impl Bases {
+    pub fn new(has_partial_blocks: bool) -> Bases {
+        Bases { counted_end: if has_partial_blocks { 0 } else { u64::MAX }, ..Bases::default() }
+    }
+
     /// The number of partial blocks that have this base.
     pub fn count(&self, base: u64) -> u32 {
         let (word, bit) = word_and_bit(base);

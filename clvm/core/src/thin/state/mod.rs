@@ -225,12 +225,12 @@ impl PoolState {
         };
 
         PoolState {
+            bases: Bases::new(blocks.has_partial_blocks()),
             blocks,
             log: LogMode::Absent,
             lost: LostWrites::default(),
             zeroed: ZeroedBlocks::default(),
             claims: Claims::default(),
-            bases: Bases::default(),
             reserved: HashSet::new(),
             provisioning: HashSet::new(),
             current: Transaction::default(),
@@ -375,7 +375,8 @@ impl PoolState {
             self.freed_total += 1;
         }
 
-        if !self.blocks.has_partial_blocks() {
+        // This includes the transactions during the commit that adds the tree.
+        if self.blocks.superblock.partial_blocks.is_none() {
             return;
         }
 

@@ -267,6 +267,9 @@ impl PoolState {
         let bytes = if is_partial { request.bytes.clone() } else { 0..self.blocks.superblock.chunk_bytes() };
         let added = Subblocks::touching(bytes.clone());
 
+        // Replay would make an interrupted copy partial.
+        let is_logged = mapping.may_be_logged && (is_partial || Mutation::LogCopy.is_active());
+
         Ok(Some(PartialPlan {
             claim: Claim { volume, block, data: mapping.data, subblocks: added },
             new_block: Some(mapping),
@@ -274,11 +277,7 @@ impl PoolState {
             added,
             overwritten: Subblocks::default(),
             bytes: widened(&bytes, added),
-            logging: if mapping.may_be_logged {
-                self.first_write_logging(request, added)
-            } else {
-                Logging::None
-            },
+            logging: if is_logged { self.first_write_logging(request, added) } else { Logging::None },
         }))
     }
 

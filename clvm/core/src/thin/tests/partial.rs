@@ -11,7 +11,8 @@ use super::scenario::*;
 use super::*;
 use crate::thin::log::Mutation;
 use crate::thin::partial::CHAIN_BLOCKS_MAX;
-use crate::thin::{DataIo, ExclusiveBlocks, PoolMessage};
+use crate::thin::state::metadata_reserve::Purpose;
+use crate::thin::{DataIo, ExclusiveBlocks, PartialBlock, PoolMessage, Subblocks};
 
 #[test]
 fn acknowledged_writes_survive_failovers_and_flushed_ones_survive_power_failures() {
@@ -127,6 +128,38 @@ fn small_write_takes_its_block_and_one_block_of_the_log() {
 }
 
 #[test]
+fn large_read_takes_one_request_for_the_bases_and_one_for_each_partial_block() {
+    let scenario = new_scenario();
+    scenario.run(write(0, 1, 4 * CHUNK));
+    scenario.snapshot();
+    for offset in [CHUNK + 4096, CHUNK + 12288, 0] {
+        scenario.run(write(offset, 2, 4096));
+    }
+
+    let mut reads =
+        scenario.requests_of(Request::read(0, Bufs::from_iter([Buf::zeroed(4 * CHUNK as usize)])));
+    reads.sort_by_key(|(_, len)| *len);
+    assert_eq!(reads, [4096, 12288, 4 * CHUNK].map(|len| (Op::Read, len)));
+}
+
+#[test]
+fn damage_between_the_pieces_of_a_read_is_harmless() {
+    let scenario = new_scenario();
+    scenario.run(write(0, 1, CHUNK));
+    let base = scenario.pool.read().find(1, 0).unwrap().unwrap().data * CHUNK;
+    scenario.snapshot();
+    scenario.run(write(4096, 2, 4096));
+
+    let failure = Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium));
+    scenario.host.data.inject(failure.within(base + 4096..base + 8192));
+    let read = scenario
+        .host
+        .run_request(&*scenario.channels[0], Request::read(0, Bufs::from_iter([Buf::zeroed(12288)])));
+
+    assert_eq!((read.result, [0, 4096, 8192].map(|offset| read.bufs[0][offset])), (Ok(()), [1, 2, 1]));
+}
+
+#[test]
 fn volume_that_flushes_each_write_needs_no_second_batch() {
     let scenario = new_scenario();
     scenario.run(write(0, 1, 4096));
@@ -203,6 +236,95 @@ fn longest_chain_is_copied() {
     let chain_end = scenario.pool.read().find(2 + CHAIN_BLOCKS_MAX as u32, 0).unwrap().unwrap().data;
     assert_eq!(scenario.pool.read().partial(chain_end), Ok(None));
     assert_eq!([0, 4096, 8192, 12288].map(|offset| scenario.read(offset)), [64, 62, 63, 0]);
+}
+
+#[test]
+fn interrupted_copy_does_not_extend_the_longest_chain() {
+    check_rule(Mutation::LogCopy, |scenario| {
+        for snapshot in 0..CHAIN_BLOCKS_MAX as u32 {
+            scenario.run(write(0, 1, 4096));
+            scenario.send(PoolMessage::CreateSnap { volume: 2 + snapshot, origin: 1 });
+        }
+
+        // The write is not flushed, so the disk may keep only a part of it.
+        scenario.run(write(0, 2, 4096));
+        let data = scenario.pool.read().find(1, 0).unwrap().unwrap().data;
+        if scenario.pool.read().needs_patches(1) {
+            scenario.host.write_data(&[(data * CHUNK + 4096, &[0xee; 4096])]).unwrap();
+        }
+
+        scenario.fail_over();
+        assert!(scenario.is_readable(4096), "wrong data");
+    });
+}
+
+#[test]
+fn write_after_a_failed_merge_is_not_acknowledged_in_vain() {
+    let mut scenario = new_scenario();
+    scenario.run(write(0, 1, CHUNK));
+    scenario.snapshot();
+    scenario.run(write(0, 2, 4096));
+    scenario.send(PoolMessage::Delete(2));
+
+    scenario
+        .host
+        .metadata
+        .inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
+    assert!(scenario.pool.merge_step(&scenario.host, &mut scenario.host.io()).is_err());
+    assert!(!scenario.succeeds(fua(write(4096, 3, 4096))));
+
+    scenario.fail_over();
+    assert_eq!((scenario.read(0), scenario.read(4096)), (2, 1));
+}
+
+#[test]
+fn reference_that_is_dropped_during_the_upgrade_is_noticed() {
+    let mut scenario = Scenario::new();
+    scenario.run(write(0, 1, CHUNK));
+    scenario.snapshot();
+
+    let [clone, _] = scenario.host.open(&scenario.pool, 2);
+    let mut perform = scenario.host.io();
+    let mut clone_write = Some(write(0, 2, 4096));
+    let mut overlapped = |request: PoolIoRequest<'_>| {
+        if let Some(write) = clone_write.take_if(|_| matches!(request, PoolIoRequest::Flush(_))) {
+            scenario.host.run_request(&*clone, write).result.unwrap();
+        }
+        perform(request)
+    };
+    scenario.pool.enable_partial_blocks(&mut overlapped).unwrap();
+    drop((clone, perform));
+
+    scenario.run(write(4096, 3, 4096));
+    scenario.fail_over();
+    assert_eq!([0, 4096].map(|offset| scenario.read_volume(2, offset)), [2, 1]);
+}
+
+#[test]
+fn volume_with_scattered_partial_blocks_is_deleted_in_full_metadata() {
+    let log = LoggingDevice::new(512);
+    let devices = [512 * BLOCK, 1 << 32].map(|bytes| Arc::new(MemoryDevice::new(bytes, 512)));
+    let io = &mut |request: PoolIoRequest<'_>| log.borrow_mut().execute(request);
+    let [metadata, data] = devices;
+    let pool = Pool::open(metadata, data, PoolOptions::default(), io).unwrap();
+    pool.enable_partial_blocks(io).unwrap();
+    pool.execute_messages(&[1, 2].map(PoolMessage::CreateThin), io).unwrap();
+
+    // Volume 1 has a few blocks in each leaf of partial blocks.
+    let partial = PartialBlock { base: None, valid: Subblocks::at(0) };
+    let mapped = (0..).find(|&data| {
+        let volume = if data % 32 == 0 { 1 } else { 2 };
+        let map = |pool: &Pool| {
+            pool.write()
+                .update_metadata(Purpose::Ordinary, |update| update.map_partial(volume, data, data, partial))
+        };
+        pool.until_done(io, map).is_err()
+    });
+    pool.commit(io).unwrap();
+
+    while !pool.delete_incrementally(1, 100, io).unwrap().is_empty() {}
+    assert_eq!(pool.status().data.0, mapped.unwrap() - mapped.unwrap().div_ceil(32));
+    check::check(&log.borrow().bytes);
 }
 
 #[test]
@@ -433,6 +555,23 @@ fn failed_member_leaves_the_others_protected() {
 
     scenario.corrupt(|copies| copies[..1].to_vec());
     assert_eq!(scenario.read(0), 1);
+}
+
+#[test]
+fn lost_batch_after_a_corrupt_one_is_not_taken_for_a_durable_one() {
+    let mut scenario = new_scenario();
+    scenario.send(PoolMessage::CreateThin(2));
+    let [other, _] = scenario.host.open(&scenario.pool, 2);
+
+    scenario.run(write(0, 1, 4096));
+    scenario.host.run_request(&*other, Request::flush()).result.unwrap();
+    drop(other);
+    scenario.run(write(CHUNK, 2, 4096));
+    scenario.run(fua(write(2 * CHUNK, 3, 4096)));
+
+    let half = scenario.open_half();
+    assert!(!scenario.corrupt(|_| vec![half]).has_lost_batch);
+    assert_eq!(scenario.read(2 * CHUNK), 3);
 }
 
 #[test]

@@ -385,7 +385,7 @@ impl Recovery {
         for (offset, header) in batches {
             let tolerated_gap = if self.has_subblocks { BLOCK_BYTES } else { 0 };
             self.has_lost_batch |= expected_offset + tolerated_gap < offset
-                && (expected_offset < durable_end || self.hides_batch(expected_offset));
+                && (expected_offset + tolerated_gap < durable_end || self.hides_batch(expected_offset));
             let patch_bytes = header.records.iter().map(|record| record.len as usize).sum();
             all.extend(self.verify_batch(offset, &header.records, offset < durable_end));
 
