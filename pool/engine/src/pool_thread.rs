@@ -181,10 +181,12 @@ impl PoolThread {
         }
 
         if served.target.check_lease().is_ok()
-            && let Err(error) =
-                served.pool.update_lvm_metadata(&mut served.target).and_then(|_| served.pool.outdate_copies())
+            && let Err(error) = served
+                .pool
+                .finish_lvm_metadata(&mut served.target)
+                .and_then(|()| served.pool.outdate_copies())
         {
-            tracing::warn!(pool = %self.worker.name(), %error, "lvm2 will not see the latest changes to the volumes");
+            tracing::warn!(pool = %self.worker.name(), %error, "other programs will not see the latest changes to the volumes");
         }
 
         // The demotion of a replica flushes it.

@@ -384,7 +384,12 @@ impl MetadataUpdate<'_> {
 
     /// Whether the blocks that earlier steps have borrowed should be returned first. A commit of many steps needs more than one of few.
     pub fn should_follow_commit(&self) -> bool {
-        self.free < self.base.reserve() / 2 && self.base.pending_free_blocks() > 0
+        self.is_low_on_blocks() && self.base.pending_free_blocks() > 0
+    }
+
+    /// Whether half of the reserve is in use or borrowed.
+    pub fn is_low_on_blocks(&self) -> bool {
+        self.free < self.base.reserve() / 2
     }
 
     /// Returns a block's reference count.

@@ -311,6 +311,11 @@ impl MetadataUpdate<'_> {
                 update.release_data(data)?;
                 next = block + 1;
                 removed += 1;
+
+                // Each partial block may change another leaf, which only a commit gives back.
+                if update.is_low_on_blocks() {
+                    break;
+                }
             }
             Ok(root)
         })?;

@@ -74,3 +74,20 @@ fn stopped_pool_is_read_with_and_without_plinth_needs_python3() {
     pool.rig.run(&["pool", "check", "tank", "--disk", &pool.disk, "--salvage", &salvage, "--volume", "db"]);
     assert!(std::fs::read(format!("{salvage}/db.img")).unwrap() == model);
 }
+
+#[test]
+fn crashed_pool_is_not_read_under_outdated_names_needs_python3() {
+    let mut pool = Pool::new(&[]);
+    pool.run("volume create tank/db --size 4M");
+    pool.rig.stop_with_signal("TERM");
+    pool.rig.start(&[]);
+
+    // The LVM metadata does not follow a snapshot, so it stays behind the catalog however late the crash is.
+    pool.run("volume list tank");
+    pool.run("snapshot create tank/db@first");
+    pool.rig.stop_with_signal("KILL");
+
+    let refused = pool.read_without_plinth(&[]);
+    assert!(!refused.status.success() && text(&refused).contains("--after-crash"), "{}", text(&refused));
+    assert_eq!(text(&pool.read_without_plinth(&["--after-crash"])).trim(), "db 4194304");
+}

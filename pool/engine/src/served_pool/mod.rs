@@ -169,7 +169,7 @@ impl ServedPool {
         drop(self.target);
         self.pool.fence();
 
-        // lvm2 does not read the write log.
+        // Other programs do not read the write log.
         if has_lease && let Err(error) = self.pool.flush() {
             tracing::warn!(pool = %self.worker.name(), %error, "cannot empty the write log; the next start replays it");
         }

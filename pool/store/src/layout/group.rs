@@ -126,6 +126,8 @@ pub(crate) struct Layout {
     pub labels: Option<Labels>,
     /// The LVM metadata on the disks is damaged, or older than the labels.
     pub needs_rewrite: bool,
+    /// The catalog's transaction at which this process last stored the list of volumes.
+    listed_sequence: Option<u64>,
 }
 
 impl Layout {
@@ -140,11 +142,17 @@ impl Layout {
             group: plan_group(pool, member, bytes, now, entropy)?,
             labels: None,
             needs_rewrite: false,
+            listed_sequence: None,
         })
     }
 
     pub fn of_labels(labels: Labels) -> PoolResult<Layout> {
-        Ok(Layout { group: derive_group(&labels)?, labels: Some(labels), needs_rewrite: true })
+        Ok(Layout {
+            group: derive_group(&labels)?,
+            labels: Some(labels),
+            needs_rewrite: true,
+            listed_sequence: None,
+        })
     }
 
     /// This layout with more metadata, from at most `bytes_max` of the `free` chunks. It is `None` if they are of no use.
@@ -159,7 +167,12 @@ impl Layout {
         let Some(first) = current_label(io, 0)? else {
             let group = group_on(scan(io, 0)?)
                 .filter(|group| group.is_pool_owned() && group.pvs.len() == 1 && count == 1);
-            return Ok(group.map(|group| Layout { group, labels: None, needs_rewrite: false }));
+            return Ok(group.map(|group| Layout {
+                group,
+                labels: None,
+                needs_rewrite: false,
+                listed_sequence: None,
+            }));
         };
 
         let mut labels = vec![first];
@@ -182,7 +195,9 @@ impl Layout {
         };
 
         Ok(Some(match stored[0].clone().filter(is_usable) {
-            Some(group) => Layout { group, labels: derived.labels, needs_rewrite: false },
+            Some(group) => {
+                Layout { group, labels: derived.labels, needs_rewrite: false, listed_sequence: None }
+            }
             None => derived,
         }))
     }
@@ -228,7 +243,7 @@ impl Layout {
         write_pv(io, 0, self.group.pvs[0].uuid, self.disk_bytes()[0])?;
         self.needs_rewrite = false;
 
-        self.commit(io, self.group.clone(), now)
+        self.commit(io, self.group.clone(), None, now)
     }
 
     pub(super) fn is_clustered(&self) -> bool {
@@ -248,7 +263,7 @@ impl Layout {
             next.tags.push(CLUSTERED_TAG.to_owned());
         }
 
-        self.commit(io, next, now)
+        self.commit(io, next, None, now)
     }
 
     /// The end of the last area on each disk.
@@ -322,7 +337,14 @@ impl Layout {
         }
     }
 
-    fn commit(&mut self, io: &dyn DiskIo, mut next: VolumeGroup, now: u64) -> PoolResult {
+    /// `sequence` is the catalog's transaction, if `next` lists its volumes. packaging/rescue/read-pool reads it from the description.
+    fn commit(
+        &mut self,
+        io: &dyn DiskIo,
+        mut next: VolumeGroup,
+        sequence: Option<u64>,
+        now: u64,
+    ) -> PoolResult {
         let bases = Vec::from_iter((0..next.pvs.len()).map(disk_base));
         if self.needs_rewrite {
             for ((base, pv), bytes) in bases.iter().zip(&self.group.pvs).zip(self.disk_bytes()) {
@@ -344,8 +366,10 @@ impl Layout {
         }
 
         let targets: Vec<CommitTarget> = clvm_formats::metadata::assemble::targets(&next, &scans);
-        let author =
-            CreationInfo { by: AUTHOR.into(), ..CreationInfo::default() }.at(now, LocalTime::default());
+        let description =
+            sequence.map(|sequence| format!("Catalog at transaction {sequence}.")).unwrap_or_default();
+        let author = CreationInfo { by: AUTHOR.into(), description, ..CreationInfo::default() }
+            .at(now, LocalTime::default());
         let mut commit =
             MetadataCommit::new(&text_for(&next, &author, &targets), targets).map_err(lvm_error)?;
 
@@ -358,6 +382,7 @@ impl Layout {
 
         self.group = next;
         self.needs_rewrite = false;
+        self.listed_sequence = sequence;
         Ok(())
     }
 
@@ -378,15 +403,16 @@ impl Layout {
         let label = found.label.resized(bytes).map_err(lvm_error)?;
         patch(io, label.sector * SECTOR_BYTES, &label.encode())?;
 
-        self.commit(io, next, now)?;
+        self.commit(io, next, None, now)?;
         Ok(true)
     }
 
-    /// Makes the group's thin LVs match the catalog's volumes.
+    /// Makes the group's thin LVs match the catalog's volumes. With `is_final`, also stores the catalog's transaction if they do already.
     pub fn list_volumes(
         &mut self,
         io: &dyn DiskIo,
-        catalog: &Catalog,
+        (catalog, sequence): (&Catalog, u64),
+        is_final: bool,
         now: u64,
         entropy: &mut dyn Entropy,
     ) -> PoolResult {
@@ -415,7 +441,9 @@ impl Layout {
         }
 
         next.sort_lvs_visible_first();
-        let is_up_to_date = next == self.group && !self.needs_rewrite;
-        if is_up_to_date { Ok(()) } else { self.commit(io, next, now) }
+        let is_up_to_date = next == self.group
+            && !self.needs_rewrite
+            && (!is_final || self.listed_sequence == Some(sequence));
+        if is_up_to_date { Ok(()) } else { self.commit(io, next, Some(sequence), now) }
     }
 }

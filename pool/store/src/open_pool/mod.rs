@@ -202,6 +202,11 @@ impl OpenPool {
         self.storage.update_lvm_metadata(frontend)
     }
 
+    /// Shows to other programs that the LVM metadata lists the current volumes. Call it before an orderly stop.
+    pub fn finish_lvm_metadata(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
+        self.storage.list_volumes(true, frontend)
+    }
+
     /// Converts the pool to the latest format, and returns whether it had an older one.
     pub fn upgrade(&mut self, is_dry_run: bool, frontend: &mut dyn Frontend) -> PoolResult<bool> {
         self.storage.upgrade(is_dry_run, frontend)

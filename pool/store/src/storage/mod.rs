@@ -269,10 +269,18 @@ impl Storage {
     pub fn update_lvm_metadata(&mut self, frontend: &mut dyn Frontend) -> PoolResult<bool> {
         self.check()?;
         if self.is_lvm_list_stale || self.layout.needs_rewrite {
-            self.layout.list_volumes(&*self.io, &self.catalog, frontend.now(), frontend.entropy())?;
+            self.list_volumes(false, frontend)?;
         }
 
         Ok(std::mem::take(&mut self.is_lvm_list_stale))
+    }
+
+    /// With `is_final`, the LVM metadata also records that it is current, even if the list has not changed.
+    pub fn list_volumes(&mut self, is_final: bool, frontend: &mut dyn Frontend) -> PoolResult {
+        self.check()?;
+
+        let catalog = (&self.catalog, self.journal.sequence());
+        self.layout.list_volumes(&*self.io, catalog, is_final, frontend.now(), frontend.entropy())
     }
 
     /// See [`Journal::check_headroom`].
