@@ -313,7 +313,7 @@ impl ChannelState {
             (Ok(()), Stage::Reading(contents, _)) => self.write_subblocks(key, contents),
             (Ok(()), Stage::Patching) => self.send_own_subblocks(key),
             (Ok(()), Stage::Writing) => {
-                self.jobs.borrow_mut().push_back(MetadataJob::MapPartial { split, key })
+                self.jobs.borrow_mut().push_back(MetadataJob::MapPartial { split, key });
             }
         }
     }

@@ -484,7 +484,7 @@ pub(super) fn simulate(seed: u64, mut host: SimHost) {
                 1 => pool.discard_freed(16, &mut host.io()),
                 2..20 => workload.submit_io(&host, &mut random),
                 20 if random.below(4) == 0 => {
-                    drop(pool.merge_step(&InterruptedReplay(&host), &mut host.io()))
+                    drop(pool.merge_step(&InterruptedReplay(&host), &mut host.io()));
                 }
                 20 => drop(pool.merge_step(&host, &mut host.io()).unwrap()),
                 21 if random.below(3) == 0 => pool.commit(&mut host.io()).unwrap(),
