@@ -190,7 +190,7 @@ pub struct DiskRequest {
     pub pool: String,
     /// The operation.
     pub action: DiskAction,
-    /// The format of a new pool, instead of the latest one. Without it, release 0.4 gives a replica format 1.
+    /// The format of a new pool, instead of [`INITIAL_FORMAT`]. Without it, release 0.4 gives a replica format 1.
     #[serde(default)]
     pub format: Option<u32>,
     /// How many disks a new pool will get after its first one.

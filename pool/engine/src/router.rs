@@ -61,7 +61,7 @@ struct Message {
     /// A random number that pairs a request with its replies.
     id: u64,
     body: Body,
-    /// The latest pool format that the sender reads. Without it, release 0.4 would create shared pools of format 1.
+    /// The format in which the sender creates pools. Without it, release 0.4 would create shared pools of format 1.
     #[serde(default)]
     format: Option<u32>,
 }

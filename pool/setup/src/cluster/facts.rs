@@ -122,7 +122,7 @@ pub struct HostFacts {
     /// The host's addresses.
     #[serde(default)]
     pub interfaces: Vec<InterfaceAddress>,
-    /// The latest pool format that the host reads. The commands of release 0.4 take a host without it for one that reads only format 1.
+    /// The format in which the host creates pools. The commands of release 0.4 take a host without it for one that reads only format 1.
     #[serde(default)]
     pub pool_format: Option<u32>,
     /// The target names that the host has recorded of pools that were not deleted.
