@@ -600,6 +600,28 @@ fn flushed_write_without_an_intact_copy_is_unreadable() {
     scenario.host.check();
 }
 
+#[test]
+fn damaged_subblock_that_was_never_written_does_not_expose_old_data() {
+    let mut scenario = new_scenario();
+    scenario.stall_data();
+    scenario.start(0, write(0, 1, 4096));
+
+    scenario.channels = [0, 1].map(|_| std::rc::Rc::new(NullChannel) as _);
+    scenario.host.flush_completed_writes();
+    scenario.host.crash_with(CrashPolicy::LoseAll);
+    scenario.host.data.clear_all();
+
+    let failure = Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium));
+    scenario.host.data.inject(failure.within(0..scenario.host.log.start));
+    let (pool, replay) = scenario.host.replay(PoolOptions::default(), &scenario.host).unwrap();
+    assert_eq!(replay.lost, [(1, 0)]);
+
+    scenario.host.data.clear_all();
+    pool.accept_lost_writes(&mut scenario.host.io()).unwrap();
+    scenario.channels = scenario.host.open(&pool, 1);
+    assert_eq!(scenario.read(0), 0);
+}
+
 /// Lets a volume write while a merge has read its base.
 struct OverlappedMerge<'a>(&'a Scenario);
 

@@ -124,7 +124,9 @@ pub(super) fn recover_subblocks(records: &[FoundRecord], committed: Subblocks, l
             (Some(place), _) => patches.push((offset, Buf::copy_of(&log[place.clone()]))),
             (None, InPlace::Matches) => {}
             // Its reads then fail, instead of returning older data. The block's other subblocks stay readable.
-            (None, InPlace::Unreadable) if found.record.len == 0 => {}
+            (None, InPlace::Unreadable) if found.record.len == 0 && found.was_complete => {}
+            // The write may not have reached the disk, so accepting the damage could expose another volume's data.
+            (None, InPlace::Unreadable) if found.record.len == 0 => return RecoveredBlock::Lost(last.data),
             (None, _) if found.was_complete && !found.record.is_unprotected() => {
                 return RecoveredBlock::Lost(last.data);
             }
