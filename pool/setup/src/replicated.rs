@@ -2,13 +2,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use base::shell_command;
 use ha_admin::names::resolve;
 use ha_conf::draft::Element;
 use ha_conf::rm::Resource;
 use ha_engine::agents::AddressLocality;
-use pool_api::operations::{DiskAction, DiskRequest, INITIAL_FORMAT};
+use pool_api::operations::{DiskAction, DiskRequest, INITIAL_FORMAT, LATEST_FORMAT};
 
 use crate::cluster::facts::{FactsRequest, HostFacts};
 use crate::cluster::inventory::POOL_DISK_BYTES_MIN;
@@ -98,8 +98,26 @@ impl ReplicaNode {
 }
 
 impl PoolSetup {
+    /// Refuses a peer that could not take the pool over.
+    fn check_peer_format(&self, peer: &str) -> Result<()> {
+        let facts = self.runner.hosts.facts(&Host::remote(peer), FactsRequest::default())?;
+        if facts.pool_format >= Some(LATEST_FORMAT) {
+            return Ok(());
+        }
+
+        match self.client.pool(&self.name)?.format {
+            Some(format) if Some(format) > facts.pool_format => {
+                bail!("{peer} cannot read pools of format {format}; upgrade Plinth there")
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn workload(&self, spec: &ReplicatedSpec) -> Result<PoolWorkload> {
         spec.check()?;
+        if self.existing()?.is_some() {
+            self.check_peer_format(&spec.peer)?;
+        }
 
         Ok(PoolWorkload {
             target: crate::target_name::for_new_pool(&spec.service)?,

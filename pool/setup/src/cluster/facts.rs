@@ -122,7 +122,7 @@ pub struct HostFacts {
     /// The host's addresses.
     #[serde(default)]
     pub interfaces: Vec<InterfaceAddress>,
-    /// The format in which the host creates pools. The commands of release 0.4 take a host without it for one that reads only format 1.
+    /// The latest format of pools that the host reads.
     #[serde(default)]
     pub pool_format: Option<u32>,
     /// The target names that the host has recorded of pools that were not deleted.
@@ -235,7 +235,7 @@ impl DiskFacts {
 pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostFacts> {
     let mut facts = HostFacts {
         host: ha_admin::names::host_name(),
-        pool_format: Some(pool_api::operations::INITIAL_FORMAT),
+        pool_format: Some(pool_api::operations::LATEST_FORMAT),
         earlier_targets: pool_engine::claims::target_names::recorded(root)?,
         ..HostFacts::default()
     };
