@@ -94,6 +94,13 @@ impl ChecksumDevice {
         lock(&self.state).clock = Some(clock);
     }
 
+    /// Declares byte ranges that are written in sequence, and in which the blocks after a write hold nothing of value.
+    pub fn set_write_log(&self, ranges: &[Range<u64>]) {
+        let blocks = ranges.iter().map(|range| range.start.div_ceil(BLOCK_BYTES)..range.end / BLOCK_BYTES);
+
+        lock(&self.state).write_log = blocks.collect();
+    }
+
     /// Changes the size of the cache.
     pub fn set_cached_pages(&self, pages: usize) {
         lock(&self.state).cache.capacity = pages;

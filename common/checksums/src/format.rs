@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use block::Buf;
 use smallvec::SmallVec;
 use zerocopy::little_endian::{U32, U64};
-use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
 /// The amount of data that one checksum covers.
 pub const BLOCK_BYTES: u64 = 4096;
@@ -26,6 +26,7 @@ const GROUP_PAGES: u64 = GROUP_REGIONS * REGION_PAGES;
 pub const HEADER_OFFSETS: [u64; 2] = [0, BLOCK_BYTES];
 /// The headers and the first map. Zeroing this much deletes a store.
 pub const SIGNATURE_BYTES: u64 = 4 * BLOCK_BYTES;
+const CRC_BYTES: usize = size_of::<u32>();
 const MAGIC: [u8; 12] = *b"PLINTHCS\x01\0\0\0";
 
 /// In place of a checksum: none has been computed yet.
@@ -115,11 +116,16 @@ pub(crate) fn checksums(offset: u64, bufs: &[Buf]) -> SmallVec<[u32; 4]> {
 
 pub(crate) fn seal(offset: u64, contents: &[u8]) -> Buf {
     let mut block = Buf::zeroed(BLOCK_BYTES as usize);
-    block[4..][..contents.len()].copy_from_slice(contents);
+    block[CRC_BYTES..][..contents.len()].copy_from_slice(contents);
 
-    let crc = checksum(offset / BLOCK_BYTES, &block[4..]);
-    block[..4].copy_from_slice(&crc.to_le_bytes());
+    write_crc(offset, &mut block);
     block
+}
+
+fn write_crc(offset: u64, block: &mut [u8]) {
+    let (crc, contents) = block.split_at_mut(CRC_BYTES);
+
+    crc.copy_from_slice(&checksum(offset / BLOCK_BYTES, contents).to_le_bytes());
 }
 
 pub(crate) fn unseal<T: FromBytes>(offset: u64, block: &[u8]) -> Option<T> {
@@ -264,7 +270,7 @@ impl Sub for BlockSet {
     }
 }
 
-#[derive(Clone, FromBytes, IntoBytes, Immutable)]
+#[derive(Clone, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub(crate) struct Page {
     sums: [U32; PAGE_BLOCKS as usize],
@@ -299,14 +305,23 @@ impl Page {
         checksum(index, &[self.damaged.as_bytes(), self.salt.as_bytes()].concat())
     }
 
-    pub fn encode(mut self, index: u64) -> Buf {
-        self.damage_check = self.expected_damage_check(index).into();
-        seal(page_offset(index), self.as_bytes())
+    /// Encodes the page into `block`, with the `declared` blocks in doubt. Those without a checksum need no mark.
+    pub fn encode(&self, index: u64, declared: BlockSet, block: &mut [u8]) {
+        let Ok((stored, padding)) = Page::mut_from_prefix(&mut block[CRC_BYTES..]) else {
+            unreachable!("a page fits in a block")
+        };
+
+        stored.as_mut_bytes().copy_from_slice(self.as_bytes());
+        stored.in_doubt = self.in_doubt | (declared - self.unchecked());
+        stored.damage_check = self.expected_damage_check(index).into();
+        padding.fill(0);
+
+        write_crc(page_offset(index), block);
     }
 
     /// Returns what is left of a stored page that is torn or corrupt: its known damage, if the sector that lists it is intact.
     pub fn salvage(index: u64, block: &[u8], salt: u32) -> Option<Page> {
-        let (stored, _) = Page::read_from_prefix(block.get(size_of::<U32>()..)?).ok()?;
+        let (stored, _) = Page::read_from_prefix(block.get(CRC_BYTES..)?).ok()?;
         if stored.salt != salt || stored.damage_check != stored.expected_damage_check(index) {
             return None;
         }
@@ -333,7 +348,13 @@ impl Page {
 
     /// The blocks without a checksum, which any contents match.
     pub fn unchecked(&self) -> BlockSet {
-        (0..PAGE_BLOCKS).filter(|block| matches!(self.sum(*block), UNKNOWN | DISCARDED)).collect()
+        // Each declaration computes this, so it is written without branches.
+        let (eights, _) = self.sums.as_chunks::<8>();
+        let is_unchecked = |sum: &U32| u8::from(matches!(sum.get(), UNKNOWN | DISCARDED));
+
+        BlockSet(std::array::from_fn(|byte| {
+            eights[byte].iter().enumerate().fold(0, |bits, (bit, sum)| bits | is_unchecked(sum) << bit)
+        }))
     }
 
     pub fn is_marked(&self, block: u64) -> bool {

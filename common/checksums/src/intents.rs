@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each copy of a page that a crash can leave has a written block either in doubt or without a checksum. All of its other checksums
-//! therefore still hold after the crash. A write declares only its own blocks, whatever the load. Writes that wait for the same page share
+//! therefore still hold after the crash. Outside a log, a write declares only its own blocks, whatever the load. Writes that wait for the same page share
 //! one write to the store, and different pages are written concurrently.
 
 use std::collections::BTreeMap;
@@ -133,6 +133,13 @@ impl Intents {
 
         intent.declared = intent.declared | own;
         false
+    }
+
+    /// Adds blocks to the next declaration of a page that has an intent. They are settled once they are idle.
+    pub fn declare_ahead(&mut self, index: u64, blocks: Range<u64>) {
+        if let Some(intent) = self.pages.get_mut(&index) {
+            intent.declared = intent.declared | BlockSet::from_iter(blocks);
+        }
     }
 
     /// Settles blocks that a write has made durable. Returns whether the stored page must change.

@@ -24,6 +24,7 @@
 //! - **Declarations are exact under any load.** Old and new checksums cannot tell an interrupted write from corruption, because both leave
 //!   contents that match neither. Only a record that is durable before the data can. A record for a larger range would either bless
 //!   corruption or fail reads of unflushed writes, so an overwrite waits for the store, unless its block is still declared or has no checksum.
+//! - **Only a pool's write log is declared ahead.** The blocks after its last write hold nothing, so doubt about them costs nothing.
 //! - **A flush waits for checksums only while the disk is not busy** (budget.rs). Otherwise, the next checkpoint stores them.
 //! - **A plain replica's checksums are in a local file,** because its disk has no space for them. A stamp in a metadata field that
 //!   DRBD clears ties the file to its disk. The stamp counts up as the disk changes, which exposes a restored file.
@@ -61,7 +62,9 @@ pub use format::{
 };
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use placement::{LABEL_OFFSETS, LabelGenerations, Placement, decode_label, encode_label};
+pub use placement::{
+    LABEL_OFFSETS, LABEL_UNIT_BYTES, LabelGenerations, Placement, decode_label, encode_label,
+};
 pub use regions::{distrust, recover_salt};
 pub use state::{ARCHIVE_REQUESTS_MAX, ArchiveFn, ArchiveRequest, Counters, Mutation};
 

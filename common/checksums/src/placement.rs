@@ -12,6 +12,8 @@ use crate::format::{BLOCK_BYTES, seal, store_bytes, unseal};
 
 /// The two copies of a pool disk's label.
 pub const LABEL_OFFSETS: [u64; 2] = [(12 << 20) - BLOCK_BYTES, (20 << 20) - BLOCK_BYTES];
+/// The unit in which a label lists the pool's areas.
+pub const LABEL_UNIT_BYTES: u64 = 64 << 10;
 const LABEL_MAGIC: &[u8] = b"PLINTH LABEL 1 ";
 const LABEL_BYTES: usize = BLOCK_BYTES as usize - 4;
 const ZONE_ALIGNMENT: u64 = 1 << 20;
@@ -64,6 +66,26 @@ impl Placement {
         }
 
         decode_label::<Label>(offset, block).map(|label| label.checksums).filter(Placement::is_valid)
+    }
+
+    /// Where the pool's write log is on this disk, if the label at `offset` is intact and belongs to this store.
+    pub fn write_log(&self, offset: u64, block: &[u8]) -> Option<Vec<Range<u64>>> {
+        #[derive(Deserialize)]
+        struct Label {
+            checksums: Placement,
+            areas: Areas,
+        }
+
+        #[derive(Deserialize)]
+        struct Areas {
+            #[serde(default)]
+            log: Vec<[u64; 3]>,
+        }
+
+        let label = decode_label::<Label>(offset, block).filter(|label| label.checksums == *self)?;
+        let bytes = |units: u64| units.saturating_mul(LABEL_UNIT_BYTES);
+
+        Some(label.areas.log.into_iter().map(|[_, start, end]| bytes(start)..bytes(end)).collect())
     }
 
     /// Whether a placement from a disk or a peer is usable.

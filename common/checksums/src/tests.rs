@@ -724,6 +724,20 @@ fn busy_disk_writes_at_most_one_record_for_each_overwrite() {
 }
 
 #[test]
+fn write_log_is_declared_ahead_but_not_beyond_its_end() {
+    let mut node = Node::new(1);
+    node.store_cost((0..64).map(|block| write(block, 1)));
+    node.make_clean();
+    node.device.set_write_log(std::slice::from_ref(&(8 * BLOCK_BYTES..32 * BLOCK_BYTES)));
+
+    assert!(node.succeeds(Access::Normal, write(10, 2)));
+    assert!((11..20).all(|block| node.store_cost([write(block, 2)]) == 0));
+
+    assert!(node.succeeds(Access::Normal, Request::flush()));
+    assert_eq!(accepted_after_crash(&mut node, &[9, 10, 19, 20, 31, 32]), [20, 31]);
+}
+
+#[test]
 fn first_writes_and_rewrites_do_not_wait_for_the_store() {
     let mut node = Node::new(1);
     assert!(node.succeeds(Access::Normal, write(5, 1)));

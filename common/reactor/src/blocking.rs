@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -94,6 +95,15 @@ impl BlockingDevice {
     /// Runs any operation without data.
     pub fn apply(&self, op: Op, offset: u64, len: u64) -> Result<Vec<Extent>, IoError> {
         self.run(Request::new(op, offset, len)).map(|r| r.extents)
+    }
+
+    /// Runs an operation without data on each range, concurrently. Returns all extents in order, or the first error.
+    pub fn apply_all(&self, op: Op, ranges: &[Range<u64>]) -> Result<Vec<Extent>, IoError> {
+        let done =
+            self.wait_for(ranges.iter().map(|range| Request::new(op, range.start, range.end - range.start)))?;
+
+        done.iter().try_for_each(|request| request.result)?;
+        Ok(done.into_iter().flat_map(|request| request.extents).collect())
     }
 
     /// Runs any request, and returns it if it has succeeded.

@@ -39,6 +39,21 @@ pub fn read_label_generations(
     Ok(copies)
 }
 
+/// Tells a device where its pool's write log is. Returns false if the disk has no intact label of that pool.
+pub(crate) fn find_write_log(device: &ChecksumDevice) -> Result<bool, StoreError> {
+    let Some(placement) = device.placement() else { return Ok(false) };
+    let raw = BlockingDevice::open(device.disk()).map_err(StoreError::Disk)?;
+
+    for offset in LABEL_OFFSETS {
+        if let Some(ranges) = read_copy(&raw, offset)?.and_then(|block| placement.write_log(offset, &block)) {
+            device.set_write_log(&ranges);
+            return Ok(true);
+        }
+    }
+
+    Ok(false)
+}
+
 impl DiskStore {
     /// Examines the extents.
     pub fn at(disk: &Arc<dyn BlockDevice>, placement: &Placement) -> Result<DiskStore, StoreError> {

@@ -13,6 +13,7 @@ use runtime::task;
 
 use crate::DiskStatus;
 use crate::comparison::Comparison;
+use crate::on_disk::find_write_log;
 use crate::owner::{Allocation, DiskOwner};
 use crate::scrubber::{Phase, Scrubber};
 use crate::store::ChecksumStore;
@@ -28,6 +29,8 @@ const ERROR_DELAY: Duration = Duration::from_secs(5);
 /// During foreground I/O, each step is followed by a pause that is this many times as long.
 const YIELD_FACTOR: u32 = 9;
 const YIELD_MAX: Duration = Duration::from_secs(2);
+/// While the disk has no other I/O, one step of a scrub reads the data of this many pages of checksums concurrently.
+const IDLE_STEP_PAGES: u64 = 4;
 /// One step of a move copies the checksums of this much data.
 const MOVE_STEP_BYTES: u64 = 64 * REGION_DATA_BYTES;
 
@@ -61,6 +64,12 @@ pub fn start(name: String, store: ChecksumStore, owner: Box<dyn DiskOwner>) -> i
         own.enter(phase);
     })?;
     result.recv().map_err(io::Error::other)?.map(|()| handle)
+}
+
+/// A scan handles the pages of its range one after the other.
+fn split_by_page(Range { start, end }: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    (start / PAGE_DATA_BYTES..end.div_ceil(PAGE_DATA_BYTES))
+        .map(move |page| start.max(page * PAGE_DATA_BYTES)..end.min((page + 1) * PAGE_DATA_BYTES))
 }
 
 /// What this process has seen of the current scrub.
@@ -113,9 +122,13 @@ struct Thread<'a> {
     owner: Box<dyn DiskOwner>,
     comparison: Comparison,
     pass: Option<Pass>,
+    /// There was foreground I/O during the last step.
+    is_busy: bool,
     /// How much of the disk has had its checksums copied from the file.
     moved_bytes: u64,
     last_stamp: Option<Instant>,
+    /// A new disk gets its pool's label only after this thread has started.
+    has_found_log: bool,
     /// The device's counters when they were last added to the header.
     counted: Counters,
     /// Where the current pass over the unresolved blocks continues.
@@ -138,8 +151,10 @@ impl<'a> Thread<'a> {
             store,
             owner,
             pass: None,
+            is_busy: false,
             moved_bytes: 0,
             last_stamp: None,
+            has_found_log: false,
             counted: Counters::default(),
             retry_offset: Some(0),
             error: None,
@@ -160,6 +175,12 @@ impl<'a> Thread<'a> {
                 tracing::error!(disk = %self.name, %error, "cannot update the checksum file's stamp");
             }
         }
+    }
+
+    fn find_log(&mut self) {
+        // Scans report the disk's errors, and the next tick tries again.
+        self.has_found_log =
+            self.has_found_log || find_write_log(&self.store.device).is_ok_and(|found| found);
     }
 
     /// Continues the move of the checksums from the file to the disk. Returns whether there is one.
@@ -204,10 +225,10 @@ impl<'a> Thread<'a> {
             prefers_scrub = !prefers_scrub;
             let step = self.step(prefers_scrub);
             let now_requests = self.store.device.counters().requests;
-            let is_busy = std::mem::replace(&mut requests, now_requests) != now_requests;
+            self.is_busy = std::mem::replace(&mut requests, now_requests) != now_requests;
 
             let pause = match &step {
-                Ok(true) => (started.elapsed() * YIELD_FACTOR * u32::from(is_busy)).min(YIELD_MAX),
+                Ok(true) => (started.elapsed() * YIELD_FACTOR * u32::from(self.is_busy)).min(YIELD_MAX),
                 Ok(false) => TICK_INTERVAL,
                 Err(_) => ERROR_DELAY,
             };
@@ -215,6 +236,7 @@ impl<'a> Thread<'a> {
             self.error = step.err().map(|error| format!("cannot scrub the disk: {error}"));
             if last_tick.elapsed() + pause >= TICK_INTERVAL {
                 last_tick = Instant::now();
+                self.find_log();
                 self.publish();
             }
 
@@ -331,6 +353,9 @@ impl<'a> Thread<'a> {
             header.scrub_remaining = header.data_bytes;
             header.detected_before_scrub = header.detected;
             self.pass = None;
+
+            // The scrub skips free space, which may have blocks in doubt too.
+            self.retry_offset = Some(0);
             tracing::info!(disk = %self.name, "starting a scrub");
         }
     }
@@ -373,7 +398,7 @@ impl<'a> Thread<'a> {
         let is_scrubbing = self.store.header.scrub_remaining > 0;
         match self.retry_offset.filter(|_| !(is_scrubbing && prefers_scrub)) {
             Some(offset) => {
-                self.scan(offset, PAGE_DATA_BYTES)?;
+                self.scan(std::slice::from_ref(&(offset..offset + PAGE_DATA_BYTES)))?;
                 self.retry_offset = Some(offset + PAGE_DATA_BYTES);
             }
             None if is_scrubbing => return self.scrub_step(),
@@ -382,7 +407,7 @@ impl<'a> Thread<'a> {
         Ok(true)
     }
 
-    /// Scrubs the used ranges of one page of checksums, or skips a free range. Returns where that ends.
+    /// Scrubs the used ranges of a few pages of checksums, or skips a free range. Returns where that ends.
     fn scrub_from(&mut self, offset: u64, size: u64) -> io::Result<u64> {
         let pass = self.pass.get_or_insert_with(Pass::new);
         if pass.allocation.as_ref().is_none_or(|(from, known)| !(*from..known.end).contains(&offset)) {
@@ -402,14 +427,13 @@ impl<'a> Thread<'a> {
             return Ok(first_used.min(size));
         }
 
-        let end = (offset + 1).next_multiple_of(PAGE_DATA_BYTES).min(known_end).min(size);
+        let pages = if self.is_busy { 1 } else { IDLE_STEP_PAGES };
+        let end = ((offset / PAGE_DATA_BYTES + pages) * PAGE_DATA_BYTES).min(known_end).min(size);
         let ranges = used.iter().map(|used| used.start.max(offset)..used.end.min(end));
-        let ranges = Vec::from_iter(ranges.take_while(|range| !range.is_empty()));
+        let ranges = Vec::from_iter(ranges.take_while(|range| !range.is_empty()).flat_map(split_by_page));
         pass.scanned_bytes += ranges.iter().map(|range| range.end - range.start).sum::<u64>();
 
-        for range in &ranges {
-            self.scan(range.start, range.end - range.start)?;
-        }
+        self.scan(&ranges)?;
         match self.owner.replica() {
             Some(replica) if is_known => self.comparison.compare(replica, &ranges),
             Some(_) => self.comparison.has_gaps = true,
@@ -468,8 +492,8 @@ impl<'a> Thread<'a> {
         Ok(true)
     }
 
-    fn scan(&self, offset: u64, len: u64) -> io::Result<()> {
-        let suspects = self.scans.apply(Op::Map, offset, len).map_err(io::Error::other)?;
+    fn scan(&self, ranges: &[Range<u64>]) -> io::Result<()> {
+        let suspects = self.scans.apply_all(Op::Map, ranges).map_err(io::Error::other)?;
         let ranges = Vec::from_iter(suspects.iter().map(|extent| extent.offset..extent.offset + extent.len));
 
         match self.owner.replica() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use block::{Buf, IoErrorKind};
-use checksums::{LABEL_OFFSETS, Placement};
+use checksums::{LABEL_OFFSETS, LABEL_UNIT_BYTES, Placement};
 use pool_catalog::{ErrorKind, PoolResult, names};
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +21,6 @@ pub(crate) const BORROWED_METADATA: &str = "borrowed_metadata";
 pub(crate) const PARTIAL_CHUNKS: &str = "partial_chunks";
 /// Opening a pool reads its whole write log.
 pub(crate) const LOG_BYTES_MAX: u64 = 16 << 20;
-/// The unit of the stored segments.
-const UNIT_BYTES: u64 = 64 << 10;
 /// The space that is kept free for the longest [`Service`].
 const SERVICE_BYTES: usize = 600;
 
@@ -49,7 +47,7 @@ pub(crate) struct Segment {
 
 impl From<[u64; 3]> for Segment {
     fn from(units: [u64; 3]) -> Segment {
-        let [position, start, end] = units.map(|units| units.saturating_mul(UNIT_BYTES));
+        let [position, start, end] = units.map(|units| units.saturating_mul(LABEL_UNIT_BYTES));
 
         Segment { position, range: start..end }
     }
@@ -57,7 +55,7 @@ impl From<[u64; 3]> for Segment {
 
 impl From<Segment> for [u64; 3] {
     fn from(Segment { position, range }: Segment) -> [u64; 3] {
-        [position, range.start, range.end].map(|bytes| bytes / UNIT_BYTES)
+        [position, range.start, range.end].map(|bytes| bytes / LABEL_UNIT_BYTES)
     }
 }
 

@@ -10,6 +10,9 @@ use crate::format::{BlockSet, REGION_PAGES, by_page};
 use crate::intents::Settles;
 use crate::state::{Mutation, State};
 
+/// A write to a log that needs a declaration also declares this many of the next blocks.
+const LOG_AHEAD_BLOCKS: u64 = 256;
+
 /// What a write waits for.
 enum Declaration {
     Durable,
@@ -24,7 +27,15 @@ fn declare(state: &mut State, index: u64, blocks: &Range<u64>) -> Declaration {
     }
 
     let Some(page) = state.cache.get(index) else { return Declaration::Load };
-    if state.intents.declare(index, page, blocks) { Declaration::Durable } else { Declaration::Page }
+    if state.intents.declare(index, page, blocks) {
+        return Declaration::Durable;
+    }
+
+    if let Some(log) = state.write_log.iter().find(|log| log.contains(&blocks.start)) {
+        let end = (blocks.end + LOG_AHEAD_BLOCKS).min(log.end).min(state.page_blocks(index).end);
+        state.intents.declare_ahead(index, blocks.end..end);
+    }
+    Declaration::Page
 }
 
 impl Io {

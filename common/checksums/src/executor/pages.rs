@@ -4,7 +4,7 @@ use block::IoError;
 
 use super::Io;
 use crate::cache::Durability;
-use crate::format::{Page, REGION_PAGES, VERSION_LOST, VERSION_UNWRITTEN, page_offset};
+use crate::format::{BLOCK_BYTES, Page, REGION_PAGES, VERSION_LOST, VERSION_UNWRITTEN, page_offset};
 use crate::state::{Counters, State};
 
 impl Io {
@@ -69,14 +69,18 @@ impl Io {
             }
 
             let begun = state.begin_page_write(index, durability);
-            Some(begun.map(|(page, declared)| (page.version, page.encode(index), declared)))
+            Some(begun.map(|(page, declared)| {
+                let mut block = self.context.pool.get(BLOCK_BYTES as usize);
+                page.encode(index, declared, &mut block);
+                (page.version, block, declared)
+            }))
         });
 
         let Some((version, block, declared)) = claim.await else { return };
         let fua = !matches!(durability, Durability::Cached);
         let clock = self.state().clock;
         let started = clock.map(|now| now());
-        let result = self.write_store(&[(page_offset(index), block)], fua).await;
+        let result = self.write_store([(page_offset(index), block)], fua).await;
 
         let mut state = self.state();
         state.regions.set_version(index, result.map_or(VERSION_LOST, |()| version));

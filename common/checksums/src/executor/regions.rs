@@ -78,7 +78,7 @@ impl Io {
         });
         let Some(map) = claim.await else { return Ok(()) };
         let result = self
-            .write_store(&map_offsets(group).map(|offset| (offset, seal(offset, map.as_bytes()))), true)
+            .write_store(map_offsets(group).map(|offset| (offset, seal(offset, map.as_bytes()))), true)
             .await;
 
         let mut state = self.state();

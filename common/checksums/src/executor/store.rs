@@ -15,7 +15,7 @@ use crate::store::StoreLocation;
 
 async fn all(requests: impl Iterator<Item = impl Future<Output = Request>>) -> Result<(), IoError> {
     let mut result = Ok(());
-    for request in Vec::from_iter(requests) {
+    for request in SmallVec::<[_; 2]>::from_iter(requests) {
         result = result.and(request.await.result);
     }
     result
@@ -43,13 +43,24 @@ impl Io {
         self.fetch(channel, offset, BLOCK_BYTES).await
     }
 
-    pub async fn write_store(&self, blocks: &[(u64, Buf)], fua: bool) -> Result<(), IoError> {
-        all(blocks.iter().flat_map(|(offset, block)| {
-            self.copies(*offset)
-                .into_iter()
-                .map(|(channel, offset)| self.submit(channel, write_block(offset, block, fua)))
-        }))
-        .await
+    pub async fn write_store<const N: usize>(
+        &self,
+        blocks: [(u64, Buf); N],
+        fua: bool,
+    ) -> Result<(), IoError> {
+        let mut writes = SmallVec::<[_; 2]>::new();
+
+        for (offset, block) in blocks {
+            let copies = self.copies(offset);
+            for (channel, offset) in &copies[1..] {
+                writes.push(self.submit(channel, write_block(*offset, &block, fua)));
+            }
+
+            let (channel, offset) = copies[0];
+            writes.push(self.submit(channel, Request::write(offset, Bufs::from_buf([block]), fua)));
+        }
+
+        all(writes.into_iter()).await
     }
 
     pub async fn flush_store(&self) -> Result<(), IoError> {

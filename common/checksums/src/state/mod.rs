@@ -78,6 +78,8 @@ pub(crate) struct State {
     pub regions: RegionMap,
     pub location: StoreLocation,
     pub reserved: ReservedExtents,
+    /// See [`crate::ChecksumDevice::set_write_log`].
+    pub write_log: Vec<Range<u64>>,
     pub salt: u32,
     /// The disk is the target of a resync, which may copy whatever the source has in the reserved extents.
     pub is_resync_target: bool,

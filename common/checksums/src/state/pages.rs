@@ -18,8 +18,8 @@ impl State {
         }
     }
 
-    /// Claims a page for a write, and returns what to write with its declared blocks. Returns `None` if no write is needed.
-    pub fn begin_page_write(&mut self, index: u64, durability: Durability) -> Option<(Page, BlockSet)> {
+    /// Claims a page for a write, and returns it with its declared blocks. Returns `None` if no write is needed.
+    pub fn begin_page_write(&mut self, index: u64, durability: Durability) -> Option<(&Page, BlockSet)> {
         let needs_write = match durability {
             Durability::Declaring(blocks) => {
                 !self.intents.is_declared(index, blocks) && !self.regions.is_coarse(index)
@@ -33,13 +33,7 @@ impl State {
         let page = self.cache.begin_write(index)?;
         page.version = page.version % (VERSION_LOST - 1) + 1;
 
-        let declared = self.intents.declared(index);
-        let mut stored = Page::clone(page);
-        if !declared.is_empty() {
-            stored.in_doubt = stored.in_doubt | (declared - stored.unchecked());
-        }
-
-        Some((stored, declared))
+        Some((page, self.intents.declared(index)))
     }
 
     pub fn install(&mut self, index: u64, stored: Option<&[u8]>) {
