@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base::Mono;
 
-use crate::{CompletionQueue, FastRead, IoError, IoErrorKind, NotifyReceiver, Pool, Request};
+use crate::{CompletionQueue, FastRead, IoError, IoErrorKind, NotifyReceiver, Op, Pool, Request};
 
 /// A device's size and block sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Geometry {
 pub struct Features {
     /// Writes are rejected.
     pub read_only: bool,
-    /// [`crate::Op::Discard`] has an effect.
+    /// [`Op::Discard`] has an effect.
     pub discard: bool,
     /// Discarded ranges read as zeroes.
     pub discard_zeroes: bool,
@@ -47,7 +47,7 @@ pub struct Features {
     pub zero_holes: bool,
     /// Until it is flushed, a completed write may be lost in a power failure.
     pub volatile_cache: bool,
-    /// [`crate::Op::Map`] distinguishes holes from data.
+    /// [`Op::Map`] distinguishes holes from data.
     pub maps: bool,
     /// Seeks are expensive.
     pub rotational: bool,
@@ -71,6 +71,15 @@ pub struct SharedDiskInfo {
     pub is_concurrent: bool,
 }
 
+/// Identifies a device that supports [`Op::Share`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShareId {
+    /// Devices can share storage if this is equal.
+    pub store: usize,
+    /// The device's number in that store.
+    pub volume: u32,
+}
+
 /// A block device, shared between threads.
 pub trait BlockDevice: Send + Sync + fmt::Debug {
     /// Returns the current size and block sizes.
@@ -85,6 +94,10 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
     }
     /// Describes how the disk is shared with other nodes. Returns `None` if only this node has it.
     fn common(&self) -> Option<SharedDiskInfo> {
+        None
+    }
+    /// Returns `None` unless the device can share storage with others. The result changes if the device's contents are replaced.
+    fn share_id(&self) -> Option<ShareId> {
         None
     }
     /// The devices that hold this one's data. Their fences and their lost writes are this device's too, so a wrapper cannot hide
@@ -213,11 +226,16 @@ impl fmt::Debug for ResizeWatchers {
     }
 }
 
-/// Validates a request. Fails if it is out of range or misaligned, if its buffers do not match its length, or if it modifies a
-/// read-only device.
+/// Validates a request to a device without a [`ShareId`].
 pub fn check(request: &Request, geometry: &Geometry, features: Features) -> Result<(), IoError> {
-    use crate::Op;
+    match request.op {
+        Op::Share { .. } => Err(IoErrorKind::Unsupported.into()),
+        _ => check_range(request, geometry, features),
+    }
+}
 
+/// Fails if a request is out of range or misaligned, if its buffers do not match its length, or if it modifies a read-only device.
+pub fn check_range(request: &Request, geometry: &Geometry, features: Features) -> Result<(), IoError> {
     if matches!(request.op, Op::Flush) {
         return Ok(());
     }

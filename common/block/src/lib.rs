@@ -42,8 +42,8 @@ mod write_loss;
 pub use abortable::AbortableChannel;
 pub use buf::{Buf, DetachedBuf, Pool};
 pub use device::{
-    BlockDevice, Channel, ChannelContext, Features, Geometry, ResizeWatcher, ResizeWatchers, SharedDiskInfo,
-    check,
+    BlockDevice, Channel, ChannelContext, Features, Geometry, ResizeWatcher, ResizeWatchers, ShareId,
+    SharedDiskInfo, check, check_range,
 };
 pub use error::{IoError, IoErrorKind};
 pub use fast_path::{FastRead, PageLoan};

@@ -206,6 +206,7 @@ fn apply(bytes: &mut SparseBytes, request: &mut Request) {
         Op::Discard | Op::WriteZeroes { .. } => bytes.zero(request.offset, request.len),
         Op::Map => request.extents = bytes.map(request.offset, request.len),
         Op::Flush => {}
+        Op::Share { .. } => unreachable!("`check` refuses it"),
     }
 }
 

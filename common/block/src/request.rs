@@ -33,6 +33,14 @@ pub enum Op {
     },
     /// Report in `extents` which parts are allocated, from `offset` for at most `len` bytes.
     Map,
+    /// Give the range the contents of another range, by sharing its storage. The result is on stable storage. A device may refuse with
+    /// `Unsupported`, even after it has shared a part.
+    Share {
+        /// The source's [`crate::ShareId::volume`]. It must be in the same store.
+        volume: u32,
+        /// The byte offset in the source.
+        offset: u64,
+    },
 }
 
 /// Whether an extent is allocated.
@@ -97,6 +105,9 @@ pub struct Request {
     frames: CompletionStack,
 }
 
+/// A request to a pool needs up to this many frames, and should allocate only once.
+const DEEP_STACK_FRAMES: usize = 16;
+
 /// The stack of a request's completion handlers. The last one pushed runs first.
 #[derive(Default)]
 struct CompletionStack(SmallVec<[CompletionFrame; 2]>);
@@ -144,7 +155,12 @@ impl Request {
 
     /// Pushes a completion handler, which runs before the existing ones.
     pub fn push_frame(&mut self, handler: Rc<dyn CompletionHandler>, token: u64) {
-        self.frames.0.push(CompletionFrame { handler, token });
+        let frames = &mut self.frames.0;
+        if frames.len() == frames.inline_size() {
+            frames.reserve(DEEP_STACK_FRAMES - frames.len());
+        }
+
+        frames.push(CompletionFrame { handler, token });
     }
 
     pub(crate) fn last_token(&self) -> Option<u64> {

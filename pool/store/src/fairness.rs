@@ -18,7 +18,7 @@ use std::time::Duration;
 use base::{Mono, lock};
 use block::{
     BlockDevice, Channel, ChannelContext, CompletionHandler, FastRead, Features, Geometry, IoError, Op,
-    Request, ResizeWatcher,
+    Request, ResizeWatcher, ShareId,
 };
 
 /// A request costs one unit, and one more for each of this many bytes.
@@ -240,6 +240,10 @@ impl BlockDevice for FairVolume {
             in_flight: RefCell::default(),
             is_flushing: Cell::new(false),
         }))
+    }
+
+    fn share_id(&self) -> Option<ShareId> {
+        self.lower.share_id()
     }
 
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {

@@ -1,8 +1,8 @@
-//! Tests what a pool's volume holds after discards and restores.
+//! Tests what a pool's volume holds after discards, copies and restores.
 
 use std::fs::File;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::CaseRegistry;
 use crate::raw_initiator::{RawInitiator, unmap};
@@ -18,6 +18,8 @@ type Plinth<'a> = &'a dyn Fn(&str) -> Result<()>;
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("e2e::pools::unmapped_blocks_read_as_zeros", |env| with_volume(env, discard));
+    registry
+        .add_on_two_hosts("e2e::pools::extended_copy_shares_chunks", |env| with_volume(env, extended_copy));
     registry.add_on_two_hosts("e2e::pools::backups_are_restored_whole_or_not_at_all", |env| {
         with_volume(env, |plinth| back_up_and_restore(env, plinth))
     });
@@ -85,6 +87,52 @@ fn discard(plinth: Plinth<'_>) -> Result<()> {
     expect_sectors(&mut session, LUN, &[(510, 1), (512, 0), (68 * CHUNK_SECTORS, 2)])?;
 
     write_chunk(&mut session, LUN, chunk, 2)
+}
+
+/// Copies 2 MiB with EXTENDED COPY, from the start of [`LUN`] to a sector of another LUN.
+fn copy_to(session: &mut RawInitiator, lun: u8, lba: u32) -> Result<()> {
+    let mut list = [&[0, 0x18, 0, 64][..], &[0; 4], &28_u32.to_be_bytes(), &[0; 4]].concat();
+
+    for lun in [LUN, lun] {
+        let page = session.command(lun, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.expect_good()?;
+        let naa = page
+            .windows(20)
+            .find(|designator| designator[..4] == [1, 3, 0, 16])
+            .context("the LUN has no NAA")?;
+        list.extend([&[0xe4, 0, 0, 0], naa, &[0; 4], &512_u32.to_be_bytes()].concat());
+    }
+    list.extend(
+        [&[2, 0, 0, 24, 0, 0, 0, 1, 0, 0][..], &4096_u16.to_be_bytes(), &[0; 12], &lba.to_be_bytes()]
+            .concat(),
+    );
+
+    let cdb = [&[0x83][..], &[0; 9], &(list.len() as u32).to_be_bytes(), &[0; 2]].concat();
+    session.command(lun, &cdb, &list, 0)?.expect_good().map(drop)
+}
+
+fn extended_copy(plinth: Plinth<'_>) -> Result<()> {
+    plinth("volume create tank/copy --size 256M --host a")?;
+    let mut session = log_in()?;
+    let copy = LUN + 1;
+    session.clear_unit_attentions(copy)?;
+
+    for chunk in 0..32 {
+        write_chunk(&mut session, LUN, chunk, chunk as u8 + 1)?;
+    }
+
+    // The pool has space for less than half of these copies. The last one is misaligned, and takes space.
+    for lba in (0..126).map(|number| number * 4096).chain([126 * 4096 + 1]) {
+        copy_to(&mut session, copy, lba)?;
+    }
+
+    write_chunk(&mut session, LUN, 0, 0xaa)?;
+    session.write(copy, 4096, &[0xbb; 512])?.expect_good()?;
+    expect_sectors(&mut session, LUN, &[(0, 0xaa), (128, 2)])?;
+    expect_sectors(
+        &mut session,
+        copy,
+        &[(0, 1), (4095, 32), (4096, 0xbb), (4097, 1), (126 * 4096, 0), (127 * 4096, 32)],
+    )
 }
 
 fn back_up_and_restore(env: &TargetEnv, plinth: Plinth<'_>) -> Result<()> {

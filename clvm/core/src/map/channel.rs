@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use block::{
     Channel, ChannelContext, FastRead, Features, IoError, IoErrorKind, Notifiable, Op, Request, check,
+    check_range,
 };
 
 use crate::map::range_mapping::{RangeTarget, modifies_data};
@@ -126,6 +127,8 @@ impl Channel for TableChannel {
         }
 
         let features = Features { read_only: view.table.read_only, ..Features::default() };
+        let check = if view.table.sole_device().is_some() { check_range } else { check };
+
         match check(&request, &view.table.geometry, features) {
             Ok(()) if view.guard.is_some() && modifies_data(request.op) => {
                 let bytes = request.offset..request.offset + request.len;

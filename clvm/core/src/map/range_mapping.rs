@@ -170,5 +170,5 @@ fn stripe_piece(
 
 /// Whether an operation modifies the device's contents.
 pub(crate) fn modifies_data(op: Op) -> bool {
-    matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. })
+    matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. } | Op::Share { .. })
 }

@@ -243,6 +243,16 @@ impl MappingTable {
         }
     }
 
+    /// The device that has all of the volume at the same offsets, if there is one.
+    pub(crate) fn sole_device(&self) -> Option<&Arc<dyn BlockDevice>> {
+        match self.segments[..] {
+            [IndexedSegment { target: IndexedTarget::Linear { target_index, offset: 0 }, .. }] => {
+                Some(&self.targets[target_index].device)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether both tables map all requests identically.
     pub fn is_same(&self, other: &MappingTable) -> bool {
         let devices = |table: &MappingTable| table.targets.len();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use block::{
     BlockDevice, Channel, ChannelContext, Features, FencedReads, Gate, GateState, GatedDevice, Geometry,
-    IoError, ResizeWatcher, ResizeWatchers,
+    IoError, ResizeWatcher, ResizeWatchers, ShareId,
 };
 use thiserror::Error;
 
@@ -163,6 +163,10 @@ impl BlockDevice for MappedVolume {
         self.gated.open(context)
     }
 
+    fn share_id(&self) -> Option<ShareId> {
+        self.gated.share_id()
+    }
+
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.gated.watch_size(watcher);
     }
@@ -190,6 +194,10 @@ impl BlockDevice for UngatedVolume {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         Ok(TableChannel::open(&self.current, context)?)
+    }
+
+    fn share_id(&self) -> Option<ShareId> {
+        self.current.table().sole_device()?.share_id()
     }
 
     fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {

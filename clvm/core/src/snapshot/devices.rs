@@ -78,6 +78,7 @@ impl Channel for OriginChannel {
             Op::Read | Op::Flush | Op::Map => self.lower.submit(request),
             // A discard is only a hint. Users that opened the volume before its first snapshot still send discards.
             Op::Discard => self.completions.push(request, Ok(())),
+            Op::Share { .. } => self.completions.push(request, Err(IoErrorKind::Unsupported.into())),
             Op::Write { .. } | Op::WriteZeroes { .. } => self.cow_gate.submit(request),
         }
     }
@@ -167,7 +168,9 @@ impl Channel for SnapshotChannel {
             Op::Read => self.remap.submit(request),
             Op::Flush => self.device.submit(request),
             Op::Write { .. } | Op::WriteZeroes { .. } => self.cow_gate.submit(request),
-            Op::Map | Op::Discard => self.completions.push(request, Err(IoErrorKind::Unsupported.into())),
+            Op::Map | Op::Discard | Op::Share { .. } => {
+                self.completions.push(request, Err(IoErrorKind::Unsupported.into()));
+            }
         }
     }
 }

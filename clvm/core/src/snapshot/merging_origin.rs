@@ -127,7 +127,9 @@ impl Channel for MergingChannel {
                 request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, STORE_FLUSH_TOKEN);
                 self.0.device.submit(request);
             }
-            Op::Map | Op::Discard => self.0.completions.push(request, Err(IoErrorKind::Unsupported.into())),
+            Op::Map | Op::Discard | Op::Share { .. } => {
+                self.0.completions.push(request, Err(IoErrorKind::Unsupported.into()));
+            }
         }
     }
 }

@@ -31,6 +31,8 @@ pub(crate) const VOLUMES_TREE: BtreeKind =
 
 /// The maximum number of mappings that one step removes.
 const REMOVED_MAX: usize = 256;
+/// The timestamp that marks a mapping as shared without a snapshot.
+const SHARED_TIME: u32 = 0;
 
 /// A volume's record in the details tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,6 +142,13 @@ pub(crate) fn is_sole_owner(
 
     Ok(path.nodes.iter().all(|(node, _)| blocks.has_one_reference(*node))
         && data_space_map::count(blocks, &blocks.superblock.data, data)? == 1)
+}
+
+/// Whether a volume exists, and would take a mapping with [`SHARED_TIME`] as shared.
+pub(crate) fn can_share(blocks: &BlockManager, volume: u32) -> MetadataResult<bool> {
+    let details = details(blocks, blocks.superblock.details, volume)?;
+
+    Ok(details.is_some_and(|details| details.snapshotted_time > SHARED_TIME))
 }
 
 /// A read-only view of one volume's mappings.
@@ -283,9 +292,44 @@ impl MetadataUpdate<'_> {
 
     /// Makes a mapping count as unshared.
     pub fn renew_timestamp(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<()> {
-        let mapping = pack(data, self.superblock.time);
+        self.set_timestamp(volume, block, data, self.superblock.time)
+    }
+
+    fn set_timestamp(&mut self, volume: u32, block: u64, data: u64, time: u32) -> MetadataResult<()> {
+        let mapping = pack(data, time);
 
         self.with_root(volume, |update, root| MAPPING_TREE.insert(update, root, block, &mapping))
+    }
+
+    /// Gives the blocks from `destination` on the mappings that those from `source` on have. Both volumes must pass [`can_share`].
+    pub fn share(
+        &mut self,
+        (source, first_source): (u32, u64),
+        (volume, first): (u32, u64),
+        mappings: &[Option<BlockMapping>],
+    ) -> MetadataResult<()> {
+        for (index, mapping) in (0..).zip(mappings) {
+            let block = first + index;
+            let Some(BlockMapping { data, is_shared }) = *mapping else {
+                self.unmap(volume, block..block + 1)?;
+                continue;
+            };
+
+            if !is_shared {
+                self.set_timestamp(source, first_source + index, data, SHARED_TIME)?;
+            }
+
+            data_space_map::add_reference(self, data)?;
+            self.insert_mapping(volume, block, data)?;
+            self.set_timestamp(volume, block, data, SHARED_TIME)?;
+        }
+
+        Ok(())
+    }
+
+    /// Lets the volumes that are created from now on share blocks.
+    pub fn pass_shared_time(&mut self) {
+        self.superblock.time = self.superblock.time.max(SHARED_TIME + 1);
     }
 
     /// Removes a batch of mappings in a range. Returns the block before which it is done, or `None` if it had no mappings.

@@ -118,6 +118,7 @@ impl Pool {
                 if update.superblock.partial_blocks.is_none() {
                     update.superblock.partial_blocks =
                         Some(partial::tree(&update.superblock).create(update)?);
+                    update.pass_shared_time();
                 }
                 Ok(())
             })

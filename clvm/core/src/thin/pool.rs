@@ -163,6 +163,11 @@ impl Pool {
         self.notify_all_waiters();
     }
 
+    /// Whether the caller should leave out its periodic [`Pool::commit`] this time, because the write log covers a steady stream of writes.
+    pub fn skip_periodic_commit(&self) -> bool {
+        self.write().skip_commit()
+    }
+
     /// The number of freed ranges that wait for [`Pool::discard_freed`].
     pub fn pending_discards(&self) -> usize {
         self.read().discards.len()

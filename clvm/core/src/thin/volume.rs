@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use block::{
     BlockDevice, Channel, ChannelContext, FastRead, Features, Geometry, IoError, IoErrorKind, Op, Request,
-    ResizeWatcher, check,
+    ResizeWatcher, ShareId, check_range,
 };
 
 use crate::thin::channel::{ChannelState, ExternalOrigin};
@@ -103,6 +103,12 @@ impl BlockDevice for ThinVolume {
         }))
     }
 
+    fn share_id(&self) -> Option<ShareId> {
+        let can_share = self.origin.is_none() && self.pool.has_partial_blocks();
+
+        can_share.then(|| ShareId { store: Arc::as_ptr(&self.pool).addr(), volume: self.volume })
+    }
+
     /// Does nothing, because this device never changes size.
     fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 
@@ -133,11 +139,19 @@ impl Channel for ThinChannel {
     }
 
     fn submit(&self, request: Request) {
-        if let Err(error) = check(&request, &self.geometry, self.features) {
+        if let Err(error) = check_range(&request, &self.geometry, self.features) {
             return self.inner.completions.push(request, Err(error));
         }
         match request.op {
             Op::Read | Op::Write { .. } => self.inner.dispatch(request),
+            Op::Share { offset, .. }
+                if self.inner.origin.is_some()
+                    || [offset, request.offset, request.len]
+                        .iter()
+                        .any(|bytes| bytes % self.inner.pool.chunk_bytes != 0) =>
+            {
+                self.inner.completions.push(request, Err(IoErrorKind::Unsupported.into()));
+            }
             Op::Discard if !self.features.discard => {
                 self.inner.completions.push(request, Err(IoErrorKind::Unsupported.into()));
             }

@@ -11,7 +11,7 @@ use base::limits::GATE_WAITING_MAX;
 use super::{CHANNEL_IDLE, FENCED, FencedReads, Gate, GateSnapshot, OPEN, STATE_MASK};
 use crate::{
     BlockDevice, Channel, ChannelContext, CompletionHandler, CompletionQueue, FastRead, Features, Geometry,
-    IoError, IoErrorKind, Notifiable, Op, Request, ResizeWatcher, SharedDiskInfo,
+    IoError, IoErrorKind, Notifiable, Op, Request, ResizeWatcher, ShareId, SharedDiskInfo,
 };
 
 /// A device behind an I/O gate. Several devices can share a gate, whose state then changes for all of them together.
@@ -67,6 +67,10 @@ impl BlockDevice for GatedDevice {
 
     fn common(&self) -> Option<SharedDiskInfo> {
         self.lower.common()
+    }
+
+    fn share_id(&self) -> Option<ShareId> {
+        self.lower.share_id()
     }
 
     fn flush_and_release(&self, timeout: Duration) {

@@ -44,7 +44,7 @@ struct LossGuard {
 impl Channel for LossGuard {
     fn submit(&self, mut request: Request) {
         let token = match request.op {
-            Op::Read | Op::Map => return self.lower.submit(request),
+            Op::Read | Op::Map | Op::Share { .. } => return self.lower.submit(request),
             Op::Flush => {
                 let flush_start = self.loss_tracker.on_flush_submitted();
                 self.advanced_generation

@@ -51,6 +51,7 @@ impl FileJob {
             Op::Discard => self.discard(),
             Op::WriteZeroes { unmap } => self.zero(unmap),
             Op::Map => query_extents(self.fd(), self.offset, self.len).map(|found| extents = found),
+            Op::Share { .. } => unreachable!("`check` refuses it"),
         };
 
         if is_flush_or_fua && let Err(error) = &result {
@@ -84,7 +85,7 @@ impl FileJob {
             && match self.op {
                 Op::WriteZeroes { .. } => true,
                 Op::Discard => self.file.features.discard_zeroes,
-                Op::Read | Op::Write { .. } | Op::Flush | Op::Map => false,
+                Op::Read | Op::Write { .. } | Op::Flush | Op::Map | Op::Share { .. } => false,
             }
     }
 

@@ -325,7 +325,7 @@ impl FileShared {
                 IoPath::Workers
             }
             Op::Write { .. } => self.io_paths.writes,
-            Op::Flush | Op::Discard | Op::WriteZeroes { .. } | Op::Map => IoPath::Workers,
+            Op::Flush | Op::Discard | Op::WriteZeroes { .. } | Op::Map | Op::Share { .. } => IoPath::Workers,
         }
     }
 

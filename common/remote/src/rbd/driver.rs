@@ -191,6 +191,7 @@ impl RbdDriver {
             Op::Discard => ImageOp::Discard(len),
             Op::WriteZeroes { unmap } => ImageOp::Zeroes { len, unmap },
             Op::Flush | Op::Map => ImageOp::Flush,
+            Op::Share { .. } => unreachable!("`check` refuses it"),
         };
 
         let sender = self.completions.sender();

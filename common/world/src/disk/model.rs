@@ -316,6 +316,7 @@ impl DiskModel {
                     _ => out.extents = self.visible.map(p.offset, p.len),
                 },
                 Op::Flush => out.result = self.finish_flush(&p),
+                Op::Share { .. } => unreachable!("`check` refuses it"),
                 Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. } => {
                     out.result = self.finish_write(id, &p);
                 }

@@ -182,7 +182,10 @@ impl OpenPool {
         }
 
         self.check()?;
-        self.storage.thin().commit()?;
+        if !self.storage.thin().pool.skip_periodic_commit() {
+            self.storage.thin().commit()?;
+        }
+
         self.storage.thin_mut().recount_lost_writes()?;
         self.marks.update(&mut self.storage).and(growth.map(drop))
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::Mono;
 use block::{
-    BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, Geometry, MemoryDevice, Op, Request,
+    BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, Geometry, MemoryDevice, Request,
 };
 use target_core::scsi::{
     AbortScope, Attribute, Command, DataIn, InitiatorPort, IoOp, ItNexusLun, LogicalUnit, LuConfig,
@@ -299,17 +299,10 @@ impl Executor {
             _ => 0,
         };
 
-        let mut request = match op {
-            IoOp::Read { offset, len } => {
-                assert!(offset + u64::from(len) <= LUN_BYTES, "read beyond the end of the LUN");
-                Request::read(offset, std::iter::once(self.context.pool.get(len as usize)).collect())
-            }
-            IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
-            IoOp::Flush => Request::flush(),
-            IoOp::Discard { offset, len } => Request::new(Op::Discard, offset, len),
-            IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
-        };
+        if let IoOp::Read { offset, len } = op {
+            assert!(offset + u64::from(len) <= LUN_BYTES, "read beyond the end of the LUN");
+        }
+        let mut request = op.into_request(&self.context.pool, |_| Some(0)).expect("every LUN has a number");
 
         let sink = Rc::new(CompletionSink::default());
         request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 0);

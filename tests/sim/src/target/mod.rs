@@ -662,18 +662,10 @@ impl Target {
 
     fn submit(&mut self, key: u64, unit: usize, op: IoOp) {
         let write = matches!(op, IoOp::Write { .. });
-        let mut request = match op {
-            IoOp::Read { offset, len } => {
-                Request::read(offset, std::iter::once(self.pool.get(len as usize)).collect())
-            }
-            IoOp::Write { offset, bufs, fua } => {
-                Request::write(offset, bufs, fua && self.mutation != Some(Mutation::IgnoreFua))
-            }
-            IoOp::Flush => Request::flush(),
-            IoOp::Discard { offset, len } => Request::new(Op::Discard, offset, len),
-            IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
-        };
+        let mut request = op.into_request(&self.pool, |_| Some(0)).expect("every LUN has a number");
+        if write && self.mutation == Some(Mutation::IgnoreFua) {
+            request.op = Op::Write { fua: false };
+        }
 
         if self.mutation == Some(Mutation::LoseWrite) && write && self.random.below(8) == 0 {
             let input = TaskInput::Io { result: Ok(()), bufs: request.bufs, extents: Vec::new() };

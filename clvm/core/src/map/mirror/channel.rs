@@ -91,6 +91,7 @@ impl Channel for MirrorChannel {
             }
             Op::Discard if !inner.shared.discards() => completions.push(request, Ok(())),
             Op::Discard | Op::Write { .. } | Op::WriteZeroes { .. } => inner.admit(request),
+            Op::Share { .. } => unreachable!("`check` refuses it"),
         }
     }
 }

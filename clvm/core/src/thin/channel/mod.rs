@@ -39,6 +39,7 @@ use crate::thin::layout::BlockKind;
 use crate::thin::log::Mutation;
 use crate::thin::pool::{InFlightCounts, Pool};
 use crate::thin::state::PendingMapping;
+use crate::thin::state::sharing::SharedRange;
 use crate::thin::step::WaitReason;
 
 /// A device outside the pool that supplies the contents of a volume's unmapped blocks. It is never written, and must not change.
@@ -153,6 +154,10 @@ pub(crate) enum MetadataJob {
         split: usize,
         next: u64,
         end: u64,
+    },
+    Share {
+        split: usize,
+        rest: SharedRange,
     },
     Extents {
         split: usize,
@@ -343,6 +348,14 @@ impl ChannelState {
             Op::WriteZeroes { .. } => queue_parts(start, end),
             Op::Discard if covers_whole_block => self.queue_job(split, unmap),
             Op::Discard => {}
+            Op::Share { volume, offset } => {
+                let rest = SharedRange {
+                    source: (volume, offset / chunk),
+                    destination: (self.volume, start / chunk),
+                    blocks: (end - start) / chunk,
+                };
+                self.queue_job(split, MetadataJob::Share { split, rest });
+            }
             Op::Map => self.queue_job(split, MetadataJob::Extents { split, next: start }),
             Op::Flush => self.queue_job(split, self.commit_job(split)),
         }
@@ -377,6 +390,12 @@ impl ChannelState {
     fn queue_job(&self, split: usize, job: MetadataJob) {
         self.add_pending_op(split);
         self.jobs.borrow_mut().push_back(job);
+    }
+
+    /// Yields, because the thread has other users to serve.
+    fn continue_later(&self, job: MetadataJob) {
+        self.yielded_jobs.borrow_mut().push(job);
+        self.notifier.notify();
     }
 
     /// Adds one more operation that must finish before the request completes.
@@ -499,6 +518,7 @@ impl ChannelState {
             MetadataJob::MapLogged { split, .. }
             | MetadataJob::MapPartial { split, .. }
             | MetadataJob::Unmap { split, .. }
+            | MetadataJob::Share { split, .. }
             | MetadataJob::Extents { split, .. }
             | MetadataJob::AwaitCommit { split, .. }
             | MetadataJob::Commit { split, .. } => split,
@@ -600,13 +620,22 @@ impl ChannelState {
             MetadataJob::Append => self.append_records(),
             MetadataJob::Unmap { split, next, end } => {
                 let rest = self.pool.write().unmap(self.volume, next..end)?;
-                if let Some(next) = rest {
-                    // Yield, because the thread has other users to serve.
-                    self.yielded_jobs.borrow_mut().push(MetadataJob::Unmap { split, next, end });
-                    self.notifier.notify();
+                match rest {
+                    Some(next) => self.continue_later(MetadataJob::Unmap { split, next, end }),
+                    None => self.part_done(split, Ok(())),
+                }
+                Ok(())
+            }
+            MetadataJob::Share { split, rest } => {
+                let rest = self.pool.write().share(rest)?;
+                if rest.blocks > 0 {
+                    self.continue_later(MetadataJob::Share { split, rest });
                     return Ok(());
                 }
 
+                if !Mutation::AcknowledgeVolatileSharing.is_active() {
+                    self.await_commit(split);
+                }
                 self.part_done(split, Ok(()));
                 Ok(())
             }

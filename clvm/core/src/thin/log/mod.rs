@@ -45,6 +45,11 @@
 //! 17. A merge has no record, so writes to its block wait for its commit.
 //! 18. A block that was shared is written in place only after the commit that has dropped its other references.
 //! 19. A write that copies its block because it must not be partial is not logged.
+//!
+//! Sharing blocks between volumes has no record either. tests/sharing.rs breaks its rules:
+//! 20. It waits for the writes that are changing the mappings or the subblocks of either range.
+//! 21. It completes after its commit, which drains the writes that were in flight to the source.
+//! 22. Until then, writes to its blocks wait, because a record could name a base that the last commit lacks.
 
 pub(crate) mod format;
 #[cfg(feature = "fuzzing")]
@@ -94,6 +99,10 @@ pub(crate) enum Mutation {
     WriteDuringMerge,
     TakeOverBeforeCommit,
     LogCopy,
+    ShareChangingBlock,
+    AcknowledgeVolatileSharing,
+    ShareWithoutDrain,
+    WriteBeforeSharingCommit,
 }
 
 #[cfg(test)]

@@ -13,6 +13,9 @@ use crate::thin::step::{StepResult, WaitReason};
 /// An epoch ends once its replay would take as long as copying this much. Replay covers two epochs.
 const EPOCH_REPLAY_BYTES_MAX: u64 = 32 << 20;
 
+/// The number of periodic commits that a steady stream of records may skip in a row.
+const SKIPPED_COMMITS_MAX: u32 = 7;
+
 /// What replaying some records takes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReplayCost {
@@ -43,6 +46,11 @@ pub(crate) struct LogState {
     epoch: u64,
     used_bytes: u64,
     cost: ReplayCost,
+    /// The periodic commits that it has skipped, and `used_bytes` at the last of them.
+    skipped_commits: u32,
+    bytes_at_skip: u64,
+    /// It has had overwrites of logged data, which a commit makes cheaper.
+    pub has_overwrites: bool,
     /// What the records map of the epoch whose commit is in progress.
     committing_mappings: u64,
     /// The open epoch's batches with writes that have not succeeded: by offset, the number of those writes.
@@ -80,6 +88,14 @@ impl LogState {
     /// Whether a commit would retire records.
     pub fn has_records(&self) -> bool {
         self.used_bytes > 0
+    }
+
+    /// Whether a periodic commit should wait for more records, because each commit rewrites every leaf that has changed.
+    pub fn skip_commit(&mut self) -> bool {
+        let is_growing = std::mem::replace(&mut self.bytes_at_skip, self.used_bytes) < self.used_bytes;
+        self.skipped_commits = self.skipped_commits.saturating_add(is_growing.into());
+
+        is_growing && !self.has_overwrites && self.skipped_commits <= SKIPPED_COMMITS_MAX
     }
 
     /// What a replay would map at most.
@@ -235,6 +251,7 @@ impl LogState {
         }
 
         self.overwrites.push(bytes);
+        self.has_overwrites = true;
         Ok(())
     }
 
@@ -254,6 +271,9 @@ impl LogState {
         std::mem::swap(&mut self.current, &mut self.committing);
         self.epoch = self.epoch.wrapping_add(1);
         self.used_bytes = 0;
+        self.skipped_commits = 0;
+        self.bytes_at_skip = 0;
+        self.has_overwrites = false;
         self.committing_mappings = std::mem::take(&mut self.cost).mappings;
         self.subblocks.begin_commit();
         self.unsettled.clear();

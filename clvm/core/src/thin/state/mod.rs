@@ -3,6 +3,7 @@
 mod bases;
 pub(crate) mod metadata_reserve;
 pub(crate) mod partial_writes;
+pub(crate) mod sharing;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -108,6 +109,8 @@ struct Transaction {
     unshared: RangeSet,
     /// In such a pool, it may also have dropped references to whole subtrees.
     has_deletion: bool,
+    /// The data blocks that it has mapped at a second place.
+    shared: RangeSet,
 }
 
 impl Transaction {
@@ -122,9 +125,11 @@ impl Transaction {
         self.has_deletion || self.unshared.contains(data)
     }
 
-    /// Whether requests in flight may use data blocks through references that it has dropped.
-    fn has_dropped_references(&self) -> bool {
-        !self.freed.is_empty() || !self.unshared.is_empty() || self.has_deletion
+    /// Whether requests in flight may use references that it has dropped, or change blocks that it has shared.
+    fn needs_drain(&self) -> bool {
+        let has_shared = !self.shared.is_empty() && !Mutation::ShareWithoutDrain.is_active();
+
+        !self.freed.is_empty() || !self.unshared.is_empty() || self.has_deletion || has_shared
     }
 
     fn may_have_mapped(&self, volume: u32, mut blocks: Range<u64>) -> bool {
@@ -344,7 +349,7 @@ impl PoolState {
         if self.is_committing && self.sharing == Sharing::SettleAtCommit {
             return Err(WaitReason::Wakeup);
         }
-        if self.current.freed.len() + self.current.unshared.len() > FREED_MAX {
+        if self.current.freed.len() + self.current.unshared.len() + self.current.shared.len() > FREED_MAX {
             return Err(WaitReason::Commit);
         }
 
@@ -419,6 +424,9 @@ impl PoolState {
         self.check_writable()?;
         if self.provisioning.contains(&(volume, block)) {
             return Err(WaitReason::Wakeup);
+        }
+        if old.is_some_and(|data| self.has_uncommitted_sharing(data)) {
+            return Err(WaitReason::Commit);
         }
 
         let is_admitted = self.allocator.admits(volume, self.free_blocks());
@@ -594,9 +602,13 @@ impl PoolState {
         Ok(())
     }
 
+    fn is_provisioning(&self, volume: u32, blocks: &Range<u64>) -> bool {
+        self.provisioning.iter().any(|(owner, block)| *owner == volume && blocks.contains(block))
+    }
+
     /// Removes a batch of a volume's mappings. Returns where to continue, or `None` if the range is done.
     pub fn unmap(&mut self, volume: u32, blocks: Range<u64>) -> StepResult<Option<u64>> {
-        if self.provisioning.iter().any(|(owner, block)| *owner == volume && blocks.contains(block)) {
+        if self.is_provisioning(volume, &blocks) {
             // Wait until the block has been filled. Otherwise, the fill would map the block again after the unmap, with its old
             // contents.
             return Err(WaitReason::Wakeup);
@@ -666,6 +678,13 @@ impl PoolState {
         if self.current.changed.contains(&volume) { self.next_generation() } else { self.generation + 1 }
     }
 
+    /// Whether a periodic commit can be left out, because the log has all changes and no space is waiting to be freed.
+    pub fn skip_commit(&mut self) -> bool {
+        let is_logged = self.current.changed.is_empty() && !self.current.needs_drain();
+
+        if let LogMode::Open(log) = &mut self.log { is_logged && log.skip_commit() } else { false }
+    }
+
     /// Starts a commit. Returns `None` if there is nothing to commit.
     pub fn begin_commit(&mut self) -> StepResult<Option<CommitWrites>> {
         if self.is_committing {
@@ -703,7 +722,7 @@ impl PoolState {
         self.committing = std::mem::take(&mut self.current);
 
         let old_phase = self.phase;
-        let drains = self.committing.has_dropped_references() || self.sharing == Sharing::SettleAtCommit;
+        let drains = self.committing.needs_drain() || self.sharing == Sharing::SettleAtCommit;
         if drains {
             self.phase ^= 1;
         }

@@ -383,6 +383,7 @@ impl PoolState {
         } = *plan;
         let log = self.log_mut();
         log.subblocks.mark_patched(volume, block, overwritten);
+        log.has_overwrites |= !overwritten.is_empty() && !plan.bytes.is_empty();
 
         if !added.is_empty() {
             let in_place = if matches!(logging, Logging::InPlace | Logging::Grouped) {

@@ -427,6 +427,19 @@ impl Workload {
         }
     }
 
+    /// Replaces a volume's contents with another's.
+    fn share(&mut self, host: &SimHost, random: &mut SeededRandom) {
+        let mut pick = || self.volumes.keys().nth(random.next_u64() as usize % 4).copied();
+        let (Some(source), Some(destination)) = (pick(), pick()) else { return };
+        self.settle(host);
+
+        let request = Request::new(Op::Share { volume: source, offset: 0 }, 0, SIZE);
+        match host.run_request(&*self.volumes[&destination].1[0], request).result {
+            Ok(()) => self.volumes.get_mut(&destination).unwrap().0 = self.volumes[&source].0.clone(),
+            Err(error) => assert_eq!(error.kind, block::IoErrorKind::Unsupported),
+        }
+    }
+
     fn change_volumes(&mut self, host: &SimHost, pool: &Arc<Pool>, random: &mut SeededRandom) {
         let free = (0..4).find(|volume| !self.volumes.contains_key(volume));
         let existing = self.volumes.keys().nth(random.next_u64() as usize % 4).copied();
@@ -487,6 +500,7 @@ pub(super) fn simulate(seed: u64, mut host: SimHost) {
                     drop(pool.merge_step(&InterruptedReplay(&host), &mut host.io()));
                 }
                 20 => drop(pool.merge_step(&host, &mut host.io()).unwrap()),
+                22 if random.below(2) == 0 => workload.share(&host, &mut random),
                 21 if random.below(3) == 0 => pool.commit(&mut host.io()).unwrap(),
                 _ => host.step(),
             }

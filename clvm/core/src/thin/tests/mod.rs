@@ -7,6 +7,7 @@ mod log;
 mod metadata;
 mod partial;
 mod scenario;
+mod sharing;
 mod stock_tools;
 mod threads;
 mod volumes;

@@ -44,10 +44,6 @@ fn check_rule(mutation: Mutation, scenario: fn(&mut Scenario)) {
 }
 
 impl Scenario {
-    fn send(&self, message: PoolMessage) {
-        self.pool.execute_message(message, &mut self.host.io()).unwrap();
-    }
-
     /// Fails over, and none of the writes in flight reaches the disk.
     fn interrupt(&mut self) {
         self.restart(|host| {
@@ -65,24 +61,6 @@ impl Scenario {
         let std::ops::Range { start, end } = self.host.log;
 
         start + self.pool.read().blocks.superblock.log_epoch.unwrap() % 2 * (end - start) / 2
-    }
-
-    fn used_blocks(&self) -> u64 {
-        self.pool.status().data.0
-    }
-
-    fn read_volume(&self, volume: u32, offset: u64) -> u8 {
-        let [channel, _] = self.host.open(&self.pool, volume);
-
-        self.host.run_request(&*channel, Request::read(offset, Bufs::from_iter([Buf::zeroed(512)]))).bufs[0]
-            [0]
-    }
-
-    /// Delays the next write to a data block.
-    fn delay_data(&self, delay: Duration) {
-        let fault = Fault::whole_device(FaultScope::Writes, FaultEffect::Delay(delay));
-
-        self.host.data.inject(fault.within(0..self.host.log.start).times(1));
     }
 
     /// The operations and sizes of the requests that one request causes. They must all be concurrent.
@@ -125,6 +103,27 @@ fn small_write_takes_its_block_and_one_block_of_the_log() {
     let offsets = [0, 4096, 8192, 12288, 8 * CHUNK, 8 * CHUNK + 4096];
     assert_eq!(offsets.map(|offset| scenario.read(offset)), [2, 1, 2, 1, 2, 0]);
     assert_eq!(offsets.map(|offset| scenario.read_volume(2, offset)), [1, 1, 1, 1, 0, 0]);
+}
+
+#[test]
+fn periodic_commits_are_skipped_only_during_a_stream_of_first_writes() {
+    let scenario = new_scenario();
+    let skips_after = |request| {
+        scenario.run(request);
+        scenario.pool.skip_periodic_commit()
+    };
+
+    let skips = Vec::from_iter((0..9).map(|block| skips_after(write(block * CHUNK, 1, 4096))));
+    assert_eq!(skips, [&[true; 7][..], &[false; 2]].concat());
+
+    scenario.commit();
+    assert!(skips_after(write(4096, 1, 4096)));
+    assert!(!scenario.pool.skip_periodic_commit(), "the pool is idle");
+    assert!(!skips_after(write(4096, 2, 4096)));
+
+    scenario.commit();
+    scenario.run(Request::new(Op::Discard, 0, CHUNK));
+    assert!(!skips_after(write(CHUNK + 4096, 1, 4096)));
 }
 
 #[test]

@@ -163,6 +163,28 @@ impl Scenario {
         superblock[360..364].try_into().unwrap()
     }
 
+    pub fn send(&self, message: PoolMessage) {
+        self.pool.execute_message(message, &mut self.host.io()).unwrap();
+    }
+
+    pub fn used_blocks(&self) -> u64 {
+        self.pool.status().data.0
+    }
+
+    pub fn read_volume(&self, volume: u32, offset: u64) -> u8 {
+        let [channel, _] = self.host.open(&self.pool, volume);
+
+        self.host.run_request(&*channel, Request::read(offset, Bufs::from_iter([Buf::zeroed(512)]))).bufs[0]
+            [0]
+    }
+
+    /// Delays the next write to a data block.
+    pub fn delay_data(&self, delay: std::time::Duration) {
+        let fault = Fault::whole_device(FaultScope::Writes, FaultEffect::Delay(delay));
+
+        self.host.data.inject(fault.within(0..self.host.log.start).times(1));
+    }
+
     pub fn snapshot(&self) {
         self.pool
             .execute_message(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut self.host.io())

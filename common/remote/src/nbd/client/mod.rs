@@ -159,6 +159,7 @@ impl NbdClient {
                 .export
                 .has(Export::TRIM)
                 .then_some(CommandKind::Change { content: ChangeContent::Trim, fua: false }),
+            Op::Share { .. } => unreachable!("`check` refuses it"),
             Op::Map => {
                 request.extents = vec![Extent { offset: start, len, state: ExtentState::Mapped }];
                 None

@@ -195,6 +195,7 @@ impl RequestJob {
             }
             Op::WriteZeroes { .. } => (CommandKind::WriteSame { unmap: false }, write_same_limit(ZERO_MAX)),
             Op::Map => (CommandKind::Status, u64::MAX),
+            Op::Share { .. } => unreachable!("`check` refuses it"),
         };
 
         let block = u64::from(info.geometry.logical_block_bytes);

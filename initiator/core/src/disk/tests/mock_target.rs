@@ -6,9 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use base::Mono;
-use block::{
-    BlockDevice, Bufs, Channel, ChannelContext, CompletionHandler, CompletionQueue, Op, Pool, Request,
-};
+use block::{BlockDevice, Bufs, Channel, ChannelContext, CompletionHandler, CompletionQueue, Pool, Request};
 use target_core::scsi::{
     self, Attribute, DataIn, InitiatorPort, IoOp, ItNexusLun, LogicalUnit, LuConfig, LunInventory, Nexus,
     NexusId, ScsiReply, StepContext, TargetPort, Task, TaskInput, TaskStep, Waker,
@@ -248,16 +246,7 @@ impl MockTarget {
     }
 
     fn io(&mut self, key: u64, op: IoOp) {
-        let mut request = match op {
-            IoOp::Read { offset, len } => {
-                Request::read(offset, std::iter::once(self.pool.get(len as usize)).collect())
-            }
-            IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
-            IoOp::Flush => Request::flush(),
-            IoOp::Discard { offset, len } => Request::new(Op::Discard, offset, len),
-            IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
-        };
+        let mut request = op.into_request(&self.pool, |_| Some(0)).unwrap();
 
         request.push_frame(Rc::clone(&self.sink) as Rc<dyn CompletionHandler>, key);
         self.channel.submit(request);

@@ -135,6 +135,30 @@ fn copies_blocks_within_a_unit() {
 }
 
 #[test]
+fn large_copy_between_thin_luns_is_offered_for_sharing_and_copied_if_refused() {
+    let rig = Rig::sized(LuConfig { naa: naa(1), thin: true, ..LuConfig::default() }, 8 << 20);
+    let mut at = rig.attach(1);
+    let data = noise(2 << 20);
+    fill(&rig, 512, &data);
+
+    let mut offered = |count, from, to| {
+        rig.log.take();
+        copy(&rig, &mut at, &list(1, 3, &[cscd(1, 512)], &[blocks(0, 0, count, from, to)])).expect_good();
+
+        let ranges = rig.log.take().into_iter().filter(|line| line.starts_with("Share"));
+        Vec::from_iter(ranges.map(|line| line.split(", source").next().unwrap().to_owned()))
+    };
+
+    assert_eq!(offered(4096, 1, 8193), ["Share { offset: 4198400, len: 2093056"]);
+    assert_eq!(rig.peek(8193 * 512, 2 << 20), data);
+
+    // Small, misaligned, and overlapping.
+    for (count, from, to) in [(1024, 0, 8192), (4096, 1, 8192), (4096, 0, 2048)] {
+        assert!(offered(count, from, to).is_empty());
+    }
+}
+
+#[test]
 fn copies_between_luns_with_different_block_sizes() {
     let one = rig(1, 512);
     let mut two = rig(2, 4096);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use base::Mono;
 use block::{
-    BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, Geometry, IoError, MemoryDevice, Op,
+    BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, Geometry, IoError, MemoryDevice,
     Pool, Request,
 };
 
@@ -197,16 +197,7 @@ impl Rig {
             op => format!("{op:?}"),
         });
 
-        let mut request = match op {
-            IoOp::Read { offset, len } => {
-                Request::read(offset, std::iter::once(self.context.pool.get(len as usize)).collect())
-            }
-            IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
-            IoOp::Flush => Request::flush(),
-            IoOp::Discard { offset, len } => Request::new(Op::Discard, offset, len),
-            IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
-        };
+        let mut request = op.into_request(&self.context.pool, |_| Some(0)).unwrap();
 
         if let Some(error) = self.fail.borrow_mut().take() {
             return TaskInput::Io {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use block::{Bufs, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Op, Pool, Request};
+use block::{Bufs, Channel, ChannelContext, CompletionHandler, IoError, IoErrorKind, Op, Request};
 use target_core::scsi::{
     self, DataIn, IoOp, LogicalUnit, LunInventory, ScsiReply, StepContext, Task, TaskInput, TaskStep,
 };
@@ -229,6 +229,18 @@ impl<T: Transport> Executor<T> {
         };
 
         let unit = running.active_unit();
+        let share_source = |source: &Arc<LogicalUnit>| {
+            let source =
+                self.units.all().into_iter().find(|u| Arc::ptr_eq(&u.lu, source) && u.lu.is_served())?;
+            let source = source.device()?.share_id()?;
+
+            (source.store == unit.device()?.share_id()?.store).then_some(source.volume)
+        };
+        let mut request = match op.into_request(self.ring.pool(), share_source) {
+            Ok(request) => request,
+            Err(error) => return self.drive(transport, key, io_failure(error.kind)),
+        };
+
         let handle = unit.handle;
         let channel = match self.channels.entry(handle) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -243,7 +255,6 @@ impl<T: Transport> Executor<T> {
         running.busy = true;
         running.submitted = Some(self.now);
 
-        let mut request = block_request(op, self.ring.pool());
         request.push_frame(Rc::clone(&self.finished) as Rc<dyn CompletionHandler>, key as u64);
 
         // Submission can block if the backing store hangs, so record the LUN first for the report of blocked workers.
@@ -283,7 +294,9 @@ impl<T: Transport> Executor<T> {
 
         if let Err(e) = request.result {
             let session_lun = &running.session_lun;
-            session_lun.counters.borrow_mut().get_or_insert_default().errors += 1;
+            let is_copied_instead =
+                matches!(request.op, Op::Share { .. }) && e.kind == IoErrorKind::Unsupported;
+            session_lun.counters.borrow_mut().get_or_insert_default().errors += u64::from(!is_copied_instead);
 
             let is_refusal =
                 matches!(e.kind, IoErrorKind::ReadOnly | IoErrorKind::Unsupported | IoErrorKind::OutOfRange);
@@ -375,17 +388,6 @@ impl<T: Transport> Executor<T> {
         transport.reset_session(running.session);
         self.end_tasks(transport, &[key]);
         true
-    }
-}
-
-fn block_request(op: IoOp, pool: &Pool) -> Request {
-    match op {
-        IoOp::Read { offset, len } => Request::read(offset, Bufs::from_buf([pool.get(len as usize)])),
-        IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
-        IoOp::Flush => Request::flush(),
-        IoOp::Discard { offset, len } => Request::new(Op::Discard, offset, len),
-        IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-        IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
     }
 }
 

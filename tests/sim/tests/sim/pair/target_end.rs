@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base::Mono;
 use base::random::SeededRandom;
-use block::{BlockDevice, Channel, ChannelContext, CompletionHandler, MemoryDevice, Op, Request};
+use block::{BlockDevice, Channel, ChannelContext, CompletionHandler, MemoryDevice, Request};
 use iscsi::params::NegotiationSettings;
 use target_core::scsi::{
     IoOp, ItNexusLun, LogicalUnit, LuConfig, LunInventory, Nexus, NexusId, ScsiReply, StepContext, TaskInput,
@@ -293,16 +293,7 @@ impl TargetEnd {
     }
 
     fn io(&self, unit: usize, op: IoOp) -> TaskInput {
-        let mut request = match op {
-            IoOp::Read { offset, len } => {
-                Request::read(offset, std::iter::once(self.context.pool.get(len as usize)).collect())
-            }
-            IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
-            IoOp::Flush => Request::flush(),
-            IoOp::Discard { offset, len } => Request::new(Op::Discard, offset, len),
-            IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
-        };
+        let mut request = op.into_request(&self.context.pool, |_| Some(0)).unwrap();
 
         let sink = Rc::new(CompletionSink::default());
         request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 0);

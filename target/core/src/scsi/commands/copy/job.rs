@@ -10,7 +10,10 @@
 //!
 //! A copy locks a range in only one LUN at a time, so two copies in opposite directions cannot deadlock. If a segment's source
 //! and destination overlap within one LUN, it is copied backward when that is needed to preserve the data.
+//!
+//! Between thin LUNs, a large aligned piece is first offered to the device, which may share its storage. That replaces the read and the write.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use block::{Buf, Bufs, IoErrorKind};
@@ -28,6 +31,9 @@ use crate::scsi::{IoOp, LogicalUnit, TaskInput, TaskStep};
 
 /// The size of one operation in bytes, a multiple of every block size.
 const CHUNK_BYTES: u64 = 1 << 20;
+
+/// Sharing waits for a commit, so copying less than this is faster.
+const SHARED_BYTES_MIN: u64 = 1 << 20;
 
 const UNREACHABLE_COPY_TARGET: Asc = Asc(0x0804);
 const THIRD_PARTY_DEVICE_FAILURE: Asc = Asc(0x0d01);
@@ -66,14 +72,46 @@ struct ResolvedSegment {
     to: u64,
     len: u64,
     backward: bool,
+    /// The part of the segment for which sharing is worth trying.
+    shareable: Range<u64>,
+}
+
+/// The whole allocation units of a segment, if both LUNs have them at the same places.
+fn shareable_part(
+    source: &LogicalUnit,
+    destination: &LogicalUnit,
+    from: u64,
+    to: u64,
+    len: u64,
+) -> Option<Range<u64>> {
+    let allocation_unit = |unit: &LogicalUnit| {
+        let state = unit.lock();
+        Some(u64::from(state.geometry.discard_granularity_bytes))
+            .filter(|bytes| state.config.thin && *bytes > 0)
+    };
+    let unit = allocation_unit(source)?.max(1 << source.shift).max(1 << destination.shift);
+    let start = to.next_multiple_of(unit) - to;
+    let bytes = len.checked_sub(start)? / unit * unit;
+
+    let overlaps = std::ptr::eq(source, destination) && from.abs_diff(to) < len;
+    let is_aligned = allocation_unit(destination).is_some() && from % unit == to % unit;
+    (is_aligned && !overlaps && bytes >= SHARED_BYTES_MIN).then_some(start..start + bytes)
 }
 
 impl ResolvedSegment {
+    fn shares(&self, offset: u64) -> bool {
+        self.shareable.contains(&offset)
+    }
+
     /// Returns the offset within the segment and the length of the next piece, given that `done` bytes have been copied. The piece
     /// covers whole destination blocks if possible, and otherwise part of one block.
     fn next_chunk(&self, done: u64) -> (u64, u64) {
         let block = 1u64 << self.destination.shift;
-        let left = self.len - done;
+        if self.shares(done) {
+            return (done, self.shareable.end - done);
+        }
+
+        let left = if done < self.shareable.start { self.shareable.start } else { self.len } - done;
         if self.backward {
             let into = (self.to + left) % block;
             if into != 0 {
@@ -109,6 +147,7 @@ enum CopyPhase {
     /// Reading a partly overwritten destination block, to merge the data into it.
     ReadPartialBlock(Bufs),
     Write,
+    Share,
 }
 
 /// A running EXTENDED COPY.
@@ -201,7 +240,13 @@ impl CopyJob {
                 let block = completed_buffers(input)?;
                 self.overlay(call, &bufs, &block)
             }
-            CopyPhase::Write => {
+            CopyPhase::Share if is_unsupported(&input) => {
+                self.range_guard = None;
+                self.plan = self.plan.take().map(|plan| ResolvedSegment { shareable: 0..0, ..plan });
+
+                self.next(call)
+            }
+            CopyPhase::Write | CopyPhase::Share => {
                 completed_buffers(input)?;
                 self.range_guard = None;
                 self.done += self.chunk.1;
@@ -277,6 +322,12 @@ impl CopyJob {
             return self.wait(CopyPhase::Source);
         }
 
+        // The lock has waited for the source's earlier writes.
+        if self.current()?.shares(self.chunk.0) {
+            self.range_guard = None;
+            return self.lock_destination(call, Bufs::new());
+        }
+
         let plan = self.current()?;
         let range = covering_blocks(&plan.source, plan.from + self.chunk.0, self.chunk.1);
         let op = IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 };
@@ -337,6 +388,16 @@ impl CopyJob {
         }
 
         let (range, is_partial_block) = self.destination_range()?;
+        let plan = self.current()?;
+        if plan.shares(self.chunk.0) {
+            let (source, source_offset) = (Arc::clone(&plan.source), plan.from + self.chunk.0);
+            let op = IoOp::Share { offset: range.start, len: self.chunk.1, source, source_offset };
+            let on = unless_own_unit(call.attached, &plan.destination);
+
+            self.phase = CopyPhase::Share;
+            return Ok(TaskStep::Io { on, op });
+        }
+
         if is_partial_block {
             let on = unless_own_unit(call.attached, &self.current()?.destination);
             self.phase = CopyPhase::ReadPartialBlock(bufs);
@@ -413,7 +474,9 @@ impl CopyJob {
         let from = segment_offset(&source, s.source_lba, from_offset, len)?;
         let to = segment_offset(&destination, s.destination_lba, to_offset, len)?;
         let backward = Arc::ptr_eq(&source, &destination) && from < to && to < from + len;
-        Ok(ResolvedSegment { source, destination, from, to, len, backward })
+        let shareable = shareable_part(&source, &destination, from, to, len).unwrap_or(0..0);
+
+        Ok(ResolvedSegment { source, destination, from, to, len, backward, shareable })
     }
 
     /// The LUN that a CSCD ID names.
@@ -434,6 +497,10 @@ impl CopyJob {
 
         Ok(Arc::clone(unit))
     }
+}
+
+fn is_unsupported(input: &TaskInput) -> bool {
+    matches!(input, TaskInput::Io { result: Err(error), .. } if error.kind == IoErrorKind::Unsupported)
 }
 
 /// The buffers of a successful operation. A failure ends the copy, with the device's sense code and the key COPY ABORTED.
