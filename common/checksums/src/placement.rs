@@ -68,7 +68,7 @@ impl Placement {
         decode_label::<Label>(offset, block).map(|label| label.checksums).filter(Placement::is_valid)
     }
 
-    /// Where the pool's write log is on this disk, if the label at `offset` is intact and belongs to this store.
+    /// Where the halves of the pool's write log are on this disk, if the label at `offset` is intact and belongs to this store.
     pub fn write_log(&self, offset: u64, block: &[u8]) -> Option<Vec<Range<u64>>> {
         #[derive(Deserialize)]
         struct Label {
@@ -85,7 +85,21 @@ impl Placement {
         let label = decode_label::<Label>(offset, block).filter(|label| label.checksums == *self)?;
         let bytes = |units: u64| units.saturating_mul(LABEL_UNIT_BYTES);
 
-        Some(label.areas.log.into_iter().map(|[_, start, end]| bytes(start)..bytes(end)).collect())
+        // The log's halves are used independently.
+        let size = label
+            .areas
+            .log
+            .iter()
+            .map(|[_, start, end]| end.saturating_sub(*start))
+            .fold(0, u64::saturating_add);
+        let halves = |[position, start, end]: [u64; 3]| {
+            let middle = bytes(start)
+                .saturating_add((bytes(size) / 2).saturating_sub(bytes(position)))
+                .min(bytes(end));
+            [bytes(start)..middle, middle..bytes(end)]
+        };
+
+        Some(label.areas.log.into_iter().flat_map(halves).filter(|range| !range.is_empty()).collect())
     }
 
     /// Whether a placement from a disk or a peer is usable.
@@ -135,5 +149,22 @@ impl Placement {
             }
         }
         1 << 62
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_log_is_split_at_its_half_and_belongs_to_its_store() {
+        let placement = Placement { id: 1, base_bytes: 1 << 30, extents: Vec::new() };
+        let label =
+            serde_json::json!({ "checksums": placement, "areas": { "log": [[0, 400, 404], [4, 500, 512]] } });
+        let block = encode_label(0, &label).unwrap();
+
+        let halves = [400..404, 500..504, 504..512].map(|units| units.start << 16..units.end << 16);
+        assert_eq!(placement.write_log(0, &block), Some(halves.to_vec()));
+        assert_eq!(Placement { id: 2, ..placement }.write_log(0, &block), None);
     }
 }

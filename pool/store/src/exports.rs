@@ -101,6 +101,7 @@ impl Exports {
         }
 
         // The target has stopped accepting their requests, so none remains after this.
+        thin.pool.interrupt_sharing();
         drain(thin.disks(), &restricted, MappedVolume::suspend);
         for device in &restricted {
             device.resume();

@@ -296,6 +296,9 @@ impl SpaceCounts {
         for volume in reserving_volumes(catalog) {
             let addition = additions.get(&volume.device).copied().unwrap_or(0);
             thin.pool.update_reservation(volume.device, |old| {
+                // Without a reservation, a host's copy may have shared chunks since they were counted.
+                self.wanted.borrow_mut().extend(old.is_none().then_some(volume.device));
+
                 let old = old.unwrap_or_default();
                 let size = chunks(thin, volume);
                 Some(Reservation { blocks: size.min(old.blocks + addition), size, ..old })

@@ -168,6 +168,13 @@ impl Pool {
         self.write().skip_commit()
     }
 
+    /// Refuses the rest of each [`block::Op::Share`] whose source was looked up before, because its user may have lost access to that.
+    pub fn interrupt_sharing(&self) {
+        let epoch = &mut self.write().sharing_epoch;
+
+        *epoch = epoch.wrapping_add(1);
+    }
+
     /// The number of freed ranges that wait for [`Pool::discard_freed`].
     pub fn pending_discards(&self) -> usize {
         self.read().discards.len()

@@ -10,6 +10,7 @@ use block::{
 
 use crate::thin::channel::{ChannelState, ExternalOrigin};
 use crate::thin::pool::Pool;
+use crate::thin::state::sharing::ShareSource;
 
 /// The block device of one thin volume in a pool.
 #[derive(Debug)]
@@ -105,8 +106,9 @@ impl BlockDevice for ThinVolume {
 
     fn share_id(&self) -> Option<ShareId> {
         let can_share = self.origin.is_none() && self.pool.has_partial_blocks();
+        let source = ShareSource { volume: self.volume, epoch: self.pool.read().sharing_epoch };
 
-        can_share.then(|| ShareId { store: Arc::as_ptr(&self.pool).addr(), volume: self.volume })
+        can_share.then(|| ShareId { store: Arc::as_ptr(&self.pool).addr(), volume: source.pack() })
     }
 
     /// Does nothing, because this device never changes size.

@@ -39,7 +39,7 @@ use crate::thin::layout::BlockKind;
 use crate::thin::log::Mutation;
 use crate::thin::pool::{InFlightCounts, Pool};
 use crate::thin::state::PendingMapping;
-use crate::thin::state::sharing::SharedRange;
+use crate::thin::state::sharing::{ShareSource, SharedRange};
 use crate::thin::step::WaitReason;
 
 /// A device outside the pool that supplies the contents of a volume's unmapped blocks. It is never written, and must not change.
@@ -349,7 +349,9 @@ impl ChannelState {
             Op::Discard if covers_whole_block => self.queue_job(split, unmap),
             Op::Discard => {}
             Op::Share { volume, offset } => {
+                let ShareSource { volume, epoch } = ShareSource::unpack(volume);
                 let rest = SharedRange {
+                    epoch,
                     source: (volume, offset / chunk),
                     destination: (self.volume, start / chunk),
                     blocks: (end - start) / chunk,

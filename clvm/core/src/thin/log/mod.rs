@@ -50,6 +50,7 @@
 //! 20. It waits for the writes that are changing the mappings or the subblocks of either range.
 //! 21. It completes after its commit, which drains the writes that were in flight to the source.
 //! 22. Until then, writes to its blocks wait, because a record could name a base that the last commit lacks.
+//! 23. They also wait for the patches that a flush has begun in that time, whose records would otherwise supersede theirs.
 
 pub(crate) mod format;
 #[cfg(feature = "fuzzing")]
@@ -103,6 +104,7 @@ pub(crate) enum Mutation {
     AcknowledgeVolatileSharing,
     ShareWithoutDrain,
     WriteBeforeSharingCommit,
+    ReplaceClaimedBlock,
 }
 
 #[cfg(test)]

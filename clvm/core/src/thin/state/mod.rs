@@ -156,6 +156,8 @@ pub(crate) struct PoolState {
     pub zeroed: ZeroedBlocks,
     pub claims: Claims,
     pub bases: Bases,
+    /// See [`sharing::ShareSource`].
+    pub sharing_epoch: u8,
     /// The data blocks that are being filled and will then be mapped.
     reserved: HashSet<u64>,
     /// The volume blocks that are getting a new data block.
@@ -236,6 +238,7 @@ impl PoolState {
             lost: LostWrites::default(),
             zeroed: ZeroedBlocks::default(),
             claims: Claims::default(),
+            sharing_epoch: 0,
             reserved: HashSet::new(),
             provisioning: HashSet::new(),
             current: Transaction::default(),
@@ -427,6 +430,9 @@ impl PoolState {
         }
         if old.is_some_and(|data| self.has_uncommitted_sharing(data)) {
             return Err(WaitReason::Commit);
+        }
+        if old.is_some_and(|data| self.claims.has_write(data)) && !Mutation::ReplaceClaimedBlock.is_active() {
+            return Err(WaitReason::Wakeup);
         }
 
         let is_admitted = self.allocator.admits(volume, self.free_blocks());

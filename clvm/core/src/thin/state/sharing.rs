@@ -10,12 +10,30 @@ use crate::thin::step::{StepResult, WaitReason};
 
 /// The maximum number of blocks in one step.
 const STEP_BLOCKS: u64 = 64;
-/// A step changes at most four leaves and their paths, which takes less metadata than this many scattered mappings.
+/// A step usually takes less metadata than this many scattered mappings.
 const STEP_COST_MAPPINGS: u64 = 8;
 const REFUSED: WaitReason = WaitReason::Failed(IoErrorKind::Unsupported);
 
 /// The first block of a range: its volume, and its number there.
 type VolumeBlock = (u32, u64);
+
+/// A volume as the source of a request. The request passes only its destination's gate, so it ends with the pool's sharing epoch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ShareSource {
+    pub volume: u32,
+    pub epoch: u8,
+}
+
+impl ShareSource {
+    /// Returns the [`block::ShareId::volume`]. A device ID has 24 bits.
+    pub fn pack(self) -> u32 {
+        self.volume << 8 | u32::from(self.epoch)
+    }
+
+    pub fn unpack(number: u32) -> ShareSource {
+        ShareSource { volume: number >> 8, epoch: number as u8 }
+    }
+}
 
 /// The blocks that are yet to be shared.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +41,7 @@ pub(crate) struct SharedRange {
     pub source: VolumeBlock,
     pub destination: VolumeBlock,
     pub blocks: u64,
+    pub epoch: u8,
 }
 
 impl SharedRange {
@@ -33,6 +52,7 @@ impl SharedRange {
             source: advance(self.source),
             destination: advance(self.destination),
             blocks: self.blocks - done,
+            ..self
         }
     }
 }
@@ -45,7 +65,11 @@ impl PoolState {
     }
 
     /// The caller copies the data instead if this is false.
-    fn may_share(&self, SharedRange { source, destination, blocks }: SharedRange) -> StepResult<bool> {
+    fn may_share(&self, SharedRange { source, destination, blocks, epoch }: SharedRange) -> StepResult<bool> {
+        if epoch != self.sharing_epoch {
+            return Ok(false);
+        }
+
         for (volume, _) in [source, destination] {
             // A reservation counts on its volume owning the blocks that it has written.
             let has_reservation = self.allocator.reservations.contains_key(&volume);
@@ -87,6 +111,9 @@ impl PoolState {
         let (volume, first) = range.destination;
         self.update_metadata(Purpose::Ordinary, |update| {
             update.share(range.source, range.destination, &mappings)
+        })
+        .map_err(|reason| {
+            if reason == WaitReason::Failed(IoErrorKind::NoSpace) { REFUSED } else { reason }
         })?;
 
         self.current.changed.insert(volume);

@@ -17,6 +17,7 @@ use world::disk::{CrashPolicy, FlushToken, InFlightPolicy, Oracle, ReadToken, Wr
 use world::{FaultConfig, FaultDevice};
 
 use super::*;
+use crate::thin::state::sharing::ShareSource;
 use crate::thin::{DataIo, PoolMessage, Replay, ReplayIo, ThinVolume, WriteLog};
 
 pub(super) const BLOCK: u64 = 4096;
@@ -433,7 +434,11 @@ impl Workload {
         let (Some(source), Some(destination)) = (pick(), pick()) else { return };
         self.settle(host);
 
-        let request = Request::new(Op::Share { volume: source, offset: 0 }, 0, SIZE);
+        let request = Request::new(
+            Op::Share { volume: ShareSource { volume: source, epoch: 0 }.pack(), offset: 0 },
+            0,
+            SIZE,
+        );
         match host.run_request(&*self.volumes[&destination].1[0], request).result {
             Ok(()) => self.volumes.get_mut(&destination).unwrap().0 = self.volumes[&source].0.clone(),
             Err(error) => assert_eq!(error.kind, block::IoErrorKind::Unsupported),

@@ -10,6 +10,7 @@ use super::host::*;
 use super::scenario::*;
 use super::*;
 use crate::thin::log::Mutation;
+use crate::thin::state::sharing::ShareSource;
 use crate::thin::{PoolMessage, Reservation};
 
 /// The source of the copies. Their destination is the scenario's volume.
@@ -26,7 +27,11 @@ fn new_scenario() -> Scenario {
 }
 
 fn share(from: u64, to: u64, len: u64) -> Request {
-    Request::new(Op::Share { volume: SOURCE, offset: from }, to, len)
+    share_from(SOURCE, from, to, len)
+}
+
+fn share_from(volume: u32, from: u64, to: u64, len: u64) -> Request {
+    Request::new(Op::Share { volume: ShareSource { volume, epoch: 0 }.pack(), offset: from }, to, len)
 }
 
 impl Scenario {
@@ -72,7 +77,7 @@ fn copy_takes_no_space_and_both_sides_stay_independent() {
 fn copy_within_a_volume_is_independent_of_its_source() {
     let scenario = new_scenario();
     scenario.run(write(0, 1, CHUNK));
-    scenario.run(Request::new(Op::Share { volume: 1, offset: 0 }, CHUNK, CHUNK));
+    scenario.run(share_from(1, 0, CHUNK, CHUNK));
 
     scenario.run(write(0, 2, 4096));
     assert_eq!([0, CHUNK].map(|offset| scenario.read(offset)), [2, 1]);
@@ -82,8 +87,8 @@ fn copy_within_a_volume_is_independent_of_its_source() {
 fn sharing_is_refused_where_it_would_be_wrong() {
     let scenario = new_scenario();
     assert!(scenario.is_refused(share(4096, 0, CHUNK)));
-    assert!(scenario.is_refused(Request::new(Op::Share { volume: 7, offset: 0 }, 0, CHUNK)));
-    assert!(scenario.is_refused(Request::new(Op::Share { volume: 1, offset: CHUNK }, 0, 2 * CHUNK)));
+    assert!(scenario.is_refused(share_from(7, 0, 0, CHUNK)));
+    assert!(scenario.is_refused(share_from(1, CHUNK, 0, 2 * CHUNK)));
 
     scenario.pool.update_reservation(SOURCE, |_| Some(Reservation::default()));
     assert!(scenario.is_refused(share(0, 0, CHUNK)));
@@ -158,4 +163,42 @@ fn write_to_a_shared_block_waits_for_the_commit() {
         scenario.write_source(write(4096, 3, 4096));
         assert_ne!(scenario.read(4096), 3, "wrong data");
     });
+}
+
+#[test]
+fn block_is_not_replaced_while_a_flush_logs_its_patch() {
+    check_rule_in(new_scenario, Mutation::ReplaceClaimedBlock, |scenario| {
+        scenario.write_source(write(0, 1, 4096));
+        let source = scenario.source();
+
+        let commit =
+            scenario.host.metadata.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Stall));
+        scenario.start(0, share(0, 0, CHUNK));
+        let delay = Fault::whole_device(FaultScope::Writes, FaultEffect::Delay(Duration::from_secs(1)));
+        scenario.host.data.inject(delay.within(scenario.host.log.clone()).times(1));
+        scenario.host.submit(&*source, Request::flush());
+        scenario.host.run_for_a_while();
+        scenario.host.metadata.clear(commit);
+        scenario.host.run_for_a_while();
+
+        // The late patch must not be taken for a patch of this write.
+        scenario.host.run_request(&*source, write(0, 2, 4096)).result.unwrap();
+        (0..20).for_each(|_| scenario.host.run_for_a_while());
+
+        let logged = scenario.pool.write().log_mut().subblocks.find(SOURCE, 0).unwrap();
+        assert!(!logged.in_place.is_empty(), "wrong data");
+    });
+}
+
+#[test]
+fn revocation_ends_a_copy_that_is_waiting() {
+    let scenario = new_scenario();
+    let source = scenario.source();
+    scenario.delay_data(Duration::from_secs(1));
+    scenario.host.submit(&*source, write(0, 1, 4096));
+    scenario.start(0, share(0, 0, CHUNK));
+
+    scenario.pool.interrupt_sharing();
+    (0..20).for_each(|_| scenario.host.run_for_a_while());
+    assert_eq!((scenario.completed(), scenario.read(0)), (1, 0));
 }

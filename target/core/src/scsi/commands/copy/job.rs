@@ -8,7 +8,7 @@
 //!                                                                                        otherwise shared)
 //! ```
 //!
-//! A copy locks a range in only one LUN at a time, so two copies in opposite directions cannot deadlock. If a segment's source
+//! A copy waits for a lock only while it holds none, so two copies in opposite directions cannot deadlock. If a segment's source
 //! and destination overlap within one LUN, it is copied backward when that is needed to preserve the data.
 //!
 //! Between thin LUNs, a large aligned piece is first offered to the device, which may share its storage. That replaces the read and the write.
@@ -163,6 +163,8 @@ pub(super) struct CopyJob {
     total: u64,
     chunk: (u64, u64),
     range_guard: Option<CopyRangeGuard>,
+    /// While storage is being shared, the lock on the destination. `range_guard` is then the source's.
+    destination_guard: Option<CopyRangeGuard>,
     phase: CopyPhase,
     ended: bool,
 }
@@ -188,7 +190,7 @@ impl CommandJob for CopyJob {
                 // The segment number goes into the third and fourth bytes (SPC-4 5.16.7.4).
                 let segment = u32::try_from(self.segment_index).unwrap_or(u32::MAX) & 0xffff;
                 let sense = Sense { command_specific: Some(segment), ..sense };
-                self.range_guard = None;
+                self.unlock();
                 self.record_end(Some(sense));
 
                 Err(sense.into())
@@ -213,6 +215,7 @@ impl CopyJob {
             total: 0,
             chunk: (0, 0),
             range_guard: None,
+            destination_guard: None,
             phase: CopyPhase::Next,
             ended: false,
         }
@@ -240,15 +243,10 @@ impl CopyJob {
                 let block = completed_buffers(input)?;
                 self.overlay(call, &bufs, &block)
             }
-            CopyPhase::Share if is_unsupported(&input) => {
-                self.range_guard = None;
-                self.plan = self.plan.take().map(|plan| ResolvedSegment { shareable: 0..0, ..plan });
-
-                self.next(call)
-            }
+            CopyPhase::Share if is_unsupported(&input) => self.copy_instead(call),
             CopyPhase::Write | CopyPhase::Share => {
                 completed_buffers(input)?;
-                self.range_guard = None;
+                self.unlock();
                 self.done += self.chunk.1;
                 self.total += self.chunk.1;
                 self.copy_manager.lock().copies.progress(self.record, self.segment_index, self.total);
@@ -273,6 +271,11 @@ impl CopyJob {
                 check_access(call, &plan.source, false)?;
                 check_access(call, &plan.destination, true)?;
                 self.chunk = plan.next_chunk(self.done);
+
+                if plan.shares(self.done) {
+                    self.plan = Some(plan);
+                    return self.lock_destination(call, Bufs::new());
+                }
 
                 let range = covering_blocks(&plan.source, plan.from + self.chunk.0, self.chunk.1);
                 let unit = Arc::clone(&plan.source);
@@ -308,6 +311,11 @@ impl CopyJob {
         held
     }
 
+    fn unlock(&mut self) {
+        self.range_guard = None;
+        self.destination_guard = None;
+    }
+
     fn granted(&self) -> bool {
         self.range_guard.as_ref().is_some_and(|h| h.unit.ranges.granted(h.ticket))
     }
@@ -320,12 +328,6 @@ impl CopyJob {
     fn read(&mut self, call: &CommandContext<'_>) -> Result<TaskStep, Sense> {
         if !self.granted() {
             return self.wait(CopyPhase::Source);
-        }
-
-        // The lock has waited for the source's earlier writes.
-        if self.current()?.shares(self.chunk.0) {
-            self.range_guard = None;
-            return self.lock_destination(call, Bufs::new());
         }
 
         let plan = self.current()?;
@@ -370,7 +372,7 @@ impl CopyJob {
         Ok((range, range.end - range.start != len))
     }
 
-    fn lock_destination(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
+    fn lock_destination(&mut self, call: &mut CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
         let (range, is_partial_block) = self.destination_range()?;
         let unit = Arc::clone(&self.current()?.destination);
         let access =
@@ -382,20 +384,14 @@ impl CopyJob {
         }
     }
 
-    fn write(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
+    fn write(&mut self, call: &mut CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
         if !self.granted() {
             return self.wait(CopyPhase::Destination(bufs));
         }
 
         let (range, is_partial_block) = self.destination_range()?;
-        let plan = self.current()?;
-        if plan.shares(self.chunk.0) {
-            let (source, source_offset) = (Arc::clone(&plan.source), plan.from + self.chunk.0);
-            let op = IoOp::Share { offset: range.start, len: self.chunk.1, source, source_offset };
-            let on = unless_own_unit(call.attached, &plan.destination);
-
-            self.phase = CopyPhase::Share;
-            return Ok(TaskStep::Io { on, op });
+        if self.current()?.shares(self.chunk.0) {
+            return self.share(call);
         }
 
         if is_partial_block {
@@ -406,6 +402,32 @@ impl CopyJob {
         }
 
         self.write_to(call, range.start, bufs)
+    }
+
+    /// Shares the piece, whose destination is locked. Waiting for the source too could deadlock, so a busy one is copied.
+    fn share(&mut self, call: &mut CommandContext<'_>) -> Result<TaskStep, Sense> {
+        let plan = self.current()?;
+        let (start, len) = self.chunk;
+        let (source, source_offset) = (Arc::clone(&plan.source), plan.from + start);
+        let on = unless_own_unit(call.attached, &plan.destination);
+        let op = IoOp::Share { offset: plan.to + start, len, source: Arc::clone(&source), source_offset };
+
+        self.destination_guard = self.range_guard.take();
+        let range = covering_blocks(&source, source_offset, len);
+        if !self.lock_range(call, source, range, RangeAccess::Read(call.nexus_id())) {
+            return self.copy_instead(call);
+        }
+
+        self.phase = CopyPhase::Share;
+        Ok(TaskStep::Io { on, op })
+    }
+
+    /// Continues the segment without sharing.
+    fn copy_instead(&mut self, call: &mut CommandContext<'_>) -> Result<TaskStep, Sense> {
+        self.unlock();
+        self.plan = self.plan.take().map(|plan| ResolvedSegment { shareable: 0..0, ..plan });
+
+        self.next(call)
     }
 
     fn write_to(&mut self, call: &CommandContext<'_>, offset: u64, bufs: Bufs) -> Result<TaskStep, Sense> {
