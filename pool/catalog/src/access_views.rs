@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::api::{AccessRecords, HostSession, HostView};
+use crate::mapping_index::MappingIndex;
 use crate::{Catalog, Grant, Host};
 
 impl Catalog {
@@ -26,6 +27,7 @@ impl Catalog {
 
     /// The hosts that the caller may see. `sessions` are the initiators that are logged in to `pool`.
     pub fn host_views(&self, pool: &str, sessions: &BTreeSet<String>, grant: &Grant) -> Vec<HostView> {
+        let mappings = MappingIndex::of(self);
         let session =
             |initiator: &String| HostSession { pool: pool.to_owned(), initiator: initiator.clone() };
         let view = |(name, host): (&String, &Host)| HostView {
@@ -35,8 +37,9 @@ impl Catalog {
             chap: host.secret.is_some(),
             has_old_secret: self.old_secrets(name).next().is_some(),
             pools: vec![pool.to_owned()],
-            volumes: self
+            volumes: mappings
                 .volumes_of(name, host)
+                .into_iter()
                 .filter(|(volume, _)| grant.covers(volume))
                 .map(|(volume, _)| format!("{pool}/{volume}"))
                 .collect(),

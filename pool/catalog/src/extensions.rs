@@ -19,7 +19,8 @@ const VERSION: u64 = 1;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Extension {
-    /// A CHAP secret that stays valid during a planned rotation.
+    /// A CHAP secret that stays valid during a planned rotation. It must remain the first variant; see
+    /// [`Catalog::old_secrets`](crate::Catalog::old_secrets).
     OldSecret {
         /// The host.
         host: String,

@@ -20,6 +20,7 @@ mod extensions;
 mod fuzz;
 mod labels;
 mod luns;
+mod mapping_index;
 mod mappings;
 mod mirror_edits;
 mod mirror_role;

@@ -11,6 +11,7 @@ use base::limits::LUNS_PER_TARGET_MAX;
 use base::shell_command;
 
 use crate::api::LunRelease;
+use crate::mapping_index::MappingIndex;
 use crate::transaction::Planner;
 use crate::{Catalog, Change, ErrorKind, Host, LunBinding, PORTABLE_LUN_MAX, PoolResult, Volume, names};
 
@@ -24,11 +25,35 @@ impl Catalog {
 
     /// The LUNs that an initiator no longer sees, but for which it may still have a device.
     pub fn stale_luns(&self, initiator: &str) -> BTreeSet<u16> {
+        self.stale_luns_with(initiator, |name, host| self.volumes_of(name, host).collect())
+    }
+
+    /// The initiators that are selected and have stale LUNs, each with those LUNs.
+    pub fn list_stale_luns(&self, is_selected: impl Fn(&str) -> bool) -> Vec<(String, BTreeSet<u16>)> {
+        let mappings = MappingIndex::of(self);
+        let mut list = Vec::new();
+
+        for initiator in self.bindings.keys().filter(|initiator| is_selected(initiator)) {
+            let luns = self.stale_luns_with(initiator, |name, host| mappings.volumes_of(name, host));
+            if !luns.is_empty() {
+                list.push((initiator.clone(), luns));
+            }
+        }
+
+        list
+    }
+
+    fn stale_luns_with<'a>(
+        &'a self,
+        initiator: &str,
+        volumes_of: impl FnOnce(&'a str, &'a Host) -> Vec<(&'a String, &'a Volume)>,
+    ) -> BTreeSet<u16> {
         let mut luns: BTreeSet<u16> =
             self.bindings.get(initiator).into_iter().flat_map(BTreeMap::keys).copied().collect();
 
         if let Some((name, host)) = self.host_of(initiator) {
-            for lun in self.units().flat_map(|(_, volume)| volume.luns_for(name, host)) {
+            for lun in volumes_of(name, host).into_iter().flat_map(|(_, volume)| volume.luns_for(name, host))
+            {
                 luns.remove(&lun);
             }
         }

@@ -14,7 +14,11 @@ impl Catalog {
     pub fn old_secrets<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Secret> {
         let current = self.hosts.get(name).and_then(|host| host.secret.as_ref());
 
-        self.extensions.iter().filter_map(move |extension| match extension {
+        // Old secrets sort first, so the record that each volume has is not visited for each host.
+        let records =
+            self.extensions.iter().take_while(|record| matches!(record, Extension::OldSecret { .. }));
+
+        records.filter_map(move |extension| match extension {
             Extension::OldSecret { host, secret, successor }
                 if host == name && Some(successor) == current =>
             {

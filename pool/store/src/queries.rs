@@ -236,24 +236,17 @@ impl Views<'_> {
     fn stale_luns(&self, page: &PageRequest, grant: &Grant) -> PoolResult<Page<StaleLuns>> {
         // Each Kubernetes node polls for its own initiator, so the others are skipped before the expensive part.
         let search = page.search.as_deref().unwrap_or_default();
-        let is_visible = |initiator: &&String| {
-            grant.covers(self.storage.catalog().host_of(initiator).map_or("", |(host, _)| host))
-        };
-        let initiators = self
-            .storage
-            .catalog()
-            .bindings
-            .keys()
-            .filter(|initiator| initiator.contains(search))
-            .filter(is_visible);
-        let records =
-            initiators.map(|initiator| (initiator.clone(), self.storage.catalog().stale_luns(initiator)));
+        let catalog = self.storage.catalog();
+        let records = catalog.list_stale_luns(|initiator| {
+            initiator.contains(search)
+                && grant.covers(catalog.host_of(initiator).map_or("", |(host, _)| host))
+        });
 
-        Page::select(records.filter(|(_, luns)| !luns.is_empty()), page, |initiator, luns| {
+        Page::select(records.into_iter(), page, |initiator, luns| {
             Ok(StaleLuns {
                 pool: self.storage.layout().name().to_owned(),
                 initiator: initiator.to_owned(),
-                host: self.storage.catalog().host_of(initiator).map(|(name, _)| name.clone()),
+                host: catalog.host_of(initiator).map(|(name, _)| name.clone()),
                 luns,
                 sequence: self.storage.sequence(),
             })

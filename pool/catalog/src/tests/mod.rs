@@ -1,6 +1,7 @@
 //! Tests of the catalog's rules and its stored format.
 
 mod directory;
+mod host_views;
 mod revisions;
 mod rotation;
 mod sectors;
