@@ -104,9 +104,13 @@ impl IntoResponse for ApiError {
 
 pub fn json(content: &impl Serialize) -> Response {
     match serde_json::to_vec(content) {
-        Ok(bytes) => ([(header::CONTENT_TYPE, "application/json")], bytes).into_response(),
+        Ok(bytes) => json_text(bytes),
         Err(e) => (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()).into_response(),
     }
+}
+
+pub fn json_text(bytes: Vec<u8>) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], bytes).into_response()
 }
 
 /// The maximum size of the body of a request for `path`.

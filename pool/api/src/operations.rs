@@ -21,8 +21,6 @@ control::operations! {
     ListRemotePools = "pool.list_remote": () => PoolResult<RemotePools>;
     /// Lists the unreplicated pools that other nodes have announced, if no other pool has their name. A [`PoolRequest`] can use it.
     ListForeignPools = "pool.list_foreign": () => PoolResult<Vec<ForeignPool>>;
-    /// Sends a command to the node that serves a pool.
-    SendCommand = "pool.command": PoolRequest => PoolResult<Value>;
     /// Returns whether the replicated state is the authority for hosts and tokens.
     HasDirectory = "pool.has_directory": () => PoolResult<bool>;
     /// Changes a host or token in the replicated state.
@@ -47,6 +45,24 @@ control::operations! {
     FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
     ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
+}
+
+/// Sends a command to the node that serves a pool.
+#[derive(Debug)]
+pub enum SendCommand {}
+
+impl control::Operation for SendCommand {
+    const NAME: &'static str = "pool.command";
+    type Request = PoolRequest;
+    type Reply = PoolResult<Value>;
+
+    /// Moves a successful reply. Deserializing it would copy every field of a long list.
+    fn decode_reply(mut reply: Value) -> serde_json::Result<PoolResult<Value>> {
+        match reply.get_mut("Ok") {
+            Some(content) => Ok(Ok(content.take())),
+            None => serde_json::from_value(reply),
+        }
+    }
 }
 
 /// A backup or restore.
@@ -324,5 +340,24 @@ impl std::fmt::Display for CopyState {
             CopyState::Stale => "a stale copy, which lacks later writes",
             CopyState::Incomplete => "an incomplete copy",
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pool_catalog::ErrorKind;
+    use runtime::control::Operation;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn command_reply_survives_the_control_socket() {
+        for reply in [Ok(json!({ "items": [1, 2] })), Ok(Value::Null), Err(ErrorKind::NotFound.error("gone"))]
+        {
+            assert_eq!(SendCommand::decode_reply(json!(reply)).unwrap(), reply);
+        }
+
+        assert!(SendCommand::decode_reply(json!([])).is_err());
     }
 }

@@ -20,6 +20,7 @@ use pool_catalog::stream::TransferSession;
 use pool_catalog::{ErrorKind, PoolResult, Role};
 use runtime::control::{ControlRequest, Failure, Operation};
 use runtime::health;
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::config::{self, PoolConfig};
@@ -31,20 +32,12 @@ use crate::transfers::{PoolEndpoint, TransferCommands};
 use crate::worker::{PoolWorker, released, wait_for_reply};
 
 /// A pool's reply, by where it comes from.
+#[derive(Serialize)]
+#[serde(untagged)]
 enum RoutedReply {
     Local(Box<Reply>),
     /// The other node may run another release, so its reply reaches the client unchanged.
     Forwarded(Value),
-}
-
-impl RoutedReply {
-    fn into_json(self) -> PoolResult<Value> {
-        match self {
-            RoutedReply::Local(reply) => serde_json::to_value(reply)
-                .map_err(|e| ErrorKind::Storage.error(format!("cannot encode the reply: {e}"))),
-            RoutedReply::Forwarded(json) => Ok(json),
-        }
-    }
 }
 
 /// Starts and stops this node's pools, and routes commands to pools on any node.
@@ -239,7 +232,9 @@ impl PoolManager {
             ListRemotePools::NAME => request.serve::<ListRemotePools>(|(), _| Ok(self.remote_pools())),
             ListForeignPools::NAME => request.serve::<ListForeignPools>(|(), _| Ok(self.foreign_pools())),
             SendCommand::NAME => {
-                request.serve::<SendCommand>(|body, _| Ok(self.route(body).and_then(RoutedReply::into_json)))
+                // `serve` would need the reply as JSON, and would then copy all of it.
+                let reply: PoolResult<RoutedReply> = self.route(request.body()?);
+                serde_json::to_value(reply).map_err(|error| Failure::new(Failure::OTHER, error))
             }
             HasDirectory::NAME => request.serve::<HasDirectory>(|(), _| Ok(self.has_directory())),
             ChangeAccess::NAME => request.serve::<ChangeAccess>(|body, _| Ok(self.change_access(body))),

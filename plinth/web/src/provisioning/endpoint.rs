@@ -94,7 +94,8 @@ impl Parameter {
 }
 
 type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
-type Handler = Box<dyn Fn(&Call, Value) -> CallResult<Value> + Send + Sync>;
+/// Returns the reply as JSON text.
+type Handler = Box<dyn Fn(&Call, Value) -> CallResult<Vec<u8>> + Send + Sync>;
 
 pub struct Endpoint {
     pub method: Method,
@@ -160,7 +161,7 @@ impl Endpoint {
             })?;
             let reply = handler(call, body).map_err(Into::into)?;
 
-            Ok(serde_json::to_value(reply).map_err(|e| ErrorKind::Storage.error(e))?)
+            Ok(serde_json::to_vec(&reply).map_err(|e| ErrorKind::Storage.error(e))?)
         });
 
         let body_schema = (TypeId::of::<B>() != TypeId::of::<()>())

@@ -157,7 +157,7 @@ impl PendingCall {
         Ok(self.requester.caller.clone())
     }
 
-    fn perform(self) -> CallResult<Value> {
+    fn perform(self) -> CallResult<Vec<u8>> {
         let caller = self.authorize()?;
         let client = self.client(caller.clone());
         let PendingCall { endpoint, app, requester, parts, path, body } = self;
@@ -218,7 +218,7 @@ async fn serve(
     };
 
     match tokio::task::spawn_blocking(work).await.map_err(|e| ApiError::Unavailable(e.to_string()))? {
-        Ok(reply) => Ok(json(&reply)),
+        Ok(reply) => Ok(guard::json_text(reply)),
         Err(CallError::Overloaded) => Err(ApiError::Overloaded),
         Err(CallError::Failed(error)) => {
             if matches!(error.kind, ErrorKind::Login | ErrorKind::Forbidden) {
