@@ -59,7 +59,8 @@ export const ifSameVolumes = (target, volumes) =>
  * @returns {Promise<any>}
  */
 export async function request(method, target, body) {
-  const timeoutMs = method === 'GET' && ['overview', 'health', 'session'].includes(target) ? STATUS_TIMEOUT_MS : TIMEOUT_MS;
+  const isStatus = method === 'GET' && ['overview', 'health', 'session'].includes(target.split('?')[0]);
+  const timeoutMs = isStatus ? STATUS_TIMEOUT_MS : TIMEOUT_MS;
   const sentWith = csrf;
   const headers = { ...(csrf && { 'X-Plinth-Csrf': csrf }), ...(body && { 'Content-Type': 'application/json' }) };
 

@@ -115,6 +115,17 @@ function abandonRequests() {
 }
 
 let statusTimer = 0;
+/** The last draw that needed every LUN and logical volume. A large pool has thousands, so other pages poll without them. */
+let fullOverviewLastUsed = -Infinity;
+
+const needsFullOverview = () => fullOverviewLastUsed === drawCount;
+
+/** A page calls this while it draws, if it shows the overview's LUNs or logical volumes. */
+export function loadFullOverview() {
+  const wasUnused = fullOverviewLastUsed < drawCount - 1;
+  fullOverviewLastUsed = drawCount;
+  if (wasUnused) pollStatus();
+}
 
 /** Polls the overview, whose age decides whether the whole page is stale. */
 export async function pollStatus() {
@@ -123,9 +134,14 @@ export async function pollStatus() {
   if (!session || document.hidden) return;
 
   try {
+    const isBrief = !needsFullOverview();
+
     /** @type {Api.Overview} */
-    const overview = await request('GET', 'overview');
+    const overview = await request('GET', isBrief ? 'overview?brief=true' : 'overview');
     if (store.session !== session) return;
+
+    // `loadFullOverview` has started another request meanwhile, which continues the polling.
+    if (isBrief && needsFullOverview()) return;
 
     if (overview.at_ms !== store.overview?.at_ms) store.updatedAt = Date.now();
     Object.assign(store, { overview, failure: null });

@@ -12,6 +12,7 @@
 //! | `DELETE users/id/ID?version=VERSION` | | [`Distribution`] |
 //! | `GET ca`, `GET ca.crt` | | [`CertificateAuthority`], or only its PEM text |
 //! | `GET overview` | | [`Overview`] |
+//! | `GET overview?brief=true` | | [`Overview`] with empty lists in [`Target::units`] and [`VolumeGroup::volumes`] |
 //! | `GET history` | | [`History`] of the last hour, from memory |
 //! | `GET history?kind=pool&name=POOL&seconds=N` | | [`History`] of up to a week; also `kind=volume&name=POOL/VOLUME` |
 //! | `GET events` | | [`Events`] |

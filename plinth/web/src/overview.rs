@@ -92,6 +92,17 @@ pub fn of(snapshots: &[HostSnapshot]) -> Overview {
     overview
 }
 
+/// Empties the lists that have an entry for each volume of a pool. The levels and the problems still cover them.
+pub fn abridge(overview: &mut Overview) {
+    for target in &mut overview.targets {
+        target.units.clear();
+    }
+
+    for group in &mut overview.volume_groups {
+        group.volumes.clear();
+    }
+}
+
 fn add_host_overview(overview: &mut Overview, snapshot: &HostSnapshot) {
     let name = &snapshot.name;
     let known = overview.machines.iter().position(|host| host.name == *name);
@@ -371,7 +382,7 @@ pub fn fuzz(input: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::FileSystem;
+    use crate::api::{FileSystem, Target, Unit, Volume, VolumeGroup};
 
     fn overview(report: HostReport) -> Overview {
         of(&[HostSnapshot { name: "a".into(), role: HostRole::Standalone, report: Some(Ok(report)) }])
@@ -383,6 +394,19 @@ mod tests {
         let shown = overview(HostReport { degraded: degraded.clone(), ..HostReport::default() });
         assert_eq!(shown.problems.iter().map(|problem| problem.text.clone()).collect::<Vec<_>>(), degraded);
         assert_eq!(shown.level, HealthLevel::Warn);
+    }
+
+    #[test]
+    fn abridged_overview_has_no_volumes_but_keeps_their_problems() {
+        let target = Target { level: HealthLevel::Bad, units: vec![Unit::default()], ..Target::default() };
+        let group = VolumeGroup { volumes: vec![Volume::default()], ..VolumeGroup::default() };
+        let groups = vec![IdentifiedGroup { uuid: "uuid".into(), group }];
+
+        let mut shown = overview(HostReport { targets: vec![target], groups, ..HostReport::default() });
+        abridge(&mut shown);
+
+        assert!(shown.targets[0].units.is_empty() && shown.volume_groups[0].volumes.is_empty());
+        assert!(shown.problems.iter().any(|problem| problem.text.contains("is offline")));
     }
 
     #[test]

@@ -73,9 +73,14 @@ async fn authority_file(State(app): AppStateExtractor) -> RouteResult {
     Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], trust_anchors(app).await?.pem).into_response())
 }
 
-async fn overview(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
+async fn overview(State(app): AppStateExtractor, _: AuthenticatedUser, uri: Uri) -> Response {
     app.peers.register_viewer().await;
-    json(&api::Overview { jobs: app.cache.jobs.actions(), ..overview::of(&app.peers.snapshots()) })
+    let mut reply = api::Overview { jobs: app.cache.jobs.actions(), ..overview::of(&app.peers.snapshots()) };
+
+    if uri.query() == Some("brief=true") {
+        overview::abridge(&mut reply);
+    }
+    json(&reply)
 }
 
 async fn events(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {

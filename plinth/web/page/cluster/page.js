@@ -1,6 +1,7 @@
 // The cluster page: quorum, services, and the layers below the pools.
 
 import { Failure } from '../api.js';
+import { loadFullOverview } from '../poll.js';
 import { isStale, store } from '../store.js';
 import { byId, h } from '../ui/dom.js';
 import { mark, worst } from '../ui/marks.js';
@@ -65,4 +66,8 @@ function sections(overview) {
 }
 
 /** @returns {Page} */
-export const clusterPage = () => ({ title: 'Cluster', body: [verdict(), store.overview && sections(store.overview)] });
+export function clusterPage() {
+  loadFullOverview();
+
+  return { title: 'Cluster', body: [verdict(), store.overview && sections(store.overview)] };
+}
