@@ -82,3 +82,47 @@ pub fn children_time() -> Result<Duration> {
     let time = |t: libc::timeval| Duration::new(t.tv_sec as u64, t.tv_usec as u32 * 1000);
     Ok(time(usage.ru_utime) + time(usage.ru_stime))
 }
+
+/// CPU time of all descendants of this process: those that run, and those that were waited for.
+pub fn descendants_time() -> Result<Duration> {
+    let mut total = children_time()?;
+    let mut pending = children(std::process::id())?;
+
+    while let Some(pid) = pending.pop() {
+        // If the process has exited meanwhile, its time passes to its parent.
+        if let (Ok(own), Ok(reaped), Ok(children)) = (process_time(pid), reaped_time(pid), children(pid)) {
+            total += own + reaped;
+            pending.extend(children);
+        }
+    }
+
+    Ok(total)
+}
+
+fn children(pid: u32) -> Result<Vec<u32>> {
+    let mut children = Vec::new();
+
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let thread = thread?.path();
+        match fs::read_to_string(thread.join("children")) {
+            Ok(list) => children.extend(list.split_whitespace().map(str::parse::<u32>)),
+            Err(_) if !thread.exists() => {}
+            Err(error) => return Err(error).with_context(|| thread.display().to_string()),
+        }
+    }
+
+    Ok(children.into_iter().collect::<Result<_, _>>()?)
+}
+
+/// CPU time of the children that another process has waited for.
+fn reaped_time(pid: u32) -> Result<Duration> {
+    /// The position of `cutime` and `cstime` after the command name; see proc_pid_stat(5).
+    const FIRST_FIELD: usize = 13;
+    const TICK: Duration = Duration::from_millis(10);
+
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, fields) = stat.rsplit_once(')').context("no command name")?;
+    let ticks = fields.split_whitespace().skip(FIRST_FIELD).take(2).map(str::parse::<u32>);
+
+    Ok(TICK * ticks.sum::<Result<u32, _>>()?)
+}

@@ -18,6 +18,7 @@ mod cases;
 mod cluster;
 mod cpu;
 mod failover;
+mod features;
 mod gfs2;
 mod initiator;
 mod load_generator;
@@ -49,7 +50,7 @@ struct Arguments {
     #[arg(long, default_value = "/usr/sbin/tgtd")]
     tgtd: PathBuf,
     /// Path of the Plinth binary (default: `plinth` in this program's directory)
-    #[arg(long)]
+    #[arg(long, global = true)]
     plinth: Option<PathBuf>,
     /// Path of an earlier Plinth build to compare with
     #[arg(long)]
@@ -95,6 +96,9 @@ enum BenchCommand {
     /// Measure a director's CPU time per packet and per connection, compared with nftables, haproxy and a bare XDP forwarder (needs
     /// root)
     Lvs(lvs::LvsBenchArgs),
+    /// Time commands, the REST API, the web UI, CSI, the load balancer's commands and bulk transfers at two sizes, each beside a
+    /// baseline (needs root)
+    Features(features::FeatureBenchArgs),
     /// Run only the bare ring server
     #[command(hide = true)]
     Bare {
@@ -171,6 +175,9 @@ fn main() -> Result<()> {
 
     if let Some(BenchCommand::Failover(args)) = &arguments.command {
         return failover::run(args, dir.path());
+    }
+    if let Some(BenchCommand::Features(args)) = &arguments.command {
+        return features::run(args, &arguments.plinth_binary()?, dir.path());
     }
     if let Some(BenchCommand::Lvs(args)) = &arguments.command {
         return lvs::run(args, dir.path());

@@ -34,7 +34,7 @@ pub fn run(rounds: u32) -> Result<()> {
     let mut last = Duration::ZERO;
     for count in LV_COUNTS {
         let mut twin = Twin::new(&[2048])?;
-        let bytes = fill(&twin, count)?;
+        let bytes = fill_group(&twin, count)?;
         let times = rounds.max(1) * REPETITIONS;
         let mut report = [vec![], vec![]];
         let mut change = [vec![], vec![]];
@@ -80,7 +80,7 @@ fn time_command(twin: &mut Twin, is_plinth: bool, line: &str) -> Result<Duration
 }
 
 /// Creates a group of `count` LVs and returns the size of its metadata text in bytes.
-fn fill(twin: &Twin, count: u32) -> Result<usize> {
+pub fn fill_group(twin: &Twin, count: u32) -> Result<usize> {
     for line in ["pvcreate --metadatasize 16m P0", "vgcreate -s 64k vg P0"] {
         let output = twin.run_plinth(line);
         ensure!(output.ok(), "{line}: {}", output.diagnostics.join("\n"));

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
+pub use commits::fill_group;
 
 /// Options of the volume benchmark.
 #[derive(Clone, Debug, clap::Args)]
