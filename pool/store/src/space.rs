@@ -167,17 +167,31 @@ impl SpaceCounts {
 
     /// Continues the background counts. Returns whether more remain.
     pub fn count_step(&mut self, thin: &ThinDevices, catalog: &Catalog, now: u64) -> PoolResult<bool> {
-        let Some(mut counting) = self.take_next_count(thin, now) else { return Ok(false) };
-        let is_deleted = !catalog.devices().any(|device| device == counting.device);
-        if is_deleted {
-            return Ok(true);
+        let mut steps_left = STEPS_MAX;
+
+        while steps_left > 0 {
+            let Some(mut counting) = self.take_next_count(thin, now) else { return Ok(false) };
+            let is_deleted = !catalog.devices().any(|device| device == counting.device);
+            if is_deleted {
+                steps_left -= 1;
+                continue;
+            }
+
+            let steps_before = counting.count.steps;
+            if !self.continue_count(thin, &mut counting, steps_left)? {
+                self.current = Some(counting);
+                return Ok(true);
+            }
+
+            steps_left -= counting.count.steps - steps_before;
+            SpaceCounts::adjust_reservation(thin, catalog, &counting);
         }
 
-        if !self.continue_count(thin, &mut counting, STEPS_MAX)? {
-            self.current = Some(counting);
-            return Ok(true);
-        }
+        Ok(!self.wanted.borrow().is_empty())
+    }
 
+    /// Applies a complete count to its volume's reservation, if it has one.
+    fn adjust_reservation(thin: &ThinDevices, catalog: &Catalog, counting: &Counting) {
         if let Some(volume) = reserving_volumes(catalog).find(|volume| volume.device == counting.device) {
             // A discard may have freed chunks that were already counted.
             let update = |old: Reservation| {
@@ -187,8 +201,6 @@ impl SpaceCounts {
             };
             thin.pool.update_reservation(volume.device, |old| old.map(update));
         }
-
-        Ok(!self.wanted.borrow().is_empty())
     }
 
     /// Gives a pool that was just opened its reservations. Large volumes seem to share nothing until they have been counted.
