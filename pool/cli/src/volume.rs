@@ -364,7 +364,9 @@ fn show(session: &mut Session<'_, '_>, path: ObjectPath, system: Option<&str>) -
         (
             "Exclusive",
             joined(
-                volume.exclusive_bytes.map(|bytes| format!("{}, which deleting it frees", size::text(bytes))),
+                volume
+                    .exclusive_bytes
+                    .map(|bytes| format!("{}; deleting it frees at least that", size::text(bytes))),
             ),
         ),
         ("Reserved", joined(volume.reserved.then_some("all of its size"))),
