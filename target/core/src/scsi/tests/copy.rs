@@ -143,7 +143,7 @@ fn large_copy_between_thin_luns_is_offered_for_sharing_and_copied_if_refused() {
 
     let mut offered = |count, from, to| {
         rig.log.take();
-        copy(&rig, &mut at, &list(1, 3, &[cscd(1, 512)], &[blocks(0, 0, count, from, to)])).expect_good();
+        copy(&rig, &mut at, &list(0, 3, &[cscd(1, 512)], &[blocks(0, 0, count, from, to)])).expect_good();
 
         let ranges = rig.log.take().into_iter().filter(|line| line.starts_with("Share"));
         Vec::from_iter(ranges.map(|line| line.split(", source").next().unwrap().to_owned()))
