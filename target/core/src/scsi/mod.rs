@@ -27,6 +27,7 @@ mod fast_path;
 mod flush_errors;
 mod handler;
 mod inventory;
+mod io_op;
 mod lifecycle;
 mod limits;
 mod logical_unit;
@@ -45,10 +46,11 @@ mod unit_attention;
 pub mod reservation;
 
 pub use api::{
-    AbortScope, Attribute, Command, DataIn, InitiatorPort, IoOp, Nexus, NexusId, ScsiReply, Status,
-    StepContext, TargetPort, TaskInput, Waker,
+    AbortScope, Attribute, Command, DataIn, InitiatorPort, Nexus, NexusId, ScsiReply, Status, StepContext,
+    TargetPort, TaskInput, Waker,
 };
 pub use commands::command_name;
+pub use io_op::IoOp;
 
 pub use config::{ConfigError, IDENTITY_MAX, LuChange, LuConfig, LuKind, ModePage};
 pub use continuity::ContinuitySource;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use base::Mono;
 
-use crate::scsi::api::{AbortScope, IoOp, ScsiReply, StepContext};
+use crate::scsi::api::{AbortScope, ScsiReply, StepContext};
+use crate::scsi::io_op::IoOp;
 use crate::scsi::logical_unit::LogicalUnit;
 
 /// What a task needs the engine to do next.

@@ -4,10 +4,11 @@
 use base::limits::TRANSFER_BYTES_MAX;
 use block::Bufs;
 
-use crate::scsi::api::{DataIn, IoOp, ScsiReply, Status, TaskInput};
+use crate::scsi::api::{DataIn, ScsiReply, Status, TaskInput};
 use crate::scsi::buffers::truncate_bufs;
 use crate::scsi::cdb::{be16, be24, be32, be64, flag, u8_at};
 use crate::scsi::context::CommandContext;
+use crate::scsi::io_op::IoOp;
 use crate::scsi::logical_unit::LogicalUnit;
 use crate::scsi::range_lock::{ByteRange, RangeAccess};
 use crate::scsi::sense::{Asc, CommandError, Sense};

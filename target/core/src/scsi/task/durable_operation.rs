@@ -2,7 +2,8 @@
 
 use block::{IoError, IoErrorKind};
 
-use crate::scsi::api::{IoOp, TaskInput};
+use crate::scsi::api::TaskInput;
+use crate::scsi::io_op::IoOp;
 use crate::scsi::nexus::AttachedNexus;
 use crate::scsi::step::TaskStep;
 
