@@ -299,7 +299,14 @@ impl ChannelState {
         let chunk = self.pool.chunk_bytes;
 
         // With a log, each part of a FUA write makes itself durable.
-        let is_fua = op == Op::Write { fua: true } && self.log.is_none();
+        let is_fua = match op {
+            Op::Write { fua } => fua && self.log.is_none(),
+            // The commit drains the source's writes only after its own flush.
+            Op::Share { .. } => {
+                !Mutation::AcknowledgeVolatileSharing.is_active() && !Mutation::ShareWithoutFlush.is_active()
+            }
+            _ => false,
+        };
         let changes_data = match op {
             Op::Write { .. } => true,
             Op::WriteZeroes { .. } => !Mutation::AcknowledgeVolatileZeroes.is_active(),

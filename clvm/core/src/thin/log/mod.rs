@@ -48,7 +48,7 @@
 //!
 //! Sharing blocks between volumes has no record either. tests/sharing.rs breaks its rules:
 //! 20. It waits for the writes that are changing the mappings or the subblocks of either range.
-//! 21. It completes after its commit, which drains the writes that were in flight to the source.
+//! 21. It completes after its commit, which drains the writes that were in flight to the source, and after a flush of those.
 //! 22. Until then, writes to its blocks wait, because a record could name a base that the last commit lacks.
 //! 23. They also wait for the patches that a flush has begun in that time, whose records would otherwise supersede theirs.
 
@@ -103,6 +103,7 @@ pub(crate) enum Mutation {
     ShareChangingBlock,
     AcknowledgeVolatileSharing,
     ShareWithoutDrain,
+    ShareWithoutFlush,
     WriteBeforeSharingCommit,
     ReplaceClaimedBlock,
 }

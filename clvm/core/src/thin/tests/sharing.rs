@@ -100,35 +100,39 @@ fn sharing_is_refused_where_it_would_be_wrong() {
     assert!(old.is_refused(share(0, 0, CHUNK)));
 }
 
+/// Copies the first block while a slow write to this offset of its source is in flight. The copy must not change afterwards.
+fn race_with_source_write(scenario: &mut Scenario, offset: u64) {
+    let source = scenario.source();
+    scenario.delay_data(Duration::from_secs(1));
+    scenario.host.submit(&*source, write(offset, 2, 4096));
+
+    scenario.run(share(0, 0, CHUNK));
+    let copied = scenario.read(offset);
+    (0..20).for_each(|_| scenario.host.run_for_a_while());
+    assert_eq!(scenario.read(offset), copied, "wrong data");
+
+    drop(source);
+    scenario.lose_power();
+    assert_eq!(scenario.read(offset), copied, "wrong data");
+}
+
 #[test]
 fn sharing_waits_for_a_write_that_adds_subblocks() {
     check_rule_in(new_scenario, Mutation::ShareChangingBlock, |scenario| {
         scenario.write_source(write(0, 1, 4096));
-        let source = scenario.source();
-        scenario.delay_data(Duration::from_secs(1));
-        scenario.host.submit(&*source, write(4096, 2, 4096));
-
-        scenario.run(share(0, 0, CHUNK));
-        let copied = scenario.read(4096);
-        (0..20).for_each(|_| scenario.host.run_for_a_while());
-        assert_eq!(scenario.read(4096), copied, "wrong data");
+        race_with_source_write(scenario, 4096);
     });
 }
 
 #[test]
-fn sharing_drains_the_overwrites_of_its_source() {
-    check_rule_in(new_scenario, Mutation::ShareWithoutDrain, |scenario| {
-        scenario.write_source(write(0, 1, CHUNK));
-        scenario.commit();
-        let source = scenario.source();
-        scenario.delay_data(Duration::from_secs(1));
-        scenario.host.submit(&*source, write(0, 2, 4096));
-
-        scenario.run(share(0, 0, CHUNK));
-        let copied = scenario.read(0);
-        (0..20).for_each(|_| scenario.host.run_for_a_while());
-        assert_eq!(scenario.read(0), copied, "wrong data");
-    });
+fn sharing_drains_and_flushes_the_overwrites_of_its_source() {
+    for mutation in [Mutation::ShareWithoutDrain, Mutation::ShareWithoutFlush] {
+        check_rule_in(new_scenario, mutation, |scenario| {
+            scenario.write_source(write(0, 1, CHUNK));
+            scenario.commit();
+            race_with_source_write(scenario, 0);
+        });
+    }
 }
 
 #[test]
