@@ -124,7 +124,8 @@ impl DiskChecksums {
                 let device = open.device.with_access(access);
                 let mut channel = device.open(context)?;
                 if access == Access::Normal {
-                    channel = OffloadingChannel::new(device, channel, context);
+                    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+                    channel = OffloadingChannel::new(device, channel, cores, context);
                 }
 
                 channels.insert(

@@ -1,9 +1,9 @@
-//! Gives each disk with checksums its own thread for large writes, so that the disks of one resource use separate cores.
+//! Gives each disk with checksums its own thread for writes, so that the disks of one resource use separate cores.
 //!
-//! The thread computes the checksums and submits the data. Small requests stay on the resource's thread, because two wakeups cost more
-//! than their checksums. The state machine never relies on the order of requests that are in flight together.
+//! The thread computes the checksums and submits the data. A lone small write stays on the resource's thread, because two wakeups cost
+//! more than its checksum. The state machine never relies on the order of requests that are in flight together.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::io;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -13,6 +13,10 @@ use block::{BlockDevice, Channel, ChannelContext, CompletionHandler, Op, Request
 use reactor::ReactorThread;
 
 const LARGE_WRITE_BYTES: u64 = 128 << 10;
+/// With this many writes in flight, small ones share their wakeups.
+const BUSY_WRITES: u32 = 4;
+/// With fewer cores, the target and the network need the others.
+const SMALL_WRITE_CORES_MIN: usize = 4;
 const OPEN_TIMEOUT: Duration = Duration::from_millis(100);
 
 struct DiskThread {
@@ -54,7 +58,7 @@ impl Drop for DiskThread {
     }
 }
 
-/// A channel to `device` that starts the disk's thread for the first large write.
+/// A channel to `device` that starts the disk's thread for the first write that gains from it.
 pub(super) struct OffloadingChannel {
     me: Weak<OffloadingChannel>,
     device: Arc<dyn BlockDevice>,
@@ -62,18 +66,32 @@ pub(super) struct OffloadingChannel {
     /// `None` if the thread could not be started.
     thread: OnceCell<Option<DiskThread>>,
     local: Rc<dyn Channel>,
+    has_spare_cores: bool,
+    /// The writes in flight that have passed [`OffloadingChannel::is_candidate`].
+    writes: Cell<u32>,
 }
 
 impl OffloadingChannel {
-    /// `local` is the calling thread's channel to `device`.
-    pub fn new(device: Arc<dyn BlockDevice>, local: Rc<dyn Channel>, context: &ChannelContext) -> Rc<Self> {
+    /// `local` is the calling thread's channel to `device`. That thread and those that it starts may use this many `cores`.
+    pub fn new(
+        device: Arc<dyn BlockDevice>,
+        local: Rc<dyn Channel>,
+        cores: usize,
+        context: &ChannelContext,
+    ) -> Rc<Self> {
         Rc::new_cyclic(|me| OffloadingChannel {
             me: Weak::clone(me),
             device,
             context: context.clone(),
             thread: OnceCell::new(),
             local,
+            has_spare_cores: cores >= SMALL_WRITE_CORES_MIN,
+            writes: Cell::new(0),
         })
+    }
+
+    fn is_candidate(&self, request: &Request) -> bool {
+        matches!(request.op, Op::Write { .. }) && (self.has_spare_cores || request.len >= LARGE_WRITE_BYTES)
     }
 
     fn thread(&self) -> Option<&DiskThread> {
@@ -91,10 +109,15 @@ impl OffloadingChannel {
 
 impl Channel for OffloadingChannel {
     fn submit(&self, mut request: Request) {
-        let is_large_write = matches!(request.op, Op::Write { .. }) && request.len >= LARGE_WRITE_BYTES;
+        let Some(me) = self.is_candidate(&request).then(|| self.me.upgrade()).flatten() else {
+            return self.local.submit(request);
+        };
 
-        if is_large_write && let (Some(thread), Some(me)) = (self.thread(), self.me.upgrade()) {
-            request.push_frame(me, 0);
+        let is_worth_wakeups = request.len >= LARGE_WRITE_BYTES || self.writes.get() >= BUSY_WRITES;
+        self.writes.update(|writes| writes + 1);
+        request.push_frame(me, 0);
+
+        if is_worth_wakeups && let Some(thread) = self.thread() {
             thread.channel.submit(request);
         } else {
             self.local.submit(request);
@@ -105,6 +128,7 @@ impl Channel for OffloadingChannel {
 impl CompletionHandler for OffloadingChannel {
     fn complete(&self, _: u64, request: Request) {
         let result = request.result;
+        self.writes.update(|writes| writes - 1);
 
         request.complete(result);
     }
@@ -112,8 +136,6 @@ impl CompletionHandler for OffloadingChannel {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
     use block::{Buf, Bufs, MemoryDevice};
     use reactor::Ring;
 
@@ -128,22 +150,24 @@ mod tests {
         }
     }
 
-    #[test]
-    fn write_in_flight_keeps_the_channel_and_its_thread() {
-        let ring = Ring::new().unwrap();
+    fn open(ring: &Rc<Ring>, cores: usize) -> (Arc<dyn BlockDevice>, Rc<OffloadingChannel>) {
         let context = ring.channel_context();
         let device: Arc<dyn BlockDevice> = Arc::new(MemoryDevice::new(1 << 20, 512));
-        let channel = OffloadingChannel::new(Arc::clone(&device), device.open(&context).unwrap(), &context);
+        let local = device.open(&context).unwrap();
 
+        (Arc::clone(&device), OffloadingChannel::new(device, local, cores, &context))
+    }
+
+    fn write(channel: &OffloadingChannel, bytes: usize) -> Rc<Outcome> {
         let outcome = Rc::new(Outcome::default());
-        let mut write = Request::write(0, Bufs::from_iter([Buf::zeroed(1 << 20)]), false);
+        let mut write = Request::write(0, Bufs::from_iter([Buf::zeroed(bytes)]), false);
         write.push_frame(Rc::clone(&outcome) as _, 0);
+
         channel.submit(write);
+        outcome
+    }
 
-        let weak = Rc::downgrade(&channel);
-        drop(channel);
-        assert!(weak.upgrade().is_some());
-
+    fn wait(ring: &Rc<Ring>, outcome: &Outcome) {
         while outcome.0.get().is_none() {
             ring.submit_and_wait(reactor::clock::now() + Duration::from_millis(10)).unwrap();
             while ring.next_event().is_some() {}
@@ -151,6 +175,35 @@ mod tests {
         }
 
         assert_eq!(outcome.0.get(), Some(true));
+    }
+
+    #[test]
+    fn small_writes_use_the_thread_only_under_load_and_with_spare_cores() {
+        for (cores, depth, uses_thread) in [(8, BUSY_WRITES, false), (8, 32, true), (2, 32, false)] {
+            let ring = Ring::new().unwrap();
+            let (_, channel) = open(&ring, cores);
+
+            for _round in 0..3 {
+                for outcome in Vec::from_iter((0..depth).map(|_| write(&channel, 4096))) {
+                    wait(&ring, &outcome);
+                }
+            }
+
+            assert_eq!(channel.thread.get().is_some(), uses_thread, "{cores} cores, depth {depth}");
+        }
+    }
+
+    #[test]
+    fn write_in_flight_keeps_the_channel_and_its_thread() {
+        let ring = Ring::new().unwrap();
+        let (device, channel) = open(&ring, 2);
+        let outcome = write(&channel, 1 << 20);
+
+        let weak = Rc::downgrade(&channel);
+        drop(channel);
+        assert!(weak.upgrade().is_some());
+
+        wait(&ring, &outcome);
         assert!(weak.upgrade().is_none());
         assert_eq!(Arc::strong_count(&device), 1, "the thread has released the disk");
     }
