@@ -27,9 +27,15 @@ use crate::manager::world::{Mutation, World};
 
 #[test]
 fn services_survive_crashes_partitions_pauses_and_bad_agents_long_running() {
-    each_seed_and(200, &[1928, 6430, 6786, 7549, 8309, 9016, 9820], |seed| {
+    each_seed_and(30, &[1928, 6430, 6786, 7549, 8309, 9016, 9820], |seed| {
         World::random(seed, None).run_scenario();
     });
+}
+
+/// Only `cargo test-all` runs this, because the seeds with 16 nodes take minutes.
+#[test]
+fn services_survive_more_seeds_long_running() {
+    each_seed_and(170, &[], |seed| World::random(seed + 30, None).run_scenario());
 }
 
 #[test]
