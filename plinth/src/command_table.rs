@@ -96,8 +96,10 @@ pub static GROUPS: &[Group] = &[
         commands: &[
             subcommand_only("pool", "create and maintain storage pools", pool_cli::pool),
             subcommand_only("host", "manage the hosts that may use volumes", pool_cli::host),
-            subcommand_only("volume", "create, map, resize and clone volumes", pool_cli::volume),
+            subcommand_only("volume", "create, map, resize, clone and import volumes", pool_cli::volume),
             subcommand_only("snapshot", "take, schedule and roll back snapshots", pool_cli::snapshot),
+            subcommand_only("protection-group", "protect several volumes as one", pool_cli::group),
+            subcommand_only("trash", "list and purge deleted volumes and snapshots", pool_cli::trash),
             subcommand_only("share", "give several hosts one file system", pool_cli::share),
             subcommand_only("mirror", "keep copies of volumes at another site", pool_cli::mirror),
             subcommand_only("token", "manage the tokens of the REST API", pool_cli::token),

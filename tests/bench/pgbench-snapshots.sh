@@ -49,7 +49,7 @@ for round in $(seq "$rounds"); do
     done
     wait $!
 
-    on san1 "for second in $(seq -s ' ' 0 10 $((seconds - 1))); do plinth snapshot delete tank/db@s$round-\$second --yes; done; sleep 5" >/dev/null
+    on san1 "for second in $(seq -s ' ' 0 10 $((seconds - 1))); do plinth snapshot delete tank/db@s$round-\$second --purge --yes; done; sleep 5" >/dev/null
 done
 
 postgres pg_ctl -D /mnt/db stop >/dev/null

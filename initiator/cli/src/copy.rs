@@ -106,8 +106,8 @@ impl CopyArgs {
         let mut saved = start;
         let mut zero_bytes = 0;
 
-        while let Some(chunk) = reader.next().with_context(reading)? {
-            let len = chunk.len();
+        while let Some(chunk) = reader.read().with_context(reading)? {
+            let len = chunk.bytes();
             let chunk = hash_chunk(&mut hash, chunk);
             let zeroes = matches!(chunk, ContentChunk::Hole(_));
             zero_bytes += if zeroes { len } else { 0 };
@@ -182,8 +182,8 @@ pub fn checksum(of: &OpenEndpoint, size: u64, flow: IoOptions, progress: &Progre
     let mut hash = Sha256::default();
     let mut at = 0;
 
-    while let Some(chunk) = reader.next().with_context(reading)? {
-        at += chunk.len();
+    while let Some(chunk) = reader.read().with_context(reading)? {
+        at += chunk.bytes();
         hash_chunk(&mut hash, chunk);
         progress.at(at);
     }

@@ -10,8 +10,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use base::Root;
 use block::{BlockDevice, Registry};
 use clap::Args;
-use initiator_engine::Initiator;
+use initiator_core::scsi::{SenseKey, Status};
 use initiator_engine::api::{Account, ConnectParams, SessionLimits};
+use initiator_engine::{Initiator, RawCommand};
 use reactor::{FileDevice, FileOptions, ReactorThread};
 
 use super::identity::Identity;
@@ -22,6 +23,7 @@ use crate::ReactorDiagnosis;
 /// The initiator name to use if this host has none.
 const DEFAULT_INITIATOR_NAME: &str = "iqn.2026-11.org.plinth:tool";
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
+const INQUIRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of login attempts. It is small so that the command fails quickly.
 const LOGIN_ATTEMPTS: u32 = 3;
 
@@ -47,6 +49,22 @@ fn env_variable(name: &str) -> Option<String> {
 }
 
 impl LoginOptions {
+    /// The options for logging in as `initiator`, or else under this host's name.
+    pub fn new(initiator: Option<String>, replacement_timeout: u32) -> LoginOptions {
+        LoginOptions { initiator, replacement_timeout, ..LoginOptions::default() }
+    }
+
+    /// The name under which to log in.
+    pub fn initiator_name(&self, root: &Root) -> Result<String> {
+        if let Some(name) = &self.initiator {
+            return Ok(name.clone());
+        }
+
+        let names = initiator_engine::local::db::Database::new(root).initiator()?;
+        let own = names.and_then(|n| n.name.non_empty().map(str::to_owned));
+        Ok(own.unwrap_or_else(|| DEFAULT_INITIATOR_NAME.to_owned()))
+    }
+
     /// The initiator's and target's CHAP accounts for `url`. The environment variables are those of libiscsi.
     fn accounts(&self, url: &Url) -> Result<(Option<Account>, Option<Account>)> {
         let Some(user) = url.user.clone().or_else(|| env_variable("LIBISCSI_CHAP_USERNAME")) else {
@@ -71,14 +89,6 @@ impl LoginOptions {
     }
 
     fn connect_params(&self, url: &Url, root: &Root) -> Result<ConnectParams> {
-        let named = match &self.initiator {
-            Some(name) => Some(name.clone()),
-            None => {
-                let names = initiator_engine::local::db::Database::new(root).initiator()?;
-                names.and_then(|n| n.name.non_empty().map(str::to_owned))
-            }
-        };
-
         let (account, target_account) = self.accounts(url)?;
         let digest = if self.digests { "CRC32C" } else { "None" };
         let keys = [
@@ -104,11 +114,7 @@ impl LoginOptions {
                 initial_login_retry_max: LOGIN_ATTEMPTS,
                 ..SessionLimits::default()
             },
-            ..ConnectParams::new(
-                &url.host,
-                url.port,
-                named.unwrap_or_else(|| DEFAULT_INITIATOR_NAME.to_owned()),
-            )
+            ..ConnectParams::new(&url.host, url.port, self.initiator_name(root)?)
         })
     }
 }
@@ -252,6 +258,27 @@ impl LunSessions {
             is_zeroed: false,
             file: None,
         })
+    }
+
+    /// The WWID of a LUN, in the format of scsi_id, and its serial number, which is empty if it has none.
+    pub fn identify(&mut self, url: &Url) -> Result<(String, String)> {
+        const SERIAL_PAGE: u8 = 0x80;
+        const PAGE_HEADER_BYTES: usize = 4;
+
+        let wwid = self.open_logical_unit(url)?.identity.fingerprint.unwrap_or_default();
+        let sid = self.sessions[&(url.host.clone(), url.port, url.target.clone())];
+        let cdb = [0x12, 1, SERIAL_PAGE, 0, u8::MAX, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        let inquiry =
+            RawCommand { cdb, out: Vec::new(), data_in_len: u8::MAX.into(), limit: INQUIRY_TIMEOUT };
+
+        let reply = self.initiator()?.command(sid, url.lun, inquiry)?;
+        let serial = match (reply.status, reply.data.split_first_chunk::<PAGE_HEADER_BYTES>()) {
+            (Status::Good, Some(([.., len], rest))) => &rest[..rest.len().min((*len).into())],
+            _ if reply.sense.key == SenseKey::IllegalRequest => &[],
+            _ => bail!("{url}: cannot read the serial number"),
+        };
+
+        Ok((wwid, String::from_utf8_lossy(serial).trim_matches([' ', '\0']).to_owned()))
     }
 
     /// Opens a LUN or file for reading.

@@ -23,6 +23,14 @@ mod stream;
 mod url;
 mod verify;
 
+/// Reads LUNs, files and block devices for other commands.
+pub mod source {
+    pub use crate::endpoint::{LoginOptions, LunSessions, OpenEndpoint};
+    pub use crate::identity::Identity;
+    pub use crate::pipeline::{ContentChunk, IoPipeline, PipelinedReader};
+    pub use crate::url::{Url, UrlError, is_url};
+}
+
 use clap::{Parser, Subcommand};
 use endpoint::{LoginOptions, LunSessions};
 

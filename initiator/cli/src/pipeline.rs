@@ -1,7 +1,7 @@
 //! Sequential device I/O on one thread, with several requests in flight.
 //!
 //! ```text
-//!   PipelinedReader::next ◀─ in order ─ window of reads ◀── IoPipeline (the thread's ring) ──▶ writes in flight ◀─ PipelinedWriter::submit_write
+//!   PipelinedReader::read ◀─ in order ─ window of reads ◀── IoPipeline (the thread's ring) ──▶ writes in flight ◀─ PipelinedWriter::submit_write
 //! ```
 //!
 //! The reader and the writer each drive the shared ring while they wait, so reads continue while a write is pending.
@@ -72,7 +72,7 @@ pub enum ContentChunk {
 
 impl ContentChunk {
     /// The length in bytes.
-    pub fn len(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         match self {
             ContentChunk::Data(buf) => buf.len() as u64,
             ContentChunk::Hole(len) => *len,
@@ -124,7 +124,7 @@ impl PipelinedReader {
     }
 
     /// Returns the next chunk, or `None` at the end.
-    pub fn next(&mut self) -> Result<Option<ContentChunk>, IoError> {
+    pub fn read(&mut self) -> Result<Option<ContentChunk>, IoError> {
         loop {
             self.fill()?;
             self.collect_completions();

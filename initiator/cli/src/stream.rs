@@ -137,11 +137,11 @@ impl ReadArgs {
             .with_context(reading)?;
         let mut at = low;
 
-        while let Some(chunk) = reader.next().with_context(reading)? {
+        while let Some(chunk) = reader.read().with_context(reading)? {
             let first = start.max(at) - at;
-            let last = end.min(at + chunk.len()) - at;
+            let last = end.min(at + chunk.bytes()) - at;
             sink.write_range(&chunk, first, last).context("writing the output")?;
-            at += chunk.len();
+            at += chunk.bytes();
             progress.at(at.min(end).saturating_sub(start));
         }
 
@@ -267,7 +267,7 @@ fn pad_with_existing_data(
     let mut padded = Buf::zeroed((last + block) as usize);
 
     if let Some(ContentChunk::Data(old)) =
-        PipelinedReader::new(pipeline, &to.device, (at + last, at + last + block), 1)?.next()?
+        PipelinedReader::new(pipeline, &to.device, (at + last, at + last + block), 1)?.read()?
     {
         padded[last as usize..].copy_from_slice(&old);
     }

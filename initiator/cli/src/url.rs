@@ -46,6 +46,7 @@ impl fmt::Display for Url {
     }
 }
 
+/// Why a text is not the URL of a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}; expected iscsi://[user[%password]@]host[:port]/iqn.../lun")]
 pub struct UrlError {

@@ -129,12 +129,12 @@ impl<'a> ComparedDevice<'a> {
 
     /// The number of bytes available in the current chunk, or 0 at the end.
     fn available_bytes(&mut self) -> Result<u64> {
-        if self.used == self.chunk.len() {
-            let next = self.reader.next().with_context(|| format!("reading {}", self.name))?;
+        if self.used == self.chunk.bytes() {
+            let next = self.reader.read().with_context(|| format!("reading {}", self.name))?;
             self.chunk = next.unwrap_or(ContentChunk::Hole(0));
             self.used = 0;
         }
-        Ok(self.chunk.len() - self.used)
+        Ok(self.chunk.bytes() - self.used)
     }
 
     /// Takes the next `len` bytes, which must be available. `None` means that they are a hole.

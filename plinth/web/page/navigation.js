@@ -7,6 +7,7 @@ import { alertsPage } from './pages/alerts.js';
 import { auditPage } from './pages/audit.js';
 import { dashboardPage } from './pages/dashboard.js';
 import { disksPage } from './pages/disks.js';
+import { groupsPage } from './pages/groups.js';
 import { hostsPage } from './pages/hosts.js';
 import { jobsPage } from './pages/jobs.js';
 import { mirrorsPage } from './pages/mirrors.js';
@@ -17,6 +18,7 @@ import { settingsPage } from './pages/settings.js';
 import { sharesPage } from './pages/shares.js';
 import { snapshotsPage } from './pages/snapshots.js';
 import { tokensPage } from './pages/tokens.js';
+import { trashPage } from './pages/trash.js';
 import { usersPage } from './pages/users.js';
 import { volumePage, volumesPage } from './pages/volumes.js';
 import { go, href, route } from './route.js';
@@ -54,7 +56,9 @@ const GROUPS = [
     [
       { name: 'snapshots', title: 'Snapshots', page: snapshotsPage, needsPool: true },
       { name: 'schedules', title: 'Schedules', page: schedulesPage, needsPool: true },
+      { name: 'groups', title: 'Groups', page: groupsPage, needsPool: true },
       { name: 'mirrors', title: 'Mirrors', page: mirrorsPage, needsPool: true },
+      { name: 'trash', title: 'Trash', page: trashPage, needsPool: true },
       { name: 'scrubs', title: 'Scrubs', page: scrubsPage, needsPool: true },
     ],
   ],

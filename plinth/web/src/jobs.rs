@@ -37,6 +37,8 @@ const ACTIONS_MAX: usize = 20;
 /// The maximum number of helpers that run concurrently on a node, and likewise of actions.
 pub const RUNNING_MAX: usize = 8;
 const RESULT_CHARS_MAX: usize = 8000;
+/// Only reads a snapshot, so it can run alongside a pool's other jobs.
+pub const EXPORT_VOLUME: &str = "export_volume";
 const RECORD_EXTENSION: &str = "job";
 const LOG_EXTENSION: &str = "log";
 
@@ -56,7 +58,7 @@ pub fn conflict(job: &Job) -> PoolError {
 }
 
 fn conflicts(running: &Job, new: &Job) -> bool {
-    if new.operation == ACTION {
+    if new.operation == ACTION || [running, new].iter().any(|job| job.operation == EXPORT_VOLUME) {
         return running.title == new.title;
     }
 

@@ -8,6 +8,7 @@ mod directory;
 mod foreign_pools;
 pub mod mirror;
 pub mod mirror_socket;
+mod mirror_volumes;
 pub mod operations;
 pub mod procedures;
 pub mod rest;
@@ -230,7 +231,20 @@ impl PoolClient {
 
     /// Sends an edit.
     pub fn edit(&self, pool: &str, edit: Edit) -> PoolResult<Outcome> {
+        if !self.is_remote() {
+            self.check_destinations(pool, &edit)?;
+        }
+
         self.send(pool, typed::Edit(edit))
+    }
+
+    /// Starts an import through the REST API. On a storage node, the command examines the source itself.
+    pub fn import_remotely(&self, pool: &str, new: &procedures::NewImport) -> PoolResult<Outcome> {
+        let Transport::Rest(api) = &self.transport else {
+            return Err(ErrorKind::Invalid.error("this request needs --api"));
+        };
+
+        api.send(&rest::Method::POST, &format!("{}/imports", object_path("pool", pool)?), new)
     }
 
     /// Renames a volume. This survives a failover even if the request has no WWN.

@@ -2,6 +2,7 @@
 //!
 //! A procedure opens disks that the daemon may serve, and waits for the daemon, so it cannot run in the daemon's process.
 
+mod images;
 mod integrity;
 mod invitations;
 mod jobs;
@@ -13,6 +14,7 @@ mod views;
 
 use std::path::PathBuf;
 
+pub use images::*;
 pub use invitations::*;
 pub use jobs::*;
 use pool_catalog::Secret;
@@ -113,6 +115,10 @@ pub enum PoolTask {
     AcceptDamage,
     /// Acts on its mirror with this name.
     Mirror(String, MirrorTask),
+    /// Starts to import a volume.
+    ImportVolume(NewImport),
+    /// Writes an image of its volume with this name.
+    ExportVolume(String, NewImage),
     /// Acts on its share with this name.
     Share(String, ShareTask),
 }

@@ -1,6 +1,7 @@
 //! Translates commands into requests to the REST API.
 
-use pool_catalog::api::{Command, Edit, Outcome, Query, SnapshotName};
+use pool_catalog::api::{Command, Edit, Follower, GroupEdit, NewGroup, Outcome, Query, SnapshotName};
+use pool_catalog::mirrors::MirrorEdit;
 use pool_catalog::{ErrorKind, PoolResult, names};
 use serde_json::{Value, json};
 
@@ -46,6 +47,35 @@ impl PoolRoutes<'_> {
         Ok(format!("{}/{}", self.volume(volume)?, object_path("snapshot", name)?))
     }
 
+    fn group(&self, name: &str) -> PoolResult<String> {
+        names::check("protection group", name).map(|()| self.path(&format!("protection-groups/{name}")))
+    }
+
+    fn edit_group(&self, name: &str, edit: &GroupEdit) -> PoolResult<Outcome> {
+        let api = self.api;
+        let group = self.group(name)?;
+
+        match edit {
+            GroupEdit::Create(volumes) => {
+                let new = NewGroup { name: name.to_owned(), volumes: volumes.clone() };
+                api.send(&Method::POST, &self.path("protection-groups"), &new)
+            }
+            GroupEdit::Update(update) => api.send(&Method::PATCH, &group, update),
+            GroupEdit::Follow(follower) => {
+                let path = match follower {
+                    Follower::Schedule(name) => object_path("schedule", name)?,
+                    Follower::Mirror(name) => object_path("mirror", name)?,
+                };
+                api.send(&Method::PUT, &format!("{group}/{path}"), &json!({}))
+            }
+            GroupEdit::Snapshot(name) => {
+                api.send(&Method::POST, &(group + "/snapshots"), &json!({ "name": name }))
+            }
+            GroupEdit::Rollback(rollback) => api.send(&Method::POST, &(group + "/rollback"), rollback),
+            GroupEdit::Delete => api.delete(&group),
+        }
+    }
+
     fn query_path(&self, query: &Query) -> PoolResult<String> {
         let (list, page) = match query {
             Query::Volume(name) => return self.volume(name),
@@ -57,6 +87,10 @@ impl PoolRoutes<'_> {
             Query::Snapshots(volume, page) => {
                 (with_parameter("snapshots", "volume", volume.as_deref()), page)
             }
+            Query::Group(name) => return self.group(name),
+            Query::Groups(page) => ("protection-groups".into(), page),
+            Query::Trash(page) => ("trash".into(), page),
+            Query::Imports(page) => ("imports".into(), page),
             Query::Schedules(page) => ("schedules".into(), page),
             Query::StaleLuns(page) => ("stale-luns".into(), page),
             Query::Audit(page) => ("audit".into(), page),
@@ -124,6 +158,28 @@ impl PoolRoutes<'_> {
                 "wwn",
                 Some(wwn),
             )),
+            Edit::PurgeVolume { name, snapshots, wwn } => api.delete(&with_parameter(
+                &format!("{}?snapshots={snapshots}&purge=true", self.volume(name)?),
+                "wwn",
+                wwn.as_deref(),
+            )),
+            Edit::PurgeSnapshot(name) => api.delete(&(self.snapshot(name)? + "?purge=true")),
+            Edit::LockSnapshot(name, lock) => {
+                api.send(&Method::PUT, &(self.snapshot(name)? + "/lock"), lock).map(changed)
+            }
+            Edit::RefreshClone(name, refresh) => {
+                api.send(&Method::POST, &(self.volume(name)? + "/refresh"), refresh).map(changed)
+            }
+            Edit::Undelete(id, undeletion) => {
+                api.send(&Method::POST, &self.path(&format!("trash/{id}/undelete")), undeletion)
+            }
+            Edit::PurgeTrash(id) => api.delete(&self.path(&format!("trash/{id}"))),
+            Edit::Group(name, edit) => self.edit_group(name, edit),
+            Edit::CancelImport(name) => api.delete(&self.path(&object_path("import", name)?)),
+            Edit::Mirror(name, MirrorEdit::Remove(volumes)) => {
+                let path = self.path(&object_path("mirror", name)?) + "/remove-volumes";
+                api.send(&Method::POST, &path, &json!({ "volumes": volumes }))
+            }
             Edit::ReleaseLuns(release) => api.send(&Method::POST, &self.path("stale-luns/release"), release),
             Edit::CreateSnapshot(new) => api.send(&Method::POST, &self.path("snapshots"), new),
             Edit::DeleteSnapshot(name) => api.delete(&self.snapshot(name)?),
@@ -132,6 +188,7 @@ impl PoolRoutes<'_> {
             Edit::RunSchedule(_)
             | Edit::Access(_)
             | Edit::Retire(_)
+            | Edit::StartImport(..)
             | Edit::Mirror(..)
             | Edit::Transfer(_) => Err(requires_storage_node()),
         }

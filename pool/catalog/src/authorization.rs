@@ -3,7 +3,8 @@
 use sha2::{Digest, Sha256};
 
 use crate::api::{
-    AccessEdit, Caller, Command, Credential, Edit, LunRelease, ObjectName, Precondition, Query,
+    AccessEdit, Caller, Command, Credential, Edit, Follower, GroupEdit, LunRelease, ObjectName, Precondition,
+    Query,
 };
 use crate::{
     Catalog, Creator, ErrorKind, Extension, PoolError, PoolResult, Role, Secret, TokenScope, TokenTerms,
@@ -89,12 +90,19 @@ impl Catalog {
         }
 
         let grant = self.authenticate(caller, now)?;
-        let required = command.required_role();
+        let required = self.required_role(command);
         if grant.role < required {
             return Err(ErrorKind::Forbidden.error(format!(
                 "this request needs the role {required}, but you have the role {}",
                 grant.role
             )));
+        }
+
+        // An import reads any file of the node.
+        if matches!(command, Command::Edit(Edit::StartImport(..)) | Command::Check(Edit::StartImport(..)))
+            && !grant.scope.is_superuser
+        {
+            return Err(ErrorKind::Forbidden.error("only a superuser can import a volume"));
         }
 
         if grant.scope.prefix.is_some() {
@@ -119,6 +127,23 @@ impl Catalog {
         }
 
         Ok(grant)
+    }
+
+    /// A group's volumes leave the site if a mirror follows it, so only someone who may change that mirror may choose them.
+    fn required_role(&self, command: &Command) -> Role {
+        match command {
+            Command::Edit(Edit::Group(name, GroupEdit::Update(_)))
+            | Command::Check(Edit::Group(name, GroupEdit::Update(_)))
+                if self.is_mirrored_group(name) =>
+            {
+                Role::Admin
+            }
+            _ => command.required_role(),
+        }
+    }
+
+    fn is_mirrored_group(&self, name: &str) -> bool {
+        self.groups.get(name).is_some_and(|group| !group.mirrors.is_empty())
     }
 
     /// A precondition must not reveal an object that the caller cannot see.
@@ -198,6 +223,7 @@ impl Catalog {
                 grant.check("volume", [volume])
             }
             Command::Query(Query::Snapshot(snapshot)) => grant.check("volume", [&snapshot.volume]),
+            Command::Query(Query::Group(name)) => self.check_group(grant, name),
             Command::Query(
                 Query::Pool
                 | Query::Identity
@@ -205,6 +231,8 @@ impl Catalog {
                 | Query::LabeledVolumes(..)
                 | Query::Snapshots(None, _)
                 | Query::Schedules(_)
+                | Query::Groups(_)
+                | Query::Trash(_)
                 | Query::Hosts
                 | Query::StaleLuns(_)
                 | Query::Access,
@@ -225,7 +253,17 @@ impl Catalog {
             }
             Edit::UpdateVolume(name, _)
             | Edit::DeleteVolume { name, .. }
-            | Edit::DeleteVolumeWithWwn { name, .. } => grant.check("volume", [name]),
+            | Edit::DeleteVolumeWithWwn { name, .. }
+            | Edit::PurgeVolume { name, .. } => grant.check("volume", [name]),
+            Edit::RefreshClone(name, _) => {
+                let origin = self.volumes.get(name).and_then(|clone| clone.origin()).map(str::to_owned);
+                grant.check("volume", [name].into_iter().chain(&origin))
+            }
+            Edit::Undelete(id, undeletion) => self.check_trash_item(grant, *id, undeletion.name.as_ref()),
+            Edit::PurgeTrash(id) => self.check_trash_item(grant, *id, None),
+            Edit::Group(name, edit) => self.check_group_edit(grant, name, edit),
+            // Nobody could free the space again.
+            Edit::LockSnapshot(..) => Err(grant.forbidden("lock snapshots")),
             Edit::RenameVolume(old, new) => grant.check("volume", [old, &new.name]),
             Edit::Map(name, hosts, _) | Edit::Unmap(name, hosts) => {
                 grant.check("volume", [name])?;
@@ -241,6 +279,7 @@ impl Catalog {
             },
             Edit::CreateSnapshot(new) => grant.check("volume", &new.volumes),
             Edit::DeleteSnapshot(snapshot)
+            | Edit::PurgeSnapshot(snapshot)
             | Edit::Rollback(snapshot)
             | Edit::RollbackWithSize(snapshot)
             | Edit::SnapshotAndRollback { to: snapshot, .. } => grant.check("volume", [&snapshot.volume]),
@@ -250,9 +289,48 @@ impl Catalog {
             }
             Edit::DeleteSchedule(name) => self.check_schedule(grant, name),
             Edit::Access(edit) => self.check_access_edit(grant, edit),
-            Edit::RunSchedule(_) | Edit::Retire(_) | Edit::Mirror(..) | Edit::Transfer(_) => {
-                Err(grant.forbidden("change the whole pool"))
+            Edit::RunSchedule(_)
+            | Edit::Retire(_)
+            | Edit::StartImport(..)
+            | Edit::CancelImport(_)
+            | Edit::Mirror(..)
+            | Edit::Transfer(_) => Err(grant.forbidden("change the whole pool")),
+        }
+    }
+
+    /// The message names no volume, because anyone can guess an item's number.
+    fn check_trash_item(&self, grant: &Grant, id: u64, new_name: Option<&String>) -> PoolResult {
+        let Some(item) = self.trash.get(&id) else { return Ok(()) };
+        if !grant.covers(self.trash_owner(item)) {
+            return Err(grant.forbidden(&format!("use item {id} of the trash")));
+        }
+
+        grant.check("volume", new_name.filter(|_| item.is_volume()))
+    }
+
+    fn check_group(&self, grant: &Grant, name: &String) -> PoolResult {
+        grant.check("protection group", [name])?;
+
+        if self.groups.get(name).is_some_and(|group| !group.volumes.iter().all(|volume| grant.covers(volume)))
+        {
+            return Err(grant.forbidden(&format!("use protection group {name}, which has other volumes")));
+        }
+
+        Ok(())
+    }
+
+    fn check_group_edit(&self, grant: &Grant, name: &String, edit: &GroupEdit) -> PoolResult {
+        self.check_group(grant, name)?;
+
+        match edit {
+            GroupEdit::Create(volumes) => grant.check("volume", volumes),
+            GroupEdit::Update(_) if self.is_mirrored_group(name) => Err(grant.forbidden("use mirrors")),
+            GroupEdit::Update(update) => {
+                grant.check("volume", update.add_volumes.iter().chain(&update.remove_volumes))
             }
+            GroupEdit::Follow(Follower::Schedule(schedule)) => self.check_schedule(grant, schedule),
+            GroupEdit::Follow(Follower::Mirror(_)) => Err(grant.forbidden("use mirrors")),
+            GroupEdit::Snapshot(_) | GroupEdit::Rollback(_) | GroupEdit::Delete => Ok(()),
         }
     }
 

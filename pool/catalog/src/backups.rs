@@ -57,6 +57,11 @@ impl Planner<'_> {
         };
 
         for change in &self.transaction.changes {
+            // A snapshot keeps its record in the trash, because it can come back.
+            if let Change::Trash(_, Some(item)) = change {
+                retained.extend(item.devices());
+            }
+
             let Change::Snapshot(key, new) = change else { continue };
             removed.extend(self.catalog.snapshots.get(key).map(|old| old.device));
 

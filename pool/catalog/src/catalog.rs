@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use crate::imports::Import;
 use crate::mirrors::{Mirror, PartialStream, Receiver};
 use crate::records::{
-    AuditEntry, Host, LunBinding, Schedule, Snapshot, Token, TokenScope, Volume, VolumeExtras,
+    AuditEntry, Host, LunBinding, Schedule, ScsiIdentity, Snapshot, Token, TokenScope, Volume, VolumeExtras,
 };
-use crate::{AUDIT_ENTRIES_MAX, ErrorKind, Extension, PoolResult};
+use crate::{AUDIT_ENTRIES_MAX, ErrorKind, Extension, Group, PoolResult, Retention, TrashItem};
 
 /// Stores a record under a name, or removes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +49,18 @@ pub enum Change {
     SnapshotExport(String, Option<Volume>),
     /// See [`Catalog::token_scopes`].
     TokenScope(String, Option<TokenScope>),
+    /// See [`Catalog::trash`].
+    Trash(u64, Option<TrashItem>),
+    /// A protection group.
+    Group(String, Option<Group>),
+    /// An import.
+    Import(String, Option<Import>),
+    /// Completes the preceding record of a volume. Only the encoding adds it.
+    Identity(String, Option<ScsiIdentity>),
+    /// Completes the preceding record of a snapshot. Only the encoding adds it.
+    Lock((String, String), u64),
+    /// Completes the preceding record of a schedule. Only the encoding adds it.
+    Retention(String, Retention),
     /// Adds a record to [`Catalog::extensions`], or removes it. The encoding stores it as another variant.
     #[serde(skip)]
     Extension(Extension, bool),
@@ -57,6 +70,9 @@ impl Change {
     /// The first version of the journal that has this kind of record.
     pub fn journal_version(&self) -> u32 {
         match self {
+            Change::Trash(..) | Change::Group(..) | Change::Import(..) => 5,
+            Change::Identity(..) | Change::Lock(..) | Change::Retention(..) => 5,
+            _ if self.completion().is_some() => 5,
             Change::VolumeExtras(..) | Change::SnapshotExport(..) | Change::TokenScope(..) => 4,
             Change::Volume(..) if self.extras().is_some() => 4,
             Change::ReservedDevices(_) | Change::Reservation(..) => 3,
@@ -74,14 +90,31 @@ impl Change {
             .then(|| Change::VolumeExtras(name.clone(), volume.extras.clone()))
     }
 
+    /// The record with the fields that version 5 has added.
+    fn completion(&self) -> Option<Change> {
+        match self {
+            Change::Volume(name, Some(Volume { identity: identity @ Some(_), .. })) => {
+                Some(Change::Identity(name.clone(), identity.clone()))
+            }
+            Change::Snapshot(key, Some(snapshot)) if snapshot.locked_until > 0 => {
+                Some(Change::Lock(key.clone(), snapshot.locked_until))
+            }
+            Change::Schedule(name, Some(schedule)) if !schedule.retention.is_empty() => {
+                Some(Change::Retention(name.clone(), schedule.retention))
+            }
+            _ => None,
+        }
+    }
+
     /// The thin devices that the record refers to.
-    pub fn devices(&self) -> &[u32] {
+    pub fn devices(&self) -> Vec<u32> {
         match self {
             Change::Volume(_, Some(Volume { device, .. }))
-            | Change::Snapshot(_, Some(Snapshot { device, .. })) => std::slice::from_ref(device),
-            Change::Stream(_, Some(stream)) => &stream.devices,
-            Change::ReservedDevices(Some(devices)) => devices,
-            _ => &[],
+            | Change::Snapshot(_, Some(Snapshot { device, .. })) => vec![*device],
+            Change::Stream(_, Some(stream)) => stream.devices.clone(),
+            Change::ReservedDevices(Some(devices)) => devices.clone(),
+            Change::Trash(_, Some(item)) => item.devices().collect(),
+            _ => Vec::new(),
         }
     }
 
@@ -96,7 +129,7 @@ impl Change {
                 }
                 other => Cow::Borrowed(other),
             });
-            records.extend(change.extras().map(Cow::Owned));
+            records.extend(change.extras().into_iter().chain(change.completion()).map(Cow::Owned));
         }
 
         postcard::to_stdvec(&records)
@@ -140,6 +173,12 @@ pub struct Catalog {
     pub bindings: BTreeMap<String, BTreeMap<u16, LunBinding>>,
     /// The mirrors.
     pub mirrors: BTreeMap<String, Mirror>,
+    /// The protection groups.
+    pub groups: BTreeMap<String, Group>,
+    /// The deleted volumes and snapshots, by the transaction that has deleted them.
+    pub trash: BTreeMap<u64, TrashItem>,
+    /// The imports, by the volume that they create.
+    pub imports: BTreeMap<String, Import>,
     /// The streams that are being received.
     pub streams: BTreeMap<Receiver, PartialStream>,
     /// The IDs of the snapshots that were taken elsewhere.
@@ -174,6 +213,14 @@ fn replace<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> Opt
     }
 }
 
+/// Exchanges `value` with a field of a record, if that exists.
+fn swapped<V>(field: Option<&mut V>, value: V) -> V {
+    match field {
+        Some(field) => std::mem::replace(field, value),
+        None => value,
+    }
+}
+
 fn records<K: Clone, V: Clone>(
     map: &BTreeMap<K, V>,
     wrap: fn(K, Option<V>) -> Change,
@@ -197,14 +244,24 @@ impl Catalog {
             Change::SnapshotExport(name, record) => {
                 put(&mut self.snapshot_exports, name, record, Change::SnapshotExport)
             }
-            Change::VolumeExtras(name, mut extras) => {
-                if let Some(volume) =
-                    self.volumes.get_mut(&name).or_else(|| self.snapshot_exports.get_mut(&name))
-                {
-                    std::mem::swap(&mut volume.extras, &mut extras);
-                }
-
-                Change::VolumeExtras(name, extras)
+            Change::Trash(id, item) => put(&mut self.trash, id, item, Change::Trash),
+            Change::Group(name, record) => put(&mut self.groups, name, record, Change::Group),
+            Change::Import(name, record) => put(&mut self.imports, name, record, Change::Import),
+            Change::VolumeExtras(name, extras) => {
+                let volume = self.volumes.get_mut(&name).or_else(|| self.snapshot_exports.get_mut(&name));
+                Change::VolumeExtras(name, swapped(volume.map(|volume| &mut volume.extras), extras))
+            }
+            Change::Identity(name, identity) => {
+                let field = self.volumes.get_mut(&name).map(|volume| &mut volume.identity);
+                Change::Identity(name, swapped(field, identity))
+            }
+            Change::Lock(key, until) => {
+                let field = self.snapshots.get_mut(&key).map(|snapshot| &mut snapshot.locked_until);
+                Change::Lock(key, swapped(field, until))
+            }
+            Change::Retention(name, retention) => {
+                let field = self.schedules.get_mut(&name).map(|schedule| &mut schedule.retention);
+                Change::Retention(name, swapped(field, retention))
             }
             Change::Bindings(initiator, mut luns) => {
                 let bound = self.bindings.entry(initiator.clone()).or_default();
@@ -257,6 +314,9 @@ impl Catalog {
             .chain(records(&self.token_scopes, Change::TokenScope))
             .chain(records(&self.snapshot_exports, Change::SnapshotExport))
             .chain(records(&self.mirrors, Change::Mirror))
+            .chain(records(&self.groups, Change::Group))
+            .chain(records(&self.trash, Change::Trash))
+            .chain(records(&self.imports, Change::Import))
             .chain(records(&self.streams, Change::Stream))
             .chain(records(&self.received_ids, Change::ReceivedId))
             .chain(self.bindings.iter().map(|(initiator, luns)| {
@@ -273,12 +333,13 @@ impl Catalog {
             .collect()
     }
 
-    /// The thin devices that hold volumes, snapshots and partial streams.
+    /// The thin devices that hold volumes, snapshots, the trash and partial streams.
     pub fn devices(&self) -> impl Iterator<Item = u32> {
         self.volumes
             .values()
             .map(|volume| volume.device)
             .chain(self.snapshots.values().map(|snapshot| snapshot.device))
+            .chain(self.trash.values().flat_map(TrashItem::devices))
             .chain(self.streams.values().flat_map(|stream| stream.devices.iter().copied()))
             .chain(self.reserved_devices.iter().flatten().copied())
     }

@@ -2,7 +2,7 @@
 
 use base::random::SeededRandom;
 
-use crate::api::{Edit, MapOptions};
+use crate::api::{Edit, MapOptions, Undeletion};
 use crate::{Catalog, Change, PlanContext, plan};
 
 /// Decodes a transaction from hexadecimal digits or raw bytes. Any catalog must survive a checkpoint, and planning must not panic.
@@ -23,7 +23,8 @@ pub fn fuzz(input: &[u8]) {
     let hosts: Vec<String> = catalog.hosts.keys().cloned().collect();
     let maps =
         catalog.volumes.keys().map(|name| Edit::Map(name.clone(), hosts.clone(), MapOptions::default()));
-    for edit in maps.chain(catalog.schedules.keys().cloned().map(Edit::RunSchedule)) {
+    let undeletions = catalog.trash.keys().map(|id| Edit::Undelete(*id, Undeletion::default()));
+    for edit in maps.chain(undeletions).chain(catalog.schedules.keys().cloned().map(Edit::RunSchedule)) {
         let entropy = &mut SeededRandom::new(1);
         let unused_device = &mut || 1;
         let device_holders = &catalog.bindings.keys().cloned().collect();
@@ -35,6 +36,8 @@ pub fn fuzz(input: &[u8]) {
                 sequence: 1,
                 device_holders,
                 has_format_2: true,
+                has_format_3: true,
+                has_spare_space: true,
                 disks_have_cache: true,
                 pool_sector_bytes: 512,
                 new_sectors: crate::SectorSizes::DEFAULT,

@@ -18,7 +18,11 @@ mod error;
 mod extensions;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod groups;
+mod import_edits;
+pub mod imports;
 mod labels;
+mod locks;
 mod luns;
 mod mapping_index;
 mod mappings;
@@ -28,8 +32,10 @@ pub mod mirrors;
 pub mod names;
 mod records;
 mod rename;
+mod retention;
 mod revisions;
 mod rotation;
+mod schedules;
 mod sectors;
 mod snapshots;
 pub mod stream;
@@ -38,6 +44,8 @@ mod stream_edits;
 mod tests;
 mod token_terms;
 mod transaction;
+mod trash;
+mod trash_edits;
 mod volumes;
 
 pub use access_set::{AccessSet, HostRecord, TokenRecord};
@@ -48,13 +56,16 @@ pub use error::{ErrorKind, PoolError, PoolResult};
 pub use extensions::{Extension, Handover, Stamp};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub use locks::LOCK_SECONDS_MAX;
 pub use mappings::LunAccess;
 pub use records::{
-    AuditEntry, Host, Limits, LunBinding, Role, Schedule, Secret, SectorSizes, Snapshot, Token, TokenScope,
-    Volume, VolumeExtras,
+    AuditEntry, Group, Host, Limits, LunBinding, Role, Schedule, ScsiIdentity, Secret, SectorSizes, Snapshot,
+    Token, TokenScope, Volume, VolumeExtras,
 };
+pub use retention::Retention;
 pub use token_terms::{Creator, TokenTerms};
 pub use transaction::{NewDevice, PlanContext, Transaction, plan};
+pub use trash::{TRASH_ITEMS_MAX, TRASH_SECONDS, TrashItem};
 
 /// The maximum number of volumes in a pool.
 pub const VOLUMES_MAX: usize = 2000;
@@ -62,7 +73,7 @@ pub const VOLUMES_MAX: usize = 2000;
 pub const SNAPSHOTS_MAX: usize = 20_000;
 /// The maximum number of hosts in a pool.
 pub const HOSTS_MAX: usize = 1000;
-/// The maximum number of schedules in a pool, and also of API tokens.
+/// The maximum number of schedules in a pool, and also of protection groups and of API tokens.
 pub const SCHEDULES_MAX: usize = 256;
 /// The maximum number of initiators of a host, and also of its groups.
 pub const HOST_NAMES_MAX: usize = 16;

@@ -249,6 +249,7 @@ impl Planner<'_> {
             lun: 0,
             mappings: BTreeMap::new(),
             extras: VolumeExtras::default(),
+            identity: None,
         };
 
         Ok(self.catalog.snapshot_exports.get(&key.to_string()).cloned().unwrap_or_else(unmapped))

@@ -41,7 +41,7 @@ impl Planner<'_> {
     fn delete_copies(&mut self, mirror: &Mirror, kept: &BTreeSet<&String>) {
         for name in mirror.snapshot_names().difference(kept) {
             for volume in mirror.local_volumes() {
-                self.delete_snapshot(&volume, name);
+                self.delete_unless_locked(&volume, name);
             }
         }
     }
@@ -110,7 +110,7 @@ impl Planner<'_> {
 
         if !mirror.volumes.is_subset(&wanted) {
             return Err(ErrorKind::Exists.error(format!(
-                "mirror {name} already exists with the volumes {}, and none can leave it; name all of them",
+                "mirror {name} already exists with the volumes {}; name all of them, or see `plinth mirror remove`",
                 Vec::from_iter(mirror.volumes).join(", ")
             )));
         }
@@ -134,6 +134,56 @@ impl Planner<'_> {
         Ok(Mirror { volumes: self.volume_group(volumes)?, ..mirror })
     }
 
+    /// Gives the source of a mirror exactly these volumes. Those that stay are not sent again.
+    pub(crate) fn change_mirror_volumes(&mut self, name: &str, wanted: &BTreeSet<String>) -> PoolResult {
+        let old = self.catalog.mirror(name)?;
+        if !matches!(old.settings, MirrorSettings::Outgoing(_)) {
+            return Err(ErrorKind::Refused
+                .error(format!("the other site decides the volumes of mirror {name}; change them there")));
+        }
+
+        let mirror = self.without_volumes(name, old, &(&old.volumes - wanted))?;
+        let mirror = self.with_volumes(name, mirror, &Vec::from_iter(wanted.clone()))?;
+        self.put_mirror(name, mirror);
+        Ok(())
+    }
+
+    /// The record of a mirror without the `leaving` volumes, which have their local names.
+    fn without_volumes(
+        &mut self,
+        name: &str,
+        old: &Mirror,
+        leaving: &BTreeSet<String>,
+    ) -> PoolResult<Mirror> {
+        let mut mirror = old.clone();
+        mirror.volumes.retain(|volume| !leaving.contains(&old.local_name(volume)));
+        if mirror == *old {
+            return Ok(mirror);
+        }
+
+        if old.role.is_receiving() {
+            return Err(ErrorKind::Refused.error(format!(
+                "mirror {name} receives at this site; remove the volumes at the other site, or after the failback"
+            )));
+        }
+
+        let has_all_copies =
+            |volume: &String| old.copies().all(|copy| self.catalog.snapshot(volume, &copy.name).is_ok());
+        if !mirror.local_volumes().iter().any(has_all_copies) {
+            return Err(ErrorKind::Refused.error(format!(
+                "mirror {name} must keep at least one volume of its last copy; run `plinth mirror sync` after adding another, or \
+                 delete the mirror"
+            )));
+        }
+
+        for volume in leaving.intersection(&old.local_volumes()) {
+            for copy in old.copies().filter(|copy| !old.history.contains(copy)) {
+                self.delete_unless_locked(volume, &copy.name);
+            }
+        }
+        Ok(mirror)
+    }
+
     fn mapped_volume(&self, mirror: &Mirror) -> Option<String> {
         mirror
             .local_volumes()
@@ -152,6 +202,10 @@ impl Planner<'_> {
                     MirrorSettings::Outgoing(settings.clone()),
                 )?;
                 self.with_volumes(name, mirror, volumes)?
+            }
+            MirrorEdit::Remove(volumes) => {
+                let leaving = volumes.iter().map(|volume| catalog.volume(volume).map(|_| volume.clone()));
+                self.without_volumes(name, catalog.mirror(name)?, &leaving.collect::<PoolResult<_>>()?)?
             }
             MirrorEdit::Accept(key, settings) => {
                 if catalog.mirrors.get(name).is_some_and(|old| old.key != *key) {
@@ -309,6 +363,8 @@ impl Planner<'_> {
                     .map(|stream| crate::mirrors::PartialStream { position: *position, ..stream.clone() });
                 self.change(Change::Stream(receiver.clone(), stream));
             }
+            TransferEdit::Commit(TransferScope::Import(volume), _) => self.commit_import(volume)?,
+            TransferEdit::FailImport(volume, error) => self.end_import(volume, Some(error)),
             TransferEdit::Commit(scope, completion) => self.commit_stream(scope, *completion)?,
             TransferEdit::Abort(receiver) => self.abort_stream(receiver.clone()),
             TransferEdit::RecordBackup { volume, snapshot, is_complete } => {
@@ -330,7 +386,9 @@ impl Planner<'_> {
             for change in self.transaction.changes.iter().rev() {
                 let reason = match change {
                     Change::Volume(volume, None) if volumes.contains(volume) => {
-                        format!("volume {volume} belongs to mirror {name}; run `plinth mirror delete` first")
+                        format!(
+                            "volume {volume} belongs to mirror {name}; run `plinth mirror remove` or `plinth mirror delete` first"
+                        )
                     }
                     Change::Volume(volume, _) if mirror.role.is_receiving() && volumes.contains(volume) => {
                         format!(

@@ -7,6 +7,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Retention;
+
 /// A volume's rate limits, over all of its hosts. 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -39,6 +41,18 @@ pub struct Volume {
     /// These are stored as a [`Change::VolumeExtras`](crate::Change::VolumeExtras) after the record, unless they have their defaults.
     #[serde(skip)]
     pub extras: VolumeExtras,
+    /// What hosts see instead of the identity that its ID gives it. This is stored as a further record.
+    #[serde(skip)]
+    pub identity: Option<ScsiIdentity>,
+}
+
+/// How hosts recognize a disk that a volume has replaced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScsiIdentity {
+    /// Its NAA designator, in lowercase hexadecimal.
+    pub wwn: String,
+    /// Its serial number, which is empty if it had none.
+    pub serial: String,
 }
 
 /// The properties of a volume that need format 2.
@@ -76,6 +90,9 @@ pub struct Snapshot {
     pub sequence: u64,
     /// The schedule that created it, and may delete it.
     pub schedule: Option<String>,
+    /// The Unix time before which it cannot be deleted. This is stored as a further record, unless it is 0.
+    #[serde(skip)]
+    pub locked_until: u64,
 }
 
 /// A secret that is hidden in logs.
@@ -107,10 +124,24 @@ pub struct Schedule {
     pub volumes: BTreeSet<String>,
     /// The interval. Runs are due at its multiples in Unix time.
     pub every_seconds: u64,
-    /// How many snapshots of each volume are retained.
+    /// How many of the latest snapshots of each volume are retained.
     pub keep: u32,
     /// The time of the last run, or of the schedule's creation.
     pub last_run: u64,
+    /// Which older snapshots are retained. This is stored as a further record, unless it is empty.
+    #[serde(skip)]
+    pub retention: Retention,
+}
+
+/// A protection group: volumes that belong together.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    /// Its volumes. It ends with the last one.
+    pub volumes: BTreeSet<String>,
+    /// The schedules that follow it.
+    pub schedules: BTreeSet<String>,
+    /// The mirrors that follow it.
+    pub mirrors: BTreeSet<String>,
 }
 
 /// What an API token may do. Each role includes the previous one.

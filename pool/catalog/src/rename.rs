@@ -85,6 +85,10 @@ impl Planner<'_> {
             self.change(Change::Schedule(name.clone(), Some(schedule)));
         }
 
+        self.replace_in_groups(old, Some(new));
+
+        self.detach_clones(new, |clone| clone.id != volume.id);
+
         // An older clone is from a deleted volume of the same name.
         let later =
             catalog.volumes.iter().filter(|(name, other)| *name != old && other.created >= volume.created);

@@ -29,7 +29,7 @@ impl Mirror {
 impl Schedule {
     /// Its version, which a run does not change.
     pub fn revision(&self) -> Revision {
-        Revision { id: None, ..revision(0, &(&self.volumes, self.every_seconds, self.keep)) }
+        Revision { id: None, ..revision(0, &(&self.volumes, self.every_seconds, self.keep, self.retention)) }
     }
 }
 
@@ -64,11 +64,7 @@ impl Catalog {
                 self.snapshot_revision(&key.volume, &key.name, self.snapshot(&key.volume, &key.name)?)
             }
             ObjectName::Mirror(name) => Ok(self.mirror(name)?.revision()),
-            ObjectName::Schedule(name) => self
-                .schedules
-                .get(name)
-                .map(Schedule::revision)
-                .ok_or_else(|| ErrorKind::NotFound.error(format!("{object} does not exist"))),
+            ObjectName::Schedule(name) => self.schedule(name).map(Schedule::revision),
             ObjectName::Host(_) | ObjectName::Token(_) => {
                 Err(ErrorKind::Invalid.error(format!("a single pool cannot check the version of {object}")))
             }

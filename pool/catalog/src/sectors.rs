@@ -62,7 +62,7 @@ impl Planner<'_> {
         }
     }
 
-    fn logical_sector_bytes(&self, name: &str) -> u32 {
+    pub(crate) fn logical_sector_bytes(&self, name: &str) -> u32 {
         self.catalog.sector_sizes(name).map_or(self.context.pool_sector_bytes, |sizes| sizes.logical_bytes)
     }
 

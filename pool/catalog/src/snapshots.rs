@@ -1,33 +1,16 @@
-//! The rules for snapshots, rollbacks and schedules.
+//! The rules for snapshots, rollbacks and the refreshing of clones.
 
 use std::collections::BTreeSet;
 
-use base::SharedSort;
-
-use crate::api::{NewSnapshot, ScheduleSettings, SnapshotName};
+use crate::api::{CloneRefresh, NewSnapshot, SnapshotName};
 use crate::error::check_limit;
 use crate::transaction::Planner;
-use crate::{
-    Change, ErrorKind, INTERVAL_SECONDS_MAX, PoolResult, SCHEDULES_MAX, SNAPSHOT_GROUP_MAX, SNAPSHOTS_MAX,
-    Schedule, Snapshot, Volume, names,
-};
+use crate::{Change, ErrorKind, PoolResult, SNAPSHOT_GROUP_MAX, SNAPSHOTS_MAX, Snapshot, Volume, names};
 
-/// Leaves space for the time in the names of a schedule's snapshots.
-const SCHEDULE_NAME_BYTES_MAX: usize = 40;
-
-pub(crate) fn check_schedule_name(name: &str) -> PoolResult {
-    names::check_with_limit("schedule", name, SCHEDULE_NAME_BYTES_MAX)
-}
-
-impl Schedule {
-    /// When the next run is due.
-    pub fn next_run(&self) -> u64 {
-        (self.last_run / self.every_seconds.max(1)).saturating_add(1).saturating_mul(self.every_seconds)
-    }
-
-    /// Whether a run is due. That includes a clock that was set back by more than an interval, which must not stop the schedule.
-    pub fn is_due(&self, now: u64) -> bool {
-        now >= self.next_run() || now.saturating_add(self.every_seconds) < self.last_run
+impl Volume {
+    /// The volume that it was cloned from.
+    pub fn origin(&self) -> Option<&str> {
+        self.source.as_ref()?.split('@').next()
     }
 }
 
@@ -70,8 +53,8 @@ impl Planner<'_> {
             let created = self.context.now;
             let sequence = self.context.sequence;
             let schedule = schedule.map(str::to_owned);
-            let snapshot =
-                Snapshot { device: self.new_device(Some(device)), size_bytes, created, sequence, schedule };
+            let device = self.new_device(Some(device));
+            let snapshot = Snapshot { device, size_bytes, created, sequence, schedule, locked_until: 0 };
 
             self.suspend(volume);
             self.change(Change::Snapshot((volume.clone(), name.to_owned()), Some(snapshot)));
@@ -94,10 +77,67 @@ impl Planner<'_> {
         self.take_snapshots(&volumes, &new.name, None)
     }
 
-    pub fn delete_snapshot(&mut self, volume: &str, name: &str) {
-        if self.catalog.snapshot(volume, name).is_ok() {
+    /// Deletes a snapshot that a schedule or mirror no longer needs. A lock must not stop either of them.
+    pub fn delete_unless_locked(&mut self, volume: &str, name: &str) {
+        if self.catalog.snapshot(volume, name).is_ok_and(|snapshot| !snapshot.is_locked(self.context.now)) {
             self.change(Change::Snapshot((volume.to_owned(), name.to_owned()), None));
         }
+    }
+
+    /// Takes snapshots of volumes whose contents this transaction replaces, if a name is given.
+    pub fn keep_contents(&mut self, volumes: &BTreeSet<String>, name: Option<&String>) -> PoolResult {
+        let Some(name) = name else { return Ok(()) };
+        names::check("snapshot", name)?;
+
+        self.take_snapshots(volumes, name, None)
+    }
+
+    /// Makes clones forget their origin `name`, because another volume takes that name. A refresh would otherwise give them its data.
+    pub(crate) fn detach_clones(&mut self, name: &str, is_affected: impl Fn(&Volume) -> bool) {
+        for (clone_name, clone) in &self.catalog.volumes {
+            if clone.origin() == Some(name) && is_affected(clone) {
+                self.put_volume(clone_name, Volume { source: None, ..clone.clone() });
+            }
+        }
+    }
+
+    pub fn refresh_clone(
+        &mut self,
+        name: &str,
+        CloneRefresh { snapshot, keep_as }: &CloneRefresh,
+    ) -> PoolResult {
+        let catalog = self.catalog;
+        let clone = catalog.volume(name)?;
+        let origin = clone.origin().ok_or_else(|| {
+            ErrorKind::Refused.error(format!("volume {name} is not a clone; see `plinth snapshot rollback`"))
+        })?;
+
+        // A volume that is newer than the clone only has the name of its origin.
+        if catalog.volume(origin)?.created > clone.created {
+            return Err(ErrorKind::Refused.error(format!(
+                "volume {name} was cloned from an earlier volume called {origin}, which was deleted; make a new clone"
+            )));
+        }
+
+        let record = catalog.snapshot(origin, snapshot)?;
+        self.check_received_sectors(name, self.logical_sector_bytes(origin))?;
+        self.keep_contents(&[name.to_owned()].into(), keep_as.as_ref())?;
+
+        let size_bytes = record.size_bytes.max(clone.size_bytes);
+        let refreshed = self.with_contents(name, clone, record);
+        self.put_volume(
+            name,
+            Volume { size_bytes, source: Some(format!("{origin}@{snapshot}")), ..refreshed },
+        );
+        Ok(())
+    }
+
+    /// The record of a volume once it has the contents of `snapshot`.
+    fn with_contents(&mut self, name: &str, old: &Volume, snapshot: &Snapshot) -> Volume {
+        let record = self.shut_out_device_holders(name, old);
+        self.discard_contents(name);
+
+        Volume { device: self.new_device(Some(snapshot.device)), ..record }
     }
 
     pub fn roll_back(
@@ -124,74 +164,9 @@ impl Planner<'_> {
         if restores_size {
             self.invalidate_all_stale_luns(old);
         }
-        let record = self.shut_out_device_holders(volume, old);
 
-        let device = self.new_device(Some(snapshot.device));
-        self.discard_contents(volume);
-        self.put_volume(volume, Volume { device, size_bytes, ..record });
+        let record = self.with_contents(volume, old, snapshot);
+        self.put_volume(volume, Volume { size_bytes, ..record });
         Ok(())
-    }
-
-    pub fn set_schedule(&mut self, name: &str, settings: &ScheduleSettings) -> PoolResult {
-        let &ScheduleSettings { every_seconds, keep, .. } = settings;
-        check_schedule_name(name)?;
-        if !(1..=INTERVAL_SECONDS_MAX).contains(&every_seconds) {
-            return Err(ErrorKind::Invalid
-                .error(format!("invalid interval of {every_seconds} s: expected 1 s to 366 days")));
-        }
-        if keep == 0 {
-            return Err(ErrorKind::Invalid.error("a schedule must keep at least one snapshot"));
-        }
-
-        let volumes = self.volume_group(&settings.volumes)?;
-        let old = self.catalog.schedules.get(name);
-        check_limit(volumes.len().saturating_mul(keep as usize), SNAPSHOTS_MAX, "snapshots in the pool")?;
-        check_limit(
-            self.catalog.schedules.len() + usize::from(old.is_none()),
-            SCHEDULES_MAX,
-            "schedules in the pool",
-        )?;
-
-        let schedule = Schedule {
-            volumes,
-            every_seconds,
-            keep,
-            last_run: old.map_or(self.context.now, |old| old.last_run),
-        };
-        if old != Some(&schedule) {
-            self.change(Change::Schedule(name.to_owned(), Some(schedule)));
-        }
-        Ok(())
-    }
-
-    pub fn delete_schedule(&mut self, name: &str) {
-        if self.catalog.schedules.contains_key(name) {
-            self.change(Change::Schedule(name.to_owned(), None));
-        }
-    }
-
-    pub fn run_schedule(&mut self, name: &str) -> PoolResult {
-        let catalog = self.catalog;
-        let now = self.context.now;
-        let Some(schedule) = catalog.schedules.get(name).filter(|schedule| schedule.is_due(now)) else {
-            return Ok(());
-        };
-
-        // Old snapshots expire first, because `take_snapshots` subtracts them when it checks the limit.
-        for volume in &schedule.volumes {
-            let mut own: Vec<_> =
-                catalog.snapshots_of(volume).filter(|(_, s)| s.schedule.as_deref() == Some(name)).collect();
-            own.shared_sort_by_key(|(_, snapshot)| std::cmp::Reverse(snapshot.sequence));
-
-            for (key, _) in own.into_iter().skip(schedule.keep.saturating_sub(1) as usize) {
-                // A mapped snapshot expires in the first run after it was unmapped.
-                if !catalog.snapshot_exports.contains_key(&format!("{volume}@{}", key.1)) {
-                    self.change(Change::Snapshot(key.clone(), None));
-                }
-            }
-        }
-
-        self.change(Change::Schedule(name.to_owned(), Some(Schedule { last_run: now, ..schedule.clone() })));
-        self.take_snapshots(&schedule.volumes, &format!("{name}-{now}"), Some(name))
     }
 }

@@ -229,6 +229,15 @@ pub enum TransferScope {
         /// The user, for the audit log.
         caller: String,
     },
+    /// Sends a snapshot, without recording a backup of it.
+    Export {
+        /// The volume.
+        volume: String,
+        /// The snapshot.
+        snapshot: String,
+    },
+    /// Creates this volume, which must have a running import.
+    Import(String),
 }
 
 /// One pool's side of a transfer. It never leaves the host.

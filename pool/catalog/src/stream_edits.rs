@@ -29,18 +29,24 @@ impl Mirror {
         // The sender of the partial stream has shown that it has the newest copy.
         let is_resent =
             header.is_full() && partial.is_some_and(|partial| partial.header.snapshot == header.snapshot);
+        // A volume without a base has joined, or has left and joined again.
+        let mut bases =
+            header.volumes.iter().filter_map(|volume| Some((&volume.name, &volume.base.as_ref()?.0)));
         let continues = is_resent
-            || header.volumes.iter().all(|volume| {
-                volume.base.as_ref().map(|(name, _)| name)
-                    == newest.filter(|_| self.volumes.contains(&volume.name))
-            });
+            || header.is_full() == newest.is_none()
+                && bases.all(|(volume, base)| Some(base) == newest && self.volumes.contains(volume));
 
-        // The first site may have added volumes. In a failback, those may never have reached the other site.
-        let has_other_volumes = match self.role {
-            MirrorRole::Destination => !self.volumes.is_subset(&header.names()),
-            MirrorRole::FailingBack => !self.volumes.is_empty() && !self.volumes.is_superset(&header.names()),
-            _ => self.volumes != header.names(),
-        };
+        // The first site may have added or removed volumes. In a failback, the other site may not know that.
+        if self.role == MirrorRole::FailingBack
+            && !self.volumes.is_empty()
+            && let Some(volume) = header.names().difference(&self.volumes).next()
+        {
+            return Err(ErrorKind::Refused.error(format!(
+                "volume {volume} has left the mirror at the first site; run `plinth mirror remove` at the promoted site too"
+            )));
+        }
+
+        let has_other_volumes = self.role == MirrorRole::HandingBack && self.volumes != header.names();
         let has_diverged = self.role != MirrorRole::FailingBack && !continues;
         if has_other_volumes || has_diverged {
             return Err(ErrorKind::Refused.error(
@@ -72,6 +78,7 @@ impl Mirror {
                     self.history.drain(..self.history.len().saturating_sub(settings.keep as usize));
                 }
 
+                self.volumes = header.names();
                 self.role = MirrorRole::Destination;
                 self.max_age_seconds = completion.max_age_seconds;
             }
@@ -130,6 +137,10 @@ impl Planner<'_> {
                 true,
                 "omit --create to replace it",
             ),
+            TransferScope::Import(volume) => {
+                Self::streamed_import(catalog, volume, header)?;
+                return Ok(vec![volume.clone()]);
+            }
             _ => return Err(invalid("expected one volume")),
         };
 
@@ -166,12 +177,12 @@ impl Planner<'_> {
         let targets = self.stream_targets(scope, header)?;
 
         match receiver {
-            Receiver::Mirror(_)
+            Receiver::Mirror(_) | Receiver::Import(_)
                 if catalog.streams.get(&receiver).is_some_and(|stream| stream.header == *header) =>
             {
                 return Ok(());
             }
-            Receiver::Mirror(_) => {}
+            Receiver::Mirror(_) | Receiver::Import(_) => {}
             Receiver::Restore(_) => {
                 check_limit(catalog.streams.len() + 1, 2 * MIRRORS_MAX, "unfinished transfers")?;
             }
@@ -229,21 +240,32 @@ impl Planner<'_> {
                     lun: 0,
                     mappings: BTreeMap::new(),
                     extras: VolumeExtras::default(),
+                    identity: None,
                 }
             };
             self.put_volume(&name, record);
 
             let key = (name, header.snapshot.clone());
             if let Some(old) = catalog.snapshots.get(&key) {
-                // The old device may be damaged, and the next incremental stream would build on it.
-                self.change(Change::Snapshot(key, Some(Snapshot { device: *received, ..old.clone() })));
+                // The old device may be damaged, and the next incremental stream would build on it. But a stream can claim any ID, so
+                // it must not replace what is locked.
+                if !old.is_locked(now) {
+                    self.change(Change::Snapshot(key, Some(Snapshot { device: *received, ..old.clone() })));
+                }
             } else {
                 let created = header.taken.min(now);
                 let sequence = self.context.sequence;
                 self.change(Change::ReceivedId(key.clone(), Some(volume.id)));
                 self.change(Change::Snapshot(
                     key,
-                    Some(Snapshot { device: *received, size_bytes, created, sequence, schedule: None }),
+                    Some(Snapshot {
+                        device: *received,
+                        size_bytes,
+                        created,
+                        sequence,
+                        schedule: None,
+                        locked_until: 0,
+                    }),
                 ));
             }
         }

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use base::Entropy;
 
-use crate::api::Edit;
-use crate::{Catalog, Change, ErrorKind, Extension, PoolResult, SectorSizes, Volume, names};
+use crate::api::{Edit, GroupEdit};
+use crate::trash::Disposal;
+use crate::{Catalog, Change, ErrorKind, Extension, PoolResult, SectorSizes, Volume};
 
 /// A thin device that must exist before a transaction is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,8 +22,8 @@ pub struct NewDevice {
 pub struct Transaction {
     /// The volumes whose I/O must be paused.
     pub suspended: BTreeSet<String>,
-    /// A suspended volume whose contents are discarded, so no host may be logged in to it.
-    pub discarded: Option<String>,
+    /// The suspended volumes whose contents are discarded, so no host may be logged in to them.
+    pub discarded: BTreeSet<String>,
     /// Mappings that must be removed, and gone from the target, before the rest is done.
     pub unmappings: Vec<Change>,
     /// The devices to create.
@@ -32,6 +33,7 @@ pub struct Transaction {
 }
 
 /// The inputs of a plan other than the catalog.
+#[allow(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct PlanContext<'a> {
     /// The time, in Unix seconds.
     pub now: u64,
@@ -39,8 +41,12 @@ pub struct PlanContext<'a> {
     pub sequence: u64,
     /// The initiators that may have devices. Only the edits that give such a device other contents need them.
     pub device_holders: &'a BTreeSet<String>,
-    /// Whether the pool has format 2.
+    /// Whether the pool has format 2, or a later one.
     pub has_format_2: bool,
+    /// Whether the pool has format 3.
+    pub has_format_3: bool,
+    /// Whether the pool can afford to keep what is deleted.
+    pub has_spare_space: bool,
     /// Whether new volumes report a write cache by default.
     pub disks_have_cache: bool,
     /// The logical sector size of the volumes that have no record of theirs.
@@ -73,19 +79,29 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::MapSnapshot(name, hosts, options) => planner.map_snapshot(name, hosts, options.lun)?,
         Edit::UnmapSnapshot(name, hosts) => planner.unmap_snapshot(name, hosts)?,
         Edit::ReleaseLuns(release) => planner.release_luns(release)?,
-        Edit::DeleteVolume { name, snapshots } => planner.delete_volume(name, *snapshots)?,
-        Edit::DeleteVolumeWithWwn { name, snapshots, wwn } => {
-            if catalog.volumes.get(name).is_some_and(|volume| volume.has_wwn(wwn)) {
-                planner.delete_volume(name, *snapshots)?;
-            }
+        Edit::DeleteVolume { name, snapshots } => {
+            planner.delete_volume(name, *snapshots, None, Disposal::Trash)?;
         }
+        Edit::DeleteVolumeWithWwn { name, snapshots, wwn } => {
+            planner.delete_volume(name, *snapshots, Some(wwn), Disposal::Trash)?;
+        }
+        Edit::PurgeVolume { name, snapshots, wwn } => {
+            planner.delete_volume(name, *snapshots, wwn.as_ref(), Disposal::Purge)?;
+        }
+        Edit::RefreshClone(name, refresh) => planner.refresh_clone(name, refresh)?,
         Edit::CreateSnapshot(new) => planner.create_snapshot(new)?,
-        Edit::DeleteSnapshot(name) => planner.delete_snapshot(&name.volume, &name.name),
+        Edit::DeleteSnapshot(name) => planner.remove_snapshot(name, Disposal::Trash)?,
+        Edit::PurgeSnapshot(name) => planner.remove_snapshot(name, Disposal::Purge)?,
+        Edit::LockSnapshot(name, lock) => planner.lock_snapshot(name, lock.until)?,
+        Edit::Undelete(id, undeletion) => planner.undelete(*id, undeletion.name.as_ref())?,
+        Edit::PurgeTrash(id) => planner.purge(&[*id].into()),
+        Edit::Group(name, edit) => planner.edit_group(name, edit)?,
+        Edit::StartImport(name, import) => planner.start_import(name, import)?,
+        Edit::CancelImport(name) => planner.end_import(name, None),
         Edit::Rollback(name) => planner.roll_back(name, false)?,
         Edit::RollbackWithSize(name) => planner.roll_back(name, true)?,
         Edit::SnapshotAndRollback { to, restores_size, keep_as } => {
-            names::check("snapshot", keep_as)?;
-            planner.take_snapshots(&[to.volume.clone()].into(), keep_as, None)?;
+            planner.keep_contents(&[to.volume.clone()].into(), Some(keep_as))?;
             planner.roll_back(to, *restores_size)?;
         }
         Edit::SetSchedule(name, settings) => planner.set_schedule(name, settings)?,
@@ -97,10 +113,17 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::Transfer(edit) => planner.edit_transfer(edit)?,
     }
 
-    if !matches!(edit, Edit::Mirror(..) | Edit::Transfer(_)) {
+    let changes_mirrors = matches!(
+        edit,
+        Edit::Mirror(..) | Edit::Transfer(_) | Edit::Group(_, GroupEdit::Update(_) | GroupEdit::Follow(_))
+    );
+    if !changes_mirrors {
         planner.protect_mirrors()?;
     }
+    planner.protect_locked_snapshots()?;
     planner.protect_mapped_snapshots()?;
+    planner.protect_imports()?;
+    planner.drop_diverged_followers();
     planner.update_backup_records();
     planner.check_format()?;
 
@@ -120,6 +143,8 @@ pub(crate) fn plan_without_devices(
         sequence,
         device_holders: &BTreeSet::new(),
         has_format_2,
+        has_format_3: false,
+        has_spare_space: false,
         disks_have_cache: false,
         pool_sector_bytes: SectorSizes::DEFAULT.logical_bytes,
         new_sectors: SectorSizes::DEFAULT,
@@ -169,7 +194,7 @@ impl Planner<'_> {
 
     pub fn discard_contents(&mut self, volume: &str) {
         self.suspend(volume);
-        self.transaction.discarded = Some(volume.to_owned());
+        self.transaction.discarded.insert(volume.to_owned());
     }
 
     /// Stores the record of a volume, or of a snapshot's mappings, if it has changed.
@@ -183,23 +208,37 @@ impl Planner<'_> {
         }
     }
 
-    /// Refuses the records that format 1 does not have.
+    /// Refuses the records that the pool's format does not have.
     fn check_format(&self) -> PoolResult {
-        if self.context.has_format_2 {
+        let version_max = match (self.context.has_format_3, self.context.has_format_2) {
+            (true, _) => return Ok(()),
+            (false, true) => 4,
+            (false, false) => 3,
+        };
+        let mut changes = self.transaction.changes.iter();
+        let Some(change) = changes.find(|change| change.journal_version() > version_max) else {
             return Ok(());
-        }
-
-        let feature = match self.transaction.changes.iter().find(|change| change.journal_version() > 3) {
-            None => return Ok(()),
-            Some(Change::SnapshotExport(..)) => "mapped snapshots",
-            Some(Change::TokenScope(..)) => "tokens with a prefix, an expiry or superuser rights",
-            Some(_) => "labels, a LUN for each mapping, and volumes without a write cache",
         };
 
-        Err(ErrorKind::Refused.error(format!("{feature} need format 2; run `plinth pool upgrade` first")))
+        let (feature, format) = match change {
+            Change::Group(..) => ("protection groups", 3),
+            Change::Import(..) => ("imports", 3),
+            Change::Snapshot(..) => ("locked snapshots", 3),
+            Change::Schedule(..) => ("hourly, daily, weekly and monthly snapshots", 3),
+            Change::SnapshotExport(..) => ("mapped snapshots", 2),
+            Change::TokenScope(..) => ("tokens with a prefix, an expiry or superuser rights", 2),
+            _ => ("labels, a LUN for each mapping, and volumes without a write cache", 2),
+        };
+
+        Err(ErrorKind::Refused
+            .error(format!("{feature} need format {format}; run `plinth pool upgrade` first")))
     }
 
     fn retire(&mut self, is_retired: bool) -> PoolResult {
+        if is_retired {
+            self.catalog.check_unlocked(self.context.now, "its pool cannot be deleted")?;
+        }
+
         if is_retired && let Some(volume) = self.catalog.volumes.keys().next() {
             return Err(ErrorKind::InUse.error(format!(
                 "the pool still has volumes, such as {volume}; delete them with `plinth volume delete` first"

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use crate::api::{MapOptions, NewVolume, VolumeUpdate};
 use crate::error::check_limit;
 use crate::transaction::Planner;
+use crate::trash::Disposal;
 use crate::{
     Change, ErrorKind, PoolResult, SIZE_STEP_BYTES, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume, VolumeExtras,
     labels, names,
 };
 
-fn rounded_size(bytes: u64) -> PoolResult<u64> {
+pub(crate) fn rounded_size(bytes: u64) -> PoolResult<u64> {
     if (1..=VOLUME_BYTES_MAX).contains(&bytes) {
         return Ok(bytes.next_multiple_of(SIZE_STEP_BYTES));
     }
@@ -20,7 +21,10 @@ fn rounded_size(bytes: u64) -> PoolResult<u64> {
 impl Volume {
     /// Whether a WWN of its pool is this volume's.
     pub(crate) fn has_wwn(&self, wwn: &str) -> bool {
-        wwn.to_ascii_lowercase().ends_with(&format!("{:016x}", self.id))
+        match &self.identity {
+            Some(identity) => identity.wwn.eq_ignore_ascii_case(wwn),
+            None => wwn.to_ascii_lowercase().ends_with(&format!("{:016x}", self.id)),
+        }
     }
 }
 
@@ -72,11 +76,7 @@ impl Planner<'_> {
             };
         }
 
-        if catalog.is_retired {
-            return Err(ErrorKind::Refused
-                .error("the pool is being deleted; run `plinth pool delete` again to finish"));
-        }
-        check_limit(catalog.volumes.len() + 1, VOLUMES_MAX, "volumes in the pool")?;
+        self.check_new_volume()?;
 
         let (origin, source_bytes) = match &new.source {
             Some(source) => {
@@ -112,6 +112,7 @@ impl Planner<'_> {
             lun: 0,
             mappings: BTreeMap::new(),
             extras,
+            identity: None,
         };
         self.reserve(name, new.reserved);
 
@@ -122,6 +123,16 @@ impl Planner<'_> {
         }
 
         self.map(name, volume, &new.hosts, &MapOptions::default())
+    }
+
+    /// Fails unless the pool accepts another volume.
+    pub(crate) fn check_new_volume(&self) -> PoolResult {
+        if self.catalog.is_retired {
+            return Err(ErrorKind::Refused
+                .error("the pool is being deleted; run `plinth pool delete` again to finish"));
+        }
+
+        check_limit(self.catalog.volumes.len() + 1, VOLUMES_MAX, "volumes in the pool")
     }
 
     pub fn reserve(&mut self, name: &str, is_reserved: bool) {
@@ -197,9 +208,17 @@ impl Planner<'_> {
         Ok(())
     }
 
-    pub fn delete_volume(&mut self, name: &str, with_snapshots: bool) -> PoolResult {
+    /// With `wwn`, a volume that has another one stays.
+    pub(crate) fn delete_volume(
+        &mut self,
+        name: &str,
+        with_snapshots: bool,
+        wwn: Option<&String>,
+        disposal: Disposal,
+    ) -> PoolResult {
         let catalog = self.catalog;
-        let Some(volume) = catalog.volumes.get(name) else { return Ok(()) };
+        let is_meant = |volume: &&Volume| wwn.is_none_or(|wwn| volume.has_wwn(wwn));
+        let Some(volume) = catalog.volumes.get(name).filter(is_meant) else { return Ok(()) };
 
         for (key, _) in catalog.snapshots_of(name) {
             if !with_snapshots {
@@ -218,6 +237,8 @@ impl Planner<'_> {
             self.change(Change::Schedule(schedule_name.clone(), remaining));
         }
 
+        self.replace_in_groups(name, None);
+        self.dispose_of_volume(name, volume, disposal);
         self.reserve(name, false);
         self.remove_sectors(volume.id);
         self.discard_contents(name);

@@ -20,6 +20,7 @@ use tool::Progress;
 pub use self::restore::RestoreOptions;
 use crate::connection::shell_caller;
 use crate::operands::ObjectPath;
+use crate::output_file::OutputFile;
 
 /// The result of a backup or restore.
 #[derive(Debug, Serialize)]
@@ -173,42 +174,23 @@ impl PoolVolume {
             return Ok(summary);
         };
 
-        if let Ok(existing) = path.symlink_metadata() {
-            ensure!(existing.is_file(), "{} is not a regular file; use - and a redirection", path.display());
-            ensure!(force, "{} already exists; use --force to replace it", path.display());
-            ensure!(File::open(path)?.try_lock().is_ok(), "{} is in use as a disk", path.display());
-
-            let old = StreamReader::new(File::open(path)?).ok().map(|(_, header)| header.snapshot);
-            ensure!(
-                since.is_none() || old.as_deref() != since,
-                "{} is the base of this backup, so it cannot be replaced",
-                path.display()
-            );
-        }
-
-        let directory =
-            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let failed = || format!("cannot write {}", path.display());
-        let output = tempfile::Builder::new()
-            .prefix("plinth-backup-")
-            .suffix(".partial")
-            .tempfile_in(directory)
-            .with_context(failed)?;
+        let output = OutputFile::create(path, "plinth-backup-", force)?;
+        let old = File::open(path).ok().and_then(|old| Some(StreamReader::new(old).ok()?.1.snapshot));
+        ensure!(
+            since.is_none() || old.as_deref() != since,
+            "{} is the base of this backup, so it cannot be replaced",
+            path.display()
+        );
 
         let summary = self.write_stream(session, output.as_file())?;
-        output.as_file().sync_all().with_context(failed)?;
-
         if verify {
-            rustix::fs::fadvise(output.as_file(), 0, None, rustix::fs::Advice::DontNeed)?;
-            let (mut reader, _) = StreamReader::new(BufReader::new(output.reopen()?))?;
+            let failed = || format!("cannot write {}", path.display());
+            let (mut reader, _) =
+                StreamReader::new(BufReader::new(output.reopen_uncached().with_context(failed)?))?;
             while reader.read().with_context(failed)?.is_some() {}
         }
 
-        if force { output.persist(path) } else { output.persist_noclobber(path) }
-            .map_err(|e| e.error)
-            .with_context(failed)?;
-
-        File::open(directory)?.sync_all().with_context(failed).map(|()| summary)
+        output.persist().map(|()| summary)
     }
 
     fn write_stream(&self, session: &mut dyn Endpoint, output: impl Write) -> Result<StreamSummary> {

@@ -6,11 +6,12 @@ mod tasks;
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use arguments::{Command, IncomingOptions, OutgoingOptions, incoming};
 use base::Entropy;
 use pool_catalog::api::{
-    Edit, MapOptions, MirrorView, NewSnapshot, NewVolume, Outcome, SnapshotName, SyncMode, SyncRequest, typed,
+    Edit, Follower, GroupEdit, MapOptions, MirrorView, NewSnapshot, NewVolume, Outcome, SnapshotName,
+    SyncMode, SyncRequest, typed,
 };
 use pool_catalog::mirrors::{Mirror, MirrorEdit, MirrorRole, MirrorUrl, OutgoingSettings, new_key};
 use pool_catalog::{ErrorKind, PoolResult, SIZE_STEP_BYTES, Secret};
@@ -35,7 +36,9 @@ pub fn main(args: &[OsString]) -> i32 {
 }
 
 fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
-    if session.client.is_remote() && !matches!(command, Command::List { .. } | Command::Show { .. }) {
+    if session.client.is_remote()
+        && !matches!(command, Command::List { .. } | Command::Show { .. } | Command::Remove { .. })
+    {
         return Err(pool_api::requires_storage_node().into());
     }
     match command {
@@ -53,18 +56,36 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
 
             session.show(&serde_json::json!({ "key": key }), |_| key.0.clone())
         }
-        Command::Create { volumes, name, to, options } => {
-            let mirror = ObjectPath {
-                name: name.unwrap_or_else(|| volumes[0].name.clone()),
-                pool: volumes[0].pool.clone(),
-            };
+        Command::Create { volumes, group, name, to, options } => {
+            let first = group.as_ref().or(volumes.first()).context("expected a volume or --group")?;
+            let mirror =
+                ObjectPath { name: name.unwrap_or_else(|| first.name.clone()), pool: first.pool.clone() };
 
-            let volumes = volumes
-                .iter()
-                .map(|volume| within(&mirror.pool, &volume.to_string()))
-                .collect::<PoolResult<_>>()?;
+            let group = group.as_ref().map(|group| group.name.as_str());
+            let volumes = Vec::from_iter(volumes.iter().map(ToString::to_string));
+            let volumes = crate::group::volumes_of(&session.client, &mirror.pool, &volumes, group)?;
 
-            Site(session, mirror).create(volumes, to, &options)
+            let mut site = Site(session, mirror);
+            site.configure(volumes, to, &options)?;
+            if let Some(group) = group {
+                site.apply(Edit::Group(
+                    group.to_owned(),
+                    GroupEdit::Follow(Follower::Mirror(site.1.name.clone())),
+                ))?;
+            }
+            site.show()
+        }
+        Command::Remove { mirror, volumes } => {
+            let volumes = crate::group::volumes_of(&session.client, &mirror.pool, &volumes, None)?;
+            let question = format!(
+                "Stop mirroring {}? Adding a volume again needs a full copy of it.",
+                joined(&volumes)
+            );
+
+            let mut site = Site(session, mirror);
+            let edit = site.edit(MirrorEdit::Remove(volumes));
+            site.0.confirmed_edit(&site.1.pool, edit, &question)?;
+            site.show()
         }
         Command::Add { mirror, volumes } => {
             let added =
@@ -232,6 +253,16 @@ impl Site<'_, '_, '_> {
         to: Option<MirrorUrl>,
         options: &OutgoingOptions,
     ) -> Result<()> {
+        self.configure(volumes, to, options)?;
+        self.show()
+    }
+
+    fn configure(
+        &mut self,
+        volumes: Vec<String>,
+        to: Option<MirrorUrl>,
+        options: &OutgoingOptions,
+    ) -> Result<()> {
         let old = self.record()?;
         let has_url = to.is_some();
         let (key, settings) = options.settings(to, "--to", old.as_ref())?;
@@ -241,7 +272,7 @@ impl Site<'_, '_, '_> {
 
         self.check(edit.clone())?;
 
-        // A volume cannot leave the mirror, so one that the destination refuses would stop all further copies.
+        // A volume that the destination refuses would stop all further copies.
         if !added.is_empty() {
             pool_api::mirror::check_new_volumes(
                 &mut pool_api::mirror_socket::connect(&settings, &key)?,
@@ -261,8 +292,7 @@ impl Site<'_, '_, '_> {
             );
         }
 
-        self.apply(edit)?;
-        self.show()
+        Ok(self.apply(edit)?)
     }
 
     fn sync(&mut self, mode: SyncMode) -> Result<()> {

@@ -81,6 +81,53 @@ pub fn volume_size(text: &str) -> PoolResult<u64> {
     }
 }
 
+/// Parses a local date with an optional time, or an interval from now, into Unix seconds.
+pub fn future_time(text: &str) -> PoolResult<u64> {
+    if let Ok(seconds) = tool::time::interval(text) {
+        return Ok(tool::time::now().saturating_add(seconds));
+    }
+
+    local_time(text).ok_or_else(|| {
+        ErrorKind::Invalid
+            .error("expected a date such as 2030-12-31 or \"2030-12-31 18:00\", or an interval such as 30d")
+    })
+}
+
+/// The Unix time at which a clock in UTC shows this year, month, day, hour, minute and second.
+fn as_utc([year, month, day, hour, minute, second]: [i32; 6]) -> Option<i64> {
+    let small = |number: i32| u8::try_from(number).ok();
+    let date = time::Date::from_calendar_date(year, small(month)?.try_into().ok()?, small(day)?).ok()?;
+
+    Some(date.with_hms(small(hour)?, small(minute)?, small(second)?).ok()?.as_utc().unix_timestamp())
+}
+
+fn local_time(text: &str) -> Option<u64> {
+    let (date, clock) = text.split_once([' ', 'T']).unwrap_or((text, "0:0"));
+    let numbers = |text: &str, separator| {
+        text.split(separator).map(|part| part.parse().ok()).collect::<Option<Vec<i32>>>()
+    };
+    let wanted = match (&numbers(date, '-')?[..], &numbers(clock, ':')?[..]) {
+        (&[year, month, day], &[hour, minute]) => as_utc([year, month, day, hour, minute, 0]),
+        (&[year, month, day], &[hour, minute, second]) => as_utc([year, month, day, hour, minute, second]),
+        _ => None,
+    }?;
+
+    // The zone's offset depends on the result, so the second step corrects for daylight saving time.
+    let corrected = |guess: i64| {
+        let shown = reactor::clock::local(guess.try_into().ok()?);
+        let shown = as_utc([
+            shown.year.try_into().ok()?,
+            shown.month,
+            shown.day,
+            shown.hour,
+            shown.minute,
+            shown.second,
+        ])?;
+        Some(guess + wanted - shown)
+    };
+    corrected(corrected(wanted)?)?.try_into().ok()
+}
+
 /// Parses a limit in bytes per second. A small number most likely lacks its unit, and would make the host's commands time out.
 pub fn bandwidth(text: &str) -> PoolResult<tool::size::Size> {
     const BARE_NUMBER_MIN: u64 = 64 << 10;
@@ -88,5 +135,22 @@ pub fn bandwidth(text: &str) -> PoolResult<tool::size::Size> {
     match text.parse::<u64>() {
         Ok(1..BARE_NUMBER_MIN) => Err(ErrorKind::Invalid.error(format!("expected a unit, as in {text}M"))),
         _ => text.parse().map_err(|e| ErrorKind::Invalid.error(e)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_are_in_local_time_and_must_exist() {
+        let shown = |text| future_time(text).map(tool::time::iso).ok();
+
+        assert_eq!(shown("2031-07-04").as_deref(), Some("2031-07-04 00:00:00"));
+        assert_eq!(shown("2031-01-04T18:05").as_deref(), Some("2031-01-04 18:05:00"));
+        assert_eq!(
+            ["2031-02-30", "2031-07", "07/04/2031", "2031-07-04 25:00", "30"].map(shown),
+            [const { None }; 5]
+        );
     }
 }

@@ -301,6 +301,10 @@ fn describe(pool: &PoolView) -> String {
         ("Metadata", metadata),
         ("Volumes", volumes),
         ("Snapshots", snapshots),
+        (
+            "In the trash",
+            joined(pool.usage.as_ref().map(|usage| usage.trash_items).filter(|items| *items > 0)),
+        ),
         ("Target", pool.target.clone()),
         ("Portals", joined(&pool.portals)),
     ]);

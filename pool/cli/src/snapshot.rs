@@ -5,17 +5,16 @@ use std::ffi::OsString;
 use anyhow::Result;
 use base::SharedSort;
 use clap::Subcommand;
-use pool_catalog::api::{
-    Edit, NewSnapshot, ScheduleSettings, ScheduleView, SnapshotMapOptions, SnapshotView, typed,
-};
+use pool_catalog::api::{Edit, NewSnapshot, SnapshotLock, SnapshotMapOptions, SnapshotView, typed};
 use pool_catalog::{ErrorKind, PoolResult};
-use tool::time::{interval, interval_text};
 use tool::{Terminal, size, time};
 
-use crate::operands::{ObjectPath, SnapshotPath, pool_name, within};
+use crate::operands::{SnapshotPath, future_time};
+use crate::schedule::ScheduleCommand;
 use crate::session::{self, Session, fields, joined};
+use crate::trash::{Deletion, UndeleteOptions};
 
-/// Take, schedule and roll back snapshots. A snapshot is named POOL/VOLUME@NAME
+/// Take, schedule, lock and roll back snapshots. A snapshot is named POOL/VOLUME@NAME
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Take snapshots of one or more volumes of a pool, all at the same instant
@@ -64,43 +63,32 @@ enum Command {
         #[arg(long, required = true)]
         host: Vec<String>,
     },
-    /// Delete a snapshot. Its clones are not affected
+    /// Delete a snapshot. It stays in the trash for a day, and its clones are not affected
     Delete {
         /// POOL/VOLUME@NAME
         snapshot: SnapshotPath,
+        /// Destroy it now, instead of moving it to the trash
+        #[arg(long)]
+        purge: bool,
+    },
+    /// Restore a deleted snapshot from the trash
+    Undelete {
+        /// POOL/VOLUME@NAME
+        snapshot: SnapshotPath,
+        #[command(flatten)]
+        options: UndeleteOptions,
+    },
+    /// Keep anyone from deleting a snapshot, its volume or its pool. A lock can be extended, but never shortened or removed
+    Lock {
+        /// POOL/VOLUME@NAME
+        snapshot: SnapshotPath,
+        /// When the lock ends: a local time such as 2030-12-31 or "2030-12-31 18:00", or an interval such as 30d
+        #[arg(long, value_name = "DATE", value_parser = future_time)]
+        until: u64,
     },
     /// Manage periodic snapshots
     #[command(subcommand)]
     Schedule(ScheduleCommand),
-}
-
-#[derive(Debug, Subcommand)]
-enum ScheduleCommand {
-    /// Create a schedule, or replace its settings
-    Set {
-        /// POOL/NAME
-        schedule: ObjectPath,
-        /// A volume; can be repeated
-        #[arg(long, required = true)]
-        volume: Vec<String>,
-        /// The interval, such as 15m, 1h or 1d
-        #[arg(long, value_name = "INTERVAL", value_parser = interval)]
-        every: u64,
-        /// How many of its snapshots to keep for each volume
-        #[arg(long, value_name = "N")]
-        keep: u32,
-    },
-    /// List the schedules
-    List {
-        /// Only those of this pool
-        #[arg(value_parser = pool_name)]
-        pool: Option<String>,
-    },
-    /// Delete a schedule, and keep its snapshots
-    Delete {
-        /// POOL/NAME
-        schedule: ObjectPath,
-    },
 }
 
 /// Runs the command and returns its exit code.
@@ -108,7 +96,7 @@ pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth snapshot", args, |args, t| session::run(args, t, execute))
 }
 
-fn cells(snapshot: &SnapshotView) -> [String; 6] {
+fn cells(snapshot: &SnapshotView) -> [String; 7] {
     let SnapshotView { pool, volume, name, .. } = snapshot;
     let [size, used] = [snapshot.size_bytes, snapshot.used_bytes].map(size::text);
     [
@@ -118,11 +106,12 @@ fn cells(snapshot: &SnapshotView) -> [String; 6] {
         used,
         joined(&snapshot.schedule),
         joined(snapshot.exclusive_bytes.map(size::text)),
+        joined(snapshot.locked_until.map(time::iso)),
     ]
 }
 
 pub fn describe(snapshot: &SnapshotView) -> String {
-    let [name, created, size, used, schedule, exclusive] = cells(snapshot);
+    let [name, created, size, used, schedule, exclusive, locked] = cells(snapshot);
     let hosts =
         snapshot.mappings.iter().map(|mapping| format!("{} (LUN {})", mapping.host, joined(mapping.lun)));
     let device = (!snapshot.mappings.is_empty()).then(|| format!("/dev/disk/by-id/wwn-0x{}", snapshot.wwn));
@@ -134,13 +123,15 @@ pub fn describe(snapshot: &SnapshotView) -> String {
         ("Referenced", used),
         ("Exclusive", exclusive),
         ("Schedule", schedule),
+        ("Locked until", locked),
         ("Hosts", joined(hosts)),
         ("Device", joined(device)),
     ])
 }
 
 fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
-    const HEADING: [&str; 6] = ["SNAPSHOT", "CREATED", "SIZE", "REFERENCED", "SCHEDULE", "EXCLUSIVE"];
+    const HEADING: [&str; 7] =
+        ["SNAPSHOT", "CREATED", "SIZE", "REFERENCED", "SCHEDULE", "EXCLUSIVE", "LOCKED UNTIL"];
 
     let client = session.client.clone();
     let view = |path: &SnapshotPath| client.send(&path.pool, typed::Snapshot(path.snapshot.clone()));
@@ -210,59 +201,31 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
             }
             session.show(&outcome, |_| format!("Rolled back to {path}."))
         }
-        Command::Delete { snapshot: path } => {
-            let outcome = session.confirmed_edit(
-                &path.pool,
-                Edit::DeleteSnapshot(path.snapshot.clone()),
-                &format!("Delete snapshot {path}?"),
-            )?;
-            session.deleted(&outcome, &format!("snapshot {path}"))
+        Command::Delete { snapshot: path, purge } => {
+            let name = path.snapshot.to_string();
+
+            Deletion { kind: "snapshot", pool: &path.pool, name: &name, details: "", purges: purge }
+                .perform(session, |purges| Edit::delete_snapshot(path.snapshot.clone(), purges))
         }
-        Command::Schedule(command) => schedule(command, session),
-    }
-}
+        Command::Undelete { snapshot: mut path, options } => {
+            crate::trash::undelete(session, &path.pool, &path.snapshot.to_string(), &options)?;
 
-fn schedule(command: ScheduleCommand, session: &mut Session<'_, '_>) -> Result<()> {
-    match command {
-        ScheduleCommand::Set { schedule, volume, every, keep } => {
-            let volumes =
-                volume.iter().map(|volume| within(&schedule.pool, volume)).collect::<PoolResult<_>>()?;
-            let existing: Vec<ScheduleView> = session.client.list(Some(&schedule.pool), typed::Schedules)?;
-            if existing.iter().any(|old| old.name == schedule.name && old.keep > keep && keep > 0) {
-                session.confirm(&format!(
-                    "The next run deletes all but the latest {keep} snapshots of this schedule. Continue?"
-                ))?;
-            }
-
-            let edit = Edit::SetSchedule(
-                schedule.name.clone(),
-                ScheduleSettings { volumes, every_seconds: every, keep },
+            path.snapshot.name = options.new_name.unwrap_or(path.snapshot.name);
+            session.show(&view(&path)?, describe)
+        }
+        Command::Lock { snapshot: path, until } => {
+            let question = format!(
+                "Until {}, nobody can delete {path}, its volume or its pool, or free its space. Lock it?",
+                time::iso(until)
             );
 
-            let outcome = session.client.edit(&schedule.pool, edit)?;
-            session.show(&outcome, |_| {
-                format!(
-                    "Schedule {schedule} takes snapshots every {}, and keeps {keep}.",
-                    interval_text(every)
-                )
-            })
+            session.confirmed_edit(
+                &path.pool,
+                Edit::LockSnapshot(path.snapshot.clone(), SnapshotLock { until }),
+                &question,
+            )?;
+            session.show(&view(&path)?, describe)
         }
-        ScheduleCommand::List { pool } => {
-            let all: Vec<ScheduleView> = session.fetch(pool.as_deref(), typed::Schedules)?;
-            session.list(&all, ["SCHEDULE", "EVERY", "KEEP", "NEXT", "VOLUMES"], |schedule| {
-                let ScheduleView { pool, name, volumes, every_seconds, keep, next_run, error, .. } = schedule;
-                [
-                    format!("{pool}/{name}"),
-                    interval_text(*every_seconds),
-                    keep.to_string(),
-                    if error.is_some() { "failing".to_owned() } else { time::iso(*next_run) },
-                    joined(volumes),
-                ]
-            })
-        }
-        ScheduleCommand::Delete { schedule } => {
-            let outcome = session.client.edit(&schedule.pool, Edit::DeleteSchedule(schedule.name.clone()))?;
-            session.deleted(&outcome, &format!("schedule {schedule}"))
-        }
+        Command::Schedule(command) => crate::schedule::execute(command, session),
     }
 }

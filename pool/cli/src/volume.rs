@@ -1,5 +1,7 @@
 //! `plinth volume`.
 
+mod data;
+
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 
@@ -17,7 +19,7 @@ use tool::size::{self, Size};
 use crate::operands::{ObjectPath, pool_name, volume_size, within};
 use crate::session::{self, Session, fields, joined};
 
-/// Create, map, resize and clone thin volumes. A volume is named POOL/NAME
+/// Create, map, resize, clone and import thin volumes. A volume is named POOL/NAME
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Create an empty volume
@@ -120,14 +122,8 @@ enum Command {
     },
     /// Take a volume away from hosts, even if they are using it
     Unmap(Mapping),
-    /// Delete a volume to which no host is logged in
-    Delete {
-        /// POOL/NAME
-        volume: ObjectPath,
-        /// Also delete its snapshots
-        #[arg(long)]
-        snapshots: bool,
-    },
+    #[command(flatten)]
+    Data(data::DataCommand),
 }
 
 #[derive(Debug, Args)]
@@ -275,20 +271,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         Command::Unmap(Mapping { volume, host }) => (Edit::Unmap(volume.name.clone(), host), volume),
         Command::Show { volume, system } => return show(session, volume, Some(&system)),
         Command::List { pool, label } => return list(session, pool.as_deref(), label),
-        Command::Delete { volume, snapshots } => {
-            let question = format!(
-                "Delete volume {volume} and all of its data{}?",
-                if snapshots { " and snapshots" } else { "" }
-            );
-
-            let outcome = session.confirmed_edit(
-                &volume.pool,
-                Edit::DeleteVolume { name: volume.name.clone(), snapshots },
-                &question,
-            )?;
-
-            return session.deleted(&outcome, &format!("volume {volume}"));
-        }
+        Command::Data(command) => return data::execute(command, session),
     };
 
     let is_creation = matches!(edit, Edit::CreateVolume(_));

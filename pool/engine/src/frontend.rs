@@ -163,6 +163,7 @@ impl TargetFrontend {
         let export = VolumeExport {
             path: path.to_owned(),
             wwn: volume.wwn.clone(),
+            presented: volume.identity.clone().map(|identity| (identity.wwn, identity.serial)),
             is_clustered: self.pool.kind.is_clustered(),
             logical_bytes: volume.sectors.logical_bytes,
             physical_bytes: volume.sectors.physical_bytes,

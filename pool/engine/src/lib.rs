@@ -23,6 +23,7 @@ mod frontend;
 pub mod ha_target;
 mod host;
 mod import;
+mod imports;
 mod in_doubt;
 mod integrity;
 mod local_checksums;

@@ -173,7 +173,7 @@ impl PoolThread {
 
     /// Brings the disks up to date before an orderly stop.
     fn finish_serving(&self, served: &mut ServedPool) -> PoolResult {
-        served.pool.suspend_metadata_growth();
+        served.pool.stop_waiting_for_space();
 
         // The host's addresses keep answering.
         if self.worker.config().definition.kind == PoolKind::Local {
@@ -226,11 +226,7 @@ impl PoolThread {
                 reply(result);
             }
             Work::HandOver(reply) => {
-                served.pool.suspend_metadata_growth();
-
-                // After a failure, the next tick finds the target closed, and reopens the pool.
-                let result =
-                    served.target.hand_over(&served.pool).and_then(|state| served.pool.store_handover(state, true));
+                let result = served.hand_over();
                 if result.is_ok() {
                     self.worker.request_stop();
                 }

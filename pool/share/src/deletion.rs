@@ -63,6 +63,10 @@ impl Shares<'_> {
             bail!(in_use(format!("has the mapped snapshot {}; see `plinth snapshot unmap`", mapped.name)));
         }
 
+        if let Some(locked) = all.iter().find(|snapshot| snapshot.locked_until.is_some()) {
+            bail!(in_use(format!("has the locked snapshot {}; see `plinth snapshot list`", locked.name)));
+        }
+
         let mirrors = self.pools.list(Some(&share.pool), typed::Mirrors)?;
         if let Some(mirror) = mirrors.iter().find(|mirror| mirror.volumes.contains(&share.name)) {
             bail!(in_use(format!("belongs to mirror {}; delete that first", mirror.name)));

@@ -40,7 +40,7 @@ impl Shares<'_> {
         taken?;
 
         if !matches!(thawed, Ok(true)) {
-            self.pools.edit(pool, Edit::DeleteSnapshot(path.clone())).with_context(|| {
+            self.pools.edit(pool, Edit::PurgeSnapshot(path.clone())).with_context(|| {
                 format!("the file system may have thawed before {pool}/{path} was taken, and that snapshot cannot be deleted")
             })?;
 

@@ -84,7 +84,11 @@ pub(crate) fn locate(
         .iter()
         .map(|((volume, name), snapshot)| (snapshot.device, format!("{volume}@{name}")));
 
-    let devices = std::collections::BTreeMap::from_iter(volumes.chain(snapshots));
+    let trash = storage.catalog().trash.values();
+    let trash = trash
+        .flat_map(|item| item.devices().map(|device| (device, format!("{} (in the trash)", item.name()))));
+
+    let devices = std::collections::BTreeMap::from_iter(volumes.chain(snapshots).chain(trash));
     let mut steps = 0;
 
     for (device, name) in devices.range(from.0..) {

@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use clvm_core::map::MappedVolume;
-use pool_catalog::api::{AccessEdit, Edit};
+use pool_catalog::api::{AccessEdit, Edit, GroupEdit};
 use pool_catalog::mirrors::TransferEdit;
+use pool_catalog::stream::TransferScope;
 use pool_catalog::{AuditEntry, Change, ErrorKind, PlanContext, PoolResult, Transaction, names};
 
 use crate::disk::drain;
 use crate::frontend::Frontend;
+use crate::space::CountBudget;
 use crate::storage::Storage;
 use crate::written;
 
@@ -38,16 +40,18 @@ impl<'a> Editor<'a> {
         let now = self.frontend.now();
         let sequence = self.storage.sequence().saturating_add(1);
         let fears_old_devices = match edit {
-            Edit::Transfer(TransferEdit::Commit(..)) => true,
+            Edit::Transfer(TransferEdit::Commit(scope, _)) => !matches!(scope, TransferScope::Import(_)),
             Edit::Retire(true) => {
                 !names::is_generated_target(self.storage.layout().name(), &self.storage.service().target)
             }
-            _ => edit.rollback_target().is_some(),
+            _ => edit.is_rollback(),
         };
         let device_holders =
             if fears_old_devices { self.frontend.device_holders()? } else { BTreeSet::new() };
 
         let has_format_2 = self.storage.has_format_2();
+        let has_format_3 = self.storage.has_format_3();
+        let has_spare_space = self.storage.has_spare_space();
         let disks_have_cache = self.storage.disks().has_cache() && self.frontend.disks_have_cache();
         let pool_sector_bytes = self.storage.layout().block_bytes()?;
         let new_sectors = self.storage.new_sector_sizes(edit, self.frontend)?;
@@ -58,6 +62,8 @@ impl<'a> Editor<'a> {
             now,
             sequence,
             has_format_2,
+            has_format_3,
+            has_spare_space,
             disks_have_cache,
             pool_sector_bytes,
             new_sectors,
@@ -66,14 +72,83 @@ impl<'a> Editor<'a> {
         };
         let transaction = pool_catalog::plan(catalog, edit, context)?;
 
-        self.check_catalog_space(edit, &transaction)?;
         self.check_metadata_space(&transaction)?;
         self.check_snapshot_space(edit, &transaction)?;
         self.check_unused(&transaction)?;
-        self.check_no_host_is_leaving(edit)?;
-        self.storage.plan_reservations(&transaction)?;
+        self.check_no_host_is_leaving(edit, &transaction)?;
+
+        let reservations = self.storage.plan_reservations(&transaction)?;
+        if !self.may_purge_for(edit) {
+            self.check_catalog_space(edit, &transaction)?;
+            reservations.check(self.storage.thin(), 0)?;
+        } else if reservations.check(self.storage.thin(), 0).is_err() {
+            reservations.check(self.storage.thin(), self.trash_chunks(now)?).map_err(|error| {
+                error
+                    .kind
+                    .error(format!("{error}. `plinth trash empty` may free more than the pool has counted"))
+            })?;
+        }
 
         Ok(transaction)
+    }
+
+    /// An undeletion could purge its own item.
+    fn may_purge_for(&self, edit: &Edit) -> bool {
+        !self.storage.catalog().trash.is_empty() && !matches!(edit, Edit::Undelete(..))
+    }
+
+    /// An estimate of what purging the trash frees. It keeps an impossible reservation from emptying the trash.
+    ///
+    /// A snapshot or a clone usually shares most of its chunks with a volume that remains, so only its exclusive ones count.
+    fn trash_chunks(&self, now: u64) -> PoolResult<u64> {
+        let (catalog, thin) = (self.storage.catalog(), self.storage.thin());
+        let mut budget = CountBudget::new(now);
+        let mut freeable = 0;
+
+        for item in catalog.trash.values() {
+            let (mut exclusive, mut largest) = (0, 0);
+            for device in item.devices() {
+                exclusive += self.storage.exclusive_bytes(device, &mut budget)?.unwrap_or(0);
+                largest = largest.max(thin.used_bytes(device)?);
+            }
+
+            freeable += if item.is_original_volume() { exclusive.max(largest) } else { exclusive };
+        }
+
+        let mut remaining = 0;
+        for volume in catalog.volumes.values() {
+            remaining = remaining.max(thin.used_bytes(volume.device)?);
+        }
+
+        Ok((freeable / thin.chunk_bytes)
+            .min(thin.status().data.0.saturating_sub(remaining / thin.chunk_bytes)))
+    }
+
+    /// Plans an edit, and purges the trash until its records and reservations fit.
+    fn plan_and_make_space(&mut self, edit: &Edit) -> PoolResult<Transaction> {
+        loop {
+            let transaction = self.plan(edit)?;
+            if !self.may_purge_for(edit) {
+                return Ok(transaction);
+            }
+
+            let has_space =
+                self.storage.plan_reservations(&transaction)?.check(self.storage.thin(), 0).is_ok();
+            if has_space && self.check_catalog_space(edit, &transaction).is_ok() {
+                return Ok(transaction);
+            }
+
+            // What an earlier purge frees may be enough.
+            let now = self.frontend.now();
+            if has_space || !self.storage.is_freeing() {
+                self.storage.purge_oldest(now)?;
+            }
+            if !has_space && !self.storage.free_in_foreground(now)? {
+                return Err(
+                    ErrorKind::Unavailable.error("the pool is purging its trash to make space; try again")
+                );
+            }
+        }
     }
 
     /// Keeps the end of the catalog for the edits that free space, revoke access or recover data, and for the pool's own records.
@@ -88,7 +163,16 @@ impl<'a> Editor<'a> {
             | Edit::SnapshotAndRollback { .. }
             | Edit::SetSchedule(..)
             | Edit::RunSchedule(_)
+            | Edit::LockSnapshot(..)
+            | Edit::StartImport(..)
+            | Edit::Group(_, GroupEdit::Create(_) | GroupEdit::Update(_) | GroupEdit::Snapshot(_))
             | Edit::Access(AccessEdit::CreateHost(..)) => self.storage.check_headroom(&transaction.changes),
+            // A deletion makes the trash grow, so it displaces older items. It needs none of them to go.
+            Edit::DeleteVolume { .. } | Edit::DeleteVolumeWithWwn { .. } | Edit::DeleteSnapshot(_)
+                if self.may_purge_for(edit) =>
+            {
+                self.storage.check_headroom(&transaction.changes)
+            }
             _ => Ok(()),
         }
     }
@@ -96,7 +180,7 @@ impl<'a> Editor<'a> {
     /// Refuses a transaction that creates more devices than it frees if the metadata is nearly full.
     fn check_metadata_space(&self, transaction: &Transaction) -> PoolResult {
         let expired = transaction.changes.iter().filter(|change| matches!(change, Change::Snapshot(_, None)));
-        let freed_devices = expired.count() + usize::from(transaction.discarded.is_some());
+        let freed_devices = expired.count() + transaction.discarded.len();
         let adds_devices = transaction.devices.len() > freed_devices;
 
         let (used, total) = self.storage.thin().status().metadata;
@@ -124,58 +208,71 @@ impl<'a> Editor<'a> {
         Ok(())
     }
 
-    fn check_unused(&self, transaction: &Transaction) -> PoolResult {
-        let Some(name) =
-            transaction.discarded.as_ref().filter(|name| self.storage.exports().device(name).is_some())
-        else {
-            return Ok(());
-        };
+    /// A volume whose contents the transaction discards, and one of its hosts that has an initiator among `initiators`.
+    fn find_user<'t>(
+        &self,
+        transaction: &'t Transaction,
+        initiators: impl FnOnce() -> PoolResult<BTreeSet<String>>,
+    ) -> PoolResult<Option<(&'t String, String)>> {
+        if self.exported_discard(transaction).is_none() {
+            return Ok(None);
+        }
 
-        match self.storage.catalog().connected_hosts(self.storage.catalog().volume(name)?, &self.frontend.sessions()?).first() {
-            Some(host) => Err(ErrorKind::InUse.error(format!(
+        let catalog = self.storage.catalog();
+        let initiators = initiators()?;
+        let user = |name: &'t String| {
+            Some((name, catalog.connected_hosts(catalog.volumes.get(name)?, &initiators).pop_first()?))
+        };
+        Ok(transaction.discarded.iter().find_map(user))
+    }
+
+    fn exported_discard<'t>(&self, transaction: &'t Transaction) -> Option<&'t String> {
+        transaction.discarded.iter().find(|name| self.storage.exports().device(name).is_some())
+    }
+
+    fn check_unused(&self, transaction: &Transaction) -> PoolResult {
+        if let Some((name, host)) = self.find_user(transaction, || self.frontend.sessions())? {
+            return Err(ErrorKind::InUse.error(format!(
                 "host {host} is logged in to volume {name}; unmount it there, and then log out or run `plinth volume unmap`"
-            ))),
-            None if self.frontend.expects_reconnects() => {
-                Err(ErrorKind::Unavailable.error(format!("the pool has just started, and the hosts of {name} may be reconnecting")))
-            }
+            )));
+        }
+
+        match self.exported_discard(transaction).filter(|_| self.frontend.expects_reconnects()) {
+            Some(name) => Err(ErrorKind::Unavailable
+                .error(format!("the pool has just started, and the hosts of {name} may be reconnecting"))),
             None => Ok(()),
         }
     }
 
     /// Delays a rollback until it is known whether a host has left, so that the host keeps its mapping. A transfer cannot wait.
-    fn check_no_host_is_leaving(&self, edit: &Edit) -> PoolResult {
-        let Some(snapshot) = edit.rollback_target() else { return Ok(()) };
-        let volume = self.storage.catalog().volume(&snapshot.volume)?;
-
-        match self.storage.catalog().connected_hosts(volume, &self.frontend.leaving_initiators()?).first() {
-            Some(host) => Err(ErrorKind::Unavailable.error(format!(
+    fn check_no_host_is_leaving(&self, edit: &Edit, transaction: &Transaction) -> PoolResult {
+        if edit.is_rollback()
+            && let Some((_, host)) = self.find_user(transaction, || self.frontend.leaving_initiators())?
+        {
+            return Err(ErrorKind::Unavailable.error(format!(
                 "host {host} has just closed its connection without logging out, and may be reconnecting; try again in half a minute"
-            ))),
-            None => Ok(()),
+            )));
         }
+
+        Ok(())
     }
 
     /// Refuses to replace a volume's contents if one of its remaining hosts has logged in and lost its session since the plan.
     fn check_no_device_holders(&self, transaction: &Transaction) -> PoolResult {
         let is_replaced = !transaction.devices.is_empty();
-        let Some(name) = transaction.discarded.as_ref().filter(|_| is_replaced) else { return Ok(()) };
 
-        match self
-            .storage
-            .catalog()
-            .connected_hosts(self.storage.catalog().volume(name)?, &self.frontend.device_holders()?)
-            .first()
+        if is_replaced
+            && let Some((name, host)) = self.find_user(transaction, || self.frontend.device_holders())?
         {
-            Some(host) => {
-                Err(ErrorKind::InUse.error(format!("host {host} has just logged in to volume {name}")))
-            }
-            None => Ok(()),
+            return Err(ErrorKind::InUse.error(format!("host {host} has just logged in to volume {name}")));
         }
+
+        Ok(())
     }
 
     /// Performs an edit. The metadata must not be expected to grow meanwhile, because this waits for the volumes' requests.
     pub fn perform(&mut self, edit: &Edit, caller: Option<&str>) -> PoolResult<bool> {
-        let mut transaction = self.plan(edit)?;
+        let mut transaction = self.plan_and_make_space(edit)?;
         if transaction.changes.is_empty() {
             return Ok(false);
         }
@@ -215,7 +312,7 @@ impl<'a> Editor<'a> {
         let has_freed = undo
             .iter()
             .flat_map(Change::devices)
-            .any(|device| self.storage.thin().garbage().contains(device));
+            .any(|device| self.storage.thin().garbage().contains(&device));
         if has_freed {
             self.reclaim_in_foreground(time);
         }
@@ -266,6 +363,8 @@ impl<'a> Editor<'a> {
     /// The devices are durable before the commit, because a pool does not open if its catalog refers to a missing device.
     fn create_and_commit(&mut self, transaction: &Transaction) -> PoolResult<Vec<Change>> {
         let reservations = self.storage.plan_reservations(transaction)?;
+        reservations.check(self.storage.thin(), 0)?;
+
         self.storage.thin_mut().create(&transaction.devices)?;
         let undo = self.storage.commit(&transaction.changes)?;
         self.storage.apply_reservations(&reservations);

@@ -84,6 +84,7 @@ impl Exports {
 
             let exported = ExportedVolume {
                 wwn,
+                identity: volume.identity.clone(),
                 lun: volume.lun,
                 sectors: catalog.sector_sizes(name).unwrap_or(pool_sectors),
                 limits: volume.limits,

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 
 /// From this usage of data or metadata on, the pool reports a problem.
-const WARNING_PERCENT: u64 = 80;
+pub(crate) const WARNING_PERCENT: u64 = 80;
 /// The smallest decrease that is reported.
 const STEP_PERCENT: u64 = 3;
 

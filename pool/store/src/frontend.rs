@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use base::{Entropy, Mono};
 use clvm_core::map::MappedVolume;
-use pool_catalog::{Catalog, Handover, Limits, LunAccess, PoolResult, SectorSizes};
+use pool_catalog::{Catalog, Handover, Limits, LunAccess, PoolResult, ScsiIdentity, SectorSizes};
 
 /// A volume or snapshot that at least one host sees. The `Arc` around it is replaced whenever a field changes.
 #[derive(Debug)]
 pub struct ExportedVolume {
     /// Its NAA designator, in hexadecimal.
     pub wwn: String,
+    /// What its hosts see instead of that.
+    pub identity: Option<ScsiIdentity>,
     /// The number under which most of its initiators see it.
     pub lun: u16,
     /// Its sector sizes.

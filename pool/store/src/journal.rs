@@ -24,7 +24,7 @@ const HEADROOM_BYTES: u64 = 256 << 10;
 const CHECKPOINT_INTERVAL: u64 = if cfg!(test) { 5 } else { 256 };
 const MAGIC: [u8; 8] = *b"PLINTHCJ";
 /// A journal gets a later version with its first record of that version.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]

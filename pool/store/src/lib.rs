@@ -41,6 +41,7 @@ mod storage;
 mod tests;
 mod thin_devices;
 mod transfers;
+mod trash;
 mod written;
 
 pub use disk::{DiskIo, PinnedDisk};

@@ -182,7 +182,7 @@ impl OfflinePool {
         if is_bad[0] { second } else { first }
     }
 
-    /// The catalog's volumes and snapshots by device, unless it is lost.
+    /// The catalog's volumes and snapshots by device, including those in the trash, unless it is lost.
     fn objects(&self, report: &mut CheckReport) -> Option<BTreeMap<u32, Object>> {
         let stored = Journal::read(&*self.disks[&0], self.journal_offset)
             .map_err(|error| report.problems.push(error.message))
@@ -201,7 +201,10 @@ impl OfflinePool {
             (snapshot.device, object(format!("{volume}@{name}"), snapshot.size_bytes))
         });
 
-        Some(volumes.chain(snapshots).collect())
+        let trash = stored.catalog.trash.iter().flat_map(|(id, item)| item.objects(*id));
+        let trash = trash.map(|(device, name, size_bytes)| (device, object(name, size_bytes)));
+
+        Some(volumes.chain(snapshots).chain(trash).collect())
     }
 
     /// Reads bytes of a data chunk. Each part is an offset in the chunk, with its data unless that is lost.

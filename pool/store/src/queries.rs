@@ -7,9 +7,11 @@ use base::text::escape_unprintable;
 use clvm_core::thin::ReadOnlyCause;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{
-    DiskView, Identity, MappingView, MirrorView, Page, PageRequest, PoolDetails, PoolUsage, Query,
-    ScheduleView, SnapshotView, StaleLuns, TransferView, VolumeView,
+    DiskView, GroupView, Identity, ImportState, ImportView, MappingView, MirrorView, Page, PageRequest,
+    PoolDetails, PoolUsage, Query, ScheduleView, SnapshotView, StaleLuns, TransferView, TrashView,
+    VolumeView,
 };
+use pool_catalog::imports::Import;
 use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
 use pool_catalog::{AuditEntry, Grant, PoolError, PoolResult, Snapshot, Volume};
 
@@ -21,6 +23,7 @@ use crate::replacement::DiskReplacer;
 use crate::space::CountBudget;
 use crate::storage::Storage;
 use crate::transfers::Transfers;
+use crate::trash::TrashPurger;
 
 /// Earlier releases stored the text of requests without escaping it.
 fn printable(entry: &AuditEntry) -> AuditEntry {
@@ -33,6 +36,7 @@ fn printable(entry: &AuditEntry) -> AuditEntry {
 /// Read-only access to the parts that queries describe.
 pub(crate) struct Views<'a> {
     pub storage: &'a Storage,
+    pub purger: &'a TrashPurger,
     pub replacer: &'a DiskReplacer,
     pub transfers: &'a Transfers,
     pub schedule_errors: &'a BTreeMap<String, PoolError>,
@@ -40,9 +44,8 @@ pub(crate) struct Views<'a> {
 }
 
 impl Views<'_> {
-    pub fn details(&self) -> PoolDetails {
+    fn space_problems(&self) -> Vec<String> {
         let status = self.storage.thin().status();
-        let catalog = self.storage.catalog();
         let name = self.storage.layout().name();
         let mut problems = Vec::new();
         let is_metadata_full = status.read_only == Some(ReadOnlyCause::Full);
@@ -68,8 +71,22 @@ impl Views<'_> {
             problems.push(format!("all of its free space is reserved, so other volumes cannot get new space; see `plinth volume reserve` and `{}`", shell_command!("plinth pool grow {}", name)));
         }
 
+        problems
+    }
+
+    pub fn details(&self) -> PoolDetails {
+        let status = self.storage.thin().status();
+        let catalog = self.storage.catalog();
+        let name = self.storage.layout().name();
+
+        // Whether space is short shows only once the trash is gone.
+        let is_purging = self.purger.may_free_space(self.storage) && !self.storage.has_spare_space();
+        let mut problems = if is_purging { Vec::new() } else { self.space_problems() };
+
         problems.extend(self.storage.thin().lost_writes_problem(name));
-        problems.extend(status.read_only.filter(|_| !is_metadata_full).map(|cause| cause.to_string()));
+        problems.extend(
+            status.read_only.filter(|cause| *cause != ReadOnlyCause::Full).map(|cause| cause.to_string()),
+        );
         problems.extend(
             self.schedule_errors
                 .iter()
@@ -99,6 +116,8 @@ impl Views<'_> {
             reclaiming: !self.storage.thin().garbage().is_empty()
                 || self.storage.thin().pool.pending_discards() > 0
                 || self.storage.thin().pool.has_pending_merges(),
+            trash_items: catalog.trash.len() as u64,
+            keeps_trash: self.storage.has_format_3() && self.storage.has_spare_space(),
             ..PoolUsage::default()
         };
 
@@ -188,11 +207,16 @@ impl Views<'_> {
                         volumes: schedule.volumes,
                         every_seconds,
                         keep,
+                        retention: schedule.retention,
                         next_run,
                         error: self.schedule_errors.get(name).map(ToString::to_string),
                     })
                 },
             )?),
+            Query::Group(name) => Reply::Group(catalog.group_view(&pool(), name, catalog.group(name)?)),
+            Query::Groups(page) => Reply::Groups(self.group_page(page, grant)?),
+            Query::Trash(page) => Reply::Trash(self.trash_page(page, grant)?),
+            Query::Imports(page) => Reply::Imports(Page::of_imports(self.import_views(), page)?),
             Query::Mirrors(page) => {
                 Reply::Mirrors(Page::of_mirrors(self.mirror_views(frontend.now()), page)?)
             }
@@ -231,6 +255,51 @@ impl Views<'_> {
         Page::select(selected.map(|(name, volume)| (name.clone(), volume)), page, |name, volume| {
             self.volume_view(name, volume, target.clone(), &sessions, budget)
         })
+    }
+
+    fn group_page(&self, page: &PageRequest, grant: &Grant) -> PoolResult<Page<GroupView>> {
+        let catalog = self.storage.catalog();
+        let visible = catalog.groups.iter().filter(|(name, group)| {
+            grant.covers(name) && group.volumes.iter().all(|volume| grant.covers(volume))
+        });
+
+        Page::select(visible.map(|(name, group)| (name.clone(), group)), page, |name, group| {
+            Ok(catalog.group_view(self.storage.layout().name(), name, group))
+        })
+    }
+
+    fn trash_page(&self, page: &PageRequest, grant: &Grant) -> PoolResult<Page<TrashView>> {
+        let views = self.storage.catalog().trash_views(self.storage.layout().name());
+        let search = page.search.as_deref().unwrap_or_default();
+        let selected = views.filter(|view| grant.covers(&view.volume) && view.name().contains(search));
+
+        let page = PageRequest { search: None, ..page.clone() };
+        Page::select(selected.map(|view| (format!("{:020}", view.id), view)), &page, |_, view| Ok(view))
+    }
+
+    pub fn import_views(&self) -> Vec<ImportView> {
+        let view = |(name, import): (&String, &Import)| {
+            let receiver = Receiver::Import(name.clone());
+            let stored = self.storage.catalog().streams.get(&receiver).map(|stream| stream.position);
+            let verified = self.transfers.verified_position(&receiver);
+
+            ImportView {
+                pool: self.storage.layout().name().to_owned(),
+                volume: name.clone(),
+                source: import.source.location.clone(),
+                format: import.source.format.clone(),
+                state: match (&import.error, verified) {
+                    (Some(_), _) => ImportState::Failed,
+                    (None, Some(_)) => ImportState::Verifying,
+                    (None, None) => ImportState::Copying,
+                },
+                position: verified.or(self.transfers.position(&receiver)).or(stored).unwrap_or(0),
+                size_bytes: import.header(name).end(),
+                error: import.error.clone(),
+            }
+        };
+
+        self.storage.catalog().imports.iter().map(view).collect()
     }
 
     fn stale_luns(&self, page: &PageRequest, grant: &Grant) -> PoolResult<Page<StaleLuns>> {
@@ -315,7 +384,10 @@ impl Views<'_> {
             created: volume.created,
             source: volume.source.clone(),
             limits: volume.limits,
-            wwn: self.storage.exports().wwn(volume.id),
+            wwn: volume
+                .identity
+                .as_ref()
+                .map_or_else(|| self.storage.exports().wwn(volume.id), |own| own.wwn.clone()),
             target,
             lun: volume.lun,
             portals,
@@ -361,6 +433,7 @@ impl Views<'_> {
             exclusive_bytes: self.storage.exclusive_bytes(snapshot.device, budget)?,
             created: snapshot.created,
             schedule: snapshot.schedule.clone(),
+            locked_until: snapshot.is_locked(budget.now).then_some(snapshot.locked_until),
             wwn: self.storage.exports().wwn(self.storage.catalog().volume(volume)?.id_of(snapshot)),
             target,
             portals,

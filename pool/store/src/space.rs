@@ -63,7 +63,7 @@ pub(crate) struct SpaceCounts {
 /// The work that one request may still do.
 pub(crate) struct CountBudget {
     steps: u64,
-    now: u64,
+    pub now: u64,
 }
 
 impl CountBudget {
@@ -80,26 +80,39 @@ fn chunks(thin: &ThinDevices, volume: &Volume) -> u64 {
     volume.size_bytes / thin.chunk_bytes
 }
 
-/// Fails unless reservations can get `needed` more chunks, and `metadata_blocks` in all.
-fn check_reservable(thin: &ThinDevices, needed: u64, metadata_blocks: u64) -> PoolResult {
-    let (used, total) = thin.status().data;
-    let available = total.saturating_sub(used + thin.reserved_chunks());
-    if needed > available {
-        let [needed, available] = [needed, available].map(|chunks| (chunks * thin.chunk_bytes) >> 20);
-        return Err(ErrorKind::NoSpace.error(format!(
+/// What the reservations would be after a transaction.
+pub(crate) struct ReservationPlan {
+    /// The chunks that each reserving volume's device needs, in addition to its current reservation.
+    additions: BTreeMap<u32, u64>,
+    /// The chunks that all of them need in addition.
+    needed: u64,
+    /// The metadata that they need in all.
+    metadata_blocks: u64,
+}
+
+impl ReservationPlan {
+    /// Fails unless the pool has the space, once it has freed `freeable` more chunks.
+    pub fn check(&self, thin: &ThinDevices, freeable: u64) -> PoolResult {
+        let &ReservationPlan { needed, metadata_blocks, .. } = self;
+        let (used, total) = thin.status().data;
+        let available = total.saturating_sub(used.saturating_sub(freeable) + thin.reserved_chunks());
+        if needed > available {
+            let [needed, available] = [needed, available].map(|chunks| (chunks * thin.chunk_bytes) >> 20);
+            return Err(ErrorKind::NoSpace.error(format!(
                 "reservations would need {needed} MiB more, but only {available} MiB are free; free space, run `plinth pool grow`, or use `plinth volume reserve --off`"
             )));
-    }
+        }
 
-    let held: u64 = thin.pool.reservations().values().map(Reservation::metadata_blocks).sum();
-    let (used, total) = thin.status().metadata;
-    if needed > 0 && used + metadata_blocks > total + held {
-        return Err(ErrorKind::NoSpace.error(
+        let held: u64 = thin.pool.reservations().values().map(Reservation::metadata_blocks).sum();
+        let (used, total) = thin.status().metadata;
+        if needed > 0 && used + metadata_blocks > total + held {
+            return Err(ErrorKind::NoSpace.error(
                 "the pool's metadata is too full for the reservations; delete snapshots, run `plinth pool grow`, or use `plinth volume reserve --off`",
             ));
-    }
+        }
 
-    Ok(())
+        Ok(())
+    }
 }
 
 impl SpaceCounts {
@@ -220,15 +233,14 @@ impl SpaceCounts {
         Ok(())
     }
 
-    /// The chunks that each reserving volume's device would need after a transaction, in addition to its current reservation. Fails if the
-    /// pool lacks them.
+    /// Computes what the reservations would be after a transaction.
     pub fn plan_reservations(
         &self,
         thin: &ThinDevices,
         catalog: &Catalog,
         layout: &Layout,
         transaction: &Transaction,
-    ) -> PoolResult<BTreeMap<u32, u64>> {
+    ) -> PoolResult<ReservationPlan> {
         let mut names = catalog.reservations.clone();
         let mut changed = BTreeMap::new();
         for change in &transaction.changes {
@@ -289,7 +301,7 @@ impl SpaceCounts {
             metadata_blocks += Reservation { blocks, returned: 0, size }.metadata_blocks();
         }
 
-        check_reservable(thin, needed, metadata_blocks).map(|()| additions)
+        Ok(ReservationPlan { additions, needed, metadata_blocks })
     }
 
     /// Applies the result of [`SpaceCounts::plan_reservations`], after the transaction is committed and before its volumes resume.
@@ -297,7 +309,7 @@ impl SpaceCounts {
         &mut self,
         thin: &ThinDevices,
         catalog: &Catalog,
-        additions: &BTreeMap<u32, u64>,
+        ReservationPlan { additions, .. }: &ReservationPlan,
     ) {
         for device in thin.pool.reservations().into_keys() {
             if !additions.contains_key(&device) {

@@ -8,7 +8,7 @@ use super::acl::Acl;
 pub use super::backend::PoolTarget;
 use super::backend::{AuthSnapshot, Backend, DeviceType, LunChange, LunLimits, LunSpec, ModePage};
 use super::error::MgmtError;
-use super::initiator_access::LunMapping;
+use super::initiator_access::{self, LunMapping};
 use super::{ControlState, Lun, Target, identity, luns};
 
 /// A volume as its pool exports it.
@@ -18,6 +18,8 @@ pub struct VolumeExport {
     pub path: String,
     /// The NAA designator in hexadecimal. It is also the serial number and the LUN's name in the cluster.
     pub wwn: String,
+    /// The NAA designator and the serial number that initiators see instead. The LUN's state still belongs to `wwn`.
+    pub presented: Option<(String, String)>,
     /// Whether the cluster stores the LUN's state.
     pub is_clustered: bool,
     /// The logical sector size in bytes.
@@ -65,7 +67,18 @@ impl PoolLun {
 
         // Only tgtadm shows this text, so the length limit of a request does not apply.
         let spec = LunSpec { initiators: Some(volume.mapping.to_string()), ..spec };
-        Ok(PoolLun { spec: identity::with_service_identity(spec, target), mapping: Arc::new(volume.mapping) })
+        let mut spec = identity::with_service_identity(spec, target);
+
+        let own = spec.naa.as_deref().and_then(initiator_access::naa);
+        spec.identity = own.ok_or_else(|| MgmtError::invalid("the volume's WWN is invalid"))?;
+        if let Some((naa, serial)) = volume.presented {
+            spec.naa = Some(naa);
+            if !serial.is_empty() {
+                spec.scsi_sn = serial;
+            }
+        }
+
+        Ok(PoolLun { spec, mapping: Arc::new(volume.mapping) })
     }
 }
 
@@ -154,6 +167,7 @@ mod tests {
         VolumeExport {
             path: "pool:p/v".into(),
             wwn: WWN.into(),
+            presented: None,
             is_clustered: true,
             logical_bytes: 4096,
             physical_bytes: 16384,
@@ -182,7 +196,12 @@ mod tests {
         assert_eq!(Some(&*mapping), parsed.mapping().as_ref());
         assert_eq!(
             LunSpec { cluster_name: None, ..spec },
-            LunSpec { bsopts: None, is_pool_volume: true, ..parsed }
+            LunSpec {
+                bsopts: None,
+                is_pool_volume: true,
+                identity: initiator_access::naa(WWN).unwrap(),
+                ..parsed
+            }
         );
     }
 

@@ -23,6 +23,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("nft", "nftables"),
     ("openssl", "openssl"),
     ("python3", "python3"),
+    ("qemu-img", "qemu-utils"),
     ("thin_check", "thin-provisioning-tools"),
 ];
 

@@ -163,6 +163,12 @@ impl Pool {
         self.notify_all_waiters();
     }
 
+    /// The same for a caller that will soon free data blocks if there are none.
+    pub fn set_expects_free_space(&self, expects_space: bool) {
+        self.write().expects_free_space = expects_space;
+        self.notify_all_waiters();
+    }
+
     /// Whether the caller should leave out its periodic [`Pool::commit`] this time, because the write log covers a steady stream of writes.
     pub fn skip_periodic_commit(&self) -> bool {
         self.write().skip_commit()

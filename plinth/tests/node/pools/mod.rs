@@ -3,10 +3,12 @@
 mod access;
 mod checksums;
 mod host_connect;
+mod images;
 mod mirrors;
 mod new_disks;
 mod partial_chunks;
 mod platforms;
+mod undo;
 mod warnings;
 mod write_cache;
 
@@ -215,6 +217,7 @@ fn commands_that_a_crash_interrupts_can_be_repeated() {
         pool.run(&format!("volume delete tank/{name} --snapshots --yes"));
     }
 
+    pool.run("trash empty tank --yes");
     assert_eq!(pool.run("pool show tank --wait")["usage"]["used_bytes"], 0);
 }
 

@@ -50,8 +50,8 @@ fn deleting_snapshots_frees_the_chunks_that_small_writes_have_left_behind() {
     let used_chunks = || pool.run("pool show tank")["usage"]["used_bytes"].as_u64().unwrap() / CHUNK as u64;
     assert_eq!(used_chunks(), 6);
 
-    pool.run("snapshot delete tank/db@first --yes");
-    pool.run("snapshot delete tank/db@second --yes");
+    pool.run("snapshot delete tank/db@first --purge --yes");
+    pool.run("snapshot delete tank/db@second --purge --yes");
     testkit::wait::wait_for_state("three chunks are used", used_chunks, |chunks| *chunks == 3);
     assert!(pool.read_all(1) == model);
 }

@@ -174,7 +174,7 @@ function addVolumes(mirror) {
   openForm({
     title: `Add volumes to ${fullName(mirror)}`,
     action: 'Add',
-    intro: `The next copy includes them with ${names(mirror.volumes)}, and sends all of their data. A volume cannot leave the mirror again.`,
+    intro: `The next copy includes them with ${names(mirror.volumes)}, and sends all of their data.`,
     fields() {
       const field = picker.field(mirror.pool);
       const choices = field.choices?.filter(({ value }) => !mirror.volumes.includes(value));
@@ -187,6 +187,20 @@ function addVolumes(mirror) {
     },
   });
 }
+
+/** @param {Api.Mirror} mirror */
+const removeVolumes = (mirror) =>
+  openForm({
+    title: `Remove volumes from ${fullName(mirror)}`,
+    action: 'Remove',
+    danger: true,
+    warning: 'They are no longer copied. The other site keeps them with their earlier copies. Adding one again needs a full copy of it.',
+    fields: () => [
+      { name: 'volumes', label: 'Volumes', type: 'checkboxes', choices: mirror.volumes.map((name) => ({ value: name, label: name })) },
+    ],
+    submit: (values) =>
+      request('POST', ifSame(`${mirrorPath(mirror)}/remove-volumes`, mirror), { volumes: atLeastOne(values, 'volumes', 'volume') }),
+  });
 
 /** @param {Api.Mirror} mirror */
 const editReceiver = (mirror) =>
@@ -319,6 +333,7 @@ const table = (rows) => [
           { label: 'Copy now', one: sync, applies: ({ role }) => role === 'source' },
           { label: 'Edit', one: (row) => (isSender(row) ? editSender(row) : editReceiver(row)) },
           { label: 'Add volumes', one: addVolumes, applies: ({ role }) => role === 'source' },
+          { label: 'Remove volumes', one: removeVolumes, applies: ({ role, volumes }) => role === 'source' && volumes.length > 1 },
           { label: 'Test', one: test, applies: ({ role }) => role === 'destination' },
           { label: 'Promote', one: promote, applies: ({ role }) => role !== 'source' && role !== 'promoted' },
           { label: 'Fail back', one: failBack, applies: isSender },

@@ -12,9 +12,26 @@ import { VolumePicker, atLeastOne, chosenPool, poolField } from './pickers.js';
 import { fullName } from './volume-forms.js';
 
 const INTERVALS = [300, 900, 1800, 3600, 14400, 43200, 86400, 604800];
+/** The kinds of older snapshots that a schedule can keep, each with its period. */
+const PERIODS = { hourly: 'hour', daily: 'day', weekly: 'week', monthly: 'month' };
+
+/** Such as "24, 7 daily". @param {Api.Schedule} schedule */
+export const keptText = ({ keep, retention = {} }) =>
+  [keep, ...Object.keys(PERIODS).flatMap((kind) => (retention[kind] ? `${retention[kind]} ${kind}` : []))].join(', ');
+
+/** @type {(retention: Record<string, number>) => Field[]} */
+const retentionFields = (retention) =>
+  Object.entries(PERIODS).map(([name, period]) => ({
+    name,
+    label: `Also keep the last one of this many ${period}s`,
+    type: 'number',
+    value: retention[name] || '',
+    placeholder: 'none',
+    attributes: { min: 0 },
+  }));
 
 /** Edits a schedule, or without a name, creates one. @param {Partial<Api.Schedule>} schedule */
-export function editSchedule({ pool, name, version, volumes, every_seconds = 3600, keep = 24 }) {
+export function editSchedule({ pool, name, version, volumes, every_seconds = 3600, keep = 24, retention = {} }) {
   const picker = new VolumePicker();
 
   openForm({
@@ -32,8 +49,9 @@ export function editSchedule({ pool, name, version, volumes, every_seconds = 360
         required: true,
         value: keep,
         attributes: { min: 1 },
-        hint: 'Each run deletes the older ones of this schedule.',
+        hint: 'Each run deletes the older ones of this schedule, except the following. Days end at midnight UTC.',
       },
+      ...retentionFields(retention),
     ],
     async submit(values) {
       const poolName = pool ?? values.text('pool');
@@ -41,10 +59,12 @@ export function editSchedule({ pool, name, version, volumes, every_seconds = 360
       const exists = !name && (await requestList(list)).some((other) => other.name === values.text('name'));
       if (exists) throw new Error(`schedule ${values.text('name')} already exists`);
 
+      const periods = Object.keys(PERIODS).filter((kind) => values.number(kind) > 0);
       const settings = {
         volumes: atLeastOne(values, 'volumes', 'volume'),
         every_seconds: values.number('every'),
         keep: values.number('keep'),
+        retention: periods.length > 0 ? Object.fromEntries(periods.map((kind) => [kind, values.number(kind)])) : undefined,
       };
       const target = ifUnchanged(list + path`/${name ?? values.text('name')}`, { version });
       await request('PUT', ifSameVolumes(target, picker.identify(poolName, settings.volumes)), settings);
@@ -77,7 +97,7 @@ const table = (rows) =>
       },
       { title: 'Pool', value: ({ pool }) => pool, secondary: true },
       { title: 'Interval', value: (row) => row.every_seconds, cell: (row) => every(row.every_seconds) },
-      { title: 'Keeps', value: ({ keep }) => keep, numeric: true, secondary: true },
+      { title: 'Keeps', value: ({ keep }) => keep, cell: keptText, numeric: true, secondary: true },
       { title: 'Next run', value: (row) => dateTime(row.next_run), secondary: true },
       { title: 'Volumes', value: ({ volumes }) => names(volumes) },
     ],

@@ -4,13 +4,15 @@ import { ifSame, ifSameVolumes, path, request } from '../api.js';
 import { acrossPools } from '../data.js';
 import { bytes, clock, dateTime, day, names } from '../format.js';
 import { loadList } from '../poll.js';
-import { isAdmin } from '../store.js';
+import { isAdmin, isSuperuser } from '../store.js';
 import { h } from '../ui/dom.js';
 import { nameField } from '../ui/fields.js';
 import { confirmDeletion, forEachRow, openForm } from '../ui/form.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, link, note, tag, whenLoaded } from '../ui/widgets.js';
+import { exportImage } from './images.js';
 import { VolumePicker, atLeastOne, chosenPool, hostsField, poolField } from './pickers.js';
+import { trashWarning } from './trash.js';
 import { cloneVolume, nameList, subject, volumePath } from './volume-forms.js';
 
 /** @param {Api.Snapshot} snapshot */
@@ -135,13 +137,26 @@ const unmap = (snapshot) =>
     submit: forEachRow(hostsOf(snapshot), String, (host) => request('DELETE', mappingPath(snapshot, host))),
   });
 
+/** @param {Api.Snapshot} snapshot */
+const lock = (snapshot) =>
+  openForm({
+    title: `Lock ${nameOf(snapshot)}`,
+    action: 'Lock',
+    danger: true,
+    intro: snapshot.locked_until && `It is locked until ${dateTime(snapshot.locked_until)}.`,
+    warning: 'Until then, nobody can delete the snapshot, its volume or its pool. A lock can be extended, but never shortened or removed.',
+    fields: () => [{ name: 'until', label: 'Locked until', type: 'datetime-local', required: true }],
+    submit: (values) =>
+      request('PUT', ifSame(`${snapshotPath(snapshot)}/lock`, snapshot), { until: Math.ceil(Date.parse(values.text('until')) / 1000) }),
+  });
+
 /** @param {Api.Snapshot[]} rows */
 const remove = (rows) =>
   confirmDeletion({
     noun: 'snapshot',
     rows,
     nameOf,
-    warning: 'A deleted snapshot cannot be restored. Its volume and its clones are not affected.',
+    warning: `${trashWarning(rows)} Its volume and its clones are not affected.`,
     remove: (snapshot) => request('DELETE', ifSame(snapshotPath(snapshot), snapshot)),
   });
 
@@ -170,6 +185,7 @@ export function snapshotTable(rows, scope) {
         numeric: true,
         secondary: true,
       },
+      rows.some((row) => row.locked_until) && { title: 'Locked until', value: (row) => dateTime(row.locked_until) },
       hasMappings && {
         title: 'Mapped to',
         value: (row) => row.mappings?.map(({ host, lun }) => `${host} (LUN ${lun})`).join(', '),
@@ -182,7 +198,9 @@ export function snapshotTable(rows, scope) {
           { label: 'Clone', one: (row) => cloneVolume({ ...row, name: `${row.volume}@${row.name}` }) },
           { label: 'Map', one: map },
           hasMappings && { label: 'Unmap', one: unmap, applies: (row) => hostsOf(row).length > 0 },
-          { label: 'Delete', many: remove, danger: true },
+          { label: 'Lock', one: lock },
+          isSuperuser() && { label: 'Export', one: ({ pool, volume, name }) => exportImage({ pool, name: volume }, name) },
+          { label: 'Delete', many: remove, applies: (row) => !row.locked_until, danger: true },
         ]
       : [],
     empty: 'No snapshots yet.',

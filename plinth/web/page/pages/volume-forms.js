@@ -2,8 +2,8 @@
 
 import { ifSame, ifUnchanged, path, request } from '../api.js';
 import { loadMirrors, loadSchedules } from '../data.js';
-import { bytes, exactRate, exactSize, names, plural } from '../format.js';
-import { load } from '../poll.js';
+import { bytes, dateTime, exactRate, exactSize, names, plural } from '../format.js';
+import { load, loadList } from '../poll.js';
 import { go, href } from '../route.js';
 import { choose, chosen } from '../store.js';
 import { h, present } from '../ui/dom.js';
@@ -11,6 +11,7 @@ import { ifEdited, nameField } from '../ui/fields.js';
 import { confirmDeletion, confirmationField, forEachRow, openForm } from '../ui/form.js';
 import { copyable, quiet, segments, whenLoaded } from '../ui/widgets.js';
 import { atLeastOne, hostsField, poolField } from './pickers.js';
+import { trashWarning } from './trash.js';
 
 /** @type {Record<string, string>} */
 const SYSTEMS = { plinth: 'Linux with Plinth', linux: 'Other Linux', windows: 'Windows', esxi: 'ESXi', proxmox: 'Proxmox VE' };
@@ -98,6 +99,38 @@ export const cloneVolume = (source) =>
     fields: () => [nameField('', 'Name of the clone'), hostsField()],
     submit: (values) => create(source.pool, { name: values.text('name'), source: source.name, hosts: values.list('hosts') }, source),
   });
+
+/** @param {Api.Volume} clone */
+export function refreshClone(clone) {
+  const [origin] = (clone.source ?? '').split('@');
+
+  openForm({
+    title: `Refresh ${fullName(clone)}`,
+    action: 'Refresh',
+    danger: true,
+    warning: `This replaces its contents with a snapshot of ${origin}. It keeps its WWN and its mappings. Unmount it on every host first, and log the hosts out. A host that has lost its connection without logging out is unmapped.`,
+    fields() {
+      /** @type {Loaded<Api.Snapshot[]>} */
+      const { data = [], error } = loadList(path`pools/${clone.pool}/snapshots?volume=${origin}`);
+      const choices = data
+        .toSorted((a, b) => b.created - a.created)
+        .map(({ name, created }) => ({ value: name, label: name, detail: dateTime(created) }));
+
+      return [
+        {
+          name: 'snapshot',
+          label: 'Snapshot',
+          type: 'radios',
+          required: true,
+          choices,
+          empty: error?.message ?? `${origin} has no snapshots.`,
+        },
+      ];
+    },
+    submit: (values) =>
+      request('POST', ifSame(`${volumePath(clone)}/refresh`, clone), { snapshot: atLeastOne(values, 'snapshot', 'snapshot')[0] }),
+  });
+}
 
 /** @param {Api.Volume} volume */
 export const editVolume = (volume) =>
@@ -262,13 +295,13 @@ function deletionEffects(volumes) {
   const mirrors = pools.flatMap((pool) => loadMirrors(pool).data ?? []).filter(lost);
 
   const lines = present([
-    `${bytes(total((volume) => volume.used_bytes))} of data will be destroyed. Clones remain.`,
+    `${bytes(total((volume) => volume.used_bytes))} of data will be deleted. Clones remain.`,
     snapshots > 0 && `${plural(snapshots, 'snapshot')} will be deleted.`,
     hosts.size > 0 && `${names(hosts)} will lose access.`,
     ...schedules.map(
       (one) => `Schedule ${fullName(one)} will ${lost(one) === one.volumes.length ? 'be deleted' : 'continue with its other volumes'}.`,
     ),
-    ...mirrors.map((one) => `Mirror ${fullName(one)} prevents the deletion. Delete it first.`),
+    ...mirrors.map((one) => `Mirror ${fullName(one)} prevents the deletion. Remove the volume from it, or delete it first.`),
   ]);
   return lines.map((line) => h('p', {}, line));
 }
@@ -282,7 +315,7 @@ export function deleteVolumes(volumes) {
     rows: volumes,
     nameOf: fullName,
     consequences: () => deletionEffects(volumes),
-    warning: 'This cannot be undone.',
+    warning: trashWarning(volumes),
     fields: () => [confirmationField(isOne ? volumes[0].name : 'delete')],
     async remove(volume) {
       await request('DELETE', ifUnchanged(volumePath(volume) + path`?snapshots=${String(volume.snapshots > 0)}&wwn=${volume.wwn}`, volume));

@@ -5,14 +5,15 @@ import { acrossPools, currentRates, loadMirrors, loadSchedules, loadVolumes } fr
 import { byteRate, bytes, count, dateTime, every, names, percent } from '../format.js';
 import { load, loadList } from '../poll.js';
 import { href } from '../route.js';
-import { isAdmin } from '../store.js';
+import { isAdmin, isSuperuser } from '../store.js';
 import { openDialog } from '../ui/dialog.js';
 import { h, present } from '../ui/dom.js';
 import { historyCard, speedTiles } from '../ui/graphs.js';
 import { dataTable } from '../ui/table.js';
 import { button, card, code, link, meter, properties, quiet, status, tag, tile, whenLoaded } from '../ui/widgets.js';
+import { exportImage, importVolume, importsCard } from './images.js';
 import { mirrorAddress, mirrorState, newMirror } from './mirrors.js';
-import { editSchedule } from './schedules.js';
+import { editSchedule, keptText } from './schedules.js';
 import { snapshotTable, takeSnapshots } from './snapshots.js';
 import * as forms from './volume-forms.js';
 
@@ -74,8 +75,8 @@ const volumeTable = (volumes) =>
 /** @returns {Page} */
 export const volumesPage = () => ({
   title: 'Volumes',
-  tools: isAdmin() && button('New volume', forms.newVolume, 'primary'),
-  body: card({ id: 'volume-list' }, whenLoaded(acrossPools(loadVolumes), volumeTable)),
+  tools: [isSuperuser() && button('Import', importVolume), isAdmin() && button('New volume', forms.newVolume, 'primary')],
+  body: [importsCard(), card({ id: 'volume-list' }, whenLoaded(acrossPools(loadVolumes), volumeTable))],
 });
 
 /** @param {Api.Volume} volume */
@@ -127,7 +128,7 @@ function protectionCard({ pool, name }) {
           'p',
           {},
           link(one.name, 'schedules'),
-          `: ${every(one.every_seconds)}, keeps ${one.keep} `,
+          `: ${every(one.every_seconds)}, keeps ${keptText(one)} `,
           one.error && status('warn', 'failing'),
         ),
       );
@@ -204,6 +205,8 @@ export function volumePage(pool, name) {
         button('Edit', () => forms.editVolume(data)),
         button('Rename', () => forms.renameVolume(data)),
         button('Clone', () => forms.cloneVolume(data)),
+        data.source && button('Refresh', () => forms.refreshClone(data)),
+        isSuperuser() && button('Export', () => exportImage(data)),
         button('Delete', () => forms.deleteVolumes([data]), 'danger'),
       ],
     body: whenLoaded(loaded, (volume) => [

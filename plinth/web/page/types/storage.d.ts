@@ -25,6 +25,7 @@ declare namespace Api {
     volumes: number;
     snapshots: number;
     hosts: number;
+    keeps_trash?: boolean;
     growth_bytes_per_day?: number | null;
     full_in_seconds?: number | null;
   }
@@ -70,6 +71,7 @@ declare namespace Api {
     exclusive_bytes: number | null;
     created: number;
     schedule: string | null;
+    locked_until?: number | null;
     mappings?: Mapping[];
   }
 
@@ -79,8 +81,39 @@ declare namespace Api {
     volumes: string[];
     every_seconds: number;
     keep: number;
+    retention?: Record<string, number>;
     next_run: number;
     error?: string | null;
+  }
+
+  interface Group {
+    pool: string;
+    name: string;
+    volumes: string[];
+    schedules: string[];
+    mirrors: string[];
+    snapshots: { name: string; created: number }[];
+  }
+
+  interface TrashItem {
+    pool: string;
+    id: number;
+    volume: string;
+    snapshot: string | null;
+    snapshots: number;
+    size_bytes: number;
+    deleted: number;
+    expires: number;
+  }
+
+  interface Import {
+    pool: string;
+    volume: string;
+    source: string;
+    state: string;
+    position: number;
+    size_bytes: number;
+    error: string | null;
   }
 
   interface Host extends Revision {

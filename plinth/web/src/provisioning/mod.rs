@@ -12,6 +12,7 @@ mod integers;
 mod jobs;
 mod openapi;
 mod preconditions;
+mod protection;
 mod repetitions;
 mod shares;
 mod site;

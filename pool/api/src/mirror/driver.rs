@@ -25,7 +25,7 @@ pub fn check_new_volumes(destination: &mut dyn Endpoint, volumes: Vec<String>) -
     match destination.call(TransferRequest::CheckNewVolumes(volumes)) {
         Err(error) if error.kind == ErrorKind::Unavailable => Err(error
             .kind
-            .error(format!("{error}; to add volumes, the other site needs release 0.5 or later"))),
+            .error(format!("{error}; to add or remove volumes, the other site needs release 0.5 or later"))),
         result => result.map(drop),
     }
 }

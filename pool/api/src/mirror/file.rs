@@ -13,7 +13,8 @@ use serde::de::DeserializeOwned;
 
 use crate::mirror::MESSAGE_BYTES_MAX;
 
-const MAGIC: [u8; 8] = *b"PLINTHST";
+/// Starts a stream in a file.
+pub const MAGIC: [u8; 8] = *b"PLINTHST";
 const VERSION: u32 = 1;
 const LENGTH_BYTES: usize = size_of::<u32>();
 

@@ -21,7 +21,7 @@ mod verification;
 
 pub use driver::{check_new_volumes, replicate, status};
 pub use endpoint::{Endpoint, LocalEndpoint, unexpected_reply};
-pub use file::{StreamReader, StreamWriter};
+pub use file::{MAGIC as STREAM_MAGIC, StreamReader, StreamWriter};
 pub(crate) use file::{frame, read_frame};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;

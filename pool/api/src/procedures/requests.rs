@@ -242,7 +242,7 @@ pub struct MirrorDestination {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MirrorSource {
-    /// The volumes, which are copied as one consistent group. An existing mirror can gain volumes, but not lose any.
+    /// The volumes, which are copied as one consistent group. An existing mirror needs all that it has, and can gain others.
     #[schemars(length(min = 1), inner(pattern(NAME_PATTERN)))]
     pub volumes: Vec<String>,
     /// Where and how they are copied.
@@ -392,6 +392,8 @@ impl PoolTask {
                 link.check()
             }
             PoolTask::Mirror(_, MirrorTask::Failback(link)) => link.check(),
+            PoolTask::ImportVolume(new) => new.check(),
+            PoolTask::ExportVolume(_, image) => image.check(),
             PoolTask::Share(_, super::ShareTask::Create(new)) => new.check(),
             PoolTask::Share(_, super::ShareTask::Mount(_, at)) => at.check(),
             PoolTask::Mirror(_, MirrorTask::Test(MirrorTest { suffix: Some(suffix), .. })) => require(

@@ -5,6 +5,7 @@ use std::fmt;
 
 use base::text::escape_unprintable;
 
+use super::protection::{Follower, GroupEdit};
 use super::requests::{AccessEdit, Edit, LunRelease, NewVolume, ScheduleSettings, VolumeUpdate};
 use crate::Host;
 use crate::mirrors::{MirrorEdit, TransferEdit};
@@ -82,6 +83,28 @@ impl Edit {
             Edit::DeleteVolume { name, snapshots } | Edit::DeleteVolumeWithWwn { name, snapshots, .. } => {
                 write!(f, "delete volume {name} snapshots={snapshots}")
             }
+            Edit::PurgeVolume { name, snapshots, .. } => {
+                write!(f, "purge volume {name} snapshots={snapshots}")
+            }
+            Edit::PurgeSnapshot(name) => write!(f, "purge snapshot {name}"),
+            Edit::LockSnapshot(name, lock) => write!(f, "lock snapshot {name} until={}", lock.until),
+            Edit::Undelete(id, undeletion) => {
+                write!(f, "undelete item {id}{}", clause("as", &undeletion.name))
+            }
+            Edit::PurgeTrash(id) => write!(f, "purge item {id} of the trash"),
+            Edit::RefreshClone(name, refresh) => {
+                write!(
+                    f,
+                    "refresh clone {name} snapshot={}{}",
+                    refresh.snapshot,
+                    clause("keep-as", &refresh.keep_as)
+                )
+            }
+            Edit::Group(name, edit) => edit.describe(name, f),
+            Edit::StartImport(name, import) => {
+                write!(f, "import volume {name} from={}", import.source.location)
+            }
+            Edit::CancelImport(name) => write!(f, "cancel the import of volume {name}"),
             Edit::CreateSnapshot(new) => {
                 write!(f, "create snapshot {}{}", new.name, clause("volumes", &new.volumes))
             }
@@ -98,39 +121,84 @@ impl Edit {
             Edit::RenameVolume(old, new) => write!(f, "rename volume {old} to {}", new.name),
             Edit::MapSnapshot(name, hosts, _) => write!(f, "map snapshot {name}{}", clause("hosts", hosts)),
             Edit::UnmapSnapshot(name, hosts) => write!(f, "unmap snapshot {name}{}", clause("hosts", hosts)),
-            Edit::SetSchedule(name, ScheduleSettings { volumes, every_seconds, keep }) => {
+            Edit::SetSchedule(name, ScheduleSettings { volumes, every_seconds, keep, retention }) => {
                 write!(
                     f,
-                    "set schedule {name} every={every_seconds}s keep={keep}{}",
+                    "set schedule {name} every={every_seconds}s keep={keep}{}{}",
+                    setting("retention", Some(retention).filter(|retention| !retention.is_empty())),
                     clause("volumes", volumes)
                 )
             }
             Edit::DeleteSchedule(name) => write!(f, "delete schedule {name}"),
             Edit::RunSchedule(name) => write!(f, "run schedule {name}"),
-            Edit::Mirror(name, edit) => match edit {
-                MirrorEdit::Create(_, settings, volumes) => {
-                    write!(f, "set mirror {name} to={}{}", settings.url, clause("volumes", volumes))
-                }
-                MirrorEdit::Accept(_, settings) => write!(
-                    f,
-                    "accept mirror {name} keep={} every={}s",
-                    settings.keep, settings.keep_every_seconds
-                ),
-                MirrorEdit::ForcePromote => write!(f, "force the promotion of mirror {name}"),
-                MirrorEdit::Promote => write!(f, "promote mirror {name}"),
-                MirrorEdit::FailBack(_, settings) => {
-                    write!(f, "fail back mirror {name} from={}", settings.url)
-                }
-                MirrorEdit::Delete => write!(f, "delete mirror {name}"),
-            },
+            Edit::Mirror(name, edit) => edit.describe(name, f),
             Edit::Transfer(TransferEdit::Commit(TransferScope::Restore { volume, .. }, _)) => {
                 write!(f, "restore volume {volume}")
+            }
+            Edit::Transfer(TransferEdit::Commit(TransferScope::Import(volume), _)) => {
+                write!(f, "finish the import of volume {volume}")
             }
             Edit::Transfer(TransferEdit::TakeCopy(name, true)) => write!(f, "fail back mirror {name}"),
             Edit::Transfer(_) => f.write_str("continue a transfer"),
             Edit::Retire(true) => f.write_str("start deleting the pool"),
             Edit::Retire(false) => f.write_str("cancel deleting the pool"),
             Edit::Access(edit) => edit.describe(f),
+        }
+    }
+}
+
+impl MirrorEdit {
+    fn describe(&self, name: &str, f: &mut impl fmt::Write) -> fmt::Result {
+        match self {
+            MirrorEdit::Create(_, settings, volumes) => {
+                write!(f, "set mirror {name} to={}{}", settings.url, clause("volumes", volumes))
+            }
+            MirrorEdit::Accept(_, settings) => write!(
+                f,
+                "accept mirror {name} keep={} every={}s",
+                settings.keep, settings.keep_every_seconds
+            ),
+            MirrorEdit::Remove(volumes) => {
+                write!(f, "remove from mirror {name}{}", clause("volumes", volumes))
+            }
+            MirrorEdit::ForcePromote => write!(f, "force the promotion of mirror {name}"),
+            MirrorEdit::Promote => write!(f, "promote mirror {name}"),
+            MirrorEdit::FailBack(_, settings) => {
+                write!(f, "fail back mirror {name} from={}", settings.url)
+            }
+            MirrorEdit::Delete => write!(f, "delete mirror {name}"),
+        }
+    }
+}
+
+impl GroupEdit {
+    fn describe(&self, name: &str, f: &mut impl fmt::Write) -> fmt::Result {
+        match self {
+            GroupEdit::Create(volumes) => {
+                write!(f, "create protection group {name}{}", clause("volumes", volumes))
+            }
+            GroupEdit::Update(update) => {
+                let volumes = clause("add", &update.add_volumes) + &clause("remove", &update.remove_volumes);
+                write!(f, "update protection group {name}{volumes}")
+            }
+            GroupEdit::Follow(Follower::Schedule(own)) => {
+                write!(f, "let schedule {own} follow protection group {name}")
+            }
+            GroupEdit::Follow(Follower::Mirror(own)) => {
+                write!(f, "let mirror {own} follow protection group {name}")
+            }
+            GroupEdit::Snapshot(snapshot) => {
+                write!(f, "create snapshot {snapshot} of protection group {name}")
+            }
+            GroupEdit::Rollback(to) => {
+                write!(
+                    f,
+                    "roll protection group {name} back to {}{}",
+                    to.snapshot,
+                    clause("keep-as", &to.keep_as)
+                )
+            }
+            GroupEdit::Delete => write!(f, "delete protection group {name}"),
         }
     }
 }

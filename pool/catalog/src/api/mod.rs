@@ -3,10 +3,12 @@
 mod audit;
 mod objects;
 pub mod patterns;
+mod protection;
 mod requests;
 pub mod typed;
 mod views;
 
 pub use objects::*;
+pub use protection::*;
 pub use requests::*;
 pub use views::*;

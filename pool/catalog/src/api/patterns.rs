@@ -57,7 +57,7 @@ mod tests {
 
     use super::*;
     use crate::mirrors::{MirrorUrl, key_bytes};
-    use crate::{Secret, labels, names, snapshots};
+    use crate::{Secret, labels, names, schedules};
 
     /// Compares `pattern` with `accepts`, for the examples and for variants of them with a character more or less.
     fn compare(pattern: &str, examples: &[&str], accepts: impl Fn(&str) -> bool) {
@@ -84,7 +84,7 @@ mod tests {
         let label = |key: &str, value: &str| labels::check(&[(key.into(), value.into())].into()).is_ok();
 
         compare(POOL, &["a", &text(15)], |name| names::check_pool(name).is_ok());
-        compare(SCHEDULE, &["a", &text(40)], |name| snapshots::check_schedule_name(name).is_ok());
+        compare(SCHEDULE, &["a", &text(40)], |name| schedules::check_schedule_name(name).is_ok());
         compare(ISCSI_NAME, &["IQN.a", "naa.1", &format!("eui.{}", text(219))], |name| {
             names::initiator(name).is_ok()
         });

@@ -11,10 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use super::objects::{Precondition, SnapshotName};
 use super::patterns;
+use super::protection::{CloneRefresh, Follower, GroupEdit, SnapshotLock, Undeletion};
+use crate::imports::Import;
 use crate::mirrors::{MirrorEdit, TransferEdit};
 use crate::names::NAME_PATTERN;
 use crate::{
-    Change, Host, INTERVAL_SECONDS_MAX, Limits, Role, Secret, Token, TokenScope, TokenTerms, VOLUME_BYTES_MAX,
+    Change, Host, INTERVAL_SECONDS_MAX, Limits, Retention, Role, Secret, Token, TokenScope, TokenTerms,
+    VOLUME_BYTES_MAX,
 };
 
 /// The maximum and default number of items on a page.
@@ -137,7 +140,7 @@ impl Command {
     /// The lowest role that may send the command.
     pub fn required_role(&self) -> Role {
         match self {
-            Command::Query(Query::Access | Query::Audit(_) | Query::MirrorRecord(_))
+            Command::Query(Query::Access | Query::Audit(_) | Query::MirrorRecord(_) | Query::Imports(_))
             | Command::Integrity(_)
             | Command::LocateDamage(_)
             | Command::SyncMirror(_)
@@ -153,6 +156,10 @@ impl Command {
                 Edit::Access(_)
                 | Edit::Retire(_)
                 | Edit::RunSchedule(_)
+                | Edit::LockSnapshot(..)
+                | Edit::Group(_, GroupEdit::Follow(Follower::Mirror(_)))
+                | Edit::StartImport(..)
+                | Edit::CancelImport(_)
                 | Edit::Mirror(..)
                 | Edit::Transfer(_) => Role::Admin,
                 Edit::ReleaseLuns(_) => Role::Node,
@@ -180,6 +187,14 @@ pub enum Query {
     Snapshot(SnapshotName),
     /// A page of schedules.
     Schedules(PageRequest),
+    /// A page of protection groups.
+    Groups(PageRequest),
+    /// One protection group.
+    Group(String),
+    /// A page of the trash.
+    Trash(PageRequest),
+    /// A page of imports.
+    Imports(PageRequest),
     /// A page of mirrors.
     Mirrors(PageRequest),
     /// A mirror's record with its key, or null.
@@ -223,14 +238,14 @@ pub enum Edit {
     Unmap(String, Vec<String>),
     /// Allows the reuse of stale LUNs.
     ReleaseLuns(LunRelease),
-    /// Deletes a volume.
+    /// Moves a volume to the trash, or deletes it if the pool keeps none.
     DeleteVolume {
         /// The volume.
         name: String,
         /// Also delete its snapshots.
         snapshots: bool,
     },
-    /// Deletes a volume, unless another one has taken its name.
+    /// The same, unless another one has taken its name.
     DeleteVolumeWithWwn {
         /// The volume.
         name: String,
@@ -239,10 +254,35 @@ pub enum Edit {
         /// Its WWN.
         wwn: String,
     },
+    /// Deletes a volume without using the trash.
+    PurgeVolume {
+        /// The volume.
+        name: String,
+        /// Also delete its snapshots.
+        snapshots: bool,
+        /// The WWN that it must have.
+        wwn: Option<String>,
+    },
+    /// Replaces a clone's contents with those of a snapshot of its origin.
+    RefreshClone(String, CloneRefresh),
     /// Takes snapshots of some volumes at one instant.
     CreateSnapshot(NewSnapshot),
-    /// Deletes a snapshot.
+    /// Moves a snapshot to the trash, or deletes it if the pool keeps none.
     DeleteSnapshot(SnapshotName),
+    /// Deletes a snapshot without using the trash.
+    PurgeSnapshot(SnapshotName),
+    /// Locks a snapshot, or extends its lock.
+    LockSnapshot(SnapshotName, SnapshotLock),
+    /// Restores an item of the trash.
+    Undelete(u64, Undeletion),
+    /// Destroys an item of the trash.
+    PurgeTrash(u64),
+    /// Changes a protection group.
+    Group(String, GroupEdit),
+    /// Starts to import a volume.
+    StartImport(String, Box<Import>),
+    /// Ends an import, or forgets one that has failed.
+    CancelImport(String),
     /// Replaces a volume's contents with those of a snapshot.
     Rollback(SnapshotName),
     /// The same, and gives the volume the snapshot's size.
@@ -287,19 +327,36 @@ impl Edit {
         }
     }
 
-    /// The snapshot to which this edit rolls a volume back.
-    pub fn rollback_target(&self) -> Option<&SnapshotName> {
-        match self {
-            Edit::Rollback(to) | Edit::RollbackWithSize(to) | Edit::SnapshotAndRollback { to, .. } => {
-                Some(to)
-            }
-            _ => None,
+    /// Deletes a volume, with or without using the trash.
+    pub fn delete_volume(name: String, snapshots: bool, wwn: Option<String>, purges: bool) -> Edit {
+        match (purges, wwn) {
+            (true, wwn) => Edit::PurgeVolume { name, snapshots, wwn },
+            (false, Some(wwn)) => Edit::DeleteVolumeWithWwn { name, snapshots, wwn },
+            (false, None) => Edit::DeleteVolume { name, snapshots },
         }
+    }
+
+    /// Deletes a snapshot, with or without using the trash.
+    pub fn delete_snapshot(name: SnapshotName, purges: bool) -> Edit {
+        if purges { Edit::PurgeSnapshot(name) } else { Edit::DeleteSnapshot(name) }
+    }
+
+    /// Whether it gives volumes the contents of snapshots.
+    pub fn is_rollback(&self) -> bool {
+        matches!(
+            self,
+            Edit::Rollback(_)
+                | Edit::RollbackWithSize(_)
+                | Edit::SnapshotAndRollback { .. }
+                | Edit::RefreshClone(..)
+                | Edit::Group(_, GroupEdit::Rollback(_))
+        )
     }
 
     fn may_fail_when_repeated(&self) -> bool {
         match self {
-            Edit::Rollback(_) | Edit::RollbackWithSize(_) | Edit::SnapshotAndRollback { .. } => true,
+            _ if self.is_rollback() => true,
+            Edit::Undelete(..) => true,
             Edit::CreateVolume(new) => new.fail_if_exists,
             Edit::RenameVolume(_, rename) => rename.wwn.is_none(),
             _ => false,
@@ -516,7 +573,7 @@ pub struct NewSnapshot {
 }
 
 /// The settings of a snapshot schedule.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleSettings {
     /// The volumes, whose snapshots are taken at one instant.
@@ -525,9 +582,12 @@ pub struct ScheduleSettings {
     /// The interval.
     #[schemars(range(min = 1, max = INTERVAL_SECONDS_MAX))]
     pub every_seconds: u64,
-    /// How many snapshots of each volume are retained.
+    /// How many of the latest snapshots of each volume are retained.
     #[schemars(range(min = 1))]
     pub keep: u32,
+    /// Which older snapshots are retained as well.
+    #[serde(default, skip_serializing_if = "Retention::is_empty")]
+    pub retention: Retention,
 }
 
 /// A host to create.

@@ -3,6 +3,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::objects::SnapshotName;
+use super::protection::{GroupView, ImportView, TrashView};
 use super::requests::{AccessRecords, Command, DamageSearch, PageRequest, Query, SyncRequest};
 use super::views::{
     DamagePage, HostView, MirrorView, Outcome, Page, PoolActivity, PoolDetails, ScheduleView, SnapshotView,
@@ -66,6 +67,10 @@ requests! {
     Query::Snapshots(volume: Option<String>, page: PageRequest) => Page<SnapshotView>;
     Query::Snapshot(name: SnapshotName) => SnapshotView;
     Query::Schedules(page: PageRequest) => Page<ScheduleView>;
+    Query::Groups(page: PageRequest) => Page<GroupView>;
+    Query::Group(name: String) => GroupView;
+    Query::Trash(page: PageRequest) => Page<TrashView>;
+    Query::Imports(page: PageRequest) => Page<ImportView>;
     Query::Mirrors(page: PageRequest) => Page<MirrorView>;
     Query::MirrorRecord(name: String) => Option<Mirror>;
     Query::Hosts => Vec<HostView>;

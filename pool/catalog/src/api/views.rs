@@ -6,9 +6,9 @@ use base::SharedSort;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{LunRelease, PAGE_ITEMS_MAX, PageRequest, Revision};
+use super::{ImportView, LunRelease, PAGE_ITEMS_MAX, PageRequest, Revision};
 use crate::mirrors::MirrorRole;
-use crate::{Limits, PoolError, PoolResult, Role, Secret};
+use crate::{Limits, PoolError, PoolResult, Retention, Role, Secret};
 
 /// The result of a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -76,6 +76,13 @@ impl Page<MirrorView> {
     /// Selects a page of mirrors.
     pub fn of_mirrors(all: Vec<MirrorView>, request: &PageRequest) -> PoolResult<Page<MirrorView>> {
         Page::select(all.into_iter().map(|view| (view.name.clone(), view)), request, |_, view| Ok(view))
+    }
+}
+
+impl Page<ImportView> {
+    /// Selects a page of imports.
+    pub fn of_imports(all: Vec<ImportView>, request: &PageRequest) -> PoolResult<Page<ImportView>> {
+        Page::select(all.into_iter().map(|view| (view.volume.clone(), view)), request, |_, view| Ok(view))
     }
 }
 
@@ -210,6 +217,12 @@ pub struct PoolUsage {
     pub hosts: u64,
     /// Whether the space of deleted volumes or snapshots is still being freed.
     pub reclaiming: bool,
+    /// The number of deleted volumes and snapshots that can be restored.
+    #[serde(default)]
+    pub trash_items: u64,
+    /// Whether a deletion can be undone now. That needs format 3, and a pool that is less than 80% full.
+    #[serde(default)]
+    pub keeps_trash: bool,
     /// The sustained growth of used and reserved space. Null until the serving node has observed it for 6 hours.
     #[serde(default)]
     pub growth_bytes_per_day: Option<u64>,
@@ -239,7 +252,7 @@ pub struct VolumeView {
     pub size_bytes: u64,
     /// The allocated part, including what it shares with snapshots and clones.
     pub used_bytes: u64,
-    /// The part that nothing else shares, which deleting it frees. For a large one, this is up to a minute old, or null until it has been counted.
+    /// The part that nothing else shares, so deleting it frees at least that. For a large one, this is up to a minute old, or null until it has been counted.
     #[serde(default)]
     pub exclusive_bytes: Option<u64>,
     /// Whether the pool keeps enough free space to write all of it.
@@ -251,7 +264,7 @@ pub struct VolumeView {
     pub source: Option<String>,
     /// Its rate limits.
     pub limits: Limits,
-    /// Its NAA identifier in hexadecimal, which is also its serial number.
+    /// Its NAA identifier in hexadecimal. It is also its serial number, unless an import has kept those of its source.
     pub wwn: String,
     /// Its iSCSI target.
     pub target: String,
@@ -334,13 +347,16 @@ pub struct SnapshotView {
     pub size_bytes: u64,
     /// The allocated part, including what it shares with the volume.
     pub used_bytes: u64,
-    /// The part that nothing else shares, which deleting it frees. For a large one, this is up to a minute old, or null until it has been counted.
+    /// The part that nothing else shares, so deleting it frees at least that. For a large one, this is up to a minute old, or null until it has been counted.
     #[serde(default)]
     pub exclusive_bytes: Option<u64>,
     /// The creation time, in Unix seconds.
     pub created: u64,
     /// The schedule that created it, and will delete it.
     pub schedule: Option<String>,
+    /// The Unix time until which it cannot be deleted, if it is locked.
+    #[serde(default)]
+    pub locked_until: Option<u64>,
     /// The NAA identifier that it has while it is mapped.
     #[serde(default)]
     pub wwn: String,
@@ -369,8 +385,11 @@ pub struct ScheduleView {
     pub volumes: BTreeSet<String>,
     /// The interval.
     pub every_seconds: u64,
-    /// How many snapshots of each volume are retained.
+    /// How many of the latest snapshots of each volume are retained.
     pub keep: u32,
+    /// Which older snapshots are retained as well.
+    #[serde(default)]
+    pub retention: Retention,
     /// When the next run is due, in Unix seconds.
     pub next_run: u64,
     /// Why its latest run has failed. It is retried until it succeeds.

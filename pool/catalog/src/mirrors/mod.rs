@@ -11,6 +11,8 @@
 //! 3. A destination's history advances only with its own clock, so no request can shorten it.
 //! 4. The second site sends data only between a promotion and the end of the failback.
 //! 5. A volume that joins later belongs to the copies whose snapshots it has. It is sent whole, until the shared copy includes it.
+//! 6. A volume leaves the destination's mirror with the first copy that lacks it, and keeps its retained copies.
+//!    Each stream builds on the newest copy of at least one volume, which proves that the sites have not diverged.
 
 mod settings;
 
@@ -91,6 +93,8 @@ pub enum Receiver {
     Mirror(String),
     /// The volume of a restore.
     Restore(String),
+    /// The volume of an import.
+    Import(String),
 }
 
 impl TransferScope {
@@ -99,7 +103,10 @@ impl TransferScope {
         match self {
             TransferScope::Mirror(name, _) => Ok(Receiver::Mirror(name.clone())),
             TransferScope::Restore { volume, .. } => Ok(Receiver::Restore(volume.clone())),
-            TransferScope::Backup { .. } => Err(ErrorKind::Forbidden.error("a backup cannot write")),
+            TransferScope::Import(volume) => Ok(Receiver::Import(volume.clone())),
+            TransferScope::Backup { .. } | TransferScope::Export { .. } => {
+                Err(ErrorKind::Forbidden.error("a backup or export cannot write"))
+            }
         }
     }
 }
@@ -121,6 +128,8 @@ pub struct PartialStream {
 pub enum MirrorEdit {
     /// Creates the source's record for these volumes, or replaces its key and settings. It can gain volumes, but not lose any.
     Create(Secret, OutgoingSettings, Vec<String>),
+    /// Takes volumes out of a mirror that sends.
+    Remove(Vec<String>),
     /// Creates the destination's record, or replaces its key and settings.
     Accept(Secret, IncomingSettings),
     /// Stops receiving, so that the volumes can be mapped.
@@ -150,6 +159,8 @@ pub enum TransferEdit {
     Commit(TransferScope, Completion),
     /// Deletes the hidden devices.
     Abort(Receiver),
+    /// Deletes the hidden device of an import, and records this error.
+    FailImport(String, String),
     /// Records that a backup of a snapshot has begun or finished.
     RecordBackup {
         /// The snapshot's volume.

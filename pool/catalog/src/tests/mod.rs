@@ -1,11 +1,15 @@
 //! Tests of the catalog's rules and its stored format.
 
 mod directory;
+mod groups;
 mod host_views;
+mod locks;
+mod retention;
 mod revisions;
 mod rotation;
 mod sectors;
 mod tokens;
+mod trash;
 mod volumes;
 
 use base::random::SeededRandom;
@@ -20,6 +24,8 @@ struct Fixture {
     counter: u32,
     sequence: u64,
     has_format_2: bool,
+    has_format_3: bool,
+    is_short_of_space: bool,
     device_holders: std::collections::BTreeSet<String>,
 }
 
@@ -46,6 +52,10 @@ fn snapshot(volumes: &str, name: &str) -> Edit {
     Edit::CreateSnapshot(NewSnapshot { name: name.into(), volumes: words(volumes) })
 }
 
+fn snapshot_key(volume: &str, name: &str) -> SnapshotName {
+    SnapshotName { volume: volume.into(), name: name.into() }
+}
+
 fn update(name: &str, update: HostUpdate) -> Edit {
     Edit::Access(AccessEdit::UpdateHost(name.into(), update))
 }
@@ -53,6 +63,22 @@ fn update(name: &str, update: HostUpdate) -> Edit {
 impl Fixture {
     fn with(edits: &[Edit]) -> Fixture {
         Fixture::default().after(edits)
+    }
+
+    fn latest() -> Fixture {
+        Fixture { has_format_2: true, has_format_3: true, now: 1_800_000_000, ..Fixture::default() }
+    }
+
+    /// Checks that the catalog survives its encoding.
+    fn reopen(&mut self) {
+        let (changes, _) =
+            Change::decode_all(&Change::encode_all(&self.catalog.checkpoint()).unwrap()).unwrap();
+        let mut catalog = Catalog::default();
+        for change in changes {
+            drop(catalog.apply(change));
+        }
+
+        assert_eq!(catalog, self.catalog);
     }
 
     fn after(mut self, edits: &[Edit]) -> Fixture {
@@ -77,6 +103,8 @@ impl Fixture {
             sequence,
             device_holders,
             has_format_2: self.has_format_2,
+            has_format_3: self.has_format_3,
+            has_spare_space: !self.is_short_of_space,
             disks_have_cache: true,
             pool_sector_bytes: 512,
             new_sectors: SectorSizes::DEFAULT,
@@ -175,8 +203,10 @@ fn luns_skip_stale_numbers_and_stay_portable_up_to_the_volume_limit() {
 
 #[test]
 fn schedule_expires_only_its_oldest_snapshots_even_if_the_clock_is_set_back() {
-    let schedule =
-        Edit::SetSchedule("h".into(), ScheduleSettings { volumes: words("v"), every_seconds: 100, keep: 2 });
+    let schedule = Edit::SetSchedule(
+        "h".into(),
+        ScheduleSettings { volumes: words("v"), every_seconds: 100, keep: 2, ..ScheduleSettings::default() },
+    );
     let mut fixture = Fixture::with(&[volume("v", ""), snapshot("v", "h-1"), schedule]);
 
     for (now, is_due) in
@@ -206,8 +236,10 @@ fn version_1_records_keep_their_encoding() {
         lun: 7,
         mappings,
         extras: VolumeExtras::default(),
+        identity: None,
     };
-    let snapshot = Snapshot { device: 1, size_bytes: 2, created: 3, sequence: 4, schedule: None };
+    let snapshot =
+        Snapshot { device: 1, size_bytes: 2, created: 3, sequence: 4, schedule: None, locked_until: 0 };
     let host = Host { initiators: ["i".into()].into(), groups: [].into(), secret: Some(Secret("p".into())) };
     let changes = [
         Change::Volume("v".into(), Some(volume)),
@@ -215,7 +247,13 @@ fn version_1_records_keep_their_encoding() {
         Change::Host("h".into(), Some(host)),
         Change::Schedule(
             "d".into(),
-            Some(Schedule { volumes: ["v".into()].into(), every_seconds: 1, keep: 2, last_run: 3 }),
+            Some(Schedule {
+                volumes: ["v".into()].into(),
+                every_seconds: 1,
+                keep: 2,
+                last_run: 3,
+                retention: Retention::default(),
+            }),
         ),
         Change::LastLun(9),
         Change::Retired(true),

@@ -112,7 +112,10 @@ fn version_of_a_mirror_follows_its_settings_but_not_its_copies() {
 #[test]
 fn version_of_a_schedule_follows_its_settings_but_not_its_runs() {
     let schedule = |volumes, every_seconds, keep| {
-        Edit::SetSchedule("s".into(), ScheduleSettings { volumes: words(volumes), every_seconds, keep })
+        Edit::SetSchedule(
+            "s".into(),
+            ScheduleSettings { volumes: words(volumes), every_seconds, keep, ..ScheduleSettings::default() },
+        )
     };
 
     for (edit, error) in [

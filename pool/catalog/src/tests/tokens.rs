@@ -22,7 +22,15 @@ fn check(fixture: &Fixture, digest: u8, command: &Command) -> Result<(), ErrorKi
 }
 
 fn schedule(name: &str, volumes: &str) -> Edit {
-    Edit::SetSchedule(name.into(), ScheduleSettings { volumes: words(volumes), every_seconds: 9, keep: 1 })
+    Edit::SetSchedule(
+        name.into(),
+        ScheduleSettings {
+            volumes: words(volumes),
+            every_seconds: 9,
+            keep: 1,
+            ..ScheduleSettings::default()
+        },
+    )
 }
 
 #[test]

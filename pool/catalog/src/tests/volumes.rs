@@ -122,7 +122,15 @@ fn rename_moves_everything_that_names_the_volume() {
     let clone = NewVolume { name: "c".into(), source: Some("v@s".into()), ..NewVolume::default() };
     let mut fixture = format_2(&colliding_volumes()).after(&[
         Edit::CreateVolume(clone),
-        Edit::SetSchedule("d".into(), ScheduleSettings { volumes: words("v"), every_seconds: 9, keep: 1 }),
+        Edit::SetSchedule(
+            "d".into(),
+            ScheduleSettings {
+                volumes: words("v"),
+                every_seconds: 9,
+                keep: 1,
+                ..ScheduleSettings::default()
+            },
+        ),
         Edit::MapSnapshot(key("v", "s"), words("b"), SnapshotMapOptions::default()),
         change("v", VolumeUpdate { reserved: Some(true), ..VolumeUpdate::default() }),
     ]);
@@ -141,7 +149,8 @@ fn rename_moves_everything_that_names_the_volume() {
 
 #[test]
 fn mapped_snapshot_outlives_deletions_and_its_schedule() {
-    let schedule = ScheduleSettings { volumes: words("v"), every_seconds: 100, keep: 1 };
+    let schedule =
+        ScheduleSettings { volumes: words("v"), every_seconds: 100, keep: 1, ..ScheduleSettings::default() };
     let mut fixture = format_2(&[host("a", ""), volume("v", ""), Edit::SetSchedule("d".into(), schedule)]);
     let run = Edit::RunSchedule("d".into());
 

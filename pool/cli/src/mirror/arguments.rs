@@ -34,9 +34,12 @@ pub enum Command {
     /// At the source: start to mirror volumes as one consistent group, or change the settings
     Create {
         /// POOL/VOLUME, all in the same pool
-        #[arg(required = true)]
+        #[arg(required_unless_present = "group")]
         volumes: Vec<ObjectPath>,
-        /// The mirror's name, instead of that of its first volume
+        /// A protection group, whose volumes the mirror always has
+        #[arg(long, value_name = "POOL/NAME", conflicts_with = "volumes")]
+        group: Option<ObjectPath>,
+        /// The mirror's name, instead of that of its group or first volume
         #[arg(long)]
         name: Option<String>,
         /// The destination, as plinth://HOST[:PORT]/POOL. For a pool that fails over, HOST is its floating address
@@ -47,6 +50,14 @@ pub enum Command {
     },
     /// At the source: add volumes to a mirror. The next copy includes them
     Add {
+        /// POOL/NAME
+        mirror: ObjectPath,
+        /// Volumes of the same pool
+        #[arg(required = true)]
+        volumes: Vec<String>,
+    },
+    /// At the source: stop mirroring some volumes. The destination keeps them with their retained copies
+    Remove {
         /// POOL/NAME
         mirror: ObjectPath,
         /// Volumes of the same pool

@@ -25,6 +25,7 @@ use tool::Terminal;
 use super::PoolCommands;
 use super::procedures::{Pool, Procedure};
 use crate::alerts::AlertNodes;
+use crate::image::{export, import};
 use crate::recorder::Recorder;
 use crate::session::{self, Session};
 
@@ -155,6 +156,18 @@ impl PoolCommands<'_, '_, '_> {
                     }
                 };
                 self.change_integrity(&pool.name, action)
+            }
+            PoolTask::ImportVolume(new) => {
+                self.reply(&import::start(&self.session.client, &pool.name, &new)?)
+            }
+            PoolTask::ExportVolume(name, image) => {
+                let snapshot = image.snapshot.map(|snapshot| format!("@{snapshot}")).unwrap_or_default();
+                let volume = format!("{}/{name}{snapshot}", pool.name);
+
+                export::run(
+                    self.session,
+                    &export::ExportArguments { volume, to: image.path.into(), force: false },
+                )
             }
             PoolTask::Share(name, task) => {
                 crate::share::run_task(self.session, &pool.name, &name, task, pool.run.dry_run)

@@ -13,6 +13,7 @@ use pool_api::operations::{PoolKind, PoolRequest};
 use pool_api::procedures::Share;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{Command, Edit, Outcome, Page, PoolActivity, PoolDetails, Query, Timing};
+use pool_catalog::mirrors::TransferEdit;
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_store::{Frontend, OpenPool, Service};
 use replicator_formats::wire::DiskState;
@@ -24,6 +25,7 @@ use self::access::AccessFollower;
 use crate::frontend::TargetFrontend;
 use crate::host::PoolHost;
 use crate::import::OpenDisk;
+use crate::imports::Imports;
 use crate::members::{Member, Members};
 use crate::mirrors::{Listeners, Mirrors};
 use crate::router::Router;
@@ -51,6 +53,7 @@ pub(crate) struct ServedPool {
     worker: Arc<PoolWorker>,
     router: Arc<Router>,
     mirrors: Mirrors,
+    imports: Imports,
     watch: PoolWatch,
     /// The counters at the last observation, which the metrics read without waiting for this thread.
     activity: Option<Arc<PoolActivity>>,
@@ -105,6 +108,7 @@ impl ServedPool {
             worker: Arc::clone(worker),
             router: Arc::clone(router),
             mirrors: Mirrors::new(Arc::clone(worker), Arc::clone(listeners)),
+            imports: Imports::new(host.root().clone(), worker.name().to_owned()),
             target,
             pool,
             members,
@@ -165,7 +169,8 @@ impl ServedPool {
         };
         let has_lease = is_orderly && self.target.check_lease().is_ok();
 
-        self.pool.suspend_metadata_growth();
+        self.pool.stop_waiting_for_space();
+        drop(self.imports);
         drop(self.target);
         self.pool.fence();
 
@@ -179,6 +184,29 @@ impl ServedPool {
             && let Err(error) = self.pool.write_final_labels(is_in_sync)
         {
             tracing::warn!(pool = %self.worker.name(), %error, "cannot write the pool's labels");
+        }
+    }
+
+    /// Closes the target, and stores what the pool's next host needs. After a failure, the next tick reopens the pool if necessary.
+    pub fn hand_over(&mut self) -> PoolResult {
+        // Another pool could then overwrite the disks.
+        self.pool.catalog().check_unlocked(self.target.now(), "its pool cannot be exported")?;
+
+        self.pool.stop_waiting_for_space();
+        let state = self.target.hand_over(&self.pool)?;
+        self.pool.store_handover(state, true)
+    }
+
+    /// Makes the mirrors' connections and the imports' processes match the catalog.
+    fn reconcile(&mut self) {
+        self.mirrors.reconcile(self.pool.catalog());
+
+        for (volume, error) in self.imports.reconcile(self.pool.catalog()) {
+            tracing::warn!(pool = %self.name, %volume, %error, "an import has failed");
+            let edit = Edit::Transfer(TransferEdit::FailImport(volume, error.message));
+
+            // Without that record, the import is tried again.
+            self.maintenance_error = self.pool.edit(&edit, None, &mut self.target).err();
         }
     }
 
@@ -249,6 +277,10 @@ impl ServedPool {
         details.mirrors = self.mirrors.describe(self.pool.mirror_views(self.target.now()));
         details.problems.extend(details.mirrors.iter().filter_map(|mirror| mirror.problem.clone()));
 
+        details.problems.extend(
+            self.imports.describe(self.pool.import_views()).iter().filter_map(crate::imports::problem),
+        );
+
         if let Some(status) = self.members.local_status() {
             details.problems.extend(status.problems("pool", &self.name));
             details.integrity =
@@ -259,7 +291,7 @@ impl ServedPool {
 
     /// Does the periodic work. Returns whether background work remains.
     pub fn maintain(&mut self) -> PoolResult<bool> {
-        self.mirrors.reconcile(self.pool.catalog());
+        self.reconcile();
         self.observe();
 
         // The details report a failure of the pool, and the node reports that it is not current.
@@ -278,9 +310,11 @@ impl ServedPool {
         // A failed repair is reported last, so that it does not hold up the other work.
         let repaired = self.handle_damage();
         let kept = self.keep(target_engine::KeptState::Fences);
-        self.pool.tick(&mut self.target)?;
-        self.advance_generation()?;
-        let is_busy = self.work_in_background()?;
+        let ticked = self.pool.tick(&mut self.target).and_then(|()| self.advance_generation());
+
+        // Writes may be waiting for the trash to be purged.
+        let is_busy = self.work_in_background();
+        let is_busy = ticked.and(is_busy)?;
 
         let is_lvm_update_due = self.last_edit.elapsed() >= TICK_INTERVAL
             || self.last_lvm_update.elapsed() >= LVM_UPDATE_DELAY_MAX;
@@ -339,6 +373,9 @@ impl ServedPool {
             Command::Query(Query::Mirrors(page)) => {
                 Reply::Mirrors(Page::of_mirrors(self.details().mirrors, page)?)
             }
+            Command::Query(Query::Imports(page)) => {
+                Reply::Imports(Page::of_imports(self.imports.describe(self.pool.import_views()), page)?)
+            }
             Command::SyncMirror(request) => {
                 Reply::SyncMirror(self.mirrors.sync(self.pool.catalog(), request)?)
             }
@@ -368,7 +405,7 @@ impl ServedPool {
                 if changed {
                     tracing::info!(pool = %name, %caller, action = %edit, "changed the pool");
                     self.last_edit = Instant::now();
-                    self.mirrors.reconcile(self.pool.catalog());
+                    self.reconcile();
                 }
 
                 Reply::Edit(Outcome { changed })
@@ -387,7 +424,7 @@ impl ServedPool {
             Command::Disks(change) => Reply::Disks(Outcome { changed: self.change_disks(change)? }),
             Command::Disconnect(host) => {
                 tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
-                self.pool.suspend_metadata_growth();
+                self.pool.stop_waiting_for_space();
 
                 let members = self.pool.catalog().members(host);
                 let initiators = members.iter().flat_map(|(_, host)| host.initiators.clone()).collect();

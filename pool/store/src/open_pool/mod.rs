@@ -1,7 +1,7 @@
 //! An open pool, which hands each request to the part that is responsible for it.
 //!
 //! ```text
-//!   Editor   Transfers   MetadataGrowth   DiskReplacer   WrittenMarks   KnownDamage   Views
+//!   Editor   Transfers   MetadataGrowth   TrashPurger   DiskReplacer   WrittenMarks   KnownDamage   Views
 //!      └──────────┴────────────┴─── Storage: layout, journal, ThinDevices, SpaceCounts, Exports
 //! ```
 
@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use pool_catalog::api::typed::Reply;
-use pool_catalog::api::{AccessEdit, DamagePage, DamageSearch, Edit, MirrorView, PoolDetails, Query};
+use pool_catalog::api::{
+    AccessEdit, DamagePage, DamageSearch, Edit, ImportView, MirrorView, PoolDetails, Query,
+};
 use pool_catalog::directory::{FollowPlan, PoolCopy, Registration};
 use pool_catalog::mirrors::TransferEdit;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
@@ -30,12 +32,14 @@ use crate::queries::Views;
 use crate::replacement::DiskReplacer;
 use crate::storage::Storage;
 use crate::transfers::Transfers;
+use crate::trash::TrashPurger;
 use crate::written::WrittenMarks;
 
 /// A pool that this node serves. One thread owns it.
 pub struct OpenPool {
     pub(crate) storage: Storage,
     pub(crate) growth: MetadataGrowth,
+    purger: TrashPurger,
     replacer: DiskReplacer,
     transfers: Transfers,
     marks: WrittenMarks,
@@ -52,6 +56,7 @@ impl OpenPool {
         let mut pool = OpenPool {
             storage: Storage::open(disks, service, frontend)?,
             growth: MetadataGrowth::default(),
+            purger: TrashPurger::default(),
             replacer: DiskReplacer::default(),
             transfers: Transfers::default(),
             marks: WrittenMarks::default(),
@@ -67,6 +72,7 @@ impl OpenPool {
         // The target needs the reservations and fences before it serves any volume.
         pool.offer_handover(frontend)?;
         pool.storage.migrate_sector_sizes()?;
+        pool.purger.update_expectation(&pool.storage);
         pool.storage.export_all(frontend)?;
         Ok(pool)
     }
@@ -118,14 +124,34 @@ impl OpenPool {
         caller: Option<&str>,
         frontend: &mut dyn Frontend,
     ) -> PoolResult<bool> {
-        self.growth.pause_during(&mut self.storage, frontend.now(), |storage| {
+        // Making space could purge the item.
+        if !matches!(edit, Edit::Undelete(..)) {
+            self.purger.make_space(&mut self.storage, frontend.now());
+        }
+
+        self.without_waiting_writes(frontend.now(), |storage, _, _| {
             // A node may have been down when the pool was created.
-            if matches!(edit, Edit::CreateVolume(_)) {
+            if matches!(edit, Edit::CreateVolume(_) | Edit::StartImport(..)) {
                 storage.upgrade_if_empty(frontend)?;
             }
 
             Editor::new(storage, frontend).perform(edit, caller)
         })
+    }
+
+    /// Runs work that may wait for a volume's requests. Meanwhile, a write that finds no space fails instead of waiting for this thread.
+    fn without_waiting_writes<T>(
+        &mut self,
+        now: u64,
+        work: impl FnOnce(&mut Storage, &mut Transfers, &KnownDamage) -> T,
+    ) -> T {
+        let OpenPool { storage, growth, purger, transfers, damage, .. } = self;
+
+        storage.thin().pool.set_expects_free_space(false);
+        let result = growth.pause_during(storage, now, |storage| work(storage, transfers, damage));
+        purger.update_expectation(storage);
+
+        result
     }
 
     /// The pool's copy of the hosts and tokens.
@@ -155,8 +181,10 @@ impl OpenPool {
         request: TransferRequest,
         frontend: &mut dyn Frontend,
     ) -> PoolResult<TransferReply> {
-        self.growth.pause_during(&mut self.storage, frontend.now(), |storage| {
-            self.transfers.step(storage, &self.damage, frontend).perform(session, request)
+        self.purger.make_space(&mut self.storage, frontend.now());
+
+        self.without_waiting_writes(frontend.now(), |storage, transfers, damage| {
+            transfers.step(storage, damage, frontend).perform(session, request)
         })
     }
 
@@ -195,9 +223,9 @@ impl OpenPool {
         self.storage.reclaim()
     }
 
-    /// Frees or counts some space. Returns whether more work remains.
+    /// Purges the trash if that is due, and frees or counts some space. Returns whether more work remains.
     pub fn work_in_background(&mut self, now: u64) -> PoolResult<bool> {
-        self.storage.work_in_background(now)
+        self.purger.work(&mut self.storage, now)
     }
 
     /// Updates the list of volumes in the LVM metadata. Returns whether volumes may have changed since the last call.
@@ -225,9 +253,15 @@ impl OpenPool {
         self.growth.allow();
     }
 
-    /// Ends that. Writes wait for the next tick if the metadata is full, so call this before waiting for a volume's requests.
+    /// Ends that.
     pub fn suspend_metadata_growth(&mut self) {
         self.growth.suspend(self.storage.thin());
+    }
+
+    /// Writes wait for the next tick if that can make space for them, so call this before waiting for a volume's requests.
+    pub fn stop_waiting_for_space(&mut self) {
+        self.suspend_metadata_growth();
+        self.storage.thin().pool.set_expects_free_space(false);
     }
 
     /// Records the damaged addresses, and repairs the pool's own blocks among them.
@@ -262,9 +296,9 @@ impl OpenPool {
     }
 
     fn views(&self) -> Views<'_> {
-        let OpenPool { storage, replacer, transfers, schedule_errors, fill_levels, .. } = self;
+        let OpenPool { storage, purger, replacer, transfers, schedule_errors, fill_levels, .. } = self;
 
-        Views { storage, replacer, transfers, schedule_errors, fill_levels }
+        Views { storage, purger, replacer, transfers, schedule_errors, fill_levels }
     }
 
     /// The pool's usage and problems. Does no I/O.
@@ -275,6 +309,11 @@ impl OpenPool {
     /// The mirrors, without what only their connections know.
     pub fn mirror_views(&self, now: u64) -> Vec<MirrorView> {
         self.views().mirror_views(now)
+    }
+
+    /// The imports, without what only their processes know.
+    pub fn import_views(&self) -> Vec<ImportView> {
+        self.views().import_views()
     }
 
     /// Answers an authorized query. Lists have only what the caller may see.

@@ -8,7 +8,6 @@ pub(crate) mod partial_chunks;
 mod redundancy;
 mod sectors;
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use base::invariant::{Checked, ensure};
@@ -24,7 +23,7 @@ use crate::journal::Journal;
 use crate::label::{Label, Service};
 use crate::labels::Labels;
 use crate::layout::{self, Layout};
-use crate::space::{CountBudget, SpaceCounts};
+use crate::space::{CountBudget, ReservationPlan, SpaceCounts};
 use crate::thin_devices::ThinDevices;
 
 /// One of the ways in which [`Labels`] writes its next generation.
@@ -138,6 +137,10 @@ impl Storage {
         self.layout.labels.is_some()
     }
 
+    pub fn has_format_3(&self) -> bool {
+        self.thin.pool.has_partial_blocks()
+    }
+
     /// Fails if the pool must be closed and opened again.
     pub fn check(&self) -> PoolResult {
         let read_only = self.thin.status().read_only;
@@ -154,8 +157,9 @@ impl Storage {
 
     /// Fails all further I/O to the volumes, and waits for the requests in flight.
     pub fn fence(&self) {
-        // Otherwise, a write that waits for more metadata would never complete.
+        // Otherwise, a write that waits for more space would never complete.
         self.thin.pool.set_expects_metadata_growth(false);
+        self.thin.pool.set_expects_free_space(false);
         drain(&*self.io, self.exports.devices().map(|(_, device)| device), MappedVolume::fence);
     }
 
@@ -294,13 +298,13 @@ impl Storage {
     }
 
     /// See [`SpaceCounts::plan_reservations`].
-    pub fn plan_reservations(&self, transaction: &Transaction) -> PoolResult<BTreeMap<u32, u64>> {
+    pub fn plan_reservations(&self, transaction: &Transaction) -> PoolResult<ReservationPlan> {
         self.space.plan_reservations(&self.thin, &self.catalog, &self.layout, transaction)
     }
 
     /// See [`SpaceCounts::apply_reservations`].
-    pub fn apply_reservations(&mut self, additions: &BTreeMap<u32, u64>) {
-        self.space.apply_reservations(&self.thin, &self.catalog, additions);
+    pub fn apply_reservations(&mut self, plan: &ReservationPlan) {
+        self.space.apply_reservations(&self.thin, &self.catalog, plan);
     }
 
     /// After a failure, the disks' generations are unknown, so the pool must be opened again.

@@ -475,7 +475,7 @@ fn the_key_cannot_shorten_the_history_or_reach_other_volumes() {
     let changes: [&dyn Fn(&mut StreamHeader); 5] = [
         &|header| header.snapshot.clone_from(&first[0].name),
         &|header| header.volumes[0].name = "other".into(),
-        &|header| header.volumes[0].base = None,
+        &|header| header.volumes.iter_mut().for_each(|volume| volume.base = None),
         &|header| header.volumes[0].size_bytes = u64::MAX,
         &|header| header.block_bytes = 4096,
     ];
@@ -572,4 +572,97 @@ fn scattered_changes_are_read_and_written_concurrently() {
     // The receiver reads back what it has written.
     assert_eq!(round_trips.get(), [1, 2]);
     assert_eq!(source.contents(), destination.contents());
+}
+
+#[test]
+fn leaving_volume_keeps_its_retained_copy_and_the_others_stay_incremental() {
+    let mut own = Simulation::new(0, None);
+    own.sites[0].node.volume("db").write(0, &[1; 4096]).unwrap();
+    own.sites[0].join();
+    own.replicate().unwrap();
+    let contents = own.sites[1].checksum(JOINING);
+    let remove = |volumes: &[&str]| MirrorEdit::Remove(volumes.iter().map(|name| name.to_string()).collect());
+
+    let all = Edit::Mirror("m".into(), remove(&["db", "log", JOINING]));
+    assert_eq!(own.sites[0].edit(&all).unwrap_err().kind, ErrorKind::Refused);
+    assert_eq!(
+        own.sites[1].edit(&Edit::Mirror("m".into(), remove(&[JOINING]))).unwrap_err().kind,
+        ErrorKind::Refused
+    );
+
+    own.sites[0].edit_mirror(remove(&[JOINING]));
+    own.sites[0].edit(&Edit::DeleteVolume { name: JOINING.into(), snapshots: false }).unwrap();
+    own.sent_bytes = 0;
+    for _ in 0..4 {
+        own.sites[1].node.target.now += 100;
+        own.replicate().unwrap();
+    }
+
+    let second = &mut own.sites[1];
+    assert_eq!((own.sent_bytes, second.mirror().volumes.len()), (0, VOLUMES.len()));
+    assert_eq!(
+        (second.checksum(JOINING), second.pool.catalog().snapshots_of(JOINING).count()),
+        (contents, 1)
+    );
+    second.edit(&Edit::Map(JOINING.into(), vec!["a".into()], MapOptions::default())).unwrap();
+}
+
+#[test]
+fn volume_that_leaves_and_joins_between_two_copies_is_sent_whole() {
+    let mut own = Simulation::new(0, None);
+    own.sites[0].join();
+    own.replicate().unwrap();
+
+    own.sites[0].edit_mirror(MirrorEdit::Remove(vec![JOINING.into()]));
+    own.sites[0].edit(&delete_volume(JOINING)).unwrap();
+    own.sites[0].join();
+    own.sent_bytes = 0;
+    own.replicate().unwrap();
+
+    assert_eq!(own.sent_bytes, CHUNK);
+    assert_eq!(own.sites[0].checksum(JOINING), own.sites[1].checksum(JOINING));
+}
+
+#[test]
+fn failback_needs_a_volume_to_leave_at_both_sites() {
+    let mut own = Simulation::new(0, None);
+    own.sites[0].join();
+    own.replicate().unwrap();
+    own.sites[0].edit_mirror(MirrorEdit::Remove(vec![JOINING.into()]));
+
+    own.sites[1].edit_mirror(MirrorEdit::Promote);
+    own.sites[1].set_mapped(true).unwrap();
+    own.administer();
+    assert!(own.replicate().unwrap_err().message.contains("plinth mirror remove"));
+
+    own.sites[1].edit_mirror(MirrorEdit::Remove(vec![JOINING.into()]));
+    own.administer();
+    for _ in 0..3 {
+        own.replicate().unwrap();
+    }
+    assert_eq!(own.sites[0].mirror().role, MirrorRole::Source);
+}
+
+#[test]
+fn locked_copy_outlasts_the_history() {
+    let mut own = Simulation::new(0, None);
+    own.replicate().unwrap();
+    let copy = snapshot_name("db", &own.sites[1].mirror().base.clone().unwrap().name);
+
+    for site in &mut own.sites {
+        let lock = pool_catalog::api::SnapshotLock { until: site.node.target.now + 1000 };
+        site.pool.upgrade(false, &mut site.node.target).unwrap();
+        site.edit(&Edit::LockSnapshot(copy.clone(), lock)).unwrap();
+    }
+    for _ in 0..4 {
+        own.sites[1].node.target.now += 100;
+        own.replicate().unwrap();
+    }
+
+    for site in &own.sites {
+        assert_eq!(
+            VOLUMES.map(|volume| site.pool.catalog().snapshot(volume, &copy.name).is_ok()),
+            [true, false]
+        );
+    }
 }

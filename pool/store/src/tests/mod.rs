@@ -3,11 +3,13 @@
 mod backups;
 mod disks;
 mod full;
+mod imports;
 mod mirrors;
 mod redundancy;
 mod scenarios;
 mod simulation;
 mod space;
+mod trash;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -370,5 +372,5 @@ fn snapshot_name(volume: &str, name: &str) -> SnapshotName {
 }
 
 fn delete_volume(name: &str) -> Edit {
-    Edit::DeleteVolume { name: name.into(), snapshots: true }
+    Edit::delete_volume(name.into(), true, None, true)
 }

@@ -149,7 +149,7 @@ fn full_pool_overwrites_only_what_is_no_longer_shared() {
     fill_pool();
     assert_eq!(volume.write(0, &[7; 4096]).unwrap_err().kind, IoErrorKind::NoSpace);
 
-    node.edit(&mut pool, &Edit::DeleteSnapshot(snapshot_name("db", "first"))).unwrap();
+    node.edit(&mut pool, &Edit::PurgeSnapshot(snapshot_name("db", "first"))).unwrap();
     fill_pool();
     volume.write(0, &[7; 4096]).and_then(|()| volume.flush()).unwrap();
 

@@ -1,7 +1,7 @@
 //! Random edits and writes against a model, with failovers and power failures at any request, also during recovery.
 
 use clvm_core::map::MappedVolume;
-use pool_catalog::api::{MapOptions, SnapshotMapOptions, VolumeRename, VolumeUpdate};
+use pool_catalog::api::{MapOptions, SnapshotMapOptions, Undeletion, VolumeRename, VolumeUpdate};
 use pool_catalog::{Catalog, Volume};
 use world::RandomExt;
 
@@ -20,14 +20,15 @@ struct Object {
     values: [(u8, Vec<u8>); 3],
 }
 
-/// The objects, by `VOLUME` or `VOLUME@SNAPSHOT`.
+/// The objects, by `VOLUME` or `VOLUME@SNAPSHOT`, and those of each volume in the trash, by its ID and their names there.
 #[derive(Clone, Debug, Default)]
-struct Model(BTreeMap<String, Object>);
+struct Model(BTreeMap<String, Object>, BTreeMap<u64, BTreeMap<String, Object>>);
 
 impl Model {
     /// Applies an edit that the pool has accepted as a change.
-    fn after(&self, edit: &Edit) -> Model {
+    fn after(&self, edit: &Edit, catalog: &Catalog) -> Model {
         let mut next = self.0.clone();
+        let mut trash = self.1.clone();
         let copy = |name: &str| {
             let Object { size_bytes, values, .. } = self.0[name].clone();
             Object {
@@ -53,7 +54,22 @@ impl Model {
             Edit::Unmap(name, hosts) => {
                 next.get_mut(name).unwrap().hosts.retain(|host| !hosts.contains(host));
             }
-            Edit::DeleteVolume { name, .. } => next.retain(|key, _| key.split('@').next() != Some(name)),
+            Edit::DeleteVolume { name, .. } | Edit::PurgeVolume { name, .. } => {
+                let deleted = next.extract_if(.., |key, _| key.split('@').next() == Some(name));
+                let deleted = deleted.map(|(key, object)| {
+                    (key.replace(name, ""), Object { hosts: BTreeSet::new(), ..object })
+                });
+                let deleted = BTreeMap::from_iter(deleted);
+
+                if let (Edit::DeleteVolume { .. }, Some(id)) = (edit, catalog.trash.keys().last()) {
+                    trash.insert(*id, deleted);
+                }
+            }
+            Edit::Undelete(id, Undeletion { name }) => {
+                let objects = trash.remove(id).unwrap().into_iter();
+                next.extend(objects.map(|(key, object)| (name.clone().unwrap() + &key, object)));
+            }
+            Edit::PurgeTrash(id) => drop(trash.remove(id)),
             Edit::CreateSnapshot(new) => {
                 next.extend(new.volumes.iter().map(|name| (format!("{name}@{}", new.name), copy(name))));
             }
@@ -69,11 +85,9 @@ impl Model {
             }
             Edit::SnapshotAndRollback { to, restores_size, keep_as } => {
                 let backup = NewSnapshot { name: keep_as.clone(), volumes: vec![to.volume.clone()] };
-                return self.after(&Edit::CreateSnapshot(backup)).after(&Edit::rollback(
-                    to.clone(),
-                    *restores_size,
-                    None,
-                ));
+                return self
+                    .after(&Edit::CreateSnapshot(backup), catalog)
+                    .after(&Edit::rollback(to.clone(), *restores_size, None), catalog);
             }
             Edit::MapSnapshot(name, hosts, _) => {
                 next.get_mut(&name.to_string()).unwrap().hosts.extend(hosts.clone());
@@ -87,7 +101,7 @@ impl Model {
             other => unreachable!("{other}"),
         }
 
-        Model(next)
+        Model(next, trash)
     }
 }
 
@@ -128,7 +142,12 @@ impl Simulation {
         let name = format!("s{}", self.random.below(3));
         let hosts = vec![self.random.pick(&["a", "b"]).to_owned()];
 
-        match self.random.below(20) {
+        let item = self.model.1.keys().nth(self.random.below(2) as usize).copied().unwrap_or(0);
+
+        match self.random.below(24) {
+            20 => Edit::DeleteVolume { name: volume, snapshots: true },
+            21 | 22 => Edit::Undelete(item, Undeletion { name: Some(volume) }),
+            23 => Edit::PurgeTrash(item),
             0 | 1 => new_volume(&volume, 1 << 20),
             2 => {
                 let source = Some(if self.random.one_in(2) { other } else { format!("{other}@{name}") });
@@ -169,7 +188,7 @@ impl Simulation {
         let exports = self.node.target.volumes.clone();
 
         match self.node.edit(&mut self.pool, &edit) {
-            Ok(true) => self.model = self.model.after(&edit),
+            Ok(true) => self.model = self.model.after(&edit, self.pool.catalog()),
             Err(_) if self.node.has_failed() => return Err(Interrupted::Edit(Box::new(edit), before)),
             result => {
                 assert!(
@@ -255,7 +274,7 @@ impl Simulation {
 
         match interrupted {
             Interrupted::Edit(edit, before) if *self.pool.catalog() != *before => {
-                self.model = self.model.after(&edit);
+                self.model = self.model.after(&edit, self.pool.catalog());
             }
             Interrupted::Write(name, slot, value) => {
                 self.model.0.get_mut(&name).unwrap().values[slot].1.push(value);
@@ -381,6 +400,9 @@ fn run(seed: u64, mutation: Option<Mutation>) {
     for name in ["v0", "v1", "v2"] {
         node.edit(&mut pool, &delete_volume(name)).unwrap();
     }
+
+    node.target.now += pool_catalog::TRASH_SECONDS;
+    while pool.work_in_background(node.target.now).unwrap() {}
 
     assert_eq!(pool.details().usage.used_bytes, 0, "leaked space");
 }

@@ -29,7 +29,7 @@ fn exclusive_space_is_what_a_deletion_frees() {
     assert_eq!([exclusive(&pool, volume), exclusive(&pool, snapshot)], [3 * CHUNK, CHUNK]);
 
     let used = pool.details().usage.used_bytes;
-    node.edit(&mut pool, &Edit::DeleteSnapshot(snapshot_name("db", "first"))).unwrap();
+    node.edit(&mut pool, &Edit::PurgeSnapshot(snapshot_name("db", "first"))).unwrap();
     assert_eq!((used - pool.details().usage.used_bytes, exclusive(&pool, volume)), (CHUNK, 5 * CHUNK));
 }
 

@@ -371,7 +371,7 @@ impl ThinDevices {
 
     /// Whether all devices exist that these records refer to.
     pub fn has_devices_of(&self, changes: &[Change]) -> bool {
-        changes.iter().flat_map(Change::devices).all(|device| self.existing.contains(device))
+        changes.iter().flat_map(Change::devices).all(|device| self.existing.contains(&device))
     }
 
     /// Follows a commit. The devices of the old records become garbage, unless a new record refers to them.
@@ -379,7 +379,7 @@ impl ThinDevices {
         self.garbage.extend(old.iter().flat_map(Change::devices));
 
         for device in new.iter().flat_map(Change::devices) {
-            self.garbage.remove(device);
+            self.garbage.remove(&device);
         }
     }
 

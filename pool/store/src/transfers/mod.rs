@@ -1,4 +1,4 @@
-//! The steps of mirrors, backups and restores. Each is bounded, and runs on the pool's thread, so it needs no lock against edits.
+//! The steps of mirrors, backups, restores, exports and imports. Each is bounded, and runs on the pool's thread, so it needs no lock against edits.
 
 mod receiving;
 mod sending;
@@ -24,6 +24,8 @@ const RESTORE_IDLE_SECONDS: u64 = 3600;
 struct Reception {
     token: u64,
     position: u64,
+    /// How much of the complete stream the sender has compared with its source, once it has begun to.
+    verified: Option<u64>,
     last_checkpoint: u64,
     /// The snapshot that the changes apply to has corrupt blocks.
     has_damaged_base: bool,
@@ -41,6 +43,11 @@ impl Transfers {
     /// How much of a stream has been written, which may be more than is durable.
     pub fn position(&self, receiver: &Receiver) -> Option<u64> {
         self.receptions.get(receiver).map(|reception| reception.position)
+    }
+
+    /// See [`Reception::verified`].
+    pub fn verified_position(&self, receiver: &Receiver) -> Option<u64> {
+        self.receptions.get(receiver)?.verified
     }
 
     /// Forgets the streams that have ended, and returns a restore that will never finish.
@@ -138,7 +145,14 @@ impl TransferStep<'_> {
                 return self.find_damaged_unit(session, position).map(TransferReply::Position);
             }
             TransferRequest::Digests(position) => {
-                return self.digests(session, position).map(TransferReply::Digests);
+                let digests = self.digests(session, position)?;
+
+                if let Some(reception) =
+                    session.scope.receiver().ok().and_then(|own| self.receptions.get_mut(&own))
+                {
+                    reception.verified = Some(position);
+                }
+                return Ok(TransferReply::Digests(digests));
             }
             TransferRequest::Resend(position) => {
                 return self.resend(session, position).map(TransferReply::Batch);

@@ -64,7 +64,9 @@ impl TransferStep<'_> {
                 "the next transfer sends all data again"
             }
             Receiver::Mirror(_) => "fail back to another pool, or see `plinth pool integrity status`",
-            Receiver::Restore(_) => "restore the full backup and the earlier incremental ones first",
+            Receiver::Restore(_) | Receiver::Import(_) => {
+                "restore the full backup and the earlier incremental ones first"
+            }
         };
         ErrorKind::Storage.error(format!(
             "the changes apply to a snapshot that has corrupt blocks in the receiving pool; {advice}"
@@ -132,6 +134,7 @@ impl TransferStep<'_> {
             Reception {
                 token,
                 position,
+                verified: None,
                 last_checkpoint: self.frontend.now(),
                 handle: None,
                 has_damaged_base: false,
@@ -227,6 +230,7 @@ impl TransferStep<'_> {
 
         let caller = match &session.scope {
             TransferScope::Restore { caller, .. } => Some(caller.as_str()),
+            TransferScope::Import(_) => Some("plinthd"),
             _ => None,
         };
         let commit = Edit::Transfer(TransferEdit::Commit(session.scope.clone(), completion));

@@ -134,7 +134,12 @@ impl TransferStep<'_> {
                 self.record_backup(&session.scope, &header, false)?;
                 (header, false, Completion::default())
             }
-            TransferScope::Restore { .. } => return Err(out_of_order()),
+            TransferScope::Export { volume, snapshot } => (
+                self.header([(volume.clone(), volume.clone(), None)], snapshot)?,
+                false,
+                Completion::default(),
+            ),
+            TransferScope::Restore { .. } | TransferScope::Import(_) => return Err(out_of_order()),
         };
 
         session.sending = Some((header.clone(), 0));

@@ -36,7 +36,7 @@ ssh $witness plinth mirror accept vault/$data | install -m 600 /dev/stdin mirror
 const CLEANUP: &str = "
 plinth mirror delete tank/$data --yes
 for volume in $data $sparse; do plinth volume unmap tank/$volume --host demo --yes; done
-for volume in $data $sparse restored; do plinth volume delete tank/$volume --snapshots --yes; done
+for volume in $data $sparse restored; do plinth volume delete tank/$volume --snapshots --purge --yes; done
 rm {data,sparse}.{img,lun} {full,changes}.stream mirror.key
 wait_until_idle";
 

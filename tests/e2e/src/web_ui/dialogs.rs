@@ -136,7 +136,7 @@ pub fn reserved_space_is_not_offered(fixture: &WebUiFixture) -> Result<()> {
     })?;
     fixture.browser.press_keys([ESCAPE])?;
 
-    fixture.run_on_host(NODE, "plinth volume delete tank/big --yes").map(drop)
+    fixture.run_on_host(NODE, "plinth volume delete tank/big --purge --yes").map(drop)
 }
 
 pub fn disk_of_the_serving_node_is_replaced(fixture: &WebUiFixture) -> Result<()> {

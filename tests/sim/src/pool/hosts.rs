@@ -28,8 +28,9 @@ fn create(name: &str, size_bytes: Option<u64>, source: Option<String>) -> Edit {
     })
 }
 
+/// A write would wait for the trash to be purged, which needs a second thread. The simulation in pool/store covers that.
 fn delete(name: &str) -> Edit {
-    Edit::DeleteVolume { name: name.into(), snapshots: true }
+    Edit::PurgeVolume { name: name.into(), snapshots: true, wwn: None }
 }
 
 impl PoolSim {
@@ -46,7 +47,7 @@ impl PoolSim {
             3 => create(&self.volume_name(), None, Some(snapshot.to_string())),
             4 => delete(&volume),
             5..8 => Edit::CreateSnapshot(NewSnapshot { name: snapshot.name, volumes: vec![volume] }),
-            8 => Edit::DeleteSnapshot(snapshot),
+            8 => Edit::PurgeSnapshot(snapshot),
             9 => Edit::Rollback(snapshot),
             _ => Edit::UpdateVolume(
                 volume,

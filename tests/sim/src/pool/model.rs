@@ -95,13 +95,13 @@ impl Model {
             Edit::UpdateVolume(name, update) => {
                 self.0.entry(name.clone()).or_default().is_reserved = update.reserved == Some(true);
             }
-            Edit::DeleteVolume { name, .. } => self.0.retain(|key, _| key.split('@').next() != Some(name)),
+            Edit::PurgeVolume { name, .. } => self.0.retain(|key, _| key.split('@').next() != Some(name)),
             Edit::CreateSnapshot(new) => {
                 for volume in &new.volumes {
                     self.0.insert(format!("{volume}@{}", new.name), self.0[volume].copy());
                 }
             }
-            Edit::DeleteSnapshot(name) => _ = self.0.remove(&name.to_string()),
+            Edit::PurgeSnapshot(name) => _ = self.0.remove(&name.to_string()),
             Edit::Rollback(name) => {
                 let is_reserved = self.0[&name.volume].is_reserved;
                 self.0

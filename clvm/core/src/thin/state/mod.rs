@@ -183,6 +183,8 @@ pub(crate) struct PoolState {
     pub error_if_no_space: bool,
     /// Requests wait for more metadata space instead of failing.
     pub expects_metadata_growth: bool,
+    /// Writes wait for free data blocks instead of failing, whatever the timeout.
+    pub expects_free_space: bool,
     /// The state of the out-of-space timer, if a write is waiting for space or has timed out.
     pub no_space_timer: Option<NoSpaceTimer>,
 }
@@ -254,6 +256,7 @@ impl PoolState {
             shares_flushes: false,
             error_if_no_space: false,
             expects_metadata_growth: false,
+            expects_free_space: false,
             no_space_timer: None,
         }
     }
@@ -456,6 +459,9 @@ impl PoolState {
                 return Ok(None);
             }
 
+            if self.expects_free_space {
+                return Err(WaitReason::Wakeup);
+            }
             if self.error_if_no_space {
                 self.no_space_timer = Some(NoSpaceTimer::Expired);
             }

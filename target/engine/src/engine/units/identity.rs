@@ -256,7 +256,8 @@ impl UnitTable {
         let mut current = LunIdentity {
             medium: backing_medium_id(&disk),
             disk,
-            naa: convert::naa(spec),
+            // An imported volume can show the WWN of another disk, but its pool knows its state by its own.
+            naa: if spec.is_pool_volume { spec.identity } else { convert::naa(spec) },
             serial: spec.scsi_sn.clone(),
             file: String::new(),
         };

@@ -117,7 +117,7 @@ impl FreshClones {
         drop(client);
 
         let script = format!(
-            "plinth volume unmap vat/{host}-$0 --host {host} && plinth volume delete --yes vat/{host}-$0"
+            "plinth volume unmap vat/{host}-$0 --host {host} && plinth volume delete --purge --yes vat/{host}-$0"
         );
         run_for_each(fixture, FRESH_CLONES, &script)?;
         run_script(fixture, &format!("plinth host delete --yes {host}"))

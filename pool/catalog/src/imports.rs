@@ -1,0 +1,60 @@
+//! Imports, which copy a disk from elsewhere into a new volume.
+//!
+//! The record says what to read, so that whichever node serves the pool can continue. The data is a stream into a hidden device, and the
+//! volume exists only once that is complete.
+
+use serde::{Deserialize, Serialize};
+
+use crate::stream::{StreamHeader, StreamVolume};
+use crate::{SIZE_STEP_BYTES, ScsiIdentity, Secret};
+
+/// The maximum number of imports in a pool, including those that have failed.
+pub const IMPORTS_MAX: usize = 16;
+
+/// Where an import reads.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportSource {
+    /// An absolute path, or a URL without a password.
+    pub location: String,
+    /// `raw`, or a format that qemu-nbd reads.
+    pub format: String,
+    /// For an iSCSI URL: the initiator's name, which must not depend on the node.
+    pub initiator: Option<String>,
+    /// For an iSCSI URL with a user: the CHAP secret.
+    pub secret: Option<Secret>,
+}
+
+/// An import that is running, or has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Import {
+    /// Where it reads.
+    pub source: ImportSource,
+    /// The node that has examined the source.
+    pub node: String,
+    /// Tells the source from another one at its location.
+    pub fingerprint: String,
+    /// The size of the source.
+    pub source_bytes: u64,
+    /// The logical sector size of the source.
+    pub sector_bytes: u32,
+    /// The identity that the volume takes over.
+    pub identity: Option<ScsiIdentity>,
+    /// A random number that tells it from an earlier import of the same source.
+    pub ticket: u64,
+    /// Why it has failed.
+    pub error: Option<String>,
+}
+
+impl Import {
+    /// The stream that it writes.
+    pub fn header(&self, volume: &str) -> StreamHeader {
+        let size_bytes = self.source_bytes.checked_next_multiple_of(SIZE_STEP_BYTES).unwrap_or(u64::MAX);
+
+        StreamHeader {
+            snapshot: "import".to_owned(),
+            taken: 0,
+            block_bytes: self.sector_bytes,
+            volumes: vec![StreamVolume { name: volume.to_owned(), size_bytes, id: self.ticket, base: None }],
+        }
+    }
+}

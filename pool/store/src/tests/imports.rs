@@ -1,0 +1,103 @@
+//! An import with power failures at any request.
+
+use pool_catalog::imports::{Import, ImportSource};
+use pool_catalog::stream::{
+    Batch, Completion as StreamCompletion, Extent, TransferReply, TransferRequest, TransferScope,
+    TransferSession, UNIT_BYTES,
+};
+use world::RandomExt;
+
+use super::*;
+
+const UNITS: u64 = 12;
+
+fn import() -> Import {
+    Import {
+        source: ImportSource {
+            location: "/image".into(),
+            format: "raw".into(),
+            initiator: None,
+            secret: None,
+        },
+        node: "a".into(),
+        fingerprint: String::new(),
+        source_bytes: UNITS * UNIT_BYTES - 512,
+        sector_bytes: 512,
+        identity: None,
+        ticket: 1,
+        error: None,
+    }
+}
+
+/// Does what the command and the worker do, from wherever the pool is. Records each position at which the stream continues.
+fn attempt(node: &mut Node, pool: &mut OpenPool, starts: &mut Vec<u64>) -> PoolResult {
+    node.edit(pool, &Edit::StartImport("db".into(), Box::new(import())))?;
+    let mut session = TransferSession::from(TransferScope::Import("db".into()));
+    let mut send = |request| {
+        node.target.now += 3;
+        pool.transfer(&mut session, request, &mut node.target)
+    };
+
+    let TransferReply::Position(start) = send(TransferRequest::Begin(import().header("db")))? else {
+        panic!()
+    };
+    starts.push(start);
+
+    for offset in (start..UNITS * UNIT_BYTES).step_by(UNIT_BYTES as usize) {
+        let extents = vec![Extent { offset, len: CHUNK, is_zero: false }];
+        let data = vec![1 + (offset / UNIT_BYTES) as u8; CHUNK as usize];
+        send(TransferRequest::Write(Batch::new(offset, offset + UNIT_BYTES, extents, &data)))?;
+    }
+    send(TransferRequest::Commit(StreamCompletion::default())).map(drop)
+}
+
+#[test]
+fn import_resumes_after_power_failures_and_its_volume_is_complete_or_absent() {
+    let mut starts = Vec::new();
+
+    world::each_seed(8, |seed| {
+        let mut node = Node { has_label: true, ..Node::new(seed, 64 << 20) };
+        let mut random = SeededRandom::new(seed);
+        let mut pool = node.create().unwrap();
+
+        while !pool.catalog().volumes.contains_key("db") {
+            node.fail_after(random.below(120));
+            assert!(attempt(&mut node, &mut pool, &mut starts).is_ok() || node.has_failed());
+
+            node.crash(random.one_in(2));
+            pool = node.open().unwrap();
+        }
+
+        node.edit(&mut pool, &Edit::Map("db".into(), vec!["a".into()], Default::default())).unwrap();
+        for unit in 0..UNITS {
+            let data = node.volume("db").read(unit * UNIT_BYTES, 2 * CHUNK as usize).unwrap();
+            assert!(
+                *data == [vec![1 + unit as u8; CHUNK as usize], vec![0; CHUNK as usize]].concat(),
+                "unit {unit}"
+            );
+        }
+
+        while pool.reclaim().unwrap() {}
+        assert!(pool.catalog().imports.is_empty() && pool.catalog().streams.is_empty());
+        assert_eq!(pool.details().usage.used_bytes, UNITS * CHUNK);
+    });
+
+    assert!(starts.iter().any(|start| *start > 0), "no import has resumed");
+}
+
+#[test]
+fn running_import_owns_its_name_and_a_cancelled_one_accepts_no_data() {
+    let mut node = Node::new(2, 64 << 20);
+    let mut pool = node.create().unwrap();
+    let mut session = TransferSession::from(TransferScope::Import("db".into()));
+    let begin = TransferRequest::Begin(import().header("db"));
+
+    node.edit(&mut pool, &Edit::StartImport("db".into(), Box::new(import()))).unwrap();
+    pool.transfer(&mut session, begin.clone(), &mut node.target).unwrap();
+    assert_eq!(node.edit(&mut pool, &new_volume("db", 1 << 20)).unwrap_err().kind, ErrorKind::InUse);
+
+    node.edit(&mut pool, &Edit::CancelImport("db".into())).unwrap();
+    node.edit(&mut pool, &Edit::StartImport("db".into(), Box::new(Import { ticket: 2, ..import() })))
+        .unwrap();
+    assert_eq!(pool.transfer(&mut session, begin, &mut node.target).unwrap_err().kind, ErrorKind::NotFound);
+}
