@@ -8,6 +8,7 @@ mod fixture;
 mod hosts;
 mod life_cycle;
 mod node_failures;
+mod protection;
 mod shares;
 mod storage;
 mod views;
@@ -76,6 +77,14 @@ const SHARE_STEPS: &[UiStep] = &[
     ("snapshot of a share", shares::snapshot_is_mounted_and_share_is_deleted),
 ];
 
+/// And these.
+const PROTECTION_STEPS: &[UiStep] = &[
+    ("first pool", storage::wizard_creates_pool),
+    ("import", protection::image_is_imported),
+    ("protection group", protection::group_is_restored),
+    ("trash and export", protection::deleted_volume_is_restored_and_exported),
+];
+
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry
@@ -96,6 +105,11 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry
         .add("e2e::web::chromium_recovers_and_replicates_a_local_pool", |scratch| {
             run(scratch, &["2", "--bare"], LIFE_CYCLE_STEPS)
+        })
+        .timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::web::chromium_imports_and_undeletes_a_volume", |scratch| {
+            run(scratch, &["2", "--bare"], PROTECTION_STEPS)
         })
         .timeout(LONG_TIMEOUT);
     registry
