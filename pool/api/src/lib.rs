@@ -6,6 +6,7 @@ mod access;
 mod connection_steps;
 mod directory;
 mod foreign_pools;
+mod imported_wwns;
 pub mod mirror;
 pub mod mirror_socket;
 mod mirror_volumes;
@@ -233,6 +234,7 @@ impl PoolClient {
     pub fn edit(&self, pool: &str, edit: Edit) -> PoolResult<Outcome> {
         if !self.is_remote() {
             self.check_destinations(pool, &edit)?;
+            self.check_added_wwn(pool, &edit)?;
         }
 
         self.send(pool, typed::Edit(edit))

@@ -35,6 +35,10 @@ impl Catalog {
                 size_bytes: volume_bytes.or(snapshot_bytes).unwrap_or(0),
                 deleted: item.deleted,
                 expires: item.expires(),
+                imported_wwn: item
+                    .volume
+                    .as_ref()
+                    .and_then(|volume| Some(volume.identity.as_ref()?.wwn.clone())),
             }
         })
     }

@@ -131,6 +131,24 @@ fn lun_keeps_its_identity_and_the_import_waits_for_its_source_across_a_crash() {
 }
 
 #[test]
+fn imported_wwn_stays_unique_across_pools_and_the_trash() {
+    let [source, pool] = [Pool::new(&[]), Pool::new(&[])];
+    source.run("volume create tank/old --size 1M --host b");
+    pool.run(&format!("pool create other --disk {}", pool.rig.image("other", 64)));
+
+    let url = format!("iscsi://127.0.0.1:{}/{}/1", source.rig.port, source.target);
+    let import = |path: &str| {
+        format!("volume import {path} --from {url} --initiator iqn.2001-04.com.example:b --keep-identity")
+    };
+    pool.run(&import("tank/db"));
+    pool.refuses(&import("other/db"), "volume tank/db has the WWN");
+
+    pool.run("volume delete tank/db --yes");
+    pool.run(&import("other/db"));
+    pool.refuses("volume undelete tank/db", "volume other/db has the WWN");
+}
+
+#[test]
 fn qcow2_image_is_read_unless_it_is_truncated_or_names_another_file_needs_qemu_img() {
     let pool = Pool::new(&[]);
     let contents = pool.sparse_image("raw", 8 * MIB, &[(4096, 4096), (6 * MIB, MIB)]);

@@ -26,6 +26,8 @@ pub struct TrashView {
     pub deleted: u64,
     /// When it is purged, in Unix seconds. The pool purges it earlier if it needs the space.
     pub expires: u64,
+    /// The WWN that the volume has kept from the source of its import.
+    pub imported_wwn: Option<String>,
 }
 
 impl TrashView {

@@ -10,7 +10,7 @@ use pool_api::PoolClient;
 use pool_api::procedures::{IMPORT_FORMATS, NewImport};
 use pool_catalog::api::{Edit, ImportState, ImportView, Outcome, typed};
 use pool_catalog::imports::{Import, ImportSource};
-use pool_catalog::{ErrorKind, ScsiIdentity, Secret};
+use pool_catalog::{ErrorKind, Secret};
 use reactor::SystemEntropy;
 use tool::size;
 
@@ -68,19 +68,6 @@ fn check_node(client: &PoolClient, pool: &str, source: &ImportSource, node: &str
     Ok(())
 }
 
-/// A host can see volumes of several pools. The pool itself checks its own.
-fn check_identity(client: &PoolClient, pool: &str, ScsiIdentity { wwn, .. }: &ScsiIdentity) -> Result<()> {
-    let volumes = client.list(None, typed::Volumes)?;
-
-    match volumes.iter().find(|volume| volume.pool != pool && volume.wwn == *wwn) {
-        Some(other) => bail!(ErrorKind::Exists.error(format!(
-            "volume {}/{} has the WWN {wwn}, and hosts would take both for one disk; delete it first",
-            other.pool, other.name
-        ))),
-        None => Ok(()),
-    }
-}
-
 /// Examines the source, and makes the pool import it.
 pub fn start(client: &PoolClient, pool: &str, new: &NewImport) -> Result<Outcome> {
     new.check()?;
@@ -96,7 +83,6 @@ pub fn start(client: &PoolClient, pool: &str, new: &NewImport) -> Result<Outcome
     let is_repeated = client.list(Some(pool), typed::Imports)?.iter().any(|import| import.volume == new.name);
     let mut opened = Source::open(&source, !is_repeated)?;
     let identity = new.keep_identity.then(|| opened.scsi_identity(&source)).transpose()?;
-    identity.iter().try_for_each(|identity| check_identity(client, pool, identity))?;
 
     let geometry = opened.device.geometry();
     let partitioned = partitioned_geometry(&opened.head).filter(|_| opened.is_file);
