@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use pool_catalog::PoolResult;
 use pool_catalog::api::{Edit, Follower, GroupEdit, typed};
 use pool_catalog::mirrors::{MirrorEdit, MirrorSettings};
+use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::PoolClient;
 use crate::mirror::check_new_volumes;
@@ -59,7 +59,7 @@ impl PoolClient {
         match crate::mirror_socket::connect(settings, &mirror.key) {
             Ok(mut destination) => check_new_volumes(&mut destination, added),
             // A volume must be able to leave while the other site is down.
-            Err(_) if added.is_empty() => Ok(()),
+            Err(error) if added.is_empty() && error.kind == ErrorKind::Unavailable => Ok(()),
             Err(error) => Err(error),
         }
     }
