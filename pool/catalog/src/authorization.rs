@@ -262,7 +262,7 @@ impl Catalog {
             Edit::Undelete(id, undeletion) => self.check_trash_item(grant, *id, undeletion.name.as_ref()),
             Edit::PurgeTrash(id) => self.check_trash_item(grant, *id, None),
             Edit::Group(name, edit) => self.check_group_edit(grant, name, edit),
-            // Nobody could free the space again.
+            // A lock holds space that all tenants share, and cannot be removed.
             Edit::LockSnapshot(..) => Err(grant.forbidden("lock snapshots")),
             Edit::RenameVolume(old, new) => grant.check("volume", [old, &new.name]),
             Edit::Map(name, hosts, _) | Edit::Unmap(name, hosts) => {

@@ -215,7 +215,7 @@ fn execute(command: Command, session: &mut Session<'_, '_>) -> Result<()> {
         }
         Command::Lock { snapshot: path, until } => {
             let question = format!(
-                "Until {}, nobody can delete {path}, its volume or its pool, or free its space. Lock it?",
+                "Until {}, {path}, its volume and its pool cannot be deleted, even to free space. Lock it?",
                 time::iso(until)
             );
 

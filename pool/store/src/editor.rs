@@ -101,12 +101,14 @@ impl<'a> Editor<'a> {
     ///
     /// A snapshot or a clone usually shares most of its chunks with a volume that remains, so only its exclusive ones count.
     fn trash_chunks(&self, now: u64) -> PoolResult<u64> {
-        let (catalog, thin) = (self.storage.catalog(), self.storage.thin());
+        let catalog = self.storage.catalog();
+        let thin = self.storage.thin();
         let mut budget = CountBudget::new(now);
         let mut freeable = 0;
 
         for item in catalog.trash.values() {
-            let (mut exclusive, mut largest) = (0, 0);
+            let mut exclusive = 0;
+            let mut largest = 0;
             for device in item.devices() {
                 exclusive += self.storage.exclusive_bytes(device, &mut budget)?.unwrap_or(0);
                 largest = largest.max(thin.used_bytes(device)?);
@@ -115,6 +117,7 @@ impl<'a> Editor<'a> {
             freeable += if item.is_original_volume() { exclusive.max(largest) } else { exclusive };
         }
 
+        // The largest volume keeps its chunks, whatever it shares with the trash.
         let mut remaining = 0;
         for volume in catalog.volumes.values() {
             remaining = remaining.max(thin.used_bytes(volume.device)?);
@@ -167,7 +170,7 @@ impl<'a> Editor<'a> {
             | Edit::StartImport(..)
             | Edit::Group(_, GroupEdit::Create(_) | GroupEdit::Update(_) | GroupEdit::Snapshot(_))
             | Edit::Access(AccessEdit::CreateHost(..)) => self.storage.check_headroom(&transaction.changes),
-            // A deletion makes the trash grow, so it displaces older items. It needs none of them to go.
+            // A deletion adds an item to the trash, which displaces older ones. With an empty trash, it always succeeds.
             Edit::DeleteVolume { .. } | Edit::DeleteVolumeWithWwn { .. } | Edit::DeleteSnapshot(_)
                 if self.may_purge_for(edit) =>
             {

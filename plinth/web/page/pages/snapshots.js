@@ -144,7 +144,7 @@ const lock = (snapshot) =>
     action: 'Lock',
     danger: true,
     intro: snapshot.locked_until && `It is locked until ${dateTime(snapshot.locked_until)}.`,
-    warning: 'Until then, nobody can delete the snapshot, its volume or its pool. A lock can be extended, but never shortened or removed.',
+    warning: 'Until then, the snapshot, its volume and its pool cannot be deleted. A lock can be extended, but never shortened or removed.',
     fields: () => [{ name: 'until', label: 'Locked until', type: 'datetime-local', required: true }],
     submit: (values) =>
       request('PUT', ifSame(`${snapshotPath(snapshot)}/lock`, snapshot), { until: Math.ceil(Date.parse(values.text('until')) / 1000) }),

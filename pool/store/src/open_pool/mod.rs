@@ -253,7 +253,7 @@ impl OpenPool {
         self.growth.allow();
     }
 
-    /// Ends that.
+    /// Stops [`OpenPool::tick`] from enlarging the metadata.
     pub fn suspend_metadata_growth(&mut self) {
         self.growth.suspend(self.storage.thin());
     }
