@@ -38,6 +38,9 @@ struct RestoreArgs {
     /// Restore the intact parts of a damaged backup of a pool's volume, and list the others. Exit code 1: some are lost
     #[arg(long)]
     salvage: bool,
+    /// For the backup of an encrypted pool that is restored to another one: the file with the first pool's recovery key
+    #[arg(long, value_name = "FILE")]
+    recovery_key_file: Option<std::path::PathBuf>,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -90,7 +93,8 @@ pub fn backup(arguments: &[OsString]) -> i32 {
                 force: job.force,
             })?;
 
-            return print_stream_summary(&summary, "backed up", common.json, job.is_streamed());
+            let verb = if summary.encrypted { "encrypted and backed up" } else { "backed up" };
+            return print_stream_summary(&summary, verb, common.json, job.is_streamed());
         }
 
         ensure!(since.is_none(), "--since needs the volume of a pool; see `plinth volume list`");
@@ -130,7 +134,7 @@ pub fn backup(arguments: &[OsString]) -> i32 {
 
 /// Runs `plinth restore` and returns its exit code.
 pub fn restore(arguments: &[OsString]) -> i32 {
-    command("restore", arguments, |RestoreArgs { job, salvage, common }| {
+    command("restore", arguments, |RestoreArgs { job, salvage, recovery_key_file, common }| {
         if let Some(volume) = PoolVolume::find(&common.root(), &job.to.to_string(), common.json) {
             reject_image_option(job.image_option())?;
             let file = (!job.is_streamed()).then_some(&*job.from);
@@ -140,14 +144,14 @@ pub fn restore(arguments: &[OsString]) -> i32 {
                 is_confirmed: job.yes,
                 verify: job.verify,
                 salvage,
+                recovery_key_file: recovery_key_file.as_deref(),
             })?;
 
             print_stream_summary(&summary, "restored", common.json, false)?;
             return report_lost_parts(&summary);
         }
-        if salvage {
-            bail!("--salvage applies only to the volumes of a pool");
-        }
+        ensure!(!salvage, "--salvage applies only to the volumes of a pool");
+        ensure!(recovery_key_file.is_none(), "--recovery-key-file applies only to the volumes of a pool");
 
         let summary = job.run(&common.root(), common.json)?;
         for warning in summary.warnings.iter() {

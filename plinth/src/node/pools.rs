@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pool_catalog::api::{PoolDetails, PoolUsage};
-use pool_engine::{AccessStore, PoolHost, PoolManager};
+use pool_engine::{AccessStore, KeyStore, PoolHost, PoolManager};
 use prometheus_client::encoding::DescriptorEncoder;
 use runtime::control::{ControlRequest, Failure};
 use serde_json::Value;
@@ -103,6 +103,11 @@ impl PoolHost for NodeContext {
     fn access_store(&self) -> Arc<AccessStore> {
         let store: Arc<OnceLock<Arc<AccessStore>>> = self.state();
         Arc::clone(store.get_or_init(|| Arc::new(AccessStore::new(super::running::state::handle(self)))))
+    }
+
+    fn key_store(&self) -> Arc<KeyStore> {
+        let store: Arc<OnceLock<Arc<KeyStore>>> = self.state();
+        Arc::clone(store.get_or_init(|| Arc::new(KeyStore::new(super::running::state::handle(self)))))
     }
 
     fn device(&self, name: &str) -> Option<Arc<dyn block::BlockDevice>> {

@@ -7,6 +7,7 @@ mod connection_steps;
 mod directory;
 mod foreign_pools;
 mod imported_wwns;
+mod keys;
 pub mod mirror;
 pub mod mirror_socket;
 mod mirror_volumes;
@@ -361,6 +362,8 @@ impl PoolClient {
         let details = self.without_retries().send(&name, typed::Pool);
         let format = details.as_ref().ok().map(|details| details.format.unwrap_or(1));
         let disks = details.as_ref().map(|details| details.disks.clone()).unwrap_or_default();
+        let disk_removal = details.as_ref().ok().and_then(|details| details.disk_removal.clone());
+        let encryption = details.as_ref().ok().and_then(|details| details.encryption.clone());
 
         let (state, problems, usage, node, portals) = match details {
             Ok(PoolDetails { usage, problems, node, portals, .. }) => {
@@ -384,6 +387,8 @@ impl PoolClient {
             usage,
             format,
             disks,
+            encryption,
+            disk_removal,
             node,
             portals,
         })

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pool_catalog::PoolResult;
-use pool_catalog::api::{Caller, Command, Outcome, PoolUsage};
+use pool_catalog::api::{Caller, Command, KeySource, Outcome, PoolUsage, RecoveryKey};
 use pool_catalog::directory::AccessChange;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferScope, TransferSession};
+use pool_catalog::{PoolResult, Secret};
 use runtime::control;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -53,6 +53,10 @@ control::operations! {
     StoredTarget = "pool.stored_target": String => PoolResult<Option<String>>;
     /// Examines these disks, or all of this host's, and describes the pools on them.
     FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
+    /// Gives the nodes a pool whose key they lack. This node must have tried to open it.
+    RecoverPool = "pool.recover": (String, RecoveryKey) => PoolResult<()>;
+    /// Returns the key with which this node would open the pool that has this name and these slots.
+    FindKey = "pool.find_key": (String, pool_crypto::KeySlots) => PoolResult<Secret>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
     ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
 }
@@ -196,6 +200,9 @@ pub struct SharedDisk {
     /// Formats the disk now, in this format. Otherwise, the node that first serves the pool does, in the latest one.
     #[serde(default)]
     pub format: Option<u32>,
+    /// Encrypts the pool.
+    #[serde(default)]
+    pub encryption: Option<KeySource>,
 }
 
 /// A command for a pool.
@@ -225,12 +232,22 @@ pub struct DiskRequest {
     /// The number of the disk to erase.
     #[serde(default)]
     pub index: u16,
+    /// Encrypts a new pool.
+    #[serde(default)]
+    pub encryption: Option<KeySource>,
 }
 
 impl DiskRequest {
     /// A request with the default options.
     pub fn new(pool: &str, action: DiskAction) -> DiskRequest {
-        DiskRequest { pool: pool.to_owned(), action, format: None, further_disks: 0, index: 0 }
+        DiskRequest {
+            pool: pool.to_owned(),
+            action,
+            format: None,
+            further_disks: 0,
+            index: 0,
+            encryption: None,
+        }
     }
 }
 
@@ -287,6 +304,8 @@ pub enum DiskAction {
     Add(NewDisk),
     /// Copies the disk of a local pool with this number to a new one. The caller repeats the request until the outcome is a change.
     Replace(usize, NewDisk),
+    /// Lets go of the disk that a local pool has stopped using, and starts to erase it.
+    ReleaseRemoved,
 }
 
 /// The format of new pools.
@@ -311,6 +330,9 @@ pub struct FoundPool {
     pub index: usize,
     /// The number of disks that the pool has.
     pub disk_count: usize,
+    /// Whether it needs a key.
+    #[serde(default)]
+    pub encrypted: bool,
     /// How current the disk is.
     pub copy: CopyState,
     /// The node that has served it last, as far as this disk knows.

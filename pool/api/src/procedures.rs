@@ -133,6 +133,7 @@ pub enum PoolProcedure {
     Grow,
     Move(PoolMove),
     ReplaceDisk(ReplacementDisk),
+    RemoveDisk(OldDisk),
     ReplaceNode(ReplacementNode),
     Upgrade,
     AddAddress(NewAddress),

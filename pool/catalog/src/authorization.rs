@@ -104,6 +104,9 @@ impl Catalog {
         {
             return Err(ErrorKind::Forbidden.error("only a superuser can import a volume"));
         }
+        if matches!(command, Command::Key(_)) && !grant.scope.is_superuser {
+            return Err(ErrorKind::Forbidden.error("only a superuser can change a pool's keys"));
+        }
 
         if grant.scope.prefix.is_some() {
             self.check_prefix(&grant, command)?;

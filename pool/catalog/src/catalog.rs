@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::imports::Import;
 use crate::mirrors::{Mirror, PartialStream, Receiver};
 use crate::records::{
-    AuditEntry, Host, LunBinding, Schedule, ScsiIdentity, Snapshot, Token, TokenScope, Volume, VolumeExtras,
+    AuditEntry, DiskRemoval, Host, LunBinding, Schedule, ScsiIdentity, Snapshot, Token, TokenScope, Volume,
+    VolumeExtras,
 };
 use crate::{AUDIT_ENTRIES_MAX, ErrorKind, Extension, Group, PoolResult, Retention, TrashItem};
 
@@ -61,6 +62,8 @@ pub enum Change {
     Lock((String, String), u64),
     /// Completes the preceding record of a schedule. Only the encoding adds it.
     Retention(String, Retention),
+    /// See [`Catalog::disk_removal`].
+    DiskRemoval(Option<DiskRemoval>),
     /// Adds a record to [`Catalog::extensions`], or removes it. The encoding stores it as another variant.
     #[serde(skip)]
     Extension(Extension, bool),
@@ -70,7 +73,7 @@ impl Change {
     /// The first version of the journal that has this kind of record.
     pub fn journal_version(&self) -> u32 {
         match self {
-            Change::Trash(..) | Change::Group(..) | Change::Import(..) => 5,
+            Change::Trash(..) | Change::Group(..) | Change::Import(..) | Change::DiskRemoval(_) => 5,
             Change::Identity(..) | Change::Lock(..) | Change::Retention(..) => 5,
             _ if self.completion().is_some() => 5,
             Change::VolumeExtras(..) | Change::SnapshotExport(..) | Change::TokenScope(..) => 4,
@@ -185,6 +188,8 @@ pub struct Catalog {
     pub received_ids: BTreeMap<(String, String), u64>,
     /// The thin devices whose chunks an upgrade has taken for checksums and metadata. A pool of format 1 lacks this record.
     pub reserved_devices: Option<Vec<u32>>,
+    /// The disk that is being removed.
+    pub disk_removal: Option<DiskRemoval>,
     /// The volumes for which the pool keeps enough free space to write all of them.
     pub reservations: BTreeSet<String>,
     /// The records that release 0.4 does not understand.
@@ -278,6 +283,9 @@ impl Catalog {
             Change::ReservedDevices(devices) => {
                 Change::ReservedDevices(std::mem::replace(&mut self.reserved_devices, devices))
             }
+            Change::DiskRemoval(removal) => {
+                Change::DiskRemoval(std::mem::replace(&mut self.disk_removal, removal))
+            }
             Change::Reservation(name, is_reserved) => {
                 let was_reserved = self.reservations.remove(&name);
                 self.reservations.extend(is_reserved.then(|| name.clone()));
@@ -326,6 +334,7 @@ impl Catalog {
                 )
             }))
             .chain(self.reserved_devices.clone().map(|devices| Change::ReservedDevices(Some(devices))))
+            .chain(self.disk_removal.clone().map(|removal| Change::DiskRemoval(Some(removal))))
             .chain(self.reservations.iter().map(|name| Change::Reservation(name.clone(), true)))
             .chain(self.extensions.iter().map(|extension| Change::Extension(extension.clone(), true)))
             .chain([Change::LastLun(self.last_lun), Change::Retired(self.is_retired)])

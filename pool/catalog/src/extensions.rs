@@ -46,6 +46,13 @@ pub enum Extension {
     Sectors(u64, u32, u32),
     /// Which change of the cluster's hosts and tokens the pool has.
     AccessStamp(Stamp),
+    /// A key of an encrypted pool's backups. Earlier ones remain, so that their backups can be restored.
+    BackupKey {
+        /// The recovery key from which it is derived.
+        recovery_key_id: String,
+        /// The key.
+        key: Secret,
+    },
 }
 
 /// Says which change of the cluster's [directory](crate::directory) a pool's copy has.

@@ -59,8 +59,8 @@ pub use fuzz::fuzz;
 pub use locks::LOCK_SECONDS_MAX;
 pub use mappings::LunAccess;
 pub use records::{
-    AuditEntry, Group, Host, Limits, LunBinding, Role, Schedule, ScsiIdentity, Secret, SectorSizes, Snapshot,
-    Token, TokenScope, Volume, VolumeExtras,
+    AuditEntry, DiskRemoval, Group, Host, Limits, LunBinding, Role, Schedule, ScsiIdentity, Secret,
+    SectorSizes, Snapshot, Token, TokenScope, Volume, VolumeExtras,
 };
 pub use retention::Retention;
 pub use token_terms::{Creator, TokenTerms};

@@ -230,3 +230,14 @@ impl SectorSizes {
         SectorSizes { logical_bytes, ..SectorSizes::DEFAULT }
     }
 }
+
+/// The removal of a disk. It lasts until the nodes' configuration no longer lists the disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskRemoval {
+    /// The UUID of the disk's physical volume. The labels list it until its data has been moved.
+    pub member: String,
+    /// The disk or replicated device, as the nodes' configuration names it.
+    pub device: String,
+    /// Why it has failed.
+    pub error: Option<String>,
+}

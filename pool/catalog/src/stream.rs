@@ -249,11 +249,14 @@ pub struct TransferSession {
     pub sending: Option<(StreamHeader, u64)>,
     /// Its claim to the stream that it receives. A newer session or a restart of the pool ends the claim.
     pub token: Option<u64>,
+    /// Whatever it sends is known to be stored encrypted.
+    #[serde(default)]
+    pub has_encrypted_peer: bool,
 }
 
 impl From<TransferScope> for TransferSession {
     fn from(scope: TransferScope) -> TransferSession {
-        TransferSession { scope, sending: None, token: None }
+        TransferSession { scope, sending: None, token: None, has_encrypted_peer: false }
     }
 }
 
@@ -302,6 +305,10 @@ pub enum TransferRequest {
     Patch(Batch),
     /// Asks the receiver whether its mirror can gain these volumes. Release 0.4 closes the connection.
     CheckNewVolumes(Vec<String>),
+    /// States that the other pool is encrypted, and asks whether this one is. Release 0.4 closes the connection.
+    ConfirmEncryption,
+    /// Asks an encrypted pool for the key of the backups with this key ID, or for that of a new backup.
+    BackupKey(Option<String>),
 }
 
 /// Describes the units between two positions.
@@ -335,4 +342,8 @@ pub enum TransferReply {
     Batch(Batch),
     /// The digests.
     Digests(UnitDigests),
+    /// Whether the pool is encrypted.
+    Encrypted(bool),
+    /// A key, if the pool has it.
+    Key(Option<Secret>),
 }

@@ -1,9 +1,10 @@
 //! `plinth backup` and `plinth restore` for the volumes of pools. They use the stream of a mirror.
 
+mod encryption;
 mod restore;
 
 use std::fs::File;
-use std::io::{BufReader, IsTerminal, Write};
+use std::io::{BufReader, IsTerminal, Read, Write};
 use std::path::Path;
 use std::time::Instant;
 
@@ -14,6 +15,9 @@ use pool_api::mirror::{Endpoint, Pipeline, StreamReader, StreamWriter, unexpecte
 use pool_catalog::BACKUP_SNAPSHOT_PREFIX;
 use pool_catalog::api::{Edit, NewSnapshot, SnapshotName, typed};
 use pool_catalog::stream::{StreamHeader, TransferReply, TransferRequest, TransferScope};
+use pool_crypto::Key;
+use pool_crypto::envelope::{Encryptor, OnDamage};
+use reactor::SystemEntropy;
 use serde::Serialize;
 use tool::Progress;
 
@@ -37,6 +41,8 @@ pub struct StreamSummary {
     pub data_bytes: u64,
     /// The duration.
     pub seconds: f64,
+    /// Whether the backup that was written is encrypted.
+    pub encrypted: bool,
     /// The byte ranges that a salvage could not restore.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<std::ops::Range<u64>>,
@@ -97,6 +103,7 @@ impl PoolVolume {
             bytes,
             data_bytes,
             seconds: self.started.elapsed().as_secs_f64(),
+            encrypted: false,
             lost: Vec::new(),
         }
     }
@@ -162,12 +169,13 @@ impl PoolVolume {
         session: &mut dyn Endpoint,
         BackupOptions { file, since, verify, force }: BackupOptions<'_>,
     ) -> Result<StreamSummary> {
+        let key = self.backup_key(session, None)?;
         let Some(path) = file else {
             ensure!(!verify, "--verify requires a FILE, because standard output cannot be read back");
             ensure!(!std::io::stdout().is_terminal(), "refusing to write a backup to a terminal");
 
             let output = tool::private_output()?;
-            let summary = self.write_stream(session, &output)?;
+            let summary = self.write_backup(session, &output, key.as_ref())?;
             if output.metadata()?.is_file() {
                 output.sync_all().context("cannot write the backup")?;
             }
@@ -175,22 +183,50 @@ impl PoolVolume {
         };
 
         let output = OutputFile::create(path, "plinth-backup-", force)?;
-        let old = File::open(path).ok().and_then(|old| Some(StreamReader::new(old).ok()?.1.snapshot));
+        let old = File::open(path).ok().and_then(|old| Some(self.read_backup(session, old).ok()?.1.snapshot));
         ensure!(
             since.is_none() || old.as_deref() != since,
             "{} is the base of this backup, so it cannot be replaced",
             path.display()
         );
 
-        let summary = self.write_stream(session, output.as_file())?;
+        let summary = self.write_backup(session, output.as_file(), key.as_ref())?;
         if verify {
             let failed = || format!("cannot write {}", path.display());
             let (mut reader, _) =
-                StreamReader::new(BufReader::new(output.reopen_uncached().with_context(failed)?))?;
+                self.read_backup(session, output.reopen_uncached().with_context(failed)?)?;
             while reader.read().with_context(failed)?.is_some() {}
         }
 
         output.persist().map(|()| summary)
+    }
+
+    fn read_backup(
+        &self,
+        session: &mut dyn Endpoint,
+        file: File,
+    ) -> Result<(StreamReader<Box<dyn Read>>, StreamHeader)> {
+        let stream = encryption::decrypted(BufReader::new(file), OnDamage::Fail, |id| {
+            self.find_key(session, id, None)
+        })?;
+
+        Ok(StreamReader::new(stream)?)
+    }
+
+    fn write_backup(
+        &self,
+        session: &mut dyn Endpoint,
+        output: &File,
+        key: Option<&Key>,
+    ) -> Result<StreamSummary> {
+        let Some(key) = key else { return self.write_stream(session, output) };
+
+        let mut output =
+            Encryptor::new(output, key, &mut SystemEntropy).context("cannot write the backup")?;
+        let summary = self.write_stream(session, &mut output)?;
+        output.finish().context("cannot write the backup")?;
+
+        Ok(StreamSummary { encrypted: true, ..summary })
     }
 
     fn write_stream(&self, session: &mut dyn Endpoint, output: impl Write) -> Result<StreamSummary> {

@@ -15,6 +15,7 @@ mod operands;
 mod output_file;
 mod pool;
 mod recorder;
+mod recovery_key;
 mod schedule;
 mod session;
 mod share;

@@ -272,6 +272,16 @@ impl Site<'_, '_, '_> {
 
         self.check(edit.clone())?;
 
+        let pool = &self.1.pool;
+        if has_url && self.0.client.send(pool, typed::Pool)?.encryption.is_some() {
+            ensure!(
+                pool_api::mirror::confirm_encryption(&mut pool_api::mirror_socket::connect(
+                    &settings, &key
+                )?)?,
+                "pool {pool} is encrypted, but the receiving pool is not; create that one with --encrypt"
+            );
+        }
+
         // A volume that the destination refuses would stop all further copies.
         if !added.is_empty() {
             pool_api::mirror::check_new_volumes(

@@ -5,6 +5,7 @@ mod helper;
 mod import;
 mod integrity;
 mod invitation;
+mod key;
 mod listed_disks;
 mod procedures;
 mod remote;
@@ -44,6 +45,8 @@ enum Command {
     #[command(subcommand)]
     Integrity(IntegrityCommand),
     Scrub(ScrubArguments),
+    #[command(subcommand)]
+    Key(key::KeyCommand),
     /// Show who made the latest changes to a pool
     Audit(Pool),
     /// Stop serving a pool that does not fail over, and leave its disk intact
@@ -56,6 +59,8 @@ enum Command {
     Format {
         name: String,
         device: String,
+        #[command(flatten)]
+        encryption: key::EncryptionOptions,
     },
     /// Close a pool's disk, as a step of `plinth pool add-peer`
     #[command(hide = true)]
@@ -85,7 +90,11 @@ fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         if session.client.is_remote()
             && !matches!(
                 command,
-                Command::List(_) | Command::Show { .. } | Command::Audit(_) | Command::Procedure(_)
+                Command::List(_)
+                    | Command::Show { .. }
+                    | Command::Audit(_)
+                    | Command::Procedure(_)
+                    | Command::Key(_)
             )
         {
             return Err(pool_api::requires_storage_node().into());
@@ -115,6 +124,7 @@ impl PoolCommands<'_, '_, '_> {
             Command::Show { pool: Pool { name }, wait } => self.show(&name, wait),
             Command::Integrity(command) => self.integrity(&command.into()),
             Command::Scrub(arguments) => self.integrity(&arguments.into()),
+            Command::Key(command) => self.change_key(command),
             Command::List(wait) => self.list(wait),
             Command::Audit(Pool { name }) => {
                 let entries: Vec<AuditEntry> = self.session.client.list(Some(&name), typed::Audit)?;
@@ -125,11 +135,12 @@ impl PoolCommands<'_, '_, '_> {
             Command::Export(Pool { name }) => self.export(&name),
             Command::Release(Pool { name }) => self.manage(&name, DiskAction::Release).map(drop),
             Command::Erase { name, disk } => self.manage(&name, DiskAction::EraseReplica(disk)).map(drop),
-            Command::Format { name, device } => Ok(self
+            Command::Format { name, device, encryption } => Ok(self
                 .session
                 .client
                 .manage_disk(&DiskRequest {
                     format: Some(INITIAL_FORMAT),
+                    encryption: encryption.source(),
                     ..DiskRequest::new(&name, DiskAction::FormatReplica(device))
                 })
                 .map(drop)?),
@@ -296,6 +307,13 @@ fn describe(pool: &PoolView) -> String {
         ("Node", joined(&pool.node)),
         ("Disk", describe_storage(pool)),
         ("Format", joined(pool.format.map(|format| format.to_string()))),
+        ("Encryption", joined(pool.encryption.as_ref().map(key::describe))),
+        (
+            "Removing",
+            joined(pool.disk_removal.as_ref().filter(|removal| removal.size_bytes > 0).map(|removal| {
+                format!("{}, {}% done", removal.device, removal.position * 100 / removal.size_bytes)
+            })),
+        ),
         ("Data", data),
         ("Growth", pool.usage.as_ref().map(describe_growth).unwrap_or_default()),
         ("Metadata", metadata),

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use base::NodeIncarnation;
 use ha_conf::rm::{Resource, Rm};
 use pool_api::operations::{PoolDefinition, PoolKind};
+use pool_catalog::api::KeySource;
 use pool_catalog::{ErrorKind, PoolResult, names};
 use target_config::backend::Portal;
 
@@ -26,6 +27,8 @@ pub(crate) struct PoolConfig {
     pub format: Option<u32>,
     /// How many disks it will get after that one.
     pub further_disks: u32,
+    /// Whether it is then encrypted.
+    pub encryption: Option<KeySource>,
     /// Whether an import has started it.
     pub is_imported: bool,
 }
@@ -98,6 +101,7 @@ pub(crate) fn config(parameters: &[(String, String)]) -> PoolResult<PoolConfig> 
         incarnation: None,
         format: None,
         further_disks: 0,
+        encryption: None,
         is_imported: false,
     })
 }

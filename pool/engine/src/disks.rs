@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use block::{BlockDevice, Buf, Gate, GateState, GatedDevice, IoError, Op};
 use linux::disks::{DataSearch, RawDisk, SEARCH_TIMEOUT};
-use pool_api::operations::PoolKind;
+use pool_api::operations::{INITIAL_FORMAT, PoolKind};
+use pool_catalog::api::KeySource;
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_store::layout::{self, DISK_BYTES_MIN, DiskContents, EMPTY_CHECK_BYTES, NewPool};
 use pool_store::{DiskIo, MemberDisk, PinnedDisk};
@@ -50,6 +51,14 @@ fn open_with_any_sectors(path: &str, options: &FileOptions) -> Result<FileDevice
         Err(FileError::BlockSize { device_block_bytes, .. }) => open(device_block_bytes),
         result => result,
     }
+}
+
+/// The options of a new pool; see [`pool_api::operations::DiskRequest`].
+#[derive(Clone, Copy)]
+pub(crate) struct FormatOptions<'a> {
+    pub format: Option<u32>,
+    pub further_disks: u32,
+    pub encryption: Option<&'a KeySource>,
 }
 
 /// A pool's disk, opened for the calling thread.
@@ -328,15 +337,22 @@ impl PoolDisk {
         Err(ErrorKind::Exists.error(format!("{path} {reason}; use --overwrite to destroy it")))
     }
 
-    pub fn format(&self, name: &str, uuid: &str, format: u32, further_disks: u32) -> PoolResult {
-        let block_bytes = self.device.geometry().logical_block_bytes;
+    pub fn format(
+        &self,
+        host: &dyn PoolHost,
+        name: &str,
+        uuid: &str,
+        options: FormatOptions<'_>,
+    ) -> PoolResult {
+        let key = options.encryption.map(|source| host.key_store().create(source)).transpose()?;
         let pool = NewPool {
             name,
             uuid,
-            block_bytes,
+            block_bytes: self.device.geometry().logical_block_bytes,
             is_clustered: self.kind.is_clustered(),
-            has_label: format > 1,
-            disk_count: 1 + u64::from(further_disks),
+            has_label: options.format.unwrap_or(INITIAL_FORMAT) > 1,
+            disk_count: 1 + u64::from(options.further_disks),
+            key: key.as_ref(),
         };
 
         layout::format(self, pool, self.usable_bytes(), tool::time::now(), &mut SystemEntropy)
@@ -356,12 +372,17 @@ impl PoolDisk {
     }
 
     /// Formats an empty replica. Returns false if it already holds the pool.
-    pub fn format_replica(&self, pool: &str, format: u32, further_disks: u32) -> PoolResult<bool> {
+    pub fn format_replica(
+        &self,
+        host: &dyn PoolHost,
+        pool: &str,
+        options: FormatOptions<'_>,
+    ) -> PoolResult<bool> {
         match layout::probe(self)? {
             DiskContents::Pool { name, .. } if name == pool => Ok(false),
             DiskContents::Empty | DiskContents::Claimed(_) => {
                 let uuid = layout::claim(self, &mut SystemEntropy)?;
-                self.format(pool, &uuid, format, further_disks)?;
+                self.format(host, pool, &uuid, options)?;
                 Ok(true)
             }
             _ => Err(ErrorKind::Exists.error(format!(

@@ -10,6 +10,7 @@ use block::BlockDevice;
 use linux::interfaces;
 use pool_api::operations::PoolDefinition;
 use pool_catalog::{Catalog, ErrorKind, Extension, Handover, Host, LunAccess, PoolError, PoolResult};
+use pool_crypto::{DataKey, KeySlots};
 use pool_store::{ExportedVolume, Frontend, OpenPool};
 use reactor::SystemEntropy;
 use target_config::backend::{Account, AuthSnapshot, LunLimits, Secret};
@@ -39,6 +40,8 @@ const TARGET_PARAMETERS: [(&str, &str); 3] =
 /// The target of one pool. Dropping it resets the sessions and waits for their commands.
 pub(crate) struct TargetFrontend {
     pub host: Arc<dyn PoolHost>,
+    /// A device that the pool no longer uses, although the configuration may still list it.
+    pub removed_device: Option<String>,
     router: Arc<Router>,
     engine: TargetHandle,
     keeper: Keeper,
@@ -100,6 +103,7 @@ impl TargetFrontend {
         engine.serve(&pool.target, &ServiceTargetOp::Target(Box::new(target))).map_err(refused)?;
         Ok(TargetFrontend {
             host,
+            removed_device: None,
             router,
             engine,
             keeper,
@@ -239,6 +243,10 @@ impl Frontend for TargetFrontend {
 
     fn entropy(&mut self) -> &mut dyn Entropy {
         &mut self.entropy
+    }
+
+    fn unlock(&self, slots: &KeySlots) -> PoolResult<DataKey> {
+        self.host.key_store().unlock(&self.pool.name, slots)
     }
 
     fn export(

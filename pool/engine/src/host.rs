@@ -7,6 +7,7 @@ use target_engine::ledger_driver::LedgerStore;
 
 use crate::access_store::AccessStore;
 use crate::ha_target::agents::TargetHost;
+use crate::keys::KeyStore;
 
 /// A node's service at which other clusters fence their nodes.
 #[derive(Serialize, Deserialize)]
@@ -23,6 +24,8 @@ pub trait PoolHost: TargetHost {
     fn ledger(self: Arc<Self>) -> Arc<LedgerStore>;
     /// The cluster's hosts and tokens.
     fn access_store(&self) -> Arc<AccessStore>;
+    /// The keys of encrypted pools.
+    fn key_store(&self) -> Arc<KeyStore>;
     /// Whether `path` is one of the daemon's devices, or the block device of one.
     fn provides_device(&self, path: &str) -> bool;
     /// One of the daemon's devices.

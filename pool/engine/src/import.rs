@@ -71,6 +71,7 @@ fn examine(host: &dyn PoolHost, path: &str) -> PoolResult<Option<FoundPool>> {
         format: label.as_ref().map_or(1, |label| label.format()),
         index: label.as_ref().map_or(0, |label| label.index),
         disk_count: label.as_ref().map_or(1, |label| label.members.len()),
+        encrypted: label.as_ref().is_some_and(|label| label.encryption.is_some()),
         copy: copy_state(&disk, is_clustered),
         generation: label.as_ref().map(|label| label.generation),
         portals: label.as_ref().map(|label| label.service.portals.clone()).unwrap_or_default(),
@@ -104,6 +105,7 @@ pub(crate) type OpenDisk = (String, Rc<PoolDisk>);
 /// Opens the disks of the pool `name`, and sorts them by their numbers.
 pub(crate) fn open_disks(host: &dyn PoolHost, name: &str, paths: &[String]) -> PoolResult<Vec<OpenDisk>> {
     let mut found = Vec::new();
+    let mut labels = Vec::new();
 
     for (position, path) in paths.iter().enumerate() {
         let refuse = |reason: &str| Err(ErrorKind::Refused.error(format!("{path} {reason}")));
@@ -122,7 +124,19 @@ pub(crate) fn open_disks(host: &dyn PoolHost, name: &str, paths: &[String]) -> P
             (DiskContents::Claimed(_), Some(label)) if label.index > 0 => {}
             _ => return refuse("holds no pool"),
         }
-        found.push((label.map_or(0, |label| label.index), (path.clone(), disk)));
+        found.push((label.as_ref().map_or(0, |label| label.index), (path.clone(), disk)));
+        labels.push(label);
+    }
+
+    // A label may be from before the last removal of a disk.
+    if let Some(order) = layout::member_order(&labels) {
+        for (position, (index, (path, _))) in found.iter_mut().enumerate() {
+            *index = order.iter().position(|member| *member == Some(position)).ok_or_else(|| {
+                ErrorKind::Refused.error(format!(
+                    "{path} is not a current disk of the pool; name only the others with --disk"
+                ))
+            })?;
+        }
     }
     found.sort_by_key(|(index, _)| *index);
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use block::Gate;
@@ -37,7 +37,8 @@ pub(crate) fn store_error(error: StoreError) -> PoolError {
 #[derive(Clone)]
 pub(crate) struct SpaceSource {
     worker: Option<Arc<PoolWorker>>,
-    index: usize,
+    /// The removal of another disk may change it.
+    index: Arc<AtomicUsize>,
     is_open: Arc<AtomicBool>,
 }
 
@@ -49,7 +50,7 @@ impl SpaceSource {
 
 impl DiskOwner for SpaceSource {
     fn allocation(&self, from: u64) -> Option<Allocation> {
-        self.worker.as_ref()?.allocation(self.index, from, &self.is_open)
+        self.worker.as_ref()?.allocation(&self.index, from, &self.is_open)
     }
 
     fn replica(&self) -> Option<&dyn scrub::Replica> {
@@ -168,7 +169,7 @@ impl LocalChecksums {
         let settings = stored.map(Option::unwrap_or_default);
 
         LocalChecksums {
-            files: settings_files.of_disk(space.index),
+            files: settings_files.of_disk(space.index.load(Ordering::Relaxed)),
             settings_files,
             shared,
             settings: settings.as_ref().ok().copied(),
@@ -291,6 +292,17 @@ pub(crate) enum PoolIntegrity {
 }
 
 impl PoolIntegrity {
+    /// Gives the disk another number. The pool's thread reads that when it answers a request for the disk's allocation.
+    pub fn renumber(&self, index: usize) {
+        let space = match self {
+            PoolIntegrity::Local(local) => &local.space,
+            PoolIntegrity::Replicated(replica) => &replica.space,
+            PoolIntegrity::Unprotected => return,
+        };
+
+        space.index.store(index, Ordering::Relaxed);
+    }
+
     /// Also returns the disk that the pool must use.
     pub fn open(
         host: &Arc<dyn PoolHost>,
@@ -298,8 +310,11 @@ impl PoolIntegrity {
         disk: Rc<PoolDisk>,
         worker: Option<&Arc<PoolWorker>>,
     ) -> PoolResult<(PoolIntegrity, Rc<PoolDisk>)> {
-        let space =
-            SpaceSource { worker: worker.cloned(), index: place.index, is_open: Arc::new(true.into()) };
+        let space = SpaceSource {
+            worker: worker.cloned(),
+            index: Arc::new(place.index.into()),
+            is_open: Arc::new(true.into()),
+        };
 
         match place.pool.kind {
             PoolKind::Replicated => {

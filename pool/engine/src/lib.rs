@@ -26,6 +26,7 @@ mod import;
 mod imports;
 mod in_doubt;
 mod integrity;
+mod keys;
 mod local_checksums;
 mod local_disks;
 mod local_pools;
@@ -48,6 +49,7 @@ mod worker;
 
 pub use access_store::AccessStore;
 pub use host::{FenceService, PoolHost};
+pub use keys::KeyStore;
 pub use manager::PoolManager;
 pub use offline::{open_offline, present_disks};
-pub use ownership::check_conf_change;
+pub use ownership::{check_conf_change, is_own_volume};

@@ -1,7 +1,8 @@
-//! Adds and replaces the disks of pools on one host.
+//! Adds, replaces and releases the disks of pools on one host.
 //!
 //! The list of pools gets a further disk before the pool's labels do, and a replacement only once it is a complete copy.
 
+use std::path::Path;
 use std::time::Duration;
 
 use base::shell_command;
@@ -39,7 +40,38 @@ impl PoolManager {
             )));
         }
 
-        Ok(details)
+        details.check_no_removal().map(|()| details)
+    }
+
+    /// Takes the disk that a pool has stopped using out of its list, and starts to erase it. Returns false if there is none.
+    pub(crate) fn release_local_disk(&self, name: &str) -> PoolResult<bool> {
+        let host = self.host()?;
+        let details = self.send(name, typed::Pool)?;
+        let Some(removal) = details.disk_removal.filter(|removal| removal.index.is_none()) else {
+            return Ok(false);
+        };
+
+        // The disks' identities are recorded under their numbers.
+        self.record_disks(name, |paths| {
+            *paths = details.disks.iter().map(|disk| disks::stable_path(&disk.device)).collect()
+        })?;
+        let definition = self.worker(name).ok_or_else(|| pool_api::unknown_pool(name))?.config().definition;
+        for (index, disk) in details.disks.iter().enumerate() {
+            crate::disk_names::bind(host.root(), &definition, index, &disk.device);
+        }
+
+        // After a reboot, the path may refer to another disk.
+        let path = &removal.device;
+        if details.disks.iter().all(|disk| !is_same_file(disk.device.as_ref(), path.as_ref()))
+            && Path::new(path).exists()
+        {
+            let disk = PoolDisk::open_former_replica(&*host, path)?;
+            if matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == details.uuid) {
+                erasure::begin(&disk.raw()?)?;
+            }
+        }
+
+        self.change_disks(name, DiskChange::ForgetRemoved)
     }
 
     /// Erases a disk, unless it is unfit for the pool or has fewer than `bytes`.

@@ -12,7 +12,7 @@ use linux::disks::{self, DiskUser};
 use pool_api::operations::{
     COMMAND_TIMEOUT, DiskAction, DiskRequest, INITIAL_FORMAT, LocalDisk, PoolDefinition, PoolKind,
 };
-use pool_catalog::api::{Edit, typed};
+use pool_catalog::api::{Edit, KeySource, typed};
 use pool_catalog::{ErrorKind, PoolResult, names};
 use pool_store::layout::{self, DiskContents};
 use reactor::SystemEntropy;
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::claims::target_names;
 use crate::config::PoolConfig;
 use crate::disk_names;
-use crate::disks::{PoolDisk, check_unreplicated};
+use crate::disks::{FormatOptions, PoolDisk, check_unreplicated};
 use crate::manager::{PoolManager, check_distinct};
 use crate::{erasure, import, integrity};
 
@@ -42,6 +42,8 @@ struct LocalPool {
     format: Option<u32>,
     #[serde(default)]
     further_disks: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    encryption: Option<KeySource>,
     /// The last one may not be a member yet.
     #[serde(default)]
     more_disks: Vec<String>,
@@ -74,12 +76,13 @@ impl state::Stored for LocalPools {
 }
 
 fn config((name, pool): (String, LocalPool)) -> PoolConfig {
-    let LocalPool { disk, uuid, target, is_released, format, further_disks, more_disks } = pool;
+    let LocalPool { disk, uuid, target, is_released, format, further_disks, encryption, more_disks } = pool;
     let kind = if is_released { PoolKind::Released } else { PoolKind::Local };
 
     PoolConfig {
         definition: PoolDefinition { name, device: disk, more_devices: more_disks, target, kind },
         further_disks,
+        encryption,
         uuid: Some(uuid),
         portals: Vec::new(),
         accepts_node_addresses: false,
@@ -188,7 +191,7 @@ impl PoolManager {
     }
 
     pub(crate) fn manage_disk(&self, request: &DiskRequest) -> PoolResult<bool> {
-        let DiskRequest { pool, action, format, further_disks, index } = request;
+        let DiskRequest { pool, action, format, further_disks, index, encryption } = request;
         if let Some(format) = format.filter(|format| !(1..=INITIAL_FORMAT).contains(format)) {
             return Err(
                 ErrorKind::Invalid.error(format!("invalid format {format}: expected 1 to {INITIAL_FORMAT}"))
@@ -204,6 +207,7 @@ impl PoolManager {
             | DiskAction::ImportCopy(disk) => self.add_local(request, disk),
             DiskAction::Add(disk) => self.add_local_disk(pool, disk),
             DiskAction::Replace(index, disk) => self.replace_local_disk(pool, *index, disk),
+            DiskAction::ReleaseRemoved => self.release_local_disk(pool),
             DiskAction::Forget => {
                 self.check_undamaged(pool)?;
                 self.hand_over(pool)?;
@@ -226,7 +230,8 @@ impl PoolManager {
                     None,
                 )?;
 
-                let was_erased = PoolDisk::open_former_replica(&*self.host()?, disk)?.erase(pool)?;
+                let disk = PoolDisk::open_former_replica(&*self.host()?, disk)?;
+                let was_erased = self.host()?.key_store().erase_pool(&*disk, || disk.erase(pool))?;
                 let directory = self.host()?.root().join(scrub::DIRECTORY);
                 remove_checksums(&ChecksumFiles::of_replica(&directory, pool, *index))?;
                 Ok(was_erased)
@@ -236,8 +241,16 @@ impl PoolManager {
                 check_unreplicated(&*self.host()?, disk)?;
                 PoolDisk::open_former_replica(&*self.host()?, disk)?.erase(pool)
             }
-            DiskAction::FormatReplica(device) => PoolDisk::open_replica(&*self.host()?, device)?
-                .format_replica(pool, format.unwrap_or(INITIAL_FORMAT), *further_disks),
+            DiskAction::FormatReplica(device) => {
+                let host = self.host()?;
+                let options = FormatOptions {
+                    format: *format,
+                    further_disks: *further_disks,
+                    encryption: encryption.as_ref(),
+                };
+
+                PoolDisk::open_replica(&*host, device)?.format_replica(&*host, pool, options)
+            }
         }
     }
 
@@ -271,6 +284,7 @@ impl PoolManager {
             is_released: false,
             format: request.format,
             further_disks: request.further_disks,
+            encryption: request.encryption.clone(),
             more_disks: more_paths.iter().map(|path| disks::stable_path(path)).collect(),
             target: target.clone().unwrap_or_default(),
         };
@@ -286,6 +300,7 @@ impl PoolManager {
         if is_import {
             let found = import::open_disks(&*host, name, &[std::slice::from_ref(path), more_paths].concat())?;
             self.check_not_clustered(&found[0].1, path)?;
+            host.key_store().check_unlocks(&*found[0].1)?;
 
             if target.is_none()
                 && let Some(stored) = crate::claims::stored_target(&*found[0].1)?
@@ -304,6 +319,9 @@ impl PoolManager {
             check_unreplicated(&*host, path)?;
             if let Some(target) = target {
                 self.check_new_target(&disk, path, target)?;
+            }
+            if let Some(source) = &pool.encryption {
+                host.key_store().check(source)?;
             }
             pool.uuid = claim_disk(&disk, path, matches!(action, DiskAction::Overwrite(_)))?;
         }
@@ -471,7 +489,9 @@ impl PoolManager {
             let holds_pool =
                 matches!(layout::probe(&*disk)?, DiskContents::Pool { uuid, .. } if uuid == pool.uuid);
             if holds_pool {
-                erasure::begin(&disk.raw()?)?;
+                self.host()?
+                    .key_store()
+                    .erase_pool(&*disk, || erasure::begin(&disk.raw()?).map(|()| true))?;
             }
         }
 

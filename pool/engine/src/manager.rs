@@ -10,14 +10,15 @@ use base::invariant::require;
 use base::{SharedSort, lock};
 use pool_api::mirror::Endpoint;
 use pool_api::operations::{
-    ChangeAccess, CheckShared, ContinueErasure, FindPools, FormatShared, HasDirectory, ListForeignPools,
-    ListPools, ListRemotePools, ListUsage, ManageDisk, NewTransfer, OpenTransfer, PoolDefinition, PoolKind,
-    PoolRequest, QueryDirectory, SendCommand, StoredTarget, Transfer, split_remote,
+    ChangeAccess, CheckShared, ContinueErasure, FindKey, FindPools, FormatShared, HasDirectory,
+    ListForeignPools, ListPools, ListRemotePools, ListUsage, ManageDisk, NewTransfer, OpenTransfer,
+    PoolDefinition, PoolKind, PoolRequest, QueryDirectory, RecoverPool, SendCommand, StoredTarget, Transfer,
+    split_remote,
 };
 use pool_catalog::api::typed::{Reply, Request};
 use pool_catalog::api::{Caller, Credential, Outcome, PoolDetails};
 use pool_catalog::stream::TransferSession;
-use pool_catalog::{ErrorKind, PoolResult, Role};
+use pool_catalog::{ErrorKind, PoolResult, Role, Secret};
 use runtime::control::{ControlRequest, Failure, Operation};
 use runtime::health;
 use serde::Serialize;
@@ -271,6 +272,13 @@ impl PoolManager {
             }),
             FindPools::NAME => request.serve::<FindPools>(|paths, _| {
                 Ok(self.host().and_then(|host| crate::import::find(&*host, &paths)))
+            }),
+            RecoverPool::NAME => request.serve::<RecoverPool>(|(pool, key), _| {
+                Ok(self.host().and_then(|host| host.key_store().recover(&pool, &key)))
+            }),
+            FindKey::NAME => request.serve::<FindKey>(|(pool, slots), _| {
+                let key = self.host().and_then(|host| host.key_store().find(&pool, &slots));
+                Ok(key.map(|key| Secret(key.reveal())))
             }),
             ListUsage::NAME => request.serve::<ListUsage>(|(), _| {
                 Ok(self

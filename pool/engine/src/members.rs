@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::shell_command;
-use pool_api::operations::{INITIAL_FORMAT, PoolKind};
+use pool_api::operations::PoolKind;
 use pool_catalog::{ErrorKind, PoolResult};
 use pool_store::layout::{self, DiskContents};
 use pool_store::{DiskSet, Label};
@@ -12,8 +12,9 @@ use scrub::{IntegrityAction, IntegrityStatus};
 
 use crate::config::PoolConfig;
 use crate::disk_names;
-use crate::disks::PoolDisk;
+use crate::disks::{FormatOptions, PoolDisk};
 use crate::host::PoolHost;
+use crate::import::OpenDisk;
 use crate::integrity::{DiskPlace, PoolIntegrity};
 use crate::worker::{PoolWorker, released};
 
@@ -42,18 +43,17 @@ fn configured_path(host: &dyn PoolHost, config: &PoolConfig, index: usize) -> Po
         )));
     }
 
-    let resources = host.replicas().view().unwrap_or_default();
-    let resource =
-        resources.iter().find(|resource| resource.volumes.iter().any(|volume| volume.device == pool.device));
-    let volume = resource
-        .and_then(|resource| resource.volumes.iter().find(|volume| usize::from(volume.number) == index));
+    let others = crate::frontend::health::replica(host, pool, Some(&pool.device));
 
-    volume.map(|volume| volume.device.clone()).ok_or_else(|| {
-        ErrorKind::Unavailable.error(format!(
-            "its replica has no volume {index} on this node; compare /etc/drbd.d/{}.res on both nodes",
-            pool.name
-        ))
-    })
+    others
+        .and_then(|resource| resource.volumes.into_iter().nth(index - 1))
+        .map(|volume| volume.device)
+        .ok_or_else(|| {
+            ErrorKind::Unavailable.error(format!(
+                "its replica has no disk {index} on this node; compare /etc/drbd.d/{}.res on both nodes",
+                pool.name
+            ))
+        })
 }
 
 /// Opens a disk without its checksums. Also returns its current name. With `uuid`, a renamed disk can be found by its label.
@@ -115,8 +115,10 @@ fn prepare_first(host: &dyn PoolHost, config: &PoolConfig, path: &str, disk: &Po
             if config.uuid.as_ref() == Some(&uuid) && disk_names::is_member(disk, &uuid, 0) =>
         {
             config.check_lease(host)?;
-            disk.format(name, &uuid, config.format.unwrap_or(INITIAL_FORMAT), config.further_disks)
-                .map(|()| false)
+            let PoolConfig { format, further_disks, ref encryption, .. } = *config;
+            let options = FormatOptions { format, further_disks, encryption: encryption.as_ref() };
+
+            disk.format(host, name, &uuid, options).map(|()| false)
         }
         DiskContents::Pool { is_clustered: true, .. } if !kind.is_clustered() => {
             Err(ErrorKind::Storage.error(format!("{path} belongs to a cluster")))
@@ -132,6 +134,41 @@ fn prepare_first(host: &dyn PoolHost, config: &PoolConfig, path: &str, disk: &Po
     }
 }
 
+/// Opens the pool's disks in order, each with its position in the configuration. That may still list a disk that was removed.
+fn find_members(
+    host: &dyn PoolHost,
+    config: &PoolConfig,
+    first: OpenDisk,
+) -> PoolResult<Vec<(usize, OpenDisk)>> {
+    let mut labels = vec![layout::read_label(&*first.1)?];
+    let count = labels[0].as_ref().map_or(1, |label| label.members.len());
+    let mut disks = vec![Some(first)];
+    let mut failure = None;
+
+    loop {
+        let order = layout::member_order(&labels);
+        let has_removals = order.is_some();
+        let order =
+            order.unwrap_or_else(|| (0..count).map(|slot| disks.get(slot)?.as_ref().map(|_| slot)).collect());
+
+        if let Some(slots) = order.iter().copied().collect::<Option<Vec<usize>>>() {
+            return Ok(slots.into_iter().filter_map(|slot| Some((slot, disks[slot].take()?))).collect());
+        }
+        if disks.len() >= order.len() + usize::from(has_removals) {
+            return Err(failure.unwrap_or_else(|| {
+                ErrorKind::Storage.error(
+                    "a disk of the pool is missing: another disk is in its place; see `plinth pool import`",
+                )
+            }));
+        }
+
+        let opened = open_raw(host, config, disks.len(), config.uuid.as_deref());
+        let disk = opened.map_err(|error| _ = failure.get_or_insert(error)).ok();
+        labels.push(disk.as_ref().and_then(|(_, disk)| layout::read_label(&**disk).ok()?));
+        disks.push(disk);
+    }
+}
+
 /// A pool's disks, in order.
 pub(crate) struct Members(pub Vec<Member>);
 
@@ -144,22 +181,20 @@ impl Members {
         let config = worker.config();
         let joins_cluster = prepare_first(&**host, &config, &first.0, &first.1)?;
 
-        let count = layout::read_label(&*first.1)?.map_or(1, |label| label.members.len());
-        let mut found = vec![first];
-        for index in 1..count {
-            found.push(open_raw(&**host, &config, index, config.uuid.as_deref())?);
-        }
+        let found = find_members(&**host, &config, first)?;
+        let count = found.len();
+        host.key_store().check_unlocks(&*found[0].1.1)?;
 
         // Opening the checksums writes to a disk.
         if count > 1 {
-            let paths = Vec::from_iter(found.iter().map(|(path, _)| path.as_str())).join(", ");
-            layout::check_members(&DiskSet::new(found.iter().map(|(_, disk)| disk.member()).collect())?)
+            let paths = Vec::from_iter(found.iter().map(|(_, (path, _))| path.as_str())).join(", ");
+            layout::check_members(&DiskSet::new(found.iter().map(|(_, (_, disk))| disk.member()).collect())?)
                 .map_err(|error| error.kind.error(format!("{error}; from 0 on, the disks are {paths}")))?;
         }
 
         let mut members = Members(Vec::new());
-        for (index, raw) in found.into_iter().enumerate() {
-            disk_names::bind(host.root(), &config.definition, index, &raw.0);
+        for (index, (slot, raw)) in found.into_iter().enumerate() {
+            disk_names::bind(host.root(), &config.definition, slot, &raw.0);
             members.0.push(Member::protect(host, worker, index, raw, None)?);
         }
 

@@ -7,6 +7,7 @@ use base::Root;
 use checksums::Access;
 use pool_api::operations::PoolDefinition;
 use pool_catalog::PoolResult;
+use pool_crypto::{DataKey, KeySlots};
 use pool_store::{DiskIo, OfflinePool, layout};
 use scrub::{CheckedDisk, DiskStore};
 
@@ -48,7 +49,10 @@ fn with_checksums(disk: &PoolDisk) -> PoolResult<Option<Rc<PoolDisk>>> {
 }
 
 /// Also returns the disks that have no checksums of their own.
-pub fn open_offline(paths: &[String]) -> PoolResult<(OfflinePool, Vec<String>)> {
+pub fn open_offline(
+    paths: &[String],
+    unlock: &dyn Fn(&KeySlots) -> PoolResult<DataKey>,
+) -> PoolResult<(OfflinePool, Vec<String>)> {
     let mut disks: Vec<Rc<dyn DiskIo>> = Vec::new();
     let mut unverified = Vec::new();
 
@@ -60,5 +64,5 @@ pub fn open_offline(paths: &[String]) -> PoolResult<(OfflinePool, Vec<String>)> 
         disks.push(checked.unwrap_or(disk));
     }
 
-    Ok((OfflinePool::open(disks)?, unverified))
+    Ok((OfflinePool::open(disks, unlock)?, unverified))
 }

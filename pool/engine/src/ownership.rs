@@ -11,8 +11,21 @@ use crate::config::{config, pool_resources};
 use crate::ha_target::agents::value_in;
 use crate::manager::{PoolManager, check_distinct};
 
+/// See [`is_own_volume`].
+type VolumeCheck<'a> = dyn Fn(&str, &str) -> bool + 'a;
+
+/// Whether a pool's replica has this device.
+pub fn is_own_volume(host: &dyn crate::host::PoolHost, pool: &str, device: &str) -> bool {
+    let resources = host.replicas().view().into_iter().flatten();
+
+    resources
+        .filter(|resource| resource.name == pool)
+        .flat_map(|own| own.volumes)
+        .any(|volume| volume.device == device)
+}
+
 /// The settings that a pool depends on. The list is empty once the pool is deleted.
-fn owned_settings(text: &str, pool: &str) -> Vec<String> {
+fn owned_settings(text: &str, pool: &str, is_own_volume: &VolumeCheck<'_>) -> Vec<String> {
     let Ok(draft) = Draft::open(text) else { return Vec::new() };
     let [service, replica, clone] = ["pool", "disk", "disk-clone"].map(|suffix| format!("{pool}-{suffix}"));
     let attributes = |element: &Element, names: &[&str]| {
@@ -27,9 +40,14 @@ fn owned_settings(text: &str, pool: &str) -> Vec<String> {
         ));
 
         settings.extend(draft.parent(element.id()).map(|parent| parent.id().to_owned()));
-        let names =
-            ["pool", "device", "uuid", "iqn", "drbd_resource", "attach_devices", "adjust_master_score"];
-        settings.extend(element.children_named("params").map(|parameters| attributes(parameters, &names)));
+        for parameters in element.children_named("params") {
+            let names = ["pool", "uuid", "iqn", "drbd_resource", "attach_devices", "adjust_master_score"];
+            settings.push(attributes(parameters, &names));
+
+            // A pool finds all of its disks from any one, and needs another when its first is removed.
+            let device = parameters.text("device");
+            settings.push(if is_own_volume(pool, device) { "any volume" } else { device }.to_owned());
+        }
     }
 
     for (_, constraint) in draft.constraints() {
@@ -46,12 +64,12 @@ fn owned_settings(text: &str, pool: &str) -> Vec<String> {
 }
 
 /// Checks a change to cluster.conf.
-pub fn check_conf_change(old: &str, new: &str) -> PoolResult {
+pub fn check_conf_change(old: &str, new: &str, is_own_volume: &VolumeCheck<'_>) -> PoolResult {
     // The service manager reports an invalid file.
     let (Ok(before), Ok(after)) = (rm::read(old), rm::read(new)) else { return Ok(()) };
     for pool in pool_resources(&before.rm).filter_map(|resource| value_in(&resource.parameters, "pool")) {
-        let settings = owned_settings(new, pool);
-        if !settings.is_empty() && settings != owned_settings(old, pool) {
+        let settings = owned_settings(new, pool, is_own_volume);
+        if !settings.is_empty() && settings != owned_settings(old, pool, is_own_volume) {
             return Err(ErrorKind::Refused.error(format!(
                 "this would change a resource or constraint that pool {pool} owns; use `plinth pool`"
             )));

@@ -218,7 +218,7 @@ impl PoolThread {
                 // The client's next command may read the node's status or metrics before the next tick.
                 let may_change_status = matches!(
                     request.command.unconditional(),
-                    Command::Edit(_) | Command::Grow | Command::Integrity(_) | Command::Disks(_)
+                    Command::Edit(_) | Command::Grow | Command::Integrity(_) | Command::Disks(_) | Command::Key(_)
                 );
                 if result.is_ok() && may_change_status {
                     self.publish(served.details());
@@ -240,7 +240,7 @@ impl PoolThread {
             })),
             Work::Allocation(index, from, reply) => {
                 // Without a reply, the caller takes all space as used.
-                if let Ok(allocation) = served.allocation(index, from) {
+                if let Ok(allocation) = served.allocation(index.load(std::sync::atomic::Ordering::Relaxed), from) {
                     drop(reply.send(allocation));
                 }
             }

@@ -12,6 +12,7 @@ use runtime::state;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::keys::{CREDENTIAL_PREFIX, read_credential};
 use crate::manager::PoolManager;
 use crate::nodes::Nodes;
 use crate::router::Destination;
@@ -155,6 +156,13 @@ impl PoolManager {
             let host = self.host().ok()?;
             let describe = move || serde_json::to_value(host.fence_service()).ok();
             return (self.nodes().ok()?.own? == node).then(|| Destination::Task(Box::new(describe)));
+        }
+
+        if let Some((node, name)) =
+            address.strip_prefix(CREDENTIAL_PREFIX).and_then(|rest| rest.split_once('/'))
+        {
+            let key_id = || Value::from(read_credential(name).ok().map(|key| key.id()));
+            return (self.nodes().ok()?.own? == node).then(|| Destination::Reply(Ok(key_id())));
         }
 
         let Some((pool, node)) = split_remote(address) else {

@@ -15,7 +15,7 @@ use crate::claims::{
     EarlierTarget, Heartbeat, Owner, answering_portal, describe_server, serving_host, target_names,
 };
 use crate::disk_claim::{CHECK_INTERVAL, local_owner, pool_uuid};
-use crate::disks::PoolDisk;
+use crate::disks::{FormatOptions, PoolDisk};
 use crate::manager::PoolManager;
 
 /// How long a disk may still be in use, because its pool is stopping or a client is closing it.
@@ -228,6 +228,7 @@ impl PoolManager {
                     return Err(ErrorKind::Refused
                         .error(format!("pool {pool} has several disks, but a shared pool has one")));
                 }
+                host.key_store().check_unlocks(&*disk)?;
             }
             _ if adopt.is_some() => {
                 return Err(ErrorKind::Refused.error(format!("{path} holds no pool {pool} with that UUID")));
@@ -246,6 +247,9 @@ impl PoolManager {
             }
         }
 
+        if let Some(source) = &request.encryption {
+            host.key_store().check(source)?;
+        }
         if let (None, Some(target)) = (adopt, chosen_target) {
             self.check_new_target(&disk, path, target)?;
         }
@@ -274,8 +278,13 @@ impl PoolManager {
 
         let uuid = layout::claim(&*disk, &mut SystemEntropy)?;
         layout::erase(&*disk, disk.tail())?;
-        if let Some(format) = request.format {
-            disk.format(&request.pool, &uuid, format, 0)?;
+        if request.format.is_some() || request.encryption.is_some() {
+            let options = FormatOptions {
+                format: request.format,
+                further_disks: 0,
+                encryption: request.encryption.as_ref(),
+            };
+            disk.format(&*self.host()?, &request.pool, &uuid, options)?;
         }
 
         Ok(uuid)
@@ -293,6 +302,6 @@ impl PoolManager {
             disk.take_lock()?;
         }
 
-        disk.erase(pool)
+        host.key_store().erase_pool(&*disk, || disk.erase(pool))
     }
 }

@@ -1,6 +1,6 @@
 //! The queue and the state through which other threads reach a pool's thread.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -30,7 +30,7 @@ pub(crate) type ReplyFn = Box<dyn FnOnce(PoolResult<Reply>) + Send>;
 pub(crate) enum Work {
     Command(PoolRequest, ReplyFn),
     /// Asks which space of a disk is in use from this offset on.
-    Allocation(usize, u64, SyncSender<scrub::Allocation>),
+    Allocation(Arc<AtomicUsize>, u64, SyncSender<scrub::Allocation>),
     Transfer(Arc<Mutex<TransferSession>>, TransferRequest, SyncSender<PoolResult<TransferReply>>),
     /// Stores the pool's reservations and fences on its disk, and stops the pool.
     HandOver(SyncSender<PoolResult>),
@@ -78,6 +78,8 @@ pub(crate) struct PoolWorker {
     has_clients: AtomicBool,
     /// The pool is being imported, and has not been opened yet.
     pub is_foreign: AtomicBool,
+    /// It is set before the pool performs any job.
+    pub is_encrypted: AtomicBool,
     state: Mutex<WorkerState>,
     state_changed: Condvar,
     /// These outlast each attempt to open the pool.
@@ -104,6 +106,7 @@ impl PoolWorker {
         let worker = PoolWorker {
             name: config.definition.name.clone(),
             is_foreign: config.is_imported.into(),
+            is_encrypted: false.into(),
             config: config.into(),
             queue,
             is_stopping: false.into(),
@@ -265,9 +268,14 @@ impl PoolWorker {
     }
 
     /// Asks which space is in use. Gives up once `is_open` is false, because a closing pool waits for its scrubber.
-    pub fn allocation(&self, index: usize, from: u64, is_open: &AtomicBool) -> Option<scrub::Allocation> {
+    pub fn allocation(
+        &self,
+        index: &Arc<AtomicUsize>,
+        from: u64,
+        is_open: &AtomicBool,
+    ) -> Option<scrub::Allocation> {
         let (reply, replies) = sync_channel(1);
-        self.enqueue(Work::Allocation(index, from, reply));
+        self.enqueue(Work::Allocation(Arc::clone(index), from, reply));
 
         let started = Instant::now();
         while is_open.load(Ordering::Acquire) && started.elapsed() < ALLOCATION_TIMEOUT {

@@ -258,12 +258,34 @@ impl PoolSetup {
             .is_some_and(|peer| self.runner.hosts.facts(&Host::remote(peer), request).is_ok())
     }
 
+    /// A repeated command must not pass an unencrypted pool off as an encrypted one.
+    fn check_encryption(&self) -> Result<()> {
+        let Some(wanted) = &self.encryption else { return Ok(()) };
+        let name = &self.name;
+
+        match self.client.send(name, typed::Pool)?.encryption {
+            Some(found) if found.credential == wanted.credential => Ok(()),
+            Some(_) => bail!(ErrorKind::Exists
+                .error(format!("pool {name} already exists with another key; see `plinth pool key rewrap`"))),
+            None => bail!(ErrorKind::Exists.error(format!(
+                "pool {name} exists, but is not encrypted; create another pool with --encrypt, and use `plinth volume move`"
+            ))),
+        }
+    }
+
+    /// Starts a pool that the cluster has failed to unlock.
+    pub fn start_again(&mut self) -> Result<()> {
+        self.apply_here(Step::CleanUp(self.name.clone()))?;
+        self.wait_for_service()
+    }
+
     pub(crate) fn finish_creation(&mut self) -> Result<()> {
         let name = self.name.clone();
         if self.is_dry_run() {
             return Ok(());
         }
 
+        self.check_encryption()?;
         self.client.edit(&name, Edit::Retire(false))?;
         if !self.client.list(Some(&name), typed::Audit)?.is_empty() {
             if self.overwrite {

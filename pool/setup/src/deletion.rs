@@ -72,7 +72,7 @@ impl PoolSetup {
     fn delete_replicated(&mut self, target: Option<&str>) -> Result<()> {
         let name = self.name.clone();
         let path = resource_file::path(&name);
-        let (_, [local, peer]) = self.replica()?;
+        let (file, [local, peer]) = self.replica()?;
         // Change nothing if the peer is unreachable.
         self.facts(&peer, 0, None)?;
 
@@ -110,7 +110,7 @@ impl PoolSetup {
                 continue;
             }
 
-            for (index, disk) in (0..).zip(&node.disks) {
+            for (index, disk) in file.numbers().zip(&node.disks) {
                 let erase = Step::PoolDisk(DiskRequest {
                     index,
                     ..self.disk_request(DiskAction::EraseReplica(disk.clone()))

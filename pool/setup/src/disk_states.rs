@@ -87,7 +87,7 @@ impl PoolSetup {
     }
 
     fn replicated_disks(&self) -> Result<Vec<PoolDisk>> {
-        let (_, nodes) = self.replica()?;
+        let (file, nodes) = self.replica()?;
         let resources = tool::query::<replicator_api::op::View>(&self.root())?;
         let resource = resources.into_iter().find(|resource| resource.name == self.name);
         let volumes = resource.map(|resource| resource.volumes).unwrap_or_default();
@@ -95,7 +95,7 @@ impl PoolSetup {
 
         for node in &nodes {
             for (index, path) in node.disks.iter().enumerate() {
-                let volume = volumes.iter().find(|volume| usize::from(volume.number) == index);
+                let volume = volumes.iter().find(|volume| volume.device == file.volume(index).device());
                 let state =
                     volume.map_or(PoolDiskState::Unknown, |volume| copy_state(volume, node.host.is_local));
                 let progress =

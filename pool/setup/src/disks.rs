@@ -155,6 +155,7 @@ impl PoolSetup {
 
         let details = self.client.send(&name, typed::Pool)?;
         let count = details.disks.len();
+        details.check_no_removal()?;
         ensure!(
             details.format > Some(1),
             "pool {name} has format 1; run `{}` first",

@@ -10,6 +10,7 @@ mod disk_states;
 mod disks;
 mod erasure;
 mod maintenance;
+mod removal;
 mod replacement;
 mod replicated;
 mod retired_disks;

@@ -37,6 +37,7 @@ struct PoolWorkload {
     accepts_node_addresses: bool,
     format: u32,
     further_disks: u32,
+    encryption: Option<pool_catalog::api::KeySource>,
 }
 
 impl Workload for PoolWorkload {
@@ -68,6 +69,7 @@ impl Workload for PoolWorkload {
         Some(Step::PoolDisk(DiskRequest {
             format: Some(self.format),
             further_disks: self.further_disks,
+            encryption: self.encryption.clone(),
             ..DiskRequest::new(name, DiskAction::FormatReplica(device.to_owned()))
         }))
     }
@@ -124,6 +126,7 @@ impl PoolSetup {
             accepts_node_addresses: spec.data.is_kept(),
             format: self.format.unwrap_or(INITIAL_FORMAT),
             further_disks: self.further_disks,
+            encryption: self.encryption.clone(),
         })
     }
 

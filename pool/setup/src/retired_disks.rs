@@ -111,8 +111,9 @@ impl PoolSetup {
         let is_complete = loop {
             let resource =
                 tool::query::<View>(&self.root())?.into_iter().find(|other| other.name == self.name);
-            let mut volumes = resource.map(|resource| resource.volumes).unwrap_or_default();
-            volumes.retain(|volume| numbers.contains(&volume.number.into()));
+            let all = resource.into_iter().flat_map(|resource| resource.volumes).enumerate();
+            let volumes =
+                Vec::from_iter(all.filter(|(index, _)| numbers.contains(index)).map(|(_, volume)| volume));
 
             let mut states = volumes.iter().flat_map(|volume| [volume.state.disk, volume.state.peer_disk]);
             if !volumes.is_empty() && states.all(|state| state == DiskState::UpToDate) {

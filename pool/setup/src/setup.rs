@@ -2,10 +2,11 @@
 use anyhow::{Result, anyhow};
 use base::Root;
 use ha_conf::draft::{Draft, Element};
-use ha_engine::services::operations::GetConfiguration;
+use ha_engine::services::operations::{GetConfiguration, WaitUntilSettled};
+use ha_services::manager::api::WaitRequest;
 use pool_api::PoolClient;
 use pool_api::operations::{DiskAction, DiskRequest, PoolDefinition};
-use pool_catalog::api::Outcome;
+use pool_catalog::api::{KeySource, Outcome};
 use runtime::control;
 
 use crate::cluster::runner::Runner;
@@ -22,6 +23,8 @@ pub struct PoolSetup {
     pub format: Option<u32>,
     /// How many disks a new pool gets after its first one.
     pub further_disks: u32,
+    /// Encrypts a new pool.
+    pub encryption: Option<KeySource>,
     /// The local daemon.
     pub client: PoolClient,
     /// Applies the steps, and collects them and the warnings.
@@ -71,6 +74,7 @@ impl PoolSetup {
         DiskRequest {
             format: self.format,
             further_disks: self.further_disks,
+            encryption: self.encryption.clone(),
             ..DiskRequest::new(&self.name, action)
         }
     }
@@ -87,6 +91,17 @@ impl PoolSetup {
 
     pub(crate) fn wait_for_service(&mut self) -> Result<()> {
         self.apply_here(Step::WaitForService(self.name.clone()))
+    }
+
+    /// Waits until the cluster has acted on this version of cluster.conf.
+    pub(crate) fn wait_until_settled(&self, config_version: u64) -> Result<()> {
+        if !self.is_dry_run() {
+            let wait =
+                WaitRequest { config_version, limit_ms: tool::LONG_REQUEST_TIMEOUT.as_millis() as u64 };
+            tool::request::<WaitUntilSettled>(&self.root(), &wait, 2 * tool::LONG_REQUEST_TIMEOUT)?;
+        }
+
+        Ok(())
     }
 
     /// The cluster.conf that the cluster uses.

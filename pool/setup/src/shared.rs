@@ -108,6 +108,7 @@ impl PoolSetup {
             force,
             chosen_target,
             format: self.format,
+            encryption: self.encryption.clone(),
         };
         if self.is_dry_run() {
             self.client.call::<CheckShared>(&request)??;

@@ -83,6 +83,14 @@ impl DiskSet {
         Ok(())
     }
 
+    /// Gives the later disks the numbers from `index` on.
+    pub(crate) fn remove(&self, index: usize) -> PoolResult {
+        self.members.borrow_mut().remove(index);
+
+        self.all.replace(open_all(&self.members.borrow())?);
+        Ok(())
+    }
+
     pub(crate) fn is_fenced(&self) -> bool {
         self.members.borrow().iter().any(|member| member.device.is_fenced())
     }
@@ -92,6 +100,11 @@ impl DiskSet {
         let mut segments = Vec::new();
 
         for range in ranges {
+            if range.start >= disk_base(DISKS_MAX) {
+                segments.push(TableSegment { bytes: range.end - range.start, kind: SegmentTarget::Error });
+                continue;
+            }
+
             let (index, offset) = split(range.start);
             let member = self
                 .member(index)

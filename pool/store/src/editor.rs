@@ -11,7 +11,6 @@ use pool_catalog::{AuditEntry, Change, ErrorKind, PlanContext, PoolResult, Trans
 
 use crate::disk::drain;
 use crate::frontend::Frontend;
-use crate::space::CountBudget;
 use crate::storage::Storage;
 use crate::written;
 
@@ -82,7 +81,7 @@ impl<'a> Editor<'a> {
             self.check_catalog_space(edit, &transaction)?;
             reservations.check(self.storage.thin(), 0)?;
         } else if reservations.check(self.storage.thin(), 0).is_err() {
-            reservations.check(self.storage.thin(), self.trash_chunks(now)?).map_err(|error| {
+            reservations.check(self.storage.thin(), self.storage.trash_chunks(now)?).map_err(|error| {
                 error
                     .kind
                     .error(format!("{error}. `plinth trash empty` may free more than the pool has counted"))
@@ -95,36 +94,6 @@ impl<'a> Editor<'a> {
     /// An undeletion could purge its own item.
     fn may_purge_for(&self, edit: &Edit) -> bool {
         !self.storage.catalog().trash.is_empty() && !matches!(edit, Edit::Undelete(..))
-    }
-
-    /// An estimate of what purging the trash frees. It keeps an impossible reservation from emptying the trash.
-    ///
-    /// A snapshot or a clone usually shares most of its chunks with a volume that remains, so only its exclusive ones count.
-    fn trash_chunks(&self, now: u64) -> PoolResult<u64> {
-        let catalog = self.storage.catalog();
-        let thin = self.storage.thin();
-        let mut budget = CountBudget::new(now);
-        let mut freeable = 0;
-
-        for item in catalog.trash.values() {
-            let mut exclusive = 0;
-            let mut largest = 0;
-            for device in item.devices() {
-                exclusive += self.storage.exclusive_bytes(device, &mut budget)?.unwrap_or(0);
-                largest = largest.max(thin.used_bytes(device)?);
-            }
-
-            freeable += if item.is_original_volume() { exclusive.max(largest) } else { exclusive };
-        }
-
-        // The largest volume keeps its chunks, whatever it shares with the trash.
-        let mut remaining = 0;
-        for volume in catalog.volumes.values() {
-            remaining = remaining.max(thin.used_bytes(volume.device)?);
-        }
-
-        Ok((freeable / thin.chunk_bytes)
-            .min(thin.status().data.0.saturating_sub(remaining / thin.chunk_bytes)))
     }
 
     /// Plans an edit, and purges the trash until its records and reservations fit.

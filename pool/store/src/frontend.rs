@@ -6,6 +6,7 @@ use std::sync::Arc;
 use base::{Entropy, Mono};
 use clvm_core::map::MappedVolume;
 use pool_catalog::{Catalog, Handover, Limits, LunAccess, PoolResult, ScsiIdentity, SectorSizes};
+use pool_crypto::{DataKey, KeySlots};
 
 /// A volume or snapshot that at least one host sees. The `Arc` around it is replaced whenever a field changes.
 #[derive(Debug)]
@@ -36,6 +37,8 @@ pub trait Frontend {
     fn clock(&self) -> fn() -> Mono;
     /// The source of IDs.
     fn entropy(&mut self) -> &mut dyn Entropy;
+    /// Returns the data key of an encrypted pool.
+    fn unlock(&self, slots: &KeySlots) -> PoolResult<DataKey>;
     /// Makes the target admit exactly the catalog's hosts, and show them exactly these volumes. Only the volumes in `changed` differ from
     /// the previous call.
     fn export(

@@ -13,6 +13,7 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::disk::{BLOCK_BYTES, DiskIo, io_error};
+use crate::encryption::{Area, Cipher};
 
 /// The size of both copies together.
 pub(crate) const JOURNAL_BYTES: u64 = 16 << 20;
@@ -54,9 +55,31 @@ fn padded(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-pub(crate) struct Journal {
+/// Where the journal is on the disks, and how it is encrypted.
+struct JournalArea {
+    start: u64,
+    cipher: Cipher,
+}
+
+impl JournalArea {
     /// The offsets of the copies.
-    copies: [u64; 2],
+    fn copies(&self) -> [u64; 2] {
+        [self.start, self.start + COPY_BYTES]
+    }
+
+    fn read(&self, io: &dyn DiskIo, offset: u64, len: u64) -> PoolResult<block::Buf> {
+        let stored = io.read(offset, len as usize).map_err(io_error)?;
+
+        Ok(self.cipher.decrypt(Area::Journal, offset - self.start, stored))
+    }
+
+    fn write(&self, io: &dyn DiskIo, offset: u64, bytes: &[u8]) -> PoolResult {
+        io.write(offset, &self.cipher.encrypt(Area::Journal, offset - self.start, bytes)).map_err(io_error)
+    }
+}
+
+pub(crate) struct Journal {
+    area: JournalArea,
     anchor: Anchor,
     /// The catalog's size without the audit log, if that has been measured since the last commit.
     catalog_bytes: Option<u64>,
@@ -73,22 +96,20 @@ pub(crate) struct StoredJournal {
 
 impl Journal {
     /// Writes the journal of a new pool at `start`.
-    pub fn format(io: &dyn DiskIo, start: u64, changes: &[Change]) -> PoolResult {
+    pub fn format(io: &dyn DiskIo, start: u64, cipher: Cipher, changes: &[Change]) -> PoolResult {
         let anchor = Anchor { magic: MAGIC, version: 1.into(), ..zerocopy::FromZeros::new_zeroed() };
-        Journal { copies: [start, start + COPY_BYTES], anchor, catalog_bytes: None }.commit(
-            io,
-            changes,
-            &Catalog::default(),
-        )
+        let mut journal = Journal { area: JournalArea { start, cipher }, anchor, catalog_bytes: None };
+
+        journal.commit(io, changes, &Catalog::default())
     }
 
     /// Reads the latest intact copy, and makes both copies durable and identical.
-    pub fn open(io: &dyn DiskIo, start: u64) -> PoolResult<(Journal, Catalog)> {
-        let StoredJournal { mut journal, catalog, log, corrupt_copies } = Journal::read(io, start)?;
+    pub fn open(io: &dyn DiskIo, start: u64, cipher: Cipher) -> PoolResult<(Journal, Catalog)> {
+        let StoredJournal { mut journal, catalog, log, corrupt_copies } = Journal::read(io, start, cipher)?;
 
         for copy in corrupt_copies {
             tracing::warn!(offset = copy, "repairing a corrupt copy of the pool's catalog");
-            io.write(copy + journal.anchor.region_offset(), &log).map_err(io_error)?;
+            journal.area.write(io, copy + journal.anchor.region_offset(), &log)?;
         }
         journal.write_anchors(io, journal.anchor)?;
 
@@ -96,9 +117,10 @@ impl Journal {
     }
 
     /// Reads the latest intact copy.
-    pub fn read(io: &dyn DiskIo, start: u64) -> PoolResult<StoredJournal> {
-        let copies = [start, start + COPY_BYTES];
-        let anchors = copies.map(|copy| read_anchor(io, copy));
+    pub fn read(io: &dyn DiskIo, start: u64, cipher: Cipher) -> PoolResult<StoredJournal> {
+        let area = JournalArea { start, cipher };
+        let copies = area.copies();
+        let anchors = copies.map(|copy| read_anchor(io, &area, copy));
         if let Some(newer) = anchors.iter().flatten().find(|anchor| anchor.version > VERSION) {
             let version = newer.version;
             return Err(ErrorKind::Storage.error(format!(
@@ -112,7 +134,7 @@ impl Journal {
             [Ok(a), Ok(b)] => std::cmp::max_by_key(a, b, |anchor| anchor.sequence.get()),
             [a, b] => a.or(b)?,
         };
-        let logs = copies.map(|copy| read_log(io, copy, &anchor));
+        let logs = copies.map(|copy| read_log(io, &area, copy, &anchor));
         let log = logs[0].as_ref().or(logs[1].as_ref()).map_err(Clone::clone)?;
 
         let mut catalog = Catalog::default();
@@ -133,7 +155,7 @@ impl Journal {
             .collect();
 
         Ok(StoredJournal {
-            journal: Journal { copies, anchor, catalog_bytes: None },
+            journal: Journal { area, anchor, catalog_bytes: None },
             catalog,
             log: log.to_vec(),
             corrupt_copies,
@@ -142,7 +164,7 @@ impl Journal {
 
     /// The blocks that hold the anchors and the current log.
     pub fn used_ranges(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
-        self.copies.into_iter().flat_map(|copy| {
+        self.area.copies().into_iter().flat_map(|copy| {
             let log = copy + self.anchor.region_offset();
             [copy..copy + BLOCK_BYTES, log..log + u64::from(self.anchor.log_bytes.get())]
         })
@@ -192,9 +214,8 @@ impl Journal {
         }
 
         // Both logs must be durable before either anchor refers to the record.
-        for copy in self.copies {
-            io.write(copy + next.region_offset() + u64::from(next.log_bytes.get()), &record)
-                .map_err(io_error)?;
+        for copy in self.area.copies() {
+            self.area.write(io, copy + next.region_offset() + u64::from(next.log_bytes.get()), &record)?;
         }
         io.flush().map_err(io_error)?;
 
@@ -205,8 +226,8 @@ impl Journal {
 
     fn write_anchors(&mut self, io: &dyn DiskIo, anchor: Anchor) -> PoolResult {
         let block = padded(anchor.as_bytes().to_vec());
-        for copy in self.copies {
-            io.write(copy, &block).map_err(io_error)?;
+        for copy in self.area.copies() {
+            self.area.write(io, copy, &block)?;
         }
         io.flush().map_err(io_error)?;
 
@@ -220,21 +241,21 @@ fn corrupt(reason: &str) -> pool_catalog::PoolError {
     ErrorKind::Storage.error(format!("both copies of the pool's catalog are corrupt: {reason}"))
 }
 
-fn read_anchor(io: &dyn DiskIo, copy: u64) -> PoolResult<Anchor> {
-    let block = io.read(copy, BLOCK_BYTES as usize).map_err(io_error)?;
+fn read_anchor(io: &dyn DiskIo, area: &JournalArea, copy: u64) -> PoolResult<Anchor> {
+    let block = area.read(io, copy, BLOCK_BYTES)?;
     match Anchor::read_from_prefix(&block) {
         Ok((anchor, _)) if anchor.magic == MAGIC && anchor == anchor.sealed() => Ok(anchor),
         _ => Err(corrupt("the anchor is invalid")),
     }
 }
 
-fn read_log(io: &dyn DiskIo, copy: u64, anchor: &Anchor) -> PoolResult<block::Buf> {
+fn read_log(io: &dyn DiskIo, area: &JournalArea, copy: u64, anchor: &Anchor) -> PoolResult<block::Buf> {
     let len = u64::from(anchor.log_bytes.get());
     if !(1..=REGION_BYTES).contains(&len) || !len.is_multiple_of(BLOCK_BYTES) {
         return Err(corrupt("the length is invalid"));
     }
 
-    let log = io.read(copy + anchor.region_offset(), len as usize).map_err(io_error)?;
+    let log = area.read(io, copy + anchor.region_offset(), len)?;
     if anchor.log_checksum == crc32c::crc32c(&log) {
         Ok(log)
     } else {

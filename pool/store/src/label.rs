@@ -6,6 +6,7 @@ use std::ops::Range;
 use block::{Buf, IoErrorKind};
 use checksums::{LABEL_OFFSETS, LABEL_UNIT_BYTES, Placement};
 use pool_catalog::{ErrorKind, PoolResult, names};
+use pool_crypto::KeySlots;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::{BLOCK_BYTES, DiskIo, io_error};
@@ -19,10 +20,18 @@ const FEATURES: [&str; 4] = ["checksums", "metadata_copy", "multiple_disks", "wr
 pub(crate) const BORROWED_METADATA: &str = "borrowed_metadata";
 /// The feature that makes format 3: chunks may hold only the blocks that were written.
 pub(crate) const PARTIAL_CHUNKS: &str = "partial_chunks";
+/// The feature of a pool that has [`Label::encryption`].
+pub(crate) const ENCRYPTION: &str = "encryption";
+/// The feature of a pool whose data area has gaps.
+pub(crate) const REMOVED_DISKS: &str = "removed_disks";
 /// Opening a pool reads its whole write log.
 pub(crate) const LOG_BYTES_MAX: u64 = 16 << 20;
+/// A part of an area that no disk has gets this address plus its position.
+pub(crate) const GAP_BASE: u64 = DISKS_MAX as u64 * Placement::DISK_BYTES_MAX;
 /// The space that is kept free for the longest [`Service`].
 const SERVICE_BYTES: usize = 600;
+/// The same for the longest [`KeySlots`].
+const KEY_SLOTS_BYTES: usize = 520;
 
 /// How a pool was last served.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,10 +90,20 @@ impl<T> Areas<T> {
 }
 
 impl AreaRanges {
+    /// The parts of the data area that no disk has.
+    pub fn gaps(&self) -> impl Iterator<Item = Range<u64>> {
+        self.data.iter().filter(|range| range.start >= GAP_BASE).cloned()
+    }
+
     /// The parts of the metadata that are within the data area.
     pub fn borrowed_metadata(&self) -> Vec<Range<u64>> {
         subtract(self.metadata.clone(), subtract(self.metadata.clone(), self.data.clone()))
     }
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// What a disk says about itself and its pool.
@@ -112,6 +131,15 @@ pub struct Label {
     pub checksums: Placement,
     /// The end of this disk's last area.
     pub bytes: u64,
+    /// The wrapped copies of the key with which the pool is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<KeySlots>,
+    /// How often a disk has been removed. That renumbers the others, so the label with the highest count decides.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) removals: u64,
+    /// The size of the data area at the last removal, including its gaps.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) data_bytes: u64,
     pub(crate) block_bytes: u32,
     pub(crate) chunk_sectors: u32,
     pub(crate) areas: Areas<Vec<Segment>>,
@@ -121,6 +149,19 @@ impl Label {
     /// The pool's format.
     pub fn format(&self) -> u32 {
         2 + u32::from(self.features.contains(PARTIAL_CHUNKS))
+    }
+
+    /// The UUID of this disk's physical volume.
+    pub(crate) fn member(&self) -> Option<&String> {
+        self.members.get(self.index)
+    }
+
+    /// What this disk has besides data. Some of it may be within the data area.
+    pub(crate) fn other_than_data(&self) -> impl Iterator<Item = Range<u64>> {
+        let Areas { metadata, metadata_copy, log, .. } = &self.areas;
+        let segments = [metadata, metadata_copy, log].into_iter().flatten();
+
+        segments.map(|segment| segment.range.clone()).chain(self.checksums.extents.iter().cloned())
     }
 
     pub(crate) fn all_features() -> BTreeSet<String> {
@@ -149,7 +190,8 @@ impl Label {
 
     pub(crate) fn check(&self) -> PoolResult {
         let is_known = |feature: &str| {
-            FEATURES.contains(&feature) || [BORROWED_METADATA, PARTIAL_CHUNKS].contains(&feature)
+            FEATURES.contains(&feature)
+                || [BORROWED_METADATA, PARTIAL_CHUNKS, ENCRYPTION, REMOVED_DISKS].contains(&feature)
         };
         if let Some(feature) = self.features.iter().find(|feature| !is_known(feature)) {
             return Err(ErrorKind::Storage.error(format!(
@@ -166,6 +208,8 @@ impl Label {
         let is_valid = self.index < self.members.len()
             && self.members.len() <= DISKS_MAX
             && self.checksums.is_valid()
+            && self.data_bytes < 1 << 56
+            && self.encryption.is_some() == self.features.contains(ENCRYPTION)
             && (self.checksums.base_bytes..=Placement::DISK_BYTES_MAX).contains(&self.bytes)
             && self.areas.each().into_iter().flatten().all(is_within)
             && self.areas.log.iter().all(|segment| {
@@ -182,9 +226,10 @@ impl Label {
 
     /// Fails if the label could outgrow its block.
     pub(crate) fn check_size(&self) -> PoolResult {
-        let service = Service { target: " ".repeat(SERVICE_BYTES), ..Service::default() };
+        let reserve = SERVICE_BYTES + if self.encryption.is_some() { KEY_SLOTS_BYTES } else { 0 };
+        let service = Service { target: " ".repeat(reserve), ..Service::default() };
 
-        Label { service, generation: u64::MAX, paired_generation: u64::MAX, ..self.clone() }
+        Label { service, encryption: None, generation: u64::MAX, paired_generation: u64::MAX, ..self.clone() }
             .encode(0)
             .map(drop)
     }

@@ -9,8 +9,10 @@ use clvm_formats::metadata::SECTOR_BYTES;
 use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::disk::{DiskIo, io_error};
-use crate::disk_set::{DISKS_MAX, disk_base, split};
-use crate::label::{AreaRanges, Areas, BORROWED_METADATA, JOURNAL, LOG_BYTES_MAX, Label, Segment};
+use crate::disk_set::{disk_base, split};
+use crate::label::{
+    AreaRanges, Areas, BORROWED_METADATA, GAP_BASE, JOURNAL, LOG_BYTES_MAX, Label, REMOVED_DISKS, Segment,
+};
 use crate::ranges::{subtract, take, total_bytes, translate};
 
 const MIB: u64 = 1 << 20;
@@ -55,9 +57,9 @@ pub(crate) fn append(segments: &mut Vec<Segment>, mut position: u64, ranges: Vec
     }
 }
 
-/// Joins the segments of these disks. The segments of missing disks become addresses that no disk has.
+/// Joins the segments of these disks. Those of missing or removed disks become addresses that no disk has.
 pub(crate) fn join_areas(labels: &[Label]) -> AreaRanges {
-    let join = |area: fn(&Label) -> &Vec<Segment>| {
+    let join = |area: fn(&Label) -> &Vec<Segment>, bytes_min: u64| {
         let mut segments = Vec::new();
         for label in labels {
             segments.extend(area(label).iter().map(|segment| (segment, disk_base(label.index))));
@@ -68,21 +70,55 @@ pub(crate) fn join_areas(labels: &[Label]) -> AreaRanges {
         let mut end = 0;
         for (Segment { position, range }, base) in segments {
             if *position != end {
-                ranges.push(disk_base(DISKS_MAX)..disk_base(DISKS_MAX) + position.abs_diff(end));
+                ranges.push(GAP_BASE + end..GAP_BASE + end + position.abs_diff(end));
             }
 
             ranges.push(base + range.start..base + range.end);
             end = position + range.end - range.start;
         }
+
+        ranges.extend((end < bytes_min).then_some(GAP_BASE + end..GAP_BASE + bytes_min));
         ranges
     };
 
     Areas {
-        metadata: join(|label| &label.areas.metadata),
-        metadata_copy: join(|label| &label.areas.metadata_copy),
-        data: join(|label| &label.areas.data),
-        log: join(|label| &label.areas.log),
+        metadata: join(|label| &label.areas.metadata, 0),
+        metadata_copy: join(|label| &label.areas.metadata_copy, 0),
+        data: join(|label| &label.areas.data, labels.iter().map(|label| label.data_bytes).max().unwrap_or(0)),
+        log: join(|label| &label.areas.log, 0),
     }
+}
+
+/// For each of the pool's disks, its position among `found`, if it is there. A removed disk has no number. This is `None` if the pool
+/// has never lost a disk, so that each label has its disk's current number.
+pub fn member_order(found: &[Option<Label>]) -> Option<Vec<Option<usize>>> {
+    let uuid = &found.iter().flatten().next()?.uuid;
+    let own = || {
+        found
+            .iter()
+            .enumerate()
+            .filter_map(|(at, label)| Some((at, label.as_ref().filter(|label| label.uuid == *uuid)?)))
+    };
+
+    let (_, newest) = own().max_by_key(|(_, label)| (label.removals, label.index == 0, label.generation))?;
+    let find = |member| {
+        own().filter(|(_, label)| label.member() == Some(member)).max_by_key(|(_, label)| label.generation)
+    };
+
+    (newest.removals > 0)
+        .then(|| newest.members.iter().map(|member| find(member).map(|(at, _)| at)).collect())
+}
+
+/// Removes disk addresses from an area's segments.
+fn cut_out(segments: &[Segment], holes: &[Range<u64>]) -> Vec<Segment> {
+    let rest = |segment: &Segment| {
+        let Segment { position, range } = segment.clone();
+        let parts = subtract(Some(range.clone()), holes.iter().cloned()).into_iter();
+
+        parts.map(move |part| Segment { position: position + part.start - range.start, range: part })
+    };
+
+    segments.iter().flat_map(rest).collect()
 }
 
 /// The first disk that has missed writes.
@@ -111,8 +147,8 @@ impl Labels {
         for (index, label) in labels.iter().enumerate() {
             label.check()?;
             let is_expected_disk = label.uuid == first.uuid
-                && label.index == index
-                && first.members.get(index) == label.members.get(index);
+                && (label.index == index || label.removals < first.removals)
+                && first.members.get(index) == label.member();
             if !is_expected_disk {
                 return refuse(format!("disk {index} of the pool is missing: another disk is in its place"));
             }
@@ -129,9 +165,9 @@ impl Labels {
         }
 
         // The first disk's label decides everything that the labels share.
-        for label in &mut labels {
+        for (index, label) in labels.iter_mut().enumerate() {
             *label = Label {
-                index: label.index,
+                index,
                 generation: label.generation,
                 paired_generation: label.paired_generation,
                 checksums: label.checksums.clone(),
@@ -143,9 +179,9 @@ impl Labels {
 
         let mut labels = Labels(labels);
         let ranges = labels.ranges();
-        let is_complete =
-            |area: &Vec<Range<u64>>| area.iter().all(|range| range.start < disk_base(DISKS_MAX));
-        let is_possible = ranges.each().into_iter().all(is_complete)
+        let is_complete = |area: &Vec<Range<u64>>| area.iter().all(|range| range.start < GAP_BASE);
+        let is_possible = [&ranges.metadata, &ranges.metadata_copy, &ranges.log].into_iter().all(is_complete)
+            && (is_complete(&ranges.data) || first.removals > 0)
             && !ranges.metadata.is_empty()
             && !ranges.data.is_empty()
             && total_bytes(&ranges.metadata) == total_bytes(&ranges.metadata_copy);
@@ -281,10 +317,59 @@ impl Labels {
         Labels::assemble(labels).ok().filter(|labels| labels.check_size().is_ok())
     }
 
+    /// These labels without a disk. Its metadata and log take the end of the data space of the disk that is then the first.
+    /// Returns `None` if that disk is too small for them.
+    pub fn without(&self, index: usize) -> Option<Labels> {
+        let data_bytes = total_bytes(&self.ranges().data);
+        let mut labels = self.0.clone();
+        let Areas { metadata, metadata_copy, log, .. } = labels.remove(index).areas;
+        let first = labels.first_mut()?;
+
+        // LVM2 describes the areas in whole extents.
+        let data = first.areas.data.iter().map(|segment| segment.range.clone());
+        let whole = subtract(data, first.other_than_data()).into_iter();
+        let mut free =
+            Vec::from_iter(whole.map(|range| range.start.next_multiple_of(MIB)..range.end / MIB * MIB));
+        free.retain(|range| !range.is_empty());
+
+        let bytes = |segment: &Segment| segment.range.end - segment.range.start;
+        let needed: u64 = [&metadata, &metadata_copy, &log].into_iter().flatten().map(bytes).sum();
+        let kept = total_bytes(&free).checked_sub(needed.next_multiple_of(MIB))?;
+        take(&mut free, kept);
+        first.areas.data = cut_out(&first.areas.data, &free);
+
+        let areas = &mut first.areas;
+        for (old, new) in [
+            (metadata, &mut areas.metadata),
+            (metadata_copy, &mut areas.metadata_copy),
+            (log, &mut areas.log),
+        ] {
+            for segment in old {
+                append(new, segment.position, take(&mut free, bytes(&segment)));
+            }
+        }
+
+        first.index = 0;
+        first.members.remove(index);
+        first.features.insert(REMOVED_DISKS.to_owned());
+        first.removals += 1;
+        first.data_bytes = data_bytes;
+        Labels::assemble(labels).ok()
+    }
+
+    /// Writes the next generation of only the first label, which commits a removal. [`Labels::settle`] must follow.
+    pub fn write_first(&mut self, io: &dyn DiskIo) -> PoolResult {
+        let mut first = Labels::single(self.first().clone());
+        first.write_generation(io, self.generation().saturating_add(1))?;
+
+        self.0[0].generation = first.generation();
+        Ok(())
+    }
+
     /// Divides a disk's space up to `bytes`. Returns whether there was any.
     pub fn extend(&mut self, index: usize, bytes: u64) -> bool {
         let metadata_end = area_end(&self.0, |label| &label.areas.metadata);
-        let data_end = area_end(&self.0, |label| &label.areas.data);
+        let data_end = total_bytes(&self.ranges().data);
         let other_bytes: u64 =
             self.0.iter().filter(|label| label.index != index).map(|label| label.bytes).sum();
 

@@ -7,7 +7,8 @@ use clvm_core::thin::{DataIo, ReplayIo};
 
 use crate::disk::DiskIo;
 use crate::disk_set::DiskSet;
-use crate::label::AreaRanges;
+use crate::encryption::{Area, Cipher};
+use crate::label::{AreaRanges, GAP_BASE};
 use crate::ranges::translate;
 
 /// Reads a part of an area that may cross its extents. `read` gets each address and length.
@@ -30,14 +31,23 @@ fn join(mut parts: Vec<Buf>) -> Result<Buf, IoError> {
     }
 }
 
+#[derive(Clone, Copy)]
 pub(crate) struct LogAccess<'a> {
     pub disks: &'a DiskSet,
     pub areas: &'a AreaRanges,
+    pub cipher: &'a Cipher,
 }
 
 impl ReplayIo for LogAccess<'_> {
+    fn removed_blocks(&self, chunk_bytes: u64) -> Vec<Range<u64>> {
+        let chunk = |address: u64| (address - GAP_BASE) / chunk_bytes;
+
+        self.areas.gaps().map(|gap| chunk(gap.start)..chunk(gap.end)).collect()
+    }
+
     fn read_log(&self, offset: u64, len: usize) -> Result<Buf, IoError> {
         read_area(&self.areas.log, offset, len as u64, |address, len| self.disks.read(address, len))
+            .map(|stored| self.cipher.decrypt(Area::Log, offset, stored))
     }
 }
 
@@ -52,7 +62,7 @@ impl DataIo for LogAccess<'_> {
             let data = join(own.into_iter().collect::<Result<_, _>>()?)?;
 
             if data.len() as u64 == range.end - range.start {
-                Ok(data)
+                Ok(self.cipher.decrypt(Area::Data, range.start, data))
             } else {
                 Err(IoErrorKind::OutOfRange.into())
             }
@@ -61,10 +71,14 @@ impl DataIo for LogAccess<'_> {
     }
 
     fn write_data(&self, writes: &[(u64, &[u8])]) -> Result<(), IoError> {
+        let encrypt = |&(position, plain)| (position, self.cipher.encrypt(Area::Data, position, plain));
+        let stored = Vec::from_iter(writes.iter().map(encrypt));
         let mut parts = Vec::new();
 
-        for &(position, mut contents) in writes {
-            for range in translate(&self.areas.data, position, contents.len() as u64) {
+        for (position, contents) in &stored {
+            let mut contents = &contents[..];
+
+            for range in translate(&self.areas.data, *position, contents.len() as u64) {
                 let part;
                 (part, contents) = contents.split_at((range.end - range.start) as usize);
                 parts.push((range.start, part));

@@ -13,11 +13,13 @@ use clvm_core::thin::{
 use clvm_formats::metadata::SECTOR_BYTES;
 use pool_catalog::api::Damage;
 use pool_catalog::{ErrorKind, PoolResult};
+use pool_crypto::{DataKey, KeySlots};
 use serde::Serialize;
 
 use crate::copies::is_bad;
 use crate::disk::{BLOCK_BYTES, DiskIo, io_error};
 use crate::disk_set::split;
+use crate::encryption::{Area, Cipher};
 use crate::journal::Journal;
 use crate::label::{AreaRanges, JOURNAL, Label};
 use crate::labels::{find_stale, join_areas};
@@ -92,22 +94,38 @@ pub struct OfflinePool {
     journal_offset: u64,
     chunk_bytes: u64,
     format: u32,
+    cipher: Cipher,
     /// What is wrong with the labels.
     report: CheckReport,
 }
 
 impl OfflinePool {
-    /// Recognizes disks in any order. All but the first disk may be missing.
-    pub fn open(found: Vec<Rc<dyn DiskIo>>) -> PoolResult<OfflinePool> {
+    /// Recognizes disks in any order. All but the first disk may be missing. `unlock` is called if the pool is encrypted.
+    pub fn open(
+        found: Vec<Rc<dyn DiskIo>>,
+        unlock: &dyn Fn(&KeySlots) -> PoolResult<DataKey>,
+    ) -> PoolResult<OfflinePool> {
         let refuse = |reason: &str| ErrorKind::Refused.error(reason);
+        let found_labels =
+            found.iter().map(|disk| layout::read_label(&**disk)).collect::<PoolResult<Vec<_>>>()?;
+        let order = layout::member_order(&found_labels);
+
         let mut disks = BTreeMap::new();
         let mut labels = Vec::new();
-        for disk in found {
-            let label = layout::read_label(&*disk)?;
+        for (position, (disk, mut label)) in found.into_iter().zip(found_labels).enumerate() {
+            // A label may be from before the last removal.
+            if let Some((order, label)) = order.as_ref().zip(label.as_mut()) {
+                let Some(index) = order.iter().position(|member| *member == Some(position)) else {
+                    return Err(refuse(
+                        "one of these disks was removed from the pool, or belongs to another one",
+                    ));
+                };
+                label.index = index;
+            }
+
             if disks.insert(label.as_ref().map_or(0, |label| label.index), disk).is_some() {
                 return Err(refuse("these are not different disks of one pool"));
             }
-
             labels.extend(label);
         }
 
@@ -123,13 +141,14 @@ impl OfflinePool {
                 journal_offset: layout.journal_offset()?,
                 chunk_bytes: u64::from(layout.chunk_sectors()?) * SECTOR_BYTES,
                 format: 1,
+                cipher: Cipher::default(),
                 disks,
                 report: CheckReport::default(),
             });
         };
-        if labels.iter().any(|label| {
-            label.uuid != first.uuid || first.members.get(label.index) != label.members.get(label.index)
-        }) {
+        let is_foreign =
+            |label: &Label| label.uuid != first.uuid || first.members.get(label.index) != label.member();
+        if order.is_none() && labels.iter().any(is_foreign) {
             return Err(refuse("these are not different disks of one pool"));
         }
 
@@ -152,6 +171,7 @@ impl OfflinePool {
             journal_offset: JOURNAL.start,
             chunk_bytes: u64::from(first.chunk_sectors) * SECTOR_BYTES,
             format: first.format(),
+            cipher: Cipher::new(first.encryption.as_ref().map(unlock).transpose()?),
             disks,
             report,
         })
@@ -163,6 +183,12 @@ impl OfflinePool {
 
             self.disks.get(&index).ok_or(IoErrorKind::Medium)?.read(offset, len)
         })
+    }
+
+    fn read_data_area(&self, range: &Range<u64>) -> Result<Buf, IoError> {
+        let stored = self.read(&self.areas.data, range.start, range.end - range.start)?;
+
+        Ok(self.cipher.decrypt(Area::Data, range.start, stored))
     }
 
     /// Adds the block to `degraded` if only one of its two copies is intact.
@@ -184,7 +210,7 @@ impl OfflinePool {
 
     /// The catalog's volumes and snapshots by device, including those in the trash, unless it is lost.
     fn objects(&self, report: &mut CheckReport) -> Option<BTreeMap<u32, Object>> {
-        let stored = Journal::read(&*self.disks[&0], self.journal_offset)
+        let stored = Journal::read(&*self.disks[&0], self.journal_offset, self.cipher.clone())
             .map_err(|error| report.problems.push(error.message))
             .ok()?;
         if !stored.corrupt_copies.is_empty() {
@@ -210,8 +236,7 @@ impl OfflinePool {
     /// Reads bytes of a data chunk. Each part is an offset in the chunk, with its data unless that is lost.
     fn read_piece(&self, data: u64, bytes: Range<u64>) -> Vec<(Range<u64>, Option<Buf>)> {
         let position = data.saturating_mul(self.chunk_bytes).min(1 << 60);
-        let read =
-            |bytes: &Range<u64>| self.read(&self.areas.data, position + bytes.start, bytes.end - bytes.start);
+        let read = |bytes: &Range<u64>| self.read_data_area(&(position + bytes.start..position + bytes.end));
         if let Ok(whole) = read(&bytes) {
             return vec![(bytes, Some(whole))];
         }
@@ -260,12 +285,13 @@ impl OfflinePool {
 impl ReplayIo for OfflinePool {
     fn read_log(&self, offset: u64, len: usize) -> Result<Buf, IoError> {
         self.read(&self.areas.log, offset, len as u64)
+            .map(|stored| self.cipher.decrypt(Area::Log, offset, stored))
     }
 }
 
 impl DataIo for OfflinePool {
     fn read_data(&self, ranges: &[Range<u64>]) -> Vec<Result<Buf, IoError>> {
-        ranges.iter().map(|range| self.read(&self.areas.data, range.start, range.end - range.start)).collect()
+        ranges.iter().map(|range| self.read_data_area(range)).collect()
     }
 
     fn write_data(&self, _: &[(u64, &[u8])]) -> Result<(), IoError> {

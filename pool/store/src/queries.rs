@@ -19,6 +19,7 @@ use crate::disk::BLOCK_BYTES;
 use crate::fill_level::FillLevel;
 use crate::frontend::Frontend;
 use crate::label::Label;
+use crate::removal::DiskRemover;
 use crate::replacement::DiskReplacer;
 use crate::space::CountBudget;
 use crate::storage::Storage;
@@ -38,6 +39,7 @@ pub(crate) struct Views<'a> {
     pub storage: &'a Storage,
     pub purger: &'a TrashPurger,
     pub replacer: &'a DiskReplacer,
+    pub remover: &'a DiskRemover,
     pub transfers: &'a Transfers,
     pub schedule_errors: &'a BTreeMap<String, PoolError>,
     pub fill_levels: &'a [FillLevel; 2],
@@ -100,6 +102,14 @@ impl Views<'_> {
             )
         }));
 
+        let encryption = self.storage.encryption_view();
+        if encryption.as_ref().is_some_and(|keys| keys.recovery_key_id.is_none()) {
+            problems.push(format!(
+                "it has no recovery key, so its data is lost with the nodes' key; run `{}`",
+                shell_command!("plinth pool key new-recovery-key {}", name)
+            ));
+        }
+
         let usage = PoolUsage {
             size_bytes: status.data.1 * self.storage.thin().chunk_bytes,
             used_bytes: status.data.0 * self.storage.thin().chunk_bytes,
@@ -134,6 +144,8 @@ impl Views<'_> {
                 .map(|(index, bytes)| self.disk_view(index, bytes))
                 .collect(),
             usage,
+            encryption,
+            disk_removal: self.remover.view(self.storage),
             problems,
             ..PoolDetails::default()
         }

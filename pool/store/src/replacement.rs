@@ -140,7 +140,7 @@ impl Replacement {
             return Err(new_disk_error(*error));
         }
 
-        let (mut used, end) = storage.allocation(self.index, self.position, STEP_RANGES)?;
+        let (mut used, end) = storage.allocation(self.index, self.position, STEP_RANGES, &[])?;
         let part = take(&mut used, STEP_BYTES);
         if total_bytes(&part) > 0 {
             storage.thin().suspended(|| self.copy(&part))?;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use pool_catalog::{AuditEntry, Change, PoolResult};
 
 use crate::fill_level::WARNING_PERCENT;
+use crate::space::CountBudget;
 use crate::storage::Storage;
 
 /// From this share of used and reserved space on, the trash is purged. That is before schedules and transfers are refused.
@@ -35,6 +36,36 @@ impl Storage {
     /// Whether the space of a deletion is still being freed.
     pub fn is_freeing(&self) -> bool {
         !self.thin().garbage().is_empty() || self.thin().pool.has_pending_merges()
+    }
+
+    /// An estimate of what purging the trash frees. It keeps an impossible request from emptying the trash.
+    ///
+    /// A snapshot or a clone usually shares most of its chunks with a volume that remains, so only its exclusive ones count.
+    pub fn trash_chunks(&self, now: u64) -> PoolResult<u64> {
+        let catalog = self.catalog();
+        let thin = self.thin();
+        let mut budget = CountBudget::new(now);
+        let mut freeable = 0;
+
+        for item in catalog.trash.values() {
+            let mut exclusive = 0;
+            let mut largest = 0;
+            for device in item.devices() {
+                exclusive += self.exclusive_bytes(device, &mut budget)?.unwrap_or(0);
+                largest = largest.max(thin.used_bytes(device)?);
+            }
+
+            freeable += if item.is_original_volume() { exclusive.max(largest) } else { exclusive };
+        }
+
+        // The largest volume keeps its chunks, whatever it shares with the trash.
+        let mut remaining = 0;
+        for volume in catalog.volumes.values() {
+            remaining = remaining.max(thin.used_bytes(volume.device)?);
+        }
+
+        Ok((freeable / thin.chunk_bytes)
+            .min(thin.status().data.0.saturating_sub(remaining / thin.chunk_bytes)))
     }
 
     /// Purges the oldest item, and records that in the audit log.

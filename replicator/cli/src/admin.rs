@@ -40,6 +40,8 @@ pub enum ReplicaChange {
     Grow,
     /// Turns its checksums on.
     EnableChecksums,
+    /// Deletes the volumes that drbd.conf no longer lists, even while the others are primary.
+    DropVolumes,
 }
 
 impl ReplicaChange {
@@ -69,6 +71,7 @@ impl ReplicaChange {
             ReplicaChange::StartInitialSync => device(DeviceAction::Primary { force: true }),
             ReplicaChange::Promote => device(DeviceAction::Primary { force: false }),
             ReplicaChange::Demote => device(DeviceAction::Secondary),
+            ReplicaChange::DropVolumes => drop_volumes(root, resource),
             ReplicaChange::EnableChecksums => {
                 let request = (minor, scrub::IntegrityAction::Enable(None));
                 tool::request::<op::Integrity>(root, &request, crate::integrity::REQUEST_TIMEOUT)?;
@@ -83,6 +86,27 @@ fn send(root: &Root, request: &ReplicatorRequest) -> Result<(), ExitError> {
         .map_err(|error| RequestFailure::from(error).exit_error)?;
 
     if reply.code == 0 { Ok(()) } else { Err(ExitError::new(reply.code.into(), reply.stderr.trim_end())) }
+}
+
+/// `adjust` deletes a volume only once it is secondary.
+fn drop_volumes(root: &Root, resource: &str) -> Result<(), ExitError> {
+    let configured = replicator_engine::local::backing_disks(root).map_err(|error| format!("{error:#}"))?;
+    let running =
+        tool::request::<op::View>(root, &(), LONG_REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
+    let mut dropped = Vec::new();
+
+    for volume in running.into_iter().filter(|other| other.name == resource).flat_map(|own| own.volumes) {
+        let user = disks::DiskUser::Replica(resource.to_owned(), volume.number);
+
+        if configured.iter().all(|disk| disk.user != user) {
+            send(root, &ReplicatorRequest::Device { minor: volume.minor, action: DeviceAction::Secondary })?;
+            dropped.push(user);
+        }
+    }
+
+    perform(root, ResourceOperation::Adjust, Some(resource), None)?;
+    disks::forget(root, &|binding| dropped.contains(&binding.user)).map_err(|error| error.to_string())?;
+    Ok(())
 }
 
 /// Whether the daemon has any resource.

@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use block::RangeSet;
+
 use crate::thin::block_manager::{BlockManager, MetadataResult};
 use crate::thin::data_space_map::find_free;
+use crate::thin::vacated::Vacated;
 
 /// The blocks that are set aside for one new mapping. Most need none, and the first in a clone's leaf needs about this many.
 pub(crate) const BLOCKS_PER_MAPPING: u64 = 4;
@@ -18,6 +21,8 @@ const TREE_BLOCKS: u64 = 8;
 #[derive(Debug)]
 struct Zone {
     ranges: Vec<Range<u64>>,
+    /// Those that are not vacated.
+    usable: Vec<Range<u64>>,
     /// Where the search for a free block starts.
     cursor: u64,
     /// The last search found nothing, so the other zones are tried first.
@@ -25,9 +30,13 @@ struct Zone {
 }
 
 impl Zone {
+    fn new(ranges: Vec<Range<u64>>) -> Zone {
+        Zone { usable: ranges.clone(), ranges, cursor: 0, is_full: false }
+    }
+
     fn find(&self, blocks: &BlockManager, is_taken: &impl Fn(u64) -> bool) -> MetadataResult<Option<u64>> {
-        let after = self.ranges.iter().map(|range| range.start.max(self.cursor)..range.end);
-        let before = self.ranges.iter().map(|range| range.start..range.end.min(self.cursor));
+        let after = self.usable.iter().map(|range| range.start.max(self.cursor)..range.end);
+        let before = self.usable.iter().map(|range| range.start..range.end.min(self.cursor));
 
         for range in after.chain(before) {
             if let Some(found) = find_free(blocks, &blocks.superblock.data, range, is_taken)? {
@@ -69,7 +78,7 @@ pub(crate) struct Allocator {
 
 impl Default for Allocator {
     fn default() -> Allocator {
-        let zone = Zone { ranges: Vec::from_iter(Some(0..u64::MAX)), cursor: 0, is_full: false };
+        let zone = Zone::new(Vec::from_iter(Some(0..u64::MAX)));
 
         Allocator { zones: vec![zone], current: 0, run: 0, run_max: 1, reservations: BTreeMap::new() }
     }
@@ -79,8 +88,21 @@ impl Allocator {
     pub fn set_zones(&mut self, zones: Vec<Vec<Range<u64>>>, run_max: u64) {
         debug_assert!(!zones.is_empty(), "a pool has at least one zone");
 
-        self.zones = zones.into_iter().map(|ranges| Zone { ranges, cursor: 0, is_full: false }).collect();
+        self.zones = zones.into_iter().map(Zone::new).collect();
+        self.current = 0;
         self.run_max = run_max;
+    }
+
+    /// Keeps the search out of the vacated blocks, and lets it use all others.
+    pub fn avoid(&mut self, vacated: &Vacated) {
+        for zone in &mut self.zones {
+            let mut usable = RangeSet::default();
+            zone.ranges.iter().for_each(|range| usable.insert_range(range.clone()));
+            vacated.ranges().for_each(|range| usable.remove_range(range));
+
+            zone.usable = usable.iter().collect();
+            zone.is_full = false;
+        }
     }
 
     /// Finds the next free block, and moves past it.

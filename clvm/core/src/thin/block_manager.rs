@@ -99,6 +99,9 @@ pub(crate) struct BlockManager {
     has_unwritten_bitmap: bool,
     /// Where the search for a free block starts. All earlier blocks are in use.
     cursor: u64,
+    pub vacated: crate::thin::vacated::Vacated,
+    /// While the metadata is being copied elsewhere: the blocks that commits have written.
+    pub rewritten: Option<block::RangeSet>,
 }
 
 impl BlockSource for BlockManager {
@@ -284,6 +287,9 @@ impl BlockManager {
         self.cursor = self.cursor.min(commit.released.first().copied().unwrap_or(u64::MAX));
         self.free += commit.released.len() as u64;
         self.committed_superblock = commit.superblock;
+        if let Some(rewritten) = &mut self.rewritten {
+            commit.written.iter().for_each(|at| rewritten.insert(*at));
+        }
         self.evict_cached();
     }
 
@@ -335,6 +341,10 @@ impl BlockSource for MetadataUpdate<'_> {
 }
 
 impl MetadataUpdate<'_> {
+    pub fn is_vacated(&self, data: u64) -> bool {
+        self.base.vacated.contains(data)
+    }
+
     /// Applies the step.
     pub fn finish(self) -> DataChanges {
         let MetadataUpdate {

@@ -51,7 +51,7 @@ pub struct DeviceDetails {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockMapping {
     pub data: u64,
-    /// Another volume may map the same data block.
+    /// Another volume may map the same data block, or that block is vacated.
     pub is_shared: bool,
 }
 
@@ -131,7 +131,7 @@ fn root(view: &impl BlockSource, volumes: u64, volume: u32) -> MetadataResult<u6
     }
 }
 
-/// Whether no other volume maps the data block that a volume has at `block`.
+/// Whether no other volume maps the data block that a volume has at `block`, and that block may be written.
 pub(crate) fn is_sole_owner(
     blocks: &BlockManager,
     volume: u32,
@@ -140,7 +140,8 @@ pub(crate) fn is_sole_owner(
 ) -> MetadataResult<bool> {
     let path = MAPPING_TREE.path(blocks, root(blocks, blocks.superblock.mappings, volume)?, block)?;
 
-    Ok(path.nodes.iter().all(|(node, _)| blocks.has_one_reference(*node))
+    Ok(!blocks.vacated.contains(data)
+        && path.nodes.iter().all(|(node, _)| blocks.has_one_reference(*node))
         && data_space_map::count(blocks, &blocks.superblock.data, data)? == 1)
 }
 
@@ -185,7 +186,10 @@ impl<'a> MappingView<'a> {
             return corruption_error(self.root, "a mapped data block is out of range");
         }
 
-        Ok(BlockMapping { data, is_shared: self.snapshotted_time > time })
+        Ok(BlockMapping {
+            data,
+            is_shared: self.snapshotted_time > time || self.blocks.vacated.contains(data),
+        })
     }
 
     /// Looks up a block's mapping.
@@ -295,7 +299,7 @@ impl MetadataUpdate<'_> {
         self.set_timestamp(volume, block, data, self.superblock.time)
     }
 
-    fn set_timestamp(&mut self, volume: u32, block: u64, data: u64, time: u32) -> MetadataResult<()> {
+    pub fn set_timestamp(&mut self, volume: u32, block: u64, data: u64, time: u32) -> MetadataResult<()> {
         let mapping = pack(data, time);
 
         self.with_root(volume, |update, root| MAPPING_TREE.insert(update, root, block, &mapping))
@@ -315,7 +319,8 @@ impl MetadataUpdate<'_> {
                 continue;
             };
 
-            if !is_shared {
+            // A vacated block counts as shared only until its evacuation is cancelled.
+            if !is_shared || self.is_vacated(data) {
                 self.set_timestamp(source, first_source + index, data, SHARED_TIME)?;
             }
 

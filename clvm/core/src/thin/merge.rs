@@ -45,8 +45,9 @@ impl Merge {
 /// Counts the bases of the next leaf. Returns false if all are counted.
 fn count_leaf(state: &mut PoolState) -> StepResult<bool> {
     let Some(from) = state.bases.next_to_count() else { return Ok(false) };
-    let (blocks, end) =
+    let (mut blocks, end) =
         state.read_step_result(partial::list(&state.blocks, &state.blocks.superblock, from))?;
+    blocks.retain(|(data, _)| !state.blocks.vacated.contains(*data));
 
     state.bases.count_blocks(&blocks, end);
     Ok(true)
@@ -67,7 +68,7 @@ fn claim_merges(state: &mut PoolState, bytes_max: u64) -> StepResult<Vec<Merge>>
         }
 
         let Some(base) = partial.base else { continue };
-        if !state.is_unused_base(base)? {
+        if state.blocks.vacated.contains(data) || !state.is_unused_base(base)? {
             continue;
         }
         if state.claims.has_write(data) {

@@ -45,6 +45,7 @@ mod channel;
 mod data_space_map;
 mod delta;
 mod discards;
+mod evacuation;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod inspection;
@@ -63,6 +64,7 @@ mod subblocks;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod vacated;
 mod volume;
 mod zeroed;
 

@@ -12,7 +12,7 @@
 //! Invariants:
 //! 1. A subblock becomes valid only after it has been written, and then stays valid. Nothing reads an invalid one.
 //! 2. A partial block holds one reference to its base, so the base is neither freed nor written.
-//! 3. A chain has at most [`CHAIN_BLOCKS_MAX`] blocks. A write that would exceed that copies the block.
+//! 3. A write that would make a chain longer than [`CHAIN_BLOCKS_MAX`] copies the block.
 //! 4. A base that only partial blocks refer to is merged into them (merge.rs), so deleting a snapshot frees its space.
 
 use std::ops::Range;
@@ -28,6 +28,8 @@ use crate::thin::subblocks::{SUBBLOCK_BYTES, Subblocks};
 
 /// Bounds the lookups of one read.
 pub(crate) const CHAIN_BLOCKS_MAX: usize = 32;
+/// An evacuation may put a forward before each block of a chain, so a read follows longer ones.
+const CHAIN_LOOKUPS_MAX: usize = 8 * CHAIN_BLOCKS_MAX;
 const NO_BASE: u64 = u64::MAX;
 
 /// What a partial data block holds.
@@ -118,7 +120,7 @@ pub(crate) fn resolve(
     let mut missing = Subblocks::touching(bytes.clone());
     let (mut data, mut partial) = (Some(data), Some(top));
 
-    for _ in 0..=CHAIN_BLOCKS_MAX {
+    for _ in 0..=CHAIN_LOOKUPS_MAX {
         let found = partial.map_or(missing, |partial| partial.valid & missing);
         let clipped = found.runs().map(|run| run.start.max(bytes.start)..run.end.min(bytes.end));
         pieces.extend(clipped.map(|bytes| Piece { bytes, data }));
@@ -154,7 +156,7 @@ pub(crate) fn can_be_base(
 
 /// Fails if a block that [`MetadataUpdate::release_data`] needs has not been read yet.
 pub(crate) fn check_loaded(update: &MetadataUpdate<'_>, mut data: u64) -> MetadataResult<()> {
-    for _ in 0..CHAIN_BLOCKS_MAX {
+    for _ in 0..CHAIN_LOOKUPS_MAX {
         if data_space_map::count(update, &update.superblock.data, data)? > 1 {
             break;
         }

@@ -66,6 +66,8 @@ impl Pool {
             pool.grow(io).map_err(open_error)?;
         }
 
+        pool.declare_removed(&log.io.removed_blocks(pool.chunk_bytes), io).map_err(open_error)?;
+
         let recovery = pool.scan_log(&log)?;
         let replay = match pool.replay(&recovery, log.io, io) {
             Err(PoolMessageError::ReadOnly(ReadOnlyCause::Full)) => {

@@ -107,7 +107,7 @@ fn exclusive(state: &PoolState, volume: u32, from: u64) -> MetadataResult<Option
         let (data, _) = unpack(path.leaf.value_u64(entry));
         let references = data_space_map::count(metadata, &metadata.superblock.data, data)?;
 
-        count.owned += u64::from(references == 1);
+        count.owned += u64::from(references == 1 && !metadata.vacated.contains(data));
         count.freeable += u64::from(references == 1 + state.bases.count(data));
     }
 
@@ -115,9 +115,12 @@ fn exclusive(state: &PoolState, volume: u32, from: u64) -> MetadataResult<Option
 }
 
 impl Pool {
-    /// Spreads new blocks over `zones`, which together must cover the data device. Each supplies `run` blocks in a row.
+    /// Spreads new blocks over `zones`, which together must cover the blocks that exist. Each supplies `run` blocks in a row.
     pub fn set_zones(&self, zones: Vec<Vec<Range<u64>>>, run: u64) {
-        self.write().allocator.set_zones(zones, run);
+        let state = &mut *self.write();
+
+        state.allocator.set_zones(zones, run);
+        state.allocator.avoid(&state.blocks.vacated);
     }
 
     /// The reservations, by volume.
@@ -211,7 +214,8 @@ impl Pool {
         except: &BTreeSet<u64>,
         io: &mut PoolIoFn<'_>,
     ) -> Result<Range<u64>, PoolMessageError> {
-        let total = self.status().data.1;
+        let total = self.read().blocks.superblock.data.blocks;
+        let vacated = Vec::from_iter(self.read().blocks.vacated.ranges());
         let longer = |one, other| std::cmp::max_by_key(one, other, |run: &Range<u64>| run.end - run.start);
         let mut longest = 0..0;
         let mut start = 0;
@@ -220,6 +224,9 @@ impl Pool {
         while next < total {
             let (mut used, end) = self.used_blocks(PoolDevice::Data, next..total, io)?;
             used.extend(runs(except.range(next..end).copied()));
+            used.extend(
+                vacated.iter().map(|run| run.start.max(next)..run.end.min(end)).filter(|run| !run.is_empty()),
+            );
             used.sort_unstable_by_key(|run| run.start);
 
             for run in used {

@@ -46,6 +46,11 @@ impl ZeroedBlocks {
         Some(at)
     }
 
+    /// Lets go of the zeroed blocks for which `is_unusable` holds.
+    pub fn release(&mut self, is_unusable: impl Fn(u64) -> bool) {
+        self.ready.retain(|at| !(is_unusable(*at) && self.held.remove(at)));
+    }
+
     /// Holds free blocks. [`Self::end_refill`] must follow for each of their ranges.
     pub fn begin_refill(&mut self, blocks: &RangeSet) {
         self.held.extend(blocks.iter().flatten());

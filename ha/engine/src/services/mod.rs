@@ -51,7 +51,8 @@ const FAILED_STOP_GRACE: Duration = Duration::from_secs(30);
 pub type EngineSource = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
 
 /// A function with which the built-in agents validate a change from one cluster.conf to another.
-pub type ConfChangeCheck = fn(&str, &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>>;
+pub type ConfChangeCheck =
+    Arc<dyn Fn(&str, &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> + Send + Sync>;
 
 /// Returns whether each of this node's fence methods stops its writes to the disks of a running resource. It may block.
 pub type DiskReachCheck = Arc<dyn Fn(&AgentCall) -> bool + Send + Sync>;

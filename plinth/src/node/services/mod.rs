@@ -88,10 +88,15 @@ impl Subsystem for Services {
                 .with_start_delay(disk_wait::pending_disk_check(context))
                 .with_outcome_review(resource_devices::review(context));
 
-            let check: ConfChangeCheck = |old, new| {
+            let weak = Arc::downgrade(context);
+            let check: ConfChangeCheck = Arc::new(move |old, new| {
+                let is_own_volume = |pool: &str, device: &str| {
+                    weak.upgrade().is_some_and(|context| pool_engine::is_own_volume(&*context, pool, device))
+                };
+
                 super::ha_target::check(old, new)?;
-                Ok(pool_engine::check_conf_change(old, new)?)
-            };
+                Ok(pool_engine::check_conf_change(old, new, &is_own_volume)?)
+            });
 
             let runner =
                 Runner::start(&context.root, cluster, agents, check, resource_devices::disk_reach(context))?;

@@ -52,6 +52,7 @@ pub fn endpoints() -> Vec<Endpoint> {
                 integrity(),
                 mirrors(),
                 monitoring(),
+                super::keys::endpoints(),
                 super::site::endpoints(),
                 super::shares::endpoints(),
             ]
@@ -93,6 +94,10 @@ fn maintenance() -> Vec<Endpoint> {
             call.change_pool("Replace a disk of", PoolProcedure::ReplaceDisk(disk))
         })
         .describe("Starts a job that replaces a disk. A replicated pool resyncs after the job, as list_pool_disks shows. Its result is the pool."),
+        Endpoint::privileged(Superuser, Post, "/pools/{pool}/remove-disk", "remove_pool_disk", |call, disk| {
+            call.change_pool("Remove a disk from", PoolProcedure::RemoveDisk(disk))
+        })
+        .describe("Starts a job that moves the data off a disk or a pair, and erases it. It needs a confirmation. Its result is the pool."),
         Endpoint::privileged(Superuser, Post, "/pools/{pool}/replace-node", "replace_pool_node", |call, node| {
             call.change_pool("Replace a node of", PoolProcedure::ReplaceNode(node))
         })

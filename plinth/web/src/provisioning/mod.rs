@@ -10,6 +10,7 @@ mod health;
 pub(crate) mod helper;
 mod integers;
 mod jobs;
+mod keys;
 mod openapi;
 mod preconditions;
 mod protection;

@@ -30,6 +30,18 @@ pub fn check_new_volumes(destination: &mut dyn Endpoint, volumes: Vec<String>) -
     }
 }
 
+/// Tells a pool that the other one is encrypted, and returns whether it is too.
+pub fn confirm_encryption(pool: &mut dyn Endpoint) -> PoolResult<bool> {
+    match pool.call(TransferRequest::ConfirmEncryption) {
+        Ok(TransferReply::Encrypted(is_encrypted)) => Ok(is_encrypted),
+        Ok(_) => Err(unexpected_reply()),
+        Err(error) if error.kind == ErrorKind::Unavailable => Err(error
+            .kind
+            .error(format!("{error}; for an encrypted pool, the other site needs release 0.5 or later"))),
+        Err(error) => Err(error),
+    }
+}
+
 /// Transfers one copy, and reports its position and size to `progress`. Returns false if it was an interrupted one, which may lack recent writes.
 pub fn replicate(
     from: &mut dyn Endpoint,

@@ -19,7 +19,7 @@ mod salvage;
 mod tests;
 mod verification;
 
-pub use driver::{check_new_volumes, replicate, status};
+pub use driver::{check_new_volumes, confirm_encryption, replicate, status};
 pub use endpoint::{Endpoint, LocalEndpoint, unexpected_reply};
 pub use file::{MAGIC as STREAM_MAGIC, StreamReader, StreamWriter};
 pub(crate) use file::{frame, read_frame};

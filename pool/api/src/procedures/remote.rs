@@ -42,6 +42,7 @@ impl PoolClient {
             PoolProcedure::Grow => ("grow", json!({})),
             PoolProcedure::Move(body) => ("move", json!(body)),
             PoolProcedure::ReplaceDisk(body) => ("replace-disk", json!(body)),
+            PoolProcedure::RemoveDisk(body) => ("remove-disk", json!(body)),
             PoolProcedure::ReplaceNode(body) => ("replace-node", json!(body)),
             PoolProcedure::Upgrade => ("upgrade", json!({})),
             PoolProcedure::AddAddress(body) => ("add-address", json!(body)),

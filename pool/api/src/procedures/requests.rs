@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use pool_catalog::api::patterns;
+use pool_catalog::api::{KeySource, patterns};
 use pool_catalog::mirrors::{MirrorUrl, OutgoingSettings, key_bytes};
 use pool_catalog::names::NAME_PATTERN;
 use pool_catalog::{ErrorKind, INTERVAL_SECONDS_MAX, PoolResult, Secret, names};
@@ -36,6 +36,9 @@ pub struct NewPool {
     pub format: Option<u32>,
     /// Makes it highly available.
     pub failover: Option<Failover>,
+    /// Encrypts it. Ask for its recovery key once the job has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<KeySource>,
 }
 
 /// Where a pool fails over to. It needs either `peer` and `peer_disks`, or `shared`.
@@ -145,6 +148,17 @@ pub struct ReplacementDisk {
     /// Destroy existing data on the new disk.
     #[serde(default)]
     pub overwrite: bool,
+}
+
+/// A disk to take out of its pool.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OldDisk {
+    /// Its `device` in the pool's list of disks. For a pair, that may also be the disk of the node that receives the request.
+    pub disk: String,
+    /// Keep the disk instead, and stop moving its data.
+    #[serde(default)]
+    pub cancel: bool,
 }
 
 /// A peer that was reinstalled with the same name and address.
@@ -408,8 +422,9 @@ impl PoolTask {
 impl PoolProcedure {
     fn check(&self) -> PoolResult {
         match self {
-            PoolProcedure::Create(NewPool { disks, iqn, format, failover, .. }) => {
+            PoolProcedure::Create(NewPool { disks, iqn, format, failover, encryption, .. }) => {
                 check_disk_count(disks)?;
+                encryption.as_ref().map_or(Ok(()), KeySource::check)?;
                 iqn.as_deref().map_or(Ok(()), names::check_target)?;
                 require(
                     format.is_none_or(|format| (INITIAL_FORMAT..=LATEST_FORMAT).contains(&format)),

@@ -1,6 +1,7 @@
 //! The requests and replies that the commands, the REST API and the nodes exchange as JSON.
 
 mod audit;
+mod encryption;
 mod objects;
 pub mod patterns;
 mod protection;
@@ -8,6 +9,7 @@ mod requests;
 pub mod typed;
 mod views;
 
+pub use encryption::*;
 pub use objects::*;
 pub use protection::*;
 pub use requests::*;

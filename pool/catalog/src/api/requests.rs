@@ -9,6 +9,7 @@ use checksums::integrity;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::encryption::KeyChange;
 use super::objects::{Precondition, SnapshotName};
 use super::patterns;
 use super::protection::{CloneRefresh, Follower, GroupEdit, SnapshotLock, Undeletion};
@@ -72,6 +73,8 @@ pub enum Command {
     Upgrade(bool),
     /// Changes the pool's disks. The outcome counts as a change once the step is complete.
     Disks(DiskChange),
+    /// Changes the keys of an encrypted pool.
+    Key(KeyChange),
     /// Performs a command only if all preconditions hold. Nothing can change between their check and the command.
     If(Vec<Precondition>, Box<Command>),
 }
@@ -86,6 +89,14 @@ pub enum DiskChange {
     Copy(usize, String),
     /// Stops using the disk that was copied, and erases it.
     Switch(usize),
+    /// Fails unless the disk with this device can be removed.
+    CheckRemoval(String),
+    /// Starts to move the data off it. The pool continues by itself, also after a failover.
+    Remove(String),
+    /// Keeps the disk whose data is being moved, or whose removal has failed.
+    CancelRemoval,
+    /// Ends a removal whose disk the nodes' configuration no longer lists.
+    ForgetRemoved,
 }
 
 /// A search for the users of damaged blocks.
@@ -147,6 +158,7 @@ impl Command {
             | Command::Grow
             | Command::Upgrade(_)
             | Command::Disks(_)
+            | Command::Key(_)
             | Command::Disconnect(_) => Role::Admin,
             Command::If(_, command) => command.required_role(),
             Command::Query(_) | Command::Activity | Command::CheckUnreserved | Command::UpdateAccess => {

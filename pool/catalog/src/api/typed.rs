@@ -83,6 +83,7 @@ requests! {
     Command::Grow => Outcome;
     Command::Upgrade(is_dry_run: bool) => Outcome;
     Command::Disks(change: super::requests::DiskChange) => Outcome;
+    Command::Key(change: super::encryption::KeyChange) => super::encryption::EncryptionView;
     Command::Disconnect(host: String) => Outcome;
     Command::UpdateAccess => ();
     Command::Activity => PoolActivity;

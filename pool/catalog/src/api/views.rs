@@ -6,7 +6,7 @@ use base::SharedSort;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{ImportView, LunRelease, PAGE_ITEMS_MAX, PageRequest, Revision};
+use super::{EncryptionView, ImportView, LunRelease, PAGE_ITEMS_MAX, PageRequest, Revision};
 use crate::mirrors::MirrorRole;
 use crate::{Limits, PoolError, PoolResult, Retention, Role, Secret};
 
@@ -123,6 +123,12 @@ pub struct PoolView {
     /// Its disks, if it is online.
     #[serde(default)]
     pub disks: Vec<DiskView>,
+    /// Its keys, if it is online and encrypted.
+    #[serde(default)]
+    pub encryption: Option<EncryptionView>,
+    /// The removal of a disk, while that is unfinished.
+    #[serde(default)]
+    pub disk_removal: Option<DiskRemovalView>,
     /// The node that serves it.
     pub node: Option<String>,
     /// The addresses that hosts connect to.
@@ -144,6 +150,12 @@ pub struct PoolDetails {
     /// See [`PoolView::disks`].
     #[serde(default)]
     pub disks: Vec<DiskView>,
+    /// See [`PoolView::encryption`].
+    #[serde(default)]
+    pub encryption: Option<EncryptionView>,
+    /// See [`PoolView::disk_removal`].
+    #[serde(default)]
+    pub disk_removal: Option<DiskRemovalView>,
     /// See [`PoolView::usage`].
     pub usage: PoolUsage,
     /// See [`PoolView::problems`].
@@ -167,6 +179,16 @@ pub struct PoolDetails {
 }
 
 impl PoolDetails {
+    /// Fails while a removal is unfinished, because that renumbers the disks.
+    pub fn check_no_removal(&self) -> crate::PoolResult {
+        self.disk_removal.as_ref().map_or(Ok(()), |removal| {
+            Err(crate::ErrorKind::InUse.error(format!(
+                "the removal of {} is unfinished; repeat `plinth pool remove-disk`, or add --cancel to it",
+                removal.device
+            )))
+        })
+    }
+
     /// Fails if a disk has fewer bytes than are needed.
     pub fn check_new_disk(path: &str, bytes: u64, needed_bytes: u64) -> crate::PoolResult {
         if bytes >= needed_bytes {
@@ -191,6 +213,21 @@ pub struct DiskView {
     pub states: Option<[String; 2]>,
     /// While it is being replaced on a single host: how much of it has been processed.
     pub copied_bytes: Option<u64>,
+}
+
+/// A disk that is being removed.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DiskRemovalView {
+    /// Its disk or replicated device.
+    pub device: String,
+    /// Its number, or null once the pool no longer uses it. Repeat the request then, so that the disk is released and erased.
+    pub index: Option<usize>,
+    /// How much of it has been processed, including its free space.
+    pub position: u64,
+    /// The size of what must be processed.
+    pub size_bytes: u64,
+    /// Why the removal has failed. The pool keeps using the disk then.
+    pub error: Option<String>,
 }
 
 /// A pool's capacity and contents.

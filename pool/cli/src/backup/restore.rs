@@ -9,8 +9,10 @@ use pool_api::mirror::{Endpoint, Pipeline, SalvageReader, StreamReader, unexpect
 use pool_catalog::api::typed;
 use pool_catalog::stream::{Batch, Completion, StreamHeader, TransferReply, TransferRequest, TransferScope};
 use pool_catalog::{ErrorKind, PoolResult};
+use pool_crypto::envelope::OnDamage;
 use tool::Progress;
 
+use super::encryption::decrypted;
 use super::{PoolVolume, StreamSummary, data_bytes};
 
 /// The options of a restore.
@@ -27,6 +29,8 @@ pub struct RestoreOptions<'a> {
     pub verify: bool,
     /// Leave out the damaged parts instead of failing.
     pub salvage: bool,
+    /// The recovery key of the pool that has encrypted the backup.
+    pub recovery_key_file: Option<&'a Path>,
 }
 
 /// Keeps a salvaged snapshot from passing for the intact one, which later backups build on.
@@ -175,6 +179,11 @@ impl PoolVolume {
             caller: self.caller.clone(),
         };
         let session = &mut *self.client.open_transfer(&self.path.pool, scope)?;
+
+        let recovery_key = options.recovery_key_file.map(crate::recovery_key::read).transpose()?;
+        let on_damage = if options.salvage { OnDamage::ReadZeroes } else { OnDamage::Fail };
+        let input = decrypted(input, on_damage, |id| self.find_key(session, id, recovery_key.as_ref()))
+            .context(name.clone())?;
 
         if options.salvage {
             let (mut reader, mut header) = SalvageReader::new(input).context(name.clone())?;

@@ -17,7 +17,7 @@ const IMAGES: [(&str, usize, &[u8]); 7] = [
 ];
 
 /// Files that people take for images, each with what to do instead.
-const OTHERS: [(usize, &[u8], &str); 7] = [
+const OTHERS: [(usize, &[u8], &str); 8] = [
     (0, b"\x1f\x8b\x08", "is compressed with gzip; decompress it first"),
     (0, b"\xfd7zXZ\0", "is compressed with xz; decompress it first"),
     (0, b"\x28\xb5\x2f\xfd", "is compressed with zstd; decompress it first"),
@@ -25,6 +25,7 @@ const OTHERS: [(usize, &[u8], &str); 7] = [
     (0, b"PK\x03\x04", "is a ZIP archive; extract the disk first"),
     (257, b"ustar", "is a tar archive, such as an OVA; extract the disk first"),
     (0, &pool_api::mirror::STREAM_MAGIC, "is a backup; use `plinth restore`"),
+    (0, &pool_crypto::envelope::MAGIC, "is an encrypted backup; use `plinth restore`"),
 ];
 
 const GPT_SIGNATURE: &[u8] = b"EFI PART";

@@ -7,9 +7,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use base::shell_command;
-use pool_api::operations::PoolKind;
+use pool_api::operations::{FindKey, PoolKind};
 use pool_catalog::api::Damage;
-use pool_catalog::{PoolResult, names};
+use pool_catalog::{ErrorKind, PoolResult, names};
+use pool_crypto::{DataKey, Key, KeySlots};
 use pool_store::{CheckReport, Salvage};
 use serde::Serialize;
 use tool::{Progress, size};
@@ -32,6 +33,9 @@ pub struct CheckArguments {
     /// Save only this VOLUME or VOLUME@SNAPSHOT; can be repeated
     #[arg(long, value_name = "NAME", requires = "salvage")]
     volume: Vec<String>,
+    /// For an encrypted pool whose key this host lacks: the file with its recovery key
+    #[arg(long, value_name = "FILE")]
+    recovery_key_file: Option<PathBuf>,
 }
 
 /// Writes the images.
@@ -168,9 +172,28 @@ impl PoolCommands<'_, '_, '_> {
         result
     }
 
-    fn check_disks(&mut self, CheckArguments { name, disk, salvage, volume }: CheckArguments) -> Result<()> {
+    fn unlock(&self, name: &str, slots: &KeySlots, recovery_key: Option<&Key>) -> PoolResult<DataKey> {
+        let own = || {
+            let found = self.session.client.call::<FindKey>(&(name.to_owned(), slots.clone()));
+            found.ok()?.ok()?.0.parse::<Key>().ok()
+        };
+
+        match recovery_key {
+            Some(key) => slots.open(key).ok_or("this is not its current recovery key"),
+            None => own()
+                .and_then(|key| slots.open(&key))
+                .ok_or("no daemon on this host has its key; add --recovery-key-file"),
+        }
+        .map_err(|cause| ErrorKind::Refused.error(format!("pool {name} is encrypted, and {cause}")))
+    }
+
+    fn check_disks(&mut self, arguments: CheckArguments) -> Result<()> {
+        let CheckArguments { name, disk, salvage, volume, recovery_key_file } = arguments;
+        let key = recovery_key_file.as_deref().map(crate::recovery_key::read).transpose()?;
+
         let paths = if disk.is_empty() { self.disks_to_check(&name)? } else { disk };
-        let (pool, unverified) = pool_engine::open_offline(&paths)?;
+        let (pool, unverified) =
+            pool_engine::open_offline(&paths, &|slots| self.unlock(&name, slots, key.as_ref()))?;
         ensure!(pool.name == name, "{} holds pool {}", paths[0], pool.name);
 
         for path in &unverified {

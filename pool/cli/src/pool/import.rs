@@ -142,6 +142,7 @@ impl PoolCommands<'_, '_, '_> {
             shared: true,
             adopt: Some(uuid),
             force,
+            encryption: Default::default(),
             replication: Box::new(Replication { address, ..Replication::default() }),
         })
     }

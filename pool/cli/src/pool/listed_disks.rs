@@ -82,6 +82,7 @@ impl PoolCommands<'_, '_, '_> {
             }
             PoolProcedure::Grow
             | PoolProcedure::Move(_)
+            | PoolProcedure::RemoveDisk(_)
             | PoolProcedure::Upgrade
             | PoolProcedure::AddAddress(_)
             | PoolProcedure::RemoveAddress(_)

@@ -14,6 +14,7 @@ use pool_setup::{DiskReplacement, PoolSetup, Replication};
 use tool::WaitOptions;
 
 use super::PoolCommands;
+use super::key::EncryptionOptions;
 use crate::operands::pool_name;
 use crate::session::joined;
 
@@ -33,11 +34,13 @@ pub enum Procedure {
         #[arg(long, group = "failover", requires = "address", conflicts_with_all = ["witness", "quorum_disk", "peer_disk", "token"])]
         shared: bool,
         /// With --shared: serve the pool with this UUID, which the disk already holds
-        #[arg(long, value_name = "UUID", requires = "shared", conflicts_with_all = ["overwrite", "peer"])]
+        #[arg(long, value_name = "UUID", requires = "shared", conflicts_with_all = ["overwrite", "peer", "encrypt"])]
         adopt: Option<String>,
         /// With --shared: take the disk from a cluster that has not released it, because that cluster is gone or the disk is a copy
         #[arg(long, requires = "shared")]
         force: bool,
+        #[command(flatten)]
+        encryption: EncryptionOptions,
         #[command(flatten)]
         replication: Box<Replication>,
     },
@@ -90,6 +93,17 @@ pub enum Procedure {
         /// Destroy existing data on the new disk
         #[arg(long)]
         overwrite: bool,
+    },
+    /// Move the data off a disk or a pair while the pool is in use, and erase it
+    RemoveDisk {
+        #[command(flatten)]
+        pool: Pool,
+        /// The disk; for a pair, this node's
+        #[arg(long, value_name = "DEV")]
+        disk: String,
+        /// Keep the disk, whose removal is running or has failed
+        #[arg(long)]
+        cancel: bool,
     },
     /// Set up this node's peer again, after it was reinstalled with the same name and address
     ReplaceNode {
@@ -198,16 +212,23 @@ impl Procedure {
         names::check_pool(&pool.name)?;
 
         Ok(match procedure {
-            PoolProcedure::Create(api::NewPool { name: _, disks, overwrite, iqn, format: _, failover }) => {
-                Procedure::Create {
-                    new: NewPool { pool, disk: disks, iqn },
-                    overwrite,
-                    shared: failover.as_ref().is_some_and(|failover| failover.shared),
-                    adopt: None,
-                    force: false,
-                    replication: replication(failover)?,
-                }
-            }
+            PoolProcedure::Create(api::NewPool {
+                name: _,
+                disks,
+                overwrite,
+                iqn,
+                format: _,
+                failover,
+                encryption,
+            }) => Procedure::Create {
+                new: NewPool { pool, disk: disks, iqn },
+                overwrite,
+                shared: failover.as_ref().is_some_and(|failover| failover.shared),
+                adopt: None,
+                force: false,
+                encryption: EncryptionOptions::of(encryption),
+                replication: replication(failover)?,
+            },
             PoolProcedure::AddPeer(api::NewPeer { failover, overwrite }) => {
                 Procedure::AddPeer { pool, overwrite, replication: replication(Some(failover))? }
             }
@@ -224,6 +245,9 @@ impl Procedure {
                     node,
                     overwrite,
                 }
+            }
+            PoolProcedure::RemoveDisk(api::OldDisk { disk, cancel }) => {
+                Procedure::RemoveDisk { pool, disk, cancel }
             }
             PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks, overwrite }) => {
                 Procedure::ReplaceNode { pool, node, disk: disks, overwrite }
@@ -256,6 +280,7 @@ impl Procedure {
             | Procedure::Upgrade(pool)
             | Procedure::Import(NewPool { pool, .. }, _)
             | Procedure::Move { pool, .. }
+            | Procedure::RemoveDisk { pool, .. }
             | Procedure::Address(AddressChange::Add { pool, .. } | AddressChange::Remove { pool, .. }) => {
                 (pool, false)
             }
@@ -271,6 +296,7 @@ impl PoolCommands<'_, '_, '_> {
             name: name.clone(),
             format: None,
             further_disks: 0,
+            encryption: None,
             overwrite: false,
             client: self.session.client.clone(),
             runner: Runner { observer, ..Runner::new(self.hosts(), *run) },
@@ -281,9 +307,14 @@ impl PoolCommands<'_, '_, '_> {
         let (pool, overwrite) = procedure.subject();
         let is_new = matches!(procedure, Procedure::Create { adopt: None, .. });
         let format = self.session.t.variable(TEST_FORMAT_1).filter(|_| is_new).map(|_| 1);
-        let mut setup = PoolSetup { format, overwrite, ..self.setup(pool) };
+        let encryption = match &procedure {
+            Procedure::Create { encryption, .. } => encryption.source(),
+            _ => None,
+        };
+        encryption.as_ref().map_or(Ok(()), pool_catalog::api::KeySource::check)?;
+        let mut setup = PoolSetup { format, overwrite, encryption, ..self.setup(pool) };
 
-        for question in &self.questions(&pool.name, &procedure)? {
+        for question in &self.questions(&setup, &procedure)? {
             if !pool.run.dry_run {
                 self.session.confirm(question)?;
             } else if let Some(recorder) = &self.session.recorder {
@@ -309,6 +340,9 @@ impl PoolCommands<'_, '_, '_> {
 
                 // Wait for a pool that is moving.
                 self.session.client.send(&name, typed::Pool)?;
+                if is_new {
+                    return self.show_new_pool(self.session.client.pool(&name)?);
+                }
                 self.show(&name, WaitOptions::default())
             }
         }
@@ -322,8 +356,8 @@ impl PoolCommands<'_, '_, '_> {
     }
 
     /// What the operator must confirm.
-    fn questions(&self, name: &str, procedure: &Procedure) -> Result<Vec<String>> {
-        let client = &self.session.client;
+    fn questions(&self, setup: &PoolSetup, procedure: &Procedure) -> Result<Vec<String>> {
+        let PoolSetup { name, client, .. } = setup;
 
         Ok(match procedure {
             Procedure::Import(NewPool { disk, .. }, _) => vec![format!(
@@ -333,6 +367,9 @@ impl PoolCommands<'_, '_, '_> {
             Procedure::Address(AddressChange::Remove { address, network, .. }) => {
                 let scope = if *network { ", and take its network out of the cluster" } else { "" };
                 vec![format!("Hosts that use only {} will lose their volumes. Remove it{scope}?", address.ip)]
+            }
+            Procedure::RemoveDisk { disk, cancel: false, .. } if setup.check_removal(&absolute(disk)?)? => {
+                vec![format!("Move the data off {disk}, take it out of pool {name}, and erase it?")]
             }
             Procedure::Delete(_) if client.definition(name)?.is_some() => {
                 client.send(name, typed::Check(Edit::Retire(true)))?;
@@ -399,6 +436,14 @@ impl PoolCommands<'_, '_, '_> {
                     setup,
                     DiskReplacement { node: node.as_deref(), old: old.as_deref(), path: &absolute(&disk)? },
                 )?;
+            }
+            Procedure::RemoveDisk { disk, cancel: true, .. } => setup.cancel_removal(&absolute(&disk)?)?,
+            Procedure::RemoveDisk { disk, .. } => {
+                let progress = self.session.progress("move the data to the other disks");
+                let result = setup.remove_disk(&absolute(&disk)?, &|done, total| progress.set(done, total));
+
+                progress.done();
+                result?;
             }
             Procedure::ReplaceNode { pool: Pool { name, .. }, node, disk, overwrite } => {
                 if overwrite {

@@ -39,6 +39,7 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
             shared,
             adopt: None,
             force: false,
+            encryption,
             replication,
         } => {
             let failover = failover(*replication, shared, &disk);
@@ -48,6 +49,7 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
                 overwrite,
                 iqn,
                 format: None,
+                encryption: encryption.source(),
                 failover,
             })
         }
@@ -66,6 +68,9 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
             let index =
                 index.map_err(|_| ErrorKind::Invalid.error("with --api, --old must be the disk's number"))?;
             PoolProcedure::ReplaceDisk(api::ReplacementDisk { disk, node, index, overwrite })
+        }
+        Procedure::RemoveDisk { disk, cancel, .. } => {
+            PoolProcedure::RemoveDisk(api::OldDisk { disk, cancel })
         }
         Procedure::ReplaceNode { node, disk, overwrite, .. } => {
             PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks: disk, overwrite })
@@ -133,6 +138,7 @@ impl PoolCommands<'_, '_, '_> {
             PoolProcedure::Delete => {
                 self.session.deleted(&serde_json::from_value(result)?, &format!("pool {name}"))
             }
+            PoolProcedure::Create(_) => self.show_new_pool(serde_json::from_value(result)?),
             _ => self.session.show(&serde_json::from_value(result)?, super::describe),
         }
     }

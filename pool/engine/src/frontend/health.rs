@@ -15,23 +15,35 @@ use target_engine::LunActivity;
 use super::{TargetFrontend, closed};
 use crate::host::PoolHost;
 
-/// A pool's replica, unless it has none or the replicator is not responding.
-fn replica(host: &dyn PoolHost, pool: &PoolDefinition) -> Option<ResourceStatus> {
+/// A pool's replica without the volume that it has `removed`, unless it has none or the replicator is not responding.
+pub(crate) fn replica(
+    host: &dyn PoolHost,
+    pool: &PoolDefinition,
+    removed: Option<&String>,
+) -> Option<ResourceStatus> {
     let resources = (pool.kind == PoolKind::Replicated).then(|| host.replicas().view())??;
+    let mut own = resources
+        .into_iter()
+        .find(|resource| resource.volumes.iter().any(|volume| volume.device == pool.device))?;
 
-    resources.into_iter().find(|resource| resource.volumes.iter().any(|volume| volume.device == pool.device))
+    own.volumes.retain(|volume| Some(&volume.device) != removed);
+    Some(own)
 }
 
 /// The states of both disks of each replicated pair.
-pub(crate) fn disk_states(host: &dyn PoolHost, pool: &PoolDefinition) -> Vec<[DiskState; 2]> {
-    let volumes = replica(host, pool).into_iter().flat_map(|resource| resource.volumes);
+pub(crate) fn disk_states(
+    host: &dyn PoolHost,
+    pool: &PoolDefinition,
+    removed: Option<&String>,
+) -> Vec<[DiskState; 2]> {
+    let volumes = replica(host, pool, removed).into_iter().flat_map(|resource| resource.volumes);
 
     volumes.map(|volume| [volume.state.disk, volume.state.peer_disk]).collect()
 }
 
 impl TargetFrontend {
     fn replica(&self) -> Option<ResourceStatus> {
-        replica(&*self.host, &self.pool)
+        replica(&*self.host, &self.pool, self.removed_device.as_ref())
     }
 
     pub fn is_replicated(&self) -> bool {
@@ -39,7 +51,7 @@ impl TargetFrontend {
     }
 
     pub fn disk_states(&self) -> Vec<[DiskState; 2]> {
-        disk_states(&*self.host, &self.pool)
+        disk_states(&*self.host, &self.pool, self.removed_device.as_ref())
     }
 
     /// Whether the pool is replicated, and no disk of either node has a volatile cache.
@@ -48,9 +60,8 @@ impl TargetFrontend {
     }
 
     /// Describes a pair's loss of redundancy.
-    fn pair_problem(&self, volume: &VolumeStatus, is_only_pair: bool) -> Option<String> {
+    fn pair_problem(&self, number: usize, volume: &VolumeStatus, is_only_pair: bool) -> Option<String> {
         let name = &self.pool.name;
-        let number = volume.number;
         let no_disk = |node| {
             let (disk, options) = if is_only_pair {
                 ("the disk".to_owned(), shell_command!("--disk DEV"))
@@ -107,7 +118,10 @@ impl TargetFrontend {
                 .iter()
                 // A disk that the pool does not use yet needs no replacement.
                 .take(details.disks.len())
-                .filter_map(|volume| self.pair_problem(volume, resource.volumes.len() == 1)),
+                .enumerate()
+                .filter_map(|(number, volume)| {
+                    self.pair_problem(number, volume, resource.volumes.len() == 1)
+                }),
         );
         if problems.is_empty() && !resource.is_healthy() {
             details.problems.push(replicator_engine::daemon::status::problem(&resource));

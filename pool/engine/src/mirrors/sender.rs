@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::{Shutdown, TcpStream};
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::lock;
-use pool_api::mirror::{Verification, replicate};
+use pool_api::mirror::{Verification, confirm_encryption, replicate};
 use pool_catalog::api::{MirrorView, SyncMode, SyncRequest, TransferView};
 use pool_catalog::mirrors::{Mirror, MirrorRole, OutgoingSettings};
 use pool_catalog::stream::TransferScope;
@@ -98,7 +99,13 @@ fn transfer(
     }
 
     let bytes = Rc::clone(&link.stream.bytes);
+    let is_encrypted = worker.is_encrypted.load(Ordering::Relaxed);
     let mut local = PoolEndpoint::new(worker, TransferScope::Mirror(name, config.key).into());
+
+    // An encrypted pool sends only to another one.
+    if is_encrypted && confirm_encryption(&mut link)? {
+        confirm_encryption(&mut local)?;
+    }
 
     let progress = |position, size_bytes| {
         let network_bytes = before.network_bytes + bytes.get();

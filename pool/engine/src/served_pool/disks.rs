@@ -20,10 +20,14 @@ const GENERATION_INTERVAL: Duration = Duration::from_secs(60);
 const BUSY_GENERATION_INTERVAL: Duration = Duration::from_secs(2);
 
 impl ServedPool {
-    pub(super) fn change_disks(&mut self, change: &DiskChange) -> PoolResult<bool> {
+    pub(super) fn change_disks(&mut self, change: &DiskChange, caller: &str) -> PoolResult<bool> {
         match (change, self.worker.config().definition.kind) {
             (_, PoolKind::Shared) => Err(ErrorKind::Refused
                 .error("a shared pool has one disk; enlarge it, and run `plinth pool grow`")),
+            (DiskChange::CheckRemoval(device), _) => self.check_removal(device),
+            (DiskChange::Remove(device), _) => self.begin_removal(device, caller),
+            (DiskChange::CancelRemoval, _) => self.end_removal(false, caller),
+            (DiskChange::ForgetRemoved, _) => self.end_removal(true, caller),
             (DiskChange::Add(index), _) => self.add_disk(*index),
             (DiskChange::Copy(index, path), PoolKind::Local) => self.copy_disk(*index, path),
             (DiskChange::Switch(index), PoolKind::Local) => self.switch_disk(*index),
@@ -163,14 +167,18 @@ impl ServedPool {
         Ok(has_grown)
     }
 
+    /// Whether both copies of each replicated disk are up to date.
+    pub(super) fn is_in_sync(&self) -> bool {
+        self.target.disk_states().iter().all(|pair| *pair == [DiskState::UpToDate; 2])
+    }
+
     pub(super) fn upgrade(&mut self, is_dry_run: bool) -> PoolResult<bool> {
         if !self.pool.labels().is_empty() {
             return self.pool.upgrade(is_dry_run, &mut self.target);
         }
 
         // The client repeats the request, so it waits for a short resync.
-        let is_in_sync = self.target.disk_states().iter().all(|pair| *pair == [DiskState::UpToDate; 2]);
-        if !is_in_sync {
+        if !self.is_in_sync() {
             return Err(ErrorKind::Unavailable.error("a copy is not up to date; see `plinth pool show`"));
         }
 

@@ -3,6 +3,8 @@
 mod access;
 mod disks;
 mod kept_state;
+mod keys;
+mod removal;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -96,9 +98,11 @@ impl ServedPool {
         portals.truncate(crate::claims::PORTALS_MAX);
 
         let service = Service { target: config.definition.target.clone(), portals, node: node_name() };
-        let disk_states = target.disk_states();
         let pool = OpenPool::open(members.disk_set()?, service, &mut target)?;
+        target.removed_device = removal::removed_device(&pool);
+        let disk_states = target.disk_states();
         members.follow(&**host, pool.labels());
+        worker.is_encrypted.store(pool.key_slots().is_ok(), Ordering::Relaxed);
 
         let mut served = ServedPool {
             watch: PoolWatch::start(host, router, &config, pool.details().uuid)?,
@@ -141,6 +145,10 @@ impl ServedPool {
 
     pub fn allocation(&self, index: usize, from: u64) -> PoolResult<Allocation> {
         self.target.check_lease()?;
+        if index >= self.members.0.len() {
+            return Err(ErrorKind::NotFound.error("the disk was removed"));
+        }
+
         let (used, end) = self.pool.allocation(index, from, Allocation::RANGES_MAX)?;
 
         Ok(Allocation {
@@ -163,8 +171,10 @@ impl ServedPool {
     pub fn close(mut self, is_orderly: bool) {
         let host = Arc::clone(&self.target.host);
         let config = self.worker.config();
+        let removed_device = self.target.removed_device.clone();
         let is_in_sync = || {
-            let states = crate::frontend::health::disk_states(&*host, &config.definition);
+            let states =
+                crate::frontend::health::disk_states(&*host, &config.definition, removed_device.as_ref());
             !states.is_empty() && states.iter().all(|pair| *pair == [DiskState::UpToDate; 2])
         };
         let has_lease = is_orderly && self.target.check_lease().is_ok();
@@ -212,7 +222,7 @@ impl ServedPool {
 
     /// Does a step of copying a disk, or of freeing or counting space. Returns whether more remains.
     pub fn work_in_background(&mut self) -> PoolResult<bool> {
-        let is_copying = self.continue_replacement();
+        let is_copying = self.continue_replacement() | self.continue_removal()?;
 
         Ok(self.pool.work_in_background(self.target.now())? || is_copying)
     }
@@ -248,6 +258,7 @@ impl ServedPool {
 
     fn observe(&mut self) {
         if self.watch.take_turn() {
+            self.watch.observe_keys(self.pool.details().encryption);
             self.watch.observe_usage(self.target.now(), &self.pool.details().usage);
 
             // It fails only if the target has closed, which the next tick handles.
@@ -262,6 +273,9 @@ impl ServedPool {
         }
         details.problems.extend(self.target.pinned_hosts_problem());
         details.problems.extend(self.replacement_problem());
+        details
+            .problems
+            .extend(details.disk_removal.as_ref().and_then(|view| removal::problem(&self.name, view)));
         details.problems.extend(self.access.problems());
         details.problems.extend(self.members.io_problems());
         details.activity.clone_from(&self.activity);
@@ -308,7 +322,7 @@ impl ServedPool {
         }
 
         // A failed repair is reported last, so that it does not hold up the other work.
-        let repaired = self.handle_damage();
+        let repaired = self.handle_damage().and(self.finish_recovery());
         let kept = self.keep(target_engine::KeptState::Fences);
         let ticked = self.pool.tick(&mut self.target).and_then(|()| self.advance_generation());
 
@@ -421,7 +435,8 @@ impl ServedPool {
             Command::CheckUnreserved => self.target.check_unreserved().map(Reply::CheckUnreserved)?,
             Command::Upgrade(is_dry_run) => Reply::Upgrade(Outcome { changed: self.upgrade(*is_dry_run)? }),
             Command::Grow => Reply::Grow(Outcome { changed: self.grow()? }),
-            Command::Disks(change) => Reply::Disks(Outcome { changed: self.change_disks(change)? }),
+            Command::Disks(change) => Reply::Disks(Outcome { changed: self.change_disks(change, &caller)? }),
+            Command::Key(change) => Reply::Key(self.change_key(change, &caller)?),
             Command::Disconnect(host) => {
                 tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
                 self.pool.stop_waiting_for_space();

@@ -113,6 +113,12 @@ impl PoolWatch {
         is_due
     }
 
+    pub fn observe_keys(&self, encryption: Option<pool_catalog::api::EncryptionView>) {
+        if let Some(standby) = &self.standby {
+            standby.set_encryption(encryption);
+        }
+    }
+
     pub fn observe_usage(&mut self, now: u64, usage: &PoolUsage) {
         let free_bytes = usage.available_bytes();
 

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use base::lock;
 use pool_api::operations::PoolKind;
+use pool_catalog::api::EncryptionView;
 use runtime::task::Worker;
 use serde_json::Value;
 
 use super::grace::GraceTimer;
 use crate::host::{FenceService, PoolHost};
+use crate::keys::node_without_credential;
 use crate::router::Router;
 
 /// Precedes a node's name in a router's address. No pool has such a name, so earlier releases decline the request.
@@ -29,6 +31,8 @@ struct Findings {
     clients: BTreeSet<String>,
     absence: GraceTimer,
     fence: GraceTimer,
+    encryption: Option<EncryptionView>,
+    key: GraceTimer,
 }
 
 /// The checks wait for other nodes, so they have their own thread.
@@ -94,10 +98,18 @@ fn check(host: &dyn PoolHost, router: &Router, kind: PoolKind, findings: &Mutex<
         find_fence_gap(router, &service, &Vec::from_iter(fencing), &present)
     });
 
+    let encryption = lock(findings).encryption.clone();
+    let key = encryption.and_then(|EncryptionView { credential, key_id, .. }| {
+        let name = credential?;
+        let node = node_without_credential(host, router, &name, &key_id)?;
+        Some(format!("node {node} could not unlock it, because it lacks the credential {name}; give its daemon the same one"))
+    });
+
     let now = reactor::clock::now();
     let mut findings = lock(findings);
     findings.absence.update(now, ABSENCE_GRACE_PERIOD, absence);
     findings.fence.update(now, FENCE_GRACE_PERIOD, fence);
+    findings.key.update(now, Duration::ZERO, key);
     Some(())
 }
 
@@ -122,10 +134,18 @@ impl StandbyWatch {
         lock(&self.findings).clients = clusters;
     }
 
+    pub fn set_encryption(&self, encryption: Option<EncryptionView>) {
+        lock(&self.findings).encryption = encryption;
+    }
+
     pub fn problems(&self) -> Vec<String> {
         let findings = lock(&self.findings);
 
-        findings.absence.problem().into_iter().chain(findings.fence.problem()).cloned().collect()
+        [&findings.absence, &findings.fence, &findings.key]
+            .into_iter()
+            .filter_map(GraceTimer::problem)
+            .cloned()
+            .collect()
     }
 }
 

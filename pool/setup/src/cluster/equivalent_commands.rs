@@ -27,7 +27,7 @@ fn install_key(path: &str) -> String {
 fn replica_command(change: ReplicaChange) -> &'static str {
     match change {
         ReplicaChange::CreateMetadata => "drbdadm -- --force create-md",
-        ReplicaChange::Adjust => "drbdadm adjust",
+        ReplicaChange::Adjust | ReplicaChange::DropVolumes => "drbdadm adjust",
         ReplicaChange::Attach => "drbdadm attach",
         ReplicaChange::Detach => "drbdadm detach",
         ReplicaChange::SkipInitialSync => "drbdadm new-current-uuid --clear-bitmap",
@@ -39,10 +39,16 @@ fn replica_command(change: ReplicaChange) -> &'static str {
     }
 }
 
-fn pool_command(DiskRequest { pool, action, .. }: &DiskRequest) -> Result<String> {
+fn pool_command(DiskRequest { pool, action, encryption, .. }: &DiskRequest) -> Result<String> {
+    let options = match encryption.as_ref().map(|source| &source.credential) {
+        Some(Some(name)) => format!(" --encrypt --key-credential {name}"),
+        Some(None) => " --encrypt".to_owned(),
+        None => String::new(),
+    };
+
     Ok(run(&match action {
         DiskAction::Release => format!("plinth pool release {pool}"),
-        DiskAction::FormatReplica(device) => format!("plinth pool format {pool} {device}"),
+        DiskAction::FormatReplica(device) => format!("plinth pool format {pool} {device}{options}"),
         DiskAction::EraseReplica(disk) => format!("plinth pool erase {pool} {disk}"),
         other => bail!("{other:?} is not a setup step"),
     }))

@@ -269,7 +269,7 @@ pub fn gather_facts(root: &Root, request: &FactsRequest) -> anyhow::Result<HostF
         let volume = all
             .into_iter()
             .find(|r| r.name == request.name)
-            .and_then(|r| r.volumes.into_iter().find(|volume| volume.number == request.volume));
+            .and_then(|r| r.volumes.into_iter().nth(request.volume.into()));
         facts.replica_bytes = volume.as_ref().map_or(0, |volume| volume.size_bytes);
         facts.is_diskless = volume.as_ref().is_some_and(|volume| volume.state.disk == DiskState::Diskless);
         facts.attached_disk =
@@ -314,9 +314,17 @@ fn gather_disk_facts(
     host: &HostFacts,
 ) -> anyhow::Result<DiskFacts> {
     let configured = replicator_engine::local::backing_disks(root)?;
-    let (own, others): (Vec<_>, Vec<_>) = configured
+    let volumes =
+        std::collections::BTreeSet::from_iter(configured.iter().filter_map(|disk| match &disk.user {
+            disks::DiskUser::Replica(name, number) if *name == request.name => Some(*number),
+            _ => None,
+        }));
+    let user = volumes
         .iter()
-        .partition(|disk| disk.user == disks::DiskUser::Replica(request.name.clone(), request.volume));
+        .nth(request.volume.into())
+        .map(|number| disks::DiskUser::Replica(request.name.clone(), *number));
+    let (own, others): (Vec<_>, Vec<_>) =
+        configured.iter().partition(|disk| Some(&disk.user) == user.as_ref());
     let own_name = host.attached_disk.clone().or_else(|| own.first()?.resolve(root).ok());
 
     let follows_resource = !request.is_replacement && own.iter().any(|disk| disk.path == path);
@@ -329,7 +337,8 @@ fn gather_disk_facts(
         if let disks::DiskUser::Replica(name, volume) = &other.user
             && *name == request.name
         {
-            return Ok(DiskFacts { usage: Some(DiskUsage::OtherVolume(*volume)), ..DiskFacts::default() });
+            let position = volumes.range(..volume).count() as u16;
+            return Ok(DiskFacts { usage: Some(DiskUsage::OtherVolume(position)), ..DiskFacts::default() });
         }
     }
 

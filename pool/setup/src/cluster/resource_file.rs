@@ -53,22 +53,24 @@ fn generate(name: &str, minor: u16, hosts: [(IpAddr, &str); 2], is_first: bool) 
 pub struct ReplicaSide {
     /// Its address.
     pub address: SocketAddr,
-    /// Its disks, by volume.
+    /// Its disks, in the order of their volumes.
     pub disks: Vec<String>,
     minors: Vec<u32>,
+    /// The volumes' numbers, which have gaps where disks were removed.
+    numbers: Vec<u16>,
 }
 
 impl ReplicaSide {
     fn of(host: &HostSection) -> Option<ReplicaSide> {
         let address = SocketAddr::new(host.address.ip.parse().ok()?, host.address.port);
-        let is_usual = (0..)
-            .zip(&host.volumes)
-            .all(|(number, volume)| volume.number == number && volume.meta_disk == MetaDisk::Internal);
+        let is_usual = host.volumes.is_sorted_by_key(|volume| volume.number)
+            && host.volumes.iter().all(|volume| volume.meta_disk == MetaDisk::Internal);
 
         (is_usual && !host.volumes.is_empty()).then(|| ReplicaSide {
             address,
             disks: host.volumes.iter().map(|volume| volume.disk.clone()).collect(),
             minors: host.volumes.iter().map(|volume| volume.device.minor).collect(),
+            numbers: host.volumes.iter().map(|volume| volume.number).collect(),
         })
     }
 }
@@ -87,7 +89,7 @@ fn free_minor(existing: &[ResourceSection], own: &[u32]) -> Result<u16> {
     (0..MINORS).find(is_free).context("no free DRBD minor number")
 }
 
-fn volume_section(number: usize, minor: u32, disk: &str) -> String {
+fn volume_section(number: u16, minor: u32, disk: &str) -> String {
     format!("\n        volume {number} {{ device minor {minor}; disk {disk}; meta-disk internal; }}")
 }
 
@@ -109,14 +111,14 @@ impl ResourceFile {
         let sides: Option<[ReplicaSide; 2]> = resource.and_then(|resource| {
             resource.hosts.iter().map(ReplicaSide::of).collect::<Option<Vec<_>>>()?.try_into().ok()
         });
-        let sides = sides.filter(|[first, second]| first.disks.len() == second.disks.len()).with_context(|| {
-            format!("{}: expected a resource {name} with two hosts, volumes that are numbered from 0, and internal metadata", path(name))
+        let sides = sides.filter(|[first, second]| first.numbers == second.numbers).with_context(|| {
+            format!("{}: expected a resource {name} with two hosts, the same volumes in ascending order, and internal metadata", path(name))
         })?;
 
         let replica = ReplicaId {
             name: name.to_owned(),
             minor: sides[0].minors[0],
-            volume: (sides[0].disks.len() > 1).then_some(0),
+            volume: (sides[0].numbers != [0]).then_some(sides[0].numbers[0]),
         };
         Ok(ResourceFile { replica, sides, text: text.to_owned() })
     }
@@ -138,13 +140,27 @@ impl ResourceFile {
         self.sides[0].disks.len()
     }
 
+    /// The volumes' numbers in the file. Everything else here refers to a volume by its position.
+    pub fn numbers(&self) -> impl Iterator<Item = u16> {
+        self.sides[0].numbers.iter().copied()
+    }
+
     /// One of the volumes.
-    pub fn volume(&self, number: usize) -> ReplicaId {
+    pub fn volume(&self, position: usize) -> ReplicaId {
         ReplicaId {
-            minor: self.sides[0].minors[number],
-            volume: self.replica.volume.map(|_| number as u16),
+            minor: self.sides[0].minors[position],
+            volume: self.replica.volume.map(|_| self.sides[0].numbers[position]),
             ..self.replica.clone()
         }
+    }
+
+    fn next_number(&self) -> u16 {
+        self.numbers().last().map_or(0, |last| last.saturating_add(1))
+    }
+
+    /// Whether the only volume has no section of its own.
+    fn has_implicit_volume(&self) -> bool {
+        self.replica.volume.is_none() && !self.text.contains("volume 0")
     }
 
     /// Adopts the first of these texts that describes `expected`, so the parser confirms that an edit has changed nothing else.
@@ -190,11 +206,11 @@ impl ResourceFile {
     fn with_volume(&self, text: &str, side: usize, minor: u32, disk: &str) -> Vec<String> {
         let count = self.volume_count();
         let ReplicaSide { disks, minors, .. } = &self.sides[side];
-        let added = volume_section(count, minor, disk);
+        let added = volume_section(self.next_number(), minor, disk);
 
         let edit = |(start, _): (usize, &str)| {
             let (before, after) = text.split_at(start);
-            if count > 1 {
+            if !self.has_implicit_volume() {
                 let end = start + after.find('}')? + 1;
                 return Some([&text[..end], &added, &text[end..]].concat());
             }
@@ -217,10 +233,11 @@ impl ResourceFile {
         for (side, disk) in expected.iter_mut().zip(disks) {
             side.disks.push(disk.to_owned());
             side.minors.push(minor);
+            side.numbers.push(self.next_number());
         }
 
         let mut text = self.text.clone();
-        if self.volume_count() == 1 {
+        if self.has_implicit_volume() {
             let is_implicit = |line: &&str| {
                 ["device ", "meta-disk "].iter().any(|keyword| line.trim_start().starts_with(keyword))
             };
@@ -230,6 +247,26 @@ impl ResourceFile {
         let halves = self.with_volume(&text, 0, minor, disks[0]);
         let texts = Vec::from_iter(halves.iter().flat_map(|text| self.with_volume(text, 1, minor, disks[1])));
         self.adopt(texts, &expected)
+    }
+
+    /// Removes a volume's sections. The others keep their numbers.
+    pub fn remove_volume(&mut self, position: usize) -> Result<()> {
+        let mut expected = self.sides.clone();
+        for side in &mut expected {
+            side.disks.remove(position);
+            side.minors.remove(position);
+            side.numbers.remove(position);
+        }
+
+        let start = format!("volume {} ", self.sides[0].numbers[position]);
+        let mut text = self.text.clone();
+        while let Some((before, after)) =
+            text.split_once(&start).and_then(|(before, rest)| Some((before, rest.split_once('}')?.1)))
+        {
+            text = [before.trim_end(), after].concat();
+        }
+
+        self.adopt([text], &expected)
     }
 
     /// The step that writes the file.

@@ -109,7 +109,7 @@ impl Step {
             Step::Replica(ReplicaId { name, .. }, change) => {
                 let action = match change {
                     ReplicaChange::CreateMetadata => "prepare the disk of",
-                    ReplicaChange::Adjust => "configure",
+                    ReplicaChange::Adjust | ReplicaChange::DropVolumes => "configure",
                     ReplicaChange::Attach => "attach the disk of",
                     ReplicaChange::Detach => "detach the disk of",
                     ReplicaChange::SkipInitialSync => "skip the initial sync of",

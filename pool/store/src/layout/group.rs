@@ -232,6 +232,9 @@ impl Layout {
             service: Service::default(),
             checksums,
             bytes: self.disk_bytes()[0],
+            encryption: None,
+            removals: 0,
+            data_bytes: 0,
             block_bytes: self.block_bytes()?,
             chunk_sectors: self.chunk_sectors()?,
             areas,
@@ -298,7 +301,7 @@ impl Layout {
             _ => Err(lvm_error(format!("{lv} is not linear"))),
         };
 
-        // The data has error segments where the metadata has borrowed its extents.
+        // The data has error segments where the metadata has borrowed its extents, and where a disk was removed.
         let is_borrowed = |segment: &MappedSegment| {
             lv == DATA_LV && self.labels.is_some() && matches!(segment.target, MappingTarget::Error)
         };
@@ -321,7 +324,8 @@ impl Layout {
 
         let merged = |ranges: &[Range<u64>]| crate::ranges::merged(ranges.iter().cloned());
         let matches_labels = merged(&labeled.metadata) == merged(&stored.metadata)
-            && subtract(labeled.data.clone(), labeled.metadata.clone()) == merged(&stored.data);
+            && subtract(labeled.data.clone(), labeled.gaps().chain(labeled.metadata.clone()))
+                == merged(&stored.data);
         if !matches_labels {
             return Err(lvm_error(format!("another program has changed {POOL_LV}")));
         }

@@ -12,13 +12,16 @@ use base::Entropy;
 use checksums::{LABEL_OFFSETS, Placement, SIGNATURE_BYTES};
 use clvm_formats::metadata::{SECTOR_BYTES, Uuid};
 use pool_catalog::{Change, ErrorKind, PoolError, PoolResult, SIZE_STEP_BYTES};
+use pool_crypto::{DataKey, KeySlots};
 
 pub(crate) use self::group::{Layout, has_lvm_metadata, scan_recording, write_pv};
 use crate::disk::{BLOCK_BYTES, DiskIo, io_error, patch, read_range};
 use crate::disk_set::DiskSet;
+use crate::encryption::Cipher;
 use crate::journal::Journal;
-use crate::label::{Areas, JOURNAL, Label};
+use crate::label::{Areas, ENCRYPTION, JOURNAL, Label};
 use crate::labels::Labels;
+pub use crate::labels::member_order;
 
 /// The minimum size of a pool's disk.
 pub const DISK_BYTES_MIN: u64 = 64 << 20;
@@ -238,6 +241,17 @@ pub struct NewPool<'a> {
     pub has_label: bool,
     /// How many disks it will have, which decides the size of its chunks.
     pub disk_count: u64,
+    /// With a key, it is encrypted.
+    pub key: Option<&'a NodeKey>,
+}
+
+/// The key with which the nodes unlock a new pool.
+#[derive(Clone, Debug)]
+pub struct NodeKey {
+    /// The key.
+    pub key: pool_crypto::Key,
+    /// The systemd credential that it comes from.
+    pub credential: Option<String>,
 }
 
 /// Creates an empty pool in the first `bytes` of a claimed disk. If it is interrupted, the claim remains.
@@ -248,6 +262,9 @@ pub fn format(
     now: u64,
     entropy: &mut dyn Entropy,
 ) -> PoolResult {
+    base::invariant::ensure(pool.has_label || pool.key.is_none(), "an encrypted pool has labels")?;
+    let cipher = Cipher::new(pool.key.map(|_| DataKey::generate(entropy)));
+
     let mut layout = Layout::plan(pool, Uuid::random(entropy), bytes, now, entropy)?;
     let placement = pool.has_label.then(|| new_placement(bytes, entropy));
     erase_earlier_pool(io, placement.as_ref())?;
@@ -258,6 +275,13 @@ pub fn format(
             areas: Areas::default(),
             ..layout.new_label(placement, Vec::new(), Vec::new())?
         });
+        if let Some((data_key, NodeKey { key, credential })) = cipher.key().zip(pool.key) {
+            labels.update(|label| {
+                label.features.insert(ENCRYPTION.to_owned());
+                label.encryption = Some(KeySlots::new(data_key, key, credential.clone()));
+            });
+        }
+
         labels.extend(0, bytes);
         labels.write(io)?;
         layout = Layout::of_labels(labels)?;
@@ -265,7 +289,7 @@ pub fn format(
     layout.write_new(io, now)?;
 
     let version_mark = pool.has_label.then(|| Change::ReservedDevices(Some(Vec::new())));
-    Journal::format(io, layout.journal_offset()?, version_mark.as_slice())?;
+    Journal::format(io, layout.journal_offset()?, cipher, version_mark.as_slice())?;
 
     let areas = layout.areas()?;
     for range in areas.metadata.iter().chain(&areas.metadata_copy) {

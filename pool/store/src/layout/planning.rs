@@ -21,7 +21,7 @@ use super::{
 use crate::disk::BLOCK_BYTES;
 use crate::disk_set::{disk_base, split};
 use crate::journal::JOURNAL_BYTES;
-use crate::label::JOURNAL;
+use crate::label::{GAP_BASE, JOURNAL};
 use crate::labels::{Labels, metadata_bytes};
 use crate::ranges::{cut, subtract, total_bytes};
 
@@ -131,7 +131,7 @@ pub(super) fn plan_growth(
     Ok(next)
 }
 
-/// The parts of `ranges` that are in `holes` become error segments, because LVM2 gives each extent to only one volume.
+/// The parts of `ranges` that are in `holes` or on no disk become error segments, because LVM2 gives each extent to only one volume.
 fn segments(ranges: &[Range<u64>], holes: &[Range<u64>]) -> PoolResult<Vec<Segment>> {
     let extents = |bytes: u64| u32::try_from(bytes / EXTENT_BYTES).map_err(lvm_error);
     let mut segments = Vec::new();
@@ -139,10 +139,10 @@ fn segments(ranges: &[Range<u64>], holes: &[Range<u64>]) -> PoolResult<Vec<Segme
 
     for range in ranges.iter().flat_map(|range| cut(range, holes)) {
         let (index, offset) = split(range.start);
-        let area = SegmentArea::Pv { pv: index as _, extent: extents(offset - JOURNAL.start)? };
-        let kind = if holes.iter().any(|hole| hole.contains(&range.start)) {
+        let kind = if range.start >= GAP_BASE || holes.iter().any(|hole| hole.contains(&range.start)) {
             SegmentKind::Other("error".to_owned())
         } else {
+            let area = SegmentArea::Pv { pv: index as _, extent: extents(offset - JOURNAL.start)? };
             SegmentKind::Striped(Striped { stripe_size: 0, stripes: vec![area] })
         };
 
@@ -167,6 +167,7 @@ pub(super) fn derive_group(labels: &Labels) -> PoolResult<VolumeGroup> {
         is_clustered: first.is_clustered,
         has_label: true,
         disk_count: 1,
+        key: None,
     };
     let mut group = plan_group(pool, member(0)?, first.bytes, 0, entropy)?;
 

@@ -79,7 +79,13 @@ impl OpenPool {
             )));
         }
 
-        self.replacer.check_idle().map(|()| labels)
+        self.check_disks_are_settled().map(|()| labels)
+    }
+
+    fn check_disks_are_settled(&self) -> PoolResult {
+        self.details().check_no_removal()?;
+
+        self.replacer.check_idle()
     }
 
     /// Formats the first `bytes` of a disk as the pool's next one. The disk stays claimed until [`OpenPool::add_member`].
@@ -135,7 +141,7 @@ impl OpenPool {
 
     /// Extends the pool over the first `bytes` of a disk. Returns whether it has grown.
     pub fn grow(&mut self, index: usize, bytes: u64, frontend: &mut dyn Frontend) -> PoolResult<bool> {
-        self.storage.check().and_then(|()| self.replacer.check_idle())?;
+        self.storage.check().and_then(|()| self.check_disks_are_settled())?;
 
         let has_grown = match self.storage.layout().labels.clone() {
             Some(mut labels) => {

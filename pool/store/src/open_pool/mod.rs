@@ -7,6 +7,7 @@
 
 mod handover;
 mod members;
+mod removal;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,6 +20,7 @@ use pool_catalog::directory::{FollowPlan, PoolCopy, Registration};
 use pool_catalog::mirrors::TransferEdit;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{Catalog, Grant, PoolError, PoolResult, Transaction, Volume};
+use pool_crypto::{Key, KeySlots};
 
 pub use self::members::NewMember;
 use crate::damage::{self, KnownDamage};
@@ -27,8 +29,10 @@ use crate::editor::Editor;
 use crate::fill_level::FillLevel;
 use crate::frontend::Frontend;
 use crate::label::{BORROWED_METADATA, Service};
+use crate::layout::NodeKey;
 use crate::metadata_growth::MetadataGrowth;
 use crate::queries::Views;
+use crate::removal::DiskRemover;
 use crate::replacement::DiskReplacer;
 use crate::storage::Storage;
 use crate::transfers::Transfers;
@@ -41,6 +45,7 @@ pub struct OpenPool {
     pub(crate) growth: MetadataGrowth,
     purger: TrashPurger,
     replacer: DiskReplacer,
+    remover: DiskRemover,
     transfers: Transfers,
     marks: WrittenMarks,
     damage: KnownDamage,
@@ -58,6 +63,7 @@ impl OpenPool {
             growth: MetadataGrowth::default(),
             purger: TrashPurger::default(),
             replacer: DiskReplacer::default(),
+            remover: DiskRemover::default(),
             transfers: Transfers::default(),
             marks: WrittenMarks::default(),
             damage: KnownDamage::default(),
@@ -72,6 +78,7 @@ impl OpenPool {
         // The target needs the reservations and fences before it serves any volume.
         pool.offer_handover(frontend)?;
         pool.storage.migrate_sector_sizes()?;
+        pool.remover.resume(&mut pool.storage)?;
         pool.purger.update_expectation(&pool.storage);
         pool.storage.export_all(frontend)?;
         Ok(pool)
@@ -243,6 +250,21 @@ impl OpenPool {
         self.storage.upgrade(is_dry_run, frontend)
     }
 
+    /// The wrapped keys. Fails unless the pool is encrypted.
+    pub fn key_slots(&self) -> PoolResult<&KeySlots> {
+        self.storage.keys().map(|(_, slots)| slots)
+    }
+
+    /// Replaces the key with which the nodes unlock the pool. They must have the new one already.
+    pub fn rewrap(&mut self, key: &NodeKey, caller: &str, now: u64) -> PoolResult {
+        self.storage.rewrap(key, caller, now)
+    }
+
+    /// Replaces the recovery key, and with it the key of new backups.
+    pub fn set_recovery_key(&mut self, key: &Key, caller: &str, now: u64) -> PoolResult {
+        self.storage.set_recovery_key(key, caller, now)
+    }
+
     /// Whether the metadata has borrowed data space already.
     pub fn has_grown_metadata(&self) -> bool {
         self.labels().iter().any(|label| label.features.contains(BORROWED_METADATA))
@@ -292,13 +314,14 @@ impl OpenPool {
         from: u64,
         ranges_max: usize,
     ) -> PoolResult<(Vec<Range<u64>>, u64)> {
-        self.storage.allocation(index, from, ranges_max)
+        self.storage.allocation(index, from, ranges_max, &Vec::from_iter(self.remover.written()))
     }
 
     fn views(&self) -> Views<'_> {
-        let OpenPool { storage, purger, replacer, transfers, schedule_errors, fill_levels, .. } = self;
+        let OpenPool { storage, purger, replacer, remover, transfers, schedule_errors, fill_levels, .. } =
+            self;
 
-        Views { storage, purger, replacer, transfers, schedule_errors, fill_levels }
+        Views { storage, purger, replacer, remover, transfers, schedule_errors, fill_levels }
     }
 
     /// The pool's usage and problems. Does no I/O.

@@ -92,6 +92,7 @@ impl Storage {
         index: usize,
         mut from: u64,
         ranges_max: usize,
+        also_used: &[Range<u64>],
     ) -> PoolResult<(Vec<Range<u64>>, u64)> {
         let base = disk_base(index);
         let mut all = Vec::new();
@@ -101,7 +102,12 @@ impl Storage {
                 break;
             }
 
-            let (used, end) = self.used_in_area(base + from)?;
+            let (mut used, end) = self.used_in_area(base + from)?;
+            used.extend(
+                also_used.iter().filter(|range| range.start < end && range.end > base + from).cloned(),
+            );
+            used.sort_unstable_by_key(|range| range.start);
+
             for range in used {
                 push(&mut all, (range.start - base).max(from)..range.end.min(end) - base);
             }

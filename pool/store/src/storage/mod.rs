@@ -4,6 +4,7 @@
 //! stops the pool.
 
 mod allocation;
+mod keys;
 pub(crate) mod partial_chunks;
 mod redundancy;
 mod sectors;
@@ -13,10 +14,11 @@ use std::rc::Rc;
 use base::invariant::{Checked, ensure};
 use clvm_core::map::MappedVolume;
 use clvm_core::thin::ReadOnlyCause;
-use pool_catalog::{Catalog, Change, ErrorKind, Extension, PoolError, PoolResult, Transaction};
+use pool_catalog::{AuditEntry, Catalog, Change, ErrorKind, Extension, PoolError, PoolResult, Transaction};
 
 use crate::disk::{DiskIo, drain, io_error};
 use crate::disk_set::{DiskSet, MemberDisk, disk_base};
+use crate::encryption::Cipher;
 use crate::exports::Exports;
 use crate::frontend::Frontend;
 use crate::journal::Journal;
@@ -48,7 +50,11 @@ impl Storage {
         let io = Rc::new(disks);
         let mut layout = Layout::find(&*io, io.count())?
             .ok_or_else(|| ErrorKind::Storage.error("the disk holds no pool"))?;
-        let (journal, catalog) = Journal::open(&*io, layout.journal_offset()?)?;
+
+        // Nothing has been written yet, so a missing key changes nothing.
+        let slots = layout.labels.as_ref().and_then(|labels| labels.first().encryption.as_ref());
+        let cipher = Cipher::new(slots.map(|slots| frontend.unlock(slots)).transpose()?);
+        let (journal, catalog) = Journal::open(&*io, layout.journal_offset()?, cipher.clone())?;
 
         // Formatting records an empty list only in a pool that has labels.
         let was_created_with_labels = catalog.reserved_devices.as_ref().is_some_and(Vec::is_empty);
@@ -67,7 +73,7 @@ impl Storage {
             layout::release_claim(&*io, disk_base(index))?;
         }
 
-        let thin = ThinDevices::open(Rc::clone(&io), &mut layout, &catalog, frontend)?;
+        let thin = ThinDevices::open(Rc::clone(&io), cipher, &mut layout, &catalog, frontend)?;
         thin.report_replay(layout.name(), &catalog);
 
         let mut space = SpaceCounts::default();
@@ -211,6 +217,21 @@ impl Storage {
         Ok(undo)
     }
 
+    /// Commits changes that no edit has planned, with an entry in the audit log.
+    pub fn commit_audited(
+        &mut self,
+        mut changes: Vec<Change>,
+        action: &str,
+        caller: &str,
+        time: u64,
+    ) -> PoolResult {
+        let sequence = self.sequence().saturating_add(1);
+        let entry = AuditEntry { sequence, time, caller: caller.to_owned(), action: action.to_owned() };
+        changes.push(Change::Audit(entry));
+
+        self.commit(&changes).map(drop)
+    }
+
     /// Makes the target match the whole catalog.
     pub fn export_all(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
         self.export(&Vec::from_iter(self.catalog.units().map(|(name, _)| name.clone())), frontend)
@@ -338,6 +359,65 @@ impl Storage {
         let result = self.layout.grow_unlabeled(&*self.io, bytes, frontend.now(), frontend.entropy());
 
         result.map_err(|error| self.fail(error))
+    }
+
+    /// The blocks of the first disk that the journal uses.
+    pub fn journal_ranges(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
+        self.journal.used_ranges()
+    }
+
+    /// Counts again which chunks the volumes with a reservation can overwrite.
+    pub fn recount_reservations(&mut self) {
+        self.space.recount_reservations(&self.catalog);
+    }
+
+    fn suspend_exports(&self) {
+        drain(&*self.io, self.exports.devices().map(|(_, device)| device), MappedVolume::suspend);
+    }
+
+    /// A pool that has failed keeps its volumes fenced.
+    fn resume_exports(&self) {
+        for (_, device) in self.exports.devices().filter(|_| self.failure.is_none()) {
+            device.resume();
+        }
+    }
+
+    /// Runs `work` while no volume has a request in flight.
+    pub fn paused<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.suspend_exports();
+        let result = work();
+
+        self.resume_exports();
+        result
+    }
+
+    /// Switches to labels without a disk, once `prepare` has copied what they need. The volumes are paused meanwhile.
+    pub fn remove_disk(
+        &mut self,
+        index: usize,
+        labels: Labels,
+        now: u64,
+        prepare: impl FnOnce(&Storage) -> PoolResult,
+    ) -> PoolResult {
+        let layout = Layout::of_labels(labels)?;
+        let areas = layout.areas()?;
+
+        self.suspend_exports();
+        let result = prepare(self).and_then(|()| {
+            let switched = self.io.remove(index).and_then(|()| {
+                self.commit_layout(layout, Labels::write_first)?;
+                self.write_labels(Labels::settle)?;
+                self.thin.pool.finish_evacuation();
+                self.thin.grow(areas)?;
+                self.thin.claim_borrowed_chunks(&self.thin.areas)
+            });
+            switched.map_err(|error| self.fail(error))
+        });
+        self.resume_exports();
+
+        result?;
+        self.recount_reservations();
+        self.commit_audited(Vec::new(), &format!("stop using disk {index}"), "plinthd", now)
     }
 
     /// Makes the volumes use another device for one of the disks.

@@ -181,7 +181,7 @@ impl Storage {
                 self.write_labels(Labels::write)?;
             } else if self.journal.used_ranges().any(|used| used.contains(&address)) {
                 // Opening the journal repairs its corrupt copy.
-                Journal::open(&*self.io, JOURNAL.start)?;
+                Journal::open(&*self.io, JOURNAL.start, self.thin.cipher.clone())?;
             } else if JOURNAL.contains(&offset) {
                 self.io.write(address, &[0; BLOCK_BYTES as usize]).map_err(io_error)?;
             } else if offset < JOURNAL.start {

@@ -25,7 +25,10 @@ fn check(node: &Node) -> (CheckReport, Salvaged) {
     let disks = node.disks().map(|disk| node.member(disk).io).collect();
     let mut salvaged = Salvaged::default();
 
-    (OfflinePool::open(disks).unwrap().check(&mut salvaged).unwrap(), salvaged)
+    (
+        OfflinePool::open(disks, &|slots| node.target.unlock(slots)).unwrap().check(&mut salvaged).unwrap(),
+        salvaged,
+    )
 }
 
 fn on_three_disks() -> (Node, OpenPool) {

@@ -2,6 +2,7 @@
 
 mod backups;
 mod disks;
+mod encryption;
 mod full;
 mod imports;
 mod mirrors;
@@ -25,6 +26,7 @@ use block::{
 };
 use pool_catalog::api::{AccessEdit, Edit, NewSnapshot, NewVolume, SnapshotName};
 use pool_catalog::{Catalog, ErrorKind, Handover, Host, PoolResult};
+use pool_crypto::{DataKey, Key, KeySlots};
 use world::disk::{CrashPolicy, InFlightPolicy, TearGranularity, Timing};
 use world::{FaultConfig, FaultDevice};
 
@@ -178,6 +180,8 @@ struct FakeTarget {
     /// The same for the initiator that may have devices.
     holders: RefCell<Vec<Option<&'static str>>>,
     handovers: Vec<Handover>,
+    /// With one, a new pool with labels is encrypted.
+    key: Option<Key>,
 }
 
 impl Frontend for FakeTarget {
@@ -189,6 +193,9 @@ impl Frontend for FakeTarget {
     }
     fn entropy(&mut self) -> &mut dyn Entropy {
         &mut self.random
+    }
+    fn unlock(&self, slots: &KeySlots) -> PoolResult<DataKey> {
+        self.key.as_ref().and_then(|key| slots.open(key)).ok_or_else(|| ErrorKind::Storage.error("locked"))
     }
     fn export(
         &mut self,
@@ -255,6 +262,7 @@ impl Node {
                 logins: RefCell::default(),
                 holders: RefCell::default(),
                 handovers: Vec::new(),
+                key: (seed % 5 == 4).then(|| Key::generate(&mut SeededRandom::new(0))),
             },
         }
     }
@@ -275,6 +283,8 @@ impl Node {
             DiskContents::Other => panic!("an interrupted format left the disk unrecognizable"),
             DiskContents::Empty | DiskContents::Claimed(_) => {
                 let uuid = layout::claim(&io, &mut self.target.random)?;
+                let key = self.target.key.clone().filter(|_| self.has_label);
+                let key = key.map(|key| layout::NodeKey { key, credential: None });
                 layout::format(
                     &io,
                     layout::NewPool {
@@ -284,6 +294,7 @@ impl Node {
                         is_clustered: false,
                         has_label: self.has_label,
                         disk_count: 1,
+                        key: key.as_ref(),
                     },
                     self.disk.geometry().size_bytes,
                     1,

@@ -23,6 +23,7 @@ pub(crate) use self::chunks::Chunk;
 use crate::copies::{Copies, is_bad};
 use crate::disk::{BLOCK_BYTES, DiskIo, drain, io_error, whole_table};
 use crate::disk_set::{DiskSet, split};
+use crate::encryption::{Area, Cipher};
 use crate::fairness::{FairVolume, Scheduler};
 use crate::frontend::Frontend;
 use crate::label::AreaRanges;
@@ -49,6 +50,7 @@ const DISCARD_BACKLOG_MAX: usize = 64 << 10;
 
 pub(crate) struct ThinDevices {
     io: Rc<DiskSet>,
+    pub cipher: Cipher,
     pub pool: Arc<Pool>,
     pub scheduler: Arc<Scheduler>,
     /// The metadata, the data and, in format 2, the write log.
@@ -127,7 +129,7 @@ fn perform(
     Ok(Buf::zeroed(0))
 }
 
-fn tables(disks: &DiskSet, areas: &AreaRanges) -> PoolResult<Vec<MappingTable>> {
+fn tables(LogAccess { disks, areas, cipher }: LogAccess<'_>) -> PoolResult<Vec<MappingTable>> {
     let mut metadata = disks.table(&areas.metadata)?;
     if !areas.metadata_copy.is_empty() {
         let copy = disks.table(&areas.metadata_copy)?;
@@ -137,9 +139,9 @@ fn tables(disks: &DiskSet, areas: &AreaRanges) -> PoolResult<Vec<MappingTable>> 
         ])))?;
     }
 
-    let mut tables = vec![metadata, disks.table(&areas.data)?];
+    let mut tables = vec![metadata, cipher.table(Area::Data, disks.table(&areas.data)?)?];
     if !areas.log.is_empty() {
-        tables.push(disks.table(&areas.log)?);
+        tables.push(cipher.table(Area::Log, disks.table(&areas.log)?)?);
     }
 
     Ok(tables)
@@ -147,13 +149,12 @@ fn tables(disks: &DiskSet, areas: &AreaRanges) -> PoolResult<Vec<MappingTable>> 
 
 /// Opens the thin pool on its mapped volumes, and replays its write log.
 fn open_thin_pool(
-    io: &DiskSet,
-    areas: &AreaRanges,
+    log_io: LogAccess<'_>,
     volumes: &[Arc<MappedVolume>],
     chunk_sectors: u32,
     frontend: &mut dyn Frontend,
 ) -> Result<(Arc<Pool>, Replay), PoolOpenError> {
-    let pool_io: &mut PoolIoFn<'_> = &mut |request| perform(io, areas, request);
+    let pool_io: &mut PoolIoFn<'_> = &mut |request| perform(log_io.disks, log_io.areas, request);
     let options = PoolOptions {
         chunk_sectors,
         // Writes that waited for space would time out at their hosts, and would block the deletions that free it.
@@ -166,7 +167,6 @@ fn open_thin_pool(
         return Pool::open(metadata, data, options, pool_io).map(|pool| (pool, Replay::default()));
     };
 
-    let log_io = LogAccess { disks: io, areas };
     let first_epoch = frontend.entropy().next_u64();
     let log = WriteLog { device: Arc::clone(device) as _, io: &log_io, first_epoch };
 
@@ -212,6 +212,7 @@ impl ThinDevices {
     /// Changes the layout if replay needs more metadata space.
     pub fn open(
         io: Rc<DiskSet>,
+        cipher: Cipher,
         layout: &mut Layout,
         catalog: &Catalog,
         frontend: &mut dyn Frontend,
@@ -222,8 +223,9 @@ impl ThinDevices {
 
         let (areas, volumes, (pool, replay)) = loop {
             let areas = layout.areas()?;
-            let volumes = Vec::from_iter(tables(&io, &areas)?.into_iter().map(MappedVolume::new));
-            let opened = open_thin_pool(&io, &areas, &volumes, chunk_sectors, frontend);
+            let access = LogAccess { disks: &io, areas: &areas, cipher: &cipher };
+            let volumes = Vec::from_iter(tables(access)?.into_iter().map(MappedVolume::new));
+            let opened = open_thin_pool(access, &volumes, chunk_sectors, frontend);
 
             // Release 0.4 logged writes whether or not replay would have space for them.
             if let Err(PoolOpenError::ReplayNeedsSpace { free }) = &opened
@@ -251,6 +253,7 @@ impl ThinDevices {
         let devices = ThinDevices {
             lost: pool.lost_writes(pool_io).map_err(thin_error)?,
             io,
+            cipher,
             pool,
             scheduler: Scheduler::new(frontend.clock()),
             volumes,
@@ -287,7 +290,7 @@ impl ThinDevices {
     pub fn start_log(&mut self, first_epoch: u64) -> PoolResult {
         ensure(self.volumes.len() == LOG_VOLUME, "a pool has one write log")?;
 
-        let log = MappedVolume::new(self.io.table(&self.areas.log)?);
+        let log = MappedVolume::new(self.cipher.table(Area::Log, self.io.table(&self.areas.log)?)?);
         self.volumes.push(Arc::clone(&log));
 
         let io = &mut |request: PoolIoRequest<'_>| perform(&*self.io, &self.areas, request);
@@ -314,8 +317,9 @@ impl ThinDevices {
 
         for range in &self.areas.data {
             let end = position + range.end - range.start;
-            let (disk, _) = split(range.start);
-            zones[disk].push(position / self.chunk_bytes..end / self.chunk_bytes);
+            if let Some(zone) = zones.get_mut(split(range.start).0) {
+                zone.push(position / self.chunk_bytes..end / self.chunk_bytes);
+            }
             position = end;
         }
 
@@ -409,8 +413,8 @@ impl ThinDevices {
         self.run(|pool, io| pool.merge_step(&self.data_io(), io))
     }
 
-    fn data_io(&self) -> LogAccess<'_> {
-        LogAccess { disks: &self.io, areas: &self.areas }
+    pub fn data_io(&self) -> LogAccess<'_> {
+        LogAccess { disks: &self.io, areas: &self.areas, cipher: &self.cipher }
     }
 
     /// Discards a bounded amount of freed space. Returns whether more remains.
@@ -463,6 +467,34 @@ impl ThinDevices {
         result
     }
 
+    /// Copies metadata blocks to the places that they have in other areas, and returns what it has written.
+    pub fn copy_metadata(&self, blocks: &[Range<u64>], to: &AreaRanges) -> PoolResult<Vec<Range<u64>>> {
+        let mut moved = Vec::new();
+        for at in blocks.iter().cloned().flatten().map(|block| block * BLOCK_BYTES) {
+            let place = |area: &[Range<u64>]| translate(area, at, BLOCK_BYTES).next();
+            let new = place(&to.metadata).zip(place(&to.metadata_copy));
+
+            moved.extend(
+                new.filter(|(first, _)| place(&self.areas.metadata).as_ref() != Some(first))
+                    .map(|new| (at, new)),
+            );
+        }
+
+        drain(&*self.io, [&self.volumes[0]], MappedVolume::suspend);
+        let read = |(at, _): &(u64, _)| {
+            perform(&*self.io, &self.areas, PoolIoRequest::Read(*at, BLOCK_BYTES as usize))
+        };
+        let contents = moved.iter().map(read).collect::<Result<Vec<_>, _>>();
+        self.volumes[0].resume();
+
+        let contents = contents.map_err(io_error)?;
+        let places = moved.into_iter().flat_map(|(_, (first, second))| [first, second]);
+        let places = Vec::from_iter(places);
+        let writes = places.iter().enumerate().map(|(index, place)| (place.start, &contents[index / 2][..]));
+
+        self.io.write_all(&Vec::from_iter(writes)).map_err(io_error).map(|()| places)
+    }
+
     /// Runs `work` while no volume has a request on the disks. It must not change the thin pool.
     pub fn suspended<T>(&self, work: impl FnOnce() -> T) -> T {
         drain(&*self.io, &self.volumes, MappedVolume::suspend);
@@ -476,7 +508,7 @@ impl ThinDevices {
 
     /// Makes the volumes use the current members of the disk set.
     pub fn reload_tables(&self) -> PoolResult {
-        let tables = tables(&self.io, &self.areas)?;
+        let tables = tables(self.data_io())?;
 
         self.suspended(|| {
             for (volume, table) in self.volumes.iter().zip(tables) {
@@ -486,7 +518,7 @@ impl ThinDevices {
         Ok(())
     }
 
-    /// Adopts areas that have been extended.
+    /// Adopts areas that have been extended or moved.
     pub fn grow(&mut self, areas: AreaRanges) -> PoolResult {
         // The volumes can allocate on an added disk as soon as the tables include it.
         self.pool.set_shares_flushes(self.io.count() == 1);

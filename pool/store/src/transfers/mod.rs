@@ -163,6 +163,19 @@ impl TransferStep<'_> {
                     .catalog()
                     .check_new_mirror_volumes(mirror.ok_or_else(out_of_order)?, &volumes)?;
             }
+            TransferRequest::ConfirmEncryption => {
+                session.has_encrypted_peer = true;
+                return Ok(TransferReply::Encrypted(self.storage.key_slots().is_some()));
+            }
+            TransferRequest::BackupKey(id) => {
+                if !matches!(session.scope, TransferScope::Backup { .. } | TransferScope::Restore { .. }) {
+                    return Err(out_of_order());
+                }
+
+                let key = self.storage.backup_key(id.as_deref());
+                session.has_encrypted_peer = key.is_some();
+                return Ok(TransferReply::Key(key));
+            }
             TransferRequest::Abort if session.sending.is_some() => self.drop_pending(session)?,
             TransferRequest::Abort => {
                 let (receiver, _, _) = self.reception(session)?;

@@ -90,12 +90,39 @@ impl TransferStep<'_> {
         Ok(())
     }
 
+    /// Keeps the data of an encrypted pool from being stored unencrypted elsewhere.
+    fn check_peer_is_encrypted(&self, session: &TransferSession, copies: &[String]) -> PoolResult {
+        if self.storage.key_slots().is_none() || session.has_encrypted_peer {
+            return Ok(());
+        }
+
+        let pool = self.storage.layout().name();
+        match (&session.scope, self.scoped_mirror(&session.scope)?) {
+            (TransferScope::Export { .. }, _) => Ok(()),
+            // A failback returns the changes to the pool from which the volumes came.
+            (_, Some(mirror))
+                if mirror.role != MirrorRole::Source
+                    && mirror.copies().any(|copy| copies.contains(&copy.name)) =>
+            {
+                Ok(())
+            }
+            (TransferScope::Backup { .. }, _) => Err(ErrorKind::Refused.error(format!(
+                "the backups of an encrypted pool need its recovery key; create one with `{}`",
+                base::shell_command!("plinth pool key new-recovery-key {}", pool)
+            ))),
+            _ => Err(ErrorKind::Refused.error(format!(
+                "pool {pool} is encrypted, but the receiving pool is not; create that one with --encrypt"
+            ))),
+        }
+    }
+
     pub(super) fn offer(
         &mut self,
         session: &mut TransferSession,
         copies: &[String],
         hands_over: bool,
     ) -> PoolResult<TransferReply> {
+        self.check_peer_is_encrypted(session, copies)?;
         self.confirm(&session.scope, copies)?;
 
         let (header, is_current, completion) = match &session.scope {

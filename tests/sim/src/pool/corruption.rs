@@ -130,6 +130,7 @@ impl CorruptionSim {
             is_clustered: false,
             has_label: true,
             disk_count: 1,
+            key: None,
         };
         layout::format(&io, new, DISK_BYTES_MIN, 1, &mut self.random)?;
 

@@ -157,6 +157,13 @@ pub(super) struct Target {
     pub has_old_node: bool,
 }
 
+/// The key of the pools that are encrypted.
+pub fn node_key() -> pool_store::layout::NodeKey {
+    let key = pool_crypto::Key::generate(&mut base::random::SeededRandom::new(0));
+
+    pool_store::layout::NodeKey { key, credential: None }
+}
+
 impl Frontend for Target {
     fn now(&self) -> u64 {
         1_800_000_000
@@ -168,6 +175,10 @@ impl Frontend for Target {
 
     fn entropy(&mut self) -> &mut dyn Entropy {
         &mut self.random
+    }
+
+    fn unlock(&self, slots: &pool_crypto::KeySlots) -> PoolResult<pool_crypto::DataKey> {
+        slots.open(&node_key().key).ok_or_else(|| pool_catalog::ErrorKind::Storage.error("the key is wrong"))
     }
 
     fn export(

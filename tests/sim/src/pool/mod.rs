@@ -112,13 +112,16 @@ impl PoolSim {
     fn create(&mut self) -> Result<OpenPool, PoolError> {
         let io = self.machine.raw(self.record[0]);
         let uuid = layout::claim(&io, &mut self.random)?;
+        let has_label = !self.random.one_in(3);
+        let key = (has_label && self.random.one_in(3)).then(machine::node_key);
         let new = NewPool {
             name: "tank",
             uuid: &uuid,
             block_bytes: BLOCK_BYTES as u32,
             is_clustered: false,
-            has_label: !self.random.one_in(3),
+            has_label,
             disk_count: 1,
+            key: key.as_ref(),
         };
         layout::format(&io, new, DISK_BYTES_MIN, 1, &mut self.random)?;
 

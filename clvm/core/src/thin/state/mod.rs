@@ -4,24 +4,26 @@ mod bases;
 pub(crate) mod metadata_reserve;
 pub(crate) mod partial_writes;
 pub(crate) mod sharing;
+mod status;
+mod vacating;
 
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use base::Mono;
-use base::invariant::{Checked, Violation, ensure};
+use base::invariant::{Checked, ensure};
 use block::{IoError, IoErrorKind, RangeSet};
 
 use self::bases::Bases;
 use self::metadata_reserve::Purpose;
 use self::partial_writes::Claims;
+pub use self::status::{PoolStatus, ReadOnlyCause};
 use crate::thin::allocator::Allocator;
 use crate::thin::block_bytes::BlockBytes;
 use crate::thin::block_manager::{BlockManager, DataChanges, MetadataError, MetadataResult, MetadataUpdate};
 use crate::thin::data_space_map;
 use crate::thin::discards::DiscardQueue;
-use crate::thin::layout::PoolCorruption;
 use crate::thin::log::{LogState, LostWrites, Mutation};
 use crate::thin::mapping::{BlockMapping, MappingView};
 use crate::thin::step::{StepResult, WaitReason};
@@ -31,60 +33,6 @@ use crate::thin::zeroed::ZeroedBlocks;
 const FREED_MAX: usize = 64 << 10;
 /// The maximum number of new mappings that are tracked individually. From there on, all of a changed volume's count as new.
 const UNCOMMITTED_MAX: usize = 64 << 10;
-
-/// Why a pool's metadata has become read-only. Mapped blocks can still be read. They can also be written, unless a snapshot shares
-/// them.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReadOnlyCause {
-    /// The metadata is full. Changes that need no more of it still succeed.
-    #[error("the pool metadata is full: extend the metadata volume")]
-    Full,
-    /// The `needs_check` flag is set, because corruption was found or suspected.
-    #[error("the pool metadata needs a check: run thin_check, and thin_repair if it finds errors")]
-    NeedsCheck,
-    /// The metadata is corrupt.
-    #[error("{0}")]
-    Corrupt(PoolCorruption),
-    /// A write or flush of the metadata or of the data failed.
-    #[error("the pool metadata could not be written: {0}")]
-    Io(IoError),
-    /// A newer program has enabled features that Plinth would break if it changed the metadata.
-    #[error("the pool metadata is read-only because it uses unsupported features ({0:#x})")]
-    Features(u32),
-    /// Plinth has a bug. Nothing more is committed, so the disk keeps the last consistent metadata.
-    #[error("the pool metadata is read-only until the pool is activated again, because of a {0}")]
-    BrokenInvariant(Violation),
-}
-
-impl ReadOnlyCause {
-    /// The error of a request that would change the metadata.
-    fn error_kind(&self) -> IoErrorKind {
-        match self {
-            ReadOnlyCause::Full => IoErrorKind::NoSpace,
-            // A target does not report these errors to initiators, because a retry on another node can succeed.
-            ReadOnlyCause::Io(IoError {
-                kind: kind @ (IoErrorKind::Fenced | IoErrorKind::Frozen), ..
-            }) => *kind,
-            _ => IoErrorKind::ReadOnly,
-        }
-    }
-}
-
-/// A pool's usage and status.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PoolStatus {
-    /// The transaction ID, from which the VG can tell which messages the pool has processed.
-    pub transaction_id: u64,
-    /// The used and total data blocks.
-    pub data: (u64, u64),
-    /// The used and total metadata blocks of 4 KiB. As in the kernel, the reserve for commits counts as used. So do the blocks
-    /// that reservations may need, so the first number can exceed the second.
-    pub metadata: (u64, u64),
-    /// Why the metadata is read-only, if it is.
-    pub read_only: Option<ReadOnlyCause>,
-    /// Writes are waiting for space, or failing for lack of it.
-    pub is_full: bool,
-}
 
 /// Whether a block with one reference is certain to have no other user.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -314,7 +262,7 @@ impl PoolState {
         let superblock = &self.blocks.superblock;
         PoolStatus {
             transaction_id: superblock.transaction_id,
-            data: (superblock.data.used, superblock.data.blocks),
+            data: self.blocks.vacated.deduct((superblock.data.used, superblock.data.blocks)),
             metadata: (self.blocks.used() + self.floor(Purpose::Ordinary), self.blocks.total()),
             read_only: self.read_only.clone(),
             is_full: self.no_space_timer.is_some(),
@@ -379,10 +327,11 @@ impl PoolState {
         }
     }
 
-    fn follow_step(&mut self, purpose: Purpose, DataChanges { freed, unshared, bases }: DataChanges) {
+    fn follow_step(&mut self, purpose: Purpose, DataChanges { freed, unshared, mut bases }: DataChanges) {
         self.sharing = self.sharing.max(Sharing::Changed);
         for block in freed {
             self.current.freed.insert(block);
+            self.blocks.vacated.forget(block);
             self.freed_total += 1;
         }
 
@@ -392,6 +341,7 @@ impl PoolState {
         }
 
         self.current.has_deletion |= purpose == Purpose::Deletion && self.blocks.is_changed();
+        bases.retain(|change| !self.blocks.vacated.contains(change.data));
         for change in &bases {
             self.bases.apply(*change);
         }
@@ -462,6 +412,9 @@ impl PoolState {
             if self.expects_free_space {
                 return Err(WaitReason::Wakeup);
             }
+            if self.cancel_evacuation() {
+                return Ok(None);
+            }
             if self.error_if_no_space {
                 self.no_space_timer = Some(NoSpaceTimer::Expired);
             }
@@ -498,8 +451,9 @@ impl PoolState {
 
     fn free_blocks(&self) -> u64 {
         let map = &self.blocks.superblock.data;
+        let (used, total) = self.blocks.vacated.deduct((map.used, map.blocks));
 
-        map.blocks.saturating_sub(map.used + self.reserved.len() as u64)
+        total.saturating_sub(used + self.reserved.len() as u64)
     }
 
     /// Finds a free block that has no other use, and is not in `except`. The copy of a block stays on its disk if possible, so that each
@@ -614,7 +568,7 @@ impl PoolState {
         Ok(())
     }
 
-    fn is_provisioning(&self, volume: u32, blocks: &Range<u64>) -> bool {
+    pub fn is_provisioning(&self, volume: u32, blocks: &Range<u64>) -> bool {
         self.provisioning.iter().any(|(owner, block)| *owner == volume && blocks.contains(block))
     }
 
@@ -764,7 +718,8 @@ impl PoolState {
                     self.sharing = Sharing::Settled;
                 }
 
-                let Transaction { freed, .. } = std::mem::take(&mut self.committing);
+                let Transaction { mut freed, .. } = std::mem::take(&mut self.committing);
+                self.blocks.vacated.ranges().for_each(|range| freed.remove_range(range));
                 if !freed.is_empty() {
                     self.allocator.forget_full_zones();
                 }

@@ -33,6 +33,11 @@ pub trait DataIo {
 pub trait ReplayIo: DataIo {
     /// Reads a part of the log.
     fn read_log(&self, offset: u64, len: usize) -> Result<Buf, IoError>;
+
+    /// The data blocks of this size that an evacuation has removed.
+    fn removed_blocks(&self, _chunk_bytes: u64) -> Vec<std::ops::Range<u64>> {
+        Vec::new()
+    }
 }
 
 /// A partial data block that the last commit maps.
