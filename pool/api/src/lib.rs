@@ -11,6 +11,7 @@ mod keys;
 pub mod mirror;
 pub mod mirror_socket;
 mod mirror_volumes;
+mod moves;
 pub mod operations;
 pub mod procedures;
 pub mod rest;
@@ -18,6 +19,7 @@ mod routes;
 pub mod share_clusters;
 mod tokens;
 pub mod transfer_socket;
+pub mod worker_link;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -14,16 +14,6 @@ use serde_json::Value;
 /// How long the daemon waits for a pool's reply. A command that has not started by then never starts.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The arguments of the process that performs an import. It reads an [`ImportTask`], and prints a [`PoolResult`].
-pub const IMPORT_WORKER_ARGUMENTS: [&str; 2] = ["volume", "import-worker"];
-
-/// The input of the process that performs an import.
-#[derive(Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the fields name the import")]
-pub enum ImportTask {
-    V1 { pool: String, volume: String, import: pool_catalog::imports::Import },
-}
-
 control::operations! {
     /// Lists the pools of this node and of its cluster.
     ListPools = "pool.list": () => PoolResult<Vec<PoolDefinition>>;

@@ -91,11 +91,17 @@ impl PoolRoutes<'_> {
             Query::Groups(page) => ("protection-groups".into(), page),
             Query::Trash(page) => ("trash".into(), page),
             Query::Imports(page) => ("imports".into(), page),
+            Query::Moves(page) => ("moves".into(), page),
             Query::Schedules(page) => ("schedules".into(), page),
             Query::StaleLuns(page) => ("stale-luns".into(), page),
             Query::Audit(page) => ("audit".into(), page),
             Query::Mirrors(page) => ("mirrors".into(), page),
-            Query::MirrorRecord(_) | Query::Pool | Query::Hosts | Query::Access | Query::Identity => {
+            Query::MirrorRecord(_)
+            | Query::MoveStatus(_)
+            | Query::Pool
+            | Query::Hosts
+            | Query::Access
+            | Query::Identity => {
                 return Err(requires_storage_node());
             }
         };
@@ -189,6 +195,8 @@ impl PoolRoutes<'_> {
             | Edit::Access(_)
             | Edit::Retire(_)
             | Edit::StartImport(..)
+            | Edit::ReplaceImportSource(..)
+            | Edit::Move(..)
             | Edit::Mirror(..)
             | Edit::Transfer(_) => Err(requires_storage_node()),
         }

@@ -99,7 +99,8 @@ impl Catalog {
         }
 
         // An import reads any file of the node.
-        if matches!(command, Command::Edit(Edit::StartImport(..)) | Command::Check(Edit::StartImport(..)))
+        if let Command::Edit(edit) | Command::Check(edit) = command
+            && matches!(edit, Edit::StartImport(..) | Edit::ReplaceImportSource(..))
             && !grant.scope.is_superuser
         {
             return Err(ErrorKind::Forbidden.error("only a superuser can import a volume"));
@@ -295,7 +296,9 @@ impl Catalog {
             Edit::RunSchedule(_)
             | Edit::Retire(_)
             | Edit::StartImport(..)
+            | Edit::ReplaceImportSource(..)
             | Edit::CancelImport(_)
+            | Edit::Move(..)
             | Edit::Mirror(..)
             | Edit::Transfer(_) => Err(grant.forbidden("change the whole pool")),
         }

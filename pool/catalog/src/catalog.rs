@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::imports::Import;
 use crate::mirrors::{Mirror, PartialStream, Receiver};
+use crate::moves::Move;
 use crate::records::{
     AuditEntry, DiskRemoval, Host, LunBinding, Schedule, ScsiIdentity, Snapshot, Token, TokenScope, Volume,
     VolumeExtras,
@@ -64,6 +65,8 @@ pub enum Change {
     Retention(String, Retention),
     /// See [`Catalog::disk_removal`].
     DiskRemoval(Option<DiskRemoval>),
+    /// A move.
+    Move(String, Option<Move>),
     /// Adds a record to [`Catalog::extensions`], or removes it. The encoding stores it as another variant.
     #[serde(skip)]
     Extension(Extension, bool),
@@ -74,7 +77,7 @@ impl Change {
     pub fn journal_version(&self) -> u32 {
         match self {
             Change::Trash(..) | Change::Group(..) | Change::Import(..) | Change::DiskRemoval(_) => 5,
-            Change::Identity(..) | Change::Lock(..) | Change::Retention(..) => 5,
+            Change::Identity(..) | Change::Lock(..) | Change::Retention(..) | Change::Move(..) => 5,
             _ if self.completion().is_some() => 5,
             Change::VolumeExtras(..) | Change::SnapshotExport(..) | Change::TokenScope(..) => 4,
             Change::Volume(..) if self.extras().is_some() => 4,
@@ -182,6 +185,8 @@ pub struct Catalog {
     pub trash: BTreeMap<u64, TrashItem>,
     /// The imports, by the volume that they create.
     pub imports: BTreeMap<String, Import>,
+    /// The moves from and to this pool, by volume.
+    pub moves: BTreeMap<String, Move>,
     /// The streams that are being received.
     pub streams: BTreeMap<Receiver, PartialStream>,
     /// The IDs of the snapshots that were taken elsewhere.
@@ -252,6 +257,7 @@ impl Catalog {
             Change::Trash(id, item) => put(&mut self.trash, id, item, Change::Trash),
             Change::Group(name, record) => put(&mut self.groups, name, record, Change::Group),
             Change::Import(name, record) => put(&mut self.imports, name, record, Change::Import),
+            Change::Move(name, record) => put(&mut self.moves, name, record, Change::Move),
             Change::VolumeExtras(name, extras) => {
                 let volume = self.volumes.get_mut(&name).or_else(|| self.snapshot_exports.get_mut(&name));
                 Change::VolumeExtras(name, swapped(volume.map(|volume| &mut volume.extras), extras))
@@ -325,6 +331,7 @@ impl Catalog {
             .chain(records(&self.groups, Change::Group))
             .chain(records(&self.trash, Change::Trash))
             .chain(records(&self.imports, Change::Import))
+            .chain(records(&self.moves, Change::Move))
             .chain(records(&self.streams, Change::Stream))
             .chain(records(&self.received_ids, Change::ReceivedId))
             .chain(self.bindings.iter().map(|(initiator, luns)| {

@@ -34,7 +34,7 @@ impl ScsiIdentity {
     const SERIAL_BYTES_MAX: usize = 128;
 
     /// SPC-4 7.8.6.6.
-    fn check(&self) -> PoolResult {
+    pub(crate) fn check(&self) -> PoolResult {
         let ScsiIdentity { wwn, serial } = self;
         let has_length = match wwn.chars().next() {
             Some('6') => wwn.len() == 32,
@@ -61,6 +61,11 @@ impl Catalog {
     /// The import into the volume `name`, unless it has failed.
     pub fn running_import(&self, name: &str) -> Option<&Import> {
         self.imports.get(name).filter(|import| import.error.is_none())
+    }
+
+    /// The import from whose source the volume `name` reads what it lacks.
+    pub fn live_import(&self, name: &str) -> Option<&Import> {
+        self.running_import(name).filter(|import| import.is_live)
     }
 
     /// Multipath software would take two volumes with one WWN for two paths to one disk.
@@ -111,7 +116,67 @@ impl Planner<'_> {
         import.header(name).check()?;
 
         self.change(Change::Import(name.to_owned(), Some(Import { error: None, ..import.clone() })));
+        if import.is_live {
+            let device = self.new_device(None);
+            self.add_imported_volume(name, import, device);
+        }
         Ok(())
+    }
+
+    /// Makes a live import read the same disk at another place. What was copied stays.
+    pub fn replace_import_source(&mut self, name: &str, new: &Import) -> PoolResult {
+        new.check()?;
+        let old = self.catalog.live_import(name).ok_or_else(|| {
+            ErrorKind::NotFound
+                .error(format!("volume {name} has no live import; see `plinth volume imports`"))
+        })?;
+
+        if new.source_bytes != old.source_bytes {
+            return Err(ErrorKind::Refused.error(format!(
+                "the new source has {} bytes, but the old one had {}",
+                new.source_bytes, old.source_bytes
+            )));
+        }
+
+        let Import { source, node, fingerprint, .. } = new.clone();
+        let replaced = Import { source, node, fingerprint, ..old.clone() };
+        if replaced != *old {
+            self.change(Change::Import(name.to_owned(), Some(replaced)));
+        }
+        Ok(())
+    }
+
+    pub fn cancel_import(&mut self, name: &str) -> PoolResult {
+        if self.catalog.live_import(name).is_some() {
+            return Err(ErrorKind::InUse.error(format!(
+                "volume {name} needs its source until the import ends, and has the writes of its hosts; to give it up, run `plinth volume delete --purge`"
+            )));
+        }
+
+        self.end_import(name, None);
+        Ok(())
+    }
+
+    fn add_imported_volume(&mut self, name: &str, import: &Import, device: u32) {
+        let volume = Volume {
+            id: self.context.entropy.next_u64(),
+            device,
+            size_bytes: import.volume_bytes(),
+            created: self.context.now,
+            source: None,
+            limits: Limits::default(),
+            lun: 0,
+            mappings: BTreeMap::new(),
+            extras: VolumeExtras {
+                is_write_through: !self.context.disks_have_cache,
+                was_written: import.is_live,
+                ..VolumeExtras::default()
+            },
+            identity: import.identity.clone(),
+        };
+
+        self.store_sectors(volume.id, SectorSizes::with_logical(import.sector_bytes));
+        self.put_volume(name, volume);
     }
 
     /// Frees an import's data. With an error, its record stays to report that.
@@ -143,41 +208,44 @@ impl Planner<'_> {
         let stream =
             self.catalog.streams.get(&scope.receiver()?).ok_or_else(|| invalid("it has not begun"))?;
         let import = Self::streamed_import(self.catalog, name, &stream.header)?;
-        self.check_new_volume()?;
 
-        let volume = Volume {
-            id: self.context.entropy.next_u64(),
-            device: *stream.devices.first().ok_or_else(|| invalid("it has no device"))?,
-            size_bytes: stream.header.end(),
-            created: self.context.now,
-            source: None,
-            limits: Limits::default(),
-            lun: 0,
-            mappings: BTreeMap::new(),
-            extras: VolumeExtras {
-                is_write_through: !self.context.disks_have_cache,
-                ..VolumeExtras::default()
-            },
-            identity: import.identity.clone(),
-        };
+        if import.is_live {
+            self.suspend(name);
+        } else {
+            self.check_new_volume()?;
+            self.add_imported_volume(
+                name,
+                import,
+                *stream.devices.first().ok_or_else(|| invalid("it has no device"))?,
+            );
+        }
 
-        self.store_sectors(volume.id, SectorSizes::with_logical(import.sector_bytes));
-        self.put_volume(name, volume);
         self.end_import(name, None);
         Ok(())
     }
 
-    /// Refuses a transaction that takes the name of a volume that is being imported.
+    /// Refuses a transaction that takes the name of a volume that is being imported, or that needs all data of a live one.
     pub fn protect_imports(&self) -> PoolResult {
         let changes = &self.transaction.changes;
 
-        for change in changes {
-            if let Change::Volume(name, Some(_)) = change
-                && self.catalog.running_import(name).is_some()
-                && !changes.contains(&Change::Import(name.clone(), None))
-            {
-                return Err(ErrorKind::InUse
-                    .error(format!("volume {name} is being imported; see `plinth volume imports`")));
+        for (name, import) in self.catalog.imports.iter().filter(|(_, import)| import.error.is_none()) {
+            if changes.contains(&Change::Import(name.clone(), None)) {
+                continue;
+            }
+
+            let is_refused = match self.catalog.volumes.get(name).filter(|_| import.is_live) {
+                Some(volume) => self.transaction.copies(volume) || self.transaction.replaces(name, volume),
+                None => {
+                    changes.iter().any(|change| matches!(change, Change::Volume(new, Some(_)) if new == name))
+                }
+            };
+            if is_refused {
+                let is_deleted = changes.contains(&Change::Volume(name.clone(), None));
+                let advice = if is_deleted { ", or delete it with --purge" } else { "" };
+
+                return Err(ErrorKind::InUse.error(format!(
+                    "volume {name} is being imported; wait until `plinth volume imports` no longer lists it{advice}"
+                )));
             }
         }
 

@@ -1,7 +1,7 @@
 //! Imports, which copy a disk from elsewhere into a new volume.
 //!
 //! The record says what to read, so that whichever node serves the pool can continue. The data is a stream into a hidden device, and the
-//! volume exists only once that is complete.
+//! volume exists only once that is complete. The volume of a live import exists at once, and reads from the source what it lacks.
 
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,8 @@ pub struct Import {
     pub sector_bytes: u32,
     /// The identity that the volume takes over.
     pub identity: Option<ScsiIdentity>,
+    /// Hosts can use the volume during the copy.
+    pub is_live: bool,
     /// A random number that tells it from an earlier import of the same source.
     pub ticket: u64,
     /// Why it has failed.
@@ -46,9 +48,14 @@ pub struct Import {
 }
 
 impl Import {
+    /// The size of its volume.
+    pub fn volume_bytes(&self) -> u64 {
+        self.source_bytes.checked_next_multiple_of(SIZE_STEP_BYTES).unwrap_or(u64::MAX)
+    }
+
     /// The stream that it writes.
     pub fn header(&self, volume: &str) -> StreamHeader {
-        let size_bytes = self.source_bytes.checked_next_multiple_of(SIZE_STEP_BYTES).unwrap_or(u64::MAX);
+        let size_bytes = self.volume_bytes();
 
         StreamHeader {
             snapshot: "import".to_owned(),

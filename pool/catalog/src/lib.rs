@@ -29,6 +29,8 @@ mod mappings;
 mod mirror_edits;
 mod mirror_role;
 pub mod mirrors;
+mod move_edits;
+pub mod moves;
 pub mod names;
 mod records;
 mod rename;

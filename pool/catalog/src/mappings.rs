@@ -105,13 +105,21 @@ impl Planner<'_> {
         Ok(())
     }
 
-    pub fn map(
+    pub fn map(&mut self, name: &str, volume: Volume, hosts: &[String], options: &MapOptions) -> PoolResult {
+        let volume = self.with_mappings(name, volume, hosts, options)?;
+
+        self.put_volume(name, volume);
+        Ok(())
+    }
+
+    /// Gives hosts their LUNs for a volume, and returns the record that the caller must store.
+    pub(crate) fn with_mappings(
         &mut self,
         name: &str,
         mut volume: Volume,
         hosts: &[String],
         options: &MapOptions,
-    ) -> PoolResult {
+    ) -> PoolResult<Volume> {
         if options.exclusive
             && let Some(other) = volume.mappings.keys().find(|other| !hosts.contains(other))
         {
@@ -147,8 +155,7 @@ impl Planner<'_> {
         for (initiator, access) in initiators {
             self.bind_luns(initiator, [(access.lun, (name, volume.id))])?;
         }
-        self.put_volume(name, volume);
-        Ok(())
+        Ok(volume)
     }
 
     fn requested_lun(&self, name: &str, volume: &Volume, hosts: &[String], lun: u16) -> PoolResult<u16> {

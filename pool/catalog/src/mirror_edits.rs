@@ -364,7 +364,11 @@ impl Planner<'_> {
                 self.change(Change::Stream(receiver.clone(), stream));
             }
             TransferEdit::Commit(TransferScope::Import(volume), _) => self.commit_import(volume)?,
+            TransferEdit::Commit(TransferScope::Move(volume, ticket), _) => {
+                self.commit_moved_snapshot(volume, *ticket)?;
+            }
             TransferEdit::FailImport(volume, error) => self.end_import(volume, Some(error)),
+            TransferEdit::FailMove(volume, error) => self.fail_move(volume, error),
             TransferEdit::Commit(scope, completion) => self.commit_stream(scope, *completion)?,
             TransferEdit::Abort(receiver) => self.abort_stream(receiver.clone()),
             TransferEdit::RecordBackup { volume, snapshot, is_complete } => {

@@ -106,7 +106,7 @@ impl StreamHeader {
 
 /// Bytes that are copied as a whole, and are Base64 in JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Blob(Vec<u8>);
+pub struct Blob(pub Vec<u8>);
 
 impl Serialize for Blob {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
@@ -229,15 +229,19 @@ pub enum TransferScope {
         /// The user, for the audit log.
         caller: String,
     },
-    /// Sends a snapshot, without recording a backup of it.
+    /// Sends a snapshot or its changes, without recording a backup of it.
     Export {
         /// The volume.
         volume: String,
         /// The snapshot.
         snapshot: String,
+        /// The earlier snapshot.
+        since: Option<String>,
     },
     /// Creates this volume, which must have a running import.
     Import(String),
+    /// Adds a snapshot to this volume, which must be arriving in the move with this ticket.
+    Move(String, u64),
 }
 
 /// One pool's side of a transfer. It never leaves the host.

@@ -141,6 +141,10 @@ impl Planner<'_> {
                 Self::streamed_import(catalog, volume, header)?;
                 return Ok(vec![volume.clone()]);
             }
+            TransferScope::Move(volume, ticket) => {
+                self.check_moved_snapshot(volume, *ticket, header)?;
+                return Ok(vec![volume.clone()]);
+            }
             _ => return Err(invalid("expected one volume")),
         };
 
@@ -177,19 +181,22 @@ impl Planner<'_> {
         let targets = self.stream_targets(scope, header)?;
 
         match receiver {
-            Receiver::Mirror(_) | Receiver::Import(_)
+            Receiver::Mirror(_) | Receiver::Import(_) | Receiver::Move(_)
                 if catalog.streams.get(&receiver).is_some_and(|stream| stream.header == *header) =>
             {
                 return Ok(());
             }
-            Receiver::Mirror(_) | Receiver::Import(_) => {}
+            Receiver::Mirror(_) | Receiver::Import(_) | Receiver::Move(_) => {}
             Receiver::Restore(_) => {
                 check_limit(catalog.streams.len() + 1, 2 * MIRRORS_MAX, "unfinished transfers")?;
             }
         }
 
         let mut devices = Vec::new();
-        for (name, volume) in targets.iter().zip(&header.volumes) {
+        let is_hidden = |(name, _): &(&String, _)| {
+            catalog.live_import(name).is_none() || !matches!(scope, TransferScope::Import(_))
+        };
+        for (name, volume) in targets.iter().zip(&header.volumes).filter(is_hidden) {
             let origin = volume.base.as_ref().map(|(base, id)| {
                 let found = catalog.identified_snapshot(name, base, *id).filter(|found| found.size_bytes <= volume.size_bytes);
                 found.map(|found| found.device).ok_or_else(|| {

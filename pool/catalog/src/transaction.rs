@@ -24,12 +24,32 @@ pub struct Transaction {
     pub suspended: BTreeSet<String>,
     /// The suspended volumes whose contents are discarded, so no host may be logged in to them.
     pub discarded: BTreeSet<String>,
+    /// The suspended volume that stays paused afterwards, for a limited time.
+    pub held: Option<String>,
+    /// The device of a suspended volume, and that of a snapshot from which it must not differ.
+    pub unchanged: Option<(u32, u32)>,
     /// Mappings that must be removed, and gone from the target, before the rest is done.
     pub unmappings: Vec<Change>,
     /// The devices to create.
     pub devices: Vec<NewDevice>,
     /// The changes to commit atomically.
     pub changes: Vec<Change>,
+}
+
+impl Transaction {
+    /// Whether it takes a snapshot of a volume, or clones it.
+    pub(crate) fn copies(&self, volume: &Volume) -> bool {
+        self.devices.iter().any(|device| device.origin == Some(volume.device))
+    }
+
+    /// Whether it deletes, renames or resizes a volume, or gives it other contents.
+    pub(crate) fn replaces(&self, name: &str, old: &Volume) -> bool {
+        let is_same = |new: &Volume| (new.device, new.size_bytes) == (old.device, old.size_bytes);
+
+        self.changes.iter().any(|change| {
+            matches!(change, Change::Volume(changed, new) if changed == name && !new.as_ref().is_some_and(is_same))
+        })
+    }
 }
 
 /// The inputs of a plan other than the catalog.
@@ -97,7 +117,9 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::PurgeTrash(id) => planner.purge(&[*id].into()),
         Edit::Group(name, edit) => planner.edit_group(name, edit)?,
         Edit::StartImport(name, import) => planner.start_import(name, import)?,
-        Edit::CancelImport(name) => planner.end_import(name, None),
+        Edit::ReplaceImportSource(name, import) => planner.replace_import_source(name, import)?,
+        Edit::CancelImport(name) => planner.cancel_import(name)?,
+        Edit::Move(name, ticket, edit) => planner.edit_move(name, *ticket, edit)?,
         Edit::Rollback(name) => planner.roll_back(name, false)?,
         Edit::RollbackWithSize(name) => planner.roll_back(name, true)?,
         Edit::SnapshotAndRollback { to, restores_size, keep_as } => {
@@ -123,6 +145,7 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
     planner.protect_locked_snapshots()?;
     planner.protect_mapped_snapshots()?;
     planner.protect_imports()?;
+    planner.protect_moves(edit)?;
     planner.drop_diverged_followers();
     planner.update_backup_records();
     planner.check_format()?;
@@ -223,6 +246,7 @@ impl Planner<'_> {
         let (feature, format) = match change {
             Change::Group(..) => ("protection groups", 3),
             Change::Import(..) => ("imports", 3),
+            Change::Move(..) => ("moves", 3),
             Change::Snapshot(..) => ("locked snapshots", 3),
             Change::Schedule(..) => ("hourly, daily, weekly and monthly snapshots", 3),
             Change::SnapshotExport(..) => ("mapped snapshots", 2),

@@ -237,6 +237,10 @@ impl Planner<'_> {
             self.change(Change::Schedule(schedule_name.clone(), remaining));
         }
 
+        if disposal == Disposal::Purge && catalog.live_import(name).is_some() {
+            self.end_import(name, None);
+        }
+
         self.replace_in_groups(name, None);
         self.dispose_of_volume(name, volume, disposal);
         self.reserve(name, false);

@@ -11,6 +11,7 @@ mod host;
 mod host_connect;
 mod image;
 mod mirror;
+mod moves;
 mod operands;
 mod output_file;
 mod pool;
@@ -26,6 +27,7 @@ mod token;
 mod top;
 mod trash;
 mod volume;
+mod worker;
 
 pub use alerts::AlertRequest;
 pub use group::main as group;

@@ -16,6 +16,16 @@ pub(crate) fn is_member(disk: &dyn DiskIo, uuid: &str, index: usize) -> bool {
     is_own && layout::read_label(disk).is_ok_and(|label| label.map_or(0, |label| label.index) == index)
 }
 
+/// Whether the disk at `path` belongs to a single-host pool whose configuration still lists a removed disk. Its number there is outdated.
+pub(crate) fn is_renumbered(pool: &PoolDefinition, path: &str, uuid: &str) -> bool {
+    let count = pool.devices().count();
+    let label = || layout::read_label(&*PoolDisk::inspect(path).ok()?).ok()?;
+
+    count > 1
+        && label()
+            .is_some_and(|label| label.uuid == uuid && label.removals > 0 && label.members.len() < count)
+}
+
 /// The current name of the disk that `user` knows as `path`. `member` has the UUID of the pool on it, and its number there.
 pub(crate) fn resolve(
     root: &Root,

@@ -9,9 +9,10 @@ use base::Entropy;
 use block::BlockDevice;
 use linux::interfaces;
 use pool_api::operations::PoolDefinition;
+use pool_catalog::imports::Import;
 use pool_catalog::{Catalog, ErrorKind, Extension, Handover, Host, LunAccess, PoolError, PoolResult};
 use pool_crypto::{DataKey, KeySlots};
-use pool_store::{ExportedVolume, Frontend, OpenPool};
+use pool_store::{ExportedVolume, Frontend, LunUse, OpenPool};
 use reactor::SystemEntropy;
 use target_config::backend::{Account, AuthSnapshot, LunLimits, Secret};
 use target_config::error::{MgmtError, TgtError};
@@ -24,6 +25,7 @@ use target_engine::{HolderState, Keeper, KeepingPool};
 use crate::config::PoolConfig;
 use crate::ha_target::agents;
 use crate::host::PoolHost;
+use crate::import_source::ImportSources;
 use crate::router::Router;
 
 mod handover;
@@ -42,6 +44,7 @@ pub(crate) struct TargetFrontend {
     pub host: Arc<dyn PoolHost>,
     /// A device that the pool no longer uses, although the configuration may still list it.
     pub removed_device: Option<String>,
+    pub sources: ImportSources,
     router: Arc<Router>,
     engine: TargetHandle,
     keeper: Keeper,
@@ -104,6 +107,7 @@ impl TargetFrontend {
         Ok(TargetFrontend {
             host,
             removed_device: None,
+            sources: ImportSources::default(),
             router,
             engine,
             keeper,
@@ -172,6 +176,7 @@ impl TargetFrontend {
             logical_bytes: volume.sectors.logical_bytes,
             physical_bytes: volume.sectors.physical_bytes,
             is_write_through: volume.is_write_through,
+            is_standby: volume.is_standby,
             limits: LunLimits { iops: volume.limits.iops, bytes_per_second: volume.limits.bytes_per_second },
             mapping: volume.initiators.iter().map(mapped_lun).collect(),
         };
@@ -247,6 +252,22 @@ impl Frontend for TargetFrontend {
 
     fn unlock(&self, slots: &KeySlots) -> PoolResult<DataKey> {
         self.host.key_store().unlock(&self.pool.name, slots)
+    }
+
+    fn import_source(&mut self, import: &Import) -> PoolResult<Arc<dyn BlockDevice>> {
+        let failed =
+            |error| ErrorKind::Unavailable.error(format!("cannot read the source of an import: {error}"));
+
+        self.sources.device(import).map_err(failed)
+    }
+
+    fn lun_use(&self, name: &str) -> PoolResult<LunUse> {
+        let found = self.lun_activity()?.find(|(volume, _)| *volume == name);
+
+        Ok(found.map_or_else(LunUse::default, |(_, lun)| LunUse {
+            initiators: lun.initiators.into_keys().collect(),
+            is_reserved: lun.is_reserved,
+        }))
     }
 
     fn export(

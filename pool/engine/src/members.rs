@@ -65,12 +65,16 @@ pub(crate) fn open_raw(
 ) -> PoolResult<(String, Rc<PoolDisk>)> {
     let pool = &config.definition;
     let path = configured_path(host, config, index)?;
-    let path = disk_names::resolve(
-        host.root(),
-        &disk_names::user(pool, index),
-        &path,
-        uuid.map(|uuid| (uuid, index)),
-    )?;
+    let path = if uuid.is_some_and(|uuid| disk_names::is_renumbered(pool, &path, uuid)) {
+        path
+    } else {
+        disk_names::resolve(
+            host.root(),
+            &disk_names::user(pool, index),
+            &path,
+            uuid.map(|uuid| (uuid, index)),
+        )?
+    };
 
     let disk = match pool.kind {
         PoolKind::Local => PoolDisk::open_local(host, &path),

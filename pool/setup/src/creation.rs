@@ -191,6 +191,7 @@ impl PoolSetup {
             }
             PoolKind::Released => LocalData::Released(release),
             PoolKind::Local => {
+                self.check_no_removal()?;
                 let is_complete =
                     paths.len() == 1 || self.client.send(&name, typed::Pool)?.disks.len() == paths.len();
                 ensure!(is_complete, "a disk has not been added completely; repeat `plinth pool add-disk`");

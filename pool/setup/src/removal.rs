@@ -146,8 +146,10 @@ impl PoolSetup {
         for node in nodes.iter().rev() {
             plan.add(&node.host, file.write_step());
         }
-        for node in nodes.iter().rev() {
-            plan.add(&node.host, file.replica.step(ReplicaChange::DropVolumes));
+        for change in [ReplicaChange::ReleaseVolumes, ReplicaChange::DropVolumes] {
+            for node in nodes.iter().rev() {
+                plan.add(&node.host, file.replica.step(change));
+            }
         }
         plan.add(&nodes[0].host, Step::WaitForPeer(file.replica.clone()));
         self.runner.apply(&plan)?;

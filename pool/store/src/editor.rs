@@ -6,6 +6,7 @@ use std::sync::Arc;
 use clvm_core::map::MappedVolume;
 use pool_catalog::api::{AccessEdit, Edit, GroupEdit};
 use pool_catalog::mirrors::TransferEdit;
+use pool_catalog::moves::MoveEdit;
 use pool_catalog::stream::TransferScope;
 use pool_catalog::{AuditEntry, Change, ErrorKind, PlanContext, PoolResult, Transaction, names};
 
@@ -39,7 +40,9 @@ impl<'a> Editor<'a> {
         let now = self.frontend.now();
         let sequence = self.storage.sequence().saturating_add(1);
         let fears_old_devices = match edit {
-            Edit::Transfer(TransferEdit::Commit(scope, _)) => !matches!(scope, TransferScope::Import(_)),
+            Edit::Transfer(TransferEdit::Commit(scope, _)) => {
+                !matches!(scope, TransferScope::Import(_) | TransferScope::Move(..))
+            }
             Edit::Retire(true) => {
                 !names::is_generated_target(self.storage.layout().name(), &self.storage.service().target)
             }
@@ -75,6 +78,7 @@ impl<'a> Editor<'a> {
         self.check_snapshot_space(edit, &transaction)?;
         self.check_unused(&transaction)?;
         self.check_no_host_is_leaving(edit, &transaction)?;
+        self.check_movable(edit, &transaction)?;
 
         let reservations = self.storage.plan_reservations(&transaction)?;
         if !self.may_purge_for(edit) {
@@ -137,6 +141,7 @@ impl<'a> Editor<'a> {
             | Edit::RunSchedule(_)
             | Edit::LockSnapshot(..)
             | Edit::StartImport(..)
+            | Edit::Move(_, _, MoveEdit::Start(..) | MoveEdit::Accept(_))
             | Edit::Group(_, GroupEdit::Create(_) | GroupEdit::Update(_) | GroupEdit::Snapshot(_))
             | Edit::Access(AccessEdit::CreateHost(..)) => self.storage.check_headroom(&transaction.changes),
             // A deletion adds an item to the trash, which displaces older ones. With an empty trash, it always succeeds.
@@ -213,6 +218,41 @@ impl<'a> Editor<'a> {
             Some(name) => Err(ErrorKind::Unavailable
                 .error(format!("the pool has just started, and the hosts of {name} may be reconnecting"))),
             None => Ok(()),
+        }
+    }
+
+    /// SCSI reservations do not move with a volume, and a host that is away could miss the other pool's path.
+    fn check_movable(&self, edit: &Edit, transaction: &Transaction) -> PoolResult {
+        let Edit::Move(name, _, step @ (MoveEdit::Start(..) | MoveEdit::Seal | MoveEdit::Release)) = edit
+        else {
+            return Ok(());
+        };
+        if transaction.changes.is_empty() {
+            return Ok(());
+        }
+
+        if self.frontend.lun_use(name)?.is_reserved {
+            return Err(ErrorKind::InUse.error(format!(
+                "volume {name} has SCSI reservations or registrations, which would be lost; stop the hosts' cluster, and clear them first"
+            )));
+        }
+        if *step == MoveEdit::Seal
+            && self.storage.exports().device(name).is_some()
+            && self.frontend.expects_reconnects()
+        {
+            return Err(ErrorKind::Unavailable
+                .error(format!("the pool has just started, and the hosts of {name} may be reconnecting")));
+        }
+
+        Ok(())
+    }
+
+    fn check_unchanged(&self, transaction: &Transaction) -> PoolResult {
+        match transaction.unchanged {
+            Some((device, snapshot)) if !self.storage.thin().is_unchanged(device, snapshot)? => {
+                Err(ErrorKind::Unavailable.error("hosts have written to the volume since its last snapshot"))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -318,15 +358,19 @@ impl<'a> Editor<'a> {
         let result = self
             .check_unused(transaction)
             .and_then(|()| self.check_no_device_holders(transaction))
+            .and_then(|()| self.check_unchanged(transaction))
             .and_then(|()| self.create_and_commit(transaction));
         self.storage.check().map_err(|error| self.storage.fail(error))?;
 
         // The volumes resume even if the transaction was refused.
         for (name, device) in suspended {
-            if let Some(volume) = self.storage.catalog().volumes.get(name) {
-                device.exchange(self.storage.thin().table(volume).map_err(|error| self.storage.fail(error))?);
+            if self.storage.catalog().volumes.contains_key(name) {
+                let table = self.storage.thin().table(self.storage.catalog(), name, self.frontend);
+                device.exchange(table.map_err(|error| self.storage.fail(error))?);
             }
-            device.resume();
+
+            let is_held = result.is_ok() && transaction.held.as_ref() == Some(name);
+            self.storage.finish_suspension(name, is_held.then(|| self.frontend.now()));
         }
 
         result

@@ -10,17 +10,22 @@ use crate::disk::{DiskIo, drain, io_error};
 use crate::frontend::{ExportedVolume, Frontend};
 use crate::thin_devices::ThinDevices;
 
+/// How long a move may pause a volume. Hosts give up on a command after 30 seconds.
+const HOLD_SECONDS: u64 = 20;
+
 /// What the target serves.
 pub(crate) struct Exports {
     wwn_prefix: String,
     volumes: BTreeMap<String, Arc<ExportedVolume>>,
+    /// The volumes that a move has paused, and since when. Other work may resume them early, so this proves nothing.
+    holds: BTreeMap<String, u64>,
 }
 
 impl Exports {
     pub fn new(pool_uuid: &str) -> Exports {
         let wwn_prefix = format!("60000000{:08x}", crc32c::crc32c(pool_uuid.as_bytes()));
 
-        Exports { wwn_prefix, volumes: BTreeMap::new() }
+        Exports { wwn_prefix, volumes: BTreeMap::new(), holds: BTreeMap::new() }
     }
 
     pub fn wwn_prefix(&self) -> &str {
@@ -37,6 +42,24 @@ impl Exports {
 
     pub fn devices(&self) -> impl Iterator<Item = (&String, &Arc<MappedVolume>)> {
         self.volumes.iter().map(|(name, volume)| (name, &volume.device))
+    }
+
+    /// Leaves a suspended volume paused.
+    pub fn hold(&mut self, name: &str, now: u64) {
+        self.holds.entry(name.to_owned()).or_insert(now);
+    }
+
+    /// Lets a suspended volume continue.
+    pub fn resume(&mut self, name: &str) {
+        self.holds.remove(name);
+        self.device(name).inspect(|device| device.resume());
+    }
+
+    /// The volumes whose pause must end, which without a time are all.
+    pub fn due_holds(&self, now: Option<u64>) -> Vec<String> {
+        let is_due = |since: u64| now.is_none_or(|now| now.abs_diff(since) >= HOLD_SECONDS);
+
+        self.holds.iter().filter(|(_, since)| is_due(**since)).map(|(name, _)| name.clone()).collect()
     }
 
     /// Makes the target match the catalog's hosts and the volumes called `names`. When this returns, an initiator that has lost access
@@ -69,8 +92,16 @@ impl Exports {
             let initiators: BTreeMap<String, LunAccess> =
                 initiators.map(|(name, access)| (name.to_owned(), access)).collect();
 
+            // While the requests wait, a host does not look for another path, which would not be ready yet.
+            let is_standby = catalog.is_standby(name) && !self.holds.contains_key(name);
+
             let device = match self.volumes.get(name) {
-                Some(old) if old.initiators == initiators && old.limits == volume.limits => continue,
+                Some(old)
+                    if (&old.initiators, old.limits, old.is_standby)
+                        == (&initiators, volume.limits, is_standby) =>
+                {
+                    continue;
+                }
                 Some(old) => {
                     let has_changed_access =
                         old.initiators.iter().any(|(name, access)| initiators.get(name) != Some(access));
@@ -79,7 +110,7 @@ impl Exports {
                     }
                     Arc::clone(&old.device)
                 }
-                None => MappedVolume::new(thin.table(volume)?),
+                None => MappedVolume::new(thin.table(catalog, name, frontend)?),
             };
 
             let exported = ExportedVolume {
@@ -89,6 +120,7 @@ impl Exports {
                 sectors: catalog.sector_sizes(name).unwrap_or(pool_sectors),
                 limits: volume.limits,
                 is_write_through: volume.extras.is_write_through,
+                is_standby,
                 initiators,
                 device,
             };
@@ -96,6 +128,12 @@ impl Exports {
         }
 
         restricted.extend(removed.values().map(|old| Arc::clone(&old.device)));
+
+        // The target waits for the requests of those who lose access.
+        if !self.holds.is_empty() {
+            restricted.iter().for_each(|device| device.resume());
+        }
+
         frontend.export(catalog, &self.volumes, names)?;
         if restricted.is_empty() {
             return Ok(());

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base::{Entropy, Mono};
+use block::BlockDevice;
 use clvm_core::map::MappedVolume;
+use pool_catalog::imports::Import;
 use pool_catalog::{Catalog, Handover, Limits, LunAccess, PoolResult, ScsiIdentity, SectorSizes};
 use pool_crypto::{DataKey, KeySlots};
 
@@ -23,10 +25,21 @@ pub struct ExportedVolume {
     pub limits: Limits,
     /// Whether it reports no write cache.
     pub is_write_through: bool,
+    /// Whether another pool serves its data.
+    pub is_standby: bool,
     /// Its initiators.
     pub initiators: BTreeMap<String, LunAccess>,
     /// Its block device, which stays the same while the volume is mapped.
     pub device: Arc<MappedVolume>,
+}
+
+/// What hosts have done with a volume's LUN.
+#[derive(Debug, Default)]
+pub struct LunUse {
+    /// The initiators that have sent it commands, in lowercase.
+    pub initiators: BTreeSet<String>,
+    /// Whether it has a SCSI reservation or registration.
+    pub is_reserved: bool,
 }
 
 /// What a pool needs from the node that serves it.
@@ -39,6 +52,12 @@ pub trait Frontend {
     fn entropy(&mut self) -> &mut dyn Entropy;
     /// Returns the data key of an encrypted pool.
     fn unlock(&self, slots: &KeySlots) -> PoolResult<DataKey>;
+    /// The device that reads the source of a live import.
+    fn import_source(&mut self, import: &Import) -> PoolResult<Arc<dyn BlockDevice>>;
+    /// What hosts have done with the LUN of the volume `name`.
+    fn lun_use(&self, _name: &str) -> PoolResult<LunUse> {
+        Ok(LunUse::default())
+    }
     /// Makes the target admit exactly the catalog's hosts, and show them exactly these volumes. Only the volumes in `changed` differ from
     /// the previous call.
     fn export(

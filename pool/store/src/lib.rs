@@ -38,6 +38,7 @@ mod ranges;
 mod removal;
 mod replacement;
 mod space;
+mod standby;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -48,7 +49,7 @@ mod written;
 
 pub use disk::{DiskIo, PinnedDisk};
 pub use disk_set::{DISKS_MAX, DiskSet, MemberDisk, disk_base};
-pub use frontend::{ExportedVolume, Frontend};
+pub use frontend::{ExportedVolume, Frontend, LunUse};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use label::{Label, Service};

@@ -217,6 +217,13 @@ impl OfflinePool {
             report.repairable.push("one copy of the catalog is corrupt".to_owned());
         }
 
+        let incomplete = stored.catalog.volumes.keys().filter(|name| stored.catalog.is_incomplete(name));
+        report.problems.extend(incomplete.map(|name| {
+            format!(
+                "volume {name} is being imported or moved, so a part of its data is still only at its source"
+            )
+        }));
+
         let object = |name: String, size_bytes| Object { name, size_bytes: Some(size_bytes) };
         let volumes = stored
             .catalog

@@ -7,12 +7,13 @@ use base::text::escape_unprintable;
 use clvm_core::thin::ReadOnlyCause;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{
-    DiskView, GroupView, Identity, ImportState, ImportView, MappingView, MirrorView, Page, PageRequest,
-    PoolDetails, PoolUsage, Query, ScheduleView, SnapshotView, StaleLuns, TransferView, TrashView,
-    VolumeView,
+    DiskView, GroupView, Identity, ImportState, ImportView, MappingView, MirrorView, MoveState, MoveView,
+    Page, PageRequest, PoolDetails, PoolUsage, Query, ScheduleView, SnapshotView, StaleLuns, TransferView,
+    TrashView, VolumeTransfer, VolumeView,
 };
 use pool_catalog::imports::Import;
 use pool_catalog::mirrors::{Mirror, MirrorSettings, Receiver};
+use pool_catalog::moves::{Move, MoveStage, MoveStatus};
 use pool_catalog::{AuditEntry, Grant, PoolError, PoolResult, Snapshot, Volume};
 
 use crate::disk::BLOCK_BYTES;
@@ -229,6 +230,8 @@ impl Views<'_> {
             Query::Groups(page) => Reply::Groups(self.group_page(page, grant)?),
             Query::Trash(page) => Reply::Trash(self.trash_page(page, grant)?),
             Query::Imports(page) => Reply::Imports(Page::of_imports(self.import_views(), page)?),
+            Query::Moves(page) => Reply::Moves(Page::of_moves(self.move_views(), page)?),
+            Query::MoveStatus(name) => Reply::MoveStatus(self.move_status(name, frontend)?),
             Query::Mirrors(page) => {
                 Reply::Mirrors(Page::of_mirrors(self.mirror_views(frontend.now()), page)?)
             }
@@ -300,6 +303,7 @@ impl Views<'_> {
                 volume: name.clone(),
                 source: import.source.location.clone(),
                 format: import.source.format.clone(),
+                live: import.is_live,
                 state: match (&import.error, verified) {
                     (Some(_), _) => ImportState::Failed,
                     (None, Some(_)) => ImportState::Verifying,
@@ -312,6 +316,51 @@ impl Views<'_> {
         };
 
         self.storage.catalog().imports.iter().map(view).collect()
+    }
+
+    pub fn move_views(&self) -> Vec<MoveView> {
+        let view = |(name, Move { peer, stage, .. }): (&String, &Move)| {
+            let pool = self.storage.layout().name().to_owned();
+            let (state, error) = match stage {
+                MoveStage::Sending => (MoveState::Copying, None),
+                MoveStage::Released => (MoveState::Switching, None),
+                MoveStage::Failed(error) => (MoveState::Failed, Some(error.clone())),
+                MoveStage::Receiving { .. } => (MoveState::Receiving, None),
+            };
+            let [from, to] =
+                if state == MoveState::Receiving { [peer, &pool] } else { [&pool, peer] }.map(String::clone);
+
+            MoveView { pool, volume: name.clone(), from, to, state, position: 0, size_bytes: 0, error }
+        };
+
+        self.storage.catalog().moves.iter().map(view).collect()
+    }
+
+    fn move_status(&self, name: &str, frontend: &dyn Frontend) -> PoolResult<MoveStatus> {
+        let catalog = self.storage.catalog();
+        let volume = catalog.volume(name)?;
+        let sessions = frontend.sessions()?;
+
+        Ok(MoveStatus {
+            record: catalog.moves.get(name).cloned(),
+            volume: catalog.moved_volume(
+                name,
+                self.storage.exports().wwn(volume.id),
+                self.storage.sector_sizes(name)?,
+            )?,
+            connected: catalog.connected_hosts(volume, &sessions),
+            attached: catalog.connected_hosts(volume, &(&sessions & &frontend.lun_use(name)?.initiators)),
+        })
+    }
+
+    fn volume_transfer(&self, name: &str) -> Option<VolumeTransfer> {
+        let catalog = self.storage.catalog();
+
+        match catalog.running_move(name) {
+            Some(record) if record.is_outgoing() => Some(VolumeTransfer::Leaving),
+            Some(_) => Some(VolumeTransfer::Arriving),
+            None => catalog.live_import(name).map(|_| VolumeTransfer::Importing),
+        }
     }
 
     fn stale_luns(&self, page: &PageRequest, grant: &Grant) -> PoolResult<Page<StaleLuns>> {
@@ -410,6 +459,7 @@ impl Views<'_> {
             written: volume.extras.was_written || used_bytes > 0,
             write_cache: !volume.extras.is_write_through,
             sectors: Some(self.storage.sector_sizes(name)?),
+            transfer: self.volume_transfer(name),
         })
     }
 

@@ -92,7 +92,16 @@ impl Plan {
         let thin = storage.thin();
         let (used, total) = thin.status().data;
         let pinned = total_bytes(&self.vacated) - total_bytes(&self.movable);
-        let needed = (used + thin.reserved_chunks()).saturating_sub(pinned + storage.trash_chunks(now)?);
+
+        // Until a chunk has been moved, the reservation of its volume covers overwriting it elsewhere.
+        let catalog = storage.catalog();
+        let reserving = catalog.reservations.iter().filter_map(|name| catalog.volumes.get(name));
+        let reserving_bytes =
+            reserving.map(|volume| thin.used_bytes(volume.device)).sum::<PoolResult<u64>>()?;
+        let doubled = (reserving_bytes / thin.chunk_bytes).min(total_bytes(&self.movable));
+
+        let needed =
+            (used + doubled + thin.reserved_chunks()).saturating_sub(pinned + storage.trash_chunks(now)?);
         let usable = (total - total_bytes(&self.vacated)) * USED_PERCENT_MAX / 100;
 
         if needed <= usable {
@@ -139,8 +148,11 @@ impl Run {
 
     fn copy_metadata(&mut self, storage: &Storage, blocks: &[Range<u64>]) -> PoolResult {
         let (_, areas) = future(storage, self.plan.index)?;
+        let thin = storage.thin();
 
-        for range in storage.thin().copy_metadata(blocks, &areas)? {
+        for range in
+            thin.pool.with_evacuated_blocks(|| thin.copy_metadata(blocks, &areas)).ok_or_else(no_space)??
+        {
             self.written.insert_range(range);
         }
         Ok(())

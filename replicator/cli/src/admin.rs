@@ -40,7 +40,9 @@ pub enum ReplicaChange {
     Grow,
     /// Turns its checksums on.
     EnableChecksums,
-    /// Deletes the volumes that drbd.conf no longer lists, even while the others are primary.
+    /// Demotes and detaches the volumes that drbd.conf no longer lists, even while the others are primary.
+    ReleaseVolumes,
+    /// Deletes those volumes. Both nodes must have released them, because a peer disconnects if it hears of a volume that it lacks.
     DropVolumes,
 }
 
@@ -71,6 +73,7 @@ impl ReplicaChange {
             ReplicaChange::StartInitialSync => device(DeviceAction::Primary { force: true }),
             ReplicaChange::Promote => device(DeviceAction::Primary { force: false }),
             ReplicaChange::Demote => device(DeviceAction::Secondary),
+            ReplicaChange::ReleaseVolumes => release_volumes(root, resource).map(drop),
             ReplicaChange::DropVolumes => drop_volumes(root, resource),
             ReplicaChange::EnableChecksums => {
                 let request = (minor, scrub::IntegrityAction::Enable(None));
@@ -88,8 +91,8 @@ fn send(root: &Root, request: &ReplicatorRequest) -> Result<(), ExitError> {
     if reply.code == 0 { Ok(()) } else { Err(ExitError::new(reply.code.into(), reply.stderr.trim_end())) }
 }
 
-/// `adjust` deletes a volume only once it is secondary.
-fn drop_volumes(root: &Root, resource: &str) -> Result<(), ExitError> {
+/// Returns the volumes that are no longer configured. `adjust` deletes one only once it is secondary.
+fn release_volumes(root: &Root, resource: &str) -> Result<Vec<disks::DiskUser>, ExitError> {
     let configured = replicator_engine::local::backing_disks(root).map_err(|error| format!("{error:#}"))?;
     let running =
         tool::request::<op::View>(root, &(), LONG_REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
@@ -100,9 +103,16 @@ fn drop_volumes(root: &Root, resource: &str) -> Result<(), ExitError> {
 
         if configured.iter().all(|disk| disk.user != user) {
             send(root, &ReplicatorRequest::Device { minor: volume.minor, action: DeviceAction::Secondary })?;
+            send(root, &ReplicatorRequest::Detach { minor: volume.minor, force: false })?;
             dropped.push(user);
         }
     }
+
+    Ok(dropped)
+}
+
+fn drop_volumes(root: &Root, resource: &str) -> Result<(), ExitError> {
+    let dropped = release_volumes(root, resource)?;
 
     perform(root, ResourceOperation::Adjust, Some(resource), None)?;
     disks::forget(root, &|binding| dropped.contains(&binding.user)).map_err(|error| error.to_string())?;

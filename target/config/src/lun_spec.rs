@@ -171,6 +171,9 @@ pub struct LunSpec {
     /// The LUN is a volume of a storage pool.
     #[serde(skip)]
     pub is_pool_volume: bool,
+    /// Another pool serves the volume's data.
+    #[serde(skip)]
+    pub is_standby: bool,
     /// The name under which the cluster stores the state of a pool's volume. Other LUNs have it in `bsopts`.
     #[serde(skip)]
     pub cluster_name: Option<String>,

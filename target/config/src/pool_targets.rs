@@ -28,6 +28,8 @@ pub struct VolumeExport {
     pub physical_bytes: u32,
     /// Whether the LUN reports no write cache.
     pub is_write_through: bool,
+    /// Whether another pool serves its data.
+    pub is_standby: bool,
     /// The rate limits.
     pub limits: LunLimits,
     /// The initiators that see the volume, and how they see it.
@@ -60,6 +62,7 @@ impl PoolLun {
             ),
             thin_provisioning: true,
             is_pool_volume: true,
+            is_standby: volume.is_standby,
             limits: volume.limits,
             ..LunSpec::new(number, DeviceType::Disk)
         };
@@ -87,7 +90,7 @@ impl PoolLun {
 pub struct PoolExports {
     /// Replaces [`PoolTarget::initiators`].
     pub initiators: Option<BTreeMap<String, AuthSnapshot>>,
-    /// The LUNs to set or remove, by a number above 0. A LUN keeps its tasks and state if only its initiators or limits change.
+    /// The LUNs to set or remove, by a number above 0. A LUN keeps its tasks and state if only its initiators, limits or standby state change.
     pub luns: BTreeMap<u64, Option<PoolLun>>,
 }
 
@@ -132,7 +135,7 @@ impl ControlState {
 
             let handle = match previous.filter(|lun| lun.spec.identity == spec.identity) {
                 Some(lun) => {
-                    // The engine takes both limits from the specification.
+                    // The engine takes both limits and the standby state from the specification.
                     self.transaction.update_unit(
                         lun.handle,
                         &LunChange::IopsLimit(spec.limits.iops),
@@ -172,6 +175,7 @@ mod tests {
             logical_bytes: 4096,
             physical_bytes: 16384,
             is_write_through: true,
+            is_standby: false,
             limits: LunLimits::default(),
             mapping: [access("iqn.a:1", 3, false), access("iqn.a:2", 0, true)].into_iter().collect(),
         }

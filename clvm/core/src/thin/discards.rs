@@ -33,6 +33,11 @@ impl DiscardQueue {
         self.queued.remove(at);
     }
 
+    /// Forgets blocks whose storage gets another use.
+    pub fn cancel_range(&mut self, range: Range<u64>) {
+        self.queued.remove_range(range);
+    }
+
     /// Whether a block must not be allocated now.
     pub fn is_discarding(&self, at: u64) -> bool {
         self.in_flight.iter().any(|range| range.contains(&at))

@@ -142,6 +142,11 @@ impl PoolState {
             self.read_step_result(partial::list(&self.blocks, &self.blocks.superblock, from))?;
 
         for (data, old) in blocks {
+            // An earlier change may have freed it.
+            if self.partial(data)? != Some(old) {
+                continue;
+            }
+
             if let Some(target) = old.base.map(|base| self.vacated_target(base)).transpose()?.flatten() {
                 let new = PartialBlock { base: Some(target), ..old };
                 self.update_metadata(Purpose::Ordinary, |update| update.change_partial(data, old, new))?;
@@ -239,6 +244,19 @@ impl Pool {
     /// Whether an evacuation has begun and not ended. The pool cancels it rather than fail a write for lack of space.
     pub fn is_evacuating(&self) -> bool {
         !self.read().blocks.vacated.evacuating.is_empty()
+    }
+
+    /// Runs `work`, which may overwrite evacuated blocks but must not wait for a volume. Returns `None` if the evacuation was cancelled.
+    pub fn with_evacuated_blocks<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let mut state = self.write();
+        state.check_evacuating().ok()?;
+        state.blocks.vacated.is_pinned = true;
+        drop(state);
+
+        let result = work();
+        self.write().blocks.vacated.is_pinned = false;
+        self.notify_all_waiters();
+        Some(result)
     }
 
     /// Uses the blocks again.

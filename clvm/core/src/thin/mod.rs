@@ -48,6 +48,7 @@ mod discards;
 mod evacuation;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod hydration;
 mod inspection;
 mod layout;
 mod log;

@@ -31,6 +31,8 @@ pub(crate) struct Vacated {
     pub removed: BlockSet,
     /// These still have their storage, so they can become ordinary blocks again.
     pub evacuating: BlockSet,
+    /// The caller is writing to their storage, so a write that needs them must wait.
+    pub is_pinned: bool,
 }
 
 impl Vacated {
@@ -45,7 +47,7 @@ impl Vacated {
 
     /// Takes its blocks out of the numbers of used and of all blocks.
     pub fn deduct(&self, (used, total): (u64, u64)) -> (u64, u64) {
-        let Vacated { removed, evacuating } = self;
+        let Vacated { removed, evacuating, .. } = self;
 
         (
             used.saturating_sub(removed.used + evacuating.used),

@@ -44,10 +44,10 @@ impl ThinVolume {
     }
 
     /// Makes the volume report that its holes read as zeroes, which the kernel's volumes do not. The pool must zero new blocks, or a write
-    /// would change the unmapped sectors next to it.
+    /// would change the unmapped sectors next to it. With an external origin, the volume then ignores discards.
     #[must_use]
     pub fn with_zero_holes(self) -> ThinVolume {
-        debug_assert!(self.pool.options.zero_new_blocks && self.origin.is_none());
+        debug_assert!(self.pool.options.zero_new_blocks);
 
         ThinVolume { has_zero_holes: true, ..self }
     }
@@ -156,6 +156,10 @@ impl Channel for ThinChannel {
             }
             Op::Discard if !self.features.discard => {
                 self.inner.completions.push(request, Err(IoErrorKind::Unsupported.into()));
+            }
+            // The range would show the origin's data again.
+            Op::Discard if self.features.zero_holes && self.inner.origin.is_some() => {
+                self.inner.completions.push(request, Ok(()));
             }
             _ => self.inner.split(request),
         }

@@ -14,12 +14,12 @@ use super::{Pool, words};
 const MIB: usize = 1 << 20;
 
 impl Pool {
-    fn file(&self, name: &str) -> String {
+    pub(super) fn file(&self, name: &str) -> String {
         self.rig.path(name).display().to_string()
     }
 
     /// Writes a sparse image with random data at these offsets, and returns its contents.
-    fn sparse_image(&self, name: &str, bytes: usize, pieces: &[(usize, usize)]) -> Vec<u8> {
+    pub(super) fn sparse_image(&self, name: &str, bytes: usize, pieces: &[(usize, usize)]) -> Vec<u8> {
         let file = std::fs::File::create(self.file(name)).unwrap();
         let mut random = SeededRandom::new(1);
 
@@ -31,7 +31,7 @@ impl Pool {
         std::fs::read(self.file(name)).unwrap()
     }
 
-    fn exported(&self, volume: &str) -> Vec<u8> {
+    pub(super) fn exported(&self, volume: &str) -> Vec<u8> {
         let output = self.rig.try_run(&["volume", "export", volume, "--to", "-"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
@@ -187,4 +187,42 @@ fn block_device_keeps_its_sector_size_and_is_refused_while_in_use_needs_root_nee
 
     assert_eq!(pool.run(&import)["sectors"]["logical_bytes"], 4096);
     assert!(pool.exported("tank/db") == contents);
+}
+
+#[test]
+fn live_import_serves_the_volume_at_once_and_never_writes_its_source() {
+    let [mut source, mut pool] = [Pool::new(&[]), Pool::new(&[])];
+    source.run("volume create tank/old --size 16M --host b");
+    let original = source.sparse_image("in", 16 * MIB, &[(0, 2 * MIB), (4 * MIB, 12 * MIB)]);
+    assert!(source.iscsi("b", 1, "write", &source.file("in")).status.success());
+    source.run("volume limit tank/old --bandwidth 1M");
+
+    let url = format!("iscsi://127.0.0.1:{}/{}/1", source.rig.port, source.target);
+    let import = format!("volume import tank/db --from {url} --initiator iqn.2001-04.com.example:b");
+    assert_eq!(pool.run(&format!("{import} --live"))["transfer"], "importing");
+    pool.run("volume map tank/db --host b");
+    pool.refuses("snapshot create tank/db@early", "being imported");
+    pool.refuses("volume cancel-import tank/db", "--purge");
+
+    let mut contents = original.clone();
+    let sector = pool.rig.root.write_file("/sector", [7; 512]);
+    let offset = 15 * MIB + 1024;
+    contents[offset..][..512].fill(7);
+    assert!(pool.iscsi("b", 1, "write", &format!("{} --offset {offset}", sector.display())).status.success());
+
+    pool.crash();
+    let read = pool.iscsi("b", 1, "read", &format!("--offset {} --length 131072", 15 * MIB));
+    assert!(read.stdout == contents[15 * MIB..][..128 << 10]);
+
+    // The source comes back under another address.
+    source.rig.stop_with_signal("KILL");
+    pool.crash();
+    wait_for("the import waits", || pool.rig.try_run(&words("volume imports")).status.code() == Some(3));
+    pool.run(&format!("volume import tank/db --from {} --replace-source", source.file("in")));
+
+    wait_for("the import has ended", || pool.run("volume show tank/db")["transfer"].is_null());
+    assert!(pool.exported("tank/db") == contents);
+
+    source.rig.start(&[]);
+    assert!(source.exported("tank/old") == original);
 }

@@ -2,9 +2,11 @@
 
 mod access;
 mod checksums;
+mod encryption;
 mod host_connect;
 mod images;
 mod mirrors;
+mod moves;
 mod new_disks;
 mod partial_chunks;
 mod platforms;

@@ -1,4 +1,4 @@
-//! The API's operations on the trash, protection groups, imports and exports.
+//! The API's operations on the trash, protection groups, imports, exports and moves.
 
 use pool_api::procedures::{PoolTask, TaskAction};
 use pool_catalog::api::{Edit, Follower, GroupEdit, GroupView, NewGroup, Outcome, typed};
@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::access::Access::Superuser;
 use super::endpoint::Method::{Delete, Get, Patch, Post, Put};
-use super::endpoint::{Call, EmptyBody, Endpoint};
+use super::endpoint::{Call, EmptyBody, Endpoint, ParameterKind};
 use crate::jobs::EXPORT_VOLUME;
 
 /// Snapshots of all volumes of a protection group.
@@ -38,7 +38,7 @@ impl Call {
 }
 
 pub fn endpoints() -> Vec<Endpoint> {
-    [trash(), groups(), images()].into_iter().flatten().collect()
+    [trash(), groups(), images(), moves()].into_iter().flatten().collect()
 }
 
 fn trash() -> Vec<Endpoint> {
@@ -119,5 +119,22 @@ fn images() -> Vec<Endpoint> {
             call.start_job(format!("Export volume {}/{}", volume.pool, volume.name), TaskAction::Pool(volume.pool, task))
         })
         .describe("Starts a job that writes a volume or snapshot as a sparse raw image. Send it to the node that serves the pool. Its result has the image's size."),
+    ]
+}
+
+fn moves() -> Vec<Endpoint> {
+    vec![
+        Endpoint::new(Get, "/pools/{pool}/moves", "list_moves", |call, ()| call.query(typed::Moves(call.page())))
+            .describe("Lists the moves from and to a pool that are running or have failed.")
+            .paged(),
+        Endpoint::new(Post, "/pools/{pool}/volumes/{volume}/move", "move_volume", |call, new| {
+            call.client.start_move(&call.get("pool"), &call.get("volume"), &new)
+        })
+        .describe("Starts to move a volume to another pool, with its snapshots, mappings and WWN. Hosts that are logged in must use multipath."),
+        Endpoint::new(Delete, "/pools/{pool}/moves/{volume}", "cancel_move", |call, ()| {
+            call.client.cancel_move(&call.get("pool"), &call.get("volume"), call.flag("force"))
+        })
+        .describe("Ends a move, so that the volume stays where it was, or removes one that has failed.")
+        .with("force", ParameterKind::Flag, "Do not wait for the other pool, because that is lost for good"),
     ]
 }

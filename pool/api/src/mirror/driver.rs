@@ -42,6 +42,28 @@ pub fn confirm_encryption(pool: &mut dyn Endpoint) -> PoolResult<bool> {
     }
 }
 
+/// Passes a part of the offered stream to the receiver that has begun it.
+pub(super) fn copy_batches(
+    from: &mut dyn Endpoint,
+    to: &mut dyn Endpoint,
+    std::ops::Range { start: mut position, end }: std::ops::Range<u64>,
+    mut progress: impl FnMut(u64),
+) -> PoolResult {
+    from.call(TransferRequest::Seek(position))?;
+    let mut reads = Pipeline::new(from);
+    let mut writes = Pipeline::new(to);
+
+    while position < end {
+        progress(position);
+        let batch = reads.read()?;
+        position = batch.end;
+        writes.write(batch)?;
+    }
+
+    reads.finish()?;
+    writes.finish()
+}
+
 /// Transfers one copy, and reports its position and size to `progress`. Returns false if it was an interrupted one, which may lack recent writes.
 pub fn replicate(
     from: &mut dyn Endpoint,
@@ -61,7 +83,7 @@ pub fn replicate(
     let end = header.end();
     let snapshot = header.snapshot.clone();
 
-    let TransferReply::Position(mut position) = to.call(TransferRequest::Begin(header))? else {
+    let TransferReply::Position(position) = to.call(TransferRequest::Begin(header))? else {
         return Err(unexpected_reply());
     };
     if mode == SyncMode::Restart && !is_current {
@@ -72,18 +94,7 @@ pub fn replicate(
     // A change to a part of a damaged chunk would fail, so the repair comes first.
     repair_known_damage(from, to, end)?;
 
-    from.call(TransferRequest::Seek(position))?;
-    let mut reads = Pipeline::new(from);
-    let mut writes = Pipeline::new(to);
-
-    while position < end {
-        progress(position, end);
-        let batch = reads.read()?;
-        position = batch.end;
-        writes.write(batch)?;
-    }
-    reads.finish()?;
-    writes.finish()?;
+    copy_batches(from, to, position..end, |position| progress(position, end))?;
 
     if verification != Verification::None {
         verify(from, to, end, &mut progress)?;

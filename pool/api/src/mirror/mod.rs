@@ -13,6 +13,7 @@ mod file;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod link;
+pub mod mover;
 mod pipeline;
 mod salvage;
 #[cfg(test)]

@@ -23,6 +23,12 @@ pub struct NewImport {
     /// Keep the WWN and serial number of an iSCSI LUN. No host may then see both that LUN and the volume.
     #[serde(default)]
     pub keep_identity: bool,
+    /// Create the volume at once. It reads what it lacks from the source, which must stay available and unchanged until the import ends.
+    #[serde(default)]
+    pub live: bool,
+    /// Make the volume's live import continue from this source, which must have the same contents as the old one.
+    #[serde(default)]
+    pub replace_source: bool,
     /// The logical sector size, instead of that of the source or of its partition table.
     #[schemars(extend("enum" = [512, 4096, null]))]
     pub sector_bytes: Option<u32>,
@@ -43,6 +49,11 @@ impl NewImport {
         }
         if !matches!(self.sector_bytes, None | Some(512 | 4096)) {
             return Err(ErrorKind::Invalid.error("invalid sector size: expected 512 or 4096"));
+        }
+        if self.replace_source && (self.keep_identity || self.sector_bytes.is_some()) {
+            return Err(
+                ErrorKind::Invalid.error("another source cannot change the volume's identity or sector size")
+            );
         }
         Ok(())
     }

@@ -104,6 +104,10 @@ impl Edit {
             Edit::StartImport(name, import) => {
                 write!(f, "import volume {name} from={}", import.source.location)
             }
+            Edit::ReplaceImportSource(name, import) => {
+                write!(f, "continue the import of volume {name} from={}", import.source.location)
+            }
+            Edit::Move(name, _, edit) => edit.describe(name, f),
             Edit::CancelImport(name) => write!(f, "cancel the import of volume {name}"),
             Edit::CreateSnapshot(new) => {
                 write!(f, "create snapshot {}{}", new.name, clause("volumes", &new.volumes))
@@ -241,6 +245,22 @@ impl AccessEdit {
             AccessEdit::DeleteToken(name) => write!(f, "delete token {name}"),
             AccessEdit::Adopt => f.write_str("adopt the pool, and delete its tokens"),
             AccessEdit::Follow(_) => f.write_str("update the hosts and tokens"),
+        }
+    }
+}
+
+impl crate::moves::MoveEdit {
+    fn describe(&self, name: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Start(pool, _) => write!(f, "move volume {name} to={pool}"),
+            Self::Accept(accepted) => write!(f, "receive volume {name} from={}", accepted.0.peer),
+            Self::Snapshot | Self::Seal | Self::Update(_) => write!(f, "continue the move of volume {name}"),
+            Self::Release => write!(f, "stop serving volume {name}"),
+            Self::Activate(_) => write!(f, "start serving volume {name}"),
+            Self::Finish => write!(f, "finish the move of volume {name}"),
+            Self::Cancel | Self::Forget | Self::TakeBack | Self::Discard => {
+                write!(f, "cancel the move of volume {name}")
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The requests and replies for the trash, locks, protection groups and imports. All times are in Unix seconds.
+//! The requests and replies for the trash, locks, protection groups, imports and moves. All times are in Unix seconds.
 
 use std::collections::BTreeSet;
 
@@ -181,6 +181,8 @@ pub struct ImportView {
     pub source: String,
     /// The source's format.
     pub format: String,
+    /// Whether its volume can be used already.
+    pub live: bool,
     /// Its condition.
     pub state: ImportState,
     /// How much of the source it has copied, or verified.
@@ -189,4 +191,65 @@ pub struct ImportView {
     pub size_bytes: u64,
     /// Why it waits or has failed.
     pub error: Option<String>,
+}
+
+/// A volume's move to another pool.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewMove {
+    /// The other pool.
+    #[schemars(pattern(crate::names::NAME_PATTERN))]
+    pub to: String,
+    /// Allow a move from an encrypted pool to one that is not.
+    #[serde(default)]
+    pub decrypt: bool,
+}
+
+/// The condition of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveState {
+    /// This pool serves the volume, and sends it.
+    Copying,
+    /// This pool hands the volume over.
+    Switching,
+    /// It was interrupted, and continues once the cause is gone.
+    Waiting,
+    /// It has ended, and the volume has stayed in this pool.
+    Failed,
+    /// This pool receives the volume. The other one reports the progress.
+    Receiving,
+}
+
+/// One pool's part in a move that has not succeeded yet.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct MoveView {
+    /// The pool that reports it.
+    pub pool: String,
+    /// The volume.
+    pub volume: String,
+    /// The pool that the volume leaves.
+    pub from: String,
+    /// The pool to which it moves.
+    pub to: String,
+    /// Its condition.
+    pub state: MoveState,
+    /// How far the current pass over the volume and its snapshots has come.
+    pub position: u64,
+    /// Where that pass ends.
+    pub size_bytes: u64,
+    /// Why it waits or has failed.
+    pub error: Option<String>,
+}
+
+/// What keeps a volume from being snapshotted, resized or deleted for now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeTransfer {
+    /// It reads what it lacks from the source of its import.
+    Importing,
+    /// It is being moved to another pool.
+    Leaving,
+    /// It is being moved from another pool, which still serves its data.
+    Arriving,
 }

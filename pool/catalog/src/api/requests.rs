@@ -15,6 +15,7 @@ use super::patterns;
 use super::protection::{CloneRefresh, Follower, GroupEdit, SnapshotLock, Undeletion};
 use crate::imports::Import;
 use crate::mirrors::{MirrorEdit, TransferEdit};
+use crate::moves::MoveEdit;
 use crate::names::NAME_PATTERN;
 use crate::{
     Change, Host, INTERVAL_SECONDS_MAX, Limits, Retention, Role, Secret, Token, TokenScope, TokenTerms,
@@ -151,7 +152,14 @@ impl Command {
     /// The lowest role that may send the command.
     pub fn required_role(&self) -> Role {
         match self {
-            Command::Query(Query::Access | Query::Audit(_) | Query::MirrorRecord(_) | Query::Imports(_))
+            Command::Query(
+                Query::Access
+                | Query::Audit(_)
+                | Query::MirrorRecord(_)
+                | Query::Imports(_)
+                | Query::Moves(_)
+                | Query::MoveStatus(_),
+            )
             | Command::Integrity(_)
             | Command::LocateDamage(_)
             | Command::SyncMirror(_)
@@ -171,7 +179,9 @@ impl Command {
                 | Edit::LockSnapshot(..)
                 | Edit::Group(_, GroupEdit::Follow(Follower::Mirror(_)))
                 | Edit::StartImport(..)
+                | Edit::ReplaceImportSource(..)
                 | Edit::CancelImport(_)
+                | Edit::Move(..)
                 | Edit::Mirror(..)
                 | Edit::Transfer(_) => Role::Admin,
                 Edit::ReleaseLuns(_) => Role::Node,
@@ -207,6 +217,10 @@ pub enum Query {
     Trash(PageRequest),
     /// A page of imports.
     Imports(PageRequest),
+    /// A page of moves.
+    Moves(PageRequest),
+    /// What a move needs to know about a volume.
+    MoveStatus(String),
     /// A page of mirrors.
     Mirrors(PageRequest),
     /// A mirror's record with its key, or null.
@@ -295,6 +309,10 @@ pub enum Edit {
     StartImport(String, Box<Import>),
     /// Ends an import, or forgets one that has failed.
     CancelImport(String),
+    /// Gives a live import another source.
+    ReplaceImportSource(String, Box<Import>),
+    /// A step of the move with this ticket.
+    Move(String, u64, MoveEdit),
     /// Replaces a volume's contents with those of a snapshot.
     Rollback(SnapshotName),
     /// The same, and gives the volume the snapshot's size.

@@ -3,7 +3,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::objects::SnapshotName;
-use super::protection::{GroupView, ImportView, TrashView};
+use super::protection::{GroupView, ImportView, MoveView, TrashView};
 use super::requests::{AccessRecords, Command, DamageSearch, PageRequest, Query, SyncRequest};
 use super::views::{
     DamagePage, HostView, MirrorView, Outcome, Page, PoolActivity, PoolDetails, ScheduleView, SnapshotView,
@@ -71,6 +71,8 @@ requests! {
     Query::Group(name: String) => GroupView;
     Query::Trash(page: PageRequest) => Page<TrashView>;
     Query::Imports(page: PageRequest) => Page<ImportView>;
+    Query::Moves(page: PageRequest) => Page<MoveView>;
+    Query::MoveStatus(name: String) => crate::moves::MoveStatus;
     Query::Mirrors(page: PageRequest) => Page<MirrorView>;
     Query::MirrorRecord(name: String) => Option<Mirror>;
     Query::Hosts => Vec<HostView>;

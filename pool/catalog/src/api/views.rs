@@ -6,7 +6,7 @@ use base::SharedSort;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{EncryptionView, ImportView, LunRelease, PAGE_ITEMS_MAX, PageRequest, Revision};
+use super::{EncryptionView, ImportView, LunRelease, MoveView, PAGE_ITEMS_MAX, PageRequest, Revision};
 use crate::mirrors::MirrorRole;
 use crate::{Limits, PoolError, PoolResult, Retention, Role, Secret};
 
@@ -82,6 +82,13 @@ impl Page<MirrorView> {
 impl Page<ImportView> {
     /// Selects a page of imports.
     pub fn of_imports(all: Vec<ImportView>, request: &PageRequest) -> PoolResult<Page<ImportView>> {
+        Page::select(all.into_iter().map(|view| (view.volume.clone(), view)), request, |_, view| Ok(view))
+    }
+}
+
+impl Page<MoveView> {
+    /// Selects a page of moves.
+    pub fn of_moves(all: Vec<MoveView>, request: &PageRequest) -> PoolResult<Page<MoveView>> {
         Page::select(all.into_iter().map(|view| (view.volume.clone(), view)), request, |_, view| Ok(view))
     }
 }
@@ -327,6 +334,9 @@ pub struct VolumeView {
     /// Its sector sizes. Release 0.4 does not report them.
     #[serde(default)]
     pub sectors: Option<crate::SectorSizes>,
+    /// Its live import or its move, if it has one.
+    #[serde(default)]
+    pub transfer: Option<super::VolumeTransfer>,
 }
 
 fn has_write_cache_by_default() -> bool {

@@ -95,6 +95,8 @@ pub enum Receiver {
     Restore(String),
     /// The volume of an import.
     Import(String),
+    /// The volume of a move.
+    Move(String),
 }
 
 impl TransferScope {
@@ -104,6 +106,7 @@ impl TransferScope {
             TransferScope::Mirror(name, _) => Ok(Receiver::Mirror(name.clone())),
             TransferScope::Restore { volume, .. } => Ok(Receiver::Restore(volume.clone())),
             TransferScope::Import(volume) => Ok(Receiver::Import(volume.clone())),
+            TransferScope::Move(volume, _) => Ok(Receiver::Move(volume.clone())),
             TransferScope::Backup { .. } | TransferScope::Export { .. } => {
                 Err(ErrorKind::Forbidden.error("a backup or export cannot write"))
             }
@@ -116,7 +119,7 @@ impl TransferScope {
 pub struct PartialStream {
     /// What it contains.
     pub header: StreamHeader,
-    /// The hidden device of each volume.
+    /// The hidden device of each volume. A live import has none.
     pub devices: Vec<u32>,
     /// Everything before this position is on stable storage.
     pub position: u64,
@@ -161,6 +164,8 @@ pub enum TransferEdit {
     Abort(Receiver),
     /// Deletes the hidden device of an import, and records this error.
     FailImport(String, String),
+    /// Ends the move of a volume that has stayed here, and records this error.
+    FailMove(String, String),
     /// Records that a backup of a snapshot has begun or finished.
     RecordBackup {
         /// The snapshot's volume.

@@ -91,7 +91,8 @@ struct Export<'a> {
 impl Export<'_> {
     fn open(&self) -> PoolResult<(Box<dyn Endpoint>, StreamHeader)> {
         let SnapshotName { volume, name: snapshot } = self.snapshot.clone();
-        let mut session = self.client.open_transfer(self.pool, TransferScope::Export { volume, snapshot })?;
+        let mut session =
+            self.client.open_transfer(self.pool, TransferScope::Export { volume, snapshot, since: None })?;
 
         let offer = session.call(TransferRequest::Offer { copies: Vec::new(), hands_over: false })?;
         let TransferReply::Offer { header, .. } = offer else { return Err(unexpected_reply()) };

@@ -25,6 +25,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools, reason = "they are options")]
 pub struct ImportArguments {
     /// POOL/NAME of the new volume
     volume: ObjectPath,
@@ -37,6 +38,12 @@ pub struct ImportArguments {
     /// Keep the WWN and serial number of an iSCSI LUN, so that hosts see the same disk
     #[arg(long)]
     keep_identity: bool,
+    /// Create the volume at once. It reads what it lacks from the source, which must stay available until the import ends
+    #[arg(long)]
+    live: bool,
+    /// Make the volume's live import continue from this source, which must have the same contents as the old one
+    #[arg(long, conflicts_with_all = ["keep_identity", "sector_size"])]
+    replace_source: bool,
     /// The logical sector size, instead of that of the source or of its partition table
     #[arg(long, value_name = "512|4096")]
     sector_size: Option<u32>,
@@ -47,7 +54,7 @@ pub struct ImportArguments {
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
     /// Return once the import has started
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["live", "replace_source"])]
     no_wait: bool,
 }
 
@@ -77,6 +84,13 @@ pub fn start(client: &PoolClient, pool: &str, new: &NewImport) -> Result<Outcome
 
     let node = crate::diagnostics::host_name();
     let source = describe(&new.source, new.format.as_deref(), new.initiator.clone(), new.password.clone())?;
+    let is_live = new.live || new.replace_source;
+    if is_live && is_path(&source.location) {
+        ensure!(
+            !client.definition(pool)?.is_some_and(|definition| definition.kind.is_clustered()),
+            "a live import into pool {pool} needs an iSCSI or NBD URL, because the volume must be able to read its source after a failover"
+        );
+    }
     check_node(client, pool, &source, &node)?;
 
     // If the command is repeated, the import's worker has the source open.
@@ -103,6 +117,7 @@ pub fn start(client: &PoolClient, pool: &str, new: &NewImport) -> Result<Outcome
             .unwrap_or(geometry.logical_block_bytes),
         source_bytes: geometry.size_bytes,
         fingerprint: opened.fingerprint.clone(),
+        is_live,
         ticket: SystemEntropy.next_u64(),
         error: None,
         source,
@@ -112,7 +127,9 @@ pub fn start(client: &PoolClient, pool: &str, new: &NewImport) -> Result<Outcome
 
     // A server may allow only one client.
     drop(opened);
-    Ok(client.edit(pool, Edit::StartImport(new.name.clone(), Box::new(import)))?)
+
+    let edit = if new.replace_source { Edit::ReplaceImportSource } else { Edit::StartImport };
+    Ok(client.edit(pool, edit(new.name.clone(), Box::new(import)))?)
 }
 
 /// Starts an import. Returns its volume once that exists, unless the command does not wait.
@@ -122,6 +139,8 @@ pub fn run(session: &mut Session<'_, '_>, arguments: ImportArguments) -> Result<
         from,
         format,
         keep_identity,
+        live,
+        replace_source,
         sector_size,
         initiator,
         password_file,
@@ -134,6 +153,8 @@ pub fn run(session: &mut Session<'_, '_>, arguments: ImportArguments) -> Result<
         source: from,
         format,
         keep_identity,
+        live,
+        replace_source,
         sector_bytes: sector_size,
         initiator,
         password,
@@ -142,6 +163,12 @@ pub fn run(session: &mut Session<'_, '_>, arguments: ImportArguments) -> Result<
     let outcome = start(&session.client, &volume.pool, &new)?;
     if keep_identity {
         session.warn("a host must never see both the source and the volume, or it takes them for two paths to one disk; remove the source from each host before you map the volume");
+    }
+
+    if live || replace_source {
+        session
+            .warn("the volume needs its source, unchanged, until `plinth volume imports` no longer lists it");
+        return Ok(Some(volume));
     }
 
     if no_wait {

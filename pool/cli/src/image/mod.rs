@@ -8,6 +8,7 @@
 pub mod export;
 mod format;
 pub mod import;
+mod live;
 mod qemu;
 mod source;
 mod units;

@@ -199,6 +199,11 @@ impl Source {
         })
     }
 
+    /// Whether its first bytes are the same as when it was opened. Mounting a file system there changes them.
+    pub fn has_same_head(&self) -> Result<bool> {
+        Ok(*BlockingDevice::open(Arc::clone(&self.device))?.read(0, self.head.len())? == *self.head)
+    }
+
     /// The WWN and the serial number by which hosts know it.
     pub fn scsi_identity(&mut self, source: &ImportSource) -> Result<ScsiIdentity> {
         ensure!(is_url(&source.location), "only an iSCSI URL has an identity that the volume can keep");

@@ -1,37 +1,69 @@
 //! The process in which the serving node performs an import. An error of the kind `Unavailable` makes the node try again.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, bail};
-use base::Root;
 use pool_api::PoolClient;
 use pool_api::mirror::{Endpoint, Pipeline, unexpected_reply};
-use pool_api::operations::ImportTask;
+use pool_api::worker_link::WorkerReport;
 use pool_catalog::imports::Import;
 use pool_catalog::stream::{Batch, Completion, TransferReply, TransferRequest, TransferScope, UNIT_BYTES};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
+use super::live;
 use super::source::{Source, path_fingerprint};
 use super::units::{read_units, unit_batch};
-use crate::connection::shell_caller;
 use crate::session::classify;
+use crate::worker::NodeLink;
 
-/// Performs a task until it is complete or interrupted.
-pub fn run(root: &Root, ImportTask::V1 { pool, volume, import }: &ImportTask) -> PoolResult {
-    let client = PoolClient::new(root, shell_caller(|_| None));
+const LIVE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-    perform(&client, pool, volume, import).map_err(|error| match classify(&error) {
+/// Performs an import until it is complete or interrupted.
+pub fn run(
+    client: &PoolClient,
+    link: &Arc<NodeLink>,
+    pool: &str,
+    volume: &str,
+    import: &Import,
+) -> PoolResult {
+    let source = open(import)?;
+    let explain = |error: anyhow::Error| match classify(&error) {
         PoolError { kind: ErrorKind::NoSpace, .. } => ErrorKind::NoSpace
             .error(format!("pool {pool} has too little space; an import stops when the pool is 95% full")),
         other => other,
-    })
+    };
+
+    if !import.is_live {
+        return perform(client, pool, volume, import, &source).map_err(explain);
+    }
+
+    // The volume needs this process for as long as the source answers, whatever stops the copy.
+    live::answer_reads(&source.device, link).map_err(explain)?;
+    loop {
+        let Err(error) = perform(client, pool, volume, import, &source).map_err(explain) else {
+            return Ok(());
+        };
+        if !source.has_same_head().unwrap_or(false)
+            || link.report(&WorkerReport::Waiting(error.clone())).is_err()
+        {
+            return Err(error);
+        }
+
+        std::thread::sleep(LIVE_RETRY_DELAY);
+    }
 }
 
 fn changed(import: &Import) -> PoolError {
-    ErrorKind::Refused.error(format!(
-        "{} was written or replaced during the import; stop whatever uses it, and import it again",
-        import.source.location
-    ))
+    let advice = if import.is_live {
+        "stop whatever uses it; to continue from it anyway, or from a copy, repeat the import with --replace-source"
+    } else {
+        "stop whatever uses it, and import it again"
+    };
+
+    ErrorKind::Refused
+        .error(format!("{} was written or replaced during the import; {advice}", import.source.location))
 }
 
 /// A source that cannot be opened may come back, for example when its host has finished booting.
@@ -53,9 +85,8 @@ fn open(import: &Import) -> PoolResult<Source> {
     }
 }
 
-fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import) -> Result<()> {
+fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import, source: &Source) -> Result<()> {
     let location = &import.source.location;
-    let source = open(import)?;
     let file_state = source.reveals_writes.then(|| path_fingerprint(location)).transpose()?;
 
     let header = import.header(volume);
@@ -66,10 +97,12 @@ fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import) -> Re
     };
 
     // The pool reads each write back. What remains to be shown is that the source has stayed the same.
-    copy(&source, session, position, end)?;
+    copy(source, session, position, end)?;
     let is_unchanged = match file_state {
         Some(before) => source.fingerprint.starts_with(&before) && path_fingerprint(location)? == before,
-        None => matches_copy(&source, session, end)?,
+        // Hosts have changed the copy.
+        None if import.is_live => source.has_same_head()?,
+        None => matches_copy(source, session, end)?,
     };
     if !is_unchanged {
         bail!(changed(import));

@@ -6,10 +6,11 @@ use pool_catalog::ErrorKind;
 use pool_catalog::api::{CloneRefresh, Edit, SnapshotName, SnapshotView, typed};
 
 use super::show;
-use crate::image::{export, import, worker};
+use crate::image::{export, import};
 use crate::operands::{ObjectPath, pool_name, within};
 use crate::session::Session;
 use crate::trash::{self, Deletion, UndeleteOptions};
+use crate::{moves, worker};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DataCommand {
@@ -37,9 +38,25 @@ pub(super) enum DataCommand {
         /// POOL/NAME
         volume: ObjectPath,
     },
-    /// Perform the import on standard input, for the daemon
+    /// Move a volume to another pool, with its snapshots, mappings and WWN. It continues if you interrupt the command
+    Move(moves::MoveArguments),
+    /// List the moves that are running or have failed. Exit code 3: one is waiting or has failed
+    Moves {
+        /// Only those of this pool
+        #[arg(value_parser = pool_name)]
+        pool: Option<String>,
+    },
+    /// End a move, so that the volume stays where it was, or remove one that has failed
+    CancelMove {
+        /// POOL/NAME
+        volume: ObjectPath,
+        /// Do not wait for the other pool, because that is lost for good
+        #[arg(long)]
+        force: bool,
+    },
+    /// Perform the import or move on standard input, for the daemon
     #[command(hide = true)]
-    ImportWorker,
+    Worker,
     /// Write a volume or snapshot as a raw image
     Export(export::ExportArguments),
     /// Delete a volume to which no host is logged in. It stays in the trash for a day
@@ -71,9 +88,14 @@ pub(super) fn execute(command: DataCommand, session: &mut Session<'_, '_>) -> Re
         },
         DataCommand::Imports { pool } => import::list(session, pool.as_deref()),
         DataCommand::CancelImport { volume } => import::cancel(session, &volume),
-        DataCommand::ImportWorker => {
-            let task = serde_json::from_reader(&mut *session.t.input)?;
-            let result = worker::run(&session.t.root, &task);
+        DataCommand::Move(arguments) => match moves::run(session, arguments)? {
+            Some(volume) => show(session, volume, None),
+            None => Ok(()),
+        },
+        DataCommand::Moves { pool } => moves::list(session, pool.as_deref()),
+        DataCommand::CancelMove { volume, force } => moves::cancel(session, &volume, force),
+        DataCommand::Worker => {
+            let result = worker::run(&session.t.root)?;
 
             Ok(session.t.json(&result)?)
         }

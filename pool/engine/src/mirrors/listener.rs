@@ -1,4 +1,4 @@
-//! Accepts the connections of other sites. A port is open only while this node serves a mirror that uses it.
+//! Accepts the connections of other sites. A port is open only while this node serves a mirror or a move that uses it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -53,7 +53,7 @@ impl Drop for Connections {
 
 struct Route {
     worker: Arc<PoolWorker>,
-    name: String,
+    scope: TransferScope,
     key: Secret,
     sessions: Connections,
 }
@@ -147,9 +147,9 @@ fn serve(socket: TcpStream, handshake: Arc<TcpStream>, routes: &Mutex<Routes>) -
 
     link.stream.set_authenticated().map_err(failed)?;
     let (worker, session, _handle) = match lock(routes).by_key.get_mut(&id) {
-        Some(Route { worker, name, key, sessions }) => (
+        Some(Route { worker, scope, sessions, .. }) => (
             Arc::clone(worker),
-            TransferScope::Mirror(name.clone(), key.clone()).into(),
+            scope.clone().into(),
             sessions.add(&handshake, SESSIONS_MAX).map_err(failed)?,
         ),
         None => return Ok(()),
@@ -159,7 +159,7 @@ fn serve(socket: TcpStream, handshake: Arc<TcpStream>, routes: &Mutex<Routes>) -
     pool_api::mirror::serve(&mut link, &mut PoolEndpoint::new(worker, session), first)
 }
 
-/// Makes one mirror reachable until it is dropped.
+/// Makes one mirror or move reachable until it is dropped.
 pub(super) struct Registration {
     listener: Arc<Listener>,
     address: SocketAddr,
@@ -171,7 +171,7 @@ impl Registration {
     pub fn new(
         listeners: &Arc<Listeners>,
         worker: &Arc<PoolWorker>,
-        name: &str,
+        scope: TransferScope,
         key: &Secret,
         address: SocketAddr,
     ) -> PoolResult<Registration> {
@@ -181,12 +181,8 @@ impl Registration {
         })?;
 
         let id = key_id(key, &worker.config().definition.name);
-        let route = Route {
-            worker: Arc::clone(worker),
-            name: name.to_owned(),
-            key: key.clone(),
-            sessions: Connections::default(),
-        };
+        let route =
+            Route { worker: Arc::clone(worker), scope, key: key.clone(), sessions: Connections::default() };
 
         lock(&listener.routes).by_key.insert(id, route);
         Ok(Registration { listener, address, id, key: key.clone() })

@@ -4,13 +4,16 @@ mod listener;
 mod sender;
 
 use std::collections::BTreeMap;
+use std::net::Ipv6Addr;
 use std::sync::Arc;
 
 use base::shell_command;
 pub(crate) use listener::Listeners;
 use listener::Registration;
 use pool_catalog::api::{MirrorView, SyncRequest};
-use pool_catalog::mirrors::{MirrorRole, MirrorSettings};
+use pool_catalog::mirrors::{DEFAULT_PORT, MirrorRole, MirrorSettings};
+use pool_catalog::moves::MoveStage;
+use pool_catalog::stream::TransferScope;
 use pool_catalog::{Catalog, ErrorKind, PoolResult};
 use sender::Sender;
 use tool::time::interval_text;
@@ -23,15 +26,24 @@ pub(crate) struct Mirrors {
     listeners: Arc<Listeners>,
     senders: BTreeMap<String, Sender>,
     registrations: BTreeMap<String, PoolResult<Registration>>,
+    /// Those of the moves from other nodes, by ticket.
+    moves: BTreeMap<u64, PoolResult<Registration>>,
 }
 
 impl Mirrors {
     pub fn new(worker: Arc<PoolWorker>, listeners: Arc<Listeners>) -> Mirrors {
-        Mirrors { worker, listeners, senders: BTreeMap::new(), registrations: BTreeMap::new() }
+        Mirrors {
+            worker,
+            listeners,
+            senders: BTreeMap::new(),
+            registrations: BTreeMap::new(),
+            moves: BTreeMap::new(),
+        }
     }
 
     /// Makes the connections match the catalog, and starts the transfers that are due.
     pub fn reconcile(&mut self, catalog: &Catalog) {
+        self.listen_for_moves(catalog);
         self.senders.retain(|name, _| catalog.mirrors.contains_key(name));
         self.registrations.retain(|name, own| {
             catalog.mirrors.get(name).zip(own.as_ref().ok()).is_some_and(|(mirror, own)| own.serves(mirror))
@@ -44,11 +56,36 @@ impl Mirrors {
                 }
                 MirrorSettings::Incoming(settings) => {
                     self.registrations.entry(name.clone()).or_insert_with(|| {
-                        Registration::new(&self.listeners, &self.worker, name, &mirror.key, settings.listen)
+                        let scope = TransferScope::Mirror(name.clone(), mirror.key.clone());
+                        Registration::new(&self.listeners, &self.worker, scope, &mirror.key, settings.listen)
                     });
                 }
             }
         }
+    }
+
+    fn listen_for_moves(&mut self, catalog: &Catalog) {
+        let remote = || {
+            catalog.moves.iter().filter(|(_, record)| record.stage == MoveStage::Receiving { listens: true })
+        };
+        self.moves.retain(|ticket, own| own.is_ok() && remote().any(|(_, record)| record.ticket == *ticket));
+
+        for (name, record) in remote() {
+            self.moves.entry(record.ticket).or_insert_with(|| {
+                let scope = TransferScope::Move(name.clone(), record.ticket);
+                let address = (Ipv6Addr::UNSPECIFIED, DEFAULT_PORT).into();
+
+                Registration::new(&self.listeners, &self.worker, scope, &record.key, address)
+            });
+        }
+    }
+
+    /// Why other nodes cannot move volumes here.
+    pub fn move_problem(&self) -> Option<String> {
+        self.moves
+            .values()
+            .find_map(|own| own.as_ref().err())
+            .map(|error| format!("a volume cannot arrive: {error}"))
     }
 
     pub fn sync(&mut self, catalog: &Catalog, request: &SyncRequest) -> PoolResult<bool> {

@@ -15,7 +15,6 @@ use pool_api::operations::{PoolKind, PoolRequest};
 use pool_api::procedures::Share;
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{Command, Edit, Outcome, Page, PoolActivity, PoolDetails, Query, Timing};
-use pool_catalog::mirrors::TransferEdit;
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use pool_store::{Frontend, OpenPool, Service};
 use replicator_formats::wire::DiskState;
@@ -24,10 +23,10 @@ use scrub::{Allocation, IntegrityAction};
 use target_config::service_targets::ServiceTargetOp;
 
 use self::access::AccessFollower;
+use crate::copies::{self, Copies};
 use crate::frontend::TargetFrontend;
 use crate::host::PoolHost;
 use crate::import::OpenDisk;
-use crate::imports::Imports;
 use crate::members::{Member, Members};
 use crate::mirrors::{Listeners, Mirrors};
 use crate::router::Router;
@@ -55,7 +54,7 @@ pub(crate) struct ServedPool {
     worker: Arc<PoolWorker>,
     router: Arc<Router>,
     mirrors: Mirrors,
-    imports: Imports,
+    copies: Copies,
     watch: PoolWatch,
     /// The counters at the last observation, which the metrics read without waiting for this thread.
     activity: Option<Arc<PoolActivity>>,
@@ -112,7 +111,7 @@ impl ServedPool {
             worker: Arc::clone(worker),
             router: Arc::clone(router),
             mirrors: Mirrors::new(Arc::clone(worker), Arc::clone(listeners)),
-            imports: Imports::new(host.root().clone(), worker.name().to_owned()),
+            copies: Copies::new(host.root().clone(), worker.name().to_owned()),
             target,
             pool,
             members,
@@ -130,6 +129,9 @@ impl ServedPool {
         worker.is_foreign.store(false, Ordering::Relaxed);
 
         served.target.open(served.pool.catalog())?;
+
+        // The volume of a live import cannot be read without its process.
+        served.reconcile();
         Ok(served)
     }
 
@@ -180,7 +182,9 @@ impl ServedPool {
         let has_lease = is_orderly && self.target.check_lease().is_ok();
 
         self.pool.stop_waiting_for_space();
-        drop(self.imports);
+        drop(self.pool.end_holds(&mut self.target));
+        drop(self.copies);
+        self.target.sources.retain(|_| false);
         drop(self.target);
         self.pool.fence();
 
@@ -202,21 +206,26 @@ impl ServedPool {
         // Another pool could then overwrite the disks.
         self.pool.catalog().check_unlocked(self.target.now(), "its pool cannot be exported")?;
 
+        if let Some(name) =
+            self.pool.catalog().moves.keys().find(|name| self.pool.catalog().running_move(name).is_some())
+        {
+            return Err(
+                ErrorKind::InUse.error(format!("volume {name} is being moved; see `plinth volume moves`"))
+            );
+        }
+
         self.pool.stop_waiting_for_space();
         let state = self.target.hand_over(&self.pool)?;
         self.pool.store_handover(state, true)
     }
 
-    /// Makes the mirrors' connections and the imports' processes match the catalog.
+    /// Makes the mirrors' connections and the processes of imports and moves match the catalog.
     fn reconcile(&mut self) {
         self.mirrors.reconcile(self.pool.catalog());
 
-        for (volume, error) in self.imports.reconcile(self.pool.catalog()) {
-            tracing::warn!(pool = %self.name, %volume, %error, "an import has failed");
-            let edit = Edit::Transfer(TransferEdit::FailImport(volume, error.message));
-
-            // Without that record, the import is tried again.
-            self.maintenance_error = self.pool.edit(&edit, None, &mut self.target).err();
+        for failure in self.copies.reconcile(self.pool.catalog(), &mut self.target.sources) {
+            // Without that record, the work is tried again.
+            self.maintenance_error = self.pool.edit(&Edit::Transfer(failure), None, &mut self.target).err();
         }
     }
 
@@ -292,8 +301,12 @@ impl ServedPool {
         details.problems.extend(details.mirrors.iter().filter_map(|mirror| mirror.problem.clone()));
 
         details.problems.extend(
-            self.imports.describe(self.pool.import_views()).iter().filter_map(crate::imports::problem),
+            self.copies.describe_imports(self.pool.import_views()).iter().filter_map(copies::import_problem),
         );
+        details.problems.extend(
+            self.copies.describe_moves(self.pool.move_views()).iter().filter_map(copies::move_problem),
+        );
+        details.problems.extend(self.mirrors.move_problem());
 
         if let Some(status) = self.members.local_status() {
             details.problems.extend(status.problems("pool", &self.name));
@@ -387,8 +400,12 @@ impl ServedPool {
             Command::Query(Query::Mirrors(page)) => {
                 Reply::Mirrors(Page::of_mirrors(self.details().mirrors, page)?)
             }
-            Command::Query(Query::Imports(page)) => {
-                Reply::Imports(Page::of_imports(self.imports.describe(self.pool.import_views()), page)?)
+            Command::Query(Query::Imports(page)) => Reply::Imports(Page::of_imports(
+                self.copies.describe_imports(self.pool.import_views()),
+                page,
+            )?),
+            Command::Query(Query::Moves(page)) => {
+                Reply::Moves(Page::of_moves(self.copies.describe_moves(self.pool.move_views()), page)?)
             }
             Command::SyncMirror(request) => {
                 Reply::SyncMirror(self.mirrors.sync(self.pool.catalog(), request)?)
@@ -440,6 +457,7 @@ impl ServedPool {
             Command::Disconnect(host) => {
                 tracing::info!(pool = %name, %caller, ?host, "disconnecting a host");
                 self.pool.stop_waiting_for_space();
+                self.pool.end_holds(&mut self.target)?;
 
                 let members = self.pool.catalog().members(host);
                 let initiators = members.iter().flat_map(|(_, host)| host.initiators.clone()).collect();

@@ -29,7 +29,7 @@ fn replica_command(change: ReplicaChange) -> &'static str {
         ReplicaChange::CreateMetadata => "drbdadm -- --force create-md",
         ReplicaChange::Adjust | ReplicaChange::DropVolumes => "drbdadm adjust",
         ReplicaChange::Attach => "drbdadm attach",
-        ReplicaChange::Detach => "drbdadm detach",
+        ReplicaChange::Detach | ReplicaChange::ReleaseVolumes => "drbdadm detach",
         ReplicaChange::SkipInitialSync => "drbdadm new-current-uuid --clear-bitmap",
         ReplicaChange::StartInitialSync => "drbdadm primary --force",
         ReplicaChange::Promote => "drbdadm primary",

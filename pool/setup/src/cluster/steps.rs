@@ -110,6 +110,7 @@ impl Step {
                 let action = match change {
                     ReplicaChange::CreateMetadata => "prepare the disk of",
                     ReplicaChange::Adjust | ReplicaChange::DropVolumes => "configure",
+                    ReplicaChange::ReleaseVolumes => "release the removed disk of",
                     ReplicaChange::Attach => "attach the disk of",
                     ReplicaChange::Detach => "detach the disk of",
                     ReplicaChange::SkipInitialSync => "skip the initial sync of",

@@ -425,7 +425,7 @@ impl Layout {
         let mut next = self.group.clone();
         next.lvs.retain(|lv| lv.name.starts_with('_'));
 
-        for (name, volume) in &catalog.volumes {
+        for (name, volume) in catalog.volumes.iter().filter(|(name, _)| !catalog.is_incomplete(name)) {
             let uuid = uuids.get(name.as_str()).copied().unwrap_or_else(|| Uuid::random(entropy));
             let pool = POOL_LV.to_owned();
             let device_id = volume.device;

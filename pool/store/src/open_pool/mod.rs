@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{
-    AccessEdit, DamagePage, DamageSearch, Edit, ImportView, MirrorView, PoolDetails, Query,
+    AccessEdit, DamagePage, DamageSearch, Edit, ImportView, MirrorView, MoveView, PoolDetails, Query,
 };
 use pool_catalog::directory::{FollowPlan, PoolCopy, Registration};
 use pool_catalog::mirrors::TransferEdit;
@@ -138,7 +138,7 @@ impl OpenPool {
 
         self.without_waiting_writes(frontend.now(), |storage, _, _| {
             // A node may have been down when the pool was created.
-            if matches!(edit, Edit::CreateVolume(_) | Edit::StartImport(..)) {
+            if matches!(edit, Edit::CreateVolume(_) | Edit::StartImport(..) | Edit::Move(..)) {
                 storage.upgrade_if_empty(frontend)?;
             }
 
@@ -198,6 +198,7 @@ impl OpenPool {
     /// Runs the schedules that are due, and commits discards so that their space is returned. Call it a few times per second.
     pub fn tick(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
         self.storage.thin().scheduler.tick();
+        self.storage.end_holds(Some(frontend.now()), frontend)?;
 
         // A failure is reported last, so that it does not hold up the work that frees space.
         let growth = self.growth.grow(&mut self.storage, frontend.now());
@@ -286,6 +287,11 @@ impl OpenPool {
         self.storage.thin().pool.set_expects_free_space(false);
     }
 
+    /// Resumes the volumes that a move has paused. Call this before waiting for a host's requests.
+    pub fn end_holds(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
+        self.storage.end_holds(None, frontend)
+    }
+
     /// Records the damaged addresses, and repairs the pool's own blocks among them.
     pub fn handle_damage(&mut self, damaged: &[Range<u64>], frontend: &mut dyn Frontend) -> PoolResult {
         self.check()?;
@@ -337,6 +343,11 @@ impl OpenPool {
     /// The imports, without what only their processes know.
     pub fn import_views(&self) -> Vec<ImportView> {
         self.views().import_views()
+    }
+
+    /// The moves, without what only their processes know.
+    pub fn move_views(&self) -> Vec<MoveView> {
+        self.views().move_views()
     }
 
     /// Answers an authorized query. Lists have only what the caller may see.

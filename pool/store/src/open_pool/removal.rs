@@ -52,7 +52,9 @@ impl OpenPool {
             return Ok(None);
         }
 
-        self.with_remover(now, |remover, storage| remover.step(storage, now))
+        let removed = self.with_remover(now, |remover, storage| remover.step(storage, now))?;
+
+        Ok(removed.inspect(|_| self.transfers.close_devices()))
     }
 
     /// Deletes the record of a removal that `is_complete`, or else cancels one that is not. Returns whether there was one.

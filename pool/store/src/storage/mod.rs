@@ -213,7 +213,8 @@ impl Storage {
 
         self.thin.update_garbage(&undo, changes);
         self.space.forget_counts(&self.thin);
-        self.is_lvm_list_stale |= changes.iter().any(|change| matches!(change, Change::Volume(..)));
+        self.is_lvm_list_stale |=
+            changes.iter().any(|change| matches!(change, Change::Volume(..) | Change::Import(..)));
         Ok(undo)
     }
 
@@ -252,11 +253,31 @@ impl Storage {
         let exported_name = |change: &Change| match change {
             Change::Volume(name, Some(volume)) if !volume.mappings.is_empty() => Some(name.clone()),
             Change::Volume(name, _) if self.exports.device(name).is_some() => Some(name.clone()),
+            Change::Move(name, _) if self.exports.device(name).is_some() => Some(name.clone()),
             Change::SnapshotExport(name, _) => Some(name.clone()),
             _ => None,
         };
         let names: Vec<String> = changes.iter().filter_map(exported_name).collect();
         if names.is_empty() { Ok(()) } else { self.export(&names, frontend) }
+    }
+
+    /// Ends the suspension of a volume by an edit, or with a time, leaves it paused from then on.
+    pub fn finish_suspension(&mut self, name: &str, held_since: Option<u64>) {
+        match held_since {
+            Some(now) => self.exports.hold(name, now),
+            None => self.exports.resume(name),
+        }
+    }
+
+    /// Resumes the volumes that a move has paused for too long, or without a time, all of them.
+    pub fn end_holds(&mut self, now: Option<u64>, frontend: &mut dyn Frontend) -> PoolResult {
+        self.check()?;
+
+        for name in self.exports.due_holds(now) {
+            self.exports.resume(&name);
+            self.export(&[name], frontend)?;
+        }
+        Ok(())
     }
 
     /// Frees some space of deleted volumes and snapshots. Returns whether more remains.

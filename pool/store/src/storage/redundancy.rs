@@ -142,15 +142,15 @@ impl Storage {
         labels.write(&*self.io).map_err(|error| self.fail(error))?;
         self.layout.labels = Some(labels);
 
-        self.start_log(frontend.entropy().next_u64()).map_err(|error| self.fail(error))
+        self.start_log(frontend).map_err(|error| self.fail(error))
     }
 
     /// Makes the exported volumes use the write log that an upgrade has added.
-    fn start_log(&mut self, first_epoch: u64) -> PoolResult {
-        self.thin.start_log(first_epoch)?;
+    fn start_log(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
+        self.thin.start_log(frontend.entropy().next_u64())?;
 
         for (name, device) in self.exports.devices() {
-            let table = self.thin.table(self.catalog.volume(name)?)?;
+            let table = self.thin.table(&self.catalog, name, frontend)?;
 
             drain(&*self.io, [device], MappedVolume::suspend);
             device.exchange(table);

@@ -6,7 +6,9 @@ mod encryption;
 mod full;
 mod imports;
 mod mirrors;
+mod moves;
 mod redundancy;
+mod removal;
 mod scenarios;
 mod simulation;
 mod space;
@@ -182,6 +184,8 @@ struct FakeTarget {
     handovers: Vec<Handover>,
     /// With one, a new pool with labels is encrypted.
     key: Option<Key>,
+    /// The source of a live import.
+    source: Option<Arc<dyn BlockDevice>>,
 }
 
 impl Frontend for FakeTarget {
@@ -196,6 +200,9 @@ impl Frontend for FakeTarget {
     }
     fn unlock(&self, slots: &KeySlots) -> PoolResult<DataKey> {
         self.key.as_ref().and_then(|key| slots.open(key)).ok_or_else(|| ErrorKind::Storage.error("locked"))
+    }
+    fn import_source(&mut self, _: &pool_catalog::imports::Import) -> PoolResult<Arc<dyn BlockDevice>> {
+        Ok(self.source.clone().unwrap())
     }
     fn export(
         &mut self,
@@ -262,6 +269,7 @@ impl Node {
                 logins: RefCell::default(),
                 holders: RefCell::default(),
                 handovers: Vec::new(),
+                source: None,
                 key: (seed % 5 == 4).then(|| Key::generate(&mut SeededRandom::new(0))),
             },
         }

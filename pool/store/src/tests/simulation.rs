@@ -1,6 +1,5 @@
 //! Random edits and writes against a model, with failovers and power failures at any request, also during recovery.
 
-use clvm_core::map::MappedVolume;
 use pool_catalog::api::{MapOptions, SnapshotMapOptions, Undeletion, VolumeRename, VolumeUpdate};
 use pool_catalog::{Catalog, Volume};
 use world::RandomExt;
@@ -338,7 +337,7 @@ impl Simulation {
         for ((name, record), object) in records.iter().zip(self.model.0.values_mut()) {
             assert_eq!(record.size_bytes, object.size_bytes);
             let device =
-                self.node.handle(&*MappedVolume::new(self.pool.storage.thin().table(record).unwrap()));
+                self.node.handle(&*self.pool.storage.thin().device(record.device, record.size_bytes));
 
             for (offset, (latest, others)) in OFFSETS.into_iter().zip(&mut object.values) {
                 let actual = device.read(offset, 4096).unwrap()[0];

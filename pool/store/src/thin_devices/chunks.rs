@@ -47,6 +47,21 @@ impl ThinDevices {
         self.run(|pool, io| pool.delta(device, base, from, io))
     }
 
+    /// Whether a device maps the same chunks as one of its snapshots.
+    pub fn is_unchanged(&self, device: u32, snapshot: u32) -> PoolResult<bool> {
+        let mut next = 0;
+
+        while next != u64::MAX {
+            let delta = self.delta(device, Some(snapshot), next)?;
+            if !delta.blocks.is_empty() {
+                return Ok(false);
+            }
+            next = delta.end;
+        }
+
+        Ok(true)
+    }
+
     /// Looks up the chunk of the pool that a volume maps. `None` stands for a hole.
     pub fn chunk(&self, data: Option<u64>) -> PoolResult<Chunk> {
         let hole = || Ok(Pieces::from_iter([Piece { bytes: 0..self.chunk_bytes, data: None }]));

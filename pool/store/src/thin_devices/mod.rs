@@ -9,15 +9,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::invariant::ensure;
+use base::invariant::{ensure, require};
 use block::{BlockDevice, Buf, IoError, IoErrorKind};
 use clvm_core::map::{MappedVolume, MappingTable};
 use clvm_core::thin::{
-    LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, Pool, PoolIoFn, PoolIoRequest, PoolMessage,
-    PoolMessageError, PoolOpenError, PoolOptions, PoolStatus, ReadOnlyCause, Replay, ThinVolume, WriteLog,
+    ExternalOrigin, LOST_BATCH_DEVICE, LOST_BLOCKS_DEVICE, LostWrites, Pool, PoolIoFn, PoolIoRequest,
+    PoolMessage, PoolMessageError, PoolOpenError, PoolOptions, PoolStatus, ReadOnlyCause, Replay, ThinVolume,
+    WriteLog,
 };
 use clvm_formats::metadata::SECTOR_BYTES;
-use pool_catalog::{Catalog, Change, ErrorKind, NewDevice, PoolError, PoolResult, Volume};
+use pool_catalog::{Catalog, Change, ErrorKind, NewDevice, PoolError, PoolResult};
 
 pub(crate) use self::chunks::Chunk;
 use crate::copies::{Copies, is_bad};
@@ -30,6 +31,7 @@ use crate::label::AreaRanges;
 use crate::layout::Layout;
 use crate::log_access::LogAccess;
 use crate::ranges::{locate, merged, translate};
+use crate::standby::Standby;
 
 /// The write log's index among the mapped volumes.
 const LOG_VOLUME: usize = 2;
@@ -437,12 +439,31 @@ impl ThinDevices {
         translate(&self.areas.data, first * self.chunk_bytes, count * self.chunk_bytes)
     }
 
-    /// Builds a volume's table.
-    pub fn table(&self, volume: &Volume) -> PoolResult<MappingTable> {
-        let thin = ThinVolume::new(Arc::clone(&self.pool), volume.device, volume.size_bytes);
-        let thin = thin.with_durable_mappings().with_zero_holes();
+    /// Builds the table of the volume or mapped snapshot `name`.
+    pub fn table(
+        &self,
+        catalog: &Catalog,
+        name: &str,
+        frontend: &mut dyn Frontend,
+    ) -> PoolResult<MappingTable> {
+        let volume = require(catalog.unit(name), "an exported volume has a record")?;
+        let origin = match catalog.live_import(name) {
+            Some(import) => Some(ExternalOrigin {
+                device: frontend.import_source(import)?,
+                size_bytes: import.source_bytes,
+            }),
+            None => None,
+        };
 
-        whole_table(Arc::new(FairVolume::new(Arc::new(thin), &self.scheduler)))
+        let thin =
+            ThinVolume::new(Arc::clone(&self.pool), volume.device, volume.size_bytes).with_origin(origin);
+        let thin = Arc::new(thin.with_durable_mappings().with_zero_holes());
+
+        if catalog.is_standby(name) {
+            whole_table(Arc::new(Standby(thin)))
+        } else {
+            whole_table(Arc::new(FairVolume::new(thin, &self.scheduler)))
+        }
     }
 
     /// Makes both copies of these metadata blocks equal. Blocks that are free become zeroes.

@@ -50,6 +50,13 @@ impl Transfers {
         self.receptions.get(receiver)?.verified
     }
 
+    /// An idle stream would keep a removed disk open.
+    pub fn close_devices(&mut self) {
+        for reception in self.receptions.values_mut() {
+            reception.handle = None;
+        }
+    }
+
     /// Forgets the streams that have ended, and returns a restore that will never finish.
     pub fn find_abandoned(&mut self, catalog: &Catalog, now: u64) -> Option<Receiver> {
         self.receptions.retain(|receiver, _| catalog.streams.contains_key(receiver));
@@ -173,7 +180,7 @@ impl TransferStep<'_> {
                 }
 
                 let key = self.storage.backup_key(id.as_deref());
-                session.has_encrypted_peer = key.is_some();
+                session.has_encrypted_peer |= key.is_some();
                 return Ok(TransferReply::Key(key));
             }
             TransferRequest::Abort if session.sending.is_some() => self.drop_pending(session)?,

@@ -1,10 +1,14 @@
 //! Writes a stream to hidden devices, reads it back, and records how much of it is durable.
 
+use std::collections::BTreeMap;
+
 use base::invariant::require;
 use block::{IoError, IoErrorKind};
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{MirrorRole, PartialStream, Receiver, TransferEdit};
-use pool_catalog::stream::{Batch, Completion, StreamHeader, TransferScope, TransferSession, invalid};
+use pool_catalog::stream::{
+    Batch, Completion, EXTENT_ALIGNMENT, StreamHeader, StreamVolume, TransferScope, TransferSession, invalid,
+};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
 use super::{Reception, TransferStep};
@@ -64,6 +68,7 @@ impl TransferStep<'_> {
                 "the next transfer sends all data again"
             }
             Receiver::Mirror(_) => "fail back to another pool, or see `plinth pool integrity status`",
+            Receiver::Move(_) => "see `plinth pool integrity status`",
             Receiver::Restore(_) | Receiver::Import(_) => {
                 "restore the full backup and the earlier incremental ones first"
             }
@@ -170,31 +175,18 @@ impl TransferStep<'_> {
     pub(super) fn write_batch(&mut self, session: &TransferSession, batch: &Batch) -> PoolResult {
         let (receiver, stream, position) = self.reception(session)?;
         let (index, data) = batch.unpack(&stream.header, position)?;
-        let device = *stream.devices.get(index).ok_or_else(super::out_of_order)?;
-        let size_bytes = stream.header.volumes[index].size_bytes;
-        let is_incremental = stream.header.volumes[index].base.is_some();
         if !data.is_empty() {
             self.check_space_to_receive()?;
         }
 
-        let reception = require(self.receptions.get_mut(&receiver), "a claimed stream has a reception")?;
-        let handle = match reception.handle.take() {
-            Some((open, handle)) if open == device => handle,
-            _ => {
-                self.storage.disks().open(self.storage.thin().device(device, size_bytes)).map_err(io_error)?
-            }
-        };
-
-        match apply(&*handle, batch, &data) {
-            Ok(()) => {}
-            Err(error) if error.kind == IoErrorKind::NoSpace => return Err(no_space()),
-            Err(error) if error.kind == IoErrorKind::Medium && is_incremental => {
-                return Err(self.reject_base(&receiver));
-            }
-            Err(error) => return Err(io_error(error)),
+        let volume = stream.header.volumes[index].clone();
+        match stream.devices.get(index) {
+            Some(device) => self.write_hidden(&receiver, *device, &volume, batch, &data)?,
+            None => self.fill_volume(&volume.name, batch, &data)?,
         }
+
+        let reception = require(self.receptions.get_mut(&receiver), "a claimed stream has a reception")?;
         reception.position = batch.end;
-        reception.handle = Some((device, handle));
 
         let is_checkpoint_due = self.frontend.now().abs_diff(reception.last_checkpoint) >= CHECKPOINT_SECONDS;
         if is_checkpoint_due {
@@ -205,6 +197,59 @@ impl TransferStep<'_> {
         }
 
         Ok(())
+    }
+
+    /// Stores a batch of a live import in the chunks that no host has written. The batch must have all data of the chunks that it touches.
+    fn fill_volume(&self, name: &str, batch: &Batch, mut data: &[u8]) -> PoolResult {
+        let thin = self.storage.thin();
+        let device = self.storage.catalog().volume(name)?.device;
+        let mut chunks = BTreeMap::<u64, Vec<u8>>::new();
+
+        for extent in batch.extents.iter().filter(|extent| !extent.is_zero) {
+            for offset in (extent.offset..extent.offset + extent.len).step_by(EXTENT_ALIGNMENT as usize) {
+                let chunk = chunks
+                    .entry(offset / thin.chunk_bytes)
+                    .or_insert_with(|| vec![0; thin.chunk_bytes as usize]);
+                let block;
+                (block, data) = data.split_at(EXTENT_ALIGNMENT as usize);
+
+                chunk[(offset % thin.chunk_bytes) as usize..][..block.len()].copy_from_slice(block);
+            }
+        }
+
+        let chunks = Vec::from_iter(chunks.iter().map(|(chunk, contents)| (*chunk, &contents[..])));
+        thin.run(|pool, io| pool.fill_unmapped(device, &chunks, &thin.data_io(), io))
+    }
+
+    fn write_hidden(
+        &mut self,
+        receiver: &Receiver,
+        device: u32,
+        volume: &StreamVolume,
+        batch: &Batch,
+        data: &[u8],
+    ) -> PoolResult {
+        let reception = require(self.receptions.get_mut(receiver), "a claimed stream has a reception")?;
+        let handle = match reception.handle.take() {
+            Some((open, handle)) if open == device => handle,
+            _ => self
+                .storage
+                .disks()
+                .open(self.storage.thin().device(device, volume.size_bytes))
+                .map_err(io_error)?,
+        };
+
+        match apply(&*handle, batch, data) {
+            Ok(()) => {
+                reception.handle = Some((device, handle));
+                Ok(())
+            }
+            Err(error) if error.kind == IoErrorKind::NoSpace => Err(no_space()),
+            Err(error) if error.kind == IoErrorKind::Medium && volume.base.is_some() => {
+                Err(self.reject_base(receiver))
+            }
+            Err(error) => Err(io_error(error)),
+        }
     }
 
     /// If this fails, the positions in memory may be ahead of the data.

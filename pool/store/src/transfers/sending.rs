@@ -161,12 +161,14 @@ impl TransferStep<'_> {
                 self.record_backup(&session.scope, &header, false)?;
                 (header, false, Completion::default())
             }
-            TransferScope::Export { volume, snapshot } => (
-                self.header([(volume.clone(), volume.clone(), None)], snapshot)?,
+            TransferScope::Export { volume, snapshot, since } => (
+                self.header([(volume.clone(), volume.clone(), since.as_ref())], snapshot)?,
                 false,
                 Completion::default(),
             ),
-            TransferScope::Restore { .. } | TransferScope::Import(_) => return Err(out_of_order()),
+            TransferScope::Restore { .. } | TransferScope::Import(_) | TransferScope::Move(..) => {
+                return Err(out_of_order());
+            }
         };
 
         session.sending = Some((header.clone(), 0));

@@ -92,6 +92,7 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
         thin: spec.thin_provisioning,
         removable: spec.removable,
         online: spec.online,
+        is_standby: spec.is_standby,
         read_only: spec.readonly,
         swp: false,
         descriptor_sense: spec.sense_format,

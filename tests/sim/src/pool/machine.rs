@@ -181,6 +181,10 @@ impl Frontend for Target {
         slots.open(&node_key().key).ok_or_else(|| pool_catalog::ErrorKind::Storage.error("the key is wrong"))
     }
 
+    fn import_source(&mut self, _: &pool_catalog::imports::Import) -> PoolResult<Arc<dyn BlockDevice>> {
+        Err(pool_catalog::ErrorKind::Refused.error("the simulation has no imports"))
+    }
+
     fn export(
         &mut self,
         _: &Catalog,

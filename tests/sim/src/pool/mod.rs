@@ -32,7 +32,7 @@ use crate::run::RunSummary;
 pub const NAME: &str = "pool";
 /// The scenario's description.
 pub const DESCRIPTION: &str =
-    "a pool on several disks: crashes, upgrades, and swapped, late, retired and cloned disks";
+    "a pool on several disks: crashes, upgrades, and swapped, late, removed, retired and cloned disks";
 
 const ROUNDS: usize = 10;
 /// A round ends after this many steps, or after a random number of disk requests.

@@ -12,6 +12,7 @@ use super::{Mutation, PoolSim, Stop};
 use crate::{Failure, fail};
 
 const DISKS_MAX: usize = 4;
+const REMOVAL_STEPS_MAX: u64 = 24;
 const GROWTH_BYTES: u64 = 16 << 20;
 /// Larger pools take too long to fill.
 const FILLED_BYTES_MAX: u64 = 100 << 20;
@@ -19,12 +20,16 @@ const FILLED_BYTES_MAX: u64 = 100 << 20;
 impl PoolSim {
     pub(super) fn operate(&mut self, pool: &mut OpenPool) -> Result<(), Stop> {
         let index = self.random.below(self.record.len() as u64) as usize;
-        let action = self.random.below(14);
+        let action = self.random.below(16);
         let is_labeled = !pool.labels().is_empty();
         let usage = pool.details().usage;
         let is_filled =
             pool.catalog().volumes.len() > self.model.0.keys().filter(|name| !name.contains('@')).count();
         self.log("operate", &[action, index as u64]);
+
+        if pool.catalog().disk_removal.is_some() && !matches!(action, 1 | 4) {
+            return self.continue_removal(pool);
+        }
 
         let result = match action {
             0 => self.grow(pool, index),
@@ -42,6 +47,11 @@ impl PoolSim {
             7 | 8 if is_labeled => return self.replace(pool, index),
             9 | 10 if self.record.len() > 1 => self.clone_disk(pool, index),
             11 if self.record.len() > 1 && self.random.one_in(2) => return self.unplug(pool, index),
+            14 | 15 if self.record.len() > 1 => match pool.begin_removal(index, "disk", "operator", 0) {
+                Ok(_) => return self.continue_removal(pool),
+                Err(error) if error.kind == ErrorKind::Refused => Ok(()),
+                Err(error) => Err(error),
+            },
             _ => pool.work_in_background(0).map(drop),
         };
 
@@ -99,6 +109,28 @@ impl PoolSim {
         let finished = pool.finish_replacement();
         self.retire(index, old);
         finished.map_err(|error| self.stop(error))
+    }
+
+    /// Does some steps of a removal while hosts write, and sometimes cancels it.
+    fn continue_removal(&mut self, pool: &mut OpenPool) -> Result<(), Stop> {
+        for _ in 0..self.random.below(REMOVAL_STEPS_MAX) {
+            if let Some(index) = pool.continue_removal(0).map_err(|error| self.stop(error))? {
+                self.log("removed", &[index as u64]);
+                let mut rest = self.record.clone();
+                rest.remove(index);
+                self.adopt(rest);
+            }
+
+            pool.work_in_background(0).map_err(|error| self.stop(error))?;
+            self.write_randomly(pool)?;
+        }
+
+        if pool.is_removing() && !self.random.one_in(8) {
+            return Ok(());
+        }
+
+        let is_complete = pool.details().disk_removal.is_some_and(|removal| removal.index.is_none());
+        pool.end_removal(is_complete, "operator", 0).map(drop).map_err(|error| self.stop(error))
     }
 
     /// Only another disk can show that a copy is stale, so the old disk of a pool without one is erased.
@@ -165,14 +197,25 @@ impl PoolSim {
         }
     }
 
-    /// Opens the pool as the daemon does: the first disk says how many of the recorded ones belong to it.
-    fn open(&mut self, disks: &[DiskId]) -> PoolResult<(OpenPool, usize)> {
-        let first = disks.first().ok_or_else(|| ErrorKind::NotFound.error("no disk"))?;
-        let count =
-            layout::read_label(&*self.machine.member(*first)?.io)?.map_or(1, |label| label.members.len());
-        let disks = self.machine.disk_set(&disks[..count.min(disks.len())])?;
+    /// Opens the pool as the daemon does: the labels say which of the recorded disks belong to it. Also returns those.
+    fn open(&mut self, disks: &[DiskId]) -> PoolResult<(OpenPool, Vec<DiskId>)> {
+        let missing = || ErrorKind::NotFound.error("a disk is missing");
+        let read = |disk: &DiskId| layout::read_label(&*self.machine.member(*disk)?.io);
+        let mut labels = vec![read(disks.first().ok_or_else(missing)?)?];
+        labels.extend(disks[1..].iter().map(|disk| read(disk).ok().flatten()));
 
-        Ok((OpenPool::open(disks, Service::default(), &mut self.machine.target)?, count))
+        let count = labels[0].as_ref().map_or(1, |label| label.members.len());
+        let order = layout::member_order(&labels).unwrap_or_else(|| (0..count).map(Some).collect());
+        let used = order
+            .into_iter()
+            .map(|slot| disks.get(slot?).copied())
+            .collect::<Option<Vec<_>>>()
+            .ok_or_else(missing)?;
+
+        Ok((
+            OpenPool::open(self.machine.disk_set(&used)?, Service::default(), &mut self.machine.target)?,
+            used,
+        ))
     }
 
     /// Orders disks by their labels, as an import on a new system disk does.
@@ -224,15 +267,14 @@ impl PoolSim {
             self.summary.crashes += 1;
             self.machine.crash(loses_power);
 
-            let mut disks = self.disks_at_boot();
+            let disks = self.disks_at_boot();
             let is_interrupted = disks == self.record && self.random.one_in(3);
             self.machine.stop_after(is_interrupted.then(|| self.random.below(100)));
 
             match self.open(&disks) {
-                Ok((pool, count)) => {
+                Ok((pool, used)) => {
                     self.machine.stop_after(None);
-                    disks.truncate(count);
-                    self.adopt(disks);
+                    self.adopt(used);
                     return Ok(pool);
                 }
                 Err(error) if disks == self.record && !self.machine.has_stopped() => {

@@ -185,6 +185,8 @@ pub(crate) enum IoPurpose {
         span: usize,
     },
     Fill(BlockFill),
+    /// A fill reads the external origin. It does not count as in flight meanwhile.
+    OriginFill(BlockFill),
     ScatteredFill(usize),
     Block {
         at: u64,

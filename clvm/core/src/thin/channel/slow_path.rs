@@ -102,6 +102,8 @@ impl ChannelState {
             BlockLookup::Lost if op == Op::Read || part.len < chunk => {
                 self.part_done(part.split, Err(IoError::at(IoErrorKind::Medium, part.at)));
             }
+            // A partial block has zeroes where it is not valid, which would hide the external origin.
+            BlockLookup::Unmapped if part.at < self.origin_blocks_end() => self.allocate(part)?,
             BlockLookup::Unmapped | BlockLookup::Shared
                 if !is_whole_write && self.pool.has_partial_blocks() =>
             {
@@ -220,9 +222,11 @@ impl ChannelState {
         let is_fully_overwritten = offset_in_block <= start && offset_in_block + part.len >= end;
         if pending.old_block.is_none() && !is_fully_overwritten {
             let piece_at = part.at - offset_in_block + start;
-            let is_reading_origin = self.read_origin(IoPurpose::Fill(fill), piece_at, end - start);
+            let is_reading_origin = self.read_origin(IoPurpose::OriginFill(fill), piece_at, end - start);
+
+            // A commit must not wait for a device outside the pool.
             if is_reading_origin {
-                return;
+                return self.pool.complete_in_flight(&self.in_flight_counts, fill.phase);
             }
         }
 
@@ -445,6 +449,10 @@ impl CompletionHandler for ChannelState {
             IoPurpose::OriginRead(part) => self.on_part_completion(part, request),
             IoPurpose::Span { key, span } => self.on_span_completion(key, span, request),
             IoPurpose::Fill(fill) => self.on_fill_completion(fill, request),
+            IoPurpose::OriginFill(fill) => {
+                let phase = self.in_flight_counts.begin(self.pool.read().phase);
+                self.on_fill_completion(BlockFill { phase, ..fill }, request);
+            }
             IoPurpose::ScatteredFill(key) => self.on_scattered_fill_completion(key, request.result),
             IoPurpose::Block { at, kind, generation } => {
                 self.metadata_reads_in_flight.set(self.metadata_reads_in_flight.get() - 1);
@@ -506,6 +514,7 @@ impl Drop for ChannelState {
         for (_, purpose) in self.pending_io.take() {
             match purpose {
                 IoPurpose::Fill(fill) => fills.push(fill),
+                IoPurpose::OriginFill(fill) => self.pool.write().release_reserved(&fill.mapping),
                 IoPurpose::Refill { .. } => self.pool.write().zeroed.abandon_refill(),
                 _ => {}
             }

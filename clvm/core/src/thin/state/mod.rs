@@ -409,7 +409,7 @@ impl PoolState {
                 return Ok(None);
             }
 
-            if self.expects_free_space {
+            if self.expects_free_space || self.blocks.vacated.is_pinned {
                 return Err(WaitReason::Wakeup);
             }
             if self.cancel_evacuation() {

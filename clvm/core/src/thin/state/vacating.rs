@@ -12,6 +12,7 @@ impl PoolState {
         let vacated = &self.blocks.vacated;
 
         self.allocator.avoid(vacated);
+        vacated.ranges().for_each(|range| self.discards.cancel_range(range));
         self.zeroed.release(|data| vacated.contains(data));
         self.bases = Bases::new(self.blocks.has_partial_blocks());
     }

@@ -69,6 +69,8 @@ pub struct LuConfig {
     pub removable: bool,
     /// The LUN accepts commands.
     pub online: bool,
+    /// Another LUN with the same identity has the data. This one only describes itself, so that multipath software adds it as a path.
+    pub is_standby: bool,
     /// Writes are refused.
     pub read_only: bool,
     /// The backing device currently accepts no writes.
@@ -113,6 +115,7 @@ impl Default for LuConfig {
             thin: false,
             removable: false,
             online: true,
+            is_standby: false,
             read_only: false,
             is_protected: false,
             swp: false,
@@ -160,6 +163,8 @@ pub struct LuChange {
     pub removable: Option<bool>,
     /// Online.
     pub online: Option<bool>,
+    /// On standby.
+    pub is_standby: Option<bool>,
     /// Read-only.
     pub read_only: Option<bool>,
     /// The backing device accepts no writes.
@@ -285,7 +290,7 @@ impl LuConfig {
 
         take!(vendor, product, revision, serial, scsi_id, naa, la_lba, optimal_transfer_granularity);
         take!(optimal_transfer_len, thin, removable, online, read_only, swp, descriptor_sense, write_cache);
-        take!(is_protected, omits_naa_name_string);
+        take!(is_protected, is_standby, omits_naa_name_string);
 
         if !self.is_cluster_managed {
             take!(is_shared, node_index);

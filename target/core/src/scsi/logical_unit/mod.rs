@@ -141,8 +141,24 @@ impl LogicalUnitState {
 
     /// Checks that the medium can be used now.
     pub(crate) fn ready(&self) -> Result<(), Sense> {
+        self.admit_on_standby(&[0x00])?;
         self.loaded()?;
         self.reservations.activity().refusal()
+    }
+
+    /// Refuses the commands that a LUN on standby cannot answer. Unlike a port on standby, it reports its capacity, without which a
+    /// host does not use a path. It accepts no reservations, because the other LUN would not know of them.
+    pub(crate) fn admit_on_standby(&self, cdb: &[u8]) -> Result<(), Sense> {
+        // REQUEST SENSE, INQUIRY, MODE SENSE, READ CAPACITY, REPORT LUNS and MAINTENANCE IN
+        let describes = || match cdb {
+            [0x9e, action, ..] => action & 0x1f == 0x10,
+            _ => matches!(cdb, [0x03 | 0x12 | 0x1a | 0x5a | 0x25 | 0xa0 | 0xa3, ..]),
+        };
+
+        if self.config.is_standby && !describes() {
+            return Err(Sense::new(SenseKey::NotReady, Asc::NOT_ACCESSIBLE_STANDBY));
+        }
+        Ok(())
     }
 
     /// Checks that the LUN is online and its medium is present.

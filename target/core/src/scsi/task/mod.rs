@@ -311,6 +311,7 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
     }
 
     state.alua.state(call.attached.nexus.target.portal_group).admit(call.cdb())?;
+    state.admit_on_standby(call.cdb())?;
     if needs.medium {
         state.loaded()?;
     }

@@ -547,6 +547,12 @@ impl Backend for EngineBackend {
             }
         }
 
+        if unit.lu.config().is_standby != spec.is_standby {
+            let change =
+                target_core::scsi::LuChange { is_standby: Some(spec.is_standby), ..Default::default() };
+            unit.lu.update(&change).map_err(|e| MgmtError::invalid(e.to_string()))?;
+        }
+
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
 
         // Any update also checks whether the backing store has grown.

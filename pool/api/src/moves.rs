@@ -1,0 +1,151 @@
+//! Starts and cancels moves, which involve two pools.
+
+use base::{Entropy, shell_command};
+use pool_catalog::api::{Edit, MoveState, NewMove, Outcome, typed};
+use pool_catalog::mirrors::new_key;
+use pool_catalog::moves::{Move, MoveEdit, MoveStage};
+use pool_catalog::{ErrorKind, PoolResult, names};
+use reactor::SystemEntropy;
+
+use crate::procedures::Share;
+use crate::rest::Method;
+use crate::routes::object_path;
+use crate::{PoolClient, Transport};
+
+/// Kubernetes stores the pool of each of its volumes.
+const CSI_PREFIX: &str = "csi.";
+/// A pool receives data until it is this full.
+const USED_PERCENT_MAX: u64 = 95;
+
+impl PoolClient {
+    /// Checks both pools, and makes the first one move a volume to the other.
+    pub fn start_move(&self, pool: &str, name: &str, new: &NewMove) -> PoolResult<Outcome> {
+        names::check_pool(&new.to)?;
+        if let Transport::Rest(api) = &self.transport {
+            let path = format!("{}/{}/move", object_path("pool", pool)?, object_path("volume", name)?);
+            return api.send(&Method::POST, &path, new);
+        }
+
+        let status = self.send(pool, typed::MoveStatus(name.to_owned()))?;
+        let ticket = SystemEntropy.next_u64();
+        let key = new_key(&mut SystemEntropy);
+        let step = |step| Edit::Move(name.to_owned(), ticket, step);
+        let start = step(MoveEdit::Start(new.to.clone(), key.clone()));
+
+        if self.send(pool, typed::Check(start.clone()))?.changed {
+            self.check_move(pool, name, new)?;
+
+            let record =
+                Move { peer: pool.to_owned(), ticket, key, stage: MoveStage::Receiving { listens: false } };
+            self.send(&new.to, typed::Check(step(MoveEdit::Accept(Box::new((record, status.volume))))))?;
+        }
+        self.edit(pool, start)
+    }
+
+    fn check_move(&self, pool: &str, name: &str, NewMove { to, decrypt }: &NewMove) -> PoolResult {
+        let refuse =
+            |reason: &str| Err(ErrorKind::Refused.error(format!("cannot move volume {name}: {reason}")));
+        let volume = self.send(pool, typed::Volume(name.to_owned()))?;
+        let [source, destination] = [self.send(pool, typed::Pool)?, self.send(to, typed::Pool)?];
+
+        if pool == to {
+            return refuse(&format!("it is in pool {to} already"));
+        }
+        if Share::is_on(&volume) {
+            return refuse("it holds a share, whose hosts are configured for this pool");
+        }
+        if name.starts_with(CSI_PREFIX) {
+            return refuse("Kubernetes would look for it in this pool");
+        }
+        if source.encryption.is_some() && destination.encryption.is_none() && !decrypt {
+            return refuse(&format!(
+                "pool {to} is not encrypted; to store the volume unencrypted, add --decrypt"
+            ));
+        }
+
+        // The pool purges its trash when it needs the space.
+        let usage = destination.usage;
+        let free_bytes = (usage.size_bytes / 100 * USED_PERCENT_MAX)
+            .saturating_sub(usage.used_bytes + usage.reserved_bytes);
+        let needed_bytes = if volume.reserved { volume.size_bytes } else { volume.used_bytes };
+        if needed_bytes > free_bytes && self.list(Some(to), typed::Trash)?.is_empty() {
+            return Err(ErrorKind::NoSpace.error(format!(
+                "volume {name} needs at least {} MiB, but pool {to} can receive only {} MiB; free space there, or add a disk",
+                needed_bytes >> 20,
+                free_bytes >> 20
+            )));
+        }
+
+        Ok(())
+    }
+
+    fn move_record(&self, pool: &str, name: &str) -> PoolResult<Option<Move>> {
+        match self.send(pool, typed::MoveStatus(name.to_owned())) {
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
+            status => Ok(status?.record),
+        }
+    }
+
+    /// Ends the move of a volume of either pool, so that it stays where it was. With `force`, the other pool need not answer.
+    pub fn cancel_move(&self, pool: &str, name: &str, force: bool) -> PoolResult<Outcome> {
+        if let Transport::Rest(api) = &self.transport {
+            return api.delete(&format!(
+                "{}/{}?force={force}",
+                object_path("pool", pool)?,
+                object_path("move", name)?
+            ));
+        }
+
+        let moves = self.list(Some(pool), typed::Moves)?;
+        match moves.into_iter().find(|view| view.volume == name) {
+            None => Ok(Outcome { changed: false }),
+            // The volume may have been deleted since.
+            Some(view) if view.state == MoveState::Failed => {
+                self.edit(pool, Edit::Move(name.to_owned(), 0, MoveEdit::Forget))
+            }
+            Some(_) => match self.move_record(pool, name)? {
+                Some(record) if record.is_outgoing() => self.cancel_outgoing(pool, name, &record, force),
+                Some(record) => self.cancel_incoming(pool, name, &record, force),
+                None => Ok(Outcome { changed: false }),
+            },
+        }
+    }
+
+    fn cancel_incoming(&self, pool: &str, name: &str, record: &Move, force: bool) -> PoolResult<Outcome> {
+        match self.move_record(&record.peer, name) {
+            Ok(Some(source)) if source.ticket == record.ticket && source.is_outgoing() => {
+                self.cancel_outgoing(&record.peer, name, &source, force)
+            }
+            Err(error) if !force => {
+                Err(error.kind.error(format!("{error}; to delete the unfinished copy anyway, add --force")))
+            }
+            _ => self.edit(pool, Edit::Move(name.to_owned(), record.ticket, MoveEdit::Discard)),
+        }
+    }
+
+    fn cancel_outgoing(&self, pool: &str, name: &str, record: &Move, force: bool) -> PoolResult<Outcome> {
+        let step = |pool: &str, step| self.edit(pool, Edit::Move(name.to_owned(), record.ticket, step));
+        let to = &record.peer;
+
+        let is_released = match step(pool, MoveEdit::Cancel) {
+            Err(error) if error.kind == ErrorKind::InUse => true,
+            Ok(Outcome { changed: false }) if self.send(pool, typed::Volume(name.to_owned())).is_err() => {
+                return Err(ErrorKind::Refused.error(format!("volume {name} has just arrived in pool {to}")));
+            }
+            result => result.map(|_| false)?,
+        };
+
+        match (step(to, MoveEdit::Discard), is_released) {
+            (Err(error), false) if error.kind == ErrorKind::Unavailable && !force => Err(error.kind.error(format!(
+                "the move has ended, but its unfinished copy remains: {error}; run `{}` later",
+                shell_command!("plinth volume cancel-move {}/{}", to, name)
+            ))),
+            (_, false) => Ok(Outcome { changed: true }),
+            (Ok(Outcome { changed: true }), true) => step(pool, MoveEdit::TakeBack),
+            (_, true) if force && self.without_retries().send(to, typed::Volume(name.to_owned())).is_err() => step(pool, MoveEdit::TakeBack),
+            (_, true) => Err(ErrorKind::InUse.error(format!(
+                "pool {to} may be serving volume {name} already; if that pool is lost for good, add --force, which drops what hosts have written there"
+            ))),
+        }
+    }
+}
