@@ -13,7 +13,7 @@ Requires: diffutils, findutils, grep, sed
 Requires: (alternatives or update-alternatives)
 Requires(post): diffutils, findutils, grep, sed, (alternatives or update-alternatives), (shadow-utils or shadow)
 Recommends: (iproute or iproute2), kmod, nftables, openssh-clients, smartmontools
-Suggests: ansible-core, bash-completion, librbd1, (qemu-img or qemu-tools)
+Suggests: ansible-core, bash-completion, librbd1, python3-cryptography, (qemu-img or qemu-tools)
 
 %description
 @DESCRIPTION@

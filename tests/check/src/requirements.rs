@@ -6,6 +6,7 @@ use crate::Result;
 use crate::command::{command, output, run, search_path};
 
 /// The programs that the quick level runs, each with its Debian package. Interop and e2e cases install any others themselves.
+/// `python3-NAME` stands for a Python module.
 const PROGRAMS: &[(&str, &str)] = &[
     ("c++", "g++"),
     ("curl", "curl"),
@@ -23,6 +24,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("nft", "nftables"),
     ("openssl", "openssl"),
     ("python3", "python3"),
+    ("python3-cryptography", "python3-cryptography"),
     ("qemu-img", "qemu-utils"),
     ("thin_check", "thin-provisioning-tools"),
 ];
@@ -39,9 +41,15 @@ pub fn is_root() -> Result<bool> {
     Ok(std::fs::metadata("/proc/self")?.uid() == 0)
 }
 
+fn exists(program: &str) -> bool {
+    match program.strip_prefix("python3-") {
+        Some(module) => output(command("python3 -c").arg(format!("import {module}"))).is_ok(),
+        None => std::env::split_paths(&search_path()).any(|dir| dir.join(program).is_file()),
+    }
+}
+
 fn missing<'a>(programs: &'a [(&str, &str)]) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let exists = |program: &str| std::env::split_paths(&search_path()).any(|dir| dir.join(program).is_file());
-    programs.iter().copied().filter(move |(program, _)| !exists(program))
+    programs.iter().copied().filter(|(program, _)| !exists(program))
 }
 
 /// As root, installs the missing programs so that nothing is skipped. Otherwise returns the tests to skip.

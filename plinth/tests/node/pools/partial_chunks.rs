@@ -17,8 +17,7 @@ impl Pool {
     }
 
     /// A volume with three generations of small writes, of which snapshots hold the first two.
-    fn with_partial_chunks() -> (Pool, Vec<u8>) {
-        let pool = Pool::new(&[]);
+    fn with_partial_chunks(pool: Pool) -> (Pool, Vec<u8>) {
         let mut model = vec![0; 4 << 20];
         pool.run("volume create tank/db --size 4M --host b");
         pool.write_at(&mut model, 0, 2 * CHUNK, 1);
@@ -46,7 +45,7 @@ impl Pool {
 
 #[test]
 fn deleting_snapshots_frees_the_chunks_that_small_writes_have_left_behind() {
-    let (pool, model) = Pool::with_partial_chunks();
+    let (pool, model) = Pool::with_partial_chunks(Pool::new(&[]));
     let used_chunks = || pool.run("pool show tank")["usage"]["used_bytes"].as_u64().unwrap() / CHUNK as u64;
     assert_eq!(used_chunks(), 6);
 
@@ -58,7 +57,7 @@ fn deleting_snapshots_frees_the_chunks_that_small_writes_have_left_behind() {
 
 #[test]
 fn stopped_pool_is_read_with_and_without_plinth_needs_python3() {
-    let (mut pool, model) = Pool::with_partial_chunks();
+    let (mut pool, model) = Pool::with_partial_chunks(Pool::new(&[]));
     pool.run("pool show tank");
     pool.rig.stop_with_signal("TERM");
 
@@ -73,6 +72,50 @@ fn stopped_pool_is_read_with_and_without_plinth_needs_python3() {
 
     pool.rig.run(&["pool", "check", "tank", "--disk", &pool.disk, "--salvage", &salvage, "--volume", "db"]);
     assert!(std::fs::read(format!("{salvage}/db.img")).unwrap() == model);
+}
+
+#[test]
+fn pool_that_lost_its_first_disk_is_read_without_plinth_needs_python3() {
+    let (mut pool, model) = Pool::with_partial_chunks(Pool::new(&[]));
+    let second = pool.rig.image("second", 64);
+    pool.rig.run(&["pool", "add-disk", "tank", "--disk", &second]);
+    pool.rig.run(&["pool", "remove-disk", "tank", "--disk", &pool.disk, "--yes"]);
+    pool.disk = second;
+    pool.rig.stop_with_signal("TERM");
+
+    let image = pool.rig.path("image").display().to_string();
+    let output = pool.read_without_plinth(&["--volume", "db", "--output", &image]);
+    assert!(output.status.success(), "{}", text(&output));
+    assert!(std::fs::read(&image).unwrap() == model);
+}
+
+#[test]
+fn encrypted_pool_is_read_only_with_its_recovery_key_needs_python3_cryptography() {
+    let mut rig = Rig::new();
+    rig.start(&[]);
+    let disk = rig.image("disk", 64);
+    let created = rig.json(&["pool", "create", "tank", "--disk", &disk, "--encrypt"]);
+    rig.run(&words("host create b --no-chap --initiator iqn.2001-04.com.example:b"));
+
+    let target = created["target"].as_str().unwrap().to_owned();
+    let (mut pool, model) = Pool::with_partial_chunks(Pool { rig, disk, target, secret: String::new() });
+    pool.rig.stop_with_signal("TERM");
+
+    let [key, wrong, image] = ["key", "wrong", "image"].map(|name| pool.rig.path(name).display().to_string());
+    std::fs::write(&key, created.to_string()).unwrap();
+    std::fs::write(&wrong, "0".repeat(64)).unwrap();
+
+    assert!(text(&pool.read_without_plinth(&[])).contains("add --recovery-key-file"));
+    let refused = pool.read_without_plinth(&["--recovery-key-file", &wrong]);
+    assert!(text(&refused).contains("not the current recovery key"), "{}", text(&refused));
+
+    let copy = ["--recovery-key-file", &key, "--volume", "db", "--output", &image];
+    let output = pool.read_without_plinth(&copy);
+    assert!(output.status.success(), "{}", text(&output));
+    assert!(std::fs::read(&image).unwrap() == model);
+
+    let table = text(&pool.read_without_plinth(&["--recovery-key-file", &key, "--dm-crypt-table"]));
+    assert!(table.starts_with("0 ") && table.contains(" crypt aes-xts-plain64 "), "{table}");
 }
 
 #[test]
