@@ -34,6 +34,6 @@ pub use errors::{CommitError, NotCurrent};
 pub use fuzz::fuzz;
 pub use machine::{ClusterInfo, CommitId, GROUP, Standing, StateMachine, Write};
 pub use state::{ENTRIES_MAX, Entry, STATE_BYTES_MAX, State, StateImage};
-pub use stored::{Change, Header, Journal, StoredState};
+pub use stored::{Change, Header, Journal, POOL_KEYS_SECTION, StoredState};
 pub use transaction::{Condition, Key, NAME_BYTES_MAX, Transaction, VALUE_BYTES_MAX};
 pub use version::Version;

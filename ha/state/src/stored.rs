@@ -76,6 +76,9 @@ pub struct StoredState {
     pub unmerged: Option<State>,
 }
 
+/// The section with the keys of encrypted pools.
+pub const POOL_KEYS_SECTION: &str = "pool-keys";
+
 /// A transaction that was applied.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Change {
@@ -87,6 +90,11 @@ impl Change {
     /// Records that `transaction` has led to the version `result`.
     pub fn new(result: Version, transaction: Transaction) -> Change {
         Change { result, transaction: Transaction { conditions: Vec::new(), ..transaction } }
+    }
+
+    /// Whether it deletes a secret that a journal must not keep either.
+    pub fn deletes_secret(&self) -> bool {
+        self.transaction.deletes.iter().any(|key| key.section == POOL_KEYS_SECTION)
     }
 }
 

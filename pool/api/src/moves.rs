@@ -14,6 +14,8 @@ use crate::{PoolClient, Transport};
 
 /// Kubernetes stores the pool of each of its volumes.
 const CSI_PREFIX: &str = "csi.";
+/// Starts the labels of the plugin for Proxmox VE.
+const PROXMOX_PREFIX: &str = "proxmox/";
 /// A pool receives data until it is this full.
 const USED_PERCENT_MAX: u64 = 95;
 
@@ -27,6 +29,10 @@ impl PoolClient {
         }
 
         let status = self.send(pool, typed::MoveStatus(name.to_owned()))?;
+        if status.record.is_some_and(|record| matches!(record.stage, MoveStage::Failed(_))) {
+            self.cancel_move(pool, name, false)?;
+        }
+
         let ticket = SystemEntropy.next_u64();
         let key = new_key(&mut SystemEntropy);
         let step = |step| Edit::Move(name.to_owned(), ticket, step);
@@ -57,6 +63,11 @@ impl PoolClient {
         if name.starts_with(CSI_PREFIX) {
             return refuse("Kubernetes would look for it in this pool");
         }
+        if volume.labels.keys().any(|key| key.starts_with(PROXMOX_PREFIX)) {
+            return refuse(
+                "Proxmox VE would look for it in this pool; move the disk with Proxmox VE instead",
+            );
+        }
         if source.encryption.is_some() && destination.encryption.is_none() && !decrypt {
             return refuse(&format!(
                 "pool {to} is not encrypted; to store the volume unencrypted, add --decrypt"
@@ -67,7 +78,7 @@ impl PoolClient {
         let usage = destination.usage;
         let free_bytes = (usage.size_bytes / 100 * USED_PERCENT_MAX)
             .saturating_sub(usage.used_bytes + usage.reserved_bytes);
-        let needed_bytes = if volume.reserved { volume.size_bytes } else { volume.used_bytes };
+        let needed_bytes = volume.used_bytes + if volume.reserved { volume.size_bytes } else { 0 };
         if needed_bytes > free_bytes && self.list(Some(to), typed::Trash)?.is_empty() {
             return Err(ErrorKind::NoSpace.error(format!(
                 "volume {name} needs at least {} MiB, but pool {to} can receive only {} MiB; free space there, or add a disk",
@@ -99,8 +110,17 @@ impl PoolClient {
         let moves = self.list(Some(pool), typed::Moves)?;
         match moves.into_iter().find(|view| view.volume == name) {
             None => Ok(Outcome { changed: false }),
-            // The volume may have been deleted since.
             Some(view) if view.state == MoveState::Failed => {
+                // The source may have ended the move by itself. A copy that remains is listed by its pool.
+                if let Ok(Some(record)) = self.move_record(pool, name) {
+                    drop(
+                        self.edit(
+                            &record.peer,
+                            Edit::Move(name.to_owned(), record.ticket, MoveEdit::Discard),
+                        ),
+                    );
+                }
+
                 self.edit(pool, Edit::Move(name.to_owned(), 0, MoveEdit::Forget))
             }
             Some(_) => match self.move_record(pool, name)? {
@@ -142,10 +162,24 @@ impl PoolClient {
             ))),
             (_, false) => Ok(Outcome { changed: true }),
             (Ok(Outcome { changed: true }), true) => step(pool, MoveEdit::TakeBack),
-            (_, true) if force && self.without_retries().send(to, typed::Volume(name.to_owned())).is_err() => step(pool, MoveEdit::TakeBack),
+            (Err(error), true) if matches!(error.kind, ErrorKind::Login | ErrorKind::Forbidden) => Err(error),
+            (_, true) if self.has_arrived(pool, name, to)? => {
+                Err(ErrorKind::InUse.error(format!("pool {to} serves volume {name} already, so the move is about to finish")))
+            }
+            (_, true) if force => step(pool, MoveEdit::ForceBack),
             (_, true) => Err(ErrorKind::InUse.error(format!(
-                "pool {to} may be serving volume {name} already; if that pool is lost for good, add --force, which drops what hosts have written there"
+                "pool {to} may have served volume {name}; if that pool is lost for good or no longer has it, add --force, which keeps this older copy without its mappings"
             ))),
+        }
+    }
+
+    /// Whether the pool `to` is known to have a volume with the WWN of this one.
+    fn has_arrived(&self, pool: &str, name: &str, to: &str) -> PoolResult<bool> {
+        let wwn = self.send(pool, typed::Volume(name.to_owned()))?.wwn;
+
+        match self.without_retries().list(Some(to), typed::Volumes) {
+            Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::NotFound) => Ok(false),
+            volumes => Ok(volumes?.iter().any(|volume| volume.wwn == wwn)),
         }
     }
 }

@@ -203,7 +203,8 @@ impl Planner<'_> {
         import.ok_or_else(|| ErrorKind::NotFound.error(format!("the import of volume {name} was cancelled")))
     }
 
-    pub(crate) fn commit_import(&mut self, name: &str) -> PoolResult {
+    /// With a problem, the import's record stays to report that.
+    pub(crate) fn commit_import(&mut self, name: &str, problem: Option<&String>) -> PoolResult {
         let scope = TransferScope::Import(name.to_owned());
         let stream =
             self.catalog.streams.get(&scope.receiver()?).ok_or_else(|| invalid("it has not begun"))?;
@@ -220,7 +221,7 @@ impl Planner<'_> {
             );
         }
 
-        self.end_import(name, None);
+        self.end_import(name, problem);
         Ok(())
     }
 
@@ -229,12 +230,16 @@ impl Planner<'_> {
         let changes = &self.transaction.changes;
 
         for (name, import) in self.catalog.imports.iter().filter(|(_, import)| import.error.is_none()) {
-            if changes.contains(&Change::Import(name.clone(), None)) {
+            if changes.iter().any(|change| matches!(change, Change::Import(changed, _) if changed == name)) {
                 continue;
             }
 
             let is_refused = match self.catalog.volumes.get(name).filter(|_| import.is_live) {
-                Some(volume) => self.transaction.copies(volume) || self.transaction.replaces(name, volume),
+                Some(volume) => {
+                    self.transaction.copies(volume)
+                        || self.transaction.enrolls(name)
+                        || self.transaction.replaces(name, volume)
+                }
                 None => {
                     changes.iter().any(|change| matches!(change, Change::Volume(new, Some(_)) if new == name))
                 }

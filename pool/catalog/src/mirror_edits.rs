@@ -363,7 +363,8 @@ impl Planner<'_> {
                     .map(|stream| crate::mirrors::PartialStream { position: *position, ..stream.clone() });
                 self.change(Change::Stream(receiver.clone(), stream));
             }
-            TransferEdit::Commit(TransferScope::Import(volume), _) => self.commit_import(volume)?,
+            TransferEdit::Commit(TransferScope::Import(volume), _) => self.commit_import(volume, None)?,
+            TransferEdit::CommitWithProblem(volume, problem) => self.commit_import(volume, Some(problem))?,
             TransferEdit::Commit(TransferScope::Move(volume, ticket), _) => {
                 self.commit_moved_snapshot(volume, *ticket)?;
             }

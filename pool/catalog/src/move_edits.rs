@@ -99,6 +99,12 @@ impl<'a> Planner<'a> {
             ) => {
                 self.stop_sending(name, record, None);
             }
+            (MoveEdit::ForceBack, Some((record, MoveStage::Released))) => {
+                let volume = self.catalog.volume(name)?;
+
+                self.unmap(name, volume.clone(), &Vec::from_iter(volume.mappings.keys().cloned()))?;
+                self.stop_sending(name, record, None);
+            }
             (MoveEdit::Forget, _) => self.put_move(name, self.catalog.running_move(name).cloned()),
             (MoveEdit::Accept(accepted), _) => self.accept_move(name, ticket, &accepted.0, &accepted.1)?,
             (MoveEdit::Update(moved), Some((_, MoveStage::Receiving { .. }))) => {
@@ -109,7 +115,14 @@ impl<'a> Planner<'a> {
             }
             (MoveEdit::Activate(moved), None) if self.has_arrived(moved) => {}
             (MoveEdit::Release, Some((_, MoveStage::Released)))
-            | (MoveEdit::Finish | MoveEdit::Cancel | MoveEdit::TakeBack | MoveEdit::Discard, None) => {}
+            | (
+                MoveEdit::Finish
+                | MoveEdit::Cancel
+                | MoveEdit::TakeBack
+                | MoveEdit::ForceBack
+                | MoveEdit::Discard,
+                None,
+            ) => {}
             _ => return Err(cancelled(name)),
         }
 

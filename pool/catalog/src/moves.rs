@@ -142,6 +142,8 @@ pub enum MoveEdit {
     Forget,
     /// Ends a move, and serves the volume again. The destination must not do that.
     TakeBack,
+    /// The same if the destination may have served the volume. That removes its mappings, because its data may be out of date.
+    ForceBack,
     /// Creates the destination's volume, on standby.
     Accept(Box<(Move, MovedVolume)>),
     /// Gives that volume the source's mappings and settings, and deletes the snapshots that the source lacks.

@@ -86,7 +86,8 @@ impl Planner<'_> {
         };
 
         // Old snapshots expire first, because `take_snapshots` subtracts them when it checks the limit.
-        for volume in &schedule.volumes {
+        // A move copies the oldest snapshot first, and would have to start again without it.
+        for volume in schedule.volumes.iter().filter(|volume| self.catalog.running_move(volume).is_none()) {
             self.expire_snapshots(name, schedule, volume);
         }
 

@@ -313,6 +313,8 @@ pub enum TransferRequest {
     ConfirmEncryption,
     /// Asks an encrypted pool for the key of the backups with this key ID, or for that of a new backup.
     BackupKey(Option<String>),
+    /// Completes a live import, and says why its volume may be wrong.
+    CommitWithProblem(String),
 }
 
 /// Describes the units between two positions.

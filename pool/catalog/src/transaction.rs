@@ -42,6 +42,16 @@ impl Transaction {
         self.devices.iter().any(|device| device.origin == Some(volume.device))
     }
 
+    /// Whether it stores a schedule, a protection group or a mirror that has a volume.
+    pub(crate) fn enrolls(&self, name: &String) -> bool {
+        self.changes.iter().any(|change| match change {
+            Change::Schedule(_, Some(schedule)) => schedule.volumes.contains(name),
+            Change::Group(_, Some(group)) => group.volumes.contains(name),
+            Change::Mirror(_, Some(mirror)) => mirror.local_volumes().contains(name),
+            _ => false,
+        })
+    }
+
     /// Whether it deletes, renames or resizes a volume, or gives it other contents.
     pub(crate) fn replaces(&self, name: &str, old: &Volume) -> bool {
         let is_same = |new: &Volume| (new.device, new.size_bytes) == (old.device, old.size_bytes);

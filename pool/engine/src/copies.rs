@@ -197,7 +197,9 @@ impl Copies {
     pub fn reconcile(&mut self, catalog: &Catalog, sources: &mut ImportSources) -> Vec<TransferEdit> {
         let tasks = self.tasks(catalog);
         self.runs.retain(|name, run| tasks.get(name) == Some(&run.task));
-        sources.retain(|ticket| catalog.imports.values().any(|import| import.ticket == ticket));
+        sources.retain(|ticket| {
+            catalog.imports.values().any(|import| import.ticket == ticket && import.error.is_none())
+        });
         let mut failures = Vec::new();
 
         for (name, task) in tasks {
@@ -265,6 +267,7 @@ pub(crate) fn import_problem(ImportView { pool, volume, state, live, .. }: &Impo
             ));
         }
         ImportState::Waiting => "is waiting",
+        ImportState::Failed if *live => "may have copied a changing source",
         ImportState::Failed => "has failed",
     };
 

@@ -21,7 +21,7 @@ use crate::nodes::Nodes;
 use crate::router::Router;
 
 /// Its entries are `{"version": 1, "key": TEXT}`, by the key's ID. It is not registered, so `plinth config` leaves it out.
-const SECTION: &str = "pool-keys";
+const SECTION: &str = ha_engine::state::POOL_KEYS_SECTION;
 const VERSION: u64 = 1;
 /// Precedes `NODE/CREDENTIAL` in a router's address. The reply is the ID of that credential's key, or null.
 pub(crate) const CREDENTIAL_PREFIX: &str = "credential/";

@@ -191,7 +191,12 @@ impl PoolSetup {
             }
             PoolKind::Released => LocalData::Released(release),
             PoolKind::Local => {
-                self.check_no_removal()?;
+                let removal = self.client.send(&name, typed::Pool)?.disk_removal;
+                ensure!(
+                    removal.is_none(),
+                    "a disk is being removed; finish or cancel `plinth pool remove-disk` first"
+                );
+
                 let is_complete =
                     paths.len() == 1 || self.client.send(&name, typed::Pool)?.disks.len() == paths.len();
                 ensure!(is_complete, "a disk has not been added completely; repeat `plinth pool add-disk`");

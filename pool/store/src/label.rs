@@ -136,7 +136,7 @@ pub struct Label {
     pub encryption: Option<KeySlots>,
     /// How often a disk has been removed. That renumbers the others, so the label with the highest count decides.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub(crate) removals: u64,
+    pub removals: u64,
     /// The size of the data area at the last removal, including its gaps.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) data_bytes: u64,

@@ -242,7 +242,7 @@ impl StateFiles {
         let valid_bytes = valid_bytes + append().map_err(io_error(&path, "write"))?;
         (self.state, self.journal_bytes) = (Arc::clone(state), Some((image_bytes, valid_bytes)));
 
-        if valid_bytes - image_bytes > image_bytes.max(COMPACTION_BYTES_MIN)
+        if (change.deletes_secret() || valid_bytes - image_bytes > image_bytes.max(COMPACTION_BYTES_MIN))
             && let Err(error) = self.write(&replace)
         {
             tracing::warn!(%error, "cannot compact the state's journal");

@@ -14,8 +14,8 @@ mod shared;
 pub use driver::ClusterSource;
 pub use enforcer::Enforcer;
 pub use ha_state::{
-    AuditEntry, AuditRecord, CommitError, Condition, Consent, Entry, Key, NotCurrent, State, Transaction,
-    Version,
+    AuditEntry, AuditRecord, CommitError, Condition, Consent, Entry, Key, NotCurrent, POOL_KEYS_SECTION,
+    State, Transaction, Version,
 };
 pub use handle::{SectionRules, StateHandle};
 

@@ -139,7 +139,10 @@ impl Edit {
             Edit::Transfer(TransferEdit::Commit(TransferScope::Restore { volume, .. }, _)) => {
                 write!(f, "restore volume {volume}")
             }
-            Edit::Transfer(TransferEdit::Commit(TransferScope::Import(volume), _)) => {
+            Edit::Transfer(
+                TransferEdit::Commit(TransferScope::Import(volume), _)
+                | TransferEdit::CommitWithProblem(volume, _),
+            ) => {
                 write!(f, "finish the import of volume {volume}")
             }
             Edit::Transfer(TransferEdit::TakeCopy(name, true)) => write!(f, "fail back mirror {name}"),
@@ -250,7 +253,7 @@ impl AccessEdit {
 }
 
 impl crate::moves::MoveEdit {
-    fn describe(&self, name: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn describe(&self, name: &str, f: &mut impl fmt::Write) -> fmt::Result {
         match self {
             Self::Start(pool, _) => write!(f, "move volume {name} to={pool}"),
             Self::Accept(accepted) => write!(f, "receive volume {name} from={}", accepted.0.peer),
@@ -258,7 +261,7 @@ impl crate::moves::MoveEdit {
             Self::Release => write!(f, "stop serving volume {name}"),
             Self::Activate(_) => write!(f, "start serving volume {name}"),
             Self::Finish => write!(f, "finish the move of volume {name}"),
-            Self::Cancel | Self::Forget | Self::TakeBack | Self::Discard => {
+            Self::Cancel | Self::Forget | Self::TakeBack | Self::ForceBack | Self::Discard => {
                 write!(f, "cancel the move of volume {name}")
             }
         }

@@ -166,7 +166,7 @@ pub enum ImportState {
     Verifying,
     /// It was interrupted, and continues once the cause is gone.
     Waiting,
-    /// It has ended, and its space is free again.
+    /// It has ended, and its space is free again. The volume of a live import remains, but may have wrong data.
     Failed,
 }
 

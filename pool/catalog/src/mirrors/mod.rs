@@ -162,6 +162,8 @@ pub enum TransferEdit {
     Commit(TransferScope, Completion),
     /// Deletes the hidden devices.
     Abort(Receiver),
+    /// Completes a live import, and records why its volume may be wrong.
+    CommitWithProblem(String, String),
     /// Deletes the hidden device of an import, and records this error.
     FailImport(String, String),
     /// Ends the move of a volume that has stayed here, and records this error.

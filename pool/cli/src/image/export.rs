@@ -236,6 +236,9 @@ pub fn run(
         file.persist().map(|()| image)
     })?;
 
+    if client.send(&path.pool, typed::Pool).is_ok_and(|pool| pool.encryption.is_some()) {
+        session.warn("the pool is encrypted, but the image is not");
+    }
     if image.sector_bytes != 512 {
         session.warn(&format!(
             "the volume has sectors of {} bytes, which the image does not record",

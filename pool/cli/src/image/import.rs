@@ -194,7 +194,7 @@ fn wait(session: &mut Session<'_, '_>, volume: &ObjectPath) -> Result<()> {
     let started = Instant::now();
     let mut last_activity = started;
 
-    while let Some(ImportView { state, position, size_bytes, error, .. }) = find()? {
+    while let Some(ImportView { state, position, size_bytes, error, live, .. }) = find()? {
         let error = error.unwrap_or_default();
         progress.set(position, size_bytes);
 
@@ -206,6 +206,7 @@ fn wait(session: &mut Session<'_, '_>, volume: &ObjectPath) -> Result<()> {
                 shell_command!("plinth volume cancel-import {}", volume.to_string())
             ),
             ImportState::Failed => {
+                ensure!(!live, "{error}");
                 client.edit(&volume.pool, Edit::CancelImport(volume.name.clone()))?;
                 bail!("{error}; no volume was created");
             }

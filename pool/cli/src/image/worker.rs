@@ -97,13 +97,21 @@ fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import, sourc
     };
 
     // The pool reads each write back. What remains to be shown is that the source has stayed the same.
-    copy(source, session, position, end)?;
+    let digest = copy(source, session, position, end)?;
     let is_unchanged = match file_state {
         Some(before) => source.fingerprint.starts_with(&before) && path_fingerprint(location)? == before,
         // Hosts have changed the copy.
-        None if import.is_live => source.has_same_head()?,
+        None if import.is_live => source.has_same_head()? && digest_from(source, position)? == digest,
         None => matches_copy(source, session, end)?,
     };
+
+    // The volume has all that it can get, and the writes of its hosts.
+    if !is_unchanged && import.is_live {
+        let problem = format!(
+            "{location} was written during the import, so the volume may have a mix of old and new data; check it, and then run `plinth volume cancel-import`"
+        );
+        return Ok(session.call(TransferRequest::CommitWithProblem(problem)).map(drop)?);
+    }
     if !is_unchanged {
         bail!(changed(import));
     }
@@ -112,10 +120,27 @@ fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import, sourc
     Ok(())
 }
 
-fn copy(source: &Source, session: &mut dyn Endpoint, mut position: u64, end: u64) -> Result<()> {
-    let mut batches = Pipeline::new(session);
+fn with_unit(digest: u32, offset: u64, unit: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c_append(digest, &offset.to_le_bytes()), unit)
+}
+
+fn digest_from(source: &Source, position: u64) -> Result<u32> {
+    let mut digest = 0;
 
     read_units(&source.device, &source.data, position, |offset, unit| {
+        digest = with_unit(digest, offset, unit);
+        Ok(())
+    })?;
+    Ok(digest)
+}
+
+/// Returns a digest of what it has read.
+fn copy(source: &Source, session: &mut dyn Endpoint, mut position: u64, end: u64) -> Result<u32> {
+    let mut batches = Pipeline::new(session);
+    let mut digest = 0;
+
+    read_units(&source.device, &source.data, position, |offset, unit| {
+        digest = with_unit(digest, offset, unit);
         batches.write(unit_batch(position, offset, unit))?;
         position = offset + UNIT_BYTES;
         Ok(())
@@ -124,7 +149,8 @@ fn copy(source: &Source, session: &mut dyn Endpoint, mut position: u64, end: u64
     if position < end {
         batches.write(Batch::new(position, end, Vec::new(), &[]))?;
     }
-    Ok(batches.finish()?)
+    batches.finish()?;
+    Ok(digest)
 }
 
 /// The digests of the copy's units that are not all zeroes, which are fetched as they are needed.

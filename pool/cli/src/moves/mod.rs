@@ -43,7 +43,7 @@ pub fn run(
     let view = session.client.send(&volume.pool, typed::Volume(volume.name.clone()))?;
     if !view.connected.is_empty() && view.transfer.is_none() {
         session.confirm(&format!(
-            "{volume} is mapped to hosts that are logged in: {}. Each must use it through multipath, or it loses the disk when the move ends. Move it to pool {to}?",
+            "{volume} is mapped to hosts that are logged in: {}. Each must use it through multipath with no_path_retry, or it loses the disk when the move ends. Move it to pool {to}?",
             joined(&view.connected)
         ))?;
     }

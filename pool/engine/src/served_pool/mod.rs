@@ -183,9 +183,10 @@ impl ServedPool {
 
         self.pool.stop_waiting_for_space();
         drop(self.pool.end_holds(&mut self.target));
-        drop(self.copies);
-        self.target.sources.retain(|_| false);
+
+        // The target waits for its commands, which may need the process of a live import.
         drop(self.target);
+        drop(self.copies);
         self.pool.fence();
 
         // Other programs do not read the write log.

@@ -18,6 +18,7 @@ use pool_catalog::api::{
 };
 use pool_catalog::directory::{FollowPlan, PoolCopy, Registration};
 use pool_catalog::mirrors::TransferEdit;
+use pool_catalog::moves::MoveStage;
 use pool_catalog::stream::{TransferReply, TransferRequest, TransferSession};
 use pool_catalog::{Catalog, Grant, PoolError, PoolResult, Transaction, Volume};
 use pool_crypto::{Key, KeySlots};
@@ -38,6 +39,9 @@ use crate::storage::Storage;
 use crate::transfers::Transfers;
 use crate::trash::TrashPurger;
 use crate::written::WrittenMarks;
+
+/// From this usage on, a mapped volume cannot leave the pool.
+const MOVE_USED_PERCENT_MAX: u64 = 98;
 
 /// A pool that this node serves. One thread owns it.
 pub struct OpenPool {
@@ -217,6 +221,8 @@ impl OpenPool {
             self.edit(&Edit::Transfer(TransferEdit::Abort(restore)), None, frontend)?;
         }
 
+        self.end_moves_if_full(frontend)?;
+
         self.check()?;
         if !self.storage.thin().pool.skip_periodic_commit() {
             self.storage.thin().commit()?;
@@ -224,6 +230,32 @@ impl OpenPool {
 
         self.storage.thin_mut().recount_lost_writes()?;
         self.marks.update(&mut self.storage).and(growth.map(drop))
+    }
+
+    /// After the snapshots of a move, even overwrites need space, and no host's write may fail for that.
+    fn end_moves_if_full(&mut self, frontend: &mut dyn Frontend) -> PoolResult {
+        let catalog = self.catalog();
+        let is_written = |name: &String| {
+            self.storage.exports().device(name).is_some() && !catalog.reservations.contains(name)
+        };
+        let sending = catalog
+            .moves
+            .iter()
+            .find(|(name, record)| record.stage == MoveStage::Sending && is_written(name));
+        let Some((name, _)) = sending.filter(|_| catalog.trash.is_empty() && !self.storage.is_freeing())
+        else {
+            return Ok(());
+        };
+
+        let (used, total) = self.storage.thin().status().data;
+        if (used + self.storage.thin().reserved_chunks()) * 100 >= total * MOVE_USED_PERCENT_MAX {
+            let error = format!(
+                "its pool is {MOVE_USED_PERCENT_MAX}% full, and the hosts' writes need space during a move; free some, or unmap the volume first"
+            );
+            self.edit(&Edit::Transfer(TransferEdit::FailMove(name.clone(), error)), None, frontend)?;
+        }
+
+        Ok(())
     }
 
     /// Frees some space of deleted volumes and snapshots. Returns whether more remains.

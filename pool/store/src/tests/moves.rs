@@ -10,7 +10,6 @@ use pool_catalog::api::typed::Reply;
 use pool_catalog::api::{Caller, Credential, Query};
 use pool_catalog::moves::{MoveEdit, MoveStatus};
 use pool_catalog::stream::{TransferScope, TransferSession};
-use world::RandomExt;
 
 use super::*;
 

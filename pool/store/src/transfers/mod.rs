@@ -147,7 +147,13 @@ impl TransferStep<'_> {
                 return self.begin(session, header).map(TransferReply::Position);
             }
             TransferRequest::Write(batch) => self.write_batch(session, &batch)?,
-            TransferRequest::Commit(completion) => self.commit_stream(session, completion)?,
+            TransferRequest::Commit(completion) => {
+                self.commit_stream(session, TransferEdit::Commit(session.scope.clone(), completion))?;
+            }
+            TransferRequest::CommitWithProblem(problem) => {
+                let TransferScope::Import(volume) = &session.scope else { return Err(out_of_order()) };
+                self.commit_stream(session, TransferEdit::CommitWithProblem(volume.clone(), problem))?;
+            }
             TransferRequest::FindDamage(position) => {
                 return self.find_damaged_unit(session, position).map(TransferReply::Position);
             }

@@ -257,7 +257,7 @@ impl TransferStep<'_> {
         self.storage.flush().inspect_err(|_| self.receptions.clear())
     }
 
-    pub(super) fn commit_stream(&mut self, session: &TransferSession, completion: Completion) -> PoolResult {
+    pub(super) fn commit_stream(&mut self, session: &TransferSession, commit: TransferEdit) -> PoolResult {
         let (receiver, stream, position) = self.reception(session)?;
         if position != stream.header.end() {
             return Err(invalid(format!("it ends at {position} of {} bytes", stream.header.end())));
@@ -278,8 +278,7 @@ impl TransferStep<'_> {
             TransferScope::Import(_) => Some("plinthd"),
             _ => None,
         };
-        let commit = Edit::Transfer(TransferEdit::Commit(session.scope.clone(), completion));
-        self.editor().perform(&commit, caller)?;
+        self.editor().perform(&Edit::Transfer(commit), caller)?;
 
         self.receptions.remove(&receiver);
         Ok(())

@@ -370,6 +370,17 @@ impl ChannelState {
         if fill.done < self.pool.chunk_bytes { self.fill(fill) } else { self.end_fill(fill, Ok(())) }
     }
 
+    /// Each of them would otherwise wait for the failing origin in turn.
+    fn fail_waiting_parts(&self, block: u64, error: IoError) {
+        let is_waiting = |job: &MetadataJob| matches!(job, MetadataJob::Part(part) if part.at / self.pool.chunk_bytes == block);
+        let (failed, rest) = self.jobs.take().into_iter().partition(is_waiting);
+
+        self.jobs.replace(rest);
+        for job in failed {
+            self.fail(job, error);
+        }
+    }
+
     pub fn step_extents(&self, split: usize, from: u64) -> Result<(), WaitReason> {
         let chunk = self.pool.chunk_bytes;
         let mut next = from;
@@ -450,6 +461,10 @@ impl CompletionHandler for ChannelState {
             IoPurpose::Span { key, span } => self.on_span_completion(key, span, request),
             IoPurpose::Fill(fill) => self.on_fill_completion(fill, request),
             IoPurpose::OriginFill(fill) => {
+                if let Err(error) = request.result {
+                    self.fail_waiting_parts(fill.mapping.block, error);
+                }
+
                 let phase = self.in_flight_counts.begin(self.pool.read().phase);
                 self.on_fill_completion(BlockFill { phase, ..fill }, request);
             }

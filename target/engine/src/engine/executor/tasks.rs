@@ -67,6 +67,12 @@ impl<T: Transport> Executor<T> {
         let task = Task::new(&mut session_lun.itl.borrow_mut(), command, &inventory);
         if direction != IoDirection::Other {
             session_lun.counters.borrow_mut().get_or_insert_default().began(direction, bytes);
+        } else if matches!(cdb[0], 0x00 | 0x25 | 0x9e)
+            && session_lun.unit.is_pool_volume
+            && session_lun.unit.lu.config().is_standby
+        {
+            // A move waits until each host has found this LUN, and a host only tests a path that it does not use.
+            session_lun.counters.borrow_mut().get_or_insert_default();
         }
 
         let is_throttled = direction != IoDirection::Other && session_lun.unit.throttle.is_on();

@@ -70,6 +70,9 @@ pub const REGRESSIONS: &[Case] = &[
     ("e2e::pools::pool_on_several_disks_survives_their_failures", 2, |env| {
         runner::run(env, "pool_disks.txt", 2)
     }),
+    ("e2e::pools::volume_is_imported_live_encrypted_and_loses_disks", 2, |env| {
+        runner::run(env, "pool_migration.txt", 2)
+    }),
     ("e2e::pools::reverted_node_gets_the_writes_that_it_lacks", 2, |env| {
         runner::run(env, "pool_clones.txt", 2)
     }),
