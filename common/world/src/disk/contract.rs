@@ -29,6 +29,8 @@ pub struct Exceptions {
     pub shares_disks: bool,
     /// The device has a fence of its own, and reports only that.
     pub has_own_fence: bool,
+    /// The device transforms its data, and this reverts that for a whole disk.
+    pub decode: Option<fn(&mut [u8])>,
 }
 
 /// A disk with a volatile cache, whose fence and lost writes the test controls.
@@ -95,10 +97,11 @@ impl Disks {
     }
 
     /// Whether a range of `byte` would survive a power failure, wherever the device has put it.
-    fn have_stored(&self, byte: u8) -> bool {
+    fn have_stored(&self, byte: u8, decode: Option<fn(&mut [u8])>) -> bool {
         self.0.iter().any(|disk| {
             let mut medium = vec![0; disk.geometry().size_bytes as usize];
             disk.medium.medium(0, &mut medium);
+            decode.inspect(|decode| decode(&mut medium));
 
             let sectors = medium.chunks(512).filter(|sector| *sector == [byte; 512]).count();
             sectors as u64 * 512 >= RANGE_BYTES
@@ -206,7 +209,7 @@ pub fn check(exceptions: Exceptions, build: impl Fn(&mut Disks) -> Arc<dyn Block
         Stack { disks, device, client }
     };
 
-    stack().check_durability();
+    stack().check_durability(exceptions.decode);
     let unbroken = stack();
     check_from_outside(&*unbroken.device, &unbroken.client);
     for scope in [FaultScope::Reads, FaultScope::Writes, FaultScope::Flushes] {
@@ -254,17 +257,17 @@ fn check_zeroing(device: &dyn BlockDevice, client: &Client) {
 }
 
 impl Stack {
-    fn check_durability(&self) {
+    fn check_durability(&self, decode: Option<fn(&mut [u8])>) {
         assert_eq!(self.client.fill(1, 0xa1, true), Ok(()));
-        assert!(self.disks.have_stored(0xa1), "a write with FUA is not durable");
+        assert!(self.disks.have_stored(0xa1, decode), "a write with FUA is not durable");
 
         assert_eq!(self.client.fill(2, 0xa2, false), Ok(()));
         assert!(
-            self.disks.have_stored(0xa2) || self.device.features().volatile_cache,
+            self.disks.have_stored(0xa2, decode) || self.device.features().volatile_cache,
             "a volatile cache is hidden"
         );
         assert_eq!(self.client.flush(), Ok(()));
-        assert!(self.disks.have_stored(0xa2), "a flushed write is not durable");
+        assert!(self.disks.have_stored(0xa2, decode), "a flushed write is not durable");
 
         assert_eq!((self.client.holds(1, 0xa1), self.client.holds(2, 0xa2)), (Ok(true), Ok(true)));
     }

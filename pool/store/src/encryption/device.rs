@@ -190,10 +190,19 @@ mod tests {
 
     #[test]
     fn encrypted_device_keeps_the_device_contract() {
-        contract::check(Exceptions::default(), |disks| {
-            let key = Arc::new(DataKey::generate(&mut SeededRandom::new(1)));
+        fn key() -> DataKey {
+            DataKey::generate(&mut SeededRandom::new(1))
+        }
 
-            Arc::new(EncryptedDevice { lower: disks.add(DEVICE_BYTES), key, base: 1 << 62 })
-        });
+        contract::check(
+            Exceptions { decode: Some(|disk| key().decrypt(1 << 62, disk)), ..Exceptions::default() },
+            |disks| {
+                Arc::new(EncryptedDevice {
+                    lower: disks.add(DEVICE_BYTES),
+                    key: Arc::new(key()),
+                    base: 1 << 62,
+                })
+            },
+        );
     }
 }

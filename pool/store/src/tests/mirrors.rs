@@ -60,6 +60,8 @@ struct Site {
 impl Site {
     fn new(seed: u64) -> Site {
         let mut node = Node::new(seed, 64 << 20);
+        // A mirror needs both pools encrypted, or neither.
+        node.target.key = None;
         Site { pool: node.create().unwrap(), node }
     }
 

@@ -32,6 +32,15 @@ fn contents(node: &Node, name: &str) -> [u8; CHUNKS as usize] {
     std::array::from_fn(|chunk| node.volume(name).read(chunk as u64 * CHUNK, 4096).unwrap()[0])
 }
 
+/// The request stays at the volume's gate if that is closed.
+fn is_paused(node: &Node) -> bool {
+    let volume = node.volume("db");
+    let read = volume.start(Request::read(0, Bufs::from_iter([Buf::zeroed(4096)])));
+
+    (0..100).for_each(|_| volume.pause());
+    read.0.take().is_none()
+}
+
 impl Pools {
     fn new(seed: u64) -> Pools {
         let sides = [seed, seed + 100].map(|seed| {
@@ -65,14 +74,15 @@ impl Pools {
 
         for side in &self.sides {
             let (node, pool) = &*side.borrow();
-            let is_open = node.target.volumes.get("db").is_some_and(|volume| volume.device.is_open());
-            if !is_open || node.has_failed() || pool.check().is_err() {
+            if !node.target.volumes.contains_key("db") || node.has_failed() || pool.check().is_err() {
                 continue;
             }
 
             let budget = node.disk.budget.swap(i64::MAX, Ordering::Relaxed);
             let volume = node.volume("db");
-            if volume.write(chunk * CHUNK, &[value; 4096]).and_then(|()| volume.flush()).is_ok() {
+            if !is_paused(node)
+                && volume.write(chunk * CHUNK, &[value; 4096]).and_then(|()| volume.flush()).is_ok()
+            {
                 self.model.borrow_mut()[chunk as usize] = value;
                 writers += 1;
             }
@@ -158,6 +168,7 @@ fn volume_arrives_with_its_snapshots_and_every_write_through_power_failures() {
         pools.has_writer.set(false);
         pools.edit(Side::Source, new_snapshot("db", "monday")).unwrap();
         let monday = *pools.model.borrow();
+        assert!(monday.iter().any(|value| *value > 0));
         let wwn = pools.sides[0].borrow().0.target.volumes["db"].wwn.clone();
 
         pools.has_writer.set(true);
@@ -203,7 +214,7 @@ fn volume_that_was_written_after_its_pause_is_not_released() {
     let pools = Pools::new(2);
     pools.start();
     pools.edit(Side::Source, step(MoveEdit::Seal)).unwrap();
-    assert!(!pools.sides[0].borrow().0.target.volumes["db"].device.is_open());
+    assert!(is_paused(&pools.sides[0].borrow().0));
 
     let tick = |node: &mut Node, pool: &mut OpenPool| {
         node.target.now += 20;

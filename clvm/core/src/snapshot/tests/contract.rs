@@ -5,7 +5,8 @@ use world::disk::contract::{self, Client, DEVICE_BYTES, Disks, Exceptions};
 
 use crate::snapshot::{CowStore, MergingOrigin, OriginDevice, SnapshotDevice, StoreRequest};
 
-const FIXED_SIZE: Exceptions = Exceptions { has_fixed_size: true, shares_disks: false, has_own_fence: false };
+const FIXED_SIZE: Exceptions =
+    Exceptions { has_fixed_size: true, shares_disks: false, has_own_fence: false, decode: None };
 
 fn store(disks: &mut Disks) -> Arc<CowStore> {
     let device = disks.add(DEVICE_BYTES);
