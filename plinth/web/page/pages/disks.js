@@ -80,8 +80,13 @@ function diskState({ state, ratio, path: diskPath }) {
 /** An interrupted Add disks leaves a disk that the pool does not use yet. It has neither failed nor data to lose. @param {Api.PoolDisk} disk */
 function isUnfinished({ pool, index }) {
   const served = loadPools().data?.find(({ name, usage }) => name === pool && usage);
-  return served !== undefined && index >= served.disks.length;
+
+  // At the end of a removal, the pool has renumbered its disks before the nodes have.
+  return served !== undefined && served.disk_removal?.index !== null && index >= served.disks.length;
 }
+
+/** @param {Api.PoolDisk} disk */
+const canReplace = ({ pool, state }) => state !== 'unfinished' && !loadPools().data?.find(({ name }) => name === pool)?.disk_removal;
 
 /** @param {Api.PoolDisk[]} disks */
 export function poolDiskTable(disks) {
@@ -108,7 +113,7 @@ export function poolDiskTable(disks) {
       { title: 'Size', value: (disk) => disk.size_bytes, cell: (disk) => bytes(disk.size_bytes), numeric: true, secondary: true },
       { title: 'State', value: ({ state }) => state, cell: diskState },
     ],
-    actions: [isSuperuser() && { label: 'Replace', one: replace, applies: ({ state }) => state !== 'unfinished' }],
+    actions: [isSuperuser() && { label: 'Replace', one: replace, applies: canReplace }],
     empty: 'No disk belongs to a pool.',
   });
   return [advice, table];

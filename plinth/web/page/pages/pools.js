@@ -9,9 +9,11 @@ import { isStale, isSuperuser } from '../store.js';
 import { h, present } from '../ui/dom.js';
 import { historyCard, speedTiles } from '../ui/graphs.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, code, link, meter, properties, quiet, status, tile, whenLoaded } from '../ui/widgets.js';
+import { button, card, code, link, meter, properties, quiet, status, tag, tile, whenLoaded } from '../ui/widgets.js';
 import { alertTask } from './alerts.js';
+import { removalCard, removeDisk } from './disk-removal.js';
 import { poolDiskTable } from './disks.js';
+import { encryptionCard, missingKeyNote, recoverPool } from './encryption.js';
 import { otherOwner, ownerNote } from './other-pools.js';
 import { freeBytes } from './pickers.js';
 import * as forms from './pool-forms.js';
@@ -31,6 +33,9 @@ const PROTECTIONS = {
 
 /** @param {Api.Pool} pool */
 const poolState = ({ state }) => status(LEVELS[state], state);
+
+/** @param {Api.Pool} pool */
+const encryptionTag = ({ encryption }) => encryption && tag('encrypted');
 
 /** @param {string} pool */
 export function protectionState(pool) {
@@ -54,7 +59,7 @@ const table = (rows) =>
     rows,
     keyOf: ({ name }) => name,
     columns: [
-      { title: 'Pool', value: ({ name }) => name, cell: ({ name }) => link(name, 'pools', name) },
+      { title: 'Pool', value: ({ name }) => name, cell: (pool) => [link(pool.name, 'pools', pool.name), encryptionTag(pool)] },
       { title: 'State', value: ({ state }) => state, cell: poolState },
       { title: 'Protection', value: ({ replicated }) => Number(replicated), cell: ({ name }) => protectionState(name), secondary: true },
       {
@@ -72,8 +77,12 @@ const table = (rows) =>
 export const poolsPage = () => ({
   title: 'Pools',
   description: 'A pool turns disks into thin volumes with snapshots.',
-  tools: isSuperuser() && [button('Import', forms.importPool), button('New pool', () => go('setup'), 'primary')],
-  body: card({ id: 'pool-list' }, whenLoaded(loadPools(), table)),
+  tools: isSuperuser() && [
+    button('Import', forms.importPool),
+    button('Recover', () => recoverPool()),
+    button('New pool', () => go('setup'), 'primary'),
+  ],
+  body: [loadPools().data?.map(missingKeyNote), card({ id: 'pool-list' }, whenLoaded(loadPools(), table))],
 });
 
 /** @type {(pool: string, usage: Api.Usage) => Child} */
@@ -116,6 +125,7 @@ function maintenanceCard(pool) {
   const failsOver = pool.replicated || pool.shared;
   /** @type {Sparse<[string, string, (pool: Api.Pool) => unknown]>} */
   const operations = [
+    pool.state === 'offline' && ['Recover', 'If the pool is encrypted and the nodes lack its key, unlock it.', recoverPool],
     !failsOver && ['Add a second node', 'Keep a second copy, and fail over to it.', ({ name }) => go('setup', name)],
     failsOver && ['Move', 'Serve the pool from another node.', forms.move],
     failsOver && ['Add an address', 'Give the hosts another path.', forms.addAddress],
@@ -142,20 +152,32 @@ function poolBody(pool) {
   const { name, usage } = pool;
   const alerts = loadHealth().data?.alerts.filter((alert) => alert.pool === name) ?? [];
   const head = [
+    missingKeyNote(pool),
     alerts.length > 0 && card({ id: 'alert-list', title: 'Alerts' }, h('ul', { class: 'tasks' }, alerts.map(alertTask))),
     usage && summary(name, usage),
   ];
 
   const owner = otherOwner(pool);
-  if (owner) return [...head, ownerNote(owner), detailsCard(pool)];
+  if (owner) return [...head, ownerNote(owner), detailsCard(pool), encryptionCard(pool)];
 
-  const tools = isSuperuser() && [button('Grow', () => forms.grow(pool)), !pool.shared && button('Add disks', () => forms.addDisks(pool))];
+  const tools = isSuperuser() &&
+    !pool.disk_removal && [
+      button('Grow', () => forms.grow(pool)),
+      !pool.shared && button('Add disks', () => forms.addDisks(pool)),
+      pool.disks.length > 1 && button('Remove a disk', () => removeDisk(pool)),
+    ];
   const disks = card({ id: 'pool-disks', title: 'Disks', tools }, whenLoaded(loadDisks(name), poolDiskTable));
 
   return [
     ...head,
+    removalCard(pool),
     historyCard('pool', name),
-    h('div', { class: 'with-side' }, h('div', { class: 'stack' }, disks, isSuperuser() && maintenanceCard(pool)), detailsCard(pool)),
+    h(
+      'div',
+      { class: 'with-side' },
+      h('div', { class: 'stack' }, disks, isSuperuser() && maintenanceCard(pool)),
+      h('div', { class: 'stack' }, detailsCard(pool), encryptionCard(pool)),
+    ),
   ];
 }
 
@@ -166,7 +188,7 @@ export function poolPage(name) {
   return {
     title: name,
     parent: ['Pools', href('pools')],
-    badge: loaded.data && poolState(loaded.data),
+    badge: loaded.data && [poolState(loaded.data), encryptionTag(loaded.data)],
     body: whenLoaded(loaded, poolBody),
   };
 }

@@ -143,7 +143,10 @@ export const editVolume = (volume) =>
         label: 'Size',
         required: true,
         value: exactSize(volume.size_bytes),
-        hint: 'A volume can grow while it is in use. It cannot shrink.',
+        hint: volume.transfer
+          ? 'It can grow once its import or move has ended.'
+          : 'A volume can grow while it is in use. It cannot shrink.',
+        attributes: { readonly: Boolean(volume.transfer) },
       },
       { name: 'iops', label: 'IOPS limit', type: 'number', value: volume.limits.iops || '', placeholder: 'none', attributes: { min: 0 } },
       {
@@ -309,16 +312,19 @@ function deletionEffects(volumes) {
 /** @param {Api.Volume[]} volumes */
 export function deleteVolumes(volumes) {
   const isOne = volumes.length === 1;
+  const importing = volumes.filter(({ transfer }) => transfer === 'importing');
+  const purgeWarning = `Deleting ${names(importing.map(fullName))} during a live import cannot be undone. What hosts have written is lost.`;
 
   confirmDeletion({
     noun: 'volume',
     rows: volumes,
     nameOf: fullName,
     consequences: () => deletionEffects(volumes),
-    warning: trashWarning(volumes),
+    warning: importing.length > 0 ? purgeWarning : trashWarning(volumes),
     fields: () => [confirmationField(isOne ? volumes[0].name : 'delete')],
     async remove(volume) {
-      await request('DELETE', ifUnchanged(volumePath(volume) + path`?snapshots=${String(volume.snapshots > 0)}&wwn=${volume.wwn}`, volume));
+      const query = path`?snapshots=${String(volume.snapshots > 0)}&wwn=${volume.wwn}` + (importing.includes(volume) ? '&purge=true' : '');
+      await request('DELETE', ifUnchanged(volumePath(volume) + query, volume));
       if (location.hash === href('volumes', volume.pool, volume.name)) go('volumes');
     },
   });

@@ -1,7 +1,7 @@
 // The list of volumes, and the page of one volume.
 
 import { path } from '../api.js';
-import { acrossPools, currentRates, loadMirrors, loadSchedules, loadVolumes } from '../data.js';
+import { acrossPools, currentRates, loadMirrors, loadSchedules, loadVolumes, onlinePools } from '../data.js';
 import { byteRate, bytes, count, dateTime, every, names, percent } from '../format.js';
 import { load, loadList } from '../poll.js';
 import { href } from '../route.js';
@@ -10,12 +10,35 @@ import { openDialog } from '../ui/dialog.js';
 import { h, present } from '../ui/dom.js';
 import { historyCard, speedTiles } from '../ui/graphs.js';
 import { dataTable } from '../ui/table.js';
-import { button, card, code, link, meter, properties, quiet, status, tag, tile, whenLoaded } from '../ui/widgets.js';
+import { button, card, code, link, meter, note, properties, quiet, status, tag, tile, whenLoaded } from '../ui/widgets.js';
 import { exportImage, importVolume, importsCard } from './images.js';
 import { mirrorAddress, mirrorState, newMirror } from './mirrors.js';
+import { moveVolume, movesCard } from './moves.js';
 import { editSchedule, keptText } from './schedules.js';
 import { snapshotTable, takeSnapshots } from './snapshots.js';
 import * as forms from './volume-forms.js';
+
+const TRANSFER_NOTES = {
+  importing:
+    'This volume still reads from the source of its import. Until that ends, you cannot snapshot, clone, export, rename, resize or move it.',
+  leaving: 'This volume is moving to another pool. Until that ends, you cannot rename, resize, refresh or delete it.',
+  arriving: 'This volume is arriving from another pool, which still serves its data. Until the move ends, you cannot change it here.',
+};
+
+/** @param {Api.Volume} volume */
+const transferTag = ({ transfer }) => transfer && tag(transfer, 'warn');
+
+/** @param {Api.Volume} volume */
+const isSettled = ({ transfer }) => !transfer;
+
+/** @param {Api.Volume} volume */
+const canChange = ({ transfer }) => transfer !== 'arriving';
+
+/** Whether the pool has all its data, which a snapshot, clone or export needs. @param {Api.Volume} volume */
+const canCopy = ({ transfer }) => !transfer || transfer === 'leaving';
+
+/** @param {Api.Volume} volume */
+const canDelete = ({ transfer }) => !transfer || transfer === 'importing';
 
 /** @param {Api.Volume} volume */
 const hostNames = ({ mappings }) => mappings.map(({ host }) => host);
@@ -40,7 +63,11 @@ const volumeTable = (volumes) =>
     keyOf: forms.fullName,
     idOf: ({ wwn }) => wwn,
     columns: [
-      { title: 'Volume', value: ({ name }) => name, cell: ({ pool, name }) => link(name, 'volumes', pool, name) },
+      {
+        title: 'Volume',
+        value: ({ name }) => name,
+        cell: (volume) => [link(volume.name, 'volumes', volume.pool, volume.name), transferTag(volume)],
+      },
       { title: 'Pool', value: ({ pool }) => pool, secondary: true },
       { title: 'Size', value: (volume) => volume.size_bytes, cell: (volume) => bytes(volume.size_bytes), numeric: true },
       {
@@ -61,12 +88,18 @@ const volumeTable = (volumes) =>
     ],
     actions: isAdmin()
       ? [
-          { label: 'Map', many: forms.mapVolumes },
-          { label: 'Unmap', many: (rows) => forms.unmapVolumes(rows.filter(isMapped)), isUseful: (rows) => rows.some(isMapped) },
-          { label: 'Snapshot', many: takeSnapshots },
-          { label: 'Clone', one: forms.cloneVolume },
-          { label: 'Edit', one: forms.editVolume },
-          { label: 'Delete', many: forms.deleteVolumes, danger: true },
+          { label: 'Map', many: forms.mapVolumes, applies: canChange },
+          {
+            label: 'Unmap',
+            many: (rows) => forms.unmapVolumes(rows.filter(isMapped)),
+            applies: canChange,
+            isUseful: (rows) => rows.some(isMapped),
+          },
+          { label: 'Snapshot', many: takeSnapshots, applies: canCopy },
+          { label: 'Clone', one: forms.cloneVolume, applies: canCopy },
+          { label: 'Edit', one: forms.editVolume, applies: canChange },
+          onlinePools().length > 1 && { label: 'Move', one: moveVolume, applies: isSettled },
+          { label: 'Delete', many: forms.deleteVolumes, applies: canDelete, danger: true },
         ]
       : [],
     empty: 'No volumes yet. A volume is a disk that your hosts use over iSCSI.',
@@ -76,7 +109,7 @@ const volumeTable = (volumes) =>
 export const volumesPage = () => ({
   title: 'Volumes',
   tools: [isSuperuser() && button('Import', importVolume), isAdmin() && button('New volume', forms.newVolume, 'primary')],
-  body: [importsCard(), card({ id: 'volume-list' }, whenLoaded(acrossPools(loadVolumes), volumeTable))],
+  body: [importsCard(), movesCard(), card({ id: 'volume-list' }, whenLoaded(acrossPools(loadVolumes), volumeTable))],
 });
 
 /** @param {Api.Volume} volume */
@@ -107,19 +140,22 @@ function hostsCard(volume) {
       { title: 'Access', value: ({ read_only }) => (read_only ? 'read-only' : 'read-write') },
       { title: 'CHAP', value: ({ chap }) => (chap ? 'required' : 'off'), secondary: true },
     ],
-    actions: [isAdmin() && { label: 'Unmap', many: (mappings) => forms.unmapVolumes([volume], mappings), danger: true }],
+    actions: [
+      isAdmin() && canChange(volume) && { label: 'Unmap', many: (mappings) => forms.unmapVolumes([volume], mappings), danger: true },
+    ],
     empty: 'No host can see this volume.',
   });
 
   const tools = [
     volume.mappings.length > 0 && button('How to connect', () => openDialog(forms.connectionDialog(volume))),
-    isAdmin() && button('Map', () => forms.mapVolumes([volume])),
+    isAdmin() && canChange(volume) && button('Map', () => forms.mapVolumes([volume])),
   ];
   return card({ id: 'mappings', title: 'Hosts', tools }, table);
 }
 
 /** @param {Api.Volume} volume */
-function protectionCard({ pool, name }) {
+function protectionCard({ pool, name, transfer }) {
+  const canAdd = isAdmin() && !transfer;
   const schedules = whenLoaded(loadSchedules(pool), (all) => {
     const lines = all
       .filter(({ volumes }) => volumes.includes(name))
@@ -134,14 +170,14 @@ function protectionCard({ pool, name }) {
       );
     return lines.length > 0
       ? lines
-      : [quiet('None. '), isAdmin() && button('Add a schedule', () => editSchedule({ pool, volumes: [name] }), 'link')];
+      : [quiet('None. '), canAdd && button('Add a schedule', () => editSchedule({ pool, volumes: [name] }), 'link')];
   });
 
   const mirrors = whenLoaded(loadMirrors(pool), (all) => {
     const lines = all
       .filter(({ volumes }) => volumes.includes(name))
       .map((one) => h('p', {}, mirrorState(one), ' ', link(mirrorAddress(one), 'mirrors')));
-    return lines.length > 0 ? lines : [quiet('None. '), isAdmin() && button('Mirror to another site', () => newMirror(pool, name), 'link')];
+    return lines.length > 0 ? lines : [quiet('None. '), canAdd && button('Mirror to another site', () => newMirror(pool, name), 'link')];
   });
 
   return card(
@@ -169,7 +205,10 @@ function detailsCard(volume) {
       ['Limits', limits || quiet('None')],
       [
         'Labels',
-        [labels.length > 0 ? labels : quiet('None. '), isAdmin() && button('Edit labels', () => forms.editLabels(volume), 'link')],
+        [
+          labels.length > 0 ? labels : quiet('None. '),
+          isAdmin() && canChange(volume) && button('Edit labels', () => forms.editLabels(volume), 'link'),
+        ],
       ],
       ['Portals', names(volume.portals)],
       ['Target', code(volume.target)],
@@ -182,7 +221,7 @@ function detailsCard(volume) {
 function snapshotsCard(volume) {
   /** @type {Loaded<Api.Snapshot[]>} */
   const snapshots = loadList(path`pools/${volume.pool}/snapshots?volume=${volume.name}`);
-  const tools = isAdmin() && button('Take snapshot', () => takeSnapshots([volume]));
+  const tools = isAdmin() && canCopy(volume) && button('Take snapshot', () => takeSnapshots([volume]));
 
   return card(
     { id: 'snapshot-list', title: 'Snapshots', tools },
@@ -199,17 +238,19 @@ export function volumePage(pool, name) {
   return {
     title: name,
     parent: ['Volumes', href('volumes')],
-    badge: data && accessState(data),
+    badge: data && [accessState(data), transferTag(data)],
     tools: data &&
       isAdmin() && [
-        button('Edit', () => forms.editVolume(data)),
-        button('Rename', () => forms.renameVolume(data)),
-        button('Clone', () => forms.cloneVolume(data)),
-        data.source && button('Refresh', () => forms.refreshClone(data)),
-        isSuperuser() && button('Export', () => exportImage(data)),
-        button('Delete', () => forms.deleteVolumes([data]), 'danger'),
+        canChange(data) && button('Edit', () => forms.editVolume(data)),
+        isSettled(data) && button('Rename', () => forms.renameVolume(data)),
+        canCopy(data) && button('Clone', () => forms.cloneVolume(data)),
+        data.source && isSettled(data) && button('Refresh', () => forms.refreshClone(data)),
+        isSettled(data) && onlinePools().length > 1 && button('Move', () => moveVolume(data)),
+        isSuperuser() && canCopy(data) && button('Export', () => exportImage(data)),
+        canDelete(data) && button('Delete', () => forms.deleteVolumes([data]), 'danger'),
       ],
     body: whenLoaded(loaded, (volume) => [
+      volume.transfer && note('info', `${TRANSFER_NOTES[volume.transfer]} `, isAdmin() && link('Show the progress', 'volumes')),
       summary(volume),
       historyCard('volume', forms.fullName(volume)),
       h(

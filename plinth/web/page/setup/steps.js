@@ -2,6 +2,7 @@
 
 import { path, request, requestList } from '../api.js';
 import { bytes, names } from '../format.js';
+import { credentialField } from '../pages/encryption.js';
 import { findingList } from '../pages/jobs.js';
 import { atLeastOne, diskName, diskSize, disksField, offering, overwriteField, pairBySize } from '../pages/pickers.js';
 import { refresh } from '../poll.js';
@@ -31,6 +32,8 @@ export class Draft {
   witness = '';
   tokenMs = 0;
   overwrite = false;
+  /** @type {{credential?: string} | undefined} */
+  encryption;
   /** @type {Api.ClusterNode | undefined} */
   peer;
   /** @type {string[]} */
@@ -70,7 +73,7 @@ export class Draft {
 
   /** @returns {import('../pages/jobs.js').Procedure} */
   get procedure() {
-    const { name, disks, overwrite, replica } = this;
+    const { name, disks, overwrite, encryption, replica } = this;
     const copies = replica
       ? { peer: replica.name, peer_disks: this.peerDisks, witness: this.witness || undefined, token_ms: this.tokenMs || undefined }
       : { shared: true };
@@ -78,7 +81,7 @@ export class Draft {
 
     return this.existing
       ? { path: path`pools/${name}/add-peer`, body: { failover, overwrite } }
-      : { path: 'pools', body: { name, disks, overwrite, failover } };
+      : { path: 'pools', body: { name, disks, overwrite, failover, encryption } };
   }
 
   /** @returns {Sparse<[string, Child]>} */
@@ -88,6 +91,10 @@ export class Draft {
 
     return [
       ['Pool', this.name],
+      this.encryption && [
+        'Encrypted with',
+        this.encryption.credential ? `the credential ${this.encryption.credential}` : 'a key on the system disks',
+      ],
       !this.existing && diskRow(this.local, this.disks),
       this.replica && diskRow(this.replica, this.peerDisks),
       this.replica && !this.local.member && ['Witness', this.witness || 'none'],
@@ -100,7 +107,7 @@ export class Draft {
 const layoutStep = {
   title: 'Pool',
   intro: () => 'A pool turns disks into volumes for your hosts. Nothing is changed until you confirm the last step.',
-  fields: ({ local }) => [
+  fields: ({ local }, values) => [
     {
       ...nameField('tank'),
       hint: 'Up to 15 lowercase letters, digits and dashes, starting with a letter.',
@@ -125,9 +132,18 @@ const layoutStep = {
         },
       ]),
     },
+    {
+      name: 'encrypt',
+      label: 'Encrypt',
+      type: 'checkbox',
+      value: values.flag('encrypt'),
+      hint: 'This protects the data on disks that are stolen or disposed of, and in backups. You cannot change it later.',
+    },
+    values.flag('encrypt') && credentialField(),
   ],
   async save(draft, values) {
     Object.assign(draft, { name: values.text('name'), layout: values.text('layout') });
+    draft.encryption = values.flag('encrypt') ? { credential: values.text('credential') || undefined } : undefined;
 
     // A pool whose creation was interrupted is not online yet.
     const pools = await requestList('pools');

@@ -3,6 +3,7 @@
 import { Failure, path } from '../api.js';
 import { loadNodes } from '../data.js';
 import { sentence } from '../format.js';
+import { lacksRecoveryKey, newRecoveryKey } from '../pages/encryption.js';
 import { IGNORE_CHECKS_FIELD, followJob, hasFailedCheck, previewView, send } from '../pages/jobs.js';
 import { load, refresh } from '../poll.js';
 import { go, href } from '../route.js';
@@ -186,23 +187,31 @@ class Wizard {
   progressView(started) {
     const { job, view } = followJob(started);
     const isDone = job.state === 'done';
-    const result = this.draft.existing
-      ? 'The pool can fail over once its data has been copied.'
-      : 'The pool is ready. Next, add a host and give it a volume.';
 
     return h(
       'div',
       { key: 'progress', class: 'fields', 'aria-live': 'polite' },
-      isDone && note('ok', result),
-      view,
-      isDone
-        ? h(
-            'div',
-            { class: 'buttons' },
-            button('Go to the dashboard', () => go('dashboard'), 'primary'),
-          )
-        : job.state !== 'running' && this.footer(),
+      isDone ? this.resultView(job, view) : [view, job.state !== 'running' && this.footer()],
     );
+  }
+
+  /**
+   * The user must ask for the recovery key. If it appeared while nobody watches, the pool would have a key that nobody knows, and no warning.
+   * @type {(job: Api.Job, view: Child) => Child}
+   */
+  resultView(job, view) {
+    /** @type {Loaded<Api.Pool>} */
+    const { data: pool } = job.pool ? load(path`pools/${job.pool}`) : {};
+    if (pool && lacksRecoveryKey(pool)) {
+      const create = button('Create the recovery key', () => newRecoveryKey(pool), 'primary');
+      return [note('warn', 'One step remains: create the recovery key, and store it.'), view, h('div', { class: 'buttons' }, create)];
+    }
+
+    const result = this.draft.existing
+      ? 'The pool can fail over once its data has been copied.'
+      : 'The pool is ready. Next, add a host and give it a volume.';
+    const leave = button('Go to the dashboard', () => go('dashboard'), 'primary');
+    return [note('ok', result), view, h('div', { class: 'buttons' }, leave)];
   }
 
   view() {

@@ -10,9 +10,26 @@ declare namespace Api {
     problems: string[];
     usage: Usage | null;
     format: number | null;
-    disks: { device: string; size_bytes: number }[];
+    disks: { device: string; size_bytes: number; local_disk?: string | null }[];
+    encryption?: Encryption | null;
+    disk_removal?: DiskRemoval | null;
     node: string | null;
     portals: string[];
+  }
+
+  interface Encryption {
+    credential: string | null;
+    key_id: string;
+    recovery_key_id: string | null;
+  }
+
+  interface DiskRemoval {
+    device: string;
+    /** Null once the pool no longer uses the disk. */
+    index: number | null;
+    position: number;
+    size_bytes: number;
+    error: string | null;
   }
 
   interface Usage {
@@ -61,6 +78,7 @@ declare namespace Api {
     mappings: Mapping[];
     connected: string[];
     snapshots: number;
+    transfer?: 'importing' | 'leaving' | 'arriving' | null;
   }
 
   interface Snapshot extends Revision {
@@ -110,6 +128,19 @@ declare namespace Api {
     pool: string;
     volume: string;
     source: string;
+    live: boolean;
+    state: string;
+    position: number;
+    size_bytes: number;
+    error: string | null;
+  }
+
+  interface Move {
+    /** The pool that reports it. */
+    pool: string;
+    volume: string;
+    from: string;
+    to: string;
     state: string;
     position: number;
     size_bytes: number;
@@ -310,6 +341,7 @@ declare namespace Api {
     id: string;
     node: string;
     operation: string;
+    pool?: string | null;
     title: string;
     caller: string;
     state: string;

@@ -18,8 +18,12 @@ const EQUIVALENTS = [
   ['pool integrity accept', 'Scrubs', 'Accept the damage'],
   ['pool integrity status', 'Scrubs'],
   ['pool integrity', 'Scrubs', 'Settings'],
+  ['pool key new-recovery-key', 'Pools', 'New recovery key'],
+  ['pool key recover', 'Pools', 'Recover'],
+  ['pool key rewrap', 'Pools', 'Rewrap'],
   ['pool list', 'Pools'],
   ['pool move', 'Pools', 'Move'],
+  ['pool remove-disk', 'Pools', 'Disk removal'],
   ['pool replace-disk', 'Disks', 'Replace'],
   ['pool replace-node', 'Pools', 'Replace the peer'],
   ['pool scrub', 'Scrubs', 'Scrub now'],
@@ -27,15 +31,20 @@ const EQUIVALENTS = [
   ['pool upgrade', 'Pools', 'Upgrade'],
   ['volume delete', 'Volumes', 'Delete'],
   ['volume list', 'Volumes'],
+  ['volume cancel-move', 'Volumes', 'Moves'],
   ['volume clone', 'Volumes', 'Clone'],
+  ['volume imports', 'Volumes', 'Imports'],
   ['volume label', 'Volumes', 'Edit labels'],
   ['volume limit', 'Volumes', 'Edit'],
   ['volume map', 'Volumes', 'Map'],
+  ['volume move', 'Volumes', 'Move'],
+  ['volume moves', 'Volumes', 'Moves'],
   ['volume reserve', 'Volumes', 'Edit'],
   ['volume resize', 'Volumes', 'Edit'],
   ['volume unmap', 'Volumes', 'Unmap'],
   ['snapshot list', 'Snapshots'],
   ['snapshot unmap', 'Snapshots', 'Unmap'],
+  ['group remove', 'Groups'],
   ['host create', 'Hosts', 'New host'],
   ['host list', 'Hosts'],
   ['host release-luns', 'Hosts', 'Release'],
@@ -47,6 +56,7 @@ const EQUIVALENTS = [
   ['mirror failback', 'Mirrors', 'Fail back'],
   ['mirror list', 'Mirrors'],
   ['mirror promote', 'Mirrors', 'Promote'],
+  ['mirror remove', 'Mirrors'],
   ['mirror show', 'Mirrors'],
   ['mirror sync', 'Mirrors', 'Copy now'],
   ['mirror test', 'Mirrors', 'Test'],
@@ -70,6 +80,7 @@ const FORM_WORDING = [
   [/use --suffix/g, 'choose another suffix'],
   [/with --prefix/g, 'with a prefix'],
   [/add --force/g, 'confirm that in the form'],
+  [/add --cancel to it/g, 'cancel it there'],
   [/ with --(?:disk|old)\b/g, ''],
   [/ \(--witness or --quorum-disk\)/g, ', such as a witness'],
   [/invalid --(address|node|name)\b/g, 'invalid $1'],
@@ -91,7 +102,8 @@ function equivalent(command) {
   const [words, page, button] = EQUIVALENTS.find(([start]) => `${command} `.startsWith(`plinth ${start} `)) ?? [];
   if (!words || !page) return null;
 
-  const [pool] = page === 'Pools' ? (/^[a-z][a-z0-9-]*/.exec(command.slice(`plinth ${words} `.length)) ?? []) : [];
+  // A pool that must be recovered before its import has no page yet.
+  const [pool] = page === 'Pools' && button !== 'Recover' ? (/^[a-z][a-z0-9-]*/.exec(command.slice(`plinth ${words} `.length)) ?? []) : [];
   const address = pool ? href('pools', pool) : href(PAGE_NAMES[page] ?? page.toLowerCase());
   return h(
     'a',

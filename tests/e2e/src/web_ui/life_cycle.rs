@@ -9,17 +9,17 @@ use super::storage::{DISKS, INITIATOR, NODE, PEER, WITNESS, create_user, install
 /// The witness also serves the mirror's destination.
 const OTHER_SITE: &str = WITNESS;
 
-fn toggle_disk(fixture: &WebUiFixture, field: &str, file: &str) -> Result<()> {
+pub fn toggle_disk(fixture: &WebUiFixture, field: &str, file: &str) -> Result<()> {
     fixture.browser.toggle(&format!("[name={field}][value='{DISKS}/{file}']"))
 }
 
-fn next_step(fixture: &WebUiFixture, title: &str) -> Result<()> {
+pub fn next_step(fixture: &WebUiFixture, title: &str) -> Result<()> {
     fixture.browser.press("#next")?;
     fixture.browser.wait_for_text("#step-title:focus", &[title]).map(drop)
 }
 
 /// Submits the open form, and confirms the steps that it leads to.
-fn review_and_run(fixture: &WebUiFixture, screenshot: &str) -> Result<()> {
+pub fn review_and_run(fixture: &WebUiFixture, screenshot: &str) -> Result<()> {
     fixture.submit(&[])?;
     fixture.browser.wait_for_text("dialog", &["What will happen"])?;
     fixture.submit(&[])?;
@@ -32,7 +32,7 @@ fn expect_job(fixture: &WebUiFixture, screenshot: &str, state: &str) -> Result<(
     fixture.expect_dialog(screenshot, &[])
 }
 
-fn open_pool(fixture: &WebUiFixture) -> Result<()> {
+pub fn open_pool(fixture: &WebUiFixture) -> Result<()> {
     fixture.go_to("pools")?;
     fixture.browser.press("#pool-list a[href='#/pools/tank']")
 }

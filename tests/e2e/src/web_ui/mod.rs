@@ -4,6 +4,7 @@ mod actions;
 mod browser;
 mod configuration;
 mod dialogs;
+mod encryption;
 mod fixture;
 mod hosts;
 mod life_cycle;
@@ -85,6 +86,13 @@ const PROTECTION_STEPS: &[UiStep] = &[
     ("trash and export", protection::deleted_volume_is_restored_and_exported),
 ];
 
+/// And these.
+const ENCRYPTION_STEPS: &[UiStep] = &[
+    ("encrypted pool", encryption::recovery_key_is_shown_once),
+    ("removed disk", encryption::disk_is_removed),
+    ("live import and move", encryption::live_import_moves_to_another_pool),
+];
+
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry
@@ -110,6 +118,11 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry
         .add("e2e::web::chromium_imports_and_undeletes_a_volume", |scratch| {
             run(scratch, &["2", "--bare"], PROTECTION_STEPS)
+        })
+        .timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::web::chromium_encrypts_a_pool_and_moves_a_volume", |scratch| {
+            run(scratch, &["2", "--bare"], ENCRYPTION_STEPS)
         })
         .timeout(LONG_TIMEOUT);
     registry
