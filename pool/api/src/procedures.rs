@@ -105,6 +105,8 @@ pub enum PoolTask {
     Import(PoolImport),
     /// Stops serving it.
     Export,
+    /// Makes the cluster try again to start it.
+    StartAgain,
     /// Returns each [`PoolDisk`].
     ListDisks,
     /// Scrubs it, and waits.

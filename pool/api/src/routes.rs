@@ -1,6 +1,8 @@
 //! Translates commands into requests to the REST API.
 
-use pool_catalog::api::{Command, Edit, Follower, GroupEdit, NewGroup, Outcome, Query, SnapshotName};
+use pool_catalog::api::{
+    Command, DiskChange, Edit, Follower, GroupEdit, NewGroup, Outcome, Query, SnapshotName,
+};
 use pool_catalog::mirrors::MirrorEdit;
 use pool_catalog::{ErrorKind, PoolResult, names};
 use serde_json::{Value, json};
@@ -31,6 +33,7 @@ impl PoolRoutes<'_> {
             Command::Query(query) => api.get(&routes.query_path(query)?),
             Command::Edit(edit) => Ok(json!(routes.edit(edit)?)),
             Command::Activity => api.get(&routes.path("activity")),
+            Command::Disks(DiskChange::CancelRemoval) => api.delete(&routes.path("disk-removal")),
             _ => Err(requires_storage_node()),
         }
     }

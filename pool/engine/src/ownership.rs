@@ -122,7 +122,7 @@ impl PoolManager {
                 minor,
                 action: DeviceAction::Primary { force: false } | DeviceAction::NewCurrentUuid { .. },
             }
-            | ReplicatorRequest::DelMinor { minor } => (Some(format!("/dev/drbd{minor}")), None),
+            | ReplicatorRequest::DelMinor { minor, .. } => (Some(format!("/dev/drbd{minor}")), None),
             ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } => {
                 (None, Some(resource))
             }

@@ -64,7 +64,11 @@ impl PoolSetup {
         let node = pool.node.unwrap_or_else(|| Host::local().name);
         let mut all = Vec::new();
 
-        for (index, path) in definition.devices().enumerate() {
+        // The configuration lists a removed disk until that has been released.
+        let removed =
+            pool.disk_removal.filter(|removal| removal.index.is_none()).map(|removal| removal.device);
+
+        for (index, path) in definition.devices().filter(|path| Some(*path) != removed.as_ref()).enumerate() {
             let disk = pool.disks.get(index);
             let ratio = disk.and_then(|disk| Some(disk.copied_bytes? as f64 / disk.size_bytes.max(1) as f64));
             let state = match (disk, ratio) {

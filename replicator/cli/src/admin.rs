@@ -91,8 +91,8 @@ fn send(root: &Root, request: &ReplicatorRequest) -> Result<(), ExitError> {
     if reply.code == 0 { Ok(()) } else { Err(ExitError::new(reply.code.into(), reply.stderr.trim_end())) }
 }
 
-/// Returns the volumes that are no longer configured. `adjust` deletes one only once it is secondary.
-fn release_volumes(root: &Root, resource: &str) -> Result<Vec<disks::DiskUser>, ExitError> {
+/// Returns the volumes that are no longer configured, each with its minor number.
+fn release_volumes(root: &Root, resource: &str) -> Result<Vec<(u32, disks::DiskUser)>, ExitError> {
     let configured = replicator_engine::local::backing_disks(root).map_err(|error| format!("{error:#}"))?;
     let running =
         tool::request::<op::View>(root, &(), LONG_REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
@@ -104,7 +104,7 @@ fn release_volumes(root: &Root, resource: &str) -> Result<Vec<disks::DiskUser>, 
         if configured.iter().all(|disk| disk.user != user) {
             send(root, &ReplicatorRequest::Device { minor: volume.minor, action: DeviceAction::Secondary })?;
             send(root, &ReplicatorRequest::Detach { minor: volume.minor, force: false })?;
-            dropped.push(user);
+            dropped.push((volume.minor, user));
         }
     }
 
@@ -112,10 +112,11 @@ fn release_volumes(root: &Root, resource: &str) -> Result<Vec<disks::DiskUser>, 
 }
 
 fn drop_volumes(root: &Root, resource: &str) -> Result<(), ExitError> {
-    let dropped = release_volumes(root, resource)?;
+    for (minor, user) in release_volumes(root, resource)? {
+        disks::forget(root, &|binding| binding.user == user).map_err(|error| error.to_string())?;
+        send(root, &ReplicatorRequest::DelMinor { minor, is_final: true })?;
+    }
 
-    perform(root, ResourceOperation::Adjust, Some(resource), None)?;
-    disks::forget(root, &|binding| dropped.contains(&binding.user)).map_err(|error| error.to_string())?;
     Ok(())
 }
 

@@ -150,7 +150,7 @@ impl Engines {
             ReplicatorRequest::Attach { minor, .. }
             | ReplicatorRequest::DiskOptions { minor, .. }
             | ReplicatorRequest::Detach { minor, .. }
-            | ReplicatorRequest::DelMinor { minor }
+            | ReplicatorRequest::DelMinor { minor, .. }
             | ReplicatorRequest::Device { minor, .. } => Ok(self.of_minor(*minor)),
             ReplicatorRequest::NetOptions { local, peer, .. }
             | ReplicatorRequest::Disconnect { local, peer, .. } => self.of_connection(local, peer),

@@ -247,7 +247,7 @@ impl PersistedConfig {
                 }
             }
             ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } => self.remove_resource(resource),
-            ReplicatorRequest::DelMinor { minor: deleted } => all.retain(|r| {
+            ReplicatorRequest::DelMinor { minor: deleted, .. } => all.retain(|r| {
                 !matches!(r, ReplicatorRequest::NewMinor { minor, .. } | ReplicatorRequest::Attach { minor, .. } | ReplicatorRequest::Device { minor, .. }
                     if minor == deleted)
             }),

@@ -1,16 +1,16 @@
 // The removal of a disk or a pair from a pool.
 
-import { path } from '../api.js';
+import { path, request } from '../api.js';
 import { loadJobs } from '../data.js';
 import { bytes, percent } from '../format.js';
 import { isSuperuser } from '../store.js';
 import { h } from '../ui/dom.js';
 import { openForm } from '../ui/form.js';
 import { button, card, meter, note } from '../ui/widgets.js';
-import { jobDialog, previewAndRun, send } from './jobs.js';
+import { previewAndRun } from './jobs.js';
 
-/** @type {(pool: Api.Pool, disk: string, cancel?: boolean) => import('./jobs.js').Procedure} */
-const procedure = ({ name }, disk, cancel = false) => ({ path: path`pools/${name}/remove-disk`, body: { disk, cancel } });
+/** @type {(pool: Api.Pool, disk: string) => import('./jobs.js').Procedure} */
+const procedure = ({ name }, disk) => ({ path: path`pools/${name}/remove-disk`, body: { disk } });
 
 /** @type {(pool: Api.Pool, device: string) => string} */
 function diskLabel({ disks, node }, device) {
@@ -51,7 +51,7 @@ const cancel = (pool, device) =>
     title: `Cancel the removal of ${diskLabel(pool, device)}`,
     action: 'Keep the disk',
     intro: `The disk stays in ${pool.name}, and its data stops moving.`,
-    submit: () => send(procedure(pool, device, true), 'confirm=true').then(jobDialog),
+    submit: () => request('DELETE', path`pools/${pool.name}/disk-removal`),
   });
 
 /** @type {(removal: Api.DiskRemoval, label: string) => Child} */

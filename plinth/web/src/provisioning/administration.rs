@@ -5,7 +5,7 @@ use pool_api::procedures::{
     NewWebhook, Node, NodeList, PoolDisk, PoolIntegrity, PoolProcedure, PoolTask, TaskAction,
 };
 use pool_catalog::ErrorKind;
-use pool_catalog::api::{MirrorView, Outcome, VolumeView, typed};
+use pool_catalog::api::{DiskChange, MirrorView, Outcome, VolumeView, typed};
 
 use super::access::Access::{Admin, Superuser, Viewer};
 use super::endpoint::Method::{Delete, Get, Post, Put};
@@ -98,6 +98,10 @@ fn maintenance() -> Vec<Endpoint> {
             call.change_pool("Remove a disk from", PoolProcedure::RemoveDisk(disk))
         })
         .describe("Starts a job that moves the data off a disk or a pair, and erases it. It needs a confirmation. Its result is the pool."),
+        Endpoint::privileged(Superuser, Delete, "/pools/{pool}/disk-removal", "cancel_disk_removal", |call, ()| {
+            Ok(call.query(typed::Disks(DiskChange::CancelRemoval))?)
+        })
+        .describe("Keeps a disk whose data is being moved, or whose removal has failed."),
         Endpoint::privileged(Superuser, Post, "/pools/{pool}/replace-node", "replace_pool_node", |call, node| {
             call.change_pool("Replace a node of", PoolProcedure::ReplaceNode(node))
         })

@@ -156,9 +156,6 @@ pub struct ReplacementDisk {
 pub struct OldDisk {
     /// Its `device` in the pool's list of disks. For a pair, that may also be the disk of the node that receives the request.
     pub disk: String,
-    /// Keep the disk instead, and stop moving its data.
-    #[serde(default)]
-    pub cancel: bool,
 }
 
 /// A peer that was reinstalled with the same name and address.

@@ -144,6 +144,10 @@ impl PoolCommands<'_, '_, '_> {
                 self.import(super::import::ImportArguments::of(pool, import, self.disks_with_data()?))
             }
             PoolTask::Export => self.export(&pool.name),
+            PoolTask::StartAgain => {
+                self.setup(&pool).start_again()?;
+                self.reply(&pool_catalog::api::Outcome { changed: true })
+            }
             PoolTask::ListDisks => self.reply(&self.setup(&pool).disk_states()?),
             PoolTask::Scrub => self.change_integrity(&pool.name, IntegrityAction::Scrub),
             PoolTask::AcceptDamage => self.change_integrity(&pool.name, IntegrityAction::Accept),

@@ -246,8 +246,8 @@ impl Procedure {
                     overwrite,
                 }
             }
-            PoolProcedure::RemoveDisk(api::OldDisk { disk, cancel }) => {
-                Procedure::RemoveDisk { pool, disk, cancel }
+            PoolProcedure::RemoveDisk(api::OldDisk { disk }) => {
+                Procedure::RemoveDisk { pool, disk, cancel: false }
             }
             PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks, overwrite }) => {
                 Procedure::ReplaceNode { pool, node, disk: disks, overwrite }

@@ -69,9 +69,7 @@ fn request(procedure: Procedure) -> Result<PoolProcedure> {
                 index.map_err(|_| ErrorKind::Invalid.error("with --api, --old must be the disk's number"))?;
             PoolProcedure::ReplaceDisk(api::ReplacementDisk { disk, node, index, overwrite })
         }
-        Procedure::RemoveDisk { disk, cancel, .. } => {
-            PoolProcedure::RemoveDisk(api::OldDisk { disk, cancel })
-        }
+        Procedure::RemoveDisk { disk, .. } => PoolProcedure::RemoveDisk(api::OldDisk { disk }),
         Procedure::ReplaceNode { node, disk, overwrite, .. } => {
             PoolProcedure::ReplaceNode(api::ReplacementNode { node, disks: disk, overwrite })
         }
@@ -106,9 +104,26 @@ impl PoolCommands<'_, '_, '_> {
         let (pool, _) = procedure.subject();
         let name = pool.name.clone();
         let run = pool.run;
-        let request = request(procedure)?;
-
         let client = self.session.client.clone();
+
+        // This is no job, because that would have to wait for the removal's.
+        if let Procedure::RemoveDisk { disk, cancel: true, .. } = &procedure {
+            let removal = client.pool(&name)?.disk_removal;
+            anyhow::ensure!(
+                removal.is_some_and(|removal| removal.device == *disk),
+                "{disk} is not being removed from pool {name}"
+            );
+
+            if !run.dry_run {
+                client.send(
+                    &name,
+                    pool_catalog::api::typed::Disks(pool_catalog::api::DiskChange::CancelRemoval),
+                )?;
+            }
+            return self.session.show(&client.pool(&name)?, super::describe);
+        }
+
+        let request = request(procedure)?;
         let flags = TaskFlags { confirm: false, dry_run: true, ignore_checks: run.ignore_checks };
         let plan = client.start_procedure(&name, &request, flags)?;
 

@@ -202,7 +202,10 @@ impl NodeState {
                         &["detach", &number],
                         ReplicatorRequest::Detach { minor: v.minor, force: false },
                     ),
-                    request_step(&["del-minor", &number], ReplicatorRequest::DelMinor { minor: v.minor }),
+                    request_step(
+                        &["del-minor", &number],
+                        ReplicatorRequest::DelMinor { minor: v.minor, is_final: false },
+                    ),
                 ]
             })
             .collect()

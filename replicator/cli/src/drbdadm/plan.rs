@@ -64,7 +64,7 @@ impl CommandStep {
                 | ReplicatorRequest::Attach { minor, .. }
                 | ReplicatorRequest::DiskOptions { minor, .. }
                 | ReplicatorRequest::Detach { minor, .. }
-                | ReplicatorRequest::DelMinor { minor }
+                | ReplicatorRequest::DelMinor { minor, .. }
                 | ReplicatorRequest::Device { minor, .. } => Some(minor),
                 _ => None,
             },

@@ -33,7 +33,7 @@ pub(super) fn request(
 
             ReplicatorRequest::NewMinor { resource: resource(), minor: parsed.minor(1)?, volume }
         }
-        "del-minor" => ReplicatorRequest::DelMinor { minor: parsed.minor(0)? },
+        "del-minor" => ReplicatorRequest::DelMinor { minor: parsed.minor(0)?, is_final: false },
         "attach" => attach(parsed)?,
         "disk-options" => {
             ReplicatorRequest::DiskOptions { minor: parsed.minor(0)?, changes: changes(parsed) }

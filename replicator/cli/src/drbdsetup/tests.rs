@@ -199,7 +199,7 @@ fn each_command_maps_to_its_request() {
         ("primary 3 --force", device(DeviceAction::Primary { force: true })),
         ("verify 3 --start=1M", device(DeviceAction::Verify { start_sector: 2048, stop_sector: 0 })),
         ("3 role", device(DeviceAction::Role)),
-        ("del-minor 3", ReplicatorRequest::DelMinor { minor: 3 }),
+        ("del-minor 3", ReplicatorRequest::DelMinor { minor: 3, is_final: false }),
         ("down r0", ReplicatorRequest::Down { resource }),
     ] {
         assert_eq!(sent_request(line), request, "{line}");

@@ -122,7 +122,7 @@ fn affected_minors(replicator: &Replicator, request: &ReplicatorRequest) -> Vec<
     use DeviceAction::{NewCurrentUuid, Primary, Resize, Secondary};
     match request {
         ReplicatorRequest::NewMinor { minor, .. }
-        | ReplicatorRequest::DelMinor { minor }
+        | ReplicatorRequest::DelMinor { minor, .. }
         | ReplicatorRequest::Attach { minor, .. }
         | ReplicatorRequest::Detach { minor, .. }
         | ReplicatorRequest::Device {

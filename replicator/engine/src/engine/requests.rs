@@ -65,9 +65,9 @@ impl ReplicationEngine {
                 self.find_by_addresses(local, peer)?
                     .with_connection(|connection, cx| connection.change_options(cx, changes))?;
             }
-            ReplicatorRequest::DelMinor { minor } => {
+            ReplicatorRequest::DelMinor { minor, is_final } => {
                 let (mut router, number) = self.find_minor(*minor)?;
-                router.delete_volume(number)?;
+                router.delete_volume(number, *is_final)?;
             }
             ReplicatorRequest::DelResource { resource } => {
                 if self.find(resource)?.cx.resource.volumes().len() > 0 {

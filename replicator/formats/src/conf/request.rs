@@ -139,6 +139,9 @@ pub enum ReplicatorRequest {
     DelMinor {
         /// Its minor number.
         minor: u32,
+        /// Its data is gone for good, so a later device with its number must not wait for that.
+        #[serde(default)]
+        is_final: bool,
     },
     /// Deletes a resource that has no devices.
     DelResource {

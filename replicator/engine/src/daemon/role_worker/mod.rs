@@ -281,7 +281,7 @@ fn affected_resource(replicator: &Replicator, request: &ReplicatorRequest) -> Op
         | ReplicatorRequest::NewMinor { resource, .. }
         | ReplicatorRequest::Connect { resource, .. }
         | ReplicatorRequest::Down { resource } => Some(resource.clone()),
-        ReplicatorRequest::DelMinor { minor }
+        ReplicatorRequest::DelMinor { minor, .. }
         | ReplicatorRequest::Device { minor, action: Primary { .. } | Secondary | NewCurrentUuid { .. } } => {
             replicator.with_persisted_config(|config| config.resource_of(*minor).map(str::to_owned))
         }

@@ -2,7 +2,7 @@
 
 use base::invariant::Checked;
 use block::IoErrorKind;
-use replicator_core::peer::{InFlightCounts, ReplicatedResource};
+use replicator_core::peer::{InFlightCounts, PeerStaleness, ReplicatedResource};
 use replicator_formats::conf::request::DeviceAction;
 use replicator_formats::wire::{ConnectionState, DiskState, Role};
 
@@ -18,16 +18,24 @@ impl Router<'_> {
         Ok(self.admin.add_volume(&mut self.cx, number, minor)?)
     }
 
-    pub(in crate::engine) fn delete_volume(&mut self, number: u16) -> Result<(), RequestRefusal> {
+    pub(in crate::engine) fn delete_volume(
+        &mut self,
+        number: u16,
+        is_final: bool,
+    ) -> Result<(), RequestRefusal> {
         let state = self.cx.resource.state(number);
         let is_used = self.cx.resource.machine.pending(number) != InFlightCounts::default();
+        let minor = self.cx.volume(number)?.volume.minor;
 
         if is_used || state.disk > DiskState::Diskless || state.role == Role::Primary {
-            let minor = self.cx.volume(number)?.volume.minor;
             let message = "Minor still configured (down it first)";
             return Err(RequestRefusal::new(error_code::MINOR_CONFIGURED, message.into()).of(minor));
         }
 
+        if is_final {
+            self.cx.env.stale_peers.set(minor, false);
+            self.cx.env.revocations.save_staleness(minor, PeerStaleness::default());
+        }
         Ok(self.remove_volume(number)?)
     }
 
