@@ -1,6 +1,6 @@
 //! Keeps two pools from getting volumes with the same imported WWN, because a host would take them for two paths to one disk.
 
-use pool_catalog::api::{Edit, typed};
+use pool_catalog::api::{Edit, ImportState, typed};
 use pool_catalog::{ErrorKind, PoolResult};
 
 use crate::PoolClient;
@@ -21,12 +21,23 @@ impl PoolClient {
     /// Fails if `edit` adds a WWN that another pool has. The pool itself checks its own volumes.
     pub(crate) fn check_added_wwn(&self, pool: &str, edit: &Edit) -> PoolResult {
         let Some(wwn) = self.added_wwn(pool, edit)? else { return Ok(()) };
-        let volumes = self.list(None, typed::Volumes)?;
+        let volumes = self
+            .list(None, typed::Volumes)?
+            .into_iter()
+            .map(|volume| (volume.pool, volume.name, Some(volume.wwn)));
 
-        match volumes.iter().find(|volume| volume.pool != pool && volume.wwn == wwn) {
-            Some(other) => Err(ErrorKind::Exists.error(format!(
-                "volume {}/{} has the WWN {wwn}, and hosts would take both for one disk; delete it first",
-                other.pool, other.name
+        // Only an administrator sees the imports, and release 0.4 has none.
+        let imports = self
+            .scope(None)?
+            .into_iter()
+            .flat_map(|pool| self.without_retries().list(Some(&pool), typed::Imports).unwrap_or_default());
+        let imports = imports
+            .filter(|import| import.state != ImportState::Failed)
+            .map(|import| (import.pool, import.volume, import.wwn));
+
+        match volumes.chain(imports).find(|(other, _, own)| other != pool && own.as_ref() == Some(&wwn)) {
+            Some((other, name, _)) => Err(ErrorKind::Exists.error(format!(
+                "volume {other}/{name} has the WWN {wwn}, and hosts would take both for one disk; delete it first"
             ))),
             None => Ok(()),
         }

@@ -254,6 +254,7 @@ impl<'a> Planner<'a> {
             identity: Some(moved.identity.clone()),
         };
         self.store_sectors(volume.id, moved.sectors);
+        self.detach_clones(name, |_| true);
         self.follow_source(name, volume, moved)
     }
 

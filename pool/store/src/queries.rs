@@ -303,6 +303,7 @@ impl Views<'_> {
                 volume: name.clone(),
                 source: import.source.location.clone(),
                 format: import.source.format.clone(),
+                wwn: import.identity.as_ref().map(|identity| identity.wwn.clone()),
                 live: import.is_live,
                 state: match (&import.error, verified) {
                     (Some(_), _) => ImportState::Failed,

@@ -105,6 +105,8 @@ fn lun_keeps_its_identity_and_the_import_waits_for_its_source_across_a_crash() {
     };
     pool.run(&(import("db") + " --no-wait"));
     pool.refuses(&import("twin"), "has the WWN");
+    pool.run(&format!("pool create other --disk {}", pool.rig.image("other", 64)));
+    pool.refuses(&import("twin").replace("tank/", "other/"), "has the WWN");
 
     pool.rig.stop_with_signal("KILL");
     source.run("volume limit tank/old --bandwidth 0");

@@ -181,6 +181,8 @@ pub struct ImportView {
     pub source: String,
     /// The source's format.
     pub format: String,
+    /// The WWN that its volume keeps.
+    pub wwn: Option<String>,
     /// Whether its volume can be used already.
     pub live: bool,
     /// Its condition.

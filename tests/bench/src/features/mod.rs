@@ -12,6 +12,7 @@ mod demo;
 mod grpc;
 mod http;
 mod lvm2;
+mod migration;
 mod report;
 mod rest;
 mod web;
@@ -46,6 +47,8 @@ enum Group {
     Balancer,
     /// Backups, mirrors, scrubs and image conversion, compared with dd and with qemu-img on files
     Bulk,
+    /// Imports, exports, moves, disk removals and encryption on a single host
+    Migration,
 }
 
 /// Options of the feature benchmark.
@@ -104,6 +107,12 @@ fn measure(args: &FeatureBenchArgs, demo: &Demo, report: &mut Report) -> Result<
     if args.wants(Group::Bulk) {
         for mib in sizes(args.mib) {
             bulk::measure(demo, mib, report)?;
+        }
+    }
+
+    if args.wants(Group::Migration) {
+        for mib in sizes(args.mib) {
+            migration::measure(demo, mib, report)?;
         }
     }
 
