@@ -39,6 +39,7 @@ impl PoolClient {
         let start = step(MoveEdit::Start(new.to.clone(), key.clone()));
 
         if self.send(pool, typed::Check(start.clone()))?.changed {
+            self.discard_leftover(pool, name, &new.to)?;
             self.check_move(pool, name, new)?;
 
             let record =
@@ -97,6 +98,18 @@ impl PoolClient {
         }
     }
 
+    /// Deletes what a move has left in the pool `to`, because that was offline when the move ended.
+    fn discard_leftover(&self, pool: &str, name: &str, to: &str) -> PoolResult<bool> {
+        let is_copy =
+            |record: &Move| record.peer == pool && matches!(record.stage, MoveStage::Receiving { .. });
+        let Some(Move { ticket, .. }) = self.move_record(to, name)?.filter(is_copy) else { return Ok(false) };
+        let is_running = self
+            .move_record(pool, name)?
+            .is_some_and(|record| record.ticket == ticket && record.is_outgoing());
+
+        Ok(!is_running && self.edit(to, Edit::Move(name.to_owned(), ticket, MoveEdit::Discard))?.changed)
+    }
+
     /// Ends the move of a volume of either pool, so that it stays where it was. With `force`, the other pool need not answer.
     pub fn cancel_move(&self, pool: &str, name: &str, force: bool) -> PoolResult<Outcome> {
         if let Transport::Rest(api) = &self.transport {
@@ -109,7 +122,14 @@ impl PoolClient {
 
         let moves = self.list(Some(pool), typed::Moves)?;
         match moves.into_iter().find(|view| view.volume == name) {
-            None => Ok(Outcome { changed: false }),
+            None => {
+                let others = self.scope(None)?.into_iter().filter(|other| other != pool);
+                let discard = |other: String| {
+                    self.without_retries().discard_leftover(pool, name, &other).unwrap_or(false)
+                };
+
+                Ok(Outcome { changed: others.map(discard).fold(false, |any, changed| any | changed) })
+            }
             Some(view) if view.state == MoveState::Failed => {
                 // The source may have ended the move by itself. A copy that remains is listed by its pool.
                 if let Ok(Some(record)) = self.move_record(pool, name) {
@@ -156,7 +176,7 @@ impl PoolClient {
         };
 
         match (step(to, MoveEdit::Discard), is_released) {
-            (Err(error), false) if error.kind == ErrorKind::Unavailable && !force => Err(error.kind.error(format!(
+            (Err(error), false) if error.kind != ErrorKind::NotFound && !force => Err(error.kind.error(format!(
                 "the move has ended, but its unfinished copy remains: {error}; run `{}` later",
                 shell_command!("plinth volume cancel-move {}/{}", to, name)
             ))),

@@ -16,6 +16,10 @@ use crate::{
 const TEXT_BYTES_MAX: usize = 4096;
 
 impl Import {
+    fn head_digest(&self) -> Option<&str> {
+        self.fingerprint.rsplit(' ').next()
+    }
+
     fn check(&self) -> PoolResult {
         let ImportSource { location, format, initiator, secret } = &self.source;
         let texts = [location, format, &self.node, &self.fingerprint].into_iter().chain(initiator);
@@ -124,7 +128,7 @@ impl Planner<'_> {
     }
 
     /// Makes a live import read the same disk at another place. What was copied stays.
-    pub fn replace_import_source(&mut self, name: &str, new: &Import) -> PoolResult {
+    pub fn replace_import_source(&mut self, name: &str, new: &Import, is_forced: bool) -> PoolResult {
         new.check()?;
         let old = self.catalog.live_import(name).ok_or_else(|| {
             ErrorKind::NotFound
@@ -135,6 +139,13 @@ impl Planner<'_> {
             return Err(ErrorKind::Refused.error(format!(
                 "the new source has {} bytes, but the old one had {}",
                 new.source_bytes, old.source_bytes
+            )));
+        }
+
+        if new.head_digest() != old.head_digest() && !is_forced {
+            return Err(ErrorKind::Refused.error(format!(
+                "{} starts with other data than the old source, so volume {name} would get a mix of two disks; if it is the right one, add --force",
+                new.source.location
             )));
         }
 

@@ -31,7 +31,7 @@ pub struct Import {
     pub source: ImportSource,
     /// The node that has examined the source.
     pub node: String,
-    /// Tells the source from another one at its location.
+    /// Tells the source from another one at its location. Its last word is a digest of the first bytes.
     pub fingerprint: String,
     /// The size of the source.
     pub source_bytes: u64,

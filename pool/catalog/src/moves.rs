@@ -116,9 +116,9 @@ pub struct MoveStatus {
     pub record: Option<Move>,
     /// The volume.
     pub volume: MovedVolume,
-    /// Its hosts that are logged in to the pool.
+    /// Its hosts that are logged in to the pool, or have just lost their connection.
     pub connected: BTreeSet<String>,
-    /// Those of them that have found its LUN.
+    /// Those that are logged in, and have found its LUN.
     pub attached: BTreeSet<String>,
 }
 

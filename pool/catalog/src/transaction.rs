@@ -127,7 +127,9 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::PurgeTrash(id) => planner.purge(&[*id].into()),
         Edit::Group(name, edit) => planner.edit_group(name, edit)?,
         Edit::StartImport(name, import) => planner.start_import(name, import)?,
-        Edit::ReplaceImportSource(name, import) => planner.replace_import_source(name, import)?,
+        Edit::ReplaceImportSource(name, import, is_forced) => {
+            planner.replace_import_source(name, import, *is_forced)?
+        }
         Edit::CancelImport(name) => planner.cancel_import(name)?,
         Edit::Move(name, ticket, edit) => planner.edit_move(name, *ticket, edit)?,
         Edit::Rollback(name) => planner.roll_back(name, false)?,

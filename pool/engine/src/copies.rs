@@ -206,6 +206,11 @@ impl Copies {
             let live = catalog.live_import(&name);
             let run = self.runs.entry(name.clone()).or_insert_with(|| Run::new(task));
 
+            if live.and_then(|import| sources.reads(import).ok()).is_some_and(|reads| reads.is_silent()) {
+                lock(&run.reports).interruption =
+                    Some((ErrorKind::Unavailable.error("the source does not answer"), Instant::now()));
+            }
+
             if let Some(error) = run.collect(live.is_some() || catalog.is_standby(&name)) {
                 tracing::warn!(pool = %self.pool, volume = %name, %error, "an import or move has failed");
                 failures.push(match run.task {
@@ -267,7 +272,9 @@ pub(crate) fn import_problem(ImportView { pool, volume, state, live, .. }: &Impo
             ));
         }
         ImportState::Waiting => "is waiting",
-        ImportState::Failed if *live => "may have copied a changing source",
+        ImportState::Failed if *live => {
+            return Some(format!("volume {volume} may have wrong data from its import; `{list}` shows why"));
+        }
         ImportState::Failed => "has failed",
     };
 

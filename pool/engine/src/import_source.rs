@@ -52,6 +52,8 @@ struct State {
     first_unsent: u64,
     link: Option<Arc<UnixStream>>,
     is_closed: bool,
+    /// A read has timed out since the last answer.
+    is_silent: bool,
 }
 
 /// The reads of one source.
@@ -67,15 +69,24 @@ impl SourceReads {
         let mut state = lock(&self.state);
         state.link = Some(link);
         state.first_unsent = 0;
+        state.is_silent = false;
 
         self.has_work.notify_one();
     }
 
     pub fn answer(&self, id: u64, data: Option<Vec<u8>>) {
-        let Some(pending) = lock(&self.state).pending.remove(&id) else { return };
+        let mut state = lock(&self.state);
+        state.is_silent = false;
+        let Some(pending) = state.pending.remove(&id) else { return };
+        drop(state);
+
         let data = data.filter(|data| data.len() == pending.read.len as usize);
 
         pending.finish(data.ok_or(IoErrorKind::Medium));
+    }
+
+    pub fn is_silent(&self) -> bool {
+        lock(&self.state).is_silent
     }
 
     fn add(&self, offset: u64, len: u32, inbox: &Arc<Inbox>) -> Option<u64> {
@@ -116,6 +127,7 @@ impl SourceReads {
                 state.pending.first_entry().filter(|oldest| oldest.get().since.elapsed() >= READ_TIMEOUT)
             {
                 oldest.remove().finish(Err(IoErrorKind::TimedOut));
+                state.is_silent = true;
             }
 
             let unsent = state.pending.range(state.first_unsent..).next().map(|(_, pending)| pending.read);

@@ -349,7 +349,7 @@ impl Views<'_> {
                 self.storage.exports().wwn(volume.id),
                 self.storage.sector_sizes(name)?,
             )?,
-            connected: catalog.connected_hosts(volume, &sessions),
+            connected: catalog.connected_hosts(volume, &(&sessions | &frontend.leaving_initiators()?)),
             attached: catalog.connected_hosts(volume, &(&sessions & &frontend.lun_use(name)?.initiators)),
         })
     }

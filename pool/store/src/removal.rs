@@ -386,10 +386,11 @@ impl DiskRemover {
                 let is_full =
                     used + storage.thin().reserved_chunks() + STEP_BYTES[0] / storage.thin().chunk_bytes
                         >= total;
-                let may_free = storage.is_freeing() || !storage.catalog().trash.is_empty();
+                let has_trash = !storage.catalog().trash.is_empty();
 
                 match check_evacuating(storage) {
-                    Ok(()) if is_full && may_free => Ok(()),
+                    Ok(()) if is_full && storage.is_freeing() => Ok(()),
+                    Ok(()) if is_full && has_trash => storage.purge_oldest(now).map(drop),
                     Ok(()) if !is_full => self.fail(storage, &error),
                     _ => self.fail(storage, &no_space()),
                 }

@@ -220,6 +220,11 @@ fn live_import_serves_the_volume_at_once_and_never_writes_its_source() {
     source.rig.stop_with_signal("KILL");
     pool.crash();
     wait_for("the import waits", || pool.rig.try_run(&words("volume imports")).status.code() == Some(3));
+    pool.sparse_image("other", 16 * MIB, &[]);
+    pool.refuses(
+        &format!("volume import tank/db --from {} --replace-source", pool.file("other")),
+        "two disks",
+    );
     pool.run(&format!("volume import tank/db --from {} --replace-source", source.file("in")));
 
     wait_for("the import has ended", || pool.run("volume show tank/db")["transfer"].is_null());

@@ -11,6 +11,7 @@ pub const IMPORT_FORMATS: [&str; 7] = ["raw", "qcow2", "vmdk", "vhdx", "vpc", "v
 /// A volume to create from another disk.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools, reason = "they are options")]
 pub struct NewImport {
     /// The volume's name.
     #[schemars(pattern(NAME_PATTERN))]
@@ -29,6 +30,9 @@ pub struct NewImport {
     /// Make the volume's live import continue from this source, which must have the same contents as the old one.
     #[serde(default)]
     pub replace_source: bool,
+    /// With `replace_source`: accept a source that starts with other data.
+    #[serde(default)]
+    pub force: bool,
     /// The logical sector size, instead of that of the source or of its partition table.
     #[schemars(extend("enum" = [512, 4096, null]))]
     pub sector_bytes: Option<u32>,
@@ -49,6 +53,9 @@ impl NewImport {
         }
         if !matches!(self.sector_bytes, None | Some(512 | 4096)) {
             return Err(ErrorKind::Invalid.error("invalid sector size: expected 512 or 4096"));
+        }
+        if self.force && !self.replace_source {
+            return Err(ErrorKind::Invalid.error("force needs replace_source"));
         }
         if self.replace_source && (self.keep_identity || self.sector_bytes.is_some()) {
             return Err(

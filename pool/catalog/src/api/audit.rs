@@ -104,7 +104,7 @@ impl Edit {
             Edit::StartImport(name, import) => {
                 write!(f, "import volume {name} from={}", import.source.location)
             }
-            Edit::ReplaceImportSource(name, import) => {
+            Edit::ReplaceImportSource(name, import, _) => {
                 write!(f, "continue the import of volume {name} from={}", import.source.location)
             }
             Edit::Move(name, _, edit) => edit.describe(name, f),

@@ -309,8 +309,8 @@ pub enum Edit {
     StartImport(String, Box<Import>),
     /// Ends an import, or forgets one that has failed.
     CancelImport(String),
-    /// Gives a live import another source.
-    ReplaceImportSource(String, Box<Import>),
+    /// Gives a live import another source, with `true` even if that starts with other data.
+    ReplaceImportSource(String, Box<Import>, bool),
     /// A step of the move with this ticket.
     Move(String, u64, MoveEdit),
     /// Replaces a volume's contents with those of a snapshot.

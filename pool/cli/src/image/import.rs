@@ -44,6 +44,9 @@ pub struct ImportArguments {
     /// Make the volume's live import continue from this source, which must have the same contents as the old one
     #[arg(long, conflicts_with_all = ["keep_identity", "sector_size"])]
     replace_source: bool,
+    /// With --replace-source: accept a source that starts with other data
+    #[arg(long, requires = "replace_source")]
+    force: bool,
     /// The logical sector size, instead of that of the source or of its partition table
     #[arg(long, value_name = "512|4096")]
     sector_size: Option<u32>,
@@ -128,8 +131,13 @@ pub fn start(client: &PoolClient, pool: &str, new: &NewImport) -> Result<Outcome
     // A server may allow only one client.
     drop(opened);
 
-    let edit = if new.replace_source { Edit::ReplaceImportSource } else { Edit::StartImport };
-    Ok(client.edit(pool, edit(new.name.clone(), Box::new(import)))?)
+    let (name, import) = (new.name.clone(), Box::new(import));
+    let edit = if new.replace_source {
+        Edit::ReplaceImportSource(name, import, new.force)
+    } else {
+        Edit::StartImport(name, import)
+    };
+    Ok(client.edit(pool, edit)?)
 }
 
 /// Starts an import. Returns its volume once that exists, unless the command does not wait.
@@ -141,6 +149,7 @@ pub fn run(session: &mut Session<'_, '_>, arguments: ImportArguments) -> Result<
         keep_identity,
         live,
         replace_source,
+        force,
         sector_size,
         initiator,
         password_file,
@@ -155,6 +164,7 @@ pub fn run(session: &mut Session<'_, '_>, arguments: ImportArguments) -> Result<
         keep_identity,
         live,
         replace_source,
+        force,
         sector_bytes: sector_size,
         initiator,
         password,
@@ -165,6 +175,9 @@ pub fn run(session: &mut Session<'_, '_>, arguments: ImportArguments) -> Result<
         session.warn("a host must never see both the source and the volume, or it takes them for two paths to one disk; remove the source from each host before you map the volume");
     }
 
+    if live {
+        warn_of_space(session, &volume)?;
+    }
     if live || replace_source {
         session
             .warn("the volume needs its source, unchanged, until `plinth volume imports` no longer lists it");
@@ -179,6 +192,25 @@ pub fn run(session: &mut Session<'_, '_>, arguments: ImportArguments) -> Result<
 
     wait(session, &volume)?;
     Ok(Some(volume))
+}
+
+/// How much of the source is data is not known yet.
+fn warn_of_space(session: &mut Session<'_, '_>, volume: &ObjectPath) -> Result<()> {
+    let view = session.client.send(&volume.pool, typed::Volume(volume.name.clone()))?;
+    let usage = session.client.pool(&volume.pool)?.usage;
+    let free_bytes = usage.map(|usage| {
+        (usage.size_bytes / 100 * 95 + view.used_bytes)
+            .saturating_sub(usage.used_bytes + usage.reserved_bytes)
+    });
+
+    if let Some(free_bytes) = free_bytes.filter(|free_bytes| *free_bytes < view.size_bytes) {
+        session.warn(&format!(
+            "the source has {}, but the pool has room for {}; unless the rest is zeros, the import fills the pool and cannot finish, so add a disk before hosts use the volume",
+            size::text(view.size_bytes),
+            size::text(free_bytes)
+        ));
+    }
+    Ok(())
 }
 
 fn wait(session: &mut Session<'_, '_>, volume: &ObjectPath) -> Result<()> {

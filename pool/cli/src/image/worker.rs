@@ -57,7 +57,7 @@ pub fn run(
 
 fn changed(import: &Import) -> PoolError {
     let advice = if import.is_live {
-        "stop whatever uses it; to continue from it anyway, or from a copy, repeat the import with --replace-source"
+        "stop whatever uses it; repeat the import with --replace-source to continue from a copy, or add --force to continue from it anyway"
     } else {
         "stop whatever uses it, and import it again"
     };
@@ -108,7 +108,7 @@ fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import, sourc
     // The volume has all that it can get, and the writes of its hosts.
     if !is_unchanged && import.is_live {
         let problem = format!(
-            "{location} was written during the import, so the volume may have a mix of old and new data; check it, and then run `plinth volume cancel-import`"
+            "{location} was written during the import, so the volume may have a mix of old and new data; check it, and then clear this message with `plinth volume cancel-import`"
         );
         return Ok(session.call(TransferRequest::CommitWithProblem(problem)).map(drop)?);
     }

@@ -122,6 +122,14 @@ pub fn list(session: &mut Session<'_, '_>, pool: Option<&str>) -> Result<()> {
     );
     all.retain(|view| view.pool == view.from || !sent.contains(&(view.pool.clone(), view.volume.clone())));
 
+    for view in all.iter_mut().filter(|view| pool.is_none() && view.state == MoveState::Receiving) {
+        let cancel = shell_command!("plinth volume cancel-move {}/{}", &view.pool, &view.volume);
+        view.error = Some(format!(
+            "pool {} does not report this move; `{cancel}` deletes the unfinished copy",
+            view.from
+        ));
+    }
+
     session.list(&all, ["VOLUME", "TO", "STATE", "POSITION"], |view| {
         let state = match view.state {
             MoveState::Copying => "copying",
@@ -155,5 +163,11 @@ pub fn cancel(session: &mut Session<'_, '_>, volume: &ObjectPath, force: bool) -
     }
 
     let outcome = session.client.cancel_move(&volume.pool, &volume.name, force)?;
-    session.deleted(&outcome, &format!("move of {volume}"))
+    session.show(&outcome, |outcome| {
+        if outcome.changed {
+            format!("Cancelled the move of {volume}.")
+        } else {
+            format!("There is no move of {volume}.")
+        }
+    })
 }

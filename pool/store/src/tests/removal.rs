@@ -14,7 +14,7 @@ fn on_three_disks(seed: u64) -> (Node, OpenPool) {
 
 /// Frees space between the steps, as the daemon does.
 fn remove(node: &mut Node, pool: &mut OpenPool, index: usize) {
-    pool.begin_removal(index, "disk", "test", 0).unwrap();
+    pool.begin_removal(index, "disk", "test", node.target.now).unwrap();
     while pool.continue_removal(0).unwrap().is_none() {
         assert!(pool.is_removing(), "{:?}", pool.details().disk_removal);
         pool.reclaim().unwrap();
@@ -67,4 +67,23 @@ fn removal_is_refused_if_the_rest_is_too_small() {
 
     assert_eq!(pool.begin_removal(1, "disk", "test", 0).unwrap_err().kind, ErrorKind::NoSpace);
     assert_eq!(pool.catalog().disk_removal, None);
+}
+
+#[test]
+fn idle_pool_purges_its_trash_for_a_removal() {
+    let (mut node, mut pool) = populated(2, true);
+    node.add_disk(&mut pool);
+    node.edit(&mut pool, &new_volume("old", 1 << 30)).unwrap();
+
+    for chunk in 0..pool.details().usage.size_bytes * 3 / 10 / CHUNK {
+        node.volume("old").write(chunk * CHUNK, &[1; 4096]).unwrap();
+        node.volume("db").write((200 + chunk) * CHUNK, &[1; 4096]).unwrap();
+    }
+    node.edit(&mut pool, &Edit::delete_volume("old".into(), true, None, false)).unwrap();
+    while pool.work_in_background(node.target.now).unwrap() {}
+    assert_eq!(pool.catalog().trash.len(), 1);
+
+    remove(&mut node, &mut pool, 1);
+    verify(&node, "db", 0..5);
+    assert!(pool.catalog().trash.is_empty());
 }
