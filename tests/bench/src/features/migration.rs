@@ -27,6 +27,7 @@ done
 truncate -s 32G open.img safe.img second.img
 plinth pool create open --disk /srv/open.img
 plinth pool create safe --disk /srv/safe.img --encrypt
+plinth host create demo --initiator $initiator --no-chap
 for pool in open safe; do
     plinth pool scrub $pool --wait
     plinth volume import $pool/data --from data.img
