@@ -111,7 +111,7 @@ impl<'a> Planner<'a> {
                 self.follow_source(name, self.catalog.volume(name)?.clone(), moved)?;
             }
             (MoveEdit::Activate(moved), Some((record, MoveStage::Receiving { .. }))) => {
-                self.activate(name, record, moved)?
+                self.activate(name, record, moved)?;
             }
             (MoveEdit::Activate(moved), None) if self.has_arrived(moved) => {}
             (MoveEdit::Release, Some((_, MoveStage::Released)))

@@ -128,7 +128,7 @@ pub fn plan<'a>(catalog: &'a Catalog, edit: &Edit, context: PlanContext<'a>) -> 
         Edit::Group(name, edit) => planner.edit_group(name, edit)?,
         Edit::StartImport(name, import) => planner.start_import(name, import)?,
         Edit::ReplaceImportSource(name, import, is_forced) => {
-            planner.replace_import_source(name, import, *is_forced)?
+            planner.replace_import_source(name, import, *is_forced)?;
         }
         Edit::CancelImport(name) => planner.cancel_import(name)?,
         Edit::Move(name, ticket, edit) => planner.edit_move(name, *ticket, edit)?,

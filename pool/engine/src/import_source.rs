@@ -178,7 +178,12 @@ impl ImportSources {
 
     /// Closes the sources other than these.
     pub fn retain(&mut self, is_used: impl Fn(u64) -> bool) {
-        self.0.extract_if(.., |ticket, _| !is_used(*ticket)).for_each(|(_, reads)| reads.close());
+        self.0.retain(|ticket, reads| {
+            if !is_used(*ticket) {
+                reads.close();
+            }
+            is_used(*ticket)
+        });
     }
 }
 

@@ -53,7 +53,7 @@ impl PoolManager {
 
         // The disks' identities are recorded under their numbers.
         self.record_disks(name, |paths| {
-            *paths = details.disks.iter().map(|disk| disks::stable_path(&disk.device)).collect()
+            *paths = details.disks.iter().map(|disk| disks::stable_path(&disk.device)).collect();
         })?;
         let definition = self.worker(name).ok_or_else(|| pool_api::unknown_pool(name))?.config().definition;
         for (index, disk) in details.disks.iter().enumerate() {

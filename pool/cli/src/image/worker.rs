@@ -1,6 +1,7 @@
 //! The process in which the serving node performs an import. An error of the kind `Unavailable` makes the node try again.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,7 +98,13 @@ fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import, sourc
     };
 
     // The pool reads each write back. What remains to be shown is that the source has stayed the same.
-    let digest = copy(source, session, position, end)?;
+    let mut digest = 0;
+    copy(source, session, position..end, |offset, unit| {
+        if import.is_live && file_state.is_none() {
+            digest = with_unit(digest, offset, unit);
+        }
+    })?;
+
     let is_unchanged = match file_state {
         Some(before) => source.fingerprint.starts_with(&before) && path_fingerprint(location)? == before,
         // Hosts have changed the copy.
@@ -134,13 +141,16 @@ fn digest_from(source: &Source, position: u64) -> Result<u32> {
     Ok(digest)
 }
 
-/// Returns a digest of what it has read.
-fn copy(source: &Source, session: &mut dyn Endpoint, mut position: u64, end: u64) -> Result<u32> {
+fn copy(
+    source: &Source,
+    session: &mut dyn Endpoint,
+    Range { start: mut position, end }: Range<u64>,
+    mut observe: impl FnMut(u64, &[u8]),
+) -> Result<()> {
     let mut batches = Pipeline::new(session);
-    let mut digest = 0;
 
     read_units(&source.device, &source.data, position, |offset, unit| {
-        digest = with_unit(digest, offset, unit);
+        observe(offset, unit);
         batches.write(unit_batch(position, offset, unit))?;
         position = offset + UNIT_BYTES;
         Ok(())
@@ -149,8 +159,7 @@ fn copy(source: &Source, session: &mut dyn Endpoint, mut position: u64, end: u64
     if position < end {
         batches.write(Batch::new(position, end, Vec::new(), &[]))?;
     }
-    batches.finish()?;
-    Ok(digest)
+    Ok(batches.finish()?)
 }
 
 /// The digests of the copy's units that are not all zeroes, which are fetched as they are needed.

@@ -86,7 +86,7 @@ fn wait(session: &mut Session<'_, '_>, volume: &ObjectPath) -> Result<()> {
 
         match state {
             MoveState::Copying | MoveState::Switching | MoveState::Receiving => {
-                last_activity = Instant::now()
+                last_activity = Instant::now();
             }
             MoveState::Waiting => {
                 ensure!(

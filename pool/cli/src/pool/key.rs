@@ -132,11 +132,11 @@ impl PoolCommands<'_, '_, '_> {
                 let key = self.session.client.new_recovery_key(&name)?;
                 self.session.show(&key, describe_recovery_key)
             }
-            KeyCommand::Recover { name, recovery_key_file } => self.recover(name, recovery_key_file),
+            KeyCommand::Recover { name, recovery_key_file } => self.recover(&name, recovery_key_file),
         }
     }
 
-    fn recover(&mut self, name: String, file: Option<PathBuf>) -> Result<()> {
+    fn recover(&mut self, name: &str, file: Option<PathBuf>) -> Result<()> {
         let key = match file {
             Some(path) => recovery_key::read(&path)?,
             None => {
@@ -146,9 +146,9 @@ impl PoolCommands<'_, '_, '_> {
             }
         };
         let client = self.session.client.clone();
-        let outcome = client.recover(&name, RecoveryKey { recovery_key: Secret(key.reveal()) })?;
+        let outcome = client.recover(name, RecoveryKey { recovery_key: Secret(key.reveal()) })?;
 
-        let definition = if client.is_remote() { None } else { client.definition(&name)? };
+        let definition = if client.is_remote() { None } else { client.definition(name)? };
         let Some(definition) = definition else {
             let next = shell_command!("plinth pool import {}", name);
             return self.session.show(&outcome, |_| {
@@ -157,12 +157,12 @@ impl PoolCommands<'_, '_, '_> {
         };
 
         if definition.kind.is_clustered() {
-            self.setup(&Pool { name: name.clone(), run: RunOptions::default() }).start_again()?;
+            self.setup(&Pool { name: name.to_owned(), run: RunOptions::default() }).start_again()?;
         }
 
         // A pool on one host tries to open every few seconds.
-        tool::wait_for(Some(RECOVERY_TIMEOUT), || anyhow::Ok(client.send(&name, typed::Identity).ok()))?;
-        client.send(&name, typed::Identity)?;
+        tool::wait_for(Some(RECOVERY_TIMEOUT), || anyhow::Ok(client.send(name, typed::Identity).ok()))?;
+        client.send(name, typed::Identity)?;
         self.session
             .show(&outcome, |_| format!("Pool {name} is online, and gets a new key on the system disks."))
     }

@@ -168,8 +168,9 @@ fn live_import_keeps_the_writes_of_hosts_through_power_failures() {
                 let TransferReply::Position(start) = reply else { panic!() };
 
                 for offset in (start..live.volume_bytes()).step_by(4 * CHUNK as usize) {
-                    let chunks =
-                        (offset..offset + 4 * CHUNK).step_by(CHUNK as usize).filter(|at| at / CHUNK % 3 != 0);
+                    let chunks = (offset..offset + 4 * CHUNK)
+                        .step_by(CHUNK as usize)
+                        .filter(|at| !(at / CHUNK).is_multiple_of(3));
                     let extents =
                         Vec::from_iter(chunks.map(|offset| Extent { offset, len: CHUNK, is_zero: false }));
                     let data = Vec::from_iter(
