@@ -254,6 +254,11 @@ fn interrupted_copy_does_not_extend_the_longest_chain() {
 
         scenario.fail_over();
         assert!(scenario.is_readable(4096), "wrong data");
+
+        let state = scenario.pool.read();
+        let top = state.find(1, 0).unwrap().map(|mapping| mapping.data);
+        let chain = std::iter::successors(top, |data| state.partial(*data).unwrap()?.base);
+        assert!(chain.count() <= CHAIN_BLOCKS_MAX, "wrong data");
     });
 }
 
