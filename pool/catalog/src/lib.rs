@@ -30,6 +30,7 @@ mod mirror_edits;
 mod mirror_role;
 pub mod mirrors;
 mod move_edits;
+mod move_queries;
 pub mod moves;
 pub mod names;
 mod records;

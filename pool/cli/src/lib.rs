@@ -12,6 +12,7 @@ mod host_connect;
 mod image;
 mod mirror;
 mod moves;
+mod node_link;
 mod operands;
 mod output_file;
 mod pool;

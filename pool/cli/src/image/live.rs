@@ -8,7 +8,7 @@ use pool_api::worker_link::{SourceRead, WorkerReport};
 use pool_catalog::stream::Blob;
 use reactor::BlockingDevice;
 
-use crate::worker::NodeLink;
+use crate::node_link::NodeLink;
 
 /// The number of reads that the source gets at a time.
 const READERS: usize = 16;

@@ -16,8 +16,8 @@ use pool_catalog::{ErrorKind, PoolError, PoolResult};
 use super::live;
 use super::source::{Source, path_fingerprint};
 use super::units::{read_units, unit_batch};
+use crate::node_link::NodeLink;
 use crate::session::classify;
-use crate::worker::NodeLink;
 
 const LIVE_RETRY_DELAY: Duration = Duration::from_secs(2);
 

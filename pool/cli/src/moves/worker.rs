@@ -14,7 +14,7 @@ use pool_catalog::moves::{Move, MoveStatus};
 use pool_catalog::stream::TransferScope;
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
-use crate::worker::NodeLink;
+use crate::node_link::NodeLink;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
