@@ -1,6 +1,7 @@
 //! `plinth pool`.
 
 mod check;
+mod encryption;
 mod helper;
 mod import;
 mod integrity;
@@ -60,7 +61,7 @@ enum Command {
         name: String,
         device: String,
         #[command(flatten)]
-        encryption: key::EncryptionOptions,
+        encryption: encryption::EncryptionOptions,
     },
     /// Close a pool's disk, as a step of `plinth pool add-peer`
     #[command(hide = true)]

@@ -370,7 +370,7 @@ impl Frontend for TargetFrontend {
     fn all_nodes_are_upgraded(&self) -> bool {
         // A node that is down may have been downgraded since, and could then not serve the pool correctly.
         !self.pool.kind.is_clustered()
-            || self.router.wait_for_members(&crate::members::cluster_nodes(&*self.host))
+            || self.router.wait_for_members(&crate::nodes::cluster_nodes(&*self.host))
                 && self.router.all_nodes_run(ha_cluster::node::Release::V0_5)
     }
 

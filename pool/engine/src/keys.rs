@@ -14,17 +14,11 @@ use pool_crypto::{DataKey, Key, KeySlots};
 use pool_store::DiskIo;
 use pool_store::layout::{self, NodeKey};
 use reactor::SystemEntropy;
-use serde_json::{Value, json};
-
-use crate::host::PoolHost;
-use crate::nodes::Nodes;
-use crate::router::Router;
+use serde_json::json;
 
 /// Its entries are `{"version": 1, "key": TEXT}`, by the key's ID. It is not registered, so `plinth config` leaves it out.
 const SECTION: &str = ha_engine::state::POOL_KEYS_SECTION;
 const VERSION: u64 = 1;
-/// Precedes `NODE/CREDENTIAL` in a router's address. The reply is the ID of that credential's key, or null.
-pub(crate) const CREDENTIAL_PREFIX: &str = "credential/";
 
 /// Reads one of the daemon's systemd credentials.
 pub(crate) fn read_credential(name: &str) -> PoolResult<Key> {
@@ -45,20 +39,6 @@ pub(crate) fn read_credential(name: &str) -> PoolResult<Key> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(missing()),
         Err(error) => Err(unusable(&error)),
     }
-}
-
-/// The first other node that replies without the same credential.
-pub(crate) fn node_without_credential(
-    host: &dyn PoolHost,
-    router: &Router,
-    name: &str,
-    key_id: &str,
-) -> Option<String> {
-    Nodes::of(host).ok()?.others.into_iter().find(|node| {
-        let reply = router.forward(&format!("{CREDENTIAL_PREFIX}{node}/{name}"), Value::Null);
-
-        reply.is_ok_and(|id| id != key_id)
-    })
 }
 
 fn commit_error(error: &CommitError) -> PoolError {

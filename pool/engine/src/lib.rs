@@ -16,6 +16,7 @@ mod ceph_path;
 pub mod claims;
 mod config;
 mod copies;
+mod credentials;
 mod disk_claim;
 mod disk_names;
 mod disks;

@@ -104,11 +104,6 @@ impl Member {
     }
 }
 
-pub(crate) fn cluster_nodes(host: &dyn PoolHost) -> Vec<base::NodeId> {
-    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
-    Vec::from_iter(conf.iter().flat_map(|conf| &conf.nodes).map(|node| node.id))
-}
-
 /// Formats the first disk if it is only claimed. Returns whether the pool has yet to be marked as clustered.
 fn prepare_first(host: &dyn PoolHost, config: &PoolConfig, path: &str, disk: &PoolDisk) -> PoolResult<bool> {
     let name = &config.definition.name;

@@ -39,3 +39,8 @@ impl Nodes {
         }
     }
 }
+
+pub(crate) fn cluster_nodes(host: &dyn PoolHost) -> Vec<base::NodeId> {
+    let conf = host.cluster_conf().and_then(|text| ha_conf::parse(&text).ok());
+    Vec::from_iter(conf.iter().flat_map(|conf| &conf.nodes).map(|node| node.id))
+}

@@ -12,7 +12,8 @@ use runtime::state;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::keys::{CREDENTIAL_PREFIX, read_credential};
+use crate::credentials::CREDENTIAL_PREFIX;
+use crate::keys::read_credential;
 use crate::manager::PoolManager;
 use crate::nodes::Nodes;
 use crate::router::Destination;

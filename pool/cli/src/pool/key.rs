@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use base::shell_command;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use pool_catalog::api::{EncryptionView, KeySource, PoolView, RecoveryKey, typed};
 use pool_catalog::{ErrorKind, Secret};
 use pool_setup::cluster::runner::RunOptions;
@@ -44,29 +44,6 @@ pub enum KeyCommand {
         #[arg(long, value_name = "FILE")]
         recovery_key_file: Option<PathBuf>,
     },
-}
-
-#[derive(Debug, Default, Args)]
-pub struct EncryptionOptions {
-    /// Encrypt the volumes and the pool's secrets, and print a recovery key. The nodes unlock the pool with a key on their system disks
-    #[arg(long)]
-    encrypt: bool,
-    /// With --encrypt: unlock it with this systemd credential of the daemon instead
-    #[arg(long, value_name = "NAME", requires = "encrypt")]
-    key_credential: Option<String>,
-}
-
-impl EncryptionOptions {
-    pub fn of(source: Option<KeySource>) -> EncryptionOptions {
-        EncryptionOptions {
-            encrypt: source.is_some(),
-            key_credential: source.and_then(|source| source.credential),
-        }
-    }
-
-    pub fn source(&self) -> Option<KeySource> {
-        self.encrypt.then(|| KeySource { credential: self.key_credential.clone() })
-    }
 }
 
 #[derive(Serialize)]

@@ -14,7 +14,7 @@ use pool_setup::{DiskReplacement, PoolSetup, Replication};
 use tool::WaitOptions;
 
 use super::PoolCommands;
-use super::key::EncryptionOptions;
+use super::encryption::EncryptionOptions;
 use crate::operands::pool_name;
 use crate::session::joined;
 

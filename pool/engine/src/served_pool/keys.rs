@@ -5,7 +5,7 @@ use pool_catalog::{ErrorKind, PoolResult};
 use pool_store::Frontend;
 
 use super::ServedPool;
-use crate::keys::node_without_credential;
+use crate::credentials::node_without_credential;
 
 impl ServedPool {
     /// The nodes have the new key before the labels refer to it, and keep the old one until no label does.

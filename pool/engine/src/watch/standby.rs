@@ -13,8 +13,8 @@ use runtime::task::Worker;
 use serde_json::Value;
 
 use super::grace::GraceTimer;
+use crate::credentials::node_without_credential;
 use crate::host::{FenceService, PoolHost};
-use crate::keys::node_without_credential;
 use crate::router::Router;
 
 /// Precedes a node's name in a router's address. No pool has such a name, so earlier releases decline the request.
