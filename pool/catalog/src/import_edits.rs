@@ -97,7 +97,13 @@ impl Planner<'_> {
         import.check()?;
 
         if let Some(old) = catalog.running_import(name) {
-            let is_repeated = *old == Import { ticket: old.ticket, node: old.node.clone(), ..import.clone() };
+            let is_repeated = *old
+                == Import {
+                    ticket: old.ticket,
+                    digest: old.digest,
+                    node: old.node.clone(),
+                    ..import.clone()
+                };
             return is_repeated.then_some(()).ok_or_else(|| {
                 ErrorKind::Exists.error(format!(
                     "volume {name} is being imported from another source, or with other options; see `plinth volume imports`"
@@ -119,7 +125,10 @@ impl Planner<'_> {
         self.check_new_volume()?;
         import.header(name).check()?;
 
-        self.change(Change::Import(name.to_owned(), Some(Import { error: None, ..import.clone() })));
+        self.change(Change::Import(
+            name.to_owned(),
+            Some(Import { error: None, digest: 0, ..import.clone() }),
+        ));
         if import.is_live {
             let device = self.new_device(None);
             self.add_imported_volume(name, import, device);
@@ -214,8 +223,16 @@ impl Planner<'_> {
         import.ok_or_else(|| ErrorKind::NotFound.error(format!("the import of volume {name} was cancelled")))
     }
 
-    /// With a problem, the import's record stays to report that.
-    pub(crate) fn commit_import(&mut self, name: &str, problem: Option<&String>) -> PoolResult {
+    pub(crate) fn record_import_digest(&mut self, receiver: &Receiver, digest: u32) {
+        if let Receiver::Import(name) = receiver
+            && let Some(import) = self.catalog.live_import(name)
+        {
+            self.change(Change::Import(name.clone(), Some(Import { digest, ..import.clone() })));
+        }
+    }
+
+    /// If the source has changed, the import's record stays to report that.
+    pub(crate) fn commit_import(&mut self, name: &str, has_source_changed: bool) -> PoolResult {
         let scope = TransferScope::Import(name.to_owned());
         let stream =
             self.catalog.streams.get(&scope.receiver()?).ok_or_else(|| invalid("it has not begun"))?;
@@ -232,7 +249,13 @@ impl Planner<'_> {
             );
         }
 
-        self.end_import(name, problem);
+        let problem = has_source_changed.then(|| {
+            format!(
+                "{} differs from what was copied, so the volume may have a mix of two versions or disks; check it, and then clear this message with `plinth volume cancel-import`",
+                import.source.location
+            )
+        });
+        self.end_import(name, problem.as_ref());
         Ok(())
     }
 

@@ -41,6 +41,8 @@ pub struct Import {
     pub identity: Option<ScsiIdentity>,
     /// Hosts can use the volume during the copy.
     pub is_live: bool,
+    /// For a live import: the [digest](crate::stream::Batch::extend_digest) of the source up to the stream's durable position.
+    pub digest: u32,
     /// A random number that tells it from an earlier import of the same source.
     pub ticket: u64,
     /// Why it has failed.

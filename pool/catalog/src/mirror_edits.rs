@@ -355,7 +355,9 @@ impl Planner<'_> {
                 self.put_mirror(name, Mirror { pending: None, ..self.catalog.mirror(name)?.clone() });
             }
             TransferEdit::Begin(scope, header) => self.begin_stream(scope, header)?,
-            TransferEdit::Checkpoint(receiver, position) => {
+            TransferEdit::Checkpoint(receiver, position, digest) => {
+                self.record_import_digest(receiver, *digest);
+
                 let stream = self
                     .catalog
                     .streams
@@ -363,8 +365,8 @@ impl Planner<'_> {
                     .map(|stream| crate::mirrors::PartialStream { position: *position, ..stream.clone() });
                 self.change(Change::Stream(receiver.clone(), stream));
             }
-            TransferEdit::Commit(TransferScope::Import(volume), _) => self.commit_import(volume, None)?,
-            TransferEdit::CommitWithProblem(volume, problem) => self.commit_import(volume, Some(problem))?,
+            TransferEdit::Commit(TransferScope::Import(volume), _) => self.commit_import(volume, false)?,
+            TransferEdit::CommitChangedImport(volume) => self.commit_import(volume, true)?,
             TransferEdit::Commit(TransferScope::Move(volume, ticket), _) => {
                 self.commit_moved_snapshot(volume, *ticket)?;
             }

@@ -167,6 +167,13 @@ impl Batch {
         }
     }
 
+    /// Adds its data to the digest of the batches before it.
+    pub fn extend_digest(&self, digest: u32) -> u32 {
+        let words = self.extents.iter().flat_map(|extent| [extent.offset, extent.len, self.checksum.into()]);
+
+        words.fold(digest, |digest, word| crc32c::crc32c_append(digest, &word.to_le_bytes()))
+    }
+
     /// Checks that the batch continues a stream at `position`. Returns the index of its volume, and its data.
     pub fn unpack(&self, header: &StreamHeader, position: u64) -> PoolResult<(usize, Vec<u8>)> {
         let found = header.locate(position).filter(|(index, offset)| {
@@ -313,8 +320,8 @@ pub enum TransferRequest {
     ConfirmEncryption,
     /// Asks an encrypted pool for the key of the backups with this key ID, or for that of a new backup.
     BackupKey(Option<String>),
-    /// Completes a live import, and says why its volume may be wrong.
-    CommitWithProblem(String),
+    /// Completes a live import, whose whole source now has this [digest](Batch::extend_digest).
+    CommitLive(u32),
 }
 
 /// Describes the units between two positions.

@@ -14,6 +14,7 @@ use base::root::ROOT_VARIABLE;
 use base::{Root, lock, shell_command};
 use pool_api::worker_link::{self, WORKER_ARGUMENTS, WorkerReport, WorkerTask};
 use pool_catalog::api::{ImportState, ImportView, MoveState, MoveView};
+use pool_catalog::imports::Import;
 use pool_catalog::mirrors::TransferEdit;
 use pool_catalog::{Catalog, ErrorKind, PoolError, PoolResult};
 use runtime::service::program;
@@ -174,12 +175,15 @@ impl Copies {
     fn tasks(&self, catalog: &Catalog) -> BTreeMap<String, WorkerTask> {
         let imports =
             catalog.imports.iter().filter(|(_, import)| import.error.is_none()).map(|(name, import)| {
+                // A checkpoint must not restart the process.
+                let import = Import { digest: 0, ..import.clone() };
+
                 (
                     name.clone(),
                     WorkerTask::ImportV1 {
                         pool: self.pool.clone(),
                         volume: name.clone(),
-                        import: Box::new(import.clone()),
+                        import: Box::new(import),
                     },
                 )
             });

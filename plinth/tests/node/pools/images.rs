@@ -228,6 +228,7 @@ fn live_import_serves_the_volume_at_once_and_never_writes_its_source() {
     pool.run(&format!("volume import tank/db --from {} --replace-source", source.file("in")));
 
     wait_for("the import has ended", || pool.run("volume show tank/db")["transfer"].is_null());
+    assert_eq!(pool.run("volume imports"), json!([]));
     assert!(pool.exported("tank/db") == contents);
 
     source.rig.start(&[]);

@@ -141,7 +141,7 @@ impl Edit {
             }
             Edit::Transfer(
                 TransferEdit::Commit(TransferScope::Import(volume), _)
-                | TransferEdit::CommitWithProblem(volume, _),
+                | TransferEdit::CommitChangedImport(volume),
             ) => {
                 write!(f, "finish the import of volume {volume}")
             }

@@ -156,14 +156,14 @@ pub enum TransferEdit {
     DropPending(String),
     /// Creates the hidden devices for a stream, unless a mirror can resume it.
     Begin(TransferScope, StreamHeader),
-    /// Records a durable position.
-    Checkpoint(Receiver, u64),
+    /// Records a durable position, and the digest up to there.
+    Checkpoint(Receiver, u64, u32),
     /// Replaces the volumes with the hidden devices, which must be durable.
     Commit(TransferScope, Completion),
     /// Deletes the hidden devices.
     Abort(Receiver),
-    /// Completes a live import, and records why its volume may be wrong.
-    CommitWithProblem(String, String),
+    /// Completes a live import, and records that its source has changed.
+    CommitChangedImport(String),
     /// Deletes the hidden device of an import, and records this error.
     FailImport(String, String),
     /// Ends the move of a volume that has stayed here, and records this error.

@@ -121,6 +121,7 @@ pub fn start(client: &PoolClient, pool: &str, new: &NewImport) -> Result<Outcome
         source_bytes: geometry.size_bytes,
         fingerprint: opened.fingerprint.clone(),
         is_live,
+        digest: 0,
         ticket: SystemEntropy.next_u64(),
         error: None,
         source,

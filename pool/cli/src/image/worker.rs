@@ -1,7 +1,6 @@
 //! The process in which the serving node performs an import. An error of the kind `Unavailable` makes the node try again.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,27 +97,15 @@ fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import, sourc
     };
 
     // The pool reads each write back. What remains to be shown is that the source has stayed the same.
-    let mut digest = 0;
-    copy(source, session, position..end, |offset, unit| {
-        if import.is_live && file_state.is_none() {
-            digest = with_unit(digest, offset, unit);
-        }
-    })?;
+    copy(source, session, position, end)?;
+    if import.is_live {
+        return Ok(session.call(TransferRequest::CommitLive(digest(source)?)).map(drop)?);
+    }
 
     let is_unchanged = match file_state {
         Some(before) => source.fingerprint.starts_with(&before) && path_fingerprint(location)? == before,
-        // Hosts have changed the copy.
-        None if import.is_live => source.has_same_head()? && digest_from(source, position)? == digest,
         None => matches_copy(source, session, end)?,
     };
-
-    // The volume has all that it can get, and the writes of its hosts.
-    if !is_unchanged && import.is_live {
-        let problem = format!(
-            "{location} was written during the import, so the volume may have a mix of old and new data; check it, and then clear this message with `plinth volume cancel-import`"
-        );
-        return Ok(session.call(TransferRequest::CommitWithProblem(problem)).map(drop)?);
-    }
     if !is_unchanged {
         bail!(changed(import));
     }
@@ -127,30 +114,21 @@ fn perform(client: &PoolClient, pool: &str, volume: &str, import: &Import, sourc
     Ok(())
 }
 
-fn with_unit(digest: u32, offset: u64, unit: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c_append(digest, &offset.to_le_bytes()), unit)
-}
-
-fn digest_from(source: &Source, position: u64) -> Result<u32> {
+/// Reads the whole source again. Hosts have written to a live volume, so the source cannot be compared with that.
+fn digest(source: &Source) -> Result<u32> {
     let mut digest = 0;
 
-    read_units(&source.device, &source.data, position, |offset, unit| {
-        digest = with_unit(digest, offset, unit);
+    read_units(&source.device, &source.data, 0, |offset, unit| {
+        digest = unit_batch(offset, offset, unit).extend_digest(digest);
         Ok(())
     })?;
     Ok(digest)
 }
 
-fn copy(
-    source: &Source,
-    session: &mut dyn Endpoint,
-    Range { start: mut position, end }: Range<u64>,
-    mut observe: impl FnMut(u64, &[u8]),
-) -> Result<()> {
+fn copy(source: &Source, session: &mut dyn Endpoint, mut position: u64, end: u64) -> Result<()> {
     let mut batches = Pipeline::new(session);
 
     read_units(&source.device, &source.data, position, |offset, unit| {
-        observe(offset, unit);
         batches.write(unit_batch(position, offset, unit))?;
         position = offset + UNIT_BYTES;
         Ok(())

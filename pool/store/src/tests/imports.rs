@@ -25,6 +25,7 @@ fn import() -> Import {
         sector_bytes: 512,
         identity: None,
         is_live: false,
+        digest: 0,
         ticket: 1,
         error: None,
     }
@@ -193,4 +194,37 @@ fn live_import_keeps_the_writes_of_hosts_through_power_failures() {
             assert!(*node.volume("db").read(offset, expected.len()).unwrap() == *expected, "at {offset}");
         }
     });
+}
+
+#[test]
+fn live_import_reports_a_source_that_differs_from_what_was_copied_before_a_crash() {
+    let live = Import { is_live: true, source_bytes: 2 * UNIT_BYTES, ..import() };
+    let batch = |unit: u64, value| {
+        let extents = vec![Extent { offset: unit * UNIT_BYTES, len: CHUNK, is_zero: false }];
+        Batch::new(unit * UNIT_BYTES, (unit + 1) * UNIT_BYTES, extents, &[value; CHUNK as usize])
+    };
+
+    for (first_value_at_the_end, problems) in [(1, 0), (2, 1)] {
+        let mut node = Node::new(2, 64 << 20);
+        let mut pool = node.create().unwrap();
+        node.edit(&mut pool, &Edit::StartImport("db".into(), Box::new(live.clone()))).unwrap();
+
+        let digest = batch(1, 1).extend_digest(batch(0, first_value_at_the_end).extend_digest(0));
+        let before_crash = vec![TransferRequest::Write(batch(0, 1))];
+        let after_crash = vec![TransferRequest::Write(batch(1, 1)), TransferRequest::CommitLive(digest)];
+
+        for requests in [before_crash, after_crash] {
+            let mut session = TransferSession::from(TransferScope::Import("db".into()));
+            for request in [TransferRequest::Begin(live.header("db"))].into_iter().chain(requests) {
+                node.target.now += 10;
+                pool.transfer(&mut session, request, &mut node.target).unwrap();
+            }
+
+            node.crash(true);
+            pool = node.open().unwrap();
+        }
+
+        assert_eq!((pool.catalog().live_import("db"), pool.import_views().len()), (None, problems));
+        node.edit(&mut pool, &new_snapshot("db", "complete")).unwrap();
+    }
 }

@@ -24,6 +24,8 @@ const RESTORE_IDLE_SECONDS: u64 = 3600;
 struct Reception {
     token: u64,
     position: u64,
+    /// The digest of a live import's source up to there.
+    digest: u32,
     /// How much of the complete stream the sender has compared with its source, once it has begun to.
     verified: Option<u64>,
     last_checkpoint: u64,
@@ -150,10 +152,7 @@ impl TransferStep<'_> {
             TransferRequest::Commit(completion) => {
                 self.commit_stream(session, TransferEdit::Commit(session.scope.clone(), completion))?;
             }
-            TransferRequest::CommitWithProblem(problem) => {
-                let TransferScope::Import(volume) = &session.scope else { return Err(out_of_order()) };
-                self.commit_stream(session, TransferEdit::CommitWithProblem(volume.clone(), problem))?;
-            }
+            TransferRequest::CommitLive(digest) => self.commit_live_import(session, digest)?,
             TransferRequest::FindDamage(position) => {
                 return self.find_damaged_unit(session, position).map(TransferReply::Position);
             }

@@ -125,13 +125,14 @@ impl TransferStep<'_> {
         }
 
         let is_new = self.edit_transfer(TransferEdit::Begin(session.scope.clone(), header))?;
-        let written = match self.receptions.remove(&receiver) {
-            Some(previous) if !is_new => Some(previous.position),
-            _ => None,
-        };
-        let stream =
-            require(self.storage.catalog().streams.get(&receiver), "a stream that has begun has a record")?;
-        let position = written.unwrap_or(stream.position);
+        let previous = self.receptions.remove(&receiver).filter(|_| !is_new);
+        let catalog = self.storage.catalog();
+        let stream = require(catalog.streams.get(&receiver), "a stream that has begun has a record")?;
+        let import = stream.header.volumes.first().and_then(|volume| catalog.live_import(&volume.name));
+
+        let position = previous.as_ref().map_or(stream.position, |previous| previous.position);
+        let digest =
+            previous.map(|previous| previous.digest).or(import.map(|import| import.digest)).unwrap_or(0);
 
         let token = *session.token.insert(self.frontend.entropy().next_u64());
         self.receptions.insert(
@@ -139,6 +140,7 @@ impl TransferStep<'_> {
             Reception {
                 token,
                 position,
+                digest,
                 verified: None,
                 last_checkpoint: self.frontend.now(),
                 handle: None,
@@ -186,14 +188,16 @@ impl TransferStep<'_> {
         }
 
         let reception = require(self.receptions.get_mut(&receiver), "a claimed stream has a reception")?;
+        let digest = batch.extend_digest(reception.digest);
         reception.position = batch.end;
+        reception.digest = digest;
 
         let is_checkpoint_due = self.frontend.now().abs_diff(reception.last_checkpoint) >= CHECKPOINT_SECONDS;
         if is_checkpoint_due {
             reception.last_checkpoint = self.frontend.now();
             // The data must be durable first, because a transfer resumes at the recorded position after a failover.
             self.flush_stream()?;
-            self.edit_transfer(TransferEdit::Checkpoint(receiver, batch.end))?;
+            self.edit_transfer(TransferEdit::Checkpoint(receiver, batch.end, digest))?;
         }
 
         Ok(())
@@ -255,6 +259,19 @@ impl TransferStep<'_> {
     /// If this fails, the positions in memory may be ahead of the data.
     fn flush_stream(&mut self) -> PoolResult {
         self.storage.flush().inspect_err(|_| self.receptions.clear())
+    }
+
+    /// The volume stays even if its source has changed, because it has the writes of its hosts.
+    pub(super) fn commit_live_import(&mut self, session: &TransferSession, source_digest: u32) -> PoolResult {
+        let TransferScope::Import(volume) = &session.scope else { return Err(super::out_of_order()) };
+        let (receiver, _, _) = self.reception(session)?;
+
+        let commit = if self.receptions[&receiver].digest == source_digest {
+            TransferEdit::Commit(session.scope.clone(), Completion::default())
+        } else {
+            TransferEdit::CommitChangedImport(volume.clone())
+        };
+        self.commit_stream(session, commit)
     }
 
     pub(super) fn commit_stream(&mut self, session: &TransferSession, commit: TransferEdit) -> PoolResult {
