@@ -1,9 +1,9 @@
 //! Keeps two pools from getting volumes with the same imported WWN, because a host would take them for two paths to one disk.
 
-use pool_catalog::api::{Edit, ImportState, typed};
-use pool_catalog::{ErrorKind, PoolResult};
+use pool_catalog::api::{Caller, Credential, Edit, ImportState, typed};
+use pool_catalog::{ErrorKind, PoolResult, Role};
 
-use crate::PoolClient;
+use crate::{PoolClient, Transport, requires_storage_node};
 
 impl PoolClient {
     /// The imported WWN of the volume that `edit` adds to a pool.
@@ -20,24 +20,32 @@ impl PoolClient {
 
     /// Fails if `edit` adds a WWN that another pool has. The pool itself checks its own volumes.
     pub(crate) fn check_added_wwn(&self, pool: &str, edit: &Edit) -> PoolResult {
-        let Some(wwn) = self.added_wwn(pool, edit)? else { return Ok(()) };
-        let volumes = self
-            .list(None, typed::Volumes)?
-            .into_iter()
-            .map(|volume| (volume.pool, volume.name, Some(volume.wwn)));
+        self.added_wwn(pool, edit)?.map_or(Ok(()), |wwn| self.check_unique_wwn(pool, &wwn))
+    }
 
-        // Only an administrator sees the imports, and release 0.4 has none.
-        let imports = self
-            .scope(None)?
-            .into_iter()
-            .flat_map(|pool| self.without_retries().list(Some(&pool), typed::Imports).unwrap_or_default());
-        let imports = imports
-            .filter(|import| import.state != ImportState::Failed)
-            .map(|import| (import.pool, import.volume, import.wwn));
+    /// Fails if a pool other than `pool` has or imports a volume with this WWN, even one that the caller may not see.
+    pub fn check_unique_wwn(&self, pool: &str, wwn: &str) -> PoolResult {
+        let Transport::Daemon(root, caller) = &self.transport else { return Err(requires_storage_node()) };
+        let client =
+            PoolClient::new(root, Caller { credential: Credential::Role(Role::Admin), ..caller.clone() });
 
-        match volumes.chain(imports).find(|(other, _, own)| other != pool && own.as_ref() == Some(&wwn)) {
-            Some((other, name, _)) => Err(ErrorKind::Exists.error(format!(
-                "volume {other}/{name} has the WWN {wwn}, and hosts would take both for one disk; delete it first"
+        // The imports come first, because each turns into a volume. Only format 3 has any.
+        let mut owners = Vec::new();
+        for other in client.pools()?.iter().filter(|other| other.format >= Some(3)) {
+            let imports = client.list(Some(&other.name), typed::Imports)?.into_iter();
+            let running = imports.filter(|import| import.state != ImportState::Failed);
+
+            owners.extend(
+                running.filter(|import| import.wwn.as_deref() == Some(wwn)).map(|import| import.pool),
+            );
+        }
+
+        let volumes = client.list(None, typed::Volumes)?.into_iter();
+        owners.extend(volumes.filter(|volume| volume.wwn == wwn).map(|volume| volume.pool));
+
+        match owners.iter().find(|owner| *owner != pool) {
+            Some(owner) => Err(ErrorKind::Exists.error(format!(
+                "a volume of pool {owner} has the WWN {wwn}, and hosts would take both for one disk; delete it first"
             ))),
             None => Ok(()),
         }

@@ -132,13 +132,24 @@ pub fn start(client: &PoolClient, pool: &str, new: &NewImport) -> Result<Outcome
     // A server may allow only one client.
     drop(opened);
 
-    let (name, import) = (new.name.clone(), Box::new(import));
-    let edit = if new.replace_source {
-        Edit::ReplaceImportSource(name, import, new.force)
-    } else {
-        Edit::StartImport(name, import)
-    };
-    Ok(client.edit(pool, edit)?)
+    if new.replace_source {
+        return Ok(
+            client.edit(pool, Edit::ReplaceImportSource(new.name.clone(), Box::new(import), new.force))?
+        );
+    }
+
+    let wwn = import.identity.as_ref().map(|identity| identity.wwn.clone());
+    let outcome = client.edit(pool, Edit::StartImport(new.name.clone(), Box::new(import)))?;
+
+    // Another import may have passed the first check at the same time. No host has this volume yet.
+    if let Some(wwn) = wwn.filter(|_| outcome.changed)
+        && let Err(error) = client.check_unique_wwn(pool, &wwn)
+    {
+        client.edit(pool, Edit::delete_volume(new.name.clone(), false, Some(wwn), true))?;
+        client.edit(pool, Edit::CancelImport(new.name.clone()))?;
+        bail!(error);
+    }
+    Ok(outcome)
 }
 
 /// Starts an import. Returns its volume once that exists, unless the command does not wait.
