@@ -123,26 +123,55 @@ impl DataKey {
         (len == data_key.0.len() && first != second).then_some(data_key)
     }
 
-    fn apply(&self, direction: Direction, position: u64, data: &mut [u8]) {
-        assert!(position.is_multiple_of(SECTOR_BYTES as u64) && data.len().is_multiple_of(SECTOR_BYTES));
-        let mut cipher = Xts::new(&self.0, direction);
+    /// Expands the key, for use on one thread.
+    pub fn cipher(&self) -> SectorCipher {
+        SectorCipher {
+            encryption: Xts::new(&self.0, Direction::Encrypt),
+            decryption: Xts::new(&self.0, Direction::Decrypt),
+        }
+    }
+}
 
-        for (number, sector) in (position / SECTOR_BYTES as u64..).zip(data.chunks_exact_mut(SECTOR_BYTES)) {
-            cipher.apply(number, sector);
+/// Transforms the data that belongs at a byte position. Each method panics unless that consists of whole sectors.
+pub struct SectorCipher {
+    encryption: Xts,
+    decryption: Xts,
+}
+
+fn sectors(position: u64, data: &mut [u8]) -> impl Iterator<Item = (u64, &mut [u8])> {
+    assert!(position.is_multiple_of(SECTOR_BYTES as u64) && data.len().is_multiple_of(SECTOR_BYTES));
+
+    (position / SECTOR_BYTES as u64..).zip(data.chunks_exact_mut(SECTOR_BYTES))
+}
+
+impl SectorCipher {
+    /// Encrypts in place.
+    pub fn encrypt(&mut self, position: u64, data: &mut [u8]) {
+        for (number, sector) in sectors(position, data) {
+            self.encryption.apply(number, None, sector);
         }
     }
 
-    /// Encrypts the data that belongs at a byte position.
-    ///
-    /// # Panics
-    /// Unless it consists of whole sectors.
-    pub fn encrypt(&self, position: u64, data: &mut [u8]) {
-        self.apply(Direction::Encrypt, position, data);
+    /// Encrypts `plain` into `output`, which has the same length.
+    pub fn encrypt_into(&mut self, position: u64, plain: &[u8], output: &mut [u8]) {
+        assert_eq!(plain.len(), output.len());
+
+        for ((number, sector), source) in sectors(position, output).zip(plain.chunks_exact(SECTOR_BYTES)) {
+            self.encryption.apply(number, Some(source), sector);
+        }
     }
 
-    /// The inverse of [`DataKey::encrypt`].
-    pub fn decrypt(&self, position: u64, data: &mut [u8]) {
-        self.apply(Direction::Decrypt, position, data);
+    /// Decrypts in place.
+    pub fn decrypt(&mut self, position: u64, data: &mut [u8]) {
+        for (number, sector) in sectors(position, data) {
+            self.decryption.apply(number, None, sector);
+        }
+    }
+}
+
+impl fmt::Debug for SectorCipher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SectorCipher(..)")
     }
 }
 
@@ -166,13 +195,16 @@ mod tests {
         let position = (1 << 60) + 3 * SECTOR_BYTES as u64;
 
         let mut data = plain.clone();
-        key.encrypt(position, &mut data);
+        let mut copy = vec![0; plain.len()];
+        key.cipher().encrypt(position, &mut data);
+        key.cipher().encrypt_into(position, &plain, &mut copy);
+        assert_eq!(copy, data);
         assert_eq!(
             hex::encode(&Sha256::digest(&data)),
             "e9d8d09434a30f725a254207d487057a1e0c899cd06c2b1674a782f42bfce556"
         );
 
-        key.decrypt(position, &mut data);
+        key.cipher().decrypt(position, &mut data);
         assert_eq!(data, plain);
     }
 

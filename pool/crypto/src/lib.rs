@@ -13,5 +13,5 @@ mod keys;
 mod slots;
 mod sys;
 
-pub use keys::{DataKey, Key, KeyError, SECTOR_BYTES};
+pub use keys::{DataKey, Key, KeyError, SECTOR_BYTES, SectorCipher};
 pub use slots::{KeySlot, KeySlots};

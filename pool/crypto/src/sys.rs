@@ -42,19 +42,22 @@ impl Xts {
         context
     }
 
-    /// Transforms one sector in place. Its tweak is its number, as in dm-crypt's `plain64`.
+    /// Transforms one sector, from `source` or else in place. Its tweak is its number, as in dm-crypt's `plain64`.
     ///
     /// # Panics
     /// If the sector is shorter than one block of AES. Continuing could store plaintext.
-    pub fn apply(&mut self, number: u64, sector: &mut [u8]) {
+    pub fn apply(&mut self, number: u64, source: Option<&[u8]>, sector: &mut [u8]) {
+        assert!(source.is_none_or(|source| source.len() == sector.len()));
+
         let tweak = u128::from(number).to_le_bytes();
         let context = self.0.as_ptr();
-        let data = sector.as_mut_ptr();
+        let output = sector.as_mut_ptr();
+        let input = source.map_or(output.cast_const(), <[u8]>::as_ptr);
 
-        // SAFETY: the context has its key, the tweak has 16 bytes, and the library allows equal input and output pointers.
+        // SAFETY: the context has its key, the tweak has 16 bytes, both buffers have this length, and the library allows them to be equal.
         let has_succeeded = unsafe {
             EVP_CipherInit_ex(context, null(), null_mut(), null(), tweak.as_ptr(), SAME_DIRECTION) == 1
-                && EVP_Cipher(context, data, data, sector.len()) > 0
+                && EVP_Cipher(context, output, input, sector.len()) > 0
         };
         assert!(has_succeeded, "AES-XTS refuses a sector");
     }

@@ -8,7 +8,7 @@ use block::{
     BlockDevice, Buf, Bufs, Channel, ChannelContext, CompletionHandler, FastRead, Features, Geometry,
     IoError, Op, Request, ResizeWatcher,
 };
-use pool_crypto::{DataKey, SECTOR_BYTES};
+use pool_crypto::{DataKey, SECTOR_BYTES, SectorCipher};
 
 /// Zeroes are encrypted and written in parts of this size.
 const ZEROING_BYTES: u64 = 1 << 20;
@@ -32,8 +32,12 @@ impl BlockDevice for EncryptedDevice {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let state =
-            ChannelState { lower: self.lower.open(context)?, device: self.clone(), context: context.clone() };
+        let state = ChannelState {
+            lower: self.lower.open(context)?,
+            device: self.clone(),
+            cipher: self.key.cipher().into(),
+            context: context.clone(),
+        };
 
         Ok(Rc::new(EncryptedChannel(Rc::new(state))))
     }
@@ -48,8 +52,13 @@ impl BlockDevice for EncryptedDevice {
 
 struct ChannelState {
     device: EncryptedDevice,
+    cipher: RefCell<SectorCipher>,
     lower: Rc<dyn Channel>,
     context: ChannelContext,
+}
+
+fn has_whole_sectors(request: &Request) -> bool {
+    request.bufs.iter().all(|buf| buf.len().is_multiple_of(SECTOR_BYTES))
 }
 
 impl ChannelState {
@@ -64,10 +73,28 @@ impl ChannelState {
         all
     }
 
-    /// Writes `data` on behalf of a request, which completes once all of its range is written.
-    fn write(self: &Rc<Self>, original: Request, offset: u64, mut data: Buf) {
-        self.device.key.encrypt(self.device.base + offset, &mut data);
+    /// The caller's buffers must stay unchanged.
+    fn encrypt(&self, request: &Request) -> Buf {
+        let cipher = &mut *self.cipher.borrow_mut();
+        let position = self.device.base + request.offset;
 
+        if !has_whole_sectors(request) {
+            let mut all = self.concatenate(request);
+            cipher.encrypt(position, &mut all);
+            return all;
+        }
+
+        let mut all = self.context.pool.get(request.len as usize);
+        let mut at = 0;
+        for buf in &request.bufs {
+            cipher.encrypt_into(position + at as u64, buf, &mut all[at..][..buf.len()]);
+            at += buf.len();
+        }
+        all
+    }
+
+    /// Writes encrypted `data` on behalf of a request, which completes once all of its range is written.
+    fn write(self: &Rc<Self>, original: Request, offset: u64, data: Buf) {
         let mut write =
             Request::write(offset, Bufs::from_iter([data]), original.op == Op::Write { fua: true });
         let end = offset + write.len;
@@ -80,23 +107,25 @@ impl ChannelState {
 
     fn write_zeroes(self: &Rc<Self>, original: Request, offset: u64) {
         let len = (original.offset + original.len - offset).min(ZEROING_BYTES);
+        let mut data = self.context.pool.get_zeroed(len as usize);
 
-        self.write(original, offset, self.context.pool.get_zeroed(len as usize));
+        self.cipher.borrow_mut().encrypt(self.device.base + offset, &mut data);
+        self.write(original, offset, data);
     }
 
     fn decrypt(&self, request: &mut Request) {
         let mut position = self.device.base + request.offset;
 
-        if request.bufs.iter().all(|buf| buf.len().is_multiple_of(SECTOR_BYTES)) {
+        if has_whole_sectors(request) {
             for buf in &mut request.bufs {
-                self.device.key.decrypt(position, buf);
+                self.cipher.borrow_mut().decrypt(position, buf);
                 position += buf.len() as u64;
             }
             return;
         }
 
         let mut all = self.concatenate(request);
-        self.device.key.decrypt(position, &mut all);
+        self.cipher.borrow_mut().decrypt(position, &mut all);
         for buf in &mut request.bufs {
             let len = buf.len();
             buf.copy_from_slice(&all[..len]);
@@ -148,7 +177,7 @@ struct EncryptedChannel(Rc<ChannelState>);
 
 impl Channel for EncryptedChannel {
     fn submit(&self, mut request: Request) {
-        let ChannelState { device, lower, context } = &*self.0;
+        let ChannelState { device, lower, context, .. } = &*self.0;
         if let Err(error) = block::check(&request, &device.geometry(), Features::default()) {
             return context.completions.push(request, Err(error));
         }
@@ -160,7 +189,7 @@ impl Channel for EncryptedChannel {
                 lower.submit(request);
             }
             Op::Write { .. } => {
-                let data = self.0.concatenate(&request);
+                let data = self.0.encrypt(&request);
                 self.0.write(request, offset, data);
             }
             Op::WriteZeroes { .. } => self.0.write_zeroes(request, offset),
@@ -175,7 +204,7 @@ impl Channel for EncryptedChannel {
 
     fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<FastRead> {
         let FastRead::Bytes(mut data) = self.0.lower.read_now(offset, len, false)? else { return None };
-        self.0.device.key.decrypt(self.0.device.base + offset, &mut data);
+        self.0.cipher.borrow_mut().decrypt(self.0.device.base + offset, &mut data);
 
         Some(FastRead::Bytes(data))
     }
@@ -195,7 +224,10 @@ mod tests {
         }
 
         contract::check(
-            Exceptions { decode: Some(|disk| key().decrypt(1 << 62, disk)), ..Exceptions::default() },
+            Exceptions {
+                decode: Some(|disk| key().cipher().decrypt(1 << 62, disk)),
+                ..Exceptions::default()
+            },
             |disks| {
                 Arc::new(EncryptedDevice {
                     lower: disks.add(DEVICE_BYTES),

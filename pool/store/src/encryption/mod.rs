@@ -38,7 +38,7 @@ impl Cipher {
     pub fn encrypt<'a>(&self, area: Area, position: u64, plain: &'a [u8]) -> Cow<'a, [u8]> {
         let mut data = Cow::Borrowed(plain);
         if let Some(key) = &self.0 {
-            key.encrypt(area as u64 + position, data.to_mut());
+            key.cipher().encrypt(area as u64 + position, data.to_mut());
         }
 
         data
@@ -46,7 +46,7 @@ impl Cipher {
 
     pub fn decrypt(&self, area: Area, position: u64, mut data: Buf) -> Buf {
         if let Some(key) = &self.0 {
-            key.decrypt(area as u64 + position, &mut data);
+            key.cipher().decrypt(area as u64 + position, &mut data);
         }
 
         data

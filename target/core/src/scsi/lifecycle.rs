@@ -154,6 +154,11 @@ impl LogicalUnit {
         self.lock().config.clone()
     }
 
+    /// See [`LuConfig::is_standby`].
+    pub fn is_standby(&self) -> bool {
+        self.lock().config.is_standby
+    }
+
     /// Records the device's new size.
     pub fn resized(&self, geometry: Geometry) {
         let mut state = self.lock();

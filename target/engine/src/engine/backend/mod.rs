@@ -547,7 +547,7 @@ impl Backend for EngineBackend {
             }
         }
 
-        if unit.lu.config().is_standby != spec.is_standby {
+        if unit.lu.is_standby() != spec.is_standby {
             let change =
                 target_core::scsi::LuChange { is_standby: Some(spec.is_standby), ..Default::default() };
             unit.lu.update(&change).map_err(|e| MgmtError::invalid(e.to_string()))?;

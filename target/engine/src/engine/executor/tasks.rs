@@ -69,7 +69,7 @@ impl<T: Transport> Executor<T> {
             session_lun.counters.borrow_mut().get_or_insert_default().began(direction, bytes);
         } else if matches!(cdb[0], 0x00 | 0x25 | 0x9e)
             && session_lun.unit.is_pool_volume
-            && session_lun.unit.lu.config().is_standby
+            && session_lun.unit.lu.is_standby()
         {
             // A move waits until each host has found this LUN, and a host only tests a path that it does not use.
             session_lun.counters.borrow_mut().get_or_insert_default();
