@@ -4,7 +4,7 @@ use base::{Entropy, shell_command};
 use pool_catalog::api::{Edit, MoveState, NewMove, Outcome, typed};
 use pool_catalog::mirrors::new_key;
 use pool_catalog::moves::{Move, MoveEdit, MoveStage};
-use pool_catalog::{ErrorKind, PoolResult, names};
+use pool_catalog::{ErrorKind, PoolError, PoolResult, names};
 use reactor::SystemEntropy;
 
 use crate::procedures::Share;
@@ -12,12 +12,15 @@ use crate::rest::Method;
 use crate::routes::object_path;
 use crate::{PoolClient, Transport};
 
-/// Kubernetes stores the pool of each of its volumes.
-const CSI_PREFIX: &str = "csi.";
 /// Starts the labels of the plugin for Proxmox VE.
 const PROXMOX_PREFIX: &str = "proxmox/";
-/// A pool receives data until it is this full.
-const USED_PERCENT_MAX: u64 = 95;
+
+fn copy_remains(error: &PoolError, pool: &str, name: &str) -> PoolError {
+    error.kind.error(format!(
+        "the move has ended, but its unfinished copy remains: {error}; run `{}` later",
+        shell_command!("plinth volume cancel-move {}/{}", pool, name)
+    ))
+}
 
 impl PoolClient {
     /// Checks both pools, and makes the first one move a volume to the other.
@@ -61,7 +64,7 @@ impl PoolClient {
         if Share::is_on(&volume) {
             return refuse("it holds a share, whose hosts are configured for this pool");
         }
-        if name.starts_with(CSI_PREFIX) {
+        if name.starts_with(names::CSI_VOLUME_PREFIX) {
             return refuse("Kubernetes would look for it in this pool");
         }
         if volume.labels.keys().any(|key| key.starts_with(PROXMOX_PREFIX)) {
@@ -76,9 +79,7 @@ impl PoolClient {
         }
 
         // The pool purges its trash when it needs the space.
-        let usage = destination.usage;
-        let free_bytes = (usage.size_bytes / 100 * USED_PERCENT_MAX)
-            .saturating_sub(usage.used_bytes + usage.reserved_bytes);
+        let free_bytes = destination.usage.receivable_bytes();
         let needed_bytes = volume.used_bytes + if volume.reserved { volume.size_bytes } else { 0 };
         if needed_bytes > free_bytes && self.list(Some(to), typed::Trash)?.is_empty() {
             return Err(ErrorKind::NoSpace.error(format!(
@@ -123,25 +124,22 @@ impl PoolClient {
         let moves = self.list(Some(pool), typed::Moves)?;
         match moves.into_iter().find(|view| view.volume == name) {
             None => {
-                let others = self.scope(None)?.into_iter().filter(|other| other != pool);
-                let discard = |other: String| {
-                    self.without_retries().discard_leftover(pool, name, &other).unwrap_or(false)
-                };
-
-                Ok(Outcome { changed: others.map(discard).fold(false, |any, changed| any | changed) })
-            }
-            Some(view) if view.state == MoveState::Failed => {
-                // The source may have ended the move by itself. A copy that remains is listed by its pool.
-                if let Ok(Some(record)) = self.move_record(pool, name) {
-                    drop(
-                        self.edit(
-                            &record.peer,
-                            Edit::Move(name.to_owned(), record.ticket, MoveEdit::Discard),
-                        ),
-                    );
+                let mut changed = false;
+                for other in
+                    self.pools()?.iter().filter(|other| other.name != pool && other.format >= Some(3))
+                {
+                    changed |= self.discard_leftover(pool, name, &other.name)?;
                 }
 
-                self.edit(pool, Edit::Move(name.to_owned(), 0, MoveEdit::Forget))
+                Ok(Outcome { changed })
+            }
+            Some(view) if view.state == MoveState::Failed => {
+                let outcome = self.edit(pool, Edit::Move(name.to_owned(), 0, MoveEdit::Forget))?;
+
+                // If the source has ended the move, the destination still has its copy.
+                self.discard_leftover(pool, name, &view.to)
+                    .map_err(|error| copy_remains(&error, &view.to, name))?;
+                Ok(outcome)
             }
             Some(_) => match self.move_record(pool, name)? {
                 Some(record) if record.is_outgoing() => self.cancel_outgoing(pool, name, &record, force),
@@ -169,17 +167,18 @@ impl PoolClient {
 
         let is_released = match step(pool, MoveEdit::Cancel) {
             Err(error) if error.kind == ErrorKind::InUse => true,
-            Ok(Outcome { changed: false }) if self.send(pool, typed::Volume(name.to_owned())).is_err() => {
+            Ok(Outcome { changed: false })
+                if self
+                    .send(pool, typed::Volume(name.to_owned()))
+                    .is_err_and(|error| error.kind == ErrorKind::NotFound) =>
+            {
                 return Err(ErrorKind::Refused.error(format!("volume {name} has just arrived in pool {to}")));
             }
             result => result.map(|_| false)?,
         };
 
         match (step(to, MoveEdit::Discard), is_released) {
-            (Err(error), false) if error.kind != ErrorKind::NotFound && !force => Err(error.kind.error(format!(
-                "the move has ended, but its unfinished copy remains: {error}; run `{}` later",
-                shell_command!("plinth volume cancel-move {}/{}", to, name)
-            ))),
+            (Err(error), false) if error.kind != ErrorKind::NotFound && !force => Err(copy_remains(&error, to, name)),
             (_, false) => Ok(Outcome { changed: true }),
             (Ok(Outcome { changed: true }), true) => step(pool, MoveEdit::TakeBack),
             (Err(error), true) if matches!(error.kind, ErrorKind::Login | ErrorKind::Forbidden) => Err(error),

@@ -2,6 +2,8 @@
 
 use crate::{ErrorKind, PoolResult};
 
+/// Starts the names of the volumes that the CSI driver creates.
+pub const CSI_VOLUME_PREFIX: &str = "csi.";
 /// The maximum length of a name.
 pub const NAME_BYTES_MAX: usize = 63;
 /// What [`check`] accepts, for API schemas.

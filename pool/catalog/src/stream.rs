@@ -13,6 +13,8 @@ use crate::{
     ErrorKind, PoolError, PoolResult, SIZE_STEP_BYTES, SNAPSHOT_GROUP_MAX, Secret, VOLUME_BYTES_MAX, names,
 };
 
+/// From this usage on, a pool refuses streams, so that the rest remains for its hosts.
+pub const RECEIVE_PERCENT_MAX: u64 = 95;
 /// Extents are aligned to this.
 pub const EXTENT_ALIGNMENT: u64 = 4096;
 /// The maximum amount of uncompressed data in a batch.

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::CsiResult;
 
-pub const VOLUME_PREFIX: &str = "csi.";
+pub const VOLUME_PREFIX: &str = pool_catalog::names::CSI_VOLUME_PREFIX;
 pub const SNAPSHOT_PREFIX: &str = "csi-snapshot.";
 const REPLAY_COPY_PREFIX: &str = "csi-replay.";
 /// The key of the CHAP secret in the secrets of publish and stage requests.

@@ -82,7 +82,8 @@ impl PoolSetup {
             self.facts(&peer, 0, None).context("both nodes must be up")?;
         }
 
-        let (client, name) = (self.client.clone().across_restarts(), self.name.clone());
+        let client = self.client.clone().across_restarts();
+        let name = self.name.clone();
         self.runner.perform(&format!("move the data of {path} to the other disks"), || {
             client.send(&name, typed::Disks(DiskChange::Remove(device.clone())))?;
 

@@ -368,7 +368,7 @@ impl Pool {
         next
     }
 
-    /// Returns the metadata blocks that commits have written since the last call, and goes on recording them if `continues`.
+    /// Returns the metadata blocks that commits have written since the last call, and keeps recording them if `continues` is set.
     pub fn take_rewritten_metadata(&self, continues: bool) -> block::RangeSet {
         let next = continues.then(block::RangeSet::default);
 

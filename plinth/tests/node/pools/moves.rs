@@ -73,7 +73,7 @@ fn move_that_cannot_finish_leaves_the_volume_where_it_was() {
         pool.rig.root.write_file("/new", Vec::from_iter(contents.iter().map(|byte| byte.wrapping_mul(3))));
     assert!(pool.iscsi("b", 1, "write", other.to_str().unwrap()).status.success());
     pool.run("volume unmap tank/db --host b");
-    pool.refuses("volume move tank/db --to other", "other");
+    pool.refuses("volume move tank/db --to other", "pool other has too little space");
 
     assert_eq!([pool.run("volume list other"), pool.run("volume moves")], [json!([]), json!([])]);
     assert_eq!(pool.run("snapshot list").as_array().unwrap().len(), 1);

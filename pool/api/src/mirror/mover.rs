@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::{Mono, shell_command};
 use pool_catalog::api::Edit;
 use pool_catalog::moves::{Move, MoveEdit, MoveStage, MoveStatus, MovedSnapshot, MovedVolume};
-use pool_catalog::stream::{Completion, TransferReply, TransferRequest, TransferScope};
+use pool_catalog::stream::{Completion, RECEIVE_PERCENT_MAX, TransferReply, TransferRequest, TransferScope};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
 use crate::mirror::driver::copy_batches;
@@ -206,6 +206,12 @@ impl Mover<'_> {
             match self.send(snapshot, base, |position| self.pools.progress(done + position, total)) {
                 Err(error) if self.source_volume()?.snapshots != volume.snapshots => {
                     return Err(try_again(&error));
+                }
+                Err(error) if error.kind == ErrorKind::NoSpace => {
+                    return Err(error.kind.error(format!(
+                        "pool {} has too little space; a move stops when it is {RECEIVE_PERCENT_MAX}% full",
+                        self.record.peer
+                    )));
                 }
                 result => result?,
             }

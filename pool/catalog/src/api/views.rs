@@ -276,6 +276,14 @@ pub struct PoolUsage {
 }
 
 impl PoolUsage {
+    /// How much more an import or a move can store without purging the trash.
+    pub fn receivable_bytes(&self) -> u64 {
+        (self.size_bytes / 100 * crate::stream::RECEIVE_PERCENT_MAX)
+            .saturating_sub(self.used_bytes + self.reserved_bytes)
+    }
+}
+
+impl PoolUsage {
     /// The free space that any volume may use.
     pub fn available_bytes(&self) -> u64 {
         self.size_bytes.saturating_sub(self.used_bytes).saturating_sub(self.reserved_bytes)

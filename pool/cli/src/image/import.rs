@@ -210,14 +210,11 @@ pub fn run(session: &mut Session<'_, '_>, arguments: ImportArguments) -> Result<
 fn warn_of_space(session: &mut Session<'_, '_>, volume: &ObjectPath) -> Result<()> {
     let view = session.client.send(&volume.pool, typed::Volume(volume.name.clone()))?;
     let usage = session.client.pool(&volume.pool)?.usage;
-    let free_bytes = usage.map(|usage| {
-        (usage.size_bytes / 100 * 95 + view.used_bytes)
-            .saturating_sub(usage.used_bytes + usage.reserved_bytes)
-    });
+    let free_bytes = usage.map(|usage| usage.receivable_bytes() + view.used_bytes);
 
     if let Some(free_bytes) = free_bytes.filter(|free_bytes| *free_bytes < view.size_bytes) {
         session.warn(&format!(
-            "the source has {}, but the pool has room for {}; unless the rest is zeros, the import fills the pool and cannot finish, so add a disk before hosts use the volume",
+            "the source has {}, but the pool has space for {}; unless the rest is zeros, the import fills the pool and cannot finish, so add a disk before hosts use the volume",
             size::text(view.size_bytes),
             size::text(free_bytes)
         ));

@@ -45,7 +45,8 @@ fn serve(device: Arc<dyn BlockDevice>, link: &NodeLink) -> Result<()> {
 /// Answers the node's reads in the background. If that fails, the process ends, and the node sends the reads to the next one.
 pub fn answer_reads(device: &Arc<dyn BlockDevice>, link: &Arc<NodeLink>) -> Result<()> {
     for _ in 0..READERS {
-        let (device, link) = (Arc::clone(device), Arc::clone(link));
+        let device = Arc::clone(device);
+        let link = Arc::clone(link);
 
         runtime::task::detach("import-read", move || {
             if let Err(error) = serve(device, &link) {

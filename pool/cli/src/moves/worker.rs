@@ -121,10 +121,5 @@ pub fn run(client: &PoolClient, link: &NodeLink, pool: &str, volume: &str, ticke
         last_progress: Cell::new(Mono::ZERO),
     };
 
-    Mover { pools: &pools, pool, volume, record: &record }.run().map_err(|error| match error.kind {
-        ErrorKind::NoSpace if error.message.contains("receiving pool") => error
-            .kind
-            .error(format!("pool {} has too little space; a move stops when it is 95% full", record.peer)),
-        _ => error,
-    })
+    Mover { pools: &pools, pool, volume, record: &record }.run()
 }

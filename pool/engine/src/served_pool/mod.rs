@@ -182,7 +182,9 @@ impl ServedPool {
         let has_lease = is_orderly && self.target.check_lease().is_ok();
 
         self.pool.stop_waiting_for_space();
-        drop(self.pool.end_holds(&mut self.target));
+        if let Err(error) = self.pool.check().map_or(Ok(()), |()| self.pool.end_holds(&mut self.target)) {
+            tracing::warn!(pool = %self.name, %error, "cannot update the LUN of a volume that is being moved");
+        }
 
         // The target waits for its commands, which may need the process of a live import.
         drop(self.target);

@@ -227,3 +227,22 @@ fn volume_that_was_written_after_its_pause_is_not_released() {
     assert_eq!(pools.attempt(), Ok(true));
     assert_eq!(contents(&pools.sides[1].borrow().0, "db"), *pools.model.borrow());
 }
+
+#[test]
+fn released_volume_returns_with_its_mappings_only_if_it_was_never_served_elsewhere() {
+    for (edit, is_mapped) in [(MoveEdit::TakeBack, true), (MoveEdit::ForceBack, false)] {
+        let pools = Pools::new(2);
+        pools.start();
+        for earlier in [MoveEdit::Seal, MoveEdit::Release] {
+            pools.edit(Side::Source, step(earlier)).unwrap();
+        }
+
+        assert_eq!(pools.edit(Side::Source, step(MoveEdit::Cancel)).unwrap_err().kind, ErrorKind::InUse);
+        pools.edit(Side::Source, step(edit)).unwrap();
+        assert_eq!(pools.sides[0].borrow().0.target.volumes.contains_key("db"), is_mapped);
+
+        pools.edit(Side::Source, Edit::Map("db".into(), vec!["a".into()], Default::default())).unwrap();
+        let (node, pool) = &*pools.sides[0].borrow();
+        assert_eq!((contents(node, "db"), pool.catalog().snapshots.len()), (*pools.model.borrow(), 0));
+    }
+}

@@ -7,7 +7,8 @@ use block::{IoError, IoErrorKind};
 use pool_catalog::api::Edit;
 use pool_catalog::mirrors::{MirrorRole, PartialStream, Receiver, TransferEdit};
 use pool_catalog::stream::{
-    Batch, Completion, EXTENT_ALIGNMENT, StreamHeader, StreamVolume, TransferScope, TransferSession, invalid,
+    Batch, Completion, EXTENT_ALIGNMENT, RECEIVE_PERCENT_MAX, StreamHeader, StreamVolume, TransferScope,
+    TransferSession, invalid,
 };
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
 
@@ -16,12 +17,10 @@ use crate::disk::{DiskIo, io_error};
 
 /// A failover repeats at most this much of a transfer.
 const CHECKPOINT_SECONDS: u64 = 5;
-/// From this usage on, a stream is refused, so that the rest remains for the pool's hosts.
-const USED_PERCENT_MAX: u64 = 95;
 
 pub(super) fn no_space() -> PoolError {
     ErrorKind::NoSpace.error(format!(
-        "the receiving pool is at least {USED_PERCENT_MAX}% full; free space or run `plinth pool grow` there; if the volumes have shrunk since, use `plinth mirror sync --restart`"
+        "the receiving pool is at least {RECEIVE_PERCENT_MAX}% full; free space or run `plinth pool grow` there; if the volumes have shrunk since, use `plinth mirror sync --restart`"
     ))
 }
 
@@ -162,8 +161,9 @@ impl TransferStep<'_> {
 
     pub(super) fn check_space_to_receive(&self) -> PoolResult {
         let status = self.storage.thin().status();
-        let is_nearly_full =
-            [status.data, status.metadata].iter().any(|(used, total)| used * 100 >= total * USED_PERCENT_MAX);
+        let is_nearly_full = [status.data, status.metadata]
+            .iter()
+            .any(|(used, total)| used * 100 >= total * RECEIVE_PERCENT_MAX);
 
         if !is_nearly_full {
             Ok(())
