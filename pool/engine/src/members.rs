@@ -88,6 +88,23 @@ pub(crate) fn open_raw(
     Ok((path, disk))
 }
 
+/// Opens the pool's first disk. Also returns its position in the configuration, which may still start with a removed disk that is gone.
+pub(crate) fn open_first(host: &dyn PoolHost, config: &PoolConfig) -> PoolResult<(usize, OpenDisk)> {
+    let pool = &config.definition;
+    let uuid = config.uuid.as_deref();
+
+    if let Some((path, uuid)) = pool.devices().nth(1).zip(uuid)
+        && disk_names::is_renumbered(pool, path, uuid)
+    {
+        let second = open_raw(host, config, 1, Some(uuid))?;
+        if disk_names::is_member(&*second.1, uuid, 0) {
+            return Ok((1, second));
+        }
+    }
+
+    Ok((0, open_raw(host, config, 0, uuid)?))
+}
+
 impl Member {
     /// Puts the checksums on a disk. `label` is needed if the disk does not have it yet.
     pub fn protect(
@@ -137,11 +154,12 @@ fn prepare_first(host: &dyn PoolHost, config: &PoolConfig, path: &str, disk: &Po
 fn find_members(
     host: &dyn PoolHost,
     config: &PoolConfig,
-    first: OpenDisk,
+    (slot, first): (usize, OpenDisk),
 ) -> PoolResult<Vec<(usize, OpenDisk)>> {
-    let mut labels = vec![layout::read_label(&*first.1)?];
-    let count = labels[0].as_ref().map_or(1, |label| label.members.len());
-    let mut disks = vec![Some(first)];
+    let label = layout::read_label(&*first.1)?;
+    let count = label.as_ref().map_or(1, |label| label.members.len());
+    let mut labels = Vec::from_iter(std::iter::repeat_n(None, slot).chain([label]));
+    let mut disks = Vec::from_iter(std::iter::repeat_n(None, slot).chain([Some(first)]));
     let mut failure = None;
 
     loop {
@@ -175,12 +193,12 @@ impl Members {
     pub fn open(
         host: &Arc<dyn PoolHost>,
         worker: &Arc<PoolWorker>,
-        first: (String, Rc<PoolDisk>),
+        (slot, first): (usize, OpenDisk),
     ) -> PoolResult<Members> {
         let config = worker.config();
         let joins_cluster = prepare_first(&**host, &config, &first.0, &first.1)?;
 
-        let found = find_members(&**host, &config, first)?;
+        let found = find_members(&**host, &config, (slot, first))?;
         let count = found.len();
         host.key_store().check_unlocks(&*found[0].1.1)?;
 

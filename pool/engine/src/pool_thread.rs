@@ -14,7 +14,7 @@ use target_config::service_targets::ServiceTargetOp;
 use crate::config::PoolConfig;
 use crate::disk_claim::{self, Claim};
 use crate::host::PoolHost;
-use crate::members::open_raw;
+use crate::members::open_first;
 use crate::mirrors::Listeners;
 use crate::router::Router;
 use crate::served_pool::ServedPool;
@@ -75,7 +75,7 @@ impl PoolThread {
 
     fn open_and_serve(&self, host: &Arc<dyn PoolHost>, jobs: &Receiver<Option<Job>>) -> PoolResult {
         let config = self.worker.config();
-        let (path, mut disk) = open_raw(&**host, &config, 0, config.uuid.as_deref())?;
+        let (slot, (path, mut disk)) = open_first(&**host, &config)?;
 
         let mut claim = None;
         if config.definition.kind == PoolKind::Shared {
@@ -83,8 +83,14 @@ impl PoolThread {
         }
 
         let is_adopted = claim.as_ref().is_some_and(Claim::is_adopted);
-        let mut served =
-            ServedPool::open(host, &self.worker, &self.listeners, &self.router, (path, disk), is_adopted)?;
+        let mut served = ServedPool::open(
+            host,
+            &self.worker,
+            &self.listeners,
+            &self.router,
+            (slot, (path, disk)),
+            is_adopted,
+        )?;
         let adopted = claim.as_mut().map_or(Ok(()), Claim::finish_adoption);
         let result = adopted.and_then(|()| self.serve(&mut served, claim.as_ref(), jobs));
         served.close(result.is_ok());

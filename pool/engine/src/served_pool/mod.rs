@@ -78,7 +78,7 @@ impl ServedPool {
         worker: &Arc<PoolWorker>,
         listeners: &Arc<Listeners>,
         router: &Arc<Router>,
-        first: OpenDisk,
+        first: (usize, OpenDisk),
         is_adopted: bool,
     ) -> PoolResult<ServedPool> {
         let config = worker.config();
