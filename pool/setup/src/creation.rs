@@ -191,11 +191,7 @@ impl PoolSetup {
             }
             PoolKind::Released => LocalData::Released(release),
             PoolKind::Local => {
-                let removal = self.client.send(&name, typed::Pool)?.disk_removal;
-                ensure!(
-                    removal.is_none(),
-                    "a disk is being removed; finish or cancel `plinth pool remove-disk` first"
-                );
+                self.client.send(&name, typed::Pool)?.check_no_removal()?;
 
                 let is_complete =
                     paths.len() == 1 || self.client.send(&name, typed::Pool)?.disks.len() == paths.len();

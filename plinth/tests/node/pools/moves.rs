@@ -1,5 +1,6 @@
 //! Tests moving volumes between pools, and data between disks.
 
+use pool_catalog::api::{Caller, Credential, DiskChange, typed};
 use serde_json::json;
 use testkit::wait::wait_for;
 
@@ -110,4 +111,26 @@ fn removed_disks_are_erased_and_can_be_added_again() {
 
     pool.run(&format!("pool import tank --disk {} --disk {second} --yes", pool.disk));
     assert!(pool.exported("tank/db") == contents && pool.exported("tank/db@monday") == contents);
+}
+
+#[test]
+fn pool_opens_without_a_first_disk_that_was_removed_but_not_released() {
+    let mut pool = Pool::new(&[]);
+    pool.run(&format!("pool add-disk tank --disk {}", pool.rig.image("second", 128)));
+    let contents = pool.filled_volume(8);
+
+    // This is the first step of the command.
+    let caller = Caller { name: "test".into(), credential: Credential::Role(pool_catalog::Role::Admin) };
+    let client = pool_api::PoolClient::new(&base::Root::new(pool.rig.root.dir()), caller);
+    client.send("tank", typed::Disks(DiskChange::Remove(pool.disk.clone()))).unwrap();
+    wait_for("the data has moved", || {
+        client.send("tank", typed::Pool).unwrap().disk_removal.unwrap().index.is_none()
+    });
+
+    std::fs::remove_file(&pool.disk).unwrap();
+    pool.crash();
+    assert!(pool.exported("tank/db") == contents);
+
+    assert!(pool.run(&format!("pool remove-disk tank --disk {} --yes", pool.disk))["disk_removal"].is_null());
+    pool.crash();
 }
