@@ -45,8 +45,8 @@ control::operations! {
     FindPools = "pool.find": Vec<String> => PoolResult<Vec<FoundPool>>;
     /// Gives the nodes a pool whose key they lack. This node must have tried to open it.
     RecoverPool = "pool.recover": (String, RecoveryKey) => PoolResult<()>;
-    /// Returns the key with which this node would open the pool that has this name and these slots.
-    FindKey = "pool.find_key": (String, pool_crypto::KeySlots) => PoolResult<Secret>;
+    /// Returns the key and the slot with which this node would open the pool that has this name and these slots.
+    FindKey = "pool.find_key": (String, pool_crypto::KeySlots) => PoolResult<(Secret, pool_crypto::KeySlot)>;
     /// Returns the usage of the pools that this node serves, without waiting for them.
     ListUsage = "pool.usage": () => Vec<(String, PoolUsage)>;
 }

@@ -20,7 +20,8 @@ impl KeySlot {
         KeySlot { key_id: key.id(), wrapped: hex::encode(&data_key.wrap(key)) }
     }
 
-    fn open(&self, key: &Key) -> Option<DataKey> {
+    /// Returns the data key if `key` is the right one.
+    pub fn open(&self, key: &Key) -> Option<DataKey> {
         DataKey::unwrap(&hex::decode(&self.wrapped)?, key)
     }
 }

@@ -1,6 +1,7 @@
 //! The keys with which this node unlocks pools. A generated key is in the replicated state, so every node has it on its system disk.
 //!
-//! A recovery key is stored there too, but only until its pool has opened and has got a new key.
+//! A recovery key is never stored, because it also opens backups. A recovery stores a temporary key and slot instead, until its pool has
+//! opened and has a new key.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,13 +11,14 @@ use base::{lock, shell_command};
 use ha_engine::state::{CommitError, Key as EntryKey, StateHandle, Transaction};
 use pool_catalog::api::{KeySource, RecoveryKey};
 use pool_catalog::{ErrorKind, PoolError, PoolResult};
-use pool_crypto::{DataKey, Key, KeySlots};
+use pool_crypto::{DataKey, Key, KeySlot, KeySlots};
 use pool_store::DiskIo;
 use pool_store::layout::{self, NodeKey};
 use reactor::SystemEntropy;
 use serde_json::json;
 
-/// Its entries are `{"version": 1, "key": TEXT}`, by the key's ID. It is not registered, so `plinth config` leaves it out.
+/// Its entries are `{"version": 1, "key": TEXT}`, by the key's ID. That of a recovery also has a `slot`, and the ID of the recovery key.
+/// It is not registered, so `plinth config` leaves it out.
 const SECTION: &str = ha_engine::state::POOL_KEYS_SECTION;
 const VERSION: u64 = 1;
 
@@ -71,9 +73,9 @@ impl KeyStore {
         entry["key"].as_str().filter(|_| entry["version"] == VERSION)?.parse().ok()
     }
 
-    fn store(&self, key: &Key) -> PoolResult {
-        let entry = json!({ "version": VERSION, "key": key.reveal() });
-        let transaction = Transaction::default().put(EntryKey::new(SECTION, key.id()), entry);
+    fn store(&self, id: String, key: &Key, slot: Option<&KeySlot>) -> PoolResult {
+        let entry = json!({ "version": VERSION, "key": key.reveal(), "slot": slot });
+        let transaction = Transaction::default().put(EntryKey::new(SECTION, id), entry);
 
         self.state.commit(transaction).map(drop).map_err(|error| commit_error(&error))
     }
@@ -122,16 +124,19 @@ impl KeyStore {
             Some(name) => read_credential(name)?,
             None => {
                 let key = Key::generate(&mut SystemEntropy);
-                self.store(&key).map(|()| key)?
+                self.store(key.id(), &key, None).map(|()| key)?
             }
         };
 
         Ok(NodeKey { key, credential: source.credential.clone() })
     }
 
-    /// The recovery key of these slots, while it is stored.
-    pub(crate) fn pending_recovery(&self, slots: &KeySlots) -> Option<Key> {
-        self.stored(&slots.recovery.as_ref()?.key_id)
+    /// The temporary key and slot of an unfinished recovery.
+    pub(crate) fn pending_recovery(&self, slots: &KeySlots) -> Option<(Key, KeySlot)> {
+        let id = &slots.recovery.as_ref()?.key_id;
+        let slot = self.state.read().get(SECTION, id)?.value["slot"].clone();
+
+        self.stored(id).zip(serde_json::from_value(slot).ok())
     }
 
     /// The error is the reason why this node lacks it.
@@ -150,9 +155,10 @@ impl KeyStore {
             .ok_or_else(|| ErrorKind::Storage.error(format!("the credential {name} is not its key")))
     }
 
-    /// Finds a key that opens one of the slots.
-    pub(crate) fn find(&self, pool: &str, slots: &KeySlots) -> PoolResult<Key> {
-        let found = self.node_key(slots).or_else(|error| self.pending_recovery(slots).ok_or(error));
+    /// Finds a key, and the slot from which it gets the pool's data key.
+    pub(crate) fn find(&self, pool: &str, slots: &KeySlots) -> PoolResult<(Key, KeySlot)> {
+        let own = self.node_key(slots).map(|key| (key, slots.node.clone()));
+        let found = own.or_else(|error| self.pending_recovery(slots).ok_or(error));
 
         match found {
             Ok(_) => _ = lock(&self.locked).remove(pool),
@@ -167,9 +173,9 @@ impl KeyStore {
     }
 
     pub(crate) fn unlock(&self, pool: &str, slots: &KeySlots) -> PoolResult<DataKey> {
-        slots
-            .open(&self.find(pool, slots)?)
-            .ok_or_else(|| ErrorKind::Storage.error("the key in the pool's label is corrupt"))
+        let (key, slot) = self.find(pool, slots)?;
+
+        slot.open(&key).ok_or_else(|| ErrorKind::Storage.error("the key in the pool's label is corrupt"))
     }
 
     /// Fails if a disk holds an encrypted pool that this node cannot unlock.
@@ -187,11 +193,13 @@ impl KeyStore {
             ))
         })?;
 
-        if slots.open(&key).is_none() {
-            return Err(
-                ErrorKind::Refused.error(format!("this is not the current recovery key of pool {pool}"))
-            );
-        }
-        self.store(&key)
+        let is_recovery_key = |slot: &&KeySlot| slot.key_id == key.id();
+        let data_key = slots.recovery.as_ref().filter(is_recovery_key).and_then(|slot| slot.open(&key));
+        let data_key = data_key.ok_or_else(|| {
+            ErrorKind::Refused.error(format!("this is not the current recovery key of pool {pool}"))
+        })?;
+
+        let temporary = Key::generate(&mut SystemEntropy);
+        self.store(key.id(), &temporary, Some(&KeySlot::new(&data_key, &temporary)))
     }
 }

@@ -278,7 +278,7 @@ impl PoolManager {
             }),
             FindKey::NAME => request.serve::<FindKey>(|(pool, slots), _| {
                 let key = self.host().and_then(|host| host.key_store().find(&pool, &slots));
-                Ok(key.map(|key| Secret(key.reveal())))
+                Ok(key.map(|(key, slot)| (Secret(key.reveal()), slot)))
             }),
             ListUsage::NAME => request.serve::<ListUsage>(|(), _| {
                 Ok(self

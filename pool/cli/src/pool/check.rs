@@ -175,14 +175,14 @@ impl PoolCommands<'_, '_, '_> {
     fn unlock(&self, name: &str, slots: &KeySlots, recovery_key: Option<&Key>) -> PoolResult<DataKey> {
         let own = || {
             let found = self.session.client.call::<FindKey>(&(name.to_owned(), slots.clone()));
-            found.ok()?.ok()?.0.parse::<Key>().ok()
+            let (key, slot) = found.ok()?.ok()?;
+
+            slot.open(&key.0.parse().ok()?)
         };
 
         match recovery_key {
             Some(key) => slots.open(key).ok_or("this is not its current recovery key"),
-            None => own()
-                .and_then(|key| slots.open(&key))
-                .ok_or("no daemon on this host has its key; add --recovery-key-file"),
+            None => own().ok_or("no daemon on this host has its key; add --recovery-key-file"),
         }
         .map_err(|cause| ErrorKind::Refused.error(format!("pool {name} is encrypted, and {cause}")))
     }

@@ -47,17 +47,15 @@ impl ServedPool {
         Ok(base::invariant::require(self.pool.details().encryption, "a pool with keys is encrypted")?)
     }
 
-    /// Gives a pool that was unlocked with its recovery key a new key, so that the nodes can forget the other one.
+    /// Gives a pool that was unlocked with its recovery key a new key, so that the nodes can forget the temporary one.
     pub(super) fn finish_recovery(&mut self) -> PoolResult {
         let store = self.target.host.key_store();
-        let Some(recovery) = self.pool.key_slots().ok().and_then(|slots| store.pending_recovery(slots))
-        else {
-            return Ok(());
-        };
+        let pending = self.pool.key_slots().ok().filter(|slots| store.pending_recovery(slots).is_some());
+        let Some(recovery) = pending.and_then(|slots| slots.recovery.clone()) else { return Ok(()) };
 
         if self.is_in_sync() {
             self.rewrap(&KeySource::default(), "plinthd")?;
-            store.forget(&recovery.id())?;
+            store.forget(&recovery.key_id)?;
         }
         Ok(())
     }
