@@ -143,11 +143,11 @@ fn imported_wwn_stays_unique_across_pools_and_the_trash() {
         format!("volume import {path} --from {url} --initiator iqn.2001-04.com.example:b --keep-identity")
     };
     pool.run(&import("tank/db"));
-    pool.refuses(&import("other/db"), "volume tank/db has the WWN");
+    pool.refuses(&import("other/db"), "pool tank has the WWN");
 
     pool.run("volume delete tank/db --yes");
     pool.run(&import("other/db"));
-    pool.refuses("volume undelete tank/db", "volume other/db has the WWN");
+    pool.refuses("volume undelete tank/db", "pool other has the WWN");
 }
 
 #[test]

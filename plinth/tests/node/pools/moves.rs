@@ -70,9 +70,9 @@ fn move_that_cannot_finish_leaves_the_volume_where_it_was() {
     // Only the snapshot makes it too large.
     pool.run("snapshot create tank/db@old");
     pool.run("volume map tank/db --host b");
-    let other =
-        pool.rig.root.write_file("/new", Vec::from_iter(contents.iter().map(|byte| byte.wrapping_mul(3))));
-    assert!(pool.iscsi("b", 1, "write", other.to_str().unwrap()).status.success());
+    let changed = Vec::from_iter(contents[MIB..][..24 * MIB].iter().map(|byte| !byte));
+    let file = pool.rig.root.write_file("/new", changed);
+    assert!(pool.iscsi("b", 1, "write", &format!("{} --offset {MIB}", file.display())).status.success());
     pool.run("volume unmap tank/db --host b");
     pool.refuses("volume move tank/db --to other", "pool other has too little space");
 
@@ -80,6 +80,10 @@ fn move_that_cannot_finish_leaves_the_volume_where_it_was() {
     assert_eq!(pool.run("snapshot list").as_array().unwrap().len(), 1);
     assert_eq!(pool.run("pool show other --wait")["usage"]["used_bytes"], 0);
     assert!(pool.exported("tank/db@old") == contents);
+
+    pool.run("volume create other/reserved --size 16M");
+    pool.run("volume reserve other/reserved");
+    pool.refuses("volume move tank/db --to other", "can receive only");
 }
 
 #[test]
