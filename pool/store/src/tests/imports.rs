@@ -201,7 +201,7 @@ fn live_import_reports_a_source_that_differs_from_what_was_copied_before_a_crash
     let live = Import { is_live: true, source_bytes: 2 * UNIT_BYTES, ..import() };
     let batch = |unit: u64, value| {
         let extents = vec![Extent { offset: unit * UNIT_BYTES, len: CHUNK, is_zero: false }];
-        Batch::new(unit * UNIT_BYTES, (unit + 1) * UNIT_BYTES, extents, &[value; CHUNK as usize])
+        Batch::new(unit * UNIT_BYTES, (unit + 1) * UNIT_BYTES, extents, &vec![value; CHUNK as usize])
     };
 
     for (first_value_at_the_end, problems) in [(1, 0), (2, 1)] {
